@@ -101,12 +101,7 @@ fn id(number: usize) -> String {
 
 #[test]
 fn sim_allocations_per_message_stay_within_budget() {
-    heliograph_cluster::simulation::seed_raft(41);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .unwrap();
+    let runtime = crate::sim_node::runtime(41);
     let mut traffic = runtime.block_on(async {
         let mut traffic = Traffic::start(41).await;
         traffic.run_round().await;

@@ -28,6 +28,8 @@ mod secrets;
 #[path = "../sim/seeds.rs"]
 mod seeds;
 mod senders;
+#[path = "../sim/sim_node.rs"]
+mod sim_node;
 mod sleeping_phones;
 mod snapshots;
 mod split_data;
@@ -39,11 +41,5 @@ mod transfers;
 
 /// Runs `scenario` in a new runtime with paused time. All randomness is derived from `seed`.
 fn simulate<F: Future<Output = ()>>(seed: u64, scenario: impl FnOnce(u64) -> F) {
-    heliograph_cluster::simulation::seed_raft(seed);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .unwrap();
-    runtime.block_on(scenario(seed));
+    sim_node::runtime(seed).block_on(scenario(seed));
 }

@@ -24,6 +24,7 @@ mod regions;
 mod restore;
 mod rollback;
 mod seeds;
+mod sim_node;
 mod splits;
 mod world;
 mod zone_outage;
@@ -85,13 +86,7 @@ fn init_logging() {
 /// Runs `scenario` with `seed` in a new runtime.
 fn simulate<F: Future<Output = T>, T>(seed: u64, scenario: impl FnOnce(u64) -> F) -> T {
     init_logging();
-    heliograph_cluster::simulation::seed_raft(seed);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .unwrap();
-    runtime.block_on(async {
+    sim_node::runtime(seed).block_on(async {
         START_TIME.set(Some(tokio::time::Instant::now()));
         let outcome = scenario(seed).await;
         START_TIME.set(None);

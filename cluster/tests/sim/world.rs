@@ -19,6 +19,7 @@ pub(crate) use self::{
     joining::{add_seeds, use_only_seeds},
     rollback::DiskSnapshot,
 };
+pub(crate) use crate::sim_node::node_id;
 
 use std::{
     cell::{Cell, RefCell},
@@ -30,23 +31,17 @@ use std::{
 };
 
 use heliograph_cluster::{
-    Config, InitialMember, Node, NodeFailure, RaftRole, SUPPORTED_FEATURES, ShardHandle, Stores,
-    model::ShardId,
+    Config, InitialMember, NodeFailure, RaftRole, SUPPORTED_FEATURES, ShardHandle, model::ShardId,
 };
 use heliograph_cluster_api::{
-    Clock, Entropy, Env, Feature, JoinToken, Principal,
+    Clock as _, Feature, JoinToken, Principal,
     entities::{EntityHandler, HandlerRegistry},
 };
-use heliograph_storage::{
-    Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryKeyDisk, MemoryLog, MemoryLogDisk,
-    MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore,
-};
 use heliograph_testkit::eventually;
-use heliograph_transport::{Capabilities, NodeId, SimFabric};
+use heliograph_transport::{Capabilities, SimFabric};
 use parking_lot::Mutex;
-use rand::{Rng, RngExt, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tokio::{
-    sync::Notify,
     task::{JoinHandle, LocalSet},
     time::Instant,
 };
@@ -55,6 +50,7 @@ use crate::{
     bank::{self, AccountHandler, EntityClients, ObservedBalances, SharedTransferStats},
     checker::DeliveryChecker,
     clients::{self, Relays, SharedChecker},
+    sim_node::{Disk, SimClock, SimNode, sim_env},
 };
 
 /// The default number of nodes in a simulated cluster.
@@ -107,52 +103,6 @@ pub(crate) enum Release {
     Current,
 }
 
-/// A node's persistent storage, which survives a crash.
-struct Disk {
-    log: Arc<MemoryLogDisk>,
-    state: MemoryStateDisk,
-    snapshots: MemorySnapshotDisk,
-    blobs: MemoryBlobDisk,
-    keys: MemoryKeyDisk,
-}
-
-/// A running node.
-struct RunningNode {
-    node: Node,
-    log: Arc<MemoryLog>,
-    state: Arc<MemoryStore>,
-    snapshots: Arc<MemorySnapshots>,
-    blobs: Arc<MemoryBlobStore>,
-    sync_task: JoinHandle<()>,
-    /// The node's simulated disk completes no sync before this time. Tests set it to simulate a
-    /// blocked disk.
-    stalled_until: Arc<Mutex<Instant>>,
-}
-
-struct SimClock {
-    origin: Instant,
-    /// Number of milliseconds by which this node's wall clock is ahead of the clock that all nodes
-    /// share.
-    skew_ms: u64,
-    /// Milliseconds by which all wall clocks have jumped.
-    jump_ms: Arc<Mutex<i64>>,
-}
-
-impl Clock for SimClock {
-    fn wall_ms(&self) -> u64 {
-        let elapsed = u64::try_from(self.origin.elapsed().as_millis()).unwrap();
-        (1_800_000_000_000 + elapsed + self.skew_ms).saturating_add_signed(*self.jump_ms.lock())
-    }
-}
-
-struct SimEntropy(Mutex<SmallRng>);
-
-impl Entropy for SimEntropy {
-    fn fill(&self, bytes: &mut [u8]) {
-        self.0.lock().fill_bytes(bytes);
-    }
-}
-
 /// The simulated cluster, with its network, disks and clients.
 pub(crate) struct World {
     seed: u64,
@@ -168,7 +118,7 @@ pub(crate) struct World {
     clock_jump_ms: Arc<Mutex<i64>>,
     pub(crate) fabric: SimFabric,
     disks: Vec<Disk>,
-    running: Vec<Option<RunningNode>>,
+    running: Vec<Option<SimNode>>,
     shutdown_tasks: Vec<JoinHandle<()>>,
     relays: Relays,
     checker: SharedChecker,
@@ -189,21 +139,6 @@ pub(crate) struct World {
     join_tokens: BTreeMap<usize, JoinToken>,
     /// Changes the configuration of each node that starts.
     pub(crate) configure: fn(&mut Config),
-}
-
-/// Creates an empty disk.
-fn empty_disk() -> Disk {
-    Disk {
-        log: MemoryLogDisk::new(),
-        state: MemoryStateDisk::new(),
-        snapshots: MemorySnapshotDisk::new(),
-        blobs: MemoryBlobDisk::new(),
-        keys: MemoryKeyDisk::new(),
-    }
-}
-
-pub(crate) fn node_id(index: usize) -> NodeId {
-    NodeId(u16::try_from(index + 1).unwrap())
 }
 
 impl World {
@@ -238,7 +173,7 @@ impl World {
             origin: Instant::now(),
             clock_jump_ms: Arc::default(),
             fabric: SimFabric::new(seed),
-            disks: (0..node_count).map(|_| empty_disk()).collect(),
+            disks: (0..node_count).map(|_| Disk::empty()).collect(),
             running: (0..node_count).map(|_| None).collect(),
             shutdown_tasks: Vec::new(),
             relays: Rc::new(RefCell::new((0..node_count).map(|_| None).collect())),
@@ -325,36 +260,11 @@ impl World {
     pub(crate) async fn start_node(&mut self, index: usize) {
         self.boot_count += 1;
         let skew_ms = self.rng.random_range(0..2000);
-        let disk = &self.disks[index];
-        let queued = Arc::new(Notify::new());
-        let wake = Arc::clone(&queued);
-        let log =
-            Arc::new(MemoryLog::new(Arc::clone(&disk.log), Box::new(move || wake.notify_one())));
-        let state = Arc::new(MemoryStore::open(&disk.state));
         let rng = SmallRng::seed_from_u64(self.seed ^ self.boot_count << 32);
         let clock = SimClock { origin: self.origin, skew_ms, jump_ms: self.clock_jump_ms.clone() };
-        let entropy = SimEntropy(Mutex::new(rng.clone()));
-        let entropy = Box::new(move |bytes: &mut [u8]| entropy.fill(bytes));
-        let keys = Keyring::open_memory(&disk.keys, entropy, clock.wall_ms()).unwrap();
-        let snapshots = MemorySnapshots::open_encrypted(&disk.snapshots, keys.clone()).unwrap();
-        let snapshots = Arc::new(snapshots);
-        let stalled_until = Arc::new(Mutex::new(Instant::now()));
-        let sync_task = tokio::spawn(run_disk_sync(
-            Arc::clone(&log),
-            queued,
-            Arc::clone(&stalled_until),
-            rng.clone(),
-        ));
+        let keys = self.disks[index].open_keys(rng.clone(), clock.wall_ms());
+        let disk = self.disks[index].open(keys).with_sync_delay(random_sync_delay(rng.clone()));
         let mut config = self.config(index);
-        let env = Env { clock: Arc::new(clock), entropy: Arc::new(SimEntropy(Mutex::new(rng))) };
-        let blobs = Arc::new(MemoryBlobStore::open(&disk.blobs));
-        let stores = Stores {
-            log: log.clone(),
-            state: state.clone(),
-            snapshots: snapshots.clone(),
-            blobs: blobs.clone(),
-            keys,
-        };
         let is_old = self.old_release_nodes.contains(&index);
         let features = SUPPORTED_FEATURES & !if is_old { Feature::Synthetic.bit() } else { 0 };
         let announcement = Capabilities::new(self.boot_count, features);
@@ -364,12 +274,10 @@ impl World {
         let network = self.fabric.start_node_with(node_id(index), announcement);
         self.fabric.set_address(node_id(index), format!("node-{index}:1"));
         self.fabric.set_zone(node_id(index), self.spec.zones.get(index).unwrap_or(&&*config.zone));
-        let started = Node::start(config, stores, network, env).await;
-        let node = started.unwrap_or_else(|error| panic!("node {index} failed to start: {error}"));
-        self.relays.borrow_mut()[index] = Some(node.relay());
-        self.entity_clients.borrow_mut()[index] = Some((self.boot_count, node.entities()));
-        self.running[index] =
-            Some(RunningNode { node, log, state, snapshots, blobs, sync_task, stalled_until });
+        let running = SimNode::start(config, disk, network, sim_env(clock, rng)).await;
+        self.relays.borrow_mut()[index] = Some(running.node.relay());
+        self.entity_clients.borrow_mut()[index] = Some((self.boot_count, running.node.entities()));
+        self.running[index] = Some(running);
     }
 
     /// Crashes a node as a power failure would. Unsynced writes are lost, except for a random
@@ -378,16 +286,10 @@ impl World {
         let Some(running) = self.running[index].take() else { return };
         self.relays.borrow_mut()[index] = None;
         self.entity_clients.borrow_mut()[index] = None;
-        self.fabric.crash(node_id(index));
-        let persisted = self.rng.random_range(0..=running.log.pending());
-        running.log.crash(persisted);
-        running.state.crash();
-        running.snapshots.crash();
-        running.blobs.crash();
+        let persisted = self.rng.random_range(0..=running.disk.log.pending());
+        running.disk.crash_stores();
         self.disks[index].keys = self.disks[index].keys.detach();
-        running.sync_task.abort();
-        // Stop the crashed node's tasks. They can no longer affect the simulated network or disks.
-        self.shutdown_tasks.push(tokio::spawn(running.node.shutdown(Duration::ZERO)));
+        self.shutdown_tasks.push(running.crash(&self.fabric, persisted));
     }
 
     /// Changes the release of a stopped node.
@@ -458,7 +360,7 @@ impl World {
 
     /// Returns the node that holds the shard's leader lease. Panics if there is none.
     pub(crate) fn leader_of(&self, shard: ShardId) -> usize {
-        let has_lease = |running: &RunningNode| {
+        let has_lease = |running: &SimNode| {
             running.node.shards().get(shard).is_some_and(|s| s.fence().is_some())
         };
         let leader =
@@ -621,24 +523,12 @@ impl Drop for World {
     }
 }
 
-/// Simulates a disk that syncs queued log writes after a random, occasionally long delay.
-async fn run_disk_sync(
-    log: Arc<MemoryLog>,
-    queued: Arc<Notify>,
-    stalled_until: Arc<Mutex<Instant>>,
-    mut rng: SmallRng,
-) {
-    loop {
-        queued.notified().await;
-        let micros = match rng.random_range(0..100) {
+/// Returns a source of random, occasionally long durations for the syncs of a disk.
+fn random_sync_delay(mut rng: SmallRng) -> impl FnMut() -> Duration + Send {
+    move || {
+        Duration::from_micros(match rng.random_range(0..100) {
             0 => rng.random_range(5_000..60_000),
             _ => rng.random_range(50..1_500),
-        };
-        tokio::time::sleep(Duration::from_micros(micros)).await;
-        let until = *stalled_until.lock();
-        if until > Instant::now() {
-            tokio::time::sleep_until(until).await;
-        }
-        log.sync();
+        })
     }
 }

@@ -4,8 +4,10 @@
 //! The seed (`SIM_SEEDS`) selects which node crashes and when. Runs are not fully deterministic,
 //! because signatures are verified on another thread.
 
+mod mosaic_node;
 #[path = "../../../../cluster/tests/sim/seeds.rs"]
 mod seeds;
+#[path = "../../../../cluster/tests/sim/sim_node.rs"]
 mod sim_node;
 
 use std::{collections::BTreeSet, time::Duration};
@@ -23,7 +25,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use self::sim_node::{Endpoint, SimNode};
+use self::mosaic_node::{Endpoint, MosaicNode};
 
 const AUTHORS: u8 = 4;
 const CRASHES: u8 = 4;
@@ -37,11 +39,7 @@ type SeenRecords = watch::Sender<BTreeSet<Reference>>;
 #[test]
 fn sim_subscribers_receive_each_record_once_despite_leader_crashes() -> Result<()> {
     for seed in seeds::seeds_or(0..2) {
-        heliograph_cluster::simulation::seed_raft(seed);
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
-            .start_paused(true)
-            .build()?;
+        let runtime = sim_node::runtime(seed);
         let run = async { timeout(10 * TIMEOUT, run(seed)).await? };
         runtime.block_on(run).with_context(|| format!("SIM_SEEDS={seed}..{}", seed + 1))?;
     }
@@ -49,8 +47,8 @@ fn sim_subscribers_receive_each_record_once_despite_leader_crashes() -> Result<(
 }
 
 async fn run(seed: u64) -> Result<()> {
-    let mut nodes = SimNode::new_cluster(seed);
-    try_join_all(nodes.iter_mut().map(SimNode::start)).await?;
+    let mut nodes = MosaicNode::new_cluster(seed);
+    try_join_all(nodes.iter_mut().map(MosaicNode::start)).await?;
     let endpoints = nodes.each_ref().map(|node| node.endpoint.clone());
     // Build three subscription filters: by author, by tag and by kind. Each filter matches every
     // Mosaic record in this test.
@@ -95,7 +93,7 @@ async fn run(seed: u64) -> Result<()> {
     }
 }
 
-async fn restart_random_leader(nodes: &mut [SimNode], rng: &mut SmallRng) -> Result<()> {
+async fn restart_random_leader(nodes: &mut [MosaicNode], rng: &mut SmallRng) -> Result<()> {
     sleep(Duration::from_millis(rng.random_range(0..200))).await;
     let leaders = nodes.iter_mut().filter(|node| node.is_leader());
     let leader = leaders.choose(rng).context("no node leads a shard")?;

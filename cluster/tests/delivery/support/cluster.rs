@@ -3,29 +3,20 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster::{
-    CheckpointConfig, Config, InitialMember, Node, SUPPORTED_FEATURES, Stores, Topology, machine,
+    CheckpointConfig, Config, InitialMember, Node, SUPPORTED_FEATURES, Topology, machine,
     model::ShardId,
 };
-use heliograph_cluster_api::{
-    Clock, Entropy, Env, Relay, entities::HandlerRegistry, model::DeviceId,
-};
-use heliograph_storage::{
-    GroupId, Keyring, LogPosition, LogStore as _, MemoryBlobDisk, MemoryBlobStore, MemoryLog,
-    MemoryLogDisk, MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore,
-};
+use heliograph_cluster_api::{Relay, entities::HandlerRegistry, model::DeviceId};
+use heliograph_storage::{GroupId, Keyring, LogPosition, LogStore as _, MemoryBlobDisk};
 use heliograph_testkit::eventually;
 use heliograph_transport::{Capabilities, Distance, NodeId, SimFabric};
-use parking_lot::Mutex;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
-use tokio::{
-    sync::Notify,
-    task::JoinHandle,
-    time::{Instant, timeout},
-};
+use rand::{SeedableRng, rngs::SmallRng};
+use tokio::time::{Instant, timeout};
 
 use crate::{
     disk_space::FakeDiskSpace,
     entities::handlers,
+    sim_node::{Disk, SimClock, SimNode, node_id, sim_env},
     support::{bulk_faults::BulkLaneFaults, slow_log::SlowLog},
     traces::SpanRecorder,
 };
@@ -36,36 +27,16 @@ const SHARDS: u16 = 4;
 pub(crate) const ZONES: [&str; NODES] = ["a", "b", "c"];
 /// Maximum simulated time for any wait before the test fails.
 pub(crate) const TEST_TIMEOUT: Duration = Duration::from_secs(60);
-
-struct SimClock(Instant);
-
-impl Clock for SimClock {
-    fn wall_ms(&self) -> u64 {
-        1_800_000_000_000 + u64::try_from(self.0.elapsed().as_millis()).unwrap()
-    }
-}
-
-struct SimEntropy(Mutex<SmallRng>);
-
-impl Entropy for SimEntropy {
-    fn fill(&self, bytes: &mut [u8]) {
-        self.0.lock().fill_bytes(bytes);
-    }
-}
-
-struct RunningNode {
-    node: Node,
-    log: Arc<MemoryLog>,
-    sync_task: JoinHandle<()>,
-}
+/// The duration of each sync of a log, as on a fast SSD.
+const SYNC_DELAY: Duration = Duration::from_micros(500);
 
 /// A cluster of three simulated nodes.
 pub(crate) struct Cluster {
     seed: u64,
     origin: Instant,
     pub(crate) fabric: SimFabric,
-    disks: Vec<(Arc<MemoryLogDisk>, MemoryStateDisk, MemorySnapshotDisk, MemoryBlobDisk)>,
-    running: Vec<Option<RunningNode>>,
+    disks: Vec<Disk>,
+    running: Vec<Option<SimNode>>,
     checkpoint: CheckpointConfig,
     bulk_faults: BulkLaneFaults,
     /// Feature bits that each node announces from its next start.
@@ -82,10 +53,6 @@ pub(crate) struct Cluster {
     pub(crate) tracing: Option<(f64, Arc<SpanRecorder>)>,
 }
 
-fn id(index: usize) -> NodeId {
-    NodeId(u16::try_from(index + 1).unwrap())
-}
-
 pub(crate) fn deadline() -> Instant {
     Instant::now() + Duration::from_secs(10)
 }
@@ -100,7 +67,7 @@ impl Cluster {
     /// 80 ms between nodes 0 and 2, and 150 ms between nodes 1 and 2.
     pub(crate) fn spread_over_regions(&self) {
         for (index, zone) in ZONES.iter().enumerate() {
-            self.fabric.set_zone(id(index), zone);
+            self.fabric.set_zone(node_id(index), zone);
         }
         for (a, b, distance) in Distance::three_regions() {
             self.fabric.set_distance(a, b, distance);
@@ -124,15 +91,11 @@ impl Cluster {
         bulk_faults: &BulkLaneFaults,
         features: u64,
     ) -> Self {
-        let disk = || {
-            let (state, snapshots) = (MemoryStateDisk::new(), MemorySnapshotDisk::new());
-            (MemoryLogDisk::new(), state, snapshots, MemoryBlobDisk::new())
-        };
         let mut cluster = Self {
             seed,
             origin: Instant::now(),
             fabric: SimFabric::new(seed),
-            disks: (0..NODES).map(|_| disk()).collect(),
+            disks: (0..NODES).map(|_| Disk::empty()).collect(),
             running: (0..NODES).map(|_| None).collect(),
             checkpoint,
             bulk_faults: bulk_faults.clone(),
@@ -151,17 +114,15 @@ impl Cluster {
 
     /// Starts a node on its existing simulated disks.
     pub(crate) async fn start_node(&mut self, index: usize) {
-        let (log_disk, state_disk, snapshot_disk, blob_disk) = &self.disks[index];
-        let queued = Arc::new(Notify::new());
-        let wake = Arc::clone(&queued);
-        let log =
-            Arc::new(MemoryLog::new(Arc::clone(log_disk), Box::new(move || wake.notify_one())));
-        let sync_task = tokio::spawn(run_log_sync(Arc::clone(&log), queued));
+        let mut disk =
+            self.disks[index].open(Keyring::unencrypted()).with_sync_delay(|| SYNC_DELAY);
+        disk.stores.log =
+            Arc::new(SlowLog { log: disk.log.clone(), read_delay: self.log_read_delay });
         let members = (0..NODES).map(|index| InitialMember {
             zone: ZONES[index].to_owned(),
-            ..InitialMember::new(id(index), format!("n{index}:1"))
+            ..InitialMember::new(node_id(index), format!("n{index}:1"))
         });
-        let mut config = Config::new(id(index), [7; 16], members.collect());
+        let mut config = Config::new(node_id(index), [7; 16], members.collect());
         config.shards = SHARDS;
         config.checkpoint = self.checkpoint.clone();
         config.raft.max_concurrent_snapshots = 1;
@@ -172,21 +133,11 @@ impl Cluster {
         config.features = self.features[index];
         config.tracer = self.tracing.as_ref().map(|(ratio, spans)| spans.tracer(index, *ratio));
         let rng = SmallRng::seed_from_u64(self.seed * 100 + index as u64);
-        let env = Env {
-            clock: Arc::new(SimClock(self.origin)),
-            entropy: Arc::new(SimEntropy(Mutex::new(rng))),
-        };
-        let stores = Stores {
-            log: Arc::new(SlowLog { log: log.clone(), read_delay: self.log_read_delay }),
-            state: Arc::new(MemoryStore::open(state_disk)),
-            snapshots: Arc::new(MemorySnapshots::open(snapshot_disk).unwrap()),
-            blobs: Arc::new(MemoryBlobStore::open(blob_disk)),
-            keys: Keyring::unencrypted(),
-        };
+        let env = sim_env(SimClock::exact(self.origin), rng);
         let announcement = Capabilities::new(0, self.features[index]);
-        let network = self.bulk_faults.wrap(self.fabric.start_node_with(id(index), announcement));
-        let node = Node::start(config, stores, network, env).await.unwrap();
-        self.running[index] = Some(RunningNode { node, log, sync_task });
+        let network =
+            self.bulk_faults.wrap(self.fabric.start_node_with(node_id(index), announcement));
+        self.running[index] = Some(SimNode::start(config, disk, network, env).await);
     }
 
     pub(crate) async fn wait_until_ready(&self) {
@@ -200,7 +151,7 @@ impl Cluster {
 
     /// Returns the number of blob chunks on each node's disk.
     pub(crate) fn chunk_counts(&self) -> Vec<usize> {
-        self.disks.iter().map(|(.., blobs)| blobs.files().len()).collect()
+        self.disks.iter().map(|disk| disk.blobs.files().len()).collect()
     }
 
     /// Writes a chunk file that belongs to no message or file onto a node's disk. This simulates an
@@ -208,12 +159,12 @@ impl Cluster {
     pub(crate) fn add_orphan_chunk(&self, index: usize, device: &DeviceId, expires_ms: u64) {
         let group = GroupId(u32::from(self.shard_of(device).0) + 1);
         let key = (group, machine::blobs::blob_id(expires_ms, 7), 0);
-        self.disks[index].3.overwrite(key, vec![0].into());
+        self.disks[index].blobs.overwrite(key, vec![0].into());
     }
 
     /// Returns the disk on which a node stores blobs.
     pub(crate) fn blob_disk(&self, index: usize) -> &MemoryBlobDisk {
-        &self.disks[index].3
+        &self.disks[index].blobs
     }
 
     /// Deletes every blob file of a node.
@@ -224,7 +175,7 @@ impl Cluster {
 
     /// Corrupts every blob chunk on a node's disk.
     pub(crate) fn corrupt_chunks(&self, index: usize) {
-        let disk = &self.disks[index].3;
+        let disk = &self.disks[index].blobs;
         for (key, file) in disk.files() {
             let mut file = file.to_vec();
             *file.last_mut().expect("chunk files are never empty") ^= 1;
@@ -235,22 +186,18 @@ impl Cluster {
     /// Crashes a node and discards its unsynced log writes.
     pub(crate) fn crash(&mut self, index: usize) {
         let running = self.running[index].take().expect("the node should be running");
-        self.fabric.crash(id(index));
-        running.log.crash(0);
-        running.sync_task.abort();
-        tokio::spawn(running.node.shutdown(Duration::ZERO));
+        running.crash(&self.fabric, 0);
     }
 
     /// Shuts a node down gracefully.
     pub(crate) async fn stop(&mut self, index: usize) {
         let running = self.running[index].take().expect("the node should be running");
-        running.node.shutdown(Duration::from_secs(5)).await;
-        running.sync_task.abort();
+        running.stop(Duration::from_secs(5)).await;
     }
 
     /// Deletes a stopped node's log for a shard, so that the replica must be re-seeded.
     pub(crate) fn delete_log(&self, index: usize, shard: ShardId) {
-        let log = MemoryLog::new(Arc::clone(&self.disks[index].0), Box::new(|| {}));
+        let log = self.disks[index].open_log();
         log.drop_group(GroupId(u32::from(shard.0) + 1), Box::new(|result| result.unwrap()));
         log.sync();
     }
@@ -259,14 +206,14 @@ impl Cluster {
     pub(crate) fn log_range(&self, index: usize, device: &DeviceId) -> (u64, u64) {
         let group = GroupId(u32::from(self.shard_of(device).0) + 1);
         let log =
-            self.running[index].as_ref().expect("the node should be running").log.group(group);
+            self.running[index].as_ref().expect("the node should be running").disk.log.group(group);
         let index = |position: Option<LogPosition>| position.map_or(0, |position| position.index);
         (index(log.purged) + 1, index(log.last))
     }
 
     /// Returns the total size of the entries in the first node's shard logs.
     pub(crate) async fn log_bytes(&self) -> usize {
-        let (log, mut bytes) = (&self.running[0].as_ref().unwrap().log, 0);
+        let (log, mut bytes) = (&self.running[0].as_ref().unwrap().disk.log, 0);
         for group in (1..=SHARDS.into()).map(GroupId) {
             let last = log.group(group).last.unwrap().index;
             let entries = log.read(group, 1..last + 1, usize::MAX).await.unwrap();
@@ -337,15 +284,5 @@ impl Cluster {
         })
         .await;
         leader.unwrap()
-    }
-}
-
-/// Simulates the disk under a node's Raft log. Whenever writes are queued, waits 0.5 ms and then
-/// syncs them.
-async fn run_log_sync(log: Arc<MemoryLog>, queued: Arc<Notify>) {
-    loop {
-        queued.notified().await;
-        tokio::time::sleep(Duration::from_micros(500)).await;
-        log.sync();
     }
 }

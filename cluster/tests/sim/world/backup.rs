@@ -3,23 +3,21 @@
 use std::{pin::pin, rc::Rc, sync::Arc, time::Duration};
 
 use heliograph_cluster::{
-    Stores,
     backup::{BACKUP_FORMAT, BackupStats, Manifest, ManifestGroup, restore},
     group_name,
 };
-use heliograph_cluster_api::{Entropy as _, admin::ClusterAdmin};
-use heliograph_storage::{
-    GroupId, Keyring, MemoryBlobStore, MemoryLog, MemorySnapshotDisk, MemorySnapshots, MemoryStore,
-    SnapshotStore as _,
-};
+use heliograph_cluster_api::admin::ClusterAdmin;
+use heliograph_storage::{GroupId, MemorySnapshotDisk, MemorySnapshots, SnapshotStore as _};
 use heliograph_testkit::eventually;
 use heliograph_transport::SimConfig;
-use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
 use tokio::time::Instant;
 
-use super::{ClusterSpec, SETTLE_TIMEOUT, SimEntropy, World, node_id};
-use crate::bank;
+use super::{ClusterSpec, SETTLE_TIMEOUT, World, node_id};
+use crate::{
+    bank,
+    sim_node::{OpenDisk, START_MS},
+};
 
 /// The number of clients that transfer money between accounts during a backup. With this many
 /// clients, at least one transfer is always in progress.
@@ -112,16 +110,9 @@ impl World {
 
     /// Restores one node's storage from the backup.
     pub(crate) async fn restore(&mut self, index: usize, backup: &Backup) {
+        let rng = SmallRng::seed_from_u64(self.rng.random());
         let disk = &self.disks[index];
-        let log = Arc::new(MemoryLog::new(Arc::clone(&disk.log), Box::new(|| ())));
-        let entropy = SimEntropy(Mutex::new(SmallRng::seed_from_u64(self.rng.random())));
-        let entropy = Box::new(move |bytes: &mut [u8]| entropy.fill(bytes));
-        let keys = Keyring::open_memory(&disk.keys, entropy, 1_800_000_000_000).unwrap();
-        let snapshots = MemorySnapshots::open_encrypted(&disk.snapshots, keys.clone()).unwrap();
-        let state = Arc::new(MemoryStore::open(&disk.state));
-        let (snapshots, blobs) =
-            (Arc::new(snapshots), Arc::new(MemoryBlobStore::open(&disk.blobs)));
-        let stores = Stores { log: log.clone(), state, snapshots, blobs, keys };
+        let OpenDisk { stores, log, .. } = disk.open(disk.open_keys(rng, START_MS));
         let config = self.config(index);
         let Backup { manifest, groups } = backup;
         let now_ms = self.wall_ms();

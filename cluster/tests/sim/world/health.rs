@@ -17,7 +17,7 @@ impl World {
     /// Blocks all syncs on the node's disk for `duration`.
     pub(crate) fn stall_disk(&self, index: usize, duration: Duration) {
         if let Some(running) = &self.running[index] {
-            *running.stalled_until.lock() = Instant::now() + duration;
+            running.disk.stall(duration);
         }
     }
 

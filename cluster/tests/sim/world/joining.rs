@@ -1,20 +1,19 @@
 //! Nodes that find, create and join the simulated cluster through seed addresses.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use heliograph_cluster::{Config, Node, Stores};
-use heliograph_cluster_api::{
-    Env,
-    admin::{AdminCommand, AdminError, AdminOutcome, AlarmKind, DesiredState},
+use heliograph_cluster::{Config, Node};
+use heliograph_cluster_api::admin::{
+    AdminCommand, AdminError, AdminOutcome, AlarmKind, DesiredState,
 };
-use heliograph_storage::{Keyring, MemoryBlobStore, MemoryLog, MemorySnapshots, MemoryStore};
+use heliograph_storage::Keyring;
 use heliograph_testkit::eventually;
-use parking_lot::Mutex;
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
-use tokio::{sync::Notify, time::Instant};
+use tokio::time::Instant;
 
 use super::{
-    ClusterSpec, SETTLE_TIMEOUT, SimClock, SimEntropy, World, empty_disk, node_id, run_disk_sync,
+    ClusterSpec, Disk, SETTLE_TIMEOUT, SimClock, SimNode, World, node_id, random_sync_delay,
+    sim_env,
 };
 use crate::clients::registration;
 
@@ -84,7 +83,7 @@ impl World {
 
     /// Deletes the checkpoints of a stopped node, which must then apply its logs again.
     pub(crate) fn wipe_checkpoints(&mut self, index: usize) {
-        self.disks[index].state = empty_disk().state;
+        self.disks[index].state = Disk::empty().state;
     }
 
     /// Runs `cluster init` for all nodes on the last node, and waits until they are ready.
@@ -113,7 +112,7 @@ impl World {
     /// Starts one more node with an empty disk and without a join token. Returns its index.
     pub(crate) async fn start_new_node(&mut self) -> usize {
         let index = self.node_count();
-        self.disks.push(empty_disk());
+        self.disks.push(Disk::empty());
         self.running.push(None);
         self.relays.borrow_mut().push(None);
         self.entity_clients.borrow_mut().push(None);
@@ -135,27 +134,17 @@ impl World {
     /// Puts a stopped node into the state that it has after a crash before its first checkpoint.
     pub(crate) fn lose_checkpoints(&mut self, index: usize) {
         assert!(!self.is_up(index));
-        self.disks[index].state = empty_disk().state;
+        self.disks[index].state = Disk::empty().state;
     }
 
     /// Starts a second process with the id of a running node and an empty disk.
     pub(crate) async fn start_duplicate(&self, index: usize) -> Node {
-        let (disk, queued) = (empty_disk(), Arc::new(Notify::new()));
-        let (wake, rng) = (Arc::clone(&queued), SmallRng::seed_from_u64(!self.seed));
-        let log = Arc::new(MemoryLog::new(disk.log, Box::new(move || wake.notify_one())));
-        let stalled_until = Arc::new(Mutex::new(Instant::now()));
-        tokio::spawn(run_disk_sync(Arc::clone(&log), queued, stalled_until, rng.clone()));
-        let stores = Stores {
-            log,
-            state: Arc::new(MemoryStore::open(&disk.state)),
-            snapshots: Arc::new(MemorySnapshots::open(&disk.snapshots).unwrap()),
-            blobs: Arc::new(MemoryBlobStore::open(&disk.blobs)),
-            keys: Keyring::unencrypted(),
-        };
-        let clock = SimClock { origin: self.origin, skew_ms: 0, jump_ms: Arc::default() };
-        let env = Env { clock: Arc::new(clock), entropy: Arc::new(SimEntropy(Mutex::new(rng))) };
+        let rng = SmallRng::seed_from_u64(!self.seed);
+        let disk = Disk::empty().open(Keyring::unencrypted());
+        let disk = disk.with_sync_delay(random_sync_delay(rng.clone()));
+        let env = sim_env(SimClock::exact(self.origin), rng);
         let network = self.fabric.start_duplicate(node_id(index));
-        Node::start(self.config(index), stores, network, env).await.unwrap()
+        SimNode::start(self.config(index), disk, network, env).await.node
     }
 
     /// Waits until the node is not ready for a reason that contains `text`.

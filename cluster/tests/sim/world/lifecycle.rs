@@ -4,11 +4,11 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use heliograph_cluster::{Placement, Topology, model::ShardId};
 use heliograph_cluster_api::admin::{AdminCommand, AdminError, AdminOutcome, ClusterAdmin};
-use heliograph_storage::{GroupId, LogStore as _, MemoryLog};
+use heliograph_storage::{GroupId, LogStore as _};
 use heliograph_testkit::eventually;
 use tokio::time::Instant;
 
-use super::{REPLICAS, RunningNode, SETTLE_TIMEOUT, World, empty_disk, node_id};
+use super::{Disk, REPLICAS, SETTLE_TIMEOUT, SimNode, World, node_id};
 
 impl World {
     pub(super) fn admin(&self) -> Arc<dyn ClusterAdmin> {
@@ -57,7 +57,7 @@ impl World {
         let address = format!("node-{index}:1");
         let invite = AdminCommand::Invite { node: node_id(index).0, address, zone: String::new() };
         self.issue_join_token(index, invite).await;
-        self.disks.push(empty_disk());
+        self.disks.push(Disk::empty());
         self.running.push(None);
         self.relays.borrow_mut().push(None);
         self.entity_clients.borrow_mut().push(None);
@@ -140,11 +140,10 @@ impl World {
         let Some(running) = self.running[index].take() else { return };
         self.relays.borrow_mut()[index] = None;
         self.entity_clients.borrow_mut()[index] = None;
-        let stopping = running.node.shutdown(Duration::from_secs(1));
+        let stopping = running.stop(Duration::from_secs(1));
         tokio::time::timeout(SETTLE_TIMEOUT, stopping)
             .await
             .expect("the node should stop before the timeout");
-        running.sync_task.abort();
         self.fabric.crash(node_id(index));
     }
 
@@ -161,7 +160,7 @@ impl World {
     /// Replaces the disk of a stopped node with an empty one.
     pub(crate) fn wipe_disk(&mut self, index: usize) {
         assert!(!self.is_up(index));
-        self.disks[index] = empty_disk();
+        self.disks[index] = Disk::empty();
     }
 
     /// Runs the admin command that lets a node rejoin the cluster after it has lost its disk.
@@ -178,22 +177,19 @@ impl World {
 
     /// Makes a running node detect corruption in its log.
     pub(crate) fn inject_log_corruption(&self, index: usize) {
-        self.running[index].as_ref().expect("the node should be running").log.inject_corruption();
+        let running = self.running[index].as_ref().expect("the node should be running");
+        running.disk.log.inject_corruption();
     }
 
     /// Removes the last `entries` of a shard's log from a stopped node, without leaving any sign of
     /// corruption.
     pub(crate) fn truncate_log_silently(&self, index: usize, shard: ShardId, entries: u64) {
         assert!(!self.is_up(index));
-        let (log, group) = (self.open_log(index), GroupId(u32::from(shard.0) + 1));
+        let (log, group) = (self.disks[index].open_log(), GroupId(u32::from(shard.0) + 1));
         let last = log.group(group).last.expect("the shard's log should not be empty").index;
         let last_retained = Some(last.saturating_sub(entries));
         log.truncate_after(group, last_retained, Box::new(|result| result.unwrap()));
         log.sync();
-    }
-
-    fn open_log(&self, index: usize) -> MemoryLog {
-        MemoryLog::new(Arc::clone(&self.disks[index].log), Box::new(|| ()))
     }
 
     /// Asserts for `duration` that no shard has a leader and no running node is ready.
@@ -203,7 +199,7 @@ impl World {
             let leaders =
                 (0..self.node_count()).map(|index| self.leader_count(index)).sum::<usize>();
             assert_eq!(leaders, 0, "seed {}: no shard should have a leader", self.seed);
-            let ready = |running: &&RunningNode| running.node.not_ready_reason().is_none();
+            let ready = |running: &&SimNode| running.node.not_ready_reason().is_none();
             assert_eq!(
                 self.running.iter().flatten().filter(ready).count(),
                 0,
@@ -222,7 +218,7 @@ impl World {
         let applied_history: &[()] = &[];
         let record = (((term, candidate), is_committed), incarnation, applied_history);
         let record = rmp_serde::to_vec(&record).unwrap().into();
-        let log = self.open_log(index);
+        let log = self.disks[index].open_log();
         log.save_vote(GroupId(u32::from(shard.0) + 1), record, Box::new(|result| result.unwrap()));
         log.sync();
     }
@@ -230,7 +226,7 @@ impl World {
     /// Deletes a shard's log from a stopped node.
     pub(crate) fn delete_shard_log(&self, index: usize, shard: ShardId) {
         assert!(!self.is_up(index));
-        let log = self.open_log(index);
+        let log = self.disks[index].open_log();
         log.drop_group(GroupId(u32::from(shard.0) + 1), Box::new(|result| result.unwrap()));
         log.sync();
     }

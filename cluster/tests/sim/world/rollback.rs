@@ -4,7 +4,6 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster::{
-    Stores,
     model::ShardId,
     quorum_recovery::{self, Survivor},
 };
@@ -14,16 +13,12 @@ use heliograph_cluster_api::{
     model::{DeviceId, MessageId, Priority},
 };
 use heliograph_storage::{
-    GroupId, GroupState, Keyring, LogStore as _, MemoryBlobStore, MemoryLog, MemorySnapshots,
-    MemoryStore, RowsWrite as _,
+    GroupId, GroupState, Keyring, LogStore as _, MemoryStore, RowsWrite as _,
 };
 use heliograph_testkit::eventually;
-use tokio::{
-    sync::Notify,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
-use super::{Disk, MAILBOXES, SETTLE_TIMEOUT, World, empty_disk, node_id, run_disk_sync};
+use super::{Disk, MAILBOXES, SETTLE_TIMEOUT, World, node_id, random_sync_delay};
 use crate::clients;
 
 /// A point-in-time copy of a node's disk.
@@ -32,7 +27,7 @@ pub(crate) struct DiskSnapshot(Disk);
 impl DiskSnapshot {
     fn of(source: &Disk) -> Self {
         let copy =
-            Disk { log: source.log.duplicate(), keys: source.keys.duplicate(), ..empty_disk() };
+            Disk { log: source.log.duplicate(), keys: source.keys.duplicate(), ..Disk::empty() };
         for (key, value) in source.state.rows() {
             copy.state.overwrite(&key, Some(value));
         }
@@ -45,16 +40,12 @@ impl DiskSnapshot {
         Self(copy)
     }
 
-    fn open_log(&self) -> MemoryLog {
-        MemoryLog::new(Arc::clone(&self.0.log), Box::new(|| ()))
-    }
-
     /// Returns a copy in which the replica of `group` has received only the entries that it has in
     /// `earlier`. The replica must not have written a checkpoint in between.
     pub(crate) fn with_lagging(&self, group: GroupId, earlier: &Self) -> Self {
         let (copy, earlier_blobs) = (self.clone(), &earlier.0.blobs);
-        let earlier = earlier.open_log().group(group);
-        let (log, done) = (copy.open_log(), || Box::new(Result::unwrap));
+        let earlier = earlier.0.open_log().group(group);
+        let (log, done) = (copy.0.open_log(), || Box::new(Result::unwrap));
         match earlier.vote {
             Some(vote) => {
                 log.truncate_after(group, earlier.last.map(|last| last.index), done());
@@ -92,7 +83,8 @@ impl World {
 
     /// Returns whether a running node has voted in each group, and the end of the group's log.
     pub(crate) fn log_progress(&self, index: usize, groups: [GroupId; 3]) -> [(bool, u64); 3] {
-        let states = groups.map(|group| self.running[index].as_ref().unwrap().log.group(group));
+        let states =
+            groups.map(|group| self.running[index].as_ref().unwrap().disk.log.group(group));
         states.map(|state| (state.vote.is_some(), state.last.map_or(0, |last| last.index)))
     }
 
@@ -118,24 +110,10 @@ impl World {
     }
 
     fn open_survivor(&self, index: usize) -> Survivor {
-        let (disk, node) = (&self.disks[index], node_id(index));
-        let queued = Arc::new(Notify::new());
-        let wake = Arc::clone(&queued);
-        let log =
-            Arc::new(MemoryLog::new(Arc::clone(&disk.log), Box::new(move || wake.notify_one())));
-        let stalled_until = Arc::new(parking_lot::Mutex::new(Instant::now()));
-        tokio::spawn(run_disk_sync(Arc::clone(&log), queued, stalled_until, self.rng.clone()));
+        let disk = &self.disks[index];
         let keys = Keyring::open_memory(&disk.keys, Box::new(|bytes| bytes.fill(1)), 0).unwrap();
-        let stores = Stores {
-            log,
-            state: Arc::new(MemoryStore::open(&disk.state)),
-            snapshots: Arc::new(
-                MemorySnapshots::open_encrypted(&disk.snapshots, keys.clone()).unwrap(),
-            ),
-            blobs: Arc::new(MemoryBlobStore::open(&disk.blobs)),
-            keys,
-        };
-        Survivor { node, stores }
+        let disk = disk.open(keys).with_sync_delay(random_sync_delay(self.rng.clone()));
+        Survivor { node: node_id(index), stores: disk.stores }
     }
 
     /// Adds an extra row to a shard's replica on a stopped node, so that the replica differs from
