@@ -16,6 +16,7 @@ mod mesh;
 mod mosa;
 #[cfg(feature = "mosaic")]
 mod mosaic;
+mod node_process;
 mod one_server;
 mod optional_protocols;
 mod security;

@@ -20,7 +20,8 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::{
-    support::{self, DevCluster, TestProcess, kill, utf8},
+    node_process::NodeProcess,
+    support::{self, DevCluster, kill, utf8},
     tls_cluster,
 };
 
@@ -210,7 +211,7 @@ fn gateway_connects_with_printed_credentials_until_removed() {
          [mesh]\nlisten = \"127.0.0.1:{mqtt}\"\nchannels = [{{ name = \"Ann's hut\" }}]\n"
     );
     let config = support::configure_single_node(dir.path(), "shards = 1", &sections);
-    let _node = TestProcess::serve(&config);
+    let _node = NodeProcess::start(&config);
     let url = format!("http://127.0.0.1:{admin}");
     let target = ["--url", &url, "--token-file", token.to_str().unwrap()];
     let list = || run_mesh(&["gateway", "list"], &target);

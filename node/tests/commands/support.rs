@@ -68,16 +68,10 @@ pub(crate) fn heliograph(args: &[&str]) -> Output {
     command().args(args).output().unwrap()
 }
 
-/// A `heliograph` child process that is killed on drop.
+/// A child process that is killed on drop.
 pub(crate) struct TestProcess(pub(crate) Child);
 
 impl TestProcess {
-    pub(crate) fn serve(config: &str) -> Self {
-        let mut command = command();
-        command.args(["serve", "--config", config]).stdin(Stdio::null()).stdout(Stdio::null());
-        Self(command.stderr(Stdio::null()).spawn().unwrap())
-    }
-
     /// Starts `heliograph ARGS --data-dir DIR` as a process that is killed on drop.
     pub(crate) fn spawn(args: &[&str], dir: &Path) -> Self {
         Self(spawn_with_data_dir(args, dir))
@@ -343,14 +337,6 @@ pub(crate) fn configure_single_node(dir: &Path, cluster: &str, sections: &str) -
     let path = tls.join("heliograph.toml");
     std::fs::write(&path, config).unwrap();
     path.to_str().unwrap().to_owned()
-}
-
-/// Configures and starts a single-node cluster that logs to `DIR/log`.
-pub(crate) fn spawn_single_node(dir: &Path, cluster: &str, sections: &str) -> Child {
-    let config = configure_single_node(dir, cluster, sections);
-    let log = std::fs::File::create(dir.join("log")).unwrap();
-    let mut command = command();
-    command.args(["serve", "--config", &config]).stderr(log).spawn().unwrap()
 }
 
 /// A blocking HTTP client for one port of a node.

@@ -4,7 +4,6 @@ use std::{
     fs,
     net::TcpStream,
     path::{Path, PathBuf},
-    process::Child,
     sync::Arc,
 };
 
@@ -17,7 +16,10 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, pem::PemObject as _};
 use tokio_rustls::TlsConnector;
 
-use crate::support::{self, utf8};
+use crate::{
+    node_process::NodeProcess,
+    support::{self, utf8},
+};
 
 /// The host name that clients use to reach the cluster. The documentation uses the same name.
 pub(crate) const HOST: &str = "relay.example.org";
@@ -26,29 +28,11 @@ const DAY_SECONDS: f64 = 86_400.0;
 
 /// A node of the TLS test cluster. The process is killed on drop.
 pub(crate) struct TlsNode {
-    child: Child,
+    pub(crate) process: NodeProcess,
     tls: PathBuf,
     config: PathBuf,
-    log: PathBuf,
     pub(crate) http: u16,
     pub(crate) admin: u16,
-}
-
-impl Drop for TlsNode {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("--- {}\n{}", self.log.display(), self.log());
-        }
-        // Ignore errors, because the process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-fn spawn_serve(config: &Path, log: &Path) -> Child {
-    let log = fs::OpenOptions::new().create(true).append(true).open(log).unwrap();
-    let mut command = support::command();
-    command.arg("serve").arg("--config").arg(config).stderr(log).spawn().unwrap()
 }
 
 impl TlsNode {
@@ -71,16 +55,7 @@ impl TlsNode {
         let tls = dir.join("tls");
         let config = tls.join(format!("heliograph-{id}.toml"));
         fs::write(&config, text).unwrap();
-        let log = dir.join(format!("log-{id}"));
-        Self { child: spawn_serve(&config, &log), tls, config, log, http, admin }
-    }
-
-    pub(crate) fn pid(&self) -> u32 {
-        self.child.id()
-    }
-
-    pub(crate) fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
+        Self { process: NodeProcess::start(&config), tls, config, http, admin }
     }
 
     /// Sends a GET request to the client port.
@@ -88,27 +63,10 @@ impl TlsNode {
         send_request(&self.tls, self.http, Request::get(path))
     }
 
-    /// Kills the node with SIGKILL and waits for it to exit.
-    pub(crate) fn kill(&mut self) {
-        self.child.kill().unwrap();
-        self.child.wait().unwrap();
-    }
-
-    /// Stops the node with SIGTERM and asserts that it exits successfully.
-    pub(crate) fn stop(&mut self) {
-        support::signal(self.child.id(), Signal::TERM);
-        assert!(self.child.wait().unwrap().success(), "{}", self.log());
-    }
-
     /// Rewrites the node's configuration file. The change takes effect at the next start.
     pub(crate) fn reconfigure(&self, change: impl Fn(&str) -> String) {
         let config = fs::read_to_string(&self.config).unwrap();
         fs::write(&self.config, change(&config)).unwrap();
-    }
-
-    /// Starts the node again after it has exited.
-    pub(crate) fn restart(&mut self) {
-        self.child = spawn_serve(&self.config, &self.log);
     }
 
     pub(crate) fn wait_until_ready(&self) {
@@ -135,11 +93,13 @@ impl TlsNode {
     /// Sends SIGHUP and waits until the node logs that it has reloaded its certificates.
     pub(crate) fn reload(&self) {
         const RELOADED_MESSAGE: &str = "reloaded certificates";
-        let before = self.log().matches(RELOADED_MESSAGE).count();
-        support::signal(self.child.id(), Signal::HUP);
-        eventually_blocking(secs(30), || match self.log().matches(RELOADED_MESSAGE).count() {
-            count if count > before => Ok(()),
-            _ => Err(self.log()),
+        let before = self.process.log().matches(RELOADED_MESSAGE).count();
+        self.process.signal(Signal::HUP);
+        eventually_blocking(secs(30), || {
+            match self.process.log().matches(RELOADED_MESSAGE).count() {
+                count if count > before => Ok(()),
+                _ => Err(self.process.log()),
+            }
         });
     }
 }

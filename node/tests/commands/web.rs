@@ -5,7 +5,10 @@ use std::{fs, io::Read as _};
 use heliograph_http_testkit::{Request, Response, raw};
 use heliograph_testkit::{eventually_blocking, secs};
 
-use crate::support::{self, DevCluster, HttpClient, TestProcess};
+use crate::{
+    node_process::SingleNode,
+    support::{self, DevCluster, HttpClient},
+};
 
 const KILL: &str = "/page/demo/kill";
 const LOCAL_ORIGIN: &str = "http://localhost:1";
@@ -56,12 +59,8 @@ fn fake_module() -> tempfile::TempDir {
 
 #[test]
 fn server_has_messenger_but_no_demo() {
-    let dir = tempfile::tempdir().unwrap();
-    support::init_tls(dir.path());
-    let port = support::free_port();
-    let client = format!("[client]\nlisten = \"127.0.0.1:{port}\"\ntls = \"off\"\n");
-    let _node = TestProcess::serve(&support::configure_single_node(dir.path(), "", &client));
-    let node = HttpClient::new(&format!("http://127.0.0.1:{port}"));
+    let single = SingleNode::start("", "");
+    let node = HttpClient::new(&single.url);
     wait_until_live(&node);
 
     assert_eq!(kill(&node), 405, "only the route for assets should match the path");

@@ -69,7 +69,7 @@ fn web_messenger_survives_node_failure() {
 
     let describe = |(node, host): (&TlsNode, &str)| {
         let url = format!("https://{host}:{}", node.http);
-        json!({ "url": url, "pid": node.pid() })
+        json!({ "url": url, "pid": node.process.pid() })
     };
     let described = Vec::from_iter(nodes.iter().zip(HOSTS).map(describe));
     let cluster = json!({ "invitations": invitations, "nodes": described }).to_string();

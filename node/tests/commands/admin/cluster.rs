@@ -8,7 +8,10 @@ use std::{
     time::Duration,
 };
 
-use crate::support::{self, DevCluster, GROUPS, HttpClient, cluster_json as json, utf8};
+use crate::{
+    node_process::NodeProcess,
+    support::{self, DevCluster, GROUPS, HttpClient, cluster_json as json, utf8},
+};
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Value, json};
 
@@ -352,7 +355,7 @@ fn sole_survivor_serves_after_quorum_recovery() {
     assert_eq!(again.status.code(), Some(6), "{}", utf8(&again.stdout));
     assert!(utf8(&again.stderr).contains("every group still has a quorum"));
 
-    let survivor = support::TestProcess::serve(&nodes[2].config);
+    let survivor = NodeProcess::start(&nodes[2].config);
     let c = HttpClient::new(&nodes[2].url);
     wait_for_pending(&c, &bob, 3);
     send(&c, &alice, "m4");

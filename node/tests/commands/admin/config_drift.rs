@@ -5,7 +5,10 @@ use std::{fs, time::Duration};
 
 use heliograph_testkit::{eventually_blocking, secs};
 
-use crate::support::{self, DevCluster, HttpClient, TestProcess, heliograph, utf8};
+use crate::{
+    node_process::NodeProcess,
+    support::{self, DevCluster, HttpClient, heliograph, utf8},
+};
 
 /// Timeout for each step. No step takes nearly this long, even on a busy machine.
 const TIMEOUT: Duration = secs(120);
@@ -32,7 +35,7 @@ fn config_drift_is_reported_until_resolved() {
         )
     };
     let start = |cluster, extra| {
-        TestProcess(support::spawn_single_node(dir.path(), cluster, &sections(extra)))
+        NodeProcess::start(support::configure_single_node(dir.path(), cluster, &sections(extra)))
     };
     let url = format!("http://{admin}");
     let cluster = |args: &[&str]| {
@@ -58,7 +61,7 @@ fn config_drift_is_reported_until_resolved() {
     wait_for(status, |output| {
         output.contains(": degraded, ") && output.contains("ALARM config-drift")
     });
-    for report in [status(), doctor(), fs::read_to_string(dir.path().join("log")).unwrap()] {
+    for report in [status(), doctor(), node.log()] {
         for expected in [
             "`cluster.replicas` is 3, but 1 is in force.",
             "`heliograph cluster join 3 --address 127.0.0.3:9`",

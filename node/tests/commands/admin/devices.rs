@@ -6,11 +6,14 @@ use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::support::{self, TestProcess, utf8};
+use crate::{
+    node_process::NodeProcess,
+    support::{self, utf8},
+};
 
 /// A single node with the admin API enabled.
 struct AdminNode {
-    _node: TestProcess,
+    _node: NodeProcess,
     dir: TempDir,
     /// The node's HTTP port for clients.
     http: u16,
@@ -33,7 +36,7 @@ impl AdminNode {
         );
         let config = support::configure_single_node(dir.path(), "", &sections);
         let admin = format!("http://127.0.0.1:{admin}");
-        Self { _node: TestProcess::serve(&config), dir, http, admin, token }
+        Self { _node: NodeProcess::start(&config), dir, http, admin, token }
     }
 
     /// Runs `heliograph devices ARGS` against this node.

@@ -6,72 +6,34 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Output, Stdio},
+    process::Output,
     time::Duration,
 };
 
-use crate::support::{self, DevCluster, HttpClient, free_port, utf8};
+use crate::{
+    node_process::NodeProcess,
+    support::{self, DevCluster, HttpClient, free_port, utf8},
+};
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 
 /// Maximum time to move the replicas of an idle cluster on a busy machine.
 const MOVE_TIMEOUT: Duration = secs(180);
 
-/// A `heliograph serve` process that logs to a file and is killed on drop.
-struct NodeProcess {
-    child: Child,
-    log: PathBuf,
-}
-
-impl NodeProcess {
-    fn start(log: &Path, config: &str, settings: &[(&str, &str)]) -> Self {
-        let file = fs::File::options().create(true).append(true).open(log).unwrap();
-        let mut command = support::command();
-        command.args(["serve", "--config", config]).envs(settings.iter().copied());
-        let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file).spawn();
-        Self { child: child.unwrap(), log: log.to_owned() }
-    }
-
-    fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
-    }
-
-    /// Waits for the node to exit. Returns its exit code and log.
-    fn wait_for_exit(&mut self) -> (Option<i32>, String) {
-        let log = self.log.clone();
-        let status = eventually_blocking(secs(90), || {
-            let exited = self.child.try_wait().unwrap();
-            exited.ok_or_else(|| fs::read_to_string(&log).unwrap())
-        });
-        (status.code(), self.log())
-    }
-
-    /// Waits until the cluster has refused the node because of its empty disk, and stops the node.
-    ///
-    /// The node exits if the metadata leader rejects its join request. It waits instead if it first
-    /// hears from a member that announces the cluster, which happens on a busy machine.
-    fn assert_lost_disk_is_refused(mut self) {
-        eventually_blocking(secs(90), || match (self.child.try_wait().unwrap(), self.log()) {
-            (Some(status), output) => {
-                assert_eq!(status.code(), Some(6), "{output}");
-                assert!(output.contains("get a join token with `heliograph cluster replace`"));
-                Ok(())
-            }
-            (None, output) if output.contains("`cluster.replace-lost-disks` is false") => Ok(()),
-            (None, output) => Err(output),
-        });
-    }
-}
-
-impl Drop for NodeProcess {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("--- {}\n{}", self.log.display(), self.log());
+/// Waits until the cluster has refused the node because of its empty disk, and stops the node.
+///
+/// The node exits if the metadata leader rejects its join request. It waits instead if it first
+/// hears from a member that announces the cluster, which happens on a busy machine.
+fn assert_lost_disk_is_refused(mut node: NodeProcess) {
+    eventually_blocking(secs(90), || match (node.exit_status(), node.log()) {
+        (Some(status), output) => {
+            assert_eq!(status.code(), Some(6), "{output}");
+            assert!(output.contains("get a join token with `heliograph cluster replace`"));
+            Ok(())
         }
-        // Ignore errors, because the process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+        (None, output) if output.contains("`cluster.replace-lost-disks` is false") => Ok(()),
+        (None, output) => Err(output),
+    });
 }
 
 /// Sends SIGKILL and waits until the process is gone, so that its ports are free.
@@ -179,7 +141,10 @@ fn messages_survive_node_join_replacement_and_removal() {
         ("HELIOGRAPH_MOSAIC__LISTEN", &mosaic),
     ];
     let log = dir.path().join("log-4");
-    let (code, output) = NodeProcess::start(&log, &nodes[0].config, &fourth_env).wait_for_exit();
+    let mut without_token = NodeProcess::start_with_env(&log, &nodes[0].config, &fourth_env);
+    let code = eventually_blocking(secs(90), || without_token.exit_status().ok_or(())).code();
+    let output = without_token.log();
+    drop(without_token);
     assert_eq!(code, Some(3), "{output}");
     assert!(output.contains("to join the cluster, set `node.join-token-file`"), "{output}");
 
@@ -191,7 +156,7 @@ fn messages_survive_node_join_replacement_and_removal() {
     };
     let joining = with_token(&fourth_env);
     let joining: Vec<_> = joining.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
-    let _fourth = NodeProcess::start(&log, &nodes[0].config, &joining);
+    let _fourth = NodeProcess::start_with_env(&log, &nodes[0].config, &joining);
     // Wait until the new node is active, then rebalance replicas onto it.
     eventually_blocking(secs(60), || {
         let status = operator.json(&["status"]);
@@ -209,13 +174,13 @@ fn messages_survive_node_join_replacement_and_removal() {
     kill_and_wait(nodes[0].pid);
     fs::remove_dir_all(&nodes[0].data_dir).unwrap();
     let log = dir.path().join("log-1");
-    NodeProcess::start(&log, &nodes[0].config, &MANUAL).assert_lost_disk_is_refused();
+    assert_lost_disk_is_refused(NodeProcess::start_with_env(&log, &nodes[0].config, &MANUAL));
     // Replacing the wrong node would leave some groups with one running replica out of three.
     operator.assert_refuses(&["replace", "2"], "without a majority");
     operator.write_join_token(&["replace", "1"]);
     let replaced = with_token(&[]);
     let replaced: Vec<_> = replaced.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
-    let _first = NodeProcess::start(&log, &nodes[0].config, &replaced);
+    let _first = NodeProcess::start_with_env(&log, &nodes[0].config, &replaced);
     operator.wait_until_healthy(&[1, 2, 3, 4]);
     send(&first, &alice, 5);
 

@@ -13,7 +13,10 @@ use heliograph_testkit::{eventually_blocking, secs};
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use serde_json::{Value, json};
 
-use crate::support::{self, DevCluster, HttpClient, TestProcess, heliograph, utf8};
+use crate::{
+    node_process::{NodeProcess, SingleNode},
+    support::{self, DevCluster, HttpClient, heliograph, utf8},
+};
 
 /// Timeout for each step. No step takes nearly this long, even on a busy machine.
 const TIMEOUT: Duration = secs(120);
@@ -47,42 +50,21 @@ fn message(id: &str) -> String {
     json!({"recipient_id": "alice", "message_id": id, "content": "aGVsbG8="}).to_string()
 }
 
-/// A single-node cluster. The `settings` passed to `start` are appended to its `[client]` section.
-struct SingleNode {
-    process: TestProcess,
-    client: HttpClient,
-    dir: tempfile::TempDir,
+/// Starts a node and waits until it is ready. `settings` is appended to its `[client]` section.
+fn start_node(settings: &str) -> SingleNode {
+    wait_until_ready(SingleNode::start("shards = 1", settings))
 }
 
-impl SingleNode {
-    fn start(settings: &str) -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        support::init_tls(dir.path());
-        Self::start_in(dir, settings)
-    }
+/// Kills the node, and starts it again with other `settings`.
+fn restart(node: SingleNode, settings: &str) -> SingleNode {
+    drop(node.process);
+    wait_until_ready(SingleNode::start_in(node.dir, "shards = 1", settings))
+}
 
-    fn start_in(dir: tempfile::TempDir, settings: &str) -> Self {
-        let address = format!("127.0.0.1:{}", support::free_port());
-        let sections = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n{settings}\n");
-        let process = TestProcess(support::spawn_single_node(dir.path(), "shards = 1", &sections));
-        let node = Self { process, client: HttpClient::new(&format!("http://{address}")), dir };
-        let poll = || (node.client.get("/readyz", ""), node.log());
-        wait_until("ready", poll, |(response, _)| matches!(response, Some((200, _))));
-        node
-    }
-
-    fn restart(self, settings: &str) -> Self {
-        drop(self.process);
-        Self::start_in(self.dir, settings)
-    }
-
-    fn log(&self) -> String {
-        fs::read_to_string(self.dir.path().join("log")).unwrap()
-    }
-
-    fn wait_for_log(&self, expected: &str) {
-        wait_until(expected, || self.log(), |log| log.contains(expected));
-    }
+fn wait_until_ready(node: SingleNode) -> SingleNode {
+    let poll = || node.client.get("/readyz", "");
+    wait_until("ready", poll, |response| matches!(response, Some((200, _))));
+    node
 }
 
 #[test]
@@ -164,15 +146,16 @@ fn frozen_majority_shows_in_log_metrics_status_and_doctor() {
 #[test]
 fn node_out_of_file_descriptors_accepts_again_after_restart() {
     const ACCEPT_ERRORS_METRIC: &str = "heliograph_server_accept_errors_total";
-    let node = SingleNode::start("");
+    let node = start_node("");
     let mut established = TcpStream::connect(node.client.address()).unwrap();
     // Connections are accepted in order, so this response proves that `established` was accepted.
     assert_eq!(metric(&node.client, ACCEPT_ERRORS_METRIC, &[]), 0.0);
     let zero_limit = Rlimit { current: Some(0), maximum: Some(0) };
-    prlimit(Some(Pid::from_child(&node.process.0)), Resource::Nofile, zero_limit).unwrap();
+    let pid = Pid::from_raw(node.process.pid().try_into().unwrap()).unwrap();
+    prlimit(Some(pid), Resource::Nofile, zero_limit).unwrap();
     let _unaccepted = TcpStream::connect(node.client.address()).unwrap();
-    node.wait_for_log("failed to accept connection");
-    node.wait_for_log("Too many open files");
+    node.process.wait_for_log("failed to accept connection");
+    node.process.wait_for_log("Too many open files");
     established.set_read_timeout(Some(TIMEOUT)).unwrap();
     established
         .write_all(&Request::get("/metrics").header("connection", "close").to_bytes())
@@ -181,7 +164,7 @@ fn node_out_of_file_descriptors_accepts_again_after_restart() {
     let count = metrics.lines().find_map(|line| line.strip_prefix(ACCEPT_ERRORS_METRIC));
     assert!(count.is_some_and(|count| count != " 0"), "{metrics}");
 
-    let node = node.restart("");
+    let node = restart(node, "");
     node.client.register("alice");
     assert_eq!(metric(&node.client, ACCEPT_ERRORS_METRIC, &[]), 0.0);
 }
@@ -208,7 +191,7 @@ fn send_partial_requests(client: &HttpClient, key: &str) -> Vec<TcpStream> {
 #[test]
 fn raising_client_memory_limit_stops_rejections() {
     const REJECTIONS_METRIC: &str = "heliograph_server_client_memory_rejections_total";
-    let node = SingleNode::start("max-memory = \"32MiB\"");
+    let node = start_node("max-memory = \"32MiB\"");
     let alice = node.client.register("alice");
     let requests = send_partial_requests(&node.client, &alice);
     // The requests use all memory of this address, so it may be unable to fetch the metrics yet.
@@ -220,7 +203,7 @@ fn raising_client_memory_limit_stops_rejections() {
     drop(requests);
     assert!(metric(&node.client, REJECTIONS_METRIC, &[]) > 0.0);
 
-    let node = node.restart("max-memory = \"256MiB\"");
+    let node = restart(node, "max-memory = \"256MiB\"");
     let mut requests = send_partial_requests(&node.client, &alice);
     let held = || metric(&node.client, "heliograph_server_client_memory_bytes", &[]);
     wait_until("requests use more memory than the old limit allowed one client", held, |bytes| {
@@ -234,12 +217,12 @@ fn raising_client_memory_limit_stops_rejections() {
 
 #[test]
 fn old_keys_are_destroyed_after_key_directory_repair() {
-    let node = SingleNode::start("[storage]\nkey-rotation-interval = \"2s\"");
+    let node = start_node("[storage]\nkey-rotation-interval = \"2s\"");
     let epoch = metric(&node.client, "heliograph_node_key_rotation_interval_seconds", &[]);
     let epochs = || metric(&node.client, "heliograph_storage_oldest_key_age_seconds", &[]) / epoch;
     // Make it impossible for the node to destroy its newest storage key. Replace the key file with
     // a symlink to a directory, which even root cannot overwrite.
-    support::signal(node.process.0.id(), Signal::STOP);
+    node.process.signal(Signal::STOP);
     let files = fs::read_dir(node.dir.path().join("data/keys")).unwrap();
     let files = files.map(|entry| entry.unwrap().path());
     let key = files
@@ -249,9 +232,9 @@ fn old_keys_are_destroyed_after_key_directory_repair() {
     let moved_key = node.dir.path().join("aside");
     fs::rename(&key, &moved_key).unwrap();
     std::os::unix::fs::symlink(node.dir.path(), &key).unwrap();
-    support::signal(node.process.0.id(), Signal::CONT);
-    node.wait_for_log("failed to retire storage keys");
-    node.wait_for_log(key.file_name().unwrap().to_str().unwrap());
+    node.process.signal(Signal::CONT);
+    node.process.wait_for_log("failed to retire storage keys");
+    node.process.wait_for_log(key.file_name().unwrap().to_str().unwrap());
     wait_until("the oldest key is too old", epochs, |epochs| *epochs > 2.0);
 
     fs::rename(&moved_key, &key).unwrap();
@@ -276,11 +259,8 @@ fn replica_moves_finish_after_target_disk_repair() {
         eventually_blocking(TIMEOUT, || serde_json::from_slice(&run(&replace).stdout));
     let token = dir.path().join("join-token");
     fs::write(&token, replaced["token"].as_str().unwrap()).unwrap();
-    let mut serve = support::command();
-    serve.args(["serve", "--config", &nodes[2].config]);
-    serve.env("HELIOGRAPH_NODE__JOIN_TOKEN_FILE", &token);
+    let settings = [("HELIOGRAPH_NODE__JOIN_TOKEN_FILE", token.to_str().unwrap())];
     let log = dir.path().join("log-3");
-    serve.stderr(fs::File::create(&log).unwrap());
     let clients = [0, 1, 2].map(|index| HttpClient::new(&nodes[index].url));
     let moving = |clients: &[HttpClient]| -> f64 {
         clients.iter().map(|client| metric(client, "heliograph_cluster_groups_moving", &[])).sum()
@@ -289,21 +269,17 @@ fn replica_moves_finish_after_target_disk_repair() {
 
     // Simulate an unusable disk by putting a file in place of the data directory.
     fs::write(&nodes[2].data_dir, "").unwrap();
-    let mut failing = TestProcess(serve.spawn().unwrap());
+    let mut third = NodeProcess::start_with_env(&log, &nodes[2].config, &settings);
     eventually_blocking(TIMEOUT, || {
-        failing
-            .0
-            .try_wait()
-            .unwrap()
-            .ok_or("the node should exit if its data directory is unusable")
+        third.exit_status().ok_or("the node should exit if its data directory is unusable")
     });
-    let output = fs::read_to_string(&log).unwrap();
+    let output = third.log();
     assert!(output.contains(&nodes[2].data_dir) && output.contains("os error"), "{output}");
     wait_until("replicas move", || moving(&clients[..2]), |groups| *groups > 0.0);
     wait_until("status shows the moving replicas", status, |output| output.contains("MOVING"));
 
     fs::remove_file(&nodes[2].data_dir).unwrap();
-    let _repaired = TestProcess(serve.spawn().unwrap());
+    third.restart();
     wait_until("the cluster is healthy and all moves are finished", status, |output| {
         output.contains(": healthy, ") && !output.contains("MOVING")
     });

@@ -4,7 +4,7 @@
 use std::{
     fs,
     io::{BufRead as _, BufReader},
-    process::{Child, Command, Output, Stdio},
+    process::{Command, Output, Stdio},
 };
 
 use heliograph_client::{ApiKey, Client, ClientConfig, FileNotification};
@@ -12,21 +12,13 @@ use heliograph_cluster_api::model::DeviceId;
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 
-use crate::support;
+use crate::{node_process::NodeProcess, support};
 
 /// A single node that serves HTTPS. The process is killed on drop.
 struct HttpsNode {
-    child: Child,
+    process: NodeProcess,
     url: String,
     dir: tempfile::TempDir,
-}
-
-impl Drop for HttpsNode {
-    fn drop(&mut self) {
-        // Ignore errors, because the process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
 }
 
 impl HttpsNode {
@@ -38,17 +30,9 @@ impl HttpsNode {
             "[client]\nlisten = \"127.0.0.1:{https}\"\ncertificate-file = \"node-1-https.crt\"\n\
              private-key-file = \"node-1-https.key\"\n\n[log]\nformat = \"json\"\n"
         );
-        let child = support::spawn_single_node(dir.path(), "", &sections);
-        let node = Self { child, url: format!("https://127.0.0.1:{https}"), dir };
-        eventually_blocking(secs(150), || match node.log().find("\"ready\"") {
-            Some(_) => Ok(()),
-            None => Err(node.log()),
-        });
-        node
-    }
-
-    fn log(&self) -> String {
-        fs::read_to_string(self.dir.path().join("log")).unwrap()
+        let process = NodeProcess::start(support::configure_single_node(dir.path(), "", &sections));
+        process.wait_for_log("\"ready\"");
+        Self { process, url: format!("https://127.0.0.1:{https}"), dir }
     }
 
     /// Builds a client command with the URL, device, key file and CA arguments set.
@@ -298,9 +282,9 @@ fn send_explains_untrusted_ca_and_oversized_message() {
     assert_eq!(stderr, "heliograph: the message exceeds the limit of 1048576 bytes\n");
 
     // The node shuts down cleanly on SIGTERM, and every log line is JSON.
-    support::signal(node.child.id(), rustix::process::Signal::TERM);
-    let status = eventually_blocking(secs(40), || node.child.try_wait().unwrap().ok_or(()));
-    let log = node.log();
+    node.process.signal(rustix::process::Signal::TERM);
+    let status = eventually_blocking(secs(40), || node.process.exit_status().ok_or(()));
+    let log = node.process.log();
     assert_eq!(status.code(), Some(0), "{log}");
     let lines: Vec<Value> = log.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert_eq!(lines.last().unwrap()["fields"]["message"], "stopped");

@@ -4,30 +4,21 @@ use std::process::{Command, Stdio};
 
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
-use tempfile::TempDir;
 
-use crate::support::{self, TestProcess, utf8};
+use crate::{
+    node_process::SingleNode,
+    support::{self, utf8},
+};
 
 /// A running single-node cluster for these tests, and the temporary directory that holds the key
 /// files of the test devices.
 struct Gateway {
-    _node: TestProcess,
-    dir: TempDir,
-    url: String,
+    node: SingleNode,
 }
 
 impl Gateway {
     fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        support::init_tls(dir.path());
-        let port = support::free_port();
-        let client = format!("[client]\nlisten = \"127.0.0.1:{port}\"\ntls = \"off\"\n");
-        let config = support::configure_single_node(dir.path(), "", &client);
-        let gateway = Self {
-            _node: TestProcess::serve(&config),
-            dir,
-            url: format!("http://127.0.0.1:{port}"),
-        };
+        let gateway = Self { node: SingleNode::start("", "") };
         // Wait until the node is fully usable, by retrying a command that sets a contact policy.
         // The command fails until the cluster has formed.
         eventually_blocking(secs(60), || {
@@ -40,8 +31,15 @@ impl Gateway {
     /// Builds a client command that runs as `device` with the key file named `key`.
     fn command(&self, device: &str, key: &str, command: &[&str], args: &[&str]) -> Command {
         let mut client = support::command();
-        client.args(command).args(["--url", &self.url, "--device", device, "--output", "json"]);
-        client.arg("--key-file").arg(self.dir.path().join(format!("{key}.key"))).args(args);
+        client.args(command).args([
+            "--url",
+            &self.node.url,
+            "--device",
+            device,
+            "--output",
+            "json",
+        ]);
+        client.arg("--key-file").arg(self.node.dir.path().join(format!("{key}.key"))).args(args);
         client.stdin(Stdio::null());
         client
     }

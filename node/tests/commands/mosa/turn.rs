@@ -3,32 +3,24 @@
 
 use std::{
     fs,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
 use heliograph_testkit::{eventually_blocking, secs};
 
-use crate::support::{self, HttpClient, utf8};
+use crate::{
+    node_process::SingleNode,
+    support::{self, TestProcess, utf8},
+};
 
-/// A coturn process with the documented configuration. The process is killed on drop.
-struct TurnServer(Child);
-
-impl TurnServer {
-    fn start(config: &str, port: u16) -> Self {
-        let mut command = Command::new("turnserver");
-        command.args(["-c", config, "-L", "127.0.0.1", "-p", &port.to_string()]);
-        // Allow loopback peers, because both ends of the test call are on this machine.
-        command.args(["--allow-loopback-peers", "--allowed-peer-ip", "127.0.0.1"]);
-        command.args(["--pidfile", &format!("{config}.pid")]);
-        Self(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
-    }
-}
-
-impl Drop for TurnServer {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Starts coturn with the configuration file `config`.
+fn start_turn_server(config: &str, port: u16) -> TestProcess {
+    let mut command = Command::new("turnserver");
+    command.args(["-c", config, "-L", "127.0.0.1", "-p", &port.to_string()]);
+    // Allow loopback peers, because both ends of the test call are on this machine.
+    command.args(["--allow-loopback-peers", "--allowed-peer-ip", "127.0.0.1"]);
+    command.args(["--pidfile", &format!("{config}.pid")]);
+    TestProcess(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
 }
 
 #[test]
@@ -36,24 +28,21 @@ impl Drop for TurnServer {
 fn status_issues_working_turn_credentials_to_devices_only() {
     const SECRET: &str = "0123456789abcdef";
     let dir = tempfile::tempdir().unwrap();
-    let (http, turn) = (support::free_port(), support::free_port());
+    let turn = support::free_port();
     let documented_config = include_str!("../../../../docs/guides/turnserver.conf");
     let config = dir.path().join("turnserver.conf");
     fs::write(&config, documented_config.replace("CHANGE-THIS-SECRET", SECRET)).unwrap();
     fs::write(dir.path().join("turn-secret"), format!("{SECRET}\n")).unwrap();
-    let _turn = TurnServer::start(config.to_str().unwrap(), turn);
+    let _turn = start_turn_server(config.to_str().unwrap(), turn);
     support::init_tls(dir.path());
     let sections = format!(
-        "[client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n\n\
-         [calls]\nstun-urls = [\"stun:127.0.0.1:{turn}\"]\nturn-urls = [\"turn:127.0.0.1:{turn}\"]\n\
+        "[calls]\nstun-urls = [\"stun:127.0.0.1:{turn}\"]\nturn-urls = [\"turn:127.0.0.1:{turn}\"]\n\
          turn-secret-file = \"../turn-secret\"\n"
     );
-    let _node =
-        support::TestProcess::serve(&support::configure_single_node(dir.path(), "", &sections));
-    let node = HttpClient::new(&format!("http://127.0.0.1:{http}"));
-    let key = node.register("alice");
+    let node = SingleNode::start_in(dir, "", &sections);
+    let key = node.client.register("alice");
     let servers = |key: &str| {
-        let (_, status) = node.get("/api/v1/gateway/status", key).unwrap();
+        let (_, status) = node.client.get("/api/v1/gateway/status", key).unwrap();
         status["capabilities"]["ice_servers"].as_array().unwrap().clone()
     };
     assert_eq!(servers("").len(), 1, "only authenticated devices should get TURN servers");

@@ -23,7 +23,10 @@ use tokio::{
 };
 use tokio_tungstenite::{client_async, tungstenite};
 
-use crate::support::{self, HttpClient, TestProcess};
+use crate::{
+    node_process::NodeProcess,
+    support::{self, HttpClient},
+};
 
 /// Number of requests whose latency is measured in each test.
 const SAMPLES: usize = 41;
@@ -37,7 +40,7 @@ const MIN_BASELINE: Duration = Duration::from_millis(5);
 const CONNECTIONS: u8 = 10;
 
 struct SingleThreadNode {
-    _process: TestProcess,
+    _process: NodeProcess,
     _dir: tempfile::TempDir,
     http: HttpClient,
     api_key: String,
@@ -59,7 +62,7 @@ impl SingleThreadNode {
         let config = std::fs::read_to_string(&path).unwrap();
         std::fs::write(&path, config.replace("[node]", "[node]\nworker-threads = 1")).unwrap();
         let (process, http) =
-            (TestProcess::serve(&path), HttpClient::new(&format!("http://{http}")));
+            (NodeProcess::start(&path), HttpClient::new(&format!("http://{http}")));
         eventually_blocking(secs(120), || match http.get("/api/v1/mosaic", "") {
             Some((200, _)) => Ok(()),
             other => Err(other),

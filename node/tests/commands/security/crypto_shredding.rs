@@ -6,7 +6,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Child, Output, Stdio},
+    process::{Output, Stdio},
     time::Instant,
 };
 
@@ -18,7 +18,7 @@ use heliograph_storage::{
 use heliograph_testkit::{eventually_blocking, secs};
 use rustix::process::Signal;
 
-use crate::support;
+use crate::{node_process::SingleNode, support};
 
 /// Key rotation interval: short enough for a test, but long enough to send messages and copy the
 /// disk between rotations.
@@ -26,59 +26,34 @@ const KEY_ROTATION_INTERVAL: &str = "6s";
 /// A unique string that appears in every message body and nowhere else.
 const CANARY: &str = "0f1e2d3c-only-the-recipient-may-read-this";
 
-/// A single node on loopback. The process is killed on drop.
-struct SingleNode {
-    child: Child,
-    url: String,
+/// A single node that rotates its storage keys often.
+struct RotatingNode {
+    single: SingleNode,
     admin_url: String,
-    dir: tempfile::TempDir,
 }
 
-impl Drop for SingleNode {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("{}", self.log());
-        }
-        // Ignore errors, because the process may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
-
-impl SingleNode {
+impl RotatingNode {
     fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        support::init_tls(dir.path());
-        let (http, admin) = (support::free_port(), support::free_port());
+        let admin = support::free_port();
         let sections = format!(
-            "[client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n\n\
-             [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"admin-token\"\n\n\
+            "[admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"admin-token\"\n\n\
              [storage]\nkey-rotation-interval = \"{KEY_ROTATION_INTERVAL}\"\n\n\
              [test-hooks]\nlog-segment-size = \"1MiB\"\n"
         );
-        let child = support::spawn_single_node(dir.path(), "shards = 2", &sections);
-        let [url, admin_url] = [http, admin].map(|port| format!("http://127.0.0.1:{port}"));
-        let node = Self { child, url, admin_url, dir };
-        eventually_blocking(secs(150), || match node.log().contains("ready") {
-            true => Ok(()),
-            false => Err(node.log()),
-        });
-        node
-    }
-
-    fn log(&self) -> String {
-        fs::read_to_string(self.dir.path().join("log")).unwrap()
+        let single = SingleNode::start("shards = 2", &sections);
+        single.process.wait_for_log("ready");
+        Self { single, admin_url: format!("http://127.0.0.1:{admin}") }
     }
 
     fn data_dir(&self) -> PathBuf {
-        self.dir.path().join("data")
+        self.single.dir.path().join("data")
     }
 
     fn run_client(&self, command: &str, device: &str, args: &[&str]) -> Output {
         let mut cmd = support::command();
-        cmd.args([command, "--url", &self.url, "--device", device, "--output", "json"])
+        cmd.args([command, "--url", &self.single.url, "--device", device, "--output", "json"])
             .arg("--key-file")
-            .arg(self.dir.path().join(format!("{device}.key")))
+            .arg(self.single.dir.path().join(format!("{device}.key")))
             .args(args)
             .stdin(Stdio::null());
         let output = cmd.output().unwrap();
@@ -117,16 +92,16 @@ impl SingleNode {
         let mut cmd = support::command();
         cmd.args(["backup", "--url", &self.admin_url, "--public-key", public_key])
             .args(["--to", "backup", "--token-file", "tls/admin-token"])
-            .current_dir(self.dir.path());
+            .current_dir(self.single.dir.path());
         let output = cmd.output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
 
     /// Copies the data directory while the process is paused, so that the copy is consistent.
     fn copy_to(&self, to: &Path) {
-        support::signal(self.child.id(), Signal::STOP);
+        self.single.process.signal(Signal::STOP);
         copy_dir(&self.data_dir(), to);
-        support::signal(self.child.id(), Signal::CONT);
+        self.single.process.signal(Signal::CONT);
     }
 }
 
@@ -223,7 +198,7 @@ impl DiskCopy {
 
 #[test]
 fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
-    let node = SingleNode::start();
+    let node = RotatingNode::start();
     // `receive` registers both recipients, which creates their mailboxes.
     assert_eq!(node.receive("bob", &[]) + node.receive("carol", &[]), 0);
     (0..3).for_each(|number| node.send("bob", number));
@@ -290,8 +265,8 @@ fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
 /// A backup writes a snapshot that openraft does not know, so that snapshot allows no log purge.
 #[test]
 fn acknowledged_message_is_erased_from_idle_shard_after_backup() {
-    let node = SingleNode::start();
-    let backup_key = support::BackupKey::generate(node.dir.path());
+    let node = RotatingNode::start();
+    let backup_key = support::BackupKey::generate(node.single.dir.path());
     assert_eq!(node.receive("bob", &[]), 0);
     // Start right after a rotation, so that the backup writes the first snapshot after the message.
     node.wait_for_rotation();

@@ -16,6 +16,7 @@ use std::{
 
 use crate::{
     interop,
+    node_process::NodeProcess,
     support::{self, BackupKey, DevCluster, HttpClient, heliograph, utf8},
 };
 use heliograph_testkit::{eventually_blocking, secs};
@@ -428,7 +429,7 @@ fn s3_backups_are_rotated_authenticated_and_restorable() {
     );
     let restored = restore(&format!("s3://backups/heliograph/{newest}"));
     assert_eq!(parse_json(&restored)["manifest"]["total"]["messages"], 3);
-    let _node = support::TestProcess::serve(&config);
+    let _node = NodeProcess::start(&config);
     let node = HttpClient::new(&format!("http://{address}"));
     eventually_blocking(secs(60), || match node.get("/readyz", "") {
         Some((200, _)) => Ok(()),
@@ -489,7 +490,7 @@ fn backups_of_past_releases_are_restored_and_served() {
         let total = &report["manifest"]["total"];
         assert_eq!((&total["messages"], &total["devices"]), (&2.into(), &2.into()), "{from}");
 
-        let _node = support::TestProcess::serve(&config);
+        let _node = NodeProcess::start(&config);
         let node = HttpClient::new(&format!("http://{address}"));
         eventually_blocking(secs(60), || match node.get("/readyz", "") {
             Some((200, _)) => Ok(()),

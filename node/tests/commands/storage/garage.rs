@@ -186,14 +186,14 @@ fn deleted_cluster_is_restored_from_the_bucket_and_one_private_key() {
     // Keep only the certificates and configuration files of a new cluster.
     let mut nodes = tls_cluster::start(path("new").as_ref(), 397);
     for (id, node) in (1..).zip(&mut nodes) {
-        node.kill();
+        node.process.kill();
         fs::remove_dir_all(path(&format!("new/data-{id}"))).ok();
     }
     let backup = format!("{FOLDER}/{}", garage.backups()[0]);
     let source = ["--from", &backup, "--private-key-file", &key.private_file];
     succeed(&[&["backup", "restore-ca", "--dir", &path("new/tls")], &source]);
     succeed(&[&["restore", "--config", &path("new/tls/heliograph-1.toml")], &source]);
-    nodes.iter_mut().for_each(TlsNode::restart);
+    nodes.iter_mut().for_each(|node| node.process.restart());
     nodes.iter().for_each(TlsNode::wait_until_ready);
     assert!(as_bob(&nodes[2], &["receive"]).contains("survivor"));
 }

@@ -12,7 +12,10 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Value, json};
 
-use crate::support::{self, DevCluster, DevNode, HttpClient, heliograph, utf8};
+use crate::{
+    node_process::NodeProcess,
+    support::{self, DevCluster, DevNode, HttpClient, heliograph, utf8},
+};
 
 /// Timeout for each step. No step takes nearly this long, even on a busy machine.
 const TIMEOUT: Duration = secs(120);
@@ -170,7 +173,7 @@ fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: 
     let source = ["restore", "--from", &path, "--private-key-file", &key.private_file];
     let restore = heliograph(&[&source[..], &["--config", &config]].concat());
     assert!(restore.status.success(), "{restore:?}");
-    let _node = support::TestProcess::serve(&config);
+    let _node = NodeProcess::start(&config);
     let http = HttpClient::new(&format!("http://{address}"));
     assert_lost(&eventually_blocking(TIMEOUT, || {
         match http.get("/api/v1/messages/receive/bob", bob) {

@@ -3,22 +3,19 @@
 use std::{fs, process::Output};
 
 use heliograph_testkit::{eventually_blocking, secs};
-use rustix::process::Signal;
 
 use super::{
     backup::{fetch_pending, send},
     verify::read_all_files,
 };
-use crate::support::{self, HttpClient, TestProcess, heliograph, utf8};
+use crate::{
+    node_process::NodeProcess,
+    support::{self, HttpClient, heliograph, utf8},
+};
 
 fn assert_rejected(output: &Output, advice: &str) {
     assert_eq!(output.status.code(), Some(3), "{output:?}");
     assert!(utf8(&output.stderr).contains(advice), "{output:?}");
-}
-
-fn stop(mut process: TestProcess) {
-    support::signal(process.0.id(), Signal::TERM);
-    assert!(process.0.wait().unwrap().success());
 }
 
 #[test]
@@ -36,14 +33,14 @@ fn data_directory_is_unreadable_without_its_replaceable_wrapping_key() {
         let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
         support::configure_single_node(dir.path(), "", &format!("{client}[storage]\n{setting}\n"))
     };
-    let process = TestProcess::serve(&configure(&[]));
+    let mut process = NodeProcess::start(configure(&[]));
     let alice = node.register("alice");
     eventually_blocking(secs(60), || send(&node, &alice, "alice", "m1").ok_or(()));
-    stop(process);
+    process.stop();
     let assert_message_is_served = |digits: &[&str]| {
-        let process = TestProcess::serve(&configure(digits));
+        let mut process = NodeProcess::start(configure(digits));
         assert_eq!(fetch_pending(&node, "alice", &alice).len(), 1);
-        stop(process);
+        process.stop();
     };
     assert_message_is_served(&["1"]);
 

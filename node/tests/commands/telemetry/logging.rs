@@ -6,20 +6,17 @@ use heliograph_testkit::{eventually_blocking, secs};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::support::{self, HttpClient, TestProcess};
+use crate::{node_process::SingleNode, support};
 
 #[test]
 fn sighup_reloads_log_level_and_enables_trace_ids() {
-    let dir = tempfile::tempdir().unwrap();
-    support::init_tls(dir.path());
-    let [port, unused_port] = [(); 2].map(|()| support::free_port());
+    let unused_port = support::free_port();
     let sections = format!(
-        "[client]\nlisten = \"127.0.0.1:{port}\"\ntls = \"off\"\n\
-         [traces]\ncollector-url = \"http://127.0.0.1:{unused_port}\"\nsample-ratio = 1.0\n\
+        "[traces]\ncollector-url = \"http://127.0.0.1:{unused_port}\"\nsample-ratio = 1.0\n\
          [log]\nformat = \"json\"\n"
     );
-    let node = TestProcess(support::spawn_single_node(dir.path(), "shards = 1", &sections));
-    let log = || fs::read_to_string(dir.path().join("log")).unwrap();
+    let node = SingleNode::start("shards = 1", &sections);
+    let (client, log) = (&node.client, || node.process.log());
     let wait_for_log = |expected: &str| -> Value {
         eventually_blocking(secs(60), || {
             let log = log();
@@ -28,7 +25,6 @@ fn sighup_reloads_log_level_and_enables_trace_ids() {
         })
     };
     wait_for_log(r#""ready""#);
-    let client = HttpClient::new(&format!("http://127.0.0.1:{port}"));
     let alice = client.register("alice");
     let send = |id: &str| {
         let message =
@@ -39,10 +35,10 @@ fn sighup_reloads_log_level_and_enables_trace_ids() {
     send("before");
     assert!(!log().contains("trace_id"), "{}", log());
 
-    let config = dir.path().join("tls/heliograph.toml");
+    let config = node.dir.path().join("tls/heliograph.toml");
     let level = "level = \"info,heliograph::traces=debug\"\n";
     fs::write(&config, fs::read_to_string(&config).unwrap() + level).unwrap();
-    support::signal(node.0.id(), Signal::HUP);
+    node.process.signal(Signal::HUP);
     wait_for_log("reloaded certificates");
     send("after");
     let line = wait_for_log("recorded message span");

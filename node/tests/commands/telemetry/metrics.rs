@@ -8,7 +8,7 @@ use expect_test::expect_file;
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 
-use crate::support::{self, HttpClient};
+use crate::{node_process::SingleNode, support};
 
 const INTRODUCTION: &str = "\
 # Metrics
@@ -70,22 +70,14 @@ fn render_reference(exported: &str) -> String {
 
 #[test]
 fn documented_metrics_are_exported_at_startup() {
-    let dir = tempfile::tempdir().unwrap();
-    support::init_tls(dir.path());
-    let url = format!("127.0.0.1:{}", support::free_port());
     let [mqtt, mosaic] = [(); 2].map(|()| format!("127.0.0.1:{}", support::free_port()));
-    let sections = format!(
-        "[client]\nlisten = \"{url}\"\ntls = \"off\"\n[mesh]\nlisten = \"{mqtt}\"\n\
-         [mosaic]\nlisten = \"{mosaic}\"\n"
-    );
-    let mut node = support::spawn_single_node(dir.path(), "shards = 1", &sections);
-    let client = HttpClient::new(&format!("http://{url}"));
-    let exported = eventually_blocking(secs(60), || match client.get("/metrics", "") {
+    let sections = format!("[mesh]\nlisten = \"{mqtt}\"\n[mosaic]\nlisten = \"{mosaic}\"\n");
+    let mut node = SingleNode::start("shards = 1", &sections);
+    let exported = eventually_blocking(secs(60), || match node.client.get("/metrics", "") {
         Some((200, Value::String(text))) => Ok(text),
         other => Err(other),
     });
-    node.kill().unwrap();
-    node.wait().unwrap();
+    node.process.kill();
     let has_day_bucket = |name: &str| exported.contains(&format!("{name}_bucket{{le=\"86400\"}}"));
     assert!(has_day_bucket("heliograph_mesh_queue_wait_seconds"), "{exported}");
     assert!(!has_day_bucket("heliograph_mesh_airtime_seconds"), "{exported}");

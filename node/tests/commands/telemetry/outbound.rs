@@ -12,7 +12,10 @@ use std::{
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::Value;
 
-use crate::support::{self, HttpClient, TestProcess, utf8};
+use crate::{
+    node_process::SingleNode,
+    support::{self, TestProcess, utf8},
+};
 
 /// The header for the credentials `user:hunter2`.
 const CREDENTIALS: &str = "proxy-authorization: Basic dXNlcjpodW50ZXIy";
@@ -59,16 +62,14 @@ fn outbound_section(dir: &Path, proxy: SocketAddr) -> String {
 fn failing_dependency_behind_proxy_is_counted_and_logged_once() {
     let (dir, (proxy, heads)) = (tempfile::tempdir().unwrap(), start_proxy());
     support::init_tls(dir.path());
-    let address = format!("127.0.0.1:{}", support::free_port());
     let sections = format!(
-        "[client]\nlisten = \"{address}\"\ntls = \"off\"\n[log]\nformat = \"json\"\n\
+        "[log]\nformat = \"json\"\n\
          [traces]\ncollector-url = \"http://moved.invalid\"\nsample-ratio = 1.0\n{}",
         outbound_section(dir.path(), proxy)
     );
-    let _node = TestProcess(support::spawn_single_node(dir.path(), "shards = 1", &sections));
-    let log = || fs::read_to_string(dir.path().join("log")).unwrap();
-    eventually_blocking(secs(60), || log().contains(r#""ready""#).then_some(()).ok_or_else(log));
-    let client = HttpClient::new(&format!("http://{address}"));
+    let node = SingleNode::start_in(dir, "shards = 1", &sections);
+    node.process.wait_for_log(r#""ready""#);
+    let (client, log) = (&node.client, || node.process.log());
     let alice = client.register("alice");
     let series = r#"heliograph_egress_requests_total{dependency="traces",outcome="rejected"} "#;
     for count in 1..=2 {

@@ -4,7 +4,7 @@
 use std::{
     fs,
     path::Path,
-    process::{Child, Command, Stdio},
+    process::{Command, Stdio},
 };
 
 use heliograph_http_testkit::Request;
@@ -12,19 +12,10 @@ use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::json;
 
 use crate::{
-    support,
+    node_process::NodeProcess,
+    support::{self, TestProcess},
     tls_cluster::{self, TlsNode},
 };
-
-/// A child process that is killed on drop.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 /// A port on which no process listens.
 const CLOSED_PORT: u16 = 9;
@@ -33,13 +24,13 @@ const CLOSED_PORT: u16 = 9;
 ///
 /// Pebble validates challenges on the `http` and `tls` ports. Returns Pebble's ACME port, its
 /// management port and the processes.
-fn start_pebble(dir: &Path, http: u16, tls: u16) -> (u16, u16, Vec<KillOnDrop>) {
+fn start_pebble(dir: &Path, http: u16, tls: u16) -> (u16, u16, Vec<TestProcess>) {
     let [dns_port, dns_management_port, acme_port, management_port] =
         [0; 4].map(|_| support::free_port());
     let spawn = |command: &mut Command, name: &str| {
         let log = fs::File::create(dir.join(name)).unwrap();
         let stderr = log.try_clone().unwrap();
-        KillOnDrop(command.stdin(Stdio::null()).stdout(log).stderr(stderr).spawn().unwrap())
+        TestProcess(command.stdin(Stdio::null()).stdout(log).stderr(stderr).spawn().unwrap())
     };
     let loopback = |port: u16| format!("127.0.0.1:{port}");
     let mut dns = Command::new("pebble-challtestsrv");
@@ -75,7 +66,7 @@ fn start_acme_cluster(
     dir: &Path,
     challenge_ports: impl Fn(&[TlsNode]) -> (u16, u16),
     extra_config: impl Fn(usize) -> String,
-) -> (Vec<TlsNode>, Vec<KillOnDrop>) {
+) -> (Vec<TlsNode>, Vec<TestProcess>) {
     let mut nodes = tls_cluster::start(dir, 90);
     let (http, tls) = challenge_ports(&nodes);
     let (acme_port, management_port, ca_processes) = start_pebble(dir, http, tls);
@@ -90,12 +81,12 @@ fn start_acme_cluster(
         node.wait_until_ready();
     }
     for (index, node) in nodes.iter_mut().enumerate() {
-        node.kill();
+        node.process.kill();
         node.reconfigure(|config| {
             let lines = config.lines().filter(|line| !line.contains("-https."));
             lines.collect::<Vec<_>>().join("\n") + &acme + &extra_config(index)
         });
-        node.restart();
+        node.process.restart();
     }
     // A client that trusts only Pebble's root certificate must be able to connect to every node.
     let root = eventually_blocking(secs(30), || {
@@ -113,7 +104,7 @@ fn start_acme_cluster(
         assert!(node.days_left("client") > 1.0);
     }
     let order_counts =
-        nodes.iter().map(|node| node.log().matches("ordering ACME certificate").count());
+        nodes.iter().map(|node| node.process.log().matches("ordering ACME certificate").count());
     assert_eq!(order_counts.sum::<usize>(), 1, "the cluster should order exactly one certificate");
     (nodes, ca_processes)
 }
@@ -130,17 +121,18 @@ fn cluster_obtains_certificate_with_tls_alpn_challenge() {
     let listed = support::heliograph(&args);
     assert_eq!(support::utf8(&listed.stdout).matches("acme ").count(), 3, "{listed:?}");
     // A restarted node uses the certificate stored in the cluster instead of ordering a new one.
-    nodes[0].kill();
-    nodes[0].restart();
+    nodes[0].process.kill();
+    nodes[0].process.restart();
     nodes[0].wait_until_ready();
     assert!(
-        !nodes[0].log().contains("BEGIN"),
+        !nodes[0].process.log().contains("BEGIN"),
         "the log should not contain a PEM key or certificate"
     );
 
     // Replacing the secret ends the old account and certificate at the CA, with one further order.
     let replace = ["cluster", "secrets", "replace", "acme", "--to-version", "2"];
-    let count = |text| nodes.iter().map(|node| node.log().matches(text).count()).sum::<usize>();
+    let count =
+        |text| nodes.iter().map(|node| node.process.log().matches(text).count()).sum::<usize>();
     let orders = count("ordering ACME certificate");
     eventually_blocking(secs(60), || {
         let output = support::heliograph(&[&replace[..], &args[2..]].concat());
@@ -148,7 +140,7 @@ fn cluster_obtains_certificate_with_tls_alpn_challenge() {
     });
     eventually_blocking(secs(120), || match count("deactivated the replaced ACME account") {
         1 => Ok(()),
-        _ => Err(Vec::from_iter(nodes.iter().map(TlsNode::log))),
+        _ => Err(Vec::from_iter(nodes.iter().map(|node| node.process.log()))),
     });
     assert_eq!(count("revoked the replaced ACME certificate"), 1);
     assert_eq!(count("ordering ACME certificate"), orders + 1);
@@ -184,7 +176,8 @@ fn node_without_certificate_is_not_ready_or_healthy() {
          [acme]\nnames = [\"{}\"]\ndirectory = \"https://127.0.0.1:{CLOSED_PORT}/dir\"\n",
         tls_cluster::HOST
     );
-    let _node = KillOnDrop(support::spawn_single_node(dir.path(), "shards = 1", &sections));
+    let _node =
+        NodeProcess::start(support::configure_single_node(dir.path(), "shards = 1", &sections));
     let health_client = support::HttpClient::new(&format!("http://{health}"));
     eventually_blocking(secs(120), || match health_client.get("/readyz?exclude=certificate", "") {
         Some((200, _)) => Ok(()),

@@ -18,7 +18,7 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
         assert!((1.0..=2.0).contains(&node.days_left("peer")));
         assert!((1.0..=2.0).contains(&node.days_left("client")));
         assert!(node.days_left("ca") > 3_000.0);
-        assert!(node.log().contains("certificate expires soon"), "{}", node.log());
+        assert!(node.process.log().contains("certificate expires soon"), "{}", node.process.log());
     }
     let url = format!("http://127.0.0.1:{}", nodes[0].admin);
     let token = dir.path().join("token");
@@ -50,8 +50,8 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
 
     // Restart one node, so that it must open new connections while it trusts only the new
     // certificate authorities. The node must rejoin the cluster.
-    nodes[2].kill();
-    nodes[2].restart();
+    nodes[2].process.kill();
+    nodes[2].process.restart();
     nodes[2].wait_until_ready();
 }
 
@@ -88,8 +88,8 @@ fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
 
     // After a restart, the node uses the renewed certificate, although its configuration names the
     // old file.
-    nodes[2].kill();
-    nodes[2].restart();
+    nodes[2].process.kill();
+    nodes[2].process.restart();
     nodes[2].wait_until_ready();
     assert!(nodes[2].days_left("peer") > 390.0);
 

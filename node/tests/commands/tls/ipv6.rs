@@ -38,9 +38,9 @@ fn ipv6_only_cluster_delivers_messages_and_detects_crashes() {
     let device = ["--device", "alice", "--key-file", key.to_str().unwrap()];
     let send = ["send", "--to", "alice", "--unencrypted", "--text", "over IPv6"];
     run(nodes[0].http, &[&send[..], &device].concat());
-    nodes[0].kill();
+    nodes[0].process.kill();
     // Only the TCP connection between the nodes reports a crash in this way.
-    eventually_blocking(secs(60), || match nodes[1].log() {
+    eventually_blocking(secs(60), || match nodes[1].process.log() {
         log if log.contains("peer process exited") => Ok(()),
         log => Err(log),
     });

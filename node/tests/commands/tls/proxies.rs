@@ -263,8 +263,8 @@ fn rolling_restart_behind_documented_proxies_fails_no_request() {
     }
     with_traffic(&proxies, &alice, || {
         for node in &mut nodes {
-            node.stop();
-            node.restart();
+            node.process.stop();
+            node.process.restart();
             node.wait_until_ready();
         }
     });
@@ -296,7 +296,7 @@ fn clients_behind_haproxy_have_separate_registration_limits() {
         (0..40).map(|number| proxy.register_from("127.0.2.1", &format!("b{number}")));
     assert_eq!(statuses.find(|status| status != "200").as_deref(), Some("429"));
     assert_eq!(proxy.register_from("127.0.2.2", "c"), "200");
-    assert!(nodes.iter().all(|node| !node.log().contains("PROXY protocol header")));
+    assert!(nodes.iter().all(|node| !node.process.log().contains("PROXY protocol header")));
 }
 
 /// Starts three nodes that ban [`BANNED`] and accept both kinds of proxy from 127.0.0.1.
