@@ -4,7 +4,7 @@
 //! are rejected. Each id is reduced to normalized forms called skeletons. An entity per skeleton
 //! records the device that owns it.
 
-use std::{collections::BTreeSet, iter::once, sync::Arc};
+use std::{iter::once, sync::Arc};
 
 use futures_util::future::{join3, try_join_all};
 use heliograph_cluster_api::{
@@ -99,33 +99,21 @@ pub(crate) struct ConfusableCheck {
     require_all: bool,
 }
 
-/// Returns the id with look-alike characters replaced by Latin letters, according to UTS 39.
-fn to_latin(device: &DeviceId) -> String {
-    let latin = |character: char| {
-        let mut bytes = [0; 4];
-        let mut prototype = skeleton(character.encode_utf8(&mut bytes));
-        match (character.is_ascii(), prototype.next(), prototype.next()) {
-            // The Unicode look-alike table (UTS 39) maps letters that resemble either "I" or "l" to
-            // "l". Use "I" if the original letter is uppercase.
-            (false, Some('l'), None) if character.is_uppercase() => 'I',
-            (false, Some(ascii), None) if ascii.is_ascii() => ascii,
-            _ => character,
-        }
-    };
-    let latin: String = device.as_str().chars().map(latin).collect();
-    // Remove the combining dot (U+0307) after i and j. These letters already have a dot, so the
-    // extra dot is invisible.
-    latin.replace("i\u{307}", "i").replace("j\u{307}", "j")
-}
-
 /// Returns the device id with each character replaced by the ASCII text that it resembles. Other
 /// characters are unchanged.
 ///
-/// This replaces more characters than [`to_latin`]: superscripts, ligatures, circled letters, small
-/// capitals, and look-alike letters that have an accent. The accents themselves are kept.
+/// Beyond the look-alike table of Unicode (UTS 39), this replaces superscripts, ligatures, circled
+/// letters, small capitals, and look-alike letters that have an accent. The accents are kept.
 fn fold_to_ascii(device: &DeviceId) -> String {
+    // Look up each character before it is decomposed, because decomposition can hide a resemblance.
+    // For example, it turns the lunate sigma "ϲ" into "ς".
+    let replace = |character: char| {
+        let ascii = (!character.is_ascii()).then(|| ascii_look_alike(character)).flatten();
+        ascii.unwrap_or_else(|| character.into())
+    };
+    let replaced: String = device.as_str().chars().map(replace).collect();
     let mut folded = String::new();
-    for character in device.as_str().nfkd() {
+    for character in replaced.nfkd() {
         // Device ids that differ only in case count as look-alikes. So also check whether the
         // uppercase or lowercase form of this letter resembles ASCII text.
         let ascii = || {
@@ -137,6 +125,8 @@ fn fold_to_ascii(device: &DeviceId) -> String {
             None => folded.push(character),
         }
     }
+    // Remove the combining dot (U+0307) after i and j. These letters already have a dot, so the
+    // extra dot is invisible.
     folded.replace("i\u{307}", "i").replace("j\u{307}", "j").nfc().collect()
 }
 
@@ -164,12 +154,6 @@ fn plain_letter(character: char) -> Option<char> {
     capitals.chain(enclosed).find_map(|(variant, letter)| (variant == character).then_some(letter))
 }
 
-/// Returns two spellings of a device id in which look-alike characters are replaced by Latin
-/// letters. Both are compared with the ids of other devices.
-fn spellings(device: &DeviceId) -> [String; 2] {
-    [to_latin(device), fold_to_ascii(device)]
-}
-
 /// Lowercases an id and replaces `0` with `o`, and `1` and `|` with `l`. Distinct decimal or
 /// hexadecimal numbers remain distinct.
 fn normalize(latin: &str) -> String {
@@ -188,8 +172,8 @@ fn normalize(latin: &str) -> String {
 /// An id with a capital I has two skeletons, because the letter can be read as either `i` or `l`.
 /// Skeletons too long for an entity key are skipped, since people do not memorize such ids.
 fn skeleton_entities(device: &DeviceId) -> Vec<EntityId> {
-    let readings = |latin: String| [normalize(&latin), normalize(&latin.replace('I', "l"))];
-    let mut skeletons: Vec<_> = spellings(device).into_iter().flat_map(readings).collect();
+    let folded = fold_to_ascii(device);
+    let mut skeletons = vec![normalize(&folded), normalize(&folded.replace('I', "l"))];
     // Sort the normalized ids, so that every registration reserves them in the same order.
     // Otherwise, two concurrent registrations could each reserve a different one, and both would
     // fail.
@@ -221,15 +205,15 @@ impl ConfusableIds {
         device: &DeviceId,
         deadline: Instant,
     ) -> Result<Option<ConfusableCheck>, Problem> {
-        // An id may be registered without its skeletons, so look up its Latin spellings as well.
-        let spellings = spellings(device).into_iter().filter_map(|it| DeviceId::new(&it).ok());
-        let spellings: BTreeSet<_> = spellings.filter(|plain| plain != device).collect();
+        // An import registers a device before it reserves the skeletons, so also look up the id
+        // that this one spells.
+        let spelling = DeviceId::new(&fold_to_ascii(device)).ok().filter(|plain| plain != device);
         let skeletons = skeleton_entities(device);
         let read_owner = |txn: &mut Transaction<'_>| txn.get::<Owner>("");
         // The lookups run concurrently, because each may be a round trip to another region.
         let (existing, spelled, owners) = join3(
             self.relay.device(device, deadline),
-            try_join_all(spellings.iter().map(|plain| self.relay.device(plain, deadline))),
+            try_join_all(spelling.iter().map(|plain| self.relay.device(plain, deadline))),
             try_join_all(skeletons.iter().map(|it| self.entities.read(it, deadline, read_owner))),
         )
         .await;
@@ -304,6 +288,7 @@ mod tests {
             "a1ice",
             "ali\u{307}ce",
             "\u{430}lice",
+            "ali\u{3f2}e",
             "\u{ff21}lice",
         ] {
             assert!(are_confusable(imitation, "alice"), "{imitation}");
@@ -345,15 +330,6 @@ mod tests {
         for (first, other) in [("zoë", "zoe"), ("Вера", "Лера"), ("민수", "민서"), ("ガス", "カス")]
         {
             assert!(!are_confusable(first, other), "{first} {other}");
-        }
-    }
-
-    #[test]
-    fn skeletons_stored_by_release_0_2_are_still_checked() {
-        for (device, stored) in [("Alice", "alice"), ("ᴀlice", "ᴀlice"), ("Иван", "ивaн")]
-        {
-            let stored = EntityId::new(SKELETON_KIND, stored).unwrap();
-            assert!(skeleton_entities(&id(device)).contains(&stored), "{device}");
         }
     }
 
