@@ -186,23 +186,20 @@ async fn every_http_operation_is_charged_to_its_client() {
 #[tokio::test]
 async fn every_mosa_frame_is_charged_to_its_device() {
     let mut node = Node::start();
-    let as_json: fn(Value) -> Message = |frame| Message::text(frame.to_string());
-    let as_msgpack: fn(Value) -> Message = |frame| rmp_serde::to_vec(&frame).unwrap().into();
-    for (protocol, encode) in [("mosa.v1.json", as_json), ("mosa.v1.msgpack", as_msgpack)] {
-        let types = mosa_frame_types().into_iter().chain(["unknown"]);
-        let control = [Message::Ping("".into()), Message::Pong("".into())];
-        for frame in types.map(|kind| encode(json!({ "type": kind }))).chain(control) {
-            let mut socket = node.websocket("/ws", protocol).await;
-            let login = json!({ "type": "auth", "token": node.new_api_key() });
-            socket.send(encode(login)).await.unwrap();
-            socket.next().await.unwrap().unwrap();
-            let before = node.usage(Class::Authenticated);
-            for _ in 0..BURST {
-                socket.feed(frame.clone()).await.unwrap();
-            }
-            socket.flush().await.unwrap();
-            node.expect_turns(&format!("{frame:?}"), Class::Authenticated, before, BURST).await;
+    let encode = |frame: Value| Message::text(frame.to_string());
+    let types = mosa_frame_types().into_iter().chain(["unknown"]);
+    let control = [Message::Ping("".into()), Message::Pong("".into())];
+    for frame in types.map(|kind| encode(json!({ "type": kind }))).chain(control) {
+        let mut socket = node.websocket("/ws", "mosa.v1.json").await;
+        let login = json!({ "type": "auth", "token": node.new_api_key() });
+        socket.send(encode(login)).await.unwrap();
+        socket.next().await.unwrap().unwrap();
+        let before = node.usage(Class::Authenticated);
+        for _ in 0..BURST {
+            socket.feed(frame.clone()).await.unwrap();
         }
+        socket.flush().await.unwrap();
+        node.expect_turns(&format!("{frame:?}"), Class::Authenticated, before, BURST).await;
     }
 }
 

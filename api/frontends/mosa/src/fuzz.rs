@@ -59,11 +59,6 @@ pub fn request(input: &[u8]) {
     assert_eq!(pairs(&reparsed), pairs(&object));
 }
 
-/// Converts the input from MessagePack to JSON and back.
-pub fn msgpack(input: &[u8]) {
-    crate::socket::fuzz_msgpack(input);
-}
-
 /// Parses a group's commit or messages, checks the limits, and encodes the frame as a client would.
 fn reencode_group_frame(object: &JsonObject<'_>) -> Option<String> {
     let sender = DeviceId::new("alice").expect("the id is valid");
@@ -95,10 +90,5 @@ mod tests {
     #[test]
     fn fuzz_corpus_passes() {
         corpus::run("mosa", request);
-    }
-
-    #[test]
-    fn msgpack_corpus_passes() {
-        corpus::run("msgpack", msgpack);
     }
 }

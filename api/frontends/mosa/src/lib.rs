@@ -65,6 +65,6 @@ mod timeout;
 mod wire;
 
 pub use config::{MosaConfig, MosaConfigError, PushConfig, SocketConfig};
-pub use heliograph_mosa_wire::{JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL};
+pub use heliograph_mosa_wire::JSON_SUBPROTOCOL;
 pub use ice_servers::TurnSecret;
 pub use routes::MosaFrontend;

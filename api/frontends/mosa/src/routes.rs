@@ -14,7 +14,7 @@ use utoipa::{
 use utoipa_axum::routes;
 
 use crate::{
-    JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL, admin,
+    JSON_SUBPROTOCOL, admin,
     auth::{
         challenge, confusables, invitations, recovery_codes, registration, registration_limit,
         takeover_requests,
@@ -26,7 +26,7 @@ use crate::{
     groups, key_package_claims, key_packages, messages, metrics,
     request_checks::Protected,
     services::Services,
-    socket::{accept_json, accept_msgpack, sse},
+    socket::{self, sse},
     status,
 };
 
@@ -92,11 +92,13 @@ impl Frontend for MosaFrontend {
         let mut clients = builder.routes(Port::Client);
         // Invited users enter their whole invitation URL as the gateway address, so every route also
         // exists under that prefix.
-        clients
-            .describe(client_api())
-            .alias("/invited/{invite}")
-            .websocket("/ws", JSON_SUBPROTOCOL, websocket.clone(), sockets, accept_json)
-            .websocket("/ws", MSGPACK_SUBPROTOCOL, websocket.clone(), sockets, accept_msgpack);
+        clients.describe(client_api()).alias("/invited/{invite}").websocket(
+            "/ws",
+            JSON_SUBPROTOCOL,
+            websocket.clone(),
+            sockets,
+            socket::accept,
+        );
         add_auth_routes(&mut clients, &services);
         add_message_routes(&mut clients, &services);
         add_group_routes(&mut clients, &services);

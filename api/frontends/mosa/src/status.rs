@@ -14,7 +14,7 @@ use http::HeaderMap;
 use tokio::time::Instant;
 
 use crate::{
-    JSON_SUBPROTOCOL, MSGPACK_SUBPROTOCOL, codes,
+    JSON_SUBPROTOCOL, codes,
     config::{MosaConfig, SocketConfig},
     files,
     ice_servers::{IceServers, TurnSecret},
@@ -131,7 +131,7 @@ pub(crate) async fn get_status(
     let capabilities = GatewayCapabilities {
         websocket_enabled: true,
         websocket_url: urls.websocket.clone(),
-        websocket_subprotocols: vec![JSON_SUBPROTOCOL.into(), MSGPACK_SUBPROTOCOL.into()],
+        websocket_subprotocols: vec![JSON_SUBPROTOCOL.into()],
         nodes: service.relay.websocket_urls(),
         ice_servers: ice_servers.list(pseudonym.as_deref(), now_ms),
         push_enabled: settings.push,

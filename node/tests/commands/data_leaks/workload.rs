@@ -12,7 +12,7 @@ use heliograph_http_testkit::{Request, raw};
 use heliograph_testkit::{eventually_blocking, secs};
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::{Value, json};
-use tokio_tungstenite::tungstenite::{self, Message, WebSocket, client::IntoClientRequest as _};
+use tokio_tungstenite::tungstenite::{self, Message, WebSocket};
 
 use super::canary::{Canaries, Retention};
 use crate::support::{DevNode, HttpClient};
@@ -350,36 +350,27 @@ fn exercise_invalid_requests(alice: &TestDevice, canaries: &mut Canaries) {
 /// A WebSocket connection that uses a third-party client library.
 struct Socket {
     ws: WebSocket<TcpStream>,
-    is_msgpack: bool,
 }
 
 impl Socket {
-    fn connect(device: &TestDevice, is_msgpack: bool) -> Self {
+    fn connect(device: &TestDevice) -> Self {
         let address = device.client.address();
-        let mut request = format!("ws://{address}/ws").into_client_request().unwrap();
-        if is_msgpack {
-            let protocol = "mosa.v1.msgpack".parse().unwrap();
-            request.headers_mut().insert("sec-websocket-protocol", protocol);
-        }
+        let request = format!("ws://{address}/ws");
         let stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
         let (ws, _) = tungstenite::client(request, stream).unwrap();
-        Self { ws, is_msgpack }
+        Self { ws }
     }
 
-    fn connect_and_auth(device: &TestDevice, is_msgpack: bool) -> Self {
-        let mut socket = Self::connect(device, is_msgpack);
+    fn connect_and_auth(device: &TestDevice) -> Self {
+        let mut socket = Self::connect(device);
         socket.send(&json!({"type": "auth", "token": device.key, "ack": "explicit"}));
         socket.read_until("auth_success");
         socket
     }
 
     fn send(&mut self, frame: &Value) {
-        let frame = match self.is_msgpack {
-            true => Message::binary(rmp_serde::to_vec_named(frame).unwrap()),
-            false => Message::text(frame.to_string()),
-        };
-        self.ws.send(frame).unwrap();
+        self.ws.send(Message::text(frame.to_string())).unwrap();
     }
 
     /// Reads frames until one contains `expected`.
@@ -403,46 +394,47 @@ fn exercise_websockets(
     let token = delegation["token"].as_str().unwrap();
     canaries.insert("carol's delegation token", Retention::Never, token);
     let mut canary = |name, retention| canaries.add(name, retention);
-    let (mut text, mut msgpack) =
-        (Socket::connect_and_auth(alice, false), Socket::connect_and_auth(bob, true));
+    let (mut caller, mut callee) = (Socket::connect_and_auth(alice), Socket::connect_and_auth(bob));
     let id = canary("id of a frame", Retention::Message);
     let mut frame = message_body(&bob.id, &id, &canary("content of a frame", Retention::Message));
     frame["type"] = "message".into();
     frame["note"] = canary("field of a frame", Retention::Message).into();
-    text.send(&frame);
-    text.read_until("accepted");
-    msgpack.read_until(frame["note"].as_str().unwrap());
-    let id = canary("id of a MessagePack frame", Retention::Message);
-    let mut frame =
-        message_body(&alice.id, &id, &canary("content of a MessagePack frame", Retention::Message));
+    caller.send(&frame);
+    caller.read_until("accepted");
+    callee.read_until(frame["note"].as_str().unwrap());
+    let id = canary("id of a reply", Retention::Message);
+    let mut frame = message_body(&alice.id, &id, &canary("content of a reply", Retention::Message));
     frame["type"] = "message".into();
-    msgpack.send(&frame);
-    msgpack.read_until("accepted");
-    text.read_until(frame["content"].as_str().unwrap());
+    callee.send(&frame);
+    callee.read_until("accepted");
+    caller.read_until(frame["content"].as_str().unwrap());
 
     for kind in ["audio_stream", "video_signal"] {
         let data = canary(kind, Retention::Never);
-        text.send(&json!({"type": kind, "recipient_id": bob.id, "data": data}));
-        msgpack.read_until(&data);
+        caller.send(&json!({"type": kind, "recipient_id": bob.id, "data": data}));
+        callee.read_until(&data);
     }
     let unregistered_id = canary("unregistered call recipient", Retention::Never);
-    text.send(&json!({"type": "video_signal", "recipient_id": unregistered_id, "data": "x"}));
+    caller.send(&json!({"type": "video_signal", "recipient_id": unregistered_id, "data": "x"}));
 
-    text.send(&json!({"type": "attach", "token": token}));
-    text.read_until("attached");
+    caller.send(&json!({"type": "attach", "token": token}));
+    caller.read_until("attached");
     let foreign = canary("id that is not attached", Retention::Never);
-    text.send(
+    caller.send(
         &json!({"type": "message", "recipient_id": bob.id, "sender_id": foreign, "content": ""}),
     );
-    text.read_until("not_attached");
-    text.send(&json!({"type": canary("type of a frame", Retention::Never)}));
-    text.read_until("unknown_type");
-    text.send(
+    caller.read_until("not_attached");
+    caller.send(&json!({"type": canary("type of a frame", Retention::Never)}));
+    caller.read_until("unknown_type");
+    caller.send(
         &json!({"type": "ack", "message_ids": [canary("id to acknowledge", Retention::Never)]}),
     );
-    text.ws.send(Message::text(format!("{{{}", canary("broken frame", Retention::Never)))).unwrap();
-    while text.ws.read().is_ok() {}
-    let mut unauthenticated = Socket::connect(bob, false);
+    caller
+        .ws
+        .send(Message::text(format!("{{{}", canary("broken frame", Retention::Never))))
+        .unwrap();
+    while caller.ws.read().is_ok() {}
+    let mut unauthenticated = Socket::connect(bob);
     unauthenticated.send(
         &json!({"type": "auth", "token": canary("invalid WebSocket token", Retention::Never)}),
     );

@@ -20,7 +20,6 @@ use tokio::time::Instant;
 use super::{
     connection::ConnectionActor,
     frames::{self, AuthMethod},
-    msgpack::{msgpack_to_json, send_frame},
 };
 use crate::{
     codes,
@@ -60,29 +59,18 @@ pub(super) struct DeviceProtocol {
     /// Public URLs to advertise to this client.
     urls: Arc<PublicUrls>,
     state: ConnectionState,
-    is_msgpack: bool,
 }
 
 impl DeviceProtocol {
-    pub(super) fn new(
-        service: &Arc<SocketService>,
-        upgrade: UpgradeRequest<'_>,
-        is_msgpack: bool,
-    ) -> Self {
+    pub(super) fn new(service: &Arc<SocketService>, upgrade: UpgradeRequest<'_>) -> Self {
         let deadline = Instant::now() + service.config.auth_timeout;
         let urls = service.public_urls.get(&upgrade.origin);
         let (service, budget) = (Arc::clone(service), upgrade.budget);
-        Self {
-            service,
-            budget,
-            urls,
-            state: ConnectionState::AwaitingAuth { deadline },
-            is_msgpack,
-        }
+        Self { service, budget, urls, state: ConnectionState::AwaitingAuth { deadline } }
     }
 
     fn reject(&mut self, problem: &Problem, code: CloseCode, out: &mut SendBuffer) {
-        send_frame(out, self.is_msgpack, &frames::auth_error(problem));
+        out.push_text(&frames::auth_error(problem));
         out.close(code);
         self.state = ConnectionState::Rejected;
     }
@@ -152,17 +140,10 @@ impl DeviceProtocol {
             server_time: self.service.env.clock.wall_ms() / 1000,
             resumed: identity.1 == AuthMethod::Ticket,
         };
-        send_frame(out, self.is_msgpack, &frame.to_json());
+        out.push_text(&frame.to_json());
         let service = Arc::clone(&self.service);
         let AuthOptions { ack_mode, received } = options;
-        let connection = ConnectionActor::new(
-            service,
-            &self.budget,
-            identity,
-            *ack_mode,
-            received,
-            self.is_msgpack,
-        );
+        let connection = ConnectionActor::new(service, &self.budget, identity, *ack_mode, received);
         self.state = ConnectionState::Authenticated(Box::new(connection));
     }
 
@@ -189,9 +170,8 @@ impl DeviceProtocol {
     }
 }
 
-impl DeviceProtocol {
-    /// Handles a client frame in JSON form. MessagePack frames are converted before this call.
-    fn on_frame(&mut self, text: &str, out: &mut SendBuffer, cx: &mut Context<'_>) -> Flow {
+impl Protocol for DeviceProtocol {
+    fn on_text(&mut self, text: &str, out: &mut SendBuffer, cx: &mut Context<'_>) -> Flow {
         let Ok(object) = JsonObject::parse(text.as_bytes()) else {
             out.close(CloseCode::InvalidPayload);
             return Flow::Pause;
@@ -206,26 +186,6 @@ impl DeviceProtocol {
             }
             ConnectionState::Authenticating(_) | ConnectionState::Rejected => Flow::Pause,
         }
-    }
-}
-
-impl Protocol for DeviceProtocol {
-    fn on_text(&mut self, text: &str, out: &mut SendBuffer, cx: &mut Context<'_>) -> Flow {
-        if self.is_msgpack {
-            out.close(CloseCode::Unsupported);
-            return Flow::Pause;
-        }
-        self.on_frame(text, out, cx)
-    }
-
-    fn on_binary(&mut self, bytes: &[u8], out: &mut SendBuffer, cx: &mut Context<'_>) -> Flow {
-        let text = self.is_msgpack.then(|| msgpack_to_json(bytes));
-        match text {
-            Some(Some(text)) => return self.on_frame(&text, out, cx),
-            Some(None) => out.close(CloseCode::InvalidPayload),
-            None => out.close(CloseCode::Unsupported),
-        }
-        Flow::Pause
     }
 
     fn is_ready_for_input(&self) -> bool {

@@ -4,7 +4,6 @@ mod attached;
 mod connection;
 mod frames;
 mod handshake;
-mod msgpack;
 mod pipelining;
 mod send_queue;
 mod shared;
@@ -17,24 +16,12 @@ use heliograph_server::{Problem, UpgradeRequest};
 use heliograph_websocket::Protocol;
 
 use self::handshake::DeviceProtocol;
-#[cfg(any(test, fuzzing))]
-pub(crate) use self::msgpack::fuzz as fuzz_msgpack;
 pub(crate) use self::{shared::SocketService, sse::SseService};
 
-/// Accepts a WebSocket connection that uses JSON frames. The client authenticates in its first
-/// frame.
-pub(crate) fn accept_json(
+/// Accepts a WebSocket connection. The client authenticates in its first frame.
+pub(crate) fn accept(
     service: &Arc<SocketService>,
     upgrade: UpgradeRequest<'_>,
 ) -> Result<Box<dyn Protocol>, Problem> {
-    Ok(Box::new(DeviceProtocol::new(service, upgrade, false)))
-}
-
-/// Accepts a WebSocket connection that uses MessagePack frames. The client authenticates in its
-/// first frame.
-pub(crate) fn accept_msgpack(
-    service: &Arc<SocketService>,
-    upgrade: UpgradeRequest<'_>,
-) -> Result<Box<dyn Protocol>, Problem> {
-    Ok(Box::new(DeviceProtocol::new(service, upgrade, true)))
+    Ok(Box::new(DeviceProtocol::new(service, upgrade)))
 }

@@ -21,7 +21,6 @@ mod isolation;
 mod key_packages;
 mod limits;
 mod loose_types;
-mod msgpack;
 mod openapi;
 mod pong;
 mod push;

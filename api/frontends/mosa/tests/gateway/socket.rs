@@ -522,7 +522,6 @@ async fn first_supported_subprotocol_is_selected() {
     for (offered, chosen) in [
         (Some("mosa.v1.json"), Some("mosa.v1.json")),
         (Some("mosa.v9.json, mosa.v1.json"), Some("mosa.v1.json")),
-        (Some("mosa.v1.msgpack, mosa.v1.json"), Some("mosa.v1.msgpack")),
         (None, None),
     ] {
         let mut request = format!("ws://{}/ws", server.address).into_client_request().unwrap();

@@ -21,5 +21,3 @@ pub mod status;
 
 /// WebSocket subprotocol for JSON frames. This is the default if the client requests none.
 pub const JSON_SUBPROTOCOL: &str = "mosa.v1.json";
-/// WebSocket subprotocol for frames encoded as MessagePack instead of JSON.
-pub const MSGPACK_SUBPROTOCOL: &str = "mosa.v1.msgpack";

@@ -19,7 +19,6 @@ use crate::{
     socket::{
         attached::{AttachedDevices, Attachment},
         frames,
-        msgpack::send_frame,
         send_queue::AttachedDevice,
     },
     wire::{fields::JsonObject, message::parse_received},
@@ -111,7 +110,7 @@ impl ConnectionActor {
         // proves only that a message reached the client that opened the connection, not the device
         // that it is for.
         self.ack_mode = AckPolicy::Explicit;
-        send_frame(out, self.is_msgpack, &ControlFrame::Attached { device_id: device }.to_json());
+        out.push_text(&ControlFrame::Attached { device_id: device }.to_json());
         Ok(())
     }
 
@@ -126,7 +125,7 @@ impl ConnectionActor {
         {
             devices.detach(&device);
         }
-        send_frame(out, self.is_msgpack, &frames::detached(&device, None));
+        out.push_text(&frames::detached(&device, None));
         Ok(())
     }
 
@@ -185,7 +184,7 @@ impl ConnectionActor {
             _ => codes::OVERLOADED.into(),
         };
         let frame = frames::detached(attached.device().as_str(), Some(&problem));
-        send_frame(out, self.is_msgpack, &frame);
+        out.push_text(&frame);
     }
 
     /// Returns `true` if the device has not left this connection since it joined as `attached`.
@@ -207,7 +206,7 @@ impl ConnectionActor {
             self.force_detach(attached, CloseReason::SlowReader, out);
             return;
         }
-        write_message_frame(out, self.is_msgpack, message, attached.device(), urls);
+        write_message_frame(out, message, attached.device(), urls);
     }
 }
 

@@ -36,7 +36,6 @@ use self::notice_limit::{NoticeLimiter, Pair};
 use super::{
     attached::{AttachedDevices, Attachment},
     frames::{self, AuthMethod, ErrorContext},
-    msgpack::send_frame,
     pipelining::next_window,
     send_queue::{AttachedDevice, ConnectionMessage, SendQueue},
     signals,
@@ -196,7 +195,6 @@ pub(super) struct ConnectionActor {
     /// outgoing bytes.
     link_buckets: [BandwidthBucket; 2],
     drain_phase: DrainPhase,
-    is_msgpack: bool,
     _connected_gauge: GaugeGuard,
 }
 
@@ -209,7 +207,6 @@ impl ConnectionActor {
         (principal, auth_method): (Principal, AuthMethod),
         ack_mode: AckPolicy,
         received: &[(Priority, u64)],
-        is_msgpack: bool,
     ) -> Self {
         let send_queue = Arc::new(SendQueue::new(budget.reservation()));
         let reservation = budget.reservation();
@@ -251,7 +248,6 @@ impl ConnectionActor {
             key_check,
             link_buckets: [BandwidthBucket::default(); 2],
             drain_phase: DrainPhase::NotDraining,
-            is_msgpack,
             _connected_gauge: GaugeGuard::new(CONNECTED_DEVICES),
         }
     }
@@ -314,7 +310,7 @@ impl ConnectionActor {
         if let Some(hint) = self.service.relay.resume_hint(&self.principal) {
             let (ticket, expires_in) = (hint.ticket.expose().to_owned(), hint.expires_in.as_secs());
             let frame = ControlFrame::Resume(Resume { url: hint.url, ticket, expires_in });
-            send_frame(out, self.is_msgpack, &frame.to_json());
+            out.push_text(&frame.to_json());
         }
         out.close(CloseCode::Restart);
     }
@@ -344,11 +340,7 @@ impl ConnectionActor {
         {
             if attached_devices.defer(text).is_err() {
                 let context = ErrorContext::default();
-                send_frame(
-                    out,
-                    self.is_msgpack,
-                    &frames::error(&codes::OVERLOADED.into(), context),
-                );
+                out.push_text(&frames::error(&codes::OVERLOADED.into(), context));
             }
             return Flow::Pause;
         }
@@ -381,7 +373,7 @@ impl ConnectionActor {
                 request_id: request_id.as_deref(),
                 device: device_id.as_deref(),
             };
-            send_frame(out, self.is_msgpack, &frames::error(&problem, context));
+            out.push_text(&frames::error(&problem, context));
         }
         if self.is_ready_for_input() { Flow::Continue } else { Flow::Pause }
     }
@@ -551,15 +543,15 @@ impl ConnectionActor {
             Completion::Sent(message_id, device_id, Ok(accepted)) => {
                 let receipt = send_receipt(accepted.accepted_ms, accepted.duplicate);
                 let frame = ControlFrame::Accepted { message_id, receipt, device_id };
-                send_frame(out, self.is_msgpack, &frame.to_json());
+                out.push_text(&frame.to_json());
             }
             Completion::Sent(id, sender, Err(error)) => {
                 let device = sender.as_ref().map(DeviceId::as_str);
                 let context =
                     ErrorContext { message_id: Some(id.as_str()), request_id: None, device };
-                send_frame(out, self.is_msgpack, &frames::error(&error.into(), context));
+                out.push_text(&frames::error(&error.into(), context));
             }
-            Completion::Group(frame) => send_frame(out, self.is_msgpack, &frame),
+            Completion::Group(frame) => out.push_text(&frame),
             Completion::Attach(result, device_id, received) => {
                 self.attached_devices_mut().pending_attaches -= 1;
                 let device = result.as_ref().ok().map(|(principal, _)| principal.device.clone());
@@ -569,7 +561,7 @@ impl ConnectionActor {
                 if let Err(problem) = attached {
                     let device = device_id.as_ref().or(device.as_ref()).map(DeviceId::as_str);
                     let context = ErrorContext { device, ..ErrorContext::default() };
-                    send_frame(out, self.is_msgpack, &frames::error(&problem, context));
+                    out.push_text(&frames::error(&problem, context));
                 }
             }
             Completion::Ephemeral(
@@ -594,7 +586,7 @@ impl ConnectionActor {
     fn notify_unavailable(&mut self, pair: Pair, out: &mut SendBuffer) {
         if self.should_notify_unavailable(&pair) {
             let frame = ControlFrame::Unavailable { recipient_id: pair.1, device_id: pair.0 };
-            send_frame(out, self.is_msgpack, &frame.to_json());
+            out.push_text(&frame.to_json());
         }
     }
 
@@ -676,10 +668,10 @@ impl ConnectionActor {
             ConnectionMessage::Skipped(priority, [from, to], reason) => {
                 let device = attached.map(|attached| attached.device());
                 let frame = frames::skipped(priority, from, to, reason, device);
-                send_frame(out, self.is_msgpack, &frame);
+                out.push_text(&frame);
             }
             ConnectionMessage::Ephemeral(frame) => {
-                send_frame(out, self.is_msgpack, &frame);
+                out.push_text(&frame);
                 // As with messages, a Pong confirms an offer only for a client that sends no
                 // acknowledgements. Other clients confirm an offer by replying to the caller.
                 if self.ack_mode == AckPolicy::Pong && signals::is_offer(&frame) {
@@ -690,7 +682,7 @@ impl ConnectionActor {
     }
 
     fn deliver(&mut self, message: &Message, urls: &PublicUrls, out: &mut SendBuffer) {
-        write_message_frame(out, self.is_msgpack, message, &self.principal.device, urls);
+        write_message_frame(out, message, &self.principal.device, urls);
         let position = message.position();
         self.unwritten.push(position);
         if self.ack_mode == AckPolicy::Pong {
@@ -833,14 +825,13 @@ impl ConnectionActor {
 /// Serializes a message for its recipient and appends the frame to the send buffer.
 fn write_message_frame(
     out: &mut SendBuffer,
-    is_msgpack: bool,
     message: &Message,
     recipient: &DeviceId,
     urls: &PublicUrls,
 ) {
     let mut frame = websocket::take_write_buffer();
     write_message(&mut frame, message, recipient, urls);
-    send_frame(out, is_msgpack, &frame);
+    out.push_text(&frame);
     websocket::return_write_buffer(frame);
 }
 

@@ -1,4 +1,0 @@
-//! Fuzz target for `heliograph_mosa::fuzz::msgpack`.
-#![no_main]
-
-libfuzzer_sys::fuzz_target!(|input: &[u8]| heliograph_mosa::fuzz::msgpack(input));
