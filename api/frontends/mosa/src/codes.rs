@@ -83,8 +83,8 @@ heliograph_server::codes! {
     /// The frame's sender is a device that is not attached to the connection.
     NOT_ATTACHED = 403 "not_attached", "The device is not attached to this connection",
         "To send as another device, first attach that device: send \
-         {\"type\":\"attach\",\"token\":API_KEY} with its API key. To send as the device that \
-         opened the connection, omit `sender_id`.";
+         {\"type\":\"attach\",\"token\":TOKEN} with its delegation token. To send as the device \
+         that opened the connection, omit `sender_id`.";
     /// The connection already has the maximum number of attached devices.
     ATTACHED_MAX = 409 "too_many_attached_devices", "Too many devices are attached to this connection", "Open another connection to attach more devices.";
     /// The frame's `type` field is missing or unknown.
