@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     scripted_gateway::{ScriptedGateway, radio_key},
-    support::{MeshTestNode, TestSender, TestUser, fake_cluster, free_addr},
+    support::{MeshTestNode, TestSender, TestUser, fake_cluster, free_addr, skip_time},
 };
 
 const GATEWAYS: [NodeNum; 2] = [NodeNum(0xa1b2_c3d4), NodeNum(0xa1b2_c3d5)];
@@ -96,9 +96,7 @@ async fn get_radio(user: &TestUser) -> Value {
 
 /// Returns all that the lists and the lookup show. Waits for the cached pages to expire first.
 async fn read_directory(user: &TestUser) -> Vec<Value> {
-    tokio::time::pause();
-    tokio::time::advance(std::time::Duration::from_secs(2)).await;
-    tokio::time::resume();
+    skip_time(std::time::Duration::from_secs(2));
     let mut responses = vec![get_radio(user).await];
     for path in ["nodes", "nodes?name=sec", "nodes?name=bob", "weather"] {
         responses.push(get(user, path).await);

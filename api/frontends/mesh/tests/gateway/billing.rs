@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 use crate::{
     restore::{new_entities, restored},
     support::{
-        MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster, free_addr,
+        MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster, free_addr, skip_time,
         spawn_http_server,
     },
 };
@@ -242,9 +242,7 @@ async fn reconciler_grants_plan_despite_another_failing_order() {
     // other order must still be processed.
     server.store.lock().unwrap().garbled_order = ids.into_iter().min();
     assert_eq!(current_plan(&user).await.0, "free");
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(60)).await;
-    tokio::time::resume();
+    skip_time(Duration::from_secs(60));
     eventually("the reconciler grants the plan", TEST_TIMEOUT / 2, async || {
         current_plan(&user).await == ("wanderer".into(), 1)
     })
@@ -275,19 +273,8 @@ async fn reconciler_reaches_order_behind_10_000_open_orders() {
     let (server, _node, user) = setup_on(&cluster).await;
     assert_eq!(buy(&user, 1).await.0, 201);
     server.update_invoice(0, &json!({ "status": "Settled" }));
-    // Two rounds of polling are needed. Allow more, because a clock jump can time out a request.
-    for _ in 0..10 {
-        tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(60)).await;
-        tokio::time::resume();
-        for _ in 0..20 {
-            if current_plan(&user).await.0 == "wanderer" {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-    }
-    panic!("the paid order was never polled");
+    wait_for_months(&user, 1).await;
+    assert_eq!(current_plan(&user).await.0, "wanderer");
 }
 
 #[tokio::test]
@@ -419,9 +406,7 @@ async fn queue_metrics_update_while_billing_server_is_down() {
     assert_eq!(alice.user.request("POST", "messages", request).await.0, 202);
     assert_eq!(buy(&alice.user, 1).await.0, 201);
     server.store.lock().unwrap().is_down = true;
-    tokio::time::pause();
-    tokio::time::advance(Duration::from_secs(60)).await;
-    tokio::time::resume();
+    skip_time(Duration::from_secs(60));
     eventually("the gauge of queued messages is updated", TEST_TIMEOUT, async || {
         recorder.handle().render().contains("heliograph_mesh_queued_messages 1")
     })
@@ -491,11 +476,10 @@ async fn buy_and_pay(server: &FakeBtcPay, (node, user): (&MeshTestNode, &TestUse
 
 /// Lets the periodic task run until the user's plan has `months` left.
 async fn wait_for_months(user: &TestUser, months: u64) {
-    // A clock jump can time out a request of the task, so allow several rounds.
-    for _ in 0..10 {
-        tokio::time::pause();
-        tokio::time::advance(Duration::from_secs(60)).await;
-        tokio::time::resume();
+    // A clock jump can time out a request of the task, and a round with 10,000 orders takes many
+    // seconds on a busy machine. So allow far more rounds than the 2 that any test needs.
+    for _ in 0..60 {
+        skip_time(Duration::from_secs(60));
         for _ in 0..20 {
             tokio::time::sleep(Duration::from_millis(100)).await;
             if current_plan(user).await.1 == months {

@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     messaging::{assert_round_trip, next_text},
-    support::{MeshTestNode, TEST_TIMEOUT, TestSender, fake_cluster},
+    support::{MeshTestNode, TEST_TIMEOUT, TestSender, fake_cluster, fast_forward},
 };
 
 /// A simulated radio with a bridge attached to it.
@@ -97,7 +97,7 @@ async fn new_bridge_lists_known_radios_only_after_they_show_consent() {
             RadioSimEvent::PeerDiscovered { radio: 0, from, .. } if from == public
         ) {}
     };
-    timeout(TEST_TIMEOUT, has_met).await.unwrap();
+    fast_forward(has_met).await.unwrap();
     // The restart discards the announcements that the gateway has buffered for the bridge.
     radio.apply(0, RadioAction::Restart).await;
     radio.apply(1, RadioAction::SetOkToMqtt(false)).await;
@@ -147,7 +147,7 @@ async fn radio_ignoring_mqtt_is_reached_by_plaintext() {
             }
         }
     };
-    assert_eq!(timeout(TEST_TIMEOUT, reply_text).await.unwrap(), "hello yourself");
+    assert_eq!(fast_forward(reply_text).await.unwrap(), "hello yourself");
 
     // A radio that uses plaintext can block web users too. It sends STOP to the gateway radio.
     bridged.radio.send_text(1, gateway, "STOP").await;

@@ -12,10 +12,9 @@ use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
-    time::timeout,
 };
 
-use crate::support::{MeshTestNode, TEST_TIMEOUT, TestSender, fake_cluster, free_addr};
+use crate::support::{MeshTestNode, TestSender, fake_cluster, fast_forward, free_addr};
 
 const GATEWAY: NodeNum = NodeNum(0xa1b2_c3d4);
 const RADIO: NodeNum = NodeNum(0x55b5_52b4);
@@ -81,7 +80,7 @@ impl ScriptedGateway {
                 self.buffer.drain(..packet.encode_len().unwrap());
                 break packet;
             }
-            let read = timeout(TEST_TIMEOUT, self.socket.read_buf(&mut self.buffer)).await;
+            let read = fast_forward(self.socket.read_buf(&mut self.buffer)).await;
             assert!(read.expect("the relay should send a packet").unwrap() > 0);
         };
         if let MqttPacket::Publish(publish) = &packet {

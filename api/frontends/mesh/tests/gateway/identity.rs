@@ -6,11 +6,10 @@ use heliograph_mesh_sim::{RadioAction, RadioSimConfig, RadioSimEvent, RadioSimHa
 use heliograph_mesh_wire::{Data, NodeNum, SecretKey, SharedContact, User};
 use heliograph_testkit::eventually;
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
 use crate::{
     messaging::next_text,
-    support::{MeshTestNode, TEST_TIMEOUT, TestSender, fake_cluster, free_addr},
+    support::{MeshTestNode, TEST_TIMEOUT, TestSender, fake_cluster, fast_forward, free_addr},
 };
 
 /// Index of the radio that the tests talk to. Radio 0 is its gateway.
@@ -96,7 +95,7 @@ impl Site {
 
     async fn wait_for_event(&mut self, is_expected: impl Fn(&RadioSimEvent) -> bool) {
         let wait = async { while !is_expected(&self.radios.next_event().await.unwrap()) {} };
-        timeout(TEST_TIMEOUT, wait).await.expect("the radio should report the event");
+        fast_forward(wait).await.expect("the radio should report the event");
     }
 
     /// Sends a text from the radio, waits for its acknowledgment and returns the stored message.

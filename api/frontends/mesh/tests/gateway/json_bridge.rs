@@ -20,7 +20,8 @@ use tokio::{
 };
 
 use crate::support::{
-    MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster, free_addr, spawn_http_server,
+    MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster, fast_forward, free_addr,
+    spawn_http_server,
 };
 
 const GATEWAY: NodeNum = NodeNum(0xa1b2_c3d4);
@@ -92,7 +93,7 @@ impl JsonBridge {
                 );
             }
         };
-        timeout(TEST_TIMEOUT, read).await.expect("the relay should send an MQTT packet")
+        fast_forward(read).await.expect("the relay should send an MQTT packet")
     }
 }
 

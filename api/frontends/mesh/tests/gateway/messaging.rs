@@ -4,9 +4,8 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_mesh_sim::{RadioSimEvent, RadioSimHandle, Seed};
 use heliograph_mesh_wire::{NodeNum, SecretKey};
 use serde_json::{Value, json};
-use tokio::time::timeout;
 
-use crate::support::{MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster};
+use crate::support::{MeshTestNode, TestSender, TestUser, fake_cluster, fast_forward};
 
 /// Returns the next text that the radio receives, with its sender. If the radio first receives the
 /// name of the relay's own mesh node, stores that node's number in `service_node`.
@@ -25,7 +24,7 @@ pub(crate) async fn next_text(
             }
         }
     };
-    timeout(TEST_TIMEOUT, read).await.expect("the radio should receive a text")
+    fast_forward(read).await.expect("the radio should receive a text")
 }
 
 #[tokio::test]

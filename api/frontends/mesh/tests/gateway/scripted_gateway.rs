@@ -12,7 +12,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::support::{MeshTestNode, TEST_TIMEOUT};
+use crate::support::{MeshTestNode, TEST_TIMEOUT, fast_forward};
 
 /// A gateway's MQTT connection.
 pub struct ScriptedGateway {
@@ -143,7 +143,7 @@ impl ScriptedGateway {
             if let Ok(Some(packet)) = Packet::decode(&self.input) {
                 break packet;
             }
-            let read = timeout(TEST_TIMEOUT, self.socket.read_buf(&mut self.input)).await;
+            let read = fast_forward(self.socket.read_buf(&mut self.input)).await;
             assert!(read.expect("the node should send a packet").unwrap() > 0, "disconnected");
         };
         self.input.drain(..packet.encode_len().unwrap());

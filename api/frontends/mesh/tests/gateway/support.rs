@@ -1,10 +1,11 @@
 //! Shared test helpers: an in-memory cluster, its nodes, and web users.
 #![allow(unreachable_pub, reason = "a test binary exports nothing")]
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use ed25519_dalek::{Signer as _, SigningKey};
+use futures_util::FutureExt as _;
 use heliograph_cluster_api::{ClusterServices, entities::HandlerRegistry};
 use heliograph_http_testkit::{NoAdminAuth, Request, TestServer};
 use heliograph_mesh::{MeshConfig, MeshFrontend};
@@ -20,10 +21,34 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{error::Elapsed, timeout};
 
 /// Timeout for each test step. The value is high because simulated packets take seconds of airtime.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Moves the clock of the test's runtime forward. The wall clock does not change.
+pub fn skip_time(duration: Duration) {
+    tokio::time::pause();
+    // The first poll moves the clock. Waiting would let other tasks run while the clock is paused.
+    let _ = tokio::time::advance(duration).now_or_never();
+    tokio::time::resume();
+}
+
+/// Waits for radio traffic with a clock that runs up to 10 times as fast, because the relay and the
+/// simulated radios need seconds for each packet. Fails after [`TEST_TIMEOUT`] of real time.
+///
+/// The clock moves in small steps, so that a response over loopback arrives before its deadline.
+pub async fn fast_forward<T>(future: impl Future<Output = T>) -> Result<T, Elapsed> {
+    const STEP: Duration = Duration::from_millis(5);
+    let mut future = pin!(future);
+    for _ in 0..TEST_TIMEOUT.as_millis() / STEP.as_millis() {
+        if let Ok(output) = timeout(STEP, &mut future).await {
+            return Ok(output);
+        }
+        skip_time(9 * STEP);
+    }
+    timeout(STEP, future).await
+}
 
 pub fn fake_cluster() -> ClusterServices {
     fake_cluster_with(Arc::default())
@@ -192,10 +217,11 @@ impl TestUser {
 
     /// Waits until the message `id` reaches `state`.
     pub async fn wait_for_state(&self, id: &str, state: &str) {
-        eventually(&format!("the message is {state}"), TEST_TIMEOUT, async || {
+        let condition = format!("the message is {state}");
+        let wait = eventually(&condition, 10 * TEST_TIMEOUT, async || {
             self.request("GET", &format!("messages/{id}"), Value::Null).await.1["state"] == state
-        })
-        .await;
+        });
+        fast_forward(wait).await.expect(&condition);
     }
 
     /// Opens a stream of the server-sent events whose ids are greater than `after`.

@@ -7,11 +7,10 @@ use heliograph_mesh_sim::{ConnectRejection, RadioSimConfig, RadioSimEvent, Radio
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
-    time::timeout,
 };
 use tokio_tungstenite::tungstenite::{Message, client::IntoClientRequest as _};
 
-use crate::support::{MeshTestNode, TEST_TIMEOUT, TestUser, fake_cluster};
+use crate::support::{MeshTestNode, TestUser, fake_cluster, fast_forward};
 
 /// Starts a proxy that forwards a radio's MQTT bytes over WebSocket, like a phone. Returns the
 /// proxy's URL.
@@ -51,7 +50,7 @@ async fn forward(mut radio: TcpStream, to: SocketAddr) {
 }
 
 async fn next_event(radio: &mut RadioSimHandle) -> RadioSimEvent {
-    timeout(TEST_TIMEOUT, radio.next_event())
+    fast_forward(radio.next_event())
         .await
         .expect("the radio should report an event")
         .expect("the simulated radio should be running")
