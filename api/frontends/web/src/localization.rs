@@ -1,6 +1,6 @@
 //! Renders the web app in each language at startup. Translations are in `files/locales`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::LazyLock};
 
 use askama::Template;
 use serde_json::json;
@@ -149,7 +149,11 @@ fn parse_translations(file: &str) -> BTreeMap<String, String> {
 
 /// Returns the code and the native name of each language.
 fn languages() -> [(&'static str, String); TRANSLATIONS.len()] {
-    TRANSLATIONS.map(|(code, file)| (code, parse_translations(file)["language"].clone()))
+    // Every page of every language lists all languages, so parse the files only once for that.
+    static LANGUAGES: LazyLock<[(&str, String); TRANSLATIONS.len()]> = LazyLock::new(|| {
+        TRANSLATIONS.map(|(code, file)| (code, parse_translations(file)["language"].clone()))
+    });
+    LANGUAGES.clone()
 }
 
 #[cfg(test)]
