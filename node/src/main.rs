@@ -85,7 +85,6 @@ fn run(command: Command) -> Result<(), ExitError> {
         Command::Backup(args) => cli::backup::run(&args),
         Command::Restore(args) => cli::backup::restore::run(&args),
         Command::Cluster(args) => cli::cluster::run(&args),
-        Command::Top(args) => cli::cluster::top::run(&args.admin),
         Command::Devices(args) => cli::devices::run(&args),
         #[cfg(feature = "mesh")]
         Command::Radio(args) => cli::radio::run(&args),

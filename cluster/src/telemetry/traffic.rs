@@ -23,7 +23,7 @@ use crate::{machine::MessageCounts, telemetry::metrics};
 /// Interval at which [`TrafficCounters::sample`] must be called.
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The period that a [`TrafficReport`] covers. It is longer than the interval at which the console
-/// and `heliograph top` poll, so they miss no event.
+/// polls, so the console misses no event.
 const WINDOW_SECONDS: u32 = 5;
 /// Latency buckets per power of two. With 8, a percentile is at most 12.5% too high.
 const SUB_BUCKETS: u64 = 8;

@@ -17,7 +17,7 @@ groups:
         annotations:
           summary: The cluster fails to accept more than 5% of messages
           runbook: docs/runbooks/HeliographMessagesRejected.md
-          action: Run `heliograph top`. Any other firing alert is the likely cause.
+          action: Run `heliograph cluster status`. Any other firing alert is the likely cause.
       - alert: HeliographSendLatencyHigh
         expr: >-
           histogram_quantile(0.99, sum by (namespace, job, le)
@@ -28,7 +28,7 @@ groups:
         annotations:
           summary: More than 1% of messages take longer than 1 second to be accepted
           runbook: docs/runbooks/HeliographSendLatencyHigh.md
-          action: Run `heliograph top` and look for a slow node or a lagging shard.
+          action: Open the admin console and look for a slow node or a lagging shard.
       - alert: HeliographBacklogGrowing
         expr: >-
           sum by (namespace, job) (rate(heliograph_cluster_messages_acknowledged_total[15m]))
@@ -39,7 +39,7 @@ groups:
         annotations:
           summary: Recipients acknowledge less than 10% of the messages that arrive
           runbook: docs/runbooks/HeliographBacklogGrowing.md
-          action: Run `heliograph top` and check whether clients are connected and receive messages.
+          action: Open the admin console and check whether clients are connected and receive messages.
       - alert: HeliographMessagesExpiring
         expr: >-
           sum by (namespace, job) (rate(heliograph_cluster_messages_expired_total[1h]))
@@ -59,7 +59,7 @@ groups:
         annotations:
           summary: A shard forgets message ids sooner than clients stop retrying
           runbook: docs/runbooks/HeliographDedupWindowShort.md
-          action: Check the traffic with `heliograph top`, and split the shards.
+          action: Check the traffic in the admin console, and split the shards.
       # The delay is longer than a rolling restart of a large cluster.
       - alert: HeliographShardsUnderReplicated
         expr: sum by (namespace, job) (heliograph_cluster_under_replicated_shards) > 0
@@ -76,4 +76,4 @@ groups:
         annotations:
           summary: A reachable replica is more than 30 seconds behind its leader
           runbook: docs/runbooks/HeliographReplicaLagging.md
-          action: Find the replica with `heliograph top`, and check its node's disk and network.
+          action: Find the replica in the admin console, and check its node's disk and network.

@@ -8,7 +8,7 @@ use clap::Command;
 /// display order.
 pub(super) const GROUPS: [(&str, &[&str]); 4] = [
     ("Run a cluster", &["dev", "serve", "init-tls", "doctor"]),
-    ("Operate a cluster", &["cluster", "top", "devices", "mesh", "backup", "restore", "verify"]),
+    ("Operate a cluster", &["cluster", "devices", "mesh", "backup", "restore", "verify"]),
     (
         "Use a cluster as a client",
         &["send", "receive", "file", "group", "contact", "recovery", "mosaic", "radio"],
@@ -76,8 +76,6 @@ const EXAMPLES: &[&str] = &[
     "cluster split 0 --wait",
     "cluster finish-upgrade",
     "cluster recover --data-dir /mnt/node-1 --data-dir /mnt/node-4",
-    "top",
-    "top --context production",
     "devices list --show-ids",
     "devices show alice",
     "devices invite --devices 30 --ttl 14days --note 'field team'",

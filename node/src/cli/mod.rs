@@ -35,7 +35,7 @@ use crate::{
     cli::{
         backup::{BackupArgs, RestoreArgs},
         client::{ContactArgs, FileArgs, GroupArgs, ReceiveArgs, RecoveryArgs, SendArgs},
-        cluster::{AdminArgs, ClusterArgs},
+        cluster::ClusterArgs,
         context::ContextCommand,
         dev::DevArgs,
         devices::DevicesArgs,
@@ -103,8 +103,6 @@ pub(crate) enum Command {
     Restore(RestoreArgs),
     /// Inspect and manage a running cluster
     Cluster(ClusterArgs),
-    /// Show a live dashboard of traffic, nodes, shards and problems
-    Top(TopArgs),
     /// Manage client devices: invite them to register, ban them, or change their quotas
     Devices(DevicesArgs),
     /// Manage Meshtastic gateways and the plans of web users
@@ -127,14 +125,6 @@ pub(crate) enum Command {
     /// Print a hash of each replica's data on a stopped node, as one JSON object per line
     #[command(hide = true)]
     StateDigest(StateDigestArgs),
-}
-
-/// Arguments of `top`.
-#[derive(Debug, clap::Args)]
-pub(crate) struct TopArgs {
-    /// Options for connecting to the admin API.
-    #[command(flatten)]
-    pub(crate) admin: AdminArgs,
 }
 
 /// Returns the definition of the command line, including the complete help.

@@ -46,7 +46,7 @@ variable, and both override the values that [`heliograph context`](#heliograph-c
 const OPTION_SETS: [(&str, &str); 4] = [
     ("Client", "contact block"),
     ("Device", "contact list"),
-    ("Admin", "top"),
+    ("Admin", "cluster whoami"),
     ("Mosaic", "mosaic import"),
 ];
 const LINE_WIDTH: usize = 100;

@@ -137,9 +137,9 @@ fn heliograph_commands(text: &str) -> Vec<String> {
 
 #[test]
 fn commands_are_found_in_spans_and_blocks() {
-    let text = "Run `heliograph top`, not heliograph dev.\n```sh\nsudo -u heliograph heliograph \
+    let text = "Run `heliograph serve`, not heliograph dev.\n```sh\nsudo -u heliograph heliograph \
                 doctor \\\n--config a | grep --color b\nkubectl exec c -- heliograph verify\n```";
-    assert_eq!(heliograph_commands(text), ["top", "doctor  --config a ", "verify"]);
+    assert_eq!(heliograph_commands(text), ["serve", "doctor  --config a ", "verify"]);
 }
 
 #[test]

@@ -10,7 +10,6 @@
 //! - [`access`]: manages named tokens.
 //! - [`secrets`]: lists and replaces the cluster's secrets.
 //! - [`audit`]: shows the audit log.
-//! - [`top`]: the terminal dashboard.
 //! - [`wait_condition`], [`wait`]: implement `--wait`.
 //! - [`salvage`]: recovers messages from diverged replicas.
 //! - [`recover_quorum`]: recovers from a permanent loss of quorum, offline.
@@ -29,7 +28,6 @@ mod recover_quorum;
 mod render;
 mod salvage;
 mod secrets;
-pub(crate) mod top;
 mod wait;
 pub(crate) mod wait_condition;
 

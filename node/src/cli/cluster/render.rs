@@ -153,7 +153,7 @@ pub(super) fn format_settings(settings: &SettingValues) -> String {
 
 /// Formats the cluster's active alarms as text. Alarms that have the same kind and description are
 /// merged into one entry, which lists all affected nodes and groups.
-pub(super) fn format_alarms(status: &ClusterStatus) -> String {
+fn format_alarms(status: &ClusterStatus) -> String {
     let mut merged = BTreeMap::<_, (BTreeSet<_>, BTreeSet<_>)>::new();
     for alarm in &status.alarms {
         let (nodes, groups) =

@@ -23,13 +23,6 @@ fn run_cluster(dir: &Path, args: &[&str]) -> Output {
     support::heliograph(&full_args)
 }
 
-/// Checks that `top` prints the traffic and the status, and exits, if it has no terminal.
-fn assert_top_prints_one_report(dir: &Path) {
-    let top = support::heliograph(&["top", "--data-dir", dir.to_str().unwrap()]);
-    let top = utf8(&top.stdout);
-    assert!(top.starts_with("Accepted      0/s") && top.contains("3 nodes"), "{top}");
-}
-
 #[test]
 fn status_reports_cluster_health_and_requires_admin_token() {
     let dir = tempfile::tempdir().unwrap();
@@ -57,7 +50,6 @@ fn status_reports_cluster_health_and_requires_admin_token() {
     assert!(node_field("log_bytes").iter().all(|bytes| bytes.as_u64().unwrap() > 0));
     let human_output = utf8(&run_cluster(dir.path(), &["status"]).stdout);
     assert!(human_output.contains(&format!("healthy, 3 nodes, {GROUPS} groups")), "{human_output}");
-    assert_top_prints_one_report(dir.path());
 
     // Test the `dead-letters` commands, which list, retry and drop messages that keep failing. A
     // new cluster has no such messages.
