@@ -32,7 +32,7 @@ jobs:
         run: echo "steps=$(.ci/night --list)" >>"$GITHUB_OUTPUT"
       - run: .ci/night --build
       # An artifact does not keep file permissions, but an archive does.
-      - run: tar -C target/dist -cf binaries.tar heliograph chaos load
+      - run: tar -C target/dist -cf binaries.tar heliograph heliograph-group chaos load
       - uses: actions/upload-artifact@v4
         with:
           name: binaries

@@ -8,36 +8,34 @@
 //! - [`data_dir`]: the layout and locking of the data directory.
 //! - [`server_dir`]: the additional files in the data directory of `serve --domain`.
 //! - [`pki`]: certificate authorities and certificates.
-//! - [`private_ca`]: the private certificate authorities that outgoing requests trust.
 //! - [`outbound_proxy`]: the proxy that outgoing requests use.
 //! - [`telemetry`]: logs, metrics and traces.
 //!
-//! Every failure becomes an [`exit::ExitError`], which holds an error message and an exit code.
+//! The commands that act as a device are in [`heliograph_cli`]. Every failure becomes an
+//! [`exit::ExitError`], which holds an error message and an exit code.
 
 // Only a build with all protocols uses every shared helper, so only that build reports unused code.
 #![cfg_attr(not(all(feature = "mesh", feature = "mosaic")), allow(dead_code, unused_imports))]
 
 mod cli;
-mod clock;
 mod cluster_id;
 mod config;
 #[cfg(test)]
 #[cfg(all(feature = "mesh", feature = "mosaic"))]
 mod cpu_budget_tests;
 mod data_dir;
-mod exit;
+mod demo_kill;
 mod features;
 mod frontends;
-mod fs_util;
 mod outbound_proxy;
 mod pki;
-mod private_ca;
 mod serve;
 mod server_dir;
-mod signals;
 mod telemetry;
 
 use std::process::ExitCode;
+
+use heliograph_cli::{clock, exit, fs_util, private_ca, signals};
 
 use crate::{
     cli::{Command, dev::DevArgs, generate::ConfigCommand},
@@ -76,7 +74,6 @@ fn run(command: Command) -> Result<(), ExitError> {
         Command::Send(args) => cli::client::send::run(&args),
         Command::Receive(args) => cli::client::receive::run(&args),
         Command::File(args) => cli::client::file::run(&args),
-        Command::Group(args) => cli::client::group::run(&args),
         Command::Contact(args) => cli::client::contact::run(&args),
         Command::Recovery(args) => cli::client::recovery_code::run(&args),
         Command::Context(command) => cli::context::command::run(&command),

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use clap::Command;
+use heliograph_cli::help::add_examples;
 
 /// The headings in `heliograph --help`, each with the subcommands that are listed under it, in
 /// display order.
@@ -11,14 +12,10 @@ pub(super) const GROUPS: [(&str, &[&str]); 4] = [
     ("Operate a cluster", &["cluster", "devices", "mesh", "backup", "restore", "verify"]),
     (
         "Use a cluster as a client",
-        &["send", "receive", "file", "group", "contact", "recovery", "mosaic", "radio"],
+        &["send", "receive", "file", "contact", "recovery", "mosaic", "radio"],
     ),
     ("Other commands", &["context", "config", "completions", "help"]),
 ];
-
-/// Maximum number of examples in the help of a command that has subcommands. The help of each
-/// subcommand shows further examples.
-const MAX_PARENT_EXAMPLES: usize = 3;
 
 /// Example command lines, without the program name. A command shows the lines that start with its
 /// name, so the most common subcommands come first.
@@ -122,25 +119,6 @@ const EXAMPLES: &[&str] = &[
     "receive {device} --ack --follow",
     "file send bob photo.jpg",
     "file get --device bob FILE_ID photo.jpg",
-    "group create bob carol --name Hike",
-    "group send Hike 'Did you reach the hut?'",
-    "group send Hike --file map.pdf",
-    "group receive --device bob --ack",
-    "group receive --ack --follow",
-    "group init",
-    "group list",
-    "group show Hike",
-    "group add Hike dave",
-    "group remove Hike dave",
-    "group leave Hike",
-    "group accept 5f0c6f1e",
-    "group decline 5f0c6f1e --block",
-    "group download Hike 7 map.pdf",
-    "group update-keys Hike",
-    "group device join --device bob-tablet bob.contact",
-    "group device add --device bob bob-tablet.contact",
-    "group device list",
-    "group device remove --device bob bob-tablet",
     "contact show",
     "contact add carol.contact",
     "contact list",
@@ -213,7 +191,11 @@ const SUBSTITUTIONS: [(&str, &str); 4] = [
 /// usage examples.
 pub(super) fn extend(root: Command) -> Command {
     let template = root_template(&root);
-    add_examples(root, &[]).help_template(template)
+    let expand = |line: &&str| {
+        let replace = |line: String, (name, text): &(&str, &str)| line.replace(name, text);
+        SUBSTITUTIONS.iter().fold((*line).to_owned(), replace)
+    };
+    add_examples(root, &Vec::from_iter(EXAMPLES.iter().map(expand))).help_template(template)
 }
 
 /// Returns the clap template for `heliograph --help`. The template lists the top-level commands in
@@ -238,36 +220,6 @@ fn root_template(root: &Command) -> String {
         }
     }
     format!("{template}\n{header}Options:{header:#}\n{{options}}{{after-help}}")
-}
-
-/// Appends usage examples to the help of `command` and of all its subcommands. `path` holds the
-/// subcommand names that lead to `command`.
-fn add_examples(command: Command, path: &[&str]) -> Command {
-    let header = *command.get_styles().get_header();
-    let mut text = command.get_after_help().map(|text| format!("{text}\n\n")).unwrap_or_default();
-    let _ = write!(text, "{header}Examples:{header:#}");
-    for example in examples_for(path, command.has_subcommands()) {
-        let _ = write!(text, "\n  heliograph {example}");
-    }
-    command.after_help(text).mut_subcommands(|subcommand| {
-        let name = subcommand.get_name().to_owned();
-        add_examples(subcommand, &[path, &[name.as_str()]].concat())
-    })
-}
-
-/// Returns the example command lines for the help of the command at `path`. A command with
-/// subcommands gets one example per subcommand, and at most `MAX_PARENT_EXAMPLES` in total.
-fn examples_for(path: &[&str], is_parent: bool) -> Vec<String> {
-    let mut lines = EXAMPLES.to_vec();
-    lines.retain(|line| line.split(' ').take(path.len()).eq(path.iter().copied()));
-    if is_parent {
-        lines.dedup_by_key(|line| line.split(' ').nth(path.len()));
-        lines.truncate(MAX_PARENT_EXAMPLES);
-    }
-    let expand = |line: &str| {
-        SUBSTITUTIONS.iter().fold(line.to_owned(), |line, (name, text)| line.replace(name, text))
-    };
-    lines.into_iter().map(expand).collect()
 }
 
 #[cfg(test)]

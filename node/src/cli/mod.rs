@@ -4,10 +4,7 @@
 //! module. [`help`] holds the examples.
 
 pub(crate) mod backup;
-pub(crate) mod client;
 pub(crate) mod cluster;
-mod console;
-pub(crate) mod context;
 pub(crate) mod dev;
 pub(crate) mod devices;
 pub(crate) mod doctor;
@@ -25,16 +22,17 @@ pub(crate) mod radio;
 #[cfg(test)]
 #[cfg(all(feature = "mesh", feature = "mosaic"))]
 mod reference;
-mod runtime;
 pub(crate) mod state_digest;
 pub(crate) mod verify;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+pub(crate) use heliograph_cli::{client, context};
+use heliograph_cli::{console, runtime};
 
 use crate::{
     cli::{
         backup::{BackupArgs, RestoreArgs},
-        client::{ContactArgs, FileArgs, GroupArgs, ReceiveArgs, RecoveryArgs, SendArgs},
+        client::{ContactArgs, FileArgs, ReceiveArgs, RecoveryArgs, SendArgs},
         cluster::ClusterArgs,
         context::ContextCommand,
         dev::DevArgs,
@@ -84,8 +82,6 @@ pub(crate) enum Command {
     Receive(ReceiveArgs),
     /// Send and download files
     File(FileArgs),
-    /// Chat in groups, with forward secrecy and several devices per user
-    Group(GroupArgs),
     /// Manage a device's contacts and allowed senders
     Contact(ContactArgs),
     /// Publish, read and moderate Mosaic records

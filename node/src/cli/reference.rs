@@ -17,6 +17,9 @@ UPDATE_EXPECT=1 cargo test -p heliograph-node --bin heliograph cli::reference --
 This page is for anyone who runs the `heliograph` program. It lists every command, option and exit
 code. Each command's `--help` also shows examples. Without a command, `heliograph` runs `dev`.
 
+[Groups](../tutorials/group-chat.md) have their own program, `heliograph-group`. It has the same exit
+codes and [client options](#client-options), and its `--help` describes its commands.
+
 ## Exit codes
 
 | Code | Meaning | What to do |

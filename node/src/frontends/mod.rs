@@ -27,9 +27,9 @@ use zeroize::Zeroizing;
 pub(crate) use self::address::client_url;
 use crate::{
     config::{Config, OidcSection},
+    demo_kill,
     exit::{ExitError, ExitReason, OrExit as _},
     pki::certificate,
-    signals,
 };
 
 /// The frontends that are compiled only with the Cargo feature of the same name.
@@ -175,7 +175,7 @@ fn build_web_app(config: &Config) -> Result<WebFrontend, ExitError> {
     let web = WebConfig {
         messenger: config.web.messenger,
         mls: MlsModule::find(),
-        kill_node: config.is_dev_node.then_some(signals::kill_for_demo),
+        kill_node: config.is_dev_node.then_some(demo_kill::kill_for_demo),
         mesh: listens("mesh.listen"),
         mosaic: listens("mosaic.listen"),
     };

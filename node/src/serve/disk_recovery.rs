@@ -80,7 +80,7 @@ pub(super) async fn open_when_healthy<T: Send + 'static>(
         })
         .await;
         match result.context("opening the stores panicked")? {
-            Err(failure) if failure.is_disk_failure() => {
+            Err(failure) if is_disk_failure(&failure) => {
                 tracing::error!(%failure, "disk is unhealthy, delaying startup until it recovers");
                 // Tell systemd that startup is complete, although the node is not serving.
                 // Otherwise an operator's `systemctl start` would keep waiting, when the operator
@@ -187,6 +187,17 @@ pub(super) fn reexec(restarts: u32) -> ExitError {
         .exec();
     let error = anyhow::Error::new(error).context("cannot restart the process");
     ExitError::new(ExitReason::RuntimeFailure, error)
+}
+
+/// Returns `true` if `failure` was caused by a disk that is full, read-only or failing. Such a disk
+/// may work again later.
+fn is_disk_failure(failure: &ExitError) -> bool {
+    failure.error().chain().any(|cause| {
+        let storage = cause.downcast_ref::<heliograph_storage::Error>();
+        let io = cause.downcast_ref::<io::Error>();
+        storage.is_some_and(heliograph_storage::Error::is_disk_failure)
+            || io.is_some_and(heliograph_storage::is_disk_failure)
+    })
 }
 
 #[cfg(test)]

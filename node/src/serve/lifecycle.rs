@@ -109,7 +109,7 @@ pub(super) async fn run(
     let (started, parent) = (Instant::now(), parent.as_ref());
     match start_and_serve(config, recorder, &mut signals, parent, reload_log_level, observer).await
     {
-        Err(failure) if failure.is_store_failure() => {
+        Err(failure) if is_store_failure(&failure) => {
             tracing::error!(%failure, "storage failed, restarting as soon as the disk is healthy");
             let restarts = disk_recovery::restart_count(started.elapsed());
             tokio::select! {
@@ -493,4 +493,10 @@ fn map_server_error(error: ServerStartError, config: &Config) -> ExitError {
         return ExitError::new(ExitReason::Configuration, error);
     };
     components::listen_error(config, *address, source)
+}
+
+/// Returns `true` if a store failed after it was opened. A restart repairs such a store. This
+/// includes corrupt data on a disk that works.
+fn is_store_failure(failure: &ExitError) -> bool {
+    matches!(failure.error().downcast_ref(), Some(NodeFailure::DiskUnusable { .. }))
 }

@@ -10,6 +10,7 @@ mod cli;
 mod contexts;
 mod data_leaks;
 mod dev;
+mod group_binary;
 mod interop;
 #[cfg(feature = "mesh")]
 mod mesh;

@@ -1,7 +1,7 @@
 // Checks that the independent client in `mls_client.mjs` can take part in a group. That client is
-// Dana. The `heliograph group` command plays Alice, and Bob with two devices.
+// Dana. The `heliograph-group` program plays Alice, and Bob with two devices.
 //
-// Usage: node mls_group.mjs HELIOGRAPH_BINARY KEY_DIRECTORY NODE_URL OTHER_NODE_URL
+// Usage: node mls_group.mjs HELIOGRAPH_BINARY GROUP_BINARY KEY_DIRECTORY NODE_URL OTHER_NODE_URL
 
 import assert from "node:assert";
 import { execFile } from "node:child_process";
@@ -10,7 +10,7 @@ import { promisify } from "node:util";
 
 import { Client } from "./mls_client.mjs";
 
-const [, , heliograph, keyDirectory, commandUrl, danaUrl] = process.argv;
+const [, , heliograph, heliographGroup, keyDirectory, commandUrl, danaUrl] = process.argv;
 
 let step;
 setTimeout(() => assert.fail(`timed out in the step: ${step}`), 300_000).unref();
@@ -19,8 +19,8 @@ async function run(device, ...args) {
   // Each device has its own directory, and therefore its own contacts.
   mkdirSync(`${keyDirectory}/${device}`, { recursive: true });
   args.push("--device", device, "--key-file", `${keyDirectory}/${device}/key`);
-  if (args[0] === "group") args.push("--url", commandUrl);
-  return (await promisify(execFile)(heliograph, args)).stdout.trim();
+  const command = args[0] === "group" ? [heliographGroup, [...args.slice(1), "--url", commandUrl]] : [heliograph, args];
+  return (await promisify(execFile)(...command)).stdout.trim();
 }
 
 // Waits until a device prints `expected`. A device must never lose or discard an entry.

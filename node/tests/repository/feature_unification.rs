@@ -79,11 +79,19 @@ fn released_programs_have_no_test_doubles() {
     for name in ["tokio ", "heliograph-storage ", "heliograph-transport "] {
         assert!(development.contains(name), "{name}should be shared with the tests: {development}");
     }
-    // `.ci/dist` builds these two packages together, which unifies their features.
+    // `.ci/dist` builds these packages together, which unifies their features.
     let release = "--no-default-features -p heliograph-node -p heliograph-chaos-tests \
-        --features heliograph-node/dist";
+        -p heliograph-group --features heliograph-node/dist";
     assert_eq!(doubles(&Vec::from_iter(release.split(' '))), [""; 0]);
     assert_eq!(doubles(&["--package", "heliograph-bridge"]), [""; 0]);
+}
+
+/// The relay never parses MLS, and OpenMLS needs about 50 packages.
+#[test]
+fn server_does_not_contain_mls() {
+    let mls = |args: &[&str]| program_dependencies(args, &["heliograph-mls", "openmls", "hpke-rs"]);
+    assert_eq!(mls(&[]), [""; 0]);
+    assert!(!mls(&["--package", "heliograph-group"]).is_empty());
 }
 
 /// `cargo run` must work without the module, because building it needs more than a C compiler.

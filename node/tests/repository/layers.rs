@@ -67,10 +67,21 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-cluster-api",
             "heliograph-egress",
             "heliograph-mesh-wire",
-            "heliograph-mls",
             "heliograph-mosa-wire",
             "heliograph-mosaic-wire",
             "heliograph-websocket",
+        ],
+    ),
+    // The command-line code that `heliograph` shares with `heliograph-group` has no server code.
+    ("heliograph-cli", &["heliograph-client", "heliograph-cluster-api", "heliograph-egress"]),
+    (
+        "heliograph-group",
+        &[
+            "heliograph-cli",
+            "heliograph-client",
+            "heliograph-cluster-api",
+            "heliograph-mls",
+            "heliograph-mosa-wire",
         ],
     ),
     // This crate is also built for browsers, so it contains no server code and performs no I/O.
@@ -152,7 +163,10 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         &[
             "heliograph-acme",
             "heliograph-admin",
+            "heliograph-cli",
             "heliograph-client",
+            // Only the tests of `heliograph-node` use the group client.
+            "heliograph-group",
             "heliograph-cluster",
             "heliograph-cluster-api",
             "heliograph-mesh",
@@ -177,6 +191,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-client",
             "heliograph-cluster",
             "heliograph-cluster-api",
+            "heliograph-group",
             "heliograph-mesh-wire",
             "heliograph-mosaic-wire",
             // Only the tests of `heliograph-chaos-tests` use the following crates. They simulate
@@ -198,11 +213,29 @@ const LIBRARY_OWNERS: &[(&str, &[&str])] = &[
     ("quinn", &["heliograph-transport", "heliograph-server", "heliograph-mosaic-client"]),
     ("openraft", &["heliograph-cluster"]),
     ("ractor", &["heliograph-cluster"]),
-    ("clap", &["heliograph-node", "heliograph-bridge", "heliograph-chaos-tests"]),
+    (
+        "clap",
+        &[
+            "heliograph-node",
+            "heliograph-cli",
+            "heliograph-group",
+            "heliograph-bridge",
+            "heliograph-chaos-tests",
+        ],
+    ),
     ("figment", &["heliograph-node"]),
     // `heliograph-workspace-hack` does not call `anyhow`. It depends on `anyhow` only so that every build
     // enables the same Cargo features of it, because third-party dependencies use it too.
-    ("anyhow", &["heliograph-node", "heliograph-chaos-tests", "heliograph-workspace-hack"]),
+    (
+        "anyhow",
+        &[
+            "heliograph-node",
+            "heliograph-cli",
+            "heliograph-group",
+            "heliograph-chaos-tests",
+            "heliograph-workspace-hack",
+        ],
+    ),
     ("tracing-subscriber", &["heliograph-node", "heliograph-bridge", "heliograph-chaos-tests"]),
 ];
 

@@ -3,7 +3,7 @@
 //! A [`Client`] connects to one endpoint. Every request has a timeout, and its error indicates
 //! whether a retry can succeed. [`Nodes`] chooses between several endpoints, which may be in
 //! different regions. [`send_until_accepted`] retries a message on them, with the same message id,
-//! until it is accepted. The module `groups` adds groups with forward secrecy.
+//! until it is accepted. The crate `heliograph-group` adds groups with forward secrecy.
 //!
 //! # Examples
 //!
@@ -52,14 +52,13 @@ mod error;
 mod files;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-#[cfg(feature = "groups")]
-pub mod groups;
 mod inbox;
 mod mailbox_cursor;
 #[cfg(feature = "mesh")]
 mod mesh_user;
 mod nodes;
 mod recovery_codes;
+mod relay_device;
 mod replay;
 mod rest;
 mod retry;
@@ -91,6 +90,7 @@ pub use mailbox_cursor::MailboxCursor;
 #[cfg(feature = "mesh")]
 pub use mesh_user::{MeshUser, RadioMessage};
 pub use nodes::Nodes;
+pub use relay_device::RelayDevice;
 pub use replay::{Freshness, ReplayItem, ReplayRecord, SignalFilter};
 pub use rest::{Client, ClientConfig};
 pub use retry::{retry_with_failover, send_until_accepted};

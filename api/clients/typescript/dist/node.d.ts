@@ -26,7 +26,7 @@ export declare class FileStore implements KeyStore {
     listContacts(): Promise<string[]>;
 }
 /**
- * A group store for Node.js that uses the same files and the same lock as `heliograph group`.
+ * A group store for Node.js that uses the same files and the same lock as `heliograph-group`.
  *
  * On Linux, taking the lock needs the program `flock`, which util-linux and BusyBox provide.
  */

@@ -162,7 +162,7 @@ export class FileStore implements KeyStore {
 }
 
 /**
- * A group store for Node.js that uses the same files and the same lock as `heliograph group`.
+ * A group store for Node.js that uses the same files and the same lock as `heliograph-group`.
  *
  * On Linux, taking the lock needs the program `flock`, which util-linux and BusyBox provide.
  */

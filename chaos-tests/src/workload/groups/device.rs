@@ -10,14 +10,12 @@ use std::{
 use anyhow::Result;
 use heliograph_client::{
     AckItem, ApiKey, Client, ClientConfig, ClientError, DeviceKey, Nodes, ReceiveOptions,
-    ReceivedMessage,
-    groups::{
-        Bytes, DirectoryStore, Error, Groups, Host, OpenOptions, RelayDevice, RelayHost,
-        STORE_LOCKED,
-    },
-    retry_with_failover,
+    ReceivedMessage, RelayDevice, retry_with_failover,
 };
 use heliograph_cluster_api::{ContactState, model::DeviceId};
+use heliograph_group::{
+    Bytes, DirectoryStore, Error, Groups, Host, OpenOptions, RelayHost, STORE_LOCKED, host_error,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::workload::connection::ClientOptions;
@@ -108,13 +106,13 @@ impl GroupDevice {
     pub(super) async fn receive(&self) -> Result<Vec<ReceivedMessage>, Error> {
         let receive = |client| Client::receive(client, &self.id, ReceiveOptions::default());
         let result = retry_with_failover(&self.nodes, Instant::now() + TIMEOUT, receive).await;
-        result.map_err(|error| Error::Host(error.into()))
+        result.map_err(|error| Error::Host(host_error(error)))
     }
 
     /// Deletes entries from the mailbox.
     pub(super) async fn acknowledge(&self, items: &[AckItem]) -> Result<(), Error> {
         let acknowledge = |client| Client::acknowledge(client, items);
         let result = retry_with_failover(&self.nodes, Instant::now() + TIMEOUT, acknowledge).await;
-        result.map(drop).map_err(|error| Error::Host(error.into()))
+        result.map(drop).map_err(|error| Error::Host(host_error(error)))
     }
 }

@@ -4,7 +4,7 @@
 //! Neither protects the group from a hostile device. The test therefore keeps a copy of the store,
 //! and plays a relay that hides the removal from that copy.
 
-use heliograph_client::groups::{Bytes, Error, EventKind, Host, HostError, Notice, Request};
+use heliograph_group::{Bytes, Error, EventKind, Host, HostError, Notice, Request};
 use serde_json::json;
 
 use super::{

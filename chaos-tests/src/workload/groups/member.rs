@@ -5,9 +5,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result};
-use heliograph_client::{
-    ReceivedMessage,
-    groups::{Error, Event, EventKind, GroupInfo, GroupStatus, Groups, Host as _, Notice, Request},
+use heliograph_client::ReceivedMessage;
+use heliograph_group::{
+    Error, Event, EventKind, GroupInfo, GroupStatus, Groups, Host as _, Notice, Request,
 };
 use rand::seq::IndexedRandom as _;
 use serde_json::json;

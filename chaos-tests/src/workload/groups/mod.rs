@@ -18,7 +18,7 @@ mod tap;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
-use heliograph_client::groups::{Groups, RelayHost};
+use heliograph_group::{Groups, RelayHost};
 use tempfile::TempDir;
 use tokio::{
     task::JoinSet,

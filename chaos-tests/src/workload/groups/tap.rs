@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
-use heliograph_client::groups::{Bytes, Host, HostError, RelayHost, Request};
+use heliograph_group::{Bytes, Host, HostError, RelayHost, Request};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize as _;
 use serde_json::Value;

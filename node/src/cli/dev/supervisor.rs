@@ -26,9 +26,10 @@ use super::{
 };
 use crate::{
     cli::console::{self, outln, plural},
+    demo_kill::is_killed_by_demo,
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util::{self, FileMode},
-    signals::{Signals, is_killed_by_demo},
+    signals::Signals,
 };
 
 /// Time to wait for the nodes to stop before killing them: their shutdown timeout plus a margin.

@@ -1,4 +1,4 @@
-//! Tests `heliograph group` against a real cluster.
+//! Tests `heliograph-group` against a real cluster.
 
 use std::{
     collections::BTreeMap,
@@ -7,13 +7,14 @@ use std::{
     process::{Command, Output},
 };
 
-use heliograph_client::groups::{
-    Bytes, EventKind, Groups, Host, HostError, Notice, OpenOptions, Request,
-};
+use heliograph_group::{Bytes, EventKind, Groups, Host, HostError, Notice, OpenOptions, Request};
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Value, json};
 
-use crate::support::{self, DevCluster, HttpClient, TestProcess, utf8};
+use crate::{
+    group_binary::group_binary,
+    support::{self, DevCluster, HttpClient, TestProcess, utf8},
+};
 
 const SECRET: &str = "the code is 4711";
 
@@ -21,9 +22,16 @@ const SECRET: &str = "the code is 4711";
 struct Terminal(PathBuf);
 
 impl Terminal {
+    /// Returns a `heliograph-group` command if `line` starts with `group`, or else a `heliograph`
+    /// command.
     fn command(&self, line: &str) -> Command {
-        let mut command = support::command_in_home(&self.0.join("home"));
-        command.args(line.split(' ')).current_dir(&self.0);
+        let (program, args) = match line.strip_prefix("group ") {
+            Some(args) => (group_binary(), args),
+            None => (Path::new(env!("CARGO_BIN_EXE_heliograph")), line),
+        };
+        let mut command = Command::new(program);
+        support::isolate(&mut command, &self.0.join("home"));
+        command.args(args.split(' ')).current_dir(&self.0);
         command
     }
 

@@ -85,7 +85,7 @@ impl DeviceKey {
 
     /// Returns the secret signing key as bytes. The device's encryption key pair is derived from
     /// these bytes.
-    pub(crate) fn encryption_secret(&self) -> Zeroizing<[u8; 32]> {
+    pub fn encryption_secret(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_bytes())
     }
 

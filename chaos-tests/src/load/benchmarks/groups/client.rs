@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
-use heliograph_client::groups::{
+use heliograph_group::{
     Bytes, Error, EventKind, GroupInfo, Groups, Host, HostError, Notice, RelayHost, Request,
 };
 use serde::Serialize;

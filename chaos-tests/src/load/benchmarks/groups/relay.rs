@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::future::try_join_all;
-use heliograph_client::groups::GroupInfo;
+use heliograph_group::GroupInfo;
 use serde::Serialize;
 use serde_json::json;
 use tokio::{

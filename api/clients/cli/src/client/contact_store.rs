@@ -1,0 +1,264 @@
+//! The local files that hold the keys of contacts.
+//!
+//! Each contact is a `*.contact` file next to the device key. The file holds a contact link, which
+//! users exchange outside the relay. The device's own contact is stored there too, so that it can
+//! be copied to other devices.
+
+use std::{
+    ffi::OsStr,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, bail};
+use heliograph_client::{Contact, ContactLink, DeviceEncryptionKey, DeviceKey, EnvelopeStore};
+use heliograph_cluster_api::model::DeviceId;
+
+use crate::{
+    exit::{ExitError, ExitReason, OrExit as _},
+    fs_util::{self, FileMode},
+};
+
+/// The file name extension of contact files.
+const EXTENSION: &str = "contact";
+
+/// The local files in which a device keeps the ids and public keys of other devices (its contacts).
+#[derive(Debug, Clone)]
+pub struct ContactStore {
+    dir: PathBuf,
+    /// The path of the device's own contact file.
+    own_path: PathBuf,
+    /// The directory of the device's group store.
+    pub groups_dir: PathBuf,
+    /// The file with the link of the device's user. Only an additional device has this file.
+    pub user_path: PathBuf,
+}
+
+impl ContactStore {
+    /// Returns the store of contacts (other devices' ids and public keys) in the directory that
+    /// contains `key_file`.
+    pub(super) fn for_key_file(key_file: &Path) -> anyhow::Result<Self> {
+        let own_path = key_file.with_extension(EXTENSION);
+        if own_path == key_file {
+            bail!(
+                "{}: the .{EXTENSION} extension is reserved for contacts; choose another name \
+                 for the key file",
+                own_path.display()
+            );
+        }
+        let dir = key_file.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let dir = dir.unwrap_or(Path::new(".")).to_owned();
+        let [groups_dir, user_path] =
+            ["groups", "user"].map(|it| key_file.with_added_extension(it));
+        Ok(Self { dir, own_path, groups_dir, user_path })
+    }
+
+    /// Returns the store for the device's replay records and unsent messages.
+    pub(super) fn envelopes(&self) -> EnvelopeStore {
+        EnvelopeStore::new(&self.dir)
+    }
+
+    /// Returns the link in the device's own contact file, if that file is valid.
+    pub(super) fn own(&self) -> Option<ContactLink> {
+        read_contact(&self.own_path).ok().flatten()
+    }
+
+    /// Writes the device's own contact file, unless that file holds another device's contact.
+    pub(super) fn save_own(&self, link: &ContactLink) {
+        let should_write = match read_contact(&self.own_path) {
+            Ok(Some(existing)) => {
+                existing.contact.device == link.contact.device && existing != *link
+            }
+            Ok(None) => true,
+            Err(_) => false,
+        };
+        if should_write {
+            // Ignore write errors, because `contact show` can print the contact without the file.
+            let _ = fs_util::write_atomic(
+                &self.own_path,
+                format!("{link}\n").as_bytes(),
+                FileMode::Public,
+            );
+        }
+    }
+
+    /// Returns all contacts and their file paths, sorted by device id.
+    pub(super) fn list(&self) -> anyhow::Result<Vec<(PathBuf, ContactLink)>> {
+        let list_paths = || -> io::Result<Vec<PathBuf>> {
+            fs::read_dir(&self.dir)?.map(|entry| entry.map(|entry| entry.path())).collect()
+        };
+        let paths = list_paths().with_context(|| format!("cannot read {}", self.dir.display()))?;
+        let mut contacts = Vec::new();
+        for path in paths.into_iter().filter(|path| path.extension() == Some(OsStr::new(EXTENSION)))
+        {
+            contacts.extend(read_contact(&path)?.map(|contact| (path, contact)));
+        }
+        contacts.sort_by(|(_, a), (_, b)| a.contact.device.cmp(&b.contact.device));
+        Ok(contacts)
+    }
+
+    /// Returns the links of all contacts.
+    ///
+    /// # Errors
+    /// Fails like [`Self::find`] for any of the contacts.
+    pub fn links(&self) -> anyhow::Result<Vec<String>> {
+        let list = self.list()?;
+        for (first, second) in list.iter().zip(list.iter().skip(1)) {
+            if first.1.contact.device == second.1.contact.device {
+                self.find(&first.1.contact.device)?;
+            }
+        }
+        Ok(list.iter().map(|(_, link)| link.to_string()).collect())
+    }
+
+    /// Returns the contact for `device`, if one is stored.
+    ///
+    /// # Errors
+    /// Fails if a contact file cannot be read, or if two files have different keys for `device`.
+    pub(super) fn find(&self, device: &DeviceId) -> anyhow::Result<Option<Contact>> {
+        Ok(self.find_file(device)?.map(|(_, contact)| contact))
+    }
+
+    fn find_file(&self, device: &DeviceId) -> anyhow::Result<Option<(PathBuf, Contact)>> {
+        let mut found: Option<(PathBuf, Contact)> = None;
+        for (path, ContactLink { contact, .. }) in
+            self.list()?.into_iter().filter(|(_, link)| link.contact.device == *device)
+        {
+            if let Some((other, existing)) = &found
+                && *existing != contact
+            {
+                bail!(
+                    "{} and {} contain different keys for {:?}: ask the device's owner which \
+                     key is correct, and delete the other file",
+                    other.display(),
+                    path.display(),
+                    device.as_str()
+                );
+            }
+            found = Some((path, contact));
+        }
+        Ok(found)
+    }
+
+    /// Saves another device's id and public key in a file. Fails if a different key is already
+    /// saved for that device.
+    pub fn add(&self, link: &ContactLink) -> anyhow::Result<()> {
+        let contact = &link.contact;
+        if let Some((file, existing)) = self.find_file(&contact.device)? {
+            if existing == *contact {
+                return Ok(());
+            }
+            bail!(
+                "{} contains a different key for {:?}: if the owner confirms that the key has \
+                 changed, delete that file and add the contact again",
+                file.display(),
+                contact.device.as_str()
+            );
+        }
+        let is_safe = |character: char| character.is_alphanumeric() || "-_+.".contains(character);
+        let name: String =
+            contact.device.as_str().chars().map(|c| if is_safe(c) { c } else { '_' }).collect();
+        let name = match name.trim_start_matches('.') {
+            "" => "_",
+            name => name,
+        };
+        for number in 0.. {
+            let number = if number == 0 { String::new() } else { format!("-{number}") };
+            let path = self.dir.join(format!("{name}{number}.{EXTENSION}"));
+            match fs_util::create_new(&path, format!("{link}\n").as_bytes(), FileMode::Public) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                result => {
+                    result.with_context(|| format!("cannot write {}", path.display()))?;
+                    return Ok(());
+                }
+            }
+        }
+        unreachable!("an unused file name is found before the counter overflows")
+    }
+}
+
+/// Reads a contact file. Returns `None` if the file does not exist.
+pub(super) fn read_contact(path: &Path) -> anyhow::Result<Option<ContactLink>> {
+    match fs::read_to_string(path) {
+        Ok(text) => text.parse().map(Some).with_context(|| path.display().to_string()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
+    }
+}
+
+/// Parses an argument that is a contact link, or the path of a file that contains a link.
+pub fn parse_link_argument(argument: &str) -> Result<ContactLink, ExitError> {
+    match read_contact(Path::new(argument)) {
+        Ok(Some(link)) => Ok(link),
+        _ => argument.parse::<ContactLink>().or_exit(ExitReason::Configuration),
+    }
+}
+
+/// Returns the device's encryption key, and the store that holds the public keys of other devices.
+pub(super) fn open(
+    device: &DeviceId,
+    key: &DeviceKey,
+    key_file: &Path,
+) -> Result<(DeviceEncryptionKey, ContactStore), ExitError> {
+    let encryption_key = DeviceEncryptionKey::new(device.clone(), key);
+    let contacts = ContactStore::for_key_file(key_file).or_exit(ExitReason::Configuration)?;
+    Ok((encryption_key, contacts))
+}
+
+#[cfg(test)]
+mod tests {
+    use heliograph_client::{Endpoint, RelayUrl};
+
+    use super::*;
+
+    fn contact(name: &str, key: u8) -> ContactLink {
+        let device = DeviceId::new(name).unwrap();
+        let relay = RelayUrl::of(&Endpoint::parse("https://relay.example").unwrap()).unwrap();
+        ContactLink { contact: Contact { device, key: [key; 32], signing_key: [9; 32] }, relay }
+    }
+
+    #[test]
+    fn contacts_are_found_by_id_and_conflicting_keys_fail() {
+        let dir = tempfile::tempdir().unwrap();
+        let key_file = dir.path().join("alice.key");
+        let contacts = ContactStore::for_key_file(&key_file).unwrap();
+        contacts.save_own(&contact("alice", 1));
+        assert_eq!(
+            read_contact(&dir.path().join("alice.contact")).unwrap(),
+            Some(contact("alice", 1))
+        );
+        for name in ["bob", "../bob", "b/ob", "..."] {
+            contacts.add(&contact(name, 2)).unwrap();
+            contacts.add(&contact(name, 2)).unwrap();
+            assert_eq!(
+                contacts.find(&DeviceId::new(name).unwrap()).unwrap(),
+                Some(contact(name, 2).contact)
+            );
+        }
+        assert_eq!(contacts.list().unwrap().len(), 5);
+        assert!(
+            contacts
+                .add(&contact("bob", 3))
+                .unwrap_err()
+                .to_string()
+                .contains("a different key for")
+        );
+        fs::write(dir.path().join("forged.contact"), contact("bob", 3).to_string()).unwrap();
+        let error = contacts.find(&DeviceId::new("bob").unwrap()).unwrap_err().to_string();
+        assert!(error.contains("forged.contact") && error.contains("different keys"), "{error}");
+    }
+
+    #[test]
+    fn save_own_does_not_overwrite_other_contact() {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, bob) = (dir.path().join("device.contact"), contact("bob", 2));
+        fs::write(&file, bob.to_string()).unwrap();
+        let contacts = ContactStore::for_key_file(&dir.path().join("device.key")).unwrap();
+        contacts.save_own(&contact("alice", 1));
+        assert_eq!(contacts.find(&bob.contact.device).unwrap(), Some(bob.contact));
+        assert!(
+            ContactStore::for_key_file(&file).is_err(),
+            "a key file with the contact extension should be rejected"
+        );
+    }
+}

@@ -1,0 +1,42 @@
+//! The MOSA client commands, built on `heliograph_client`.
+//!
+//! - [`args`]: command-line arguments.
+//! - [`target`]: combines the arguments with a context.
+//! - [`session`]: loads the device key and API key from files, and registers the device if needed.
+//! - [`contact`]: manages contacts and allowed senders.
+//! - [`contact_store`]: stores the keys of other devices.
+//! - [`send`], [`receive`], [`mod@file`]: transfer messages and files.
+//! - [`recovery_code`]: creates and uses recovery codes for a lost device.
+//! - [`incoming`]: authenticates received messages.
+//! - [`output`]: formats messages as text or JSON Lines.
+
+mod args;
+pub mod contact;
+mod contact_store;
+pub mod file;
+mod incoming;
+mod output;
+pub mod receive;
+pub mod recovery_code;
+pub mod send;
+mod session;
+mod target;
+
+use heliograph_client::{ClientError, Nodes};
+
+pub use self::{
+    args::{ContactArgs, FileArgs, GatewayArgs, ReceiveArgs, SendArgs, ShellFlags},
+    contact_store::{ContactStore, parse_link_argument},
+    output::{format_timestamp, to_printable, write_line},
+    recovery_code::RecoveryArgs,
+    session::DeviceSession,
+};
+use crate::exit::{ExitError, ExitReason};
+
+/// Converts a client error to an exit error that lists the URLs that were tried.
+fn remote_error(nodes: &Nodes, error: ClientError) -> ExitError {
+    let urls: Vec<String> =
+        nodes.clients().iter().map(|client| client.endpoint().to_string()).collect();
+    let context = format!("request to {} failed", urls.join(", "));
+    ExitError::new(ExitReason::Remote, anyhow::Error::new(error).context(context))
+}

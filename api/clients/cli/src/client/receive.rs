@@ -1,0 +1,287 @@
+//! `heliograph receive`: prints a device's messages and optionally acknowledges them.
+
+use std::{collections::BTreeMap, io, time::Duration};
+
+use anyhow::Context as _;
+use backon::{BackoffBuilder as _, ExponentialBuilder};
+use heliograph_client::{
+    AckMode, Authenticated, ClientError, ClientEvent, EventStream, Inbox, MailboxCursor,
+    MessageSender, Nodes, ReceiveOptions, ReceivedMessage, StoreError,
+};
+use heliograph_cluster_api::model::Priority;
+use tokio::time::Instant;
+
+use super::{
+    args::ReceiveArgs,
+    incoming::{self, Entry},
+    output, remote_error,
+    session::DeviceSession,
+};
+use crate::{
+    console,
+    exit::{ExitError, ExitReason},
+    runtime::block_on,
+    signals::Signals,
+};
+
+/// Maximum number of messages to fetch per request.
+const PAGE_SIZE: usize = 100;
+/// Delays between reconnect attempts. Jitter adds up to 100%.
+const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
+    .with_min_delay(Duration::from_millis(100))
+    .with_max_delay(Duration::from_millis(2_500))
+    .with_jitter()
+    .without_max_times();
+
+/// Runs `heliograph receive`.
+pub fn run(args: &ReceiveArgs) -> Result<(), ExitError> {
+    block_on(async {
+        let mut signals = Signals::listen().context("cannot install signal handlers")?;
+        let work = async {
+            let mut session = DeviceSession::open(&args.gateway).await?;
+            let result = if args.follow {
+                follow(args, &mut session).await
+            } else {
+                fetch_pending(args, &mut session).await
+            };
+            match result {
+                Ok(()) => Ok(()),
+                Err(ReceiveError::OutputClosed) => Ok(()),
+                Err(ReceiveError::Remote(error)) => Err(remote_error(&session.clients, error)),
+                Err(ReceiveError::Local(failure)) => Err(failure),
+            }
+        };
+        tokio::select! {
+            biased; // Ctrl-C is the normal way to stop `--follow`.
+            _ = signals.recv() => Ok(()),
+            result = work => result,
+        }
+    })
+}
+
+/// The reason why `heliograph receive` stopped before it had printed all messages.
+enum ReceiveError {
+    /// The program that reads this command's standard output, such as `head`, has closed the pipe.
+    OutputClosed,
+    /// A request to the cluster failed while fetching or acknowledging messages.
+    Remote(ClientError),
+    /// The command could not print a message, or could not register the device with the cluster.
+    Local(ExitError),
+}
+
+impl From<ClientError> for ReceiveError {
+    fn from(error: ClientError) -> Self {
+        Self::Remote(error)
+    }
+}
+
+impl From<io::Error> for ReceiveError {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::BrokenPipe => Self::OutputClosed,
+            _ => Self::Local(anyhow::Error::new(error).context("cannot write the output").into()),
+        }
+    }
+}
+
+impl From<StoreError> for ReceiveError {
+    fn from(error: StoreError) -> Self {
+        Self::Local(ExitError::new(ExitReason::Configuration, anyhow::Error::new(error)))
+    }
+}
+
+/// Prints each entry of the mailbox once, and decides which entries to acknowledge.
+struct Printer<'a> {
+    args: &'a ReceiveArgs,
+    inbox: Inbox,
+    seen: SeenSeqs,
+    /// The printed messages and files that are about to be acknowledged.
+    unrecorded: Vec<Authenticated>,
+}
+
+impl<'a> Printer<'a> {
+    fn new(args: &'a ReceiveArgs, session: &DeviceSession) -> Self {
+        let inbox = Inbox::new(session.contacts.envelopes());
+        Self { args, inbox, seen: SeenSeqs::default(), unrecorded: Vec::new() }
+    }
+
+    /// Prints an entry, unless it was printed before. Returns `true` if the caller should call
+    /// [`Self::record`] and then acknowledge the entry.
+    fn print(
+        &mut self,
+        session: &DeviceSession,
+        entry: &ReceivedMessage,
+    ) -> Result<bool, ReceiveError> {
+        // Notices belong to `heliograph-group`, which acknowledges them.
+        if entry.notice.is_some() {
+            return Ok(false);
+        }
+        let is_new_entry = self.seen.is_new(entry);
+        let opened = match incoming::open(session, &mut self.inbox, entry)? {
+            Entry::Replay => return Ok(true),
+            Entry::Duplicate => return Ok(self.args.ack),
+            Entry::Opened(opened) => *opened,
+        };
+        // After a reconnect, the server delivers unacknowledged entries again. An entry that was a
+        // contact request may have become readable since then.
+        if is_new_entry || opened.item.is_some() {
+            output::print_received(&self.args.gateway, &opened.message, &opened.status)?;
+        }
+        self.unrecorded.extend(opened.item.filter(|_| self.args.ack));
+        Ok(self.args.ack && (opened.status.is_readable() || self.args.discard))
+    }
+
+    /// Saves the replay records, so that the relay cannot deliver the printed entries again.
+    fn record(&mut self) -> Result<(), StoreError> {
+        self.inbox.record(&std::mem::take(&mut self.unrecorded))
+    }
+}
+
+/// Fetches and prints all messages that are waiting in the device's mailbox, one page at a time.
+async fn fetch_pending(
+    args: &ReceiveArgs,
+    session: &mut DeviceSession,
+) -> Result<(), ReceiveError> {
+    wait_for_message(session, args.wait).await?;
+    let mut options = ReceiveOptions { limit: PAGE_SIZE, ..ReceiveOptions::default() };
+    let mut printer = Printer::new(args, session);
+    loop {
+        let page = fetch_page(session, options).await?;
+        let mut acks = Vec::new();
+        for message in &page {
+            if printer.print(session, message)? {
+                acks.push(message.ack());
+            }
+            options.after = Some((message.priority, message.seq));
+        }
+        if !acks.is_empty() {
+            printer.record()?;
+            with_valid_key(session, async |nodes| nodes.try_each(|it| it.acknowledge(&acks)).await)
+                .await?;
+        }
+        if page.len() < PAGE_SIZE {
+            return Ok(());
+        }
+    }
+}
+
+/// Waits up to `wait` until the mailbox has an entry that is not a notice.
+async fn wait_for_message(session: &mut DeviceSession, wait: Duration) -> Result<(), ReceiveError> {
+    let (device, started) = (session.device.clone(), Instant::now());
+    let mut cursor = MailboxCursor::default();
+    while started.elapsed() < wait {
+        // The relay waits for whole seconds.
+        let wait = wait.saturating_sub(started.elapsed()) + Duration::from_millis(999);
+        let receive = async |nodes: &Nodes| {
+            nodes.try_each(|it| it.receive_after(&device, &cursor, wait)).await
+        };
+        let page = with_valid_key(session, receive).await?;
+        if page.is_empty() || page.iter().any(|entry| entry.notice.is_none()) {
+            break;
+        }
+        cursor.advance(&page)?;
+    }
+    Ok(())
+}
+
+async fn fetch_page(
+    session: &mut DeviceSession,
+    options: ReceiveOptions,
+) -> Result<Vec<ReceivedMessage>, ReceiveError> {
+    let device = session.device.clone();
+    with_valid_key(session, async |nodes| nodes.try_each(|it| it.receive(&device, options)).await)
+        .await
+}
+
+/// Sends `request`. If a node rejects the API key, registers the device again and repeats the
+/// request.
+async fn with_valid_key<T>(
+    session: &mut DeviceSession,
+    request: impl AsyncFn(&Nodes) -> Result<T, ClientError>,
+) -> Result<T, ReceiveError> {
+    match request(&session.clients).await {
+        Err(error) if error.is_unauthenticated() => {
+            session.register().await.map_err(ReceiveError::Local)?;
+            Ok(request(&session.clients).await?)
+        }
+        result => Ok(result?),
+    }
+}
+
+/// Prints pending and new messages from a WebSocket connection. Reconnects to the next node if the
+/// connection fails.
+async fn follow(args: &ReceiveArgs, session: &mut DeviceSession) -> Result<(), ReceiveError> {
+    let mut printer = Printer::new(args, session);
+    let (mut backoff, mut has_warned) = (BACKOFF.build(), false);
+    for attempt in 0_usize.. {
+        let connect = with_valid_key(session, async |nodes| nodes.connect(AckMode::Explicit).await);
+        let error = match connect.await {
+            Ok((sender, events)) => {
+                backoff = BACKOFF.build();
+                has_warned = false;
+                print_events(&mut printer, session, &sender, events).await?
+            }
+            Err(error @ ReceiveError::Remote(ClientError::Certificate(_))) => return Err(error),
+            Err(ReceiveError::Remote(error)) if error.is_retryable() && attempt > 0 => error,
+            Err(error) => return Err(error),
+        };
+        if !has_warned {
+            console::print_stderr(format_args!("{error}; reconnecting"));
+            has_warned = true;
+        }
+        tokio::time::sleep(backoff.next().expect("the backoff has no attempt limit")).await;
+    }
+    Ok(())
+}
+
+/// Prints the messages and other events from one WebSocket until it closes. If reconnecting may
+/// succeed, returns `Ok` with the error that closed the connection.
+async fn print_events(
+    printer: &mut Printer<'_>,
+    session: &DeviceSession,
+    sender: &MessageSender,
+    mut events: EventStream,
+) -> Result<ClientError, ReceiveError> {
+    let args = printer.args;
+    while let Some(event) = events.next().await {
+        match event {
+            ClientEvent::Message(message) => {
+                if !printer.print(session, &message)? {
+                    continue;
+                }
+                printer.record()?;
+                if sender.acknowledge(&[message.ack()]).await.is_err() {
+                    return Ok(ClientError::ConnectionLost);
+                }
+            }
+            ClientEvent::Skipped { priority, from, to, reason } => {
+                output::print_skipped(args.gateway.output, priority.name(), [from, to], &reason)?;
+            }
+            ClientEvent::Closed(code) => {
+                let error = code.map_or(ClientError::ConnectionLost, ClientError::Closed);
+                // If the API key was revoked, the next connection attempt registers the device
+                // again.
+                if error.is_retryable() || error.is_unauthenticated() {
+                    return Ok(error);
+                }
+                return Err(error.into());
+            }
+            _ => {}
+        }
+    }
+    Ok(ClientError::ConnectionLost)
+}
+
+/// The highest message sequence number that `receive` has seen for each priority. The
+/// command uses these numbers to avoid printing a redelivered message twice.
+#[derive(Default)]
+struct SeenSeqs(BTreeMap<Priority, u64>);
+
+impl SeenSeqs {
+    fn is_new(&mut self, message: &ReceivedMessage) -> bool {
+        let last = self.0.entry(message.priority).or_insert(0);
+        let is_new = message.seq > *last;
+        *last = message.seq.max(*last);
+        is_new
+    }
+}

@@ -1,0 +1,130 @@
+//! `heliograph recovery`: creates and uses recovery codes, which let a new device take over the id
+//! of a lost device.
+
+use std::{io, time::Duration};
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use heliograph_client::RecoveryCode;
+use heliograph_cluster_api::Env;
+use serde::Serialize;
+
+use super::{
+    args::GatewayArgs,
+    output::DeviceOutput,
+    session::{DeviceSession, call_with_retry},
+};
+use crate::{
+    console::{OutputFormat, outln, print_json, print_result, print_stderr},
+    exit::{ExitError, ExitReason, OrExit as _},
+    runtime::block_on,
+};
+
+/// Maximum time for a request to the cluster, including retries.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Arguments of `recovery`.
+#[derive(Debug, Args)]
+pub struct RecoveryArgs {
+    /// The subcommand to run.
+    #[command(subcommand)]
+    command: RecoveryCommand,
+}
+
+/// The subcommands of `recovery`.
+#[derive(Debug, Subcommand)]
+enum RecoveryCommand {
+    /// Create and print a recovery code, with which a new device can take over this device's id if
+    /// this device is lost
+    Create {
+        /// Options for the local device and the nodes to connect to.
+        #[command(flatten)]
+        gateway: GatewayArgs,
+        /// Your previous recovery code, which is then revoked at once; without this option, the
+        /// previous code stays valid for 2 more weeks
+        #[arg(long, value_name = "CODE")]
+        old: Option<String>,
+    },
+    /// Use a recovery code to give a lost device's id to this device; the lost device can then no
+    /// longer connect
+    Use {
+        /// The options that select the device to recover and the cluster nodes to connect to. The
+        /// key file must hold a new key, and not the key of the lost device.
+        #[command(flatten)]
+        gateway: GatewayArgs,
+        /// The code that `recovery create` printed for the lost device (default: read from standard
+        /// input)
+        #[arg(value_name = "CODE")]
+        code: Option<String>,
+    },
+}
+
+/// The JSON output of `recovery create`.
+#[derive(Serialize)]
+struct CodeOutput<'a> {
+    device_id: &'a str,
+    recovery_code: &'a str,
+}
+
+/// Runs `heliograph recovery`.
+pub fn run(args: &RecoveryArgs) -> Result<(), ExitError> {
+    match &args.command {
+        RecoveryCommand::Create { gateway, old } => {
+            let old = old.as_deref().map(parse_code).transpose()?;
+            block_on(create_code(gateway, old.as_ref()))
+        }
+        RecoveryCommand::Use { gateway, code: Some(code) } => {
+            block_on(recover_device(gateway, parse_code(code)?))
+        }
+        RecoveryCommand::Use { gateway, code: None } => {
+            let mut line = String::new();
+            io::stdin()
+                .read_line(&mut line)
+                .context("cannot read the recovery code from standard input")?;
+            block_on(recover_device(gateway, parse_code(&line)?))
+        }
+    }
+}
+
+fn parse_code(text: &str) -> Result<RecoveryCode, ExitError> {
+    let hint = "invalid recovery code: expected the 32 hexadecimal digits printed by `heliograph \
+         recovery create`";
+    RecoveryCode::from_text(text).context(hint).or_exit(ExitReason::Configuration)
+}
+
+async fn create_code(gateway: &GatewayArgs, old: Option<&RecoveryCode>) -> Result<(), ExitError> {
+    let mut session = DeviceSession::open(gateway).await?;
+    let code = RecoveryCode::generate(&Env::system());
+    let (device, key) = (session.device.clone(), session.key.clone());
+    let request = async |client: &heliograph_client::Client| {
+        client.set_recovery_code((&device, &key), &code, old).await
+    };
+    call_with_retry(&mut session, REQUEST_TIMEOUT, request).await?;
+    match gateway.output {
+        OutputFormat::Text => {
+            outln!("{}", code.expose());
+            print_stderr(format_args!(
+                "write this code down and keep it secret: it is shown only once, and it allows \
+                 taking over device {:?}",
+                device.as_str()
+            ));
+        }
+        OutputFormat::Json => {
+            print_json(&CodeOutput { device_id: device.as_str(), recovery_code: &code.expose() });
+        }
+    }
+    Ok(())
+}
+
+async fn recover_device(gateway: &GatewayArgs, code: RecoveryCode) -> Result<(), ExitError> {
+    let session = DeviceSession::recover(gateway, &code, REQUEST_TIMEOUT).await?;
+    let name = session.device.as_str();
+    let text = format!(
+        "Recovered device {name:?}. The recovery code is no longer valid: create a new one \
+         with `heliograph recovery create`. Your contacts will encrypt for the old key until \
+         you give them the output of `heliograph contact show`."
+    );
+    let output = DeviceOutput { device_id: &session.device, outcome: Some("done") };
+    print_result(gateway.output, &output, text);
+    Ok(())
+}

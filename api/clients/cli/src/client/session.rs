@@ -1,0 +1,236 @@
+//! Loads a device's credentials and registers the device when needed.
+//!
+//! The credentials are stored in two files: the device's private key (`--key-file`) and, next to
+//! it, the API key that the cluster issued. Only the owner can read these files.
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use heliograph_client::{
+    ApiKey, Client, ClientError, Contact, ContactLink, DeviceEncryptionKey, DeviceKey, Nodes,
+    RecoveryCode, RelayUrl, retry_with_failover,
+};
+use heliograph_cluster_api::model::DeviceId;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+use super::{
+    args::GatewayArgs,
+    contact_store::{self, ContactStore},
+    remote_error,
+    target::{LocalDevice, Target},
+};
+use crate::{
+    console,
+    context::{ClusterContext, EXAMPLE_DEVICES},
+    exit::{ExitError, ExitReason, OrExit as _},
+    fs_util::{self, FileMode},
+};
+
+/// The contents of the `.api-key` file that is stored next to the device key.
+#[derive(Serialize, Deserialize)]
+struct ApiKeyFile {
+    device: DeviceId,
+    api_key: String,
+}
+
+/// Everything that a command needs to act as a device: the device's keys, its contacts, and one
+/// HTTP client per cluster node.
+pub struct DeviceSession {
+    /// One HTTP client for each node URL. Each client authenticates with the device's API key.
+    pub clients: Nodes,
+    /// The id of the local device.
+    pub device: DeviceId,
+    /// The key pair with which the device encrypts and decrypts messages.
+    pub encryption_key: DeviceEncryptionKey,
+    /// The device's contacts.
+    pub contacts: ContactStore,
+    /// The device's private key.
+    pub key: DeviceKey,
+    /// The file that holds `key`.
+    pub(super) key_file: PathBuf,
+    api_key_path: PathBuf,
+    relay: RelayUrl,
+    /// The same clients as `clients`, but without an API key.
+    anonymous_clients: Nodes,
+    context: Option<ClusterContext>,
+}
+
+impl DeviceSession {
+    /// Loads the device's keys. Generates the device key and registers the device on first use.
+    pub async fn open(args: &GatewayArgs) -> Result<Self, ExitError> {
+        Self::from_args(args)?.sign_in().await
+    }
+
+    async fn sign_in(mut self) -> Result<Self, ExitError> {
+        match self.load_api_key()? {
+            Some(api_key) => self.set_api_key(&api_key),
+            None => self.register().await?,
+        }
+        self.contacts.save_own(&self.link(self.encryption_key.contact()));
+        Ok(self)
+    }
+
+    /// Uses a recovery code to transfer a lost device's id to the local key, and returns a session
+    /// for that device.
+    pub(super) async fn recover(
+        args: &GatewayArgs,
+        code: &RecoveryCode,
+        timeout: Duration,
+    ) -> Result<Self, ExitError> {
+        let mut session = Self::from_args(args)?;
+        let Self { clients, device, key, .. } = &session;
+        let request = |client| Client::recover(client, device, key, code);
+        let api_key = retry_with_failover(clients, Instant::now() + timeout, request).await;
+        let api_key = api_key.map_err(|error| remote_error(clients, error))?;
+        session.save_api_key(&api_key)?;
+        session.set_api_key(&api_key);
+        session.contacts.save_own(&session.link(session.encryption_key.contact()));
+        Ok(session)
+    }
+
+    fn from_args(args: &GatewayArgs) -> Result<Self, ExitError> {
+        Self::new(Target::from_args(args).or_exit(ExitReason::Configuration)?)
+    }
+
+    fn new(Target { device, clients, context }: Target) -> Result<Self, ExitError> {
+        let key = device.load_key().or_exit(ExitReason::Configuration)?;
+        let LocalDevice { id: device, key_file } = device;
+        let (encryption_key, contacts) = contact_store::open(&device, &key, &key_file)?;
+        let api_key_path = api_key_path_for(&key_file);
+        let relay =
+            RelayUrl::of(clients.clients()[0].endpoint()).or_exit(ExitReason::Configuration)?;
+        Ok(Self {
+            relay,
+            anonymous_clients: clients.clone(),
+            clients,
+            device,
+            encryption_key,
+            contacts,
+            key,
+            key_file,
+            api_key_path,
+            context,
+        })
+    }
+
+    /// Returns the link of a device on this session's cluster.
+    pub fn link(&self, contact: Contact) -> ContactLink {
+        ContactLink { contact, relay: self.relay.clone() }
+    }
+
+    /// Returns the recipient's contact, which holds the public key to encrypt for.
+    pub(super) async fn find_contact(&self, recipient: &DeviceId) -> Result<Contact, ExitError> {
+        let find = || self.contacts.find(recipient).or_exit(ExitReason::Configuration);
+        if find()?.is_none()
+            && let Some(example) = self.example_device(recipient)
+            && let Err(error) = Self::new(example)?.sign_in().await
+        {
+            console::print_stderr(format_args!("cannot create the example device: {error}"));
+        }
+        let contact = find()?;
+        let name = recipient.as_str();
+        let not_found = || {
+            anyhow::anyhow!(
+                "cannot encrypt for {name:?}, which is not a contact. Ask the recipient to run \
+                 `heliograph contact show`, and pass the output to `heliograph contact add`. To \
+                 send without encryption, use --unencrypted"
+            )
+        };
+        contact.ok_or_else(not_found).or_exit(ExitReason::Configuration)
+    }
+
+    /// Returns a session for `id`, if that id names an example device that this device may create.
+    pub async fn example_session(&self, id: &DeviceId) -> Option<Self> {
+        Self::new(self.example_device(id)?).ok()?.sign_in().await.ok()
+    }
+
+    /// Returns the target for acting as `id`, if `id` is an example device of a development cluster
+    /// and its key belongs in the same directory as this device's key.
+    ///
+    /// Signing in as that device saves its contact in the shared directory, so its public key never
+    /// comes from the relay. If another key owns the id, signing in fails and saves no contact.
+    fn example_device(&self, id: &DeviceId) -> Option<Target> {
+        let context = self.context.as_ref().filter(|context| context.dev.is_some())?;
+        let device = LocalDevice { id: id.clone(), key_file: context.key_file(id.as_str()) };
+        let is_example = EXAMPLE_DEVICES.contains(&id.as_str())
+            && device.key_file.parent() == self.key_file.parent();
+        is_example.then(|| Target {
+            device,
+            clients: self.anonymous_clients.clone(),
+            context: None,
+        })
+    }
+
+    /// Registers the device and saves the API key. An existing device that proves ownership of its
+    /// key receives a new API key.
+    pub(super) async fn register(&mut self) -> Result<(), ExitError> {
+        let Self { clients, device, key, .. } = &*self;
+        let api_key = clients.try_each(|client| client.register(device, key)).await;
+        let api_key = api_key.map_err(|error| remote_error(clients, error))?;
+        self.save_api_key(&api_key)?;
+        self.set_api_key(&api_key);
+        Ok(())
+    }
+
+    fn set_api_key(&mut self, api_key: &ApiKey) {
+        self.clients = self.clients.with_key(api_key);
+    }
+
+    fn load_api_key(&self) -> Result<Option<ApiKey>, ExitError> {
+        let bytes = match fs::read(&self.api_key_path) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => {
+                return Err(error)
+                    .with_context(|| format!("cannot read {}", self.api_key_path.display()))
+                    .or_exit(ExitReason::Configuration);
+            }
+        };
+        // Ignore an API key file that is invalid or belongs to another device. The device then
+        // registers again, which overwrites the file.
+        let stored = serde_json::from_slice::<ApiKeyFile>(&bytes).ok();
+        let stored = stored.filter(|stored| stored.device == self.device);
+        Ok(stored.map(|stored| ApiKey::from_text(&stored.api_key)))
+    }
+
+    /// Saves the API key next to the key file.
+    pub fn save_api_key(&self, api_key: &ApiKey) -> Result<(), ExitError> {
+        let stored =
+            ApiKeyFile { device: self.device.clone(), api_key: api_key.expose().to_owned() };
+        let json = serde_json::to_vec(&stored).context("cannot serialize JSON")?;
+        fs_util::write_atomic(&self.api_key_path, &json, FileMode::Private)
+            .with_context(|| format!("cannot write {}", self.api_key_path.display()))
+            .or_exit(ExitReason::Configuration)
+    }
+}
+
+/// Sends a request, and retries it on the next node after each temporary failure until `timeout`
+/// has passed. If the cluster rejects the API key, registers the device again and repeats the
+/// request.
+pub(super) async fn call_with_retry<T>(
+    session: &mut DeviceSession,
+    timeout: Duration,
+    request: impl AsyncFn(&Client) -> Result<T, ClientError>,
+) -> Result<T, ExitError> {
+    let deadline = Instant::now() + timeout;
+    let result =
+        match retry_with_failover(&session.clients, deadline, |client| request(client)).await {
+            Err(error) if error.is_unauthenticated() => {
+                session.register().await?;
+                retry_with_failover(&session.clients, deadline, |client| request(client)).await
+            }
+            result => result,
+        };
+    result.map_err(|error| remote_error(&session.clients, error))
+}
+
+fn api_key_path_for(key_file: &Path) -> PathBuf {
+    let mut path = key_file.as_os_str().to_owned();
+    path.push(".api-key");
+    PathBuf::from(path)
+}

@@ -1,0 +1,17 @@
+//! The programs' access to the system clock.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Seconds in a day.
+pub const SECS_PER_DAY: u64 = 86_400;
+
+/// Returns the time since the Unix epoch, or zero if the system clock is set before it.
+#[expect(clippy::disallowed_methods, reason = "this function wraps the system clock")]
+pub fn since_epoch() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+/// Returns the time in Unix milliseconds.
+pub fn now_ms() -> u64 {
+    u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX)
+}

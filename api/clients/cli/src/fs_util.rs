@@ -1,0 +1,121 @@
+//! File system helpers for atomic writes and private files.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File, OpenOptions},
+    io::{self, Write as _},
+    os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+
+/// The permissions of a new file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FileMode {
+    /// The file is readable by all users (mode 0644).
+    Public,
+    /// The file is readable only by its owner (mode 0600).
+    Private,
+}
+
+impl FileMode {
+    fn mode(self) -> u32 {
+        match self {
+            Self::Public => 0o644,
+            Self::Private => 0o600,
+        }
+    }
+}
+
+/// Creates a file, writes `content` and syncs it to disk.
+///
+/// # Errors
+/// Returns [`io::ErrorKind::AlreadyExists`] if the file exists, or any other I/O error.
+pub fn create_new(path: &Path, content: &[u8], access: FileMode) -> io::Result<()> {
+    let mut file =
+        OpenOptions::new().write(true).create_new(true).mode(access.mode()).open(path)?;
+    file.write_all(content)?;
+    file.sync_all()
+}
+
+/// Replaces a file atomically. Readers see either the old or the new content, even after a power
+/// failure.
+///
+/// # Errors
+/// Returns any I/O error. The file is never left partly written.
+pub fn write_atomic(path: &Path, content: &[u8], access: FileMode) -> io::Result<()> {
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".tmp");
+    let temp_path = Path::new(&temp_path);
+    match fs::remove_file(temp_path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    create_new(temp_path, content, access)?;
+    fs::rename(temp_path, path)?;
+    match path.parent() {
+        Some(parent) if !parent.as_os_str().is_empty() => File::open(parent)?.sync_all(),
+        _ => File::open(".")?.sync_all(),
+    }
+}
+
+/// Creates a directory and its parents with mode 0700.
+///
+/// # Errors
+/// Returns any I/O error from creating the directories.
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
+}
+
+/// Returns the size in bytes of every file under `dir`, keyed by relative path.
+///
+/// # Errors
+/// Fails if a directory cannot be read. The error includes its path.
+pub fn list_recursive(dir: &Path) -> anyhow::Result<BTreeMap<PathBuf, u64>> {
+    let mut sizes = BTreeMap::new();
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(current) = dirs.pop() {
+        let context = || format!("cannot read {}", current.display());
+        for entry in fs::read_dir(&current).with_context(context)? {
+            let entry = entry.with_context(context)?;
+            let metadata = entry.metadata().with_context(context)?;
+            if metadata.is_dir() {
+                dirs.push(entry.path());
+            } else {
+                let path = entry.path();
+                sizes.insert(path.strip_prefix(dir).unwrap_or(&path).to_owned(), metadata.len());
+            }
+        }
+    }
+    Ok(sizes)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn create_new_does_not_overwrite_existing_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a");
+        create_new(&path, b"1", FileMode::Private).unwrap();
+        let error = create_new(&path, b"2", FileMode::Private).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::AlreadyExists);
+        assert_eq!(fs::read(&path).unwrap(), b"1");
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    }
+
+    #[test]
+    fn write_atomic_replaces_stale_temp_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a");
+        fs::write(dir.path().join("a.tmp"), "half").unwrap();
+        write_atomic(&path, b"1", FileMode::Public).unwrap();
+        write_atomic(&path, b"2", FileMode::Public).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"2");
+        assert!(!dir.path().join("a.tmp").exists());
+    }
+}

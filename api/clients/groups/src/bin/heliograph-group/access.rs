@@ -1,0 +1,230 @@
+//! Opens the group store of the local device.
+//!
+//! Only one process can use a store. A command that waits for something therefore opens the store
+//! for each step, and closes it in between, so that other commands can run.
+
+use std::{fs, path::Path, time::Duration};
+
+use anyhow::{Context as _, anyhow};
+use heliograph_cli::{
+    client::DeviceSession,
+    console::{OutputFormat, print_stderr, shell_word},
+    exit::{ExitReason, OrExit as _},
+    fs_util::{self, FileMode},
+};
+use heliograph_client::{MailboxCursor, RelayDevice};
+use heliograph_cluster_api::model::DeviceId;
+use heliograph_group::{
+    Bytes, Error, Event, GroupClient, GroupInfo, GroupOptions, GroupStatus, HostError,
+    INVALID_STORE, STORE_LOCKED, host_error,
+};
+use tokio::time::{Instant, sleep};
+
+use super::{args::StoreArgs, failure::Failure};
+
+/// Maximum time to wait for another command to close the store. That command may be waiting for a
+/// leader election, which takes up to 4 s.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between attempts to lock the store, short enough that users do not notice the delay.
+const LOCK_INTERVAL: Duration = Duration::from_millis(20);
+const STORE_KEY_BYTES: usize = 32;
+
+/// Everything that a command needs to open the local device's groups.
+pub(super) struct Access {
+    pub(super) session: DeviceSession,
+    pub(super) device: RelayDevice,
+    pub(super) output: OutputFormat,
+    /// The options to repeat in a suggested group command. Each option starts with a space.
+    pub(super) flags: String,
+    store_key: Option<Bytes>,
+    /// The API key that is saved beside the key file.
+    saved_api_key: Option<String>,
+}
+
+impl Access {
+    pub(super) async fn new(args: &StoreArgs) -> Result<Self, Failure> {
+        let session = DeviceSession::open(&args.gateway).await?;
+        let (mut flags, mut store_key) = (args.gateway.to_shell_flags().remote, None);
+        if let Some(path) = &args.store_key_file {
+            let key = load_store_key(path, !session.contacts.groups_dir.exists());
+            let key = key.with_context(|| format!("--store-key-file {}", path.display()));
+            store_key = Some(key.or_exit(ExitReason::Configuration)?);
+            flags += &format!(" --store-key-file={}", shell_word(&path.to_string_lossy()));
+        }
+        let device = relay_device(&session);
+        let saved_api_key = device.api_key().map(|key| key.expose().to_owned());
+        Ok(Self { session, device, output: args.gateway.output, flags, store_key, saved_api_key })
+    }
+
+    /// Locks and loads the store, which stays locked until the result is dropped.
+    pub(super) async fn load(&self) -> Result<GroupClient, Error> {
+        let contacts = self.session.contacts.links().map_err(|error| HostError {
+            code: INVALID_STORE.to_owned(),
+            message: format!("{error:#}"),
+            status: None,
+        })?;
+        let store = self.session.contacts.groups_dir.clone();
+        let options = GroupOptions { store, store_key: self.store_key.clone(), contacts };
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        loop {
+            match GroupClient::load(self.device.clone(), options.clone()).await {
+                Err(error) if error.code() == STORE_LOCKED && Instant::now() < deadline => {
+                    sleep(LOCK_INTERVAL).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Loads the store, and brings all groups up to date.
+    pub(super) async fn open(&self) -> Result<GroupClient, Error> {
+        let groups = self.load().await?;
+        self.read_notices(&groups, &mut MailboxCursor::default()).await?;
+        self.sync(&groups).await?;
+        // A group with many events is read to its end only while the events are being taken.
+        stored_events(&groups).await?;
+        Ok(groups)
+    }
+
+    /// Handles the notices after `cursor`.
+    pub(super) async fn read_notices(
+        &self,
+        groups: &GroupClient,
+        cursor: &mut MailboxCursor,
+    ) -> Result<(), Error> {
+        loop {
+            let entries = self.device.receive_after(cursor, Duration::ZERO).await;
+            let entries = entries.map_err(host_error)?;
+            if entries.is_empty() {
+                return Ok(());
+            }
+            groups.handle_notices(&entries).await?;
+            cursor.advance(&entries).map_err(host_error)?;
+        }
+    }
+
+    /// Syncs. A permanent fault of one group is only a warning, so that the user can repair it.
+    pub(super) async fn sync(&self, groups: &GroupClient) -> Result<(), Error> {
+        match groups.sync().await {
+            Err(error) if error.is_retryable() => return Err(error),
+            Err(error) => print_stderr(format_args!("warning: {}", Failure::from(error))),
+            Ok(()) => {}
+        }
+        self.save_user(groups).await;
+        Ok(())
+    }
+
+    /// Saves the user's link on an additional device, for `heliograph contact show`.
+    pub(super) async fn save_user(&self, groups: &GroupClient) {
+        let path = &self.session.contacts.user_path;
+        if groups.user().await != self.session.device.as_str() && !path.exists() {
+            // The file is only a hint, and the next command tries again.
+            let link = groups.user_link().await + "\n";
+            let _ = fs_util::write_atomic(path, link.as_bytes(), FileMode::Public);
+        }
+    }
+
+    /// Saves the API key, if the device had to register again.
+    pub(super) fn save_api_key(&self) -> Result<(), Failure> {
+        match self.device.api_key() {
+            Some(key) if Some(key.expose()) != self.saved_api_key.as_deref() => {
+                Ok(self.session.save_api_key(&key)?)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Makes the example devices among `users` contacts that can be added to a group.
+    pub(super) async fn prepare_example_devices(&self, users: &[String]) -> Result<(), Error> {
+        let ids = users.iter().filter_map(|user| DeviceId::new(user).ok());
+        for id in ids.filter(|id| *id != self.session.device) {
+            if let Some(example) = self.session.example_session(&id).await
+                && !example.contacts.groups_dir.exists()
+            {
+                let options = GroupOptions::new(&example.contacts.groups_dir);
+                GroupClient::load(relay_device(&example), options).await?.sync().await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn relay_device(session: &DeviceSession) -> RelayDevice {
+    RelayDevice::new(session.clients.clone(), session.device.clone(), session.key.clone())
+}
+
+fn load_store_key(path: &Path, may_create: bool) -> anyhow::Result<Bytes> {
+    let mut key = vec![0; STORE_KEY_BYTES];
+    if may_create && !path.exists() {
+        getrandom::fill(&mut key).map_err(|error| anyhow!("cannot generate a key: {error}"))?;
+        fs_util::create_new(path, (hex::encode(&key) + "\n").as_bytes(), FileMode::Private)?;
+    }
+    hex::decode_to_slice(fs::read_to_string(path)?.trim(), &mut key)
+        .map_err(|_| anyhow!("the file must contain 64 hexadecimal digits"))?;
+    Ok(key.into())
+}
+
+/// Returns all events that are not acknowledged.
+pub(super) async fn stored_events(groups: &GroupClient) -> Result<Vec<Event>, Error> {
+    groups.rewind().await;
+    let mut events = Vec::new();
+    loop {
+        let taken = groups.take_events().await?;
+        if taken.is_empty() {
+            return Ok(events);
+        }
+        events.extend(taken);
+    }
+}
+
+/// Returns the group with this id, or else the only group with this name or id prefix. Former
+/// groups count only if no current group matches.
+pub(super) fn find_group(mut groups: Vec<GroupInfo>, query: &str) -> Result<GroupInfo, Failure> {
+    groups.retain(|group| {
+        !query.is_empty() && (group.id.starts_with(query) || group.name.as_deref() == Some(query))
+    });
+    if groups.iter().any(|group| group.id == query) {
+        groups.retain(|group| group.id == query);
+    } else if groups.iter().any(|group| group.status != GroupStatus::Removed) {
+        groups.retain(|group| group.status != GroupStatus::Removed);
+    }
+    let error = match &groups[..] {
+        [group] => return Ok(group.clone()),
+        [] => anyhow!("no group has the name or id {query:?}. See `heliograph-group list`."),
+        _ => {
+            let ids: Vec<_> = groups.iter().map(|group| group.id.as_str()).collect();
+            anyhow!("several groups match {query:?}. Use one of their ids: {}", ids.join(", "))
+        }
+    };
+    Err(Failure::new(ExitReason::Configuration, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn group_is_found_only_by_an_unambiguous_name_or_id() {
+        let group = |id: &str, name: &str, status| GroupInfo {
+            id: id.into(),
+            name: Some(name.into()),
+            status,
+            members: Vec::new(),
+            epoch: 1,
+            authenticator: None,
+            unsent: Vec::new(),
+        };
+        let groups = vec![
+            group("aa11", "Hike", GroupStatus::Active),
+            group("aa22", "aa11", GroupStatus::Active),
+            group("bb33", "Hike", GroupStatus::Removed),
+        ];
+        let find = |query| find_group(groups.clone(), query).map(|group| group.id).ok();
+        for (query, id) in [("Hike", "aa11"), ("aa11", "aa11"), ("aa2", "aa22"), ("b", "bb33")] {
+            assert_eq!(find(query).as_deref(), Some(id), "{query}");
+        }
+        for query in ["aa", "", "Hik"] {
+            assert_eq!(find(query), None, "{query}");
+        }
+    }
+}
