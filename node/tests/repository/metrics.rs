@@ -17,10 +17,10 @@ const CRATES: [&str; 15] = [
     "cluster",
     "cluster/api",
     "node",
+    "node/util/cache",
+    "node/util/tasks",
     "storage",
-    "storage/cache",
     "transport",
-    "transport/tasks",
 ];
 const METRICS_REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 
