@@ -33,6 +33,7 @@ use crate::{
         self, Ban, ContactsChange, Delegate, Enqueue, EntityAddress, EntityChange, LedgerAccount,
         MessageOrigin, QuotaQuery, RecoveryCommand, RecoveryProofHash, Register, RegistrationRules,
         ReleaseDevice, RemovalReason, SendOrder, SetRecoveryCode, UpdateContacts, UsageTotals,
+        typed::{EnqueueResult, KeyStatus},
     },
     messaging::{
         calls::{ephemeral::*, signaling::*},
@@ -40,7 +41,7 @@ use crate::{
         entities::requests::*,
         leader::{key_invalidation::InvalidateKeys, led_shards::*, notifier::*, watch_registry::*},
         mailbox::event::{Deliver, DeliveryPayload, UpdateResult},
-        messages::{enqueue::EnqueueResult, receive::*, status::*},
+        messages::{receive::*, status::*},
         routing::{Routed, ShardRequest},
         sessions::{lease_keeper::*, subscriptions::*},
     },

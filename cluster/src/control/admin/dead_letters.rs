@@ -14,11 +14,12 @@ use super::{
     handler::AdminHandler,
 };
 use crate::{
-    machine::{Command, CommandOutcome, EntityCommand, EntityOutcome, entities::queries},
+    machine::{entities::queries, typed},
+    messaging::leader::led_shards::propose,
     metadata::group_ids::group_of,
     model::ShardId,
     replication::shard::handle::ShardHandle,
-    rpc::{self, Call, Request},
+    rpc::{Call, Request},
 };
 
 /// Maximum number of dead-lettered messages that one node lists in its report of pending issues
@@ -156,15 +157,8 @@ impl Request for ResolveDeadLetters {
                 }
             };
             let Some(last) = seqs.last().copied() else { break };
-            let command = EntityCommand::ResolveDeadLetters { seqs, resolution: action };
-            let outcome =
-                shard.propose(Command::Entities(Box::new(command)), call.deadline).await.ok()?;
-            let CommandOutcome::Entities(EntityOutcome::Resolved { count: resolved }) = outcome
-            else {
-                rpc::report_protocol_error(Self::NAME, "unexpected command outcome");
-                return None;
-            };
-            count += u64::from(resolved);
+            let command = typed::resolve_dead_letters(seqs, action);
+            count += u64::from(propose(&shard, command, call.deadline).await.ok()?);
             // Continue after the last dead letter of this batch, so that a retried message that
             // fails again is not retried a second time.
             next = last.saturating_add(1);

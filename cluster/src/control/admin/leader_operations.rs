@@ -12,11 +12,12 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{client::AdminClient, handler::AdminHandler};
 use crate::{
-    machine::{ClockCommand, Command, CommandOutcome},
+    machine::{ClockCommand, typed},
+    messaging::leader::led_shards::propose,
     metadata::group_ids::{METADATA_GROUP, group_of},
     model::ShardId,
     replication::shard::time::WallClocks,
-    rpc::{self, Call, Request},
+    rpc::{Call, Request},
 };
 
 /// Maximum number of lost blobs per shard that one plan covers. Their list takes about 300 KB. The
@@ -75,11 +76,8 @@ impl Request for AdjustClock {
             return Some(None);
         };
         let command = ClockCommand { wall_ms, action: Some(self.action), downtime: None };
-        let outcome = shard.propose(Command::Clock(command), call.deadline).await.ok()?;
-        let CommandOutcome::ClockAdjusted(is_adjusted) = outcome else {
-            rpc::report_protocol_error(Self::NAME, "unexpected command outcome");
-            return None;
-        };
+        let is_adjusted =
+            propose(&shard, typed::adjust_clock(command), call.deadline).await.ok()?;
         Some(Some(is_adjusted))
     }
 }
@@ -146,11 +144,7 @@ impl Request for AcceptBlobLoss {
         if lost.is_empty() {
             return Some(Some(0));
         }
-        let outcome = shard.propose(Command::WriteOffBlobs(lost), call.deadline).await.ok()?;
-        let CommandOutcome::BlobsWrittenOff(count) = outcome else {
-            rpc::report_protocol_error(Self::NAME, "unexpected command outcome");
-            return None;
-        };
+        let count = propose(&shard, typed::write_off_blobs(lost), call.deadline).await.ok()?;
         Some(Some(count.into()))
     }
 }

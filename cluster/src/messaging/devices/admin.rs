@@ -11,12 +11,13 @@ use tokio::time::Instant;
 use crate::{
     ShardHandle,
     machine::{
-        Command, CommandOutcome, DeviceOwnership, DeviceRow, LedgerAccount, UsageTotals, queries,
+        DeviceOwnership, DeviceRow, LedgerAccount, UsageTotals, queries,
+        typed::{self, TypedCommand},
     },
     messaging::{
         leader::{
             Leader,
-            led_shards::{LeaderError, LeaderResult, storage_error},
+            led_shards::{LeaderError, LeaderResult, propose, storage_error},
         },
         routing::{ShardRequest, Target},
     },
@@ -291,7 +292,7 @@ pub(super) async fn purge(
             });
             cancels.extend(selected.map(|message| {
                 let (sender, message_id) = (message.sender.clone(), message.message_id.clone());
-                Command::Cancel { mailbox, position: message.position(), sender, message_id }
+                typed::cancel(mailbox, message.position(), sender, message_id)
             }));
             if cancels.len() >= PURGE_BATCH_SIZE {
                 purged += cancel_all(shard, std::mem::take(&mut cancels), deadline).await?;
@@ -303,17 +304,14 @@ pub(super) async fn purge(
     Ok(purged + cancel_all(shard, cancels, deadline).await?)
 }
 
-/// Proposes [`Command::Cancel`] commands together, and returns the number of deleted messages.
+/// Proposes [`typed::cancel`] commands together, and returns the number of deleted messages.
 async fn cancel_all(
     shard: &ShardHandle,
-    cancels: Vec<Command>,
+    cancels: Vec<TypedCommand<bool>>,
     deadline: Instant,
 ) -> Result<u32, LeaderError> {
-    let outcomes = join_all(cancels.into_iter().map(|cancel| shard.propose(cancel, deadline)));
-    let counts = outcomes.await.into_iter().map(|outcome| match outcome {
-        Ok(CommandOutcome::Cancelled(is_removed)) => Ok(u32::from(is_removed)),
-        Ok(CommandOutcome::WrongShard) | Err(_) => Err(LeaderError::Unknown),
-        Ok(_) => Err(LeaderError::UnexpectedOutcome),
-    });
-    counts.sum()
+    let results = join_all(cancels.into_iter().map(|cancel| propose(shard, cancel, deadline)));
+    // After any error, the other commands may have been applied.
+    let counts = results.await.into_iter().map(|is_removed| is_removed.map(u32::from));
+    counts.sum::<LeaderResult<u32>>().map_err(|_| LeaderError::Unknown)
 }

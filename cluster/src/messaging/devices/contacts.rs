@@ -4,12 +4,12 @@ use heliograph_cluster_api::{AcceptPolicy, ContactState, RelayError};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    machine::{Command, CommandOutcome, ContactsChange, UpdateContacts, queries},
+    machine::{ContactsChange, UpdateContacts, queries, typed},
     messaging::{
         leader::{
             Leader,
             lease_grantor::wait_for_previous_leases,
-            led_shards::{LeaderResult, propose, rejection},
+            led_shards::{LeaderResult, propose},
             notifier::KeyEvent,
         },
         routing::{ShardRequest, Target},
@@ -36,11 +36,8 @@ impl ShardRequest for UpdateContacts {
         let Self { mailbox, change, .. } = self;
         let (shard, fence) = leader.shards.require_slot_leader(mailbox.slot())?;
         let leader_since = leader.grantor.enter_term(fence);
-        match propose(&shard, Command::UpdateContacts(self.into()), call.deadline).await? {
-            CommandOutcome::ContactsChanged => {}
-            // The request's API key no longer belongs to the device.
-            CommandOutcome::DeviceTaken => return Ok(Err(RelayError::Unauthenticated)),
-            outcome => return Ok(Err(rejection(&outcome)?)),
+        if let Err(error) = propose(&shard, typed::update_contacts(self), call.deadline).await? {
+            return Ok(Err(error));
         }
         let is_policy_change = matches!(change, ContactsChange::SetPolicy(..));
         if is_policy_change && let Some(handle) = leader.mailboxes.registry.get(&mailbox) {

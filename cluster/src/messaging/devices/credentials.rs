@@ -8,7 +8,10 @@ use tokio::time::Instant;
 
 use super::admin::{Purge, purge};
 use crate::{
-    machine::{ApiKeyRow, Ban, Calendar, Command, CommandOutcome, queries},
+    machine::{
+        ApiKeyRow, Ban, Calendar, Command, queries,
+        typed::{self, TypedCommand},
+    },
     messaging::{
         leader::{
             Leader,
@@ -101,7 +104,7 @@ impl ShardRequest for Authenticate {
         let (mut lease, mut found) = look_up().await?;
         if let Some(FoundKey { record, is_first_use: true }) = &found {
             let command = Command::UseKey { mailbox: record.mailbox, key_id };
-            propose(&shard, command, call.deadline).await?;
+            propose(&shard, typed::ignore_outcome(command), call.deadline).await?;
             // The first use of another key may have revoked this key in the meantime.
             (lease, found) = look_up().await?;
         }
@@ -159,7 +162,7 @@ impl ShardRequest for RevokeKeys {
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<()> {
         let Self { mailbox, key_id } = self;
-        revoke(leader, self, Command::RevokeKey { mailbox, key_id }, call.deadline).await
+        revoke(leader, self, typed::revoke_key(mailbox, key_id), call.deadline).await
     }
 }
 
@@ -179,7 +182,7 @@ impl ShardRequest for Ban {
             purge(&shard, &[self.mailbox], Purge::AllWhileBanned, call.deadline).await?;
         }
         let keys = RevokeKeys { mailbox: self.mailbox, key_id: None };
-        revoke(leader, keys, Command::Ban(self.into()), call.deadline).await
+        revoke(leader, keys, typed::ban(self), call.deadline).await
     }
 }
 
@@ -187,14 +190,12 @@ impl ShardRequest for Ban {
 async fn revoke(
     leader: &Leader,
     RevokeKeys { mailbox, key_id }: RevokeKeys,
-    command: Command,
+    command: TypedCommand<Vec<u64>>,
     deadline: Instant,
 ) -> LeaderResult<()> {
     let (shard, fence) = leader.shards.require_slot_leader(mailbox.slot())?;
     let leader_since = leader.grantor.enter_term(fence);
-    let CommandOutcome::KeysRevoked { key_ids } = propose(&shard, command, deadline).await? else {
-        return Err(LeaderError::UnexpectedOutcome);
-    };
+    let key_ids = propose(&shard, command, deadline).await?;
     // Revoking one API key also revokes the delegation tokens that the key issued.
     let tokens = key_ids.into_iter().filter(|id| key_id.is_some_and(|key_id| key_id != *id));
     let notifications = tokens.map(Some).chain([key_id]).map(|key_id| {

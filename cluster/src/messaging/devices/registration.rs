@@ -6,36 +6,20 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     machine::{
-        Command, CommandOutcome, Delegate, RecoveryCommand, Register, ReleaseDevice, RotateKey,
-        SetRecoveryCode,
+        Delegate, Register, ReleaseDevice, RotateKey, SetRecoveryCode,
+        typed::{self, KeyStatus, Redeemed},
     },
     messaging::{
         leader::{
             Leader,
             lease_grantor::wait_for_previous_leases,
-            led_shards::{LeaderResult, propose, rejection},
+            led_shards::{LeaderResult, propose},
             notifier::KeyEvent,
         },
         routing::{ShardRequest, Target},
     },
     rpc::Call,
 };
-
-/// The result of storing a new API key or delegation token.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum KeyStatus {
-    Stored,
-    /// Another key in the same hash slot has this id. Generate a new key.
-    IdTaken,
-}
-
-fn key_status(outcome: CommandOutcome) -> LeaderResult<Result<KeyStatus, RelayError>> {
-    Ok(match outcome {
-        CommandOutcome::Registered | CommandOutcome::Recovered { .. } => Ok(KeyStatus::Stored),
-        CommandOutcome::KeyIdTaken => Ok(KeyStatus::IdTaken),
-        outcome => Err(rejection(&outcome)?),
-    })
-}
 
 /// Registers a device or issues it another API key.
 impl ShardRequest for Register {
@@ -52,7 +36,7 @@ impl ShardRequest for Register {
             return Ok(Err(RelayError::NetworkQuotaExceeded));
         };
         let shard = leader.shards.replica(self.mailbox.slot())?;
-        key_status(propose(&shard, Command::Register(self), call.deadline).await?)
+        propose(&shard, typed::register(self), call.deadline).await
     }
 }
 
@@ -68,7 +52,7 @@ impl ShardRequest for RotateKey {
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
         let shard = leader.shards.replica(self.mailbox.slot())?;
-        key_status(propose(&shard, Command::RotateKey(self.into()), call.deadline).await?)
+        propose(&shard, typed::rotate_key(self), call.deadline).await
     }
 }
 
@@ -84,7 +68,7 @@ impl ShardRequest for Delegate {
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
         let shard = leader.shards.replica(self.mailbox.slot())?;
-        key_status(propose(&shard, Command::Delegate(self.into()), call.deadline).await?)
+        propose(&shard, typed::delegate(self), call.deadline).await
     }
 }
 
@@ -101,11 +85,7 @@ impl ShardRequest for ReleaseDevice {
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
         let shard = leader.shards.replica(self.mailbox.slot())?;
-        Ok(match propose(&shard, Command::ReleaseDevice(self), call.deadline).await? {
-            CommandOutcome::Registered => Ok(true),
-            CommandOutcome::KeysRevoked { .. } => Ok(false),
-            outcome => Err(rejection(&outcome)?),
-        })
+        propose(&shard, typed::release_device(self), call.deadline).await
     }
 }
 
@@ -122,11 +102,7 @@ impl ShardRequest for SetRecoveryCode {
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
         let (shard, fence) = leader.shards.require_slot_leader(self.mailbox.slot())?;
         leader.grantor.enter_term(fence);
-        let command = Command::Recovery(RecoveryCommand::Set(self).into());
-        Ok(match propose(&shard, command, call.deadline).await? {
-            CommandOutcome::RecoverySet => Ok(()),
-            outcome => Err(rejection(&outcome)?),
-        })
+        propose(&shard, typed::set_recovery_code(self), call.deadline).await
     }
 }
 
@@ -156,9 +132,8 @@ impl ShardRequest for Recover {
         let mailbox = register.mailbox;
         let (shard, fence) = leader.shards.require_slot_leader(mailbox.slot())?;
         let leader_since = leader.grantor.enter_term(fence);
-        let command = Command::Recovery(RecoveryCommand::Redeem { code, register }.into());
-        let outcome = propose(&shard, command, deadline).await?;
-        if let CommandOutcome::Recovered { key_ids } = &outcome {
+        let result = propose(&shard, typed::redeem_recovery_code(code, register), deadline).await?;
+        if let Ok(Redeemed { revoked_key_ids: Some(key_ids), .. }) = &result {
             // Notify the nodes of each revoked API key by its id, instead of revoking all of the
             // device's keys. A delayed notification for all keys could close connections that use
             // the device's new key.
@@ -169,6 +144,6 @@ impl ShardRequest for Recover {
             try_join_all(notifications).await?;
             wait_for_previous_leases(leader_since, deadline).await?;
         }
-        key_status(outcome)
+        Ok(result.map(|redeemed| redeemed.status))
     }
 }

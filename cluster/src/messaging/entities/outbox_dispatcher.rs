@@ -21,8 +21,9 @@ use super::{
 use crate::{
     Fence, ShardHandle, Topology,
     machine::{
-        Command, CommandOutcome, EntityAddress, EntityCommand, ReceiveScope,
+        Command, EntityAddress, EntityCommand, ReceiveScope,
         entities::queries::{self, OutboxBatch},
+        typed,
     },
     messaging::{
         leader::{
@@ -364,12 +365,9 @@ async fn fork_outbox(
 
 /// Proposes an entity command to the shard. Skips the check of the shard's limits on queued
 /// messages and idempotency keys.
-async fn propose(
-    shard: &ShardHandle,
-    command: EntityCommand,
-) -> Result<CommandOutcome, LeaderError> {
-    led_shards::propose(shard, Command::Entities(Box::new(command)), Instant::now() + STEP_TIMEOUT)
-        .await
+async fn propose(shard: &ShardHandle, command: EntityCommand) -> Result<(), LeaderError> {
+    let command = typed::ignore_outcome(Command::Entities(Box::new(command)));
+    led_shards::propose(shard, command, Instant::now() + STEP_TIMEOUT).await
 }
 
 /// The reason that a job for delivering entity messages failed.

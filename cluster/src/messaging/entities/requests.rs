@@ -13,8 +13,8 @@ use tokio::time::Instant;
 use crate::{
     ShardHandle,
     machine::{
-        Command, CommandOutcome, EntityAddress, EntityChange, EntityCommand, EntityOutcome,
-        OutboxEpoch, ReceiveScope, RoutedMessage, entities::queries,
+        Command, EntityAddress, EntityChange, EntityCommand, OutboxEpoch, ReceiveScope,
+        RoutedMessage, entities::queries, typed,
     },
     messaging::{
         leader::{
@@ -114,20 +114,17 @@ impl ShardRequest for EntityChange {
             leader.write_queue.release(&entity, cause);
             return Ok(None);
         };
-        let (shard, command) = (leader.shards.shard_of(entity.slot)?, EntityCommand::Change(self));
-        let handle = require_capacity(leader, shard, &command)?;
+        let (shard, command) = (leader.shards.shard_of(entity.slot)?, typed::change_entity(self));
+        let handle = require_capacity(leader, shard, &command.command)?;
         // Acquire the entity's write lock now, because `Entities::ensure` may prepare a change
         // without it. If such changes skipped the lock, a steady stream of them could forever block
         // another writer that needs two reads to prepare its change.
         if let ChangeCause::Ensure(_) = cause {
             acquire_write_lock(leader, &entity, cause, call).await?;
         }
-        let outcome = propose(&handle, Command::Entities(command.into()), call.deadline).await?;
+        let outcome = propose(&handle, command, call.deadline).await?;
         leader.write_queue.release(&entity, cause);
-        match outcome {
-            CommandOutcome::Entities(EntityOutcome::Change(outcome)) => Ok(Some(outcome)),
-            _ => Err(LeaderError::UnexpectedOutcome),
-        }
+        Ok(Some(outcome))
     }
 }
 
@@ -157,13 +154,9 @@ impl ShardRequest for DeliverBatch {
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Option<u64>> {
         let Self { to, from, epoch, first_seq, messages, scope } = self;
-        let command = EntityCommand::Receive { from, epoch, first_seq, messages, scope };
-        let handle = require_capacity(leader, to, &command)?;
-        match propose(&handle, Command::Entities(command.into()), call.deadline).await? {
-            CommandOutcome::Entities(EntityOutcome::Received { last_seq }) => Ok(Some(last_seq)),
-            CommandOutcome::Entities(EntityOutcome::StaleEpoch) => Ok(None),
-            _ => Err(LeaderError::UnexpectedOutcome),
-        }
+        let command = typed::receive_batch(from, epoch, first_seq, messages, scope);
+        let handle = require_capacity(leader, to, &command.command)?;
+        propose(&handle, command, call.deadline).await
     }
 
     fn class(&self) -> RequestClass {
@@ -190,7 +183,7 @@ impl ShardRequest for StartEpoch {
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<()> {
         let (handle, _) = leader.shards.require_leader(self.shard)?;
         let command = Command::Entities(EntityCommand::StartEpoch { wall_ms: self.wall_ms }.into());
-        propose(&handle, command, call.deadline).await.map(drop)
+        propose(&handle, typed::ignore_outcome(command), call.deadline).await
     }
 }
 
@@ -286,9 +279,10 @@ async fn acquire_write_lock(
 fn require_capacity(
     leader: &Leader,
     shard: ShardId,
-    command: &EntityCommand,
+    command: &Command,
 ) -> LeaderResult<ShardHandle> {
     let (handle, _) = leader.shards.require_leader(shard)?;
+    let Command::Entities(command) = command else { return Ok(handle) };
     match handle.read(|rows| has_capacity(rows, command, LIMITS)).map_err(storage_error)? {
         true => Ok(handle),
         false => Err(LeaderError::Overloaded),

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::RelayError;
 use heliograph_storage::{self as storage, RowsRead};
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -10,8 +9,9 @@ use tokio::time::Instant;
 
 use crate::{
     Fence, LeaderTable, LocalShards, ProposeError, RaftRole, ShardHandle, Topology,
-    machine::{Command, CommandOutcome},
+    machine::{CommandOutcome, typed::TypedCommand},
     model::{SLOT_COUNT, ShardId, Slot},
+    rpc,
     runtime::watch,
 };
 
@@ -34,8 +34,8 @@ pub(crate) enum LeaderError {
     /// A split has changed the shard's slots, and the sender or the receiver does not know the
     /// split yet. The request was not applied.
     WrongShard,
-    /// A command had an outcome that its handler does not know, which is a bug. The request may
-    /// have been applied.
+    /// A command had an outcome that its [`TypedCommand`] does not list, which is a bug. The
+    /// request may have been applied.
     UnexpectedOutcome,
 }
 
@@ -127,57 +127,34 @@ impl LedShards {
     }
 }
 
-/// Proposes a command to a shard and waits for its outcome.
-pub(crate) async fn propose(
+/// Proposes a command to a shard and waits for its result.
+pub(crate) async fn propose<T>(
     handle: &ShardHandle,
-    command: Command,
+    command: TypedCommand<T>,
     deadline: Instant,
-) -> Result<CommandOutcome, LeaderError> {
-    let outcome = handle.propose(command, deadline).await.map_err(|error| match error {
-        ProposeError::NotLeader { .. } => not_leader(handle),
-        ProposeError::Overloaded => LeaderError::Overloaded,
-        ProposeError::Storage => LeaderError::Storage,
-        ProposeError::Unknown => LeaderError::Unknown,
-    })?;
-    if outcome == CommandOutcome::WrongShard { Err(LeaderError::WrongShard) } else { Ok(outcome) }
+) -> LeaderResult<T> {
+    let to_result = command.to_result;
+    let outcome = handle.propose(command.command, deadline).await;
+    to_result(require_applied(handle, outcome)?).ok_or_else(unexpected_outcome)
 }
 
-/// Converts the outcome of a command that did not succeed to the error for the client.
-///
-/// # Errors
-/// Returns [`LeaderError::UnexpectedOutcome`] if the outcome is not a rejection.
-pub(crate) fn rejection(outcome: &CommandOutcome) -> LeaderResult<RelayError> {
-    use CommandOutcome as Outcome;
+fn require_applied(
+    handle: &ShardHandle,
+    outcome: Result<CommandOutcome, ProposeError>,
+) -> LeaderResult<CommandOutcome> {
     match outcome {
-        Outcome::DeviceTaken => Ok(RelayError::DeviceTaken),
-        Outcome::Banned => Ok(RelayError::Banned),
-        Outcome::Conflict => Ok(RelayError::MessageConflict),
-        Outcome::MailboxFull => Ok(RelayError::MailboxFull),
-        Outcome::TooLarge => Ok(RelayError::TooLarge),
-        Outcome::SenderNotAccepted => Ok(RelayError::NotAccepted),
-        Outcome::TooManyContacts => Ok(RelayError::TooManyContacts),
-        Outcome::RecoveryInvalid => Ok(RelayError::InvalidRecoveryCode),
-        Outcome::TooManyRecoveryCodes => Ok(RelayError::TooManyRecoveryCodes),
-        Outcome::Registered
-        | Outcome::KeysRevoked { .. }
-        | Outcome::KeyIdTaken
-        | Outcome::Enqueued { .. }
-        | Outcome::OutOfOrder
-        | Outcome::NotUploaded
-        | Outcome::Acknowledged { .. }
-        | Outcome::Expired { .. }
-        | Outcome::Cancelled(_)
-        | Outcome::Entities(_)
-        | Outcome::ContactsChanged
-        | Outcome::RecoverySet
-        | Outcome::Recovered { .. }
-        | Outcome::QuotasSet
-        | Outcome::BlobsWrittenOff(_)
-        | Outcome::ClockAdjusted(_)
-        | Outcome::Split
-        | Outcome::WrongShard
-        | Outcome::CleanedUp => Err(LeaderError::UnexpectedOutcome),
+        Ok(CommandOutcome::WrongShard) => Err(LeaderError::WrongShard),
+        Ok(outcome) => Ok(outcome),
+        Err(ProposeError::NotLeader { .. }) => Err(not_leader(handle)),
+        Err(ProposeError::Overloaded) => Err(LeaderError::Overloaded),
+        Err(ProposeError::Storage) => Err(LeaderError::Storage),
+        Err(ProposeError::Unknown) => Err(LeaderError::Unknown),
     }
+}
+
+fn unexpected_outcome() -> LeaderError {
+    rpc::report_protocol_error("shard command", "unexpected command outcome");
+    LeaderError::UnexpectedOutcome
 }
 
 fn not_leader(handle: &ShardHandle) -> LeaderError {

@@ -28,19 +28,17 @@ use crate::{
         Command, CommandBatch, CommandOutcome, ContactsChange, Effect, Enqueue, LedgerAccount,
         MessageOrigin, Register, RegistrationRules, RemovalReason, SendOrder, ShardConfig,
         ShardStateMachine, SubscriptionId, UpdateContacts, UsageTotals,
+        typed::{EnqueueResult, KeyStatus},
     },
     messaging::{
         calls::ephemeral::LocateRecipient,
-        devices::{credentials::Authenticate, registration::KeyStatus},
+        devices::credentials::Authenticate,
         mailbox::{
             event::{Deliver, DeliveryPayload, MailboxEvent, UpdateResult},
             handle::MAX_DEFERRED_EVENTS,
             idle_budget::IDLE_ACTORS,
         },
-        messages::{
-            enqueue::EnqueueResult,
-            receive::{Acknowledge, Receive},
-        },
+        messages::receive::{Acknowledge, Receive},
         routing::ShardRequest,
         sessions::subscriptions::{
             Subscribe, SubscribeEntry, SubscribeResult, UpdateEntry, UpdateSessions,

@@ -1,15 +1,17 @@
 //! The request that stores a message in its mailbox.
 
-use heliograph_cluster_api::{Accepted, NewMessage, Receipt, RelayError};
-use serde::{Deserialize, Serialize};
+use heliograph_cluster_api::{NewMessage, Receipt};
 
 use crate::{
     ClusterSettings, Topology,
-    machine::{self, CommandOutcome, Enqueue, MessageOrigin, SendOrder},
+    machine::{
+        self, Enqueue, MessageOrigin, SendOrder,
+        typed::{self, EnqueueResult},
+    },
     messaging::{
         leader::{
             Leader,
-            led_shards::{LeaderResult, propose, rejection},
+            led_shards::{LeaderResult, propose},
         },
         mailbox::fingerprint::Fingerprints,
         routing::{ShardRequest, Target},
@@ -17,29 +19,6 @@ use crate::{
     model::{MailboxKey, MessageId, Priority},
     rpc::Call,
 };
-
-/// The response to [`Enqueue`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) enum EnqueueResult {
-    Accepted(Accepted),
-    Rejected(RelayError),
-    /// The connection's previous message has not arrived yet. Send this message again after it.
-    OutOfOrder,
-    /// The message's blob has expired, or the shard's voters have changed. Upload it again.
-    NotUploaded,
-}
-
-impl EnqueueResult {
-    /// Returns the result for the client. A caller that does not send the message again when the
-    /// shard asks for that gets `Unavailable`, so that the client retries.
-    pub(crate) fn into_result(self) -> Result<Accepted, RelayError> {
-        match self {
-            Self::Accepted(accepted) => Ok(accepted),
-            Self::Rejected(error) => Err(error),
-            Self::OutOfOrder | Self::NotUploaded => Err(RelayError::Unavailable),
-        }
-    }
-}
 
 /// Stores a message. The shard recognizes a retry by the message's id.
 impl ShardRequest for Enqueue {
@@ -57,15 +36,8 @@ impl ShardRequest for Enqueue {
             Err(error) => return Ok(EnqueueResult::Rejected(error)),
         };
         let shard = leader.shards.replica(self.mailbox.slot())?;
-        let command = leader.recipients.enqueue_command(&shard, self);
-        Ok(match propose(&shard, command, call.deadline).await? {
-            CommandOutcome::Enqueued { seq, accepted_ms, duplicate } => {
-                EnqueueResult::Accepted(Accepted { seq, accepted_ms, duplicate })
-            }
-            CommandOutcome::OutOfOrder => EnqueueResult::OutOfOrder,
-            CommandOutcome::NotUploaded => EnqueueResult::NotUploaded,
-            outcome => EnqueueResult::Rejected(rejection(&outcome)?),
-        })
+        let is_registered = leader.recipients.is_known_as_registered(&shard, &self.mailbox);
+        propose(&shard, typed::enqueue(self, is_registered), call.deadline).await
     }
 
     fn content_bytes(&self) -> usize {

@@ -13,9 +13,9 @@ use heliograph_cluster_api::{
 };
 use tokio::time::Instant;
 
-use super::enqueue::{EnqueueResult, build_enqueue};
+use super::enqueue::build_enqueue;
 use crate::{
-    machine::{Enqueue, MessageOrigin},
+    machine::{Enqueue, MessageOrigin, typed::EnqueueResult},
     messaging::{leader::quotas::SenderQuotas, routing::ShardRouter},
     model::{Blob, MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, MailboxKey, Message, UploadedBlob},
     replication::blobs::{BlobLocation, BlobReadError, ClusterBlobs},

@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use crate::{
-    machine::{Command, CommandOutcome},
+    machine::typed,
     messaging::{
         leader::{
             Leader,
@@ -133,9 +133,6 @@ impl ShardRequest for Acknowledge {
             return Ok(0);
         }
         let shard = leader.shards.replica(mailbox.slot())?;
-        match propose(&shard, Command::Acknowledge { mailbox, items }, call.deadline).await? {
-            CommandOutcome::Acknowledged { count } => Ok(count),
-            _ => Err(LeaderError::UnexpectedOutcome),
-        }
+        propose(&shard, typed::acknowledge(mailbox, items), call.deadline).await
     }
 }

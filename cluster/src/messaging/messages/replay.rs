@@ -4,9 +4,9 @@
 use heliograph_cluster_api::{Accepted, RelayError};
 use tokio::time::Instant;
 
-use super::{enqueue::EnqueueResult, large_content::LargeContent, status::GetMessageStatus};
+use super::{large_content::LargeContent, status::GetMessageStatus};
 use crate::{
-    machine::{Enqueue, MessageOrigin, SendOrder, queries::StoredMessage},
+    machine::{Enqueue, MessageOrigin, SendOrder, queries::StoredMessage, typed::EnqueueResult},
     messaging::{mailbox::fingerprint, routing::ShardRouter},
     model::MAX_INLINE_CONTENT_BYTES,
 };

@@ -5,11 +5,11 @@ use serde::{Deserialize, Serialize};
 use tokio::{sync::oneshot, time::Instant};
 
 use crate::{
-    machine::{Command, CommandOutcome, QuotaQuery, RemovalReason, queries},
+    machine::{QuotaQuery, RemovalReason, queries, typed},
     messaging::{
         leader::{
             Leader,
-            led_shards::{LeaderError, LeaderResult, propose, rejection, storage_error},
+            led_shards::{LeaderError, LeaderResult, propose, storage_error},
         },
         mailbox::event::{MailboxEvent, MessagePosition},
         routing::{ShardRequest, Target},
@@ -31,10 +31,7 @@ impl ShardRequest for QuotaQuery {
     async fn handle(self, leader: &Leader, _: Call) -> LeaderResult<Self::Response> {
         let topology = leader.shards.topology().ok_or(LeaderError::NotReady)?;
         let limits = &topology.settings.shard_config;
-        Ok(match leader.shards.read(self.mailbox.slot(), |rows| self.evaluate(rows, limits))? {
-            Ok(max_ttl_ms) => Ok(max_ttl_ms),
-            Err(outcome) => Err(rejection(&outcome)?),
-        })
+        leader.shards.read(self.mailbox.slot(), |rows| self.evaluate(rows, limits))
     }
 }
 
@@ -91,9 +88,8 @@ impl ShardRequest for GetMessageStatus {
             if !cancel {
                 return Ok(Some(MessageStatus::Queued));
             }
-            let command =
-                Command::Cancel { mailbox, position, sender, message_id: pending.message_id };
-            if propose(&shard, command, call.deadline).await? == CommandOutcome::Cancelled(true) {
+            let command = typed::cancel(mailbox, position, sender, pending.message_id);
+            if propose(&shard, command, call.deadline).await? {
                 return Ok(Some(MessageStatus::Cancelled));
             }
         }

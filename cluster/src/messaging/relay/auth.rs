@@ -14,13 +14,13 @@ use super::ClusterRelay;
 use crate::{
     machine::{
         Delegate, RecoveryProofHash, Register, RegistrationRules, ReleaseDevice, RotateKey,
-        SetRecoveryCode,
+        SetRecoveryCode, typed::KeyStatus,
     },
     messaging::{
         devices::{
             api_keys::{CachedKey, KeyParts},
             credentials::{Authenticate, KeyRecord, LeasedKey, RevokeKeys, SenderRecord},
-            registration::{KeyStatus, Recover},
+            registration::Recover,
             tickets::{self, Bearer, TICKET_TTL},
         },
         leader::granted_leases::Grant,

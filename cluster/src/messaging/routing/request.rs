@@ -8,7 +8,7 @@ use crate::{
         led_shards::{LeaderError, LeaderResult, Route},
     },
     model::{ShardId, Slot},
-    rpc::{self, Call, Encoded, Request},
+    rpc::{Call, Encoded, Request},
 };
 
 /// A request to the leader of a shard. It travels as a [`Routed`] request.
@@ -96,10 +96,6 @@ impl<R: ShardRequest> Request for Routed<R> {
         }
         Some(match self.1.handle(leader, call).await {
             Ok(outcome) if R::IS_COMMAND => Ok(outcome),
-            Err(LeaderError::UnexpectedOutcome) => {
-                rpc::report_protocol_error(R::NAME, "unexpected command outcome");
-                Err(LeaderError::UnexpectedOutcome)
-            }
             // The shard was split meanwhile, so a lease or a redirect in the response may belong to
             // another shard than the sender assumes.
             _ if !leader.shards.is_current(route) => Err(LeaderError::Unknown),

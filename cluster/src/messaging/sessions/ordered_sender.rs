@@ -17,12 +17,9 @@ use tokio::{
 
 use super::sequencer::{self, SendSequencer, SendStep};
 use crate::{
-    machine::{Enqueue, SendOrder},
+    machine::{Enqueue, SendOrder, typed::EnqueueResult},
     messaging::{
-        messages::{
-            enqueue::EnqueueResult,
-            large_content::{ContentUpload, LargeContent},
-        },
+        messages::large_content::{ContentUpload, LargeContent},
         routing::ShardRouter,
     },
 };

@@ -9,7 +9,7 @@ use tokio::{sync::oneshot, time::Instant};
 
 use crate::{
     Fence, ProposeError, ShardHandle,
-    machine::{Command, CommandOutcome, SubscriptionId, SubscriptionResume, queries},
+    machine::{Command, CommandOutcome, SubscriptionId, SubscriptionResume, queries, typed},
     messaging::{
         leader::{
             Leader,
@@ -344,7 +344,7 @@ impl ShardRequest for Retain {
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<()> {
         let shard = leader.shards.replica(self.mailbox.slot())?;
         let command = retain_command(leader, self.mailbox, self.items);
-        propose(&shard, command, call.deadline).await.map(drop)
+        propose(&shard, typed::ignore_outcome(command), call.deadline).await
     }
 }
 

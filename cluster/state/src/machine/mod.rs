@@ -8,7 +8,8 @@
 //!
 //! - `charge`, `config`, `time` and `types`: costs, limits, shard time and plain data types.
 //! - `rows`, `ownership` and `shard_quotas`: the keys and values of the stored rows.
-//! - `command`: the commands in the Raft log, with their outcomes and effects.
+//! - `command`: the commands in the Raft log, with their outcomes and effects. [`typed`] ties each
+//!   command to the type of its result.
 //! - [`blobs`], `mailbox`, `quota`, `devices` and [`entities`]: the rules for each kind of state.
 //! - `shard`: [`ShardStateMachine`], which applies commands with those rules.
 //! - [`queries`]: read-only access to the rows.
@@ -47,6 +48,7 @@ pub use command::{
     },
     outcome::{CommandOutcome, Effect},
     split::{OutboxFork, ReceiveScope, Split},
+    typed,
 };
 pub use config::{SenderShares, ShardConfig, ShardQuotas};
 pub use delivery::{

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::{
     ShardHandle, Topology,
-    machine::{Command, CommandOutcome, Ownership, QuotaOverrides, ShardQuotas},
+    machine::{Command, Ownership, QuotaOverrides, ShardQuotas},
     messaging::leader::led_shards::LedShards,
     model::ShardId,
 };
@@ -82,6 +82,5 @@ async fn sync_overrides(shard: &ShardHandle, desired: &QuotaOverrides) -> bool {
 }
 
 async fn try_propose(shard: &ShardHandle, command: Command) -> bool {
-    let outcome = shard.propose(command, Instant::now() + PROPOSE_TIMEOUT).await;
-    matches!(outcome, Ok(CommandOutcome::QuotasSet))
+    shard.propose(command, Instant::now() + PROPOSE_TIMEOUT).await.is_ok()
 }

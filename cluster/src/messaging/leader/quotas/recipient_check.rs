@@ -5,11 +5,7 @@
 
 use heliograph_cache::{Cache, TableSpec};
 
-use crate::{
-    ShardHandle,
-    machine::{Command, Enqueue, queries},
-    model::MailboxKey,
-};
+use crate::{ShardHandle, machine::queries, model::MailboxKey};
 
 /// Size of the recipient cache. A hit saves waiting for the replica's lock, which is held while an
 /// entry is applied. A miss reads a page that the message needs anyway, so the cache is small.
@@ -27,18 +23,11 @@ impl Default for RecipientCache {
 }
 
 impl RecipientCache {
-    /// Returns the Raft command that stores a message. Unless the recipient is known to be
-    /// registered, returns a variant of the command that checks this when it is applied.
-    pub(crate) fn enqueue_command(&self, shard: &ShardHandle, enqueue: Enqueue) -> Command {
-        match self.is_known_as_registered(shard, &enqueue.mailbox) {
-            true => Command::Enqueue(enqueue),
-            false => Command::EnqueueUnregistered(enqueue.into()),
-        }
-    }
-
+    /// Returns `true` if the mailbox is known to have a registered device.
+    ///
     /// Does not wait for the disk, because a later message of the same connection could then
     /// overtake this one.
-    fn is_known_as_registered(&self, shard: &ShardHandle, mailbox: &MailboxKey) -> bool {
+    pub(crate) fn is_known_as_registered(&self, shard: &ShardHandle, mailbox: &MailboxKey) -> bool {
         if self.0.get(mailbox).is_some() {
             return true;
         }

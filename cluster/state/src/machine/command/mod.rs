@@ -7,6 +7,7 @@ pub(crate) mod devices;
 pub(crate) mod entities;
 pub(crate) mod outcome;
 pub(crate) mod split;
+pub mod typed;
 
 use std::num::NonZeroU16;
 

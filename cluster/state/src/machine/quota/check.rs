@@ -2,13 +2,14 @@
 //!
 //! The check runs before the upload and applies the same rules as for messages.
 
+use heliograph_cluster_api::RelayError;
 use heliograph_storage::{self as storage, RowsRead};
 use serde::{Deserialize, Serialize};
 
 use super::mailbox_quota::MailboxQuota;
 use crate::{
     machine::{
-        CommandOutcome, MessageOrigin, QuotaOverrides, ShardConfig, ShardQuotas,
+        MessageOrigin, QuotaOverrides, ShardConfig, ShardQuotas,
         mailbox::{cache, contacts::sender_access},
         rows,
     },
@@ -41,12 +42,12 @@ impl QuotaQuery {
         &self,
         rows: &(impl RowsRead + ?Sized),
         config: &ShardConfig,
-    ) -> Result<Result<u64, CommandOutcome>, storage::Error> {
+    ) -> Result<Result<u64, RelayError>, storage::Error> {
         let mut row = cache::read_mailbox(rows, &self.mailbox)?;
         let senders = row.senders.as_deref();
         let access = sender_access(rows, &self.mailbox, senders, self.sender_fingerprint)?;
         if !access.is_accepted {
-            return Ok(Err(CommandOutcome::SenderNotAccepted));
+            return Ok(Err(RelayError::NotAccepted));
         }
         let quotas = ShardQuotas::read(rows, config)?;
         // The data, such as a file, is stored outside the mailbox. A registered recipient therefore
@@ -62,10 +63,10 @@ impl QuotaQuery {
         if quota.is_too_large(self.bytes)
             || !quota.has_owner && row.bytes.saturating_add(self.bytes) > quota.max_bytes
         {
-            return Ok(Err(CommandOutcome::MailboxFull));
+            return Ok(Err(RelayError::MailboxFull));
         }
         let fits = quota.try_reserve(&mut row, (self.sender, self.origin, 0), access);
-        Ok(fits.then_some(quota.max_ttl_ms).ok_or(CommandOutcome::MailboxFull))
+        Ok(fits.then_some(quota.max_ttl_ms).ok_or(RelayError::MailboxFull))
     }
 }
 
@@ -98,12 +99,12 @@ mod tests {
             Ok(DAY_MS),
             "an unregistered device id should accept 256 KiB per sender and keep it for 1 day"
         );
-        assert_eq!(evaluate(&shard, (1 << 18) + 1), Err(CommandOutcome::MailboxFull));
+        assert_eq!(evaluate(&shard, (1 << 18) + 1), Err(RelayError::MailboxFull));
         for number in 0..32 {
             let message = message(1, "a", &number.to_string(), "x");
             shard.apply_one(Command::EnqueueUnregistered(message.into()));
         }
-        assert_eq!(evaluate(&shard, 1), Err(CommandOutcome::MailboxFull));
+        assert_eq!(evaluate(&shard, 1), Err(RelayError::MailboxFull));
 
         let register = crate::machine::test_support::register(1, 1, 2);
         let register = Register { policy: RegistrationRules::WithApiKey, ..register };
@@ -113,6 +114,6 @@ mod tests {
         shard.apply_one(Command::UpdateContacts(
             UpdateContacts { mailbox: mailbox(1), change, key_id: None }.into(),
         ));
-        assert_eq!(evaluate(&shard, 1), Err(CommandOutcome::SenderNotAccepted));
+        assert_eq!(evaluate(&shard, 1), Err(RelayError::NotAccepted));
     }
 }
