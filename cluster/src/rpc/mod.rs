@@ -114,7 +114,7 @@ impl<R: Request> Encoded<R> {
             service_tag::buffer(service_tag::REQUEST, REQUEST_BUFFER_BYTES + content_bytes);
         buffer.extend([VERSION, R::NAME.len() as u8]);
         buffer.extend(R::NAME.as_bytes());
-        write(&mut buffer, fields, R::HAS_FIELD_NAMES);
+        write::<R>(&mut buffer, fields);
         Self { bytes: buffer.into(), request: PhantomData }
     }
 
@@ -144,11 +144,12 @@ pub(crate) fn split_request(bytes: &[u8]) -> Option<(&str, &[u8])> {
 pub(crate) fn encode_response<R: Request>(response: &R::Response) -> Bytes {
     let mut buffer = Vec::with_capacity(RESPONSE_BUFFER_BYTES + R::response_bytes(response));
     buffer.push(VERSION);
-    write(&mut buffer, response, R::HAS_FIELD_NAMES);
+    write::<R>(&mut buffer, response);
     buffer.into()
 }
 
-fn read_response<R: Request>(bytes: &[u8]) -> Option<R::Response> {
+/// Decodes the response to a request of type `R`, and reports a malformed response.
+pub(crate) fn read_response<R: Request>(bytes: &[u8]) -> Option<R::Response> {
     let response = decode(bytes);
     if response.is_none() {
         report_protocol_error(R::NAME, "cannot decode the response");
@@ -160,7 +161,8 @@ fn read_response<R: Request>(bytes: &[u8]) -> Option<R::Response> {
 pub(crate) fn encode_notice(tag: u8, notice: &impl Serialize, content_bytes: usize) -> Bytes {
     let mut buffer = service_tag::buffer(tag, REQUEST_BUFFER_BYTES + content_bytes);
     buffer.push(VERSION);
-    write(&mut buffer, notice, false);
+    rmp_serde::encode::write(&mut buffer, notice)
+        .expect("encoding plain data into memory cannot fail");
     buffer.into()
 }
 
@@ -170,10 +172,12 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     rmp_serde::from_slice(bytes.strip_prefix(&[VERSION])?).ok()
 }
 
-fn write(buffer: &mut Vec<u8>, value: &impl Serialize, has_field_names: bool) {
-    let result = match has_field_names {
-        true => rmp_serde::encode::write_named(buffer, value),
-        false => rmp_serde::encode::write(buffer, value),
+fn write<R: Request>(buffer: &mut Vec<u8>, value: &impl Serialize) {
+    // The condition is a constant, so only one of the two encoders is compiled for each request.
+    let result = if R::HAS_FIELD_NAMES {
+        rmp_serde::encode::write_named(buffer, value)
+    } else {
+        rmp_serde::encode::write(buffer, value)
     };
     result.expect("encoding plain data into memory cannot fail");
 }

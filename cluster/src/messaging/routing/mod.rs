@@ -9,6 +9,7 @@ mod retry_order;
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use heliograph_cluster_api::{Env, RelayError};
 use heliograph_transport::{CallError, NodeId, quic::MAX_CALLS_PER_PEER};
 use tokio::{
@@ -17,7 +18,10 @@ use tokio::{
 };
 
 pub(crate) use self::request::{RequestClass, Routed, ShardRequest, Target};
-use self::retry_order::{RouteFailure, RoutePlan, RouteStep};
+use self::{
+    request::{Exchange, TypedExchange},
+    retry_order::{RouteFailure, RoutePlan, RouteStep},
+};
 use crate::{
     LeaderTable, Topology,
     messaging::leader::{
@@ -27,7 +31,7 @@ use crate::{
     },
     model::{DeviceId, MailboxKey, ShardId},
     replication::membership::Membership,
-    rpc::{self, Call, Encoded, Request},
+    rpc::{self, Call, Request},
     runtime::watch,
     telemetry::metrics,
 };
@@ -127,7 +131,24 @@ impl ShardRouter {
         pinned: Option<Route>,
         deadline: Instant,
     ) -> Result<Reply<R::Response>, RelayError> {
-        let _permit = self.acquire_permit(request.class())?;
+        let mut exchange = TypedExchange { request, response: None };
+        let Reply { response: (), shard, node, sent_at, maybe_applied } = self
+            .deliver(&mut exchange, request.target(), request.class(), pinned, deadline)
+            .await?;
+        let response = exchange.response.expect("a successful attempt stores its response");
+        Ok(Reply { response, shard, node, sent_at, maybe_applied })
+    }
+
+    /// The part of [`Self::send`] that does not depend on the type of the request.
+    async fn deliver(
+        &self,
+        exchange: &mut dyn Exchange,
+        target: Target,
+        class: RequestClass,
+        pinned: Option<Route>,
+        deadline: Instant,
+    ) -> Result<Reply<()>, RelayError> {
+        let _permit = self.acquire_permit(class)?;
         let call = async {
             // Set once an attempt has an unknown outcome, because the request may then have been
             // applied.
@@ -137,10 +158,10 @@ impl ShardRouter {
                 if pinned.is_some_and(|old| topology.has_split_since(old.shard, old.shard_count)) {
                     return Err(RelayError::Unavailable);
                 }
-                let route = route(&topology, request.target());
+                let route = route(&topology, target);
                 let call =
-                    self.try_replicas(&topology, route, request, &mut maybe_applied, deadline);
-                match (call.await?, request.target()) {
+                    self.try_replicas(&topology, route, exchange, &mut maybe_applied, deadline);
+                match (call.await?, target) {
                     (Some(reply), _) => return Ok(reply),
                     (None, Target::Slot(_)) => {}
                     (None, Target::Shard(_)) => return Err(RelayError::Unavailable),
@@ -183,14 +204,14 @@ impl ShardRouter {
 
     /// Sends a request to the replicas of one shard until a leader responds. Returns `None` if the
     /// shard has been split since `topology`.
-    async fn try_replicas<R: ShardRequest>(
+    async fn try_replicas(
         &self,
         topology: &Topology,
         route @ Route { shard, shard_count }: Route,
-        request: &R,
+        exchange: &mut dyn Exchange,
         maybe_applied: &mut bool,
         deadline: Instant,
-    ) -> Result<Option<Reply<R::Response>>, RelayError> {
+    ) -> Result<Option<Reply<()>>, RelayError> {
         let mut plan = RoutePlan::new(topology.replicas(shard), self.leader(shard));
         let mut encoded = None;
         loop {
@@ -222,7 +243,7 @@ impl ShardRouter {
             };
             let sent_at = Instant::now();
             let route_failure =
-                match self.attempt(node, route, request, &mut encoded, deadline).await {
+                match self.attempt(node, route, exchange, &mut encoded, deadline).await {
                     Some(Ok(response)) => {
                         let maybe_applied = *maybe_applied;
                         return Ok(Some(Reply { response, shard, node, sent_at, maybe_applied }));
@@ -274,25 +295,22 @@ impl ShardRouter {
 
     /// Sends a request to one node. Returns `None` if there is no response. `encoded` keeps the
     /// encoded request for later attempts.
-    async fn attempt<R: ShardRequest>(
+    async fn attempt(
         &self,
         node: NodeId,
         route: Route,
-        request: &R,
-        encoded: &mut Option<Encoded<Routed<R>>>,
+        exchange: &mut dyn Exchange,
+        encoded: &mut Option<Bytes>,
         deadline: Instant,
-    ) -> Option<LeaderResult<R::Response>> {
+    ) -> Option<LeaderResult<()>> {
         let response = async {
             if node == self.membership.local_id() {
-                // Box the local handler's future. It is large, and would otherwise also enlarge the
-                // requests that go to other nodes, which are the majority.
                 let call = Call { from: node, deadline };
-                return Box::pin(Routed(route, request.clone()).handle(&self.local_leader, call))
-                    .await;
+                return exchange.handle(&self.local_leader, route, call).await;
             }
-            let encoded = encoded.get_or_insert_with(|| Routed::encode(route, request));
-            match encoded.send(&*self.membership.network, node, lane(route.shard), deadline).await {
-                Ok(response) => Some(response),
+            let encoded = encoded.get_or_insert_with(|| exchange.encode(route)).clone();
+            match self.membership.network.call(node, lane(route.shard), encoded, deadline).await {
+                Ok(response) => exchange.decode(&response),
                 Err(CallError::Overloaded(_)) => Some(Err(LeaderError::Overloaded)),
                 Err(_) => None,
             }

@@ -1,5 +1,7 @@
 //! Requests that the leader of a shard handles.
 
+use bytes::Bytes;
+use heliograph_transport::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
@@ -8,7 +10,7 @@ use crate::{
         led_shards::{LeaderError, LeaderResult, Route},
     },
     model::{ShardId, Slot},
-    rpc::{Call, Encoded, Request},
+    rpc::{self, Call, Encoded, Request},
 };
 
 /// A request to the leader of a shard. It travels as a [`Routed`] request.
@@ -109,5 +111,58 @@ impl<R: ShardRequest> Request for Routed<R> {
 
     fn response_bytes(response: &Self::Response) -> usize {
         response.as_ref().map_or(0, R::response_bytes)
+    }
+}
+
+/// A request and the place for its response. The router uses it as a trait object, so that its
+/// retry logic is compiled once and not for each type of request.
+pub(super) trait Exchange: Send {
+    /// Runs the request's handler on this node, and stores the response.
+    fn handle<'a>(
+        &'a mut self,
+        leader: &'a Leader,
+        route: Route,
+        call: Call,
+    ) -> BoxFuture<'a, Option<LeaderResult<()>>>;
+
+    /// Encodes the request for another node.
+    fn encode(&self, route: Route) -> Bytes;
+
+    /// Stores the response of another node. Returns `None` if that response is malformed.
+    fn decode(&mut self, response: &[u8]) -> Option<LeaderResult<()>>;
+}
+
+/// The [`Exchange`] for a request of type `R`.
+pub(super) struct TypedExchange<'a, R: ShardRequest> {
+    pub(super) request: &'a R,
+    pub(super) response: Option<R::Response>,
+}
+
+impl<R: ShardRequest> TypedExchange<'_, R> {
+    fn store(&mut self, result: LeaderResult<R::Response>) -> LeaderResult<()> {
+        self.response = Some(result?);
+        Ok(())
+    }
+}
+
+impl<R: ShardRequest> Exchange for TypedExchange<'_, R> {
+    fn handle<'a>(
+        &'a mut self,
+        leader: &'a Leader,
+        route: Route,
+        call: Call,
+    ) -> BoxFuture<'a, Option<LeaderResult<()>>> {
+        Box::pin(async move {
+            let result = Routed(route, self.request.clone()).handle(leader, call).await?;
+            Some(self.store(result))
+        })
+    }
+
+    fn encode(&self, route: Route) -> Bytes {
+        Routed::encode(route, self.request).bytes
+    }
+
+    fn decode(&mut self, response: &[u8]) -> Option<LeaderResult<()>> {
+        Some(self.store(rpc::read_response::<Routed<R>>(response)?))
     }
 }
