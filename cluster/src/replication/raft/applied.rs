@@ -3,6 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
+use heliograph_cluster_api::msgpack;
 use openraft::{EmptyNode, Membership};
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +22,7 @@ impl AppliedState {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, io::Error> {
-        rmp_serde::from_slice(bytes).map_err(io::Error::other)
+        msgpack::decode(bytes).map_err(io::Error::other)
     }
 
     /// Creates the `AppliedState` of a group that is restored from a backup. `log_id` is the last

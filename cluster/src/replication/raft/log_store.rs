@@ -22,6 +22,7 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
+use heliograph_cluster_api::msgpack;
 use heliograph_storage::{
     Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback,
 };
@@ -407,7 +408,7 @@ fn encode_record(vote: &Vote, incarnation: u32, history: &AppliedHistory) -> Byt
 }
 
 fn decode_record(bytes: &[u8]) -> Result<(Vote, u32, AppliedHistory), io::Error> {
-    rmp_serde::from_slice(bytes).map_err(io::Error::other)
+    msgpack::decode(bytes).map_err(io::Error::other)
 }
 
 pub(super) fn encode_payload(payload: Payload) -> Result<Bytes, io::Error> {
@@ -427,7 +428,7 @@ pub(super) fn decode_payload(bytes: Bytes) -> Result<Payload, io::Error> {
     match bytes.first() {
         None => Ok(EntryPayload::Blank),
         Some(&MEMBERSHIP_TAG) => {
-            let membership = rmp_serde::from_slice(&bytes[1..]).map_err(io::Error::other)?;
+            let membership = msgpack::decode(&bytes[1..]).map_err(io::Error::other)?;
             Ok(EntryPayload::Membership(membership))
         }
         Some(_) => Ok(EntryPayload::Normal(EntryData(bytes))),
