@@ -1,6 +1,6 @@
 //! Waits for blocking work and log writes in a way that keeps simulations deterministic.
 
-use std::time::Duration;
+use std::{any::Any, time::Duration};
 
 use heliograph_storage::{Error, LogStore, WriteCallback};
 use tokio::{
@@ -19,6 +19,12 @@ use tokio::{
 pub(crate) async fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
+    let value = spawn_boxed(Box::new(move || Box::new(work()))).await;
+    *value.downcast().expect("`work` returns a `T`")
+}
+
+/// Hides the types of the closure and its result, because Tokio's task code is compiled for each.
+async fn spawn_boxed(work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Box<dyn Any + Send> {
     if Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
         return work();
     }

@@ -136,9 +136,11 @@ impl Routes<'_> {
         &mut self,
         name: &'static str,
         state: &S,
-        routes: UtoipaMethodRouter<S>,
+        (schemas, paths, handlers): UtoipaMethodRouter<S>,
     ) -> &mut Self {
-        self.merge(name, OpenApiRouter::default().routes(routes).with_state(state.clone()))
+        // Supply the state first, so that axum's router is not compiled for each type of state.
+        let handlers = handlers.with_state(state.clone());
+        self.merge(name, OpenApiRouter::default().routes((schemas, paths, handlers)))
     }
 
     /// Serves GET and HEAD requests for a path that is not part of an API, such as a web page. The
@@ -150,7 +152,7 @@ impl Routes<'_> {
         state: &S,
         handler: impl Handler<T, S>,
     ) -> &mut Self {
-        let router = Router::new().route(path, get(handler)).with_state(state.clone());
+        let router = Router::new().route(path, get(handler).with_state(state.clone()));
         let operation = HttpOperation { id: name.to_owned(), role: None };
         self.insert(name, &[(Method::GET, path.to_owned(), operation)], router)
     }
@@ -164,7 +166,7 @@ impl Routes<'_> {
         state: &S,
         handler: impl Handler<T, S>,
     ) -> &mut Self {
-        let router = Router::new().route(path, post(handler)).with_state(state.clone());
+        let router = Router::new().route(path, post(handler).with_state(state.clone()));
         let operation = HttpOperation { id: name.to_owned(), role: None };
         self.insert(name, &[(Method::POST, path.to_owned(), operation)], router)
     }

@@ -47,6 +47,11 @@ impl BlockingPool {
             payer.charge(Threads::Blocking, Usage { time: started_at.elapsed(), turns: 1 });
             drop(sender.send(result));
         });
+        self.push(account, job);
+        receiver
+    }
+
+    fn push(self: &Arc<Self>, account: &Arc<Account>, job: Box<dyn FnOnce() + Send>) {
         let mut state = self.0.lock();
         state.jobs.push(account, job);
         if state.free_threads > 0 {
@@ -55,7 +60,6 @@ impl BlockingPool {
             let this = Arc::clone(self);
             tokio::task::spawn_blocking(move || this.run_until_empty());
         }
-        receiver
     }
 
     fn run_until_empty(&self) {
