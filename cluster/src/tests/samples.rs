@@ -33,7 +33,7 @@ use crate::{
         self, Ban, ContactsChange, Delegate, Enqueue, EntityAddress, EntityChange, LedgerAccount,
         MessageOrigin, QuotaQuery, RecoveryCommand, RecoveryProofHash, Register, RegistrationRules,
         ReleaseDevice, RemovalReason, SendOrder, SetRecoveryCode, UpdateContacts, UsageTotals,
-        typed::{EnqueueResult, KeyStatus},
+        typed::{EnqueueResult, NewKeyStatus},
     },
     messaging::{
         calls::{ephemeral::*, signaling::*},
@@ -281,12 +281,12 @@ fn sessions(calls: &mut Calls) {
 
 fn keys(calls: &mut Calls) {
     let (mailbox, device, code) = (mailbox(), device("d"), [1; 32]);
-    calls.routed(register(), Ok(KeyStatus::Stored));
-    calls.routed(rotate(), Ok(KeyStatus::IdTaken));
+    calls.routed(register(), Ok(NewKeyStatus::Stored));
+    calls.routed(rotate(), Ok(NewKeyStatus::IdTaken));
     calls.routed(delegate(), Err(RelayError::DeviceTaken));
     calls
         .routed(SetRecoveryCode { mailbox, code, proof: RecoveryProofHash::Code([2; 32]) }, Ok(()));
-    calls.routed(Recover { code, register: register() }, Ok(KeyStatus::Stored));
+    calls.routed(Recover { code, register: register() }, Ok(NewKeyStatus::Stored));
     let release =
         ReleaseDevice { mailbox, device: device.clone(), public_key: [1; 32], requested_ms: 2 };
     calls.routed(release, Ok(true));

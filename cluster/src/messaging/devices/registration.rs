@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     machine::{
         Delegate, Register, ReleaseDevice, RotateKey, SetRecoveryCode,
-        typed::{self, KeyStatus, Redeemed},
+        typed::{self, NewKeyStatus, Redeemed},
     },
     messaging::{
         leader::{
@@ -25,7 +25,7 @@ use crate::{
 impl ShardRequest for Register {
     const NAME: &str = "Register";
     const IS_COMMAND: bool = true;
-    type Response = Result<KeyStatus, RelayError>;
+    type Response = Result<NewKeyStatus, RelayError>;
 
     fn target(&self) -> Target {
         Target::Slot(self.mailbox.slot())
@@ -44,7 +44,7 @@ impl ShardRequest for Register {
 impl ShardRequest for RotateKey {
     const NAME: &str = "RotateKey";
     const IS_COMMAND: bool = true;
-    type Response = Result<KeyStatus, RelayError>;
+    type Response = Result<NewKeyStatus, RelayError>;
 
     fn target(&self) -> Target {
         Target::Slot(self.mailbox.slot())
@@ -60,7 +60,7 @@ impl ShardRequest for RotateKey {
 impl ShardRequest for Delegate {
     const NAME: &str = "Delegate";
     const IS_COMMAND: bool = true;
-    type Response = Result<KeyStatus, RelayError>;
+    type Response = Result<NewKeyStatus, RelayError>;
 
     fn target(&self) -> Target {
         Target::Slot(self.mailbox.slot())
@@ -118,7 +118,7 @@ pub(crate) struct Recover {
 impl ShardRequest for Recover {
     const NAME: &str = "Recover";
     const IS_COMMAND: bool = true;
-    type Response = Result<KeyStatus, RelayError>;
+    type Response = Result<NewKeyStatus, RelayError>;
 
     fn target(&self) -> Target {
         Target::Slot(self.register.mailbox.slot())

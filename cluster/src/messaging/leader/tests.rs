@@ -28,7 +28,7 @@ use crate::{
         Command, CommandBatch, CommandOutcome, ContactsChange, Effect, Enqueue, LedgerAccount,
         MessageOrigin, Register, RegistrationRules, RemovalReason, SendOrder, ShardConfig,
         ShardStateMachine, SubscriptionId, UpdateContacts, UsageTotals,
-        typed::{EnqueueResult, KeyStatus},
+        typed::{EnqueueResult, NewKeyStatus},
     },
     messaging::{
         calls::ephemeral::LocateRecipient,
@@ -358,7 +358,7 @@ impl Fixture {
         shard.observer.set(Arc::downgrade(&leader)).unwrap();
         let fixture = Self { shard, leader, notices, mailbox, sent: 0.into() };
         let response = fixture.call(registration(mailbox, device, KEY_ID)).await;
-        assert_eq!(response, Ok(Ok(KeyStatus::Stored)));
+        assert_eq!(response, Ok(Ok(NewKeyStatus::Stored)));
         fixture
     }
 

@@ -14,7 +14,7 @@ use super::ClusterRelay;
 use crate::{
     machine::{
         Delegate, RecoveryProofHash, Register, RegistrationRules, ReleaseDevice, RotateKey,
-        SetRecoveryCode, typed::KeyStatus,
+        SetRecoveryCode, typed::NewKeyStatus,
     },
     messaging::{
         devices::{
@@ -339,7 +339,7 @@ impl ClusterRelay {
 
     /// Generates an API key and stores it on the device's shard. `request` builds the request from
     /// the key's id and hash. With `expires_ms`, the key is a delegation token.
-    async fn issue_key<R: ShardRequest<Response = Result<KeyStatus, RelayError>>>(
+    async fn issue_key<R: ShardRequest<Response = Result<NewKeyStatus, RelayError>>>(
         &self,
         mailbox: &MailboxKey,
         secret: &Secret,
@@ -351,8 +351,8 @@ impl ClusterRelay {
             let key = KeyParts::generate(mailbox.slot(), expires_ms, &self.process.env);
             let request = request(key.key_id, key.hash(secret.key()));
             match self.router.call(&request, deadline).await?? {
-                KeyStatus::Stored => return Ok(key),
-                KeyStatus::IdTaken => {}
+                NewKeyStatus::Stored => return Ok(key),
+                NewKeyStatus::IdTaken => {}
             }
         }
         Err(RelayError::Unavailable)

@@ -31,7 +31,7 @@ pub struct TypedCommand<T> {
 
 /// The result of storing a new API key or delegation token.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-pub enum KeyStatus {
+pub enum NewKeyStatus {
     /// The device has the new key.
     Stored,
     /// Another key in the same hash slot has this id. Generate a new key.
@@ -42,7 +42,7 @@ pub enum KeyStatus {
 #[derive(Debug)]
 pub struct Redeemed {
     /// Whether the new API key was stored.
-    pub status: KeyStatus,
+    pub status: NewKeyStatus,
     /// The ids of the revoked API keys, or `None` if this command did not move the device.
     pub revoked_key_ids: Option<Vec<u64>>,
 }
@@ -130,24 +130,24 @@ pub fn cancel(
 }
 
 /// Builds [`Command::Register`].
-pub fn register(register: Register) -> TypedCommand<Result<KeyStatus, RelayError>> {
+pub fn register(register: Register) -> TypedCommand<Result<NewKeyStatus, RelayError>> {
     issue_key(Command::Register(register))
 }
 
 /// Builds [`Command::RotateKey`].
-pub fn rotate_key(rotate: RotateKey) -> TypedCommand<Result<KeyStatus, RelayError>> {
+pub fn rotate_key(rotate: RotateKey) -> TypedCommand<Result<NewKeyStatus, RelayError>> {
     issue_key(Command::RotateKey(rotate.into()))
 }
 
 /// Builds [`Command::Delegate`].
-pub fn delegate(delegate: Delegate) -> TypedCommand<Result<KeyStatus, RelayError>> {
+pub fn delegate(delegate: Delegate) -> TypedCommand<Result<NewKeyStatus, RelayError>> {
     issue_key(Command::Delegate(delegate.into()))
 }
 
-fn issue_key(command: Command) -> TypedCommand<Result<KeyStatus, RelayError>> {
+fn issue_key(command: Command) -> TypedCommand<Result<NewKeyStatus, RelayError>> {
     typed!(command, {
-        Outcome::Registered => Ok(KeyStatus::Stored),
-        Outcome::KeyIdTaken => Ok(KeyStatus::IdTaken),
+        Outcome::Registered => Ok(NewKeyStatus::Stored),
+        Outcome::KeyIdTaken => Ok(NewKeyStatus::IdTaken),
         Outcome::DeviceTaken => Err(RelayError::DeviceTaken),
         Outcome::Banned => Err(RelayError::Banned),
     })
@@ -192,10 +192,10 @@ pub fn redeem_recovery_code(
 ) -> TypedCommand<Result<Redeemed, RelayError>> {
     typed!(Command::Recovery(RecoveryCommand::Redeem { code, register }.into()), {
         Outcome::Recovered { key_ids } => {
-            Ok(Redeemed { status: KeyStatus::Stored, revoked_key_ids: Some(key_ids) })
+            Ok(Redeemed { status: NewKeyStatus::Stored, revoked_key_ids: Some(key_ids) })
         },
-        Outcome::Registered => Ok(Redeemed { status: KeyStatus::Stored, revoked_key_ids: None }),
-        Outcome::KeyIdTaken => Ok(Redeemed { status: KeyStatus::IdTaken, revoked_key_ids: None }),
+        Outcome::Registered => Ok(Redeemed { status: NewKeyStatus::Stored, revoked_key_ids: None }),
+        Outcome::KeyIdTaken => Ok(Redeemed { status: NewKeyStatus::IdTaken, revoked_key_ids: None }),
         Outcome::RecoveryInvalid => Err(RelayError::InvalidRecoveryCode),
         Outcome::Banned => Err(RelayError::Banned),
     })
