@@ -56,13 +56,19 @@ pub fn peer_message(input: &[u8]) {
 
 /// Fuzzes the decoders for the fields of one type of request, and for its response.
 pub(crate) fn request_fields<R: Request>(input: &[u8]) {
-    assert_round_trip(input, rpc::read::<R, _>, |request: &R| {
-        let bytes = Encoded::new(request).bytes;
-        bytes.slice_ref(rpc::split_request(&bytes).expect("the header is valid").1)
-    });
-    assert_round_trip(input, rpc::read::<R, _>, |response| {
-        rpc::encode_response::<R>(response).slice(1..)
-    });
+    assert_round_trip(
+        input,
+        |bytes| rmp_serde::from_slice(bytes).ok(),
+        |request: &R| {
+            let bytes = Encoded::new(request).bytes;
+            bytes.slice_ref(rpc::split_request(&bytes).expect("the header is valid").1)
+        },
+    );
+    assert_round_trip(
+        input,
+        |bytes| rmp_serde::from_slice(bytes).ok(),
+        |response| rpc::encode_response::<R>(response).slice(1..),
+    );
 }
 
 /// Fuzzes the decoders for Raft RPC requests and responses. The input starts with a service tag.

@@ -14,7 +14,6 @@
 //! - [`model`]: identifiers, priorities and messages.
 //! - [`gcra`]: the algorithm of all rate limits.
 //! - [`base64`]: the encoding of binary data in JSON.
-//! - [`msgpack`]: the decoder of rows, log entries and requests between nodes.
 //!
 //! The `heliograph-testkit` crate has in-memory implementations for tests.
 //!
@@ -39,7 +38,6 @@ mod features;
 pub mod gcra;
 mod join_token;
 pub mod model;
-pub mod msgpack;
 mod quota;
 mod recovery_codes;
 mod relay;

@@ -3,7 +3,6 @@
 //! A restore writes the marker to the log store. While the marker exists, the node starts no Raft
 //! group, so its disk holds nothing but a copy of the backup.
 
-use heliograph_cluster_api::msgpack;
 use heliograph_storage::{Error, LogStore};
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -21,7 +20,7 @@ pub(crate) struct PendingRestore {
 
 impl PendingRestore {
     pub(crate) fn load(log: &dyn LogStore) -> Option<Self> {
-        msgpack::decode(&log.group(PENDING_RESTORE_GROUP).vote?).ok()
+        rmp_serde::from_slice(&log.group(PENDING_RESTORE_GROUP).vote?).ok()
     }
 
     pub(crate) async fn save(&self, log: &dyn LogStore) -> Result<(), Error> {

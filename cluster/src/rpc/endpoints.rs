@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use heliograph_transport::BoxFuture;
 
-use super::{Call, Request, encode_response, read, report_protocol_error, split_request};
+use super::{Call, Request, encode_response, report_protocol_error, split_request};
 
 /// Returns the component of a node `N` that handles a request, or `None` to reject the request.
 pub(crate) type Locate<N, H> = fn(&N) -> Option<&H>;
@@ -35,10 +35,9 @@ impl<N: Send + Sync + 'static> Endpoints<N> {
     pub(crate) fn add<R: Request>(&mut self, locate: Locate<N, R::Handler>) {
         let serve = move |node: Arc<N>, call, fields: Bytes| -> Response {
             Box::pin(async move {
-                let Some(request) = read::<R, R>(&fields) else {
-                    report_protocol_error(R::NAME, "cannot decode the request");
-                    return None;
-                };
+                let request: R = rmp_serde::from_slice(&fields)
+                    .inspect_err(|_| report_protocol_error(R::NAME, "cannot decode the request"))
+                    .ok()?;
                 let response = request.handle(locate(&node)?, call).await?;
                 Some(encode_response::<R>(&response))
             })

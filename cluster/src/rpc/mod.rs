@@ -18,7 +18,6 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_cluster_api::msgpack;
 use heliograph_transport::{CallError, GuestCallError, Lane, Network, NodeId};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
@@ -151,7 +150,7 @@ pub(crate) fn encode_response<R: Request>(response: &R::Response) -> Bytes {
 
 /// Decodes the response to a request of type `R`, and reports a malformed response.
 pub(crate) fn read_response<R: Request>(bytes: &[u8]) -> Option<R::Response> {
-    let response = bytes.strip_prefix(&[VERSION]).and_then(read::<R, _>);
+    let response = decode(bytes);
     if response.is_none() {
         report_protocol_error(R::NAME, "cannot decode the response");
     }
@@ -167,21 +166,14 @@ pub(crate) fn encode_notice(tag: u8, notice: &impl Serialize, content_bytes: usi
     buffer.into()
 }
 
-/// Decodes a notice without its service tag. Returns `None` for an unknown version or a malformed
-/// message.
+/// Decodes a response, or a notice without its service tag. Returns `None` for an unknown version
+/// or a malformed message.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    msgpack::decode(bytes.strip_prefix(&[VERSION])?).ok()
-}
-
-/// Decodes the fields of a request of type `R`, or of its response.
-pub(crate) fn read<R: Request, T: DeserializeOwned>(fields: &[u8]) -> Option<T> {
-    // The condition is a constant, so only one of the two decoders is compiled for each request.
-    let result =
-        if R::HAS_FIELD_NAMES { msgpack::decode_named(fields) } else { msgpack::decode(fields) };
-    result.ok()
+    rmp_serde::from_slice(bytes.strip_prefix(&[VERSION])?).ok()
 }
 
 fn write<R: Request>(buffer: &mut Vec<u8>, value: &impl Serialize) {
+    // The condition is a constant, so only one of the two encoders is compiled for each request.
     let result = if R::HAS_FIELD_NAMES {
         rmp_serde::encode::write_named(buffer, value)
     } else {

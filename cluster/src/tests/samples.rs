@@ -81,7 +81,7 @@ impl Calls {
         let bytes = Encoded::new(&request).bytes;
         let is_same = move |bytes: &[u8]| {
             rpc::split_request(bytes).is_some_and(|(name, fields)| {
-                name == R::NAME && rpc::read::<R, R>(fields).is_some_and(|it| it == request)
+                name == R::NAME && rmp_serde::from_slice(fields).is_ok_and(|it: R| it == request)
             })
         };
         self.requests.push((bytes, Box::new(is_same)));
@@ -94,8 +94,7 @@ impl Calls {
     ) {
         self.add_request(request);
         let bytes = rpc::encode_response::<R>(&response);
-        let is_same =
-            move |bytes: &[u8]| rpc::read_response::<R>(bytes).as_ref() == Some(&response);
+        let is_same = move |bytes: &[u8]| rpc::decode(bytes).as_ref() == Some(&response);
         self.responses.push((bytes, Box::new(is_same)));
     }
 

@@ -17,7 +17,7 @@ use super::{
     runner::{Next, Runner},
 };
 use crate::{
-    Feature, Secret, SecretName, Secrets, msgpack,
+    Feature, Secret, SecretName, Secrets,
     storage::{self, Client, NetworkId, StorageOwner},
 };
 
@@ -395,5 +395,5 @@ impl Entities {
 /// Decodes the response that the first run of a repeated transaction has stored.
 fn decode_response<T: DeserializeOwned>(stored: Option<Bytes>) -> Result<T, EntityError> {
     let response = stored.ok_or(EntityError::OutOfBounds)?;
-    msgpack::decode(&response).map_err(|_| TxnError::Malformed.into())
+    rmp_serde::from_slice(&response).map_err(|_| TxnError::Malformed.into())
 }

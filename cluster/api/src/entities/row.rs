@@ -4,7 +4,6 @@ use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{TxnError, schema_version::SchemaVersion};
-use crate::msgpack;
 
 /// A plain struct or enum that can be stored in a row or sent as an entity message.
 ///
@@ -89,7 +88,7 @@ pub(super) fn encode_for<T: Row>(value: &T, features: u64) -> Result<Bytes, TxnE
     // Some nodes cannot read the newer fields yet. Omit those fields, but only if they have their
     // default values, so that no data is lost.
     let truncated = schema.truncate_fields(&body, *previous_count).filter(|truncated| {
-        let decoded = msgpack::decode::<T>(truncated);
+        let decoded = rmp_serde::from_slice::<T>(truncated);
         decoded.is_ok_and(|decoded| to_msgpack(&decoded) == body)
     });
     truncated
@@ -107,15 +106,17 @@ pub fn decode<T: Row>(bytes: &[u8]) -> Result<T, TxnError> {
         Some((&version, _)) if usize::from(version) > SchemaVersion::of::<T>().latest() => {
             Err(TxnError::TooNew)
         }
-        Some((1.., body)) => msgpack::decode(body).map_err(|error| classify_decode_error(&error)),
+        Some((1.., body)) => {
+            rmp_serde::from_slice(body).map_err(|error| classify_decode_error(&error))
+        }
         _ => Err(TxnError::Malformed),
     }
 }
 
 /// Maps a decoding error to a [`TxnError`]. Unknown fields or variants in a nested type indicate a
 /// newer release.
-fn classify_decode_error(error: &msgpack::Error) -> TxnError {
-    let has_more = matches!(error, msgpack::Error::LengthMismatch(_));
+fn classify_decode_error(error: &rmp_serde::decode::Error) -> TxnError {
+    let has_more = matches!(error, rmp_serde::decode::Error::LengthMismatch(_));
     match has_more || error.to_string().contains("unknown variant") {
         true => TxnError::TooNew,
         false => TxnError::Malformed,

@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::msgpack;
 use heliograph_storage::{Error, GroupId, LogStore};
 use heliograph_transport::{Lane, NodeId};
 use parking_lot::{Mutex, RwLock};
@@ -152,7 +151,7 @@ pub(crate) async fn clear_counters(log: &dyn LogStore) -> Result<(), Error> {
 /// Reads a record that `write_record` saved in the log store. Such records are stored in place of
 /// the Raft vote of a reserved group id.
 pub(super) fn read_record<T: DeserializeOwned>(log: &dyn LogStore, group: GroupId) -> Option<T> {
-    msgpack::decode(&log.group(group).vote?).ok()
+    rmp_serde::from_slice(&log.group(group).vote?).ok()
 }
 
 /// Saves `record` in the log store, and waits until it is durable. `group` is a reserved group id,

@@ -9,7 +9,6 @@
 use std::{io, sync::Arc};
 
 use bytes::Bytes;
-use heliograph_cluster_api::msgpack;
 use heliograph_storage::{
     BlobStore, Error, GroupId, GroupState, LogEntry, LogPosition, LogStore, MAX_KEY_BYTES,
     RowsRead as _,
@@ -77,7 +76,7 @@ pub(super) async fn read_page(log: &dyn LogStore, copy: GroupId, page: u64) -> i
             "the saved copy of a diverged replica is incomplete: a page of rows is missing",
         )
     })?;
-    msgpack::decode(&entry.payload).map_err(io::Error::other)
+    rmp_serde::from_slice(&entry.payload).map_err(io::Error::other)
 }
 
 /// Copies a stopped replica, unless a complete copy exists.

@@ -3,7 +3,6 @@
 use std::io;
 
 use bytes::Bytes;
-use heliograph_cluster_api::msgpack;
 use openraft::{EmptyNode, Membership};
 use serde::{Deserialize, Serialize};
 
@@ -22,7 +21,7 @@ impl AppliedState {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, io::Error> {
-        msgpack::decode(bytes).map_err(io::Error::other)
+        rmp_serde::from_slice(bytes).map_err(io::Error::other)
     }
 
     /// Creates the `AppliedState` of a group that is restored from a backup. `log_id` is the last

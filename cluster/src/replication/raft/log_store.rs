@@ -22,7 +22,6 @@ use std::{
 };
 
 use bytes::{BufMut, Bytes, BytesMut};
-use heliograph_cluster_api::msgpack;
 use heliograph_storage::{
     Error, GroupId, GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback,
 };
@@ -408,7 +407,7 @@ fn encode_record(vote: &Vote, incarnation: u32, history: &AppliedHistory) -> Byt
 }
 
 fn decode_record(bytes: &[u8]) -> Result<(Vote, u32, AppliedHistory), io::Error> {
-    msgpack::decode(bytes).map_err(io::Error::other)
+    rmp_serde::from_slice(bytes).map_err(io::Error::other)
 }
 
 pub(super) fn encode_payload(payload: Payload) -> Result<Bytes, io::Error> {
@@ -428,7 +427,7 @@ pub(super) fn decode_payload(bytes: Bytes) -> Result<Payload, io::Error> {
     match bytes.first() {
         None => Ok(EntryPayload::Blank),
         Some(&MEMBERSHIP_TAG) => {
-            let membership = msgpack::decode(&bytes[1..]).map_err(io::Error::other)?;
+            let membership = rmp_serde::from_slice(&bytes[1..]).map_err(io::Error::other)?;
             Ok(EntryPayload::Membership(membership))
         }
         Some(_) => Ok(EntryPayload::Normal(EntryData(bytes))),

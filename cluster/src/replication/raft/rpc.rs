@@ -6,7 +6,6 @@
 //! A response is plain MessagePack.
 
 use bytes::{Buf, BufMut, Bytes};
-use heliograph_cluster_api::msgpack;
 use heliograph_storage::GroupId;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -146,7 +145,7 @@ pub(crate) fn encode(response: &impl Serialize) -> Bytes {
 
 /// Decodes a request body or a response. Returns `None` if the bytes are malformed.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    msgpack::decode(bytes).ok()
+    rmp_serde::from_slice(bytes).ok()
 }
 
 /// Fuzz target: decodes `body` as a request without its service tag and as each response type, and

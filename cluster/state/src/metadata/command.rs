@@ -1,9 +1,7 @@
 //! Commands in the metadata group's log, and their outcomes.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use heliograph_cluster_api::{
-    Quota, SecretReplacement, SettingValues, admin::DesiredState, msgpack,
-};
+use heliograph_cluster_api::{Quota, SecretReplacement, SettingValues, admin::DesiredState};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -277,7 +275,7 @@ impl MetadataCommand {
     /// Decodes the payload of a log entry. Returns `None` if this build does not recognize it.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         match bytes.split_first()? {
-            (&VERSION, body) => msgpack::decode(body).ok(),
+            (&VERSION, body) => rmp_serde::from_slice(body).ok(),
             _ => None,
         }
     }

@@ -3,7 +3,7 @@
 //! The topology is stored in one row. With hundreds of nodes, it continues in further rows.
 
 use bytes::Bytes;
-use heliograph_cluster_api::{Quota, SecretReplacement, msgpack};
+use heliograph_cluster_api::{Quota, SecretReplacement};
 use heliograph_storage::{Error, GroupId, MAX_VALUE_BYTES, RowsRead, RowsWrite};
 use heliograph_transport::NodeId;
 
@@ -38,7 +38,7 @@ impl MetadataStateMachine {
         let parts = rows.scan(TOPOLOGY_KEY, &[TOPOLOGY_KEY, &[u8::MAX]].concat(), usize::MAX)?;
         let bytes: Vec<u8> = parts.iter().flat_map(|(_, part)| part.iter().copied()).collect();
         let topology = match bytes.split_first() {
-            Some((&TOPOLOGY_VERSION, body)) => msgpack::decode(body).ok(),
+            Some((&TOPOLOGY_VERSION, body)) => rmp_serde::from_slice(body).ok(),
             _ => None,
         };
         Ok(Self { topology })

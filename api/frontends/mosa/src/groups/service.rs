@@ -8,7 +8,6 @@ use heliograph_cluster_api::{
     blobs::{BlobError, BlobService, Upload},
     entities::{ChangeError, Entities, EntityError, EntityId, Transaction, TxnError},
     model::{DeviceId, MessageId},
-    msgpack,
 };
 use heliograph_mosa_wire::groups::{
     GroupCommit, GroupCommitted, GroupEntry, GroupEntryType, GroupInfo, GroupLog, GroupSend,
@@ -235,7 +234,7 @@ impl GroupService {
         let EntryRow { position, previous, epoch, sender, id, is_commit, body } = row;
         let body = self.load(group, body).await?;
         let (r#type, content, add, remove, welcome) = if is_commit {
-            let decoded = body.map(|body| msgpack::decode(&body)).transpose();
+            let decoded = body.map(|body| rmp_serde::from_slice(&body)).transpose();
             let CommitBody { commit, add, remove, welcome } =
                 decoded.map_err(|_| TxnError::Malformed)?.unwrap_or_default();
             let welcome = welcome.filter(|_| add.contains(reader));

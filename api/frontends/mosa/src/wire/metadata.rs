@@ -9,7 +9,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use heliograph_cluster_api::{Receipt, model::MessageId, msgpack};
+use heliograph_cluster_api::{Receipt, model::MessageId};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -80,7 +80,7 @@ pub(crate) fn split(stored: &[u8]) -> (MessageMetadata<'_>, &[u8]) {
     let parse = || {
         let (length, rest) = stored.strip_prefix(&METADATA_MAGIC)?.split_first_chunk()?;
         let (metadata, content) = rest.split_at_checked(u32::from_be_bytes(*length) as usize)?;
-        Some((msgpack::decode(metadata).ok()?, content))
+        Some((rmp_serde::from_slice(metadata).ok()?, content))
     };
     parse().unwrap_or((MessageMetadata::default(), stored))
 }

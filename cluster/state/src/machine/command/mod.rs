@@ -12,7 +12,7 @@ pub mod typed;
 use std::num::NonZeroU16;
 
 use bytes::Bytes;
-use heliograph_cluster_api::{AcceptPolicy, ContactState, msgpack, storage::NetworkId};
+use heliograph_cluster_api::{AcceptPolicy, ContactState, storage::NetworkId};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -72,7 +72,9 @@ impl CommandBatch {
     /// Returns a [`DecodeError`] if the input is empty, malformed or has an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         match bytes.split_first() {
-            Some((&VERSION, body)) => msgpack::decode(body).map_err(|_| DecodeError::Malformed),
+            Some((&VERSION, body)) => {
+                rmp_serde::from_slice(body).map_err(|_| DecodeError::Malformed)
+            }
             Some((&version, _)) => Err(DecodeError::Version(version)),
             None => Err(DecodeError::Empty),
         }

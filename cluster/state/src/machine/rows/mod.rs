@@ -10,7 +10,7 @@ pub(crate) mod senders;
 use std::{path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
-use heliograph_cluster_api::{RecoveryCodes, entities::Epoch, msgpack};
+use heliograph_cluster_api::{RecoveryCodes, entities::Epoch};
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
 
@@ -446,7 +446,7 @@ pub(super) fn encode<T: Serialize>(row: &T, bytes_hint: usize) -> Bytes {
 /// Decodes a row's value after checking its version byte.
 pub(super) fn decode<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Result<T, storage::Error> {
     match value.split_first() {
-        Some((&VERSION, body)) => msgpack::decode(body).map_err(|_| corruption("row")),
+        Some((&VERSION, body)) => rmp_serde::from_slice(body).map_err(|_| corruption("row")),
         Some((&version, _)) => Err(storage::Error::UnsupportedVersion {
             path: PathBuf::from("rows"),
             version: version.into(),
