@@ -187,7 +187,7 @@ fn fields_from_newer_release_are_ignored() {
     }
     let (mut bytes, future) =
         (vec![VERSION], FutureReport { known: samples::report(), new_field: 9 });
-    write(&mut bytes, &future, GetReport::HAS_FIELD_NAMES);
+    write::<GetReport>(&mut bytes, &future);
     assert_eq!(read_response::<GetReport>(&bytes), Some(samples::report()));
 }
 

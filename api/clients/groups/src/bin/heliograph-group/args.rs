@@ -256,7 +256,10 @@ mod tests {
         let mut pending = vec![command()];
         while let Some(parent) = pending.pop() {
             let help = parent.get_after_help().unwrap().to_string();
-            for example in help.split_once("Examples:\n").expect(parent.get_name()).1.lines() {
+            let Some((_, examples)) = help.split_once("Examples:\n") else {
+                panic!("{} has no examples", parent.get_name())
+            };
+            for example in examples.lines() {
                 // An example has at most one quoted argument, at its end.
                 let mut parts = example.split('\'');
                 let words = parts.next().unwrap().split_whitespace().chain(parts.next());
