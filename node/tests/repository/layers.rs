@@ -347,7 +347,11 @@ fn frontend_crates_are_referenced_in_one_module() {
     {
         for file in rust_files(&root.join(folder)) {
             let text = fs::read_to_string(&file).unwrap();
-            if mentions_frontend(&text) {
+            // The configuration may import the types of a frontend's settings, but not the frontend
+            // itself, whose type is named like `MeshFrontend`.
+            let is_settings =
+                file.starts_with(root.join("node/src/config")) && !text.contains("Frontend");
+            if mentions_frontend(&text) && !is_settings {
                 mentioning_folders
                     .insert(file.parent().unwrap().strip_prefix(&root).unwrap().to_owned());
             }
