@@ -11,13 +11,15 @@ const FOLDERS: [&str; 8] =
 /// A quoted name with this many words is a test. Fields and error codes have shorter names.
 const MIN_TEST_NAME_WORDS: usize = 5;
 
-fn root() -> PathBuf {
+pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Returns the files under `path` that have the extension, except for build output.
-fn files(path: &Path, extension: &str) -> Vec<PathBuf> {
-    if path.ends_with("target") || path.ends_with("node_modules") {
+/// Returns the files under `path` that have the extension, except for build output and hidden
+/// folders, which hold the packages that the SDKs install.
+pub(crate) fn files(path: &Path, extension: &str) -> Vec<PathBuf> {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    if name == "target" || name == "node_modules" || name.starts_with('.') {
         return Vec::new();
     }
     if path.is_dir() {

@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, process::Command};
 ///
 /// `--offline` would fail on a new machine, because `cargo tree` downloads the dependencies of
 /// features that the test build does not use, such as jemalloc.
-fn resolved_dependencies(args: &[&str]) -> BTreeSet<String> {
+pub(crate) fn resolved_dependencies(args: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--locked", "--prefix", "none"])
         .args(["--format", "{p} [{f}]"])
