@@ -17,9 +17,13 @@ lint:
 test *ARGS:
     cargo test --workspace {{ARGS}}
 
+# Run the slow tests that `just test` leaves out.
+test-slow *FILTER:
+    cargo test --workspace --tests -- --ignored --skip interop --skip nightly_ --skip manual_ --skip child {{FILTER}}
+
 # Run the tests that need third-party programs, such as Helm. `just verify` installs the programs.
-test-interop *FILTER:
-    cargo test --workspace --tests -- --ignored --skip nightly_ --skip manual_ --skip child {{FILTER}}
+test-interop:
+    cargo test --workspace --tests -- --ignored interop --skip nightly_
 
 docs:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
@@ -64,4 +68,4 @@ fixtures:
 
 # Run the deterministic simulation with many seeds.
 simulate SEEDS="0..1000":
-    SIM_SEEDS={{SEEDS}} cargo test --release -p heliograph-cluster --test sim -- --nocapture
+    SIM_SEEDS={{SEEDS}} cargo test --release -p heliograph-cluster --test sim -- --include-ignored --skip nightly_ --nocapture

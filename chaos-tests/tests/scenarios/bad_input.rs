@@ -450,6 +450,7 @@ async fn wait_for_close(streams: Vec<TcpStream>) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn bad_input_is_rejected_without_affecting_other_clients() -> Result<()> {
     let mut scenario =
         Scenario::start(ClusterOptions::three_nodes("bad-input"), WorkloadConfig::light()).await?;

@@ -28,6 +28,7 @@ const EXPECTATION: Expectation =
 /// A client with the recipient's API key acknowledges messages before the recipient reads them.
 /// Another client sends a message that is not part of the workload.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn checker_detects_lost_and_forged_messages() -> Result<()> {
     // Use few mailboxes, so that each gets many messages. The delivery checker notices the messages
     // that the attacker removed only if later messages of the same priority follow them. One

@@ -135,7 +135,7 @@ impl Fixture {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires libfaketime"]
-async fn temporary_one_year_clock_jump_deletes_nothing() -> Result<()> {
+async fn interop_temporary_one_year_clock_jump_deletes_nothing() -> Result<()> {
     let mut fixture = Fixture::start("clocks-return").await?;
     fixture.send("m-before", DAY_SECONDS, 0).await?;
     let files = fixture.send_files("before").await?;

@@ -407,6 +407,7 @@ async fn corrupt_running_node(scenario: &mut Scenario) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn corruption_in_each_file_kind_is_detected_and_repaired() -> Result<()> {
     let mut run = RunParams::from_env(1);
     let first: usize = run.rng.random_range(0..FILE_KINDS.len());
@@ -454,6 +455,7 @@ fn corrupt_group_rows(path: &Path) -> Result<()> {
 /// The node opens its state store without an error, and finds the corruption when it opens the
 /// replicas.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn node_with_corrupt_value_files_rebuilds_its_state_without_exiting() -> Result<()> {
     let mut options = ClusterOptions::three_nodes("values");
     options.settings = SETTINGS.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec();

@@ -314,7 +314,7 @@ async fn nightly_low_disk_space_rejects_messages_until_space_is_added() -> Resul
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires unprivileged user namespaces"]
-async fn disk_full_of_messages_has_room_for_snapshots_and_key_rotation() -> Result<()> {
+async fn interop_disk_full_of_messages_has_room_for_snapshots_and_key_rotation() -> Result<()> {
     run("full-of-messages", HALF_DISK, async |cluster, mut traffic| {
         // Compaction frees some space after the first rejections, so fill the disks repeatedly.
         for _ in 0..3 {
@@ -360,7 +360,7 @@ async fn nightly_acknowledged_messages_do_not_fill_disk() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires unprivileged user namespaces"]
-async fn one_byte_chunks_leave_inodes_for_messages_and_ban_frees_them() -> Result<()> {
+async fn interop_one_byte_chunks_leave_inodes_for_messages_and_ban_frees_them() -> Result<()> {
     const CONNECTIONS: usize = 4;
     // Fewer inodes make the test faster.
     let size = DiskSize { inodes: 1280, ..DISK };
@@ -402,7 +402,7 @@ async fn one_byte_chunks_leave_inodes_for_messages_and_ban_frees_them() -> Resul
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "requires unprivileged user namespaces"]
-async fn nodes_start_and_serve_without_free_bytes_or_inodes() -> Result<()> {
+async fn interop_nodes_start_and_serve_without_free_bytes_or_inodes() -> Result<()> {
     run("no-space", DISK, async |cluster, mut traffic| {
         traffic.send_until_accepted(&NODES, MAILBOXES, "the disks are empty").await?;
         let source = Some([127, 64, 0, 1].into());

@@ -95,6 +95,7 @@ impl Fixture {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn rolled_back_node_detected_by_peer_does_not_vote() -> Result<()> {
     let mut fixture = Fixture::start("rollback-prevented").await?;
     fixture.cluster.stop_node(2).await?;
@@ -114,6 +115,7 @@ async fn rolled_back_node_detected_by_peer_does_not_vote() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn messages_lost_to_stale_majority_are_salvaged() -> Result<()> {
     let mut fixture = Fixture::start("rollback-salvaged").await?;
     salvage_after_divergence(&mut fixture).await.inspect_err(|_| fixture.cluster.keep_logs())

@@ -17,6 +17,7 @@ use crate::support::{read_metric, wait_for_not_ready};
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn drain_waits_until_stalled_disk_recovers() -> Result<()> {
     let mut cluster =
         LocalCluster::start(ClusterOptions::three_nodes_with_faulty_disks("stall", 1)).await?;

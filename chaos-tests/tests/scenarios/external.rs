@@ -153,6 +153,7 @@ fn failed(report: &Report) -> Vec<&'static str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn external_run_passes_cluster_and_detects_each_bug_of_proxy() -> Result<()> {
     let cluster = LocalCluster::start(ClusterOptions::three_nodes("external")).await?;
     let (target, dir) = (target(&cluster), tempfile::tempdir()?);
@@ -182,7 +183,7 @@ async fn external_run_passes_cluster_and_detects_each_bug_of_proxy() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
+#[ignore = "takes over a minute; run by .ci/night"]
 async fn nightly_external_run_registers_under_each_policy_and_leaves_nothing() -> Result<()> {
     let cluster = LocalCluster::start(ClusterOptions::three_nodes("external-policies")).await?;
     let target = target(&cluster);
@@ -216,7 +217,7 @@ async fn nightly_external_run_registers_under_each_policy_and_leaves_nothing() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
+#[ignore = "takes over a minute; run by .ci/night"]
 async fn nightly_external_run_is_inconclusive_without_cluster_and_cleans_up_later() -> Result<()> {
     let mut cluster = LocalCluster::start(ClusterOptions::three_nodes("external-down")).await?;
     let (target, dir) = (target(&cluster), tempfile::tempdir()?);
@@ -239,7 +240,7 @@ async fn nightly_external_run_is_inconclusive_without_cluster_and_cleans_up_late
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow"]
+#[ignore = "takes over a minute; run by .ci/night"]
 async fn nightly_external_run_fails_wiped_cluster() -> Result<()> {
     let mut cluster = LocalCluster::start(ClusterOptions::three_nodes("external-wipe")).await?;
     let dir = tempfile::tempdir()?;

@@ -29,6 +29,7 @@ fn restart(nodes: &[u16]) -> Fault {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn killing_any_node_loses_nothing_and_traffic_continues() -> Result<()> {
     let mut scenario =
         Scenario::start(ClusterOptions::three_nodes("kill-one"), WorkloadConfig::light()).await?;
@@ -53,6 +54,7 @@ async fn killing_any_node_loses_nothing_and_traffic_continues() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn messages_accepted_during_node_outage_survive_later_kills() -> Result<()> {
     // No recipient reads yet, so all accepted messages stay stored until the end.
     let mut scenario =
@@ -73,6 +75,7 @@ async fn messages_accepted_during_node_outage_survive_later_kills() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn killing_all_nodes_at_once_loses_nothing() -> Result<()> {
     let mut scenario =
         Scenario::start(ClusterOptions::three_nodes("kill-all"), WorkloadConfig::light()).await?;

@@ -72,18 +72,21 @@ async fn run_closed_and_open_loop(
 /// This test and its TLS variant cover both loop types on both transports, and both transports with
 /// and without TLS.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn closed_and_open_loop_account_for_all_messages() -> Result<()> {
     run_closed_and_open_loop(ClientProtocol::Plain, ClientTransport::Ws, ClientTransport::Rest)
         .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn closed_and_open_loop_account_for_all_messages_over_tls() -> Result<()> {
     run_closed_and_open_loop(ClientProtocol::Tls, ClientTransport::Rest, ClientTransport::Ws).await
 }
 
 /// The benchmark itself fails unless every member reads every message.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn groups_benchmark_measures_each_size() -> Result<()> {
     let spec = ClusterSpec {
         nodes: 1,

@@ -44,6 +44,7 @@ const WORKLOADS: [(ClientTransport, u32, u32, MessageCost); 5] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn work_per_message_stays_within_limits() -> Result<()> {
     let target = TargetCluster::start(&CLUSTER).await?;
     for (transport, mailboxes, in_flight, limit) in WORKLOADS {
@@ -67,6 +68,7 @@ async fn work_per_message_stays_within_limits() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn work_per_phone_session_stays_within_limits() -> Result<()> {
     let params = phones::Params { phones: 32, online: 8, content_bytes: 256, seconds: 2 };
     let report = phones::run(&CLUSTER, params).await?.load;
@@ -76,6 +78,7 @@ async fn work_per_phone_session_stays_within_limits() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn work_in_reconnect_storm_stays_within_limits() -> Result<()> {
     let params = reconnect_storm::Params { devices: 50, backlog: 20, rate: 20, steady_seconds: 1 };
     let cost = reconnect_storm::run(&CLUSTER, params).await?.per_message;
@@ -83,6 +86,7 @@ async fn work_in_reconnect_storm_stays_within_limits() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn work_to_fill_and_drain_backlog_stays_within_limits() -> Result<()> {
     let params = backlog::Params {
         mib: 8,

@@ -122,6 +122,7 @@ async fn wait_for_pending(node: SocketAddr, to: &Device, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn messages_are_delivered_across_all_node_and_protocol_pairs() -> Result<()> {
     let mut cluster = LocalCluster::start(ClusterOptions::three_nodes("mix")).await?;
     let nodes = cluster.client_addresses();
@@ -158,6 +159,7 @@ async fn messages_are_delivered_across_all_node_and_protocol_pairs() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn connected_device_receives_messages_and_ephemeral_frames() -> Result<()> {
     let mut cluster = LocalCluster::start(ClusterOptions::three_nodes("live")).await?;
     let nodes = cluster.client_addresses();
@@ -258,6 +260,7 @@ async fn backlog_follows_device_across_nodes_and_restart() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn backlog_confirmed_only_by_pong_is_returned_by_rest() -> Result<()> {
     let mut cluster = LocalCluster::start(ClusterOptions::three_nodes("early-pong")).await?;
     let nodes = cluster.client_addresses();

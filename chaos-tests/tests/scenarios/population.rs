@@ -63,6 +63,7 @@ fn read_keys(path: &Path) -> Result<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn population_is_measured_and_verified_across_node_restart() -> Result<()> {
     let mut cluster = LocalCluster::start(spec(3).to_options("population")).await?;
     cluster.wait_healthy(TIMEOUT).await?;
@@ -102,6 +103,7 @@ async fn population_is_measured_and_verified_across_node_restart() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn later_run_reuses_keys_and_inherits_backlog() -> Result<()> {
     let (target, dir) = (TargetCluster::start(&spec(1)).await?, tempfile::tempdir()?);
     let keys = dir.path().join("keys.json");
@@ -124,6 +126,7 @@ async fn later_run_reuses_keys_and_inherits_backlog() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn population_run_fails_if_one_message_is_missing() -> Result<()> {
     let cluster = LocalCluster::start(spec(1).to_options("population")).await?;
     let dir = tempfile::tempdir()?;
@@ -149,6 +152,7 @@ async fn population_run_fails_if_one_message_is_missing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn population_messages_expire_after_their_ttl() -> Result<()> {
     let (target, dir) = (TargetCluster::start(&spec(1)).await?, tempfile::tempdir()?);
     // The first message expires about 4 s before the last one is sent.
@@ -162,6 +166,7 @@ async fn population_messages_expire_after_their_ttl() -> Result<()> {
 /// The devices fill ten times as many pages as a node caches, and each checkpoint changes only a few
 /// rows per page. These are the conditions of a large cluster.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn page_reads_and_writes_per_message_stay_within_limits() -> Result<()> {
     const MESSAGES: u64 = 1_500;
     /// The limits for each replica. They are estimates with room for slow machines.

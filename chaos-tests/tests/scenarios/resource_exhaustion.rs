@@ -117,6 +117,7 @@ fn newest_segment(data_dir: &Path) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn connection_flood_leaves_file_descriptors_for_log() -> Result<()> {
     let mut options = ClusterOptions::three_nodes("few-files");
     options.binary = Some(write_ulimit_wrapper()?);
@@ -310,11 +311,13 @@ async fn send_partial_frame(node: SocketAddr, route: Route, key: &str) -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn greedy_clients_cannot_exceed_client_memory_limit() -> Result<()> {
     run_memory_attack("little-memory", Route::Direct).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn greedy_clients_behind_proxy_cannot_exceed_client_memory_limit() -> Result<()> {
     run_memory_attack("little-memory-proxied", Route::Proxied).await
 }

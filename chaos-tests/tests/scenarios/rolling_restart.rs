@@ -32,6 +32,7 @@ const SLOW_SYNC_RULE: &str = "sync * delay=15";
 const CORRUPT_REPLICAS_METRIC: &str = "heliograph_cluster_corrupt_replicas_total";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn rolling_restart_causes_no_loss_or_duplicates() -> Result<()> {
     // Disable regular switching between nodes, so that a client moves to another node only when its
     // node stops.

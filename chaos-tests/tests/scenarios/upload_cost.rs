@@ -13,6 +13,7 @@ use heliograph_chaos_tests::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn work_per_uploaded_mib_stays_within_limits() -> Result<()> {
     let client = ClientProtocol::Plain;
     let spec = ClusterSpec { nodes: 3, shards: 3, client, radios: false, distances: None };

@@ -100,6 +100,7 @@ fn sim_leader_with_space_rejects_messages_if_majority_is_full() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_snapshot_that_does_not_fit_is_postponed() {
     simulate(56, |seed| async move {
         let checkpoint = CheckpointConfig { snapshot_log_bytes: 1, ..CheckpointConfig::default() };
@@ -181,6 +182,7 @@ fn sim_node_with_full_disk_leads_nothing_until_space_is_freed() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_all_disks_full_keeps_leaders_stable_and_allows_acks() {
     simulate(52, |seed| async move {
         let cluster = Cluster::start(seed).await;
@@ -214,6 +216,7 @@ fn sim_all_disks_full_keeps_leaders_stable_and_allows_acks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_low_disk_space_rejects_large_messages_first() {
     simulate(53, |seed| async move {
         let cluster = Cluster::start(seed).await;

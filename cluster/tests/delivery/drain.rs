@@ -96,6 +96,7 @@ fn sim_leadership_transfer_is_not_reported_as_outage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_draining_leader_does_not_stall_senders() {
     // Four of these random seeds reproduce past bugs, in which a Raft vote or the quorum was lost
     // while a node was preparing to stop. The nightly CI job (`.ci/night`) runs more seeds.

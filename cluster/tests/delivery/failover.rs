@@ -35,6 +35,7 @@ fn is_ascending(connection: &Connection) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_leader_crash_during_delivery_causes_no_loss_or_duplicates() {
     for seed in 20..30 {
         simulate(seed, |seed| async move {
@@ -121,6 +122,7 @@ fn sim_traffic_resumes_within_two_seconds_of_leader_partition() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_connection_survives_repeated_partitions() {
     for seed in 60..70 {
         simulate(seed, |seed| async move {

@@ -18,6 +18,7 @@ use crate::{
 const LONG_POLLS: usize = 17_000;
 
 #[test]
+#[ignore = "slow"]
 fn sim_excess_long_polls_block_neither_raft_nor_other_clients() {
     simulate(70, |seed| async move {
         let cluster = Cluster::start(seed).await;

@@ -251,6 +251,7 @@ fn sim_newer_connection_takes_over_delivery_until_it_closes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_long_poll_returns_on_message_or_timeout() {
     simulate(6, |seed| async move {
         let cluster = Cluster::start(seed).await;
@@ -440,6 +441,7 @@ fn sim_ephemeral_frames_reach_any_node_and_are_never_stored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_idle_connection_stays_open_and_status_is_online() {
     simulate(11, |seed| async move {
         let cluster = Cluster::start(seed).await;

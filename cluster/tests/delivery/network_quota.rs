@@ -73,6 +73,7 @@ async fn upload(cluster: &Cluster, owner: StorageOwner, number: usize, bytes: us
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_burst_of_uploads_from_one_network_leaves_room_for_others() {
     simulate(54, |seed| async move {
         let cluster = start(seed, 1024 * MIB).await;
@@ -118,6 +119,7 @@ fn sim_one_byte_chunks_are_limited_like_inodes_and_can_be_deleted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_client_that_disconnects_before_the_rejection_pays_for_its_uploads() {
     const BYTES: usize = 200_000;
     simulate(59, |seed| async move {
@@ -225,6 +227,7 @@ async fn fill_network(cluster: &Cluster) -> Vec<Device> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_full_network_still_allows_texts_and_recovers_after_bans() {
     simulate(56, |seed| async move {
         let mut cluster = start(seed, SMALL_DISK).await;

@@ -122,6 +122,7 @@ async fn send_during_fault(seed: u64, fault: LeaderFault) {
 const SEEDS: u64 = 8;
 
 #[test]
+#[ignore = "slow"]
 fn sim_order_is_preserved_on_leader_crash() {
     for seed in 0..SEEDS {
         simulate(seed, |seed| send_during_fault(seed, LeaderFault::Crash));
@@ -129,6 +130,7 @@ fn sim_order_is_preserved_on_leader_crash() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_order_is_preserved_on_leadership_transfer() {
     for seed in 100..100 + SEEDS {
         simulate(seed, |seed| send_during_fault(seed, LeaderFault::Drain));
@@ -136,6 +138,7 @@ fn sim_order_is_preserved_on_leadership_transfer() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_order_is_preserved_on_leader_partition() {
     for seed in 200..200 + SEEDS {
         simulate(seed, |seed| send_during_fault(seed, LeaderFault::Partition));

@@ -256,6 +256,7 @@ fn simulate_days(days: u32, switched_off: Range<u32>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_sleeping_phones_get_every_message_once_in_a_day() {
     simulate_days(1, 3..15);
 }

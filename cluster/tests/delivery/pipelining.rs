@@ -63,6 +63,7 @@ async fn median_round_trips(node: usize, count: u64, request: impl AsyncFn(u64))
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_request_beside_a_busy_leader_takes_about_one_round_trip() {
     simulate(1, |seed| async move {
         let cluster = start_in_regions(seed).await;
@@ -159,6 +160,7 @@ fn sim_distant_writers_of_one_entity_take_turns_without_conflicts() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_follower_far_from_a_busy_leader_keeps_up() {
     simulate(5, |seed| async move {
         let cluster = start_in_regions(seed).await;
@@ -190,6 +192,7 @@ async fn failover_time(seed: u64, entries: u64) -> Duration {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_failover_between_distant_nodes_does_not_slow_down_with_a_long_log() {
     simulate(6, |seed| async move {
         let (short, long) = (failover_time(seed, 10).await, failover_time(seed, 2000).await);

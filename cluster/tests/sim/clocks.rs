@@ -94,6 +94,7 @@ async fn restart_with_clocks(world: &mut World, offset_ms: i64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_accepted_messages_survive_clock_jumps_among_other_faults() {
     for_each_seed(seeds_or(0..3), |seed| {
         simulate(seed, |seed| async move {
@@ -108,6 +109,7 @@ fn sim_accepted_messages_survive_clock_jumps_among_other_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_reverted_clock_jump_preserves_messages_and_dates() {
     for (at_startup, jump_ms) in [(false, YEAR_MS), (true, YEAR_MS), (true, -YEAR_MS)] {
         simulate(1, |seed| async move {
@@ -136,6 +138,7 @@ fn sim_reverted_clock_jump_preserves_messages_and_dates() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_operator_confirms_clock_jump_and_later_resets_it() {
     simulate(2, |seed| async move {
         let mut world = wait_for_first_entries(World::start(seed).await).await;
@@ -168,6 +171,7 @@ fn sim_operator_confirms_clock_jump_and_later_resets_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_clock_jump_is_confirmed_after_persisting_across_restart() {
     simulate(3, |seed| async move {
         let mut world = wait_for_first_entries(World::start(seed).await).await;
@@ -195,6 +199,7 @@ async fn assert_no_alarm(world: &World) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_ordinary_stops_raise_no_alarm_and_delete_nothing() {
     for nodes in [1, 3] {
         simulate(4, |seed| async move {
@@ -218,6 +223,7 @@ fn sim_ordinary_stops_raise_no_alarm_and_delete_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_restore_of_an_older_backup_raises_no_alarm() {
     simulate(0, |seed| async move {
         let mut world = wait_for_first_entries(World::start(seed).await).await;
@@ -235,6 +241,7 @@ fn sim_restore_of_an_older_backup_raises_no_alarm() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_wrong_clock_that_looks_like_a_stop_is_harmless() {
     simulate(6, |seed| async move {
         let mut world = wait_for_first_entries(World::start(seed).await).await;
@@ -259,6 +266,7 @@ fn sim_wrong_clock_that_looks_like_a_stop_is_harmless() {
 /// Checks that an idle shard regularly records the current time. Otherwise its next leader would
 /// mistake the idle period for a jump of the wall clock.
 #[test]
+#[ignore = "slow"]
 fn sim_idle_shards_record_their_time() {
     simulate(5, |seed| async move {
         let world = wait_for_first_entries(World::start(seed).await).await;

@@ -85,6 +85,7 @@ async fn grow_and_shrink(world: &mut World) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_blobs_follow_replica_count_from_one_to_five_and_back() {
     simulate(0, |seed| async move {
         let mut world = World::start_with_spec(seed, ONE_NODE).await;
@@ -109,6 +110,7 @@ fn nightly_sim_replica_count_changes_under_traffic() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_seven_nodes_shrink_to_three_without_metadata_leader_and_dead_node() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -131,6 +133,7 @@ fn sim_seven_nodes_shrink_to_three_without_metadata_leader_and_dead_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_scale_down_survives_partition_and_change_of_mind() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -173,6 +176,7 @@ fn nightly_sim_scale_down_survives_random_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_unwanted_node_stays_in_service_until_its_successor_joins() {
     simulate(0, |seed| async move {
         let mut world = World::start(seed).await;
@@ -193,6 +197,7 @@ fn sim_unwanted_node_stays_in_service_until_its_successor_joins() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_replicas_spread_over_zones_that_are_introduced_later() {
     simulate(0, |seed| async move {
         let spec = ClusterSpec { zones: &[""; 5], ..ClusterSpec::THREE_NODES };
@@ -209,6 +214,7 @@ fn sim_replicas_spread_over_zones_that_are_introduced_later() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_shards_keep_a_leader_while_rebalancing_moves_the_leaders_replica() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -238,6 +244,7 @@ fn sim_shards_keep_a_leader_while_rebalancing_moves_the_leaders_replica() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_range_with_a_running_node_cannot_be_removed() {
     simulate(0, |seed| async move {
         let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;

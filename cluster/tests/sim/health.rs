@@ -128,6 +128,7 @@ fn checker_rejects_healthy_status_without_redundancy() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_status_is_healthy_only_if_any_one_node_can_be_lost() {
     for_each_seed(seeds_or(0..1), |seed| {
         simulate(seed, |seed| async move {
@@ -157,6 +158,7 @@ fn sim_status_is_healthy_only_if_any_one_node_can_be_lost() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_idle_node_with_stalled_disk_steps_down_and_recovers() {
     for_each_seed(seeds_or(0..3), |seed| {
         simulate(seed, |seed| async move {
@@ -181,6 +183,7 @@ fn sim_idle_node_with_stalled_disk_steps_down_and_recovers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_stalled_metadata_leader_still_serves_operators() {
     simulate(0, |seed| async move {
         let world = World::start(seed).await;
@@ -202,6 +205,7 @@ fn sim_stalled_metadata_leader_still_serves_operators() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_slow_sync_shows_in_status_without_failing_readiness() {
     simulate(0, |seed| async move {
         let world = World::start(seed).await;
@@ -217,6 +221,7 @@ fn sim_slow_sync_shows_in_status_without_failing_readiness() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_accepted_messages_survive_stalled_disk_among_other_faults() {
     for_each_seed(seeds_or(0..2), |seed| {
         simulate(seed, |seed| async move {
@@ -232,6 +237,7 @@ fn sim_accepted_messages_survive_stalled_disk_among_other_faults() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_two_stalled_disks_raise_quorum_alarm() {
     simulate(0, |seed| async move {
         let world = World::start(seed).await;
@@ -246,6 +252,7 @@ fn sim_two_stalled_disks_raise_quorum_alarm() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_impaired_replicas_fail_readiness_and_postpone_removal() {
     simulate(0, |seed| async move {
         let mut world = World::start(seed).await;
@@ -286,6 +293,7 @@ async fn assert_connected(world: &World, indexes: &[usize], duration: Duration) 
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_only_an_isolated_node_gives_up_its_clients() {
     simulate(0, |seed| async move {
         // With a single shard, each election leaves the nodes without any leader.
@@ -307,6 +315,7 @@ fn sim_only_an_isolated_node_gives_up_its_clients() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_both_nodes_of_an_isolated_zone_give_up_their_clients() {
     simulate(0, |seed| async move {
         let world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
@@ -331,6 +340,7 @@ fn sim_both_nodes_of_an_isolated_zone_give_up_their_clients() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_nodes_that_keep_a_shard_in_a_minority_are_not_cut_off() {
     simulate(0, |seed| async move {
         let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;

@@ -44,6 +44,7 @@ async fn finish(world: &mut World) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_nodes_with_seeds_form_a_cluster_only_on_command_and_survive_a_power_cut() {
     run(|seed| async move {
         let mut world = World::start_waiting(seed, 5).await;
@@ -73,6 +74,7 @@ async fn grow_to_three_nodes(world: &mut World) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_first_node_with_empty_disk_never_creates_a_second_cluster() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 1).await;
@@ -109,6 +111,7 @@ async fn grow_from_sole_member(seed: u64) -> World {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_sole_configured_member_rejoins_its_grown_cluster_after_losing_its_disk() {
     run(|seed| async move {
         let mut world = grow_from_sole_member(seed).await;
@@ -120,6 +123,7 @@ fn sim_sole_configured_member_rejoins_its_grown_cluster_after_losing_its_disk() 
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_second_cluster_that_formed_during_a_partition_stops_serving() {
     run(|seed| async move {
         let mut world = grow_from_sole_member(seed).await;
@@ -138,6 +142,7 @@ fn sim_second_cluster_that_formed_during_a_partition_stops_serving() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_lost_disk_of_configured_member_is_replaced_unless_disabled() {
     run(|seed| async move {
         let mut world = World::start_with_short_replace_after(seed).await;
@@ -159,6 +164,7 @@ fn sim_lost_disk_of_configured_member_is_replaced_unless_disabled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_two_lost_disks_in_one_group_are_not_replaced() {
     // With three nodes the metadata group loses its quorum, and with five nodes only a shard does.
     for count in [3, 5] {
@@ -180,6 +186,7 @@ fn sim_two_lost_disks_in_one_group_are_not_replaced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_empty_members_do_not_outvote_survivor_that_has_no_checkpoint() {
     run(|seed| async move {
         // Without snapshots, a node that has lost its checkpoints knows no topology.
@@ -202,6 +209,7 @@ fn sim_empty_members_do_not_outvote_survivor_that_has_no_checkpoint() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_nodes_that_recovery_could_not_remove_rejoin_with_empty_disks() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 4).await;
@@ -222,6 +230,7 @@ fn sim_nodes_that_recovery_could_not_remove_rejoin_with_empty_disks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_disk_lost_during_partition_is_replaced_only_after_it_heals() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 5).await;
@@ -240,6 +249,7 @@ fn sim_disk_lost_during_partition_is_replaced_only_after_it_heals() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_second_process_does_not_evict_a_member_even_during_its_restart() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 3).await;
@@ -258,6 +268,7 @@ fn sim_second_process_does_not_evict_a_member_even_during_its_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_stopped_member_is_replaced_only_after_replace_after_and_is_audited() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 3).await;
@@ -278,6 +289,7 @@ fn sim_stopped_member_is_replaced_only_after_replace_after_and_is_audited() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_operator_replaces_a_wanted_member_without_waiting() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 3).await;
@@ -291,6 +303,7 @@ fn sim_operator_replaces_a_wanted_member_without_waiting() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_node_joins_only_while_wanted_and_erases_old_data_to_rejoin() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 3).await;
@@ -376,6 +389,7 @@ async fn assert_no_quorum_alarm(world: &World, indexes: &[usize], duration: Dura
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_removed_nodes_rejoin_even_if_they_never_saved_the_member_list() {
     run(|seed| async move {
         let mut world = start_five_nodes(seed, with_rare_checkpoints).await;
@@ -399,6 +413,7 @@ fn sim_removed_nodes_rejoin_even_if_they_never_saved_the_member_list() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_wanted_node_that_refuses_to_erase_its_data_degrades_the_status() {
     run(|seed| async move {
         let mut world = start_five_nodes(seed, with_rare_checkpoints).await;
@@ -430,6 +445,7 @@ async fn start_five_nodes_with_only_seeds(seed: u64) -> World {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_nodes_removed_while_running_report_no_lost_quorum() {
     run(|seed| async move {
         let mut world = start_five_nodes_with_only_seeds(seed).await;
@@ -440,6 +456,7 @@ fn sim_nodes_removed_while_running_report_no_lost_quorum() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_nodes_removed_while_down_report_no_lost_quorum() {
     run(|seed| async move {
         let mut world = start_five_nodes_with_only_seeds(seed).await;
@@ -453,6 +470,7 @@ fn sim_nodes_removed_while_down_report_no_lost_quorum() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_removal_that_cannot_finish_is_refused() {
     run(|seed| async move {
         let mut world = World::start(seed).await;
@@ -482,6 +500,7 @@ fn sim_removal_that_cannot_finish_is_refused() {
 
 /// Checks that a node opens all its shards if it replaces a lost disk while the placement changes.
 #[test]
+#[ignore = "slow"]
 fn sim_node_replaced_during_splits_and_faults_becomes_ready() {
     run(|seed| async move {
         let mut world = World::start_configured(seed, ClusterSpec::FIVE_NODES, add_seeds).await;
@@ -505,6 +524,7 @@ fn sim_node_replaced_during_splits_and_faults_becomes_ready() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_running_node_that_is_replaced_is_cut_off() {
     run(|seed| async move {
         let mut world = World::start_configured(seed, ClusterSpec::THREE_NODES, add_seeds).await;
@@ -516,6 +536,7 @@ fn sim_running_node_that_is_replaced_is_cut_off() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_leaders_stay_put_if_all_nodes_are_drained() {
     run(|seed| async move {
         let world = World::start(seed).await;

@@ -50,6 +50,7 @@ pub(crate) async fn wait_for_leaders_in(world: &World, zone: &str) -> Vec<usize>
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_leaders_follow_the_zones_through_drain_failure_and_split() {
     for_each_seed(seeds_or(0..1), |seed| {
         simulate(seed, |seed| async move {
@@ -83,6 +84,7 @@ fn sim_leaders_follow_the_zones_through_drain_failure_and_split() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_replicas_move_into_the_leader_zone_if_there_are_more_zones_than_replicas() {
     simulate(0, |seed| async move {
         let spec = ClusterSpec { zones: &["a", "b", "c", "d", "e", "e"], ..SIX_NODES };
@@ -103,6 +105,7 @@ fn sim_replicas_move_into_the_leader_zone_if_there_are_more_zones_than_replicas(
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_new_cluster_starts_with_its_leader_zones() {
     simulate(0, |seed| async move {
         let mut world = World::start_waiting(seed, 3).await;

@@ -22,6 +22,7 @@ const SEEDS: std::ops::Range<u64> = 0..3;
 const BACKUP_SEEDS: std::ops::Range<u64> = 21..24;
 
 #[test]
+#[ignore = "slow"]
 fn sim_new_node_joins_and_replaces_leaving_node() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -41,6 +42,7 @@ fn sim_new_node_joins_and_replaces_leaving_node() {
 /// timer. A node receives only two replicas at a time. With 256 shards, a delay of 1 s per move
 /// would therefore add 2 minutes in total.
 #[test]
+#[ignore = "slow"]
 fn sim_small_replicas_move_within_seconds() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -68,6 +70,7 @@ async fn assert_rejected_until_replaced(world: &mut World, index: usize, seed: u
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_node_with_lost_disk_is_rejected_until_replaced() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -82,6 +85,7 @@ fn sim_node_with_lost_disk_is_rejected_until_replaced() {
 
 /// Checks that an obsolete replica without applied entries does not block its successor.
 #[test]
+#[ignore = "slow"]
 fn sim_replaced_replica_that_applied_nothing_is_deleted() {
     simulate(0, |seed| async move {
         let mut world = World::start(seed).await;
@@ -99,6 +103,7 @@ fn sim_replaced_replica_that_applied_nothing_is_deleted() {
 /// Checks that a node can be removed while its replicas wait to be copied again from their leaders.
 /// In this test, that copying never happens.
 #[test]
+#[ignore = "slow"]
 fn sim_node_awaiting_replacement_can_be_removed() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -119,6 +124,7 @@ fn sim_node_awaiting_replacement_can_be_removed() {
 /// Checks that a node that lost its disk is rejected even after the cluster's members have changed.
 /// Such a node knows only the initial members, which may not include the current leader.
 #[test]
+#[ignore = "slow"]
 fn sim_node_with_lost_disk_is_rejected_after_membership_change() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -144,6 +150,7 @@ async fn restart_without_log(world: &mut World) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_corrupt_replica_is_reseeded() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -163,6 +170,7 @@ fn sim_corrupt_replica_is_reseeded() {
 /// Checks that a running node repairs corruption that is reported several times. An outdated report
 /// must not affect a replica that was already copied again from the leader.
 #[test]
+#[ignore = "slow"]
 fn sim_repeated_corruption_on_running_node_is_repaired() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -184,6 +192,7 @@ fn sim_repeated_corruption_on_running_node_is_repaired() {
 /// that replica is a Raft voter. Operators rely on readiness to know that the cluster can survive
 /// the loss of another node.
 #[test]
+#[ignore = "slow"]
 fn sim_node_is_ready_only_after_reseeded_replica_votes() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -205,6 +214,7 @@ fn sim_node_is_ready_only_after_reseeded_replica_votes() {
 /// log. Nodes 1 and 2 must then wait for node 0, which has the only complete log. Otherwise
 /// accepted messages would be lost.
 #[test]
+#[ignore = "slow"]
 fn sim_replica_with_truncated_log_does_not_vote() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -229,6 +239,7 @@ fn sim_replica_with_truncated_log_does_not_vote() {
 /// were already synced. The affected node cannot detect this loss. The leader detects it, because
 /// it remembers the last entry that the replica confirmed.
 #[test]
+#[ignore = "slow"]
 fn sim_replica_that_lost_acknowledged_entries_is_reseeded() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -252,6 +263,7 @@ fn sim_replica_that_lost_acknowledged_entries_is_reseeded() {
 /// to another. Each such message must be in the backup once, as delivered or as pending. A cluster
 /// that is restored from the backup must deliver the pending messages.
 #[test]
+#[ignore = "slow"]
 fn sim_backup_is_consistent_across_shards() {
     for_each_seed(seeds_or(BACKUP_SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -270,6 +282,7 @@ fn sim_backup_is_consistent_across_shards() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_replicas_of_lost_node_are_recreated_elsewhere() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {

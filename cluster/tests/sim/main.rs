@@ -43,11 +43,14 @@ use tracing_subscriber::{
 };
 use world::{Release, World};
 
-/// The default seeds, chosen from about the first 100 for their coverage.
+/// The seed of the one simulation with random faults that `cargo test` runs by default.
+const SHORT_RUN_SEED: u64 = 5;
+
+/// The other default seeds, chosen from about the first 100 for their coverage.
 ///
 /// Every pair of log events that occurs together in any of those seeds also occurs in seed 5, 46,
 /// 72 or 102. The nightly CI job runs more than 1,000 seeds.
-const SEEDS: [u64; 12] = [5, 13, 20, 25, 32, 46, 50, 61, 72, 85, 97, 102];
+const SEEDS: [u64; 11] = [13, 20, 25, 32, 46, 50, 61, 72, 85, 97, 102];
 
 /// Seeds for the determinism test, which runs each one twice in this process and once in a child
 /// process.
@@ -119,20 +122,30 @@ fn for_each_seed(seeds: impl IntoIterator<Item = u64>, run: impl Fn(u64) + Sync)
     });
 }
 
-#[test]
-fn sim_accepted_messages_survive_partitions_and_crashes() {
-    for_each_seed(seeds_or(SEEDS), |seed| {
-        simulate(seed, |seed| async move {
-            let mut world = World::start(seed).await;
-            world.run_with_faults(Duration::from_secs(10)).await;
-            world.heal_and_settle().await;
-            world.check().await;
-            world.assert_no_reseeds();
-        });
+/// Injects random faults under traffic, and checks the guarantees afterward.
+fn check_guarantees_under_random_faults(seed: u64) {
+    simulate(seed, |seed| async move {
+        let mut world = World::start(seed).await;
+        world.run_with_faults(Duration::from_secs(10)).await;
+        world.heal_and_settle().await;
+        world.check().await;
+        world.assert_no_reseeds();
     });
 }
 
 #[test]
+fn sim_guarantees_hold_in_one_short_run_with_random_faults() {
+    for_each_seed([SHORT_RUN_SEED], check_guarantees_under_random_faults);
+}
+
+#[test]
+#[ignore = "slow"]
+fn sim_accepted_messages_survive_partitions_and_crashes() {
+    for_each_seed(seeds_or(SEEDS), check_guarantees_under_random_faults);
+}
+
+#[test]
+#[ignore = "slow"]
 fn sim_deleted_blobs_are_repaired_during_partitions_and_crashes() {
     for_each_seed(seeds_or(0..3), |seed| {
         simulate(seed, |seed| async move {
@@ -163,6 +176,7 @@ fn run_and_hash_history(seed: u64) -> u64 {
 const HISTORY_SEED_ENV: &str = "SIM_HISTORY_OF";
 
 #[test]
+#[ignore = "slow"]
 fn sim_same_seed_gives_same_history() {
     if let Ok(seed) = std::env::var(HISTORY_SEED_ENV) {
         println!("history {:016x}", run_and_hash_history(seed.parse().unwrap()));
@@ -177,7 +191,7 @@ fn sim_same_seed_gives_same_history() {
         );
         let exe = std::env::current_exe().unwrap();
         let output = std::process::Command::new(exe)
-            .args(["--exact", "sim_same_seed_gives_same_history", "--nocapture"])
+            .args(["--ignored", "--exact", "sim_same_seed_gives_same_history", "--nocapture"])
             .env(HISTORY_SEED_ENV, seed.to_string())
             .output()
             .unwrap();
@@ -191,6 +205,7 @@ fn sim_same_seed_gives_same_history() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_shards_of_crashed_leader_fail_over_within_one_second() {
     for_each_seed(0..10, |seed| {
         simulate(seed, |seed| async move {
@@ -214,6 +229,7 @@ fn sim_shards_of_crashed_leader_fail_over_within_one_second() {
 /// Two nodes must never deliver from the same mailbox at once. An isolated leader must lose its
 /// lease before its successor gains one, even if it still considers itself the leader.
 #[test]
+#[ignore = "slow"]
 fn sim_isolated_leader_loses_lease_before_successor_gains_it() {
     for_each_seed(0..10, |seed| {
         simulate(seed, |seed| async move {
@@ -230,6 +246,7 @@ fn sim_isolated_leader_loses_lease_before_successor_gains_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_cluster_recovers_from_crash_of_all_nodes() {
     for_each_seed(0..10, |seed| {
         simulate(seed, |seed| async move {
@@ -256,6 +273,7 @@ fn sim_cluster_recovers_from_crash_of_all_nodes() {
 /// Checks that clients get only retryable errors after all nodes have restarted. Just after a
 /// restart, a node may not yet have applied writes that it confirmed to clients before the restart.
 #[test]
+#[ignore = "slow"]
 fn sim_restarted_cluster_returns_no_permanent_errors() {
     for_each_seed(seeds_or(0..5), |seed| {
         simulate(seed, |seed| async move {
@@ -274,6 +292,7 @@ fn sim_restarted_cluster_returns_no_permanent_errors() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_mixed_release_cluster_activates_features_after_finished_upgrade() {
     // The random seed selects which node runs the older software release. With three seeds, each of
     // the three nodes is selected once.

@@ -86,6 +86,7 @@ async fn recover_and_verify(world: &mut World, survivors: &[usize], disks: Vec<D
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_quorum_is_recovered_at_every_stage_of_a_split() {
     let seeds = World::seeds_with_movable_mailbox(seeds_or(0..2), ClusterSpec::THREE_NODES);
     for_each_seed(seeds, |seed| {
@@ -106,6 +107,7 @@ fn sim_quorum_is_recovered_at_every_stage_of_a_split() {
 /// Each group replicates on its own, so a survivor's metadata can be at another stage of the split
 /// than its shards.
 #[test]
+#[ignore = "slow"]
 fn sim_quorum_is_recovered_if_metadata_or_shards_missed_a_split() {
     let seeds = World::seeds_with_movable_mailbox(seeds_or(0..1), ClusterSpec::THREE_NODES);
     for_each_seed(seeds, |seed| {
@@ -135,6 +137,7 @@ fn sim_quorum_is_recovered_if_metadata_or_shards_missed_a_split() {
 /// Two of five nodes are lost. With an even seed, the parent loses its quorum. With an odd seed,
 /// the parent loses one replica, and another shard loses its quorum.
 #[test]
+#[ignore = "slow"]
 fn sim_quorum_of_some_shards_is_recovered_during_a_split() {
     let seeds = World::seeds_with_movable_mailbox(seeds_or(0..2), ClusterSpec::FIVE_NODES);
     for_each_seed(seeds, |seed| {

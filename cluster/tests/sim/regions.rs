@@ -206,6 +206,7 @@ async fn cut_link(case: Case) {
 
 /// With seed 43, a new leader must send a snapshot to the only other survivor.
 #[test]
+#[ignore = "slow"]
 fn sim_lost_region_stalls_sends_for_about_three_seconds() {
     for_each_seed(seeds_or([0, 1, 2, 3, 9, 14, 16, 43]), |seed| {
         simulate(seed, |seed| fail_and_return(Case::of(seed), Outage::Loss));
@@ -213,6 +214,7 @@ fn sim_lost_region_stalls_sends_for_about_three_seconds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_isolated_region_stalls_sends_for_about_three_seconds() {
     for_each_seed(seeds_or([4, 6, 17]), |seed| {
         simulate(seed, |seed| fail_and_return(Case::of(seed), Outage::Isolation));
@@ -220,11 +222,13 @@ fn sim_isolated_region_stalls_sends_for_about_three_seconds() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_region_that_comes_and_goes_does_not_attract_leaders() {
     for_each_seed(seeds_or([0, 10]), |seed| simulate(seed, |seed| come_and_go(Case::of(seed))));
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_cut_link_moves_leaders_once_and_all_regions_are_served() {
     for_each_seed(seeds_or([0, 1, 2, 9, 16]), |seed| {
         simulate(seed, |seed| cut_link(Case::of(seed)));
@@ -245,6 +249,7 @@ fn nightly_sim_regions_fail_in_every_combination() {
 
 /// The only region that reaches both others is drained, so the leaders cannot move there.
 #[test]
+#[ignore = "slow"]
 fn sim_node_that_cannot_reach_a_leader_is_not_ready() {
     simulate(0, |seed| async move {
         let world = Case::of(seed).start().await;
@@ -258,6 +263,7 @@ fn sim_node_that_cannot_reach_a_leader_is_not_ready() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_leaders_return_at_once_after_a_planned_restart() {
     simulate(0, |seed| async move {
         let mut world = Case::of(seed).start().await;
@@ -274,6 +280,7 @@ fn sim_leaders_return_at_once_after_a_planned_restart() {
 
 /// A Raft heartbeat is skipped after a recent entry, so occasional sends are the hardest case.
 #[test]
+#[ignore = "slow"]
 fn sim_distant_leader_never_loses_its_lease() {
     for_each_seed([150, 240, 300], |round_trip_ms| {
         simulate(round_trip_ms, |seed| async move {

@@ -42,6 +42,7 @@ async fn check_restored(world: &mut World) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_restore_on_three_of_five_nodes_keeps_all_data() {
     run(|seed| async move {
         let [backup] = take_backups(seed).await;
@@ -66,6 +67,7 @@ fn sim_restore_on_three_of_five_nodes_keeps_all_data() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_restored_node_accepts_no_data_until_the_others_have_copies() {
     run(|seed| async move {
         let [backup] = take_backups(seed).await;
@@ -90,6 +92,7 @@ fn sim_restored_node_accepts_no_data_until_the_others_have_copies() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_nodes_restored_from_different_backups_wait_for_the_operator() {
     run(|seed| async move {
         let [older, newer] = take_backups(seed).await;
@@ -106,6 +109,7 @@ fn sim_nodes_restored_from_different_backups_wait_for_the_operator() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_node_restored_beside_a_running_cluster_keeps_its_data_and_raises_an_alarm() {
     run(|seed| async move {
         let [backup] = take_backups(seed).await;

@@ -101,6 +101,7 @@ async fn salvage_and_verify(world: &World) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_rolled_back_node_does_not_vote_if_peer_remembers_counter() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -140,6 +141,7 @@ fn sim_rolled_back_node_does_not_vote_if_peer_remembers_counter() {
 /// because a node's disk is restored from an old copy, so the node votes twice in that term.
 /// Clients write nothing, so both leaders have the same log.
 #[test]
+#[ignore = "slow"]
 fn sim_replica_that_accepted_another_leader_for_term_catches_up() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -164,6 +166,7 @@ fn sim_replica_that_accepted_another_leader_for_term_catches_up() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_messages_of_diverged_replica_are_salvaged() {
     for_each_seed(seeds_or(0..4), |seed| {
         simulate(seed, |seed| async move {
@@ -182,6 +185,7 @@ fn sim_messages_of_diverged_replica_are_salvaged() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_divergence_is_detected_after_log_purges_and_full_restart() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -210,6 +214,7 @@ async fn assert_replaced_replicas_are_quarantined(mut world: World) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_diverged_replica_that_was_replaced_meanwhile_is_quarantined() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -221,6 +226,7 @@ fn sim_diverged_replica_that_was_replaced_meanwhile_is_quarantined() {
 /// The diverged node remembers leaders of later terms than the majority has reached, so its table
 /// of shard leaders ignores the current leaders.
 #[test]
+#[ignore = "slow"]
 fn sim_replaced_replica_with_later_term_than_leader_is_quarantined() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -264,6 +270,7 @@ async fn move_mailbox_to_new_shard(world: &mut World) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_shard_that_majority_forgot_is_salvaged_and_can_be_created_again() {
     let seeds = World::seeds_with_movable_mailbox(seeds_or(SEEDS), ClusterSpec::THREE_NODES);
     for_each_seed(seeds, |seed| {
@@ -286,6 +293,7 @@ fn sim_shard_that_majority_forgot_is_salvaged_and_can_be_created_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_forgotten_shard_whose_id_was_reused_is_salvaged() {
     let seeds = World::seeds_with_movable_mailbox(seeds_or(SEEDS), ClusterSpec::THREE_NODES);
     for_each_seed(seeds, |seed| {
@@ -304,6 +312,7 @@ fn sim_forgotten_shard_whose_id_was_reused_is_salvaged() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_replica_whose_raft_id_majority_forgot_is_salvaged_and_reseeded() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -323,6 +332,7 @@ fn sim_replica_whose_raft_id_majority_forgot_is_salvaged_and_reseeded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -370,6 +380,7 @@ async fn discard_plan(world: &World) -> Option<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_confirmed_discard_clears_alarm_but_does_not_apply_to_later_copies() {
     simulate(1, |seed| async move {
         let mut world = start_forked_cluster(seed).await;
@@ -389,6 +400,7 @@ fn sim_confirmed_discard_clears_alarm_but_does_not_apply_to_later_copies() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_replica_with_different_digest_is_quarantined_and_reseeded() {
     // Random seed 11 tests a special case: the modified replica applies its last log entry just
     // after the restart, and then receives no further writes.
@@ -411,6 +423,7 @@ fn sim_replica_with_different_digest_is_quarantined_and_reseeded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_rollback_of_one_node_under_traffic_and_faults_loses_nothing() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -434,6 +447,7 @@ fn sim_rollback_of_one_node_under_traffic_and_faults_loses_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_salvage_after_clock_jump_does_not_expire_messages() {
     simulate(1, |seed| async move {
         let mut world = start_forked_cluster(seed).await;

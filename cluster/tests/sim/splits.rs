@@ -14,6 +14,7 @@ use crate::{
 };
 
 #[test]
+#[ignore = "slow"]
 fn sim_splits_survive_faults_at_every_step() {
     for_each_seed(seeds_or(0..2), |seed| {
         simulate(seed, |seed| async move {
@@ -30,6 +31,7 @@ fn sim_splits_survive_faults_at_every_step() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_split_survives_loss_of_a_disk() {
     for_each_seed(seeds_or(0..1), |seed| {
         simulate(seed, |seed| async move {
@@ -56,6 +58,7 @@ fn sim_split_survives_loss_of_a_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_backup_during_splits_is_consistent() {
     for_each_seed(seeds_or(0..1), |seed| {
         simulate(seed, |seed| async move {
@@ -82,6 +85,7 @@ fn sim_backup_during_splits_is_consistent() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_shards_split_automatically_until_every_node_leads_one() {
     for_each_seed(seeds_or(0..1), |seed| {
         simulate(seed, |seed| async move {
@@ -106,6 +110,7 @@ fn sim_shards_split_automatically_until_every_node_leads_one() {
 /// A disk image from before a split has no trace of the child. The node must not start the child's
 /// replica empty under its old Raft id, because that replica has already voted.
 #[test]
+#[ignore = "slow"]
 fn sim_disk_restored_from_before_a_split_reseeds_the_child() {
     for_each_seed(seeds_or(0..1), |seed| {
         simulate(seed, |seed| async move {

@@ -46,6 +46,7 @@ fn explains_wait(status: &ClusterStatus) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_zone_that_returns_in_time_keeps_its_replicas() {
     for_each_seed(seeds_or(0..1), |seed| {
         simulate(seed, |seed| async move {
@@ -71,6 +72,7 @@ fn sim_zone_that_returns_in_time_keeps_its_replicas() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_zone_is_replaced_late_despite_new_leader_and_regains_its_replicas() {
     simulate(0, |seed| async move {
         let mut world = start(seed).await;
@@ -95,6 +97,7 @@ fn sim_zone_is_replaced_late_despite_new_leader_and_regains_its_replicas() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_zone_that_only_the_metadata_leader_cannot_reach_is_never_replaced() {
     simulate(0, |seed| async move {
         let world = start(seed).await;
@@ -108,6 +111,7 @@ fn sim_zone_that_only_the_metadata_leader_cannot_reach_is_never_replaced() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_removal_of_a_lost_zone_does_not_wait() {
     simulate(0, |seed| async move {
         let mut world = start(seed).await;
@@ -124,6 +128,7 @@ fn sim_removal_of_a_lost_zone_does_not_wait() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_shard_splits_and_node_joins_while_a_zone_is_down() {
     for_each_seed(seeds_or(0..2), |seed| {
         simulate(seed, |seed| async move {

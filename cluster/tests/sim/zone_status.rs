@@ -45,6 +45,7 @@ fn values(metrics: &PrometheusHandle, prefix: &str) -> Vec<f64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_status_and_metrics_follow_loss_and_return_of_zone() {
     let recorder = PrometheusBuilder::new().build_recorder();
     let _guard = metrics::set_default_local_recorder(&recorder);
@@ -90,6 +91,7 @@ fn sim_status_and_metrics_follow_loss_and_return_of_zone() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_every_zone_reports_cut_link_as_unreachable() {
     simulate(0, |seed| async move {
         let world = start(seed, &["a", "b", "c"]).await;
@@ -106,6 +108,7 @@ fn sim_every_zone_reports_cut_link_as_unreachable() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_two_zones_report_groups_at_risk_but_one_zone_does_not() {
     for (zones, expected) in [(&["a", "b", "a"], 5.0), (&["a", "a", "a"], 0.0)] {
         let recorder = PrometheusBuilder::new().build_recorder();

@@ -66,7 +66,7 @@ fn key_of_another_ca_is_rejected() {
 
 #[test]
 #[ignore = "requires openssl"]
-fn ca_keys_in_the_formats_of_cert_manager_are_accepted() {
+fn interop_ca_keys_in_the_formats_of_cert_manager_are_accepted() {
     for generate in [
         "genrsa -traditional -out tls.key 2048",
         "ecparam -name prime256v1 -genkey -noout -out tls.key",

@@ -11,7 +11,7 @@ use crate::{interop::run_script, support::DevCluster};
 /// response must match the document.
 #[test]
 #[ignore = "requires Schemathesis"]
-fn api_conforms_to_openapi_spec_under_schemathesis() {
+fn interop_api_conforms_to_openapi_spec_under_schemathesis() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);
     let nodes = dev.wait_until_ready();
@@ -23,7 +23,7 @@ fn api_conforms_to_openapi_spec_under_schemathesis() {
 /// The responses of the admin API must match its OpenAPI document.
 #[test]
 #[ignore = "requires Schemathesis"]
-fn admin_responses_match_openapi_spec() {
+fn interop_admin_responses_match_openapi_spec() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);
     let nodes = dev.wait_until_ready();

@@ -51,6 +51,7 @@ impl User {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_find_only_the_users_running_dev_cluster() {
     let user = User::new();
     user.assert_refuses("send bob hello", "no cluster specified");
@@ -92,6 +93,7 @@ fn commands_find_only_the_users_running_dev_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn example_device_is_not_invented_if_another_key_owns_its_id() {
     let user = User::new();
     let (_dev, node) = user.start_dev("data");
@@ -108,6 +110,7 @@ fn example_device_is_not_invented_if_another_key_owns_its_id() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn saved_context_provides_options_only_for_its_own_cluster() {
     let (operator, user) = (User::new(), User::new());
     let (_remote, remote) = operator.start_dev("data");

@@ -89,6 +89,7 @@ fn dev_cluster_retains_messages_across_node_kill_and_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn printed_pages_and_commands_work() {
     let (home, dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let run = |script: &str| {
@@ -123,6 +124,7 @@ fn printed_pages_and_commands_work() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_exit_with_supervisor_and_lock_their_data_dir() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);

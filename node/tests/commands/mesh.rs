@@ -197,6 +197,7 @@ fn mqtt_connect(
 }
 
 #[test]
+#[ignore = "slow"]
 fn gateway_connects_with_printed_credentials_until_removed() {
     const RADIO: &str = "!a1b2c3d4";
     let dir = tempfile::tempdir().unwrap();

@@ -74,6 +74,7 @@ fn server_has_messenger_but_no_demo() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn disabled_messenger_is_not_served() {
     let (dir, module) = (tempfile::tempdir().unwrap(), fake_module());
     let module = ("HELIOGRAPH_MLS_WASM", module.path().to_str().unwrap());
@@ -92,6 +93,7 @@ fn disabled_messenger_is_not_served() {
 }
 
 #[test]
+#[ignore = "slow"]
 #[cfg(all(debug_assertions, not(feature = "embed-mls")))]
 fn development_build_serves_mls_module_if_it_was_built() {
     for (module, is_built) in [(tempfile::tempdir().unwrap(), false), (fake_module(), true)] {
@@ -113,6 +115,7 @@ fn development_build_serves_mls_module_if_it_was_built() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unchanged_files_are_not_sent_again() {
     let (dir, module) = (tempfile::tempdir().unwrap(), fake_module());
     let module = ("HELIOGRAPH_MLS_WASM", module.path().to_str().unwrap());
@@ -131,6 +134,7 @@ fn unchanged_files_are_not_sent_again() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_that_demo_killed_returns_by_itself() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 2);
@@ -154,6 +158,7 @@ fn node_that_demo_killed_returns_by_itself() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_local_pages_of_open_cluster_can_kill_node() {
     let dir = tempfile::tempdir().unwrap();
     // With the PROXY protocol, the test can connect from any address.

@@ -44,7 +44,7 @@ fn start_cluster(dir: &Path) -> Vec<TlsNode> {
 
 #[test]
 #[ignore = "requires Chromium, Playwright and the address ::1"]
-fn web_messenger_survives_node_failure() {
+fn interop_web_messenger_survives_node_failure() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = start_cluster(dir.path());
     let admin = |node: &TlsNode, line: &str| {

@@ -164,7 +164,7 @@ fn commands_in_alerts_runbooks_and_guides_exist() {
 
 #[test]
 #[ignore = "requires promtool"]
-fn alert_rules_pass_promtool_tests() {
+fn interop_alert_rules_pass_promtool_tests() {
     let output = Command::new("promtool")
         .args(["test", "rules", "tests/repository/alerts.yaml"])
         .current_dir(env!("CARGO_MANIFEST_DIR"))

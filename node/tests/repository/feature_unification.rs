@@ -21,6 +21,7 @@ pub(crate) fn resolved_dependencies(args: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dependencies_have_same_features_in_every_build() {
     // Resolve twice: with and without the dependencies of build scripts and procedural macros.
     let resolve = |args: &[&str], edges: &str| {

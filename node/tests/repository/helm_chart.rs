@@ -206,7 +206,7 @@ fn assert_restricted_and_retained(rendered: &str) {
 
 #[test]
 #[ignore = "requires helm and kubernetes-validate"]
-fn rendered_manifests_pass_kubernetes_validation() {
+fn interop_rendered_manifests_pass_kubernetes_validation() {
     let acme = json!({ "names": ["relay.example.org"], "http": true });
     let mut client = all_features_values()["client"].clone();
     client["tlsSecretName"] = json!("relay");
@@ -244,7 +244,7 @@ fn rendered_manifests_pass_kubernetes_validation() {
 
 #[test]
 #[ignore = "requires helm"]
-fn chart_rejects_invalid_values() {
+fn interop_chart_rejects_invalid_values() {
     let proxied = json!({ "publicUrl": "https://relay.example.org" });
     let turn = json!({ "turnUrls": ["turn:turn.example.org:3478"] });
     let with_tls_secret = json!({ "tlsSecretName": "relay" });
@@ -292,7 +292,7 @@ fn chart_rejects_invalid_values() {
 
 #[test]
 #[ignore = "requires helm"]
-fn volume_claim_matches_configured_node_zone() {
+fn interop_volume_claim_matches_configured_node_zone() {
     let rendered = render_chart(&json!({ "zones": all_features_values()["zones"] })).unwrap();
     for (node, zone, class) in [(1, "east", "e"), (2, "west", "w"), (3, "east", "e")] {
         let member =
@@ -307,7 +307,7 @@ fn volume_claim_matches_configured_node_zone() {
 
 #[test]
 #[ignore = "requires helm"]
-fn chart_rejects_restore_on_upgrade() {
+fn interop_chart_rejects_restore_on_upgrade() {
     let id = "ab".repeat(16);
     let values = format!("clusterId={id},restore.from=s3://a/b,restore.privateKeySecretName=k");
     let output = run("helm", &["template", CHART_DIR, "--is-upgrade", "--set", &values]);
@@ -347,7 +347,7 @@ pub(crate) fn start_fake_api_server(mut stateful_set: Value) -> String {
 
 #[test]
 #[ignore = "requires helm"]
-fn chart_rejects_scale_down_without_removed_nodes() {
+fn interop_chart_rejects_scale_down_without_removed_nodes() {
     let kubernetes = start_fake_api_server(json!({ "spec": { "replicas": 5 } }));
     let server_args =
         ["--dry-run=server", "--kubeconfig=/dev/null", "--kube-apiserver", &kubernetes];
@@ -372,7 +372,7 @@ fn chart_rejects_scale_down_without_removed_nodes() {
 /// `heliograph` command.
 #[test]
 #[ignore = "requires helm"]
-fn chart_container_commands_are_accepted_by_cli() {
+fn interop_chart_container_commands_are_accepted_by_cli() {
     let rendered = render_chart(&all_features_values()).unwrap();
     let commands = rendered.lines().filter_map(|line| line.trim().strip_prefix("args: "));
     let commands = commands.map(|line| serde_json::from_str::<Vec<String>>(line).unwrap());
@@ -401,7 +401,7 @@ fn chart_container_commands_are_accepted_by_cli() {
 
 #[test]
 #[ignore = "requires helm"]
-fn readiness_probe_excludes_certificate_with_acme() {
+fn interop_readiness_probe_excludes_certificate_with_acme() {
     let acme = json!({ "acme": { "names": ["relay.example.org"] } });
     for (values, is_excluded) in [(acme, true), (json!({}), false)] {
         let rendered = render_chart(&values);
@@ -414,7 +414,7 @@ fn readiness_probe_excludes_certificate_with_acme() {
 /// with `cluster set`.
 #[test]
 #[ignore = "requires helm"]
-fn chart_writes_cluster_settings_only_when_set() {
+fn interop_chart_writes_cluster_settings_only_when_set() {
     let set = json!({
         "client": { "registration": "open", "acknowledgement": "pong", "push": true },
         "calls": { "stunUrls": [], "turnUrls": [] },

@@ -63,7 +63,7 @@ fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
 
 #[test]
 #[ignore = "requires helm"]
-fn overrides_merge_append_replace_and_delete() {
+fn interop_overrides_merge_append_replace_and_delete() {
     let container = json!({
         "name": "heliograph",
         "startupProbe": { "failureThreshold": 360 },
@@ -99,7 +99,7 @@ fn overrides_merge_append_replace_and_delete() {
 
 #[test]
 #[ignore = "requires helm"]
-fn every_override_reaches_an_object() {
+fn interop_every_override_reaches_an_object() {
     let schema = fs::read(format!("{CHART_DIR}/values.schema.json")).unwrap();
     let schema: Value = serde_json::from_slice(&schema).unwrap();
     let keys = schema["properties"]["overrides"]["properties"].as_object().unwrap().keys();
@@ -121,7 +121,7 @@ fn every_override_reaches_an_object() {
 
 #[test]
 #[ignore = "requires helm"]
-fn common_metadata_reaches_all_objects_but_no_selector() {
+fn interop_common_metadata_reaches_all_objects_but_no_selector() {
     let template = "apiVersion: v1\nkind: Secret\nmetadata: { name: {{ .Release.Name }}-extra }";
     let plain = json!({ "apiVersion": "v1", "kind": "Secret", "metadata": { "name": "{{ a }}" } });
     let values = json!({
@@ -146,7 +146,7 @@ fn common_metadata_reaches_all_objects_but_no_selector() {
 
 #[test]
 #[ignore = "requires helm"]
-fn image_and_ip_family_values_reach_all_pods_and_services() {
+fn interop_image_and_ip_family_values_reach_all_pods_and_services() {
     let digest = format!("sha256:{}", "0".repeat(64));
     let values = json!({
         "image": { "repository": "localhost:5000/team/heliograph", "tag": "1", "digest": digest },
@@ -170,7 +170,7 @@ fn image_and_ip_family_values_reach_all_pods_and_services() {
 
 #[test]
 #[ignore = "requires helm"]
-fn pods_leave_ids_to_openshift() {
+fn interop_pods_leave_ids_to_openshift() {
     let detected = ["--api-versions", "security.openshift.io/v1"];
     for (values, flags, id) in [
         (json!({}), &detected[..], Value::Null),
@@ -187,7 +187,7 @@ fn pods_leave_ids_to_openshift() {
 
 #[test]
 #[ignore = "requires helm"]
-fn only_backup_and_restore_get_the_web_identity_token() {
+fn interop_only_backup_and_restore_get_the_web_identity_token() {
     let values = json!({
         "backup": { "schedule": "@daily", "destination": "s3://a", "publicKeys": [BACKUP_PUBLIC_KEY] },
         "restore": { "from": "s3://a/b/c", "privateKeySecretName": "key" },
@@ -218,7 +218,7 @@ fn only_backup_and_restore_get_the_web_identity_token() {
 
 #[test]
 #[ignore = "requires helm"]
-fn nodes_backup_and_restore_trust_the_private_ca() {
+fn interop_nodes_backup_and_restore_trust_the_private_ca() {
     let objects = render(&json!({}), &[]);
     for name in ["heliograph", "backup", "restore"] {
         let (pod, container) = pods(&objects)
@@ -234,7 +234,7 @@ fn nodes_backup_and_restore_trust_the_private_ca() {
 
 #[test]
 #[ignore = "requires helm"]
-fn nodes_backup_and_restore_use_the_proxy() {
+fn interop_nodes_backup_and_restore_use_the_proxy() {
     let url = "http://proxy.example.org:3128";
     let secret = json!({ "secretKeyRef": { "name": "proxy", "key": "url" } });
     for (outbound, field, expected) in [
@@ -264,7 +264,7 @@ fn render_automatic(changes: &Value) -> Vec<Value> {
 
 #[test]
 #[ignore = "requires helm"]
-fn exactly_the_containers_with_a_data_volume_get_the_wrapping_key() {
+fn interop_exactly_the_containers_with_a_data_volume_get_the_wrapping_key() {
     let persistence = json!({ "wrappingKeySecretName": "wrap" });
     let mut users = Vec::new();
     for (name, value) in [
@@ -295,7 +295,7 @@ fn exactly_the_containers_with_a_data_volume_get_the_wrapping_key() {
 
 #[test]
 #[ignore = "requires helm"]
-fn backup_job_gets_the_client_ca_only_if_clients_trust_it() {
+fn interop_backup_job_gets_the_client_ca_only_if_clients_trust_it() {
     for (values, is_included) in [
         (json!({}), true),
         (json!({ "acme": { "names": ["relay.example.org"] } }), false),
@@ -312,7 +312,7 @@ fn backup_job_gets_the_client_ca_only_if_clients_trust_it() {
 
 #[test]
 #[ignore = "requires helm"]
-fn chart_works_as_dependency_with_aliases() {
+fn interop_chart_works_as_dependency_with_aliases() {
     let parent = tempfile::tempdir().unwrap();
     // The range `*` would not match a prerelease.
     let version = env!("CARGO_PKG_VERSION");

@@ -53,7 +53,7 @@ fn changed_values() -> Value {
 
 #[test]
 #[ignore = "requires helm"]
-fn size_and_settings_change_the_job_but_not_the_pods() {
+fn interop_size_and_settings_change_the_job_but_not_the_pods() {
     let (before, after) = (render(&json!({}), &[]), render(&changed_values(), &[]));
     assert_eq!(stateful_set(&before)["spec"], stateful_set(&after)["spec"]);
     assert!(stateful_set(&after)["spec"].get("replicas").is_none());
@@ -64,7 +64,7 @@ fn size_and_settings_change_the_job_but_not_the_pods() {
 
 #[test]
 #[ignore = "requires helm"]
-fn plan_contains_the_values() {
+fn interop_plan_contains_the_values() {
     let objects = render(&changed_values(), &[]);
     let state: Value = toml::from_str(annotation(&objects, "heliograph/desired-state")).unwrap();
     let expected = json!({
@@ -92,7 +92,7 @@ fn plan_contains_the_values() {
 
 #[test]
 #[ignore = "requires helm"]
-fn values_without_settings_undo_the_settings_of_other_revisions() {
+fn interop_values_without_settings_undo_the_settings_of_other_revisions() {
     let objects = render(&json!({}), &[]);
     let state: Value = toml::from_str(annotation(&objects, "heliograph/desired-state")).unwrap();
     assert_eq!(state["settings"], json!({}));
@@ -100,7 +100,7 @@ fn values_without_settings_undo_the_settings_of_other_revisions() {
 
 #[test]
 #[ignore = "requires helm"]
-fn kubernetes_stops_no_pod_by_itself_unless_policies_are_unavailable() {
+fn interop_kubernetes_stops_no_pod_by_itself_unless_policies_are_unavailable() {
     let disabled = json!({ "admissionPolicy": { "enabled": false } });
     for (values, version, policies) in
         [(json!({}), "1.30.1-eks-1", 2), (json!({}), "1.29.9", 0), (disabled, "1.30.1", 0)]
@@ -118,7 +118,7 @@ fn kubernetes_stops_no_pod_by_itself_unless_policies_are_unavailable() {
 
 #[test]
 #[ignore = "requires helm"]
-fn upgrade_never_lowers_replicas_or_changes_the_claim_template() {
+fn interop_upgrade_never_lowers_replicas_or_changes_the_claim_template() {
     let resources = json!({ "requests": { "storage": "7Gi" } });
     let claim = json!({ "metadata": { "name": "data" }, "spec": { "resources": resources } });
     let manual = json!({ "spec": { "replicas": 5, "volumeClaimTemplates": [claim] } });
@@ -140,7 +140,7 @@ fn upgrade_never_lowers_replicas_or_changes_the_claim_template() {
 
 #[test]
 #[ignore = "requires helm"]
-fn job_may_change_only_named_objects_and_no_pod_template() {
+fn interop_job_may_change_only_named_objects_and_no_pod_template() {
     let objects = render(&json!({}), &[]);
     let roles = objects.iter().filter(|object| object["kind"] == "Role");
     let rules = Vec::from_iter(roles.flat_map(|role| items(&role["rules"])));
@@ -153,7 +153,7 @@ fn job_may_change_only_named_objects_and_no_pod_template() {
 
 #[test]
 #[ignore = "requires helm"]
-fn job_commands_are_accepted_by_cli() {
+fn interop_job_commands_are_accepted_by_cli() {
     let mut values = automatic_values();
     values["clusterId"] = json!("ab".repeat(16));
     let objects = render_upgrade(&values, json!({ "spec": { "replicas": 3 } }));
@@ -174,7 +174,7 @@ fn job_commands_are_accepted_by_cli() {
 
 #[test]
 #[ignore = "requires helm"]
-fn rendered_config_passes_serve_check() {
+fn interop_rendered_config_passes_serve_check() {
     let dir = tempfile::tempdir().unwrap();
     let heliograph = |args: &[&str]| {
         let mut command = heliograph_command();

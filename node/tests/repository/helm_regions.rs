@@ -30,7 +30,7 @@ fn annotation<'a>(objects: &'a [Value], name: &str) -> &'a str {
 
 #[test]
 #[ignore = "requires helm"]
-fn only_the_owner_applies_cluster_wide_values_and_takes_backups() {
+fn interop_only_the_owner_applies_cluster_wide_values_and_takes_backups() {
     let shared = json!({
         "leaderZones": ["west"],
         "settings.files": false,
@@ -64,7 +64,7 @@ fn only_the_owner_applies_cluster_wide_values_and_takes_backups() {
 
 #[test]
 #[ignore = "requires helm"]
-fn takeover_and_scaling_restart_no_pod() {
+fn interop_takeover_and_scaling_restart_no_pod() {
     let takeover = json!({
         "nodes": 3, "multiRegion.owner": "west", "multiRegion.ownerGeneration": 2,
     });
@@ -75,7 +75,7 @@ fn takeover_and_scaling_restart_no_pod() {
 
 #[test]
 #[ignore = "requires helm"]
-fn other_regions_reach_each_pod_at_its_address() {
+fn interop_other_regions_reach_each_pod_at_its_address() {
     let objects = render("west", &json!({}));
     let config = find(&objects, "ConfigMap", "heliograph")["data"]["automatic.toml"].as_str();
     let config: Value = toml::from_str(config.unwrap()).unwrap();
@@ -104,7 +104,7 @@ fn other_regions_reach_each_pod_at_its_address() {
 
 #[test]
 #[ignore = "requires helm"]
-fn objects_name_the_nodes_of_their_own_range() {
+fn interop_objects_name_the_nodes_of_their_own_range() {
     let changes = json!({
         "admissionPolicy.enabled": true, "zones": [{ "name": "west-1a", "storageClass": "a" }],
     });
@@ -123,7 +123,7 @@ fn objects_name_the_nodes_of_their_own_range() {
 
 #[test]
 #[ignore = "requires helm"]
-fn chart_rejects_values_that_would_not_form_one_cluster() {
+fn interop_chart_rejects_values_that_would_not_form_one_cluster() {
     for (changes, expected) in [
         (json!({ "multiRegion.region": "" }), "a cluster of its own"),
         (json!({ "multiRegion.region": "south" }), "does not list that region"),
@@ -148,7 +148,7 @@ fn chart_rejects_values_that_would_not_form_one_cluster() {
 
 #[test]
 #[ignore = "requires helm"]
-fn existing_release_keeps_its_first_node_id_and_needs_its_cluster_id() {
+fn interop_existing_release_keeps_its_first_node_id_and_needs_its_cluster_id() {
     let annotations = json!({ "heliograph/replicas-owner": "job" });
     let live = json!({ "metadata": { "annotations": annotations }, "spec": { "replicas": 3 } });
     let server = format!("--kube-apiserver={}", start_fake_api_server(live));

@@ -107,7 +107,7 @@ fn assert_config_valid(dir: &TempDir, values: &Value) {
 }
 
 #[test]
-fn rendered_config_passes_serve_check() {
+fn interop_rendered_config_passes_serve_check() {
     let (dir, mut values) = (create_mounts(), values());
     assert_config_valid(&dir, &values);
     for (key, value) in [

@@ -220,6 +220,7 @@ fn layer_check_reports_upward_imports_and_unlisted_modules() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn modules_have_no_import_cycles() {
     let metadata = crate::layers::metadata();
     let packages = metadata["packages"].as_array().unwrap();

@@ -206,6 +206,7 @@ fn check_lifecycle(row: &MessageRow) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn simulated_month_finishes_all_messages_and_balances_quotas() {
     let mut outcome_counts = BTreeMap::<String, u32>::new();
     // The nightly run (`.ci/night`) simulates more months.

@@ -299,7 +299,7 @@ async fn kubernetes_loopback_and_exempt_hosts_are_called_directly() {
 
 #[tokio::test]
 #[ignore = "requires tinyproxy"]
-async fn requests_pass_through_tinyproxy_with_a_password() {
+async fn interop_requests_pass_through_tinyproxy_with_a_password() {
     let (_shared, servers) = (USER_PERMITS.read().await, FakeProxy::start().await);
     let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     // tinyproxy hands every request to the fake proxy, so that no traffic leaves this machine.

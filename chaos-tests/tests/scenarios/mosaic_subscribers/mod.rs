@@ -37,6 +37,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 type SeenRecords = watch::Sender<BTreeSet<Reference>>;
 
 #[test]
+#[ignore = "slow"]
 fn sim_subscribers_receive_each_record_once_despite_leader_crashes() -> Result<()> {
     for seed in seeds::seeds_or(0..2) {
         let runtime = sim_node::runtime(seed);

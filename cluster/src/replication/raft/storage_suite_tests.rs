@@ -154,11 +154,13 @@ fn run(suite: impl Future<Output = Result<(), StorageError<TypeConfig>>>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn disk_stores_pass_openraft_suite() {
     run(Suite::test_all(DiskStoreBuilder::default()));
 }
 
 #[test]
+#[ignore = "slow"]
 fn memory_stores_pass_openraft_suite() {
     run(Suite::test_all(MemoryStoreBuilder::default()));
 }

@@ -114,6 +114,7 @@ fn mark_lost(view: &mut ClusterView, ids: impl Iterator<Item = u16>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn large_cluster_repairs_and_rebalances_after_multiple_failures() {
     let mut view = large_cluster();
     assert_even(&view);

@@ -11,6 +11,7 @@ macro_rules! contract {
             use crate::{contract::services::Services, simulate};
 
             #[test]
+            #[ignore = "slow"]
             fn real() {
                 simulate(1, async |seed| super::$name(&Services::real(seed).await).await);
             }

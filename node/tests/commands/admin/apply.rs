@@ -12,6 +12,7 @@ fn cluster(dir: &Path, args: &[&str]) -> (Option<i32>, String) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn apply_previews_rejects_stores_and_waits() {
     let (dir, file) = (tempfile::tempdir().unwrap(), tempfile::NamedTempFile::new().unwrap());
     let mut dev = DevCluster::start(dir.path(), 1);

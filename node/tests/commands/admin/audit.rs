@@ -8,6 +8,7 @@ use heliograph_testkit::{eventually_blocking, secs};
 use crate::support::{self, DevCluster, HttpClient, heliograph, utf8};
 
 #[test]
+#[ignore = "slow"]
 fn audit_log_records_canceled_requests_and_keeps_strangers_apart() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);

@@ -24,6 +24,7 @@ fn run_cluster(dir: &Path, args: &[&str]) -> Output {
 }
 
 #[test]
+#[ignore = "slow"]
 fn status_reports_cluster_health_and_requires_admin_token() {
     let dir = tempfile::tempdir().unwrap();
     let no_cluster = run_cluster(dir.path(), &["status"]);
@@ -112,6 +113,7 @@ fn node_status(dir: &Path, id: u64) -> Value {
 }
 
 #[test]
+#[ignore = "slow"]
 fn removal_waits_for_a_restarting_node_and_can_be_canceled() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path();
@@ -155,6 +157,7 @@ fn removal_waits_for_a_restarting_node_and_can_be_canceled() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn join_drain_and_remove_change_node_state() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);
@@ -220,6 +223,7 @@ fn join_drain_and_remove_change_node_state() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn documented_upgrade_needs_only_drain_and_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);
@@ -288,6 +292,7 @@ fn plan_id(output: &std::process::Output) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sole_survivor_serves_after_quorum_recovery() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);

@@ -22,6 +22,7 @@ fn wait_for(poll: impl Fn() -> String, is_expected: impl Fn(&str) -> bool) {
 
 /// Simulates a `helm upgrade` that scales from one node to three and closes registration.
 #[test]
+#[ignore = "slow"]
 fn config_drift_is_reported_until_resolved() {
     let dir = tempfile::tempdir().unwrap();
     support::init_tls(dir.path());
@@ -88,6 +89,7 @@ fn config_drift_is_reported_until_resolved() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_set_causes_no_drift_in_dev_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);

@@ -9,7 +9,7 @@ use crate::{
 
 #[test]
 #[ignore = "requires Chromium and Playwright"]
-fn console_shows_problems_and_remedies_in_browser() {
+fn interop_console_shows_problems_and_remedies_in_browser() {
     let dir = tempfile::tempdir().unwrap();
     // The script changes this setting in the cluster, which raises the alarm `config-drift`.
     let configured = [("HELIOGRAPH_LIMITS__REQUESTS_PER_SECOND", "3000")];

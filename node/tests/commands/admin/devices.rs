@@ -47,6 +47,7 @@ impl AdminNode {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invite_mode_registers_only_invited_devices() {
     let node = AdminNode::start("registration = \"invite\"");
     let AdminNode { dir, http, .. } = &node;
@@ -92,6 +93,7 @@ fn invite_mode_registers_only_invited_devices() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn operator_releases_device_id_to_new_key() {
     let node = AdminNode::start("");
     let AdminNode { dir, http, .. } = &node;
@@ -137,6 +139,7 @@ fn operator_releases_device_id_to_new_key() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn operator_lists_bans_unbans_and_deletes_devices() {
     let node = AdminNode::start("");
     let url = format!("http://127.0.0.1:{}", node.http);
@@ -170,6 +173,7 @@ fn operator_lists_bans_unbans_and_deletes_devices() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn import_reserves_device_ids_for_their_keys() {
     let node = AdminNode::start("");
     let file = node.dir.path().join("devices.csv");

@@ -110,6 +110,7 @@ fn pending_ids(node: &HttpClient, key: &str) -> Vec<String> {
 const MANUAL: [(&str, &str); 1] = [("HELIOGRAPH_CLUSTER__REPLACE_LOST_DISKS", "false")];
 
 #[test]
+#[ignore = "slow"]
 fn messages_survive_node_join_replacement_and_removal() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);

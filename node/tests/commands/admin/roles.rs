@@ -61,6 +61,7 @@ fn create_token(node: &HttpClient, admin: &str, name: &str, role: &str) -> Strin
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_admin_operation_allows_exactly_the_expected_roles() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);
@@ -122,6 +123,7 @@ fn assert_backup_role_cannot_read_ca(node: &HttpClient, admin: &str, dir: &Path)
 }
 
 #[test]
+#[ignore = "slow"]
 fn named_token_is_audited_revoked_everywhere_and_read_only_without_quorum() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start_with_env(dir.path(), 3, &[("HELIOGRAPH_LOG__LEVEL", "error")]);

@@ -68,6 +68,7 @@ fn wait_until_ready(node: SingleNode) -> SingleNode {
 }
 
 #[test]
+#[ignore = "slow"]
 #[cfg(feature = "mosaic")]
 fn requests_and_submissions_fail_until_quorum_returns() {
     let dir = tempfile::tempdir().unwrap();
@@ -104,6 +105,7 @@ fn requests_and_submissions_fail_until_quorum_returns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn frozen_majority_shows_in_log_metrics_status_and_doctor() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);
@@ -144,6 +146,7 @@ fn frozen_majority_shows_in_log_metrics_status_and_doctor() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_out_of_file_descriptors_accepts_again_after_restart() {
     const ACCEPT_ERRORS_METRIC: &str = "heliograph_server_accept_errors_total";
     let node = start_node("");
@@ -189,6 +192,7 @@ fn send_partial_requests(client: &HttpClient, key: &str) -> Vec<TcpStream> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn raising_client_memory_limit_stops_rejections() {
     const REJECTIONS_METRIC: &str = "heliograph_server_client_memory_rejections_total";
     let node = start_node("max-memory = \"32MiB\"");
@@ -216,6 +220,7 @@ fn raising_client_memory_limit_stops_rejections() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn old_keys_are_destroyed_after_key_directory_repair() {
     let node = start_node("[storage]\nkey-rotation-interval = \"2s\"");
     let epoch = metric(&node.client, "heliograph_node_key_rotation_interval_seconds", &[]);
@@ -245,6 +250,7 @@ fn old_keys_are_destroyed_after_key_directory_repair() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replica_moves_finish_after_target_disk_repair() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);

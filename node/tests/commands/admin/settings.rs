@@ -23,6 +23,7 @@ fn send(node: &HttpClient, key: &str, id: &str) -> (u16, Value) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_settings_take_effect_at_runtime() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);
@@ -97,6 +98,7 @@ fn cluster_settings_take_effect_at_runtime() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn longest_allowed_list_of_banned_networks_is_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);
@@ -107,6 +109,7 @@ fn longest_allowed_list_of_banned_networks_is_accepted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sender_quota_is_cluster_wide_and_can_be_overridden() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);

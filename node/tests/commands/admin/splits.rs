@@ -10,6 +10,7 @@ const FALLBACK_DELAY: Duration = Duration::from_millis(500);
 const SPLITS: usize = 4;
 
 #[test]
+#[ignore = "slow"]
 fn new_shard_elects_its_leader_without_waiting_for_the_fallback() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);

@@ -142,6 +142,7 @@ fn messages_are_redelivered_over_https_until_acknowledged() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn contact_policy_controls_accepted_senders() {
     let node = HttpsNode::start();
     let contact = |args: &[&str]| {
@@ -165,6 +166,7 @@ fn contact_policy_controls_accepted_senders() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn repeated_send_is_stored_once() {
     let node = HttpsNode::start();
     node.receive(&[]);
@@ -176,6 +178,7 @@ fn repeated_send_is_stored_once() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn contact_request_is_accepted_or_blocked() {
     let node = HttpsNode::start();
     node.receive(&[]);
@@ -204,6 +207,7 @@ fn contact_request_is_accepted_or_blocked() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn plain_and_encrypted_files_round_trip() {
     let node = HttpsNode::start();
     let (from, to) = (node.dir.path().join("sea.jpg"), node.dir.path().join("got.jpg"));
@@ -263,6 +267,7 @@ fn plain_and_encrypted_files_round_trip() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn send_explains_untrusted_ca_and_oversized_message() {
     let mut node = HttpsNode::start();
     // With the wrong CA, the client must not trust the node's certificate.

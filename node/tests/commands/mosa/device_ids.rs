@@ -63,6 +63,7 @@ impl Gateway {
 }
 
 #[test]
+#[ignore = "slow"]
 fn recovery_code_moves_device_id_to_new_key_once() {
     let gateway = Gateway::start();
     let created = gateway.run_json("alice", "old", &["recovery", "create"], &[]);

@@ -66,6 +66,7 @@ fn assert_download(node: &DevNode, path: &str, key: &str, total_chunks: usize) {
 
 /// Set the `FILE_MIB` environment variable to change the file size from the default of 48 MiB.
 #[test]
+#[ignore = "slow"]
 fn large_upload_survives_node_kill_with_bounded_memory() {
     let mib = std::env::var("FILE_MIB").map_or(48, |mib| mib.parse::<usize>().unwrap());
     let total_chunks = (mib << 20) / CHUNK_BYTES;

@@ -25,7 +25,7 @@ fn start_turn_server(config: &str, port: u16) -> TestProcess {
 
 #[test]
 #[ignore = "requires coturn"]
-fn status_issues_working_turn_credentials_to_devices_only() {
+fn interop_status_issues_working_turn_credentials_to_devices_only() {
     const SECRET: &str = "0123456789abcdef";
     let dir = tempfile::tempdir().unwrap();
     let turn = support::free_port();

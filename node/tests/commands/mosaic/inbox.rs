@@ -8,6 +8,7 @@ use super::{publish, server_key_and_addresses};
 use crate::support::{DevCluster, heliograph, utf8};
 
 #[test]
+#[ignore = "slow"]
 fn recipient_pages_through_inbox_deletes_messages_and_blocks_sender() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);

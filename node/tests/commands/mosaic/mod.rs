@@ -22,7 +22,7 @@ use crate::{
 
 #[test]
 #[ignore = "requires aioquic"]
-fn independent_client_reads_record_after_kill_of_accepting_node() {
+fn interop_independent_client_reads_record_after_kill_of_accepting_node() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
@@ -78,6 +78,7 @@ fn record_survives_kill_of_accepting_node() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn user_exports_removes_and_imports_records_into_another_cluster() {
     let (source, target) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let dht = mainline::Testnet::builder(5).build().unwrap();
@@ -144,6 +145,7 @@ fn user_exports_removes_and_imports_records_into_another_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn dev_cluster_has_private_dht_and_home_page() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);
@@ -230,6 +232,7 @@ async fn publish(
 }
 
 #[test]
+#[ignore = "slow"]
 fn subscribers_receive_each_record_once_despite_node_kill() {
     const RECORDS: u64 = 150;
     let dir = tempfile::tempdir().unwrap();

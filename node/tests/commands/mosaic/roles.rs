@@ -102,6 +102,7 @@ impl Client<'_> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn cluster_meets_outbox_inbox_and_encryption_role_requirements() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev =

@@ -70,6 +70,7 @@ fn wait_for_outcome(dir: &Path, message: &MosaicMessage, expected: ResultCode) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn anonymous_mosaic_data_expires_and_frees_its_quota() {
     let temp = tempfile::tempdir().unwrap();
     let settings = [
@@ -99,6 +100,7 @@ fn anonymous_mosaic_data_expires_and_frees_its_quota() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn full_mosaic_disk_share_degrades_status_until_raised() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();

@@ -69,6 +69,7 @@ fn taken_port_is_reported_with_the_key_and_file_to_change() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invitation_link_has_the_address_of_the_server() {
     let site = Site::new();
     let _server = site.serve();
@@ -81,6 +82,7 @@ fn invitation_link_has_the_address_of_the_server() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn internal_certificates_are_renewed_at_startup_and_while_running() {
     let site = Site::new();
     let shorten = || succeed(&mut site.heliograph("init-tls --dir relay/tls --renew --days 1"));
@@ -100,6 +102,7 @@ fn internal_certificates_are_renewed_at_startup_and_while_running() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn backup_is_restored_into_a_new_server_that_clients_still_trust() {
     let site = Site::new();
     let server = site.serve();

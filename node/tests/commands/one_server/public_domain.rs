@@ -101,7 +101,7 @@ fn assert_operator_commands_need_no_flags(machine: &Machine) {
 
 #[test]
 #[ignore = "requires pebble"]
-fn public_server_starts_with_one_command_in_one_gigabyte() {
+fn interop_public_server_starts_with_one_command_in_one_gigabyte() {
     let machine = Machine::new(&[DOMAIN, NEW_DOMAIN]);
     let _pebble = start_pebble(&machine);
 

@@ -108,6 +108,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "slow"]
 fn known_attacks_fail_without_disrupting_delivery() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start_with_env(dir.path(), 3, &LIMITS);

@@ -210,6 +210,7 @@ async fn flood_with_requests(address: SocketAddr, path: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mosa_latency_stays_bounded_under_http_flood() {
     let node = SingleThreadNode::start();
     let qr_code = format!("/page/code.svg?text={}", "a".repeat(384));
@@ -220,6 +221,7 @@ fn mosa_latency_stays_bounded_under_http_flood() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mosa_latency_stays_bounded_under_mosaic_flood() {
     let node = SingleThreadNode::start();
     let (_, description) = node.http.get("/api/v1/mosaic", "").unwrap();
@@ -231,6 +233,7 @@ fn mosa_latency_stays_bounded_under_mosaic_flood() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mosa_latency_stays_bounded_under_mqtt_flood() {
     let node = SingleThreadNode::start();
     node.assert_survives("mesh", flood_with_pings(node.mqtt));

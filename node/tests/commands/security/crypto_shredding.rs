@@ -197,6 +197,7 @@ impl DiskCopy {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
     let node = RotatingNode::start();
     // `receive` registers both recipients, which creates their mailboxes.
@@ -264,6 +265,7 @@ fn acknowledged_message_is_unreadable_once_its_key_is_destroyed() {
 
 /// A backup writes a snapshot that openraft does not know, so that snapshot allows no log purge.
 #[test]
+#[ignore = "slow"]
 fn acknowledged_message_is_erased_from_idle_shard_after_backup() {
     let node = RotatingNode::start();
     let backup_key = support::BackupKey::generate(node.single.dir.path());

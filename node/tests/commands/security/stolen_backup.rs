@@ -155,6 +155,7 @@ fn assert_unsigned_device_recovers(node: &HttpClient, admin: &HttpClient, token:
 }
 
 #[test]
+#[ignore = "slow"]
 fn old_backup_opens_nothing_after_the_secrets_are_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);

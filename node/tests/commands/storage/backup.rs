@@ -175,6 +175,7 @@ fn list_tokens_status(admin_url: &str, token: &str) -> u16 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_restore_of_one_backup_ends_named_tokens_and_skips_used_sequence_numbers() {
     let dir = tempfile::tempdir().unwrap();
     let path_of = |name: &str| dir.path().join(name);
@@ -204,6 +205,7 @@ fn each_restore_of_one_backup_ends_named_tokens_and_skips_used_sequence_numbers(
 }
 
 #[test]
+#[ignore = "slow"]
 fn backup_under_load_restores_to_different_cluster_sizes() {
     let dir = tempfile::tempdir().unwrap();
     let path_of = |name: &str| dir.path().join(name);
@@ -365,7 +367,7 @@ const ACCESS_KEY: [(&str, &str); 2] =
 
 #[test]
 #[ignore = "requires s3rver"]
-fn s3_backups_are_rotated_authenticated_and_restorable() {
+fn interop_s3_backups_are_rotated_authenticated_and_restorable() {
     let dir = tempfile::tempdir().unwrap();
     let path_of = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let store = ObjectStore::start(&dir.path().join("store"));
@@ -463,6 +465,7 @@ fn write_fixture(release: &Path) {
 /// A backup from this build and from every past release must restore to a working node. The test
 /// does not read the restored messages, because they eventually expire.
 #[test]
+#[ignore = "slow"]
 fn backups_of_past_releases_are_restored_and_served() {
     let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fixtures");
     if let Ok(release) = std::env::var(WRITE_FIXTURES_ENV) {

@@ -11,6 +11,7 @@ use super::{
 use crate::support::{BackupKey, DevCluster, HttpClient, heliograph, utf8};
 
 #[test]
+#[ignore = "slow"]
 fn backup_verify_detects_every_missing_or_changed_file_without_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let [cluster, backup, scratch] = ["old", "backup", "scratch"].map(|name| dir.path().join(name));

@@ -107,7 +107,7 @@ fn fill_snapshot(node: &HttpClient, alice: &str) -> u64 {
 
 #[test]
 #[ignore = "requires Garage and curl"]
-fn failed_uploads_are_removed_and_do_not_block_the_next_backup() {
+fn interop_failed_uploads_are_removed_and_do_not_block_the_next_backup() {
     let dir = tempfile::tempdir().unwrap();
     let (garage, key) = (Garage::start(dir.path()), BackupKey::generate(dir.path()));
     let cluster = dir.path().join("cluster");
@@ -153,7 +153,7 @@ fn failed_uploads_are_removed_and_do_not_block_the_next_backup() {
 /// The drill for a lost site. `.ci/kubernetes` runs the same drill with the Helm chart.
 #[test]
 #[ignore = "requires Garage and curl"]
-fn deleted_cluster_is_restored_from_the_bucket_and_one_private_key() {
+fn interop_deleted_cluster_is_restored_from_the_bucket_and_one_private_key() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     let (garage, key) = (Garage::start(dir.path()), BackupKey::generate(dir.path()));

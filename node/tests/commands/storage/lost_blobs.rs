@@ -60,6 +60,7 @@ fn assert_lost(message: &Value) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 3);

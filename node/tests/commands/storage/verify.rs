@@ -75,6 +75,7 @@ fn restore_files(files: &BTreeMap<PathBuf, Vec<u8>>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn verify_detects_corruption_without_modifying_data() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = create_stopped_node(dir.path());

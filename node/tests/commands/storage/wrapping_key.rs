@@ -19,6 +19,7 @@ fn assert_rejected(output: &Output, advice: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn data_directory_is_unreadable_without_its_replaceable_wrapping_key() {
     let dir = tempfile::tempdir().unwrap();
     support::init_tls(dir.path());

@@ -9,6 +9,7 @@ use serde_json::Value;
 use crate::{node_process::SingleNode, support};
 
 #[test]
+#[ignore = "slow"]
 fn sighup_reloads_log_level_and_enables_trace_ids() {
     let unused_port = support::free_port();
     let sections = format!(

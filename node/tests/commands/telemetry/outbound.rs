@@ -59,6 +59,7 @@ fn outbound_section(dir: &Path, proxy: SocketAddr) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn failing_dependency_behind_proxy_is_counted_and_logged_once() {
     let (dir, (proxy, heads)) = (tempfile::tempdir().unwrap(), start_proxy());
     support::init_tls(dir.path());

@@ -58,6 +58,7 @@ pub(crate) fn start_collector() -> (String, mpsc::Receiver<Vec<u8>>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn message_produces_one_trace_across_all_nodes() {
     let (url, receiver) = start_collector();
     let dir = tempfile::tempdir().unwrap();

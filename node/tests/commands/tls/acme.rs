@@ -111,7 +111,7 @@ fn start_acme_cluster(
 
 #[test]
 #[ignore = "requires pebble"]
-fn cluster_obtains_certificate_with_tls_alpn_challenge() {
+fn interop_cluster_obtains_certificate_with_tls_alpn_challenge() {
     let dir = tempfile::tempdir().unwrap();
     let challenge_ports = |nodes: &[TlsNode]| (CLOSED_PORT, nodes[2].http);
     let (mut nodes, _ca_processes) =
@@ -149,7 +149,7 @@ fn cluster_obtains_certificate_with_tls_alpn_challenge() {
 
 #[test]
 #[ignore = "requires pebble"]
-fn cluster_obtains_certificate_with_http_challenge() {
+fn interop_cluster_obtains_certificate_with_http_challenge() {
     let dir = tempfile::tempdir().unwrap();
     let http_ports = [0; 3].map(|_| support::free_port());
     let listen = |index: usize| format!("http-listen = \"127.0.0.1:{}\"\n", http_ports[index]);
@@ -164,6 +164,7 @@ fn cluster_obtains_certificate_with_http_challenge() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn node_without_certificate_is_not_ready_or_healthy() {
     let dir = tempfile::tempdir().unwrap();
     support::init_tls(dir.path());

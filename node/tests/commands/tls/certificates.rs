@@ -8,6 +8,7 @@ use crate::{
 };
 
 #[test]
+#[ignore = "slow"]
 fn certificate_and_ca_rotation_keeps_peers_connected() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = tls_cluster::start(dir.path(), 2);
@@ -56,6 +57,7 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = tls_cluster::start(dir.path(), 2);

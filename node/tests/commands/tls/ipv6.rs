@@ -11,7 +11,7 @@ use crate::{
 
 #[test]
 #[ignore = "requires the address ::1"]
-fn ipv6_only_cluster_delivers_messages_and_detects_crashes() {
+fn interop_ipv6_only_cluster_delivers_messages_and_detects_crashes() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes =
         tls_cluster::start_with(dir.path(), 397, |config| config.replace("127.0.0.1", "[::1]"));

@@ -250,7 +250,7 @@ fn send_until_stopped(
 
 #[test]
 #[ignore = "requires nginx and Caddy"]
-fn rolling_restart_behind_documented_proxies_fails_no_request() {
+fn interop_rolling_restart_behind_documented_proxies_fails_no_request() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = tls_cluster::start(dir.path(), 397);
     nodes.iter().for_each(TlsNode::wait_until_ready);
@@ -272,7 +272,7 @@ fn rolling_restart_behind_documented_proxies_fails_no_request() {
 
 #[test]
 #[ignore = "requires HAProxy and curl"]
-fn clients_behind_haproxy_have_separate_registration_limits() {
+fn interop_clients_behind_haproxy_have_separate_registration_limits() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = tls_cluster::start_with(dir.path(), 397, |config| {
         let config = replace_all(config, &[("registrations-per-hour = 0\n", "")]);
@@ -315,7 +315,7 @@ fn start_with_address_rules(dir: &Path) -> Vec<TlsNode> {
 
 #[test]
 #[ignore = "requires nginx with its stream module, Caddy, HAProxy and curl"]
-fn forged_headers_have_no_effect_behind_any_documented_proxy() {
+fn interop_forged_headers_have_no_effect_behind_any_documented_proxy() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = start_with_address_rules(dir.path());
     let configs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/proxies");

@@ -127,6 +127,7 @@ fn assert_intact_unless_reported(
 }
 
 #[test]
+#[ignore = "slow"]
 fn bit_flips_are_reported_or_harmless() {
     let (files, expected_groups) = sample_log();
     assert!(files.len() >= 3, "the sample log should span several segments");
@@ -437,6 +438,7 @@ fn mutate(files: &mut Files, rng: &mut TestRng) {
 /// Random corruption in several places must not cause a panic or yield unwritten entries. The
 /// `log_reader` fuzz target checks the same with its own inputs.
 #[test]
+#[ignore = "slow"]
 fn random_corruption_never_yields_unwritten_entries() {
     let (files, _) = sample_log();
     for seed in 0..1500 {
@@ -570,6 +572,7 @@ fn random_body(kind: RecordKind, rng: &mut TestRng, number: fn(&mut TestRng) -> 
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_records_with_valid_checksums_do_not_panic() {
     for seed in 0..4000 {
         let mut rng = TestRng::new(seed);

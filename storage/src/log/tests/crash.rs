@@ -174,6 +174,7 @@ fn summarize(model: &Model) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn acknowledged_writes_survive_power_loss_at_any_point() {
     for seed in 0..SEEDS {
         let (disk, mut rng) = (SimDisk::new(seed), TestRng::new(!seed));
@@ -201,6 +202,7 @@ fn acknowledged_writes_survive_power_loss_at_any_point() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn io_failures_lose_no_acknowledged_writes() {
     for seed in 0..SEEDS {
         let (disk, mut rng) = (SimDisk::new(seed), TestRng::new(!seed));

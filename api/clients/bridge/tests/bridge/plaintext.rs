@@ -51,6 +51,7 @@ async fn next_json(conn: &mut MqttConn<TcpStream>, topic: &str) -> (Value, Vec<u
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn node_ignoring_mqtt_is_reached_in_plaintext_mode() {
     let dir = tempfile::tempdir().unwrap();
     let relay = FakeRelay::start().await;

@@ -305,6 +305,7 @@ fn every_used_key_package_is_deleted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn invitations_of_strangers_are_bounded_and_do_not_keep_contacts_out() {
     let (relay, _, [mut alice, mut bob, _]) = trio();
     let mut stranger = Device::new(&relay, "stranger", &["bob"]);

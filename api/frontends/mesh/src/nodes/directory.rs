@@ -176,6 +176,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn page_reads_same_number_of_rows_with_more_radios() {
         let mut rows_read = Vec::new();
         for radios in [700, 3_500] {

@@ -220,6 +220,7 @@ fn simulate_week(seed: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_message_is_delivered_once_or_refunded_once() {
     simulate_week(std::env::var("MESH_WEEK_SEED").map_or(0, |seed| seed.parse().unwrap()));
 }

@@ -250,6 +250,7 @@ async fn reconciler_grants_plan_despite_another_failing_order() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn reconciler_reaches_order_behind_10_000_open_orders() {
     #[derive(Serialize, Deserialize)]
     struct OpenOrderRow(u64);

@@ -32,6 +32,7 @@ fn loopback_config() -> MeshConfig {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn webhook_receives_signed_status_without_content() {
     let received = Arc::<Mutex<Vec<Request<Bytes>>>>::default();
     let sink = Arc::clone(&received);

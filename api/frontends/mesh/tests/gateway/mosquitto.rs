@@ -88,7 +88,7 @@ async fn assert_bridge_works(root: &str, topics: &str) {
 
 #[tokio::test]
 #[ignore = "requires mosquitto"]
-async fn messages_pass_through_bridge_with_any_filter_that_covers_root() {
+async fn interop_messages_pass_through_bridge_with_any_filter_that_covers_root() {
     tokio::join!(
         assert_bridge_works("msh/EU_868", GUIDE_TOPIC),
         assert_bridge_works("msh/EU_868", "topic msh/EU_868/# both 1"),
@@ -100,7 +100,7 @@ async fn messages_pass_through_bridge_with_any_filter_that_covers_root() {
 
 #[tokio::test]
 #[ignore = "requires mosquitto"]
-async fn messages_pass_through_bridge_with_other_protocols_and_remapped_prefix() {
+async fn interop_messages_pass_through_bridge_with_other_protocols_and_remapped_prefix() {
     let v5 = format!(
         "bridge_protocol_version mqttv50\nremote_clientid {}\ntopic club/# both 1",
         node_id(5)
@@ -115,7 +115,7 @@ async fn messages_pass_through_bridge_with_other_protocols_and_remapped_prefix()
 
 #[tokio::test]
 #[ignore = "requires mosquitto"]
-async fn message_stays_queued_until_bridge_subscribes_to_gateways_root() {
+async fn interop_message_stays_queued_until_bridge_subscribes_to_gateways_root() {
     let (node, listen) = (MeshTestNode::start_untrusting(&fake_cluster()), free_addr());
     let (gateway, topics) = (node_id(5), "topic msh/# out 1\ntopic msh/2/e/# in 1");
     let broker = Mosquitto::start(listen, &node, gateway, topics).await;
@@ -139,7 +139,7 @@ async fn message_stays_queued_until_bridge_subscribes_to_gateways_root() {
 
 #[tokio::test]
 #[ignore = "requires mosquitto"]
-async fn one_bridge_carries_admitted_gateways_and_names_the_others() {
+async fn interop_one_bridge_carries_admitted_gateways_and_names_the_others() {
     let (node, listen) = (MeshTestNode::start_untrusting(&fake_cluster()), free_addr());
     let [first, second, neighbor] = [5, 7, 9].map(node_id);
     let _broker = Mosquitto::start(listen, &node, first, GUIDE_TOPIC).await;

@@ -201,6 +201,7 @@ async fn attached_devices_are_served_round_robin() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn connection_accepts_at_most_1000_attached_devices() {
     let server = start_server();
     let names: Vec<String> = (0..1_000).map(|number| format!("phone-{number}")).collect();

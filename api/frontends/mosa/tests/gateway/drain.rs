@@ -73,6 +73,7 @@ async fn drained_client_gets_single_use_resume_ticket() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn resumed_connection_waits_for_key_verification() {
     let server = start_server();
     server.relay.set_resume_url(NEXT_NODE_URL);

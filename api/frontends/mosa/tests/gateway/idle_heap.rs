@@ -103,6 +103,7 @@ fn idle_plain_connection_stays_within_heap_budget() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn idle_tls_connection_stays_within_heap_budget() {
     let certified = rcgen::generate_simple_self_signed(vec![SERVER_NAME.to_owned()]).unwrap();
     let mut config = test_config();

@@ -89,6 +89,7 @@ async fn upload_starts_over_with_new_encryption_or_smaller_chunks() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn late_chunk_of_first_attempt_never_reaches_the_file() {
     // The first attempt stored `stored` chunks. Its chunk `late` arrives after `position` chunks of
     // the second attempt.
@@ -198,6 +199,7 @@ async fn single_request_file_can_be_sent_again_after_cancellation() {
 /// A chunk whose connection broke was counted twice, so the file never completed:
 /// <https://github.com/appwrite/appwrite/issues/8402>
 #[tokio::test]
+#[ignore = "slow"]
 async fn chunk_that_is_cut_off_is_not_counted() {
     let fixture = Fixture::new();
     fixture.send_all(A, [0]).await;

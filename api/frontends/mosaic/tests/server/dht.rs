@@ -27,6 +27,7 @@ async fn lookup(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn other_cluster_resolves_user_servers_and_server_urls() {
     let testnet = tokio::task::spawn_blocking(|| Testnet::builder(5).build().unwrap());
     let testnet = testnet.await.unwrap();

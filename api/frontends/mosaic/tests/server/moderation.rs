@@ -177,6 +177,7 @@ async fn assert_picture_is_listed(uploaders: &[Option<u8>], target: fn(&Record) 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn removal_keeps_and_lists_a_blob_that_another_key_has_uploaded() {
     let id = |post: &Record| post.id().to_string();
     tokio::join!(

@@ -50,6 +50,7 @@ async fn requests_read_same_number_of_rows_with_ten_times_more_records() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn query_for_recent_arrivals_skips_older_arrivals() {
     let (author, tags) = (user_key(1), Tag::notify(&user_key(2).public_key()));
     let post =

@@ -34,6 +34,7 @@ async fn is_rate_limited(connection: &MosaicConnection, elements: &[FilterElemen
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn query_is_charged_for_records_read_but_not_returned() {
     let (node, author) = (TestNode::start().await, user_key(1));
     let connection = node.connect(None).await;

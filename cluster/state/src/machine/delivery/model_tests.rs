@@ -503,6 +503,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn messages_are_never_lost_duplicated_or_reordered(actions in prop::collection::vec(arb_action(), 1..120)) {
         let mut simulation = Simulation::new();
         for action in actions {

@@ -442,6 +442,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn dirty_rows_over_limit_are_written_after_batch() {
         let mut rows = MemoryRows::default();
         let mut cache = MailboxCache::default();

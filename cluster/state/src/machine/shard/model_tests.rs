@@ -249,6 +249,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn replicas_match_reference_model(rounds in prop::collection::vec(arb_round(), 1..40)) {
         let [mut leader, mut follower] = [(); 2].map(|()| {
             let mut shard = TestShard::new(test_config());
@@ -366,6 +367,7 @@ proptest! {
     /// Two replicas apply the same commands about senders, but flush their caches at different
     /// times. They must produce the same outcomes and rows.
     #[test]
+    #[ignore = "slow"]
     fn sender_access_is_independent_of_flush_timing(
         steps in prop::collection::vec((arb_sender_command(), any::<bool>()), 1..60)
     ) {

@@ -201,6 +201,7 @@ impl<R: RowsRead> RowsRead for CountingRows<'_, R> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn find_by_id_cost_is_independent_of_backlog() {
     const PENDING: u64 = 100_000;
     let mut shard = TestShard::with_quotas(|quotas| quotas.mailbox_messages = u32::MAX);

@@ -515,6 +515,7 @@ fn bulk_send_is_all_or_nothing() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn deleted_account_leaves_only_reserved_node_number() {
     let mut mesh = Fixture::new(&[9]);
     for number in 0..450 {
@@ -534,6 +535,7 @@ fn deleted_account_leaves_only_reserved_node_number() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn account_with_full_lists_can_be_deleted() {
     let (mut mesh, alice) = (Fixture::new(&[9]), account_entity("alice"));
     for number in 0..150 {
