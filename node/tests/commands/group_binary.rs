@@ -22,8 +22,10 @@ pub(crate) fn group_binary() -> &'static Path {
                 cargo.env_remove(name);
             }
         }
-        // With `--workspace`, the dependencies have the same features as in the tests.
-        cargo.args(["build", "--quiet", "--workspace", "--bin", "heliograph-group"]);
+        cargo.args(["build", "--quiet", "--package", "heliograph-group"]);
+        // With these packages, the dependencies have the same features and options as in the tests.
+        // Without them, Cargo would compile about 150 packages again.
+        cargo.args(["--package", "heliograph-client", "--package", "heliograph-workspace-hack"]);
         cargo.arg("--target-dir").arg(dir.parent().unwrap());
         if !dir.ends_with("debug") {
             cargo.arg("--profile").arg(dir.file_name().unwrap());
