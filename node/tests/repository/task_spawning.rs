@@ -3,7 +3,8 @@
 use crate::sources::production_sources;
 
 /// Code that never runs in a node, and may therefore spawn detached tasks.
-const EXEMPT: [&str; 6] = [
+const EXEMPT: [&str; 7] = [
+    "api/clients/groups",
     "api/clients/rust",
     "api/frontends/mesh/sim",
     "api/frontends/mesh/src/simulated_week",
