@@ -19,7 +19,7 @@ test *ARGS:
 
 # Run the slow tests that `just test` leaves out.
 test-slow *FILTER:
-    cargo test --workspace --tests -- --ignored --skip interop --skip nightly_ --skip manual_ --skip child {{FILTER}}
+    cargo test --workspace --tests -- --ignored --skip interop --skip nightly_ --skip manual_ --skip child_process {{FILTER}}
 
 # Run the tests that need third-party programs, such as Helm. `just verify` installs the programs.
 test-interop:

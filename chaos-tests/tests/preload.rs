@@ -36,7 +36,7 @@ fn sync_dir(path: &Path) {
 /// Entry point of the child process.
 #[test]
 #[ignore = "runs only as a child process of other tests"]
-fn child() {
+fn child_process() {
     let (Ok(dir), Ok(step)) = (std::env::var(DIR_ENV), std::env::var(STEP_ENV)) else { return };
     let dir = Path::new(&dir);
     match step.as_str() {
@@ -107,7 +107,9 @@ fn assert_injected_errors(dir: &Path) {
 /// Runs one step in a child process with the fault library loaded.
 fn run_child(disk: &FaultyDisk, step: &str) -> Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.args(["--exact", "child", "--ignored", "--nocapture"]).envs(disk.environment(7));
+    command
+        .args(["--exact", "child_process", "--ignored", "--nocapture"])
+        .envs(disk.environment(7));
     command.env("LD_PRELOAD", disk::preload_library()?);
     let status = command.env(DIR_ENV, &disk.data_dir).env(STEP_ENV, step).status()?;
     ensure!(status.success(), "{step}: {status}");

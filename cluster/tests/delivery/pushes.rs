@@ -67,6 +67,7 @@ fn sim_rejected_pushes_are_redelivered_in_order() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
     simulate(2, |seed| async move {
         let mut cluster = Cluster::start(seed).await;
@@ -134,6 +135,7 @@ async fn count_wake_ups(wake_ups: &WakeUps, seconds: u64) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_receipts_and_low_priority_never_wake_or_delay_a_later_push() {
     simulate(3, |seed| async move {
         let mut cluster = Cluster::start(seed).await;

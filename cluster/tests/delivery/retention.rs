@@ -60,6 +60,7 @@ fn set_retention(seconds: u64) -> AdminCommand {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_retained_messages_survive_leader_crash_and_full_restart() {
     // Run the test once for each node that Bob can connect to. This covers a connection to the
     // leader of his shard, and connections to the followers.

@@ -241,6 +241,7 @@ fn sim_offer_wakes_connected_phone_only_if_unconfirmed() {
 /// A missed call rings when the phone comes back online:
 /// <https://github.com/element-hq/element-android/issues/6956>.
 #[test]
+#[ignore = "slow"]
 fn sim_ended_expired_or_blocked_call_does_not_ring() {
     simulate(7, async |seed| {
         let world = World::start(seed).await;

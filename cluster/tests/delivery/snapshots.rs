@@ -89,6 +89,7 @@ impl Fixture {
 
 /// Applying a long log takes many times longer than installing the rows that it produces.
 #[test]
+#[ignore = "slow"]
 fn sim_new_replica_starts_from_a_fresh_snapshot_instead_of_a_long_log() {
     simulate(41, |seed| async move {
         let mut cluster = Cluster::start(seed).await;
@@ -116,6 +117,7 @@ fn sim_new_replica_starts_from_a_fresh_snapshot_instead_of_a_long_log() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_interrupted_snapshot_transfer_resumes() {
     simulate(41, |seed| async move {
         let mut fixture = Fixture::new(seed).await;
@@ -136,6 +138,7 @@ fn sim_interrupted_snapshot_transfer_resumes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_snapshot_transfer_completes_after_receiver_restart() {
     simulate(42, |seed| async move {
         let mut fixture = Fixture::new(seed).await;
@@ -153,6 +156,7 @@ fn sim_snapshot_transfer_completes_after_receiver_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_slow_snapshot_transfer_does_not_stall_writes() {
     simulate(43, |seed| async move {
         let mut fixture = Fixture::new(seed).await;
@@ -190,6 +194,7 @@ fn sim_slow_snapshot_transfer_does_not_stall_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_log_stays_short_despite_unread_message_and_dead_follower() {
     simulate(44, |seed| async move {
         let bulk_faults = BulkLaneFaults::default();
@@ -226,6 +231,7 @@ fn sim_log_stays_short_despite_unread_message_and_dead_follower() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_log_stays_short_across_restarts() {
     /// Number of messages sent between two restarts. Together they have 160 KiB, which is too
     /// little to trigger a Raft snapshot.
@@ -291,6 +297,7 @@ async fn register_devices_with_same_leader(cluster: &Cluster) -> (Device, Device
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_entry_count_triggers_snapshots_and_transfers_are_serialized() {
     simulate(45, |seed| async move {
         let bulk_faults = BulkLaneFaults::default();

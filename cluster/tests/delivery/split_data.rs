@@ -174,6 +174,7 @@ async fn read_indexes(entities: &Entities, indexes: &[EntityId]) -> [Vec<bytes::
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_indexes_and_watches_follow_splits() {
     simulate(1, |seed| async move {
         let mut cluster = Cluster::start(seed).await;
@@ -311,6 +312,7 @@ async fn take_contents(cluster: &Cluster, device: &Device, count: usize) -> Vec<
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_receipts_and_large_messages_survive_splits() {
     /// Larger than a row, so that the content is stored as a blob.
     const LARGE_BYTES: usize = 70_000;

@@ -27,6 +27,7 @@ use crate::{
 const MAX_PAUSE: Duration = Duration::from_millis(300);
 
 #[test]
+#[ignore = "slow"]
 fn split_keeps_connections_open_and_pauses_writes_briefly() {
     for seed in seeds_or(0..3) {
         simulate(seed, |seed| async move {
@@ -100,6 +101,7 @@ fn key_cached_before_a_split_stops_working_when_it_is_revoked() {
 /// A replica that is down during a split gets the parent's state as a snapshot that already lacks
 /// the child's rows. It must then get the child's rows from the child's leader.
 #[test]
+#[ignore = "slow"]
 fn replica_that_misses_a_split_receives_both_halves_as_snapshots() {
     simulate(1, |seed| async move {
         let snapshots = CheckpointConfig { snapshot_entries: 200, ..CheckpointConfig::default() };

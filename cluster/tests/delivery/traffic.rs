@@ -143,6 +143,7 @@ fn sim_traffic_is_counted_once_across_replicas_failover_and_log_replay() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_mass_expiry_is_fast_while_messages_keep_arriving() {
     const MESSAGES: u64 = 2_000;
     let sums = &Sums::default();

@@ -158,6 +158,7 @@ impl Outage {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_snapshot_crosses_regions_in_few_round_trips() {
     simulate(91, |seed| async move {
         let mut outage = Outage::with_snapshot(seed, 40).await;
@@ -185,6 +186,7 @@ fn sim_full_send_queue_reorders_snapshot_chunks_but_repeats_none() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_snapshot_on_slow_link_delays_uploads_only_briefly() {
     simulate(93, |seed| async move {
         let mut outage = Outage::with_snapshot(seed, 20).await;
@@ -200,6 +202,7 @@ fn sim_snapshot_on_slow_link_delays_uploads_only_briefly() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_rate_limited_snapshot_is_sent_once_while_newer_snapshots_are_due() {
     simulate(94, |seed| async move {
         let mut outage = Outage::with_snapshot(seed, 12).await;
@@ -223,6 +226,7 @@ fn sim_rate_limited_snapshot_is_sent_once_while_newer_snapshots_are_due() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_lifting_rate_limit_speeds_up_running_transfer() {
     simulate(95, |seed| async move {
         let mut outage = Outage::with_snapshot(seed, 16).await;
@@ -249,6 +253,7 @@ fn sim_missing_blobs_cross_regions_in_few_round_trips() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn sim_rate_limit_slows_blob_repair_but_not_clients() {
     simulate(97, |seed| async move {
         let (mut outage, chunks) = Outage::with_blobs(seed).await;

@@ -143,6 +143,7 @@ fn commands_are_found_in_spans_and_blocks() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_in_alerts_runbooks_and_guides_exist() {
     let pages = ["runbooks", "guides"].into_iter().flat_map(|name| read_pages(name).into_values());
     let texts = pages.chain([read_chart_files("alerts")]);

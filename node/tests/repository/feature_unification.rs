@@ -104,6 +104,7 @@ fn only_release_embeds_mls_module() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn protocol_is_compiled_only_with_its_feature() {
     let protocols: [(_, &[_]); 2] =
         [("mesh", &["heliograph-mesh", "mqtt"]), ("mosaic", &["heliograph-mosaic", "mainline"])];

@@ -62,6 +62,7 @@ fn unenforced_types(source: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_row_type_has_owner_or_reviewed_bound() {
     let mut found = Vec::new();
     for (path, source) in production_sources().iter().filter(|(_, text)| text.contains("Row")) {

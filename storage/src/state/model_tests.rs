@@ -186,6 +186,7 @@ fn run(disk: &dyn TestDisk, steps: Vec<Step>) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
     #[test]
+    #[ignore = "slow"]
     fn group_state_matches_model_on_memory_store(steps in prop::collection::vec(step(), 1..120)) {
         run(&MemoryStateDisk::new(), steps);
     }

@@ -42,7 +42,7 @@ fn config(dir: &Path) -> SegmentLogConfig {
 /// Entry point of the child process that the crash tests kill.
 #[test]
 #[ignore = "runs only as a child process of other tests"]
-fn child() {
+fn child_process() {
     let Ok(dir) = std::env::var(DIR_ENV_VAR) else { return };
     let (log, report) = SegmentLog::open(config(Path::new(&dir))).expect("opening should succeed");
     assert!(report.corruptions.is_empty() && report.corrupt_groups.is_empty(), "{report:?}");
@@ -152,7 +152,13 @@ impl AckedWrites {
 fn spawn_child(dir: &Path, environment: &[(&str, &Path)]) -> (Child, BufReader<ChildStdout>) {
     let mut command =
         Command::new(std::env::current_exe().expect("the test binary's path should be available"));
-    command.args(["--exact", "log_crash::child", "--ignored", "--nocapture", "--test-threads=1"]);
+    command.args([
+        "--exact",
+        "log_crash::child_process",
+        "--ignored",
+        "--nocapture",
+        "--test-threads=1",
+    ]);
     command.env(DIR_ENV_VAR, dir).envs(environment.iter().copied());
     let mut child = command.stdout(Stdio::piped()).spawn().expect("the child process should start");
     let output = BufReader::new(child.stdout.take().expect("stdout was configured as a pipe"));
@@ -262,6 +268,7 @@ fn run_until_power_cut(base: &Path, run: usize, ignored_syscall: &str, acked: &m
 }
 
 #[test]
+#[ignore = "slow"]
 fn power_loss_loses_no_acknowledged_writes() {
     let base = crate::scratch::dir();
     let mut acked = AckedWrites::default();

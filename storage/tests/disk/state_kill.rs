@@ -71,7 +71,7 @@ fn open(dir: &Path) -> (Arc<SledStore>, FileSnapshots) {
 
 #[test]
 #[ignore = "runs only as the child process of the kill tests"]
-fn child() {
+fn child_process() {
     let Some(dir) = env::var_os(DIR_ENV_VAR) else {
         return;
     };
@@ -108,7 +108,7 @@ fn child() {
 fn command(dir: &Path) -> Command {
     let mut command = Command::new(env::current_exe().unwrap());
     command
-        .args(["--exact", "state_kill::child", "--ignored", "--nocapture"])
+        .args(["--exact", "state_kill::child_process", "--ignored", "--nocapture"])
         .env(DIR_ENV_VAR, dir);
     command
 }
@@ -213,6 +213,7 @@ fn run_until_power_cut(
 }
 
 #[test]
+#[ignore = "slow"]
 fn checkpoints_survive_power_loss() {
     let dir = crate::scratch::dir();
     let preload = build_preload(dir.path());

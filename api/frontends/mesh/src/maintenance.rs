@@ -142,6 +142,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn maintenance_reads_only_gateways_with_queued_messages() {
         const BUSY: u32 = PAGE_SIZE as u32 + 1;
         let mut rows_read = Vec::new();

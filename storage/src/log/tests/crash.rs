@@ -241,6 +241,7 @@ fn io_failures_lose_no_acknowledged_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn power_loss_during_open_loses_no_data() {
     for seed in 0..SEEDS {
         let (disk, mut rng) = (SimDisk::new(seed), TestRng::new(!seed));

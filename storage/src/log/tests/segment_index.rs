@@ -206,6 +206,7 @@ fn index_of_different_segment_is_ignored() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_index_with_valid_checksum_does_not_panic() {
     let (files, _) = indexed_log();
     let index_paths = index_files(&files);

@@ -127,6 +127,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "slow"]
 fn rows_match_model_across_sweeps_compactions_and_restarts() {
     let mut fixture = Fixture::new(CAPACITY);
     for commit in 1..=60 {

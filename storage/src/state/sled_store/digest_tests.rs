@@ -199,6 +199,7 @@ fn fill_segments(store: &SledStore) -> Vec<u8> {
 /// When sled cannot read part of a segment, it skips the rest of that segment without an error.
 /// The rows in this test belong to no group, so only the index digest can reveal the loss.
 #[test]
+#[ignore = "slow"]
 fn corrupt_or_stale_part_of_sled_log_never_yields_wrong_rows() {
     let (root, dir, store) = store_with_rows();
     let old = fill_segments(&store);

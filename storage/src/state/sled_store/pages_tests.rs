@@ -120,6 +120,7 @@ fn small_rows_share_pages_and_empty_pages_are_removed() {
 /// Reads unchanged rows while concurrent commits split their pages and delete the rows between
 /// them.
 #[test]
+#[ignore = "slow"]
 fn unchanged_rows_stay_visible_during_concurrent_commits() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(&dir);

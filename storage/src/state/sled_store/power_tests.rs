@@ -315,6 +315,7 @@ fn power_loss_with_partial_writeback_never_yields_wrong_rows() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn buffered_changes_survive_power_loss() {
     for seed in 0..3 {
         let crash = |unsynced| {

@@ -172,6 +172,7 @@ fn scattered_rows() -> Vec<Change> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reads_succeed_during_compaction() {
     let dir = tempfile::tempdir().unwrap();
     let (store, _) = open(&dir);

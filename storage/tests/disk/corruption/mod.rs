@@ -237,6 +237,7 @@ fn intact_files_recover_exact_data() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn log_corruption_is_harmless_or_reported() {
     let outcomes = corrupt_and_verify(|file| file.starts_with("log/") && file.ends_with(".log"), 1);
     assert!(outcomes[&Outcome::Reported] > 0);
@@ -244,6 +245,7 @@ fn log_corruption_is_harmless_or_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn segment_index_corruption_is_harmless() {
     // Corrupt each segment index file 3 times with each kind of corruption. The total number of
     // cases varies between runs, because the number of index files depends on the timing of log
@@ -253,6 +255,7 @@ fn segment_index_corruption_is_harmless() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn snapshot_corruption_is_harmless_or_reported() {
     let outcomes = corrupt_and_verify(|file| file.starts_with("snapshots/"), 2);
     assert!(outcomes[&Outcome::Reported] > 0);
@@ -260,6 +263,7 @@ fn snapshot_corruption_is_harmless_or_reported() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn corrupt_state_database_is_rebuilt() {
     let outcomes = corrupt_and_verify(|file| file == "state/db", 6);
     // Recovery must always succeed, because the node can rebuild the state database from its own
@@ -268,6 +272,7 @@ fn corrupt_state_database_is_rebuilt() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn auxiliary_state_file_corruption_is_harmless() {
     let outcomes = corrupt_and_verify(|file| file.starts_with("state/") && file != "state/db", 2);
     assert_eq!(outcomes.keys().copied().collect::<Vec<_>>(), [Outcome::Correct]);

@@ -59,6 +59,7 @@ fn copy_database(from: &Path, to: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stale_pages_are_never_served_after_sled_corruption() {
     let dir = crate::scratch::dir();
     let intact_dir = dir.path().join("sound");

@@ -488,6 +488,7 @@ mod tests {
     /// is half of the legal limit in Europe. Each 100-byte test packet and its acknowledgment use
     /// 1.5 s of that time.
     #[test]
+    #[ignore = "slow"]
     fn backlog_stays_within_hourly_airtime_budget() {
         let (mut world, entity, start) = (TestWorld::default(), gateway_entity(9), Instant::now());
         let send = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {

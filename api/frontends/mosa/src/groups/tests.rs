@@ -206,6 +206,7 @@ fn batch_charges_each_sender_and_survives_rejected_operations() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn largest_transactions_of_a_full_group_are_within_the_limits() {
     let names: Vec<_> = (0..511).map(|number| format!("{number:0128}")).collect();
     let names: Vec<_> = names.iter().map(String::as_str).collect();

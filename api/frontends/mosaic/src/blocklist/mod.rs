@@ -211,6 +211,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn nodes_load_and_follow_a_list_of_several_pages() {
         let handlers = HandlerRegistry::new([]).unwrap();
         let cluster = heliograph_testkit::cluster_with(Arc::default(), handlers);

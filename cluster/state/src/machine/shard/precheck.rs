@@ -331,6 +331,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn command_is_proposed_only_if_it_changes_a_row(
             commands in prop::collection::vec(client_command(), 0..60),
         ) {
