@@ -241,7 +241,6 @@ fn sim_restore_of_an_older_backup_raises_no_alarm() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_wrong_clock_that_looks_like_a_stop_is_harmless() {
     simulate(6, |seed| async move {
         let mut world = wait_for_first_entries(World::start(seed).await).await;

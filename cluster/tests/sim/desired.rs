@@ -176,7 +176,6 @@ fn nightly_sim_scale_down_survives_random_faults() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_unwanted_node_stays_in_service_until_its_successor_joins() {
     simulate(0, |seed| async move {
         let mut world = World::start(seed).await;
@@ -197,7 +196,6 @@ fn sim_unwanted_node_stays_in_service_until_its_successor_joins() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_replicas_spread_over_zones_that_are_introduced_later() {
     simulate(0, |seed| async move {
         let spec = ClusterSpec { zones: &[""; 5], ..ClusterSpec::THREE_NODES };
@@ -244,7 +242,6 @@ fn sim_shards_keep_a_leader_while_rebalancing_moves_the_leaders_replica() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_range_with_a_running_node_cannot_be_removed() {
     simulate(0, |seed| async move {
         let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;

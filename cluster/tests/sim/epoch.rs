@@ -3,7 +3,6 @@
 use crate::{for_each_seed, seeds::seeds_or, simulate, world::World};
 
 #[test]
-#[ignore = "slow"]
 fn sim_quorum_recovery_skips_sequence_numbers_of_lost_messages() {
     for_each_seed(seeds_or(0..2), |seed| {
         simulate(seed, |seed| async move {

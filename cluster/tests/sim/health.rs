@@ -183,7 +183,6 @@ fn sim_idle_node_with_stalled_disk_steps_down_and_recovers() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_stalled_metadata_leader_still_serves_operators() {
     simulate(0, |seed| async move {
         let world = World::start(seed).await;
@@ -205,7 +204,6 @@ fn sim_stalled_metadata_leader_still_serves_operators() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_slow_sync_shows_in_status_without_failing_readiness() {
     simulate(0, |seed| async move {
         let world = World::start(seed).await;
@@ -237,7 +235,6 @@ fn sim_accepted_messages_survive_stalled_disk_among_other_faults() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_two_stalled_disks_raise_quorum_alarm() {
     simulate(0, |seed| async move {
         let world = World::start(seed).await;
@@ -252,7 +249,6 @@ fn sim_two_stalled_disks_raise_quorum_alarm() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_impaired_replicas_fail_readiness_and_postpone_removal() {
     simulate(0, |seed| async move {
         let mut world = World::start(seed).await;
@@ -293,7 +289,6 @@ async fn assert_connected(world: &World, indexes: &[usize], duration: Duration) 
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_only_an_isolated_node_gives_up_its_clients() {
     simulate(0, |seed| async move {
         // With a single shard, each election leaves the nodes without any leader.
@@ -315,7 +310,6 @@ fn sim_only_an_isolated_node_gives_up_its_clients() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_both_nodes_of_an_isolated_zone_give_up_their_clients() {
     simulate(0, |seed| async move {
         let world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
@@ -340,7 +334,6 @@ fn sim_both_nodes_of_an_isolated_zone_give_up_their_clients() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_nodes_that_keep_a_shard_in_a_minority_are_not_cut_off() {
     simulate(0, |seed| async move {
         let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;

@@ -44,7 +44,6 @@ async fn finish(world: &mut World) {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_nodes_with_seeds_form_a_cluster_only_on_command_and_survive_a_power_cut() {
     run(|seed| async move {
         let mut world = World::start_waiting(seed, 5).await;
@@ -164,7 +163,6 @@ fn sim_lost_disk_of_configured_member_is_replaced_unless_disabled() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_two_lost_disks_in_one_group_are_not_replaced() {
     // With three nodes the metadata group loses its quorum, and with five nodes only a shard does.
     for count in [3, 5] {
@@ -186,7 +184,6 @@ fn sim_two_lost_disks_in_one_group_are_not_replaced() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_empty_members_do_not_outvote_survivor_that_has_no_checkpoint() {
     run(|seed| async move {
         // Without snapshots, a node that has lost its checkpoints knows no topology.
@@ -209,7 +206,6 @@ fn sim_empty_members_do_not_outvote_survivor_that_has_no_checkpoint() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_nodes_that_recovery_could_not_remove_rejoin_with_empty_disks() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 4).await;
@@ -249,7 +245,6 @@ fn sim_disk_lost_during_partition_is_replaced_only_after_it_heals() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_second_process_does_not_evict_a_member_even_during_its_restart() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 3).await;
@@ -289,7 +284,6 @@ fn sim_stopped_member_is_replaced_only_after_replace_after_and_is_audited() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_operator_replaces_a_wanted_member_without_waiting() {
     run(|seed| async move {
         let mut world = World::start_with_seeds(seed, 3).await;
@@ -470,7 +464,6 @@ fn sim_nodes_removed_while_down_report_no_lost_quorum() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_removal_that_cannot_finish_is_refused() {
     run(|seed| async move {
         let mut world = World::start(seed).await;
@@ -524,7 +517,6 @@ fn sim_node_replaced_during_splits_and_faults_becomes_ready() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_running_node_that_is_replaced_is_cut_off() {
     run(|seed| async move {
         let mut world = World::start_configured(seed, ClusterSpec::THREE_NODES, add_seeds).await;
@@ -536,7 +528,6 @@ fn sim_running_node_that_is_replaced_is_cut_off() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_leaders_stay_put_if_all_nodes_are_drained() {
     run(|seed| async move {
         let world = World::start(seed).await;

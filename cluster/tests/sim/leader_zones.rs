@@ -105,7 +105,6 @@ fn sim_replicas_move_into_the_leader_zone_if_there_are_more_zones_than_replicas(
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_new_cluster_starts_with_its_leader_zones() {
     simulate(0, |seed| async move {
         let mut world = World::start_waiting(seed, 3).await;

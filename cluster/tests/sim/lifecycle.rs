@@ -42,7 +42,6 @@ fn sim_new_node_joins_and_replaces_leaving_node() {
 /// timer. A node receives only two replicas at a time. With 256 shards, a delay of 1 s per move
 /// would therefore add 2 minutes in total.
 #[test]
-#[ignore = "slow"]
 fn sim_small_replicas_move_within_seconds() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {
@@ -85,7 +84,6 @@ fn sim_node_with_lost_disk_is_rejected_until_replaced() {
 
 /// Checks that an obsolete replica without applied entries does not block its successor.
 #[test]
-#[ignore = "slow"]
 fn sim_replaced_replica_that_applied_nothing_is_deleted() {
     simulate(0, |seed| async move {
         let mut world = World::start(seed).await;

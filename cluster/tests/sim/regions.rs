@@ -249,7 +249,6 @@ fn nightly_sim_regions_fail_in_every_combination() {
 
 /// The only region that reaches both others is drained, so the leaders cannot move there.
 #[test]
-#[ignore = "slow"]
 fn sim_node_that_cannot_reach_a_leader_is_not_ready() {
     simulate(0, |seed| async move {
         let world = Case::of(seed).start().await;

@@ -332,7 +332,6 @@ fn sim_replica_whose_raft_id_majority_forgot_is_salvaged_and_reseeded() {
 }
 
 #[test]
-#[ignore = "slow"]
 fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
     for_each_seed(seeds_or(SEEDS), |seed| {
         simulate(seed, |seed| async move {

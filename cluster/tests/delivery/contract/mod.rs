@@ -11,7 +11,6 @@ macro_rules! contract {
             use crate::{contract::services::Services, simulate};
 
             #[test]
-            #[ignore = "slow"]
             fn real() {
                 simulate(1, async |seed| super::$name(&Services::real(seed).await).await);
             }
