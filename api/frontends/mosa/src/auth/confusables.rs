@@ -4,7 +4,7 @@
 //! are rejected. Each id is reduced to normalized forms called skeletons. An entity per skeleton
 //! records the device that owns it.
 
-use std::{iter::once, sync::Arc};
+use std::{collections::BTreeSet, iter::once, sync::Arc};
 
 use futures_util::future::{join3, try_join_all};
 use heliograph_cluster_api::{
@@ -99,21 +99,14 @@ pub(crate) struct ConfusableCheck {
     require_all: bool,
 }
 
-/// Returns the device id with each character replaced by the ASCII text that it resembles. Other
+/// Returns the id with each character replaced by the ASCII text that it resembles. Other
 /// characters are unchanged.
 ///
 /// Beyond the look-alike table of Unicode (UTS 39), this replaces superscripts, ligatures, circled
 /// letters, small capitals, and look-alike letters that have an accent. The accents are kept.
-fn fold_to_ascii(device: &DeviceId) -> String {
-    // Look up each character before it is decomposed, because decomposition can hide a resemblance.
-    // For example, it turns the lunate sigma "ϲ" into "ς".
-    let replace = |character: char| {
-        let ascii = (!character.is_ascii()).then(|| ascii_look_alike(character)).flatten();
-        ascii.unwrap_or_else(|| character.into())
-    };
-    let replaced: String = device.as_str().chars().map(replace).collect();
+fn fold_to_ascii(id: &str) -> String {
     let mut folded = String::new();
-    for character in replaced.nfkd() {
+    for character in id.nfkd() {
         // Device ids that differ only in case count as look-alikes. So also check whether the
         // uppercase or lowercase form of this letter resembles ASCII text.
         let ascii = || {
@@ -154,6 +147,19 @@ fn plain_letter(character: char) -> Option<char> {
     capitals.chain(enclosed).find_map(|(variant, letter)| (variant == character).then_some(letter))
 }
 
+/// Returns the two ASCII spellings of a device id, which are equal for almost all ids.
+///
+/// A few characters resemble another letter than the one that they decompose into. For example, the
+/// long s "ſ" decomposes into "s" and resembles "f", and the lunate sigma "ϲ" resembles "c".
+fn spellings(device: &DeviceId) -> BTreeSet<String> {
+    let replace = |character: char| {
+        let ascii = (!character.is_ascii()).then(|| ascii_look_alike(character)).flatten();
+        ascii.unwrap_or_else(|| character.into())
+    };
+    let replaced: String = device.as_str().chars().map(replace).collect();
+    [device.as_str(), &replaced].map(fold_to_ascii).into()
+}
+
 /// Lowercases an id and replaces `0` with `o`, and `1` and `|` with `l`. Distinct decimal or
 /// hexadecimal numbers remain distinct.
 fn normalize(latin: &str) -> String {
@@ -172,8 +178,8 @@ fn normalize(latin: &str) -> String {
 /// An id with a capital I has two skeletons, because the letter can be read as either `i` or `l`.
 /// Skeletons too long for an entity key are skipped, since people do not memorize such ids.
 fn skeleton_entities(device: &DeviceId) -> Vec<EntityId> {
-    let folded = fold_to_ascii(device);
-    let mut skeletons = vec![normalize(&folded), normalize(&folded.replace('I', "l"))];
+    let readings = |latin: String| [normalize(&latin), normalize(&latin.replace('I', "l"))];
+    let mut skeletons: Vec<_> = spellings(device).into_iter().flat_map(readings).collect();
     // Sort the normalized ids, so that every registration reserves them in the same order.
     // Otherwise, two concurrent registrations could each reserve a different one, and both would
     // fail.
@@ -205,15 +211,16 @@ impl ConfusableIds {
         device: &DeviceId,
         deadline: Instant,
     ) -> Result<Option<ConfusableCheck>, Problem> {
-        // An import registers a device before it reserves the skeletons, so also look up the id
+        // An import registers a device before it reserves the skeletons, so also look up the ids
         // that this one spells.
-        let spelling = DeviceId::new(&fold_to_ascii(device)).ok().filter(|plain| plain != device);
+        let spellings = spellings(device).into_iter().filter_map(|it| DeviceId::new(&it).ok());
+        let spellings: Vec<_> = spellings.filter(|plain| plain != device).collect();
         let skeletons = skeleton_entities(device);
         let read_owner = |txn: &mut Transaction<'_>| txn.get::<Owner>("");
         // The lookups run concurrently, because each may be a round trip to another region.
         let (existing, spelled, owners) = join3(
             self.relay.device(device, deadline),
-            try_join_all(spelling.iter().map(|plain| self.relay.device(plain, deadline))),
+            try_join_all(spellings.iter().map(|plain| self.relay.device(plain, deadline))),
             try_join_all(skeletons.iter().map(|it| self.entities.read(it, deadline, read_owner))),
         )
         .await;
@@ -311,6 +318,9 @@ mod tests {
             ("ᴀlice", "alice"),
             ("ᴀʙᴄᴅᴇꜰɢʜɪᴊᴋʟᴍɴᴏᴘꞯʀꜱᴛᴜᴠᴡxʏᴢ", "abcdefghijklmnopqrstuvwxyz"),
             ("aɪice", "alice"),
+            ("DA\u{2165}D", "david"),
+            ("\u{17f}am", "sam"),
+            ("\u{17f}elix", "felix"),
             ("ᵃlice", "alice"),
             ("ⓐlice", "alice"),
             ("\u{1f150}lice", "alice"),
