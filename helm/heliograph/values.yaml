@@ -179,10 +179,6 @@ outbound:
   proxySecretName: ""
   # Domains, IP addresses and networks that are called without the proxy, separated by commas.
   noProxy: .svc,.cluster.local
-  # Private networks in which nodes may contact push services, and the webhooks and identity
-  # providers of Meshtastic web users, for example [10.0.0.0/8]. Public addresses are always
-  # allowed.
-  allowedPrivateNetworks: []
 
 # Obtains and renews the nodes' HTTPS certificate from an ACME certificate authority (CA), such as
 # Let's Encrypt.
@@ -222,6 +218,9 @@ web:
 push:
   # Contact email address for push services. Defaults to client.publicUrl.
   contact: ""
+  # Private networks in which nodes may contact push services, for example [10.0.0.0/8]. Public
+  # addresses are always allowed.
+  allowedPrivateNetworks: []
 
 # STUN and TURN servers that let calls traverse NAT.
 calls:
@@ -254,6 +253,9 @@ mesh:
   channels: []
   # Networks from which gateways may connect without a password, for example [10.0.0.0/8].
   trustedNetworks: []
+  # Private networks in which nodes may contact webhooks, push services and identity providers.
+  # Public addresses are always allowed.
+  allowedPrivateNetworks: []
   # Maximum number of times that radios may forward a web user's message.
   maxHops: 7
   # Words that web users may not use in their names or in unencrypted messages.

@@ -176,15 +176,9 @@ data:
 
     [web]
     messenger = {{ .Values.web.messenger }}
-    {{- with .Values.outbound }}
-    {{- if .allowedPrivateNetworks }}
-
-    [outbound]
-    allowed-private-networks = {{ toJson .allowedPrivateNetworks }}
-    {{- end }}
-    {{- end }}
 
     [push]
+    allowed-private-networks = {{ toJson .Values.push.allowedPrivateNetworks }}
     {{- with .Values.push.contact }}
     contact = {{ . | quote }}
     {{- end }}
@@ -226,6 +220,7 @@ data:
     [mesh]
     listen = "[::]:8883"
     trusted-networks = {{ toJson .Values.mesh.trustedNetworks }}
+    allowed-private-networks = {{ toJson .Values.mesh.allowedPrivateNetworks }}
     max-hops = {{ int .Values.mesh.maxHops }}
     blocked-words = {{ toJson .Values.mesh.blockedWords }}
     spam-filter = {{ toJson .Values.mesh.spamFilter }}

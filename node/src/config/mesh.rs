@@ -24,6 +24,9 @@ pub(crate) struct MeshSection {
     pub(crate) channels: Vec<ChannelSection>,
     /// The IP networks from which Meshtastic gateway radios may connect without a password.
     pub(crate) trusted_networks: Vec<Subnet>,
+    /// The private IP networks in which the node may contact webhooks, push notification services
+    /// and identity providers. Hosts on the public Internet are always allowed.
+    pub(crate) allowed_private_networks: Vec<Subnet>,
     /// Maximum number of times that radios in the mesh may forward a message from a web user. With
     /// 0, only the radio that is connected to the cluster gets it. Meshtastic allows at most 7.
     #[default(7)]

@@ -597,6 +597,9 @@ pub(crate) struct PushSection {
     /// The email address at which push notification services can contact the operator. If unset,
     /// the node gives them the URL in `client.public-url` instead.
     pub(crate) contact: Option<String>,
+    /// The private IP networks in which the node may contact push notification services. Services
+    /// on the public Internet are always allowed.
+    pub(crate) allowed_private_networks: Vec<Subnet>,
 }
 
 /// The `[web]` section: the pages that the node serves to browsers.

@@ -71,9 +71,4 @@ pub(crate) struct OutboundSection {
     /// commas. If unset, the node uses the environment variable `NO_PROXY`. Loopback and cloud
     /// metadata addresses never use the proxy.
     pub(crate) no_proxy: Option<String>,
-    /// The private IP networks in which the node may contact push notification services, and the
-    /// webhooks and identity providers of Meshtastic web users. Users choose the URLs of push
-    /// services and webhooks, so they can make the node send requests to any host in these
-    /// networks.
-    pub(crate) allowed_private_networks: Vec<Subnet>,
 }

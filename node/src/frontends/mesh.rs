@@ -30,7 +30,7 @@ fn build(config: &Config, security: Security) -> Result<Option<Box<dyn Frontend>
     let mut mesh = mesh::MeshConfig::new(listen);
     mesh.channels = section.channels.iter().map(load_channel).collect::<Result<_, _>>()?;
     mesh.trusted_networks.clone_from(&section.trusted_networks);
-    mesh.networks.clone_from(&config.outbound.allowed_private_networks);
+    mesh.networks.clone_from(&section.allowed_private_networks);
     mesh.max_hops = section.max_hops;
     mesh.blocked_words.clone_from(&section.blocked_words);
     mesh.spam_filter = section.spam_filter;

@@ -158,7 +158,7 @@ fn build_mosa(config: &Config) -> Result<MosaFrontend, ExitError> {
         ..mosa::MosaConfig::default()
     };
     mosa_config.turn_secret = load_turn_secret(config)?;
-    mosa_config.push.networks.clone_from(&config.outbound.allowed_private_networks);
+    mosa_config.push.networks.clone_from(&config.push.allowed_private_networks);
     mosa_config.push.contact = push_contact(config);
     MosaFrontend::new(mosa_config).context("`client`").or_exit(ExitReason::Configuration)
 }

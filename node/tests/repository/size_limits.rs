@@ -19,7 +19,7 @@ const MAX_COMMANDS: usize = 135;
 /// Keys of the configuration file, including the cluster settings.
 const MAX_CONFIGURATION_KEYS: usize = 160;
 /// Values of the Helm chart.
-const MAX_CHART_VALUES: usize = 220;
+const MAX_CHART_VALUES: usize = 222;
 
 /// A generated page has this text in one of its first lines.
 const GENERATED_MARKER: &str = "<!-- Generated from";

@@ -74,7 +74,7 @@ impl Dependency {
             }
             Self::S3 => "check the bucket's name and the AWS_* environment variables",
             Self::TokenIssuer => {
-                "check `jwks-url` in `mesh.issuers`, and `outbound.allowed-private-networks`"
+                "check `jwks-url` in `mesh.issuers`, and `mesh.allowed-private-networks`"
             }
             Self::Traces => "check `traces.collector-url`",
             Self::UserPush | Self::Webhooks => {

@@ -92,7 +92,7 @@ fn mesh_checks(config: &Config) -> Vec<Check<'_>> {
             checks.push(skip(Dependency::Billing, "cannot load `mesh.billing`", FIX_CONFIGURATION));
         }
     }
-    let networks = config.outbound.allowed_private_networks.clone();
+    let networks = mesh.allowed_private_networks.clone();
     let policy = EgressPolicy::new(move |address| networks.iter().any(|it| it.contains(address)));
     let client = EgressClient::new(Dependency::TokenIssuer, policy);
     let urls = mesh.issuers.iter().filter_map(|issuer| issuer.jwks_url.clone());

@@ -34,7 +34,7 @@ const SETTINGS: [(&str, &str); 5] = [
     ("HELIOGRAPH_STORAGE__KEY_ROTATION_INTERVAL", "8s"),
     ("HELIOGRAPH_TEST_HOOKS__LOG_SEGMENT_SIZE", "1MiB"),
     // The test's fake push service listens on loopback.
-    ("HELIOGRAPH_OUTBOUND__ALLOWED_PRIVATE_NETWORKS", "[\"127.0.0.0/8\"]"),
+    ("HELIOGRAPH_PUSH__ALLOWED_PRIVATE_NETWORKS", "[\"127.0.0.0/8\"]"),
 ];
 
 /// Pauses a node's process and searches its data directory for canaries (the unique marker strings
