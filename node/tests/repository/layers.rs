@@ -140,6 +140,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-websocket",
         ],
     ),
+    // The relay and the clients, including browsers, verify rosters with this crate.
+    ("heliograph-roster", &[]),
     // This crate only defines the types that the MOSA frontend and the client share.
     ("heliograph-mosa-wire", &["heliograph-cluster-api"]),
     (
