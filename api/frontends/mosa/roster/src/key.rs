@@ -32,7 +32,8 @@ impl Key {
     /// Checks this key's signature of the concatenated parts.
     ///
     /// # Errors
-    /// Returns [`Error::InvalidSignature`], also for a key of small order, for which anyone can sign.
+    /// Returns [`Error::InvalidSignature`], also for a key of small order, for which anyone can
+    /// sign.
     pub fn verify(&self, parts: &[&[u8]], signature: &Signature) -> Result<(), Error> {
         let signature = ed25519_dalek::Signature::from_bytes(&signature.0);
         VerifyingKey::from_bytes(&self.0)
@@ -111,7 +112,7 @@ macro_rules! impl_text_form {
 
         impl<'de> Deserialize<'de> for $name {
             fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                // Tagged enums hide whether the format is human-readable, so both forms are accepted.
+                // Tagged enums hide whether the format is human-readable, so accept both forms.
                 deserializer.deserialize_any(Visitor).map(Self)
             }
         }

@@ -5,8 +5,8 @@
 //!
 //! - A user is one Ed25519 [`Key`]. It signs a [`DeviceRecord`] to add or to remove each of its
 //!   devices, and [`UserDevices`] is the set of these records.
-//! - A group is a chain of [`Record`]s, each with the [`Digest`] of the record before it. The digest
-//!   of the first record is the group's id. [`Roster`] is the state that a chain leads to.
+//! - A group is a chain of [`Record`]s, each with the [`Digest`] of the record before it. The
+//!   digest of the first record is the group's id. [`Roster`] is the state that a chain leads to.
 //!
 //! The `decode` functions verify all signatures. The `Deserialize` implementations verify nothing,
 //! and are only for a party's own storage.

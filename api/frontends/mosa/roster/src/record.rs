@@ -161,7 +161,8 @@ impl LinkProof {
     }
 }
 
-/// A change with a valid signature. [`Roster`](crate::Roster) decides whether the signer may make it.
+/// A change with a valid signature. [`Roster`](crate::Roster) decides whether the signer may make
+/// the change.
 ///
 /// ```text
 /// body   = previous[32] signer[32] change

@@ -149,7 +149,8 @@ impl Roster {
                 let has_other_admin = others.any(|other| other.is_admin && other.has_accepted);
                 require(*is_admin || has_other_admin, Error::OwnRights)?;
             }
-            // Any device may sign a removal. A user who has lost all devices needs that to make room.
+            // Any device may sign a removal. A user who has lost all devices needs that to make
+            // room.
             Change::Device(device) if device.is_removal() => {
                 require(self.is_listed(&device.user(), &device.key()), Error::NoChange)?;
             }
@@ -326,8 +327,8 @@ impl Roster {
     }
 }
 
-/// Returns `true` for the changes that always fit. Each undoes an earlier record, so their number is
-/// bounded too.
+/// Returns `true` for the changes that always fit. Each undoes an earlier record, so their number
+/// is bounded too.
 fn takes_rights_away(change: &Change) -> bool {
     match change {
         Change::Remove(_) | Change::Leave | Change::CancelLink(_) => true,
