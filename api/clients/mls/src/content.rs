@@ -2,11 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    bytes::Bytes,
-    files::SharedFile,
-    identity::{Revocation, is_valid_id},
-};
+use crate::{bytes::Bytes, files::SharedFile, identity::is_valid_id};
 
 /// The maximum size of a message's content. With its header and the MLS framing, such a message
 /// stays below the relay's limit of 48 KiB.
@@ -33,12 +29,6 @@ pub(crate) enum Kind {
     Name {
         name: String,
     },
-    /// The devices that the sender's user has removed for good, which are repeated for new members.
-    Revoked {
-        revoked: Vec<Revocation>,
-    },
-    /// Asks the other members to remove the sender's user. MLS lets no member remove itself.
-    Leave,
     /// A type of a later version, which is ignored.
     #[serde(other)]
     Unknown,
@@ -57,7 +47,7 @@ impl Header {
         let is_valid = match &header.kind {
             Kind::File { file } => file.is_valid(),
             Kind::Name { name } => name.len() <= MAX_NAME_BYTES,
-            Kind::Message | Kind::Revoked { .. } | Kind::Leave | Kind::Unknown => true,
+            Kind::Message | Kind::Unknown => true,
         };
         // Some date types cannot hold a time after the year 9999.
         let is_valid = is_valid && is_valid_id(&header.id) && header.sent_at_ms < 1 << 47;

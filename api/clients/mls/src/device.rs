@@ -1,191 +1,121 @@
-//! The state that all groups of a device share: its identity, its key packages, its contacts and
-//! the other devices of its user.
+//! The state that all groups of a device share: its user, its key packages and the device records
+//! that it knows.
 
 use std::collections::BTreeMap;
 
+use heliograph_roster::{DeviceRecord, Digest, Key};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    backup,
     bytes::Bytes,
+    directory::Directory,
     error::Error,
     host::Host,
-    identity::{DeviceKey, Identity, Link, Revocation},
+    identity::{DeviceKey, Identity},
     key_packages::{KeyPackages, LOW_STOCK, Restock},
+    phrase::UserSecrets,
     record::RecordCodec,
-    relay::{ListedDevice, Relay},
+    relay::Relay,
+    rules::Rule,
 };
 
-pub(crate) const RECORD_NAME: &str = "device";
-/// Other users choose how many devices they revoke, so only their latest revocations are kept.
-const MAX_REVOCATIONS_PER_USER: usize = 64;
-/// The limit for all users together. A revocation takes about 150 bytes.
-const MAX_REVOCATIONS: usize = 4096;
-
-/// The relation between a member's key and this device's contacts.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Trust {
-    /// The key matches a stored contact link, or belongs to this device's own user.
-    Contact,
-    /// The user is not a contact. Another member vouches for the key.
-    Introduced,
-    /// The key differs from the stored contact link. This device sends nothing to the group.
-    Conflict,
-}
-
-/// A device of this device's own user.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct DeviceInfo {
-    /// The device id.
-    pub id: String,
-    /// Whether the device has taken up its certificate, so that it can be added to groups.
-    pub is_active: bool,
-}
-
-/// An entry of the user's device list, which the relay stores as an opaque credential.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct OwnDevice {
-    #[serde(rename = "credential")]
-    pub(crate) identity: Identity,
-    #[serde(rename = "active")]
-    pub(crate) is_active: bool,
-}
+const DEVICE_RECORD: &str = "device";
+const USERS_RECORD: &str = "users";
 
 #[derive(Serialize, Deserialize)]
 struct Record {
-    identity: Identity,
-    /// The user whose certificate this device is waiting for.
-    joining: Option<Link>,
+    /// The record that adds this device to its user.
+    addition: DeviceRecord,
+    /// The user's public key for backups.
+    backup_key: Bytes,
+    backup_data: Bytes,
     packages: KeyPackages,
-    /// The verified entries of the user's device list.
-    own_devices: Vec<OwnDevice>,
-    /// Each revocation with the key of the user that issued it, oldest first.
-    revocations: Vec<(Bytes, Revocation)>,
 }
 
+/// A device that belongs to a user.
 pub(crate) struct Device {
     pub(crate) key: DeviceKey,
     pub(crate) codec: RecordCodec,
-    contacts: BTreeMap<String, Link>,
+    pub(crate) directory: Directory,
     record: Record,
-    /// Whether the device list lacked this device when it was last read.
-    pub(crate) is_unlisted: bool,
+    /// The hash of the backup that was last uploaded. It is not stored, so a backup that a restored
+    /// relay has lost returns when the store is next opened.
+    uploaded_backup: Option<Bytes>,
+    is_announced: bool,
     is_dirty: bool,
 }
 
 impl Device {
-    /// Loads the device from its record, or starts it as the first device of a new user.
-    pub(crate) fn open(
-        key: DeviceKey,
-        link: Link,
+    /// Adds a device to a user. Nothing is stored or sent yet.
+    pub(crate) fn new(
+        secrets: &UserSecrets,
+        (id, key): (&str, DeviceKey),
         codec: RecordCodec,
-        record: Option<&Bytes>,
     ) -> Result<Self, Error> {
-        let record = match record {
-            Some(record) => codec.decode(RECORD_NAME, record)?,
-            None => Record {
-                identity: Identity::first_device(link.clone()),
-                joining: None,
-                packages: KeyPackages::default(),
-                own_devices: Vec::new(),
-                revocations: Vec::new(),
-            },
+        let record = Record {
+            addition: DeviceRecord::addition(&secrets.signing, &key.0, id)?,
+            backup_key: backup::public_key(secrets),
+            backup_data: Bytes::default(),
+            packages: KeyPackages::default(),
         };
-        if record.identity.device() != link.id || *record.identity.key() != link.key {
+        Ok(Self { is_dirty: true, ..Self::from_parts(key, codec, record, Directory::default()) })
+    }
+
+    /// Takes the device's records out of `records`. Returns `None` if the device has no user yet.
+    pub(crate) fn open(
+        (id, key): (&str, DeviceKey),
+        codec: RecordCodec,
+        records: &mut BTreeMap<String, Bytes>,
+    ) -> Result<Option<Self>, Error> {
+        let Some(bytes) = records.remove(DEVICE_RECORD) else {
+            return if records.is_empty() { Ok(None) } else { Err(Error::StoreCorrupt) };
+        };
+        let record: Record = codec.decode(DEVICE_RECORD, &bytes)?;
+        if record.addition.id() != id || record.addition.key() != Key::of(&key.0) {
             return Err(Error::StoreCorrupt);
         }
-        Ok(Self {
-            key,
-            codec,
-            contacts: BTreeMap::new(),
-            record,
-            is_unlisted: false,
-            is_dirty: true,
-        })
+        let directory = records.remove(USERS_RECORD);
+        let directory =
+            directory.map(|bytes| codec.decode_later(USERS_RECORD, &bytes)).transpose()?;
+        Ok(Some(Self::from_parts(key, codec, record, directory.unwrap_or_default())))
     }
 
-    pub(crate) fn identity(&self) -> &Identity {
-        &self.record.identity
+    fn from_parts(
+        key: DeviceKey,
+        codec: RecordCodec,
+        record: Record,
+        mut directory: Directory,
+    ) -> Self {
+        directory.insert(record.addition.clone());
+        let (uploaded_backup, is_announced, is_dirty) = (None, false, false);
+        Self { key, codec, directory, record, uploaded_backup, is_announced, is_dirty }
     }
 
-    pub(crate) fn id(&self) -> &str {
-        self.record.identity.device()
+    pub(crate) fn addition(&self) -> &DeviceRecord {
+        &self.record.addition
     }
 
-    pub(crate) fn user(&self) -> &Link {
-        &self.record.identity.user
+    pub(crate) fn identity(&self) -> Identity {
+        Identity { user: self.user(), device: self.record.addition.key() }
+    }
+
+    pub(crate) fn user(&self) -> Key {
+        self.record.addition.user()
+    }
+
+    /// Returns the removal of a device, if this device has seen it anywhere.
+    pub(crate) fn known_removal(&self, user: &Key, device: &Key) -> Option<&DeviceRecord> {
+        self.directory.removal(user, device).filter(|_| Rule::KnownRemovals.is_on())
+    }
+
+    pub(crate) fn check_not_removed(&self) -> Result<(), Error> {
+        let Identity { user, device } = self.identity();
+        self.directory.removal(&user, &device).map_or(Ok(()), |_| Err(Error::DeviceRemoved))
     }
 
     pub(crate) fn packages(&self) -> &KeyPackages {
         &self.record.packages
-    }
-
-    pub(crate) fn is_joining(&self) -> bool {
-        self.record.joining.is_some()
-    }
-
-    /// Returns the other devices of this device's user.
-    pub(crate) fn siblings(&self) -> impl Iterator<Item = &OwnDevice> {
-        let devices = self.record.own_devices.iter();
-        devices.filter(|own| own.identity.device() != self.id() && !self.is_revoked(&own.identity))
-    }
-
-    /// Replaces the contacts. Invalid links are ignored, so that one of them cannot stop all groups.
-    pub(crate) fn set_contacts(&mut self, links: &[String]) {
-        let links = links.iter().filter_map(|link| Link::parse(link));
-        self.contacts = links.map(|link| (link.id.clone(), link)).collect();
-    }
-
-    pub(crate) fn contact(&self, user: &str) -> Option<&Link> {
-        Some(self.user()).filter(|own| own.id == user).or_else(|| self.contacts.get(user))
-    }
-
-    pub(crate) fn trust(&self, user: &Link) -> Trust {
-        match self.contact(&user.id) {
-            None => Trust::Introduced,
-            Some(contact) if contact.is_same(user) => Trust::Contact,
-            Some(_) => Trust::Conflict,
-        }
-    }
-
-    /// Returns the revocations that the devices of `user` have announced.
-    pub(crate) fn revocations(&self, user: &Link) -> impl Iterator<Item = &Revocation> {
-        let of_user = self.record.revocations.iter().filter(|(key, _)| *key == user.key);
-        of_user.map(|(_, revocation)| revocation)
-    }
-
-    pub(crate) fn is_revoked(&self, identity: &Identity) -> bool {
-        self.revocations(&identity.user).any(|revocation| revocation.covers(identity))
-    }
-
-    /// Remembers a revocation that a device of `user` has signed. The first one for a key stands.
-    pub(crate) fn add_revocation(&mut self, user: &Link, revocation: Revocation) {
-        let own_key = self.user().key.clone();
-        let all = &mut self.record.revocations;
-        if all.iter().any(|(key, known)| *key == user.key && known.key == revocation.key) {
-            return;
-        }
-        let evicted = if all.iter().filter(|(key, _)| *key == user.key).count()
-            >= MAX_REVOCATIONS_PER_USER
-        {
-            all.iter().position(|(key, _)| *key == user.key)
-        } else {
-            all.iter().position(|(key, _)| *key != own_key).filter(|_| all.len() >= MAX_REVOCATIONS)
-        };
-        evicted.map(|index| all.remove(index));
-        all.push((user.key.clone(), revocation));
-        self.is_dirty = true;
-    }
-
-    /// Revokes another device of this device's user.
-    pub(crate) fn revoke(&mut self, removed: &Identity) {
-        let remaining = self.siblings().map(|own| &own.identity).chain([self.identity()]);
-        let remaining = remaining.filter(|identity| identity.key() != removed.key());
-        let certified_by_removed = |identity: &Identity| {
-            identity.chain().skip_while(|key| *key != removed.key()).nth(1).cloned()
-        };
-        let kept = remaining.filter_map(certified_by_removed).collect();
-        self.add_revocation(&removed.user, Revocation { key: removed.key().clone(), kept });
     }
 
     pub(crate) fn consume_package(&mut self, reference: &Bytes) {
@@ -196,18 +126,46 @@ impl Device {
         self.is_dirty |= self.record.packages.expire(now_ms);
     }
 
-    pub(crate) fn start_joining(&mut self, user: Link) {
-        self.record.joining = Some(user);
-        self.is_dirty = true;
+    pub(crate) fn set_backup_data(&mut self, data: Bytes) {
+        (self.record.backup_data, self.is_dirty) = (data, true);
     }
 
     pub(crate) async fn save(&mut self, host: &mut impl Host) -> Result<(), Error> {
         if self.is_dirty {
-            let record = self.codec.encode(RECORD_NAME, &self.record)?;
-            host.write(RECORD_NAME.to_owned(), Some(record)).await?;
+            self.codec.write(host, DEVICE_RECORD.to_owned(), &self.record).await?;
             self.is_dirty = false;
         }
+        if self.directory.is_dirty {
+            self.codec.write(host, USERS_RECORD.to_owned(), &self.directory).await?;
+            self.directory.is_dirty = false;
+        }
         Ok(())
+    }
+
+    /// Publishes this device's key packages and its record, and fetches its user's other records.
+    pub(crate) async fn publish(&mut self, host: &mut impl Host) -> Result<(), Error> {
+        self.check_not_removed()?;
+        // Other devices claim a package as soon as they see the record.
+        self.restock(host, LOW_STOCK).await?;
+        if !self.is_announced {
+            Relay(host).put_devices(&self.user(), std::slice::from_ref(self.addition())).await?;
+            self.is_announced = true;
+        }
+        self.refresh_own_user(host).await
+    }
+
+    pub(crate) async fn refresh_own_user(&mut self, host: &mut impl Host) -> Result<(), Error> {
+        let user = self.user();
+        self.directory.invalidate(&user);
+        self.directory.refresh(host, [user].into()).await?;
+        self.save(host).await?;
+        self.check_not_removed()
+    }
+
+    /// Replaces all key packages, because the relay may have packages whose keys this device lacks.
+    pub(crate) async fn replace_packages(&mut self, host: &mut impl Host) -> Result<(), Error> {
+        self.record.packages.require_rotation(host.now_ms());
+        self.restock(host, LOW_STOCK).await
     }
 
     /// Publishes key packages if the relay has fewer than `minimum`, or if they are too old.
@@ -217,7 +175,7 @@ impl Device {
         minimum: usize,
     ) -> Result<(), Error> {
         let stock = Relay(host).stock().await?;
-        let signer = (&self.key, &self.record.identity);
+        let signer = (&self.key, self.identity());
         let Some(Restock { single_use, last_resort }) =
             self.record.packages.restock((&stock, minimum), signer, host.now_ms())?
         else {
@@ -234,60 +192,19 @@ impl Device {
         self.save(host).await
     }
 
-    /// Reads the user's device list, and takes up the certificate that this device is waiting for.
-    pub(crate) async fn refresh_devices(&mut self, host: &mut impl Host) -> Result<(), Error> {
-        let user = self.record.joining.as_ref().unwrap_or(self.user()).clone();
-        let listed = Relay(host).devices(&user.id).await?;
-        self.is_unlisted = listed.iter().all(|entry| entry.device != self.id());
-        let devices: Vec<_> = listed.iter().filter_map(|entry| verify(entry, &user)).collect();
-        let is_this_device = |own: &&OwnDevice| {
-            own.identity.device() == self.id() && own.identity.key() == self.identity().key()
-        };
-        let own_entry = devices.iter().find(is_this_device).cloned();
-        if self.is_joining() {
-            let Some(entry) = &own_entry else { return Ok(()) };
-            self.record.identity = entry.identity.clone();
-            self.record.joining = None;
-            self.record.packages = KeyPackages::default();
-        }
-        // An entry without a valid certificate is invisible to the user, but can edit the list.
-        let is_valid = |device: &str| {
-            let mut valid = devices.iter().filter(|own| !self.is_revoked(&own.identity));
-            device == self.id() || valid.any(|own| own.identity.device() == device)
-        };
-        let invalid: Vec<_> = listed.iter().filter(|entry| !is_valid(&entry.device)).collect();
-        self.is_dirty |= !devices.is_empty() || !self.record.own_devices.is_empty();
-        self.record.own_devices = devices;
-        self.save(host).await?;
-        let Some(own_entry) = own_entry else { return Ok(()) };
-        for entry in invalid {
-            Relay(host).set_device(&user.id, &entry.device, None).await?;
-        }
-        if !own_entry.is_active {
-            // The other devices add this one to their groups as soon as it is listed as active.
-            self.restock(host, LOW_STOCK).await?;
-            self.list(host, self.identity().clone(), true).await?;
+    /// Uploads this device's backup, unless the relay has it already.
+    pub(crate) async fn upload_backup(
+        &mut self,
+        host: &mut impl Host,
+        groups: Vec<Digest>,
+    ) -> Result<(), Error> {
+        let plaintext = backup::encode(groups.into_iter(), &self.record.backup_data);
+        let hash = Some(Bytes::sha256(&[&plaintext]));
+        if self.uploaded_backup != hash {
+            let sealed = backup::seal(&self.record.backup_key, &self.key, &plaintext)?;
+            Relay(host).put_backup(&self.user(), sealed).await?;
+            self.uploaded_backup = hash;
         }
         Ok(())
     }
-
-    /// Writes an entry of the user's device list.
-    pub(crate) async fn list(
-        &self,
-        host: &mut impl Host,
-        identity: Identity,
-        is_active: bool,
-    ) -> Result<(), Error> {
-        let entry = OwnDevice { identity, is_active };
-        let json = serde_json::to_vec(&entry).expect("an identity has only text and bytes");
-        Relay(host).set_device(&self.user().id, entry.identity.device(), Some(json.into())).await
-    }
-}
-
-/// Returns an entry of a device list if its certificates lead to `user`.
-fn verify(entry: &ListedDevice, user: &Link) -> Option<OwnDevice> {
-    let own: OwnDevice = serde_json::from_slice(entry.credential.as_ref()?).ok()?;
-    let identity = &own.identity;
-    (identity.user.is_same(user) && identity.device() == entry.device && identity.is_authentic())
-        .then_some(own)
 }

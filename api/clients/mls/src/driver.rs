@@ -9,6 +9,7 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
+use heliograph_roster::{Digest, Key};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -19,6 +20,7 @@ use crate::{
     files::{Download, Upload},
     groups::{Groups, Notice, OpenOptions},
     host::{Host, HostError, Request},
+    phrase::generate_phrase,
 };
 
 #[derive(Deserialize)]
@@ -40,31 +42,36 @@ struct Reply {
 #[serde(tag = "op", rename_all = "snake_case")]
 enum Command {
     Open(OpenOptions),
+    GeneratePhrase,
     User,
-    SetContacts { links: Vec<String> },
+    Link { phrase: String },
+    SetBackup { data: Bytes },
+    Devices,
+    RemoveDevice { phrase: String, device_id: String },
     List,
-    Info { group_id: String },
+    Info { group_id: Digest },
     Sync,
     Notice { notice: Notice },
     TakeEvents,
     Rewind,
-    Acknowledge { group_id: String, seqs: Vec<u64> },
-    Create { name: Option<String>, users: Vec<String> },
-    Add { group_id: String, users: Vec<String> },
-    Remove { group_id: String, users: Vec<String> },
-    UpdateKeys { group_id: String },
-    Accept { group_id: String },
-    Leave { group_id: String },
-    Block { group_id: String },
-    Send { group_id: String, id: String, data: Bytes },
+    Acknowledge { group_id: Digest, seqs: Vec<u64> },
+    Create { name: Option<String>, users: Vec<Key> },
+    CreateDirect { user: Key },
+    Add { group_id: Digest, users: Vec<Key> },
+    Remove { group_id: Digest, users: Vec<Key> },
+    SetAdmin { group_id: Digest, user: Key, is_admin: bool },
+    CreateLink { group_id: Digest, uses: u16 },
+    CancelLink { group_id: Digest, key: Key },
+    Join { link: String },
+    UpdateKeys { group_id: Digest },
+    Accept { group_id: Digest },
+    Leave { group_id: Digest },
+    Block { group_id: Digest },
+    Send { group_id: Digest, id: String, data: Bytes },
     StartUpload { name: String, size: u64 },
     UploadChunk { upload: Upload, data: Bytes },
-    SendFile { group_id: String, id: String, upload: Upload },
+    SendFile { group_id: Digest, id: String, upload: Upload },
     DownloadChunk { download: Download },
-    Devices,
-    JoinUser { link: String },
-    AddDevice { link: String },
-    RemoveDevice { device_id: String },
 }
 
 /// The values that pass between the driver and the operation that it is running.
@@ -188,8 +195,14 @@ async fn execute(
         |upload: &Upload| json!({"upload": upload, "next_length": upload.next_length()});
     Ok(match command {
         Command::Open(_) => return Err(Error::InvalidArgument("the store is already open")),
-        Command::User => json!({"user": groups.user(), "link": groups.user_link()}),
-        Command::SetContacts { links } => json!(groups.set_contacts(&links)),
+        Command::GeneratePhrase => json!(generate_phrase()),
+        Command::User => json!({"user": groups.user()}),
+        Command::Link { phrase } => json!(groups.link(&phrase).await?),
+        Command::SetBackup { data } => json!(groups.set_backup(&data).await?),
+        Command::Devices => json!(groups.devices().await?),
+        Command::RemoveDevice { phrase, device_id } => {
+            json!(groups.remove_device(&phrase, &device_id).await?)
+        }
         Command::List => json!(groups.list()),
         Command::Info { group_id } => json!(groups.info(&group_id)?),
         Command::Sync => json!(groups.sync().await?),
@@ -200,8 +213,15 @@ async fn execute(
             json!(groups.acknowledge(&group_id, &seqs).await?)
         }
         Command::Create { name, users } => json!(groups.create(name.as_deref(), &users).await?),
+        Command::CreateDirect { user } => json!(groups.create_direct(user).await?),
         Command::Add { group_id, users } => json!(groups.add(&group_id, &users).await?),
         Command::Remove { group_id, users } => json!(groups.remove(&group_id, &users).await?),
+        Command::SetAdmin { group_id, user, is_admin } => {
+            json!(groups.set_admin(&group_id, user, is_admin).await?)
+        }
+        Command::CreateLink { group_id, uses } => json!(groups.create_link(&group_id, uses).await?),
+        Command::CancelLink { group_id, key } => json!(groups.cancel_link(&group_id, key).await?),
+        Command::Join { link } => json!(groups.join(&link).await?),
         Command::UpdateKeys { group_id } => json!(groups.update_keys(&group_id).await?),
         Command::Accept { group_id } => json!(groups.accept(&group_id).await?),
         Command::Leave { group_id } => json!(groups.leave(&group_id).await?),
@@ -219,9 +239,5 @@ async fn execute(
             let data = groups.download_chunk(&mut download).await?;
             json!({"data": data, "is_complete": download.is_complete(), "download": download})
         }
-        Command::Devices => json!(groups.devices().await?),
-        Command::JoinUser { link } => json!(groups.join_user(&link).await?),
-        Command::AddDevice { link } => json!(groups.add_device(&link).await?),
-        Command::RemoveDevice { device_id } => json!(groups.remove_device(&device_id).await?),
     })
 }

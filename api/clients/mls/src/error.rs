@@ -1,6 +1,8 @@
 //! The errors of group operations.
 
-use crate::host::HostError;
+use heliograph_roster::Key;
+
+use crate::{event::EndReason, host::HostError};
 
 /// The failure of a group operation. `docs/reference/sdks.md` lists the [codes](Self::code).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -12,49 +14,42 @@ pub enum Error {
     /// The caller passed a value that can never succeed.
     #[error("{0}")]
     InvalidArgument(&'static str),
-    /// A text is not a contact link.
-    #[error("invalid contact: expected a link that starts with heliograph:contact/v2/")]
-    InvalidContact,
-    /// The device has no contact link for a user.
-    #[error("{user:?} is not a contact. Add that user's contact link first.")]
-    UnknownContact {
+    /// A text is not a recovery phrase.
+    #[error("the recovery phrase is invalid. Check the spelling and the order of its 12 words.")]
+    InvalidPhrase,
+    /// The phrase is valid, but the device belongs to another user.
+    #[error("the recovery phrase belongs to another user than this device")]
+    WrongPhrase,
+    /// The device has not been linked to a user.
+    #[error("this device has no user yet. Link it with a recovery phrase first.")]
+    NoUser,
+    /// The relay has no current device of a user.
+    #[error("the user {user} has no device on this relay. Check the id, and the relay's address.")]
+    UnknownUser {
         /// The user's id.
-        user: String,
-    },
-    /// A user's key differs from the key in the stored contact link.
-    #[error(
-        "the key of {user:?} differs from the stored contact link. Ask that user for a new link, or \
-         remove the user from the group."
-    )]
-    ContactConflict {
-        /// The user's id.
-        user: String,
-    },
-    /// A contact link names one of a user's additional devices.
-    #[error("{device:?} is an additional device of {user:?}. Use the contact link of that user.")]
-    NotAUser {
-        /// The id in the link.
-        device: String,
-        /// The user that the device claims to belong to.
-        user: String,
-    },
-    /// None of a user's devices has a usable key package.
-    #[error(
-        "{user:?} has no key package on this relay. That user must open an app that supports \
-         groups, on the relay that their contact link names ({relay})."
-    )]
-    NoKeyPackage {
-        /// The user's id.
-        user: String,
-        /// The relay's URL in the user's contact link.
-        relay: String,
+        user: Key,
     },
     /// All devices of a user refuse invitations from this device.
-    #[error("{user:?} does not accept invitations from this device")]
+    #[error("the user {user} does not accept invitations from this device")]
     NotAccepted {
         /// The user's id.
-        user: String,
+        user: Key,
     },
+    /// The rules of the roster forbid a change.
+    #[error(transparent)]
+    Roster(#[from] heliograph_roster::Error),
+    /// The group cannot continue.
+    #[error("the group has ended, because {}. Create a new group.", match .0 {
+        EndReason::RosterConflict => "the relay and this device have conflicting lists of members",
+        EndReason::Expired => "it was not used for a long time",
+    })]
+    GroupEnded(EndReason),
+    /// A device that was removed since has granted rights in the group.
+    #[error(
+        "a removed device has added members, admins or links to the group. Check them, remove any \
+         that you do not trust, and then accept the group again."
+    )]
+    ReviewRequired,
     /// The device has no record of the group.
     #[error("this device does not know the group. Check the group id.")]
     UnknownGroup,
@@ -64,7 +59,7 @@ pub enum Error {
          the group's invitation first."
     )]
     NotAMember,
-    /// The device is not in its user's device list.
+    /// The device's user has removed it, which is final.
     #[error("this device was removed from its user. Use one of the user's other devices.")]
     DeviceRemoved,
     /// Other members changed the group faster than this device could follow.
@@ -106,16 +101,23 @@ pub enum Error {
 impl Error {
     /// Returns the name of the error, which is the same in all SDKs.
     pub fn code(&self) -> &str {
+        use heliograph_roster::Error::{Full, LinkEnded, NotAnAdmin};
         match self {
             Self::Host(error) => &error.code,
             Self::InvalidArgument(_) => "invalid_argument",
-            Self::InvalidContact | Self::NotAUser { .. } => "invalid_contact",
-            Self::UnknownContact { .. } => "unknown_contact",
-            Self::ContactConflict { .. } => "contact_conflict",
-            Self::NoKeyPackage { .. } => "no_key_package",
+            Self::InvalidPhrase | Self::WrongPhrase => "invalid_phrase",
+            Self::NoUser => "no_user",
+            Self::UnknownUser { .. } => "unknown_user",
+            Self::Roster(NotAnAdmin) => "not_an_admin",
+            Self::Roster(LinkEnded) => "link_ended",
+            Self::Roster(Full(_)) => "group_full",
+            Self::Roster(_) => "invalid_argument",
+            Self::GroupEnded(_) => "group_ended",
+            Self::ReviewRequired => "review_required",
             Self::NotAccepted { .. } => "not_accepted",
             Self::UnknownGroup => "group_not_found",
-            Self::NotAMember | Self::DeviceRemoved => "not_a_member",
+            Self::NotAMember => "not_a_member",
+            Self::DeviceRemoved => "device_removed",
             Self::GroupBusy => "group_busy",
             Self::BacklogFull => "backlog_full",
             Self::DecryptionFailed => "decryption_failed",

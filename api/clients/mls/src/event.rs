@@ -1,5 +1,6 @@
 //! The events that an app receives from its groups.
 
+use heliograph_roster::{Digest, Key};
 use serde::{Deserialize, Serialize};
 
 use crate::{bytes::Bytes, files::SharedFile};
@@ -8,7 +9,7 @@ use crate::{bytes::Bytes, files::SharedFile};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     /// The group's id.
-    pub group_id: String,
+    pub group_id: Digest,
     /// The event's number, which rises within its group on this device.
     pub seq: u64,
     /// The content of the event.
@@ -16,17 +17,66 @@ pub struct Event {
     pub kind: EventKind,
 }
 
-/// The sender, id and time of a message. MLS authenticates all fields.
+/// The device that signed a message or a change.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Author {
+    /// The device's user. It is `None` if that user has removed the device since. The signature
+    /// may then be one of the owner's last, or a thief's.
+    pub sender: Option<Key>,
+    /// The user who has removed the device, if `sender` is `None`.
+    pub removed_by: Option<Key>,
+    /// The id that the device has stated. It identifies nobody, because any device can state any id.
+    pub device: String,
+}
+
+/// The author, id and time of a message. MLS authenticates all fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     /// The id that the sender chose.
     pub id: String,
-    /// The sender's user id.
-    pub sender: String,
-    /// The id of the sender's device. The relay has named the same device as the sender.
-    pub device: String,
+    /// The sender.
+    #[serde(flatten)]
+    pub author: Author,
     /// The time on the sender's clock, in milliseconds since the Unix epoch.
     pub sent_at_ms: u64,
+}
+
+/// The effect of a record of the roster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ChangeKind {
+    /// An admin invited the user.
+    Added,
+    /// The user accepted its invitation.
+    Accepted,
+    /// The user joined with an invitation link.
+    JoinedByLink,
+    /// An admin removed the user.
+    Removed,
+    /// The user left, or declined its invitation.
+    Left,
+    /// The user became an admin, by appointment or as the successor of the last admin.
+    AdminGranted,
+    /// The user is no longer an admin.
+    AdminWithdrawn,
+    /// The user added the author as a device.
+    DeviceAdded,
+    /// The user removed the author, which was one of its devices.
+    DeviceRemoved,
+    /// The user created an invitation link.
+    LinkCreated,
+    /// The user canceled an invitation link.
+    LinkCanceled,
+}
+
+/// The reason why a group cannot continue. The users need a new group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EndReason {
+    /// The relay has another roster than this device. It was restored from a backup, or it lies.
+    RosterConflict,
+    /// The relay has deleted the group, because no member used it for a long time.
+    Expired,
 }
 
 /// The content of an [`Event`].
@@ -35,7 +85,7 @@ pub struct Origin {
 pub enum EventKind {
     /// Another device sent a message.
     Message {
-        /// The sender, id and time.
+        /// The author, id and time.
         #[serde(flatten)]
         origin: Origin,
         /// The content.
@@ -43,42 +93,62 @@ pub enum EventKind {
     },
     /// Another device sent a file.
     File {
-        /// The sender, id and time.
+        /// The author, id and time.
         #[serde(flatten)]
         origin: Origin,
         /// The file, which can be downloaded.
         file: SharedFile,
     },
-    /// A user who is not a contact added this device. The app must accept or decline.
+    /// This device's user was invited. The app must accept or decline.
     Invitation {
-        /// The id that the inviting user claims.
-        sender: String,
-        /// The contact link of the inviting user.
-        link: String,
+        /// The inviting device.
+        #[serde(flatten)]
+        author: Author,
     },
-    /// This device became a member, through a contact or an accepted invitation.
+    /// This device's user is a member, and has accepted on this device or on another.
     Joined,
-    /// Users joined or left the group.
-    Members {
-        /// The ids of the new users.
-        added: Vec<String>,
-        /// The ids of the users that are no longer members.
-        removed: Vec<String>,
+    /// The roster has changed.
+    Change {
+        /// The signing device.
+        #[serde(flatten)]
+        author: Author,
+        /// The effect.
+        change: ChangeKind,
+        /// The user that the change concerns.
+        user: Key,
     },
+    /// A device that its user has removed since has added a member, an admin or a link. This device
+    /// sends nothing until the app has shown the members to the user, and accepts the group again.
+    ReviewRequired,
     /// The group's name became known or changed.
     Name {
+        /// The device that sent the name.
+        #[serde(flatten)]
+        author: Author,
         /// The name.
         name: String,
     },
     /// This device is no longer a member.
     Removed,
-    /// Some messages may be missing, because they expired or the group had to recover.
+    /// The group cannot continue.
+    Ended {
+        /// The reason.
+        reason: EndReason,
+    },
+    /// Some messages may be missing, because they expired or the group had to restart.
     Gap,
     /// An entry of the log was discarded.
     Unreadable {
-        /// `decryption_failed`, `contact_conflict` or `invalid_commit`.
+        /// `decryption_failed` or `invalid_commit`.
         reason: String,
-        /// The device that sent the entry, according to the relay.
+        /// The user who sent the entry according to the relay, if that user is a member.
+        user: Option<Key>,
+    },
+    /// A listed device cannot read this device's messages, because it has no usable key package.
+    DeviceSkipped {
+        /// The device's user.
+        user: Key,
+        /// The device's id.
         device: String,
     },
     /// A message of this device can no longer be sent.

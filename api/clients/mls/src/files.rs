@@ -4,6 +4,7 @@
 //! the key and a digest of the encrypted chunks. Every member knows the key, so only the digest
 //! proves that the sender wrote the file.
 
+use heliograph_roster::Digest;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -111,7 +112,7 @@ impl Upload {
     pub(crate) async fn share(
         &self,
         host: &mut impl Host,
-        group: &str,
+        group: &Digest,
     ) -> Result<SharedFile, Error> {
         if self.next_length().is_some() {
             return Err(Error::InvalidArgument("the upload is not complete"));
@@ -130,7 +131,7 @@ impl Upload {
 /// The state of a download. It contains the file's key, so keep it secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Download {
-    group_id: String,
+    group_id: Digest,
     file: SharedFile,
     #[serde(default)]
     progress: Progress,
@@ -138,8 +139,8 @@ pub struct Download {
 
 impl Download {
     /// Starts the download of a file that was sent to the group `group_id`.
-    pub fn new(group_id: &str, file: SharedFile) -> Self {
-        Self { group_id: group_id.to_owned(), file, progress: Progress::default() }
+    pub fn new(group_id: Digest, file: SharedFile) -> Self {
+        Self { group_id, file, progress: Progress::default() }
     }
 
     /// Returns `true` once the whole file is downloaded and authenticated.
@@ -149,8 +150,7 @@ impl Download {
 
     pub(crate) async fn pull(&mut self, host: &mut impl Host) -> Result<Bytes, Error> {
         let length = self.progress.next_length(self.file.size);
-        let Some(length) = length.filter(|_| self.file.is_valid() && is_valid_name(&self.group_id))
-        else {
+        let Some(length) = length.filter(|_| self.file.is_valid()) else {
             return Err(Error::InvalidArgument("the download is invalid or already complete"));
         };
         let first = self.progress.chunks * (CHUNK_BYTES + SEAL_OVERHEAD_BYTES) as u64;

@@ -3,18 +3,20 @@
 //! A target accepts arbitrary bytes and panics if an invariant is violated. `chaos-tests/fuzz/`
 //! runs the targets under libFuzzer, and unit tests run them on the saved corpus.
 
-use std::{sync::LazyLock, time::UNIX_EPOCH};
+use std::sync::LazyLock;
 
-use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use ed25519_dalek::SigningKey;
+use heliograph_roster::{DeviceRecord, Digest, Key, Record};
 
 use crate::{
     bytes::Bytes,
     content::{Header, Kind},
     files::Download,
-    identity::{DeviceKey, Identity, Link},
-    session::{Candidate, NewPackage, Proposals, SealedWelcome, Session, Values},
+    identity::{DeviceKey, Identity},
+    session::{Candidate, NewPackage, SealedWelcome, Session, Values},
 };
 
+const NOW_MS: u64 = 1_800_000_000_000;
 const PLAINTEXT: &[u8] = b"hello";
 
 static SAMPLE: LazyLock<Sample> =
@@ -22,44 +24,35 @@ static SAMPLE: LazyLock<Sample> =
 
 /// A group of Alice and Bob, and one valid MLS object of each type.
 struct Sample {
-    now_ms: u64,
     alice: Identity,
     bob: Identity,
-    bob_key: DeviceKey,
     /// The secrets of Bob's key package.
     bob_secrets: Values,
-    /// Bob's encoded session, just after he has joined.
+    /// Bob's session, just after he has joined.
     bob_session: Vec<u8>,
-    /// Bob's key package, and Alice's Welcome, GroupInfo, message and commit.
-    objects: [Bytes; 5],
+    /// Bob's key package, and Alice's Welcome, message and commit.
+    objects: [Bytes; 4],
 }
 
 impl Sample {
     fn new() -> Option<Self> {
-        // OpenMLS checks the lifetimes of key packages against the real clock.
-        let now_ms = UNIX_EPOCH.elapsed().ok()?.as_secs() * 1000;
-        let (alice_key, alice) = device("alice", 1)?;
-        let (bob_key, bob) = device("bob", 2)?;
-        let (carol_key, carol) = device("carol", 3)?;
+        let [(alice_key, alice), (bob_key, bob), (carol_key, carol)] = [1, 2, 3].map(device);
         let add = |session: &Session, package: &NewPackage| {
-            let add = vec![Candidate::verify(&package.public, now_ms)?];
-            session.commit(&alice_key, &Proposals { add, remove: Vec::new() }).ok()
+            session.commit(&alice_key, vec![Candidate::verify(&package.public, NOW_MS)?]).ok()
         };
-        let package = NewPackage::generate(&bob_key, &bob).ok()?;
+        let package = NewPackage::generate(&bob_key, bob, NOW_MS).ok()?;
         let (mut session, first) =
-            add(&Session::create("g/1", &alice_key, &alice).ok()?, &package)?;
+            add(&Session::create(&Digest::default(), &alice_key, alice).ok()?, &package)?;
         let welcome = first.welcome?;
         let (joined, _) = Session::join(SealedWelcome::parse(&welcome)?, &package.secrets)?;
         let message = session.encrypt(&alice_key, PLAINTEXT).ok()?;
-        let (_, second) = add(&session, &NewPackage::generate(&carol_key, &carol).ok()?)?;
+        let (_, second) = add(&session, &NewPackage::generate(&carol_key, carol, NOW_MS).ok()?)?;
         Some(Self {
-            now_ms,
             alice,
             bob,
-            bob_key,
             bob_secrets: package.secrets,
             bob_session: rmp_serde::to_vec(&joined).ok()?,
-            objects: [package.public, welcome, first.group_info?, message, second.commit],
+            objects: [package.public, welcome, message, second.commit],
         })
     }
 
@@ -69,31 +62,25 @@ impl Sample {
             rmp_serde::from_slice(&self.bob_session).expect("an encoded session is valid")
         };
         match index {
-            0 => Some(Candidate::verify(bytes, self.now_ms)?.identity),
+            0 => Some(Candidate::verify(bytes, NOW_MS)?.identity),
             1 => Some(Session::join(SealedWelcome::parse(bytes)?, &self.bob_secrets)?.1),
-            2 => Some(Session::rejoin(bytes, &self.bob_key, &self.bob)?.2),
-            3 => {
-                let (sender, plaintext) = load().decrypt(bytes)?;
+            2 => {
+                let (sender, plaintext) = load().decrypt(bytes, &self.alice.device)?;
                 assert_eq!(&plaintext[..], PLAINTEXT);
                 Some(sender)
             }
             _ => {
-                let mut session = load();
-                let commit = session.stage(bytes)?;
-                assert_eq!((commit.added.len(), commit.removed.len()), (1, 0));
-                let committer = commit.committer.clone();
-                session.merge(commit).expect("a verified commit can be merged");
-                Some(committer)
+                assert_eq!(load().merge(bytes, &self.alice.device)?.leaf_count(), 3);
+                Some(self.alice)
             }
         }
     }
 }
 
-fn device(id: &str, secret: u8) -> Option<(DeviceKey, Identity)> {
-    let key = DeviceKey::from_secret(&[secret; 32])?;
-    let public = URL_SAFE_NO_PAD.encode(&*key.public_key());
-    let link = Link::parse(&format!("heliograph:contact/v2/{id}/{public}/{public}/r"))?;
-    Some((key, Identity::first_device(link)))
+fn device(secret: u8) -> (DeviceKey, Identity) {
+    let key = SigningKey::from_bytes(&[secret; 32]);
+    let identity = Identity { user: Key([secret; 32]), device: Key::of(&key) };
+    (DeviceKey(key), identity)
 }
 
 /// Edits a valid MLS object. Checks that the result is rejected or still has the same meaning.
@@ -114,7 +101,7 @@ pub fn mls_message(input: &[u8]) {
     }
 }
 
-/// Parses the input as a decrypted message and as a credential, which a hostile member can both
+/// Parses the input as a decrypted message and as signed records, all of which a hostile member can
 /// choose freely. Checks that accepted values survive a round trip.
 pub fn mls_content(input: &[u8]) {
     if let Some((header, body)) = Header::decode(input) {
@@ -124,15 +111,14 @@ pub fn mls_content(input: &[u8]) {
         assert_eq!(decoded.encode(body), encoded);
         if let Kind::File { file } = header.kind {
             // Only a download that has authenticated its last chunk may be complete.
-            assert!(!Download::new("g", file).is_complete());
+            assert!(!Download::new(Digest::default(), file).is_complete());
         }
     }
-    if let Ok(identity) = serde_json::from_slice::<Identity>(input) {
-        if identity.is_authentic() {
-            assert!(identity.chain().all(|key| key.len() == 32));
-        }
-        let credential = identity.to_credential().credential;
-        assert_eq!(Identity::from_leaf(&credential, identity.key()).as_ref(), Some(&identity));
+    if let Ok(record) = Record::decode(input) {
+        assert_eq!(record.encode(), input);
+    }
+    if let Ok(record) = DeviceRecord::decode(input) {
+        assert_eq!(record.encode(), input);
     }
 }
 

@@ -1,26 +1,30 @@
 //! The operations that an app performs on its groups and devices.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use serde::Deserialize;
+use ed25519_dalek::SigningKey;
+use heliograph_roster::{Change, Digest, Key, LinkProof, Record};
+use serde::{Deserialize, Serialize};
 
 use crate::{
+    backup::{self, Backup, MAX_BACKUP_BYTES},
     bytes::Bytes,
     content::{Header, Kind, MAX_MESSAGE_BYTES, MAX_NAME_BYTES},
-    device::{self, Device, DeviceInfo},
+    device::Device,
     error::Error,
     event::Event,
     files::{Download, Upload},
-    group::{Goal, Group, GroupInfo, Status, Worker},
+    group::{Goal, Group, GroupInfo, GroupStatus, Worker},
     host::Host,
-    identity::{DeviceKey, Link, is_valid_id},
-    key_packages::{LOW_STOCK, STOCK},
+    identity::{DeviceKey, GroupLink, is_valid_id},
+    key_packages::STOCK,
+    phrase::UserSecrets,
     record::{KEY_BYTES, RecordCodec},
-    relay::{Relay, is_valid_name},
+    relay::Relay,
 };
 
-/// Strangers choose how many invitations a device gets. Further invitations are declined until
-/// the app has decided on some.
+/// Strangers choose how many invitations a device gets. Further invitations are ignored until the
+/// app has decided on some.
 const MAX_INVITATIONS: usize = 100;
 
 /// The keys and stored data of a device.
@@ -28,10 +32,8 @@ const MAX_INVITATIONS: usize = 100;
 pub struct OpenOptions {
     /// The device's secret of 32 bytes, which is its Ed25519 private key.
     pub secret: Bytes,
-    /// The device's own contact link.
-    pub link: String,
-    /// The links of the device's contacts.
-    pub contacts: Vec<String>,
+    /// The id with which the device has registered.
+    pub device_id: String,
     /// All records that were written through [`Host::write`], by name.
     pub records: BTreeMap<String, Bytes>,
     /// A key of 32 bytes that encrypts the records. A store always needs its original key.
@@ -43,30 +45,42 @@ pub struct OpenOptions {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum Notice {
-    /// A group's log has new entries.
+    /// A group's log or roster has grown.
     Group {
         /// The group's id.
-        group_id: String,
+        group_id: Digest,
     },
     /// The device is running out of key packages.
     KeyPackages,
-    /// The user's device list has changed.
+    /// The user has added or removed a device.
     Devices,
+}
+
+/// A device of this device's own user.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct DeviceInfo {
+    /// The device's id.
+    pub id: String,
+    /// The key that names the device.
+    pub key: Key,
 }
 
 /// All groups of one device.
 ///
-/// The caller must hold an exclusive lock on the store for as long as this value exists. Two users
-/// of one store would encrypt different messages with the same key.
+/// The caller must hold an exclusive lock on the store for as long as this value exists.
 ///
 /// # Errors
 /// Every operation that does I/O fails with [`Error::Host`] if a request or a write fails, and is
 /// safe to repeat. A message or a commit that was interrupted is completed by the next operation on
-/// its group. Operations are cancel safe in the same way.
+/// its group. Operations are cancel safe in the same way. Until [`link`](Self::link) has succeeded,
+/// operations that need a user fail with [`Error::NoUser`].
 pub struct Groups<H> {
     host: H,
-    device: Device,
-    groups: BTreeMap<String, Group>,
+    id: String,
+    key: SigningKey,
+    codec: RecordCodec,
+    device: Option<Device>,
+    groups: BTreeMap<Digest, Group>,
 }
 
 impl<H: Host> Groups<H> {
@@ -75,28 +89,16 @@ impl<H: Host> Groups<H> {
     /// # Errors
     /// Returns [`Error::WrongStoreKey`], [`Error::RecordCorrupt`] or [`Error::StoreCorrupt`].
     pub fn open(host: H, options: OpenOptions) -> Result<Self, Error> {
-        let OpenOptions { secret, link, contacts, mut records, store_key } = options;
-        let link = Link::try_from(link)?;
-        let key = DeviceKey::from_secret(&secret).filter(|key| key.public_key() == link.key);
-        let key = key.ok_or(Error::InvalidArgument("the secret does not match the link"))?;
+        let OpenOptions { secret, device_id: id, mut records, store_key } = options;
+        let key = SigningKey::try_from(&*secret).ok().filter(|_| is_valid_id(&id));
+        let key = key.ok_or(Error::InvalidArgument("the device's id or secret is invalid"))?;
         if store_key.as_ref().is_some_and(|key| key.len() != KEY_BYTES) {
             return Err(Error::InvalidArgument("the store key must have 32 bytes"));
         }
-        let record = records.remove(device::RECORD_NAME);
-        let has_device_record = record.is_some();
-        let mut device = Device::open(key, link, RecordCodec(store_key), record.as_ref())?;
-        device.set_contacts(&contacts);
-        let mut groups = BTreeMap::new();
-        for (name, record) in records {
-            // The key has opened the device's record, so it is not what is wrong with this one.
-            let group: Group = match device.codec.decode(&name, &record) {
-                Err(_) if has_device_record => return Err(Error::RecordCorrupt { name }),
-                result => result?,
-            };
-            group.used_packages.iter().for_each(|package| device.consume_package(package));
-            groups.insert(group.id.clone(), group);
-        }
-        Ok(Self { host, device, groups })
+        let codec = RecordCodec(store_key);
+        let mut device = Device::open((&id, DeviceKey(key.clone())), codec.clone(), &mut records)?;
+        let groups = device.as_mut().map(|device| Group::open_all(device, &records)).transpose()?;
+        Ok(Self { host, id, key, codec, device, groups: groups.unwrap_or_default() })
     }
 
     /// Returns the host.
@@ -104,33 +106,109 @@ impl<H: Host> Groups<H> {
         &mut self.host
     }
 
-    /// Returns the id of this device's user.
-    pub fn user(&self) -> &str {
-        &self.device.user().id
+    /// Returns the id of this device's user, with which others add the user to groups.
+    pub fn user(&self) -> Option<Key> {
+        self.device.as_ref().map(Device::user)
     }
 
-    /// Returns the contact link of this device's user, with which others add the user to groups.
-    pub fn user_link(&self) -> &str {
-        &self.device.user().text
+    /// Makes this device a device of the user with this recovery phrase, and joins the user's
+    /// groups. The same call creates a user, adds a second device, and recovers from the loss of all.
+    ///
+    /// Returns the backups of the user's other current devices. The phrase is not stored.
+    ///
+    /// # Errors
+    /// Returns [`Error::InvalidPhrase`], [`Error::WrongPhrase`] or [`Error::DeviceRemoved`].
+    pub async fn link(&mut self, phrase: &str) -> Result<Vec<Backup>, Error> {
+        let secrets = UserSecrets::from_phrase(phrase)?;
+        if self.device.is_none() {
+            let key = DeviceKey(self.key.clone());
+            self.device = Some(Device::new(&secrets, (&self.id, key), self.codec.clone())?);
+        }
+        let device = self.device.as_mut().filter(|device| device.user() == secrets.user());
+        let device = device.ok_or(Error::WrongPhrase)?;
+        device.publish(&mut self.host).await?;
+        let mut backups = Vec::new();
+        for sealed in Relay(&mut self.host).backups(&device.user()).await? {
+            let signer =
+                device.directory.current(&secrets.user()).find(|own| own.key() == sealed.device);
+            let opened = backup::open(&secrets, &sealed.device, &sealed.backup);
+            let (Some(signer), Some((groups, data))) = (signer, opened) else { continue };
+            // An id is only a hint. The group's roster decides whether the user is a member.
+            for id in groups {
+                self.groups.entry(id).or_insert_with(|| Group::new(id));
+            }
+            if signer != device.addition() {
+                backups.push(Backup { device: signer.id().to_owned(), data });
+            }
+        }
+        match self.sync().await {
+            // One group that has no room for this device does not undo the link.
+            Err(error) if error.is_retryable() => Err(error),
+            _ => Ok(backups),
+        }
     }
 
-    /// Replaces the links of the device's contacts. Call this whenever the contacts change.
-    pub fn set_contacts(&mut self, links: &[String]) {
-        self.device.set_contacts(links);
+    /// Replaces the app's data that [`link`](Self::link) returns on the user's new devices.
+    pub async fn set_backup(&mut self, data: &[u8]) -> Result<(), Error> {
+        if data.len() > MAX_BACKUP_BYTES {
+            return Err(Error::InvalidArgument("a backup may have at most 24 KiB"));
+        }
+        let device = self.device.as_mut().ok_or(Error::NoUser)?;
+        device.set_backup_data(data.into());
+        device.save(&mut self.host).await?;
+        self.upload_backup().await
+    }
+
+    /// Returns the current devices of this device's user, starting with this device.
+    pub async fn devices(&mut self) -> Result<Vec<DeviceInfo>, Error> {
+        let device = self.device.as_mut().ok_or(Error::NoUser)?;
+        device.refresh_own_user(&mut self.host).await?;
+        let mut records: Vec<_> = device.directory.current(&device.user()).collect();
+        records.sort_by_key(|record| (*record != device.addition(), record.id()));
+        Ok(records
+            .iter()
+            .map(|record| DeviceInfo { id: record.id().into(), key: record.key() })
+            .collect())
+    }
+
+    /// Removes the user's other devices that have this id, for good and from all groups.
+    ///
+    /// # Errors
+    /// Returns [`Error::InvalidPhrase`] or [`Error::WrongPhrase`]. After a retryable error, the next
+    /// sync completes the removal.
+    pub async fn remove_device(&mut self, phrase: &str, device_id: &str) -> Result<(), Error> {
+        let secrets = UserSecrets::from_phrase(phrase)?;
+        let device = self.device.as_mut().ok_or(Error::NoUser)?;
+        if device.user() != secrets.user() {
+            return Err(Error::WrongPhrase);
+        }
+        device.refresh_own_user(&mut self.host).await?;
+        let records = device.directory.records(&secrets.user());
+        let records =
+            records.filter(|record| record.id() == device_id && *record != device.addition());
+        let removals = records.map(|record| record.removal(&secrets.signing));
+        let removals = removals.collect::<Result<Vec<_>, _>>()?;
+        if removals.is_empty() {
+            return Err(Error::InvalidArgument("the user has no other device with this id"));
+        }
+        removals.iter().for_each(|removal| device.directory.insert(removal.clone()));
+        device.save(&mut self.host).await?;
+        let published = Relay(&mut self.host).put_devices(&secrets.user(), &removals).await;
+        // The rosters must get the removal even if the relay refuses to store it for the user.
+        published.and(self.read_all().await)
     }
 
     /// Returns the groups and invitations, as this device last saw them.
     pub fn list(&self) -> Vec<GroupInfo> {
-        self.groups.values().filter_map(|group| group.info(&self.device)).collect()
+        self.groups.values().filter_map(GroupInfo::new).collect()
     }
 
     /// Returns one group, as this device last saw it.
     ///
     /// # Errors
     /// Returns [`Error::UnknownGroup`] if the device does not know the group.
-    pub fn info(&self, group_id: &str) -> Result<GroupInfo, Error> {
-        let group = self.groups.get(group_id);
-        group.and_then(|group| group.info(&self.device)).ok_or(Error::UnknownGroup)
+    pub fn info(&self, group_id: &Digest) -> Result<GroupInfo, Error> {
+        self.groups.get(group_id).and_then(GroupInfo::new).ok_or(Error::UnknownGroup)
     }
 
     /// Publishes key packages, reads all groups, sends unsent messages and replaces old keys.
@@ -138,41 +216,46 @@ impl<H: Host> Groups<H> {
     /// Call this after opening, after a retryable error, and about once an hour. A failure in one
     /// group does not stop the work on the others, unless the relay or the store is unavailable.
     pub async fn sync(&mut self) -> Result<(), Error> {
-        self.device.refresh_devices(&mut self.host).await?;
-        self.device.restock(&mut self.host, LOW_STOCK).await?;
-        let now_ms = self.host.now_ms();
-        let mut result = Ok(());
-        for id in self.groups.keys().cloned().collect::<Vec<_>>() {
-            match self.read(&id).await {
-                Err(error) if !error.is_refusal() => return Err(error),
-                other => result = result.and(other),
-            }
+        let Some(device) = &mut self.device else { return Ok(()) };
+        device.publish(&mut self.host).await?;
+        let result = self.read_all().await;
+        if result.as_ref().is_err_and(|error| !error.is_refusal()) {
+            return result;
         }
-        self.device.expire_packages(now_ms);
-        self.device.save(&mut self.host).await?;
-        result
+        let device = self.device.as_mut().ok_or(Error::NoUser)?;
+        let members = self
+            .groups
+            .values()
+            .flat_map(|group| group.chain.roster())
+            .flat_map(|roster| roster.members());
+        let users: BTreeSet<_> = members.map(|member| member.user).chain([device.user()]).collect();
+        device.directory.retain(&users);
+        device.expire_packages(self.host.now_ms());
+        device.save(&mut self.host).await?;
+        result.and(self.upload_backup().await)
     }
 
     /// Handles a notice. Acknowledge the notice unless this fails with a retryable error.
     pub async fn handle_notice(&mut self, notice: &Notice) -> Result<(), Error> {
+        let Some(device) = &mut self.device else { return Ok(()) };
         match notice {
-            Notice::KeyPackages => self.device.restock(&mut self.host, STOCK).await,
+            Notice::KeyPackages => device.restock(&mut self.host, STOCK).await,
             Notice::Devices => self.sync().await,
             Notice::Group { group_id } => {
-                if !is_valid_name(group_id) {
-                    return Err(Error::InvalidResponse);
-                }
-                let is_new = !self.groups.contains_key(group_id);
-                self.groups.entry(group_id.clone()).or_insert_with(|| Group::joining(group_id));
-                self.read(group_id).await?;
-                let is_invited = |group: &&mut Group| matches!(group.status, Status::Invited(_));
-                let count = self.groups.values_mut().filter(is_invited).count();
-                if let Some(group) = self.groups.get_mut(group_id).filter(is_invited)
+                let is_new = self.info(group_id).is_err();
+                self.groups.entry(*group_id).or_insert_with(|| Group::new(*group_id));
+                self.run(group_id, Goal::Read).await?;
+                let is_invited = |group: &&Group| group.status == Some(GroupStatus::Invited);
+                let count = self.groups.values().filter(is_invited).count();
+                if let Some(group) = self.groups.get(group_id).filter(is_invited)
                     && is_new
                     && count > MAX_INVITATIONS
                 {
-                    group.hide();
-                    self.leave(group_id).await?;
+                    group.delete(&mut self.host).await?;
+                    self.groups.remove(group_id);
+                }
+                if is_new {
+                    self.try_upload_backup().await
                 }
                 Ok(())
             }
@@ -184,17 +267,18 @@ impl<H: Host> Groups<H> {
     /// Call this after every other operation, and again until it returns no events. An event is
     /// returned again after a restart or a [`rewind`](Self::rewind), until it is acknowledged.
     pub async fn take_events(&mut self) -> Result<Vec<Event>, Error> {
+        let Some(device) = &mut self.device else { return Ok(Vec::new()) };
         let is_idle = self.groups.values().all(|group| group.waiting_events().len() == 0);
         let mut events = Vec::new();
         for group in self.groups.values_mut() {
             if is_idle && group.is_paused && !group.should_pause() {
-                match Worker::new(&mut self.host, &mut self.device, group).run(Goal::Read).await {
+                match Worker::new(&mut self.host, device, group, Goal::Read).run().await {
                     Err(error) if error.is_retryable() => return Err(error),
                     // The operations of the app report what else is wrong with the group.
                     _ => {}
                 }
             }
-            Worker::new(&mut self.host, &mut self.device, group).save().await?;
+            group.save(&mut self.host, device).await?;
             events.extend(group.waiting_events().cloned());
         }
         for group in self.groups.values_mut() {
@@ -210,106 +294,130 @@ impl<H: Host> Groups<H> {
     }
 
     /// Deletes events from the store. Their messages can never be decrypted again.
-    pub async fn acknowledge(&mut self, group_id: &str, seqs: &[u64]) -> Result<(), Error> {
-        let Some(group) = self.groups.get_mut(group_id) else { return Ok(()) };
+    pub async fn acknowledge(&mut self, group_id: &Digest, seqs: &[u64]) -> Result<(), Error> {
+        let (Some(device), Some(group)) = (&mut self.device, self.groups.get_mut(group_id)) else {
+            return Ok(());
+        };
         group.acknowledge(seqs);
-        Worker::new(&mut self.host, &mut self.device, group).save().await
+        group.save(&mut self.host, device).await?;
+        self.delete_if_obsolete(group_id).await
     }
 
-    /// Creates a group with these contacts, and with all devices of this device's user.
+    /// Creates a group whose admin is this device's user, and invites these users.
     ///
     /// # Errors
-    /// Fails like [`add`](Self::add). The device then leaves the new group again.
-    pub async fn create(
-        &mut self,
-        name: Option<&str>,
-        users: &[String],
-    ) -> Result<GroupInfo, Error> {
+    /// Fails like [`add`](Self::add).
+    pub async fn create(&mut self, name: Option<&str>, users: &[Key]) -> Result<GroupInfo, Error> {
         if name.is_some_and(|name| name.len() > MAX_NAME_BYTES) {
             return Err(Error::InvalidArgument("a group's name may have at most 255 bytes"));
         }
-        let users = self.find_contacts(users)?;
-        self.device.refresh_devices(&mut self.host).await?;
-        if self.device.is_joining() {
-            return Err(Error::InvalidArgument(
-                "this device is waiting to become a device of another user. Add it from one of \
-                 that user's devices first.",
-            ));
+        self.found(name, None, self.other_users(users)).await
+    }
+
+    /// Creates a one-to-one chat, which has no admins and can never get a third user.
+    ///
+    /// # Errors
+    /// Fails like [`add`](Self::add).
+    pub async fn create_direct(&mut self, user: Key) -> Result<GroupInfo, Error> {
+        if Some(user) == self.user() {
+            return Err(Error::InvalidArgument("a one-to-one chat needs another user"));
         }
-        if self.device.is_unlisted {
-            return Err(Error::DeviceRemoved);
+        self.found(None, Some(user), vec![user]).await
+    }
+
+    /// Invites users, who can read the messages from now on. Only an admin can do this.
+    ///
+    /// # Errors
+    /// Returns [`Error::UnknownUser`] or [`Error::NotAccepted`] for the first user that cannot be
+    /// invited, and invites no user then. Returns [`Error::Roster`] if the rules forbid the change.
+    pub async fn add(&mut self, group_id: &Digest, users: &[Key]) -> Result<GroupInfo, Error> {
+        self.change(group_id, Goal::Add(self.other_users(users))).await
+    }
+
+    /// Removes users, and ends all invitation links. Only an admin can do this. The users' devices
+    /// cannot read anything that is sent afterward.
+    pub async fn remove(&mut self, group_id: &Digest, users: &[Key]) -> Result<GroupInfo, Error> {
+        if self.user().is_some_and(|own| users.contains(&own)) {
+            return Err(Error::InvalidArgument("a user cannot remove itself. Leave the group."));
         }
-        let group = Group::founded(name, &self.device);
-        let id = group.id.clone();
-        self.groups.insert(id.clone(), group);
-        let mut result = self.run(&id, Goal::Add(users)).await;
-        if result.is_ok() && self.device.siblings().next().is_some() {
-            result = self.run(&id, Goal::AddOwnDevices).await;
+        self.change(group_id, Goal::Remove(self.other_users(users))).await
+    }
+
+    /// Grants or withdraws a member's admin rights. Only an admin can do this.
+    pub async fn set_admin(
+        &mut self,
+        group_id: &Digest,
+        user: Key,
+        is_admin: bool,
+    ) -> Result<GroupInfo, Error> {
+        self.change(group_id, Goal::SetAdmin(user, is_admin)).await
+    }
+
+    /// Returns a new invitation link for this many users. Only an admin can do this. Anyone who has
+    /// the link can join, so it is a secret. The link is not stored.
+    pub async fn create_link(&mut self, group_id: &Digest, uses: u16) -> Result<String, Error> {
+        if uses == 0 {
+            return Err(Error::InvalidArgument("a link must allow at least 1 use"));
         }
-        if let Err(error) = result {
-            self.groups.entry(id.clone()).and_modify(Group::hide);
-            // If leaving fails too, the next sync completes it.
-            let _ = self.leave(&id).await;
-            return Err(error);
+        let secret = SigningKey::try_from(&*Bytes::random(32)).expect("a secret has 32 bytes");
+        self.change(group_id, Goal::CreateLink(Key::of(&secret), uses)).await?;
+        Ok(GroupLink { group: *group_id, secret }.to_text())
+    }
+
+    /// Ends the invitation link with this key. Only an admin can do this.
+    pub async fn cancel_link(&mut self, group_id: &Digest, link: Key) -> Result<GroupInfo, Error> {
+        self.change(group_id, Goal::CancelLink(link)).await
+    }
+
+    /// Joins a group with an invitation link. No other member needs to be online.
+    ///
+    /// # Errors
+    /// Returns [`Error::Roster`] if the link has ended or the group is full.
+    pub async fn join(&mut self, link: &str) -> Result<GroupInfo, Error> {
+        const INVALID: Error =
+            Error::InvalidArgument("an invitation link starts with heliograph:group/v1/");
+        let GroupLink { group: id, secret } = GroupLink::parse(link).ok_or(INVALID)?;
+        let proof = LinkProof::new(&secret, &id, &Key::of(&self.key));
+        self.groups.entry(id).or_insert_with(|| Group::new(id));
+        self.run(&id, Goal::Join(proof)).await?;
+        match self.active_group(&id) {
+            Ok(_) => self.try_upload_backup().await,
+            Err(error @ Error::GroupEnded(_)) => return Err(error),
+            Err(_) => return Err(heliograph_roster::Error::LinkEnded.into()),
         }
         self.info(&id)
     }
 
-    /// Adds contacts to a group, with all their devices. Either all users are added or none.
-    ///
-    /// # Errors
-    /// Returns [`Error::UnknownContact`], [`Error::NoKeyPackage`], [`Error::NotAccepted`] or
-    /// [`Error::ContactConflict`] for the first user that cannot be added.
-    pub async fn add(&mut self, group_id: &str, users: &[String]) -> Result<GroupInfo, Error> {
-        self.change(group_id, Goal::Add(self.find_contacts(users)?)).await
-    }
-
-    /// Removes users from a group. Their devices cannot read anything that is sent afterward.
-    pub async fn remove(&mut self, group_id: &str, users: &[String]) -> Result<GroupInfo, Error> {
-        if users.contains(&self.device.user().id) {
-            return Err(Error::InvalidArgument("a user cannot remove itself. Leave the group."));
-        }
-        self.change(group_id, Goal::Remove(users.to_vec())).await
-    }
-
     /// Replaces this device's keys in a group now. Active groups do this once a week by themselves.
-    pub async fn update_keys(&mut self, group_id: &str) -> Result<GroupInfo, Error> {
+    pub async fn update_keys(&mut self, group_id: &Digest) -> Result<GroupInfo, Error> {
         self.change(group_id, Goal::UpdateKeys).await
     }
 
-    /// Accepts an invitation. Returns the inviting user's link, which the caller saves as a
-    /// contact, or `None` if the device is a member already.
-    pub async fn accept(&mut self, group_id: &str) -> Result<Option<String>, Error> {
+    /// Accepts an invitation for all devices of this device's user. After the event
+    /// [`ReviewRequired`](crate::EventKind::ReviewRequired), accepts the members that the app has
+    /// shown to the user.
+    pub async fn accept(&mut self, group_id: &Digest) -> Result<GroupInfo, Error> {
         let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;
-        let inviter = group.accept();
-        if !group.is_active() {
-            return Err(Error::NotAMember);
-        }
-        // `take_events` reads the log, so a network error cannot make the caller miss the link.
-        (group.is_paused, group.is_dirty) = (true, true);
-        Worker::new(&mut self.host, &mut self.device, group).save().await?;
-        Ok(inviter.map(String::from))
+        group.is_dirty |= std::mem::take(&mut group.needs_review);
+        self.run(group_id, Goal::Accept).await?;
+        self.active_group(group_id)?;
+        self.try_upload_backup().await;
+        self.info(group_id)
     }
 
     /// Leaves a group with all devices of this device's user, or declines an invitation.
-    pub async fn leave(&mut self, group_id: &str) -> Result<(), Error> {
-        let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;
-        group.start_leaving(self.host.now_ms());
-        self.run(group_id, Goal::Read).await
+    pub async fn leave(&mut self, group_id: &Digest) -> Result<(), Error> {
+        self.run(group_id, Goal::Leave).await
     }
 
     /// Declines an invitation, and makes the relay refuse everything from the inviting device.
-    ///
-    /// If the inviting commit has expired, its sender is unknown and no device is blocked.
-    pub async fn block(&mut self, group_id: &str) -> Result<(), Error> {
+    pub async fn block(&mut self, group_id: &Digest) -> Result<(), Error> {
         let group = self.groups.get(group_id).ok_or(Error::UnknownGroup)?;
-        if !matches!(group.status, Status::Invited(_)) {
-            return Err(Error::InvalidArgument("the group has no open invitation"));
-        }
-        // The inviter chooses the ids in its credential, and could get other devices blocked.
-        if let Some(device) = group.last_committer() {
-            Relay(&mut self.host).block(device).await?;
-        }
+        let inviter =
+            group.chain.inviter.as_ref().filter(|_| group.status == Some(GroupStatus::Invited));
+        let inviter = inviter.ok_or(Error::InvalidArgument("the group has no open invitation"))?;
+        // The relay accepts a record only from the mailbox that the signing device has stated.
+        Relay(&mut self.host).block(&inviter.id).await?;
         self.leave(group_id).await
     }
 
@@ -318,7 +426,7 @@ impl<H: Host> Groups<H> {
     /// # Errors
     /// After a retryable error, the message stays in the store and is sent by the next sync. A call
     /// with the same `id` waits for that message, and never sends a second one.
-    pub async fn send(&mut self, group_id: &str, id: &str, data: &[u8]) -> Result<(), Error> {
+    pub async fn send(&mut self, group_id: &Digest, id: &str, data: &[u8]) -> Result<(), Error> {
         if data.len() > MAX_MESSAGE_BYTES {
             return Err(Error::InvalidArgument("a message may have at most 40 KiB. Send a file."));
         }
@@ -333,18 +441,13 @@ impl<H: Host> Groups<H> {
     /// Sends a complete upload to the group, like [`send`](Self::send).
     pub async fn send_file(
         &mut self,
-        group_id: &str,
+        group_id: &Digest,
         id: &str,
         upload: &Upload,
     ) -> Result<(), Error> {
-        self.active_group(group_id)?;
-        let file = match upload.share(&mut self.host, group_id).await {
-            Err(error) if error.code() == crate::relay::GROUP_NOT_FOUND => {
-                self.change(group_id, Goal::Add(Vec::new())).await?;
-                upload.share(&mut self.host, group_id).await?
-            }
-            result => result?,
-        };
+        // Reading first repairs a roster that the relay has lost.
+        self.change(group_id, Goal::Read).await?;
+        let file = upload.share(&mut self.host, group_id).await?;
         self.send_content(group_id, id, Kind::File { file }, &[]).await
     }
 
@@ -354,133 +457,93 @@ impl<H: Host> Groups<H> {
         download.pull(&mut self.host).await
     }
 
-    /// Returns the devices of this device's user, starting with this device.
-    pub async fn devices(&mut self) -> Result<Vec<DeviceInfo>, Error> {
-        self.device.refresh_devices(&mut self.host).await?;
-        let own = DeviceInfo { id: self.device.id().into(), is_active: !self.device.is_joining() };
-        let others = self.device.siblings();
-        let others = others
-            .map(|own| DeviceInfo { id: own.identity.device().into(), is_active: own.is_active });
-        Ok([own].into_iter().chain(others).collect())
+    fn other_users(&self, users: &[Key]) -> Vec<Key> {
+        let mut seen = BTreeSet::from_iter(self.user());
+        users.iter().copied().filter(|user| seen.insert(*user)).collect()
     }
 
-    /// Makes this device wait to become a device of the user with this contact link.
-    ///
-    /// One of the user's devices must call [`add_device`](Self::add_device), before or after this
-    /// call. Both devices finish the process in their next sync or notice.
-    pub async fn join_user(&mut self, user_link: &str) -> Result<(), Error> {
-        let user = Link::parse(user_link).ok_or(Error::InvalidContact)?;
-        if !user.is_same(self.device.user()) {
-            let is_in_use = self.groups.values().any(Group::is_active)
-                || self.device.siblings().next().is_some()
-                || self.device.id() != self.device.user().id;
-            if is_in_use {
-                return Err(Error::InvalidArgument(
-                    "this device already has groups or other devices. Use a new device id.",
-                ));
-            }
-            self.device.start_joining(user);
-            self.device.save(&mut self.host).await?;
-        }
-        self.sync().await
+    fn active_group(&self, group_id: &Digest) -> Result<&Group, Error> {
+        let group = self.groups.get(group_id).ok_or(Error::UnknownGroup)?;
+        group.check_active().map(|()| group)
     }
 
-    /// Certifies the device with this contact link as a device of this device's user.
-    ///
-    /// The device is added to the user's groups once it has called [`join_user`](Self::join_user).
-    /// It can read only the messages that are sent afterward.
-    pub async fn add_device(&mut self, device_link: &str) -> Result<(), Error> {
-        let link = Link::parse(device_link).ok_or(Error::InvalidContact)?;
-        self.device.refresh_devices(&mut self.host).await?;
-        let identity = self.device.identity().certify(&self.device.key, &link)?;
-        if link.id == self.device.id() || self.device.is_joining() {
-            return Err(Error::InvalidArgument(
-                "a device cannot add itself. Pass the new device's link to an existing device.",
-            ));
+    async fn found(
+        &mut self,
+        name: Option<&str>,
+        peer: Option<Key>,
+        users: Vec<Key>,
+    ) -> Result<GroupInfo, Error> {
+        let device = self.device.as_ref().ok_or(Error::NoUser)?.addition().clone();
+        let nonce = Bytes::random(16)[..].try_into().expect("a nonce has 16 bytes");
+        let change = Change::Found { nonce, founded_ms: self.host.now_ms(), device, peer };
+        let founding = Record::sign(Digest::default(), change, &self.key);
+        let id = founding.digest();
+        self.groups.entry(id).or_insert_with(|| Group::new(id)).set_name(name);
+        let result = self.run(&id, Goal::Found(Box::new(founding), users.clone())).await;
+        self.try_upload_backup().await;
+        // If the roster is complete, the next sync or message does the rest. An error would make the
+        // app create a second group.
+        let has_all = |info: &GroupInfo| {
+            users.iter().all(|user| info.members.iter().any(|member| member.user == *user))
+        };
+        match self.info(&id) {
+            Ok(info) if has_all(&info) => Ok(info),
+            other => result.and(other),
         }
-        if self.device.is_revoked(&identity) {
-            return Err(Error::InvalidArgument(
-                "a removed device cannot be added again. Use a new device id and key.",
-            ));
-        }
-        if !self.device.siblings().any(|own| *own.identity.key() == link.key) {
-            self.device.list(&mut self.host, self.device.identity().clone(), true).await?;
-            self.device.list(&mut self.host, identity, false).await?;
-        }
-        self.sync().await
     }
 
-    /// Removes another device of this device's user from all groups, for good.
-    pub async fn remove_device(&mut self, device_id: &str) -> Result<(), Error> {
-        if device_id == self.device.id() {
-            return Err(Error::InvalidArgument(
-                "a device cannot remove itself. Use another device.",
-            ));
-        }
-        self.device.refresh_devices(&mut self.host).await?;
-        let members = self.groups.values().flat_map(|group| &group.roster);
-        let known = self.device.siblings().map(|own| &own.identity).chain(members);
-        let known =
-            known.filter(|own| own.device() == device_id && own.user.is_same(self.device.user()));
-        let known: Vec<_> = known.cloned().collect();
-        if known.is_empty() {
-            return Err(Error::InvalidArgument("the user has no device with this id"));
-        }
-        known.iter().for_each(|identity| self.device.revoke(identity));
-        self.device.save(&mut self.host).await?;
-        self.device.refresh_devices(&mut self.host).await?;
-        let mut result = Ok(());
-        for id in self.groups.keys().cloned().collect::<Vec<_>>() {
-            if self.active_group(&id).is_ok() {
-                result = result.and(self.run(&id, Goal::AddOwnDevices).await);
-            }
+    async fn run(&mut self, group_id: &Digest, goal: Goal) -> Result<(), Error> {
+        let device = self.device.as_mut().ok_or(Error::NoUser)?;
+        let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;
+        let result = Worker::new(&mut self.host, device, group, goal).run().await;
+        // A group that is still unread keeps its place until the next sync.
+        if !result.as_ref().is_err_and(Error::is_retryable) {
+            self.delete_if_obsolete(group_id).await?;
         }
         result
     }
 
-    fn find_contacts(&self, users: &[String]) -> Result<Vec<Link>, Error> {
-        let users: std::collections::BTreeSet<_> = users.iter().collect();
-        let find = |user: &String| {
-            self.device.contact(user).cloned().ok_or(Error::UnknownContact { user: user.clone() })
-        };
-        users.into_iter().map(find).collect()
-    }
-
-    fn active_group(&self, group_id: &str) -> Result<&Group, Error> {
-        let group = self.groups.get(group_id).ok_or(Error::UnknownGroup)?;
-        Some(group).filter(|group| group.is_active() && !group.is_leaving).ok_or(Error::NotAMember)
-    }
-
-    async fn run(&mut self, group_id: &str, goal: Goal) -> Result<(), Error> {
-        let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;
-        Worker::new(&mut self.host, &mut self.device, group).run(goal).await?;
-        if group.is_obsolete(self.host.now_ms()) {
-            self.host.write(Group::record_name(group_id), None).await?;
+    async fn delete_if_obsolete(&mut self, group_id: &Digest) -> Result<(), Error> {
+        if let Some(group) = self.groups.get(group_id).filter(|group| group.is_obsolete()) {
+            group.delete(&mut self.host).await?;
             self.groups.remove(group_id);
         }
         Ok(())
     }
 
-    /// Reads a group, and adds the devices of this device's user that it lacks.
-    async fn read(&mut self, group_id: &str) -> Result<(), Error> {
-        self.run(group_id, Goal::Read).await?;
-        let Ok(group) = self.active_group(group_id) else { return Ok(()) };
-        if group.lacks_own_device(&self.device) {
-            self.run(group_id, Goal::AddOwnDevices).await?;
+    async fn read_all(&mut self) -> Result<(), Error> {
+        let groups = self.groups.values().filter(|group| group.needs_sync());
+        let mut result = Ok(());
+        for id in groups.map(Group::id).collect::<Vec<_>>() {
+            match self.run(&id, Goal::Read).await {
+                Err(error) if !error.is_refusal() => return Err(error),
+                other => result = result.and(other),
+            }
         }
-        Ok(())
+        result
     }
 
-    async fn change(&mut self, group_id: &str, goal: Goal) -> Result<GroupInfo, Error> {
+    async fn change(&mut self, group_id: &Digest, goal: Goal) -> Result<GroupInfo, Error> {
         self.active_group(group_id)?;
         self.run(group_id, goal).await?;
         self.active_group(group_id)?;
         self.info(group_id)
     }
 
+    async fn upload_backup(&mut self) -> Result<(), Error> {
+        let groups = self.groups.values().filter(|group| group.check_active().is_ok());
+        let groups = groups.map(Group::id).collect();
+        self.device.as_mut().ok_or(Error::NoUser)?.upload_backup(&mut self.host, groups).await
+    }
+
+    /// Uploads the backup after an operation that has succeeded. The next sync reports a failure.
+    async fn try_upload_backup(&mut self) {
+        let _ = self.upload_backup().await;
+    }
+
     async fn send_content(
         &mut self,
-        group_id: &str,
+        group_id: &Digest,
         id: &str,
         kind: Kind,
         body: &[u8],
@@ -489,13 +552,21 @@ impl<H: Host> Groups<H> {
             let reason = "a message id must have 1 to 128 bytes, and no control characters";
             return Err(Error::InvalidArgument(reason));
         }
+        let device = self.device.as_mut().ok_or(Error::NoUser)?;
         let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;
-        let header = Header { id: id.to_owned(), sent_at_ms: self.host.now_ms(), kind };
-        group.queue(&self.device, &header, body)?;
-        let result = Worker::new(&mut self.host, &mut self.device, group).run(Goal::Send).await;
+        group.queue(&Header { id: id.to_owned(), sent_at_ms: self.host.now_ms(), kind }, body)?;
+        let result = Worker::new(&mut self.host, device, group, Goal::Send).run().await;
         if group.is_accepted(id) {
             return Ok(());
         }
-        result.and(Err(Error::NotAMember))
+        result.and(group.check_active()).and(Err(Error::ReviewRequired))
+    }
+}
+
+#[cfg(test)]
+impl<H> Groups<H> {
+    /// Gives a test that plays a hostile member the secrets of its device.
+    pub(crate) fn parts(&mut self, group_id: &Digest) -> (&mut Device, Option<&mut Group>) {
+        (self.device.as_mut().expect("the device is linked"), self.groups.get_mut(group_id))
     }
 }

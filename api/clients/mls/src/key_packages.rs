@@ -16,11 +16,14 @@ pub(crate) const STOCK: usize = 32;
 /// Without a notice from the relay, the device publishes more packages below this number.
 pub(crate) const LOW_STOCK: usize = STOCK / 2;
 /// All packages are replaced at this interval, which limits what a stolen last-resort key opens.
-const ROTATION_INTERVAL_MS: u64 = 30 * DAY_MS;
+const ROTATION_INTERVAL_MS: u64 = 7 * DAY_MS;
+/// Any member can make a device doubt its packages, so that causes a replacement only this often.
+const MIN_ROTATION_INTERVAL_MS: u64 = 60 * 60 * 1000;
 /// A replaced package may still be named by a Welcome, which the relay keeps for 30 days by default.
 const RETENTION_MS: u64 = 31 * DAY_MS;
-/// Claims that never lead to a Welcome leave unused keys behind. This bounds them to about 500 KB.
-const MAX_PACKAGES: usize = 320;
+/// Claims that never lead to a Welcome leave unused keys behind. This bounds the single-use keys to
+/// about 500 KB. Last-resort keys stay until they expire, because open invitations depend on them.
+const MAX_SINGLE_USE_PACKAGES: usize = 320;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Package {
@@ -49,6 +52,15 @@ impl KeyPackages {
         self.packages.iter().find(|package| welcome.is_for(&package.reference))
     }
 
+    pub(crate) fn contains(&self, reference: &Bytes) -> bool {
+        self.packages.iter().any(|package| package.reference == *reference)
+    }
+
+    /// Makes the next [`restock`](Self::restock) replace all packages, unless they are very new.
+    pub(crate) fn require_rotation(&mut self, now_ms: u64) {
+        self.rotated_at_ms.take_if(|at| now_ms >= *at + MIN_ROTATION_INTERVAL_MS);
+    }
+
     /// Deletes the keys of a single-use package. Returns `true` if they were still stored.
     pub(crate) fn consume(&mut self, reference: &Bytes) -> bool {
         self.remove(|package| package.reference == *reference && !package.is_last_resort)
@@ -63,7 +75,7 @@ impl KeyPackages {
     pub(crate) fn restock(
         &mut self,
         (stock, minimum): (&Stock, usize),
-        (key, identity): (&DeviceKey, &Identity),
+        (key, identity): (&DeviceKey, Identity),
         now_ms: u64,
     ) -> Result<Option<Restock>, Error> {
         let is_current = self.rotated_at_ms.is_some_and(|at| now_ms < at + ROTATION_INTERVAL_MS);
@@ -78,7 +90,8 @@ impl KeyPackages {
             }
         }
         let mut generate = |is_last_resort| {
-            let NewPackage { public, reference, secrets } = NewPackage::generate(key, identity)?;
+            let NewPackage { public, reference, secrets } =
+                NewPackage::generate(key, identity, now_ms)?;
             self.packages.push(Package {
                 reference,
                 secrets,
@@ -90,13 +103,9 @@ impl KeyPackages {
         let missing = if must_rotate { STOCK } else { STOCK - stock.single_use };
         let single_use = (0..missing).map(|_| generate(false)).collect::<Result<_, _>>()?;
         let last_resort = must_rotate.then(|| generate(true)).transpose()?;
-        let mut excess = self.packages.len().saturating_sub(MAX_PACKAGES);
-        self.packages.retain(|package| {
-            let is_published = package.is_last_resort && package.replaced_at_ms.is_none();
-            let is_evicted = excess > 0 && !is_published;
-            excess -= usize::from(is_evicted);
-            !is_evicted
-        });
+        let count = self.packages.iter().filter(|package| !package.is_last_resort).count();
+        let evicted = self.packages.extract_if(.., |package| !package.is_last_resort);
+        evicted.take(count.saturating_sub(MAX_SINGLE_USE_PACKAGES)).for_each(drop);
         Ok(Some(Restock { single_use, last_resort }))
     }
 

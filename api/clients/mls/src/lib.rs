@@ -8,13 +8,19 @@
 //! so each SDK keeps its own networking. [`Driver`] offers the same operations as JSON messages, for
 //! other languages.
 //!
+//! **Invariant:** a device encrypts only to, and accepts only from, the devices in the roster that
+//! it has verified. MLS follows the roster, and the only recovery is a new MLS group for the same
+//! roster.
+//!
 //! **Invariant:** a group's MLS state, its position in the log, its unsent messages and its
 //! unacknowledged events are one record. The record is written before anything that depends on it
 //! is sent or returned. A crash therefore neither reuses a key nor loses a decrypted message.
 
+mod backup;
 mod bytes;
 mod content;
 mod device;
+mod directory;
 mod driver;
 mod error;
 mod event;
@@ -26,17 +32,23 @@ mod groups;
 mod host;
 mod identity;
 mod key_packages;
+mod phrase;
 mod record;
 mod relay;
+mod rules;
 mod session;
+#[cfg(test)]
+mod tests;
 
+pub use backup::{Backup, MAX_BACKUP_BYTES};
 pub use bytes::Bytes;
 pub use content::MAX_MESSAGE_BYTES;
-pub use device::{DeviceInfo, Trust};
 pub use driver::Driver;
 pub use error::Error;
-pub use event::{Event, EventKind, Origin};
+pub use event::{Author, ChangeKind, EndReason, Event, EventKind, Origin};
 pub use files::{CHUNK_BYTES, Download, SharedFile, Upload};
-pub use group::{GroupInfo, GroupStatus, Member};
-pub use groups::{Groups, Notice, OpenOptions};
+pub use group::{GroupInfo, GroupMember, GroupStatus, LinkInfo};
+pub use groups::{DeviceInfo, Groups, Notice, OpenOptions};
+pub use heliograph_roster::{Digest, Key};
 pub use host::{Host, HostError, Request};
+pub use phrase::generate_phrase;

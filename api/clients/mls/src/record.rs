@@ -8,7 +8,7 @@ use openmls::prelude::{AeadType, OpenMlsCrypto as _};
 use openmls_rust_crypto::RustCrypto;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::{bytes::Bytes, error::Error};
+use crate::{bytes::Bytes, error::Error, host::Host};
 
 const PLAIN_FORMAT: u8 = 1;
 const ENCRYPTED_FORMAT: u8 = 2;
@@ -34,16 +34,36 @@ pub(crate) fn unseal(key: &[u8], aad: &[u8], sealed: &[u8]) -> Option<Bytes> {
 }
 
 /// Converts values to records and back, with the app's store key if there is one.
+#[derive(Clone)]
 pub(crate) struct RecordCodec(pub(crate) Option<Bytes>);
 
 impl RecordCodec {
-    pub(crate) fn encode(&self, name: &str, value: &impl Serialize) -> Result<Bytes, Error> {
+    pub(crate) async fn write(
+        &self,
+        host: &mut impl Host,
+        name: String,
+        value: &(impl Serialize + Sync),
+    ) -> Result<(), Error> {
+        let record = self.encode(&name, value)?;
+        Ok(host.write(name, Some(record)).await?)
+    }
+
+    fn encode(&self, name: &str, value: &impl Serialize) -> Result<Bytes, Error> {
         let map = Bytes::from(rmp_serde::to_vec_named(value).map_err(|_| Error::StoreCorrupt)?);
         let record = match &self.0 {
             None => [&[PLAIN_FORMAT], &Bytes::sha256(&[&map])[..], &map].concat(),
             Some(key) => [vec![ENCRYPTED_FORMAT], seal(key, name.as_bytes(), &map)?].concat(),
         };
         Ok(record.into())
+    }
+
+    /// Decodes a record after the store key has opened another, so the key cannot be what is wrong.
+    pub(crate) fn decode_later<T: DeserializeOwned>(
+        &self,
+        name: &str,
+        record: &[u8],
+    ) -> Result<T, Error> {
+        self.decode(name, record).map_err(|_| Error::RecordCorrupt { name: name.to_owned() })
     }
 
     pub(crate) fn decode<T: DeserializeOwned>(

@@ -1,5 +1,7 @@
 //! Requests to the relay's Delivery Service. `docs/reference/groups.md` specifies them.
 
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use heliograph_roster::{DeviceRecord, Digest, Key, LinkProof};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
@@ -11,22 +13,40 @@ use crate::{
 };
 
 pub(crate) const STALE_EPOCH: &str = "stale_epoch";
+pub(crate) const STALE_ROSTER: &str = "stale_roster";
+pub(crate) const INVALID_RECORD: &str = "invalid_record";
 pub(crate) const NOT_A_MEMBER: &str = "not_a_member";
+pub(crate) const NOT_ACCEPTED: &str = "not_accepted";
 pub(crate) const GROUP_NOT_FOUND: &str = "group_not_found";
+pub(crate) const GROUP_EXPIRED: &str = "group_expired";
+/// The relay's limit for the roster records in one request.
+pub(crate) const MAX_REQUEST_RECORDS: usize = 64;
 /// The relay's limit for the devices in one claim.
 const MAX_CLAIMED_DEVICES: usize = 256;
 
-/// A commit, with the membership change that the relay applies together with it.
+/// A commit. Like a [`SendRequest`], it names the state for which it was made.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CommitRequest {
     pub(crate) id: String,
     pub(crate) epoch: u64,
+    pub(crate) roster: Digest,
+    pub(crate) last_sent: u64,
     pub(crate) commit: Bytes,
-    pub(crate) add: Vec<String>,
-    pub(crate) remove: Vec<String>,
-    pub(crate) revoke: bool,
+    /// The devices that get the Welcome.
+    pub(crate) add: Vec<Key>,
     pub(crate) welcome: Option<Bytes>,
-    pub(crate) group_info: Option<Bytes>,
+}
+
+/// Messages, which the relay accepts only if its state is the one that this device knows.
+#[derive(Debug, Serialize)]
+pub(crate) struct SendRequest {
+    /// The position of the latest commit.
+    pub(crate) epoch: u64,
+    /// The digest of the latest record.
+    pub(crate) roster: Digest,
+    /// The position of this device's latest entry.
+    pub(crate) last_sent: u64,
+    pub(crate) messages: Vec<SealedMessage>,
 }
 
 /// An encrypted application message.
@@ -42,15 +62,15 @@ pub(crate) struct Entry {
     pub(crate) position: u64,
     pub(crate) previous: u64,
     pub(crate) epoch: u64,
+    /// The number of records before the entry.
+    pub(crate) roster_length: usize,
     #[serde(rename = "type")]
     kind: String,
-    pub(crate) sender: String,
+    pub(crate) sender: Key,
     pub(crate) id: String,
     pub(crate) content: Bytes,
     #[serde(default)]
-    pub(crate) add: Vec<String>,
-    #[serde(default)]
-    pub(crate) remove: Vec<String>,
+    pub(crate) add: Vec<Key>,
     pub(crate) welcome: Option<Bytes>,
 }
 
@@ -61,19 +81,34 @@ impl Entry {
 }
 
 /// A part of a group's log, and the state at the end of the log.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Deserialize)]
 pub(crate) struct Page {
     pub(crate) entries: Vec<Entry>,
     pub(crate) more: bool,
     pub(crate) epoch: u64,
     pub(crate) position: u64,
-    pub(crate) members: Option<Vec<String>>,
+    pub(crate) last_sent: u64,
+    pub(crate) roster: RosterEnd,
 }
 
-#[derive(Debug, Deserialize)]
-pub(crate) struct PublishedInfo {
-    pub(crate) epoch: u64,
-    pub(crate) group_info: Option<Bytes>,
+/// The end of a roster on the relay.
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct RosterEnd {
+    pub(crate) length: usize,
+    pub(crate) head: Digest,
+}
+
+/// An encoded record. The receipt proves to the relay that it has accepted the record before.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct SignedRecord {
+    pub(crate) record: Bytes,
+    pub(crate) receipt: Option<Bytes>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+pub(crate) struct RosterPage {
+    pub(crate) records: Vec<SignedRecord>,
+    pub(crate) roster: RosterEnd,
 }
 
 #[derive(Debug, Deserialize)]
@@ -84,46 +119,66 @@ pub(crate) struct Stock {
 
 #[derive(Clone, Debug, Deserialize)]
 pub(crate) struct Claimed {
-    pub(crate) device: String,
     pub(crate) key_package: Option<Bytes>,
     pub(crate) error: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
-pub(crate) struct ListedDevice {
-    pub(crate) device: String,
-    pub(crate) credential: Option<Bytes>,
+pub(crate) struct UserRecords {
+    pub(crate) user: Key,
+    pub(crate) records: Vec<Bytes>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct SealedBackup {
+    pub(crate) device: Key,
+    pub(crate) backup: Bytes,
 }
 
 /// The relay, reached through a host.
 pub(crate) struct Relay<'a, H>(pub(crate) &'a mut H);
 
 impl<H: Host> Relay<'_, H> {
-    pub(crate) async fn commit(self, group: &str, request: &CommitRequest) -> Result<(), Error> {
+    pub(crate) async fn commit(self, group: &Digest, request: &CommitRequest) -> Result<(), Error> {
         self.call("POST", group_path(group, "commits"), Some(json!(request))).await.map(drop)
     }
 
+    /// Returns the position of each message.
     pub(crate) async fn send(
         self,
-        group: &str,
-        epoch: u64,
-        messages: &[SealedMessage],
-    ) -> Result<(), Error> {
-        let body = json!({"epoch": epoch, "messages": messages});
-        self.call("POST", group_path(group, "messages"), Some(body)).await.map(drop)
+        group: &Digest,
+        request: &SendRequest,
+    ) -> Result<Vec<u64>, Error> {
+        let response =
+            self.call("POST", group_path(group, "messages"), Some(json!(request))).await?;
+        parse_list(&response, "positions", Some(request.messages.len()))
     }
 
-    pub(crate) async fn read(self, group: &str, after: u64, members: bool) -> Result<Page, Error> {
-        let members = if members { "&members=true" } else { "" };
-        self.get(group_path(group, &format!("log?after={after}{members}"))).await
+    pub(crate) async fn read(self, group: &Digest, after: u64) -> Result<Page, Error> {
+        self.get(group_path(group, &format!("log?after={after}"))).await
     }
 
-    pub(crate) async fn info(self, group: &str) -> Result<PublishedInfo, Error> {
-        self.get(group_path(group, "info")).await
+    pub(crate) async fn roster(
+        self,
+        group: &Digest,
+        from: usize,
+        link: Option<&LinkProof>,
+    ) -> Result<RosterPage, Error> {
+        let link = link.map(|proof| format!("&link={}", URL_SAFE_NO_PAD.encode(proof.encode())));
+        self.get(group_path(group, &format!("roster?from={from}{}", link.unwrap_or_default())))
+            .await
     }
 
-    pub(crate) async fn leave(self, group: &str) -> Result<(), Error> {
-        self.call("DELETE", group_path(group, "membership"), None).await.map(drop)
+    /// Appends records, of which the first has the number `index`. Returns their receipts.
+    pub(crate) async fn append(
+        self,
+        group: &Digest,
+        index: usize,
+        records: &[SignedRecord],
+    ) -> Result<Vec<Bytes>, Error> {
+        let body = json!({"index": index, "records": records});
+        let response = self.call("POST", group_path(group, "roster"), Some(body)).await?;
+        parse_list(&response, "receipts", Some(records.len()))
     }
 
     pub(crate) async fn stock(self) -> Result<Stock, Error> {
@@ -142,43 +197,50 @@ impl<H: Host> Relay<'_, H> {
         self.call("PUT", "key-packages".into(), Some(body)).await.map(drop)
     }
 
+    /// Returns one result for each device, in order.
     pub(crate) async fn claim(
         self,
-        group: &str,
+        group: &Digest,
         devices: &[String],
     ) -> Result<Vec<Claimed>, Error> {
-        #[derive(Deserialize)]
-        struct Response {
-            key_packages: Vec<Claimed>,
-        }
         let mut claimed = Vec::new();
         for devices in devices.chunks(MAX_CLAIMED_DEVICES) {
             let body = json!({"devices": devices, "group_id": group});
             let response =
                 Relay(&mut *self.0).call("POST", "key-packages/claim".into(), Some(body));
-            claimed.extend(parse::<Response>(&response.await?)?.key_packages);
+            claimed.extend(parse_list(&response.await?, "key_packages", Some(devices.len()))?);
         }
         Ok(claimed)
     }
 
-    pub(crate) async fn devices(self, user: &str) -> Result<Vec<ListedDevice>, Error> {
-        #[derive(Deserialize)]
-        struct Response {
-            devices: Vec<ListedDevice>,
-        }
-        Ok(self.get::<Response>(format!("users/{}/devices", escape(user))).await?.devices)
+    /// Returns the device records of those users for which the relay has another digest.
+    pub(crate) async fn look_up_users(
+        self,
+        known: &[(Key, Digest)],
+    ) -> Result<Vec<UserRecords>, Error> {
+        let users = known.iter().map(|(user, digest)| json!({"user": user, "digest": digest}));
+        let body = json!({"users": users.collect::<Vec<_>>()});
+        parse_list(&self.call("POST", "users/lookup".into(), Some(body)).await?, "users", None)
     }
 
-    /// Lists a device with this credential, or removes the device from the list.
-    pub(crate) async fn set_device(
+    pub(crate) async fn put_devices(
         self,
-        user: &str,
-        device: &str,
-        credential: Option<Bytes>,
+        user: &Key,
+        records: &[DeviceRecord],
     ) -> Result<(), Error> {
-        let path = format!("users/{}/devices/{}", escape(user), escape(device));
-        let body = credential.map(|credential| json!({"credential": credential}));
-        self.call(if body.is_some() { "PUT" } else { "DELETE" }, path, body).await.map(drop)
+        let records: Vec<Bytes> = records.iter().map(|record| record.encode().into()).collect();
+        let body = json!({"records": records});
+        self.call("POST", format!("users/{user}/devices"), Some(body)).await.map(drop)
+    }
+
+    pub(crate) async fn put_backup(self, user: &Key, backup: Bytes) -> Result<(), Error> {
+        self.call("PUT", format!("users/{user}/backups"), Some(json!({"backup": backup})))
+            .await
+            .map(drop)
+    }
+
+    pub(crate) async fn backups(self, user: &Key) -> Result<Vec<SealedBackup>, Error> {
+        parse_list(&self.call("GET", format!("users/{user}/backups"), None).await?, "backups", None)
     }
 
     pub(crate) async fn block(self, device: &str) -> Result<(), Error> {
@@ -199,7 +261,7 @@ impl<H: Host> Relay<'_, H> {
     }
 
     /// Gives the group's members access to a complete upload, and returns its file id.
-    pub(crate) async fn share_file(self, group: &str, upload: &str) -> Result<String, Error> {
+    pub(crate) async fn share_file(self, group: &Digest, upload: &str) -> Result<String, Error> {
         #[derive(Deserialize)]
         struct Response {
             file_id: String,
@@ -211,7 +273,7 @@ impl<H: Host> Relay<'_, H> {
 
     pub(crate) async fn download(
         self,
-        group: &str,
+        group: &Digest,
         file: &str,
         range: [u64; 2],
     ) -> Result<Vec<u8>, Error> {
@@ -234,14 +296,14 @@ impl<H: Host> Relay<'_, H> {
     }
 }
 
-/// Returns `true` if the text is valid as the id of a group or a file. Such an id needs no escaping
+/// Returns `true` if the text is valid as the id of a file. Such an id needs no escaping
 /// in a path.
 pub(crate) fn is_valid_name(id: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
     (1..=128).contains(&id.len()) && id.bytes().all(is_allowed)
 }
 
-fn group_path(group: &str, rest: &str) -> String {
+fn group_path(group: &Digest, rest: &str) -> String {
     format!("groups/{group}/{rest}")
 }
 
@@ -251,4 +313,15 @@ fn escape(segment: &str) -> String {
 
 fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(body).map_err(|_| Error::InvalidResponse)
+}
+
+/// Returns the list in one field of a response. Fails if it does not have the expected length.
+fn parse_list<T: DeserializeOwned>(
+    body: &[u8],
+    field: &str,
+    length: Option<usize>,
+) -> Result<Vec<T>, Error> {
+    let list = Vec::deserialize(&parse::<Value>(body)?[field]).ok();
+    list.filter(|list| length.is_none_or(|length| list.len() == length))
+        .ok_or(Error::InvalidResponse)
 }

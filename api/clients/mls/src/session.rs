@@ -3,13 +3,14 @@
 //! Each session has its own OpenMLS storage. A Welcome or a commit of this device therefore
 //! produces a separate session, which replaces the current one only after it has been accepted.
 
-use openmls::group::CommitMessageBundle;
+use std::collections::BTreeMap;
+
+use heliograph_roster::{Digest, Key, Roster};
 use openmls::prelude::{
     Ciphersuite, DeserializeBytes as _, GroupId, KeyPackage, LeafNodeIndex, Lifetime,
     MIXED_PLAINTEXT_WIRE_FORMAT_POLICY, MlsGroup, MlsGroupJoinConfig, MlsMessageBodyIn,
     MlsMessageIn, MlsMessageOut, OpenMlsProvider, ProcessedMessage, ProcessedMessageContent,
-    Proposal, ProtocolVersion, Sender, SenderRatchetConfiguration, StagedCommit, StagedWelcome,
-    Welcome,
+    Proposal, ProtocolVersion, Sender, SenderRatchetConfiguration, StagedWelcome, Welcome,
 };
 use openmls_rust_crypto::{OpenMlsRustCrypto, RustCrypto};
 use serde::{Deserialize, Serialize, Serializer};
@@ -19,17 +20,19 @@ use crate::{
     error::Error,
     identity::{DeviceKey, Identity},
     relay::CommitRequest,
+    rules::Rule,
 };
 
 /// The cipher suite that RFC 9420 requires every implementation to support.
-const CIPHER_SUITE: Ciphersuite = Ciphersuite::MLS_128_DHKEMX25519_AES128GCM_SHA256_Ed25519;
-const DAY_SECS: u64 = 24 * 60 * 60;
-/// The lifetime of a key package. It exceeds the 180 days for which the relay keeps a package.
-const PACKAGE_LIFETIME_SECS: u64 = 365 * DAY_SECS;
-/// A package must stay valid for this long, because members verify it when they read the commit.
-const MIN_REMAINING_LIFETIME_SECS: u64 = 90 * DAY_SECS;
-/// The clocks of two members differ by at most twice the relay's default tolerance of 5 minutes.
-const MAX_CLOCK_SKEW_SECS: u64 = 10 * 60;
+pub(crate) const CIPHER_SUITE: Ciphersuite =
+    Ciphersuite::MLS_128_DHKEMX25519_AES128GCM_SHA256_Ed25519;
+/// A key package is valid from the time 0 until this long after its creation, which is about 1,000
+/// years. OpenMLS checks lifetimes against the local clock, and that must not decide whether a commit
+/// is valid.
+const PACKAGE_LIFETIME_SECS: u64 = 1 << 35;
+/// The age from which a package is not used, because its keys may have been copied since. A device
+/// replaces its packages weekly, and may then be offline for the 30 days that a message lasts.
+const MAX_PACKAGE_AGE_SECS: u64 = 37 * 24 * 60 * 60;
 /// The number of one sender's messages that may be missing. Skipping a message costs two hashes.
 const MAX_SKIPPED_MESSAGES: u32 = 10_000;
 /// Plaintexts are padded to a multiple of this size, which hides the length of short texts.
@@ -81,11 +84,15 @@ pub(crate) struct NewPackage {
 }
 
 impl NewPackage {
-    pub(crate) fn generate(key: &DeviceKey, identity: &Identity) -> Result<Self, Error> {
+    pub(crate) fn generate(
+        key: &DeviceKey,
+        identity: Identity,
+        now_ms: u64,
+    ) -> Result<Self, Error> {
         const FAILED: Error = Error::Mls("create a key package");
         let provider = OpenMlsRustCrypto::default();
         let bundle = KeyPackage::builder()
-            .key_package_lifetime(Lifetime::new(PACKAGE_LIFETIME_SECS))
+            .key_package_lifetime(Lifetime::init(0, now_ms / 1000 + PACKAGE_LIFETIME_SECS))
             .build(CIPHER_SUITE, &provider, key, identity.to_credential());
         let package = bundle.map_err(|_| FAILED)?.into_key_package();
         Ok(Self {
@@ -96,7 +103,13 @@ impl NewPackage {
     }
 }
 
-/// A valid key package of another device.
+/// Returns the time at which a package was created, or `None` if its lifetime breaks the profile.
+fn created_secs(package: &KeyPackage) -> Option<u64> {
+    let lifetime = package.life_time();
+    lifetime.not_after().checked_sub(PACKAGE_LIFETIME_SECS).filter(|_| lifetime.not_before() == 0)
+}
+
+/// A valid and recent key package of another device.
 #[derive(Clone)]
 pub(crate) struct Candidate {
     pub(crate) identity: Identity,
@@ -107,12 +120,10 @@ impl Candidate {
     pub(crate) fn verify(bytes: &[u8], now_ms: u64) -> Option<Self> {
         let MlsMessageBodyIn::KeyPackage(package) = parse(bytes)?.extract() else { return None };
         let package = package.validate(&RustCrypto::default(), ProtocolVersion::Mls10).ok()?;
-        let (leaf, lifetime, now) = (package.leaf_node(), package.life_time(), now_ms / 1000);
+        let leaf = package.leaf_node();
         let identity = Identity::from_leaf(leaf.credential(), leaf.signature_key().as_slice())?;
         let is_usable = package.ciphersuite() == CIPHER_SUITE
-            && lifetime.not_before() <= now.saturating_sub(MAX_CLOCK_SKEW_SECS)
-            && lifetime.not_after() >= now + MIN_REMAINING_LIFETIME_SECS
-            && identity.is_authentic();
+            && created_secs(&package)?.abs_diff(now_ms / 1000) <= MAX_PACKAGE_AGE_SECS;
         is_usable.then_some(Self { identity, package })
     }
 }
@@ -133,203 +144,201 @@ impl SealedWelcome {
     }
 }
 
-/// The changes that this device wants to commit. Every commit also replaces this device's keys.
-pub(crate) struct Proposals {
-    pub(crate) add: Vec<Candidate>,
-    /// The signing keys of the devices to remove.
-    pub(crate) remove: Vec<Bytes>,
-}
-
-/// Another member's commit, which MLS has verified but which is not applied yet.
-pub(crate) struct IncomingCommit {
-    pub(crate) committer: Identity,
-    pub(crate) added: Vec<Identity>,
-    pub(crate) removed: Vec<Identity>,
-    staged: StagedCommit,
-}
+/// The number of the latest message of each leaf in this epoch, including this device's own leaf.
+///
+/// A member can encrypt another member's signed message again. The number is part of the signed
+/// data, so the copy is recognized however old it is.
+type Counters = BTreeMap<u32, u64>;
 
 /// One device's view of an MLS group.
 #[derive(Deserialize)]
-#[serde(try_from = "(Bytes, Values)")]
+#[serde(try_from = "(Bytes, Values, Counters)")]
 pub(crate) struct Session {
     provider: OpenMlsRustCrypto,
     group: MlsGroup,
+    counters: Counters,
 }
 
 impl Serialize for Session {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        (Bytes::from(self.id()), export_values(&self.provider)).serialize(serializer)
+        self.export().serialize(serializer)
     }
 }
 
-impl TryFrom<(Bytes, Values)> for Session {
+impl TryFrom<(Bytes, Values, Counters)> for Session {
     type Error = Error;
 
-    fn try_from((id, values): (Bytes, Values)) -> Result<Self, Error> {
+    fn try_from((id, values, counters): (Bytes, Values, Counters)) -> Result<Self, Error> {
         let provider = import_values(&values);
         let group = MlsGroup::load(provider.storage(), &GroupId::from_slice(&id));
-        Ok(Self { group: group.ok().flatten().ok_or(Error::StoreCorrupt)?, provider })
+        Ok(Self { group: group.ok().flatten().ok_or(Error::StoreCorrupt)?, provider, counters })
     }
 }
 
 impl Session {
-    /// Creates an MLS group whose only member is this device.
-    pub(crate) fn create(id: &str, key: &DeviceKey, identity: &Identity) -> Result<Self, Error> {
+    /// Creates an MLS group for a roster, whose only member is this device.
+    pub(crate) fn create(
+        roster: &Digest,
+        key: &DeviceKey,
+        identity: Identity,
+    ) -> Result<Self, Error> {
         const FAILED: Error = Error::Mls("create an MLS group");
         let provider = OpenMlsRustCrypto::default();
         let mut group = MlsGroup::builder()
-            .with_group_id(GroupId::from_slice(id.as_bytes()))
+            .with_group_id(GroupId::from_slice(&[&roster.0[..], &Bytes::random(16)].concat()))
             .ciphersuite(CIPHER_SUITE)
             .sender_ratchet_configuration(ratchet_config())
             .build(&provider, key, identity.to_credential())
             .map_err(|_| FAILED)?;
         group.set_configuration(provider.storage(), &join_config()).map_err(|_| FAILED)?;
-        Ok(Self { provider, group })
+        Ok(Self { provider, group, counters: Counters::new() })
     }
 
     /// Joins with the secrets of a key package. Returns the session and the Welcome's signer.
     pub(crate) fn join(welcome: SealedWelcome, secrets: &Values) -> Option<(Self, Identity)> {
         let provider = import_values(secrets);
-        // A member that never committed keeps the leaf of its key package, which may have expired.
         let builder =
             StagedWelcome::build_from_welcome(&provider, &join_config(), welcome.0).ok()?;
         let staged = builder.skip_lifetime_validation().build().ok()?;
         let signer = staged.welcome_sender_index();
-        let session = Self { group: staged.into_group(&provider).ok()?, provider };
+        let group = staged.into_group(&provider).ok()?;
+        let session = Self { group, provider, counters: Counters::new() };
         let signer = session.member(signer)?;
         Some((session, signer))
     }
 
-    /// Replaces this device's leaf with an external commit (RFC 9420, section 12.4.3.2). Returns the
-    /// next session, the commit and the signer of the GroupInfo.
-    pub(crate) fn rejoin(
-        group_info: &[u8],
-        key: &DeviceKey,
-        identity: &Identity,
-    ) -> Option<(Self, CommitRequest, Identity)> {
-        let MlsMessageBodyIn::GroupInfo(info) = parse(group_info)?.extract() else { return None };
-        let mut leaves = info.extensions().ratchet_tree()?.ratchet_tree().leaves();
-        let is_member = leaves.any(|leaf| leaf.signature_key().as_slice() == &identity.key()[..]);
-        drop(leaves);
-        // OpenMLS does not expose the signer. A GroupInfo ends with the signer's leaf index, the
-        // signature's length of 64, and the signature (RFC 9420, section 12.4.3).
-        let [a, b, c, d, 0x40, 0x40, ..] = *group_info.last_chunk::<70>().filter(|_| is_member)?
-        else {
-            return None;
-        };
-        let provider = OpenMlsRustCrypto::default();
-        let builder = MlsGroup::external_commit_builder().with_config(join_config());
-        let builder = builder.skip_lifetime_validation();
-        let builder = builder.build_group(&provider, info, identity.to_credential()).ok()?;
-        let builder = builder.load_psks(provider.storage()).ok()?.create_group_info(true);
-        let builder = builder.use_ratchet_tree_extension(true);
-        let builder = builder.build(provider.rand(), provider.crypto(), key, |_| true).ok()?;
-        let (group, bundle) = builder.finalize(&provider).ok()?;
-        let session = Self { provider, group };
-        // The commit blanks only this device's old leaf, so a missing signer was this device.
-        let signer = LeafNodeIndex::new(u32::from_be_bytes([a, b, c, d]));
-        let signer = session.member(signer).unwrap_or_else(|| identity.clone());
-        Some((session, to_request(bundle).ok()?, signer))
-    }
-
-    /// Returns the session of the next epoch, and the commit that leads to it.
+    /// Returns the session of the next epoch, and the commit that leads to it. The commit replaces
+    /// this device's keys, and adds the candidates that MLS accepts.
     pub(crate) fn commit(
         &self,
         key: &DeviceKey,
-        proposals: &Proposals,
+        candidates: Vec<Candidate>,
     ) -> Result<(Self, CommitRequest), Error> {
-        const FAILED: Error = Error::Mls("create a commit with these key packages");
-        let Self { provider, mut group } =
-            Self::try_from((self.id().into(), export_values(&self.provider)))?;
-        let is_removed = |key: &[u8]| proposals.remove.iter().any(|removed| **removed == *key);
-        let removed = group.members().filter(|member| is_removed(&member.signature_key));
-        let removed: Vec<_> = removed.map(|member| member.index).collect();
-        let builder = group.commit_builder().force_self_update(true).propose_removals(removed);
-        let builder = builder.propose_adds(proposals.add.iter().map(|add| add.package.clone()));
+        if let Ok(result) = self.commit_exactly(key, &candidates) {
+            return Ok(result);
+        }
+        // One member's package must not keep out the others. Halving finds it in a few attempts.
+        let mut result = self.commit_exactly(key, &[])?;
+        let (mut usable, mut parts) = (Vec::new(), vec![&candidates[..]]);
+        while let Some(part) = parts.pop() {
+            let attempt = [&usable[..], part].concat();
+            match self.commit_exactly(key, &attempt) {
+                Ok(next) => (result, usable) = (next, attempt),
+                Err(_) if part.len() > 1 => parts.extend(part.chunks(part.len().div_ceil(2))),
+                Err(_) => {}
+            }
+        }
+        Ok(result)
+    }
+
+    fn commit_exactly(
+        &self,
+        key: &DeviceKey,
+        add: &[Candidate],
+    ) -> Result<(Self, CommitRequest), Error> {
+        const FAILED: Error = Error::Mls("create a commit");
+        let Self { provider, mut group, .. } = self.export().try_into()?;
+        let builder = group.commit_builder().force_self_update(true);
+        let builder = builder.propose_adds(add.iter().map(|add| add.package.clone()));
         let builder = builder.load_psks(provider.storage()).map_err(|_| FAILED)?;
-        let builder = builder.create_group_info(true).use_ratchet_tree_extension(true);
+        let builder = builder.use_ratchet_tree_extension(true);
         let builder = builder.build(provider.rand(), provider.crypto(), key, |_| true);
         let bundle = builder.map_err(|_| FAILED)?.stage_commit(&provider).map_err(|_| FAILED)?;
         group.merge_pending_commit(&provider).map_err(|_| FAILED)?;
-        Ok((Self { provider, group }, to_request(bundle)?))
+        let (commit, welcome, _) = bundle.into_messages();
+        let request = CommitRequest {
+            commit: serialize(&commit)?,
+            add: add.iter().map(|add| add.identity.device).collect(),
+            welcome: welcome.as_ref().map(serialize).transpose()?,
+            ..CommitRequest::default()
+        };
+        Ok((Self { provider, group, counters: Counters::new() }, request))
     }
 
     pub(crate) fn encrypt(&mut self, key: &DeviceKey, plaintext: &[u8]) -> Result<Bytes, Error> {
+        let counter = self.counters.entry(self.group.own_leaf_index().u32()).or_default();
+        *counter += 1;
+        self.group.set_aad(counter.to_be_bytes().into());
         let message = self.group.create_message(&self.provider, key, plaintext);
         serialize(&message.map_err(|_| Error::Mls("encrypt a message"))?)
     }
 
-    /// Decrypts an application message and deletes its key. Returns the sender and the plaintext.
-    pub(crate) fn decrypt(&mut self, bytes: &[u8]) -> Option<(Identity, Bytes)> {
-        let message = self.process(bytes)?;
-        let Sender::Member(sender) = *message.sender() else { return None };
-        match message.into_content() {
-            ProcessedMessageContent::ApplicationMessage(message) => {
-                Some((self.member(sender)?, message.into_bytes().into()))
-            }
-            _ => None,
+    /// Decrypts a new application message of the device `sender`, and deletes its key.
+    ///
+    /// After a failure, the session is unchanged. OpenMLS alone would keep the advanced ratchet, and
+    /// any member could then make the next messages of another member unreadable.
+    pub(crate) fn decrypt(&mut self, bytes: &[u8], sender: &Key) -> Option<(Identity, Bytes)> {
+        let before = self.export();
+        let result = self.try_decrypt(bytes, sender);
+        if result.is_none() && Rule::RollBack.is_on() {
+            *self = before.try_into().expect("an exported session can be loaded");
         }
+        result
     }
 
-    /// Verifies a commit. It may only add and remove devices, and must keep the committer's identity.
-    pub(crate) fn stage(&mut self, bytes: &[u8]) -> Option<IncomingCommit> {
-        let message = self.process(bytes)?;
-        let sender = message.sender().clone();
+    fn try_decrypt(&mut self, bytes: &[u8], sender: &Key) -> Option<(Identity, Bytes)> {
+        let (index, identity, message) = self.process(bytes, sender)?;
+        let counter = u64::from_be_bytes(message.aad().try_into().ok()?);
+        let ProcessedMessageContent::ApplicationMessage(message) = message.into_content() else {
+            return None;
+        };
+        let previous = self.counters.insert(index.u32(), counter).unwrap_or_default();
+        (counter > previous).then(|| (identity, message.into_bytes().into()))
+    }
+
+    /// Returns the session after a commit of the device `sender`.
+    ///
+    /// A commit may only add devices, and must keep the committer's identity. Every device that has
+    /// ever known a secret of the MLS group therefore stays visible as a leaf.
+    pub(crate) fn merge(mut self, bytes: &[u8], sender: &Key) -> Option<Self> {
+        let (index, committer, message) = self.process(bytes, sender)?;
         let ProcessedMessageContent::StagedCommitMessage(staged) = message.into_content() else {
             return None;
         };
-        let (mut added, mut removed) = (Vec::new(), Vec::new());
-        for proposal in staged.queued_proposals() {
-            match proposal.proposal() {
-                Proposal::Add(add) => {
-                    let leaf = add.key_package().leaf_node();
-                    let key = leaf.signature_key().as_slice();
-                    added.push(Identity::from_leaf(leaf.credential(), key)?);
-                }
-                Proposal::Remove(remove) => removed.push(self.member(remove.removed())?),
-                Proposal::ExternalInit(_) => {}
-                _ => return None,
-            }
-        }
-        let committer = match sender {
-            Sender::Member(index) => self.member(index)?,
-            // An external commit may only replace the leaf of a device that is a member.
-            Sender::NewMemberCommit if removed.len() == 1 && added.is_empty() => removed.pop()?,
-            _ => return None,
-        };
-        let keeps_identity = staged.update_path_leaf_node().is_none_or(|leaf| {
-            Identity::from_leaf(leaf.credential(), leaf.signature_key().as_slice())
-                .is_some_and(|identity| identity == committer)
+        let only_adds = staged.queued_proposals().all(|queued| {
+            matches!(queued.proposal(), Proposal::Add(add) if created_secs(add.key_package()).is_some())
         });
-        let staged = *staged;
-        keeps_identity.then_some(IncomingCommit { committer, added, removed, staged })
+        self.group.merge_staged_commit(&self.provider, *staged).ok().filter(|()| only_adds)?;
+        self.counters.clear();
+        (self.member(index) == Some(committer)).then_some(self)
     }
 
-    /// Moves to the commit's epoch, and deletes the keys of the current epoch.
-    pub(crate) fn merge(&mut self, commit: IncomingCommit) -> Option<()> {
-        self.group.merge_staged_commit(&self.provider, commit.staged).ok()
+    /// Returns `true` if the MLS group was created for this roster.
+    pub(crate) fn belongs_to(&self, roster: &Digest) -> bool {
+        self.group.group_id().as_slice().starts_with(&roster.0)
     }
 
-    /// Returns the MLS group id.
-    pub(crate) fn id(&self) -> &[u8] {
-        self.group.group_id().as_slice()
-    }
-
-    /// Returns the MLS epoch number, which differs from the relay's epoch.
-    pub(crate) fn epoch(&self) -> u64 {
-        self.group.epoch().as_u64()
-    }
-
+    /// Returns the epoch authenticator (RFC 9420, section 8.7), which has 32 bytes.
     pub(crate) fn authenticator(&self) -> &[u8] {
         self.group.epoch_authenticator().as_slice()
     }
 
-    /// Returns the members, or `None` if a credential is malformed or the cipher suite is not ours.
-    pub(crate) fn members(&self) -> Option<Vec<Identity>> {
-        let members = self.group.members();
-        let members =
-            members.map(|leaf| Identity::from_leaf(&leaf.credential, &leaf.signature_key));
-        members.collect::<Option<_>>().filter(|_| self.group.ciphersuite() == CIPHER_SUITE)
+    /// Returns the leaves, or `None` if a credential is malformed or the cipher suite is not ours.
+    pub(crate) fn leaves(&self) -> Option<Vec<Identity>> {
+        let leaves = self.group.members();
+        let leaves = leaves.map(|leaf| Identity::from_leaf(&leaf.credential, &leaf.signature_key));
+        leaves.collect::<Option<_>>().filter(|_| self.group.ciphersuite() == CIPHER_SUITE)
+    }
+
+    #[cfg(test)]
+    pub(crate) fn epoch(&self) -> u64 {
+        self.group.epoch().as_u64()
+    }
+
+    pub(crate) fn leaf_count(&self) -> usize {
+        self.group.members().count()
+    }
+
+    pub(crate) fn has_only_leaves_of(&self, roster: &Roster) -> bool {
+        self.leaves().is_some_and(|leaves| leaves.iter().all(|leaf| leaf.is_listed(roster)))
+    }
+
+    pub(crate) fn export(&self) -> (Bytes, Values, Counters) {
+        (
+            self.group.group_id().as_slice().into(),
+            export_values(&self.provider),
+            self.counters.clone(),
+        )
     }
 
     fn member(&self, index: LeafNodeIndex) -> Option<Identity> {
@@ -337,18 +346,16 @@ impl Session {
         Identity::from_leaf(&leaf.credential, &leaf.signature_key)
     }
 
-    fn process(&mut self, bytes: &[u8]) -> Option<ProcessedMessage> {
+    /// Verifies a message, and checks that the leaf of the device `sender` has signed it.
+    fn process(
+        &mut self,
+        bytes: &[u8],
+        sender: &Key,
+    ) -> Option<(LeafNodeIndex, Identity, ProcessedMessage)> {
         let message = parse(bytes)?.try_into_protocol_message().ok()?;
-        self.group.process_message(&self.provider, message).ok()
+        let message = self.group.process_message(&self.provider, message).ok()?;
+        let Sender::Member(index) = *message.sender() else { return None };
+        let identity = self.member(index).filter(|identity| identity.device == *sender)?;
+        Some((index, identity, message))
     }
-}
-
-fn to_request(bundle: CommitMessageBundle) -> Result<CommitRequest, Error> {
-    let (commit, welcome, group_info) = bundle.into_messages();
-    Ok(CommitRequest {
-        commit: serialize(&commit)?,
-        welcome: welcome.as_ref().map(serialize).transpose()?,
-        group_info: group_info.as_ref().map(serialize).transpose()?,
-        ..CommitRequest::default()
-    })
 }

@@ -1,346 +1,326 @@
-//! The rules by which a device applies the entries of a group's log. They perform no I/O.
+//! The rules by which a device applies the records and the entries of a group. They perform no I/O.
+//!
+//! Each entry is judged by the roster at its position. That roster never goes back, whatever the
+//! relay says.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use super::state::{Fault, Group, PendingCommit, Status};
+use heliograph_roster::{Change, Key, Member, Record, Roster};
+
+use super::{
+    chain::{Signer, advance},
+    info::GroupStatus,
+    state::{Fault, Group, PendingCommit},
+};
 use crate::{
     content::{Header, Kind},
-    device::{Device, Trust},
-    event::{EventKind, Origin},
-    identity::{Identity, Link, Revocation},
-    relay::{Entry, NOT_A_MEMBER, Page},
-    session::{IncomingCommit, SealedWelcome, Session},
+    device::Device,
+    error::Error,
+    event::{Author, ChangeKind, EndReason, EventKind, Origin},
+    identity::Identity,
+    relay::{Entry, Page},
+    rules::Rule,
+    session::{SealedWelcome, Session},
 };
 
-/// A generation is a time. This limit keeps a member from using up all later generations.
-const MAX_GENERATION_LEAD_MS: u64 = 24 * 60 * 60 * 1000;
-/// As many removed users are remembered as a group can have devices.
-const MAX_REMOVED_USERS: usize = 256;
-/// The relay's limit for the devices of a user, which bounds the size of a revocation.
-const MAX_DEVICES_PER_USER: usize = 16;
+/// The number of Welcomes for one last-resort package that a group remembers. Further Welcomes are
+/// refused, which makes the device replace the package.
+const MAX_WELCOMES_PER_PACKAGE: usize = 256;
 
-/// The decision on a session that another device has signed.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Admission {
-    Join,
-    AskApp,
-    Reject,
+fn author(device: &Device, signer: Signer) -> Author {
+    let (sender, removed_by) = match device.known_removal(&signer.user, &signer.key) {
+        None => (Some(signer.user), None),
+        Some(_) => (None, Some(signer.user)),
+    };
+    Author { sender, removed_by, device: signer.id }
 }
 
-/// Returns `true` if no two members share a device id, and each user id has one key.
-pub(super) fn is_consistent<'a>(members: impl IntoIterator<Item = &'a Identity>) -> bool {
-    let (mut devices, mut users) = (BTreeSet::new(), BTreeMap::new());
-    members.into_iter().all(|member| {
-        devices.insert(member.device())
-            && *users.entry(&member.user.id).or_insert(&member.user.key) == &member.user.key
-    })
+/// Returns the device on whose authority a record takes effect, and the effect.
+fn describe(before: &Roster, record: &Record) -> Option<(Signer, ChangeKind, Key)> {
+    if let Some(device) = record.change().device() {
+        let kind = match record.change() {
+            Change::Join { .. } => ChangeKind::JoinedByLink,
+            _ if device.is_removal() => ChangeKind::DeviceRemoved,
+            _ => ChangeKind::DeviceAdded,
+        };
+        let signer = Signer { user: device.user(), key: device.key(), id: device.id().to_owned() };
+        return Some((signer, kind, device.user()));
+    }
+    let signer = Signer::find(before, &record.signer())?;
+    let (kind, user) = match record.change() {
+        Change::Add(user) => (ChangeKind::Added, *user),
+        Change::Remove(user) => (ChangeKind::Removed, *user),
+        Change::Accept => (ChangeKind::Accepted, signer.user),
+        Change::Leave => (ChangeKind::Left, signer.user),
+        Change::SetAdmin { user, is_admin: true } => (ChangeKind::AdminGranted, *user),
+        Change::SetAdmin { user, is_admin: false } => (ChangeKind::AdminWithdrawn, *user),
+        Change::CreateLink { .. } => (ChangeKind::LinkCreated, signer.user),
+        Change::CancelLink(_) => (ChangeKind::LinkCanceled, signer.user),
+        Change::Found { .. } | Change::Device(_) | Change::Join { .. } => return None,
+    };
+    Some((signer, kind, user))
 }
 
-/// Returns the devices that the relay must remove for a commit. It keeps a device that the commit
-/// replaces with one of the same id.
-pub(super) fn relay_removals(removed: &[Identity], added: &[String]) -> Vec<String> {
-    let devices = removed.iter().map(|identity| identity.device().to_owned());
-    devices.filter(|device| !added.contains(device)).collect()
-}
-
-/// Returns the users of `members` that have no device in `others`.
-fn users_missing_from(members: &[Identity], others: &[Identity]) -> Vec<Link> {
-    let others: BTreeSet<_> =
-        others.iter().map(|other| (&other.user.id, &other.user.key)).collect();
-    let users = members.iter().map(|member| (&member.user.id, &member.user));
-    let users = users.filter(|(_, user)| !others.contains(&(&user.id, &user.key)));
-    users.collect::<BTreeMap<_, _>>().into_values().cloned().collect()
+/// Returns the device that has granted rights with a record, if the record grants any.
+fn grantor(before: &Roster, record: &Record) -> Option<Signer> {
+    let key = match record.change() {
+        Change::Add(_) | Change::SetAdmin { is_admin: true, .. } | Change::CreateLink { .. } => {
+            record.signer()
+        }
+        Change::Join { proof, .. } => before.link(&proof.link)?.signer,
+        _ => return None,
+    };
+    Signer::find(before, &key)
 }
 
 impl Group {
-    /// Applies the next entry of the log.
-    pub(super) fn apply(&mut self, device: &mut Device, entry: &Entry, now_ms: u64) {
-        let cursor = std::mem::replace(&mut self.cursor, entry.position);
-        self.is_dirty = true;
-        self.notice_return();
-        if entry.is_commit() {
-            self.last_commit = Some((entry.position, entry.sender.clone()));
-        }
-        let is_own = entry.sender == device.id();
-        if is_own && entry.is_commit() {
-            if let Some(pending) = self.pending.take_if(|pending| pending.request.id == entry.id) {
-                return self.apply_own_commit(pending, entry.position, now_ms);
+    /// Returns `true` if the log may have entries that this device's user has agreed to read.
+    pub(super) fn has_log_to_read(&self) -> bool {
+        self.end_reason.is_none()
+            && self.chain.accepted_until > 0
+            && self.applied_length() <= self.chain.accepted_until
+    }
+
+    /// Tells the app if this device's relation to the group has changed.
+    pub(super) fn update_status(&mut self, device: &Device) {
+        let own = self.chain.roster().and_then(|roster| roster.member(&device.user()));
+        let inviter = self.chain.inviter.clone();
+        let (status, event) = match (self.end_reason, own, inviter) {
+            (Some(reason), ..) => (GroupStatus::Ended, EventKind::Ended { reason }),
+            _ if self.is_refused || device.check_not_removed().is_err() => {
+                (GroupStatus::Removed, EventKind::Removed)
             }
-        } else if is_own {
-            self.mark_accepted(&[&entry.id]);
+            (_, Some(own), _) if own.has_accepted => (GroupStatus::Active, EventKind::Joined),
+            // The app first gets the messages from before the removal.
+            _ if self.has_log_to_read() => (GroupStatus::Active, EventKind::Joined),
+            (_, Some(_), Some(inviter)) => {
+                (GroupStatus::Invited, EventKind::Invitation { author: author(device, inviter) })
+            }
+            _ => (GroupStatus::Removed, EventKind::Removed),
+        };
+        let is_over = matches!(status, GroupStatus::Removed | GroupStatus::Ended);
+        if self.status == Some(status) || self.status.is_none() && is_over {
+            return;
         }
-        if self.is_following() && entry.epoch != self.epoch {
-            self.set_fault(if entry.previous < cursor { Fault::RolledBack } else { Fault::Behind });
-        } else if self.is_following() && entry.previous > cursor {
-            // Messages have expired. New keys repair a ratchet that is too far ahead to follow.
-            self.keys_updated_at_ms = 0;
-            self.emit(EventKind::Gap);
+        self.status = Some(status);
+        if let Err(error) = self.check_active() {
+            self.fail_unsent(&error);
+            (self.session, self.pending, self.fault, self.is_paused) = (None, None, None, false);
         }
+        self.emit(event);
+    }
+
+    pub(super) fn end(&mut self, device: &Device, reason: EndReason) {
+        (self.end_reason, self.is_dirty) = (Some(reason), true);
+        self.update_status(device);
+    }
+
+    /// Returns the users whose device records decide how the next records and entries are presented.
+    pub(super) fn authors(&self, entries: &[Entry]) -> BTreeSet<Key> {
+        let rosters = [self.applied.as_ref(), self.chain.roster()].into_iter().flatten();
+        let records = self.applied_length()..self.chain.len();
+        let signers = records.clone().map(|index| self.chain.record(index).signer());
+        let devices: BTreeSet<_> =
+            entries.iter().map(|entry| entry.sender).chain(signers).collect();
+        // A guest joins on the authority of an admin, who does not sign the record.
+        let is_author = |member: &&Member| {
+            member.is_admin && !records.is_empty()
+                || member.devices.iter().any(|device| devices.contains(&device.key))
+        };
+        rosters.flat_map(Roster::members).filter(is_author).map(|member| member.user).collect()
+    }
+
+    /// Applies the records of the chain up to `length`, but none after this user's last removal.
+    pub(super) fn apply_records(&mut self, device: &Device, length: usize) {
+        let length = length.min(self.chain.len()).min(self.chain.accepted_until + 1);
+        for index in self.applied_length()..length {
+            let (record, own) = (self.chain.record(index), device.identity());
+            // A new device of a member does not replay what happened before it was listed.
+            let before = self.applied.clone().filter(|before| own.is_listed(before));
+            let after = advance(&mut self.applied, &record).expect("the chain was verified");
+            // The removed device knows the session's secrets, and may have damaged the session for
+            // a device that is offline. The next sender therefore restarts the group.
+            let has_unlisted_leaf = |session: &mut Session| !session.has_only_leaves_of(after);
+            if Rule::EndSessionOnRemoval.is_on() {
+                self.session.take_if(has_unlisted_leaf);
+            }
+            (self.pending, self.is_dirty) = (None, true);
+            if let Some(before) = before {
+                self.report(device, &before, &record);
+            }
+        }
+    }
+
+    fn report(&mut self, device: &Device, before: &Roster, record: &Record) {
+        let Some((signer, change, user)) = describe(before, record) else { return };
+        let author = author(device, signer);
+        self.emit(EventKind::Change { author: author.clone(), change, user });
+        let was_admin = |user: &Key| before.member(user).is_some_and(|member| member.is_admin);
+        let admins = self.applied.iter().flat_map(Roster::members).filter(|member| member.is_admin);
+        let successor = admins.map(|member| member.user).find(|user| !was_admin(user));
+        if let Some(user) = successor.filter(|_| change != ChangeKind::AdminGranted) {
+            self.emit(EventKind::Change { author, change: ChangeKind::AdminGranted, user });
+        }
+        let is_suspect = grantor(before, record)
+            .is_some_and(|grantor| device.known_removal(&grantor.user, &grantor.key).is_some());
+        if is_suspect && Rule::ReviewGrants.is_on() && !self.needs_review {
+            (self.needs_review, self.pending) = (true, None);
+            self.fail_unsent(&Error::ReviewRequired);
+            self.emit(EventKind::ReviewRequired);
+        }
+    }
+
+    /// Applies the next entry of the log. The records before the entry must have been applied.
+    pub(super) fn apply(&mut self, device: &Device, entry: &Entry, now_ms: u64) {
+        let own = device.identity();
+        let is_listed = self.applied.as_ref().is_some_and(|roster| own.is_listed(roster));
+        if is_listed {
+            self.skip_to(entry.previous, entry.epoch);
+        }
+        (self.cursor, self.is_dirty) = (entry.position, true);
         if entry.is_commit() {
-            self.apply_commit(device, entry, now_ms);
-        } else if self.is_following() && !is_own {
-            self.apply_message(device, entry);
-        } else if self.is_active() && !is_own {
-            self.emit(EventKind::Gap);
+            self.epoch = entry.position;
+        }
+        match (entry.is_commit(), entry.sender == own.device) {
+            _ if !is_listed => {}
+            (true, _) => self.apply_commit(device, entry, now_ms),
+            (false, true) => self.mark_accepted(&entry.id, entry.position),
+            (false, false) => self.apply_message(device, entry),
         }
     }
 
     /// Compares this device's state with the end of the log.
     pub(super) fn reach_end(&mut self, end: &Page) {
-        if end.position > self.cursor {
-            self.notice_return();
-        }
-        if self.is_following() && end.epoch != self.epoch {
-            let is_rollback = end.position < self.cursor;
-            self.set_fault(if is_rollback { Fault::RolledBack } else { Fault::Behind });
-        }
+        self.skip_to(end.position, end.epoch);
+        self.is_dirty |= end.position > self.cursor || end.epoch != self.epoch;
+        (self.cursor, self.epoch) = (self.cursor.max(end.position), end.epoch);
         self.is_dirty |=
             self.pending.take_if(|pending| pending.request.epoch != end.epoch).is_some();
-        self.is_dirty |= self.last_commit.take_if(|(position, _)| *position != end.epoch).is_some();
-    }
-
-    /// Decides on a session that this device did not reach by processing commits.
-    pub(super) fn admit(
-        &self,
-        device: &Device,
-        session: &Session,
-        signer: &Identity,
-        now_ms: u64,
-    ) -> Admission {
-        let is_newer = self.version_of(session).is_some_and(|version| {
-            version > self.version && version.0 <= now_ms + MAX_GENERATION_LEAD_MS
-        });
-        let members = session.members().unwrap_or_default();
-        // The sender of a commit signs its Welcome and its GroupInfo.
-        let is_sound = self.last_committer().is_none_or(|committer| committer == signer.device())
-            && is_consistent(&members)
-            && members.contains(device.identity())
-            && members.iter().all(Identity::is_authentic);
-        let was_removed =
-            |member: &Identity| self.removed_users.iter().any(|user| user.is_same(&member.user));
-        // A device that has missed commits cannot know who was added in them.
-        let is_current = self.is_active() && self.fault != Some(Fault::Behind);
-        match device.trust(&signer.user) {
-            _ if !is_newer || !is_sound || device.is_revoked(signer) => Admission::Reject,
-            _ if self.has_user(&signer.user)
-                && (is_current || !members.iter().any(was_removed)) =>
-            {
-                Admission::Join
+        // The store was restored or copied. Its session would encrypt with keys that were used.
+        if end.last_sent > self.last_sent {
+            (self.last_sent, self.pending, self.is_dirty) = (end.last_sent, None, true);
+            if Rule::OwnEntries.is_on() {
+                self.set_fault(Fault::LostKeys);
             }
-            Trust::Conflict => Admission::Reject,
-            _ if is_current || self.is_active() && was_removed(signer) => Admission::Reject,
-            // A contact may start a group, but must not take over the id of a known group.
-            Trust::Contact if self.version == (0, 0) => Admission::Join,
-            Trust::Contact | Trust::Introduced => Admission::AskApp,
         }
     }
 
-    pub(super) fn ask_app(&mut self, inviter: Identity) {
-        let (sender, link) = (inviter.user.id.clone(), inviter.user.text.clone());
-        // These messages were written for the members that this device knew.
-        self.fail_unsent(self.unsent.len(), NOT_A_MEMBER);
-        self.status = Status::Invited(inviter);
-        self.emit(EventKind::Invitation { sender, link });
-    }
-
-    /// A removed device sees later positions only if it was added again. Its Welcome may have expired.
-    fn notice_return(&mut self) {
-        if matches!(self.status, Status::Removed { .. }) {
-            (self.status, self.fault) = (Status::Joining, Some(Fault::Behind));
+    /// Accounts for the entries up to `position` that this device did not get.
+    fn skip_to(&mut self, position: u64, epoch: u64) {
+        if self.cursor != 0 && position > self.cursor {
+            self.emit(EventKind::Gap);
         }
-    }
-
-    fn is_following(&self) -> bool {
-        self.session.is_some() && self.fault.is_none()
+        if epoch != self.epoch && self.session.take().is_some() {
+            self.set_fault(Fault::Diverged);
+        }
     }
 
     fn set_fault(&mut self, fault: Fault) {
-        if fault == Fault::Behind {
-            self.emit(EventKind::Gap);
-        }
-        (self.fault, self.is_dirty) = (Some(fault), true);
+        (self.fault, self.is_dirty) = (self.fault.max(Some(fault)), true);
     }
 
-    /// Returns the generation and MLS epoch of a session, if the session belongs to this group.
-    fn version_of(&self, session: &Session) -> Option<(u64, u64)> {
-        let id = str::from_utf8(session.id()).ok()?;
-        let generation = id.strip_prefix(&self.id)?.strip_prefix('/')?.parse().ok()?;
-        Some((generation, session.epoch()))
+    fn report_unreadable(&mut self, reason: &str, entry: &Entry) {
+        let sender = self.applied.as_ref().and_then(|roster| roster.device(&entry.sender));
+        let user = sender.map(|(member, _)| member.user);
+        self.emit(EventKind::Unreadable { reason: reason.to_owned(), user });
     }
 
-    fn apply_own_commit(&mut self, pending: PendingCommit, epoch: u64, now_ms: u64) {
-        if !self.is_active() {
-            self.status = Status::Active;
-            self.emit(EventKind::Joined);
-        }
-        self.replace_session(pending.next, epoch);
-        (self.keys_updated_at_ms, self.has_traffic) = (now_ms, false);
-        if !pending.request.add.is_empty() {
-            self.announced_revocations.clear();
-            if let Some(name) = self.name.clone() {
-                self.queue_control(Kind::Name { name }, now_ms);
-            }
-        }
-    }
-
-    fn apply_commit(&mut self, device: &mut Device, entry: &Entry, now_ms: u64) {
-        let is_listed = |devices: &[String]| devices.iter().any(|listed| listed == device.id());
-        let (is_added, is_removed) = (is_listed(&entry.add), is_listed(&entry.remove));
-        if is_removed {
-            return self.mark_removed(now_ms);
-        }
-        let is_applied = if is_added {
-            self.join(device, entry, now_ms).is_some()
+    fn apply_commit(&mut self, device: &Device, entry: &Entry, now_ms: u64) {
+        let own = device.identity().device;
+        let is_this_entry =
+            |pending: &PendingCommit| entry.sender == own && pending.request.id == entry.id;
+        let (pending, session) = (self.pending.take().filter(is_this_entry), self.session.take());
+        let leaves = session.as_ref().map_or(0, Session::leaf_count);
+        let (next, fault) = if let Some(pending) = pending {
+            self.last_sent = self.last_sent.max(entry.position);
+            (self.keys_updated_at_ms, self.has_shared_key, self.has_traffic) =
+                (now_ms, false, false);
+            self.is_name_due |= !pending.request.add.is_empty();
+            (Some(pending.next), None)
+        } else if entry.add.contains(&own) {
+            let next = self.join(device, entry, now_ms);
+            self.is_name_due |= next.as_ref().is_some_and(|next| next.leaf_count() != leaves);
+            let fault = next.is_none().then_some(Fault::LostKeys);
+            (next, fault)
+        } else if let Some(session) = session {
+            let next = session.merge(&entry.content, &entry.sender);
+            let next = next.filter(|next| self.may_use(next));
+            self.is_name_due |= !entry.add.is_empty();
+            // A new epoch has new ratchets, but a copy of this device may share its leaf.
+            let fault = self.fault.filter(|fault| *fault == Fault::LostKeys);
+            let fault = fault.or(next.is_none().then_some(Fault::Diverged));
+            (next, fault)
         } else {
-            self.is_following() && self.merge(device, entry).is_some()
-        };
-        if is_applied {
             return;
+        };
+        if next.is_none() && entry.sender != own {
+            self.report_unreadable("invalid_commit", entry);
         }
-        if self.is_following() && entry.sender != device.id() {
-            self.set_fault(Fault::InvalidCommit);
-            let (reason, device) = ("invalid_commit".to_owned(), entry.sender.clone());
-            self.emit(EventKind::Unreadable { reason, device });
-        } else if self.is_following() || self.fault == Some(Fault::InvalidCommit) {
-            // Either this device's store has gone back in time, or other members could process
-            // the commit that this device could not.
-            self.set_fault(Fault::Behind);
-        }
+        self.unsent.iter_mut().for_each(|message| message.sealed = None);
+        (self.session, self.fault) = (next, fault);
     }
 
-    fn join(&mut self, device: &mut Device, entry: &Entry, now_ms: u64) -> Option<()> {
+    fn may_use(&self, session: &Session) -> bool {
+        let is_listed = |roster: &Roster| session.has_only_leaves_of(roster);
+        self.applied.as_ref().is_some_and(is_listed) || !Rule::ListedLeaves.is_on()
+    }
+
+    fn join(&mut self, device: &Device, entry: &Entry, now_ms: u64) -> Option<Session> {
         let welcome = SealedWelcome::parse(entry.welcome.as_ref()?)?;
         let package = device.packages().find(&welcome)?;
         let (session, signer) = Session::join(welcome, &package.secrets)?;
-        let admission = self.admit(device, &session, &signer, now_ms);
-        if admission == Admission::Reject {
+        // The relay can change the bytes of a Welcome, but not the epoch that it leads to.
+        let fingerprint = session.authenticator()[..16].into();
+        let accepted = self.welcomes.get(&package.reference).map_or(&[][..], Vec::as_slice);
+        let is_fresh = session.belongs_to(&self.id())
+            && !accepted.contains(&fingerprint)
+            && accepted.len() < MAX_WELCOMES_PER_PACKAGE;
+        let is_fresh = is_fresh || !Rule::FreshWelcome.is_on();
+        if !is_fresh || signer.device != entry.sender || !self.may_use(&session) {
             return None;
         }
-        // The last-resort key stays in the store, and opens the group until this device commits.
-        self.keys_updated_at_ms = if package.is_last_resort { 0 } else { now_ms };
-        self.has_traffic = package.is_last_resort;
-        self.used_packages.push(package.reference.clone());
-        let was_active = self.is_active();
-        // The Welcome skips the commits in which its members were added.
-        self.fault = Some(Fault::Behind);
-        if !was_active {
-            self.roster.clear();
-        }
-        self.replace_session(session, entry.position);
-        if admission == Admission::AskApp {
-            self.ask_app(signer);
-        } else if !was_active {
-            self.status = Status::Active;
-            self.emit(EventKind::Joined);
-        }
-        Some(())
+        self.welcomes.entry(package.reference.clone()).or_default().push(fingerprint);
+        (self.keys_updated_at_ms, self.has_shared_key) = (now_ms, package.is_last_resort);
+        Some(session)
     }
 
-    fn merge(&mut self, device: &Device, entry: &Entry) -> Option<()> {
-        let commit = self.session.as_mut()?.stage(&entry.content)?;
-        if !self.is_valid(device, &commit, entry) {
-            return None;
-        }
-        self.session.as_mut()?.merge(commit)?;
-        let session = self.session.take()?;
-        self.replace_session(session, entry.position);
-        Some(())
-    }
-
-    /// Checks a commit with rules that give the same result on every member. Contacts and
-    /// revocations differ between members, so they play no part.
-    fn is_valid(&self, device: &Device, commit: &IncomingCommit, entry: &Entry) -> bool {
-        let added: Vec<_> = commit.added.iter().map(|added| added.device().to_owned()).collect();
-        let is_same_set =
-            |a: &[String], b: &[String]| BTreeSet::from_iter(a) == BTreeSet::from_iter(b);
-        let remaining = self.roster.iter().filter(|member| !commit.removed.contains(member));
-        commit.committer.device() == entry.sender
-            && is_same_set(&added, &entry.add)
-            && is_same_set(&relay_removals(&commit.removed, &added), &entry.remove)
-            && !commit.removed.contains(device.identity())
-            && commit.added.iter().all(Identity::is_authentic)
-            && is_consistent(remaining.chain(&commit.added))
-    }
-
-    /// Starts a new epoch, whose session has been verified.
-    fn replace_session(&mut self, session: Session, epoch: u64) {
-        let roster = session.members().unwrap_or_default();
-        let version = self.version_of(&session).unwrap_or(self.version);
-        let added = users_missing_from(&roster, &self.roster);
-        let removed = users_missing_from(&self.roster, &roster);
-        let is_restart = version.0 != self.version.0;
-        // Only a commit of the same generation shows that a member chose to add or remove a user.
-        // A device that has missed commits cannot tell whether a removed user was added again.
-        if !is_restart && self.fault.is_none() {
-            self.removed_users.retain(|user| !added.iter().any(|added| added.is_same(user)));
-        }
-        if !is_restart {
-            self.removed_users.extend(removed.iter().cloned());
-            self.removed_users.drain(..self.removed_users.len().saturating_sub(MAX_REMOVED_USERS));
-        }
-        if !self.roster.is_empty() && added.len() + removed.len() > 0 {
-            let ids = |users: &[Link]| users.iter().map(|user| user.id.clone()).collect();
-            self.emit(EventKind::Members { added: ids(&added), removed: ids(&removed) });
-        }
-        self.leaving_users.retain(|user| roster.iter().any(|member| member.user.is_same(user)));
-        self.unsent.iter_mut().for_each(|message| message.sealed = None);
-        (self.session, self.epoch, self.version) = (Some(session), epoch, version);
-        (self.roster, self.fault, self.pending) = (roster, None, None);
-    }
-
-    fn apply_message(&mut self, device: &mut Device, entry: &Entry) {
-        let unreadable = |reason: &str| EventKind::Unreadable {
-            reason: reason.into(),
-            device: entry.sender.clone(),
+    fn apply_message(&mut self, device: &Device, entry: &Entry) {
+        let Some(session) = &mut self.session else {
+            self.set_fault(Fault::Diverged);
+            return self.emit(EventKind::Gap);
         };
-        let decrypted = self.session.as_mut().and_then(|session| session.decrypt(&entry.content));
-        // A user can certify any device id. Only the relay knows which device owns the id.
-        let decrypted = decrypted.filter(|(sender, _)| sender.device() == entry.sender);
-        let decoded =
-            decrypted.as_ref().and_then(|(sender, text)| Some((sender, Header::decode(text)?)));
-        let Some((sender, (Header { id, sent_at_ms, kind }, body))) = decoded else {
-            return self.emit(unreadable("decryption_failed"));
+        let Some((Identity { user, device: key }, plaintext)) =
+            session.decrypt(&entry.content, &entry.sender)
+        else {
+            // Either device may be in an MLS group that only a hostile member has.
+            self.set_fault(Fault::Diverged);
+            return self.report_unreadable("decryption_failed", entry);
         };
-        if device.trust(&sender.user) == Trust::Conflict {
-            return self.emit(unreadable("contact_conflict"));
-        }
+        let Some((Header { id, sent_at_ms, kind }, body)) = Header::decode(&plaintext) else {
+            return self.report_unreadable("decryption_failed", entry);
+        };
         self.has_traffic = true;
-        if !self.remember_id(sender, &id) {
+        if !self.remember_id(&key, &id) {
             return;
         }
-        let origin = Origin {
-            id,
-            sender: sender.user.id.clone(),
-            device: sender.device().into(),
-            sent_at_ms,
-        };
+        let listed = self.applied.as_ref().and_then(|roster| roster.device(&key));
+        let device_id = listed.map(|(_, device)| device.id.clone()).unwrap_or_default();
+        let author = author(device, Signer { user, key, id: device_id });
         match kind {
-            Kind::Message => self.emit(EventKind::Message { origin, data: body.into() }),
-            Kind::File { file } => self.emit(EventKind::File { origin, file }),
-            // A removed device wrote the entries before its removal as a member, possibly long before.
-            // The app gets those messages, but the device no longer changes anything.
-            _ if device.is_revoked(sender) => {}
-            Kind::Name { name } if self.name.as_ref() != Some(&name) => {
-                self.name = Some(name.clone());
-                self.emit(EventKind::Name { name });
+            Kind::Message => {
+                let origin = Origin { id, author, sent_at_ms };
+                self.emit(EventKind::Message { origin, data: body.into() });
             }
-            Kind::Leave if sender.user.is_same(device.user()) => {
-                self.emit(EventKind::Removed);
-                self.is_leaving = true;
+            Kind::File { file } => {
+                self.emit(EventKind::File { origin: Origin { id, author, sent_at_ms }, file });
             }
-            Kind::Leave if !self.leaving_users.contains(&sender.user) => {
-                self.leaving_users.push(sender.user.clone());
-            }
-            Kind::Revoked { revoked } => {
-                let is_bounded = |revocation: &Revocation| {
-                    let mut keys = revocation.kept.iter().chain([&revocation.key]);
-                    revocation.kept.len() <= MAX_DEVICES_PER_USER && keys.all(|key| key.len() == 32)
-                };
-                for revocation in revoked.into_iter().filter(is_bounded) {
-                    device.add_revocation(&sender.user, revocation);
+            Kind::Name { name } => {
+                self.is_name_due = false;
+                if self.name.replace(name.clone()).as_ref() != Some(&name) {
+                    self.emit(EventKind::Name { author, name });
                 }
             }
-            Kind::Name { .. } | Kind::Leave | Kind::Unknown => {}
+            Kind::Unknown => {}
         }
     }
 }

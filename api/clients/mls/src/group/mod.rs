@@ -1,12 +1,19 @@
 //! One group on one device.
 //!
-//! [`state`] holds the stored record, [`log`] applies the entries of the group's log to it, and
-//! [`worker`] sends the requests that bring the group to the state that the app asked for.
+//! [`chain`] holds the verified records of the roster, and [`state`] holds the rest of what is
+//! stored. [`log`] applies the records and the entries of the group's log to that state.
+//! [`worker`] sends the requests that bring the group to the state that the app asked for. It reads
+//! with [`reader`], and [`plan`] decides which records it signs.
 
+mod chain;
+mod info;
 mod log;
+mod plan;
+mod reader;
 mod state;
 mod worker;
 
-pub(crate) use state::{Group, Status};
-pub use state::{GroupInfo, GroupStatus, Member};
-pub(crate) use worker::{Goal, Worker};
+pub use info::{GroupInfo, GroupMember, GroupStatus, LinkInfo};
+pub(crate) use plan::Goal;
+pub(crate) use state::Group;
+pub(crate) use worker::Worker;

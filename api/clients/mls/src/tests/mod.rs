@@ -1,11 +1,12 @@
 //! Tests of several devices against a model of the relay, which can also fail and lie.
 //!
 //! The tests of the SDKs, the CLI and `chaos` run the same code against real nodes.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod attacker;
 mod attacks;
 mod conversations;
 mod devices;
+mod random_attacks;
 mod recovery;
 mod relay;
 mod support;

@@ -1,46 +1,54 @@
 //! Groups on an honest relay.
 
-use heliograph_mls::{
-    CHUNK_BYTES, Download, Driver, Error, EventKind, GroupStatus, MAX_MESSAGE_BYTES, Trust, Upload,
-};
 use serde_json::{Value, json};
 
-use crate::support::*;
+use super::support::*;
+use crate::{Author, CHUNK_BYTES, Download, Driver, MAX_MESSAGE_BYTES, Upload};
+
+fn author(device: &str) -> Author {
+    Author { sender: Some(user(device)), removed_by: None, device: device.into() }
+}
+
+fn change(signer: &str, change: ChangeKind, name: &str) -> EventKind {
+    EventKind::Change { author: author(signer), change, user: user(name) }
+}
 
 #[test]
-fn members_read_exactly_the_messages_of_their_epochs() {
+fn members_read_exactly_the_messages_of_their_membership() {
     let (relay, group, [mut alice, mut bob, mut carol]) = trio();
-    assert_eq!(bob.events, [EventKind::Joined, EventKind::Name { name: "Hike".into() }]);
-    let mut dave = Device::new(&relay, "dave", &EVERYONE);
+    assert!(bob.has_event(&EventKind::Name { author: author("alice"), name: "Hike".into() }));
+    let mut dave = Device::new(&relay, "dave");
     alice.send(&group, "before");
-    run(bob.groups.add(&group, &ids(&["dave"]))).unwrap();
-    alice.send(&group, "during");
-    run(alice.groups.remove(&group, &ids(&["carol"]))).unwrap();
+    assert_eq!(run(bob.groups.add(&group, &users(&["dave"]))).unwrap_err().code(), "not_an_admin");
+    alice.add(&group, "dave");
+    bob.send(&group, "during");
+    alice.remove(&group, "carol");
     bob.send(&group, "after");
 
     assert_eq!(carol.try_send(&group, "late"), Err(Error::NotAMember));
     assert_eq!(carol.texts(), ["before", "during"]);
-    assert_eq!(carol.events.last(), Some(&EventKind::Removed));
+    assert!(carol.has_event(&change("alice", ChangeKind::Removed, "carol")));
+    assert_eq!(carol.events.last().unwrap().1, EventKind::Removed);
     assert_eq!(dave.texts(), ["during", "after"]);
-    assert_eq!(dave.groups.info(&group).unwrap().name.unwrap(), "Hike");
+    assert_eq!(dave.info(&group).name.unwrap(), "Hike");
 
-    run(dave.groups.add(&group, &ids(&["carol"]))).unwrap();
+    alice.add(&group, "carol");
     assert_connected(&group, &mut [&mut alice, &mut bob, &mut carol, &mut dave]);
     assert!(!carol.texts().contains(&"after".into()));
+    assert!([alice, bob, carol, dave].iter().all(|device| !device.has_event(&EventKind::Gap)));
 }
 
 #[test]
-fn stranger_needs_an_accepted_invitation_and_can_be_blocked() {
+fn invitation_is_ignored_until_it_is_accepted_and_can_be_blocked() {
     let relay = SharedRelay::default();
-    let (mut alice, mut bob) =
-        (Device::new(&relay, "alice", &["bob"]), Device::new(&relay, "bob", &[]));
+    let [mut alice, mut bob] = ["alice", "bob"].map(|id| Device::new(&relay, id));
+    bob.accepts = false;
     let group = alice.create(&["bob"]);
     alice.send(&group, "hello");
     assert!(bob.texts().is_empty());
-    assert_eq!(bob.events, [EventKind::Invitation { sender: "alice".into(), link: link("alice") }]);
-    assert_eq!(bob.groups.info(&group).unwrap().members[0].trust, Trust::Introduced);
+    assert_eq!(bob.events, [(group, EventKind::Invitation { author: author("alice") })]);
     assert_eq!(bob.try_send(&group, "early"), Err(Error::NotAMember));
-    assert_eq!(run(bob.groups.accept(&group)), Ok(Some(link("alice"))));
+    run(bob.groups.accept(&group)).unwrap();
     assert_eq!(bob.texts(), ["hello"]);
 
     let second = alice.create(&["bob"]);
@@ -48,23 +56,45 @@ fn stranger_needs_an_accepted_invitation_and_can_be_blocked() {
     bob.try_receive().unwrap();
     run(bob.groups.block(&second)).unwrap();
     settle(&mut [&mut alice, &mut bob]);
-    assert_eq!((bob.texts(), alice.member_devices(&second)), (ids(&["hello"]), ids(&["alice"])));
-    let refused = run(alice.groups.create(None, &ids(&["bob"])));
-    assert_eq!(refused, Err(Error::NotAccepted { user: "bob".into() }));
-    assert_eq!((alice.groups.list().len(), alice.groups.host().records.len()), (2, 3));
+    assert_eq!((bob.texts().len(), bob.groups.list().len()), (1, 1));
+    assert_eq!(alice.listed(&second), ["alice"]);
+    let refused = run(alice.groups.create(None, &users(&["bob"])));
+    assert_eq!(refused, Err(Error::NotAccepted { user: user("bob") }));
+    let unknown = run(alice.groups.create_direct(user("nobody")));
+    assert_eq!(unknown, Err(Error::UnknownUser { user: user("nobody") }));
+    assert_eq!((alice.groups.list().len(), relay.lock().data.groups.len()), (2, 2));
 }
 
 #[test]
-fn user_that_leaves_is_removed_by_another_member() {
+fn last_admin_leaves_and_is_invited_again_by_her_successor() {
     let (_, group, [mut alice, mut bob, mut carol]) = trio();
-    run(carol.groups.leave(&group)).unwrap();
-    assert_eq!(carol.groups.info(&group).unwrap().status, GroupStatus::Removed);
-    assert_connected(&group, &mut [&mut alice, &mut bob]);
-    assert_eq!(bob.member_devices(&group), ["alice", "bob"]);
-    run(bob.groups.add(&group, &ids(&["carol"]))).unwrap();
-    carol.try_receive().unwrap();
-    assert!(run(carol.groups.accept(&group)).unwrap().is_some());
+    run(alice.groups.leave(&group)).unwrap();
+    assert_eq!(alice.info(&group).status, GroupStatus::Removed);
+    bob.try_receive().unwrap();
+    assert!(bob.has_event(&change("alice", ChangeKind::AdminGranted, "bob")));
+    bob.add(&group, "alice");
+    bob.send(&group, "welcome back");
+    assert_eq!(alice.texts(), ["welcome back"]);
+    assert!(alice.has_event(&EventKind::Invitation { author: author("bob") }));
     assert_connected(&group, &mut [&mut alice, &mut bob, &mut carol]);
+}
+
+#[test]
+fn guest_joins_with_a_link_while_all_members_are_offline() {
+    let (relay, group, [mut alice, mut bob, _]) = trio();
+    let [mut dave, mut erin] = ["dave", "erin"].map(|id| Device::new(&relay, id));
+    let link = run(alice.groups.create_link(&group, 2)).unwrap();
+    assert_eq!(run(dave.groups.join(&link)).unwrap().links[0].uses, 1);
+    dave.send(&group, "hello");
+    assert_eq!(bob.texts(), ["hello"]);
+    assert!(bob.has_event(&change("dave", ChangeKind::JoinedByLink, "dave")));
+
+    let open = alice.info(&group).links[0].key;
+    run(alice.groups.cancel_link(&group, open)).unwrap();
+    assert_eq!(run(erin.groups.join(&link)).unwrap_err().code(), "link_ended");
+    assert!(erin.groups.list().is_empty());
+    assert_connected(&group, &mut [&mut alice, &mut bob, &mut dave]);
+    assert_eq!(dave.info(&group).name.unwrap(), "Hike");
 }
 
 #[test]
@@ -122,9 +152,9 @@ fn file_is_authenticated_by_its_message() {
         push(&mut upload, &mut alice, 7);
         run(alice.groups.send_file(&group, &size.to_string(), &upload)).unwrap();
         bob.try_receive().unwrap();
-        let Some(EventKind::File { file, .. }) = bob.events.pop() else { panic!("no file") };
+        let Some((_, EventKind::File { file, .. })) = bob.events.pop() else { panic!("no file") };
         let mut fetch = || {
-            let (mut download, mut data) = (Download::new(&group, file.clone()), Vec::new());
+            let (mut download, mut data) = (Download::new(group, file.clone()), Vec::new());
             while !download.is_complete() {
                 data.extend_from_slice(&run(bob.groups.download_chunk(&mut download))?);
             }
@@ -145,20 +175,17 @@ fn driver_suspends_an_operation_for_each_effect() {
         serde_json::from_str(&driver.call(input.to_string().as_bytes())).unwrap()
     };
     assert_eq!(call(json!({"command": {"op": "sync"}}))["error"]["code"], "invalid_argument");
-    let secret = heliograph_mls::Bytes::from(&secret("alice")[..]);
-    let open = json!({"op": "open", "secret": secret, "link": link("alice"), "contacts": [], "records": {}});
-    assert_eq!(
-        call(json!({"command": open})),
-        json!({"result": {"user": "alice", "link": link("alice")}})
-    );
+    let secret = Bytes::from(&secret("alice").as_bytes()[..]);
+    let open = json!({"op": "open", "secret": secret, "device_id": "alice", "records": {}});
+    assert_eq!(call(json!({"command": open})), json!({"result": {"user": null}}));
 
-    let request = json!({"request": {"method": "GET", "path": "/api/v1/users/alice/devices"}});
-    assert_eq!(call(json!({"command": {"op": "devices"}})), request);
+    let request = json!({"request": {"method": "GET", "path": "/api/v1/key-packages"}});
+    assert_eq!(call(json!({"command": {"op": "link", "phrase": phrase("alice")}})), request);
     assert_eq!(call(json!({"command": {"op": "list"}}))["error"]["code"], "invalid_argument");
-    assert_eq!(call(json!({"reply": {"json": {"devices": []}}}))["write"]["name"], "device");
-    assert_eq!(call(json!({"reply": {}})), json!({"result": [{"id": "alice", "is_active": true}]}));
-
-    assert_eq!(call(json!({"command": {"op": "sync"}})), request);
+    let stock = json!({"single_use": 0, "has_last_resort": false});
+    assert_eq!(call(json!({"reply": {"json": stock}}))["write"]["name"], "device");
+    assert_eq!(call(json!({"reply": {}}))["write"]["name"], "users");
+    assert_eq!(call(json!({"reply": {}}))["request"]["method"], "PUT");
     let output =
         call(json!({"reply": {"error": {"code": "banned", "message": "No.", "status": 403}}}));
     let error = json!({"code": "banned", "message": "No.", "retryable": false, "from_host": true});

@@ -1,0 +1,99 @@
+//! The device records that this device knows, of its own user and of the users in its groups.
+//!
+//! Records come from the relay and from the rosters. A removal that was learned in one place
+//! therefore applies to all groups, even if the relay hides it afterward.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use heliograph_roster::{DeviceRecord, Key, UserDevices};
+use serde::{Deserialize, Serialize};
+
+use crate::{error::Error, host::Host, relay::Relay};
+
+/// The time for which a user's records count as current. A removal that does not reach a group's
+/// roster at once takes effect this much later. Without this time, each message in a full group
+/// would cost 256 lookups.
+const FRESH_MS: u64 = 60 * 1000;
+/// The relay's limit for the users in one lookup.
+const MAX_LOOKUP_USERS: usize = 32;
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Directory {
+    users: BTreeMap<Key, UserDevices>,
+    #[serde(skip)]
+    fetched_at_ms: BTreeMap<Key, u64>,
+    #[serde(skip)]
+    pub(crate) is_dirty: bool,
+}
+
+impl Directory {
+    pub(crate) fn records(&self, user: &Key) -> impl Iterator<Item = &DeviceRecord> + use<'_> {
+        self.users.get(user).into_iter().flat_map(UserDevices::iter)
+    }
+
+    /// Returns the additions of the user's devices that were not removed.
+    pub(crate) fn current(&self, user: &Key) -> impl Iterator<Item = &DeviceRecord> + use<'_> {
+        self.records(user).filter(|record| !record.is_removal())
+    }
+
+    pub(crate) fn removal(&self, user: &Key, device: &Key) -> Option<&DeviceRecord> {
+        self.users.get(user)?.get(device).filter(|record| record.is_removal())
+    }
+
+    pub(crate) fn insert(&mut self, record: DeviceRecord) {
+        // Only a user who has signed more devices than the relay allows can fill its own set.
+        self.is_dirty |= self.users.entry(record.user()).or_default().insert(record) == Ok(true);
+    }
+
+    pub(crate) fn retain(&mut self, users: &BTreeSet<Key>) {
+        self.is_dirty |= self.users.extract_if(.., |user, _| !users.contains(user)).count() > 0;
+        self.fetched_at_ms.retain(|user, _| users.contains(user));
+    }
+
+    /// Makes the next [`refresh`](Self::refresh) fetch this user's records.
+    pub(crate) fn invalidate(&mut self, user: &Key) {
+        self.fetched_at_ms.remove(user);
+    }
+
+    /// Fetches the records of these users unless they are current, and uploads the records that the
+    /// relay has lost.
+    pub(crate) async fn refresh(
+        &mut self,
+        host: &mut impl Host,
+        users: BTreeSet<Key>,
+    ) -> Result<(), Error> {
+        let now_ms = host.now_ms();
+        let is_fresh = |user: &Key| {
+            self.fetched_at_ms.get(user).is_some_and(|at| (*at..at + FRESH_MS).contains(&now_ms))
+        };
+        let users: Vec<_> = users.into_iter().filter(|user| !is_fresh(user)).collect();
+        for users in users.chunks(MAX_LOOKUP_USERS) {
+            let digest = |user: &Key| (*user, self.users.entry(*user).or_default().digest());
+            let known: Vec<_> = users.iter().map(digest).collect();
+            for changed in Relay(host).look_up_users(&known).await? {
+                if !users.contains(&changed.user) {
+                    return Err(Error::InvalidResponse);
+                }
+                let mut on_relay = UserDevices::default();
+                for bytes in &changed.records {
+                    let record = DeviceRecord::decode(bytes).ok();
+                    let record = record.filter(|record| record.user() == changed.user);
+                    let record = record.ok_or(Error::InvalidResponse)?;
+                    on_relay.insert(record.clone()).map_err(|_| Error::InvalidResponse)?;
+                    self.insert(record);
+                }
+                let lost = self.records(&changed.user).filter(|record| on_relay.lacks(record));
+                let lost: Vec<_> = lost.cloned().collect();
+                if !lost.is_empty() {
+                    match Relay(host).put_devices(&changed.user, &lost).await {
+                        // A banned user or a full quota must not stop this device's groups.
+                        Err(error) if !error.is_refusal() => return Err(error),
+                        _ => {}
+                    }
+                }
+            }
+            self.fetched_at_ms.extend(users.iter().map(|user| (*user, now_ms)));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,111 @@
+//! The records of a group's roster that this device has verified.
+//!
+//! **Invariant:** a chain only grows, and the chain of a group that the user has accepted is never
+//! deleted. The relay can therefore not bring back an earlier roster.
+
+use heliograph_roster::{Change, Digest, Key, Record, Roster};
+use serde::{Deserialize, Serialize};
+
+use crate::{device::Device, relay::SignedRecord};
+
+/// A device as a roster has listed it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Signer {
+    pub(crate) user: Key,
+    pub(crate) key: Key,
+    pub(crate) id: String,
+}
+
+impl Signer {
+    pub(super) fn find(roster: &Roster, key: &Key) -> Option<Self> {
+        let (member, device) = roster.device(key)?;
+        Some(Self { user: member.user, key: *key, id: device.id.clone() })
+    }
+}
+
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Chain {
+    pub(crate) id: Digest,
+    /// The records with the relay's receipts, which this device needs to upload them again.
+    records: Vec<SignedRecord>,
+    /// The state after all records.
+    roster: Option<Roster>,
+    /// The greatest length at which this device was listed and its user had accepted, or 0.
+    pub(super) accepted_until: usize,
+    /// The device that last invited this device's user.
+    pub(crate) inviter: Option<Signer>,
+    #[serde(skip)]
+    pub(super) is_dirty: bool,
+}
+
+impl Chain {
+    pub(super) fn new(id: Digest) -> Self {
+        let (records, roster, inviter) = (Vec::new(), None, None);
+        Self { id, records, roster, accepted_until: 0, inviter, is_dirty: false }
+    }
+
+    pub(crate) fn roster(&self) -> Option<&Roster> {
+        self.roster.as_ref()
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.records.len()
+    }
+
+    pub(super) fn records(&self) -> &[SignedRecord] {
+        &self.records
+    }
+
+    /// Returns the digest of the latest record, or zero if there is none.
+    pub(super) fn head(&self) -> Digest {
+        self.roster.as_ref().map(Roster::head).unwrap_or_default()
+    }
+
+    pub(super) fn record(&self, index: usize) -> Record {
+        Record::decode(&self.records[index].record).expect("a stored record was verified")
+    }
+
+    /// Returns `true` if the first `length` records end with the digest `head`.
+    pub(super) fn has_prefix(&self, length: usize, head: Digest) -> bool {
+        length == 0 || length <= self.len() && self.record(length - 1).digest() == head
+    }
+
+    /// Verifies and appends the next record. Nothing changes if it fails.
+    pub(super) fn extend(
+        &mut self,
+        device: &mut Device,
+        signed: SignedRecord,
+    ) -> Result<(), heliograph_roster::Error> {
+        let record = Record::decode(&signed.record)?;
+        if self.roster.is_none() && record.digest() != self.id {
+            return Err(heliograph_roster::Error::Malformed);
+        }
+        let (roster, user) = (advance(&mut self.roster, &record)?, device.user());
+        if let Change::Add(invited) | Change::Found { peer: Some(invited), .. } = record.change()
+            && *invited == user
+        {
+            self.inviter = Signer::find(roster, &record.signer());
+        }
+        let own = roster.device(&device.identity().device);
+        if own.is_some_and(|(own, _)| own.user == user && own.has_accepted) {
+            self.accepted_until = roster.length();
+        }
+        if let Some(record) = record.change().device() {
+            device.directory.insert(record.clone());
+        }
+        self.records.push(signed);
+        self.is_dirty = true;
+        Ok(())
+    }
+}
+
+/// Applies a record to a roster, which is `None` before the first record.
+pub(super) fn advance<'a>(
+    roster: &'a mut Option<Roster>,
+    record: &Record,
+) -> Result<&'a Roster, heliograph_roster::Error> {
+    match roster {
+        Some(roster) => roster.apply(record).map(|()| &*roster),
+        None => Ok(roster.insert(Roster::found(record)?)),
+    }
+}

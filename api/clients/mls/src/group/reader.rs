@@ -1,0 +1,182 @@
+//! The requests that bring this device's copy of a group up to date, and the relay's too.
+
+use heliograph_roster::LinkProof;
+
+use super::{info::GroupStatus, state::Group};
+use crate::{
+    device::Device,
+    error::Error,
+    event::EndReason,
+    host::Host,
+    relay::{
+        GROUP_EXPIRED, GROUP_NOT_FOUND, INVALID_RECORD, MAX_REQUEST_RECORDS, NOT_A_MEMBER, Page,
+        Relay, RosterPage, STALE_ROSTER,
+    },
+};
+
+/// A relay that never ends its log or its roster must not keep the device reading forever.
+const MAX_PAGES: usize = 10_000;
+/// An upload is repeated only if another device has changed the roster at the same time.
+const MAX_UPLOADS: usize = 8;
+
+pub(super) struct Reader<'a, H> {
+    pub(super) host: &'a mut H,
+    pub(super) device: &'a mut Device,
+    pub(super) group: &'a mut Group,
+    /// The proof with which a guest reads the roster before it is a member.
+    pub(super) link: Option<LinkProof>,
+}
+
+impl<H: Host> Reader<'_, H> {
+    /// Applies the new records and entries. Returns `false` if it paused before the end of the log.
+    pub(super) async fn read(mut self, may_pause: bool) -> Result<bool, Error> {
+        let mut needs_roster = !self.group.has_log_to_read() || self.group.is_refused;
+        for _ in 0..MAX_PAGES {
+            if needs_roster && self.group.end_reason.is_none() {
+                self.sync_roster().await?;
+            }
+            self.update_status().await?;
+            if !self.group.has_log_to_read() || self.group.is_refused {
+                return Ok(true);
+            }
+            let is_paused = may_pause && self.group.should_pause();
+            if is_paused || self.group.is_backlog_full() {
+                self.group.is_dirty |= !std::mem::replace(&mut self.group.is_paused, true);
+                return if is_paused { Ok(false) } else { Err(Error::BacklogFull) };
+            }
+            let known_length = self.group.chain.len();
+            let page = match Relay(self.host).read(&self.group.id(), self.group.cursor).await {
+                Err(error) if [GROUP_NOT_FOUND, NOT_A_MEMBER].contains(&error.code()) => {
+                    // The relay may have lost records. If it has all of them, it refuses this device.
+                    self.set_refused(needs_roster);
+                    needs_roster = !needs_roster;
+                    continue;
+                }
+                result => result?,
+            };
+            needs_roster = false;
+            if page.roster.head != self.group.chain.head() {
+                self.sync_roster().await?;
+            }
+            if self.group.end_reason.is_none() && self.apply_page(&page, known_length).await? {
+                self.update_status().await?;
+                return Ok(true);
+            }
+            self.group.save(self.host, self.device).await?;
+        }
+        Err(Error::GroupBusy)
+    }
+
+    /// Returns `true` if nothing is left to read. The chain had `known_length` before the request.
+    async fn apply_page(&mut self, page: &Page, known_length: usize) -> Result<bool, Error> {
+        let authors = self.group.authors(&page.entries);
+        self.device.directory.refresh(self.host, authors).await?;
+        for entry in &page.entries {
+            if entry.position <= self.group.cursor || entry.roster_length > self.group.chain.len() {
+                return Err(Error::InvalidResponse);
+            }
+            self.group.apply_records(self.device, entry.roster_length);
+            if !self.group.has_log_to_read() {
+                return Ok(true);
+            }
+            self.group.apply(self.device, entry, self.host.now_ms());
+        }
+        if page.more {
+            return Ok(false);
+        }
+        self.group.reach_end(page);
+        // The page has all entries from before the records that this device knew when it asked. A
+        // record that arrived since may follow entries that this device has not read.
+        self.group.apply_records(self.device, page.roster.length.max(known_length));
+        self.group.is_dirty |= std::mem::take(&mut self.group.is_paused);
+        Ok(self.group.applied_length() == self.group.chain.len() || !self.group.has_log_to_read())
+    }
+
+    async fn update_status(&mut self) -> Result<(), Error> {
+        let own = self.group.chain.roster().and_then(|roster| roster.member(&self.device.user()));
+        if let Some(inviter) = &self.group.chain.inviter
+            && own.is_some_and(|own| !own.has_accepted)
+            && self.group.status != Some(GroupStatus::Invited)
+        {
+            // The invitation must not pass as the user's if the user has removed the device.
+            self.device.directory.invalidate(&inviter.user);
+            self.device.directory.refresh(self.host, [inviter.user].into()).await?;
+        }
+        self.group.update_status(self.device);
+        Ok(())
+    }
+
+    /// Downloads the records that this device lacks, and uploads those that the relay has lost.
+    async fn sync_roster(&mut self) -> Result<(), Error> {
+        let (id, mut uploads) = (self.group.id(), 0);
+        for _ in 0..MAX_PAGES {
+            let from = self.group.chain.len();
+            let page = match Relay(self.host).roster(&id, from, self.link.as_ref()).await {
+                // A refusal that outlasts an upload is not caused by lost records.
+                Err(error)
+                    if error.code() == NOT_A_MEMBER && (uploads > 0 || !self.may_upload()) =>
+                {
+                    self.set_refused(true);
+                    return Ok(());
+                }
+                Err(error) if [GROUP_NOT_FOUND, NOT_A_MEMBER].contains(&error.code()) => {
+                    RosterPage::default()
+                }
+                result => result?,
+            };
+            let RosterPage { records, roster } = page;
+            let has_records = !records.is_empty();
+            for record in records {
+                match self.group.chain.extend(self.device, record) {
+                    Ok(()) => {}
+                    Err(heliograph_roster::Error::NotNext) => {
+                        return self.end(EndReason::RosterConflict);
+                    }
+                    Err(_) => return Err(Error::InvalidResponse),
+                }
+            }
+            if roster.head == self.group.chain.head() {
+                self.set_refused(false);
+                return Ok(());
+            } else if roster.length > self.group.chain.len() && has_records {
+                continue;
+            } else if !self.group.chain.has_prefix(roster.length, roster.head) {
+                return self.end(EndReason::RosterConflict);
+            } else if uploads == MAX_UPLOADS {
+                break;
+            }
+            uploads += 1;
+            match self.upload(roster.length).await {
+                Err(error) if error.code() == GROUP_EXPIRED => return self.end(EndReason::Expired),
+                Err(error) if [STALE_ROSTER, INVALID_RECORD].contains(&error.code()) => {
+                    return self.end(EndReason::RosterConflict);
+                }
+                result => result?,
+            }
+        }
+        Err(Error::GroupBusy)
+    }
+
+    /// A device that the relay has refused before does not repeat its upload with every sync.
+    fn may_upload(&self) -> bool {
+        self.group.chain.len() > 0 && !self.group.is_refused
+    }
+
+    async fn upload(&mut self, from: usize) -> Result<(), Error> {
+        let (id, records) = (self.group.id(), &self.group.chain.records()[from..]);
+        for (number, records) in records.chunks(MAX_REQUEST_RECORDS).enumerate() {
+            Relay(self.host).append(&id, from + number * MAX_REQUEST_RECORDS, records).await?;
+        }
+        Ok(())
+    }
+
+    fn set_refused(&mut self, is_refused: bool) {
+        self.group.is_dirty |=
+            std::mem::replace(&mut self.group.is_refused, is_refused) != is_refused;
+    }
+
+    fn end(&mut self, reason: EndReason) -> Result<(), Error> {
+        self.group.end(self.device, reason);
+        Ok(())
+    }
+}

@@ -1,0 +1,320 @@
+//! A member or a relay that lies.
+
+use heliograph_roster::Change;
+
+use super::{attacker::*, support::*};
+use crate::{identity::DeviceKey, relay::CommitRequest};
+
+/// Returns a group of Alice, who is the admin, Bob and Mallory.
+fn with_mallory() -> (SharedRelay, Digest, [Device; 3]) {
+    group_of(["alice", "bob", "mallory"])
+}
+
+#[test]
+fn removed_member_does_not_read_through_a_second_account() {
+    let (relay, group, [mut alice, mut bob, mut mallory]) = with_mallory();
+    let mut eve = Device::new(&relay, "eve");
+    let mut spy = spy(&relay, &mut [&mut mallory, &mut eve]);
+    assert!(sign_record(&relay, &group, "mallory", Change::Add(user("eve"))).is_err());
+    let honest = ["alice", "bob"];
+    spy.keep("mallory", post_restart(&relay, &group, "mallory", &["alice", "bob", "eve"], &honest));
+    alice.send(&group, "while Mallory is a member");
+    assert!(spy.can_read(&relay, "while Mallory is a member"));
+    assert!(spy.texts.iter().all(|(_, holder)| holder == "mallory"));
+
+    alice.remove(&group, "mallory");
+    // Only a hostile relay accepts these entries.
+    (0..2).for_each(|_| post_junk_commit(&relay, &group, "eve"));
+    let mut session = post_restart(&relay, &group, "eve", &honest, &honest);
+    post_message(&relay, &group, "eve", &encrypt(&mut session, "eve", "forged"));
+    spy.keep("eve", session);
+    bob.send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+    assert_eq!(alice.texts(), ["secret"]);
+    assert_eq!(bob.listed(&group), honest);
+    assert_connected(&group, &mut [&mut alice, &mut bob]);
+}
+
+#[test]
+fn fork_does_not_undo_a_removal() {
+    let (relay, group, [mut alice, mut bob, mut mallory]) = with_mallory();
+    let mut spy = spy(&relay, &mut [&mut mallory]);
+    spy.keep("mallory", post_restart(&relay, &group, "mallory", &["alice", "bob"], &["bob"]));
+    bob.try_receive().unwrap();
+    alice.remove(&group, "mallory");
+    bob.try_receive().unwrap();
+    bob.send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+    assert_eq!(alice.texts(), ["secret"]);
+}
+
+#[test]
+fn relay_cannot_join_with_its_own_group_under_the_id_of_a_real_group() {
+    let (relay, group, [mut alice, mut bob, _]) = trio();
+    let [mut dave, mut operator] = ["dave", "operator"].map(|id| Device::new(&relay, id));
+    dave.accepts = false;
+    let own = operator.create(&["dave"]);
+    let mut spy = spy(&relay, &mut [&mut operator]);
+    let real = relay.lock().data.groups[&group].clone();
+    let forged = relay.lock().data.groups[&own].clone();
+    relay.lock().data.groups.insert(group, forged);
+    let notice = crate::Notice::Group { group_id: group };
+    assert_eq!(run(dave.groups.handle_notice(&notice)), Err(Error::InvalidResponse));
+
+    // Declining an invitation signs nothing for the inviter's MLS group.
+    relay.lock().data.groups.insert(group, real);
+    dave.try_receive().unwrap();
+    run(dave.groups.leave(&own)).unwrap();
+    assert!(relay.lock().submitted.iter().all(|(sender, _)| *sender != key("dave")));
+
+    let members = ["alice", "bob", "carol"];
+    spy.keep("operator", post_restart(&relay, &group, "operator", &members, &members));
+    bob.send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+    assert_eq!(alice.texts(), ["secret"]);
+}
+
+#[test]
+fn leaf_with_a_key_of_zeros_prevents_neither_sending_nor_removing_nor_leaving() {
+    let (relay, group, [mut alice, mut bob, mut mallory]) = with_mallory();
+    let _second = Device::new(&relay, "mallory-2");
+    publish_zero_key(&relay, "mallory");
+    mallory.remove_device("mallory-2");
+    publish_zero_key(&relay, "mallory");
+    post_junk_commit(&relay, &group, "mallory");
+    alice.send(&group, "restarted");
+    bob.try_receive().unwrap();
+    let session = session_of(&mut bob, &group).unwrap();
+    assert!(
+        session.commit(&DeviceKey(secret("bob")), Vec::new()).is_err(),
+        "the attack should work"
+    );
+
+    run(bob.groups.update_keys(&group)).unwrap();
+    assert_connected(&group, &mut [&mut alice, &mut bob]);
+    run(bob.groups.leave(&group)).unwrap();
+    alice.remove(&group, "mallory");
+    assert_eq!(alice.listed(&group), ["alice"]);
+}
+
+#[test]
+fn message_that_is_encrypted_again_far_ahead_does_not_advance_the_ratchet() {
+    // An honest relay names Mallory as the sender, and a hostile relay names Alice.
+    for sender in ["mallory", "alice"] {
+        let (relay, group, [mut alice, mut bob, _]) = with_mallory();
+        alice.send(&group, "first");
+        let poisoned = encrypt_ahead(&mut alice, &group, "first", 2000).unwrap();
+        let mut texts = vec!["first".to_owned()];
+        texts.extend((0..20).map(|number| number.to_string()));
+        texts[1..].iter().for_each(|text| alice.send(&group, text));
+        let later = {
+            let mut relay = relay.lock();
+            let log = relay.data.groups.get_mut(&group).unwrap();
+            let later = log.entries.split_off(log.entries.len() - 20);
+            log.head = super::relay::field(&later[0]["previous"]);
+            later
+        };
+        post_message(&relay, &group, sender, &poisoned);
+        replay(&relay, &group, &later);
+        assert_eq!(bob.texts(), texts);
+    }
+}
+
+#[test]
+fn restart_after_junk_keeps_the_admin_and_her_rights() {
+    let (relay, group, [mut alice, mut bob, mut mallory]) = with_mallory();
+    post_junk_commit(&relay, &group, "mallory");
+    post_restart(&relay, &group, "mallory", &["bob"], &["bob"]);
+    let promotion = Change::SetAdmin { user: user("mallory"), is_admin: true };
+    assert!(sign_record(&relay, &group, "mallory", promotion).is_err());
+    assert_eq!(
+        run(mallory.groups.remove(&group, &users(&["alice"]))).unwrap_err().code(),
+        "not_an_admin"
+    );
+
+    bob.send(&group, "Alice is still here");
+    assert_eq!(alice.texts(), ["Alice is still here"]);
+    let admins: Vec<_> = bob.info(&group).members.iter().map(|member| member.is_admin).collect();
+    assert_eq!(admins, [true, false, false]);
+}
+
+#[test]
+fn commit_that_fails_for_one_member_does_not_lose_a_user_who_was_added_meanwhile() {
+    let (relay, group, [mut alice, mut bob, _]) = with_mallory();
+    let mut dave = Device::new(&relay, "dave");
+    post_restart(&relay, &group, "mallory", &["alice", "bob"], &["alice"]);
+    alice.add(&group, "dave");
+    settle(&mut [&mut dave, &mut bob]);
+    assert!(bob.has_event(&EventKind::Unreadable {
+        reason: "invalid_commit".into(),
+        user: Some(user("mallory"))
+    }));
+    assert_connected(&group, &mut [&mut alice, &mut bob, &mut dave]);
+}
+
+#[test]
+fn session_that_a_removed_member_has_damaged_does_not_outlast_her() {
+    let (relay, group, [mut alice, mut bob, _]) = with_mallory();
+    // Bob is offline. He has a leaf, but gets no Welcome.
+    post_restart(&relay, &group, "mallory", &["alice", "bob"], &["alice"]);
+    alice.remove(&group, "mallory");
+    alice.send(&group, "after");
+    assert_eq!(bob.texts(), ["after"]);
+}
+
+#[test]
+fn commit_cannot_add_a_leaf_that_is_not_listed() {
+    let (relay, group, [mut alice, mut bob, mut mallory]) = with_mallory();
+    let mut eve = Device::new(&relay, "eve");
+    let mut spy = spy(&relay, &mut [&mut eve]);
+    let package: Bytes = super::relay::field(&relay.lock().data.packages["eve"].1);
+    let candidate = crate::session::Candidate::verify(&package, START_MS).unwrap();
+    let session = session_of(&mut mallory, &group).unwrap();
+    let (next, request) = session.commit(&DeviceKey(secret("mallory")), vec![candidate]).unwrap();
+    post_commit(&relay, &group, "mallory", CommitRequest { add: Vec::new(), ..request });
+    spy.keep("eve", next);
+    alice.send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+    assert_eq!(bob.texts(), ["secret"]);
+}
+
+#[test]
+fn member_cannot_return_through_her_own_link_or_by_leaving_before_her_removal() {
+    let (_, group, [mut alice, _, mut mallory]) = with_mallory();
+    run(alice.groups.set_admin(&group, user("mallory"), true)).unwrap();
+    let own = run(mallory.groups.create_link(&group, 5)).unwrap();
+    let shared = run(alice.groups.create_link(&group, 5)).unwrap();
+    run(mallory.groups.leave(&group)).unwrap();
+    assert_eq!(run(mallory.groups.join(&own)).unwrap_err().code(), "link_ended");
+    alice.remove(&group, "mallory");
+    assert_eq!(run(mallory.groups.join(&shared)).unwrap_err().code(), "link_ended");
+}
+
+#[test]
+fn member_who_changes_her_devices_without_pause_is_still_removed() {
+    let (relay, group, [mut alice, ..]) = with_mallory();
+    let records = (2..200).flat_map(|number| device_records(&format!("mallory-{number}")));
+    let mut changes = records.map(Change::Device);
+    // Mallory wins every race for as long as the rules let her write.
+    let mut races = 0;
+    while changes
+        .next()
+        .is_some_and(|change| sign_record(&relay, &group, "mallory", change).is_ok())
+    {
+        races += 1;
+    }
+    assert_eq!(races, 2 * (heliograph_roster::MAX_ADDITIONS - 1));
+    alice.remove(&group, "mallory");
+    assert_eq!(alice.listed(&group), ["alice", "bob"]);
+}
+
+#[test]
+fn replayed_welcome_brings_back_neither_old_messages_nor_those_of_another_group() {
+    let (relay, group, [mut alice, mut bob, _]) = trio();
+    let other = alice.create(&["bob", "carol"]);
+    alice.send(&group, "once");
+    alice.send(&other, "elsewhere");
+    let recorded = [other, group].map(|source| relay.lock().data.groups[&source].entries.clone());
+    replay(&relay, &group, &recorded.concat());
+    bob.try_receive().unwrap();
+    let in_group = bob.events.iter().filter(|(id, _)| *id == group);
+    assert_eq!(
+        in_group.clone().filter(|(_, event)| matches!(event, EventKind::Message { .. })).count(),
+        1
+    );
+    let is_refused = |event: &&(_, EventKind)| matches!(&event.1, EventKind::Unreadable { reason, .. } if reason == "invalid_commit");
+    assert_eq!(in_group.filter(is_refused).count(), 2);
+    assert_connected(&group, &mut [&mut alice, &mut bob]);
+}
+
+#[test]
+fn relay_cannot_substitute_a_key_package() {
+    let (relay, group, [mut alice, ..]) = trio();
+    let [_dave, mut eve] = ["dave", "eve"].map(|id| Device::new(&relay, id));
+    let mut spy = spy(&relay, &mut [&mut eve]);
+    let packages = relay.lock().data.packages["eve"].clone();
+    relay.lock().data.packages.insert("dave".into(), packages);
+    alice.add(&group, "dave");
+    alice.send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+    alice.try_receive().unwrap();
+    assert!(
+        alice.has_event(&EventKind::DeviceSkipped { user: user("dave"), device: "dave".into() })
+    );
+}
+
+#[test]
+fn relay_cannot_force_a_restart_with_an_old_key_package_that_a_thief_has_copied() {
+    for (days, is_readable) in [(8, true), (38, false)] {
+        let (relay, group, [mut alice, mut bob, _]) = trio();
+        let mut thief = spy(&relay, &mut [&mut bob]);
+        let copied = relay.lock().data.packages["bob"].clone();
+        relay.lock().elapsed_ms = days * DAY_MS;
+        run(bob.groups.sync()).unwrap();
+        run(bob.groups.update_keys(&group)).unwrap();
+        alice.send(&group, "after the key update");
+        assert!(!thief.can_read(&relay, "after the key update"));
+
+        relay.lock().data.packages.insert("bob".into(), copied);
+        post_junk_commit(&relay, &group, "carol");
+        alice.send(&group, "secret");
+        // The threat model admits the first 37 days.
+        assert_eq!(thief.can_read(&relay, "secret"), is_readable);
+    }
+}
+
+#[test]
+fn relay_cannot_deny_a_removal_that_it_has_confirmed() {
+    let (relay, group, [mut alice, _, mut mallory]) = with_mallory();
+    let (mut spy, before) = (spy(&relay, &mut [&mut mallory]), relay.lock().data.clone());
+    alice.remove(&group, "mallory");
+    relay.lock().data = before;
+    mallory.send(&group, "I am back");
+    alice.send(&group, "secret");
+    assert!(alice.texts().is_empty() && !spy.can_read(&relay, "secret"));
+}
+
+#[test]
+fn stolen_store_does_not_decrypt_messages_that_the_device_has_read() {
+    let (relay, group, [mut alice, mut bob, _]) = trio();
+    // The restart uses a single-use package of Bob's.
+    alice.remove(&group, "carol");
+    alice.send(&group, "Your code is 4711");
+    let mut early_thief = spy(&relay, &mut [&mut bob]);
+    assert_eq!(bob.texts(), ["Your code is 4711"]);
+    let records = bob.groups.host().records.clone();
+    assert!(records.values().all(|record| !record.windows(9).any(|bytes| bytes == b"Your code")));
+    assert!(!spy(&relay, &mut [&mut bob]).can_read(&relay, "Your code is 4711"));
+    assert!(early_thief.can_read(&relay, "Your code is 4711"));
+}
+
+#[test]
+fn store_key_is_needed_to_open_the_store() {
+    let host = Device::unlinked(&SharedRelay::default(), "alice").groups.host().clone();
+    let mut groups = open(host, Some(&[1; 32])).unwrap();
+    run(groups.link(&phrase("alice"))).unwrap();
+    run(groups.create(Some("Secret plans"), &[])).unwrap();
+    let host = groups.host();
+    assert!(host.records.values().all(|record| !record.windows(6).any(|bytes| bytes == b"Secret")));
+    for wrong in [None, Some(&[2; 32][..])] {
+        assert_eq!(open(host.clone(), wrong).err(), Some(Error::WrongStoreKey));
+    }
+    assert_eq!(open(host.clone(), Some(&[1; 32])).unwrap().list().len(), 1);
+
+    let mut other = Device::unlinked(&host.relay, "eve").groups.host().clone();
+    other.records = host.records.clone();
+    assert_eq!(open(other, Some(&[1; 32])).err(), Some(Error::StoreCorrupt));
+}
+
+#[test]
+#[ignore = "slow"]
+fn invitations_of_strangers_are_bounded() {
+    let relay = SharedRelay::default();
+    let [mut bob, mut stranger] = ["bob", "stranger"].map(|id| Device::new(&relay, id));
+    bob.accepts = false;
+    for _ in 0..102 {
+        stranger.create(&["bob"]);
+        bob.try_receive().unwrap();
+    }
+    assert_eq!((bob.events.len(), bob.groups.list().len()), (100, 100));
+}

@@ -1,0 +1,213 @@
+//! Users with several devices, and thieves who steal one.
+
+use heliograph_roster::Change;
+
+use super::{attacker::*, support::*};
+use crate::{Author, Backup};
+
+#[test]
+fn new_device_joins_existing_and_later_groups_while_all_others_are_offline() {
+    let (relay, group, [mut alice, mut bob, mut carol]) = trio();
+    let mut tablet = Device::new(&relay, "bob-tablet");
+    assert_eq!(tablet.groups.user(), Some(user("bob")));
+    assert_eq!(tablet.info(&group).status, GroupStatus::Active);
+    let entries = relay.lock().data.groups[&group].entries.len();
+    settle(&mut [&mut tablet]);
+    assert_eq!(relay.lock().data.groups[&group].entries.len(), entries, "it restarts only to send");
+    tablet.send(&group, "from the tablet");
+    alice.try_receive().unwrap();
+    assert_eq!(alice.messages(), [(Some(user("bob")), "from the tablet".into())]);
+    assert_connected(&group, &mut [&mut alice, &mut bob, &mut carol, &mut tablet]);
+    assert_eq!(tablet.info(&group).name.unwrap(), "Hike");
+
+    // One device accepts for the user.
+    tablet.accepts = false;
+    relay.lock().elapsed_ms += MINUTE_MS;
+    let later = alice.create(&["bob"]);
+    assert_connected(&later, &mut [&mut alice, &mut bob, &mut tablet]);
+    run(tablet.groups.leave(&group)).unwrap();
+    settle(&mut [&mut bob, &mut alice]);
+    assert_eq!(bob.info(&group).status, GroupStatus::Removed);
+    assert_eq!(alice.listed(&group), ["alice", "carol"]);
+}
+
+#[test]
+fn device_needs_the_phrase_of_its_own_user() {
+    let relay = SharedRelay::default();
+    let mut device = Device::unlinked(&relay, "alice");
+    assert_eq!(run(device.groups.create(None, &[])), Err(Error::NoUser));
+    let phrase = crate::generate_phrase();
+    let (_, rest) = phrase.split_once(' ').unwrap();
+    assert_eq!(run(device.groups.link(rest)), Err(Error::InvalidPhrase));
+    run(device.groups.link(&format!(" {} ", phrase.to_uppercase()))).unwrap();
+    assert_eq!(run(device.groups.link(&crate::generate_phrase())), Err(Error::WrongPhrase));
+    let secret = crate::phrase::UserSecrets::from_phrase(&phrase).unwrap().signing.to_bytes();
+    let has = |record: &Bytes, part: &[u8]| record.windows(part.len()).any(|bytes| bytes == part);
+    assert!(
+        !device
+            .groups
+            .host()
+            .records
+            .values()
+            .any(|record| has(record, &secret) || has(record, rest.as_bytes()))
+    );
+}
+
+#[test]
+fn thief_can_neither_link_a_device_nor_outlast_the_removal() {
+    let (relay, group, [mut laptop, mut bob, _]) = trio();
+    let mut phone = Device::new(&relay, "alice-phone");
+    let mut own = Device::new(&relay, "thief");
+    assert_eq!(
+        run(laptop.groups.remove_device(&phrase("thief"), "alice-phone")),
+        Err(Error::WrongPhrase)
+    );
+    let mut spy = spy(&relay, &mut [&mut laptop, &mut own]);
+
+    phone.remove_device("alice");
+    let devices = run(phone.groups.devices()).unwrap();
+    assert_eq!(devices.iter().map(|device| &device.id).collect::<Vec<_>>(), ["alice-phone"]);
+    assert_eq!(laptop.try_send(&group, "as Alice").unwrap_err().code(), "device_removed");
+    // The relay helps the thief, who ignores the roster.
+    let mut session = session_of(&mut laptop, &group).unwrap();
+    post_message(&relay, &group, "alice", &encrypt(&mut session, "alice", "as Alice"));
+    let others = ["alice-phone", "bob", "carol"];
+    let mut session = post_restart(&relay, &group, "alice", &others, &others);
+    post_message(&relay, &group, "alice", &encrypt(&mut session, "alice", "as Alice again"));
+    spy.keep("alice", session);
+
+    bob.send(&group, "secret");
+    assert!(bob.texts().is_empty() && !spy.can_read(&relay, "secret"));
+    assert_eq!(phone.texts(), ["secret"]);
+}
+
+#[test]
+fn members_stop_sending_if_a_removed_device_has_added_a_user() {
+    let (relay, group, [mut laptop, mut bob, _]) = trio();
+    let [mut phone, mut eve] = ["alice-phone", "eve"].map(|id| Device::new(&relay, id));
+    let mut spy = spy(&relay, &mut [&mut eve]);
+    laptop.add(&group, "eve");
+    phone.remove_device("alice");
+    for device in [&mut phone, &mut bob] {
+        assert_eq!(device.try_send(&group, "secret"), Err(Error::ReviewRequired));
+        device.try_receive().unwrap();
+        let author =
+            Author { sender: None, removed_by: Some(user("alice")), device: "alice".into() };
+        assert!(device.has_event(&EventKind::Change {
+            author,
+            change: ChangeKind::Added,
+            user: user("eve")
+        }));
+    }
+    phone.remove(&group, "eve");
+    [&mut phone, &mut bob]
+        .into_iter()
+        .for_each(|device| drop(run(device.groups.accept(&group)).unwrap()));
+    assert_connected(&group, &mut [&mut phone, &mut bob]);
+    spy.listen(&relay);
+    assert!(spy.texts.is_empty());
+}
+
+#[test]
+fn removed_phone_does_not_pass_as_its_owner_to_a_user_outside_her_groups() {
+    let relay = SharedRelay::default();
+    let [mut stolen, mut laptop, mut dave] =
+        ["alice", "alice-laptop", "dave"].map(|id| Device::new(&relay, id));
+    // The relay accepts the group before the removal, and Dave reads it afterward.
+    let chat = run(stolen.groups.create_direct(user("dave"))).unwrap().id;
+    stolen.send(&chat, "Send me money");
+    relay.lock().notices.retain(|notice| notice.0 == "dave");
+    laptop.remove_device("alice");
+    let mut spy = spy(&relay, &mut [&mut stolen]);
+
+    dave.try_receive().unwrap();
+    let author = Author { sender: None, removed_by: Some(user("alice")), device: "alice".into() };
+    assert!(dave.has_event(&EventKind::Invitation { author }));
+    assert_eq!(dave.messages(), [(None, "Send me money".into())]);
+    dave.send(&chat, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+    assert_eq!(laptop.texts(), ["secret"]);
+}
+
+#[test]
+fn old_addition_of_a_removed_phone_does_not_get_it_into_a_later_group() {
+    for hides_removal in [false, true] {
+        let (relay, _, [mut stolen, mut bob, _]) = trio();
+        let [mut laptop, mut dave] = ["alice-laptop", "dave"].map(|id| Device::new(&relay, id));
+        let mut spy = spy(&relay, &mut [&mut stolen]);
+        relay.lock().hides_removals = hides_removal;
+        laptop.remove_device("alice");
+        // Bob learns of the removal in the first group. Dave can learn of it only from the relay.
+        bob.try_receive().unwrap();
+        let later = bob.create(&["alice", "dave"]);
+        settle(&mut [&mut laptop, &mut dave, &mut bob]);
+        let _ = sign_record(&relay, &later, "alice", Change::Device(addition("alice")));
+
+        if hides_removal { &mut bob } else { &mut dave }.send(&later, "secret");
+        assert!(!spy.can_read(&relay, "secret"));
+        assert_eq!(laptop.texts(), ["secret"]);
+        assert_eq!(laptop.listed(&later), ["bob", "alice-laptop", "dave"]);
+    }
+}
+
+#[test]
+fn removal_of_a_device_survives_a_restore_after_which_the_owner_links_another() {
+    let (relay, group, [mut stolen, mut bob, _]) = trio();
+    let mut laptop = Device::new(&relay, "alice-laptop");
+    let mut spy = spy(&relay, &mut [&mut stolen]);
+    let backup = relay.lock().data.users.clone();
+    laptop.remove_device("alice");
+    relay.lock().data.users = backup;
+
+    // The laptop is lost too. The new tablet learns of the removal from the roster.
+    let mut tablet = Device::new(&relay, "alice-tablet");
+    let devices = run(tablet.groups.devices()).unwrap();
+    assert_eq!(
+        devices.iter().map(|device| &device.id).collect::<Vec<_>>(),
+        ["alice-tablet", "alice-laptop"]
+    );
+    assert!(relay.lock().data.users[&user("alice")].get(&key("alice")).unwrap().is_removal());
+    tablet.send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+    assert_eq!(bob.texts(), ["secret"]);
+}
+
+#[test]
+fn recovering_user_gets_no_backup_that_a_removed_device_has_signed() {
+    let (relay, group, [mut stolen, ..]) = trio();
+    let mut laptop = Device::new(&relay, "alice-laptop");
+    run(laptop.groups.set_backup(b"contacts")).unwrap();
+    run(stolen.groups.set_backup(b"the thief's contacts")).unwrap();
+    laptop.remove_device("alice");
+    let link = |id| {
+        let mut device = Device::unlinked(&relay, id);
+        (run(device.groups.link(&phrase("alice"))).unwrap(), device.groups.list())
+    };
+    let (backups, groups) = link("alice-new");
+    assert_eq!(backups, [Backup { device: "alice-laptop".into(), data: b"contacts"[..].into() }]);
+    assert_eq!(groups[0].id, group);
+
+    // The relay serves the thief's backup as that of each current device.
+    let forged = relay.lock().data.backups[&(user("alice"), key("alice"))].clone();
+    relay.lock().data.backups.values_mut().for_each(|backup| *backup = forged.clone());
+    assert_eq!(link("alice-newer").0, []);
+}
+
+#[test]
+fn device_that_states_the_mailbox_of_another_user_gets_none_of_its_rights() {
+    let (relay, group, [mut alice, mut bob, _]) = group_of(["alice", "bob", "mallory"]);
+    let secrets = crate::phrase::UserSecrets::from_phrase(&phrase("mallory")).unwrap();
+    let claimed =
+        heliograph_roster::DeviceRecord::addition(&secrets.signing, &secret("x"), "bob").unwrap();
+    sign_record(&relay, &group, "mallory", Change::Device(claimed.clone())).unwrap();
+    assert_connected(&group, &mut [&mut alice, &mut bob]);
+    sign_record(
+        &relay,
+        &group,
+        "mallory",
+        Change::Device(claimed.removal(&secrets.signing).unwrap()),
+    )
+    .unwrap();
+    assert_connected(&group, &mut [&mut alice, &mut bob]);
+    assert!(alice.messages().iter().all(|(sender, _)| *sender == Some(user("bob"))));
+}
