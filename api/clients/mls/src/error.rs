@@ -44,9 +44,9 @@ pub enum Error {
         EndReason::Expired => "it was not used for a long time",
     })]
     GroupEnded(EndReason),
-    /// A device that was removed since has granted rights in the group.
+    /// A device that was removed since has changed the group.
     #[error(
-        "a removed device has added members, admins or links to the group. Check them, remove any \
+        "a removed device has changed the group. Check its members, admins and links, remove any \
          that you do not trust, and then accept the group again."
     )]
     ReviewRequired,

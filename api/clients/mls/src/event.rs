@@ -117,7 +117,7 @@ pub enum EventKind {
         /// The user that the change concerns.
         user: Key,
     },
-    /// A device that its user has removed since has added a member, an admin or a link. This device
+    /// A device that its user has removed since has used admin rights, or has accepted the group. This device
     /// sends nothing until the app has shown the members to the user, and accepts the group again.
     ReviewRequired,
     /// The group's name became known or changed.

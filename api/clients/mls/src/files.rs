@@ -40,6 +40,7 @@ impl SharedFile {
         self.name.len() <= MAX_NAME_BYTES
             && self.size <= MAX_FILE_BYTES
             && self.key.len() == KEY_BYTES
+            && self.digest.len() == size_of::<Digest>()
             && is_valid_name(&self.file_id)
     }
 }

@@ -13,7 +13,7 @@ use crate::{
     content::{Header, Kind},
     files::Download,
     identity::{DeviceKey, Identity},
-    session::{Candidate, NewPackage, SealedWelcome, Session, Values},
+    session::{Candidate, Decrypted, NewPackage, SealedWelcome, Session, Values},
 };
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -42,7 +42,7 @@ impl Sample {
         };
         let package = NewPackage::generate(&bob_key, bob, NOW_MS).ok()?;
         let (mut session, first) =
-            add(&Session::create(&Digest::default(), &alice_key, alice).ok()?, &package)?;
+            add(&Session::create((&Digest::default(), 0), &alice_key, alice).ok()?, &package)?;
         let welcome = first.welcome?;
         let (joined, _) = Session::join(SealedWelcome::parse(&welcome)?, &package.secrets)?;
         let message = session.encrypt(&alice_key, PLAINTEXT).ok()?;
@@ -65,7 +65,8 @@ impl Sample {
             0 => Some(Candidate::verify(bytes, NOW_MS)?.identity),
             1 => Some(Session::join(SealedWelcome::parse(bytes)?, &self.bob_secrets)?.1),
             2 => {
-                let (sender, plaintext) = load().decrypt(bytes, &self.alice.device)?;
+                let Decrypted { sender, plaintext, .. } =
+                    load().decrypt(bytes, &self.alice.device)?;
                 assert_eq!(&plaintext[..], PLAINTEXT);
                 Some(sender)
             }

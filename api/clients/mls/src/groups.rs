@@ -16,7 +16,7 @@ use crate::{
     files::{Download, Upload},
     group::{Goal, Group, GroupInfo, GroupStatus, Worker},
     host::Host,
-    identity::{DeviceKey, GroupLink, is_valid_id},
+    identity::{DeviceKey, GroupLink, Identity, is_valid_id},
     key_packages::STOCK,
     phrase::UserSecrets,
     record::{KEY_BYTES, RecordCodec},
@@ -72,7 +72,7 @@ pub struct DeviceInfo {
 /// # Errors
 /// Every operation that does I/O fails with [`Error::Host`] if a request or a write fails, and is
 /// safe to repeat. A message or a commit that was interrupted is completed by the next operation on
-/// its group. Operations are cancel safe in the same way. Until [`link`](Self::link) has succeeded,
+/// its group, but the caller must repeat a change of the roster. Operations are cancel safe in the same way. Until [`link`](Self::link) has succeeded,
 /// operations that need a user fail with [`Error::NoUser`].
 pub struct Groups<H> {
     host: H,
@@ -135,7 +135,7 @@ impl<H: Host> Groups<H> {
             let (Some(signer), Some((groups, data))) = (signer, opened) else { continue };
             // An id is only a hint. The group's roster decides whether the user is a member.
             for id in groups {
-                self.groups.entry(id).or_insert_with(|| Group::new(id));
+                self.groups.entry(id).or_insert_with(|| Group::new(id)).is_from_backup = true;
             }
             if signer != device.addition() {
                 backups.push(Backup { device: signer.id().to_owned(), data });
@@ -173,26 +173,42 @@ impl<H: Host> Groups<H> {
 
     /// Removes the user's other devices that have this id, for good and from all groups.
     ///
+    /// A thief may have added users, so each group in which such a device has used admin rights
+    /// raises [`ReviewRequired`](crate::EventKind::ReviewRequired).
+    ///
     /// # Errors
     /// Returns [`Error::InvalidPhrase`] or [`Error::WrongPhrase`]. After a retryable error, the next
-    /// sync completes the removal.
+    /// sync completes the removal of the devices that [`devices`](Self::devices) has returned.
     pub async fn remove_device(&mut self, phrase: &str, device_id: &str) -> Result<(), Error> {
         let secrets = UserSecrets::from_phrase(phrase)?;
         let device = self.device.as_mut().ok_or(Error::NoUser)?;
         if device.user() != secrets.user() {
             return Err(Error::WrongPhrase);
         }
-        device.refresh_own_user(&mut self.host).await?;
+        // Even without a connection, the devices that are known already are removed.
+        let refreshed = device.refresh_own_user(&mut self.host).await;
         let records = device.directory.records(&secrets.user());
         let records =
             records.filter(|record| record.id() == device_id && *record != device.addition());
-        let removals = records.map(|record| record.removal(&secrets.signing));
-        let removals = removals.collect::<Result<Vec<_>, _>>()?;
+        let mut removals = Vec::new();
+        for record in records.cloned().collect::<Vec<_>>() {
+            let removed = Identity { user: record.user(), device: record.key() };
+            let groups = self.groups.values_mut().filter(|_| !record.is_removal());
+            for group in groups.filter(|group| {
+                group.chain.authorities.contains_key(&removed) && group.check_active().is_ok()
+            }) {
+                group.require_review();
+                group.save(&mut self.host, device).await?;
+            }
+            let removal = record.removal(&secrets.signing)?;
+            device.directory.insert(removal.clone());
+            removals.push(removal);
+        }
+        device.save(&mut self.host).await?;
+        refreshed?;
         if removals.is_empty() {
             return Err(Error::InvalidArgument("the user has no other device with this id"));
         }
-        removals.iter().for_each(|removal| device.directory.insert(removal.clone()));
-        device.save(&mut self.host).await?;
         let published = Relay(&mut self.host).put_devices(&secrets.user(), &removals).await;
         // The rosters must get the removal even if the relay refuses to store it for the user.
         published.and(self.read_all().await)
@@ -223,12 +239,8 @@ impl<H: Host> Groups<H> {
             return result;
         }
         let device = self.device.as_mut().ok_or(Error::NoUser)?;
-        let members = self
-            .groups
-            .values()
-            .flat_map(|group| group.chain.roster())
-            .flat_map(|roster| roster.members());
-        let users: BTreeSet<_> = members.map(|member| member.user).chain([device.user()]).collect();
+        let listed = self.groups.values().flat_map(|group| &group.chain.listed);
+        let users: BTreeSet<_> = listed.map(|listed| listed.user).chain([device.user()]).collect();
         device.directory.retain(&users);
         device.expire_packages(self.host.now_ms());
         device.save(&mut self.host).await?;
@@ -390,7 +402,8 @@ impl<H: Host> Groups<H> {
 
     /// Replaces this device's keys in a group now. Active groups do this once a week by themselves.
     pub async fn update_keys(&mut self, group_id: &Digest) -> Result<GroupInfo, Error> {
-        self.change(group_id, Goal::UpdateKeys).await
+        let info = self.change(group_id, Goal::UpdateKeys).await?;
+        if info.needs_review { Err(Error::ReviewRequired) } else { Ok(info) }
     }
 
     /// Accepts an invitation for all devices of this device's user. After the event
@@ -407,7 +420,12 @@ impl<H: Host> Groups<H> {
 
     /// Leaves a group with all devices of this device's user, or declines an invitation.
     pub async fn leave(&mut self, group_id: &Digest) -> Result<(), Error> {
-        self.run(group_id, Goal::Leave).await
+        self.run(group_id, Goal::Leave).await?;
+        // The relay has refused this device, but its roster still lists the user.
+        let group =
+            self.groups.get(group_id).filter(|group| group.status != Some(GroupStatus::Ended));
+        let own = group.and_then(|group| group.chain.roster()?.member(&self.user()?));
+        own.map_or(Ok(()), |_| Err(Error::NotAMember))
     }
 
     /// Declines an invitation, and makes the relay refuse everything from the inviting device.

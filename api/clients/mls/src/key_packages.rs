@@ -17,7 +17,8 @@ pub(crate) const STOCK: usize = 32;
 pub(crate) const LOW_STOCK: usize = STOCK / 2;
 /// All packages are replaced at this interval, which limits what a stolen last-resort key opens.
 const ROTATION_INTERVAL_MS: u64 = 7 * DAY_MS;
-/// Any member can make a device doubt its packages, so that causes a replacement only this often.
+/// Any member and the relay can make a device doubt its packages. That causes a new last-resort
+/// package only this often, because its key must be kept.
 const MIN_ROTATION_INTERVAL_MS: u64 = 60 * 60 * 1000;
 /// A replaced package may still be named by a Welcome, which the relay keeps for 30 days by default.
 const RETENTION_MS: u64 = 31 * DAY_MS;
@@ -43,6 +44,8 @@ pub(crate) struct Restock {
 pub(crate) struct KeyPackages {
     /// The packages in the order of their creation.
     packages: Vec<Package>,
+    /// The latest last-resort package, and the time of its creation.
+    last_resort: Option<(Bytes, u64)>,
     /// The time at which the relay last confirmed a complete replacement.
     pub(crate) rotated_at_ms: Option<u64>,
 }
@@ -50,10 +53,6 @@ pub(crate) struct KeyPackages {
 impl KeyPackages {
     pub(crate) fn find(&self, welcome: &SealedWelcome) -> Option<&Package> {
         self.packages.iter().find(|package| welcome.is_for(&package.reference))
-    }
-
-    pub(crate) fn contains(&self, reference: &Bytes) -> bool {
-        self.packages.iter().any(|package| package.reference == *reference)
     }
 
     /// Makes the next [`restock`](Self::restock) replace all packages, unless they are very new.
@@ -85,7 +84,10 @@ impl KeyPackages {
         }
         if must_rotate {
             self.rotated_at_ms = None;
-            for package in &mut self.packages {
+            self.last_resort.take_if(|(_, at)| now_ms.abs_diff(*at) >= MIN_ROTATION_INTERVAL_MS);
+            let is_replaced =
+                |package: &&mut Package| !package.is_last_resort || self.last_resort.is_none();
+            for package in self.packages.iter_mut().filter(is_replaced) {
                 package.replaced_at_ms.get_or_insert(now_ms);
             }
         }
@@ -102,7 +104,11 @@ impl KeyPackages {
         };
         let missing = if must_rotate { STOCK } else { STOCK - stock.single_use };
         let single_use = (0..missing).map(|_| generate(false)).collect::<Result<_, _>>()?;
-        let last_resort = must_rotate.then(|| generate(true)).transpose()?;
+        if self.last_resort.is_none() {
+            self.last_resort = Some((generate(true)?, now_ms));
+        }
+        let last_resort =
+            self.last_resort.clone().filter(|_| must_rotate).map(|(public, _)| public);
         let count = self.packages.iter().filter(|package| !package.is_last_resort).count();
         let evicted = self.packages.extract_if(.., |package| !package.is_last_resort);
         evicted.take(count.saturating_sub(MAX_SINGLE_USE_PACKAGES)).for_each(drop);

@@ -7,13 +7,13 @@
 pub(crate) enum Rule {
     /// A Welcome or a commit must lead to listed leaves only.
     ListedLeaves,
-    /// A Welcome must name the group, and is accepted only once.
+    /// A Welcome must name the group, and lead to a later session than the device has had.
     FreshWelcome,
     /// A session ends when the roster no longer lists one of its leaves.
     EndSessionOnRemoval,
     /// The removal of a device applies to all groups, wherever this device has learned of it.
     KnownRemovals,
-    /// A device stops sending when a removed device has granted rights.
+    /// A device stops sending when a removed device has used admin rights.
     ReviewGrants,
     /// A rejected message leaves the session unchanged.
     RollBack,

@@ -150,6 +150,14 @@ impl SealedWelcome {
 /// data, so the copy is recognized however old it is.
 type Counters = BTreeMap<u32, u64>;
 
+/// An application message that has passed all checks.
+pub(crate) struct Decrypted {
+    pub(crate) sender: Identity,
+    pub(crate) plaintext: Bytes,
+    /// Whether earlier messages of the sender in this epoch are missing.
+    pub(crate) follows_gap: bool,
+}
+
 /// One device's view of an MLS group.
 #[derive(Deserialize)]
 #[serde(try_from = "(Bytes, Values, Counters)")]
@@ -176,16 +184,19 @@ impl TryFrom<(Bytes, Values, Counters)> for Session {
 }
 
 impl Session {
-    /// Creates an MLS group for a roster, whose only member is this device.
+    /// Creates an MLS group for a roster, whose only member is this device. `generation` is the
+    /// position of the latest entry of the log.
     pub(crate) fn create(
-        roster: &Digest,
+        (roster, generation): (&Digest, u64),
         key: &DeviceKey,
         identity: Identity,
     ) -> Result<Self, Error> {
         const FAILED: Error = Error::Mls("create an MLS group");
         let provider = OpenMlsRustCrypto::default();
         let mut group = MlsGroup::builder()
-            .with_group_id(GroupId::from_slice(&[&roster.0[..], &Bytes::random(16)].concat()))
+            .with_group_id(GroupId::from_slice(
+                &[&roster.0[..], &generation.to_be_bytes(), &Bytes::random(16)].concat(),
+            ))
             .ciphersuite(CIPHER_SUITE)
             .sender_ratchet_configuration(ratchet_config())
             .build(&provider, key, identity.to_credential())
@@ -267,7 +278,7 @@ impl Session {
     ///
     /// After a failure, the session is unchanged. OpenMLS alone would keep the advanced ratchet, and
     /// any member could then make the next messages of another member unreadable.
-    pub(crate) fn decrypt(&mut self, bytes: &[u8], sender: &Key) -> Option<(Identity, Bytes)> {
+    pub(crate) fn decrypt(&mut self, bytes: &[u8], sender: &Key) -> Option<Decrypted> {
         let before = self.export();
         let result = self.try_decrypt(bytes, sender);
         if result.is_none() && Rule::RollBack.is_on() {
@@ -276,14 +287,16 @@ impl Session {
         result
     }
 
-    fn try_decrypt(&mut self, bytes: &[u8], sender: &Key) -> Option<(Identity, Bytes)> {
+    fn try_decrypt(&mut self, bytes: &[u8], sender: &Key) -> Option<Decrypted> {
         let (index, identity, message) = self.process(bytes, sender)?;
         let counter = u64::from_be_bytes(message.aad().try_into().ok()?);
         let ProcessedMessageContent::ApplicationMessage(message) = message.into_content() else {
             return None;
         };
         let previous = self.counters.insert(index.u32(), counter).unwrap_or_default();
-        (counter > previous).then(|| (identity, message.into_bytes().into()))
+        let (plaintext, follows_gap) =
+            (message.into_bytes().into(), counter.checked_sub(previous)? > 1);
+        (counter > previous).then_some(Decrypted { sender: identity, plaintext, follows_gap })
     }
 
     /// Returns the session after a commit of the device `sender`.
@@ -303,14 +316,11 @@ impl Session {
         (self.member(index) == Some(committer)).then_some(self)
     }
 
-    /// Returns `true` if the MLS group was created for this roster.
-    pub(crate) fn belongs_to(&self, roster: &Digest) -> bool {
-        self.group.group_id().as_slice().starts_with(&roster.0)
-    }
-
-    /// Returns the epoch authenticator (RFC 9420, section 8.7), which has 32 bytes.
-    pub(crate) fn authenticator(&self) -> &[u8] {
-        self.group.epoch_authenticator().as_slice()
+    /// Returns the generation and the MLS epoch, which order the sessions of one roster. Returns
+    /// `None` if the MLS group was created for another roster.
+    pub(crate) fn version(&self, roster: &Digest) -> Option<(u64, u64)> {
+        let generation = self.group.group_id().as_slice().strip_prefix(&roster.0)?.first_chunk()?;
+        Some((u64::from_be_bytes(*generation), self.epoch()))
     }
 
     /// Returns the leaves, or `None` if a credential is malformed or the cipher suite is not ours.
@@ -320,7 +330,6 @@ impl Session {
         leaves.collect::<Option<_>>().filter(|_| self.group.ciphersuite() == CIPHER_SUITE)
     }
 
-    #[cfg(test)]
     pub(crate) fn epoch(&self) -> u64 {
         self.group.epoch().as_u64()
     }

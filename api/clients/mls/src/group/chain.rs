@@ -3,10 +3,12 @@
 //! **Invariant:** a chain only grows, and the chain of a group that the user has accepted is never
 //! deleted. The relay can therefore not bring back an earlier roster.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use heliograph_roster::{Change, Digest, Key, Record, Roster};
 use serde::{Deserialize, Serialize};
 
-use crate::{device::Device, relay::SignedRecord};
+use crate::{device::Device, identity::Identity, relay::SignedRecord};
 
 /// A device as a roster has listed it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -17,6 +19,10 @@ pub(crate) struct Signer {
 }
 
 impl Signer {
+    pub(super) fn identity(&self) -> Identity {
+        Identity { user: self.user, device: self.key }
+    }
+
     pub(super) fn find(roster: &Roster, key: &Key) -> Option<Self> {
         let (member, device) = roster.device(key)?;
         Some(Self { user: member.user, key: *key, id: device.id.clone() })
@@ -34,14 +40,19 @@ pub(crate) struct Chain {
     pub(super) accepted_until: usize,
     /// The device that last invited this device's user.
     pub(crate) inviter: Option<Signer>,
+    /// The device that last accepted the group for this device's user.
+    pub(super) acceptor: Option<Key>,
+    /// Every device that the roster has ever listed.
+    pub(crate) listed: BTreeSet<Identity>,
+    /// The devices whose admin rights have made a record valid, with the number of the last record.
+    pub(crate) authorities: BTreeMap<Identity, usize>,
     #[serde(skip)]
     pub(super) is_dirty: bool,
 }
 
 impl Chain {
     pub(super) fn new(id: Digest) -> Self {
-        let (records, roster, inviter) = (Vec::new(), None, None);
-        Self { id, records, roster, accepted_until: 0, inviter, is_dirty: false }
+        Self { id, ..Self::default() }
     }
 
     pub(crate) fn roster(&self) -> Option<&Roster> {
@@ -80,23 +91,46 @@ impl Chain {
         if self.roster.is_none() && record.digest() != self.id {
             return Err(heliograph_roster::Error::Malformed);
         }
+        let authority = self.roster.as_ref().and_then(|before| authority(before, &record));
+        let had_accepted = has_accepted(self.roster.as_ref(), &device.user());
         let (roster, user) = (advance(&mut self.roster, &record)?, device.user());
         if let Change::Add(invited) | Change::Found { peer: Some(invited), .. } = record.change()
             && *invited == user
         {
             self.inviter = Signer::find(roster, &record.signer());
         }
+        if !had_accepted && has_accepted(Some(roster), &user) {
+            self.acceptor = Some(record.signer());
+        }
+        self.authorities.extend(authority.map(|authority| (authority, self.records.len())));
         let own = roster.device(&device.identity().device);
         if own.is_some_and(|(own, _)| own.user == user && own.has_accepted) {
             self.accepted_until = roster.length();
         }
         if let Some(record) = record.change().device() {
+            self.listed.insert(Identity { user: record.user(), device: record.key() });
             device.directory.insert(record.clone());
         }
         self.records.push(signed);
         self.is_dirty = true;
         Ok(())
     }
+}
+
+fn has_accepted(roster: Option<&Roster>, user: &Key) -> bool {
+    roster.and_then(|roster| roster.member(user)).is_some_and(|member| member.has_accepted)
+}
+
+/// Returns the admin's device that is responsible for a record, if there is one. An admin also
+/// grants rights by leaving, and by removing the members who would succeed her.
+pub(super) fn authority(before: &Roster, record: &Record) -> Option<Identity> {
+    let device = match record.change() {
+        Change::Device(_) | Change::Accept | Change::CancelLink(_) => return None,
+        Change::Join { proof, .. } => before.link(&proof.link)?.signer,
+        _ => record.signer(),
+    };
+    let (member, _) = before.device(&device).filter(|(member, _)| member.is_admin)?;
+    Some(Identity { user: member.user, device })
 }
 
 /// Applies a record to a roster, which is `None` before the first record.

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use heliograph_roster::{Change, Key, Member, Record, Roster};
+use heliograph_roster::{Change, Key, Record, Roster};
 
 use super::{
-    chain::{Signer, advance},
+    chain::{Signer, advance, authority},
     info::GroupStatus,
     state::{Fault, Group, PendingCommit},
 };
@@ -17,15 +17,10 @@ use crate::{
     device::Device,
     error::Error,
     event::{Author, ChangeKind, EndReason, EventKind, Origin},
-    identity::Identity,
     relay::{Entry, Page},
     rules::Rule,
-    session::{SealedWelcome, Session},
+    session::{Decrypted, SealedWelcome, Session},
 };
-
-/// The number of Welcomes for one last-resort package that a group remembers. Further Welcomes are
-/// refused, which makes the device replace the package.
-const MAX_WELCOMES_PER_PACKAGE: usize = 256;
 
 fn author(device: &Device, signer: Signer) -> Author {
     let (sender, removed_by) = match device.known_removal(&signer.user, &signer.key) {
@@ -59,18 +54,6 @@ fn describe(before: &Roster, record: &Record) -> Option<(Signer, ChangeKind, Key
         Change::Found { .. } | Change::Device(_) | Change::Join { .. } => return None,
     };
     Some((signer, kind, user))
-}
-
-/// Returns the device that has granted rights with a record, if the record grants any.
-fn grantor(before: &Roster, record: &Record) -> Option<Signer> {
-    let key = match record.change() {
-        Change::Add(_) | Change::SetAdmin { is_admin: true, .. } | Change::CreateLink { .. } => {
-            record.signer()
-        }
-        Change::Join { proof, .. } => before.link(&proof.link)?.signer,
-        _ => return None,
-    };
-    Signer::find(before, &key)
 }
 
 impl Group {
@@ -108,6 +91,23 @@ impl Group {
             (self.session, self.pending, self.fault, self.is_paused) = (None, None, None, false);
         }
         self.emit(event);
+        // A removed device may have founded or accepted the group in the name of this device's user.
+        let acceptor =
+            self.chain.acceptor.filter(|_| status == GroupStatus::Active && !self.is_from_backup);
+        if acceptor
+            .is_some_and(|acceptor| device.known_removal(&device.user(), &acceptor).is_some())
+        {
+            self.require_review();
+        }
+    }
+
+    /// Stops all sending until the app has accepted the group again.
+    pub(crate) fn require_review(&mut self) {
+        if Rule::ReviewGrants.is_on() && !self.needs_review {
+            (self.needs_review, self.pending) = (true, None);
+            self.fail_unsent(&Error::ReviewRequired);
+            self.emit(EventKind::ReviewRequired);
+        }
     }
 
     pub(super) fn end(&mut self, device: &Device, reason: EndReason) {
@@ -117,17 +117,14 @@ impl Group {
 
     /// Returns the users whose device records decide how the next records and entries are presented.
     pub(super) fn authors(&self, entries: &[Entry]) -> BTreeSet<Key> {
-        let rosters = [self.applied.as_ref(), self.chain.roster()].into_iter().flatten();
-        let records = self.applied_length()..self.chain.len();
-        let signers = records.clone().map(|index| self.chain.record(index).signer());
-        let devices: BTreeSet<_> =
-            entries.iter().map(|entry| entry.sender).chain(signers).collect();
-        // A guest joins on the authority of an admin, who does not sign the record.
-        let is_author = |member: &&Member| {
-            member.is_admin && !records.is_empty()
-                || member.devices.iter().any(|device| devices.contains(&device.key))
-        };
-        rosters.flat_map(Roster::members).filter(is_author).map(|member| member.user).collect()
+        let senders: BTreeSet<_> = entries.iter().map(|entry| entry.sender).collect();
+        let senders = self.chain.listed.iter().filter(|listed| senders.contains(&listed.device));
+        let authorities =
+            self.chain.authorities.iter().filter(|(_, last)| **last >= self.applied_length());
+        senders
+            .chain(authorities.map(|(authority, _)| authority))
+            .map(|author| author.user)
+            .collect()
     }
 
     /// Applies the records of the chain up to `length`, but none after this user's last removal.
@@ -161,12 +158,10 @@ impl Group {
         if let Some(user) = successor.filter(|_| change != ChangeKind::AdminGranted) {
             self.emit(EventKind::Change { author, change: ChangeKind::AdminGranted, user });
         }
-        let is_suspect = grantor(before, record)
-            .is_some_and(|grantor| device.known_removal(&grantor.user, &grantor.key).is_some());
-        if is_suspect && Rule::ReviewGrants.is_on() && !self.needs_review {
-            (self.needs_review, self.pending) = (true, None);
-            self.fail_unsent(&Error::ReviewRequired);
-            self.emit(EventKind::ReviewRequired);
+        let authority = authority(before, record);
+        if authority.is_some_and(|admin| device.known_removal(&admin.user, &admin.device).is_some())
+        {
+            self.require_review();
         }
     }
 
@@ -257,6 +252,8 @@ impl Group {
             self.report_unreadable("invalid_commit", entry);
         }
         self.unsent.iter_mut().for_each(|message| message.sealed = None);
+        self.version =
+            next.as_ref().and_then(|next| next.version(&self.id())).unwrap_or(self.version);
         (self.session, self.fault) = (next, fault);
     }
 
@@ -269,17 +266,16 @@ impl Group {
         let welcome = SealedWelcome::parse(entry.welcome.as_ref()?)?;
         let package = device.packages().find(&welcome)?;
         let (session, signer) = Session::join(welcome, &package.secrets)?;
-        // The relay can change the bytes of a Welcome, but not the epoch that it leads to.
-        let fingerprint = session.authenticator()[..16].into();
-        let accepted = self.welcomes.get(&package.reference).map_or(&[][..], Vec::as_slice);
-        let is_fresh = session.belongs_to(&self.id())
-            && !accepted.contains(&fingerprint)
-            && accepted.len() < MAX_WELCOMES_PER_PACKAGE;
+        // An earlier session would reuse keys, and accept its old messages again. The limit keeps
+        // a member from using up all later versions.
+        let version = session.version(&self.id());
+        let is_fresh =
+            version.is_some_and(|version| version > self.version && version.0 < entry.position);
         let is_fresh = is_fresh || !Rule::FreshWelcome.is_on();
         if !is_fresh || signer.device != entry.sender || !self.may_use(&session) {
             return None;
         }
-        self.welcomes.entry(package.reference.clone()).or_default().push(fingerprint);
+        self.used_packages.push(package.reference.clone());
         (self.keys_updated_at_ms, self.has_shared_key) = (now_ms, package.is_last_resort);
         Some(session)
     }
@@ -289,13 +285,17 @@ impl Group {
             self.set_fault(Fault::Diverged);
             return self.emit(EventKind::Gap);
         };
-        let Some((Identity { user, device: key }, plaintext)) =
+        let Some(Decrypted { sender, plaintext, follows_gap }) =
             session.decrypt(&entry.content, &entry.sender)
         else {
             // Either device may be in an MLS group that only a hostile member has.
             self.set_fault(Fault::Diverged);
             return self.report_unreadable("decryption_failed", entry);
         };
+        if follows_gap {
+            self.emit(EventKind::Gap);
+        }
+        let (user, key) = (sender.user, sender.device);
         let Some((Header { id, sent_at_ms, kind }, body)) = Header::decode(&plaintext) else {
             return self.report_unreadable("decryption_failed", entry);
         };

@@ -34,6 +34,11 @@ pub(crate) enum Goal {
 }
 
 impl Goal {
+    /// Returns `true` if the goal is reached with records.
+    pub(super) fn needs_records(&self) -> bool {
+        !matches!(self, Self::Read | Self::Send | Self::UpdateKeys)
+    }
+
     /// Returns the users whom the goal invites.
     pub(super) fn invited(&self) -> &[Key] {
         match self {

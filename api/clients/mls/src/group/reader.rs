@@ -16,8 +16,17 @@ use crate::{
 
 /// A relay that never ends its log or its roster must not keep the device reading forever.
 const MAX_PAGES: usize = 10_000;
-/// An upload is repeated only if another device has changed the roster at the same time.
-const MAX_UPLOADS: usize = 8;
+
+/// How much of a group a [`Reader`] reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    /// The roster only, so that a flood of messages cannot delay a removal.
+    Roster,
+    /// The roster, and the log as far as the app keeps up with the events.
+    Paced,
+    /// The roster and the whole log, as a device must before it encrypts.
+    All,
+}
 
 pub(super) struct Reader<'a, H> {
     pub(super) host: &'a mut H,
@@ -28,9 +37,10 @@ pub(super) struct Reader<'a, H> {
 }
 
 impl<H: Host> Reader<'_, H> {
-    /// Applies the new records and entries. Returns `false` if it paused before the end of the log.
-    pub(super) async fn read(mut self, may_pause: bool) -> Result<bool, Error> {
-        let mut needs_roster = !self.group.has_log_to_read() || self.group.is_refused;
+    /// Applies the new records and entries. Returns `false` if entries may be left to read.
+    pub(super) async fn read(mut self, depth: Depth) -> Result<bool, Error> {
+        let mut needs_roster =
+            depth == Depth::Roster || !self.group.has_log_to_read() || self.group.is_refused;
         for _ in 0..MAX_PAGES {
             if needs_roster && self.group.end_reason.is_none() {
                 self.sync_roster().await?;
@@ -39,10 +49,15 @@ impl<H: Host> Reader<'_, H> {
             if !self.group.has_log_to_read() || self.group.is_refused {
                 return Ok(true);
             }
-            let is_paused = may_pause && self.group.should_pause();
-            if is_paused || self.group.is_backlog_full() {
+            if depth == Depth::Roster {
+                return Ok(false);
+            }
+            if depth == Depth::Paced && self.group.should_pause() || self.group.is_backlog_full() {
                 self.group.is_dirty |= !std::mem::replace(&mut self.group.is_paused, true);
-                return if is_paused { Ok(false) } else { Err(Error::BacklogFull) };
+                if !needs_roster {
+                    self.sync_roster().await?;
+                }
+                return Ok(false);
             }
             let known_length = self.group.chain.len();
             let page = match Relay(self.host).read(&self.group.id(), self.group.cursor).await {
@@ -108,18 +123,12 @@ impl<H: Host> Reader<'_, H> {
 
     /// Downloads the records that this device lacks, and uploads those that the relay has lost.
     async fn sync_roster(&mut self) -> Result<(), Error> {
-        let (id, mut uploads) = (self.group.id(), 0);
+        let (id, mut uploaded_from) = (self.group.id(), None);
         for _ in 0..MAX_PAGES {
             let from = self.group.chain.len();
             let page = match Relay(self.host).roster(&id, from, self.link.as_ref()).await {
-                // A refusal that outlasts an upload is not caused by lost records.
-                Err(error)
-                    if error.code() == NOT_A_MEMBER && (uploads > 0 || !self.may_upload()) =>
-                {
-                    self.set_refused(true);
-                    return Ok(());
-                }
                 Err(error) if [GROUP_NOT_FOUND, NOT_A_MEMBER].contains(&error.code()) => {
+                    // Only an upload shows whether lost records are the cause.
                     RosterPage::default()
                 }
                 result => result?,
@@ -142,10 +151,12 @@ impl<H: Host> Reader<'_, H> {
                 continue;
             } else if !self.group.chain.has_prefix(roster.length, roster.head) {
                 return self.end(EndReason::RosterConflict);
-            } else if uploads == MAX_UPLOADS {
-                break;
+            } else if uploaded_from >= Some(roster.length) || self.group.is_refused {
+                // The relay has the records, but does not show them to this device.
+                self.set_refused(true);
+                return Ok(());
             }
-            uploads += 1;
+            uploaded_from = Some(roster.length);
             match self.upload(roster.length).await {
                 Err(error) if error.code() == GROUP_EXPIRED => return self.end(EndReason::Expired),
                 Err(error) if [STALE_ROSTER, INVALID_RECORD].contains(&error.code()) => {
@@ -155,11 +166,6 @@ impl<H: Host> Reader<'_, H> {
             }
         }
         Err(Error::GroupBusy)
-    }
-
-    /// A device that the relay has refused before does not repeat its upload with every sync.
-    fn may_upload(&self) -> bool {
-        self.group.chain.len() > 0 && !self.group.is_refused
     }
 
     async fn upload(&mut self, from: usize) -> Result<(), Error> {

@@ -85,14 +85,18 @@ pub(crate) struct Group {
     pub(super) restarted_at_ms: u64,
     pub(super) pending: Option<PendingCommit>,
     pub(super) unsent: VecDeque<Unsent>,
-    /// Whether a removed device has granted rights, and the app has not accepted that yet.
+    /// Whether a removed device has used admin rights, and the app has not accepted that yet.
     pub(crate) needs_review: bool,
     /// Whether the relay refuses this device although its roster lists the device.
     pub(super) is_refused: bool,
     /// The listed devices that had no usable key package, with the time of the last attempt.
     pub(super) skipped: BTreeMap<Key, u64>,
-    /// The Welcomes that this device has accepted, by the key package that they used.
-    pub(super) welcomes: BTreeMap<Bytes, Vec<Bytes>>,
+    /// The [version](Session::version) of the latest session.
+    pub(super) version: (u64, u64),
+    /// The key packages with which this device joined. Their deletion is a separate write.
+    pub(super) used_packages: Vec<Bytes>,
+    /// Whether a current device of the user has named the group in its backup.
+    pub(crate) is_from_backup: bool,
     pub(super) keys_updated_at_ms: u64,
     /// Whether this device's leaf still has the key of a last-resort package.
     pub(super) has_shared_key: bool,
@@ -140,7 +144,7 @@ impl Group {
             if group.applied_length() > group.chain.len() {
                 return Err(Error::RecordCorrupt { name });
             }
-            group.welcomes.keys().for_each(|package| device.consume_package(package));
+            group.used_packages.iter().for_each(|package| device.consume_package(package));
             groups.insert(group.id(), group);
         }
         Ok(groups)
@@ -163,9 +167,9 @@ impl Group {
             device.codec.write(host, record_name(STATE_PREFIX, &self.id()), self).await?;
             self.is_dirty = false;
         }
-        self.welcomes.keys().for_each(|package| device.consume_package(package));
+        self.used_packages.iter().for_each(|package| device.consume_package(package));
         device.save(host).await?;
-        self.welcomes.retain(|package, _| device.packages().contains(package));
+        self.used_packages.clear();
         Ok(())
     }
 

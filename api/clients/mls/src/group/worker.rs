@@ -14,7 +14,7 @@ use heliograph_roster::{Key, Record};
 use super::{
     chain::Signer,
     plan::{Goal, plan},
-    reader::Reader,
+    reader::{Depth, Reader},
     state::{Fault, Group, PendingCommit},
 };
 use crate::{
@@ -23,7 +23,6 @@ use crate::{
     error::Error,
     event::EventKind,
     host::Host,
-    identity::Identity,
     relay::{
         CommitRequest, GROUP_NOT_FOUND, MAX_REQUEST_RECORDS, NOT_A_MEMBER, NOT_ACCEPTED, Relay,
         STALE_EPOCH, STALE_ROSTER, SealedMessage, SendRequest, SignedRecord,
@@ -56,6 +55,8 @@ pub(crate) struct Worker<'a, H> {
     claims: BTreeMap<Key, Claim>,
     /// Whether the session must have all listed devices, even if there is nothing to send.
     must_commit: bool,
+    /// Whether this worker has prepared the pending commit.
+    has_committed: bool,
     restarts: usize,
     /// The length of the chain at which the relay last refused a record as stale.
     stale_length: Option<usize>,
@@ -69,14 +70,24 @@ impl<'a, H: Host> Worker<'a, H> {
         goal: Goal,
     ) -> Self {
         let must_commit = matches!(goal, Goal::Found(..) | Goal::Add(_) | Goal::UpdateKeys);
-        let (claims, restarts, stale_length) = Default::default();
-        Self { host, device, group, goal, claims, must_commit, restarts, stale_length }
+        let (claims, has_committed, restarts, stale_length) = Default::default();
+        Self {
+            host,
+            device,
+            group,
+            goal,
+            claims,
+            must_commit,
+            has_committed,
+            restarts,
+            stale_length,
+        }
     }
 
     /// Works until the goal is reached, or until this device is no longer a member.
     pub(crate) async fn run(mut self) -> Result<(), Error> {
         let result = self.take_steps().await;
-        if self.group.status.is_none() && matches!(self.goal, Goal::Send) {
+        if self.group.status.is_none() && self.group.chain.accepted_until > 0 {
             // The founding has succeeded, even if the read after it has failed.
             self.group.update_status(self.device);
         }
@@ -96,17 +107,18 @@ impl<'a, H: Host> Worker<'a, H> {
             _ => true,
         };
         for _ in 0..MAX_STEPS {
-            if must_read && !self.read().await? {
-                return Ok(());
-            }
-            // The relay may refuse a guest's read because of an earlier membership.
-            let is_refused = self.group.is_refused && !matches!(self.goal, Goal::Join(_));
-            if self.group.end_reason.is_some() || is_refused {
+            let is_complete = !must_read || self.read().await?;
+            if self.group.end_reason.is_some() || self.group.is_refused {
                 return Ok(());
             }
             let records = self.plan().await?;
             must_read = if !records.is_empty() {
                 self.append(records).await.map(|()| true)?
+            } else if self.goal.needs_records() {
+                self.goal = Goal::Read;
+                true
+            } else if !is_complete {
+                return if self.must_read_all() { Err(Error::BacklogFull) } else { Ok(()) };
             } else if self.group.check_active().is_err() || self.group.needs_review {
                 return Ok(());
             } else if self.group.pending.is_some() || self.prepare_commit().await? {
@@ -128,15 +140,23 @@ impl<'a, H: Host> Worker<'a, H> {
         self.must_commit || !self.group.unsent.is_empty()
     }
 
-    /// Returns `false` if reading paused before the end of the log.
+    fn must_read_all(&self) -> bool {
+        self.has_work() || self.group.pending.is_some()
+    }
+
+    /// Returns `false` if entries may be left to read.
     async fn read(&mut self) -> Result<bool, Error> {
-        let had_pending = self.group.pending.is_some();
-        let may_pause = matches!(self.goal, Goal::Read) && !self.has_work() && !had_pending;
+        let depth = match self.goal.needs_records() {
+            true => Depth::Roster,
+            false if self.must_read_all() => Depth::All,
+            false => Depth::Paced,
+        };
+        let had_pending = self.has_committed && self.group.pending.is_some();
         let link = if let Goal::Join(proof) = self.goal { Some(proof) } else { None };
         let last_sent = self.group.last_sent;
         let reader = Reader { host: self.host, device: self.device, group: self.group, link };
-        let is_complete = reader.read(may_pause).await?;
-        if had_pending && self.group.last_sent != last_sent {
+        let is_complete = reader.read(depth).await?;
+        if had_pending && self.group.last_sent != last_sent && self.group.fault.is_none() {
             // The commit has won, so its Welcome has used the packages.
             self.claims.clear();
             if matches!(self.goal, Goal::UpdateKeys) {
@@ -212,8 +232,8 @@ impl<'a, H: Host> Worker<'a, H> {
             self.save().await?;
         }
         // Another admin may undo the change, and this device must then not repeat it.
-        if !matches!(self.goal, Goal::Read | Goal::UpdateKeys) {
-            self.goal = Goal::Send;
+        if self.goal.needs_records() {
+            self.goal = Goal::Read;
         }
         Ok(())
     }
@@ -269,7 +289,11 @@ impl<'a, H: Host> Worker<'a, H> {
         }
         let devices = self.other_devices();
         let candidates = self.claim(&devices).await?;
-        let session = Session::create(&self.group.id(), &self.device.key, self.device.identity())?;
+        let session = Session::create(
+            (&self.group.id(), self.group.cursor),
+            &self.device.key,
+            self.device.identity(),
+        )?;
         let (next, request) = session.commit(&self.device.key, candidates)?;
         if self.group.fault.is_some() {
             self.group.restarted_at_ms = self.host.now_ms();
@@ -311,6 +335,7 @@ impl<'a, H: Host> Worker<'a, H> {
     }
 
     fn set_pending(&mut self, next: Session, request: CommitRequest, wanted: &[Signer]) {
+        self.has_committed = true;
         self.report_skipped(wanted, &request.add);
         let Group { epoch, last_sent, .. } = *self.group;
         let roster = self.group.chain.head();
@@ -385,12 +410,6 @@ impl<'a, H: Host> Worker<'a, H> {
                 Err(error)
             }
         }
-    }
-}
-
-impl Signer {
-    fn identity(&self) -> Identity {
-        Identity { user: self.user, device: self.key }
     }
 }
 

@@ -97,7 +97,7 @@ pub(super) fn build_session(
     let packages = leaves.iter().filter_map(|leaf| relay.data.packages.get(*leaf));
     let candidates =
         packages.filter_map(|stock| Candidate::verify(&field::<Bytes>(&stock.1), relay.now_ms()));
-    Session::create(roster, &key, identity(creator))
+    Session::create((roster, relay.data.groups[roster].head), &key, identity(creator))
         .unwrap()
         .commit(&key, candidates.collect())
         .unwrap()
@@ -218,7 +218,9 @@ impl Spy {
                     learned.extend(
                         copy(session).merge(&content, &sender).map(|next| (holder.clone(), next)),
                     );
-                } else if let Some((_, plaintext)) = copy(session).decrypt(&content, &sender) {
+                } else if let Some(crate::session::Decrypted { plaintext, .. }) =
+                    copy(session).decrypt(&content, &sender)
+                {
                     let text = Header::decode(&plaintext).unwrap().1;
                     found.push((String::from_utf8(text.into()).unwrap(), holder.clone()));
                 }

@@ -318,3 +318,56 @@ fn invitations_of_strangers_are_bounded() {
     }
     assert_eq!((bob.events.len(), bob.groups.list().len()), (100, 100));
 }
+
+#[test]
+fn stranger_who_withdraws_a_second_invitation_does_not_break_the_sync() {
+    let relay = SharedRelay::default();
+    let [mut bob, mut stranger] = ["bob", "stranger"].map(|id| Device::new(&relay, id));
+    bob.accepts = false;
+    let group = stranger.create(&["bob"]);
+    stranger.remove(&group, "bob");
+    sign_record(&relay, &group, "stranger", Change::Add(user("bob"))).unwrap();
+    bob.try_receive().unwrap();
+    // The relay now shows Bob's device the roster up to its first removal only.
+    sign_record(&relay, &group, "stranger", Change::Remove(user("bob"))).unwrap();
+    run(bob.groups.sync()).unwrap();
+    bob.try_receive().unwrap();
+    assert!(bob.groups.list().is_empty());
+}
+
+#[test]
+fn leaving_fails_if_the_relay_does_not_take_the_record() {
+    let (relay, group, [_, mut bob, _]) = trio();
+    relay.lock().refuses_reads = true;
+    assert_eq!(run(bob.groups.leave(&group)), Err(Error::NotAMember));
+}
+
+#[test]
+fn flood_of_messages_does_not_delay_the_removal_of_its_sender() {
+    let (relay, group, [mut alice, ..]) = with_mallory();
+    (0..300).for_each(|_| post_message(&relay, &group, "mallory", &Bytes::default()));
+    alice.remove(&group, "mallory");
+    assert_eq!(relay.lock().data.groups[&group].roster.as_ref().unwrap().members().len(), 2);
+    assert!(alice.take_events().unwrap() < 300, "the removal should not wait for the whole log");
+}
+
+#[test]
+fn welcome_into_an_earlier_session_is_refused_whichever_package_it_uses() {
+    let (relay, group, [mut alice, mut bob, _]) = with_mallory();
+    let (mut session, request) = build_session(&relay, &group, "mallory", &["alice", "bob"]);
+    run(alice.groups.update_keys(&group)).unwrap();
+    post_restart(&relay, &group, "mallory", &["alice", "bob"], &["alice", "bob"]);
+    post_commit(&relay, &group, "mallory", request);
+    post_message(&relay, &group, "mallory", &encrypt(&mut session, "mallory", "old"));
+    assert!(bob.texts().is_empty());
+}
+
+#[test]
+fn relay_cannot_make_a_device_keep_unlimited_keys() {
+    let relay = SharedRelay::default();
+    let mut bob = Device::new(&relay, "bob");
+    let first = relay.lock().data.packages["bob"].1.clone();
+    relay.lock().data.packages.clear();
+    run(bob.groups.handle_notice(&crate::Notice::KeyPackages)).unwrap();
+    assert_eq!(relay.lock().data.packages["bob"].1, first);
+}

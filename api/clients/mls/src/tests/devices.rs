@@ -211,3 +211,82 @@ fn device_that_states_the_mailbox_of_another_user_gets_none_of_its_rights() {
     assert_connected(&group, &mut [&mut alice, &mut bob]);
     assert!(alice.messages().iter().all(|(sender, _)| *sender == Some(user("bob"))));
 }
+
+#[test]
+fn removed_phone_does_not_pass_as_its_owner_after_it_has_left_the_group() {
+    let relay = SharedRelay::default();
+    let [mut stolen, mut laptop, mut dave] =
+        ["alice", "alice-laptop", "dave"].map(|id| Device::new(&relay, id));
+    let chat = run(stolen.groups.create_direct(user("dave"))).unwrap().id;
+    stolen.send(&chat, "Send me money");
+    run(stolen.groups.leave(&chat)).unwrap();
+    laptop.remove_device("alice");
+    dave.accepts = false;
+    dave.try_receive().unwrap();
+    run(dave.groups.sync()).unwrap();
+    run(dave.groups.accept(&chat)).unwrap();
+    dave.try_receive().unwrap();
+    assert_eq!(dave.messages(), [(None, "Send me money".into())]);
+}
+
+#[test]
+fn removed_admin_device_cannot_hand_a_group_to_an_accomplice_unnoticed() {
+    let (relay, _, [_, mut bob, _]) = trio();
+    let [mut laptop, _mallory, _eve] =
+        ["alice-laptop", "mallory", "eve"].map(|id| Device::new(&relay, id));
+    laptop.remove_device("alice");
+    let later = laptop.create(&["mallory", "bob"]);
+    bob.try_receive().unwrap();
+    let records = [
+        ("mallory", Change::Accept),
+        ("alice", Change::Device(addition("alice"))),
+        ("alice", Change::Leave),
+        ("mallory", Change::Add(user("eve"))),
+    ];
+    records
+        .into_iter()
+        .for_each(|(signer, change)| sign_record(&relay, &later, signer, change).unwrap());
+    assert_eq!(bob.try_send(&later, "secret"), Err(Error::ReviewRequired));
+}
+
+#[test]
+fn owner_must_review_a_group_that_her_removed_device_has_founded() {
+    let relay = SharedRelay::default();
+    let [mut stolen, mut laptop, _eve] =
+        ["alice", "alice-laptop", "eve"].map(|id| Device::new(&relay, id));
+    relay.lock().hides_removals = true;
+    laptop.remove_device("alice");
+    run(stolen.groups.sync()).unwrap();
+    let group = stolen.create(&["eve"]);
+    laptop.try_receive().unwrap();
+    assert_eq!(laptop.try_send(&group, "secret"), Err(Error::ReviewRequired));
+}
+
+#[test]
+fn recovering_owner_must_review_the_groups_to_which_the_lost_device_has_added_users() {
+    let (relay, group, [mut stolen, mut bob, _]) = trio();
+    let (_eve, unaffected) = (Device::new(&relay, "eve"), bob.create(&["alice"]));
+    stolen.try_receive().unwrap();
+    stolen.add(&group, "eve");
+    let mut phone = Device::new(&relay, "alice-phone");
+    run(phone.groups.remove_device(&phrase("alice"), "alice")).unwrap();
+    assert_eq!(phone.try_send(&group, "secret"), Err(Error::ReviewRequired));
+    assert_eq!(run(phone.groups.update_keys(&group)), Err(Error::ReviewRequired));
+    phone.send(&unaffected, "hello");
+}
+
+#[test]
+fn removal_of_a_device_that_fails_offline_is_completed_by_the_next_sync() {
+    let (relay, _, [mut alice, ..]) = trio();
+    let _stolen = Device::new(&relay, "alice-phone");
+    alice.try_receive().unwrap();
+    alice.groups.host().is_offline = true;
+    assert!(
+        run(alice.groups.remove_device(&phrase("alice"), "alice-phone"))
+            .unwrap_err()
+            .is_retryable()
+    );
+    alice.groups.host().is_offline = false;
+    run(alice.copy().groups.sync()).unwrap();
+    assert!(relay.lock().data.users[&user("alice")].get(&key("alice-phone")).unwrap().is_removal());
+}

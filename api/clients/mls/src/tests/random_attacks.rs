@@ -184,7 +184,10 @@ impl World {
     fn act_as_owner(&mut self, index: usize, group: Digest) -> Result<(), Violation> {
         match (self.rng.random_range(0..6), self.attackers) {
             (0, _) => self.relay.lock().elapsed_ms += 2 * MINUTE_MS,
-            (1, _) => drop(self.observe(index, |device| run(device.groups.update_keys(&group)))?),
+            (1, _) => match self.observe(index, |device| run(device.groups.update_keys(&group)))? {
+                Ok(_) | Err(Error::GroupEnded(_)) => {}
+                Err(error) => return Err(format!("{} cannot commit: {error}", HONEST[index])),
+            },
             (2, Attackers::Nuisance) => self.store_backup = self.honest[1].copy(),
             (_, Attackers::Nuisance) => self.honest[1] = self.store_backup.copy(),
             (2 | 3, _) => {
@@ -359,14 +362,14 @@ fn nightly_invariant_holds_under_many_random_attacks() {
 fn random_attacks_find_each_rule_that_is_switched_off() {
     // Each search starts at a seed that has found the violation, so it is normally short.
     let cases = [
-        (Rule::ListedLeaves, Attackers::Members, 0, "has"),
+        (Rule::ListedLeaves, Attackers::Members, 3, "has"),
         (Rule::EndSessionOnRemoval, Attackers::Members, 0, "has read"),
         (Rule::KnownRemovals, Attackers::Members, 0, "has"),
-        (Rule::ReviewGrants, Attackers::Members, 0, "eve has read"),
-        (Rule::FreshWelcome, Attackers::MembersAndRelay, 0, "has accepted"),
-        (Rule::RollBack, Attackers::Nuisance, 0, "has lost"),
-        (Rule::OwnEntries, Attackers::Nuisance, 0, "has lost"),
-        (Rule::RestartOnFailure, Attackers::Nuisance, 0, "cannot send"),
+        (Rule::ReviewGrants, Attackers::Members, 7, "eve has read"),
+        (Rule::FreshWelcome, Attackers::MembersAndRelay, 27, "has accepted"),
+        (Rule::RollBack, Attackers::Nuisance, 8, "has lost"),
+        (Rule::OwnEntries, Attackers::Nuisance, 15, "has lost"),
+        (Rule::RestartOnFailure, Attackers::Nuisance, 0, "cannot"),
     ];
     for (rule, attackers, first_seed, expected) in cases {
         SWITCHED_OFF.set(Some(rule));

@@ -263,3 +263,13 @@ fn damaged_record_is_named_and_the_device_returns_without_it() {
     alice.send(&group, "Are you there?");
     assert_connected(&group, &mut [&mut alice, &mut bob]);
 }
+
+#[test]
+fn reader_is_told_of_messages_that_a_restore_has_lost() {
+    let (relay, group, [mut alice, mut bob, _]) = trio();
+    let backup = relay.lock().data.clone();
+    alice.send(&group, "lost");
+    relay.lock().restore(&backup);
+    alice.send(&group, "next");
+    assert!(bob.texts() == ["next"] && bob.has_event(&EventKind::Gap));
+}

@@ -52,6 +52,8 @@ pub(super) struct Relay {
     pub(super) is_lenient: bool,
     /// Whether the relay discards the removals that users upload.
     pub(super) hides_removals: bool,
+    /// Whether the relay treats every reader of a group as a stranger.
+    pub(super) refuses_reads: bool,
 }
 
 type Outcome = Result<Value, HostError>;
@@ -158,6 +160,7 @@ impl Relay {
             (method, ["groups", group, resource]) => {
                 let group = group.parse().unwrap();
                 match (method, *resource) {
+                    ("GET", _) if self.refuses_reads => refuse(403, "not_a_member"),
                     ("GET", "log") => self.read(caller, &group, query[0].parse().unwrap()),
                     ("GET", "roster") => self.read_roster(caller, &group, &query),
                     (_, "roster") => self.append_records(caller, &group, &body),

@@ -33,12 +33,16 @@ pub(super) struct TestHost {
     /// The number of steps until the device loses its network and its disk. Each request and write
     /// has one step before it takes effect and one step after.
     pub(super) steps_left: usize,
+    pub(super) is_offline: bool,
+}
+
+fn unreachable() -> HostError {
+    HostError { code: "unreachable".into(), message: String::new(), status: None }
 }
 
 impl TestHost {
     fn step(&mut self) -> Result<(), HostError> {
-        let failed = HostError { code: "unreachable".into(), message: String::new(), status: None };
-        self.steps_left = self.steps_left.checked_sub(1).ok_or(failed)?;
+        self.steps_left = self.steps_left.checked_sub(1).ok_or_else(unreachable)?;
         Ok(())
     }
 }
@@ -46,6 +50,9 @@ impl TestHost {
 impl Host for TestHost {
     async fn request(&mut self, request: Request) -> Result<Vec<u8>, HostError> {
         self.step()?;
+        if self.is_offline {
+            return Err(unreachable());
+        }
         let response = self.relay.lock().handle(&self.id, &request);
         self.step().and(response)
     }
@@ -104,6 +111,7 @@ impl Device {
             relay: relay.clone(),
             records: BTreeMap::new(),
             steps_left: 0,
+            is_offline: false,
         };
         Self { id: id.into(), groups: open(host, None).unwrap(), events: Vec::new(), accepts: true }
     }
