@@ -308,6 +308,7 @@ fn devices(calls: &mut Calls) {
     calls.routed(GetContact { mailbox, contact: 1 }, (AcceptPolicy::Contacted, blocked));
 
     let info = DeviceInfo {
+        proven_key: Some([7; 32]),
         device: DeviceId::new("d").unwrap(),
         pseudonym: "p".to_owned(),
         registered_ms: 1,

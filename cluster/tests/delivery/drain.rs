@@ -165,10 +165,14 @@ fn sim_ticket_is_redeemed_once_and_only_by_target() {
         }
         let relay = cluster.relay(target);
         // A ticket carries neither the registration time nor the accept policy.
-        let bearer =
-            Principal { registered_ms: 0, auto_approves_contacts: true, ..principal.clone() };
+        let bearer = Principal {
+            registered_ms: 0,
+            auto_approves_contacts: true,
+            proven_key: None,
+            ..principal.clone()
+        };
         assert_eq!(relay.redeem_ticket(&hint.ticket), Ok(bearer));
-        assert_eq!(relay.verify_principal(&principal, deadline()).await, Ok(()));
+        assert_eq!(relay.verify_principal(&principal, deadline()).await.as_ref(), Ok(&principal));
         assert_eq!(
             relay.redeem_ticket(&hint.ticket),
             rejected,

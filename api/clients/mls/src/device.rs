@@ -42,7 +42,6 @@ pub(crate) struct Device {
     /// The hash of the backup that was last uploaded. It is not stored, so a backup that a restored
     /// relay has lost returns when the store is next opened.
     uploaded_backup: Option<Bytes>,
-    is_announced: bool,
     is_dirty: bool,
 }
 
@@ -88,8 +87,8 @@ impl Device {
         mut directory: Directory,
     ) -> Self {
         directory.insert(record.addition.clone());
-        let (uploaded_backup, is_announced, is_dirty) = (None, false, false);
-        Self { key, codec, directory, record, uploaded_backup, is_announced, is_dirty }
+        let (uploaded_backup, is_dirty) = (None, false);
+        Self { key, codec, directory, record, uploaded_backup, is_dirty }
     }
 
     pub(crate) fn addition(&self) -> &DeviceRecord {
@@ -147,10 +146,8 @@ impl Device {
         self.check_not_removed()?;
         // Other devices claim a package as soon as they see the record.
         self.restock(host, LOW_STOCK).await?;
-        if !self.is_announced {
-            Relay(host).put_devices(&self.user(), std::slice::from_ref(self.addition())).await?;
-            self.is_announced = true;
-        }
+        // Only this device's own request binds it to its user, and a restore can lose the binding.
+        Relay(host).put_devices(&self.user(), std::slice::from_ref(self.addition())).await?;
         self.refresh_own_user(host).await
     }
 

@@ -44,13 +44,19 @@ heliograph_server::codes! {
          with a new message_id.";
     /// The user already has the maximum number of devices.
     DEVICES_FULL = 409 "too_many_devices", "The user has too many devices",
-        "A user can have at most 16 devices. Remove one from the user's device list.";
-    /// The request would leave a user without devices.
-    LAST_DEVICE = 409 "last_device", "The user's last device cannot be removed",
-        "Add another device to the user's device list first.";
-    /// The caller is not in the group or the device list that the request concerns.
+        "A user can add at most 256 devices in total. Create a new user.";
+    /// The caller has not been added to a user.
+    NO_USER = 403 "no_user", "The device has no user",
+        "Upload the record that adds this device to a user.";
+    /// The caller's user has removed the caller.
+    DEVICE_REMOVED = 403 "device_removed", "The device was removed from its user",
+        "A removal is final. Register a new device, and add it with the recovery phrase.";
+    /// A device record or a roster record is malformed, or breaks a rule.
+    INVALID_RECORD = 422 "invalid_record", "The record is invalid",
+        "Check the record against the rules in the reference for groups.";
+    /// The roster of the group does not list the caller.
     NOT_A_MEMBER = 403 "not_a_member", "The device is not a member",
-        "Ask a member of the group or the device list to add this device.";
+        "Ask an admin of the group to add this device's user.";
     /// The file has expired.
     FILE_GONE = 410 "file_expired", "The file has expired",
         "Upload the file again with a new message_id.";
@@ -64,16 +70,17 @@ heliograph_server::codes! {
     FILES_FULL = 429 "file_quota_exceeded", "File storage quota exceeded", "Retry after some of your files have been downloaded or have expired.";
     /// The group never existed, has expired or was lost in a restore.
     GROUP_NOT_FOUND = 404 "group_not_found", "Group not found",
-        "Check the group id. If the group has expired or was lost in a restore, create it again.";
-    /// The request is for another epoch than the group's current epoch.
+        "Check the group id. If the group was lost in a restore, upload its roster again.";
+    /// The founding record is too old, or its time is in the future.
+    GROUP_EXPIRED = 410 "group_expired", "The group cannot be created",
+        "An expired group cannot be created again. Create a new group, and check the device's clock.";
+    /// The roster has another record at the index of the request.
+    STALE_ROSTER = 409 "stale_roster", "The roster has changed",
+        "Read the roster, and sign the records again for its new end.";
+    /// The request does not name the group's latest commit and record, or the sender's latest entry.
     STALE_EPOCH = 409 "stale_epoch", "The group is in another epoch",
         "Read the group's log, process its commits, and create the request again for the current \
          epoch.";
-    /// The commit would exceed the maximum number of members.
-    GROUP_FULL = 409 "group_full", "The group has too many members",
-        "A group can have at most 256 devices. Remove devices before you add others.";
-    /// The device has no key packages.
-    NO_KEY_PACKAGE = 409 "no_key_package", "The device has no key package", "Retry after the device has published key packages.";
     /// The client sent another WebSocket frame before the `auth` frame.
     AUTH_REQUIRED = 401 "auth_required", "The first frame must be an auth frame", "Send {\"type\":\"auth\",\"token\":API_KEY} first.";
     /// The client did not send an `auth` frame before the timeout.

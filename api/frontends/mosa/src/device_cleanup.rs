@@ -1,32 +1,31 @@
-//! Deletes the key packages and the device list of a device that is banned or loses its id.
+//! Deletes the key packages of a device that is banned or loses its id, and unbinds a lost id.
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::{ClusterServices, DeviceAdmin, model::DeviceId};
+use heliograph_cluster_api::{ClusterServices, DeviceAdmin, DeviceInfo, model::DeviceId};
 use heliograph_server::Problem;
 use tokio::time::Instant;
 
-use crate::{device_lists::DeviceListService, key_packages::KeyPackageService};
+use crate::{key_packages::KeyPackageService, users::UserService};
 
 /// Deletes the data that a device has published for MLS. All methods are safe to retry.
 pub(crate) struct DeviceCleanup {
     relay: Arc<dyn DeviceAdmin>,
     packages: Arc<KeyPackageService>,
-    lists: Arc<DeviceListService>,
+    pub(crate) users: Arc<UserService>,
 }
 
 impl DeviceCleanup {
     pub(crate) fn new(
         cluster: &ClusterServices,
         packages: &Arc<KeyPackageService>,
-        lists: &Arc<DeviceListService>,
+        users: &Arc<UserService>,
     ) -> Self {
-        let (packages, lists) = (Arc::clone(packages), Arc::clone(lists));
-        Self { relay: cluster.relay.clone(), packages, lists }
+        let (packages, users) = (Arc::clone(packages), Arc::clone(users));
+        Self { relay: cluster.relay.clone(), packages, users }
     }
 
-    /// Deletes the key packages of a banned device. The device list stays, because the user's other
-    /// devices depend on it.
+    /// Deletes the key packages of a banned device.
     pub(crate) async fn after_ban(
         &self,
         device: &DeviceId,
@@ -43,7 +42,7 @@ impl DeviceCleanup {
         deadline: Instant,
     ) -> Result<(), Problem> {
         let owner = self.relay.device(device, deadline).await?;
-        self.erase(device, owner.map(|owner| owner.registered_ms), deadline).await
+        self.erase(device, owner, deadline).await
     }
 
     /// Deletes the data of a banned device whose id is about to become free.
@@ -58,10 +57,12 @@ impl DeviceCleanup {
     async fn erase(
         &self,
         device: &DeviceId,
-        kept_owner_ms: Option<u64>,
+        kept: Option<DeviceInfo>,
         deadline: Instant,
     ) -> Result<(), Problem> {
-        self.packages.erase(device, kept_owner_ms, deadline).await?;
-        self.lists.erase(device, kept_owner_ms, deadline).await
+        self.packages
+            .erase(device, kept.as_ref().map(|owner| owner.registered_ms), deadline)
+            .await?;
+        self.users.unbind(device, kept.and_then(|owner| owner.proven_key)).await
     }
 }

@@ -61,11 +61,9 @@ pub fn request(input: &[u8]) {
 
 /// Parses a group's commit or messages, checks the limits, and encodes the frame as a client would.
 fn reencode_group_frame(object: &JsonObject<'_>) -> Option<String> {
-    let sender = DeviceId::new("alice").expect("the id is valid");
-    let (kind, mut frame) = match parse_frame(object, &sender).ok()?.1 {
+    let (kind, mut frame) = match parse_frame(object).ok()?.1 {
         GroupRequest::Commit(commit) => {
-            assert!(commit.add.len().max(commit.remove.len()) <= MAX_MEMBERS);
-            assert!(!commit.commit.is_empty() && !commit.remove.contains(&sender));
+            assert!(commit.add.len() <= MAX_MEMBERS && !commit.commit.is_empty());
             ("group_commit", json!(commit))
         }
         GroupRequest::Send(send) => {
@@ -75,7 +73,7 @@ fn reencode_group_frame(object: &JsonObject<'_>) -> Option<String> {
         GroupRequest::Read(_) => return None,
     };
     frame["type"] = kind.into();
-    frame["group_id"] = "0123456789abcdef".into();
+    frame["group_id"] = "A".repeat(43).into();
     Some(frame.to_string())
 }
 

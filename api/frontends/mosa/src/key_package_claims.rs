@@ -5,7 +5,9 @@ use std::sync::Arc;
 use axum::extract::State;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    AcceptPolicy, ClusterServices, ContactState, Contacts, entities::Entities, model::DeviceId,
+    AcceptPolicy, ClusterServices, ContactState, Contacts, Principal,
+    entities::{Entities, EntityId},
+    model::DeviceId,
 };
 use heliograph_mosa_wire::key_packages::{
     ClaimError, ClaimKeyPackages, ClaimResult, ClaimedKeyPackages, Opaque,
@@ -61,16 +63,15 @@ impl ClaimService {
         }
     }
 
-    /// Returns the members of the group, or no devices if `claimer` is not one of them.
+    /// Returns the devices whose users have accepted the group, if it lists `claimer`.
     async fn fellow_members(
         &self,
-        claimer: &DeviceId,
-        group_id: Option<&str>,
+        claimer: &Principal,
+        group: Option<EntityId>,
         deadline: Instant,
     ) -> Result<Vec<DeviceId>, Problem> {
-        let Some(group_id) = group_id else { return Ok(Vec::new()) };
-        let members = groups::members(&self.entities, group_id, deadline).await?;
-        Ok(members.filter(|members| members.contains(claimer)).unwrap_or_default())
+        let Some(group) = group else { return Ok(Vec::new()) };
+        Ok(groups::fellow_members(&self.entities, &group, claimer, deadline).await?)
     }
 
     async fn claim(
@@ -107,8 +108,8 @@ impl ClaimService {
 
 /// Claim one MLS key package of each device.
 ///
-/// A single-use package is handed out at most once. A caller that has used up its allowance for a
-/// device gets the last-resort package. Each device counts as one request for the rate limit.
+/// A single-use package is handed out at most once. A stranger, and a caller that has used up
+/// its allowance for a device, get the last-resort package. Each device counts as one request for the rate limit.
 #[utoipa::path(
     post, path = "/api/v1/key-packages/claim", tag = "MOSA", security(("key" = [])),
     params(Timestamp),
@@ -128,14 +129,12 @@ pub(crate) async fn claim_key_packages(
         devices: parse_devices(&object),
         group_id: object.text("group_id"),
     })?;
-    if group_id.is_some() {
-        groups::parse_group_id(group_id.as_deref())?;
-    }
+    let group = group_id.as_deref().map(|id| groups::parse_group_id(Some(id))).transpose()?;
     let _memory = client.reserve_memory(devices.len() * MAX_OPAQUE_BYTES)?;
     let (claimer, deadline) = (&caller.device, service.timeout.deadline());
     // The request itself has paid for the first device.
     service.authorizer.charge_fan_out(claimer, devices.len().saturating_sub(1));
-    let members = service.fellow_members(claimer, group_id.as_deref(), deadline).await?;
+    let members = service.fellow_members(&caller, group, deadline).await?;
     let claims = devices.into_iter().map(|device| {
         let is_member = members.contains(&device);
         service.claim(claimer, device, is_member, deadline)

@@ -4,11 +4,11 @@
 //! - `request_checks`, `bandwidth`: API key checks, and per-device request and bandwidth limits.
 //! - `auth`: registration, challenges, invitations and account recovery.
 //! - `messages`, `files`: REST endpoints for messages and for file transfers.
-//! - `groups`: the ordered logs of MLS groups.
+//! - `groups`, `users`: the rosters and logs of MLS groups, and the signed records of users' devices.
 //! - `notices`: mailbox entries that only the gateway creates.
 //! - `socket`: WebSocket connections and Server-Sent Events.
 //! - `devices`: API key rotation, contacts and push notifications.
-//! - `key_packages`, `key_package_claims`, `device_lists`: what devices publish for MLS.
+//! - `key_packages`, `key_package_claims`: what devices publish for MLS.
 //! - `device_cleanup`: the deletion of that data after a ban or a takeover.
 //! - `admin`: endpoints that list, ban and import devices.
 //! - `status`, `ice_servers`, `public_urls`: the status endpoint and the URLs that it lists.
@@ -42,7 +42,6 @@ mod bandwidth;
 pub mod codes;
 mod config;
 mod device_cleanup;
-mod device_lists;
 mod devices;
 mod entity_list;
 mod files;
@@ -62,6 +61,7 @@ mod services;
 mod socket;
 mod status;
 mod timeout;
+mod users;
 mod wire;
 
 pub use config::{MosaConfig, MosaConfigError, PushConfig, SocketConfig};

@@ -20,14 +20,13 @@ use crate::{
         takeover_requests,
     },
     config::{MosaConfig, MosaConfigError},
-    device_lists,
     devices::{api_keys, contacts, push},
     files::{self, download, upload},
     groups, key_package_claims, key_packages, messages, metrics,
     request_checks::Protected,
     services::Services,
     socket::{self, sse},
-    status,
+    status, users,
 };
 
 #[derive(OpenApi)]
@@ -76,8 +75,8 @@ impl Frontend for MosaFrontend {
             Arc::new(challenge::UsedChallengeHandler),
             Arc::new(takeover_requests::TakeoverListHandler),
             Arc::new(key_packages::KeyPackageHandler),
-            Arc::new(device_lists::NoticeLimitHandler),
-            Arc::new(NoopHandler(device_lists::DEVICE_LIST_KIND)),
+            Arc::new(NoopHandler(users::USER_KIND)),
+            Arc::new(NoopHandler(users::BINDING_KIND)),
             Arc::new(NoopHandler(push::PUSH_SUBSCRIPTION_KIND)),
             Arc::new(NoopHandler(heliograph_push::VAPID_KEY)),
             Arc::new(NoopHandler(confusables::SKELETON_KIND)),
@@ -148,8 +147,11 @@ fn add_group_routes(routes: &mut Routes<'_>, services: &Services) {
         .add("group_commit", &state, routes!(groups::routes::commit_to_group))
         .add("group_send", &state, routes!(groups::routes::send_to_group))
         .add("group_read", &state, routes!(groups::routes::read_group_log))
-        .add("group_info", &state, routes!(groups::routes::get_group_info))
-        .add("group_leave", &state, routes!(groups::routes::leave_group))
+        .add(
+            "group_roster",
+            &state,
+            routes!(groups::routes::read_roster, groups::routes::append_to_roster),
+        )
         .add("group_share", &state, routes!(groups::routes::share_group_file))
         .add("group_file", &state, routes!(groups::routes::fetch_group_file));
 }
@@ -189,14 +191,13 @@ fn add_device_routes(routes: &mut Routes<'_>, services: &Services) {
         .add("push", &push, routes!(push::get_push_key, push::set_push, push::end_push));
 }
 
-/// Adds the routes for key packages and for the lists of a user's devices.
+/// Adds the routes for key packages and for users.
 fn add_key_package_routes(routes: &mut Routes<'_>, services: &Services) {
-    use device_lists::routes as lists;
     use key_packages::routes as packages;
 
     let stock = Protected::new(&services.authorizer, &services.key_packages);
     let claims = Protected::new(&services.authorizer, &services.claims);
-    let users = Protected::new(&services.authorizer, &services.device_lists);
+    let state = Protected::new(&services.authorizer, &services.users);
     routes
         .add(
             "key_packages",
@@ -204,8 +205,13 @@ fn add_key_package_routes(routes: &mut Routes<'_>, services: &Services) {
             routes!(packages::publish_key_packages, packages::count_key_packages),
         )
         .add("key_package_claim", &claims, routes!(key_package_claims::claim_key_packages))
-        .add("user_devices", &users, routes!(lists::list_user_devices))
-        .add("user_devices", &users, routes!(lists::set_user_device, lists::remove_user_device));
+        .add("user_devices", &state, routes!(users::routes::put_device_records))
+        .add("user_lookup", &state, routes!(users::routes::look_up_users))
+        .add(
+            "user_backups",
+            &state,
+            routes!(users::routes::put_backup, users::routes::get_backups),
+        );
 }
 
 /// Adds the routes for operators.

@@ -18,7 +18,6 @@ use crate::{
     bandwidth::DeviceBandwidth,
     config::MosaConfig,
     device_cleanup::DeviceCleanup,
-    device_lists::DeviceListService,
     devices::{api_keys::ApiKeyService, contacts::ContactService, push::PushService},
     files::{self, DownloadService, FileStore, SentFiles, UploadMatcher, UploadService},
     groups::GroupService,
@@ -29,6 +28,7 @@ use crate::{
     request_checks::Authorizer,
     socket::{SocketService, SseService},
     status::StatusService,
+    users::UserService,
 };
 
 /// The services that have routes. Only the route table uses this type.
@@ -45,7 +45,7 @@ pub(crate) struct Services {
     pub(crate) push: Arc<PushService>,
     pub(crate) key_packages: Arc<KeyPackageService>,
     pub(crate) claims: Arc<ClaimService>,
-    pub(crate) device_lists: Arc<DeviceListService>,
+    pub(crate) users: Arc<UserService>,
     pub(crate) messages: Arc<MessageService>,
     pub(crate) uploads: Arc<UploadService>,
     pub(crate) downloads: Arc<DownloadService>,
@@ -70,8 +70,8 @@ impl Services {
         let challenges = Arc::new(ChallengeService::new(cluster, config, &auth));
         let verifier = Arc::new(KeyVerifier::new(config, &challenges));
         let key_packages = Arc::new(KeyPackageService::new(cluster, config));
-        let device_lists = Arc::new(DeviceListService::new(cluster, config, &auth));
-        let cleanup = Arc::new(DeviceCleanup::new(cluster, &key_packages, &device_lists));
+        let users = Arc::new(UserService::new(cluster, config, &auth));
+        let cleanup = Arc::new(DeviceCleanup::new(cluster, &key_packages, &users));
         let recovery =
             Arc::new(RecoveryService::new(cluster, config, &verifier, &attempts, &cleanup));
         let takeovers = Arc::new(TakeoverService::new(cluster, config, &cleanup));
@@ -80,7 +80,8 @@ impl Services {
         let sent = Arc::new(SentFiles::new(cluster, config));
         let builder = Arc::new(MessageBuilder::new(cluster, &upload_matcher));
         let downloads = Arc::new(DownloadService::new(config, store.clone()));
-        let groups = Arc::new(GroupService::new(cluster, config, &auth, &store, &downloads));
+        let groups =
+            Arc::new(GroupService::new(cluster, config, &auth, &users, &store, &downloads));
 
         watch_entity_lists(context, upload_matcher, takeovers.clone());
         tasks.spawn_restarting(
@@ -97,7 +98,7 @@ impl Services {
         Self {
             status: StatusService::new(cluster, config, &urls, drain).into(),
             registration: RegistrationService::new(
-                cluster, config, &auth, &verifier, &recovery, &takeovers,
+                cluster, config, &auth, &verifier, &recovery, &takeovers, &users,
             )
             .into(),
             invitations: InvitationService::new(cluster, config).into(),
@@ -114,7 +115,7 @@ impl Services {
             claims: ClaimService::new(cluster, config, &auth, &key_packages).into(),
             authorizer: auth,
             key_packages,
-            device_lists,
+            users,
             challenges,
             downloads,
             groups,

@@ -99,12 +99,13 @@ pub trait Auth: Send + Sync + 'static {
     fn redeem_ticket(&self, ticket: &ResumeTicket) -> Result<Principal, RelayError>;
 
     /// Checks that the principal's API key is still valid. This check is needed if the client
-    /// authenticated with a resume ticket instead of the API key itself.
+    /// authenticated with a resume ticket instead of the API key itself. Returns the principal with
+    /// the attributes that a ticket lacks.
     fn verify_principal(
         &self,
         principal: &Principal,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RelayError>>;
+    ) -> BoxFuture<'_, Result<Principal, RelayError>>;
 
     /// Issues a replacement for the principal's API key. The old key stays valid until the new key
     /// is first used.
@@ -262,6 +263,8 @@ pub struct Principal {
     pub auto_approves_contacts: bool,
     /// The network from which the device last registered.
     pub network: NetworkId,
+    /// The device's public key, if the device has signed a registration with it.
+    pub proven_key: Option<[u8; 32]>,
 }
 
 impl Principal {

@@ -76,6 +76,8 @@ pub struct DeviceInfo {
     pub network: Option<NetworkId>,
     /// The registration time, in milliseconds since the Unix epoch.
     pub registered_ms: u64,
+    /// The device's public key, if the device has signed a registration with it.
+    pub proven_key: Option<[u8; 32]>,
     /// The number of API keys that the device has.
     pub api_keys: u32,
     /// Whether the device has never used any of its API keys.

@@ -230,6 +230,7 @@ fn device_info(
         shard.read(|rows| queries::is_push_enabled(rows, mailbox)).map_err(storage_error)?;
     let owner = shard.read(|rows| queries::device_owner(rows, mailbox)).map_err(storage_error)?;
     Ok(DeviceInfo {
+        proven_key: row.proven_key(),
         network: owner.map(|owner| owner.network),
         device: row.device,
         // Use 6 bytes of the mailbox key as the device's pseudonym. Skip the first 2 bytes,

@@ -72,6 +72,30 @@ pub(crate) struct SenderRecord {
     pub(crate) auto_approves_contacts: bool,
     /// The network from which the device last registered.
     pub(crate) network: NetworkId,
+    /// The device's public key, if the device has signed a registration with it.
+    #[serde(with = "serde_bytes")]
+    pub(crate) proven_key: Option<[u8; 32]>,
+}
+
+impl KeyRecord {
+    pub(crate) fn into_principal(
+        self,
+        key_id: u64,
+        secret_version: u32,
+    ) -> heliograph_cluster_api::Principal {
+        let SenderRecord { registered_ms, auto_approves_contacts, network, proven_key } =
+            self.sender;
+        let device = self.device;
+        heliograph_cluster_api::Principal {
+            device,
+            key_id,
+            secret_version,
+            registered_ms,
+            auto_approves_contacts,
+            network,
+            proven_key,
+        }
+    }
 }
 
 impl std::fmt::Debug for KeyRecord {
@@ -134,6 +158,7 @@ fn read_key(
     let ApiKeyRow { device, mailbox, hash, replaces, .. } = key;
     let row = queries::device(rows, &mailbox)?;
     let sender = SenderRecord {
+        proven_key: row.as_ref().and_then(|row| row.proven_key()),
         registered_ms: row.as_ref().map_or(0, |row| calendar.to_date_ms(row.registered_ms)),
         auto_approves_contacts: queries::accept_policy(rows, &mailbox)? == AcceptPolicy::Contacted,
         network: queries::device_owner(rows, &mailbox)?

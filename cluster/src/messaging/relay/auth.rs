@@ -205,6 +205,7 @@ impl Auth for ClusterRelay {
             secret_version,
             registered_ms: 0,
             auto_approves_contacts: true,
+            proven_key: None,
             network,
         })
     }
@@ -213,17 +214,16 @@ impl Auth for ClusterRelay {
         &self,
         principal: &Principal,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RelayError>> {
+    ) -> BoxFuture<'_, Result<Principal, RelayError>> {
         let principal = principal.clone();
         Box::pin(async move {
             let mailbox = self.router.mailbox(&principal.device)?;
             let record = self.find_key(mailbox.slot(), principal.key_id, deadline).await?;
             self.secret_of(&principal)?;
-            if record.device == principal.device {
-                Ok(())
-            } else {
-                Err(RelayError::Unauthenticated)
+            if record.device != principal.device {
+                return Err(RelayError::Unauthenticated);
             }
+            Ok(record.into_principal(principal.key_id, principal.secret_version))
         })
     }
 
@@ -364,16 +364,7 @@ impl ClusterRelay {
         if !key.matches(&record, secret.key()) {
             return Err(RelayError::Unauthenticated);
         }
-        let SenderRecord { registered_ms, auto_approves_contacts, network } = record.sender;
-        let (device, key_id, secret_version) = (record.device, key.key_id, secret.version);
-        Ok(Principal {
-            device,
-            key_id,
-            secret_version,
-            registered_ms,
-            auto_approves_contacts,
-            network,
-        })
+        Ok(record.into_principal(key.key_id, secret.version))
     }
 
     /// Returns an API key's record from the cache, or fetches it from the shard's leader.

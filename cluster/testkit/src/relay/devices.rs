@@ -24,6 +24,10 @@ pub(super) struct Device {
 }
 
 impl Device {
+    pub(super) fn proven_key(&self) -> Option<[u8; 32]> {
+        (self.is_proven && !self.is_banned).then_some(self.public_key)
+    }
+
     fn new(public_key: [u8; 32], is_proven: bool) -> Self {
         Self { public_key, registered_ms: now_ms(), is_proven, ..Self::default() }
     }

@@ -242,7 +242,16 @@ impl State {
         let auto_approves_contacts = self.mailbox(&device).accept_policy == AcceptPolicy::Contacted;
         let network = self.devices.all[&device].network.unwrap_or_default();
         let secret_version = heliograph_cluster_api::Secret::FIRST_VERSION;
-        Principal { device, key_id, secret_version, registered_ms, network, auto_approves_contacts }
+        let proven_key = self.devices.all[&device].proven_key();
+        Principal {
+            device,
+            key_id,
+            secret_version,
+            registered_ms,
+            network,
+            auto_approves_contacts,
+            proven_key,
+        }
     }
 
     fn mailbox(&mut self, device: &DeviceId) -> &mut Mailbox {
@@ -424,6 +433,7 @@ impl State {
             pseudonym: blake3::hash(id.as_str().as_bytes()).to_hex()[..12].to_owned(),
             registered_ms: device.registered_ms,
             network: device.network,
+            proven_key: device.proven_key(),
             api_keys: self.devices.key_ids(id).count() as u32,
             is_unused: !device.is_used,
             is_banned: device.is_banned,
@@ -657,8 +667,12 @@ impl Auth for InMemoryRelay {
         let url = state.resume_url.clone()?;
         let ticket = format!("ticket-{}", state.tickets.len());
         // A ticket contains only the device and the key id.
-        let bearer =
-            Principal { registered_ms: 0, auto_approves_contacts: true, ..principal.clone() };
+        let bearer = Principal {
+            registered_ms: 0,
+            auto_approves_contacts: true,
+            proven_key: None,
+            ..principal.clone()
+        };
         state.tickets.insert(ticket.clone(), Some(bearer));
         let ticket = ResumeTicket::from_text(&ticket);
         Some(ResumeHint { url, ticket, expires_in: Duration::from_secs(30) })
@@ -670,11 +684,13 @@ impl Auth for InMemoryRelay {
         principal.ok_or(RelayError::Unauthenticated)
     }
 
-    fn verify_principal(&self, principal: &Principal, _: Instant) -> Reply<'_, ()> {
+    fn verify_principal(&self, principal: &Principal, _: Instant) -> Reply<'_, Principal> {
         let Principal { device, key_id, .. } = principal.clone();
         Box::pin(async move {
             let _guard = self.verify_gate.read().await;
-            self.state.lock().devices.check_key(&device, key_id)
+            let mut state = self.state.lock();
+            state.devices.check_key(&device, key_id)?;
+            Ok(state.principal(device, key_id))
         })
     }
 

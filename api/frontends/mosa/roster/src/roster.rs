@@ -46,7 +46,9 @@ pub struct Member {
     pub is_admin: bool,
     /// The listed devices, oldest first.
     pub devices: Vec<Device>,
-    removed_devices: Vec<Key>,
+    /// The first 8 bytes of each removed key, which keep a full roster at about 200 kB. Only the
+    /// user can add a device, so a collision harms no other user.
+    removed_devices: Vec<u64>,
 }
 
 /// An open invitation link.
@@ -264,7 +266,7 @@ impl Roster {
         }
         let Member { devices, removed_devices, .. } =
             self.member(&device.user()).ok_or(Error::NotAMember)?;
-        require(!removed_devices.contains(&device.key()), Error::DeviceRemoved)?;
+        require(!removed_devices.contains(&prefix(&device.key())), Error::DeviceRemoved)?;
         require(self.device(&device.key()).is_none(), Error::NoChange)?;
         require(devices.len() < MAX_USER_DEVICES, Error::Full("16 devices per member"))?;
         let additions = devices.len() + removed_devices.len();
@@ -292,7 +294,7 @@ impl Roster {
                 let (member, key) = (self.member_mut(Some(device.user())), device.key());
                 if device.is_removal() {
                     member.devices.retain(|listed| listed.key != key);
-                    member.removed_devices.push(key);
+                    member.removed_devices.push(prefix(&key));
                 } else {
                     member.devices.push(Device { key, id: device.id().to_owned() });
                 }
@@ -336,6 +338,10 @@ fn takes_rights_away(change: &Change) -> bool {
         Change::Device(device) => device.is_removal(),
         _ => false,
     }
+}
+
+fn prefix(key: &Key) -> u64 {
+    u64::from_be_bytes(*key.0.first_chunk().expect("a key has 32 bytes"))
 }
 
 fn require(condition: bool, error: Error) -> Result<(), Error> {

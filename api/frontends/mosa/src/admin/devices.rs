@@ -195,7 +195,8 @@ pub(crate) async fn get_device(
 /// Ban or unban a device.
 ///
 /// A ban revokes the API keys of the device, and deletes the messages and files that it has sent.
-/// It also deletes the device's key packages.
+/// It also deletes the device's key packages. If the device belongs to a user, the change applies to
+/// all devices of that user, and a banned user cannot add devices.
 #[utoipa::path(
     post, path = "/admin/v1/devices/ban", tag = "Devices",
     security(("admin_token" = ["operator"])),
@@ -214,7 +215,11 @@ pub(crate) async fn ban_device(
     let state = |is_banned| if is_banned { "banned" } else { "allowed" };
     audit.change(state(service.require_device(&device).await?.is_banned), state(banned));
     let deadline = Instant::now() + BAN_TIMEOUT;
-    let (dropped, files) = service.set_banned(&device, banned, deadline).await?;
+    let (mut dropped, mut files) = (0, 0);
+    for device in service.cleanup.users.set_banned(&device, banned).await?.iter().chain([&device]) {
+        let deleted = service.set_banned(device, banned, deadline).await?;
+        (dropped, files) = (dropped + deleted.0, files + deleted.1);
+    }
     tracing::info!(banned, dropped, files, "device ban status updated");
     Ok(Json(BanOutcome { outcome: "done".into(), messages: dropped, files }))
 }

@@ -10,6 +10,7 @@ use heliograph_cluster_api::{
     model::DeviceId,
 };
 use heliograph_mosa_wire::auth::{Registered, RegistrationRequest};
+use heliograph_roster::DeviceRecord;
 use heliograph_server::{ClientContext, FieldError, Json, Problem, RequestBody, bearer_token};
 use http::Method;
 use tokio::time::Instant;
@@ -29,7 +30,9 @@ use crate::{
     config::MosaConfig,
     request_checks::{Authorizer, BodyProblems, HeaderProblems, LastParam, Timestamp},
     timeout::RequestTimeout,
+    users::UserService,
     wire::fields::{JsonObject, POLICY_PATH_SEGMENT, field_error, missing_field, validated},
+    wire::{opaque, signed::invalid_record},
 };
 
 /// Maximum size of a registration body, kept small because the request is unauthenticated. A
@@ -52,6 +55,7 @@ pub(crate) struct RegistrationService {
     key_verifier: Arc<KeyVerifier>,
     recovery: Arc<RecoveryService>,
     takeovers: Arc<TakeoverService>,
+    users: Arc<UserService>,
 }
 
 impl RegistrationService {
@@ -62,6 +66,7 @@ impl RegistrationService {
         key_verifier: &Arc<KeyVerifier>,
         recovery: &Arc<RecoveryService>,
         takeovers: &Arc<TakeoverService>,
+        users: &Arc<UserService>,
     ) -> Self {
         Self {
             relay: Arc::clone(&cluster.relay),
@@ -74,6 +79,7 @@ impl RegistrationService {
             key_verifier: Arc::clone(key_verifier),
             recovery: Arc::clone(recovery),
             takeovers: Arc::clone(takeovers),
+            users: Arc::clone(users),
         }
     }
 
@@ -162,6 +168,30 @@ impl RegistrationService {
         }
     }
 
+    /// Registers another device of a user. The user's first device has used an invitation for it.
+    async fn register_linked(
+        &self,
+        client: &ClientContext,
+        record: &[u8],
+        registration: Registration,
+        confusable_check: Option<ConfusableCheck>,
+        deadline: Instant,
+    ) -> Result<ApiKey, Problem> {
+        let record = DeviceRecord::decode(record).map_err(invalid_record)?;
+        let Registration { device, public_key, proof, .. } = &registration;
+        // Records are public, so only a signature shows that the record's device is registering.
+        let is_own = record.key().0 == *public_key && record.id() == device.as_str();
+        if !is_own || !proof.is_signed() || record.is_removal() {
+            return Err(codes::INVITATION_INVALID.into());
+        }
+        // Binding the id must not affect its owner.
+        if self.is_registered(device, deadline).await? {
+            return Err(codes::DEVICE_TAKEN.into());
+        }
+        self.users.admit(device, &record).await?;
+        self.register_device(client, registration, confusable_check, deadline).await
+    }
+
     async fn register_invited(
         &self,
         client: &ClientContext,
@@ -204,7 +234,8 @@ impl RegistrationService {
         (status = 200, body = Registered, description = "The new API key"),
         HeaderProblems, BodyProblems, codes::SIGNATURE_INVALID, codes::REGISTRATION_CLOSED,
         codes::INVITATION_INVALID, codes::RECOVERY_INVALID, codes::DEVICE_BANNED,
-        codes::DEVICE_TAKEN, codes::RATE_LIMITED, codes::REGISTRATIONS_MAX, codes::UNAVAILABLE,
+        codes::DEVICE_TAKEN, codes::INVALID_RECORD, codes::DEVICE_REMOVED, codes::DEVICES_FULL,
+        codes::RATE_LIMITED, codes::REGISTRATIONS_MAX, codes::UNAVAILABLE,
         codes::STORAGE_FAILED, codes::NO_SPACE, codes::NETWORK_FULL,
     ),
 )]
@@ -253,23 +284,28 @@ pub(crate) async fn register(
         (Some(recovery_code), _) => {
             service.recovery.recover_device(&client, recovery_code, registration, deadline).await?
         }
-        (None, RegistrationPolicy::Invite) => match service.sign_in(&registration, deadline).await?
-        {
-            Some(key) => key,
-            None => {
-                let token = invite.or(request.invite).ok_or(codes::INVITATION_INVALID)?;
-                let invitation = invitation_for_token(&token);
-                service
-                    .register_invited(
-                        &client,
-                        &invitation,
-                        registration,
-                        confusable_check,
-                        deadline,
-                    )
-                    .await?
+        (None, RegistrationPolicy::Invite) => {
+            let (service, check) = (&*service, confusable_check);
+            match (
+                service.sign_in(&registration, deadline).await?,
+                invite.or(request.invite),
+                request.device_record,
+            ) {
+                (Some(key), ..) => key,
+                (None, Some(token), _) => {
+                    let invitation = invitation_for_token(&token);
+                    service
+                        .register_invited(&client, &invitation, registration, check, deadline)
+                        .await?
+                }
+                (None, None, Some(record)) => {
+                    service
+                        .register_linked(&client, &record.0, registration, check, deadline)
+                        .await?
+                }
+                (None, None, None) => return Err(codes::INVITATION_INVALID.into()),
             }
-        },
+        }
         _ => {
             // Only a new device id is checked for look-alikes.
             if confusable_check.is_some() {
@@ -330,6 +366,7 @@ pub(crate) fn parse_registration(object: &JsonObject<'_>) -> Result<Registration
         proof: parse_proof(object),
         // An `invite` of the wrong type counts as absent, because most gateways do not need one.
         invite: Ok::<_, FieldError>(object.text("invite").unwrap_or_default()),
+        device_record: opaque::parse_optional(object, "device_record"),
         recovery_code: recovery_codes::parse_recovery_code(object, "recovery_code"),
     })?)
 }
@@ -353,6 +390,7 @@ mod tests {
             messages: 0,
             bytes: 0,
             network: None,
+            proven_key: None,
         };
         assert!(!is_id_reserved(&device_info(true, 1), WEEK_MS));
         assert!(

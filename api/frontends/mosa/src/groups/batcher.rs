@@ -28,9 +28,9 @@ use crate::{codes, metrics, timeout::RequestTimeout};
 
 /// Maximum number of operations that wait for one group on one node. It allows 4 for each member.
 const MAX_WAITING: usize = 1024;
-/// Maximum number of messages and files in a transaction. Each needs up to 4 rows, which leaves
+/// Maximum number of messages and files in a transaction. Each needs up to 5 rows, which leaves
 /// room for a notice to every member.
-const MAX_BATCH_ITEMS: usize = 160;
+const MAX_BATCH_ITEMS: usize = 140;
 
 struct Waiting {
     operation: Operation,
@@ -176,7 +176,7 @@ pub(super) fn batch_len<'a>(operations: impl Iterator<Item = &'a Operation>) -> 
                 bytes += request.messages.iter().map(|one| one.content.len()).sum::<usize>();
             }
             Action::ShareFile(_) => items += 1,
-            Action::Rearm(_) | Action::Leave => {}
+            Action::Rearm(_) => {}
         }
         items <= MAX_BATCH_ITEMS && bytes <= MAX_SEND_BYTES
     });

@@ -8,10 +8,11 @@ use heliograph_cluster_api::entities::{
 
 use super::rows::{
     self, EXPIRY_RANGE, ExpiryRow, FORMER_MEMBERS_KEY, GROUP_KIND, HEAD_KEY, HeadRow, MEMBERS_KEY,
-    NOTICES_KEY, SWEEP_TIMER, Timer, UsageRow,
+    MembersRow, NOTICES_KEY, RECORD_RANGE, ROSTER_RANGE, RecordRow, RosterChunk, SWEEP_TIMER,
+    Timer, UsageRow,
 };
 
-/// Time after its last entry at which a group is deleted. Key packages last equally long.
+/// Time after its last use at which a group is deleted. Key packages last equally long.
 pub(super) const GROUP_TTL_MS: u64 = 180 * 24 * 60 * 60 * 1000;
 /// Minimum time between two sweeps that have caught up. Without it, a busy group would need a
 /// transaction for each entry that expires.
@@ -51,7 +52,7 @@ impl EntityHandler for GroupHandler {
 fn sweep(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let [from, to] = EXPIRY_RANGE;
     txn.prefetch([RowRange::single(HEAD_KEY), RowRange::new(from, to, SWEEP_REQUESTS)])?;
-    let Some(mut head) = txn.get::<HeadRow>(HEAD_KEY)? else { return Ok(()) };
+    let Some(mut head) = txn.get::<HeadRow>(HEAD_KEY)? else { return delete_records(txn) };
     let (now_ms, oldest) = (txn.shard_time()?, txn.scan::<ExpiryRow>(from, to, SWEEP_REQUESTS)?);
     let expired = oldest.iter().take_while(|(_, row)| row.expires_ms <= now_ms);
     txn.prefetch(expired.clone().map(|(_, row)| RowRange::single(&row.usage_key)))?;
@@ -65,23 +66,40 @@ fn sweep(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
         requests += 1;
         deleted_rows += 1 + row.keys.len() + row.id_keys.len();
     }
-    let group_expires_ms = head.last_entry_ms + GROUP_TTL_MS;
+    let group_expires_ms = head.used_ms + GROUP_TTL_MS;
     let delay_ms = match oldest.get(requests) {
         Some((_, next)) if next.expires_ms > now_ms => {
             (next.expires_ms - now_ms).max(MIN_SWEEP_INTERVAL_MS)
         }
         _ if head.stored_bytes > 0 => 0,
         _ if group_expires_ms > now_ms => group_expires_ms - now_ms,
-        _ => {
-            for key in [HEAD_KEY, NOTICES_KEY, MEMBERS_KEY, FORMER_MEMBERS_KEY] {
-                txn.delete(key);
-            }
-            txn.delete(rows::info_key(head.epoch));
-            return Ok(());
-        }
+        _ => return delete_group(txn),
     };
+    head.sweep_ms = now_ms + delay_ms;
     txn.put(HEAD_KEY, &head);
     txn.set_timer(SWEEP_TIMER, Duration::from_millis(delay_ms), &Timer::Sweep);
+    Ok(())
+}
+
+/// Deletes a group without entries. Its records follow in further sweeps.
+fn delete_group(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    let MembersRow(members) = txn.get(MEMBERS_KEY)?.unwrap_or_default();
+    members.iter().for_each(|member| txn.delete(rows::last_sent_key(&member.key)));
+    let [from, to] = ROSTER_RANGE;
+    txn.scan::<RosterChunk>(from, to, usize::MAX)?.iter().for_each(|(key, _)| txn.delete(key));
+    [HEAD_KEY, NOTICES_KEY, MEMBERS_KEY, FORMER_MEMBERS_KEY].iter().for_each(|key| txn.delete(key));
+    delete_records(txn)
+}
+
+/// Deletes some records of a deleted group. The group cannot be created again meanwhile, because its
+/// founding record is too old.
+fn delete_records(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    let [from, to] = RECORD_RANGE;
+    let records = txn.scan::<RecordRow>(from, to, SWEEP_ROWS)?;
+    records.iter().for_each(|(key, _)| txn.delete(key));
+    if records.len() == SWEEP_ROWS {
+        txn.set_timer(SWEEP_TIMER, Duration::ZERO, &Timer::Sweep);
+    }
     Ok(())
 }
 

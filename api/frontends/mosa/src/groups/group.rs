@@ -7,23 +7,25 @@ use heliograph_cluster_api::{
     entities::{RowRange, Transaction, TxnError},
     model::{DeviceId, MessageId},
 };
+use heliograph_roster::{Digest, Key};
 use heliograph_server::Problem;
 
 use super::rows::{
-    self, EntryRow, ExpiryRow, FORMER_MEMBERS_KEY, FormerMembersRow, HEAD_KEY, HeadRow,
-    MEMBERS_KEY, MembersRow, NOTICES_KEY, NoticesRow, Object, PositionRow, SWEEP_TIMER, SentNotice,
-    Timer, UsageRow,
+    self, End, EntryRow, ExpiryRow, FORMER_MEMBERS_KEY, FormerMembersRow, HEAD_KEY, HeadRow,
+    MEMBERS_KEY, Member, MembersRow, NOTICES_KEY, NoticesRow, Object, PositionRow, SWEEP_TIMER,
+    SentNotice, Timer, UsageRow,
 };
 use crate::{
     codes,
     notices::{Notice, send_expiring_notice},
+    wire::signed::invalid_record,
 };
 
-/// Maximum bytes that one sender may have in one group's log. This holds 400 of the largest
+/// Maximum bytes that one user may have in one group's log. This holds 400 of the largest
 /// commits, or 250,000 short messages.
 pub(super) const MAX_SENDER_BYTES: u64 = 256 << 20;
-/// Size of a log from which the group accepts no new members, and each sender is limited to
-/// [`RESERVED_BYTES`]. Only 16 senders together can reach it.
+/// Size of a log from which the group accepts no new members, and each user is limited to
+/// [`RESERVED_BYTES`]. Only 16 users together can reach it.
 pub(super) const MAX_GROUP_BYTES: u64 = 4 << 30;
 /// Bytes that a member may store however full the log is, so that others cannot silence it.
 const RESERVED_BYTES: u64 = 8 << 20;
@@ -44,13 +46,16 @@ pub(super) enum GroupError {
     NotAMember,
     #[error("the request is not for the current epoch")]
     StaleEpoch,
-    #[error("the group would have too many members")]
-    Full,
+    #[error("the roster has another record at this index")]
+    StaleRoster,
+    #[error(transparent)]
+    InvalidRecord(heliograph_roster::Error),
+    #[error("a new record was not signed by the caller")]
+    ForeignRecord,
+    #[error("the founding record is not recent")]
+    Expired,
     #[error("the log has no room for the sender")]
     QuotaExceeded,
-    /// A device in `add` left the group after the invitations were checked. A retry is safe.
-    #[error("the membership changed during the request")]
-    MembershipChanged,
     #[error(transparent)]
     Txn(#[from] TxnError),
 }
@@ -61,12 +66,17 @@ impl From<GroupError> for Problem {
             GroupError::NotFound => codes::GROUP_NOT_FOUND.into(),
             GroupError::NotAMember => codes::NOT_A_MEMBER.into(),
             GroupError::StaleEpoch => codes::STALE_EPOCH.into(),
-            GroupError::Full => codes::GROUP_FULL.into(),
+            GroupError::StaleRoster => codes::STALE_ROSTER.into(),
+            GroupError::InvalidRecord(error) => invalid_record(error),
+            GroupError::ForeignRecord => Self::from(codes::INVALID_RECORD).detail(
+                "A record without a valid receipt must be signed by the calling device, with its \
+                 own user and device id.",
+            ),
+            GroupError::Expired => codes::GROUP_EXPIRED.into(),
             GroupError::QuotaExceeded => Self::from(codes::SENDER_FULL).detail(
                 "The group's log has no room for this request. Retry after older entries have \
-                 expired. Commits that only remove members are still accepted.",
+                 expired. Members can still be removed.",
             ),
-            GroupError::MembershipChanged => codes::UNAVAILABLE.into(),
             GroupError::Txn(error) => error.into(),
         }
     }
@@ -91,8 +101,17 @@ pub(super) struct Stored {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Access {
     pub(super) start: u64,
-    /// Position of the commit that removed the device, or `None` for a current member.
-    pub(super) removed_at: Option<u64>,
+    pub(super) end: End,
+    /// The index of a current member in `members` and `notices`.
+    pub(super) index: Option<usize>,
+}
+
+/// The state for which a device has encrypted a commit or messages.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Expected {
+    pub(super) epoch: u64,
+    pub(super) roster: Digest,
+    pub(super) last_sent: Option<u64>,
 }
 
 /// A group's head, members and notices. Changes take effect with [`Group::save`].
@@ -121,8 +140,11 @@ impl Group {
             epoch: 0,
             position: 0,
             last_sender: creator.clone(),
-            other_position: 0,
-            last_entry_ms: 0,
+            roster_length: 0,
+            roster_head: Digest::default(),
+            other_progress: 0,
+            used_ms: 0,
+            sweep_ms: u64::MAX,
             stored_bytes: 0,
             next_expiry: 0,
         };
@@ -143,54 +165,95 @@ impl Group {
     }
 
     /// Returns the index of a current member in `members` and `notices`.
-    pub(super) fn find(&self, device: &DeviceId) -> Option<usize> {
-        self.members.0.iter().position(|member| member.device == *device)
+    pub(super) fn find(&self, key: &Key) -> Option<usize> {
+        self.members.0.iter().position(|member| member.key == *key)
     }
 
-    pub(super) fn require_member(&self, device: &DeviceId) -> Result<usize, GroupError> {
-        self.find(device).ok_or(GroupError::NotAMember)
+    /// Returns the index of the caller. A removed device can register its key under another id, so
+    /// the id must match too.
+    pub(super) fn require_member(&self, id: &DeviceId, key: &Key) -> Result<usize, GroupError> {
+        self.find(key)
+            .filter(|index| self.members.0[*index].device == *id)
+            .ok_or(GroupError::NotAMember)
     }
 
-    /// Checks that `sender` may append to the log in `epoch`.
-    pub(super) fn require_epoch(&self, sender: &DeviceId, epoch: u64) -> Result<(), GroupError> {
-        self.require_member(sender)?;
-        if epoch == self.head.epoch { Ok(()) } else { Err(GroupError::StaleEpoch) }
+    /// Checks that the sender is a member, and knows the group's current state.
+    pub(super) fn require_current(
+        &self,
+        txn: &mut Transaction<'_>,
+        (id, key): (&DeviceId, &Key),
+        expected: Expected,
+    ) -> Result<Member, GroupError> {
+        let member = &self.members.0[self.require_member(id, key)?];
+        let stored = txn.get(rows::last_sent_key(key))?.map_or(0, |PositionRow(position)| position);
+        // A device whose store was restored does not remember its latest entries, and would reuse
+        // their keys.
+        let is_current = (expected.epoch, expected.roster)
+            == (self.head.epoch, self.head.roster_head)
+            && expected.last_sent.is_none_or(|last_sent| last_sent >= stored);
+        if is_current { Ok(member.clone()) } else { Err(GroupError::StaleEpoch) }
     }
 
     /// Returns the positions that a current or former member may read.
     pub(super) fn access(
         &self,
         txn: &mut Transaction<'_>,
-        device: &DeviceId,
+        id: &DeviceId,
+        key: &Key,
     ) -> Result<Access, GroupError> {
-        if let Some(index) = self.find(device) {
-            return Ok(Access { start: self.members.0[index].start, removed_at: None });
+        if let Ok(index) = self.require_member(id, key) {
+            return Ok(Access {
+                start: self.members.0[index].start,
+                end: self.head.end(),
+                index: Some(index),
+            });
         }
         let FormerMembersRow(former) = txn.get(FORMER_MEMBERS_KEY)?.unwrap_or_default();
-        let hash = rows::device_hash(device);
-        let found = former.iter().find(|former| former.device == hash);
-        let found = found.ok_or(GroupError::NotAMember)?;
-        Ok(Access { start: found.start, removed_at: Some(found.end) })
+        let hash = rows::key_hash(key);
+        let found =
+            former.iter().find(|former| former.device == hash).ok_or(GroupError::NotAMember)?;
+        Ok(Access { start: found.start, end: found.end, index: None })
     }
 
-    /// Removes a device from the members. Returns its start position if it was a member.
-    pub(super) fn remove_member(&mut self, device: &DeviceId) -> Option<u64> {
-        let index = self.find(device)?;
-        self.notices.0.remove(index);
-        Some(self.members.0.remove(index).start)
-    }
-
-    /// Checks that `sender` may store `cost` more bytes.
+    /// Checks that `user` may store `cost` more bytes.
     pub(super) fn check_quota(
         &self,
         txn: &mut Transaction<'_>,
-        sender: &DeviceId,
+        user: &Key,
         cost: u64,
     ) -> Result<(), GroupError> {
-        let UsageRow(used) = txn.get(rows::usage_key(sender))?.unwrap_or_default();
+        let UsageRow(used) = txn.get(rows::usage_key(user))?.unwrap_or_default();
         let is_full = self.head.stored_bytes + cost > MAX_GROUP_BYTES;
         let limit = if is_full { RESERVED_BYTES } else { MAX_SENDER_BYTES };
         if used + cost <= limit { Ok(()) } else { Err(GroupError::QuotaExceeded) }
+    }
+
+    /// Records that `sender` is about to add an entry or records.
+    pub(super) fn advance(
+        &mut self,
+        txn: &mut Transaction<'_>,
+        sender: &DeviceId,
+    ) -> Result<(), TxnError> {
+        let head = &mut self.head;
+        if head.last_sender != *sender {
+            (head.last_sender, head.other_progress) = (sender.clone(), head.end().progress());
+        }
+        head.used_ms = txn.shard_time()?;
+        Ok(())
+    }
+
+    /// Makes sure that a sweep runs within `delay_ms`.
+    pub(super) fn schedule_sweep(
+        &mut self,
+        txn: &mut Transaction<'_>,
+        delay_ms: u64,
+    ) -> Result<(), TxnError> {
+        let due_ms = txn.shard_time()? + delay_ms;
+        if due_ms < self.head.sweep_ms {
+            self.head.sweep_ms = due_ms;
+            txn.set_timer(SWEEP_TIMER, Duration::from_millis(delay_ms), &Timer::Sweep);
+        }
+        Ok(())
     }
 
     /// Advances the head to a new entry, and records the entry's id. The caller must write the
@@ -198,65 +261,67 @@ impl Group {
     pub(super) fn append(
         &mut self,
         txn: &mut Transaction<'_>,
-        (sender, id): (&DeviceId, &MessageId),
+        (sender, id): (&Member, &MessageId),
         (body, is_commit): (Object, bool),
         stored: &mut Stored,
     ) -> Result<EntryRow, TxnError> {
+        self.advance(txn, &sender.device)?;
         let head = &mut self.head;
         let (previous, epoch) = (head.position, head.epoch);
-        // A group that expired and is created again must not repeat its positions.
+        // A group that a restore has lost, and that is created again, must not repeat its positions.
         let last = match previous {
             0 => txn.latest_date()?.saturating_mul(1000).min(MAX_START_MICROS),
             _ => previous,
         };
         let position = txn.epoch()?.next_seq(last);
-        if head.last_sender != *sender {
-            (head.last_sender, head.other_position) = (sender.clone(), previous);
-        }
-        (head.position, head.last_entry_ms) = (position, txn.shard_time()?);
+        head.position = position;
+        txn.put(rows::last_sent_key(&sender.key), &PositionRow(position));
         if is_commit {
             head.epoch = position;
         }
-        let id_key = rows::id_key(sender, id, is_commit);
+        let id_key = rows::id_key(&sender.key, id, is_commit);
         txn.put(&id_key, &PositionRow(position));
         stored.id_keys.push(id_key);
         stored.keys.push(rows::entry_key(position));
         stored.cost += body.bytes() + OVERHEAD_BYTES;
-        let (sender, id) = (sender.clone(), id.clone());
-        Ok(EntryRow { position, previous, epoch, sender, id, is_commit, body })
+        let (sender, id, roster_length) = (sender.key, id.clone(), head.roster_length);
+        Ok(EntryRow { position, previous, epoch, roster_length, sender, id, is_commit, body })
     }
 
     /// Counts the rows of a request toward the quotas, and schedules their deletion.
     pub(super) fn record(
         &mut self,
         txn: &mut Transaction<'_>,
-        sender: &DeviceId,
+        user: &Key,
         Stored { keys, id_keys, cost }: Stored,
         retention: Retention,
     ) -> Result<(), TxnError> {
-        let (usage_key, now_ms) = (rows::usage_key(sender), txn.shard_time()?);
+        let (usage_key, now_ms) = (rows::usage_key(user), txn.shard_time()?);
         let UsageRow(used) = txn.get(&usage_key)?.unwrap_or_default();
         txn.put(&usage_key, &UsageRow(used + cost));
         let [expires_ms, dedup_until_ms] =
             [retention.ttl, retention.dedup_window].map(|time| now_ms + time.as_millis() as u64);
         let row = ExpiryRow { expires_ms, keys, dedup_until_ms, id_keys, usage_key, cost };
-        txn.put(rows::expiry_key(self.head.next_expiry), &row);
-        if self.head.stored_bytes == 0 {
-            txn.set_timer(SWEEP_TIMER, retention.ttl, &Timer::Sweep);
-        }
+        txn.put(rows::expiry_key(expires_ms, self.head.next_expiry), &row);
+        self.schedule_sweep(txn, expires_ms - now_ms)?;
         self.head.next_expiry += 1;
         self.head.stored_bytes += cost;
         Ok(())
     }
 
-    /// Tells the members other than the latest entry's sender that the log has grown, unless they
-    /// have a recent outstanding notice. Returns the number of notices.
+    /// Tells the members other than the latest sender that the group has grown, unless they are only
+    /// invited or have a recent outstanding notice. Returns the number of notices.
     pub(super) fn notify_members(&mut self, txn: &mut Transaction<'_>) -> Result<u32, TxnError> {
         let (now_ms, mut count) = (txn.shard_time()?, 0);
         for index in 0..self.members.0.len() {
             let is_due =
                 self.notices.0[index].is_none_or(|sent| sent.sent_ms + NOTICE_REPEAT_MS <= now_ms);
-            if is_due && self.members.0[index].device != self.head.last_sender {
+            let member = &self.members.0[index];
+            if is_due
+                && member.has_accepted
+                && member.gets_notices
+                && member.device != self.head.last_sender
+            {
                 // A reminder lasts only until the next one, or reminders would fill the mailbox of
                 // a device that stays offline.
                 let ttl = self.notices.0[index].map(|_| Duration::from_millis(NOTICE_REPEAT_MS));
@@ -274,8 +339,8 @@ impl Group {
         index: usize,
         ttl: Option<Duration>,
     ) -> Result<(), TxnError> {
-        let (position, sent_ms) = (self.head.position, txn.shard_time()?);
-        self.notices.0[index] = Some(SentNotice { position, sent_ms });
+        let (progress, sent_ms) = (self.head.end().progress(), txn.shard_time()?);
+        self.notices.0[index] = Some(SentNotice { progress, sent_ms });
         self.notify(txn, &self.members.0[index].device, ttl);
         Ok(())
     }

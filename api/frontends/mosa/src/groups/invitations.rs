@@ -1,19 +1,19 @@
-//! Decides whether a device may create a group, and whom it may add.
+//! Decides whether a device may create a group, and which of the added devices get notices.
 //!
-//! A mailbox accepts every notice, so these checks are its only protection from strangers.
+//! A mailbox accepts every notice, so these checks are its only protection from strangers. They never
+//! reject a record, because the records of a restored group must fit again.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    AcceptPolicy, ClusterServices, ContactState, Principal, Relay, entities::Entities,
-    model::DeviceId,
+    AcceptPolicy, ClusterServices, ContactState, Principal, Relay, model::DeviceId,
 };
+use heliograph_roster::Key;
 use heliograph_server::{Problem, Rate, RateLimiter};
 use tokio::time::Instant;
 
-use super::group::Group;
-use crate::{codes, key_packages::has_key_packages};
+use super::roster::Recipient;
 
 /// Number of devices that are checked concurrently.
 const CONCURRENCY: usize = 32;
@@ -47,14 +47,12 @@ enum Limited {
 /// Checks and counts invitations and new groups.
 pub(super) struct Invitations {
     relay: Arc<dyn Relay>,
-    entities: Entities,
     limiter: RateLimiter<Limited>,
 }
 
 impl Invitations {
     pub(super) fn new(cluster: &ClusterServices) -> Self {
-        let (relay, entities) = (Arc::clone(&cluster.relay), cluster.entities.clone());
-        Self { relay, entities, limiter: RateLimiter::new() }
+        Self { relay: Arc::clone(&cluster.relay), limiter: RateLimiter::new() }
     }
 
     /// Counts the creation of a group toward the creator's limit.
@@ -63,76 +61,52 @@ impl Invitations {
         self.limiter.acquire_many(&key, cost, CREATIONS.rate(), Instant::now()).check()
     }
 
-    /// Returns the devices of `add` that `inviter` may invite. Fails if any other device of `add`
-    /// is not a member yet.
-    pub(super) async fn check(
+    /// Returns the keys of the devices that get notices.
+    pub(super) async fn reachable(
         &self,
         inviter: &Principal,
-        group: &Group,
-        add: &[DeviceId],
+        devices: &[Recipient],
         deadline: Instant,
-    ) -> Result<BTreeSet<DeviceId>, Problem> {
-        let mut checks = Vec::new();
-        for device in add.iter().filter(|device| **device != inviter.device) {
-            let is_member = group.find(device).is_some();
-            checks.push(async move {
-                match self.find_refusal(inviter, device, is_member, deadline).await? {
-                    None => Ok(Some(device.clone())),
-                    Some(_) if is_member => Ok(None),
-                    Some(refusal) => Err(refusal.extension("device", device.as_str())),
-                }
-            });
-        }
-        let invited: Vec<_> = stream::iter(checks).buffered(CONCURRENCY).try_collect().await?;
-        Ok(invited.into_iter().flatten().collect())
+    ) -> Result<BTreeSet<Key>, Problem> {
+        let checks = devices.iter().map(|device| async move {
+            self.is_reachable(inviter, device, deadline).await.map(|yes| yes.then_some(device.key))
+        });
+        let checks: Vec<_> = checks.collect();
+        let keys: Vec<_> = stream::iter(checks).buffered(CONCURRENCY).try_collect().await?;
+        Ok(keys.into_iter().flatten().collect())
     }
 
-    /// Counts the invitations of an accepted commit. A commit that lost its race counts nothing.
-    pub(super) fn count(&self, inviter: &Principal, invited: BTreeSet<DeviceId>) {
-        let (cost, rate, now) = (INVITATIONS.interval_seconds, INVITATIONS.rate(), Instant::now());
-        for device in invited {
-            // An approved inviter may exceed the limit, which must not run up a debt.
-            self.limiter.acquire_many(
-                &Limited::Invitation(inviter.network.0, device),
-                cost,
-                rate,
-                now,
-            );
-        }
-    }
-
-    /// Returns the reason why `inviter` may not invite `device`, if there is one.
-    async fn find_refusal(
+    async fn is_reachable(
         &self,
         inviter: &Principal,
-        device: &DeviceId,
-        is_member: bool,
+        device: &Recipient,
         deadline: Instant,
-    ) -> Result<Option<Problem>, Problem> {
-        let is_approved = match self.relay.contact(device, &inviter.device, deadline).await? {
-            (_, Some(ContactState::Approved)) => true,
-            (AcceptPolicy::Everyone, None) => false,
-            _ => return Ok(Some(codes::NOT_ACCEPTED.into())),
+    ) -> Result<bool, Problem> {
+        // A record can state any id, so the id must be registered with the record's key.
+        let info = self.relay.device(&device.id, deadline).await?;
+        let Some(info) = info.filter(|info| info.proven_key == Some(device.key.0)) else {
+            return Ok(false);
         };
-        let info = self.relay.device(device, deadline).await?.filter(|info| !info.is_banned);
-        let Some(info) = info else { return Ok(Some(codes::NO_KEY_PACKAGE.into())) };
-        if !is_member && !has_key_packages(&self.entities, device, deadline).await? {
-            return Ok(Some(codes::NO_KEY_PACKAGE.into()));
+        if device.has_accepted {
+            return Ok(true);
         }
-        if is_approved {
-            return Ok(None);
+        match self.relay.contact(&device.id, &inviter.device, deadline).await? {
+            (_, Some(ContactState::Approved)) => return Ok(true),
+            (AcceptPolicy::Everyone, None) => {}
+            _ => return Ok(false),
         }
-        let capacity = self.relay.quota(device).mailbox_messages;
-        if info.messages > capacity.unwrap_or(self.relay.settings().mailbox_messages) / 2 {
-            return Ok(Some(codes::MAILBOX_FULL.into()));
-        }
-        let key = Limited::Invitation(inviter.network.0, device.clone());
-        let cost = INVITATIONS.interval_seconds;
-        let is_allowed = self.limiter.would_allow(&key, cost, INVITATIONS.rate(), Instant::now());
-        Ok((!is_allowed).then(|| {
-            let detail = "Your network has added this device to too many groups. Retry later, or \
-                          ask the device to approve you as a contact.";
-            Problem::from(codes::RATE_LIMITED).detail(detail).retry_after(cost)
-        }))
+        let capacity = self.relay.quota(&device.id).mailbox_messages;
+        let has_room =
+            info.messages <= capacity.unwrap_or(self.relay.settings().mailbox_messages) / 2;
+        let (key, cost) = (
+            Limited::Invitation(inviter.network.0, device.id.clone()),
+            INVITATIONS.interval_seconds,
+        );
+        Ok(has_room
+            && self
+                .limiter
+                .acquire_many(&key, cost, INVITATIONS.rate(), Instant::now())
+                .check()
+                .is_ok())
     }
 }

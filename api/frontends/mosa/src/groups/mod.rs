@@ -1,12 +1,12 @@
 //! Groups: the Delivery Service for MLS (RFC 9750). See `docs/reference/groups.md`.
 //!
-//! Each group is one entity, which holds the members, the epoch and the ordered log. All MLS
-//! objects are opaque bytes.
+//! Each group is one entity, which holds the roster, the epoch and the ordered log. The roster's
+//! records are verified, and all MLS objects are opaque bytes.
 //!
 //! - `rows`, `group`: the stored rows, and the state and steps that all transactions share.
-//! - `commit`, `operations`, `read`, `expiry`: the transactions.
+//! - `roster`, `commit`, `operations`, `read`, `expiry`: the transactions.
 //! - `batcher`: combines concurrent operations on one group into one transaction.
-//! - `invitations`: decides whether a device may add another device.
+//! - `invitations`: decides whether an added device gets notices.
 //! - `service`, `parse`, `routes`: the requests, which REST and WebSocket share.
 
 mod batcher;
@@ -17,6 +17,7 @@ mod invitations;
 mod operations;
 mod parse;
 mod read;
+mod roster;
 pub(crate) mod routes;
 mod rows;
 mod service;
@@ -25,5 +26,5 @@ mod tests;
 
 pub(crate) use expiry::GroupHandler;
 pub(crate) use parse::{GroupRequest, parse_frame, parse_group_id};
-pub(crate) use read::members;
+pub(crate) use read::fellow_members;
 pub(crate) use service::GroupService;

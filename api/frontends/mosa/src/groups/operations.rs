@@ -1,4 +1,4 @@
-//! The changes of a group that can share a transaction: everything except commits.
+//! The changes of a group that can share a transaction: everything except commits and records.
 //!
 //! Each operation checks all of its conditions before its first write, so a rejected operation
 //! does not affect the others. Each is safe to repeat, as `Entities::ensure` requires.
@@ -10,16 +10,18 @@ use heliograph_cluster_api::{
     storage::StorageOwner,
 };
 use heliograph_mosa_wire::groups::GroupSend;
+use heliograph_roster::Key;
 
 use super::{
-    group::{Group, GroupError, OVERHEAD_BYTES, Retention, Stored},
-    rows::{self, FORMER_MEMBERS_KEY, FormerMembersRow, Object, PositionRow},
+    group::{Expected, Group, GroupError, OVERHEAD_BYTES, Retention, Stored},
+    rows::{self, Object, PositionRow},
 };
 
 /// A change that one device requests.
 #[derive(Clone, Debug)]
 pub(super) struct Operation {
     pub(super) device: DeviceId,
+    pub(super) key: Key,
     /// The owner to which new rows and the notices about them are charged.
     pub(super) owner: StorageOwner,
     pub(super) action: Action,
@@ -31,10 +33,8 @@ pub(super) enum Action {
     Send(GroupSend),
     /// Lets the members download the file with this id.
     ShareFile(String),
-    /// Allows the next notice, because the device has read the log up to this position.
+    /// Allows the next notice, because the device has read the group up to this progress.
     Rearm(u64),
-    /// Ends the membership.
-    Leave,
 }
 
 /// The result of an operation. Only [`Action::Send`] fills the fields.
@@ -49,15 +49,14 @@ pub(super) struct Outcome {
 impl Operation {
     /// Returns the keys that the operation reads, apart from those of [`Group`].
     fn keys(&self) -> Vec<Bytes> {
-        let usage_key = || rows::usage_key(&self.device);
         match &self.action {
             Action::Send(GroupSend { messages, .. }) => {
-                let ids = messages.iter().map(|message| &message.id);
-                ids.map(|id| rows::id_key(&self.device, id, false)).chain([usage_key()]).collect()
+                let ids =
+                    messages.iter().map(|message| rows::id_key(&self.key, &message.id, false));
+                ids.chain([rows::last_sent_key(&self.key)]).collect()
             }
-            Action::ShareFile(file_id) => vec![rows::file_key(file_id), usage_key()],
+            Action::ShareFile(file_id) => vec![rows::file_key(file_id)],
             Action::Rearm(_) => Vec::new(),
-            Action::Leave => vec![FORMER_MEMBERS_KEY.into()],
         }
     }
 }
@@ -74,9 +73,14 @@ pub(super) fn apply(
     let Some(before) = Group::load(txn, keys.into_iter().map(RowRange::single))? else {
         return Ok(vec![Err(GroupError::NotFound); operations.len()]);
     };
+    let writers =
+        operations.iter().filter(|operation| !matches!(operation.action, Action::Rearm(_)));
+    let users =
+        writers.filter_map(|operation| Some(before.members.0[before.find(&operation.key)?].user));
+    txn.prefetch(users.map(|user| RowRange::single(rows::usage_key(&user))))?;
     let (mut group, mut results) = (before.clone(), Vec::new());
-    for Operation { device, owner, action } in operations {
-        let group = &mut group;
+    for Operation { device, key, owner, action } in operations {
+        let (group, device) = (&mut group, (device, key));
         let result = match action {
             Action::Send(request) => {
                 txn.on_behalf_of(*owner, |txn| send(txn, group, device, request, retention))
@@ -84,9 +88,8 @@ pub(super) fn apply(
             Action::ShareFile(file_id) => {
                 txn.on_behalf_of(*owner, |txn| share_file(txn, group, device, file_id, retention))
             }
-            // These two store nothing new, so a full quota must not prevent them.
-            Action::Rearm(position) => rearm(txn, group, device, *position),
-            Action::Leave => leave(txn, group, device),
+            // This stores nothing new, so a full quota must not prevent it.
+            Action::Rearm(progress) => rearm(txn, group, device, *progress),
         };
         if let Err(GroupError::Txn(error)) = result {
             return Err(error);
@@ -100,13 +103,13 @@ pub(super) fn apply(
 fn send(
     txn: &mut Transaction<'_>,
     group: &mut Group,
-    sender: &DeviceId,
-    GroupSend { epoch, messages }: &GroupSend,
+    sender: (&DeviceId, &Key),
+    GroupSend { epoch, roster, last_sent, messages }: &GroupSend,
     retention: Retention,
 ) -> Result<Outcome, GroupError> {
     let (mut known, mut cost) = (Vec::new(), 0);
     for message in messages {
-        let row = txn.get::<PositionRow>(rows::id_key(sender, &message.id, false))?;
+        let row = txn.get::<PositionRow>(rows::id_key(sender.1, &message.id, false))?;
         if row.is_none() {
             cost += message.content.len() as u64 + OVERHEAD_BYTES;
         }
@@ -115,8 +118,15 @@ fn send(
     if let Some(positions) = known.iter().copied().collect() {
         return Ok(Outcome { positions, ..Outcome::default() });
     }
-    group.require_epoch(sender, *epoch)?;
-    group.check_quota(txn, sender, cost)?;
+    // The sender knows the entries that it repeats, even if it never got their positions.
+    let last_sent =
+        last_sent.map(|last_sent| known.iter().flatten().copied().fold(last_sent, u64::max));
+    let sender = &group.require_current(
+        txn,
+        sender,
+        Expected { epoch: *epoch, roster: *roster, last_sent },
+    )?;
+    group.check_quota(txn, &sender.user, cost)?;
     let (mut outcome, mut stored) = (Outcome::default(), Stored::default());
     for (message, known) in messages.iter().zip(known) {
         if known.is_none() {
@@ -127,7 +137,7 @@ fn send(
         }
         outcome.positions.push(known.unwrap_or(group.head.position));
     }
-    group.record(txn, sender, stored, retention)?;
+    group.record(txn, &sender.user, stored, retention)?;
     outcome.notices = group.notify_members(txn)?;
     Ok(outcome)
 }
@@ -135,17 +145,17 @@ fn send(
 fn share_file(
     txn: &mut Transaction<'_>,
     group: &mut Group,
-    sender: &DeviceId,
+    (id, key): (&DeviceId, &Key),
     file_id: &str,
     retention: Retention,
 ) -> Result<Outcome, GroupError> {
-    group.require_member(sender)?;
+    let user = &group.members.0[group.require_member(id, key)?].user.clone();
     let key = rows::file_key(file_id);
     if txn.get::<PositionRow>(&key)?.is_none() {
-        group.check_quota(txn, sender, OVERHEAD_BYTES)?;
+        group.check_quota(txn, user, OVERHEAD_BYTES)?;
         txn.put(&key, &PositionRow(group.head.position));
         let stored = Stored { keys: vec![key], id_keys: Vec::new(), cost: OVERHEAD_BYTES };
-        group.record(txn, sender, stored, retention)?;
+        group.record(txn, user, stored, retention)?;
     }
     Ok(Outcome::default())
 }
@@ -153,36 +163,25 @@ fn share_file(
 fn rearm(
     txn: &mut Transaction<'_>,
     group: &mut Group,
-    device: &DeviceId,
-    read_position: u64,
+    (id, key): (&DeviceId, &Key),
+    read_progress: u64,
 ) -> Result<Outcome, GroupError> {
+    let Ok(index) = group.require_member(id, key) else { return Ok(Outcome::default()) };
+    if super::read::needs_renewal(group, txn.shard_time()?) {
+        group.head.used_ms = txn.shard_time()?;
+    }
+    // The device has shown that the mailbox is its own, and that it follows the group.
+    group.members.0[index].gets_notices = true;
     // A notice that was sent after the read is still outstanding.
-    let is_answered = |index: &usize| {
-        group.notices.0[*index].is_some_and(|notice| notice.position <= read_position)
-    };
-    if let Some(index) = group.find(device).filter(is_answered) {
+    if group.notices.0[index].is_none_or(|notice| notice.progress <= read_progress) {
         let head = &group.head;
-        let latest = if head.last_sender == *device { head.other_position } else { head.position };
-        match latest > read_position {
-            // The entries since the read caused no notice, because one was outstanding.
+        let latest =
+            if head.last_sender == *id { head.other_progress } else { head.end().progress() };
+        match latest > read_progress {
+            // The changes since the read caused no notice, because one was outstanding.
             true => group.notify_member(txn, index, None)?,
             false => group.notices.0[index] = None,
         }
     }
-    Ok(Outcome::default())
-}
-
-fn leave(
-    txn: &mut Transaction<'_>,
-    group: &mut Group,
-    device: &DeviceId,
-) -> Result<Outcome, GroupError> {
-    let FormerMembersRow(mut former) = txn.get(FORMER_MEMBERS_KEY)?.unwrap_or_default();
-    let hash = rows::device_hash(device);
-    if let Some(index) = former.iter().position(|former| former.device == hash) {
-        former.remove(index);
-        txn.put(FORMER_MEMBERS_KEY, &FormerMembersRow(former));
-    }
-    group.remove_member(device);
     Ok(Outcome::default())
 }

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
-use heliograph_cluster_api::{entities::EntityId, model::DeviceId};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use heliograph_cluster_api::entities::EntityId;
 use heliograph_mosa_wire::groups::{
-    GroupCommit, GroupMessage, GroupSend, MAX_MEMBERS, MAX_MESSAGE_BYTES, MAX_OBJECT_BYTES,
-    MAX_SEND_BYTES, MAX_SEND_MESSAGES,
+    AppendRecords, GroupCommit, GroupMessage, GroupSend, MAX_MEMBERS, MAX_MESSAGE_BYTES,
+    MAX_OBJECT_BYTES, MAX_REQUEST_RECORDS, MAX_SEND_BYTES, MAX_SEND_MESSAGES, RosterRecord,
 };
+use heliograph_roster::{Key, LinkProof};
 use heliograph_server::{FieldError, Problem};
 use serde_json::value::RawValue;
 
@@ -15,99 +16,125 @@ use super::rows;
 use crate::{
     codes,
     wire::{
-        fields::{FieldErrors, JsonObject, field_error, missing_field, parse_device_id, validated},
+        fields::{FieldErrors, JsonObject, field_error, missing_field, validated},
         loose::whole_number,
+        opaque::{self, parse_bytes},
+        signed,
     },
 };
-
-/// The parameters of a read of the log.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct ReadLog {
-    pub(super) after: u64,
-    pub(super) members: bool,
-}
 
 /// The request in a WebSocket frame.
 #[derive(Debug)]
 pub(crate) enum GroupRequest {
     Send(GroupSend),
     Commit(GroupCommit),
-    Read(ReadLog),
+    /// Reads the log after this position.
+    Read(u64),
 }
 
-/// Parses a frame of the type `group_send`, `group_commit` or `group_read` that `sender` sent.
-pub(crate) fn parse_frame(
-    object: &JsonObject<'_>,
-    sender: &DeviceId,
-) -> Result<(EntityId, GroupRequest), Problem> {
+/// Parses a frame of the type `group_send`, `group_commit` or `group_read`.
+pub(crate) fn parse_frame(object: &JsonObject<'_>) -> Result<(EntityId, GroupRequest), Problem> {
     let group = parse_group_id(object.string("group_id").ok().flatten().as_deref())?;
     let request = match object.string("type").ok().flatten().as_deref() {
         Some("group_send") => GroupRequest::Send(parse_send(object)?),
-        Some("group_commit") => GroupRequest::Commit(parse_commit(object, sender)?),
-        _ => GroupRequest::Read(validated!(ReadLog {
-            after: object.integer("after", "must be a whole number").map(Option::unwrap_or_default),
-            members: object.flag("members"),
-        })?),
+        Some("group_commit") => GroupRequest::Commit(parse_commit(object)?),
+        _ => GroupRequest::Read(
+            object
+                .integer("after", "must be a whole number")
+                .map_err(|error| vec![error])?
+                .unwrap_or_default(),
+        ),
     };
     Ok((group, request))
 }
 
 pub(crate) fn parse_group_id(id: Option<&str>) -> Result<EntityId, Problem> {
-    let detail = "must be 16 to 64 letters, digits, underscores and hyphens";
+    let detail = "must be 32 bytes in unpadded base64url";
     let invalid = || Problem::from(vec![field_error("group_id", "invalid", detail)]);
     id.and_then(rows::group_entity).ok_or_else(invalid)
 }
 
-/// Parses the `after` and `members` query parameters, and ignores all others.
-pub(super) fn parse_read_query(query: &str) -> Result<ReadLog, Problem> {
-    let (mut read, mut errors) = (ReadLog::default(), FieldErrors::default());
-    for (name, value) in form_urlencoded::parse(query.as_bytes()) {
-        match (name.as_ref(), value.as_ref()) {
-            // The OpenAPI document declares a signed 64-bit integer.
-            ("after", text) => match whole_number(text).filter(|after| *after <= i64::MAX as u64) {
-                Some(after) => read.after = after,
-                None => errors.push(field_error("after", "invalid", "must be a whole number")),
-            },
-            ("members", "true" | "false") => read.members = value == "true",
-            ("members", _) => {
-                errors.push(field_error("members", "invalid", "must be true or false"))
-            }
-            _ => {}
-        }
-    }
-    errors.finish().map(|()| read)
+fn query_value<'a>(query: &'a str, name: &str) -> Option<std::borrow::Cow<'a, str>> {
+    form_urlencoded::parse(query.as_bytes())
+        .filter(|(key, _)| key == name)
+        .last()
+        .map(|(_, value)| value)
 }
 
-pub(super) fn parse_commit(
-    object: &JsonObject<'_>,
-    sender: &DeviceId,
-) -> Result<GroupCommit, Problem> {
+/// Parses a query parameter that is a whole number, and defaults to 0.
+pub(super) fn parse_query_number(query: &str, name: &'static str) -> Result<u64, Problem> {
+    // The OpenAPI document declares a signed 64-bit integer.
+    let number = query_value(query, name).map_or(Some(0), |text| whole_number(&text));
+    let invalid = || vec![field_error(name, "invalid", "must be a whole number")].into();
+    number.filter(|number| *number <= i64::MAX as u64).ok_or_else(invalid)
+}
+
+/// Parses the optional query parameter `link`.
+pub(super) fn parse_link(query: &str) -> Result<Option<LinkProof>, Problem> {
+    let Some(text) = query_value(query, "link") else { return Ok(None) };
+    let proof =
+        URL_SAFE_NO_PAD.decode(&*text).ok().and_then(|bytes| LinkProof::decode(&bytes).ok());
+    let invalid =
+        || vec![field_error("link", "invalid", "must be 96 bytes in unpadded base64url")].into();
+    proof.map(Some).ok_or_else(invalid)
+}
+
+pub(super) fn parse_append(object: &JsonObject<'_>) -> Result<AppendRecords, Problem> {
+    let index = object.integer::<u32>("index", "must be a whole number");
+    Ok(validated!(AppendRecords {
+        index: index.and_then(|index| index
+            .map(|index| index as usize)
+            .ok_or_else(|| missing_field("index"))),
+        records: parse_records(object),
+    })?)
+}
+
+fn parse_records(object: &JsonObject<'_>) -> Result<Vec<RosterRecord>, FieldErrors> {
+    let (name, expected) = ("records", "must be an array of {record, receipt}");
+    let items = object.optional::<Vec<&RawValue>>(name, expected)?.unwrap_or_default();
+    if items.is_empty() {
+        return Err(missing_field(name).into());
+    }
+    if items.len() > MAX_REQUEST_RECORDS {
+        return Err(field_error(name, "too_many", "must contain at most 64 records").into());
+    }
+    let parse = |item: &RawValue| {
+        let item: JsonObject<'_> = serde_json::from_str(item.get())
+            .map_err(|_| field_error(name, "wrong_type", expected))?;
+        validated!(RosterRecord {
+            record: opaque::parse_optional(&item, "record")
+                .and_then(|record| record.ok_or_else(|| missing_field("record"))),
+            receipt: opaque::parse_optional(&item, "receipt"),
+        })
+    };
+    items.into_iter().map(parse).collect()
+}
+
+pub(super) fn parse_commit(object: &JsonObject<'_>) -> Result<GroupCommit, Problem> {
     let optional = |name| object.has(name).then(|| parse_bytes(object, name)).transpose();
     let request = validated!(GroupCommit {
         id: object.message_id("id"),
         epoch: parse_epoch(object),
+        roster: signed::parse_field(object, "roster"),
+        last_sent: object.integer("last_sent", "must be a whole number"),
         commit: parse_bytes(object, "commit"),
         add: parse_devices(object, "add"),
-        remove: parse_devices(object, "remove"),
-        revoke: object.flag("revoke"),
         welcome: optional("welcome"),
-        group_info: optional("group_info"),
     })?;
-    let objects = [Some(&request.commit), request.welcome.as_ref(), request.group_info.as_ref()];
-    if objects.into_iter().flatten().any(|bytes| bytes.len() > MAX_OBJECT_BYTES) {
-        let detail = "A commit, a Welcome and a GroupInfo may each have at most 320 KiB.";
+    if request.welcome.iter().chain([&request.commit]).any(|bytes| bytes.len() > MAX_OBJECT_BYTES) {
+        let detail = "A commit and a Welcome may each have at most 320 KiB.";
         return Err(Problem::from(codes::CONTENT_TOO_LARGE).detail(detail));
-    }
-    if request.remove.iter().any(|device| device == sender || request.add.contains(device)) {
-        let detail = "must not contain the sender or a device that is in `add`";
-        return Err(vec![field_error("remove", "invalid", detail)].into());
     }
     Ok(request)
 }
 
 pub(super) fn parse_send(object: &JsonObject<'_>) -> Result<GroupSend, Problem> {
-    let request =
-        validated!(GroupSend { epoch: parse_epoch(object), messages: parse_messages(object) })?;
+    let request = validated!(GroupSend {
+        epoch: parse_epoch(object),
+        roster: signed::parse_field(object, "roster"),
+        last_sent: object.integer("last_sent", "must be a whole number"),
+        messages: parse_messages(object)
+    })?;
     let sizes = || request.messages.iter().map(|message| message.content.len());
     if sizes().any(|bytes| bytes > MAX_MESSAGE_BYTES) || sizes().sum::<usize>() > MAX_SEND_BYTES {
         let detail = "A group message may have at most 48 KiB, and the messages of one request \
@@ -146,17 +173,10 @@ fn parse_epoch(object: &JsonObject<'_>) -> Result<u64, FieldError> {
     object.integer("epoch", "must be a whole number")?.ok_or_else(|| missing_field("epoch"))
 }
 
-fn parse_bytes(object: &JsonObject<'_>, name: &'static str) -> Result<Bytes, FieldError> {
-    match object.base64(name)? {
-        bytes if bytes.is_empty() => Err(field_error(name, "invalid", "must not be empty")),
-        bytes => Ok(bytes.into()),
-    }
-}
-
-fn parse_devices(object: &JsonObject<'_>, name: &'static str) -> Result<Vec<DeviceId>, FieldError> {
-    let ids = object.strings(name, "must be an array of device ids")?;
+fn parse_devices(object: &JsonObject<'_>, name: &'static str) -> Result<Vec<Key>, FieldError> {
+    let ids = object.strings(name, "must be an array of keys")?;
     if ids.len() > MAX_MEMBERS {
         return Err(field_error(name, "too_many", "must contain at most 256 devices"));
     }
-    ids.iter().map(|id| parse_device_id(name, id)).collect()
+    ids.iter().map(|id| signed::parse_text(name, id)).collect()
 }

@@ -7,15 +7,17 @@ use heliograph_cluster_api::entities::EntityId;
 use heliograph_mosa_wire::{
     files::FileContent,
     groups::{
-        GroupCommit, GroupCommitted, GroupFileShared, GroupInfo, GroupLeft, GroupLog, GroupSend,
-        GroupSent, ShareGroupFile,
+        AppendRecords, GroupCommit, GroupCommitted, GroupFileShared, GroupLog, GroupSend,
+        GroupSent, RecordsAppended, RosterPage, ShareGroupFile,
     },
 };
 use heliograph_server::{HttpResponse, Json, Problem, problems};
 use http::{HeaderMap, Method, request::Parts};
 
 use super::{
-    parse::{parse_commit, parse_group_id, parse_read_query, parse_send},
+    parse::{
+        parse_append, parse_commit, parse_group_id, parse_link, parse_query_number, parse_send,
+    },
     service::GroupService,
 };
 use crate::{
@@ -28,15 +30,15 @@ use crate::{
     wire::fields::{JsonObject, validated},
 };
 
-problems!(pub(crate) GroupProblems: codes::GROUP_NOT_FOUND, codes::NOT_A_MEMBER);
+problems!(pub(crate) GroupProblems: codes::GROUP_NOT_FOUND, codes::NOT_A_MEMBER, codes::NO_USER);
 problems!(pub(crate) QuotaProblems: codes::SENDER_FULL, codes::NETWORK_FULL);
 
 /// The OpenAPI description of the path parameter that [`GroupParam`] extracts.
 #[derive(utoipa::IntoParams)]
 #[into_params(names("group_id"), parameter_in = Path)]
 pub(crate) struct GroupId(
-    /// The id of the group, which its creator chooses.
-    #[param(pattern = "^[A-Za-z0-9_-]{16,64}$", example = "0123456789abcdef")]
+    /// The id of the group, which is the digest of its first record.
+    #[param(pattern = "^[A-Za-z0-9_-]{42}[AEIMQUYcgkosw048]$")]
     #[expect(dead_code, reason = "the type only describes the parameter")]
     String,
 );
@@ -54,7 +56,7 @@ impl<S: Send + Sync> FromRequestParts<S> for GroupParam {
     }
 }
 
-/// Append a commit to a group's log and change the members, or create the group.
+/// Append a commit to a group's log.
 ///
 /// Only one commit succeeds in each epoch. A retry with the same `id` is safe.
 #[utoipa::path(
@@ -64,8 +66,7 @@ impl<S: Send + Sync> FromRequestParts<S> for GroupParam {
     responses(
         (status = 200, body = GroupCommitted, description = "The commit is on disk on a majority of replicas"),
         HeaderProblems, KeyProblems, BodyProblems, GroupProblems, QuotaProblems,
-        codes::STALE_EPOCH, codes::GROUP_FULL, codes::NO_KEY_PACKAGE, codes::NOT_ACCEPTED,
-        codes::MAILBOX_FULL, codes::CONTENT_TOO_LARGE, codes::NO_SPACE,
+        codes::STALE_EPOCH, codes::CONTENT_TOO_LARGE, codes::NO_SPACE,
     ),
 )]
 pub(crate) async fn commit_to_group(
@@ -73,7 +74,7 @@ pub(crate) async fn commit_to_group(
     GroupParam(group): GroupParam,
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<GroupCommitted>, Problem> {
-    let (group, request) = (group?, parse_commit(&JsonObject::parse(&body)?, &caller.device)?);
+    let (group, request) = (group?, parse_commit(&JsonObject::parse(&body)?)?);
     service.commit(&caller, &group, &request).await.map(Json)
 }
 
@@ -108,7 +109,6 @@ pub(crate) async fn send_to_group(
         Timestamp, GroupId,
         ("after" = Option<u64>, Query,
             description = "The position of the last entry that the device has. The default is 0."),
-        ("members" = Option<bool>, Query, description = "Whether to list the current members"),
     ),
     responses(
         (status = 200, body = GroupLog, description = "The next entries"),
@@ -121,43 +121,56 @@ pub(crate) async fn read_group_log(
     GroupParam(group): GroupParam,
     RawQuery(query): RawQuery,
 ) -> Result<Json<GroupLog>, Problem> {
-    let (group, read) = (group?, parse_read_query(&query.unwrap_or_default())?);
-    service.log(&caller, &group, read).await.map(Json)
+    let (group, after) = (group?, parse_query_number(&query.unwrap_or_default(), "after")?);
+    service.log(&caller, &group, after).await.map(Json)
 }
 
-/// Get the GroupInfo of a group's current epoch.
+/// Append records to a group's roster, or create the group with its first record.
+///
+/// Records that are stored already are skipped, so a retry is safe.
 #[utoipa::path(
-    get, path = "/api/v1/groups/{group_id}/info", tag = "MOSA", security(("key" = [])),
+    post, path = "/api/v1/groups/{group_id}/roster", tag = "MOSA", security(("key" = [])),
     params(Timestamp, GroupId),
+    request_body = AppendRecords,
     responses(
-        (status = 200, body = GroupInfo, description = "The epoch and its GroupInfo"),
-        HeaderProblems, KeyProblems, GroupProblems, codes::VALIDATION_FAILED,
+        (status = 200, body = RecordsAppended, description = "The records are on disk on a majority of replicas"),
+        HeaderProblems, KeyProblems, BodyProblems, GroupProblems, QuotaProblems,
+        codes::STALE_ROSTER, codes::INVALID_RECORD, codes::GROUP_EXPIRED, codes::DEVICE_REMOVED,
     ),
 )]
-pub(crate) async fn get_group_info(
+pub(crate) async fn append_to_roster(
+    State(service): State<Arc<GroupService>>,
+    GroupParam(group): GroupParam,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<RecordsAppended>, Problem> {
+    let (group, request) = (group?, parse_append(&JsonObject::parse(&body)?)?);
+    service.append_records(&caller, &group, request).await.map(Json)
+}
+
+/// Read a page of a group's roster.
+#[utoipa::path(
+    get, path = "/api/v1/groups/{group_id}/roster", tag = "MOSA", security(("key" = [])),
+    params(
+        Timestamp, GroupId,
+        ("from" = Option<u64>, Query,
+            description = "The number of records that the device has. The default is 0."),
+        ("link" = Option<String>, Query, pattern = "^[A-Za-z0-9_-]{128}$",
+            description = "A guest's proof of an invitation link, in unpadded base64url"),
+    ),
+    responses(
+        (status = 200, body = RosterPage, description = "The next records"),
+        HeaderProblems, KeyProblems, GroupProblems, codes::VALIDATION_FAILED, codes::DEVICE_REMOVED,
+    ),
+)]
+pub(crate) async fn read_roster(
     State(service): State<Arc<GroupService>>,
     Authorized(caller): Authorized,
     GroupParam(group): GroupParam,
-) -> Result<Json<GroupInfo>, Problem> {
-    service.info(&caller, &group?).await.map(Json)
-}
-
-/// Leave a group without a commit.
-#[utoipa::path(
-    delete, path = "/api/v1/groups/{group_id}/membership", tag = "MOSA", security(("key" = [])),
-    params(Timestamp, GroupId),
-    responses(
-        (status = 200, body = GroupLeft, description = "The device has no access to the group"),
-        HeaderProblems, KeyProblems, codes::VALIDATION_FAILED,
-    ),
-)]
-pub(crate) async fn leave_group(
-    State(service): State<Arc<GroupService>>,
-    Authorized(caller): Authorized,
-    GroupParam(group): GroupParam,
-) -> Result<Json<GroupLeft>, Problem> {
-    service.leave(&caller, &group?).await?;
-    Ok(Json(GroupLeft { success: true }))
+    RawQuery(query): RawQuery,
+) -> Result<Json<RosterPage>, Problem> {
+    let (group, query) = (group?, query.unwrap_or_default());
+    let from = usize::try_from(parse_query_number(&query, "from")?).unwrap_or(usize::MAX);
+    service.roster(&caller, &group, from, parse_link(&query)?).await.map(Json)
 }
 
 /// Share a completely uploaded file with a group.
@@ -208,7 +221,7 @@ pub(crate) async fn fetch_group_file(
     headers: HeaderMap,
 ) -> Result<HttpResponse, Problem> {
     let file_id = file_id.unwrap_or_default();
-    if !service.has_file(&caller.device, &group?, &file_id).await? {
+    if !service.has_file(&caller, &group?, &file_id).await? {
         return Err(file_not_found());
     }
     service.downloads.serve_group_file(caller, &file_id, &method, &headers).await

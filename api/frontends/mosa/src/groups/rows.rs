@@ -7,6 +7,7 @@ use heliograph_cluster_api::{
     entities::{EntityId, EntityKind, Row, RowPolicy, RowRange},
     model::{Blob, DeviceId, MessageId},
 };
+use heliograph_roster::{Digest, Key};
 use serde::{Deserialize, Serialize};
 
 /// Entity kind of a group. The key is the group id.
@@ -16,8 +17,10 @@ pub(super) const HEAD_KEY: &str = "";
 pub(super) const NOTICES_KEY: &str = "a";
 pub(super) const MEMBERS_KEY: &str = "b";
 pub(super) const FORMER_MEMBERS_KEY: &str = "f";
-/// Key range of the [`InfoRow`], of which there is at most one.
-pub(super) const INFO_RANGE: [&str; 2] = ["g", "h"];
+/// Key range of the [`RosterChunk`]s.
+pub(super) const ROSTER_RANGE: [&str; 2] = ["g", "h"];
+/// Key range of all [`RecordRow`]s.
+pub(super) const RECORD_RANGE: [&str; 2] = ["r", "s"];
 /// Key range of all [`ExpiryRow`]s.
 pub(super) const EXPIRY_RANGE: [&str; 2] = ["x", "y"];
 /// Name of the timer that sends [`Timer::Sweep`].
@@ -30,27 +33,70 @@ pub(super) struct HeadRow {
     pub(super) epoch: u64,
     /// Position of the latest entry.
     pub(super) position: u64,
-    /// Sender of the latest entry.
+    /// Number of records in the roster.
+    pub(super) roster_length: usize,
+    /// Digest of the latest record.
+    pub(super) roster_head: Digest,
+    /// Sender of the latest entry or record.
     pub(super) last_sender: DeviceId,
-    /// Position of the latest entry that `last_sender` did not send.
-    pub(super) other_position: u64,
-    /// Shard time of the latest entry, in milliseconds.
-    pub(super) last_entry_ms: u64,
+    /// The [progress](End::progress) after the latest change that `last_sender` did not make.
+    pub(super) other_progress: u64,
+    /// Shard time at which a member last used the group, in milliseconds.
+    pub(super) used_ms: u64,
+    /// Shard time for which the timer [`SWEEP_TIMER`] is set, in milliseconds.
+    pub(super) sweep_ms: u64,
     /// Total cost of all [`ExpiryRow`]s.
     pub(super) stored_bytes: u64,
     /// Number in the key of the next [`ExpiryRow`].
     pub(super) next_expiry: u64,
 }
 
-/// The current members. It changes only with the membership.
+/// The end of a log and its roster at some time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct End {
+    pub(super) position: u64,
+    pub(super) epoch: u64,
+    pub(super) roster_length: usize,
+}
+
+impl End {
+    /// Returns a number that rises with each entry and each record.
+    pub(super) fn progress(&self) -> u64 {
+        self.position + self.roster_length as u64
+    }
+}
+
+impl HeadRow {
+    pub(super) fn end(&self) -> End {
+        End { position: self.position, epoch: self.epoch, roster_length: self.roster_length }
+    }
+}
+
+/// A part of the encoded [`heliograph_roster::Roster`], which only changes of the roster read.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RosterChunk(pub(super) Bytes);
+
+/// A record of the roster. It is kept as long as the group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct RecordRow {
+    pub(super) digest: Digest,
+    pub(super) record: Bytes,
+}
+
+/// The devices that the roster lists, in the form that each send and read needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MembersRow(pub(super) Vec<Member>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Member {
     pub(super) device: DeviceId,
+    pub(super) key: Key,
+    pub(super) user: Key,
     /// Position of the first entry that the device may read.
     pub(super) start: u64,
+    pub(super) has_accepted: bool,
+    /// Whether the mailbox `device` is registered with `key`, and has not refused its inviter.
+    pub(super) gets_notices: bool,
 }
 
 /// The outstanding notice of each member, in the order of [`MembersRow`].
@@ -60,25 +106,25 @@ pub(super) struct NoticesRow(pub(super) Vec<Option<SentNotice>>);
 /// A notice after which its recipient has not yet read the log to the end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SentNotice {
-    /// The end of the log when the notice was sent.
-    pub(super) position: u64,
+    /// The group's [progress](End::progress) when the notice was sent.
+    pub(super) progress: u64,
     /// Shard time of the notice, in milliseconds.
     pub(super) sent_ms: u64,
 }
 
-/// The removed devices that may still read up to their removal, oldest first.
+/// The devices of removed users, which may still read up to their removal, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FormerMembersRow(pub(super) Vec<FormerMember>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FormerMember {
-    /// The result of [`device_hash`].
+    /// The result of [`key_hash`].
     #[serde(with = "serde_bytes")]
     pub(super) device: [u8; 16],
     /// Position of the first entry that the device may read.
     pub(super) start: u64,
-    /// Position of the commit that removed the device.
-    pub(super) end: u64,
+    /// The end of the group just after the removal.
+    pub(super) end: End,
 }
 
 /// An entry of the log.
@@ -88,7 +134,8 @@ pub(super) struct EntryRow {
     pub(super) previous: u64,
     /// The epoch in which the entry was sent.
     pub(super) epoch: u64,
-    pub(super) sender: DeviceId,
+    pub(super) roster_length: usize,
+    pub(super) sender: Key,
     pub(super) id: MessageId,
     pub(super) is_commit: bool,
     /// The content of a message, or an encoded [`CommitBody`].
@@ -99,8 +146,7 @@ pub(super) struct EntryRow {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CommitBody {
     pub(super) commit: Bytes,
-    pub(super) add: Vec<DeviceId>,
-    pub(super) remove: Vec<DeviceId>,
+    pub(super) add: Vec<Key>,
     pub(super) welcome: Option<Bytes>,
 }
 
@@ -120,18 +166,11 @@ impl Object {
     }
 }
 
-/// The GroupInfo of the current epoch.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct InfoRow {
-    pub(super) epoch: u64,
-    pub(super) group_info: Object,
-}
-
-/// The position of the entry with a certain id, or the end of the log when a file was shared.
+/// The position of the entry with a certain id, of a device's latest entry, or the end of the log when a file was shared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PositionRow(pub(super) u64);
 
-/// Total cost of one sender's [`ExpiryRow`]s.
+/// Total cost of one user's [`ExpiryRow`]s.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct UsageRow(pub(super) u64);
 
@@ -174,7 +213,10 @@ impl Row for FormerMembersRow {
 impl Row for EntryRow {
     const POLICY: RowPolicy = RowPolicy::Client;
 }
-impl Row for InfoRow {
+impl Row for RosterChunk {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
+impl Row for RecordRow {
     const POLICY: RowPolicy = RowPolicy::Client;
 }
 impl Row for PositionRow {
@@ -192,9 +234,9 @@ impl Row for Timer {
 
 /// Returns the entity of a group, or `None` if the group id is malformed.
 pub(super) fn group_entity(id: &str) -> Option<EntityId> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
-    let is_id = (16..=64).contains(&id.len()) && id.bytes().all(is_allowed);
-    is_id.then(|| EntityId::new(GROUP_KIND, id).expect("a group id is a valid entity key"))
+    id.parse::<Digest>()
+        .ok()
+        .map(|_| EntityId::new(GROUP_KIND, id).expect("a group id is a valid entity key"))
 }
 
 /// Returns the range of the head, the notices and the members. One response holds all three, so
@@ -207,15 +249,26 @@ pub(super) fn entry_key(position: u64) -> Bytes {
     key(b'e', &position.to_be_bytes())
 }
 
-/// Returns the key of an [`InfoRow`]. Each epoch has its own key, because a row that is overwritten
-/// keeps its blob.
-pub(super) fn info_key(epoch: u64) -> Bytes {
-    key(b'g', &epoch.to_be_bytes())
+pub(super) fn roster_range() -> RowRange {
+    RowRange::new(ROSTER_RANGE[0], ROSTER_RANGE[1], usize::MAX)
+}
+
+pub(super) fn roster_key(index: usize) -> Bytes {
+    key(b'g', &[index as u8])
+}
+
+pub(super) fn record_key(index: usize) -> Bytes {
+    key(b'r', &(index as u64).to_be_bytes())
+}
+
+/// Returns the key of the [`PositionRow`] of a device's latest entry.
+pub(super) fn last_sent_key(device: &Key) -> Bytes {
+    key(b'l', &key_hash(device))
 }
 
 /// Returns the key of the [`PositionRow`] that recognizes the retry of an entry.
-pub(super) fn id_key(sender: &DeviceId, id: &MessageId, is_commit: bool) -> Bytes {
-    key(b'i', &hash(&format!("{is_commit}\n{}\n{}", sender.as_str(), id.as_str())))
+pub(super) fn id_key(sender: &Key, id: &MessageId, is_commit: bool) -> Bytes {
+    key(b'i', &hash(&format!("{is_commit}\n{sender}\n{}", id.as_str())))
 }
 
 /// Returns the key of the [`PositionRow`] of a shared file.
@@ -223,16 +276,17 @@ pub(super) fn file_key(file_id: &str) -> Bytes {
     key(b's', &hash(file_id))
 }
 
-pub(super) fn usage_key(sender: &DeviceId) -> Bytes {
-    key(b'u', &device_hash(sender))
+pub(super) fn usage_key(user: &Key) -> Bytes {
+    key(b'u', &key_hash(user))
 }
 
-pub(super) fn expiry_key(number: u64) -> Bytes {
-    key(b'x', &number.to_be_bytes())
+/// Returns the key of an [`ExpiryRow`]. The keys are ordered by the time of expiry.
+pub(super) fn expiry_key(expires_ms: u64, number: u64) -> Bytes {
+    key(b'x', &[expires_ms.to_be_bytes(), number.to_be_bytes()].concat())
 }
 
-pub(super) fn device_hash(device: &DeviceId) -> [u8; 16] {
-    hash(device.as_str())
+pub(super) fn key_hash(key: &Key) -> [u8; 16] {
+    hash(&key.to_string())
 }
 
 fn key(prefix: u8, rest: &[u8]) -> Bytes {

@@ -1,9 +1,8 @@
 //! Limits on the single-use packages that other devices may take from one device.
 //!
-//! Each claimer has its own rate limit. Identities are cheap, so the claimers that the device has
-//! not approved also share an allowance. Membership in a common group is cheap too, because by
-//! default anyone may add a device to a group. Members therefore share a second allowance, which
-//! strangers cannot use up. The two allowances together are half of the stock.
+//! Strangers get only the last-resort package. Each other claimer has its own rate limit. One member
+//! of a common group can have many devices, so all members together may take half of the stock. The
+//! rest is for approved contacts.
 
 use std::time::Duration;
 
@@ -13,16 +12,13 @@ use serde::{Deserialize, Serialize};
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Rate limit of one claimer. A device rarely adds the same device to more groups in a day.
 const CLAIMER_RATE: Gcra = Gcra::new(4, DAY, 4);
-/// Rate limit of each shared allowance, which publishing does not reset. It protects a device that
-/// replaces every claimed package at once. The burst is the strangers' share of the largest stock.
-const SHARED_RATE: Gcra = Gcra::new(34, DAY, 34);
-/// Strangers may take 1 of this many packages. Most first invitations come from strangers, so they
-/// get more than group members.
-const STRANGER_DIVISOR: usize = 3;
-/// Group members may take 1 of this many packages, which is the rest of half of the stock.
-const MEMBER_DIVISOR: usize = 6;
-/// Maximum number of claimers whose rate limits are remembered. The shared allowances let only
-/// 136 claims pass in any day, so strangers cannot evict an entry.
+/// Rate limit of the members' allowance, which publishing does not reset. It protects a device that
+/// replaces every claimed package at once. The burst is the members' share of the largest stock.
+const SHARED_RATE: Gcra = Gcra::new(50, DAY, 50);
+/// Group members may take 1 of this many packages.
+const MEMBER_DIVISOR: usize = 2;
+/// Maximum number of claimers whose rate limits are remembered. The members' allowance lets only
+/// 100 claims pass in any day, so members cannot evict an entry.
 const MAX_CLAIMERS: usize = 256;
 
 /// The relation of a claimer to the device whose package it claims.
@@ -30,7 +26,7 @@ const MAX_CLAIMERS: usize = 256;
 pub(crate) enum Relation {
     /// The device has approved the claimer as a contact.
     Approved,
-    /// Both devices are members of the group that the claim names.
+    /// The claimer is in the group that the claim names, and the device's user has accepted it.
     Member,
     /// The device only accepts the claimer because it accepts all senders.
     Stranger,
@@ -39,7 +35,7 @@ pub(crate) enum Relation {
 /// The limit that refuses a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Exhausted {
-    /// A rate limit, which recovers with time.
+    /// A limit that new packages do not lift.
     Rate,
     /// A share of the stock, which recovers only when the device adds packages.
     Share,
@@ -66,7 +62,6 @@ impl Share {
 /// The state of all limits for one device's packages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Allowances {
-    strangers: Share,
     members: Share,
     /// The hash and the [`CLAIMER_RATE`] state of each recent claimer, least recent first.
     claimers: Vec<(u64, u64)>,
@@ -75,7 +70,6 @@ pub(super) struct Allowances {
 impl Allowances {
     /// Sets the shared allowances for a stock of `count` packages.
     pub(super) fn restock(&mut self, count: usize) {
-        self.strangers.remaining = count.div_ceil(STRANGER_DIVISOR);
         self.members.remaining = count.div_ceil(MEMBER_DIVISOR);
     }
 
@@ -93,7 +87,7 @@ impl Allowances {
         match relation {
             Relation::Approved => {}
             Relation::Member => self.members.take(now_ms)?,
-            Relation::Stranger => self.strangers.take(now_ms)?,
+            Relation::Stranger => return Err(Exhausted::Rate),
         }
         self.claimers.retain(|(other, due_ms)| *other != claimer && *due_ms > now_ms);
         if self.claimers.len() == MAX_CLAIMERS {

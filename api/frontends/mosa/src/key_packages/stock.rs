@@ -35,7 +35,7 @@ pub(super) const MAX_HISTORY: usize = 1024;
 /// Time after the last publication at which the packages expire. An idle group is kept as long.
 pub(super) const PACKAGE_TTL: Duration = Duration::from_secs(180 * 24 * 60 * 60);
 /// Minimum age of a stock at which a used-up shared allowance makes the gateway ask for more
-/// packages. Honest strangers need new packages too, but an attacker must not set the pace.
+/// packages. Honest members need new packages too, but an attacker must not set the pace.
 pub(super) const RESTOCK_INTERVAL_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 const EXPIRY_TIMER: &str = "expiry";
 

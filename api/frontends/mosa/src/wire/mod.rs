@@ -9,3 +9,4 @@ pub(crate) mod loose;
 pub(crate) mod message;
 pub(crate) mod metadata;
 pub(crate) mod opaque;
+pub(crate) mod signed;

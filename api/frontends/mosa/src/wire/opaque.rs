@@ -1,4 +1,4 @@
-//! Validation of key packages and credentials, which the gateway stores without interpreting them.
+//! Validation of key packages and other binary values.
 
 use heliograph_mosa_wire::key_packages::Opaque;
 use heliograph_server::FieldError;
@@ -9,7 +9,7 @@ use crate::wire::{
     loose::CowStr,
 };
 
-/// Maximum size of a key package or a credential. A package with a post-quantum key needs about
+/// Maximum size of a key package or a record. A package with a post-quantum key needs about
 /// 3 KiB, and 100 packages of this size fit in one transaction.
 pub(crate) const MAX_OPAQUE_BYTES: usize = 4 * 1024;
 
@@ -20,6 +20,17 @@ pub(crate) fn parse_optional(
 ) -> Result<Option<Opaque>, FieldError> {
     let text = object.optional::<CowStr<'_>>(name, "must be a string")?;
     text.map(|text| decode(name, &text.0)).transpose()
+}
+
+/// Parses a required Base64 field of any size.
+pub(crate) fn parse_bytes(
+    object: &JsonObject<'_>,
+    name: &'static str,
+) -> Result<bytes::Bytes, FieldError> {
+    match object.base64(name)? {
+        bytes if bytes.is_empty() => Err(field_error(name, "invalid", "must not be empty")),
+        bytes => Ok(bytes.into()),
+    }
 }
 
 /// Parses an array of Base64 strings. A missing array counts as empty.

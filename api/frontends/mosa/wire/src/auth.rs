@@ -52,6 +52,10 @@ pub struct RegistrationRequest {
     /// An invitation token, if registration requires one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub invite: Option<String>,
+    /// The record that adds this device to a user who has registered before. It replaces the
+    /// invitation.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub device_record: Option<crate::key_packages::Opaque>,
     /// The recovery code of the device id that this phone takes over.
     #[serde(serialize_with = "optional_recovery_code", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "recovery-code")]

@@ -1,15 +1,21 @@
 //! Groups: the ordered logs of the Delivery Service for MLS. All MLS objects are opaque bytes.
 
 use bytes::Bytes;
-use heliograph_cluster_api::model::{DeviceId, MessageId};
+use heliograph_cluster_api::model::MessageId;
+use heliograph_roster::{Digest, Key};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::ToSchema;
 
-use crate::encoding::{from_base64, is_false, to_base64};
+use crate::{
+    encoding::{from_base64, to_base64},
+    key_packages::Opaque,
+};
 
 /// Maximum number of devices in a group.
-pub const MAX_MEMBERS: usize = 256;
-/// Maximum size of a commit, a Welcome or a GroupInfo. All three fit in one request.
+pub const MAX_MEMBERS: usize = heliograph_roster::MAX_DEVICES;
+/// Maximum number of roster records in one request. With their notices, they fit in one transaction.
+pub const MAX_REQUEST_RECORDS: usize = 64;
+/// Maximum size of a commit or a Welcome. Both fit in one request.
 pub const MAX_OBJECT_BYTES: usize = 320 * 1024;
 /// Maximum size of one group message. It fits in one stored row.
 pub const MAX_MESSAGE_BYTES: usize = 48 * 1024;
@@ -18,40 +24,80 @@ pub const MAX_SEND_MESSAGES: usize = 64;
 /// Maximum total size of the messages in one request. They fit in one transaction.
 pub const MAX_SEND_BYTES: usize = 256 * 1024;
 
-/// A commit, with the change of membership that it makes.
+/// Records that extend a group's roster, or create the group.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AppendRecords {
+    /// The number of records before the first record of this request.
+    pub index: usize,
+    /// The records, in order.
+    #[schema(min_items = 1, max_items = 64)]
+    pub records: Vec<RosterRecord>,
+}
+
+/// A record of a roster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RosterRecord {
+    /// The signed record.
+    pub record: Opaque,
+    /// The proof that the gateway has accepted the record. A device needs it to upload the record of
+    /// another device, after the gateway has lost that record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub receipt: Option<Opaque>,
+}
+
+/// The response to accepted records.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RecordsAppended {
+    /// The receipt of each record, in the order of the request.
+    pub receipts: Vec<Opaque>,
+}
+
+/// A page of a group's roster.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RosterPage {
+    /// The records, in order.
+    pub records: Vec<RosterRecord>,
+    /// The end of the roster, as far as the caller may read it.
+    pub roster: RosterEnd,
+}
+
+/// The end of a roster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RosterEnd {
+    /// The number of records.
+    pub length: usize,
+    /// The digest of the last record.
+    #[schema(value_type = String)]
+    pub head: Digest,
+}
+
+/// A commit, which starts a new epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GroupCommit {
     /// An id that the sender chooses. The gateway stores a commit that is sent twice only once.
     #[schema(value_type = String, format = "id", min_length = 1, max_length = 128)]
     pub id: MessageId,
-    /// The group's current epoch, or 0 to create the group.
+    /// The position of the group's latest commit, or 0 if there is none.
     pub epoch: u64,
+    /// The digest of the roster's latest record.
+    #[schema(value_type = String, pattern = "^[A-Za-z0-9_-]{42}[AEIMQUYcgkosw048]$")]
+    pub roster: Digest,
+    /// The position of the sender's latest entry. If it is omitted, the gateway does not check it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_sent: Option<u64>,
     /// The commit, of at most 320 KiB.
     #[serde(serialize_with = "to_base64", deserialize_with = "from_base64")]
     #[schema(value_type = String, format = Byte, min_length = 1, examples("aGVsbG8="))]
     pub commit: Bytes,
-    /// The devices that get the Welcome and become members. They may be members already.
+    /// The keys of the devices that get the Welcome.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(max_items = 256, nullable)]
-    pub add: Vec<DeviceId>,
-    /// The devices that stop being members.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(max_items = 256, nullable)]
-    pub remove: Vec<DeviceId>,
-    /// Whether the removed devices also lose access to the log up to this commit.
-    #[serde(default, skip_serializing_if = "is_false")]
-    #[schema(nullable)]
-    pub revoke: bool,
+    #[schema(value_type = Vec<String>, max_items = 256, nullable)]
+    pub add: Vec<Key>,
     /// The Welcome for the devices in `add`, of at most 320 KiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "to_optional", deserialize_with = "from_optional")]
     #[schema(value_type = Option<String>, format = Byte, min_length = 1)]
     pub welcome: Option<Bytes>,
-    /// The GroupInfo of the new epoch, of at most 320 KiB.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[serde(serialize_with = "to_optional", deserialize_with = "from_optional")]
-    #[schema(value_type = Option<String>, format = Byte, min_length = 1)]
-    pub group_info: Option<Bytes>,
 }
 
 /// The response to an accepted commit.
@@ -66,8 +112,14 @@ pub struct GroupCommitted {
 /// Messages to append to a group's log, together and in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GroupSend {
-    /// The group's current epoch.
+    /// The position of the group's latest commit, or 0 if there is none.
     pub epoch: u64,
+    /// The digest of the roster's latest record.
+    #[schema(value_type = String, pattern = "^[A-Za-z0-9_-]{42}[AEIMQUYcgkosw048]$")]
+    pub roster: Digest,
+    /// The position of the sender's latest entry. If it is omitted, the gateway does not check it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_sent: Option<u64>,
     /// The messages, of at most 256 KiB in total.
     #[schema(min_items = 1, max_items = 64)]
     pub messages: Vec<GroupMessage>,
@@ -103,10 +155,10 @@ pub struct GroupLog {
     pub epoch: u64,
     /// The position at the end of the log, as far as the caller may read it.
     pub position: u64,
-    /// The current members. Present only if a current member asked for them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(nullable = false)]
-    pub members: Option<Vec<DeviceId>>,
+    /// The position of the caller's latest entry, or 0 if there is none.
+    pub last_sent: u64,
+    /// The end of the roster, as far as the caller may read it.
+    pub roster: RosterEnd,
 }
 
 /// The kind of an entry in a group's log.
@@ -128,10 +180,13 @@ pub struct GroupEntry {
     pub previous: u64,
     /// The epoch in which the entry was sent.
     pub epoch: u64,
+    /// The number of roster records before the entry.
+    pub roster_length: usize,
     /// The kind of entry.
     pub r#type: GroupEntryType,
-    /// The device that sent the entry.
-    pub sender: DeviceId,
+    /// The key of the device that sent the entry.
+    #[schema(value_type = String)]
+    pub sender: Key,
     /// The id that the sender chose.
     pub id: MessageId,
     /// The message or the commit. It is empty if the gateway has lost every copy.
@@ -140,35 +195,13 @@ pub struct GroupEntry {
     pub content: Bytes,
     /// The field `add` of a commit. Absent in a message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(nullable = false)]
-    pub add: Option<Vec<DeviceId>>,
-    /// The field `remove` of a commit. Absent in a message.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(nullable = false)]
-    pub remove: Option<Vec<DeviceId>>,
+    #[schema(value_type = Option<Vec<String>>, nullable = false)]
+    pub add: Option<Vec<Key>>,
     /// The Welcome of a commit. Present only if the caller is in `add`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(serialize_with = "to_optional", deserialize_with = "from_optional")]
     #[schema(value_type = Option<String>, format = Byte, nullable = false)]
     pub welcome: Option<Bytes>,
-}
-
-/// The GroupInfo of a group's current epoch.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct GroupInfo {
-    /// The current epoch.
-    pub epoch: u64,
-    /// The GroupInfo, or null if the latest commit had none.
-    #[serde(serialize_with = "to_optional", deserialize_with = "from_optional")]
-    #[schema(value_type = Option<String>, format = Byte, required = true)]
-    pub group_info: Option<Bytes>,
-}
-
-/// The response to leaving a group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct GroupLeft {
-    /// Always true.
-    pub success: bool,
 }
 
 /// A complete upload to share with a group.

@@ -1,4 +1,4 @@
-//! MLS key packages, and the lists of a user's devices.
+//! MLS key packages.
 
 use bytes::Bytes;
 use heliograph_cluster_api::model::DeviceId;
@@ -47,9 +47,10 @@ pub struct ClaimKeyPackages {
     /// The devices whose packages the caller needs.
     #[schema(max_items = 256)]
     pub devices: Vec<DeviceId>,
-    /// A group of the caller. The sender policies of that group's members are not checked.
+    /// A group of the caller. The sender policies of the members who have accepted that group are not
+    /// checked.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(pattern = "^[A-Za-z0-9_-]{16,64}$")]
+    #[schema(pattern = "^[A-Za-z0-9_-]{42}[AEIMQUYcgkosw048]$")]
     pub group_id: Option<String>,
 }
 
@@ -92,29 +93,4 @@ pub enum ClaimError {
     NoKeyPackage,
     /// The device has blocked the caller, or its sender policy rejects the caller.
     NotAccepted,
-}
-
-/// The devices of one user.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct UserDevices {
-    /// The devices, in the order in which they were added.
-    pub devices: Vec<UserDevice>,
-}
-
-/// One device of a user.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct UserDevice {
-    /// The id of the device.
-    pub device: DeviceId,
-    /// The proof that the device belongs to the user. Only clients verify it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub credential: Option<Opaque>,
-}
-
-/// A request to add a device to a user, or to replace its credential.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
-pub struct SetUserDevice {
-    /// The proof that the device belongs to the user. If omitted, a stored credential is kept.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub credential: Option<Opaque>,
 }

@@ -18,6 +18,7 @@ pub mod groups;
 pub mod key_packages;
 pub mod messages;
 pub mod status;
+pub mod users;
 
 /// WebSocket subprotocol for JSON frames. This is the default if the client requests none.
 pub const JSON_SUBPROTOCOL: &str = "mosa.v1.json";

@@ -49,6 +49,14 @@ pub struct DeviceRow {
     pub recovery: RecoveryCodes,
 }
 
+impl DeviceRow {
+    /// Returns the public key, if the device has signed a registration with it.
+    pub fn proven_key(&self) -> Option<[u8; 32]> {
+        matches!(self.ownership, DeviceOwnership::Established | DeviceOwnership::Proven)
+            .then_some(self.public_key)
+    }
+}
+
 /// Reads the row of the device that owns the mailbox.
 pub(super) fn read_device(
     source: &(impl RowsRead + ?Sized),

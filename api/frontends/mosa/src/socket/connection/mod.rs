@@ -158,7 +158,8 @@ impl KeyCheck {
     ) -> Box<Self> {
         let (relay, deadline) = (Arc::clone(&service.relay), service.timeout.deadline());
         let principal = principal.clone();
-        let future = Box::pin(async move { relay.verify_principal(&principal, deadline).await });
+        let future =
+            Box::pin(async move { relay.verify_principal(&principal, deadline).await.map(drop) });
         Box::new(Self { future, implicit_acks })
     }
 }
@@ -482,7 +483,7 @@ impl ConnectionActor {
             let detail = "must not be an attached device, because a delegation excludes groups";
             return Err(vec![field_error("sender_id", "invalid", detail)].into());
         }
-        let (group, request) = groups::parse_frame(object, &self.principal.device)?;
+        let (group, request) = groups::parse_frame(object)?;
         let is_read = matches!(request, GroupRequest::Read(_));
         let bytes = self.reserve_memory(if is_read { GROUP_READ_BYTES } else { frame_bytes })?;
         let (groups, caller) = (Arc::clone(&self.service.groups), self.principal.clone());

@@ -1,0 +1,321 @@
+//! The transactions that read and extend a group's roster.
+//!
+//! **Invariant:** only a valid record changes the members, and every new record was sent by the
+//! device that signed it.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use heliograph_cluster_api::{
+    entities::{RowRange, Transaction, TxnError},
+    model::DeviceId,
+};
+use heliograph_roster::{Change, Key, LinkProof, Record, Roster};
+
+use super::{
+    expiry::GROUP_TTL_MS,
+    group::{Group, GroupError, MAX_GROUP_BYTES},
+    rows::{
+        self, FORMER_MEMBERS_KEY, FormerMember, FormerMembersRow, Member, ROSTER_RANGE, RecordRow,
+        RosterChunk,
+    },
+};
+
+/// Maximum number of devices of removed users that a group remembers. They fill most of a row.
+const MAX_FORMER_MEMBERS: usize = 1024;
+/// Maximum number of records in a page. They have about 200 kB.
+const MAX_PAGE_RECORDS: usize = 512;
+/// Size of the rows into which a roster is split. The largest roster needs five.
+const CHUNK_BYTES: usize = 48 * 1024;
+/// Time by which the founder's clock may be ahead. Twice this time is subtracted from a group's
+/// lifetime, so that no founding record is still valid when its group has expired.
+const MAX_FOUNDING_LEAD_MS: u64 = 12 * 60 * 60 * 1000;
+
+/// A device that has authenticated as a device of a user.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Caller<'a> {
+    pub(super) id: &'a DeviceId,
+    pub(super) key: Key,
+    pub(super) user: Key,
+}
+
+/// Records with valid signatures, of which the first has the number `index`.
+#[derive(Clone, Debug)]
+pub(super) struct Append<'a> {
+    pub(super) caller: Caller<'a>,
+    pub(super) index: usize,
+    /// Each record, and whether it has a valid receipt from an earlier time.
+    pub(super) records: &'a [(Record, bool)],
+}
+
+/// A listed device that gets no notices yet, and could get them after a change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Recipient {
+    pub(super) id: DeviceId,
+    pub(super) key: Key,
+    pub(super) has_accepted: bool,
+}
+
+/// The result of [`check`]. It names what the service must look up outside the group.
+#[derive(Debug)]
+pub(super) struct Checked {
+    group: Group,
+    chunks: Vec<(Bytes, RosterChunk)>,
+    roster: Option<Roster>,
+    /// The number of records of the request that are stored already.
+    known: usize,
+    /// The users and keys of the devices whose links the new records use.
+    pub(super) link_signers: Vec<(Key, Key)>,
+    pub(super) recipients: Vec<Recipient>,
+}
+
+impl Checked {
+    pub(super) fn creates_group(&self) -> bool {
+        self.group.head.roster_length == 0
+    }
+}
+
+fn load_roster(
+    txn: &mut Transaction<'_>,
+) -> Result<(Vec<(Bytes, RosterChunk)>, Option<Roster>), TxnError> {
+    let [from, to] = ROSTER_RANGE;
+    let chunks = txn.scan::<RosterChunk>(from, to, usize::MAX)?;
+    let bytes: Vec<_> =
+        chunks.iter().flat_map(|(_, RosterChunk(bytes))| bytes.iter().copied()).collect();
+    let roster = (!bytes.is_empty()).then(|| rmp_serde::from_slice(&bytes)).transpose();
+    Ok((chunks, roster.map_err(|_| TxnError::Malformed)?))
+}
+
+/// Applies the records to a copy of the roster, without writing anything.
+pub(super) fn check(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<Checked, GroupError> {
+    let Append { caller, index, records } = *append;
+    let group =
+        match Group::load(txn, [rows::roster_range(), RowRange::single(FORMER_MEMBERS_KEY)])? {
+            Some(group) => group,
+            None if index == 0 => Group::new(caller.id),
+            None => return Err(GroupError::NotFound),
+        };
+    let known = group
+        .head
+        .roster_length
+        .checked_sub(index)
+        .ok_or(GroupError::StaleRoster)?
+        .min(records.len());
+    // A record's digest covers all earlier records, so comparing the last one is enough.
+    if let Some(last) = known.checked_sub(1) {
+        let stored = txn.get::<RecordRow>(rows::record_key(index + last))?;
+        if stored.is_none_or(|stored| stored.digest != records[last].0.digest()) {
+            return Err(GroupError::StaleRoster);
+        }
+    }
+    let (chunks, mut roster) = load_roster(txn)?;
+    let mut link_signers = Vec::new();
+    for (record, has_receipt) in &records[known..] {
+        if !has_receipt {
+            link_signers.extend(check_sender(roster.as_ref(), record, caller)?);
+        }
+        match &mut roster {
+            Some(roster) => roster.apply(record).map_err(GroupError::InvalidRecord)?,
+            None => roster = Some(found(txn, record)?),
+        }
+        // Each new member has a reserve, so a full log would otherwise grow without a limit.
+        let adds_user = matches!(record.change(), Change::Add(_) | Change::Join { .. });
+        if adds_user && !has_receipt && group.head.stored_bytes > MAX_GROUP_BYTES {
+            return Err(GroupError::QuotaExceeded);
+        }
+    }
+    let recipients = roster.iter().flat_map(Roster::devices).filter_map(|(member, device)| {
+        let old = group.find(&device.key).map(|index| &group.members.0[index]);
+        let is_open =
+            old.is_none_or(|old| !old.gets_notices && old.has_accepted != member.has_accepted);
+        let id = DeviceId::new(&device.id).ok().filter(|_| is_open)?;
+        Some(Recipient { id, key: device.key, has_accepted: member.has_accepted })
+    });
+    let recipients = recipients.collect();
+    Ok(Checked { group, chunks, roster, known, link_signers, recipients })
+}
+
+fn found(txn: &mut Transaction<'_>, record: &Record) -> Result<Roster, GroupError> {
+    let roster = Roster::found(record).map_err(GroupError::InvalidRecord)?;
+    if roster.id().to_string() != txn.entity().key.as_str() {
+        return Err(GroupError::InvalidRecord(heliograph_roster::Error::Malformed));
+    }
+    // A former member could otherwise create an expired group again, up to before its removal.
+    let now_ms = txn.now()?;
+    let valid = now_ms.saturating_sub(GROUP_TTL_MS - 2 * MAX_FOUNDING_LEAD_MS)
+        ..=now_ms + MAX_FOUNDING_LEAD_MS;
+    match record.change() {
+        Change::Found { founded_ms, .. } if valid.contains(founded_ms) => Ok(roster),
+        _ => Err(GroupError::Expired),
+    }
+}
+
+/// Checks that the caller has signed a new record, under its own user and mailbox. Returns the
+/// signer of the link that the record uses.
+fn check_sender(
+    roster: Option<&Roster>,
+    record: &Record,
+    caller: Caller<'_>,
+) -> Result<Option<(Key, Key)>, GroupError> {
+    let listed = roster.and_then(|roster| roster.device(&caller.key));
+    let listed = listed.map(|(member, device)| (member.user, device.id.as_str()));
+    let added = record.change().device().filter(|device| device.key() == caller.key);
+    let mut claims = listed.into_iter().chain(added.map(|device| (device.user(), device.id())));
+    if record.signer() != caller.key
+        || claims.any(|claim| claim != (caller.user, caller.id.as_str()))
+    {
+        return Err(GroupError::ForeignRecord);
+    }
+    let (Change::Join { proof, .. }, Some(roster)) = (record.change(), roster) else {
+        return Ok(None);
+    };
+    let signer = roster.link(&proof.link).and_then(|link| roster.device(&link.signer));
+    Ok(signer.map(|(member, device)| (member.user, device.key)))
+}
+
+/// Appends the records that are not stored yet. The devices in `reachable` get notices from now on.
+/// Returns the numbers of new records and of notices.
+pub(super) fn append(
+    txn: &mut Transaction<'_>,
+    append: &Append<'_>,
+    reachable: &BTreeSet<Key>,
+) -> Result<(u32, u32), GroupError> {
+    let Checked { group: before, chunks, roster, known, .. } = check(txn, append)?;
+    let new = &append.records[known..];
+    let Some(roster) = roster.filter(|_| !new.is_empty()) else { return Ok((0, 0)) };
+    for (index, (record, _)) in (append.index + known..).zip(new) {
+        txn.put(
+            rows::record_key(index),
+            &RecordRow { digest: record.digest(), record: record.encode().into() },
+        );
+    }
+    store_roster(txn, &roster, &chunks);
+    let mut group = before.clone();
+    group.advance(txn, append.caller.id)?;
+    (group.head.roster_length, group.head.roster_head) = (roster.length(), roster.head());
+    group.schedule_sweep(txn, GROUP_TTL_MS)?;
+    let notices = remove_members(txn, &mut group, &roster, append)?
+        + update_members(txn, &mut group, &roster, reachable)?;
+    let notices = notices + group.notify_members(txn)?;
+    group.save(txn, &before);
+    Ok((new.len() as u32, notices))
+}
+
+fn store_roster(txn: &mut Transaction<'_>, roster: &Roster, old: &[(Bytes, RosterChunk)]) {
+    let bytes = rmp_serde::to_vec(roster).expect("serializing plain data to a Vec cannot fail");
+    let chunks = bytes.chunks(CHUNK_BYTES);
+    old.iter().skip(chunks.len()).for_each(|(key, _)| txn.delete(key));
+    for (index, chunk) in chunks.enumerate() {
+        if old.get(index).is_none_or(|(_, RosterChunk(old))| old != chunk) {
+            txn.put(rows::roster_key(index), &RosterChunk(Bytes::copy_from_slice(chunk)));
+        }
+    }
+}
+
+/// Removes the devices that the roster no longer lists. Returns the number of notices.
+fn remove_members(
+    txn: &mut Transaction<'_>,
+    group: &mut Group,
+    roster: &Roster,
+    append: &Append<'_>,
+) -> Result<u32, TxnError> {
+    let stored: FormerMembersRow = txn.get(FORMER_MEMBERS_KEY)?.unwrap_or_default();
+    let (mut former, mut notices) = (stored.0.clone(), 0);
+    for index in (0..group.members.0.len()).rev() {
+        let Member { user, key, .. } = group.members.0[index];
+        if roster.is_listed(&user, &key) {
+            continue;
+        }
+        let member = group.members.0.remove(index);
+        group.notices.0.remove(index);
+        txn.delete(rows::last_sent_key(&key));
+        // A removed device may be in the hands of a thief, so it reads nothing more.
+        let mut changes = append.records.iter().filter_map(|(record, _)| record.change().device());
+        if changes.any(|device| device.is_removal() && device.key() == key) {
+            continue;
+        }
+        former.push(FormerMember {
+            device: rows::key_hash(&key),
+            start: member.start,
+            end: group.head.end(),
+        });
+        if member.gets_notices && member.device != *append.caller.id {
+            group.notify(txn, &member.device, None);
+            notices += 1;
+        }
+    }
+    former.drain(..former.len().saturating_sub(MAX_FORMER_MEMBERS));
+    if former != stored.0 {
+        txn.put(FORMER_MEMBERS_KEY, &FormerMembersRow(former));
+    }
+    Ok(notices)
+}
+
+/// Adds the newly listed devices, and records acceptances. Returns the number of notices.
+fn update_members(
+    txn: &mut Transaction<'_>,
+    group: &mut Group,
+    roster: &Roster,
+    reachable: &BTreeSet<Key>,
+) -> Result<u32, TxnError> {
+    let stored: FormerMembersRow = txn.get(FORMER_MEMBERS_KEY)?.unwrap_or_default();
+    let (mut former, mut notices) = (stored.0.clone(), 0);
+    for (member, device) in roster.devices() {
+        let (has_accepted, is_reachable) = (member.has_accepted, reachable.contains(&device.key));
+        if let Some(index) = group.find(&device.key) {
+            let old = &mut group.members.0[index];
+            (old.has_accepted, old.gets_notices) = (has_accepted, old.gets_notices || is_reachable);
+            continue;
+        }
+        // A device that states an invalid id can neither authenticate nor get notices.
+        let Ok(id) = DeviceId::new(&device.id) else { continue };
+        let earlier = former.iter().position(|former| former.device == rows::key_hash(&device.key));
+        let start = earlier.map_or(group.head.position + 1, |index| former.remove(index).start);
+        if is_reachable && !has_accepted {
+            // An invited device gets this one notice, however long the group goes on.
+            group.notify(txn, &id, None);
+            notices += 1;
+        }
+        let (user, key) = (member.user, device.key);
+        group.members.0.push(Member {
+            device: id,
+            key,
+            user,
+            start,
+            has_accepted,
+            gets_notices: is_reachable,
+        });
+        group.notices.0.push(None);
+    }
+    if former != stored.0 {
+        txn.put(FORMER_MEMBERS_KEY, &FormerMembersRow(former));
+    }
+    Ok(notices)
+}
+
+/// Returns the records from the number `from` that the caller may read, and the last such record.
+///
+/// A new device of a member and a guest with a link may read too, because they must sign the next
+/// record.
+pub(super) fn read(
+    txn: &mut Transaction<'_>,
+    caller: Caller<'_>,
+    from: usize,
+    link: Option<&LinkProof>,
+) -> Result<(Vec<RecordRow>, (usize, RecordRow)), GroupError> {
+    let group = Group::load(txn, [])?.ok_or(GroupError::NotFound)?;
+    let may_join = |roster: Roster| {
+        roster.member(&caller.user).is_some()
+            || link.is_some_and(|proof| roster.check_link(proof, &caller.key).is_ok())
+    };
+    let length = match group.find(&caller.key) {
+        None if !load_roster(txn)?.1.is_some_and(may_join) => {
+            group.access(txn, caller.id, &caller.key)?.end.roster_length
+        }
+        _ => group.head.roster_length,
+    };
+    let last = txn.get(rows::record_key(length - 1))?.ok_or(GroupError::NotFound)?;
+    let records =
+        txn.scan(rows::record_key(from.min(length)), rows::record_key(length), MAX_PAGE_RECORDS)?;
+    Ok((records.into_iter().map(|(_, row)| row).collect(), (length, last)))
+}

@@ -1,0 +1,16 @@
+//! Users: the signed records of their devices, their backups and their bans.
+//!
+//! **Invariant:** a registration belongs to at most one user, and only by its own request. A record
+//! can state any mailbox id, so bans, removals and notices follow only that binding.
+//!
+//! `rows` has the rows and transactions, `service` combines them with the cluster's device
+//! registry, and `routes` has the handlers.
+
+pub(crate) mod routes;
+mod rows;
+mod service;
+
+pub(crate) use self::{
+    rows::{BINDING_KIND, USER_KIND},
+    service::{UserService, device_key},
+};

@@ -1,0 +1,172 @@
+//! Handlers for `/api/v1/users/…`.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use futures_util::future::try_join_all;
+use heliograph_mosa_wire::{
+    key_packages::Opaque,
+    users::{
+        Backups, DeviceBackup, FoundUsers, KnownUser, LookUpUsers, MAX_BACKUP_BYTES,
+        MAX_LOOKUP_USERS, PutBackup, PutDeviceRecords, UserChanged, UserRecords,
+    },
+};
+use heliograph_roster::{DeviceRecord, Key, MAX_DEVICE_RECORDS};
+use heliograph_server::{ClientContext, FieldError, Json, Problem, problems};
+
+use super::service::UserService;
+use crate::{
+    codes,
+    request_checks::{
+        Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, LastParam, Timestamp,
+    },
+    wire::{
+        fields::{JsonObject, field_error, missing_field},
+        opaque, signed,
+    },
+};
+
+/// Memory to reserve for each user of a lookup, which is the Base64 of the largest set of records.
+const USER_RECORDS_BYTES: usize = MAX_DEVICE_RECORDS * 440;
+
+problems!(pub(crate) UserProblems: codes::NO_USER, codes::DEVICE_REMOVED);
+
+/// The OpenAPI description of the path parameter `user`.
+#[derive(utoipa::IntoParams)]
+#[into_params(names("user"), parameter_in = Path)]
+pub(crate) struct UserId(
+    /// The user's Ed25519 public key, in unpadded base64url.
+    #[param(pattern = "^[A-Za-z0-9_-]{42}[AEIMQUYcgkosw048]$")]
+    #[expect(dead_code, reason = "the type only describes the parameter")]
+    String,
+);
+
+fn parse_user(param: &LastParam) -> Result<Key, Problem> {
+    let user = param.text("user").and_then(|text| signed::parse_text("user", text));
+    Ok(user.map_err(|error| vec![error])?)
+}
+
+/// Upload records that add and remove devices of a user.
+///
+/// Any device may upload them, because they are signed. A record that adds the caller makes it a
+/// device of that user, for good. A removal revokes the API keys of the removed device.
+#[utoipa::path(
+    post, path = "/api/v1/users/{user}/devices", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, UserId),
+    request_body = PutDeviceRecords,
+    responses(
+        (status = 200, body = UserChanged, description = "The records are stored"),
+        HeaderProblems, KeyProblems, BodyProblems, codes::INVALID_RECORD, codes::FORBIDDEN,
+        codes::DEVICE_REMOVED, codes::DEVICES_FULL, codes::NETWORK_FULL,
+    ),
+)]
+pub(crate) async fn put_device_records(
+    State(service): State<Arc<UserService>>,
+    user: LastParam,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<UserChanged>, Problem> {
+    let (user, object) = (parse_user(&user)?, JsonObject::parse(&body)?);
+    let records = opaque::parse_list(&object, "records").and_then(|records| match records.len() {
+        0 => Err(missing_field("records")),
+        1..=MAX_DEVICE_RECORDS => Ok(records),
+        _ => Err(field_error("records", "too_many", "must contain at most 256 records")),
+    });
+    let records = records.map_err(|error| vec![error])?;
+    service.authorizer.charge_fan_out(&caller.device, records.len() - 1);
+    let records = signed::verify_all(
+        records.into_iter().map(|record| record.0).collect(),
+        DeviceRecord::decode,
+    )
+    .await?;
+    if records.iter().any(|record| record.user() != user) {
+        return Err(
+            Problem::from(codes::INVALID_RECORD).detail("A record belongs to another user.")
+        );
+    }
+    service.put_records(&caller, user, &records).await?;
+    Ok(Json(UserChanged { success: true }))
+}
+
+/// Get the device records of several users.
+///
+/// The response omits each user whose records have the given digest. Each user counts as one request
+/// for the rate limit.
+#[utoipa::path(
+    post, path = "/api/v1/users/lookup", tag = "MOSA", security(("key" = [])),
+    params(Timestamp),
+    request_body = LookUpUsers,
+    responses(
+        (status = 200, body = FoundUsers, description = "The records that differ"),
+        HeaderProblems, KeyProblems, BodyProblems,
+    ),
+)]
+pub(crate) async fn look_up_users(
+    State(service): State<Arc<UserService>>,
+    client: ClientContext,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<FoundUsers>, Problem> {
+    let users = parse_known_users(&JsonObject::parse(&body)?).map_err(|error| vec![error])?;
+    let _memory = client.reserve_memory(users.len() * USER_RECORDS_BYTES)?;
+    service.authorizer.charge_fan_out(&caller.device, users.len().saturating_sub(1));
+    let deadline = service.timeout.deadline();
+    let lookups = users.iter().map(|known| service.look_up(&known.user, known.digest, deadline));
+    let found = users.iter().zip(try_join_all(lookups).await?).filter_map(|(known, records)| {
+        let records = records?.iter().map(|record| Opaque(record.encode().into())).collect();
+        Some(UserRecords { user: known.user, records })
+    });
+    Ok(Json(FoundUsers { users: found.collect() }))
+}
+
+fn parse_known_users(object: &JsonObject<'_>) -> Result<Vec<KnownUser>, FieldError> {
+    let users = object.optional::<Vec<KnownUser>>("users", "must be an array of {user, digest}")?;
+    match users.ok_or_else(|| missing_field("users"))? {
+        users if users.len() <= MAX_LOOKUP_USERS => Ok(users),
+        _ => Err(field_error("users", "too_many", "must contain at most 32 users")),
+    }
+}
+
+/// Replace the backup of this device.
+#[utoipa::path(
+    put, path = "/api/v1/users/{user}/backups", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, UserId),
+    request_body = PutBackup,
+    responses(
+        (status = 200, body = UserChanged, description = "The backup is stored"),
+        HeaderProblems, KeyProblems, BodyProblems, UserProblems, codes::FORBIDDEN,
+        codes::CONTENT_TOO_LARGE, codes::NETWORK_FULL,
+    ),
+)]
+pub(crate) async fn put_backup(
+    State(service): State<Arc<UserService>>,
+    user: LastParam,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<UserChanged>, Problem> {
+    let (user, object) = (parse_user(&user)?, JsonObject::parse(&body)?);
+    let backup = opaque::parse_bytes(&object, "backup").map_err(|error| vec![error])?;
+    if backup.len() > MAX_BACKUP_BYTES {
+        return Err(
+            Problem::from(codes::CONTENT_TOO_LARGE).detail("A backup may have at most 48 KiB.")
+        );
+    }
+    service.put_backup(&caller, &user, &backup).await?;
+    Ok(Json(UserChanged { success: true }))
+}
+
+/// Get the backups of the devices of this device's user.
+#[utoipa::path(
+    get, path = "/api/v1/users/{user}/backups", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, UserId),
+    responses(
+        (status = 200, body = Backups, description = "The backups"),
+        HeaderProblems, KeyProblems, UserProblems, codes::FORBIDDEN, codes::VALIDATION_FAILED,
+    ),
+)]
+pub(crate) async fn get_backups(
+    State(service): State<Arc<UserService>>,
+    Authorized(caller): Authorized,
+    user: LastParam,
+) -> Result<Json<Backups>, Problem> {
+    let backups = service.backups(&caller, &parse_user(&user)?).await?;
+    let backups = backups.into_iter().map(|(device, backup)| DeviceBackup { device, backup });
+    Ok(Json(Backups { backups: backups.collect() }))
+}

@@ -1,0 +1,254 @@
+//! Rows and transactions of a user, and of the binding of a device id to a user.
+//!
+//! A user's rows never expire, because a removed device would otherwise return. They count against
+//! the storage allowance of the device that uploads them.
+
+use bytes::Bytes;
+use heliograph_cluster_api::{
+    entities::{EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction, TxnError},
+    model::DeviceId,
+};
+use heliograph_roster::{DeviceRecord, Digest, Key, MAX_DEVICE_RECORDS, UserDevices};
+use heliograph_server::Problem;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    codes,
+    notices::{Notice, send_notice},
+};
+
+/// Entity kind of a user. The entity key is the text form of the user's key.
+pub(crate) const USER_KIND: EntityKind = EntityKind(53);
+/// Entity kind of a device's binding. The entity key is the device id.
+pub(crate) const BINDING_KIND: EntityKind = EntityKind(54);
+/// Maximum number of backups of a user, which is the number of its devices in a group.
+const MAX_BACKUPS: usize = heliograph_roster::MAX_USER_DEVICES;
+const MAIN_KEY: &str = "";
+const DEVICE_RANGE: [&str; 2] = ["d", "e"];
+
+/// The small row that answers most questions about a user.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct UserRow {
+    /// The digest of all device records.
+    digest: Digest,
+    is_banned: bool,
+    /// The devices that have a [`BackupRow`], with the latest writer first.
+    backups: Vec<Key>,
+}
+impl Row for UserRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct DeviceRow {
+    record: DeviceRecord,
+    /// Whether the registration that the record names has confirmed it.
+    is_bound: bool,
+}
+impl Row for DeviceRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct BackupRow(Bytes);
+impl Row for BackupRow {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
+
+/// The user of a device id. It applies only while the id is registered with `device`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Binding {
+    pub(super) user: Key,
+    pub(super) device: Key,
+}
+impl Row for Binding {
+    const POLICY: RowPolicy = RowPolicy::Client;
+}
+
+/// The reason why a request for a user is rejected.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum UserError {
+    #[error("the device belongs to another user")]
+    OtherUser,
+    #[error("the device is not a device of the user")]
+    Unlinked,
+    #[error("the user has removed the device")]
+    Removed,
+    #[error("the user is banned")]
+    Banned,
+    #[error("the user has too many device records")]
+    Full,
+    #[error(transparent)]
+    Txn(#[from] TxnError),
+}
+
+impl From<UserError> for Problem {
+    fn from(error: UserError) -> Self {
+        match error {
+            UserError::OtherUser => Self::from(codes::FORBIDDEN)
+                .detail("This device belongs to another user. Register a new device."),
+            UserError::Unlinked => codes::NO_USER.into(),
+            UserError::Removed => codes::DEVICE_REMOVED.into(),
+            UserError::Banned => codes::DEVICE_BANNED.into(),
+            UserError::Full => codes::DEVICES_FULL.into(),
+            UserError::Txn(error) => error.into(),
+        }
+    }
+}
+
+pub(super) fn user_entity(user: &Key) -> EntityId {
+    EntityId::new(USER_KIND, &user.to_string()).expect("a key's text is a valid entity key")
+}
+
+pub(super) fn binding_entity(device: &DeviceId) -> EntityId {
+    EntityId::for_device(BINDING_KIND, device)
+}
+
+fn device_row_key(device: &Key) -> Vec<u8> {
+    [b"d", &device.0[..]].concat()
+}
+
+fn backup_row_key(device: &Key) -> Vec<u8> {
+    [b"b", &device.0[..]].concat()
+}
+
+pub(super) fn read_binding(txn: &mut Transaction<'_>) -> Result<Option<Binding>, TxnError> {
+    txn.get(MAIN_KEY)
+}
+
+/// Binds a device id to a user. The binding of one key is permanent, so that a user cannot escape
+/// a ban or multiply an invitation through a second user.
+pub(super) fn bind(txn: &mut Transaction<'_>, binding: Binding) -> Result<(), UserError> {
+    match read_binding(txn)?.filter(|old| old.device == binding.device) {
+        None => txn.put(MAIN_KEY, &binding),
+        Some(old) if old != binding => return Err(UserError::OtherUser),
+        Some(_) => {}
+    }
+    Ok(())
+}
+
+pub(super) fn unbind(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    txn.delete(MAIN_KEY);
+    Ok(())
+}
+
+fn load_user(txn: &mut Transaction<'_>) -> Result<UserRow, TxnError> {
+    let digest = UserDevices::default().digest();
+    Ok(txn.get(MAIN_KEY)?.unwrap_or(UserRow { digest, is_banned: false, backups: Vec::new() }))
+}
+
+fn load_devices(txn: &mut Transaction<'_>) -> Result<Vec<DeviceRow>, TxnError> {
+    let [from, to] = DEVICE_RANGE;
+    Ok(txn.scan(from, to, MAX_DEVICE_RECORDS)?.into_iter().map(|(_, row)| row).collect())
+}
+
+fn bound_mailboxes(rows: Vec<DeviceRow>) -> impl Iterator<Item = DeviceId> {
+    let current = rows.into_iter().filter(|row| row.is_bound && !row.record.is_removal());
+    current.filter_map(|row| DeviceId::new(row.record.id()).ok())
+}
+
+/// Returns all records, or `None` if they have the digest `known`.
+pub(super) fn look_up(
+    txn: &mut Transaction<'_>,
+    known: Option<Digest>,
+) -> Result<Option<Vec<DeviceRecord>>, TxnError> {
+    if Some(load_user(txn)?.digest) == known {
+        return Ok(None);
+    }
+    Ok(Some(load_devices(txn)?.into_iter().map(|row| row.record).collect()))
+}
+
+/// Fails if the user is banned or has removed the device.
+pub(super) fn check_device(txn: &mut Transaction<'_>, device: &Key) -> Result<(), UserError> {
+    txn.prefetch([RowRange::single(MAIN_KEY), RowRange::single(device_row_key(device))])?;
+    if load_user(txn)?.is_banned {
+        return Err(UserError::Banned);
+    }
+    match txn.get::<DeviceRow>(device_row_key(device))? {
+        Some(row) if row.record.is_removal() => Err(UserError::Removed),
+        _ => Ok(()),
+    }
+}
+
+/// Returns `true` if a device of the user has registered, even if it was removed since.
+pub(super) fn is_known(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+    Ok(load_devices(txn)?.iter().any(|row| row.is_bound))
+}
+
+/// Merges records into the user's set, and tells the user's other devices if the set has changed.
+/// `bound` is the key of the caller, if the caller has just been bound to this user.
+pub(super) fn put_records(
+    txn: &mut Transaction<'_>,
+    records: &[DeviceRecord],
+    caller: &DeviceId,
+    bound: Option<Key>,
+) -> Result<(), UserError> {
+    let (mut user, stored) = (load_user(txn)?, load_devices(txn)?);
+    let (before, mut set) = (user.clone(), UserDevices::default());
+    for record in stored.iter().map(|row| &row.record).chain(records) {
+        set.insert(record.clone()).map_err(|_| UserError::Full)?;
+    }
+    for record in set.iter() {
+        let old = stored.iter().find(|row| row.record.key() == record.key());
+        let is_caller = bound == Some(record.key()) && record.id() == caller.as_str();
+        let row = DeviceRow {
+            record: record.clone(),
+            is_bound: is_caller || old.is_some_and(|old| old.is_bound),
+        };
+        if old != Some(&row) {
+            txn.put(device_row_key(&record.key()), &row);
+        }
+    }
+    let is_removed = |device: &mut Key| set.get(device).is_some_and(DeviceRecord::is_removal);
+    user.backups.extract_if(.., is_removed).for_each(|device| txn.delete(backup_row_key(&device)));
+    user.digest = set.digest();
+    if user != before {
+        txn.put(MAIN_KEY, &user);
+        // Only the user's key can change the set, so a stranger cannot cause these notices.
+        for recipient in bound_mailboxes(stored).filter(|recipient| recipient != caller) {
+            send_notice(txn, &recipient, caller, &Notice::Devices);
+        }
+    }
+    Ok(())
+}
+
+/// Bans a user or lifts the ban. Returns the ids of its current devices.
+pub(super) fn set_banned(
+    txn: &mut Transaction<'_>,
+    is_banned: bool,
+) -> Result<Vec<DeviceId>, TxnError> {
+    if let Some(user) = txn.get::<UserRow>(MAIN_KEY)?.filter(|user| user.is_banned != is_banned) {
+        txn.put(MAIN_KEY, &UserRow { is_banned, ..user });
+    }
+    Ok(bound_mailboxes(load_devices(txn)?).collect())
+}
+
+pub(super) fn put_backup(
+    txn: &mut Transaction<'_>,
+    device: Key,
+    backup: &Bytes,
+) -> Result<(), UserError> {
+    check_device(txn, &device)?;
+    let mut user = load_user(txn)?;
+    user.backups.retain(|other| *other != device);
+    user.backups.insert(0, device);
+    for evicted in user.backups.split_off(user.backups.len().min(MAX_BACKUPS)) {
+        txn.delete(backup_row_key(&evicted));
+    }
+    txn.put(backup_row_key(&device), &BackupRow(backup.clone()));
+    txn.put(MAIN_KEY, &user);
+    Ok(())
+}
+
+pub(super) fn read_backups(
+    txn: &mut Transaction<'_>,
+    reader: &Key,
+) -> Result<Vec<(Key, Bytes)>, UserError> {
+    check_device(txn, reader)?;
+    let (devices, mut backups) = (load_user(txn)?.backups, Vec::new());
+    txn.prefetch(devices.iter().map(|device| RowRange::single(backup_row_key(device))))?;
+    for device in devices {
+        backups.extend(txn.get(backup_row_key(&device))?.map(|BackupRow(backup)| (device, backup)));
+    }
+    Ok(backups)
+}

@@ -1,0 +1,244 @@
+//! Combines a user's records with the cluster's registry of devices.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use heliograph_cluster_api::{
+    ClusterServices, Env, Principal, Relay, RelayError,
+    entities::{Entities, EntityId, Transaction},
+    model::DeviceId,
+};
+use heliograph_roster::{DeviceRecord, Digest, Key};
+use heliograph_server::Problem;
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::rows::{self, Binding, UserError, binding_entity, user_entity};
+use crate::{codes, config::MosaConfig, request_checks::Authorizer, timeout::RequestTimeout};
+
+/// The key to which the id of a removed device is reassigned. It is the neutral point of Ed25519,
+/// which registration refuses, so nobody can get an API key for the id again.
+const UNUSABLE_KEY: [u8; 32] = {
+    let mut key = [0; 32];
+    key[0] = 1;
+    key
+};
+
+/// Returns the key that names the caller in records.
+pub(crate) fn device_key(caller: &Principal) -> Result<Key, Problem> {
+    let detail = "Groups need a device that has registered with an Ed25519 key and a signature.";
+    caller.proven_key.map(Key).ok_or_else(|| Problem::from(codes::NO_USER).detail(detail))
+}
+
+/// Stores the records of users, and decides whether a device may act for its user.
+pub(crate) struct UserService {
+    relay: Arc<dyn Relay>,
+    entities: Entities,
+    env: Env,
+    pub(super) timeout: RequestTimeout,
+    pub(super) authorizer: Arc<Authorizer>,
+}
+
+impl UserService {
+    pub(crate) fn new(
+        cluster: &ClusterServices,
+        config: &MosaConfig,
+        authorizer: &Arc<Authorizer>,
+    ) -> Self {
+        Self {
+            relay: Arc::clone(&cluster.relay),
+            // A user's backups can have 768 KiB, and most requests need only one small row.
+            entities: cluster.entities.for_large_entities(),
+            env: cluster.env.clone(),
+            timeout: RequestTimeout(config.request_timeout),
+            authorizer: Arc::clone(authorizer),
+        }
+    }
+
+    /// Returns the caller's user. Fails if the caller has none or was removed, or if the user is
+    /// banned.
+    pub(crate) async fn user_of(&self, caller: &Principal) -> Result<Key, Problem> {
+        let (device, deadline) = (device_key(caller)?, self.timeout.deadline());
+        let binding = self.binding(&caller.device, deadline).await?;
+        let user =
+            binding.filter(|binding| binding.device == device).ok_or(UserError::Unlinked)?.user;
+        self.check_device(&user, &device).await.map(|()| user)
+    }
+
+    /// Fails if the user is banned or has removed the device.
+    pub(crate) async fn check_device(&self, user: &Key, device: &Key) -> Result<(), Problem> {
+        let check = |txn: &mut Transaction<'_>| rows::check_device(txn, device);
+        Ok(self.entities.read(&user_entity(user), self.timeout.deadline(), check).await?)
+    }
+
+    /// Admits a device that registers with its record instead of an invitation. The record must
+    /// match the registration, and its user must have had a device before.
+    pub(crate) async fn admit(
+        &self,
+        device: &DeviceId,
+        record: &DeviceRecord,
+    ) -> Result<(), Problem> {
+        let (entity, deadline) = (user_entity(&record.user()), self.timeout.deadline());
+        if !self.entities.read(&entity, deadline, rows::is_known).await? {
+            return Err(codes::INVITATION_INVALID.into());
+        }
+        self.store(record.user(), std::slice::from_ref(record), device, Some(record.key())).await
+    }
+
+    /// Stores records of one user. If one of them adds the caller, it binds the caller to the user.
+    pub(super) async fn put_records(
+        &self,
+        caller: &Principal,
+        user: Key,
+        records: &[DeviceRecord],
+    ) -> Result<(), Problem> {
+        let own = records.iter().find(|record| {
+            !record.is_removal()
+                && caller.proven_key == Some(record.key().0)
+                && record.id() == caller.device.as_str()
+        });
+        self.store(user, records, &caller.device, own.map(DeviceRecord::key)).await?;
+        for removal in records.iter().filter(|record| record.is_removal()) {
+            self.revoke(removal).await?;
+        }
+        Ok(())
+    }
+
+    async fn store(
+        &self,
+        user: Key,
+        records: &[DeviceRecord],
+        caller: &DeviceId,
+        own_key: Option<Key>,
+    ) -> Result<(), Problem> {
+        if let Some(device) = own_key {
+            self.check_device(&user, &device).await?;
+            self.ensure(&binding_entity(caller), |txn| rows::bind(txn, Binding { user, device }))
+                .await?;
+        }
+        self.ensure(&user_entity(&user), |txn| rows::put_records(txn, records, caller, own_key))
+            .await
+    }
+
+    /// Takes its mailbox and its API keys away from a removed device, for good.
+    async fn revoke(&self, removal: &DeviceRecord) -> Result<(), Problem> {
+        let (Ok(id), deadline) = (DeviceId::new(removal.id()), self.timeout.deadline()) else {
+            return Ok(());
+        };
+        let info = self.relay.device(&id, deadline).await?;
+        if info.is_none_or(|info| info.proven_key != Some(removal.key().0)) {
+            return Ok(());
+        }
+        // A thief can add a stolen key to another user. That user's removal must not count.
+        let binding = self.binding(&id, deadline).await?;
+        if binding.is_some_and(|binding| {
+            binding.device == removal.key() && binding.user != removal.user()
+        }) {
+            return Ok(());
+        }
+        match self
+            .relay
+            .reassign_device(&id, UNUSABLE_KEY, self.env.clock.wall_ms(), deadline)
+            .await
+        {
+            Ok(()) | Err(RelayError::Banned) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    pub(super) async fn look_up(
+        &self,
+        user: &Key,
+        known: Option<Digest>,
+        deadline: Instant,
+    ) -> Result<Option<Vec<DeviceRecord>>, Problem> {
+        let read = |txn: &mut Transaction<'_>| rows::look_up(txn, known);
+        Ok(self.entities.read(&user_entity(user), deadline, read).await?)
+    }
+
+    pub(super) async fn put_backup(
+        &self,
+        caller: &Principal,
+        user: &Key,
+        backup: &Bytes,
+    ) -> Result<(), Problem> {
+        let device = self.require_device_of(caller, user).await?;
+        self.ensure(&user_entity(user), |txn| rows::put_backup(txn, device, backup)).await
+    }
+
+    pub(super) async fn backups(
+        &self,
+        caller: &Principal,
+        user: &Key,
+    ) -> Result<Vec<(Key, Bytes)>, Problem> {
+        let device = self.require_device_of(caller, user).await?;
+        let read = |txn: &mut Transaction<'_>| rows::read_backups(txn, &device);
+        Ok(self.entities.read(&user_entity(user), self.timeout.deadline(), read).await?)
+    }
+
+    /// Bans the user of a device, or lifts the ban. Returns the user's other devices, to which the
+    /// caller must apply the same change.
+    pub(crate) async fn set_banned(
+        &self,
+        device: &DeviceId,
+        is_banned: bool,
+    ) -> Result<Vec<DeviceId>, Problem> {
+        /// The ids are too large for the response that a transaction stores.
+        #[derive(Serialize)]
+        struct Devices(#[serde(skip)] Vec<DeviceId>);
+
+        let Some(Binding { user, .. }) = self.binding(device, self.timeout.deadline()).await?
+        else {
+            return Ok(Vec::new());
+        };
+        let body = |txn: &mut Transaction<'_>| Ok(Devices(rows::set_banned(txn, is_banned)?));
+        let mut others = Vec::new();
+        for other in self.ensure(&user_entity(&user), body).await?.0 {
+            // The id may have passed to another owner, which has deleted its binding.
+            let binding = self.binding(&other, self.timeout.deadline()).await?;
+            others.extend(
+                (other != *device && binding.is_some_and(|binding| binding.user == user))
+                    .then_some(other),
+            );
+        }
+        Ok(others)
+    }
+
+    /// Deletes the binding of a device id, unless it belongs to the key `kept`.
+    pub(crate) async fn unbind(
+        &self,
+        device: &DeviceId,
+        kept: Option<[u8; 32]>,
+    ) -> Result<(), Problem> {
+        self.ensure(&binding_entity(device), |txn| {
+            if rows::read_binding(txn)?.is_some_and(|binding| Some(binding.device.0) != kept) {
+                rows::unbind(txn)?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    async fn require_device_of(&self, caller: &Principal, user: &Key) -> Result<Key, Problem> {
+        if self.user_of(caller).await? != *user {
+            return Err(UserError::OtherUser.into());
+        }
+        device_key(caller)
+    }
+
+    async fn binding(
+        &self,
+        device: &DeviceId,
+        deadline: Instant,
+    ) -> Result<Option<Binding>, Problem> {
+        Ok(self.entities.read(&binding_entity(device), deadline, rows::read_binding).await?)
+    }
+
+    async fn ensure<T: Serialize>(
+        &self,
+        entity: &EntityId,
+        body: impl FnMut(&mut Transaction<'_>) -> Result<T, UserError>,
+    ) -> Result<T, Problem> {
+        Ok(self.entities.ensure(entity, self.timeout.deadline(), body).await?)
+    }
+}
