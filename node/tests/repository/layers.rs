@@ -85,7 +85,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     // This crate is also built for browsers, so it contains no server code and performs no I/O.
-    ("heliograph-mls", &[]),
+    ("heliograph-mls", &["heliograph-roster"]),
     ("heliograph-mls-bindings", &["heliograph-mls"]),
     ("heliograph-acme", &["heliograph-cluster-api", "heliograph-egress", "heliograph-server"]),
     (
@@ -136,6 +136,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-cluster-api",
             "heliograph-mosa-wire",
             "heliograph-push",
+            "heliograph-roster",
             "heliograph-server",
             "heliograph-websocket",
         ],
@@ -143,7 +144,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     // The relay and the clients, including browsers, verify rosters with this crate.
     ("heliograph-roster", &[]),
     // This crate only defines the types that the MOSA frontend and the client share.
-    ("heliograph-mosa-wire", &["heliograph-cluster-api"]),
+    ("heliograph-mosa-wire", &["heliograph-cluster-api", "heliograph-roster"]),
     (
         "heliograph-mosaic",
         &[
