@@ -24,6 +24,12 @@ pub struct Contact {
     pub signing_key: [u8; 32],
 }
 
+/// Returns `true` if `device` has the form of the id of a user in a group. Any device can register
+/// such an id, so an app could mistake the device's envelopes for messages of that user.
+pub(crate) fn looks_like_user_id(device: &DeviceId) -> bool {
+    URL_SAFE_NO_PAD.decode(device.as_str()).is_ok_and(|bytes| bytes.len() == 32)
+}
+
 /// The base URL of a relay, which tells a new user where to register. Clients never connect to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelayUrl(String);
@@ -97,7 +103,9 @@ impl FromStr for ContactLink {
             let decode_text = |text| percent_decode_str(text).decode_utf8().ok();
             let decode_key = |text: &str| URL_SAFE_NO_PAD.decode(text).ok()?.try_into().ok();
             let contact = Contact {
-                device: DeviceId::new(&decode_text(id)?).ok()?,
+                device: DeviceId::new(&decode_text(id)?)
+                    .ok()
+                    .filter(|id| !looks_like_user_id(id))?,
                 key: decode_key(key)?,
                 signing_key: decode_key(signing_key)?,
             };
@@ -136,6 +144,13 @@ mod tests {
         for text in ["", "bob", SCHEME, &valid[1..], &valid[..60], &valid.replace("/bob", "")] {
             assert_eq!(text.parse::<ContactLink>(), Err(ParseContactError), "{text}");
         }
+    }
+
+    #[test]
+    fn link_is_refused_only_if_its_device_id_is_a_canonical_user_id() {
+        let parses = |id: String| link(&id).to_string().parse::<ContactLink>().is_ok();
+        assert!(!parses("A".repeat(43)));
+        assert!(["A".repeat(42), "A".repeat(44), "B".repeat(43)].into_iter().all(parses));
     }
 
     #[test]

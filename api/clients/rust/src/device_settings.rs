@@ -37,6 +37,7 @@ impl Client {
             public_key: STANDARD.encode(key.public_key()),
             proof: self.ownership_proof(device, key).await?,
             invite: Some(invite.to_owned()),
+            device_record: None,
             recovery_code: None,
         });
         let path = "/api/v1/auth/register";

@@ -8,7 +8,7 @@ use heliograph_cluster_api::model::{DeviceId, MessageId};
 use crate::{
     Contact, CryptoError, DeviceEncryptionKey, EnvelopeKind, EnvelopeStore, FileAnnouncement,
     FileNotification, Freshness, MESSAGE_MAGIC, ReceivedMessage, ReplayItem, StoreError,
-    crypto::encryption::claimed_sender,
+    contact::looks_like_user_id, crypto::encryption::claimed_sender,
 };
 
 /// Maximum number of messages and files that an inbox remembers in memory. This is several times
@@ -60,7 +60,8 @@ pub enum Incoming {
     /// To accept the request, save the contact and open the entry again. To block the sender, call
     /// [`Client::set_contact`](crate::Client::set_contact) and acknowledge the entry.
     ContactRequest(Contact),
-    /// The app has acknowledged this envelope before. Acknowledge the entry and drop it.
+    /// The app has acknowledged this envelope before, or the sender's id has the form of a user id.
+    /// Acknowledge the entry and drop it.
     Replay,
     /// This inbox has already returned the message or file. Drop the entry.
     Duplicate,
@@ -122,6 +123,9 @@ impl Inbox {
     ) -> Result<Incoming, StoreError> {
         let (sender, item) = match decrypt(key, entry, contact) {
             Ok(decrypted) => decrypted,
+            Err(Unreadable::DecryptionFailed) if looks_like_user_id(&entry.sender) => {
+                return Ok(Incoming::Replay);
+            }
             Err(reason) => return Ok(Incoming::Unreadable(reason)),
         };
         Ok(match self.store.replay_record(&item.sender)?.check(item.replay_item()) {
@@ -248,6 +252,17 @@ mod tests {
         for contact in [Some(&alice), None] {
             assert_eq!(new_inbox().open(&bob, &entry, contact).unwrap(), Incoming::Replay);
         }
+    }
+
+    #[test]
+    fn envelope_of_a_device_that_is_named_like_a_user_is_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let (impostor, bob) = (key(&"A".repeat(43), 1), key("bob", 2));
+        let envelope = impostor.encrypt(&bob.contact(), EnvelopeKind::Message, "m1", 9, b"hi");
+        let mut entry = entry(EnvelopeKind::Message, 9);
+        (entry.sender, entry.content) = (impostor.contact().device, envelope.unwrap().into());
+        let incoming = Inbox::new(EnvelopeStore::new(dir.path())).open(&bob, &entry, None);
+        assert_eq!(incoming.unwrap(), Incoming::Replay);
     }
 
     #[test]

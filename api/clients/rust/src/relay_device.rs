@@ -46,6 +46,11 @@ impl RelayDevice {
         self.nodes.lock().clients()[0].key.clone()
     }
 
+    /// Returns the device's id.
+    pub fn id(&self) -> &DeviceId {
+        &self.id
+    }
+
     /// Returns the device's private key.
     pub fn key(&self) -> &DeviceKey {
         &self.key

@@ -232,8 +232,14 @@ impl Client {
         recovery_code: Option<RecoveryCode>,
     ) -> Result<ApiKey, ClientError> {
         let public_key = STANDARD.encode(public_key);
-        let request =
-            RegistrationRequest { device_id, public_key, proof, invite: None, recovery_code };
+        let request = RegistrationRequest {
+            device_id,
+            public_key,
+            proof,
+            invite: None,
+            device_record: None,
+            recovery_code,
+        };
         let (path, body) = ("/api/v1/auth/register", to_json(&request));
         let response = self.call(Method::POST, path, Some(&body), Duration::ZERO).await?;
         parse::<Registered>(&response).map(|response| ApiKey::from_text(&response.api_key))

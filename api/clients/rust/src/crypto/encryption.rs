@@ -15,7 +15,7 @@ use hpke::{
     setup_receiver, setup_sender, single_shot_open,
 };
 
-use crate::{Contact, DeviceKey};
+use crate::{Contact, DeviceKey, contact::looks_like_user_id};
 
 type X25519Kem = X25519HkdfSha256;
 pub(super) type SenderContext = AeadCtxS<AesGcm256, HkdfSha256, X25519Kem>;
@@ -120,7 +120,7 @@ impl DeviceEncryptionKey {
     ///
     /// # Errors
     /// Returns [`CryptoError`] unless `from` encrypted the envelope for this device, with this kind
-    /// and this id.
+    /// and this id. Also fails if the id of `from` has the form of a user id.
     pub fn decrypt(
         &self,
         from: &Contact,
@@ -157,6 +157,9 @@ impl DeviceEncryptionKey {
         encapsulated: &[u8; KEY_BYTES],
         info: &[u8],
     ) -> Result<RecipientContext, CryptoError> {
+        if looks_like_user_id(&from.device) {
+            return Err(CryptoError);
+        }
         let mode = OpModeR::Auth(parse_public_key(&from.key)?);
         let encapsulated = <X25519Kem as Kem>::EncappedKey::from_bytes(encapsulated);
         setup_receiver(&mode, &self.private, &encapsulated.map_err(|_| CryptoError)?, info)
