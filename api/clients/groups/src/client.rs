@@ -13,8 +13,8 @@ use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use heliograph_client::{ClientError, MailboxCursor, ReceivedMessage, RelayDevice};
 use heliograph_cluster_api::model::MessageId;
 use heliograph_mls::{
-    Bytes, DeviceInfo, Download, Error, Event, GroupInfo, Groups, HostError, Notice, OpenOptions,
-    SharedFile, Upload,
+    Backup, Bytes, DeviceInfo, Digest, Download, Error, Event, GroupInfo, Groups, HostError, Key,
+    Notice, OpenOptions, SharedFile, Upload,
 };
 use heliograph_mosa_wire::messages::Notice as WireNotice;
 use tokio::{
@@ -41,21 +41,19 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_jitter()
     .without_max_times();
 
-/// The store and the contacts with which a [`GroupClient`] starts.
+/// The store with which a [`GroupClient`] starts.
 #[derive(Clone, Debug)]
 pub struct GroupOptions {
     /// The directory of the store. By convention, it is the key file's path followed by `.groups`.
     pub store: PathBuf,
     /// A key of 32 bytes that encrypts the store. A store always needs its original key.
     pub store_key: Option<Bytes>,
-    /// The contact links of the users that this device knows.
-    pub contacts: Vec<String>,
 }
 
 impl GroupOptions {
-    /// Returns the options for an unencrypted store in the directory `store`, without contacts.
+    /// Returns the options for an unencrypted store in the directory `store`.
     pub fn new(store: impl Into<PathBuf>) -> Self {
-        Self { store: store.into(), store_key: None, contacts: Vec::new() }
+        Self { store: store.into(), store_key: None }
     }
 }
 
@@ -109,8 +107,8 @@ impl std::fmt::Debug for GroupClient {
 }
 
 impl GroupClient {
-    /// Locks and loads the store, and syncs, so that other users can invite this device. A
-    /// retryable failure of the sync is ignored, so an application can start offline.
+    /// Locks and loads the store, and syncs. A retryable failure of the sync is ignored, so an
+    /// application can start offline. A new device must call [`link`](Self::link) next.
     ///
     /// # Errors
     /// Fails like [`load`](Self::load), or if the relay rejects a request of the sync.
@@ -127,11 +125,11 @@ impl GroupClient {
     /// # Errors
     /// Fails with the code `store_locked`, `invalid_store`, `wrong_store_key` or `store_corrupt`.
     pub async fn load(device: RelayDevice, options: GroupOptions) -> Result<Self, Error> {
-        let GroupOptions { store, store_key, contacts } = options;
-        let link = device.link().map_err(relay_error)?.to_string();
+        let GroupOptions { store, store_key } = options;
+        let device_id = device.id().as_str().to_owned();
         let (store, records) = DirectoryStore::open(&store).await?;
         let secret = device.key().encryption_secret()[..].into();
-        let options = OpenOptions { secret, link, contacts, records, store_key };
+        let options = OpenOptions { secret, device_id, records, store_key };
         let groups = Mutex::new(Groups::open(RelayHost::new(device.clone(), store), options)?);
         let stream = Mutex::new(Stream {
             events: VecDeque::new(),
@@ -142,19 +140,20 @@ impl GroupClient {
         Ok(Self { device, groups, stream, changed: Notify::new(), is_interrupted: false.into() })
     }
 
-    /// Returns the id of this device's user.
-    pub async fn user(&self) -> String {
-        self.groups.lock().await.user().to_owned()
+    /// Returns the id of this device's user, with which others add the user to groups.
+    pub async fn user(&self) -> Option<Key> {
+        self.groups.lock().await.user()
     }
 
-    /// Returns the contact link of this device's user, with which others add the user to groups.
-    pub async fn user_link(&self) -> String {
-        self.groups.lock().await.user_link().to_owned()
+    /// Makes this device a device of the user with this recovery phrase, and joins the user's
+    /// groups. Returns the backups of the user's other devices.
+    pub async fn link(&self, phrase: &str) -> Result<Vec<Backup>, Error> {
+        self.finish(self.groups.lock().await.link(phrase).await)
     }
 
-    /// Replaces the links of the device's contacts. Call this whenever the contacts change.
-    pub async fn set_contacts(&self, links: &[String]) {
-        self.groups.lock().await.set_contacts(links);
+    /// Replaces the app's data that [`link`](Self::link) returns on the user's new devices.
+    pub async fn set_backup(&self, data: &[u8]) -> Result<(), Error> {
+        self.finish(self.groups.lock().await.set_backup(data).await)
     }
 
     /// Returns the groups and invitations, as this device last saw them.
@@ -163,7 +162,7 @@ impl GroupClient {
     }
 
     /// Returns one group, as this device last saw it.
-    pub async fn info(&self, group_id: &str) -> Result<GroupInfo, Error> {
+    pub async fn info(&self, group_id: &Digest) -> Result<GroupInfo, Error> {
         self.groups.lock().await.info(group_id)
     }
 
@@ -172,53 +171,103 @@ impl GroupClient {
         self.finish(self.groups.lock().await.sync().await)
     }
 
-    /// Creates a group with these contacts, and with all devices of this device's user.
-    pub async fn create(&self, name: Option<&str>, users: &[String]) -> Result<GroupInfo, Error> {
+    /// Creates a group whose admin is this device's user, and invites these users.
+    pub async fn create(&self, name: Option<&str>, users: &[Key]) -> Result<GroupInfo, Error> {
         self.finish(self.groups.lock().await.create(name, users).await)
     }
 
-    /// Adds contacts to a group, with all their devices.
-    pub async fn add(&self, group_id: &str, users: &[String]) -> Result<GroupInfo, Error> {
+    /// Creates a one-to-one chat, which has no admins and can never get a third user.
+    pub async fn create_direct(&self, user: Key) -> Result<GroupInfo, Error> {
+        self.finish(self.groups.lock().await.create_direct(user).await)
+    }
+
+    /// Invites users, who can read the messages from now on. Only an admin can do this.
+    pub async fn add(&self, group_id: &Digest, users: &[Key]) -> Result<GroupInfo, Error> {
         self.finish(self.groups.lock().await.add(group_id, users).await)
     }
 
-    /// Removes users from a group. Their devices cannot read anything that is sent afterward.
-    pub async fn remove(&self, group_id: &str, users: &[String]) -> Result<GroupInfo, Error> {
+    /// Removes users, and ends all invitation links. Only an admin can do this.
+    pub async fn remove(&self, group_id: &Digest, users: &[Key]) -> Result<GroupInfo, Error> {
         self.finish(self.groups.lock().await.remove(group_id, users).await)
     }
 
+    /// Grants or withdraws a member's admin rights. Only an admin can do this.
+    pub async fn set_admin(
+        &self,
+        group_id: &Digest,
+        user: Key,
+        is_admin: bool,
+    ) -> Result<GroupInfo, Error> {
+        self.finish(self.groups.lock().await.set_admin(group_id, user, is_admin).await)
+    }
+
+    /// Returns a new, secret invitation link for this many users. Only an admin can do this.
+    pub async fn create_link(&self, group_id: &Digest, uses: u16) -> Result<String, Error> {
+        self.finish(self.groups.lock().await.create_link(group_id, uses).await)
+    }
+
+    /// Ends the invitation link with this key. Only an admin can do this.
+    pub async fn cancel_link(&self, group_id: &Digest, link: Key) -> Result<GroupInfo, Error> {
+        self.finish(self.groups.lock().await.cancel_link(group_id, link).await)
+    }
+
+    /// Joins a group with an invitation link.
+    pub async fn join(&self, link: &str) -> Result<GroupInfo, Error> {
+        self.finish(self.groups.lock().await.join(link).await)
+    }
+
     /// Replaces this device's keys in a group now.
-    pub async fn update_keys(&self, group_id: &str) -> Result<GroupInfo, Error> {
+    pub async fn update_keys(&self, group_id: &Digest) -> Result<GroupInfo, Error> {
         self.finish(self.groups.lock().await.update_keys(group_id).await)
     }
 
-    /// Accepts an invitation. Returns the inviting user's link, which the application saves as a
-    /// contact, or `None` if the device is a member already.
-    pub async fn accept(&self, group_id: &str) -> Result<Option<String>, Error> {
+    /// Accepts an invitation, or the members of a group that needs a review.
+    pub async fn accept(&self, group_id: &Digest) -> Result<GroupInfo, Error> {
         self.finish(self.groups.lock().await.accept(group_id).await)
     }
 
     /// Leaves a group with all devices of this device's user, or declines an invitation.
-    pub async fn leave(&self, group_id: &str) -> Result<(), Error> {
+    pub async fn leave(&self, group_id: &Digest) -> Result<(), Error> {
         self.finish(self.groups.lock().await.leave(group_id).await)
     }
 
     /// Declines an invitation, and makes the relay refuse everything from the inviting device.
-    pub async fn block(&self, group_id: &str) -> Result<(), Error> {
+    pub async fn block(&self, group_id: &Digest) -> Result<(), Error> {
         self.finish(self.groups.lock().await.block(group_id).await)
     }
 
     /// Sends a message, and returns when the relay has accepted it. A retry with the same `id`
     /// never sends a second message.
-    pub async fn send(&self, group_id: &str, id: &str, data: &[u8]) -> Result<(), Error> {
+    pub async fn send(&self, group_id: &Digest, id: &str, data: &[u8]) -> Result<(), Error> {
         self.finish(self.groups.lock().await.send(group_id, id, data).await)
+    }
+
+    /// Encrypts and uploads the next chunk, which must have [`Upload::next_length`] bytes.
+    pub async fn upload_chunk(&self, upload: &mut Upload, chunk: &[u8]) -> Result<(), Error> {
+        self.groups.lock().await.upload_chunk(upload, chunk).await
+    }
+
+    /// Sends a complete upload to the group, like [`send`](Self::send).
+    pub async fn send_file(
+        &self,
+        group_id: &Digest,
+        id: &str,
+        upload: &Upload,
+    ) -> Result<(), Error> {
+        self.finish(self.groups.lock().await.send_file(group_id, id, upload).await)
+    }
+
+    /// Downloads and decrypts the next chunk. The chunks are authentic only once
+    /// [`Download::is_complete`] returns `true`.
+    pub async fn download_chunk(&self, download: &mut Download) -> Result<Bytes, Error> {
+        self.groups.lock().await.download_chunk(download).await
     }
 
     /// Uploads the file at `path`, and sends it like a message. Calls `on_progress` with the number
     /// of uploaded bytes. Other operations can run between the chunks.
-    pub async fn send_file(
+    pub async fn upload_file(
         &self,
-        group_id: &str,
+        group_id: &Digest,
         id: &str,
         path: &Path,
         mut on_progress: impl FnMut(u64),
@@ -234,21 +283,21 @@ impl GroupClient {
         while let Some(length) = upload.next_length() {
             let mut chunk = vec![0; length];
             file.read_exact(&mut chunk).await.map_err(failed)?;
-            self.groups.lock().await.upload_chunk(&mut upload, &chunk).await?;
+            self.upload_chunk(&mut upload, &chunk).await?;
             done += length as u64;
             on_progress(done);
         }
         if file.read(&mut [0]).await.map_err(failed)? > 0 {
             return Err(Error::InvalidArgument("the file's size changed during the upload"));
         }
-        self.finish(self.groups.lock().await.send_file(group_id, id, &upload).await)
+        self.send_file(group_id, id, &upload).await
     }
 
     /// Downloads a file, and moves it to `path` once it is authenticated. Calls `on_progress` with
     /// the number of downloaded bytes. Other operations can run between the chunks.
     pub async fn download_file(
         &self,
-        group_id: &str,
+        group_id: &Digest,
         file: &SharedFile,
         path: &Path,
         mut on_progress: impl FnMut(u64),
@@ -258,9 +307,9 @@ impl GroupClient {
         partial_path.push(format!(".{}.part", MessageId::random().as_str()));
         let partial = PartialFile(partial_path.into());
         let mut output = File::create_new(&partial.0).await.map_err(failed)?;
-        let (mut download, mut done) = (Download::new(group_id, file.clone()), 0);
+        let (mut download, mut done) = (Download::new(*group_id, file.clone()), 0);
         while !download.is_complete() {
-            let chunk = self.groups.lock().await.download_chunk(&mut download).await?;
+            let chunk = self.download_chunk(&mut download).await?;
             output.write_all(&chunk).await.map_err(failed)?;
             done += chunk.len() as u64;
             on_progress(done);
@@ -275,29 +324,14 @@ impl GroupClient {
         self.finish(self.groups.lock().await.devices().await)
     }
 
-    /// Makes this device wait to become a device of the user with this contact link. One of the
-    /// user's devices must call [`add_device`](Self::add_device).
-    pub async fn join_user(&self, user_link: &str) -> Result<(), Error> {
-        self.finish(self.groups.lock().await.join_user(user_link).await)
-    }
-
-    /// Certifies the device with this contact link as a device of this device's user.
-    pub async fn add_device(&self, device_link: &str) -> Result<(), Error> {
-        self.finish(self.groups.lock().await.add_device(device_link).await)
-    }
-
     /// Removes another device of this device's user from all groups, permanently.
-    pub async fn remove_device(&self, device_id: &str) -> Result<(), Error> {
-        self.finish(self.groups.lock().await.remove_device(device_id).await)
+    pub async fn remove_device(&self, phrase: &str, device_id: &str) -> Result<(), Error> {
+        self.finish(self.groups.lock().await.remove_device(phrase, device_id).await)
     }
 
-    /// Deletes an event from the store. Until then, a restart delivers the event again.
-    pub async fn acknowledge(&self, event: &Event) -> Result<(), Error> {
-        self.acknowledge_all(&event.group_id, &[event.seq]).await
-    }
-
-    /// Deletes the events with these numbers from the store, with one write.
-    pub async fn acknowledge_all(&self, group_id: &str, seqs: &[u64]) -> Result<(), Error> {
+    /// Deletes the events with these numbers from the store. Until then, a restart delivers them
+    /// again.
+    pub async fn acknowledge(&self, group_id: &Digest, seqs: &[u64]) -> Result<(), Error> {
         self.finish(self.groups.lock().await.acknowledge(group_id, seqs).await)
     }
 
@@ -329,6 +363,11 @@ impl GroupClient {
         self.groups.lock().await.rewind();
     }
 
+    /// Handles a notice. Acknowledge the notice unless this fails with a retryable error.
+    pub async fn handle_notice(&self, notice: &Notice) -> Result<(), Error> {
+        self.finish(self.groups.lock().await.handle_notice(notice).await)
+    }
+
     /// Handles and acknowledges the notices among `entries`, and ignores the other entries.
     ///
     /// # Errors
@@ -342,7 +381,11 @@ impl GroupClient {
         }
         let (mut acks, mut result) = (Vec::new(), Ok(()));
         for notice in notices {
-            match self.groups.lock().await.handle_notice(&convert(notice)).await {
+            let handled = match convert(notice) {
+                Some(notice) => self.groups.lock().await.handle_notice(&notice).await,
+                None => Err(Error::InvalidResponse),
+            };
+            match handled {
                 // The relay or the store is unavailable, so the other notices would fail too.
                 // A rate limit may apply to only one group.
                 Err(error @ Error::Host(HostError { status: None | Some(500..), .. })) => {
@@ -428,12 +471,13 @@ fn relay_error(error: ClientError) -> Error {
     Error::Host(host_error(error))
 }
 
-fn convert(notice: &WireNotice) -> Notice {
-    match notice {
-        WireNotice::Group { group_id } => Notice::Group { group_id: group_id.clone() },
+/// Returns `None` if the relay has sent an invalid group id.
+fn convert(notice: &WireNotice) -> Option<Notice> {
+    Some(match notice {
+        WireNotice::Group { group_id } => Notice::Group { group_id: group_id.parse().ok()? },
         WireNotice::KeyPackages => Notice::KeyPackages,
         WireNotice::Devices => Notice::Devices,
-    }
+    })
 }
 
 /// The path of a download that is not authenticated yet. The file is deleted on drop.
@@ -452,7 +496,7 @@ mod tests {
     use heliograph_cluster_api::model::DeviceId;
 
     use super::*;
-    use crate::STORE_LOCKED;
+    use crate::{STORE_LOCKED, generate_phrase};
 
     /// Spawning the task also checks that the operations can move between threads.
     #[tokio::test]
@@ -467,6 +511,7 @@ mod tests {
             let groups = GroupClient::open(device.clone(), options.clone()).await.unwrap();
             let error = GroupClient::load(device, options).await.unwrap_err();
             assert_eq!(error.code(), STORE_LOCKED);
+            assert!(is_temporary(&groups.link(&generate_phrase()).await.unwrap_err()));
             tokio::select! {
                 biased; // The stream must neither fail nor block other operations while offline.
                 result = groups.next_event() => panic!("{result:?}"),

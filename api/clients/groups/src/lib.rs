@@ -8,25 +8,29 @@
 //! Create a group, send a message, and print the replies. This needs a running gateway.
 //!
 //! ```no_run
-//! use heliograph_group::{EventKind, GroupClient, GroupOptions};
+//! use heliograph_group::{EventKind, GroupClient, GroupOptions, Key, generate_phrase};
 //! use heliograph_client::{Client, ClientConfig, DeviceKey, Nodes, RelayDevice};
 //! use heliograph_cluster_api::model::{DeviceId, MessageId};
 //!
-//! # async fn example(bobs_link: String) -> Result<(), Box<dyn std::error::Error>> {
+//! # async fn example(bob: Key) -> Result<(), Box<dyn std::error::Error>> {
 //! let nodes = Nodes::new(vec![Client::new("http://127.0.0.1:8080", &ClientConfig::default())?]);
 //! let key = DeviceKey::load_or_generate("alice.key".as_ref())?;
 //! let alice = RelayDevice::new(nodes, DeviceId::new("alice")?, key);
-//! let options = GroupOptions { contacts: vec![bobs_link], ..GroupOptions::new("alice.key.groups") };
-//! let groups = GroupClient::open(alice, options).await?;
+//! let groups = GroupClient::open(alice, GroupOptions::new("alice.key.groups")).await?;
+//! if groups.user().await.is_none() {
+//!     let phrase = generate_phrase();
+//!     println!("Write down your recovery phrase: {phrase}");
+//!     groups.link(&phrase).await?;
+//! }
 //!
-//! let group = groups.create(Some("Hike"), &["bob".into()]).await?;
+//! let group = groups.create(Some("Hike"), &[bob]).await?;
 //! groups.send(&group.id, MessageId::random().as_str(), b"Did you reach the hut?").await?;
 //! loop {
 //!     let event = groups.next_event().await?;
 //!     if let EventKind::Message { origin, data } = &event.kind {
-//!         println!("{:?}: {:?}", origin.sender, String::from_utf8_lossy(data));
+//!         println!("{:?}: {:?}", origin.author.sender, String::from_utf8_lossy(data));
 //!     }
-//!     groups.acknowledge(&event).await?;
+//!     groups.acknowledge(&event.group_id, &[event.seq]).await?;
 //! }
 //! # }
 //! ```
@@ -36,10 +40,6 @@ mod host;
 mod store;
 
 pub use client::{GroupClient, GroupOptions, is_temporary};
-pub use heliograph_mls::{
-    Bytes, CHUNK_BYTES, DeviceInfo, Download, Error, Event, EventKind, GroupInfo, GroupStatus,
-    Groups, Host, HostError, MAX_MESSAGE_BYTES, Member, Notice, OpenOptions, Origin, Request,
-    SharedFile, Trust, Upload,
-};
+pub use heliograph_mls::*;
 pub use host::{RelayHost, host_error};
 pub use store::{DirectoryStore, INVALID_STORE, STORE_LOCKED};

@@ -7,7 +7,9 @@ use std::{
     process::{Command, Output},
 };
 
-use heliograph_group::{Bytes, EventKind, Groups, Host, HostError, Notice, OpenOptions, Request};
+use heliograph_group::{
+    Bytes, EventKind, Groups, Host, HostError, Notice, OpenOptions, Request, generate_phrase,
+};
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Value, json};
 
@@ -45,6 +47,17 @@ impl Terminal {
         utf8(&output.stdout)
     }
 
+    /// Runs a command with a recovery phrase on its standard input.
+    fn output_with_phrase(&self, line: &str, phrase: &str) -> Output {
+        let path = self.0.join("phrase");
+        fs::write(&path, phrase).unwrap();
+        self.command(line).stdin(File::open(path).unwrap()).output().unwrap()
+    }
+
+    fn json(&self, line: &str) -> Value {
+        serde_json::from_str(&self.run(&format!("{line} --output json"))).unwrap()
+    }
+
     fn assert_refuses(&self, line: &str, code: i32, reason: &str) {
         let Output { status, stderr, .. } = self.output(line);
         assert!(utf8(&stderr).contains(reason), "{line}: {}", utf8(&stderr));
@@ -68,8 +81,7 @@ impl Terminal {
     fn steal_from_bob(&self) -> OpenOptions {
         OpenOptions {
             secret: hex::decode(self.device_file("bob.key")).unwrap().into(),
-            link: self.device_file("bob.contact"),
-            contacts: vec![self.device_file("alice.contact")],
+            device_id: "bob".into(),
             records: read_records(&self.0.join("devices/bob.key.groups")),
             store_key: None,
         }
@@ -83,17 +95,22 @@ fn read_records(dir: &Path) -> BTreeMap<String, Bytes> {
     records.map(|(name, path)| (name, fs::read(path).unwrap().into())).collect()
 }
 
-/// A thief's relay, which offers a recorded entry as the next entry of the log.
+/// A thief's relay, which offers the last entry of a recorded log as the next entry.
 struct Replayer(Value);
 
 impl Host for Replayer {
     async fn request(&mut self, request: Request) -> Result<Vec<u8>, HostError> {
-        let after: u64 = request.path.split_once("/log?after=").unwrap().1.parse().unwrap();
-        let mut entry = self.0.clone();
+        if request.path.ends_with("/users/lookup") {
+            return Ok(json!({ "users": [] }).to_string().into_bytes());
+        }
+        let Some((_, after)) = request.path.split_once("/log?after=") else {
+            return Err(HostError { code: "offline".into(), message: request.path, status: None });
+        };
+        let after: u64 = after.parse().unwrap();
+        let mut page = self.0.clone();
+        let mut entry = page["entries"].as_array_mut().unwrap().pop().unwrap();
         (entry["previous"], entry["position"]) = (json!(after), json!(after + 1));
-        let page = json!({
-            "entries": [entry], "more": false, "epoch": self.0["epoch"], "position": after + 1,
-        });
+        (page["entries"], page["position"]) = (json!([entry]), json!(after + 1));
         Ok(page.to_string().into_bytes())
     }
 
@@ -106,11 +123,12 @@ impl Host for Replayer {
     }
 }
 
-/// Returns the result of decrypting a recorded entry with a stolen store.
-fn decrypt(stolen: OpenOptions, group_id: &str, entry: &Value) -> Result<String, String> {
+/// Returns the result of decrypting the last entry of a recorded log with a stolen store.
+fn decrypt(stolen: OpenOptions, group_id: &str, log: &Value) -> Result<String, String> {
     support::block_on(async {
-        let mut groups = Groups::open(Replayer(entry.clone()), stolen).unwrap();
-        groups.handle_notice(&Notice::Group { group_id: group_id.into() }).await.unwrap();
+        let mut groups = Groups::open(Replayer(log.clone()), stolen).unwrap();
+        // After an unreadable entry, the device tries to restart the group, which fails here.
+        let _ = groups.handle_notice(&Notice::Group { group_id: group_id.parse().unwrap() }).await;
         let events = groups.take_events().await.unwrap();
         match &events.iter().map(|event| &event.kind).collect::<Vec<_>>()[..] {
             [EventKind::Message { data, .. }] => Ok(utf8(data)),
@@ -126,8 +144,7 @@ fn group_survives_a_node_kill_and_a_stolen_store_reveals_no_read_message() {
     let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
     let (user, node) = (Terminal(dir.path().to_owned()), HttpClient::new(&nodes[2].url));
-    let group: Value =
-        serde_json::from_str(&user.run("group create bob --name Hike --output json")).unwrap();
+    let group = user.json("group create bob --name Hike");
     let group_id = group["id"].as_str().unwrap();
 
     // The plain `receive` neither shows nor deletes the notice that tells Bob about the group.
@@ -135,6 +152,8 @@ fn group_survives_a_node_kill_and_a_stolen_store_reveals_no_read_message() {
     eventually_blocking(secs(60), || (mailbox()[0]["type"] == "group").then_some(()).ok_or(()));
     assert_eq!(user.run("receive --device bob --ack --discard --wait 1s"), "");
     assert_eq!(mailbox()[0]["type"], "group");
+    assert!(user.run("group receive --device bob --ack").contains("invitation from \"alice\""));
+    user.run(&format!("group accept --device bob {group_id}"));
     assert!(user.run("group receive --device bob --ack").contains("you joined"));
 
     let before_reading = user.steal_from_bob();
@@ -144,12 +163,11 @@ fn group_survives_a_node_kill_and_a_stolen_store_reveals_no_read_message() {
     let after_reading = user.steal_from_bob();
 
     let log = user.get_as_bob(&node, &format!("/api/v1/groups/{group_id}/log?after=0"));
-    let entry = log["entries"].as_array().unwrap().last().unwrap();
     for record in after_reading.records.values() {
         assert!(!record.windows(SECRET.len()).any(|bytes| bytes == SECRET.as_bytes()));
     }
-    assert_eq!(decrypt(before_reading, group_id, entry), Ok(SECRET.into()));
-    assert_eq!(decrypt(after_reading, group_id, entry), Err("decryption_failed".into()));
+    assert_eq!(decrypt(before_reading, group_id, &log), Ok(SECRET.into()));
+    assert_eq!(decrypt(after_reading, group_id, &log), Err("decryption_failed".into()));
 
     // Bob can use his store while he follows the group, on the two remaining nodes.
     let printed = dir.path().join("printed");
@@ -171,4 +189,52 @@ fn group_survives_a_node_kill_and_a_stolen_store_reveals_no_read_message() {
     user.run("group init --device carol --store-key-file store.key");
     user.run("group list --device carol --store-key-file store.key");
     user.assert_refuses("group list --device carol", 3, "--store-key-file");
+}
+
+#[test]
+fn phrase_removes_a_stolen_device_and_members_review_its_changes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 3);
+    dev.wait_until_ready();
+    let user = Terminal(dir.path().to_owned());
+    user.assert_refuses("group list --device carol", 3, "heliograph-group init");
+    let created = user.json("group init --device carol");
+    let (carol, phrase) = (created["user"].as_str().unwrap(), created["phrase"].as_str().unwrap());
+    assert_eq!(user.json("group init --device carol"), json!({ "user": carol }));
+
+    let group = user.json(&format!("group create carol={carol} --name Hike"));
+    let id = group["id"].as_str().unwrap();
+    assert!(user.run("group receive --device carol --wait 60s").contains("invitation"));
+    user.run(&format!("group accept --device carol {id}"));
+    user.assert_refuses("group link create --device carol Hike", 3, "only an admin");
+    user.run("group admin grant Hike carol");
+
+    // A thief of Carol's tablet lets Bob in.
+    let linked = user.output_with_phrase("group device link --device tablet", phrase);
+    assert!(utf8(&linked.stdout).contains("of \"carol\", in 1 group"), "{linked:?}");
+    let link = user.run(&format!("group link create --device tablet {id} --uses 2"));
+    user.run(&format!("group join --device bob {}", link.trim()));
+
+    let remove = "group device remove --device carol tablet";
+    assert_eq!(user.output_with_phrase(remove, &generate_phrase()).status.code(), Some(3));
+    let removed = user.output_with_phrase(remove, phrase);
+    assert!(removed.status.success(), "{removed:?}");
+    let events = user.run("group receive --ack");
+    assert!(
+        events.contains("a REMOVED device of \"carol\" created an invitation link"),
+        "{events}"
+    );
+    assert!(events.contains(&format!("heliograph-group accept {id}")), "{events}");
+    user.assert_refuses("group send Hike hello", 3, "heliograph-group accept");
+    user.run("group remove Hike bob");
+    user.run("group accept Hike");
+    user.run("group send Hike hello");
+
+    user.run("group admin withdraw Hike carol");
+    let link = user.run("group link create Hike");
+    let shown = user.json("group show Hike");
+    assert_eq!(shown["members"][1]["is_admin"], false);
+    user.run(&format!("group link cancel Hike {}", shown["links"][0]["key"].as_str().unwrap()));
+    let joined = user.output(&format!("group join --device bob {}", link.trim()));
+    assert!(!joined.status.success(), "{joined:?}");
 }

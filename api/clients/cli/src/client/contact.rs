@@ -16,12 +16,12 @@ use serde::Serialize;
 
 use super::{
     args::{ContactArgs, ContactCommand, GatewayArgs, LocalDeviceArgs},
-    contact_store::{self, ContactStore, read_contact},
+    contact_store::{self, ContactStore},
     session::{DeviceSession, call_with_retry},
     target::LocalDevice,
 };
 use crate::{
-    console::{OutputFormat, outln, print_done, print_result, print_stderr, render_qr_code},
+    console::{OutputFormat, outln, print_done, print_result, render_qr_code},
     exit::{ExitError, ExitReason, OrExit as _},
     runtime::block_on,
 };
@@ -33,9 +33,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub fn run(args: &ContactArgs) -> Result<(), ExitError> {
     match &args.command {
         ContactCommand::Show { local: device_args } => {
-            let (link, contacts) = own_link(device_args)?;
-            print_contact(&link, device_args.output);
-            print_group_hint(&contacts, device_args.output);
+            print_contact(&own_link(device_args)?, device_args.output);
         }
         ContactCommand::Add { local: device_args, contact } => {
             let (_, contacts, _) = open_local(device_args)?;
@@ -136,8 +134,8 @@ fn open_local(
     Ok((encryption_key, contacts, url))
 }
 
-/// Returns the device's own link and its contacts, and saves the link beside the key file.
-fn own_link(device_args: &LocalDeviceArgs) -> Result<(ContactLink, ContactStore), ExitError> {
+/// Returns the device's own link, and saves the link beside the key file.
+fn own_link(device_args: &LocalDeviceArgs) -> Result<ContactLink, ExitError> {
     let (encryption_key, contacts, url) = open_local(device_args)?;
     let contact = encryption_key.contact();
     let relay = match url {
@@ -152,23 +150,7 @@ fn own_link(device_args: &LocalDeviceArgs) -> Result<(ContactLink, ContactStore)
     };
     let link = ContactLink { contact, relay: relay.or_exit(ExitReason::Configuration)? };
     contacts.save_own(&link);
-    Ok((link, contacts))
-}
-
-/// Explains what to do if other users cannot add the device to groups with its own link.
-fn print_group_hint(contacts: &ContactStore, output: OutputFormat) {
-    if let Ok(Some(user)) = read_contact(&contacts.user_path) {
-        print_stderr(format_args!(
-            "this is an additional device of {:?}. To be added to groups, share the link of that \
-             user instead:\n{user}",
-            user.contact.device.as_str()
-        ));
-    } else if output == OutputFormat::Text
-        && io::stdout().is_terminal()
-        && !contacts.groups_dir.exists()
-    {
-        outln!("\nTo let your contacts add you to groups, run `heliograph-group init` once.");
-    }
+    Ok(link)
 }
 
 /// The JSON output for a contact.

@@ -25,13 +25,12 @@ const EXTENSION: &str = "contact";
 /// The local files in which a device keeps the ids and public keys of other devices (its contacts).
 #[derive(Debug, Clone)]
 pub struct ContactStore {
-    dir: PathBuf,
+    /// The directory of the key file.
+    pub dir: PathBuf,
     /// The path of the device's own contact file.
     own_path: PathBuf,
     /// The directory of the device's group store.
     pub groups_dir: PathBuf,
-    /// The file with the link of the device's user. Only an additional device has this file.
-    pub user_path: PathBuf,
 }
 
 impl ContactStore {
@@ -48,9 +47,7 @@ impl ContactStore {
         }
         let dir = key_file.parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = dir.unwrap_or(Path::new(".")).to_owned();
-        let [groups_dir, user_path] =
-            ["groups", "user"].map(|it| key_file.with_added_extension(it));
-        Ok(Self { dir, own_path, groups_dir, user_path })
+        Ok(Self { dir, own_path, groups_dir: key_file.with_added_extension("groups") })
     }
 
     /// Returns the store for the device's replay records and unsent messages.
@@ -72,7 +69,8 @@ impl ContactStore {
             Ok(None) => true,
             Err(_) => false,
         };
-        if should_write {
+        // A link that is refused as a contact would make the whole directory unreadable.
+        if should_write && link.to_string().parse::<ContactLink>().is_ok() {
             // Ignore write errors, because `contact show` can print the contact without the file.
             let _ = fs_util::write_atomic(
                 &self.own_path,
@@ -95,20 +93,6 @@ impl ContactStore {
         }
         contacts.sort_by(|(_, a), (_, b)| a.contact.device.cmp(&b.contact.device));
         Ok(contacts)
-    }
-
-    /// Returns the links of all contacts.
-    ///
-    /// # Errors
-    /// Fails like [`Self::find`] for any of the contacts.
-    pub fn links(&self) -> anyhow::Result<Vec<String>> {
-        let list = self.list()?;
-        for (first, second) in list.iter().zip(list.iter().skip(1)) {
-            if first.1.contact.device == second.1.contact.device {
-                self.find(&first.1.contact.device)?;
-            }
-        }
-        Ok(list.iter().map(|(_, link)| link.to_string()).collect())
     }
 
     /// Returns the contact for `device`, if one is stored.
@@ -142,7 +126,7 @@ impl ContactStore {
 
     /// Saves another device's id and public key in a file. Fails if a different key is already
     /// saved for that device.
-    pub fn add(&self, link: &ContactLink) -> anyhow::Result<()> {
+    pub(super) fn add(&self, link: &ContactLink) -> anyhow::Result<()> {
         let contact = &link.contact;
         if let Some((file, existing)) = self.find_file(&contact.device)? {
             if existing == *contact {
@@ -178,7 +162,7 @@ impl ContactStore {
 }
 
 /// Reads a contact file. Returns `None` if the file does not exist.
-pub(super) fn read_contact(path: &Path) -> anyhow::Result<Option<ContactLink>> {
+fn read_contact(path: &Path) -> anyhow::Result<Option<ContactLink>> {
     match fs::read_to_string(path) {
         Ok(text) => text.parse().map(Some).with_context(|| path.display().to_string()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -187,7 +171,7 @@ pub(super) fn read_contact(path: &Path) -> anyhow::Result<Option<ContactLink>> {
 }
 
 /// Parses an argument that is a contact link, or the path of a file that contains a link.
-pub fn parse_link_argument(argument: &str) -> Result<ContactLink, ExitError> {
+pub(super) fn parse_link_argument(argument: &str) -> Result<ContactLink, ExitError> {
     match read_contact(Path::new(argument)) {
         Ok(Some(link)) => Ok(link),
         _ => argument.parse::<ContactLink>().or_exit(ExitReason::Configuration),

@@ -119,7 +119,7 @@ impl DeviceSession {
     }
 
     /// Returns the link of a device on this session's cluster.
-    pub fn link(&self, contact: Contact) -> ContactLink {
+    pub(super) fn link(&self, contact: Contact) -> ContactLink {
         ContactLink { contact, relay: self.relay.clone() }
     }
 
@@ -142,6 +142,11 @@ impl DeviceSession {
             )
         };
         contact.ok_or_else(not_found).or_exit(ExitReason::Configuration)
+    }
+
+    /// Returns `true` if this device is an example device of a development cluster.
+    pub fn is_example(&self) -> bool {
+        self.example_device(&self.device).is_some_and(|it| it.device.key_file == self.key_file)
     }
 
     /// Returns a session for `id`, if that id names an example device that this device may create.

@@ -15,12 +15,16 @@ use heliograph_cli::{
 use heliograph_client::{MailboxCursor, RelayDevice};
 use heliograph_cluster_api::model::DeviceId;
 use heliograph_group::{
-    Bytes, Error, Event, GroupClient, GroupInfo, GroupOptions, GroupStatus, HostError,
-    INVALID_STORE, STORE_LOCKED, host_error,
+    Bytes, Error, Event, GroupClient, GroupInfo, GroupOptions, GroupStatus, Key, STORE_LOCKED,
+    generate_phrase, host_error,
 };
 use tokio::time::{Instant, sleep};
 
-use super::{args::StoreArgs, failure::Failure};
+use super::{
+    args::StoreArgs,
+    failure::Failure,
+    names::{Names, UserArg},
+};
 
 /// Maximum time to wait for another command to close the store. That command may be waiting for a
 /// leader election, which takes up to 4 s.
@@ -46,7 +50,7 @@ impl Access {
         let session = DeviceSession::open(&args.gateway).await?;
         let (mut flags, mut store_key) = (args.gateway.to_shell_flags().remote, None);
         if let Some(path) = &args.store_key_file {
-            let key = load_store_key(path, !session.contacts.groups_dir.exists());
+            let key = load_store_key(path, !has_records(&session.contacts.groups_dir));
             let key = key.with_context(|| format!("--store-key-file {}", path.display()));
             store_key = Some(key.or_exit(ExitReason::Configuration)?);
             flags += &format!(" --store-key-file={}", shell_word(&path.to_string_lossy()));
@@ -57,33 +61,31 @@ impl Access {
     }
 
     /// Locks and loads the store, which stays locked until the result is dropped.
-    pub(super) async fn load(&self) -> Result<GroupClient, Error> {
-        let contacts = self.session.contacts.links().map_err(|error| HostError {
-            code: INVALID_STORE.to_owned(),
-            message: format!("{error:#}"),
-            status: None,
-        })?;
+    pub(super) async fn load_store(&self) -> Result<GroupClient, Error> {
         let store = self.session.contacts.groups_dir.clone();
-        let options = GroupOptions { store, store_key: self.store_key.clone(), contacts };
-        let deadline = Instant::now() + LOCK_TIMEOUT;
-        loop {
-            match GroupClient::load(self.device.clone(), options.clone()).await {
-                Err(error) if error.code() == STORE_LOCKED && Instant::now() < deadline => {
-                    sleep(LOCK_INTERVAL).await;
-                }
-                result => return result,
-            }
-        }
+        lock(&self.device, GroupOptions { store, store_key: self.store_key.clone() }).await
+    }
+
+    /// Loads the store of a device that must have a user.
+    pub(super) async fn load(&self) -> Result<GroupClient, Error> {
+        let groups = self.load_store().await?;
+        groups.user().await.ok_or(Error::NoUser)?;
+        Ok(groups)
     }
 
     /// Loads the store, and brings all groups up to date.
     pub(super) async fn open(&self) -> Result<GroupClient, Error> {
         let groups = self.load().await?;
-        self.read_notices(&groups, &mut MailboxCursor::default()).await?;
-        self.sync(&groups).await?;
-        // A group with many events is read to its end only while the events are being taken.
-        stored_events(&groups).await?;
+        self.catch_up(&groups).await?;
         Ok(groups)
+    }
+
+    /// Brings all groups up to date.
+    pub(super) async fn catch_up(&self, groups: &GroupClient) -> Result<(), Error> {
+        self.read_notices(groups, &mut MailboxCursor::default()).await?;
+        self.sync(groups).await?;
+        // A group with many events is read to its end only while the events are being taken.
+        stored_events(groups).await.map(drop)
     }
 
     /// Handles the notices after `cursor`.
@@ -110,18 +112,12 @@ impl Access {
             Err(error) => print_stderr(format_args!("warning: {}", Failure::from(error))),
             Ok(()) => {}
         }
-        self.save_user(groups).await;
         Ok(())
     }
 
-    /// Saves the user's link on an additional device, for `heliograph contact show`.
-    pub(super) async fn save_user(&self, groups: &GroupClient) {
-        let path = &self.session.contacts.user_path;
-        if groups.user().await != self.session.device.as_str() && !path.exists() {
-            // The file is only a hint, and the next command tries again.
-            let link = groups.user_link().await + "\n";
-            let _ = fs_util::write_atomic(path, link.as_bytes(), FileMode::Public);
-        }
+    /// Reads the saved names. `own` is the user of this device.
+    pub(super) fn names(&self, own: Option<Key>) -> Names {
+        Names::load(&self.session.contacts.dir, own)
     }
 
     /// Saves the API key, if the device had to register again.
@@ -134,19 +130,66 @@ impl Access {
         }
     }
 
-    /// Makes the example devices among `users` contacts that can be added to a group.
-    pub(super) async fn prepare_example_devices(&self, users: &[String]) -> Result<(), Error> {
-        let ids = users.iter().filter_map(|user| DeviceId::new(user).ok());
-        for id in ids.filter(|id| *id != self.session.device) {
-            if let Some(example) = self.session.example_session(&id).await
-                && !example.contacts.groups_dir.exists()
+    /// Returns the ids of `users`, and prepares the example devices among them. Call this before
+    /// locking the store, so that two example devices never wait for each other.
+    pub(super) async fn resolve(&self, users: &[UserArg]) -> Result<Vec<Key>, Failure> {
+        let (mut names, mut ids) = (self.names(None), Vec::new());
+        for user in users {
+            if let UserArg::Name(name) = user
+                && names.id(name).is_none()
+                && let Ok(id) = DeviceId::new(name)
+                && let Some(example) = self.session.example_session(&id).await
             {
                 let options = GroupOptions::new(&example.contacts.groups_dir);
-                GroupClient::load(relay_device(&example), options).await?.sync().await?;
+                let groups = lock(&relay_device(&example), options).await?;
+                prepare_example(&groups, name, &mut names).await?;
             }
+            ids.push(names.resolve(user).or_exit(ExitReason::Configuration)?);
+        }
+        Ok(ids)
+    }
+
+    /// Prepares this device, if it is an example device.
+    pub(super) async fn prepare_if_example(&self) -> Result<(), Failure> {
+        let (mut names, name) = (self.names(None), self.session.device.as_str());
+        if self.session.is_example() && names.id(name).is_none() {
+            prepare_example(&self.load_store().await?, name, &mut names).await?;
         }
         Ok(())
     }
+}
+
+/// Gives an example device a user, whose phrase is discarded, and saves the user's name.
+async fn prepare_example(
+    groups: &GroupClient,
+    name: &str,
+    names: &mut Names,
+) -> Result<(), Failure> {
+    match groups.user().await {
+        None => groups.link(&generate_phrase()).await.map(drop)?,
+        // An earlier attempt may have ended before it published the device.
+        Some(_) => groups.sync().await?,
+    }
+    let user = groups.user().await.ok_or(Error::NoUser)?;
+    Ok(names.save(name, user).or_exit(ExitReason::Configuration)?)
+}
+
+async fn lock(device: &RelayDevice, options: GroupOptions) -> Result<GroupClient, Error> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    loop {
+        match GroupClient::load(device.clone(), options.clone()).await {
+            Err(error) if error.code() == STORE_LOCKED && Instant::now() < deadline => {
+                sleep(LOCK_INTERVAL).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Returns `false` for the store of a device without a user, which holds only its lock.
+fn has_records(store: &Path) -> bool {
+    let mut entries = fs::read_dir(store).into_iter().flatten().flatten();
+    entries.any(|entry| !entry.file_name().to_string_lossy().starts_with('.'))
 }
 
 fn relay_device(session: &DeviceSession) -> RelayDevice {
@@ -180,19 +223,23 @@ pub(super) async fn stored_events(groups: &GroupClient) -> Result<Vec<Event>, Er
 /// Returns the group with this id, or else the only group with this name or id prefix. Former
 /// groups count only if no current group matches.
 pub(super) fn find_group(mut groups: Vec<GroupInfo>, query: &str) -> Result<GroupInfo, Failure> {
+    let id = query.trim_start();
+    let is_current =
+        |group: &GroupInfo| matches!(group.status, GroupStatus::Active | GroupStatus::Invited);
     groups.retain(|group| {
-        !query.is_empty() && (group.id.starts_with(query) || group.name.as_deref() == Some(query))
+        !id.is_empty()
+            && (group.id.to_string().starts_with(id) || group.name.as_deref() == Some(query))
     });
-    if groups.iter().any(|group| group.id == query) {
-        groups.retain(|group| group.id == query);
-    } else if groups.iter().any(|group| group.status != GroupStatus::Removed) {
-        groups.retain(|group| group.status != GroupStatus::Removed);
+    if groups.iter().any(|group| group.id.to_string() == id) {
+        groups.retain(|group| group.id.to_string() == id);
+    } else if groups.iter().any(is_current) {
+        groups.retain(is_current);
     }
     let error = match &groups[..] {
         [group] => return Ok(group.clone()),
         [] => anyhow!("no group has the name or id {query:?}. See `heliograph-group list`."),
         _ => {
-            let ids: Vec<_> = groups.iter().map(|group| group.id.as_str()).collect();
+            let ids: Vec<_> = groups.iter().map(|group| group.id.to_string()).collect();
             anyhow!("several groups match {query:?}. Use one of their ids: {}", ids.join(", "))
         }
     };
@@ -201,27 +248,38 @@ pub(super) fn find_group(mut groups: Vec<GroupInfo>, query: &str) -> Result<Grou
 
 #[cfg(test)]
 mod tests {
+    use heliograph_group::Digest;
+
     use super::*;
 
     #[test]
     fn group_is_found_only_by_an_unambiguous_name_or_id() {
-        let group = |id: &str, name: &str, status| GroupInfo {
-            id: id.into(),
+        let id = |start: &str| format!("{start:A<43}");
+        let group = |start: &str, name: &str, status| GroupInfo {
+            id: id(start).parse().unwrap(),
             name: Some(name.into()),
             status,
+            end_reason: None,
+            is_direct: false,
+            needs_review: false,
             members: Vec::new(),
-            epoch: 1,
-            authenticator: None,
+            links: Vec::new(),
+            roster: Digest::default(),
             unsent: Vec::new(),
         };
+        let full = id("aa11");
         let groups = vec![
             group("aa11", "Hike", GroupStatus::Active),
-            group("aa22", "aa11", GroupStatus::Active),
+            group("aa22", &full, GroupStatus::Active),
             group("bb33", "Hike", GroupStatus::Removed),
+            group("cc44", "Hike", GroupStatus::Ended),
         ];
-        let find = |query| find_group(groups.clone(), query).map(|group| group.id).ok();
-        for (query, id) in [("Hike", "aa11"), ("aa11", "aa11"), ("aa2", "aa22"), ("b", "bb33")] {
-            assert_eq!(find(query).as_deref(), Some(id), "{query}");
+        let find =
+            |query: &str| find_group(groups.clone(), query).map(|group| group.id.to_string()).ok();
+        for (query, start) in
+            [("Hike", "aa11"), (full.as_str(), "aa11"), ("aa2", "aa22"), ("b", "bb33")]
+        {
+            assert_eq!(find(query), Some(id(start)), "{query}");
         }
         for query in ["aa", "", "Hik"] {
             assert_eq!(find(query), None, "{query}");

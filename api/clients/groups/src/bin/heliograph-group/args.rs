@@ -1,13 +1,16 @@
 //! Command-line arguments.
 
-use std::{path::PathBuf, time::Duration};
+use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use heliograph_cli::{client::GatewayArgs, help::add_examples};
+use heliograph_group::Key;
+
+use super::names::UserArg;
 
 /// Example command lines for `--help`, without the program name.
 const EXAMPLES: &[&str] = &[
-    "create bob carol --name Hike",
+    "create bob --name Hike",
     "send Hike 'Did you reach the hut?'",
     "send Hike --file map.pdf",
     "receive --device bob --ack",
@@ -15,22 +18,40 @@ const EXAMPLES: &[&str] = &[
     "init",
     "list",
     "show Hike",
-    "add Hike dave",
+    "add Hike dave=11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo",
     "remove Hike dave",
+    "admin grant Hike bob",
+    "admin withdraw Hike bob",
+    "link create Hike --uses 5",
+    "link cancel Hike PUAXw-hDiVqStwqnTRt-vJyYLM8uxJaMwM1V8Sr0Zgw",
+    "join heliograph:group/v1/…",
     "leave Hike",
     "accept 5f0c6f1e",
     "decline 5f0c6f1e --block",
     "download Hike 7 map.pdf",
     "update-keys Hike",
-    "device join --device bob-tablet bob.contact",
-    "device add --device bob bob-tablet.contact",
+    "device link --device carol-tablet",
     "device list",
-    "device remove --device bob bob-tablet",
+    "device remove --device carol carol-tablet",
 ];
 
 /// Returns the definition of the command line, including the complete help.
 pub(super) fn command() -> clap::Command {
     add_examples(GroupArgs::command(), EXAMPLES)
+}
+
+/// Puts a space before each id that starts with `-`, in the commands that take a list of users.
+/// With `allow_hyphen_values`, such a list would also take all options that follow it.
+pub(super) fn escape_ids(mut args: Vec<OsString>) -> Vec<OsString> {
+    if matches!(args.get(1).and_then(|name| name.to_str()), Some("create" | "add" | "remove")) {
+        for arg in &mut args {
+            let is_id = |text: &&str| text.starts_with('-') && text.parse::<Key>().is_ok();
+            if let Some(id) = arg.to_str().filter(is_id) {
+                *arg = format!(" {id}").into();
+            }
+        }
+    }
+    args
 }
 
 /// Chat in groups, with forward secrecy and several devices per user
@@ -39,11 +60,13 @@ pub(super) fn command() -> clap::Command {
     name = "heliograph-group",
     version,
     max_term_width = 100,
-    after_help = "Groups are encrypted with MLS (RFC 9420). Other users can add you to a group once \
-        you have run `heliograph-group init` or any other group command. In a development cluster, \
-        the example devices alice and bob need no preparation.\n\nThe keys and unread messages of \
-        your groups are stored in the directory KEY_FILE.groups. Do not use a copy or a backup of \
-        that directory: add another device with `heliograph-group device` instead."
+    after_help = "Groups are encrypted with MLS (RFC 9420). Start with `heliograph-group init`, \
+        which prints your user id. In a development cluster, the example devices alice and bob get \
+        users and names automatically, but no recovery phrase unless they run `init` first.\n\n\
+        A USER is an ID, a NAME, or NAME=ID, which saves the file NAME.user beside the key file.\
+        \n\nThe keys and unread messages of your groups are stored in the directory \
+        KEY_FILE.groups. Do not use a copy or a backup of that directory: add another device with \
+        `heliograph-group device link` instead."
 )]
 pub(super) struct GroupArgs {
     /// The subcommand to run.
@@ -70,30 +93,33 @@ pub(super) struct OneGroupArgs {
     #[command(flatten)]
     pub(super) store: StoreArgs,
     /// Name, id or start of the id of the group
-    #[arg(value_name = "GROUP")]
+    #[arg(value_name = "GROUP", allow_hyphen_values = true)]
     pub(super) group: String,
 }
 
 /// The top-level commands.
 #[derive(Debug, Subcommand)]
 pub(super) enum GroupCommand {
-    /// Let other users add you to groups, and print the contact link that they need
+    /// Create your user, and print the id with which others add you to groups
+    ///
+    /// The user's recovery phrase is printed once, on standard error. If the device has a user
+    /// already, only the id is printed.
     Init(StoreArgs),
-    /// Create a group with some of your contacts
+    /// Create a group with you as its admin, and invite users
     Create {
         /// Options for the local device and its store.
         #[command(flatten)]
         store: StoreArgs,
-        /// Ids of the contacts to add
+        /// Users to invite, each as ID, NAME=ID or a saved NAME
         #[arg(value_name = "USER")]
-        users: Vec<String>,
+        users: Vec<UserArg>,
         /// Name of the group, which only its members can read
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
     },
     /// List your groups and invitations
     List(StoreArgs),
-    /// Show the users and devices of a group
+    /// Show the users, devices and invitation links of a group
     Show(OneGroupArgs),
     /// Send a message or a file to a group
     Send(SendArgs),
@@ -101,34 +127,49 @@ pub(super) enum GroupCommand {
     Receive(ReceiveArgs),
     /// Download a file listed by `receive`, and acknowledge it
     Download(DownloadArgs),
-    /// Add contacts to a group, with all their devices
+    /// Invite users to a group of which you are an admin
     Add {
         /// The group to change.
         #[command(flatten)]
         group: OneGroupArgs,
-        /// Ids of the contacts to add
+        /// Users to invite, each as ID, NAME=ID or a saved NAME
         #[arg(value_name = "USER", required = true)]
-        users: Vec<String>,
+        users: Vec<UserArg>,
     },
-    /// Remove users from a group, so that they cannot read later messages
+    /// Remove users from a group, so that they cannot read later messages, and end its links
     Remove {
         /// The group to change.
         #[command(flatten)]
         group: OneGroupArgs,
-        /// Ids of the users to remove
+        /// Users to remove, each as ID, NAME=ID or a saved NAME
         #[arg(value_name = "USER", required = true)]
-        users: Vec<String>,
+        users: Vec<UserArg>,
+    },
+    /// Choose the admins of a group, who can add and remove users
+    #[command(subcommand)]
+    Admin(AdminCommand),
+    /// Invite users with a link
+    #[command(subcommand)]
+    Link(LinkCommand),
+    /// Join a group with an invitation link
+    Join {
+        /// Options for the local device and its store.
+        #[command(flatten)]
+        store: StoreArgs,
+        /// Link printed by `link create`
+        #[arg(value_name = "LINK")]
+        link: String,
     },
     /// Leave a group with all your devices
     Leave(OneGroupArgs),
-    /// Accept an invitation, and save the inviting user as a contact
+    /// Accept an invitation, or a group that you have reviewed after a device was removed
     Accept(OneGroupArgs),
     /// Decline an invitation
     Decline {
         /// The group of the invitation.
         #[command(flatten)]
         group: OneGroupArgs,
-        /// Also reject all further messages and invitations from the inviting user
+        /// Also reject all further messages and invitations from the inviting device
         #[arg(long)]
         block: bool,
     },
@@ -198,33 +239,62 @@ pub(super) struct DownloadArgs {
     pub(super) path: PathBuf,
 }
 
+/// The subcommands of `admin`.
+#[derive(Debug, Subcommand)]
+pub(super) enum AdminCommand {
+    /// Make a member an admin
+    Grant(MemberArgs),
+    /// Withdraw the admin rights of a member
+    Withdraw(MemberArgs),
+}
+
+/// The arguments that select one member of a group.
+#[derive(Debug, Args)]
+pub(super) struct MemberArgs {
+    /// The group to change.
+    #[command(flatten)]
+    pub(super) group: OneGroupArgs,
+    /// The member, as ID, NAME=ID or a saved NAME
+    #[arg(value_name = "USER", allow_hyphen_values = true)]
+    pub(super) user: UserArg,
+}
+
+/// The subcommands of `link`.
+#[derive(Debug, Subcommand)]
+pub(super) enum LinkCommand {
+    /// Print a new invitation link; keep it secret, because anyone who has it can join
+    Create {
+        /// The group to invite to.
+        #[command(flatten)]
+        group: OneGroupArgs,
+        /// Number of users that can join with the link
+        #[arg(long, value_name = "COUNT", default_value_t = 1)]
+        uses: u16,
+    },
+    /// End an invitation link
+    Cancel {
+        /// The group of the link.
+        #[command(flatten)]
+        group: OneGroupArgs,
+        /// Key of the link, as printed by `show`
+        #[arg(value_name = "KEY", allow_hyphen_values = true)]
+        key: Key,
+    },
+}
+
 /// The subcommands of `device`.
 #[derive(Debug, Subcommand)]
 pub(super) enum DeviceCommand {
     /// List your devices
     List(StoreArgs),
-    /// Make this new device one of your devices; run this on the new device
-    Join {
-        /// The options for waiting.
-        #[command(flatten)]
-        pairing: PairingArgs,
-        /// Link printed by `init` on one of your devices, or a file that contains the link
-        #[arg(value_name = "USER_LINK")]
-        link: String,
-    },
-    /// Add a new device to all your groups; run this on a device that you already use
+    /// Add this device to your user, and to all your groups
     ///
-    /// The new device can read and write in your name. Add only a device that you own.
-    Add {
-        /// The options for waiting.
-        #[command(flatten)]
-        pairing: PairingArgs,
-        /// Link printed by `device join` or `contact show` on the new device, or a file that
-        /// contains the link
-        #[arg(value_name = "DEVICE_LINK")]
-        link: String,
-    },
+    /// The recovery phrase is read from standard input. The device can read only the messages that
+    /// are sent from now on.
+    Link(StoreArgs),
     /// Remove another of your devices from all groups, permanently
+    ///
+    /// The recovery phrase is read from standard input.
     Remove {
         /// Options for the local device and its store.
         #[command(flatten)]
@@ -235,21 +305,25 @@ pub(super) enum DeviceCommand {
     },
 }
 
-/// The options of `device join` and `device add`.
-#[derive(Debug, Args)]
-pub(super) struct PairingArgs {
-    /// Options for the local device and its store.
-    #[command(flatten)]
-    pub(super) store: StoreArgs,
-    /// Maximum time to wait for the other device, such as 10m
-    #[arg(long, value_name = "DURATION", default_value = "10m",
-        value_parser = humantime::parse_duration)]
-    pub(super) timeout: Duration,
-}
-
 #[cfg(test)]
 mod tests {
+    use clap::FromArgMatches as _;
+
     use super::*;
+
+    #[test]
+    fn ids_that_start_with_a_dash_are_not_options() {
+        for start in ["-h", "--"] {
+            let id = format!("{start:A<43}");
+            let line = format!("heliograph-group add {id:.8} {id} {id} --device bob");
+            let args = escape_ids(line.split(' ').map(OsString::from).collect());
+            let matches = command().try_get_matches_from(args).unwrap();
+            let parsed = GroupArgs::from_arg_matches(&matches).unwrap().command;
+            let GroupCommand::Add { group, users } = parsed else { panic!("{parsed:?}") };
+            assert_eq!(group.group, id[..8]);
+            assert_eq!(users, vec![UserArg::Id(id.parse().unwrap()); 2]);
+        }
+    }
 
     #[test]
     fn every_command_has_examples_that_parse() {

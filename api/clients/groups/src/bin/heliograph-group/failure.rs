@@ -41,10 +41,10 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let reason = match &error {
             _ if [STORE_LOCKED, INVALID_STORE].contains(&error.code()) => ExitReason::DataDirectory,
-            Error::StoreCorrupt => ExitReason::Corruption,
+            Error::StoreCorrupt | Error::RecordCorrupt { .. } => ExitReason::Corruption,
             Error::Mls(_) | Error::BacklogFull => ExitReason::Unexpected,
             Error::Host(_)
-            | Error::NoKeyPackage { .. }
+            | Error::UnknownUser { .. }
             | Error::NotAccepted { .. }
             | Error::GroupBusy
             | Error::DecryptionFailed
@@ -52,15 +52,13 @@ impl From<Error> for Failure {
             _ => ExitReason::Configuration,
         };
         let text = match &error {
-            Error::UnknownContact { user } => format!(
-                "{user:?} is not a contact. Ask that user to run `heliograph-group init`, and pass \
-                 the printed link to `heliograph contact add`."
-            ),
-            Error::NoKeyPackage { user, relay } => format!(
-                "{user:?} cannot be added to groups yet. That user must first run \
-                 `heliograph-group init`, or open an app that supports groups, on this relay. \
-                 Their contact link names the relay {relay}."
-            ),
+            Error::NoUser => "this device has no user yet. Create a user with `heliograph-group \
+                 init`, or add the device to your user with `heliograph-group device link`."
+                .to_owned(),
+            Error::ReviewRequired => "a removed device has changed the group. Check its members, \
+                 admins and links with `heliograph-group show GROUP`, remove any that you do not \
+                 trust, and then run `heliograph-group accept GROUP`."
+                .to_owned(),
             Error::WrongStoreKey => "cannot open the group store. Pass the same --store-key-file \
                  as in the device's first group command, or none if that command had none."
                 .to_owned(),

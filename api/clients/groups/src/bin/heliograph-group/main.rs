@@ -4,39 +4,46 @@ mod access;
 mod args;
 mod devices;
 mod failure;
+mod names;
 mod output;
 mod receive;
 
 use std::{
-    io::{self, IsTerminal as _, Read as _},
+    env,
+    io::{self, Read as _},
     process::ExitCode,
+    slice,
 };
 
 use anyhow::{Context as _, anyhow};
 use clap::FromArgMatches as _;
 use heliograph_cli::{
     client::file::open_regular_file,
-    console::{OutputFormat, print_result, print_stderr, progress_bar, sanitize, shell_word},
+    console::{OutputFormat, print_result, print_stderr, progress_bar, shell_word},
     exit::{ExitReason, OrExit as _},
     private_ca,
     runtime::block_on,
 };
 use heliograph_cluster_api::model::MessageId;
-use heliograph_group::{Error, EventKind, GroupClient, GroupInfo, GroupStatus, MAX_MESSAGE_BYTES};
+use heliograph_group::{
+    Digest, Error, EventKind, GroupClient, GroupInfo, GroupStatus, MAX_MESSAGE_BYTES,
+};
 use serde_json::json;
 
 use self::{
     access::{Access, find_group, stored_events},
     args::{
-        DeviceCommand, DownloadArgs, GroupArgs, GroupCommand, OneGroupArgs, SendArgs, StoreArgs,
+        AdminCommand, DeviceCommand, DownloadArgs, GroupArgs, GroupCommand, LinkCommand,
+        MemberArgs, OneGroupArgs, SendArgs, StoreArgs,
     },
     failure::Failure,
+    names::UserArg,
 };
 
 const PROGRESS_TEMPLATE: &str = "{bar:40} {bytes}/{total_bytes} {bytes_per_sec} {eta}";
 
 fn main() -> ExitCode {
-    let matches = args::command().get_matches();
+    let matches = args::command().get_matches_from(args::escape_ids(env::args_os().collect()));
     let args = GroupArgs::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match block_on(async { run(&args.command).await.map_err(|failure| failure.0) }) {
         Ok(()) => ExitCode::SUCCESS,
@@ -58,72 +65,94 @@ fn store_args(command: &GroupCommand) -> &StoreArgs {
     match command {
         GroupCommand::Init(store)
         | GroupCommand::Create { store, .. }
+        | GroupCommand::Join { store, .. }
         | GroupCommand::List(store)
-        | GroupCommand::Device(DeviceCommand::List(store) | DeviceCommand::Remove { store, .. }) => {
-            store
-        }
+        | GroupCommand::Device(
+            DeviceCommand::List(store)
+            | DeviceCommand::Link(store)
+            | DeviceCommand::Remove { store, .. },
+        ) => store,
         GroupCommand::Show(group)
         | GroupCommand::Send(SendArgs { group, .. })
         | GroupCommand::Download(DownloadArgs { group, .. })
         | GroupCommand::Add { group, .. }
         | GroupCommand::Remove { group, .. }
+        | GroupCommand::Link(
+            LinkCommand::Create { group, .. } | LinkCommand::Cancel { group, .. },
+        )
         | GroupCommand::Leave(group)
         | GroupCommand::Accept(group)
         | GroupCommand::Decline { group, .. }
         | GroupCommand::UpdateKeys(group) => &group.store,
+        GroupCommand::Admin(AdminCommand::Grant(args) | AdminCommand::Withdraw(args)) => {
+            &args.group.store
+        }
         GroupCommand::Receive(args) => &args.store,
-        GroupCommand::Device(
-            DeviceCommand::Join { pairing, .. } | DeviceCommand::Add { pairing, .. },
-        ) => &pairing.store,
     }
 }
 
 async fn dispatch(access: &Access, command: &GroupCommand) -> Result<(), Failure> {
-    let (verb, group) = match command {
-        GroupCommand::Init(_) => return init(access).await,
-        GroupCommand::List(_) => return list(access).await,
-        GroupCommand::Send(args) => return send(access, args).await,
-        GroupCommand::Receive(args) => return receive::run(access, args).await,
-        GroupCommand::Download(args) => return download(access, args).await,
-        GroupCommand::Device(command) => return dispatch_device(access, command).await,
+    if !matches!(command, GroupCommand::Init(_) | GroupCommand::Device(DeviceCommand::Link(_))) {
+        access.prepare_if_example().await?;
+    }
+    match command {
+        GroupCommand::Init(_) => devices::init(access).await,
+        GroupCommand::Device(DeviceCommand::List(_)) => devices::list(access).await,
+        GroupCommand::Device(DeviceCommand::Link(_)) => devices::link(access).await,
+        GroupCommand::Device(DeviceCommand::Remove { id, .. }) => devices::remove(access, id).await,
+        GroupCommand::List(_) => list(access).await,
+        GroupCommand::Send(args) => send(access, args).await,
+        GroupCommand::Receive(args) => receive::run(access, args).await,
+        GroupCommand::Download(args) => download(access, args).await,
         GroupCommand::Show(args) => {
             let (groups, group) = open_group(access, args).await?;
-            print_result(access.output, &group, output::details(&group, &groups.user().await));
-            return Ok(());
+            let names = access.names(groups.user().await);
+            print_result(access.output, &group, output::details(&group, &names));
+            Ok(())
         }
         GroupCommand::Create { users, name, .. } => {
-            access.prepare_example_devices(users).await?;
-            ("created", access.open().await?.create(name.as_deref(), users).await?)
+            let users = access.resolve(users).await?;
+            let groups = access.open().await?;
+            report(access, &groups, "created", groups.create(name.as_deref(), &users).await).await
         }
         GroupCommand::Add { group, users } => {
-            access.prepare_example_devices(users).await?;
+            let users = access.resolve(users).await?;
             let (groups, group) = open_group(access, group).await?;
-            ("updated", groups.add(&group.id, users).await?)
+            report(access, &groups, "updated", groups.add(&group.id, &users).await).await
         }
-        GroupCommand::Remove { group, users } => ("updated", remove(access, group, users).await?),
+        GroupCommand::Remove { group, users } => remove(access, group, users).await,
+        GroupCommand::Admin(AdminCommand::Grant(args)) => set_admin(access, args, true).await,
+        GroupCommand::Admin(AdminCommand::Withdraw(args)) => set_admin(access, args, false).await,
+        GroupCommand::Link(command) => link(access, command).await,
+        GroupCommand::Join { link, .. } => {
+            let groups = access.open().await?;
+            report(access, &groups, "joined", groups.join(link).await).await
+        }
         GroupCommand::UpdateKeys(args) => {
             let (groups, group) = open_group(access, args).await?;
-            ("replaced this device's keys in", groups.update_keys(&group.id).await?)
+            let result = groups.update_keys(&group.id).await;
+            report(access, &groups, "replaced this device's keys in", result).await
         }
-        GroupCommand::Accept(args) => ("joined", accept(access, args).await?),
+        GroupCommand::Accept(args) => accept(access, args).await,
         GroupCommand::Leave(args) => {
             let (groups, group) = open_group(access, args).await?;
             groups.leave(&group.id).await?;
-            return finish_leaving(access, &groups, &group, "left").await;
+            finish_leaving(access, &groups, &group, "left").await
         }
-        GroupCommand::Decline { group, block } => return decline(access, group, *block).await,
-    };
-    print_result(access.output, &group, format!("{verb} {}", output::summary(&group)));
-    Ok(())
+        GroupCommand::Decline { group, block } => decline(access, group, *block).await,
+    }
 }
 
-async fn dispatch_device(access: &Access, command: &DeviceCommand) -> Result<(), Failure> {
-    match command {
-        DeviceCommand::List(_) => devices::list(access).await,
-        DeviceCommand::Join { pairing, link } => devices::join(access, link, pairing.timeout).await,
-        DeviceCommand::Add { pairing, link } => devices::add(access, link, pairing.timeout).await,
-        DeviceCommand::Remove { id, .. } => devices::remove(access, id).await,
-    }
+/// Prints the group that an operation has returned.
+async fn report(
+    access: &Access,
+    groups: &GroupClient,
+    verb: &str,
+    result: Result<GroupInfo, Error>,
+) -> Result<(), Failure> {
+    let (group, names) = (result?, access.names(groups.user().await));
+    print_result(access.output, &group, format!("{verb} {}", output::summary(&group, &names)));
+    Ok(())
 }
 
 async fn open_group(
@@ -139,56 +168,69 @@ fn invalid(error: anyhow::Error) -> Failure {
     Failure::new(ExitReason::Configuration, error)
 }
 
-async fn init(access: &Access) -> Result<(), Failure> {
-    let groups = access.load().await?;
-    groups.sync().await?;
-    access.save_user(&groups).await;
-    let (user, link) = (groups.user().await, groups.user_link().await);
-    print_result(access.output, &json!({ "user": user, "contact": link }), sanitize(&link));
-    if access.output == OutputFormat::Text && io::stdout().is_terminal() {
-        print_stderr(format_args!(
-            "users who pass this link to `heliograph contact add` can now add {user:?} to groups"
-        ));
-    }
-    Ok(())
-}
-
 async fn list(access: &Access) -> Result<(), Failure> {
-    let list = access.open().await?.list().await;
+    let groups = access.open().await?;
+    let (list, names) = (groups.list().await, access.names(groups.user().await));
     if list.is_empty() && access.output == OutputFormat::Text {
         print_stderr(format_args!("no groups yet. Create one with `heliograph-group create`."));
     }
     for group in list {
-        print_result(access.output, &group, output::summary(&group));
+        print_result(access.output, &group, output::summary(&group, &names));
     }
     Ok(())
 }
 
-async fn remove(
-    access: &Access,
-    args: &OneGroupArgs,
-    users: &[String],
-) -> Result<GroupInfo, Failure> {
+async fn remove(access: &Access, args: &OneGroupArgs, users: &[UserArg]) -> Result<(), Failure> {
+    let users = access.resolve(users).await?;
     let (groups, group) = open_group(access, args).await?;
-    // A misspelled id must not look like a successful removal.
-    let is_stranger = |user: &&String| group.members.iter().all(|member| member.user != **user);
-    if let Some(user) = users.iter().find(is_stranger).filter(|_| !group.members.is_empty()) {
-        return Err(invalid(anyhow!("{user:?} is not a user in {}", output::summary(&group))));
+    // The removal of a user who has already left still ends the links that the user may know.
+    report(access, &groups, "updated", groups.remove(&group.id, &users).await).await?;
+    // A wrong id must not look like a successful removal.
+    match users.into_iter().find(|user| group.members.iter().all(|member| member.user != *user)) {
+        None => Ok(()),
+        Some(user) => Err(invalid(anyhow!(
+            "{} was not a user in the group. See `heliograph-group show`.",
+            access.names(None).show(user)
+        ))),
     }
-    Ok(groups.remove(&group.id, users).await?)
 }
 
-async fn accept(access: &Access, args: &OneGroupArgs) -> Result<GroupInfo, Failure> {
-    let (groups, group) = open_group(access, args).await?;
-    if let Some(link) = groups.accept(&group.id).await? {
-        let contacts = &access.session.contacts;
-        contacts
-            .add(&link.parse().context("the invitation has an invalid link")?)
-            .or_exit(ExitReason::Configuration)?;
-        groups.set_contacts(&contacts.links()?).await;
+async fn set_admin(access: &Access, args: &MemberArgs, is_admin: bool) -> Result<(), Failure> {
+    let user = access.resolve(slice::from_ref(&args.user)).await?[0];
+    let (groups, group) = open_group(access, &args.group).await?;
+    let verb = if is_admin { "is now an admin of" } else { "is no longer an admin of" };
+    let verb = format!("{} {verb}", access.names(None).show(user));
+    report(access, &groups, &verb, groups.set_admin(&group.id, user, is_admin).await).await
+}
+
+async fn link(access: &Access, command: &LinkCommand) -> Result<(), Failure> {
+    match command {
+        LinkCommand::Create { group, uses } => {
+            let (groups, group) = open_group(access, group).await?;
+            let link = groups.create_link(&group.id, *uses).await?;
+            print_result(access.output, &json!({ "group_id": group.id, "link": link }), &link);
+            Ok(())
+        }
+        LinkCommand::Cancel { group, key } => {
+            let (groups, group) = open_group(access, group).await?;
+            if group.links.iter().all(|link| link.key != *key) {
+                let error =
+                    anyhow!("the group has no open link {key}. See `heliograph-group show`.");
+                return Err(invalid(error));
+            }
+            let result = groups.cancel_link(&group.id, *key).await;
+            report(access, &groups, "canceled the link to", result).await
+        }
     }
-    acknowledge_invitation(&groups, &group.id).await?;
-    Ok(groups.info(&group.id).await?)
+}
+
+async fn accept(access: &Access, args: &OneGroupArgs) -> Result<(), Failure> {
+    let (groups, group) = open_group(access, args).await?;
+    let verb = if group.status == GroupStatus::Invited { "joined" } else { "accepted" };
+    if !groups.accept(&group.id).await?.needs_review {
+        acknowledge_decided(&groups, &group.id).await?;
+    }
+    report(access, &groups, verb, groups.info(&group.id).await).await
 }
 
 async fn decline(access: &Access, args: &OneGroupArgs, block: bool) -> Result<(), Failure> {
@@ -212,16 +254,19 @@ async fn finish_leaving(
     group: &GroupInfo,
     outcome: &str,
 ) -> Result<(), Failure> {
-    acknowledge_invitation(groups, &group.id).await?;
+    acknowledge_decided(groups, &group.id).await?;
     let text = format!("{outcome} {}", output::label(&group.id, group.name.as_deref()));
     print_result(access.output, &json!({ "id": group.id, "outcome": outcome }), text);
     Ok(())
 }
 
-async fn acknowledge_invitation(groups: &GroupClient, group_id: &str) -> Result<(), Error> {
+/// Acknowledges the events that have asked the user to decide on a group.
+async fn acknowledge_decided(groups: &GroupClient, group_id: &Digest) -> Result<(), Error> {
     for event in stored_events(groups).await? {
-        if event.group_id == group_id && matches!(event.kind, EventKind::Invitation { .. }) {
-            groups.acknowledge(&event).await?;
+        if event.group_id == *group_id
+            && matches!(event.kind, EventKind::Invitation { .. } | EventKind::ReviewRequired)
+        {
+            groups.acknowledge(group_id, &[event.seq]).await?;
         }
     }
     Ok(())
@@ -242,10 +287,11 @@ async fn send(access: &Access, args: &SendArgs) -> Result<(), Failure> {
     let result = match &args.file {
         None => groups.send(&group.id, &id, &data).await,
         Some(_) if group.status != GroupStatus::Active => Err(Error::NotAMember),
+        Some(_) if group.needs_review => Err(Error::ReviewRequired),
         Some(path) => {
             let bar = progress_bar(PROGRESS_TEMPLATE, size);
             let result =
-                groups.send_file(&group.id, &id, path, |done| bar.set_position(done)).await;
+                groups.upload_file(&group.id, &id, path, |done| bar.set_position(done)).await;
             bar.finish_and_clear();
             result
         }
@@ -281,9 +327,14 @@ async fn download(access: &Access, args: &DownloadArgs) -> Result<(), Failure> {
     let result = groups.download_file(&group.id, &file, path, |done| bar.set_position(done)).await;
     bar.finish_and_clear();
     result?;
-    groups.acknowledge_all(&group.id, &[*seq]).await?;
-    let (path, name, sender) = (path.display().to_string(), &file.name, &origin.sender);
-    let json = json!({ "path": path, "name": name, "size": file.size, "sender": sender });
-    print_result(access.output, &json, format!("{path}: {name:?}, sent by {sender:?}"));
+    groups.acknowledge(&group.id, &[*seq]).await?;
+    let (path, name, author) = (path.display().to_string(), &file.name, &origin.author);
+    let json = json!({
+        "path": path, "name": name, "size": file.size,
+        "sender": author.sender, "removed_by": author.removed_by,
+    });
+    let sender = output::author(author, &access.names(groups.user().await));
+    let text = format!("{path}: {name:?}, sent by {sender}{}", output::warning(author));
+    print_result(access.output, &json, text);
     Ok(())
 }

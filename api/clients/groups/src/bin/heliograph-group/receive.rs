@@ -14,7 +14,7 @@ use heliograph_cli::{
     signals::Signals,
 };
 use heliograph_client::{ClientError, MailboxCursor};
-use heliograph_group::{Error, Event, EventKind, host_error, is_temporary};
+use heliograph_group::{Digest, Error, Event, EventKind, GroupStatus, host_error, is_temporary};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
@@ -43,9 +43,9 @@ struct Receiver<'a> {
     synced_at: Option<Instant>,
     version: StoreVersion,
     /// The number of the last printed event of each group.
-    printed: BTreeMap<String, u64>,
+    printed: BTreeMap<Digest, u64>,
     /// The numbers of the printed events that are to be acknowledged, by group.
-    acks: BTreeMap<String, Vec<u64>>,
+    acks: BTreeMap<Digest, Vec<u64>>,
 }
 
 /// The reason why a round of receiving ended early.
@@ -101,15 +101,10 @@ impl Receiver<'_> {
     /// Prints the new events, and waits for a change. Returns `true` if the command is done.
     async fn round(&mut self, started: Instant) -> Result<bool, Stop> {
         // The store is closed while the command prints, because a pager can block the output.
-        for (event, line) in self.fetch().await? {
+        for (event, line, is_kept) in self.fetch().await? {
             write_line(&line).map_err(Stop::Output)?;
-            let is_kept = match event.kind {
-                EventKind::Invitation { .. } => true,
-                EventKind::File { .. } => !self.args.discard,
-                _ => false,
-            };
             if self.args.ack && !is_kept {
-                self.acks.entry(event.group_id.clone()).or_default().push(event.seq);
+                self.acks.entry(event.group_id).or_default().push(event.seq);
             }
             self.printed.insert(event.group_id, event.seq);
         }
@@ -126,8 +121,9 @@ impl Receiver<'_> {
         Ok(false)
     }
 
-    /// Returns the events that were not printed yet, each with its output.
-    async fn fetch(&mut self) -> Result<Vec<(Event, String)>, Error> {
+    /// Returns the events that were not printed yet, each with its output and with whether `--ack`
+    /// keeps it.
+    async fn fetch(&mut self) -> Result<Vec<(Event, String, bool)>, Error> {
         let groups = self.access.load().await?;
         self.access.read_notices(&groups, &mut self.cursor).await?;
         if self.synced_at.is_none_or(|at| at.elapsed() >= SYNC_INTERVAL) {
@@ -137,15 +133,24 @@ impl Receiver<'_> {
         let mut events = stored_events(&groups).await?;
         events.retain(|event| self.printed.get(&event.group_id) < Some(&event.seq));
         self.version = store_version(&self.access.session.contacts.groups_dir);
-        let names: BTreeMap<_, _> =
-            groups.list().await.into_iter().filter_map(|it| Some((it.id, it.name?))).collect();
+        let names = self.access.names(groups.user().await);
+        let list = groups.list().await;
         let format = |event: Event| {
-            let name = names.get(&event.group_id).map(String::as_str);
+            let group = list.iter().find(|group| group.id == event.group_id);
+            let name = group.and_then(|group| group.name.as_deref());
+            let is_kept = match event.kind {
+                // Another device of the user may have decided on the invitation.
+                EventKind::Invitation { .. } => {
+                    group.is_some_and(|group| group.status == GroupStatus::Invited)
+                }
+                EventKind::File { .. } => !self.args.discard,
+                _ => false,
+            };
             let line = match self.access.output {
-                OutputFormat::Text => output::event_text(&event, name, &self.access.flags),
+                OutputFormat::Text => output::event_text(&event, name, &names, &self.access.flags),
                 OutputFormat::Json => format_json(&output::event_json(&event)),
             };
-            (event, line)
+            (event, line, is_kept)
         };
         Ok(events.into_iter().map(format).collect())
     }
@@ -154,7 +159,7 @@ impl Receiver<'_> {
         if !self.acks.is_empty() {
             let groups = self.access.load().await?;
             for (group_id, seqs) in &self.acks {
-                groups.acknowledge_all(group_id, seqs).await?;
+                groups.acknowledge(group_id, seqs).await?;
             }
             self.acks.clear();
         }
