@@ -109,7 +109,8 @@ impl ClaimService {
 /// Claim one MLS key package of each device.
 ///
 /// A single-use package is handed out at most once. A stranger, and a caller that has used up
-/// its allowance for a device, get the last-resort package. Each device counts as one request for the rate limit.
+/// its allowance for a device, get the last-resort package. Each device counts as one request for the
+/// rate limit.
 #[utoipa::path(
     post, path = "/api/v1/key-packages/claim", tag = "MOSA", security(("key" = [])),
     params(Timestamp),

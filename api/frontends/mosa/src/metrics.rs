@@ -13,7 +13,7 @@ pub(crate) const TAKEOVER_REQUESTS: &str = "heliograph_mosa_takeover_requests";
 const DELIVERED: &str = "heliograph_mosa_messages_delivered_total";
 /// Counter of the deliveries rejected because a connection's send queue was full.
 pub(crate) const PUSHES_REJECTED: &str = "heliograph_mosa_pushes_rejected_total";
-/// Counter of the entries appended to the logs of groups.
+/// Counter of the log entries and roster records appended to groups.
 const GROUP_ENTRIES: &str = "heliograph_mosa_group_entries_total";
 /// Counter of the transactions in which operations on a group were batched.
 const GROUP_BATCHES: &str = "heliograph_mosa_group_batches_total";
@@ -23,7 +23,7 @@ pub(crate) const KEY_PACKAGE_CLAIMS: &str = "heliograph_mosa_key_package_claims_
 pub(crate) const METRICS: MetricSet = MetricSet {
     counters: &[
         (DELIVERED, "Messages written to WebSocket connections"),
-        (GROUP_ENTRIES, "Entries appended to the logs of groups, by type"),
+        (GROUP_ENTRIES, "Log entries and roster records appended to groups, by type"),
         (GROUP_BATCHES, "Transactions that ran a batch of sends and other operations on a group"),
         (
             PUSHES_REJECTED,
@@ -38,7 +38,7 @@ pub(crate) const METRICS: MetricSet = MetricSet {
     ],
     histograms: &[],
     labels: &[
-        (GROUP_ENTRIES, "type", &["message", "commit"]),
+        (GROUP_ENTRIES, "type", &["message", "commit", "record"]),
         (
             KEY_PACKAGE_CLAIMS,
             "result",
@@ -56,7 +56,7 @@ pub(crate) fn record_delivered(count: usize) {
     MESSAGES_DELIVERED.increment(count as u64);
 }
 
-/// Records that `count` entries of the type `kind` were appended to a group's log.
+/// Records that `count` entries of the type `kind` were appended to a group's log or roster.
 pub(crate) fn record_group_entries(kind: &'static str, count: u32) {
     counter!(GROUP_ENTRIES, "type" => kind).increment(count.into());
 }

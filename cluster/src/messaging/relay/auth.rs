@@ -19,7 +19,7 @@ use crate::{
     messaging::{
         devices::{
             api_keys::{CachedKey, KeyParts},
-            credentials::{Authenticate, KeyRecord, LeasedKey, RevokeKeys, SenderRecord},
+            credentials::{Authenticate, KeyRecord, LeasedKey, RevokeKeys},
             registration::Recover,
             tickets::{self, Bearer, TICKET_TTL},
         },

@@ -86,7 +86,7 @@ impl Services {
 
     pub(super) async fn is_valid(&self, principal: &Principal) -> bool {
         let result = self.relay.verify_principal(principal, deadline()).await;
-        assert!(matches!(result, Ok(()) | Err(RelayError::Unauthenticated)), "{result:?}");
+        assert!(matches!(result, Ok(_) | Err(RelayError::Unauthenticated)), "{result:?}");
         result.is_ok()
     }
 

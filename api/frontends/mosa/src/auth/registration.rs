@@ -9,7 +9,10 @@ use heliograph_cluster_api::{
     entities::{Entities, EntityId, Transaction},
     model::DeviceId,
 };
-use heliograph_mosa_wire::auth::{Registered, RegistrationRequest};
+use heliograph_mosa_wire::{
+    auth::{Registered, RegistrationRequest},
+    key_packages::Opaque,
+};
 use heliograph_roster::DeviceRecord;
 use heliograph_server::{ClientContext, FieldError, Json, Problem, RequestBody, bearer_token};
 use http::Method;
@@ -168,6 +171,30 @@ impl RegistrationService {
         }
     }
 
+    /// Registers a device under the policy that requires an invitation or a device record.
+    async fn register_by_invitation(
+        &self,
+        client: &ClientContext,
+        admission: (Option<String>, Option<Opaque>),
+        registration: Registration,
+        check: Option<ConfusableCheck>,
+        deadline: Instant,
+    ) -> Result<ApiKey, Problem> {
+        if let Some(key) = self.sign_in(&registration, deadline).await? {
+            return Ok(key);
+        }
+        match admission {
+            (Some(token), _) => {
+                let invitation = invitation_for_token(&token);
+                self.register_invited(client, &invitation, registration, check, deadline).await
+            }
+            (None, Some(Opaque(record))) => {
+                self.register_linked(client, &record, registration, check, deadline).await
+            }
+            (None, None) => Err(codes::INVITATION_INVALID.into()),
+        }
+    }
+
     /// Registers another device of a user. The user's first device has used an invitation for it.
     async fn register_linked(
         &self,
@@ -285,26 +312,16 @@ pub(crate) async fn register(
             service.recovery.recover_device(&client, recovery_code, registration, deadline).await?
         }
         (None, RegistrationPolicy::Invite) => {
-            let (service, check) = (&*service, confusable_check);
-            match (
-                service.sign_in(&registration, deadline).await?,
-                invite.or(request.invite),
-                request.device_record,
-            ) {
-                (Some(key), ..) => key,
-                (None, Some(token), _) => {
-                    let invitation = invitation_for_token(&token);
-                    service
-                        .register_invited(&client, &invitation, registration, check, deadline)
-                        .await?
-                }
-                (None, None, Some(record)) => {
-                    service
-                        .register_linked(&client, &record.0, registration, check, deadline)
-                        .await?
-                }
-                (None, None, None) => return Err(codes::INVITATION_INVALID.into()),
-            }
+            let admission = (invite.or(request.invite), request.device_record);
+            service
+                .register_by_invitation(
+                    &client,
+                    admission,
+                    registration,
+                    confusable_check,
+                    deadline,
+                )
+                .await?
         }
         _ => {
             // Only a new device id is checked for look-alikes.

@@ -149,13 +149,13 @@ fn share_file(
     file_id: &str,
     retention: Retention,
 ) -> Result<Outcome, GroupError> {
-    let user = &group.members.0[group.require_member(id, key)?].user.clone();
+    let user = group.members.0[group.require_member(id, key)?].user;
     let key = rows::file_key(file_id);
     if txn.get::<PositionRow>(&key)?.is_none() {
-        group.check_quota(txn, user, OVERHEAD_BYTES)?;
+        group.check_quota(txn, &user, OVERHEAD_BYTES)?;
         txn.put(&key, &PositionRow(group.head.position));
         let stored = Stored { keys: vec![key], id_keys: Vec::new(), cost: OVERHEAD_BYTES };
-        group.record(txn, user, stored, retention)?;
+        group.record(txn, &user, stored, retention)?;
     }
     Ok(Outcome::default())
 }

@@ -31,6 +31,9 @@ const CHUNK_BYTES: usize = 48 * 1024;
 /// lifetime, so that no founding record is still valid when its group has expired.
 const MAX_FOUNDING_LEAD_MS: u64 = 12 * 60 * 60 * 1000;
 
+/// The rows of an encoded roster, with their keys.
+type Chunks = Vec<(Bytes, RosterChunk)>;
+
 /// A device that has authenticated as a device of a user.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Caller<'a> {
@@ -60,7 +63,7 @@ pub(super) struct Recipient {
 #[derive(Debug)]
 pub(super) struct Checked {
     group: Group,
-    chunks: Vec<(Bytes, RosterChunk)>,
+    chunks: Chunks,
     roster: Option<Roster>,
     /// The number of records of the request that are stored already.
     known: usize,
@@ -75,9 +78,7 @@ impl Checked {
     }
 }
 
-fn load_roster(
-    txn: &mut Transaction<'_>,
-) -> Result<(Vec<(Bytes, RosterChunk)>, Option<Roster>), TxnError> {
+fn load_roster(txn: &mut Transaction<'_>) -> Result<(Chunks, Option<Roster>), TxnError> {
     let [from, to] = ROSTER_RANGE;
     let chunks = txn.scan::<RosterChunk>(from, to, usize::MAX)?;
     let bytes: Vec<_> =

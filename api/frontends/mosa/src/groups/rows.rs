@@ -166,7 +166,8 @@ impl Object {
     }
 }
 
-/// The position of the entry with a certain id, of a device's latest entry, or the end of the log when a file was shared.
+/// The position of the entry with a certain id, of a device's latest entry, or the end of the log
+/// when a file was shared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PositionRow(pub(super) u64);
 

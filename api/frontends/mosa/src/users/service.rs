@@ -185,15 +185,19 @@ impl UserService {
     ) -> Result<Vec<DeviceId>, Problem> {
         /// The ids are too large for the response that a transaction stores.
         #[derive(Serialize)]
-        struct Devices(#[serde(skip)] Vec<DeviceId>);
+        struct Devices {
+            #[serde(skip)]
+            ids: Vec<DeviceId>,
+        }
 
         let Some(Binding { user, .. }) = self.binding(device, self.timeout.deadline()).await?
         else {
             return Ok(Vec::new());
         };
-        let body = |txn: &mut Transaction<'_>| Ok(Devices(rows::set_banned(txn, is_banned)?));
+        let body =
+            |txn: &mut Transaction<'_>| Ok(Devices { ids: rows::set_banned(txn, is_banned)? });
         let mut others = Vec::new();
-        for other in self.ensure(&user_entity(&user), body).await?.0 {
+        for other in self.ensure(&user_entity(&user), body).await?.ids {
             // The id may have passed to another owner, which has deleted its binding.
             let binding = self.binding(&other, self.timeout.deadline()).await?;
             others.extend(

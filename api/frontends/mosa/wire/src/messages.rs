@@ -243,7 +243,7 @@ pub enum Notice {
     },
     /// The device is running out of single-use key packages.
     KeyPackages,
-    /// The device list of the device's user has changed.
+    /// The device records of the device's user have changed.
     Devices,
 }
 
@@ -342,7 +342,7 @@ pub enum NoticeType {
     Group,
     /// The device is running out of single-use key packages.
     KeyPackages,
-    /// The device list of the device's user has changed.
+    /// The device records of the device's user have changed.
     Devices,
 }
 
