@@ -102,10 +102,13 @@ pub(super) fn check(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<Ch
         .checked_sub(index)
         .ok_or(GroupError::StaleRoster)?
         .min(records.len());
-    // A record's digest covers all earlier records, so comparing the last one is enough.
+    // Every record of the request gets a receipt, so the skipped records must be the stored ones.
+    // If they form a chain, the digest of the last one covers the others.
     if let Some(last) = known.checked_sub(1) {
+        let is_chain =
+            records[..known].windows(2).all(|pair| pair[1].0.previous() == pair[0].0.digest());
         let stored = txn.get::<RecordRow>(rows::record_key(index + last))?;
-        if stored.is_none_or(|stored| stored.digest != records[last].0.digest()) {
+        if !is_chain || stored.is_none_or(|stored| stored.digest != records[last].0.digest()) {
             return Err(GroupError::StaleRoster);
         }
     }
