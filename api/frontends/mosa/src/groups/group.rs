@@ -209,7 +209,7 @@ impl Group {
             });
         }
         let FormerMembersRow(former) = txn.get(FORMER_MEMBERS_KEY)?.unwrap_or_default();
-        let hash = rows::key_hash(key);
+        let hash = rows::device_hash(id, key);
         let found =
             former.iter().find(|former| former.device == hash).ok_or(GroupError::NotAMember)?;
         Ok(Access { start: found.start, end: found.end, index: None })

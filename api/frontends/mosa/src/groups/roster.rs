@@ -239,7 +239,7 @@ fn remove_members(
             continue;
         }
         former.push(FormerMember {
-            device: rows::key_hash(&key),
+            device: rows::device_hash(&member.device, &key),
             start: member.start,
             end: group.head.end(),
         });
@@ -273,7 +273,8 @@ fn update_members(
         }
         // A device that states an invalid id can neither authenticate nor get notices.
         let Ok(id) = DeviceId::new(&device.id) else { continue };
-        let earlier = former.iter().position(|former| former.device == rows::key_hash(&device.key));
+        let hash = rows::device_hash(&id, &device.key);
+        let earlier = former.iter().position(|former| former.device == hash);
         let start = earlier.map_or(group.head.position + 1, |index| former.remove(index).start);
         if is_reachable && !has_accepted {
             // An invited device gets this one notice, however long the group goes on.
@@ -312,8 +313,8 @@ pub(super) fn read(
         roster.member(&caller.user).is_some()
             || link.is_some_and(|proof| roster.check_link(proof, &caller.key).is_ok())
     };
-    let length = match group.find(&caller.key) {
-        None if !load_roster(txn)?.1.is_some_and(may_join) => {
+    let length = match group.require_member(caller.id, &caller.key) {
+        Err(_) if !load_roster(txn)?.1.is_some_and(may_join) => {
             group.access(txn, caller.id, &caller.key)?.end.roster_length
         }
         _ => group.head.roster_length,

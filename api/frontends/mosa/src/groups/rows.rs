@@ -118,7 +118,7 @@ pub(super) struct FormerMembersRow(pub(super) Vec<FormerMember>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FormerMember {
-    /// The result of [`key_hash`].
+    /// The result of [`device_hash`].
     #[serde(with = "serde_bytes")]
     pub(super) device: [u8; 16],
     /// Position of the first entry that the device may read.
@@ -286,7 +286,12 @@ pub(super) fn expiry_key(expires_ms: u64, number: u64) -> Bytes {
     key(b'x', &[expires_ms.to_be_bytes(), number.to_be_bytes()].concat())
 }
 
-pub(super) fn key_hash(key: &Key) -> [u8; 16] {
+/// Returns the hash of a device's id and key. A stolen key under another id has another hash.
+pub(super) fn device_hash(id: &DeviceId, key: &Key) -> [u8; 16] {
+    hash(&format!("{key}\n{}", id.as_str()))
+}
+
+fn key_hash(key: &Key) -> [u8; 16] {
     hash(&key.to_string())
 }
 
