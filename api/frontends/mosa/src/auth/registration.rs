@@ -262,7 +262,7 @@ impl RegistrationService {
         HeaderProblems, BodyProblems, codes::SIGNATURE_INVALID, codes::REGISTRATION_CLOSED,
         codes::INVITATION_INVALID, codes::RECOVERY_INVALID, codes::DEVICE_BANNED,
         codes::DEVICE_TAKEN, codes::INVALID_RECORD, codes::DEVICE_REMOVED, codes::DEVICES_FULL,
-        codes::RATE_LIMITED, codes::REGISTRATIONS_MAX, codes::UNAVAILABLE,
+        codes::FORBIDDEN, codes::RATE_LIMITED, codes::REGISTRATIONS_MAX, codes::UNAVAILABLE,
         codes::STORAGE_FAILED, codes::NO_SPACE, codes::NETWORK_FULL,
     ),
 )]

@@ -70,6 +70,8 @@ impl Row for Binding {
 pub(super) enum UserError {
     #[error("the device belongs to another user")]
     OtherUser,
+    #[error("the user has added the key with another device id")]
+    OtherId,
     #[error("the device is not a device of the user")]
     Unlinked,
     #[error("the user has removed the device")]
@@ -87,6 +89,8 @@ impl From<UserError> for Problem {
         match error {
             UserError::OtherUser => Self::from(codes::FORBIDDEN)
                 .detail("This device belongs to another user. Register a new device."),
+            UserError::OtherId => Self::from(codes::FORBIDDEN)
+                .detail("The user has added this key with another device id. Use a new key."),
             UserError::Unlinked => codes::NO_USER.into(),
             UserError::Removed => codes::DEVICE_REMOVED.into(),
             UserError::Banned => codes::DEVICE_BANNED.into(),
@@ -170,6 +174,19 @@ pub(super) fn check_device(txn: &mut Transaction<'_>, device: &Key) -> Result<()
     }
 }
 
+/// Fails if the user has added the key with another id. A user has one record for each key, so
+/// further ids would escape the limit of records and the user's ban.
+pub(super) fn check_id(
+    txn: &mut Transaction<'_>,
+    id: &DeviceId,
+    key: &Key,
+) -> Result<(), UserError> {
+    match txn.get::<DeviceRow>(device_row_key(key))? {
+        Some(row) if row.record.id() != id.as_str() => Err(UserError::OtherId),
+        _ => Ok(()),
+    }
+}
+
 /// Returns `true` if a device of the user has registered, even if it was removed since.
 pub(super) fn is_known(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     Ok(load_devices(txn)?.iter().any(|row| row.is_bound))
@@ -184,6 +201,9 @@ pub(super) fn put_records(
     bound: Option<Key>,
 ) -> Result<(), UserError> {
     let (mut user, stored) = (load_user(txn)?, load_devices(txn)?);
+    if let Some(key) = &bound {
+        check_id(txn, caller, key)?;
+    }
     let (before, mut set) = (user.clone(), UserDevices::default());
     for record in stored.iter().map(|row| &row.record).chain(records) {
         set.insert(record.clone()).map_err(|_| UserError::Full)?;

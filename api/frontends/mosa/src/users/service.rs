@@ -112,7 +112,11 @@ impl UserService {
         own_key: Option<Key>,
     ) -> Result<(), Problem> {
         if let Some(device) = own_key {
-            self.check_device(&user, &device).await?;
+            let check = |txn: &mut Transaction<'_>| {
+                rows::check_device(txn, &device)?;
+                rows::check_id(txn, caller, &device)
+            };
+            self.entities.read(&user_entity(&user), self.timeout.deadline(), check).await?;
             self.ensure(&binding_entity(caller), |txn| rows::bind(txn, Binding { user, device }))
                 .await?;
         }
@@ -190,22 +194,30 @@ impl UserService {
             ids: Vec<DeviceId>,
         }
 
-        let Some(Binding { user, .. }) = self.binding(device, self.timeout.deadline()).await?
-        else {
-            return Ok(Vec::new());
-        };
+        let Some(user) = self.owner(device).await? else { return Ok(Vec::new()) };
         let body =
             |txn: &mut Transaction<'_>| Ok(Devices { ids: rows::set_banned(txn, is_banned)? });
         let mut others = Vec::new();
         for other in self.ensure(&user_entity(&user), body).await?.ids {
-            // The id may have passed to another owner, which has deleted its binding.
-            let binding = self.binding(&other, self.timeout.deadline()).await?;
-            others.extend(
-                (other != *device && binding.is_some_and(|binding| binding.user == user))
-                    .then_some(other),
-            );
+            if other != *device && self.owner(&other).await? == Some(user) {
+                others.push(other);
+            }
         }
         Ok(others)
+    }
+
+    /// Returns the user of the device that has this id now. A binding outlives a registration that
+    /// fails or expires, and another device can then register the id.
+    async fn owner(&self, device: &DeviceId) -> Result<Option<Key>, Problem> {
+        let deadline = self.timeout.deadline();
+        let Some(binding) = self.binding(device, deadline).await? else { return Ok(None) };
+        let info = self.relay.device(device, deadline).await?;
+        let applies = info.is_some_and(|info| match info.proven_key {
+            Some(key) => key == binding.device.0,
+            // From a ban until its next signature, a device has neither a proven key nor API keys.
+            None => info.api_keys == 0,
+        });
+        Ok(applies.then_some(binding.user))
     }
 
     /// Deletes the binding of a device id, unless it belongs to the key `kept`.
