@@ -19,7 +19,8 @@ use crate::Entropy;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "kebab-case")]
 pub enum SecretName {
-    /// Authenticates sign-in challenges, X25519 proofs, release codes and resume tickets.
+    /// Authenticates sign-in challenges, X25519 proofs, release codes, resume tickets and the
+    /// receipts of roster records.
     Challenges,
     /// Keys the stored hashes of API keys and delegation tokens.
     ApiKeys,
