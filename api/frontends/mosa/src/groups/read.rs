@@ -28,7 +28,7 @@ const EAGER_ENTRIES: usize = 4;
 const SCAN_ENTRIES: usize = 32;
 /// Age of a group's last use from which a read renews it. A quiet group whose members still sync
 /// therefore does not expire.
-const RENEWAL_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+pub(super) const RENEWAL_MS: u64 = 30 * 24 * 60 * 60 * 1000;
 
 /// A page of the log, with the blobs still unread.
 #[derive(Clone, Debug, PartialEq, Eq)]

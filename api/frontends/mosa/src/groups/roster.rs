@@ -22,14 +22,14 @@ use super::{
 };
 
 /// Maximum number of devices of removed users that a group remembers. They fill most of a row.
-const MAX_FORMER_MEMBERS: usize = 1024;
+pub(super) const MAX_FORMER_MEMBERS: usize = 1024;
 /// Maximum number of records in a page. They have about 200 kB.
 const MAX_PAGE_RECORDS: usize = 512;
 /// Size of the rows into which a roster is split. The largest roster needs five.
 const CHUNK_BYTES: usize = 48 * 1024;
 /// Time by which the founder's clock may be ahead. Twice this time is subtracted from a group's
 /// lifetime, so that no founding record is still valid when its group has expired.
-const MAX_FOUNDING_LEAD_MS: u64 = 12 * 60 * 60 * 1000;
+pub(super) const MAX_FOUNDING_LEAD_MS: u64 = 12 * 60 * 60 * 1000;
 
 /// The rows of an encoded roster, with their keys.
 type Chunks = Vec<(Bytes, RosterChunk)>;

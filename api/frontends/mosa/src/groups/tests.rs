@@ -1,28 +1,39 @@
 //! Tests of the rules of a group, on one in-memory entity.
+//!
+//! Each user has one device. All keys are derived from the id of that device.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use ed25519_dalek::SigningKey;
 use heliograph_cluster_api::{
-    entities::{ChangeSet, EntityHandler as _, EntityMessage, OutboxMessage, TxnError, encode},
+    entities::{
+        ChangeSet, EntityHandler as _, EntityId, EntityMessage, OutboxMessage, TxnError, encode,
+    },
     model::{DeviceId, MessageId},
     storage::{NetworkId, StorageOwner},
 };
 use heliograph_mosa_wire::groups::{GroupCommit, GroupMessage, GroupSend, MAX_MESSAGE_BYTES};
+use heliograph_roster::{Change, DeviceRecord, Digest, Key, LinkProof, Record};
 use heliograph_testkit::TestEntity;
 
 use super::{
     GroupHandler,
     batcher::batch_len,
-    commit::{self, NewObject, PreparedCommit},
+    commit::{self, NewObject},
     expiry::GROUP_TTL_MS,
     group::{GroupError, MAX_GROUP_BYTES, MAX_SENDER_BYTES, NOTICE_REPEAT_MS, Retention},
     operations::{Action, Operation, Outcome, apply},
-    read::{Page, read_log},
-    rows::{self, HEAD_KEY, HeadRow, MEMBERS_KEY, Timer, UsageRow},
+    read::{Page, RENEWAL_MS, read_log},
+    roster::{self, Append, Caller, MAX_FORMER_MEMBERS, MAX_FOUNDING_LEAD_MS},
+    rows::{
+        self, End, FORMER_MEMBERS_KEY, FormerMember, FormerMembersRow, HEAD_KEY, HeadRow,
+        MEMBERS_KEY, Timer, UsageRow,
+    },
 };
 
-const GROUP_ID: &str = "0123456789abcdef";
+/// The time at which a [`TestEntity`] starts.
+const START_MS: u64 = 1_800_000_000_000;
 const TTL_MS: u64 = 60_000;
 const RETENTION: Retention =
     Retention { ttl: Duration::from_millis(TTL_MS), dedup_window: Duration::from_secs(10) };
@@ -35,59 +46,154 @@ fn owner(name: &str) -> StorageOwner {
     StorageOwner::device(NetworkId(name.len() as u64), &device(name))
 }
 
-fn operation(name: &str, action: Action) -> Operation {
-    Operation { device: device(name), owner: owner(name), action }
+fn secret(name: &str) -> SigningKey {
+    SigningKey::from_bytes(&Digest::of(&[name.as_bytes()]).0)
 }
 
-fn messages(epoch: u64, ids: &[&str], bytes: usize) -> Action {
-    let content = Bytes::from(vec![7; bytes]);
-    let message =
-        |id: &&str| GroupMessage { id: MessageId::new(id).unwrap(), content: content.clone() };
-    Action::Send(GroupSend { epoch, messages: ids.iter().map(message).collect() })
+fn key(name: &str) -> Key {
+    Key::of(&secret(name))
+}
+
+fn user_secret(name: &str) -> SigningKey {
+    secret(&format!("user {name}"))
+}
+
+fn user(name: &str) -> Key {
+    Key::of(&user_secret(name))
+}
+
+fn addition(name: &str) -> DeviceRecord {
+    DeviceRecord::addition(&user_secret(name), &secret(name), name).unwrap()
+}
+
+fn invitation(name: &str) -> [Change; 2] {
+    [Change::Add(user(name)), Change::Device(addition(name))]
+}
+
+fn founding(founded_ms: u64) -> Record {
+    let change =
+        Change::Found { nonce: [7; 16], founded_ms, device: addition("alice"), peer: None };
+    Record::sign(Digest::default(), change, &secret("alice"))
+}
+
+fn group_entity(founding: &Record) -> EntityId {
+    rows::group_entity(&founding.digest().to_string()).unwrap()
+}
+
+fn operation(name: &str, action: Action) -> Operation {
+    Operation { device: device(name), key: key(name), owner: owner(name), action }
 }
 
 struct Fixture {
     entity: TestEntity,
     retention: Retention,
+    records: Vec<Record>,
     epoch: u64,
+    /// The field `last_sent` of the next requests.
+    last_sent: Option<u64>,
     commits: u32,
     /// The writes of the latest transaction.
     change: ChangeSet,
 }
 
 impl Fixture {
-    /// Creates a group of Alice and `others`.
+    fn found(founding: Record) -> Result<Self, GroupError> {
+        let mut group = Self {
+            entity: TestEntity::new(group_entity(&founding)),
+            retention: RETENTION,
+            records: Vec::new(),
+            epoch: 0,
+            last_sent: None,
+            commits: 0,
+            change: ChangeSet::default(),
+        };
+        group.upload("alice", &[founding], false)?;
+        Ok(group)
+    }
+
+    /// Creates a group of Alice and `others`, who have read everything except Alice's first commit.
+    /// Alice's clock is as far ahead as the relay allows.
     fn new(others: &[&str]) -> Self {
-        let entity = TestEntity::new(rows::group_entity(GROUP_ID).unwrap());
-        let change = ChangeSet::default();
-        let mut group = Self { entity, retention: RETENTION, epoch: 0, commits: 0, change };
-        group.commit("alice", others, &[]).unwrap();
+        let mut group = Self::found(founding(START_MS + MAX_FOUNDING_LEAD_MS)).unwrap();
+        for name in others {
+            group.append("alice", invitation(name)).unwrap();
+            group.append(name, [Change::Accept]).unwrap();
+        }
+        for name in others.iter().chain(&["alice"]) {
+            group.catch_up(name);
+        }
+        group.commit("alice").unwrap();
         group
     }
 
-    fn commit(&mut self, sender: &str, add: &[&str], remove: &[&str]) -> Result<u64, GroupError> {
+    fn head(&self) -> Digest {
+        self.records.last().unwrap().digest()
+    }
+
+    /// Returns the records with which each signer makes its change, in order.
+    fn sign<'a>(&self, changes: impl IntoIterator<Item = (&'a str, Change)>) -> Vec<Record> {
+        let mut previous = self.head();
+        let records = changes.into_iter().map(|(signer, change)| {
+            let record = Record::sign(previous, change, &secret(signer));
+            previous = record.digest();
+            record
+        });
+        records.collect()
+    }
+
+    /// Appends records in the same steps as the service. Every device is reachable.
+    fn upload(
+        &mut self,
+        caller: &str,
+        records: &[Record],
+        has_receipts: bool,
+    ) -> Result<(), GroupError> {
+        let signed: Vec<_> = records.iter().map(|record| (record.clone(), has_receipts)).collect();
+        let id = device(caller);
+        let caller = Caller { id: &id, key: key(caller), user: user(caller) };
+        let append = Append { caller, index: self.records.len(), records: &signed };
+        let (checked, _) = self.entity.clone().transact(|txn| roster::check(txn, &append))?;
+        let reachable = checked.recipients.iter().map(|recipient| recipient.key).collect();
+        self.change = self.entity.transact(|txn| roster::append(txn, &append, &reachable))?.1;
+        self.records.extend_from_slice(records);
+        Ok(())
+    }
+
+    fn append(
+        &mut self,
+        signer: &str,
+        changes: impl IntoIterator<Item = Change>,
+    ) -> Result<(), GroupError> {
+        let records = self.sign(changes.into_iter().map(|change| (signer, change)));
+        self.upload(signer, &records, false)
+    }
+
+    fn commit(&mut self, sender: &str) -> Result<u64, GroupError> {
         self.commits += 1;
         let request = GroupCommit {
             id: MessageId::new(&self.commits.to_string()).unwrap(),
             epoch: self.epoch,
+            roster: self.head(),
+            last_sent: self.last_sent,
             commit: "commit".into(),
-            add: add.iter().copied().map(device).collect(),
-            remove: remove.iter().copied().map(device).collect(),
-            revoke: false,
+            add: Vec::new(),
             welcome: None,
-            group_info: None,
         };
-        let prepared = PreparedCommit {
-            sender: &device(sender),
-            request: &request,
-            invited: &request.add.iter().cloned().collect(),
-            body: NewObject::Inline(vec![1; MAX_MESSAGE_BYTES].into()),
-            group_info: Some(NewObject::Inline(vec![2; MAX_MESSAGE_BYTES].into())),
-        };
-        let ((committed, _), change) =
-            self.entity.transact(|txn| commit::commit(txn, &prepared, self.retention))?;
+        let body = NewObject::Inline(vec![1; MAX_MESSAGE_BYTES].into());
+        let (sender, retention) = ((&device(sender), &key(sender)), self.retention);
+        let ((committed, _), change) = self
+            .entity
+            .transact(|txn| commit::commit(txn, sender, (&request, &body), retention))?;
         (self.epoch, self.change) = (committed.position, change);
         Ok(self.epoch)
+    }
+
+    fn messages(&self, epoch: u64, ids: &[&str], bytes: usize) -> Action {
+        let content = Bytes::from(vec![7; bytes]);
+        let message =
+            |id: &&str| GroupMessage { id: MessageId::new(id).unwrap(), content: content.clone() };
+        let messages = ids.iter().map(message).collect();
+        Action::Send(GroupSend { epoch, roster: self.head(), last_sent: self.last_sent, messages })
     }
 
     fn batch(&mut self, operations: &[Operation]) -> Vec<Result<Outcome, GroupError>> {
@@ -99,16 +205,26 @@ impl Fixture {
     }
 
     fn send(&mut self, sender: &str, id: &str) -> Result<u64, GroupError> {
-        let send = operation(sender, messages(self.epoch, &[id], 10));
+        let send = operation(sender, self.messages(self.epoch, &[id], 10));
         self.batch(&[send]).remove(0).map(|outcome| outcome.positions[0])
     }
 
-    fn rearm(&mut self, reader: &str, position: u64) {
-        self.batch(&[operation(reader, Action::Rearm(position))]).remove(0).unwrap();
+    fn rearm(&mut self, reader: &str, progress: u64) {
+        self.batch(&[operation(reader, Action::Rearm(progress))]).remove(0).unwrap();
+    }
+
+    fn progress(&mut self) -> u64 {
+        self.read("alice", u64::MAX).unwrap().end.progress()
+    }
+
+    fn catch_up(&mut self, reader: &str) {
+        let progress = self.progress();
+        self.rearm(reader, progress);
     }
 
     fn read(&mut self, reader: &str, after: u64) -> Result<Page, GroupError> {
-        let read = self.entity.transact(|txn| read_log(txn, &device(reader), after, false));
+        let reader = (&device(reader), &key(reader));
+        let read = self.entity.transact(|txn| read_log(txn, reader, after));
         read.map(|(page, _)| page)
     }
 
@@ -128,7 +244,7 @@ impl Fixture {
     /// Handles a timer's message after `delay_ms`, and returns the delay of the next sweep.
     fn fire(&mut self, delay_ms: u64, body: Bytes) -> Option<u64> {
         self.entity.now_ms += delay_ms;
-        let message = EntityMessage::new(rows::group_entity(GROUP_ID).unwrap(), body);
+        let message = EntityMessage::new(group_entity(&self.records[0]), body);
         self.change = self.entity.transact(|txn| GroupHandler.on_message(txn, &message)).unwrap().1;
         let sweep = self.change.timers.iter().find(|timer| timer.name == rows::SWEEP_TIMER)?;
         sweep.schedule.as_ref().map(|(delay_ms, _)| *delay_ms)
@@ -142,7 +258,7 @@ impl Fixture {
         let head = HeadRow { stored_bytes, ..self.entity.get(HEAD_KEY).unwrap().unwrap() };
         let written = self.entity.transact(|txn| {
             txn.put(HEAD_KEY, &head);
-            txn.put(rows::usage_key(&device(sender)), &UsageRow(of_sender));
+            txn.put(rows::usage_key(&user(sender)), &UsageRow(of_sender));
             Ok::<_, TxnError>(())
         });
         written.unwrap();
@@ -153,26 +269,27 @@ impl Fixture {
 fn member_gets_one_notice_until_it_reads_or_a_day_passes() {
     let mut group = Fixture::new(&["bob", "carol"]);
     assert_eq!(group.notified(), ["bob", "carol"]);
-    let first = group.send("alice", "1").unwrap();
+    group.send("alice", "1").unwrap();
     assert!(group.notified().is_empty());
     assert!(group.read("bob", 0).unwrap().needs_rearm);
-    group.rearm("bob", first);
+    group.catch_up("bob");
     assert!(group.notified().is_empty() && !group.read("bob", 0).unwrap().needs_rearm);
     group.send("carol", "2").unwrap();
     assert_eq!(group.notified(), ["alice", "bob"]);
     group.entity.now_ms += NOTICE_REPEAT_MS;
     group.send("alice", "3").unwrap();
     assert_eq!(group.notified(), ["bob", "carol"]);
-    group.commit("alice", &["bob"], &["carol"]).unwrap();
-    assert_eq!(group.notified(), ["carol", "bob"], "added and removed devices always get a notice");
+    group.append("alice", [Change::Remove(user("carol"))]).unwrap();
+    assert_eq!(group.notified(), ["carol"], "a removed device should always get a notice");
 }
 
 #[test]
 fn entry_between_read_and_rearm_causes_exactly_one_notice() {
     let mut group = Fixture::new(&["bob"]);
-    let read = group.read("bob", 0).unwrap().position;
+    let read = group.progress();
     group.send("alice", "1").unwrap();
-    let last = group.send("bob", "2").unwrap();
+    group.send("bob", "2").unwrap();
+    let last = group.progress();
     group.rearm("bob", read);
     assert_eq!(group.notified(), ["bob"]);
     group.rearm("bob", read);
@@ -186,13 +303,14 @@ fn entry_between_read_and_rearm_causes_exactly_one_notice() {
 fn batch_charges_each_sender_and_survives_rejected_operations() {
     let mut group = Fixture::new(&["bob"]);
     let epoch = group.epoch;
-    let results = group.batch(&[
-        operation("alice", messages(epoch, &["1", "2"], 10)),
-        operation("mallory", messages(epoch, &["1"], 10)),
-        operation("bob", messages(epoch - 1, &["stale"], 10)),
-        operation("bob", messages(epoch, &["1"], 10)),
-        operation("alice", messages(epoch, &["2", "3"], 10)),
-    ]);
+    let operations = [
+        operation("alice", group.messages(epoch, &["1", "2"], 10)),
+        operation("mallory", group.messages(epoch, &["1"], 10)),
+        operation("bob", group.messages(epoch - 1, &["stale"], 10)),
+        operation("bob", group.messages(epoch, &["1"], 10)),
+        operation("alice", group.messages(epoch, &["2", "3"], 10)),
+    ];
+    let results = group.batch(&operations);
     let positions: Vec<_> = results.into_iter().map(|result| Ok(result?.positions)).collect();
     let accepted = |offsets: &[u64]| Ok(offsets.iter().map(|offset| epoch + offset).collect());
     let (stranger, stale) = (Err(GroupError::NotAMember), Err(GroupError::StaleEpoch));
@@ -208,32 +326,64 @@ fn batch_charges_each_sender_and_survives_rejected_operations() {
 #[test]
 #[ignore = "slow"]
 fn largest_transactions_of_a_full_group_are_within_the_limits() {
-    let names: Vec<_> = (0..511).map(|number| format!("{number:0128}")).collect();
+    let names: Vec<_> = (0..286).map(|number| format!("{number:0128}")).collect();
     let names: Vec<_> = names.iter().map(String::as_str).collect();
-    let (first, second) = (&names[..255], &names[255..510]);
-    let mut group = Fixture::new(first);
-    assert_eq!(group.commit("alice", &names[510..], &[]), Err(GroupError::Full));
-    group.commit("alice", second, first).unwrap();
-    assert_eq!(group.notified().len(), 510);
+    let (members, guests) = names.split_at(255);
+    let mut group = Fixture::new(&[]);
+    let entering = members.iter().flat_map(|name| {
+        let [add, list] = invitation(name);
+        [("alice", add), ("alice", list), (*name, Change::Accept)]
+    });
+    for records in group.sign(entering).chunks(64) {
+        group.upload("alice", records, true).unwrap();
+    }
+    let one_more = group.append("alice", invitation(guests[0]));
+    assert!(matches!(one_more, Err(GroupError::InvalidRecord(heliograph_roster::Error::Full(_)))));
+    let end = End { position: u64::MAX, epoch: u64::MAX, roster_length: 20_000 };
+    let former = FormerMember { device: [0xff; 16], start: u64::MAX, end };
+    let written = group.entity.transact(|txn| {
+        txn.put(FORMER_MEMBERS_KEY, &FormerMembersRow(vec![former; MAX_FORMER_MEMBERS]));
+        Ok::<_, TxnError>(())
+    });
+    written.unwrap();
+
     group.entity.now_ms += NOTICE_REPEAT_MS;
-    let send = |name: &&str| operation(name, messages(group.epoch, &[name], 1638));
-    let mut operations: Vec<_> = second.iter().map(send).collect();
-    operations.insert(0, operation(first[0], Action::Leave));
-    operations.insert(0, operation(second[254], Action::Leave));
+    let removals = members[..31].iter().map(|name| ("alice", Change::Remove(user(name))));
+    let links =
+        ["link", "spare"].map(|name| ("alice", Change::CreateLink { link: key(name), uses: 31 }));
+    let id = group.records[0].digest();
+    let joins = guests.iter().map(|name| {
+        let proof = LinkProof::new(&secret("link"), &id, &key(name));
+        (*name, Change::Join { proof, device: addition(name) })
+    });
+    let records = group.sign(removals.chain(links).chain(joins));
+    group.upload(members[254], &records, true).unwrap();
+    assert_eq!((records.len(), group.notified().len()), (64, 31 + 255));
+
+    group.entity.now_ms += NOTICE_REPEAT_MS;
+    let send = |name: &&str| operation(name, group.messages(group.epoch, &[name], 1872));
+    let operations: Vec<_> = names[31..].iter().map(send).collect();
     let len = batch_len(operations.iter());
     assert!(group.batch(&operations[..len]).iter().all(Result::is_ok));
-    assert_eq!((len, group.notified().len()), (162, 255));
+    assert_eq!((len, group.notified().len()), (140, 256));
+
+    let mut next = Some(GROUP_TTL_MS);
+    while let Some(delay_ms) = next {
+        next = group.sweep(delay_ms);
+    }
+    assert!(group.entity.is_empty());
 }
 
 #[test]
 fn device_that_is_added_again_keeps_its_start() {
     let mut group = Fixture::new(&[]);
-    let added = group.commit("alice", &["bob"], &[]).unwrap();
-    let removed = group.commit("alice", &[], &["bob"]).unwrap();
+    group.append("alice", invitation("bob")).unwrap();
+    let added = group.commit("alice").unwrap();
+    group.append("alice", [Change::Remove(user("bob"))]).unwrap();
     let missed = group.send("alice", "1").unwrap();
-    assert_eq!(group.positions("bob"), [added, removed]);
-    let again = group.commit("alice", &["bob"], &[]).unwrap();
-    assert_eq!(group.positions("bob"), [added, removed, missed, again]);
+    assert_eq!(group.positions("bob"), [added]);
+    group.append("alice", invitation("bob")).unwrap();
+    assert_eq!(group.positions("bob"), [added, missed]);
 }
 
 #[test]
@@ -241,43 +391,99 @@ fn full_quotas_stop_neither_other_members_nor_removals() {
     let mut group = Fixture::new(&["bob", "carol", "mallory"]);
     group.set_stored_bytes("mallory", MAX_SENDER_BYTES, MAX_SENDER_BYTES);
     assert_eq!(group.send("mallory", "1"), Err(GroupError::QuotaExceeded));
-    assert_eq!(group.commit("mallory", &["eve"], &["bob"]), Err(GroupError::QuotaExceeded));
-    assert_eq!(group.commit("mallory", &[], &["nobody"]), Err(GroupError::QuotaExceeded));
-    group.commit("alice", &["dave"], &[]).unwrap();
+    assert_eq!(group.commit("mallory"), Err(GroupError::QuotaExceeded));
+    group.append("alice", invitation("dave")).unwrap();
 
     group.set_stored_bytes("alice", MAX_SENDER_BYTES / 2, MAX_GROUP_BYTES + 1);
     assert_eq!(group.send("alice", "1"), Err(GroupError::QuotaExceeded));
-    assert_eq!(group.commit("bob", &["eve"], &[]), Err(GroupError::QuotaExceeded));
+    assert_eq!(group.append("alice", invitation("eve")), Err(GroupError::QuotaExceeded));
     group.send("bob", "1").unwrap();
-    group.commit("bob", &[], &[]).unwrap();
-    group.commit("alice", &[], &["mallory"]).unwrap();
+    group.commit("bob").unwrap();
+    group.append("alice", [Change::Remove(user("mallory"))]).unwrap();
 }
 
 #[test]
-fn entries_and_then_the_group_expire_without_leaving_rows() {
+fn write_must_name_the_latest_entry_of_its_sender() {
+    let mut group = Fixture::new(&["bob"]);
+    let first = group.send("alice", "1").unwrap();
+    assert_eq!(["alice", "bob"].map(|name| group.read(name, 0).unwrap().last_sent), [first, 0]);
+    group.last_sent = Some(group.epoch);
+    assert_eq!(group.send("alice", "2"), Err(GroupError::StaleEpoch));
+    assert_eq!(group.commit("alice"), Err(GroupError::StaleEpoch));
+    group.send("bob", "1").unwrap();
+    let retry = operation("alice", group.messages(group.epoch, &["1", "2"], 10));
+    let positions = group.batch(&[retry]).remove(0).unwrap().positions;
+    assert_eq!(positions, [first, first + 2], "a sender knows the entries that it repeats");
+    group.last_sent = Some(first + 2);
+    group.commit("alice").unwrap();
+}
+
+#[test]
+fn write_must_name_the_latest_record() {
+    let mut group = Fixture::new(&["bob"]);
+    let stale = operation("bob", group.messages(group.epoch, &["1"], 10));
+    group.append("alice", invitation("carol")).unwrap();
+    assert_eq!(group.batch(&[stale]), [Err(GroupError::StaleEpoch)]);
+}
+
+#[test]
+fn messages_then_commits_and_then_the_group_expire_without_leaving_rows() {
     let mut group = Fixture::new(&["bob", "carol"]);
+    let commit = group.epoch;
+    group.send("carol", "1").unwrap();
     assert_eq!(group.change.timers[0].schedule.as_ref().unwrap().0, TTL_MS);
-    group.commit("alice", &[], &["carol"]).unwrap();
+    group.append("alice", [Change::Remove(user("carol"))]).unwrap();
     let ids: Vec<_> = (0..448).map(|number| number.to_string()).collect();
     for ids in ids.iter().map(String::as_str).collect::<Vec<_>>().chunks(64) {
-        group.batch(&[operation("bob", messages(group.epoch, ids, 1))]);
+        let send = operation("bob", group.messages(commit, ids, 1));
+        group.batch(&[send]);
     }
     group.entity.now_ms += 5000;
     group.batch(&[operation("bob", Action::ShareFile("file".into()))]);
     let last = group.send("alice", "last").unwrap();
     assert_eq!(group.sweep(TTL_MS - 5000), Some(0), "one sweep should not delete everything");
     assert_eq!(group.sweep(0), Some(5000));
-    assert_eq!(group.positions("bob"), [last]);
-    assert_eq!(group.read("carol", 0), Err(GroupError::NotAMember));
-    assert_eq!(group.sweep(5000), Some(GROUP_TTL_MS - TTL_MS));
+    assert_eq!(group.positions("bob"), [commit, last]);
+    let until_commit_expires = GROUP_TTL_MS - TTL_MS - 5000;
+    assert_eq!(group.sweep(5000), Some(until_commit_expires));
+    assert_eq!(group.positions("bob"), [commit]);
+    assert_eq!(group.sweep(until_commit_expires), Some(5000));
     let page = group.read("bob", 0).unwrap();
-    assert_eq!((page.entries.len(), page.more, page.position), (0, false, last));
+    assert_eq!((page.entries.len(), page.more, page.end.position), (0, false, last));
 
-    assert_eq!(group.sweep(GROUP_TTL_MS - TTL_MS), None);
+    assert_eq!(group.sweep(5000), None);
     assert!(group.entity.is_empty());
     assert_eq!(group.send("bob", "late"), Err(GroupError::NotFound));
-    group.epoch = 0;
-    assert!(group.commit("bob", &[], &[]).unwrap() > last);
+    let records = std::mem::take(&mut group.records);
+    assert_eq!(group.upload("carol", &records[..7], true), Err(GroupError::Expired));
+}
+
+#[test]
+fn founding_record_from_the_future_is_rejected() {
+    let early = Fixture::found(founding(START_MS + MAX_FOUNDING_LEAD_MS + 1));
+    assert_eq!(early.err(), Some(GroupError::Expired));
+}
+
+#[test]
+fn read_renews_a_quiet_group() {
+    let mut group = Fixture::new(&[]);
+    assert!(!group.read("alice", 0).unwrap().needs_rearm);
+    group.entity.now_ms += RENEWAL_MS;
+    assert!(group.read("alice", 0).unwrap().needs_rearm);
+    group.catch_up("alice");
+    assert_eq!(group.sweep(GROUP_TTL_MS - RENEWAL_MS), Some(RENEWAL_MS));
+    assert_eq!(group.sweep(RENEWAL_MS), None);
+}
+
+#[test]
+fn group_that_is_uploaded_again_does_not_repeat_positions() {
+    let mut group = Fixture::new(&["bob"]);
+    let (lost, records) = (group.epoch, std::mem::take(&mut group.records));
+    (group.entity, group.epoch) = (TestEntity::new(group_entity(&records[0])), 0);
+    group.entity.now_ms += 1;
+    assert_eq!(group.upload("bob", &records, false), Err(GroupError::ForeignRecord));
+    group.upload("bob", &records, true).unwrap();
+    assert!(group.commit("bob").unwrap() > lost);
 }
 
 #[test]
@@ -288,11 +494,11 @@ fn retry_is_recognized_after_a_short_lived_entry_has_expired() {
     group.sweep(TTL_MS);
     let forget = group.change.timers.iter().find(|timer| timer.name != rows::SWEEP_TIMER);
     let (delay_ms, body) = forget.unwrap().schedule.clone().unwrap();
-    assert_eq!((delay_ms, group.positions("alice")), (2 * TTL_MS, vec![]));
+    assert_eq!((delay_ms, group.positions("alice")), (2 * TTL_MS, vec![group.epoch]));
     assert_eq!(group.send("alice", "1"), Ok(position));
     group.fire(delay_ms, body);
     assert_eq!(group.send("alice", "1"), Ok(position + 1));
-    assert_eq!(group.change.timers.len(), 1, "an entry in an empty log should schedule a sweep");
+    assert_eq!(group.change.timers.len(), 1, "a message should bring the next sweep forward");
 }
 
 #[test]

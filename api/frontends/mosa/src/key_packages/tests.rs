@@ -52,6 +52,7 @@ impl Target {
             registered_ms: 7,
             auto_approves_contacts: false,
             network: Default::default(),
+            proven_key: None,
         };
         let entity = TestEntity::new(rows::entity(&owner.device));
         let mut target = Self { entity, owner, notices: 0, identities: 0 };
@@ -169,36 +170,44 @@ fn one_claimer_gets_four_packages_per_day() {
 }
 
 #[test]
-fn many_identities_take_about_half_and_leave_rest_to_contacts() {
+fn strangers_get_only_last_resort_package() {
     let mut target = Target::with_packages(32);
-    assert_eq!(target.claim_with_many(100, Stranger), 11);
-    assert_eq!(target.claim_with_many(100, Member), 6);
+    target.entity.now_ms += RESTOCK_INTERVAL_MS;
+    assert_eq!(target.claim_with_many(300, Stranger), 0);
+    assert_eq!(target.claim("mallory", Stranger), Some(Claimed::LastResort(LAST_RESORT)));
+    assert_eq!((target.count(), target.notices), (32, 0));
+    assert_eq!(target.claim("alice", Approved), Some(Claimed::SingleUse(package(0))));
+}
+
+#[test]
+fn many_members_take_half_and_leave_rest_to_contacts() {
+    let mut target = Target::with_packages(32);
+    assert_eq!(target.claim_with_many(100, Member), 16);
     target.entity.now_ms += RESTOCK_INTERVAL_MS - 1;
-    assert_eq!(target.publish(&request(0..32)), 15, "a repeated request should add nothing");
-    assert_eq!(target.claim_with_many(100, Stranger) + target.claim_with_many(100, Member), 0);
-    assert_eq!(target.notices, 0);
-    assert_eq!(target.claim_with_many(100, Approved), 15);
+    assert_eq!(target.publish(&request(0..32)), 16, "a repeated request should add nothing");
+    assert_eq!((target.claim_with_many(100, Member), target.notices), (0, 0));
+    assert_eq!(target.claim_with_many(100, Approved), 16);
 }
 
 #[test]
 fn used_up_share_causes_one_notice_per_week() {
     let mut target = Target::with_packages(32);
     for week in 1..4 {
-        assert_eq!(target.claim_with_many(20, Stranger), 11);
+        assert_eq!(target.claim_with_many(20, Member), 16);
         target.entity.now_ms += RESTOCK_INTERVAL_MS;
-        assert_eq!((target.claim_with_many(20, Stranger), target.notices), (0, week));
+        assert_eq!((target.claim_with_many(20, Member), target.notices), (0, week));
         target.publish(&replacement(week * 32..week * 32 + 32));
     }
 }
 
 #[test]
-fn strangers_cannot_make_device_with_small_stock_republish_without_end() {
+fn members_cannot_make_device_with_small_stock_republish_without_end() {
     let mut target = Target::with_packages(3);
     for round in 1..100 {
-        target.claim_with_many(2, Stranger);
+        target.claim_with_many(2, Member);
         target.publish(&replacement(round * 3..round * 3 + 3));
     }
-    assert_eq!(target.notices, 34);
+    assert_eq!(target.notices, 25);
 }
 
 #[test]
