@@ -1,18 +1,24 @@
 //! Groups over REST and WebSocket.
+//!
+//! The devices `alice` and `alice-2` belong to the user `alice`. All keys are derived from names.
 
 use std::{
     sync::{
-        Arc,
+        Arc, LazyLock,
         atomic::{AtomicUsize, Ordering::SeqCst},
     },
     time::Duration,
 };
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
+use ed25519_dalek::SigningKey;
 use futures_util::future::join_all;
 use heliograph_cluster_api::{
-    AcceptPolicy, ApiKey, BoxFuture, ClusterServices, ContactChange, ContactState, Contacts as _,
-    Messaging as _, Secrets, WakeReason, WakeUp,
+    AcceptPolicy, ApiKey, Auth as _, BoxFuture, ClusterServices, ContactChange, ContactState,
+    Contacts as _, Messaging as _, Registration, RegistrationProof, Secrets, WakeReason, WakeUp,
     entities::{
         ChangeCause, CommitOutcome, Entities, EntityBackend, EntityError, EntityId, EntityKind,
         EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange,
@@ -20,7 +26,8 @@ use heliograph_cluster_api::{
     model::DeviceId,
     storage::device_hash,
 };
-use heliograph_mosa_wire::groups::GroupLog;
+use heliograph_mosa_wire::groups::{GroupLog, RosterEnd};
+use heliograph_roster::{Change, DeviceRecord, Digest, Key, LinkProof, Record};
 use serde_json::{Value, json};
 use tokio::{sync::RwLock, time::Instant};
 
@@ -29,49 +36,170 @@ use super::{
     support::{
         TestServer, approve_contact,
         http::{Request, Response, get, post, request},
-        server_builder, start_server, test_config, with_timeout,
+        server_builder, start_server, test_config, unix_seconds, with_timeout,
         ws::WsClient,
     },
 };
 
-const GROUP: &str = "0123456789abcdef";
+/// The first record of the group that most tests use.
+static FOUNDING: LazyLock<Record> = LazyLock::new(|| founding("alice", 0));
 
-/// A device that has published key packages.
-struct Device<'a> {
+/// A device that has registered with a signature.
+pub(super) struct Device<'a> {
     server: &'a TestServer,
     name: String,
     key: ApiKey,
+    secret: SigningKey,
 }
 
-fn path(rest: &str) -> String {
-    format!("/api/v1/groups/{GROUP}/{rest}")
+pub(super) fn secret(name: &str) -> SigningKey {
+    SigningKey::from_bytes(&Digest::of(&[name.as_bytes()]).0)
+}
+
+pub(super) fn key(name: &str) -> Key {
+    Key::of(&secret(name))
+}
+
+pub(super) fn user_secret(device: &str) -> SigningKey {
+    secret(&format!("user {}", device.split('-').next().unwrap()))
+}
+
+pub(super) fn user(device: &str) -> Key {
+    Key::of(&user_secret(device))
+}
+
+pub(super) fn addition(device: &str) -> DeviceRecord {
+    DeviceRecord::addition(&user_secret(device), &secret(device), device).unwrap()
+}
+
+pub(super) fn removal(device: &str) -> DeviceRecord {
+    addition(device).removal(&user_secret(device)).unwrap()
+}
+
+fn invitation(device: &str) -> [Change; 2] {
+    [Change::Add(user(device)), Change::Device(addition(device))]
+}
+
+fn founding(founder: &str, nonce: u128) -> Record {
+    let (nonce, founded_ms) = (nonce.to_be_bytes(), unix_seconds() * 1000);
+    let change = Change::Found { nonce, founded_ms, device: addition(founder), peer: None };
+    Record::sign(Digest::default(), change, &secret(founder))
+}
+
+/// Signs a chain of records that follows `previous`.
+fn sign(signer: &SigningKey, mut previous: Digest, changes: &[Change]) -> Vec<Record> {
+    let records = changes.iter().map(|change| {
+        let record = Record::sign(previous, change.clone(), signer);
+        previous = record.digest();
+        record
+    });
+    records.collect()
+}
+
+fn roster_request(index: usize, records: &[Record]) -> Value {
+    let encode = |record: &Record| json!({ "record": STANDARD.encode(record.encode()) });
+    json!({ "index": index, "records": records.iter().map(encode).collect::<Vec<_>>() })
+}
+
+pub(super) fn group_id() -> Digest {
+    FOUNDING.digest()
+}
+
+pub(super) fn path(rest: &str) -> String {
+    format!("/api/v1/groups/{}/{rest}", group_id())
 }
 
 fn filler(bytes: usize) -> String {
     STANDARD.encode(vec![7; bytes])
 }
 
-fn assert_fails(response: &Response, status: u16, code: &str) {
+#[track_caller]
+pub(super) fn assert_fails(response: &Response, status: u16, code: &str) {
     assert_eq!((response.status, response.problem_code().as_str()), (status, code));
 }
 
+/// Lets one device upload hundreds of records without waiting.
+pub(super) fn lift_rate_limit(server: &TestServer) {
+    server.relay.update_settings(|settings| settings.requests_per_second = 100_000);
+}
+
 impl<'a> Device<'a> {
-    async fn new(server: &'a TestServer, name: &str) -> Self {
-        let device = Self { server, name: name.to_owned(), key: server.relay.device(name) };
+    /// Registers a device that has no user.
+    pub(super) async fn register(server: &'a TestServer, name: &str, secret: SigningKey) -> Self {
+        let registration = Registration {
+            device: DeviceId::new(name).unwrap(),
+            public_key: Key::of(&secret).0,
+            proof: RegistrationProof::Signature,
+            network: Default::default(),
+        };
+        let key = server.relay.register(registration, Instant::now()).await.unwrap();
+        Self { server, name: name.to_owned(), key, secret }
+    }
+
+    /// Registers a device, publishes a key package, and adds the device to its user.
+    pub(super) async fn new(server: &'a TestServer, name: &str) -> Self {
+        let device = Self::register(server, name, secret(name)).await;
         let publish = request("PUT", "/api/v1/key-packages").json(json!({ "last_resort": "aGk=" }));
         device.call(publish).await.expect_status(200);
+        device.upload(&[addition(name)]).await.expect_status(200);
         device
     }
 
-    async fn call(&self, request: Request) -> Response {
+    pub(super) async fn call(&self, request: Request) -> Response {
         request.bearer(&self.key).send(self.server.address).await
+    }
+
+    /// Uploads device records to the user of the first record.
+    pub(super) async fn upload(&self, records: &[DeviceRecord]) -> Response {
+        let path = format!("/api/v1/users/{}/devices", records[0].user());
+        let records: Vec<_> = records.iter().map(|one| STANDARD.encode(one.encode())).collect();
+        self.call(post(&path, &json!({ "records": records }))).await
+    }
+
+    /// Creates the group. Only Alice can do that.
+    pub(super) async fn found(&self) {
+        let body = roster_request(0, std::slice::from_ref(&*FOUNDING));
+        self.call(post(&path("roster"), &body)).await.expect_status(200);
+    }
+
+    /// Returns the end of the roster, or an empty roster if the device may not read it.
+    pub(super) async fn roster_end(&self) -> RosterEnd {
+        let end = self.call(get(&path("roster?from=100000"))).await.json()["roster"].take();
+        serde_json::from_value(end).unwrap_or(RosterEnd { length: 0, head: Digest::default() })
+    }
+
+    pub(super) async fn append_at(&self, end: RosterEnd, changes: &[Change]) -> Response {
+        let body = roster_request(end.length, &sign(&self.secret, end.head, changes));
+        self.call(post(&path("roster"), &body)).await
+    }
+
+    pub(super) async fn append(&self, changes: &[Change]) {
+        self.append_at(self.roster_end().await, changes).await.expect_status(200);
+    }
+
+    async fn invite(&self, names: &[impl AsRef<str>]) {
+        let changes: Vec<_> = names.iter().flat_map(|name| invitation(name.as_ref())).collect();
+        for changes in changes.chunks(64) {
+            self.append(changes).await;
+        }
+    }
+
+    /// Reads the roster with the link whose secret has this name, and then joins.
+    pub(super) async fn join(&self, link: &str) -> Response {
+        let proof = LinkProof::new(&secret(link), &group_id(), &key(&self.name));
+        let query = format!("roster?link={}", URL_SAFE_NO_PAD.encode(proof.encode()));
+        let end = self.call(get(&path(&query))).await.expect_status(200).json()["roster"].take();
+        let join = Change::Join { proof, device: addition(&self.name) };
+        self.append_at(serde_json::from_value(end).unwrap(), &[join]).await
     }
 
     /// Sends a commit with the additional `fields`.
     async fn try_commit(&self, id: &str, epoch: u64, mut fields: Value) -> Response {
+        let roster = self.roster_end().await.head;
         let body = fields.as_object_mut().unwrap();
         body.extend([("id".into(), id.into()), ("epoch".into(), epoch.into())]);
         body.entry("commit").or_insert("Yw==".into());
+        body.entry("roster").or_insert(json!(roster));
         self.call(post(&path("commits"), &fields)).await
     }
 
@@ -80,21 +208,23 @@ impl<'a> Device<'a> {
         response.expect_status(200).json()["position"].as_u64().unwrap()
     }
 
-    async fn send(&self, epoch: u64, ids: &[&str], bytes: usize) -> Response {
+    pub(super) async fn send(&self, epoch: u64, ids: &[&str], bytes: usize) -> Response {
         let message = |id| json!({ "id": id, "content": filler(bytes) });
         let messages: Vec<_> = ids.iter().map(message).collect();
-        self.call(post(&path("messages"), &json!({ "epoch": epoch, "messages": messages }))).await
+        let roster = self.roster_end().await.head;
+        let body = json!({ "epoch": epoch, "roster": roster, "messages": messages });
+        self.call(post(&path("messages"), &body)).await
     }
 
-    async fn try_log(&self, after: u64) -> Response {
-        self.call(get(&path(&format!("log?after={after}&members=true")))).await
+    pub(super) async fn try_log(&self, after: u64) -> Response {
+        self.call(get(&path(&format!("log?after={after}")))).await
     }
 
     async fn log(&self, after: u64) -> GroupLog {
         serde_json::from_value(self.try_log(after).await.expect_status(200).json()).unwrap()
     }
 
-    async fn mailbox(&self) -> Response {
+    pub(super) async fn mailbox(&self) -> Response {
         self.call(get(&format!("/api/v1/messages/receive/{}", self.name))).await
     }
 
@@ -109,11 +239,17 @@ impl<'a> Device<'a> {
     }
 }
 
-/// Creates a group of Alice, Bob and Carol, and returns them with the epoch.
+/// Creates a group of Alice, Bob and Carol, and returns them with the epoch. Alice then has one
+/// notice, and the others have two. The roster has 7 records.
 async fn trio(server: &TestServer) -> ([Device<'_>; 3], u64) {
     let new = |name| Device::new(server, name);
     let devices = [new("alice").await, new("bob").await, new("carol").await];
-    let fields = json!({ "add": ["bob", "carol"], "welcome": "dw==", "group_info": "aQ==" });
+    devices[0].found().await;
+    devices[0].invite(&["bob", "carol"]).await;
+    for device in &devices[1..] {
+        device.append(&[Change::Accept]).await;
+    }
+    let fields = json!({ "add": [key("bob"), key("carol")], "welcome": "dw==" });
     let epoch = devices[0].commit(0, fields).await;
     (devices, epoch)
 }
@@ -132,29 +268,33 @@ async fn members_read_the_same_log_and_only_added_devices_get_the_welcome() {
     let mut expected = json!({
         "entries": [
             {
-                "position": epoch, "previous": 0, "epoch": 0, "type": "commit", "sender": "alice",
-                "id": "0", "content": "Yw==", "add": ["bob", "carol"], "remove": [], "welcome": "dw==",
+                "position": epoch, "previous": 0, "epoch": 0, "roster_length": 7, "type": "commit",
+                "sender": key("alice"), "id": "0", "content": "Yw==",
+                "add": [key("bob"), key("carol")], "welcome": "dw==",
             },
             {
-                "position": epoch + 1, "previous": epoch, "epoch": epoch, "type": "message",
-                "sender": "bob", "id": "m", "content": "Bw==",
+                "position": epoch + 1, "previous": epoch, "epoch": epoch, "roster_length": 7,
+                "type": "message", "sender": key("bob"), "id": "m", "content": "Bw==",
             },
         ],
-        "more": false, "epoch": epoch, "position": epoch + 1, "members": ["alice", "bob", "carol"],
+        "more": false, "epoch": epoch, "position": epoch + 1, "last_sent": epoch + 1,
+        "roster": { "length": 7, "head": bob.roster_end().await.head },
     });
     assert_eq!(log.json(), expected);
     expected["entries"][0].as_object_mut().unwrap().remove("welcome");
+    expected["last_sent"] = epoch.into();
     assert_eq!(alice.try_log(0).await.json(), expected);
-    let info = bob.call(get(&path("info"))).await;
-    assert_eq!(info.json(), json!({ "epoch": epoch, "group_info": "aQ==" }));
+    let restored = alice.try_commit("c", epoch, json!({ "last_sent": 0 })).await;
+    assert_fails(&restored, 409, "stale_epoch");
 
     let dave = Device::new(&server, "dave").await;
-    let next = bob.commit(epoch, json!({ "add": ["dave"] })).await;
+    let end = alice.roster_end().await;
+    check("post", "roster", &alice.append_at(end, &invitation("dave")).await.expect_status(200));
+    check("get", "roster", &dave.call(get(&path("roster"))).await.expect_status(200));
+    assert_fails(&bob.append_at(end, &[Change::Leave]).await, 409, "stale_roster");
+    let next = bob.commit(epoch, json!({ "add": [key("dave")] })).await;
     assert_eq!(dave.log(0).await.entries[0].position, next);
     assert!(dave.log(u64::MAX >> 11).await.entries.is_empty());
-    let info = dave.call(get(&path("info"))).await;
-    check("get", "info", &info);
-    assert_eq!(info.json(), json!({ "epoch": next, "group_info": null }));
     assert_described(&spec, "get", "/api/v1/messages/receive/{userId}", &dave.mailbox().await);
 }
 
@@ -189,28 +329,58 @@ async fn one_of_concurrent_commits_wins_and_retries_are_recognized() {
 }
 
 #[tokio::test]
-async fn removed_device_reads_up_to_its_removal_unless_it_is_revoked() {
+async fn removed_user_reads_up_to_its_removal_and_removed_device_reads_nothing() {
     let server = start_server();
-    let ([alice, bob, carol], epoch) = trio(&server).await;
-    let removal = alice.commit(epoch, json!({ "remove": ["bob"] })).await;
-    let epoch = alice.commit(removal, json!({ "remove": ["carol"], "revoke": true })).await;
-    let GroupLog { entries, more, position, members, .. } = bob.log(0).await;
-    assert_eq!((entries.len(), more, position, members), (2, false, removal, None));
-    assert_fails(&bob.try_log(removal).await, 403, "not_a_member");
+    let ([alice, bob, carol], first) = trio(&server).await;
+    alice.append(&[Change::Remove(user("bob"))]).await;
+    alice.append(&[Change::Device(removal("carol"))]).await;
+    let epoch = alice.commit(first, json!({})).await;
+    let GroupLog { entries, more, position, roster, .. } = bob.log(0).await;
+    assert_eq!((entries.len(), more, position, roster.length), (1, false, first, 8));
+    assert_eq!((bob.roster_end().await, bob.notices().await), (roster, 3));
     assert_fails(&carol.try_log(0).await, 403, "not_a_member");
-    for removed in [&bob, &carol] {
-        assert_eq!(removed.notices().await, 2);
+    let thief = Device::register(&server, "thief", secret("bob")).await;
+    assert_fails(&thief.try_log(0).await, 403, "not_a_member");
+    alice.append(&[Change::Leave]).await;
+    for removed in [&alice, &bob, &carol] {
         assert_fails(&removed.send(epoch, &["m"], 1).await, 403, "not_a_member");
         assert_fails(&removed.try_commit("c", epoch, json!({})).await, 403, "not_a_member");
-        assert_fails(&removed.call(get(&path("info"))).await, 403, "not_a_member");
     }
-    for device in [&alice, &bob, &carol] {
-        device.call(request("DELETE", &path("membership"))).await.expect_status(200);
-        assert_fails(&device.try_log(0).await, 403, "not_a_member");
+    let unknown = get(&format!("/api/v1/groups/{}/log", Digest::default()));
+    assert_fails(&alice.call(unknown).await, 404, "group_not_found");
+}
+
+#[tokio::test]
+async fn record_of_another_signer_needs_its_receipt() {
+    let (server, restored) = (start_server(), start_server());
+    let ([_, bob, _], _) = trio(&server).await;
+    let records = bob.call(get(&path("roster"))).await.json()["records"].take();
+    // Test servers have the same secrets, like a relay and its backup.
+    let bob = Device::new(&restored, "bob").await;
+    let upload = async |records: &Value| {
+        bob.call(post(&path("roster"), &json!({ "index": 0, "records": records }))).await
+    };
+    for receipt in [Value::Null, records[1]["receipt"].clone()] {
+        let mut forged = records.clone();
+        forged[0]["receipt"] = receipt;
+        assert_fails(&upload(&forged).await, 422, "invalid_record");
     }
-    let unknown = "/api/v1/groups/fedcba9876543210";
-    alice.call(request("DELETE", &format!("{unknown}/membership"))).await.expect_status(200);
-    assert_fails(&alice.call(get(&format!("{unknown}/log"))).await, 404, "group_not_found");
+    for _ in 0..2 {
+        let receipts = upload(&records).await.expect_status(200).json()["receipts"].take();
+        assert_eq!(receipts[6], records[6]["receipt"]);
+    }
+    assert_eq!(bob.roster_end().await.length, 7);
+}
+
+#[tokio::test]
+async fn skipped_record_gets_no_receipt_unless_it_is_stored() {
+    let server = start_server();
+    let ([_, bob, _], _) = trio(&server).await;
+    let stored = bob.call(get(&path("roster"))).await.json()["records"][1].take();
+    let stolen = sign(&secret("alice"), bob.roster_end().await.head, &[Change::Leave]);
+    let mut body = roster_request(0, &stolen);
+    body["records"].as_array_mut().unwrap().push(stored);
+    assert_fails(&bob.call(post(&path("roster"), &body)).await, 409, "stale_roster");
 }
 
 #[tokio::test]
@@ -240,22 +410,23 @@ async fn pages_are_limited_by_entries_and_by_bytes() {
 #[tokio::test]
 async fn group_of_256_devices_accepts_objects_of_the_maximum_size() {
     let server = start_server();
-    let names: Vec<_> = (0..257).map(|number| format!("{number:0128}")).collect();
+    lift_rate_limit(&server);
+    let names: Vec<_> = (0..255).map(|number| format!("{number:0128}")).collect();
     let mut devices = Vec::new();
     for name in &names {
         devices.push(Device::new(&server, name).await);
     }
-    let object = filler(320 * 1024);
-    let fields =
-        json!({ "add": names[1..256], "commit": object, "welcome": object, "group_info": object });
-    let epoch = devices[0].commit(0, fields).await;
-    let log = devices[255].try_log(0).await.json();
-    assert_eq!(log["members"], json!(names[..256]));
+    let alice = Device::new(&server, "alice").await;
+    alice.found().await;
+    alice.invite(&names).await;
+    let (object, add) =
+        (filler(320 * 1024), names.iter().map(|name| key(name)).collect::<Vec<_>>());
+    alice.commit(0, json!({ "add": add, "commit": object, "welcome": object })).await;
+    let log = devices[254].try_log(0).await.json();
     assert!(log["entries"][0]["content"] == object && log["entries"][0]["welcome"] == object);
-    assert!(devices[255].call(get(&path("info"))).await.json()["group_info"] == object);
-    assert!(names[1..256].iter().all(|name| server.relay.pending(name) == 1));
-    let one_more = devices[0].try_commit("c", epoch, json!({ "add": names[256..] })).await;
-    assert_fails(&one_more, 409, "group_full");
+    assert!(names.iter().all(|name| server.relay.pending(name) == 1));
+    let one_more = alice.append_at(alice.roster_end().await, &invitation("bob")).await;
+    assert_fails(&one_more, 422, "invalid_record");
 }
 
 #[tokio::test]
@@ -270,8 +441,12 @@ async fn invalid_and_oversized_requests_are_rejected() {
     for (ids, bytes) in [(&ids[..1], 48 * 1024 + 1), (&ids[..64], 4097)] {
         assert_fails(&alice.send(epoch, ids, bytes).await, 413, "content_too_large");
     }
-    for fields in [json!({ "remove": ["alice"] }), json!({ "add": ["bob"], "remove": ["bob"] })] {
+    for fields in [json!({ "add": ["bob"] }), json!({ "roster": null })] {
         assert_eq!(alice.try_commit("c", epoch, fields).await.error_fields().len(), 1);
+    }
+    for changes in [Vec::new(), vec![Change::Accept; 65]] {
+        let response = alice.append_at(alice.roster_end().await, &changes).await;
+        assert_eq!(response.error_fields(), ["records"]);
     }
     let large = alice.try_commit("c", epoch, json!({ "welcome": filler(320 * 1024 + 1) })).await;
     assert_fails(&large, 413, "content_too_large");
@@ -284,7 +459,7 @@ async fn notices_wake_a_device_despite_its_policy_and_are_rearmed_by_a_read() {
     let server = start_server();
     let ([alice, bob, carol], epoch) = trio(&server).await;
     let notice = &bob.mailbox().await.json()[0];
-    assert!(notice["type"] == "group" && notice["group_id"] == GROUP, "{notice}");
+    assert!(notice["type"] == "group" && notice["group_id"] == json!(group_id()), "{notice}");
     assert!(notice["sender_id"] == "alice" && notice["content"] == "", "{notice}");
     bob.change_contacts(ContactChange::SetPolicy(AcceptPolicy::Listed)).await;
     bob.change_contacts(ContactChange::SetPushEnabled(true)).await;
@@ -295,45 +470,58 @@ async fn notices_wake_a_device_despite_its_policy_and_are_rearmed_by_a_read() {
     let device = DeviceId::new("bob").unwrap();
     let wake_up = WakeUp { device, reason: WakeReason::Message };
     assert!(server.relay.is_wake_up_needed(&wake_up));
-    assert_eq!([alice.notices().await, bob.notices().await, carol.notices().await], [0, 2, 1]);
+    assert_eq!([alice.notices().await, bob.notices().await, carol.notices().await], [1, 3, 2]);
 }
 
 #[tokio::test]
-async fn invitation_needs_consent_and_room_in_the_mailbox() {
+async fn invitation_notice_needs_consent_and_room_in_the_mailbox() {
     let server = start_server();
-    let ([alice, bob, _], epoch) = trio(&server).await;
-    let dave = Device::new(&server, "dave").await;
-    let add = async |name: &str| alice.try_commit(name, epoch, json!({ "add": [name] })).await;
+    let ([alice, bob, _], _) = trio(&server).await;
+    let names = ["dave", "erin", "frank", "grace"];
+    let invited = join_all(names.map(|name| Device::new(&server, name))).await;
     let block = ContactChange::Set(DeviceId::new("alice").unwrap(), Some(ContactState::Blocked));
-    server.relay.device("unpublished");
-    for name in ["unregistered", "unpublished"] {
-        assert_fails(&add(name).await, 409, "no_key_package");
+    invited[0].change_contacts(ContactChange::SetPolicy(AcceptPolicy::Listed)).await;
+    invited[1].change_contacts(block).await;
+    server.relay.update_settings(|settings| settings.mailbox_messages = 3);
+    for (name, id) in [("frank", "1"), ("frank", "2"), ("grace", "3"), ("grace", "4")] {
+        let text = json!({ "recipient_id": name, "message_id": id, "content": "aGk=" });
+        bob.call(post("/api/v1/messages/send", &text)).await.expect_status(202);
     }
-    dave.change_contacts(ContactChange::SetPolicy(AcceptPolicy::Listed)).await;
-    assert_fails(&add("dave").await, 403, "not_accepted");
-    dave.change_contacts(ContactChange::SetPolicy(AcceptPolicy::Everyone)).await;
-    server.relay.update_settings(|settings| settings.mailbox_messages = 1);
-    let text = json!({ "recipient_id": "dave", "message_id": "m", "content": "aGk=" });
-    bob.call(post("/api/v1/messages/send", &text)).await.expect_status(202);
-    assert_fails(&add("dave").await, 429, "mailbox_full");
-    dave.change_contacts(block.clone()).await;
-    assert_eq!(add("dave").await.json()["device"], "dave");
-    assert_eq!((dave.notices().await, alice.log(0).await.position), (0, epoch));
+    approve_contact(&server, "grace", "alice").await;
+    alice.invite(&names).await;
+    assert_eq!(join_all(invited.iter().map(Device::notices)).await, [0, 0, 0, 1]);
+}
 
-    approve_contact(&server, "dave", "alice").await;
-    bob.change_contacts(block).await;
-    alice.commit(epoch, json!({ "add": ["bob", "dave"] })).await;
-    assert_eq!([dave.notices().await, bob.notices().await], [1, 1]);
+#[tokio::test]
+async fn invited_device_gets_one_notice_until_it_accepts() {
+    let server = start_server();
+    let ([alice, ..], epoch) = trio(&server).await;
+    let dave = Device::new(&server, "dave").await;
+    alice.invite(&["dave"]).await;
+    alice.send(epoch, &["1"], 1).await.expect_status(200);
+    dave.log(0).await;
+    alice.invite(&["erin"]).await;
+    let epoch = alice.commit(epoch, json!({})).await;
+    assert_eq!(dave.notices().await, 1);
+    dave.append(&[Change::Accept]).await;
+    alice.send(epoch, &["2"], 1).await.expect_status(200);
+    assert_eq!(dave.notices().await, 2);
 }
 
 #[tokio::test]
 async fn only_fellow_members_claim_key_packages_despite_a_policy() {
     let server = start_server();
     let ([alice, bob, _], _) = trio(&server).await;
-    bob.change_contacts(ContactChange::SetPolicy(AcceptPolicy::Listed)).await;
-    let claim =
-        || post("/api/v1/key-packages/claim", &json!({ "devices": ["bob"], "group_id": GROUP }));
-    assert_eq!(alice.call(claim()).await.json()["key_packages"][0]["key_package"], "aGk=");
+    let dave = Device::new(&server, "dave").await;
+    alice.invite(&["dave"]).await;
+    for device in [&bob, &dave] {
+        device.change_contacts(ContactChange::SetPolicy(AcceptPolicy::Listed)).await;
+    }
+    let body = json!({ "devices": ["bob", "dave"], "group_id": group_id() });
+    let claim = || post("/api/v1/key-packages/claim", &body);
+    let claimed = alice.call(claim()).await.json()["key_packages"].take();
+    assert_eq!(claimed[0]["key_package"], "aGk=");
+    assert_eq!(claimed[1]["error"], "not_accepted", "an invitation should not lift a policy");
     let stranger = Device::new(&server, "mallory").await;
     assert_eq!(stranger.call(claim()).await.json()["key_packages"][0]["error"], "not_accepted");
 }
@@ -341,27 +529,44 @@ async fn only_fellow_members_claim_key_packages_despite_a_policy() {
 #[tokio::test]
 async fn stranger_can_invite_a_device_only_so_often() {
     let server = start_server();
-    let (mallory, bob) = (Device::new(&server, "mallory").await, Device::new(&server, "bob").await);
-    let create = json!({ "id": "c", "epoch": 0, "commit": "Yw==", "add": ["bob"] });
-    for number in 0..=256 {
-        let path = format!("/api/v1/groups/{number:016}/commits");
-        let response = mallory.call(post(&path, &create)).await;
-        response.expect_status(if number < 256 { 200 } else { 429 });
+    lift_rate_limit(&server);
+    let mallory = Device::new(&server, "mallory").await;
+    Device::new(&server, "bob").await;
+    let changes = invitation("bob");
+    let invite = async |nonce: u128| {
+        let mut records = vec![founding("mallory", nonce)];
+        let id = records[0].digest();
+        records.extend(sign(&mallory.secret, id, &changes));
+        let create = post(&format!("/api/v1/groups/{id}/roster"), &roster_request(0, &records));
+        mallory.call(create).await.expect_status(200);
+    };
+    for nonce in 0..=256 {
+        invite(nonce).await;
     }
-    approve_contact(&server, &bob.name, "mallory").await;
-    mallory.commit(0, json!({ "add": ["bob"] })).await;
+    assert_eq!(server.relay.pending("bob"), 256);
+    approve_contact(&server, "bob", "mallory").await;
+    invite(257).await;
+    assert_eq!(server.relay.pending("bob"), 257);
 }
 
 #[tokio::test]
 async fn notices_count_toward_the_rate_limit_of_the_sender() {
     let server = start_server();
-    let names: Vec<_> = (0..100).map(|number| number.to_string()).collect();
-    for name in &names {
-        Device::new(&server, name).await;
-    }
+    lift_rate_limit(&server);
     let alice = Device::new(&server, "alice").await;
+    alice.found().await;
+    alice.append(&[Change::CreateLink { link: key("link"), uses: 100 }]).await;
+    let mut guests = Vec::new();
+    for number in 0..100 {
+        let guest = Device::new(&server, &number.to_string()).await;
+        guest.join("link").await.expect_status(200);
+        guests.push(guest);
+    }
+    for guest in &guests {
+        guest.log(0).await;
+    }
     server.relay.update_settings(|settings| settings.requests_per_second = 1);
-    alice.commit(0, json!({ "add": names })).await;
+    alice.commit(0, json!({})).await;
     assert_fails(&alice.try_log(0).await, 429, "rate_limited");
 }
 
@@ -386,7 +591,8 @@ async fn members_download_a_file_that_was_shared_before_their_removal() {
     let early = share(&alice, "early").await.expect_status(200).json();
     assert_eq!(share(&alice, "early").await.json(), early);
     assert_eq!(upload("early", "b3RoZXI=").await, 409, "a shared file should not change");
-    alice.commit(epoch, json!({ "remove": ["carol"] })).await;
+    alice.send(epoch, &["names the file"], 1).await.expect_status(200);
+    alice.append(&[Change::Remove(user("carol"))]).await;
     let late = share(&alice, "late").await.expect_status(200).json();
 
     let part = bob.call(download(&early).header("range", "bytes=1-3")).await;
@@ -478,12 +684,12 @@ async fn next_reply(ws: &mut WsClient) -> Value {
 }
 
 /// Sends 10 group messages, and returns after the server has queued them.
-async fn queue_sends(ws: &mut WsClient, epoch: u64, round: usize) {
+async fn queue_sends(ws: &mut WsClient, (epoch, roster): (u64, Digest), round: usize) {
     for number in 0..10 {
         let id = format!("{round}-{number}");
         let frame = json!({
-            "type": "group_send", "request_id": id, "group_id": GROUP, "epoch": epoch,
-            "messages": [{ "id": id, "content": "aGk=" }],
+            "type": "group_send", "request_id": id, "group_id": group_id(), "epoch": epoch,
+            "roster": roster, "messages": [{ "id": id, "content": "aGk=" }],
         });
         ws.send(&frame).await;
     }
@@ -509,12 +715,13 @@ fn start_gated(rejection: EntityError) -> (TestServer, Arc<RwLock<()>>, Arc<Atom
 async fn read_succeeds_if_a_full_disk_rejects_the_sends_in_its_batch() {
     let (server, pause, _) = start_gated(EntityError::Overloaded);
     let ([alice, _, carol], epoch) = trio(&server).await;
+    let state = (epoch, alice.roster_end().await.head);
     let mut first = WsClient::open(server.address, &alice.key).await;
     let mut ws = WsClient::open(server.address, &carol.key).await;
     let paused = pause.write().await;
-    queue_sends(&mut first, epoch, 0).await;
-    ws.send(&json!({ "type": "group_read", "request_id": "read", "group_id": GROUP })).await;
-    queue_sends(&mut ws, epoch, 0).await;
+    queue_sends(&mut first, state, 0).await;
+    ws.send(&json!({ "type": "group_read", "request_id": "read", "group_id": group_id() })).await;
+    queue_sends(&mut ws, state, 0).await;
     drop(paused);
     for _ in 0..11 {
         let reply = next_reply(&mut ws).await;
@@ -527,12 +734,13 @@ async fn read_succeeds_if_a_full_disk_rejects_the_sends_in_its_batch() {
 async fn concurrent_sends_share_a_transaction_that_a_full_quota_does_not_fail() {
     let (server, pause, proposals) = start_gated(EntityError::NetworkQuotaExceeded);
     let (devices, epoch) = trio(&server).await;
+    let state = (epoch, devices[0].roster_end().await.head);
     let mut sockets =
         join_all(devices.iter().map(|one| WsClient::open(server.address, &one.key))).await;
     for (round, senders) in [2, 3].into_iter().enumerate() {
         let (paused, before) = (pause.write().await, proposals.load(SeqCst));
         for ws in &mut sockets[..senders] {
-            queue_sends(ws, epoch, round).await;
+            queue_sends(ws, state, round).await;
         }
         drop(paused);
         for (ws, expected) in sockets[..senders].iter_mut().zip(["", "", "network_quota_exceeded"])

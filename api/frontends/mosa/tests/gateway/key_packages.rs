@@ -1,47 +1,48 @@
-//! Tests for publishing and claiming MLS key packages.
+//! Tests for publishing, claiming and deleting MLS key packages.
 
 use std::collections::BTreeSet;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::future::join_all;
-use heliograph_cluster_api::ApiKey;
-use heliograph_testkit::with_round_trip;
+use heliograph_client::{Client, ClientConfig, DeviceKey, RecoveryCode};
+use heliograph_cluster_api::{ApiKey, Env, model::DeviceId};
+use heliograph_testkit::{eventually, with_round_trip};
 use serde_json::{Value, json};
 
 use super::{
     openapi::assert_described,
     support::{
-        TestServer, approve_contact,
+        TEST_TIMEOUT, TestServer, approve_contact,
         http::{Response, get, post, request},
         server_builder, start_server, test_config,
     },
 };
 
-pub(crate) const PACKAGES: &str = "/api/v1/key-packages";
+const PACKAGES: &str = "/api/v1/key-packages";
 const CLAIM: &str = "/api/v1/key-packages/claim";
 
 /// A registered device.
-pub(crate) struct Device<'a> {
-    pub(crate) server: &'a TestServer,
-    pub(crate) name: String,
-    pub(crate) key: ApiKey,
+struct Device<'a> {
+    server: &'a TestServer,
+    name: String,
+    key: ApiKey,
 }
 
 impl<'a> Device<'a> {
-    pub(crate) fn new(server: &'a TestServer, name: &str) -> Self {
+    fn new(server: &'a TestServer, name: &str) -> Self {
         Self { server, name: name.to_owned(), key: server.relay.device(name) }
     }
 
-    pub(crate) async fn call(&self, method: &str, path: &str) -> Response {
+    async fn call(&self, method: &str, path: &str) -> Response {
         request(method, path).bearer(&self.key).send(self.server.address).await
     }
 
-    pub(crate) async fn put(&self, path: &str, body: Value) -> Response {
+    async fn put(&self, path: &str, body: Value) -> Response {
         request("PUT", path).json(body).bearer(&self.key).send(self.server.address).await
     }
 
     /// Publishes the first `count` of the device's packages, and its last-resort package.
-    pub(crate) async fn publish(&self, count: usize) -> Value {
+    async fn publish(&self, count: usize) -> Value {
         let single_use: Vec<_> = (0..count).map(|number| self.package(number)).collect();
         let body = json!({ "single_use": single_use, "last_resort": self.package("last") });
         self.put(PACKAGES, body).await.expect_status(200).json()
@@ -55,13 +56,13 @@ impl<'a> Device<'a> {
         post(CLAIM, &body).bearer(&self.key).send(self.server.address).await
     }
 
-    pub(crate) async fn claim(&self, device: &str) -> Value {
+    async fn claim(&self, device: &str) -> Value {
         let response = self.claim_with(json!({ "devices": [device] })).await;
         response.expect_status(200).json()["key_packages"][0].take()
     }
 
     /// Returns the types of the entries in the device's mailbox.
-    pub(crate) async fn mailbox(&self) -> Vec<Value> {
+    async fn mailbox(&self) -> Vec<Value> {
         let received = self.call("GET", &format!("/api/v1/messages/receive/{}", self.name)).await;
         received.json().as_array().unwrap().iter().map(|entry| entry["type"].clone()).collect()
     }
@@ -89,6 +90,7 @@ async fn claim_returns_result_of_each_device_in_order() {
     }
     dave.put("/api/v1/contacts/alice", json!({ "state": "blocked" })).await.expect_status(200);
     erin.put("/api/v1/contacts/policy", json!({ "accept": "listed" })).await.expect_status(200);
+    approve_contact(&server, "bob", "alice").await;
 
     let devices = json!({ "devices": ["bob", "unknown", "carol", "dave", "erin"] });
     let response = alice.claim_with(devices).await;
@@ -136,9 +138,9 @@ async fn attacker_with_many_identities_cannot_drain_packages() {
         let attacker = Device::new(&server, &format!("mallory{number}"));
         let claimed = attacker.claim_with(json!({ "devices": vec!["bob"; 8] })).await.json();
         let claimed = claimed["key_packages"].as_array().unwrap();
-        assert!(claimed.iter().all(|claim| claim["key_package"].is_string()));
+        assert!(claimed.iter().all(|claim| claim["key_package"] == bob.package("last")));
     }
-    assert_eq!(bob.call("GET", PACKAGES).await.json()["single_use"], 21);
+    assert_eq!(bob.call("GET", PACKAGES).await.json()["single_use"], 32);
     assert!(bob.mailbox().await.is_empty());
     approve_contact(&server, "bob", "alice").await;
     assert_eq!(alice.claim("bob").await["last_resort"], false);
@@ -150,6 +152,7 @@ async fn largest_claim_succeeds_and_is_charged_per_device() {
     let names: Vec<_> = (0..256).map(|number| format!("device{number}")).collect();
     for name in &names {
         Device::new(&server, name).publish(1).await;
+        approve_contact(&server, name, "alice").await;
     }
     server.relay.update_settings(|settings| settings.requests_per_second = 1);
     let alice = Device::new(&server, "alice");
@@ -169,5 +172,80 @@ async fn invalid_requests_name_their_fields() {
     assert_eq!(alice.put(PACKAGES, body).await.error_fields(), ["single_use", "last_resort"]);
     for body in [json!({}), json!({ "devices": vec!["bob"; 257] }), json!({ "devices": [""] })] {
         assert_eq!(alice.claim_with(body).await.error_fields(), ["devices"]);
+    }
+}
+
+async fn alice_has_package(server: &TestServer) -> bool {
+    Device::new(server, "bob").claim("alice").await["key_package"].is_string()
+}
+
+/// Waits for the next millisecond, because the relay tells owners apart by registration time.
+async fn next_millisecond() {
+    let clock = Env::system().clock;
+    let start_ms = clock.wall_ms();
+    eventually("the clock advances", TEST_TIMEOUT, || {
+        std::future::ready(clock.wall_ms() > start_ms)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn recovery_deletes_key_packages_of_previous_owner_only() {
+    let server = start_server();
+    let url = format!("http://{}", server.address);
+    let client = || Client::new(&url, &ClientConfig::default()).unwrap();
+    let (id, old, new) =
+        (DeviceId::new("alice").unwrap(), DeviceKey::generate(), DeviceKey::generate());
+    let (key, code) =
+        (client().register(&id, &old).await.unwrap(), RecoveryCode::generate(&Env::system()));
+    client().with_key(key.clone()).set_recovery_code((&id, &old), &code, None).await.unwrap();
+    Device { server: &server, name: "alice".into(), key }.publish(3).await;
+    client().recover(&id, &new, &RecoveryCode::generate(&Env::system())).await.unwrap_err();
+    assert!(alice_has_package(&server).await);
+
+    next_millisecond().await;
+    let key = client().recover(&id, &new, &code).await.unwrap();
+    assert!(!alice_has_package(&server).await);
+    Device { server: &server, name: "alice".into(), key }.publish(3).await;
+    client().recover(&id, &new, &code).await.unwrap();
+    assert!(alice_has_package(&server).await);
+}
+
+#[tokio::test]
+async fn approved_takeover_deletes_key_packages() {
+    let server = start_server();
+    Device::new(&server, "alice").publish(3).await;
+    next_millisecond().await;
+    let registration = json!({ "device_id": "alice", "public_key": "ab".repeat(32) });
+    let taken = post("/api/v1/auth/register", &registration).send(server.address).await.json();
+    let approval = json!({ "device": "alice", "code": taken["release_code"] });
+    post("/admin/v1/devices/release", &approval).send(server.admin_addr()).await.expect_status(200);
+    assert!(!alice_has_package(&server).await);
+}
+
+#[tokio::test]
+async fn ban_deletes_key_packages() {
+    for bans_network in [false, true] {
+        let server = start_server();
+        // Only a device that has registered over HTTP has a network.
+        let registration = json!({ "device_id": "alice", "public_key": "ab".repeat(32) });
+        let registered = post("/api/v1/auth/register", &registration).send(server.address).await;
+        let key = ApiKey::from_text(registered.json()["api_key"].as_str().unwrap());
+        let alice = Device { server: &server, name: "alice".into(), key };
+        alice.publish(3).await;
+        assert_eq!(alice.call("GET", PACKAGES).await.json()["single_use"], 3);
+        let (admin, device) = (server.admin_addr(), "/admin/v1/devices/by-id/alice");
+        let network = get(device).send(admin).await.json()["network"].take();
+        let ban = match bans_network {
+            true => post(
+                "/admin/v1/networks/ban",
+                &json!({ "network": network, "registered_since": 0 }),
+            ),
+            false => post("/admin/v1/devices/ban", &json!({ "device": "alice", "banned": true })),
+        };
+        ban.send(admin).await.expect_status(200);
+        assert!(!alice_has_package(&server).await);
+        request("DELETE", device).send(admin).await.expect_status(200);
+        assert!(!alice_has_package(&server).await);
     }
 }

@@ -208,7 +208,6 @@ async fn openapi_and_reference_list_same_endpoints() {
                 "{delegation_id}",
                 "{user}",
                 "{group_id}",
-                "{device}",
             ];
             let path = parameters.iter().fold(path.clone(), |path, name| path.replace(name, "x"));
             let response = request("OPTIONS", &path).send(server.address).await;

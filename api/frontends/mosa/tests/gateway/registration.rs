@@ -26,7 +26,7 @@ fn unsigned(device: &str, key: &SigningKey) -> Value {
 }
 
 /// Builds a registration body that is signed over a fresh challenge from the server.
-async fn signed(server: &TestServer, device: &str, key: &SigningKey) -> Value {
+pub(super) async fn signed(server: &TestServer, device: &str, key: &SigningKey) -> Value {
     let path = format!("/api/v1/auth/challenge?device_id={device}");
     let issued = get(&path).send(server.address).await.json();
     let text = issued["text"].as_str().unwrap();
@@ -38,7 +38,7 @@ async fn signed(server: &TestServer, device: &str, key: &SigningKey) -> Value {
 }
 
 /// Registers a device and returns its API key or the error code.
-async fn register(server: &TestServer, body: &Value) -> Result<ApiKey, String> {
+pub(super) async fn register(server: &TestServer, body: &Value) -> Result<ApiKey, String> {
     let response = post(REGISTER, body).send(server.address).await;
     match response.status {
         200 => Ok(ApiKey::from_text(response.json()["api_key"].as_str().unwrap())),

@@ -6,7 +6,10 @@ use heliograph_cluster_api::{Push, model::Priority};
 use heliograph_mosa_wire::frames::ControlFrame;
 use serde_json::Value;
 
-use super::support::{approve_contact, start_server, ws::WsClient};
+use super::{
+    groups::{Device, group_id},
+    support::{approve_contact, start_server, ws::WsClient},
+};
 
 const REFERENCE: &str = include_str!("../../../../../docs/reference/websocket.md");
 /// The fields whose values differ between runs, or which the examples abbreviate.
@@ -41,6 +44,10 @@ fn examples() -> Vec<Example> {
 async fn server_sends_the_frames_that_the_examples_show() {
     let server = start_server();
     let mut secrets = HashMap::new();
+    Device::new(&server, "alice").await.found().await;
+    for name in ["GROUP_ID", "ROSTER_HEAD"] {
+        secrets.insert(name.to_owned(), Value::from(group_id().to_string()));
+    }
     for device in ["alice", "bob", "carol"] {
         let key = Value::from(server.relay.device(device).expose());
         secrets.insert(format!("{}_API_KEY", device.to_uppercase()), key);

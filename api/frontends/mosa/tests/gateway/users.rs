@@ -1,0 +1,208 @@
+//! Tests for users: the records of their devices, their backups and their bans.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use futures_util::future::join_all;
+use heliograph_cluster_api::{Auth as _, RegistrationPolicy, model::DeviceId};
+use heliograph_roster::{Change, DeviceRecord, UserDevices};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use super::{
+    groups::{
+        Device, addition, assert_fails, key, lift_rate_limit, path, removal, secret, user,
+        user_secret,
+    },
+    key_packages::start_server_with_conflicts,
+    openapi::assert_described,
+    registration::{register, signed},
+    support::{
+        TestServer,
+        http::{Response, get, post, request},
+        set_registration_policy, start_server,
+    },
+};
+
+const LOOKUP: &str = "/api/v1/users/lookup";
+
+/// Returns the record in which a user adds the key of `device` with the id `id`.
+fn record(user: &str, device: &str, id: &str) -> DeviceRecord {
+    DeviceRecord::addition(&user_secret(user), &secret(device), id).unwrap()
+}
+
+/// Returns the types of the entries in the device's mailbox.
+async fn notices(device: &Device<'_>) -> Vec<Value> {
+    let received = device.mailbox().await.expect_status(200).json();
+    received.as_array().unwrap().iter().map(|entry| entry["type"].clone()).collect()
+}
+
+async fn set_banned(server: &TestServer, device: &str, banned: bool) {
+    let ban = post("/admin/v1/devices/ban", &json!({ "device": device, "banned": banned }));
+    ban.send(server.admin_addr()).await.expect_status(200);
+}
+
+/// Gives an id to the key of `owner` without any cleanup, as the expiry of a registration does.
+async fn reassign<'a>(server: &'a TestServer, id: &str, owner: &str) -> Device<'a> {
+    let device = DeviceId::new(id).unwrap();
+    server.relay.reassign_device(&device, key(owner).0, u64::MAX, Instant::now()).await.unwrap();
+    Device::register(server, id, secret(owner)).await
+}
+
+#[tokio::test]
+async fn any_device_uploads_and_looks_up_records_and_changes_cause_notices() {
+    let server = start_server();
+    let spec = get("/openapi.json").send(server.address).await.json();
+    let (alice, bob) = (Device::new(&server, "alice").await, Device::new(&server, "bob").await);
+    for _ in 0..2 {
+        let uploaded = bob.upload(&[addition("alice-2")]).await.expect_status(200);
+        assert_described(&spec, "post", "/api/v1/users/{user}/devices", &uploaded);
+    }
+    assert_eq!(notices(&alice).await, ["devices"]);
+    assert_fails(&bob.upload(&[addition("bob"), addition("alice")]).await, 422, "invalid_record");
+
+    let mut set = UserDevices::default();
+    for name in ["alice", "alice-2"] {
+        set.insert(addition(name)).unwrap();
+    }
+    let known = json!({ "user": user("alice"), "digest": set.digest() });
+    let users = json!({ "users": [known, { "user": user("alice") }, { "user": user("unknown") }] });
+    let found = bob.call(post(LOOKUP, &users)).await;
+    assert_described(&spec, "post", LOOKUP, &found);
+    let records: Vec<_> = set.iter().map(|record| STANDARD.encode(record.encode())).collect();
+    let expected = json!([
+        { "user": user("alice"), "records": records },
+        { "user": user("unknown"), "records": [] },
+    ]);
+    assert_eq!(found.json()["users"], expected);
+}
+
+#[tokio::test]
+async fn only_current_devices_of_a_user_have_backups() {
+    let server = start_server();
+    let devices =
+        join_all(["alice", "alice-2", "bob"].map(|name| Device::new(&server, name))).await;
+    let (alice, tablet, bob) = (&devices[0], &devices[1], &devices[2]);
+    let path = format!("/api/v1/users/{}/backups", user("alice"));
+    let put = || request("PUT", &path).json(json!({ "backup": "aGk=" }));
+    tablet.call(put()).await.expect_status(200);
+    let backups = alice.call(get(&path)).await;
+    let spec = get("/openapi.json").send(server.address).await.json();
+    assert_described(&spec, "get", "/api/v1/users/{user}/backups", &backups);
+    assert_eq!(backups.json()["backups"], json!([{ "device": key("alice-2"), "backup": "aGk=" }]));
+    assert_fails(&bob.call(put()).await, 403, "forbidden");
+    assert_fails(&bob.call(get(&path)).await, 403, "forbidden");
+    alice.upload(&[removal("alice-2")]).await.expect_status(200);
+    assert_eq!(alice.call(get(&path)).await.json()["backups"], json!([]));
+}
+
+#[tokio::test]
+async fn concurrent_additions_stop_at_256_devices_and_records_are_charged() {
+    let server = start_server_with_conflicts();
+    lift_rate_limit(&server);
+    let alice = Device::new(&server, "alice").await;
+    let records: Vec<_> = (0..257).map(|number| addition(&format!("alice-{number}"))).collect();
+    let (first, rest) = records.split_at(254);
+    alice.upload(first).await.expect_status(200);
+    let responses = join_all(rest.chunks(1).map(|record| alice.upload(record))).await;
+    let rejected = responses.iter().filter(|response| response.status != 200);
+    assert_eq!(rejected.map(Response::problem_code).collect::<Vec<_>>(), ["too_many_devices"; 2]);
+
+    server.relay.update_settings(|settings| settings.requests_per_second = 1);
+    alice.upload(first).await.expect_status(200);
+    assert_fails(&alice.mailbox().await, 429, "rate_limited");
+}
+
+#[tokio::test]
+async fn removed_device_loses_its_api_keys_its_rights_and_its_links() {
+    let server = start_server();
+    let (alice, stolen) =
+        (Device::new(&server, "alice").await, Device::new(&server, "alice-2").await);
+    alice.found().await;
+    let link = Change::CreateLink { link: key("link"), uses: 2 };
+    stolen.append(&[Change::Device(addition("alice-2")), link]).await;
+    Device::new(&server, "bob").await.join("link").await.expect_status(200);
+
+    // The roster does not learn of this removal.
+    alice.upload(&[removal("alice-2")]).await.expect_status(200);
+    stolen.mailbox().await.expect_status(401);
+    let sign_in = signed(&server, "alice-2", &secret("alice-2")).await;
+    assert_eq!(register(&server, &sign_in).await.unwrap_err(), "device_taken");
+    assert_fails(&Device::new(&server, "carol").await.join("link").await, 422, "invalid_record");
+
+    let (end, add) = (alice.roster_end().await, [Change::Add(user("mallory"))]);
+    let thief = Device::register(&server, "thief", secret("alice-2")).await;
+    assert_fails(&thief.append_at(end, &add).await, 403, "no_user");
+    thief.upload(&[record("mallory", "alice-2", "thief")]).await.expect_status(200);
+    assert_fails(&thief.append_at(end, &add).await, 422, "invalid_record");
+    assert_fails(&thief.try_log(0).await, 403, "not_a_member");
+    assert_fails(&thief.call(get(&path("roster"))).await, 403, "not_a_member");
+    let returned = reassign(&server, "alice-2", "alice-2").await;
+    assert_fails(&returned.append_at(end, &add).await, 403, "device_removed");
+}
+
+#[tokio::test]
+async fn record_that_states_the_mailbox_of_another_device_does_not_affect_it() {
+    let server = start_server();
+    let alice = Device::new(&server, "alice").await;
+    let bob = Device::register(&server, "bob", secret("bob")).await;
+    let stated = record("alice", "alice-2", "bob");
+    alice.upload(std::slice::from_ref(&stated)).await.expect_status(200);
+    alice.upload(&[addition("alice-3")]).await.expect_status(200);
+    alice.found().await;
+    alice.append(&[Change::Device(stated.clone())]).await;
+    alice.send(0, &["m"], 1).await.expect_status(200);
+    assert_fails(&bob.try_log(0).await, 403, "not_a_member");
+    assert_fails(&bob.send(0, &["m"], 1).await, 403, "not_a_member");
+    set_banned(&server, "alice", true).await;
+    let removal = stated.removal(&user_secret("alice")).unwrap();
+    Device::new(&server, "carol").await.upload(&[removal]).await.expect_status(200);
+    assert!(notices(&bob).await.is_empty());
+}
+
+#[tokio::test]
+async fn device_cannot_belong_to_two_users() {
+    let server = start_server();
+    let alice = Device::new(&server, "alice").await;
+    let second = record("mallory", "alice", "alice");
+    assert_fails(&alice.upload(std::slice::from_ref(&second)).await, 403, "forbidden");
+    let removal = second.removal(&user_secret("mallory")).unwrap();
+    Device::new(&server, "mallory").await.upload(&[removal]).await.expect_status(200);
+    alice.found().await;
+}
+
+#[tokio::test]
+async fn device_record_replaces_an_invitation_unless_the_user_is_banned() {
+    let server = start_server();
+    Device::new(&server, "alice").await;
+    set_registration_policy(&server, RegistrationPolicy::Invite);
+    let link = async |signer: &str, record: DeviceRecord| {
+        let mut body = signed(&server, record.id(), &secret(signer)).await;
+        body["device_record"] = STANDARD.encode(record.encode()).into();
+        register(&server, &body).await
+    };
+    assert_eq!(link("bob", addition("bob")).await.unwrap_err(), "invitation_invalid");
+    assert_eq!(link("mallory", addition("alice-2")).await.unwrap_err(), "invitation_invalid");
+    let tablet = link("alice-2", addition("alice-2")).await.unwrap();
+    let copy = link("alice-2", record("alice", "alice-2", "copy")).await;
+    assert_eq!(copy.unwrap_err(), "forbidden", "one key should admit one device");
+
+    let receive = || get("/api/v1/messages/receive/alice-2").bearer(&tablet);
+    receive().send(server.address).await.expect_status(200);
+    set_banned(&server, "alice", true).await;
+    receive().send(server.address).await.expect_status(401);
+    assert_eq!(link("alice-3", addition("alice-3")).await.unwrap_err(), "device_banned");
+    set_banned(&server, "alice", false).await;
+    for name in ["alice-2", "alice-3"] {
+        link(name, addition(name)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn ban_spares_the_next_owner_of_an_id() {
+    let server = start_server();
+    let mallory = Device::new(&server, "mallory").await;
+    Device::new(&server, "mallory-2").await;
+    let next_owner = reassign(&server, "mallory-2", "bob").await;
+    set_banned(&server, "mallory", true).await;
+    mallory.mailbox().await.expect_status(401);
+    next_owner.mailbox().await.expect_status(200);
+}
