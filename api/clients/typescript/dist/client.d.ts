@@ -70,8 +70,8 @@ export declare class Client {
     /** Removes a contact from the store. Its messages then arrive as contact requests. */
     removeContact(deviceId: string): Promise<void>;
     /**
-     * Locks `store`, loads the device's groups from it, and publishes the key packages with which
-     * others can add the device to groups. `messages()` then also yields the events of the groups.
+     * Locks `store` and loads the device's groups from it. `messages()` then also yields the events
+     * of the groups. A new device needs a user next, which `Groups.link` gives it.
      *
      * `module` is the result of `loadMls()` from the package `heliograph-mls`. The call succeeds even
      * if the relay is unreachable. Throws `store_locked` if the store is already in use.

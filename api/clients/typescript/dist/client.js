@@ -92,7 +92,6 @@ export class Client {
         const saved = await this.#store.loadContact(contact.deviceId);
         if (saved === undefined) {
             await this.#store.saveContact(contact.deviceId, formatContact(contact));
-            this.#groups?.driver.invalidateContacts();
         }
         else if (!isSameContact(parseContact(saved), contact)) {
             throw new HeliographError("contact_conflict", "The store has a different key for this contact. If the device's owner confirms that " +
@@ -111,11 +110,10 @@ export class Client {
     /** Removes a contact from the store. Its messages then arrive as contact requests. */
     async removeContact(deviceId) {
         await this.#store.removeContact(deviceId);
-        this.#groups?.driver.invalidateContacts();
     }
     /**
-     * Locks `store`, loads the device's groups from it, and publishes the key packages with which
-     * others can add the device to groups. `messages()` then also yields the events of the groups.
+     * Locks `store` and loads the device's groups from it. `messages()` then also yields the events
+     * of the groups. A new device needs a user next, which `Groups.link` gives it.
      *
      * `module` is the result of `loadMls()` from the package `heliograph-mls`. The call succeeds even
      * if the relay is unreachable. Throws `store_locked` if the store is already in use.
@@ -131,13 +129,13 @@ export class Client {
         if (previous && !previous.scope.isClosed) {
             throw new HeliographError("store_locked", "This client's groups are already open.");
         }
-        const driver = new GroupDriver(module, this.#relay, () => this.#unambiguousLinks());
+        const driver = new GroupDriver(module, this.#relay);
         this.#groups = { driver, isReady: false };
         try {
             await previous?.close();
             const secret = toBase64(this.#identity.secret);
             const store_key = storeKey && toBase64(storeKey);
-            await driver.open(store, { secret, link: this.contact, store_key });
+            await driver.open(store, { secret, device_id: this.deviceId, store_key });
             const groups = new Groups(driver);
             await groups.sync().catch(async (error) => {
                 // One group can make every sync fail. The app must still be able to repair or leave it.
@@ -387,12 +385,6 @@ export class Client {
     async close() {
         this.#relay.scope.close();
         await this.#groups?.driver.close();
-    }
-    /** A file store can hold two keys for one id. Neither of them may verify a member of a group. */
-    async #unambiguousLinks() {
-        const contacts = await this.listContacts();
-        const isUnique = (id, index) => contacts[index - 1]?.deviceId !== id && contacts[index + 1]?.deviceId !== id;
-        return contacts.filter(({ deviceId }, i) => isUnique(deviceId, i)).map(({ link }) => link);
     }
     async #findContact(deviceId) {
         const link = await this.#store.loadContact(deviceId);

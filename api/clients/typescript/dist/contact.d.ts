@@ -10,6 +10,8 @@ export interface Contact {
     relayUrl: string;
 }
 export declare const isSameContact: (left: Contact, right: Contact) => boolean;
+/** Returns whether `id` has the form of a user id, which is 32 bytes in canonical base64url. */
+export declare const isUserId: (id: string) => boolean;
 /** Returns a node's URL without the secrets that must not appear in a contact link. */
 export declare function publicUrl(url: string): string;
 /** Throws unless `id` is a valid device id or message id. */

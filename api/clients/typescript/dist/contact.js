@@ -9,6 +9,8 @@ const MAX_URL_BYTES = 255;
 export const isSameContact = (left, right) => left.deviceId === right.deviceId &&
     compare(left.publicKey, right.publicKey) === 0 &&
     compare(left.signingKey, right.signingKey) === 0;
+/** Returns whether `id` has the form of a user id, which is 32 bytes in canonical base64url. */
+export const isUserId = (id) => /^[\w-]{42}[AEIMQUYcgkosw048]$/.test(id);
 const isRelayUrl = (url) => /^https?:\/\/[^\p{Cc}\p{Cs}]+$/u.test(url) && utf8(url).length <= MAX_URL_BYTES;
 /** Returns a node's URL without the secrets that must not appear in a contact link. */
 export function publicUrl(url) {
@@ -47,7 +49,7 @@ export function parseContact(link) {
         };
         checkId("device id", contact.deviceId);
         const isCanonical = toBase64Url(contact.publicKey) === key && toBase64Url(contact.signingKey) === signingKey;
-        if (isCanonical && isRelayUrl(contact.relayUrl))
+        if (isCanonical && isRelayUrl(contact.relayUrl) && !isUserId(contact.deviceId))
             return contact;
     }
     catch {

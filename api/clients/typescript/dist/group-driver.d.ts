@@ -27,20 +27,15 @@ export declare const retryDelayMs: (failures: number, error: unknown) => number;
 export declare class GroupDriver {
     #private;
     readonly scope: Scope;
-    /** The id and contact link of the device's user, after the latest command. */
-    user: {
-        user: string;
-        link: string;
-    };
+    /** The id of the device's user, if the device is linked. */
+    user: string | undefined;
     /** The error with which the module crashed. A crash closes the groups. */
     crash: HeliographError | undefined;
     /** Called after each command that can produce events. */
     onChange: () => void;
-    constructor(module: MlsModule, relay: Relay, loadContacts: () => Promise<string[]>);
+    constructor(module: MlsModule, relay: Relay);
     /** Locks and reads the store. `fields` are the device's keys for the `open` command. */
     open(store: GroupStore, fields: object): Promise<void>;
-    /** Makes the next command read the contacts again. */
-    invalidateContacts(): void;
     run<T = void>(command: Command): Promise<T>;
     /** Like `run`, but returns a failure instead of throwing it. */
     attempt<T>(command: Command): Promise<Outcome<T>>;

@@ -14,30 +14,27 @@ export const retryDelayMs = (failures, error) => ((error instanceof HeliographEr
 /** The open groups of one client. It runs one command at a time, in the order of the calls. */
 export class GroupDriver {
     scope = new Scope();
-    /** The id and contact link of the device's user, after the latest command. */
-    user = { user: "", link: "" };
+    /** The id of the device's user, if the device is linked. */
+    user;
     /** The error with which the module crashed. A crash closes the groups. */
     crash;
     /** Called after each command that can produce events. */
     onChange = () => { };
     #module;
     #relay;
-    #loadContacts;
     #store;
     #queue = Promise.resolve();
     #released;
-    #haveContactsChanged = false;
     /** The latest transient failure, until a sync has made up for it. */
     #unsynced;
     #isRetrying = false;
-    constructor(module, relay, loadContacts) {
+    constructor(module, relay) {
         if (typeof module?.Driver !== "function") {
             const message = "Install the package heliograph-mls, and pass `await loadMls()`.";
             throw new HeliographError("module_missing", message);
         }
         this.#module = new module.Driver();
         this.#relay = relay;
-        this.#loadContacts = loadContacts;
     }
     /** Locks and reads the store. `fields` are the device's keys for the `open` command. */
     open(store, fields) {
@@ -45,13 +42,8 @@ export class GroupDriver {
             this.#store = await store.lock();
             const entries = await this.#store.readAll();
             const records = Object.fromEntries(entries.map(([name, bytes]) => [name, toBase64(bytes)]));
-            const contacts = await this.#loadContacts();
-            this.user = unwrap(await this.#execute({ op: "open", ...fields, contacts, records }));
+            await this.#loadUser({ op: "open", ...fields, records });
         });
-    }
-    /** Makes the next command read the contacts again. */
-    invalidateContacts() {
-        this.#haveContactsChanged = true;
     }
     async run(command) {
         return unwrap(await this.attempt(command));
@@ -59,8 +51,10 @@ export class GroupDriver {
     /** Like `run`, but returns a failure instead of throwing it. */
     attempt(command) {
         const task = async () => {
-            const outcome = await this.#updateContacts().then(() => this.#execute(command), transient);
-            this.user = unwrap(await this.#execute({ op: "user" }));
+            const outcome = await this.#execute(command);
+            // A link that fails halfway also gives the device its user.
+            if (command.op === "link")
+                await this.#loadUser({ op: "user" });
             if (isTransient(outcome))
                 void this.#retrySync(outcome);
             else if (command.op === "sync")
@@ -91,17 +85,8 @@ export class GroupDriver {
         this.#queue = done.catch(() => { });
         return done;
     }
-    async #updateContacts() {
-        if (!this.#haveContactsChanged)
-            return;
-        this.#haveContactsChanged = false;
-        try {
-            unwrap(await this.#execute({ op: "set_contacts", links: await this.#loadContacts() }));
-        }
-        catch (error) {
-            this.#haveContactsChanged = true;
-            throw error;
-        }
+    async #loadUser(command) {
+        this.user = unwrap(await this.#execute(command)).user ?? undefined;
     }
     /** Syncs with backoff, which completes the work that `failure` has interrupted. */
     async #retrySync(failure) {

@@ -1,20 +1,25 @@
 import { type Bytes } from "./bytes.js";
 import type { GroupDriver } from "./group-driver.js";
-import { Group, type SharedFile } from "./groups.js";
+import { type EndReason, Group, type SharedFile } from "./groups.js";
 /** The properties of every event of a group. */
 export interface BaseGroupEvent {
     group: Group;
     /** Deletes the event from the group store. Call this after the app has processed the event. */
     ack(): Promise<void>;
 }
-/** The authenticated origin of a message or file in a group. */
-export interface GroupOrigin {
-    /** The id that the sender chose. Together with `device`, it identifies a repeated message. */
-    id: string;
-    /** The sender's user id. */
-    sender: string;
-    /** The id of the sender's device. */
+/** The device that signed a message or a change. */
+export interface GroupAuthor {
+    /** The id of the device's user, or `null` if that user has removed the device since. */
+    sender: string | null;
+    /** The user who has removed the device. The signature may then be a thief's. */
+    removedBy: string | null;
+    /** The id that the device has stated. Any device can state any id. */
     device: string;
+}
+/** The authenticated origin of a message or file in a group. */
+export interface GroupOrigin extends GroupAuthor {
+    /** The id that the sender chose. Together with the author, it identifies a repeated message. */
+    id: string;
     /** The time of sending, by the sender's clock. */
     sentAt: Date;
 }
@@ -34,35 +39,38 @@ export interface GroupFile extends BaseGroupEvent, GroupOrigin {
     size: number;
     file: SharedFile;
 }
-/**
- * An invitation from a user who is not a contact. Nothing proves that `link` belongs to the user
- * whom `sender` suggests. Call `accept`, `decline` or `block` instead of `ack`.
- */
-export interface GroupInvitation extends BaseGroupEvent {
+/** An invitation of this device's user. Call `accept`, `decline` or `block` instead of `ack`. */
+export interface GroupInvitation extends BaseGroupEvent, GroupAuthor {
     type: "group_invitation";
-    sender: string;
-    /** The contact link that `accept()` saves. */
-    link: string;
-    /** Joins the group, saves the contact, and acknowledges the invitation. */
+    /** Joins the group, and acknowledges the invitation. */
     accept(): Promise<void>;
     /** Leaves the group, and acknowledges the invitation. */
     decline(): Promise<void>;
-    /** Declines, and makes the relay reject everything from the sender. */
+    /** Declines, and makes the relay reject everything from the inviting device. */
     block(): Promise<void>;
 }
+/** The effect of a change of the roster on its `user`. */
+export type RosterChange = "added" | "accepted" | "joined_by_link" | "removed" | "left" | "admin_granted" | "admin_withdrawn" | "device_added" | "device_removed" | "link_created" | "link_canceled";
 /** The kinds of {@link GroupUpdate}, with their fields. The SDK reference describes them. */
 export type GroupChange = {
-    kind: "joined" | "removed" | "gap";
-} | {
-    kind: "members";
-    added: string[];
-    removed: string[];
-} | {
+    kind: "joined" | "review_required" | "removed" | "gap";
+} | ({
+    kind: "change";
+    change: RosterChange;
+    user: string;
+} & GroupAuthor) | ({
     kind: "name";
     name: string;
+} & GroupAuthor) | {
+    kind: "ended";
+    reason: EndReason;
 } | {
     kind: "unreadable";
     reason: string;
+    user: string | null;
+} | {
+    kind: "device_skipped";
+    user: string;
     device: string;
 } | {
     kind: "send_failed";
@@ -80,11 +88,11 @@ export interface ModuleEvent {
     group_id: string;
     seq: number;
     id: string;
-    sender: string;
+    sender: string | null;
+    removed_by?: string | null;
     device: string;
     sent_at_ms: number;
     data: string;
     file: SharedFile;
-    link: string;
 }
-export declare function toGroupEvent(driver: GroupDriver, addContact: (link: string) => Promise<unknown>, { type, group_id, seq, ...fields }: ModuleEvent): GroupEvent;
+export declare function toGroupEvent(driver: GroupDriver, { type, group_id, seq, removed_by, ...fields }: ModuleEvent): GroupEvent;

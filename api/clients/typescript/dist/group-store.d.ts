@@ -1,6 +1,6 @@
 import type { Bytes } from "./bytes.js";
 import { HeliographError } from "./errors.js";
-/** Persistent storage for the groups of one device. Never copy it or restore it from a backup. */
+/** Persistent storage for the groups of one device. A copy holds the keys of messages. */
 export interface GroupStore {
     /**
      * Locks the store. Throws `store_locked` if any process or browser tab holds the lock, because

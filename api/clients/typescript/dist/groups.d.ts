@@ -20,31 +20,43 @@ export interface GroupSendFileOptions extends GroupSendOptions {
 /** A user in a group. */
 export interface GroupMember {
     user: string;
-    /** The user's contact link. */
-    link: string;
-    /** The ids of the user's devices in the group. */
+    isAdmin: boolean;
+    /** Whether the user has accepted. An invited user can decrypt the messages too. */
+    hasAccepted: boolean;
+    /** The ids that the user's devices in the group have stated. */
     devices: string[];
-    /**
-     * The key matches a saved link (`contact`), or only another member vouches for it (`introduced`),
-     * or it differs from the saved link (`conflict`), in which case this device sends nothing.
-     */
-    trust: "contact" | "introduced" | "conflict";
 }
+/** The reason why a group cannot continue. */
+export type EndReason = "roster_conflict" | "expired";
 /** A group as this device last saw it. */
 export interface GroupInfo {
     group: Group;
     id: string;
     /** The name that the creator chose. It is known only after an invitation is accepted. */
     name: string | null;
-    status: "active" | "invited" | "removed";
-    /** The users, including this device's own user, ordered by id. */
+    status: "active" | "invited" | "removed" | "ended";
+    endReason: EndReason | null;
+    /** Whether the group is a one-to-one chat, which can never get a third user. */
+    isDirect: boolean;
+    /** Whether this device sends nothing until the app calls `accept` again. */
+    needsReview: boolean;
+    /** The users, including this device's own user, in the order in which they were added. */
     members: GroupMember[];
-    /** The relay's number for the current epoch. */
-    epoch: number;
-    /** Members with the same epoch and different authenticators are in a forked group. */
-    authenticator: string | null;
+    /** The open invitation links, with the number of users that can still join. */
+    links: {
+        key: string;
+        uses: number;
+    }[];
+    /** The digest of the roster. Members can compare it to find a change that the relay hides. */
+    roster: string;
     /** The ids of this device's messages that the relay has not accepted yet. */
     unsent: string[];
+}
+/** The data that the app has saved with `setBackup` on another device of the user. */
+export interface Backup {
+    /** The id of that device. A thief can change its data until the device is removed. */
+    device: string;
+    data: Bytes;
 }
 /** The key and location of a file in a group. It can be saved as JSON, and must stay secret. */
 export interface SharedFile {
@@ -57,29 +69,36 @@ export declare class Groups {
     #private;
     /** Apps call `Client.openGroups` instead. */
     constructor(driver: GroupDriver);
-    /** The id of this device's user. It changes when `joinUser` has taken effect. */
-    get user(): string;
-    /** The contact link of this device's user, with which others add the user to groups. */
-    get contact(): string;
-    /** Creates a group with these contacts, and with all devices of this device's user. */
+    /** The id with which others add this device's user to groups, or `undefined` before `link`. */
+    get user(): string | undefined;
+    /** Returns the recovery phrase of a new user. The user must save it, and the app must not. */
+    generatePhrase(): Promise<string>;
+    /**
+     * Makes this device a device of the user with this recovery phrase, and joins the user's groups.
+     * Returns the backups of the user's other devices. After a retryable error, call it again.
+     */
+    link(phrase: string): Promise<Backup[]>;
+    /** Replaces the data, at most 24 KiB, that `link` returns on the user's new devices. */
+    setBackup(bytes: Uint8Array): Promise<void>;
+    /** Creates a group whose admin is this device's user, and invites these users. */
     create(users: readonly string[], { name }?: {
         name?: string;
     }): Promise<Group>;
+    /** Creates a one-to-one chat, which has no admins and can never get a third user. */
+    createDirect(user: string): Promise<Group>;
+    /** Joins a group with an invitation link. No other member needs to be online. */
+    join(link: string): Promise<Group>;
     /** Returns the handle of a group. Its methods throw `group_not_found` if the id is unknown. */
     get(id: string): Group;
     /** Returns the groups and invitations, as this device last saw them. */
     list(): Promise<GroupInfo[]>;
-    /** Returns the user's devices, starting with this one. Only active devices are in groups. */
+    /** Returns the current devices of this device's user, starting with this device. */
     devices(): Promise<{
         id: string;
-        isActive: boolean;
+        key: string;
     }[]>;
-    /** Makes this new device a device of the user with this link, who must also call `addDevice`. */
-    joinUser(userLink: string): Promise<void>;
-    /** Adds the device with this link to the user and its groups. It must also call `joinUser`. */
-    addDevice(deviceLink: string): Promise<void>;
     /** Permanently removes another device of this device's user from the user and all its groups. */
-    removeDevice(deviceId: string): Promise<void>;
+    removeDevice(phrase: string, deviceId: string): Promise<void>;
     /** Reads all groups and sends unsent messages. A running `messages()` loop does this itself. */
     sync(): Promise<void>;
     /** Unlocks the store. Calls that are still in progress fail with `closed`. */
@@ -104,12 +123,25 @@ export declare class Group {
      * After a retryable error, send the file again with `{ id: error.id }`. Members get it once.
      */
     sendFile(content: Blob, options?: GroupSendFileOptions): Promise<string>;
-    /** Adds contacts with all their devices. Either all users are added or none. */
+    /** Invites users, who can read the messages from now on. Only an admin can do this. */
     add(users: readonly string[]): Promise<GroupInfo>;
-    /** Removes users. Their devices cannot read anything that is sent afterward. */
+    /** Removes users, and ends all invitation links. Only an admin can do this. */
     remove(users: readonly string[]): Promise<GroupInfo>;
-    /** Leaves the group with all devices of this device's user. */
+    /** Grants or withdraws a member's admin rights. Only an admin can do this. */
+    setAdmin(user: string, isAdmin: boolean): Promise<GroupInfo>;
+    /** Returns a secret link with which `uses` users can join. Only an admin can do this. */
+    createLink(uses: number): Promise<string>;
+    /** Ends the invitation link with this key from `GroupInfo.links`. Only an admin can do this. */
+    cancelLink(key: string): Promise<GroupInfo>;
+    /**
+     * Accepts an invitation for all devices of this device's user. After the update
+     * `review_required`, accepts the members that the app has shown to the user.
+     */
+    accept(): Promise<GroupInfo>;
+    /** Leaves the group with all devices of this device's user, or declines an invitation. */
     leave(): Promise<void>;
+    /** Declines an invitation, and makes the relay reject everything from the inviting device. */
+    block(): Promise<void>;
     /** Replaces this device's keys now. Active groups do this once a week by themselves. */
     updateKeys(): Promise<GroupInfo>;
     /** Returns the group as this device last saw it, without a request. */

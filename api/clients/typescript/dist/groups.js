@@ -9,19 +9,38 @@ export class Groups {
     constructor(driver) {
         this.#driver = driver;
     }
-    /** The id of this device's user. It changes when `joinUser` has taken effect. */
+    /** The id with which others add this device's user to groups, or `undefined` before `link`. */
     get user() {
-        return this.#driver.user.user;
+        return this.#driver.user;
     }
-    /** The contact link of this device's user, with which others add the user to groups. */
-    get contact() {
-        return this.#driver.user.link;
+    /** Returns the recovery phrase of a new user. The user must save it, and the app must not. */
+    generatePhrase() {
+        return this.#driver.run({ op: "generate_phrase" });
     }
-    /** Creates a group with these contacts, and with all devices of this device's user. */
-    async create(users, { name } = {}) {
-        // Another program can have added a contact to the key store.
-        this.#driver.invalidateContacts();
-        return this.get((await this.#driver.run({ op: "create", users, name })).id);
+    /**
+     * Makes this device a device of the user with this recovery phrase, and joins the user's groups.
+     * Returns the backups of the user's other devices. After a retryable error, call it again.
+     */
+    async link(phrase) {
+        const command = { op: "link", phrase };
+        const backups = await this.#driver.run(command);
+        return backups.map(({ device, data }) => ({ device, data: fromBase64(data) }));
+    }
+    /** Replaces the data, at most 24 KiB, that `link` returns on the user's new devices. */
+    async setBackup(bytes) {
+        await this.#driver.run({ op: "set_backup", data: toBase64(toBytes(bytes)) });
+    }
+    /** Creates a group whose admin is this device's user, and invites these users. */
+    create(users, { name } = {}) {
+        return this.#runForGroup({ op: "create", users, name });
+    }
+    /** Creates a one-to-one chat, which has no admins and can never get a third user. */
+    createDirect(user) {
+        return this.#runForGroup({ op: "create_direct", user });
+    }
+    /** Joins a group with an invitation link. No other member needs to be online. */
+    join(link) {
+        return this.#runForGroup({ op: "join", link });
     }
     /** Returns the handle of a group. Its methods throw `group_not_found` if the id is unknown. */
     get(id) {
@@ -30,24 +49,15 @@ export class Groups {
     /** Returns the groups and invitations, as this device last saw them. */
     async list() {
         const infos = await this.#driver.run({ op: "list" });
-        return infos.map((info) => ({ ...info, group: this.get(info.id) }));
+        return infos.map((info) => toInfo(this.get(info.id), info));
     }
-    /** Returns the user's devices, starting with this one. Only active devices are in groups. */
-    async devices() {
-        const devices = await this.#driver.run({ op: "devices" });
-        return devices.map(({ id, is_active }) => ({ id, isActive: is_active }));
-    }
-    /** Makes this new device a device of the user with this link, who must also call `addDevice`. */
-    async joinUser(userLink) {
-        await this.#driver.run({ op: "join_user", link: userLink });
-    }
-    /** Adds the device with this link to the user and its groups. It must also call `joinUser`. */
-    async addDevice(deviceLink) {
-        await this.#driver.run({ op: "add_device", link: deviceLink });
+    /** Returns the current devices of this device's user, starting with this device. */
+    devices() {
+        return this.#driver.run({ op: "devices" });
     }
     /** Permanently removes another device of this device's user from the user and all its groups. */
-    async removeDevice(deviceId) {
-        await this.#driver.run({ op: "remove_device", device_id: deviceId });
+    async removeDevice(phrase, deviceId) {
+        await this.#driver.run({ op: "remove_device", phrase, device_id: deviceId });
     }
     /** Reads all groups and sends unsent messages. A running `messages()` loop does this itself. */
     async sync() {
@@ -56,6 +66,9 @@ export class Groups {
     /** Unlocks the store. Calls that are still in progress fail with `closed`. */
     close() {
         return this.#driver.close();
+    }
+    async #runForGroup(command) {
+        return this.get((await this.#driver.run(command)).id);
     }
 }
 /** The handle of one group. */
@@ -88,9 +101,7 @@ export class Group {
         const { id = crypto.randomUUID(), name = content.name ?? "", onProgress } = options;
         const { size } = content;
         try {
-            if ((await this.info()).status !== "active") {
-                throw new HeliographError("not_a_member", "This device is not a member of the group.");
-            }
+            await this.#checkCanSend();
             let state = await this.#driver.run({ op: "start_upload", name, size });
             for (let done = 0; state.next_length !== null; onProgress?.(done, size)) {
                 const chunk = await content.slice(done, (done += state.next_length)).arrayBuffer();
@@ -104,18 +115,40 @@ export class Group {
             return rethrowWithId(id)(error);
         }
     }
-    /** Adds contacts with all their devices. Either all users are added or none. */
+    /** Invites users, who can read the messages from now on. Only an admin can do this. */
     add(users) {
-        this.#driver.invalidateContacts();
         return this.#runForInfo("add", { users });
     }
-    /** Removes users. Their devices cannot read anything that is sent afterward. */
+    /** Removes users, and ends all invitation links. Only an admin can do this. */
     remove(users) {
         return this.#runForInfo("remove", { users });
     }
-    /** Leaves the group with all devices of this device's user. */
+    /** Grants or withdraws a member's admin rights. Only an admin can do this. */
+    setAdmin(user, isAdmin) {
+        return this.#runForInfo("set_admin", { user, is_admin: isAdmin });
+    }
+    /** Returns a secret link with which `uses` users can join. Only an admin can do this. */
+    createLink(uses) {
+        return this.#run("create_link", { uses });
+    }
+    /** Ends the invitation link with this key from `GroupInfo.links`. Only an admin can do this. */
+    cancelLink(key) {
+        return this.#runForInfo("cancel_link", { key });
+    }
+    /**
+     * Accepts an invitation for all devices of this device's user. After the update
+     * `review_required`, accepts the members that the app has shown to the user.
+     */
+    accept() {
+        return this.#runForInfo("accept");
+    }
+    /** Leaves the group with all devices of this device's user, or declines an invitation. */
     async leave() {
         await this.#run("leave");
+    }
+    /** Declines an invitation, and makes the relay reject everything from the inviting device. */
+    async block() {
+        await this.#run("block");
     }
     /** Replaces this device's keys now. Active groups do this once a week by themselves. */
     updateKeys() {
@@ -129,8 +162,27 @@ export class Group {
         return this.#driver.run({ op, group_id: this.id, ...fields });
     }
     async #runForInfo(op, fields) {
-        return { ...(await this.#run(op, fields)), group: this };
+        return toInfo(this, await this.#run(op, fields));
     }
+    /** Saves uploading a file that cannot be sent. */
+    async #checkCanSend() {
+        const { status } = await this.info();
+        if (status === "ended") {
+            throw new HeliographError("group_ended", "The group has ended. Create a new group.");
+        }
+        if (status !== "active") {
+            throw new HeliographError("not_a_member", "This device is not a member of the group.");
+        }
+    }
+}
+function toInfo(group, info) {
+    const { end_reason: endReason, is_direct: isDirect, needs_review: needsReview, ...rest } = info;
+    const members = info.members.map(({ is_admin: isAdmin, has_accepted: hasAccepted, ...member }) => ({
+        ...member,
+        isAdmin,
+        hasAccepted,
+    }));
+    return { ...rest, group, endReason, isDirect, needsReview, members };
 }
 /** Passes a file's content to `write`. The content is authentic only when this function returns. */
 export async function streamGroupFile(driver, { group, file }, write, onProgress) {

@@ -32,7 +32,7 @@ export declare function openEnvelope({ identity, ownContact, store }: ReaderCont
 export declare class Reader {
     #private;
     constructor(context: ReaderContext, inbox: Inbox);
-    /** Returns the message for the app, or `undefined` if the frame repeats an earlier item. */
+    /** Returns the message for the app, or `undefined` if the frame is dropped. */
     read(frame: Frame): Promise<Message | undefined>;
 }
 /** Acknowledges entries of the mailbox to the relay. */

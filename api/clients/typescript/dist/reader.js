@@ -1,6 +1,6 @@
 // Turns the entries of a mailbox into authenticated messages, and drops replays.
 import { fromBase64, fromUtf8 } from "./bytes.js";
-import { formatContact, isSameContact, parseContact } from "./contact.js";
+import { formatContact, isSameContact, isUserId, parseContact } from "./contact.js";
 import { HeliographError } from "./errors.js";
 import { parseAnnouncement } from "./files.js";
 import { decryptEnvelope, senderKeys } from "./identity.js";
@@ -38,8 +38,13 @@ export class Reader {
         this.#context = context;
         this.#inbox = inbox;
     }
-    /** Returns the message for the app, or `undefined` if the frame repeats an earlier item. */
+    /** Returns the message for the app, or `undefined` if the frame is dropped. */
     async read(frame) {
+        if (isUserId(frame.sender_id)) {
+            // An app could mistake this device for a user. The next stream repeats a failed request.
+            await this.#delete([frame]).catch(() => { });
+            return undefined;
+        }
         const isFile = frame.type === "file";
         // The relay changes `message_id` if another sender has already used the same id.
         const original = isFile ? frame.upload_id : frame.type === "message" && frame.sender_message_id;

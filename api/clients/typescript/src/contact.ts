@@ -25,6 +25,9 @@ export const isSameContact = (left: Contact, right: Contact): boolean =>
   compare(left.publicKey, right.publicKey) === 0 &&
   compare(left.signingKey, right.signingKey) === 0;
 
+/** Returns whether `id` has the form of a user id, which is 32 bytes in canonical base64url. */
+export const isUserId = (id: string): boolean => /^[\w-]{42}[AEIMQUYcgkosw048]$/.test(id);
+
 const isRelayUrl = (url: string) =>
   /^https?:\/\/[^\p{Cc}\p{Cs}]+$/u.test(url) && utf8(url).length <= MAX_URL_BYTES;
 
@@ -71,7 +74,7 @@ export function parseContact(link: string): Contact {
     checkId("device id", contact.deviceId);
     const isCanonical =
       toBase64Url(contact.publicKey) === key && toBase64Url(contact.signingKey) === signingKey;
-    if (isCanonical && isRelayUrl(contact.relayUrl)) return contact;
+    if (isCanonical && isRelayUrl(contact.relayUrl) && !isUserId(contact.deviceId)) return contact;
   } catch {
     // All malformed links get the error below.
   }

@@ -44,31 +44,28 @@ export const retryDelayMs = (failures: number, error: unknown): number =>
 /** The open groups of one client. It runs one command at a time, in the order of the calls. */
 export class GroupDriver {
   readonly scope = new Scope();
-  /** The id and contact link of the device's user, after the latest command. */
-  user = { user: "", link: "" };
+  /** The id of the device's user, if the device is linked. */
+  user: string | undefined;
   /** The error with which the module crashed. A crash closes the groups. */
   crash: HeliographError | undefined;
   /** Called after each command that can produce events. */
   onChange = () => {};
   #module: InstanceType<MlsModule["Driver"]>;
   #relay: Relay;
-  #loadContacts: () => Promise<string[]>;
   #store: LockedGroupStore | undefined;
   #queue: Promise<unknown> = Promise.resolve();
   #released: Promise<void> | undefined;
-  #haveContactsChanged = false;
   /** The latest transient failure, until a sync has made up for it. */
   #unsynced: Failure | undefined;
   #isRetrying = false;
 
-  constructor(module: MlsModule, relay: Relay, loadContacts: () => Promise<string[]>) {
+  constructor(module: MlsModule, relay: Relay) {
     if (typeof module?.Driver !== "function") {
       const message = "Install the package heliograph-mls, and pass `await loadMls()`.";
       throw new HeliographError("module_missing", message);
     }
     this.#module = new module.Driver();
     this.#relay = relay;
-    this.#loadContacts = loadContacts;
   }
 
   /** Locks and reads the store. `fields` are the device's keys for the `open` command. */
@@ -77,14 +74,8 @@ export class GroupDriver {
       this.#store = await store.lock();
       const entries = await this.#store.readAll();
       const records = Object.fromEntries(entries.map(([name, bytes]) => [name, toBase64(bytes)]));
-      const contacts = await this.#loadContacts();
-      this.user = unwrap(await this.#execute({ op: "open", ...fields, contacts, records }));
+      await this.#loadUser({ op: "open", ...fields, records });
     });
-  }
-
-  /** Makes the next command read the contacts again. */
-  invalidateContacts(): void {
-    this.#haveContactsChanged = true;
   }
 
   async run<T = void>(command: Command): Promise<T> {
@@ -94,8 +85,9 @@ export class GroupDriver {
   /** Like `run`, but returns a failure instead of throwing it. */
   attempt<T>(command: Command): Promise<Outcome<T>> {
     const task = async () => {
-      const outcome = await this.#updateContacts().then(() => this.#execute<T>(command), transient);
-      this.user = unwrap(await this.#execute({ op: "user" }));
+      const outcome = await this.#execute<T>(command);
+      // A link that fails halfway also gives the device its user.
+      if (command.op === "link") await this.#loadUser({ op: "user" });
       if (isTransient(outcome)) void this.#retrySync(outcome);
       else if (command.op === "sync") this.#unsynced = undefined;
       if (command.op !== "take_events") this.onChange();
@@ -124,15 +116,8 @@ export class GroupDriver {
     return done;
   }
 
-  async #updateContacts(): Promise<void> {
-    if (!this.#haveContactsChanged) return;
-    this.#haveContactsChanged = false;
-    try {
-      unwrap(await this.#execute({ op: "set_contacts", links: await this.#loadContacts() }));
-    } catch (error) {
-      this.#haveContactsChanged = true;
-      throw error;
-    }
+  async #loadUser(command: Command): Promise<void> {
+    this.user = unwrap(await this.#execute<{ user: string | null }>(command)).user ?? undefined;
   }
 
   /** Syncs with backoff, which completes the work that `failure` has interrupted. */

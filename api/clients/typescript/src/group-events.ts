@@ -2,7 +2,7 @@
 
 import { type Bytes, fromBase64, fromUtf8 } from "./bytes.js";
 import type { GroupDriver } from "./group-driver.js";
-import { Group, type SharedFile } from "./groups.js";
+import { type EndReason, Group, type SharedFile } from "./groups.js";
 import { toDate } from "./identity.js";
 
 /** The properties of every event of a group. */
@@ -12,14 +12,20 @@ export interface BaseGroupEvent {
   ack(): Promise<void>;
 }
 
-/** The authenticated origin of a message or file in a group. */
-export interface GroupOrigin {
-  /** The id that the sender chose. Together with `device`, it identifies a repeated message. */
-  id: string;
-  /** The sender's user id. */
-  sender: string;
-  /** The id of the sender's device. */
+/** The device that signed a message or a change. */
+export interface GroupAuthor {
+  /** The id of the device's user, or `null` if that user has removed the device since. */
+  sender: string | null;
+  /** The user who has removed the device. The signature may then be a thief's. */
+  removedBy: string | null;
+  /** The id that the device has stated. Any device can state any id. */
   device: string;
+}
+
+/** The authenticated origin of a message or file in a group. */
+export interface GroupOrigin extends GroupAuthor {
+  /** The id that the sender chose. Together with the author, it identifies a repeated message. */
+  id: string;
   /** The time of sending, by the sender's clock. */
   sentAt: Date;
 }
@@ -42,29 +48,39 @@ export interface GroupFile extends BaseGroupEvent, GroupOrigin {
   file: SharedFile;
 }
 
-/**
- * An invitation from a user who is not a contact. Nothing proves that `link` belongs to the user
- * whom `sender` suggests. Call `accept`, `decline` or `block` instead of `ack`.
- */
-export interface GroupInvitation extends BaseGroupEvent {
+/** An invitation of this device's user. Call `accept`, `decline` or `block` instead of `ack`. */
+export interface GroupInvitation extends BaseGroupEvent, GroupAuthor {
   type: "group_invitation";
-  sender: string;
-  /** The contact link that `accept()` saves. */
-  link: string;
-  /** Joins the group, saves the contact, and acknowledges the invitation. */
+  /** Joins the group, and acknowledges the invitation. */
   accept(): Promise<void>;
   /** Leaves the group, and acknowledges the invitation. */
   decline(): Promise<void>;
-  /** Declines, and makes the relay reject everything from the sender. */
+  /** Declines, and makes the relay reject everything from the inviting device. */
   block(): Promise<void>;
 }
 
+/** The effect of a change of the roster on its `user`. */
+export type RosterChange =
+  | "added"
+  | "accepted"
+  | "joined_by_link"
+  | "removed"
+  | "left"
+  | "admin_granted"
+  | "admin_withdrawn"
+  | "device_added"
+  | "device_removed"
+  | "link_created"
+  | "link_canceled";
+
 /** The kinds of {@link GroupUpdate}, with their fields. The SDK reference describes them. */
 export type GroupChange =
-  | { kind: "joined" | "removed" | "gap" }
-  | { kind: "members"; added: string[]; removed: string[] }
-  | { kind: "name"; name: string }
-  | { kind: "unreadable"; reason: string; device: string }
+  | { kind: "joined" | "review_required" | "removed" | "gap" }
+  | ({ kind: "change"; change: RosterChange; user: string } & GroupAuthor)
+  | ({ kind: "name"; name: string } & GroupAuthor)
+  | { kind: "ended"; reason: EndReason }
+  | { kind: "unreadable"; reason: string; user: string | null }
+  | { kind: "device_skipped"; user: string; device: string }
   | { kind: "send_failed"; reason: string; id: string };
 
 /** A change of a group, or a problem in it. Check `kind` first. */
@@ -78,25 +94,26 @@ export interface ModuleEvent {
   group_id: string;
   seq: number;
   id: string;
-  sender: string;
+  sender: string | null;
+  removed_by?: string | null;
   device: string;
   sent_at_ms: number;
   data: string;
   file: SharedFile;
-  link: string;
 }
 
 export function toGroupEvent(
   driver: GroupDriver,
-  addContact: (link: string) => Promise<unknown>,
-  { type, group_id, seq, ...fields }: ModuleEvent,
+  { type, group_id, seq, removed_by, ...fields }: ModuleEvent,
 ): GroupEvent {
   const ack = async () => {
     await driver.run({ op: "acknowledge", group_id, seqs: [seq] });
   };
-  const base = { group: new Group(driver, group_id), ack };
-  const { id, sender, device, file, link } = fields;
-  const origin = { id, sender, device, sentAt: toDate(fields.sent_at_ms) };
+  const group = new Group(driver, group_id);
+  const base = { group, ack };
+  const { id, sender, device, file } = fields;
+  const author = { sender, removedBy: removed_by ?? null, device };
+  const origin = { id, ...author, sentAt: toDate(fields.sent_at_ms) };
   if (type === "message") {
     const bytes = fromBase64(fields.data);
     return {
@@ -113,14 +130,11 @@ export function toGroupEvent(
     return { type: "group_file", ...base, ...origin, name: file.name, size: file.size, file };
   }
   if (type !== "invitation") {
-    return { type: "group_update", ...base, kind: type, ...fields } as GroupUpdate;
+    const details = { ...fields, ...("sender" in fields && author) };
+    return { type: "group_update", ...base, kind: type, ...details } as GroupUpdate;
   }
-  const accept = async () => {
-    // The module returns the link only once, and an earlier attempt can have failed to save it.
-    await addContact((await driver.run<string | null>({ op: "accept", group_id })) ?? link);
-    await ack();
-  };
-  const decline = () => base.group.leave().then(ack);
-  const block = () => driver.run({ op: "block", group_id }).then(ack);
-  return { type: "group_invitation", ...base, sender, link, accept, decline, block };
+  const accept = () => group.accept().then(ack);
+  const decline = () => group.leave().then(ack);
+  const block = () => group.block().then(ack);
+  return { type: "group_invitation", ...base, ...author, accept, decline, block };
 }

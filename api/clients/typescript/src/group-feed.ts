@@ -90,7 +90,7 @@ export class GroupFeed {
       for (const event of events) {
         this.#inbox.pushEvent(() => {
           if (--waiting === 0) wake();
-          return scope.isClosed ? undefined : toGroupEvent(driver, this.#context.addContact, event);
+          return scope.isClosed ? undefined : toGroupEvent(driver, event);
         });
       }
       await waitUntil(() => (events.length ? waiting === 0 : hasChanged));

@@ -7,7 +7,7 @@ import { transact } from "./store.js";
 /** After a reload, the browser may release the previous page's lock a moment too late. */
 const [LOCK_ATTEMPTS, LOCK_INTERVAL_MS] = [5, 100];
 
-/** Persistent storage for the groups of one device. Never copy it or restore it from a backup. */
+/** Persistent storage for the groups of one device. A copy holds the keys of messages. */
 export interface GroupStore {
   /**
    * Locks the store. Throws `store_locked` if any process or browser tab holds the lock, because

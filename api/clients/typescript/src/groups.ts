@@ -3,7 +3,7 @@
 import { type Bytes, fromBase64, toBase64, toBytes } from "./bytes.js";
 import { HeliographError, rethrowWithId } from "./errors.js";
 import { type OnProgress, checkBlob } from "./files.js";
-import type { GroupDriver } from "./group-driver.js";
+import type { Command, GroupDriver } from "./group-driver.js";
 
 /** Options for `Client.openGroups`. */
 export interface OpenGroupsOptions {
@@ -27,16 +27,15 @@ export interface GroupSendFileOptions extends GroupSendOptions {
 /** A user in a group. */
 export interface GroupMember {
   user: string;
-  /** The user's contact link. */
-  link: string;
-  /** The ids of the user's devices in the group. */
+  isAdmin: boolean;
+  /** Whether the user has accepted. An invited user can decrypt the messages too. */
+  hasAccepted: boolean;
+  /** The ids that the user's devices in the group have stated. */
   devices: string[];
-  /**
-   * The key matches a saved link (`contact`), or only another member vouches for it (`introduced`),
-   * or it differs from the saved link (`conflict`), in which case this device sends nothing.
-   */
-  trust: "contact" | "introduced" | "conflict";
 }
+
+/** The reason why a group cannot continue. */
+export type EndReason = "roster_conflict" | "expired";
 
 /** A group as this device last saw it. */
 export interface GroupInfo {
@@ -44,15 +43,27 @@ export interface GroupInfo {
   id: string;
   /** The name that the creator chose. It is known only after an invitation is accepted. */
   name: string | null;
-  status: "active" | "invited" | "removed";
-  /** The users, including this device's own user, ordered by id. */
+  status: "active" | "invited" | "removed" | "ended";
+  endReason: EndReason | null;
+  /** Whether the group is a one-to-one chat, which can never get a third user. */
+  isDirect: boolean;
+  /** Whether this device sends nothing until the app calls `accept` again. */
+  needsReview: boolean;
+  /** The users, including this device's own user, in the order in which they were added. */
   members: GroupMember[];
-  /** The relay's number for the current epoch. */
-  epoch: number;
-  /** Members with the same epoch and different authenticators are in a forked group. */
-  authenticator: string | null;
+  /** The open invitation links, with the number of users that can still join. */
+  links: { key: string; uses: number }[];
+  /** The digest of the roster. Members can compare it to find a change that the relay hides. */
+  roster: string;
   /** The ids of this device's messages that the relay has not accepted yet. */
   unsent: string[];
+}
+
+/** The data that the app has saved with `setBackup` on another device of the user. */
+export interface Backup {
+  /** The id of that device. A thief can change its data until the device is removed. */
+  device: string;
+  data: Bytes;
 }
 
 /** The key and location of a file in a group. It can be saved as JSON, and must stay secret. */
@@ -60,6 +71,16 @@ export interface SharedFile {
   name: string;
   size: number;
   file_id: string;
+}
+
+interface ModuleInfo extends Pick<
+  GroupInfo,
+  "id" | "name" | "status" | "links" | "roster" | "unsent"
+> {
+  end_reason: EndReason | null;
+  is_direct: boolean;
+  needs_review: boolean;
+  members: { user: string; is_admin: boolean; has_accepted: boolean; devices: string[] }[];
 }
 
 interface UploadState {
@@ -76,21 +97,44 @@ export class Groups {
     this.#driver = driver;
   }
 
-  /** The id of this device's user. It changes when `joinUser` has taken effect. */
-  get user(): string {
-    return this.#driver.user.user;
+  /** The id with which others add this device's user to groups, or `undefined` before `link`. */
+  get user(): string | undefined {
+    return this.#driver.user;
   }
 
-  /** The contact link of this device's user, with which others add the user to groups. */
-  get contact(): string {
-    return this.#driver.user.link;
+  /** Returns the recovery phrase of a new user. The user must save it, and the app must not. */
+  generatePhrase(): Promise<string> {
+    return this.#driver.run({ op: "generate_phrase" });
   }
 
-  /** Creates a group with these contacts, and with all devices of this device's user. */
-  async create(users: readonly string[], { name }: { name?: string } = {}): Promise<Group> {
-    // Another program can have added a contact to the key store.
-    this.#driver.invalidateContacts();
-    return this.get((await this.#driver.run<GroupInfo>({ op: "create", users, name })).id);
+  /**
+   * Makes this device a device of the user with this recovery phrase, and joins the user's groups.
+   * Returns the backups of the user's other devices. After a retryable error, call it again.
+   */
+  async link(phrase: string): Promise<Backup[]> {
+    const command = { op: "link", phrase };
+    const backups = await this.#driver.run<{ device: string; data: string }[]>(command);
+    return backups.map(({ device, data }) => ({ device, data: fromBase64(data) }));
+  }
+
+  /** Replaces the data, at most 24 KiB, that `link` returns on the user's new devices. */
+  async setBackup(bytes: Uint8Array): Promise<void> {
+    await this.#driver.run({ op: "set_backup", data: toBase64(toBytes(bytes)) });
+  }
+
+  /** Creates a group whose admin is this device's user, and invites these users. */
+  create(users: readonly string[], { name }: { name?: string } = {}): Promise<Group> {
+    return this.#runForGroup({ op: "create", users, name });
+  }
+
+  /** Creates a one-to-one chat, which has no admins and can never get a third user. */
+  createDirect(user: string): Promise<Group> {
+    return this.#runForGroup({ op: "create_direct", user });
+  }
+
+  /** Joins a group with an invitation link. No other member needs to be online. */
+  join(link: string): Promise<Group> {
+    return this.#runForGroup({ op: "join", link });
   }
 
   /** Returns the handle of a group. Its methods throw `group_not_found` if the id is unknown. */
@@ -100,29 +144,18 @@ export class Groups {
 
   /** Returns the groups and invitations, as this device last saw them. */
   async list(): Promise<GroupInfo[]> {
-    const infos = await this.#driver.run<GroupInfo[]>({ op: "list" });
-    return infos.map((info) => ({ ...info, group: this.get(info.id) }));
+    const infos = await this.#driver.run<ModuleInfo[]>({ op: "list" });
+    return infos.map((info) => toInfo(this.get(info.id), info));
   }
 
-  /** Returns the user's devices, starting with this one. Only active devices are in groups. */
-  async devices(): Promise<{ id: string; isActive: boolean }[]> {
-    const devices = await this.#driver.run<{ id: string; is_active: boolean }[]>({ op: "devices" });
-    return devices.map(({ id, is_active }) => ({ id, isActive: is_active }));
-  }
-
-  /** Makes this new device a device of the user with this link, who must also call `addDevice`. */
-  async joinUser(userLink: string): Promise<void> {
-    await this.#driver.run({ op: "join_user", link: userLink });
-  }
-
-  /** Adds the device with this link to the user and its groups. It must also call `joinUser`. */
-  async addDevice(deviceLink: string): Promise<void> {
-    await this.#driver.run({ op: "add_device", link: deviceLink });
+  /** Returns the current devices of this device's user, starting with this device. */
+  devices(): Promise<{ id: string; key: string }[]> {
+    return this.#driver.run({ op: "devices" });
   }
 
   /** Permanently removes another device of this device's user from the user and all its groups. */
-  async removeDevice(deviceId: string): Promise<void> {
-    await this.#driver.run({ op: "remove_device", device_id: deviceId });
+  async removeDevice(phrase: string, deviceId: string): Promise<void> {
+    await this.#driver.run({ op: "remove_device", phrase, device_id: deviceId });
   }
 
   /** Reads all groups and sends unsent messages. A running `messages()` loop does this itself. */
@@ -133,6 +166,10 @@ export class Groups {
   /** Unlocks the store. Calls that are still in progress fail with `closed`. */
   close(): Promise<void> {
     return this.#driver.close();
+  }
+
+  async #runForGroup(command: Command): Promise<Group> {
+    return this.get((await this.#driver.run<ModuleInfo>(command)).id);
   }
 }
 
@@ -169,9 +206,7 @@ export class Group {
     const { id = crypto.randomUUID(), name = (content as File).name ?? "", onProgress } = options;
     const { size } = content;
     try {
-      if ((await this.info()).status !== "active") {
-        throw new HeliographError("not_a_member", "This device is not a member of the group.");
-      }
+      await this.#checkCanSend();
       let state = await this.#driver.run<UploadState>({ op: "start_upload", name, size });
       for (let done = 0; state.next_length !== null; onProgress?.(done, size)) {
         const chunk = await content.slice(done, (done += state.next_length)).arrayBuffer();
@@ -185,20 +220,47 @@ export class Group {
     }
   }
 
-  /** Adds contacts with all their devices. Either all users are added or none. */
+  /** Invites users, who can read the messages from now on. Only an admin can do this. */
   add(users: readonly string[]): Promise<GroupInfo> {
-    this.#driver.invalidateContacts();
     return this.#runForInfo("add", { users });
   }
 
-  /** Removes users. Their devices cannot read anything that is sent afterward. */
+  /** Removes users, and ends all invitation links. Only an admin can do this. */
   remove(users: readonly string[]): Promise<GroupInfo> {
     return this.#runForInfo("remove", { users });
   }
 
-  /** Leaves the group with all devices of this device's user. */
+  /** Grants or withdraws a member's admin rights. Only an admin can do this. */
+  setAdmin(user: string, isAdmin: boolean): Promise<GroupInfo> {
+    return this.#runForInfo("set_admin", { user, is_admin: isAdmin });
+  }
+
+  /** Returns a secret link with which `uses` users can join. Only an admin can do this. */
+  createLink(uses: number): Promise<string> {
+    return this.#run("create_link", { uses });
+  }
+
+  /** Ends the invitation link with this key from `GroupInfo.links`. Only an admin can do this. */
+  cancelLink(key: string): Promise<GroupInfo> {
+    return this.#runForInfo("cancel_link", { key });
+  }
+
+  /**
+   * Accepts an invitation for all devices of this device's user. After the update
+   * `review_required`, accepts the members that the app has shown to the user.
+   */
+  accept(): Promise<GroupInfo> {
+    return this.#runForInfo("accept");
+  }
+
+  /** Leaves the group with all devices of this device's user, or declines an invitation. */
   async leave(): Promise<void> {
     await this.#run("leave");
+  }
+
+  /** Declines an invitation, and makes the relay reject everything from the inviting device. */
+  async block(): Promise<void> {
+    await this.#run("block");
   }
 
   /** Replaces this device's keys now. Active groups do this once a week by themselves. */
@@ -216,8 +278,31 @@ export class Group {
   }
 
   async #runForInfo(op: string, fields?: object): Promise<GroupInfo> {
-    return { ...(await this.#run<GroupInfo>(op, fields)), group: this };
+    return toInfo(this, await this.#run(op, fields));
   }
+
+  /** Saves uploading a file that cannot be sent. */
+  async #checkCanSend(): Promise<void> {
+    const { status } = await this.info();
+    if (status === "ended") {
+      throw new HeliographError("group_ended", "The group has ended. Create a new group.");
+    }
+    if (status !== "active") {
+      throw new HeliographError("not_a_member", "This device is not a member of the group.");
+    }
+  }
+}
+
+function toInfo(group: Group, info: ModuleInfo): GroupInfo {
+  const { end_reason: endReason, is_direct: isDirect, needs_review: needsReview, ...rest } = info;
+  const members = info.members.map(
+    ({ is_admin: isAdmin, has_accepted: hasAccepted, ...member }) => ({
+      ...member,
+      isAdmin,
+      hasAccepted,
+    }),
+  );
+  return { ...rest, group, endReason, isDirect, needsReview, members };
 }
 
 /** Passes a file's content to `write`. The content is authentic only when this function returns. */

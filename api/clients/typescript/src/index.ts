@@ -14,6 +14,7 @@ export { createUploadId } from "./files.js";
 export type { DownloadOptions, FileInfo, OnProgress } from "./files.js";
 export type { MlsModule } from "./group-driver.js";
 export type {
+  GroupAuthor,
   GroupEvent,
   GroupFile,
   GroupInvitation,
@@ -23,6 +24,7 @@ export type {
 export { IndexedDbGroupStore, MemoryGroupStore } from "./group-store.js";
 export type { GroupStore, LockedGroupStore } from "./group-store.js";
 export type {
+  Backup,
   Group,
   GroupInfo,
   GroupMember,

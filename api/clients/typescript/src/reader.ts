@@ -2,7 +2,7 @@
 
 import { type Bytes, fromBase64, fromUtf8 } from "./bytes.js";
 import type { Frame } from "./connection.js";
-import { type Contact, formatContact, isSameContact, parseContact } from "./contact.js";
+import { type Contact, formatContact, isSameContact, isUserId, parseContact } from "./contact.js";
 import { HeliographError } from "./errors.js";
 import { parseAnnouncement } from "./files.js";
 import { type Identity, type Kind, decryptEnvelope, senderKeys } from "./identity.js";
@@ -79,8 +79,13 @@ export class Reader {
     this.#inbox = inbox;
   }
 
-  /** Returns the message for the app, or `undefined` if the frame repeats an earlier item. */
+  /** Returns the message for the app, or `undefined` if the frame is dropped. */
   async read(frame: Frame): Promise<Message | undefined> {
+    if (isUserId(frame.sender_id)) {
+      // An app could mistake this device for a user. The next stream repeats a failed request.
+      await this.#delete([frame]).catch(() => {});
+      return undefined;
+    }
     const isFile = frame.type === "file";
     // The relay changes `message_id` if another sender has already used the same id.
     const original = isFile ? frame.upload_id : frame.type === "message" && frame.sender_message_id;

@@ -26,16 +26,17 @@ async function loadMls() {
 }
 
 async function reportGroupEvent(event) {
-  const { type, group, id, sender, device, bytes, name, size, kind } = event;
-  const common = { event: type, group_id: group.id };
+  const { type, group, id, sender, removedBy, device, bytes, name, size, kind, change, user } =
+    event;
+  const common = { event: type, group_id: group.id, sender, removed_by: removedBy, device };
   if (type === "group_update") {
     await event.ack().catch((error) => assert.equal(error.code, "closed"));
-    return write({ ...common, kind });
+    return write({ ...common, kind, change, user });
   }
   if (type === "group_invitation") invitations.set(group.id, event);
   else received.set(id, event);
   const data = bytes && Buffer.from(bytes).toString("base64");
-  write({ ...common, message_id: id, sender, device, data, name, size });
+  write({ ...common, message_id: id, data, name, size });
 }
 
 function report(message) {
@@ -90,13 +91,34 @@ const operations = {
   async open_groups() {
     const store = new FileGroupStore(join(directory, "device.key"));
     groups = await client.openGroups(await loadMls(), store);
-    return { user: groups.user, contact: groups.contact };
+    return { user: groups.user ?? null };
   },
+  generate_phrase: async () => ({ phrase: await groups.generatePhrase() }),
+  async link({ phrase }) {
+    const backups = (await groups.link(phrase)).map(({ device, data }) => ({
+      device,
+      data: Buffer.from(data).toString("base64"),
+    }));
+    return { user: groups.user, backups };
+  },
+  set_backup: ({ data }) => groups.setBackup(Buffer.from(data, "base64")),
+  devices: async () => ({ devices: await groups.devices() }),
+  remove_device: ({ phrase, device_id }) => groups.removeDevice(phrase, device_id),
+  group_create_direct: async ({ user }) => ({ group_id: (await groups.createDirect(user)).id }),
+  group_join: async ({ link }) => ({ group_id: (await groups.join(link)).id }),
   group_create: async ({ users, name }) => ({
     group_id: (await groups.create(users, { name })).id,
   }),
   group_add: async ({ group_id, users }) => void (await groups.get(group_id).add(users)),
   group_remove: async ({ group_id, users }) => void (await groups.get(group_id).remove(users)),
+  async group_set_admin({ group_id, user, is_admin }) {
+    await groups.get(group_id).setAdmin(user, is_admin);
+  },
+  async group_create_link({ group_id, uses }) {
+    return { link: await groups.get(group_id).createLink(uses) };
+  },
+  group_cancel_link: async ({ group_id, key }) => void (await groups.get(group_id).cancelLink(key)),
+  group_block: ({ group_id }) => groups.get(group_id).block(),
   group_leave: ({ group_id }) => groups.get(group_id).leave(),
   group_update_keys: async ({ group_id }) => void (await groups.get(group_id).updateKeys()),
   async group_send({ group_id, data }) {
@@ -107,16 +129,22 @@ const operations = {
     return { message_id: await groups.get(group_id).sendFile(await openAsBlob(path), options) };
   },
   group_download_file: (request) => operations.download_file(request),
-  group_accept: ({ group_id }) => invitations.get(group_id).accept(),
+  async group_accept({ group_id }) {
+    const invitation = invitations.get(group_id);
+    invitations.delete(group_id);
+    await (invitation ?? groups.get(group_id)).accept();
+  },
   group_ack: (request) => operations.ack(request),
   async group_info({ group_id }) {
-    const { status, authenticator, members } = await groups.get(group_id).info();
-    const devices = Object.fromEntries(members.map(({ user, devices }) => [user, devices]));
-    return { status, authenticator, members: devices };
+    const { status, roster, links, ...info } = await groups.get(group_id).info();
+    const members = info.members.map(({ isAdmin, hasAccepted, ...member }) => ({
+      ...member,
+      is_admin: isAdmin,
+      has_accepted: hasAccepted,
+    }));
+    const flags = { is_direct: info.isDirect, needs_review: info.needsReview };
+    return { status, roster, links, members, ...flags };
   },
-  join_user: ({ link }) => groups.joinUser(link),
-  add_device: ({ link }) => groups.addDevice(link),
-  remove_device: ({ device_id }) => groups.removeDevice(device_id),
   close: () => client.close(),
 };
 

@@ -18,8 +18,11 @@ const request = (path) => ({ request: { method: "GET", path: `/api/v1/${path}` }
 const write = (name, text) => ({ write: { name, bytes: text && btoa(text) } });
 const failure = (code, retryable = false) => ({ error: { code, message: code, retryable } });
 const notice = (seq, group_id) => ({ type: "group", group_id, priority: "normal", seq });
+const author = { sender: "bob", removed_by: null, device: "bob-phone" };
+const removedAuthor = { ...author, sender: null, removed_by: "bob" };
+const info = { id: "g", members: [] };
 const message = (seq, text) => {
-  const origin = { id: `m${seq}`, sender: "bob", device: "bob-phone", sent_at_ms: 1000 };
+  const origin = { id: `m${seq}`, ...author, sent_at_ms: 1000 };
   return { type: "message", group_id: "g", seq, ...origin, data: btoa(text) };
 };
 
@@ -37,11 +40,12 @@ async function until(condition) {
 
 /** Each script is a generator that yields effects, gets their replies and returns the outcome. */
 function scriptedModule() {
-  const module = { commands: [], scripts: {}, events: [], taken: 0, user: "alice", freed: 0 };
+  const module = { commands: [], scripts: {}, events: [], taken: 0, user: null, freed: 0 };
   const builtIn = {
-    user: () => ({ user: module.user, link: `link of ${module.user}` }),
+    user: () => ({ user: module.user }),
     open: () => builtIn.user(),
     list: () => [],
+    accept: () => info,
     rewind: () => void (module.taken = 0),
     take_events() {
       const events = module.events.filter(({ seq }) => seq > module.taken);
@@ -99,34 +103,58 @@ async function setUp(t) {
   return { relay, connect, client, module, store, requests, acknowledged, open, listen };
 }
 
-test("the module gets the keys, the records and the current contacts", options, async (t) => {
-  const { connect, client, module, open } = await setUp(t);
-  const [bob, carol] = [await connect("bob"), await connect("carol")];
-  await client.addContact(bob.contact);
+test("the module gets the keys and the records", options, async (t) => {
+  const { module, open } = await setUp(t);
   module.scripts.sync = function* () {
     yield write("kept", "one");
     yield write("deleted", "two");
     return passOn(yield write("deleted", null));
   };
   await (await open()).close();
-  const groups = await open({ storeKey: new Uint8Array(32) });
+  await open({ storeKey: new Uint8Array(32) });
   const { secret, ...fields } = module.calls("open")[1];
   assert.equal(atob(secret).length, 32);
   assert.deepEqual(fields, {
     op: "open",
-    link: client.contact,
+    device_id: "alice",
     store_key: btoa("\0".repeat(32)),
-    contacts: [bob.contact],
     records: { kept: btoa("one") },
   });
-  await client.addContact(carol.contact);
-  await groups.sync();
-  await client.removeContact("bob");
-  module.user = "ada";
-  await groups.sync();
-  const links = module.calls("set_contacts").map(({ links }) => links);
-  assert.deepEqual(links, [[bob.contact, carol.contact], [carol.contact]]);
-  assert.deepEqual([groups.user, groups.contact], ["ada", "link of ada"]);
+});
+
+test(
+  "linking sets the user, also if it is interrupted, and returns the backups",
+  options,
+  async (t) => {
+    const { module, open } = await setUp(t);
+    const groups = await open();
+    assert.equal(groups.user, undefined);
+    module.scripts.link = function* () {
+      module.user = "ada";
+      return failure("unreachable", true);
+    };
+    await assert.rejects(groups.link("words"), { code: "unreachable" });
+    assert.equal(groups.user, "ada");
+    await groups.setBackup(Uint8Array.of(1, 255));
+    module.scripts.link = function* () {
+      return { result: [{ device: "phone", data: module.calls("set_backup")[0].data }] };
+    };
+    assert.deepEqual(await groups.link("words"), [
+      { device: "phone", data: Uint8Array.of(1, 255) },
+    ]);
+  },
+);
+
+test("the fields of a group have the names of the SDK", options, async (t) => {
+  const { module, open } = await setUp(t);
+  const group = (await open()).get("g");
+  module.scripts.set_admin = function* ({ user, is_admin }) {
+    const members = [{ user, is_admin, has_accepted: false }];
+    return { result: { end_reason: null, is_direct: false, needs_review: true, members } };
+  };
+  const members = [{ user: "bob", isAdmin: true, hasAccepted: false }];
+  const expected = { group, endReason: null, isDirect: false, needsReview: true, members };
+  assert.deepEqual(await group.setAdmin("bob", true), expected);
 });
 
 test("a store is locked until its groups are closed or fail to open", options, async (t) => {
@@ -154,7 +182,7 @@ test("opening fails for a relay without groups, but not for one group", options,
   };
   await assert.rejects(open(), { code: "not_found", status: 404 });
   module.scripts.list = function* () {
-    return { result: [{ id: "g" }] };
+    return { result: [info] };
   };
   assert.equal((await (await open()).list())[0].group.id, "g");
 });
@@ -274,29 +302,43 @@ test("events are taken only as fast as the app reads them", options, async (t) =
   module.events.push(message(1, "one"), message(2, "two"));
   const messages = client.messages();
   await messages.next();
-  module.events.push({ type: "members", group_id: "g", seq: 3, added: ["eve"], removed: [] });
+  const added = { type: "change", ...removedAuthor, change: "added", user: "eve" };
+  module.events.push({ group_id: "g", seq: 3, ...added });
   for (let round = 0; round < 3; round++) await groups.sync();
   assert.equal(module.taken, 2);
   await messages.next();
-  const { type, kind, added } = (await messages.next()).value;
-  assert.deepEqual([type, kind, added], ["group_update", "members", ["eve"]]);
+  const { type, kind, change, user, sender, removedBy } = (await messages.next()).value;
+  assert.deepEqual(
+    [type, kind, change, user, sender, removedBy],
+    ["group_update", "change", "added", "eve", null, "bob"],
+  );
+});
+
+test("a message of a removed device has no sender", options, async (t) => {
+  const { client, module, open } = await setUp(t);
+  await open();
+  module.events.push({ ...message(1, "one"), ...removedAuthor });
+  const { sender, removedBy, device } = (await client.messages().next()).value;
+  assert.deepEqual([sender, removedBy, device], [null, "bob", "bob-phone"]);
 });
 
 test("each decision on an invitation also acknowledges it", options, async (t) => {
-  const { connect, client, module, open } = await setUp(t);
-  const { contact: link } = await connect("bob");
+  const { client, module, open } = await setUp(t);
   await open();
   const messages = client.messages();
   const decisions = Object.entries({ decline: "leave", block: "block", accept: "accept" });
-  const invitation = (op, index) => ({ type: "invitation", group_id: op, seq: index + 1, link });
+  const invitation = (op, index) => ({
+    type: "invitation",
+    group_id: op,
+    seq: index + 1,
+    ...author,
+  });
   module.events = decisions.map(([, op], index) => invitation(op, index));
   for (const [method, op] of decisions) {
-    assert.deepEqual(await client.listContacts(), []);
     await (await messages.next()).value[method]();
     assert.deepEqual(module.calls(op), [{ op, group_id: op }]);
   }
   assert.deepEqual(module.events, []);
-  assert.deepEqual(await client.listContacts(), [{ deviceId: "bob", link }]);
 });
 
 test("a crash of the module ends the stream, and keeps the notice", options, async (t) => {

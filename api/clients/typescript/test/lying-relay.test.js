@@ -204,3 +204,20 @@ test("a contact request can be accepted or blocked", options, async (t) => {
   assert.equal(await stores.bob.loadRecord("replay", "eve"), undefined);
   assert.equal((await receive([forged], 1))[0].reason, "contact_conflict");
 });
+
+test("a device whose id has the form of a user id is refused", options, async (t) => {
+  const { relay, connect, bob, message, receive } = await setUp(t);
+  // The last character of the second id does not encode 32 bytes canonically.
+  const [impostor, other] = await Promise.all(
+    ["A", "B"].map((letter) => connect(letter.repeat(43), new MemoryStore())),
+  );
+  for (const client of [impostor, other]) await client.addContact(bob.contact);
+  await assert.rejects(bob.addContact(impostor.contact), { code: "invalid_contact" });
+  await bob.addContact(other.contact);
+  const forged = await message("forged", impostor);
+  const [item] = await receive(
+    [forged, { ...forged, content: "" }, await message("real", other)],
+    1,
+  );
+  assert.deepEqual([item.text, relay.acknowledged()], ["real", [0, 1]]);
+});

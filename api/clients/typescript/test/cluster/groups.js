@@ -20,7 +20,7 @@ import {
 /** More than one chunk of 512 KiB. */
 const FILE_BYTES = 600_000;
 
-/** Runs in a page. Returns the device's link, or the code of the error. */
+/** Runs in a page. Returns the id of the user, or the code of the error. */
 async function startApp({ urls, keyByte = 1 }) {
   const { Client, IndexedDbGroupStore, IndexedDbStore } = await import("heliograph-client");
   const { loadMls } = await import("heliograph-mls");
@@ -40,7 +40,8 @@ async function startApp({ urls, keyByte = 1 }) {
     return value.type === "group_update" ? value.ack().then(next) : value;
   };
   globalThis.app = { client, groups, next };
-  return groups.contact;
+  if (!groups.user) await groups.link(await groups.generatePhrase());
+  return groups.user;
 }
 
 async function setUp(t) {
@@ -53,12 +54,15 @@ async function setUp(t) {
   await native.call("connect", { urls, device_id: "native", store });
   await native.call("open_groups");
   await native.call("listen");
-  await native.call("add_contact", { link: await tab.evaluate(startApp, { urls }) });
-  const { group_id } = await native.call("group_create", { users: ["web"], name: "Hut tour" });
-  return { directory: context.directory, urls, openTab, tab, native, store, group_id };
+  const users = {
+    native: (await native.call("link", await native.call("generate_phrase"))).user,
+    web: await tab.evaluate(startApp, { urls }),
+  };
+  const { group_id } = await native.call("group_create", { users: [users.web], name: "Hut tour" });
+  return { directory: context.directory, urls, openTab, tab, native, store, users, group_id };
 }
 
-async function exchangeMessages({ tab, native, group_id }, text) {
+async function exchangeMessages({ tab, native, users, group_id }, text) {
   await native.call("group_send", { group_id, data: btoa(text) });
   const received = await tab.evaluate(async () => {
     const { sender, text, group, ack } = await app.next();
@@ -66,18 +70,19 @@ async function exchangeMessages({ tab, native, group_id }, text) {
     await group.send(`Re: ${text}`);
     return { sender, text };
   });
-  assert.deepEqual(received, { sender: "native", text });
+  assert.deepEqual(received, { sender: users.native, text });
   const { sender, data, message_id } = await native.next("group_message");
-  assert.deepEqual([sender, atob(data)], ["web", `Re: ${text}`]);
+  assert.deepEqual([sender, atob(data)], [users.web, `Re: ${text}`]);
   await native.call("group_ack", { message_id });
 }
 
 async function acceptInvitation(parts) {
-  const contacts = await parts.tab.evaluate(async () => {
-    await (await app.next()).accept();
-    return (await app.client.listContacts()).map(({ deviceId }) => deviceId);
+  const inviter = await parts.tab.evaluate(async () => {
+    const { sender, accept } = await app.next();
+    await accept();
+    return sender;
   });
-  assert.deepEqual(contacts, ["native"]);
+  assert.equal(inviter, parts.users.native);
   await exchangeMessages(parts, "Hello");
 }
 
@@ -103,16 +108,16 @@ async function reload(parts) {
   await tab.reload();
   await native.call("group_update_keys", { group_id });
   assert.equal(await tab.evaluate(startApp, { urls, keyByte: 2 }), "wrong_store_key");
-  assert.match(await tab.evaluate(startApp, { urls }), /^heliograph:contact/);
+  assert.equal(await tab.evaluate(startApp, { urls }), parts.users.web);
   const repeated = await tab.evaluate(async () => {
     const { text, group, ack } = await app.next();
     await ack();
-    const { name, authenticator } = await group.updateKeys();
-    return { text, name, authenticator };
+    const { name, roster } = await group.updateKeys();
+    return { text, name, roster };
   });
   await exchangeMessages(parts, "After the reload");
-  const { authenticator } = await native.call("group_info", { group_id });
-  assert.deepEqual(repeated, { text: "Unacknowledged", name: "Hut tour", authenticator });
+  const { roster } = await native.call("group_info", { group_id });
+  assert.deepEqual(repeated, { text: "Unacknowledged", name: "Hut tour", roster });
 }
 
 async function openSecondTab(parts) {
@@ -122,7 +127,7 @@ async function openSecondTab(parts) {
   await exchangeMessages(parts, "To the first tab");
   await tab.close();
   await second.evaluate(() => navigator.locks.request("heliograph-groups:web", () => {}));
-  assert.match(await second.evaluate(startApp, { urls }), /^heliograph:contact/);
+  assert.equal(await second.evaluate(startApp, { urls }), parts.users.web);
   await exchangeMessages({ ...parts, tab: second }, "To the second tab");
 }
 
