@@ -5,6 +5,7 @@ import base64
 import json
 import os
 import sys
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -78,15 +79,39 @@ class Driver:
             case {"op": "close"}:
                 await self.client.close()
             case _:
-                return await self.handle_groups(request)
+                return await self.handle_user(request)
         return {}
 
-    async def handle_groups(self, request: dict[str, Any]) -> dict[str, Any]:
+    async def handle_user(self, request: dict[str, Any]) -> dict[str, Any]:
         match request:
             case {"op": "open_groups"}:
                 library = Path(BIN_DIR, "libheliograph_mls_bindings.so")
                 self.groups = await self.client.open_groups(library)
-                return {"user": self.groups.user, "contact": self.groups.contact}
+                return {"user": self.groups.user}
+            case {"op": "generate_phrase"}:
+                return {"phrase": await self.groups.generate_phrase()}
+            case {"op": "link", "phrase": phrase}:
+                backups = [
+                    {"device": backup.device, "data": base64.b64encode(backup.data).decode()}
+                    for backup in await self.groups.link(phrase)
+                ]
+                return {"user": self.groups.user, "backups": backups}
+            case {"op": "set_backup", "data": data}:
+                await self.groups.set_backup(base64.b64decode(data))
+            case {"op": "devices"}:
+                return {"devices": [asdict(device) for device in await self.groups.devices()]}
+            case {"op": "remove_device", "phrase": phrase, "device_id": device_id}:
+                await self.groups.remove_device(phrase, device_id)
+            case _:
+                return await self.handle_roster(request)
+        return {}
+
+    async def handle_roster(self, request: dict[str, Any]) -> dict[str, Any]:
+        match request:
+            case {"op": "group_create_direct", "user": user}:
+                return {"group_id": (await self.groups.create_direct(user)).id}
+            case {"op": "group_join", "link": link}:
+                return {"group_id": (await self.groups.join(link)).id}
             case {"op": "group_create", "users": users}:
                 return {"group_id": (await self.groups.create(users, name=request.get("name"))).id}
             case {"op": "group_add", "group_id": group_id, "users": users}:
@@ -95,6 +120,22 @@ class Driver:
                 await self.groups.get(group_id).remove(users)
             case {"op": "group_leave", "group_id": group_id}:
                 await self.groups.get(group_id).leave()
+            case {"op": "group_set_admin", "group_id": group_id, "user": user}:
+                await self.groups.get(group_id).set_admin(user, request["is_admin"])
+            case {"op": "group_create_link", "group_id": group_id, "uses": uses}:
+                return {"link": await self.groups.get(group_id).create_link(uses)}
+            case {"op": "group_cancel_link", "group_id": group_id, "key": key}:
+                await self.groups.get(group_id).cancel_link(key)
+            case {"op": "group_accept", "group_id": group_id}:
+                await (self.invitations.pop(group_id, None) or self.groups.get(group_id)).accept()
+            case {"op": "group_block", "group_id": group_id}:
+                await self.groups.get(group_id).block()
+            case _:
+                return await self.handle_groups(request)
+        return {}
+
+    async def handle_groups(self, request: dict[str, Any]) -> dict[str, Any]:
+        match request:
             case {"op": "group_update_keys", "group_id": group_id}:
                 await self.groups.get(group_id).update_keys()
             case {"op": "group_send", "group_id": group_id, "data": data}:
@@ -105,45 +146,48 @@ class Driver:
                 file = self.group_content[message_id]
                 assert isinstance(file, GroupFile)
                 return {"name": (await self.client.download_file(file, path)).name}
-            case {"op": "group_accept", "group_id": group_id}:
-                await self.invitations[group_id].accept()
             case {"op": "group_ack", "message_id": message_id}:
                 await self.group_content[message_id].ack()
             case {"op": "group_info", "group_id": group_id}:
                 info = await self.groups.get(group_id).info()
-                members = {member.user: member.devices for member in info.members}
+                copied = ("status", "roster", "is_direct", "needs_review")
                 return {
-                    "status": info.status,
-                    "authenticator": info.authenticator,
-                    "members": members,
+                    "members": [asdict(member) for member in info.members],
+                    "links": [asdict(link) for link in info.links],
+                    **{name: getattr(info, name) for name in copied},
                 }
-            case {"op": "join_user", "link": link}:
-                await self.groups.join_user(link)
-            case {"op": "add_device", "link": link}:
-                await self.groups.add_device(link)
-            case {"op": "remove_device", "device_id": device_id}:
-                await self.groups.remove_device(device_id)
             case _:
                 raise ValueError("unknown request")
         return {}
 
     async def report_group_event(self, event: GroupEvent) -> None:
-        common = {"group_id": event.group.id}
+        common = {
+            "group_id": event.group.id,
+            "sender": event.sender,
+            "removed_by": event.removed_by,
+            "device": event.device,
+        }
         if isinstance(event, GroupMessage | GroupFile):
             self.group_content[event.id] = event
-            common |= {"message_id": event.id, "sender": event.sender}
+            common["message_id"] = event.id
         match event:
             case GroupMessage():
                 data = base64.b64encode(event.data).decode()
-                emit(event="group_message", device=event.device, data=data, **common)
+                emit(event="group_message", data=data, **common)
             case GroupFile():
                 emit(event="group_file", name=event.name, size=event.size, **common)
             case GroupInvitation():
                 self.invitations[event.group.id] = event
-                emit(event="group_invitation", sender=event.sender, **common)
+                emit(event="group_invitation", **common)
             case GroupUpdate():
                 await event.ack()
-                emit(event="group_update", kind=event.kind, **common)
+                emit(
+                    event="group_update",
+                    kind=event.kind,
+                    change=event.change,
+                    user=event.user,
+                    **common,
+                )
 
     def report(self, message: Incoming) -> None:
         assert not isinstance(message, GroupEvent)

@@ -19,6 +19,7 @@ from fake_relay import FakeRelay, hang, page, problem
 
 from heliograph import (
     ERROR_CODES,
+    Backup,
     Client,
     DeadlineError,
     DecryptionError,
@@ -27,6 +28,8 @@ from heliograph import (
     GroupMessage,
     GroupUpdate,
     HeliographError,
+    LinkInfo,
+    Member,
     RelayError,
     StoreError,
     Unreadable,
@@ -36,7 +39,20 @@ from heliograph import (
 
 PACKAGE = Path(__file__).parent.parent
 REQUEST = {"request": {"method": "POST", "path": "/api/v1/groups/g/messages", "body": {"n": 1}}}
-ORIGIN = {"id": "m", "sender": "bob", "device": "tablet", "sent_at_ms": 2**64 - 1}
+AUTHOR = {"sender": "bob", "removed_by": None, "device": "tablet"}
+ORIGIN = {"id": "m", **AUTHOR, "sent_at_ms": 2**64 - 1}
+INFO = {
+    "id": "g",
+    "name": None,
+    "status": "active",
+    "end_reason": None,
+    "is_direct": False,
+    "needs_review": True,
+    "members": [{"user": "bob", "is_admin": True, "has_accepted": False, "devices": ["tablet"]}],
+    "links": [{"key": "k", "uses": 2}],
+    "roster": "r",
+    "unsent": [],
+}
 MESSAGE = {"group_id": "g", "seq": 1, "type": "message", "data": "aGk=", **ORIGIN}
 
 # Yields the outputs of one command, and receives the replies.
@@ -66,7 +82,8 @@ class ScriptedDriver:
         self.commands: defaultdict[str, list[dict[str, Any]]] = defaultdict(list)
         self.replies: list[dict[str, Any]] = []
         self.events: list[dict[str, Any]] = []
-        self.user, self.taken, self.closes = "alice", 0, 0
+        self.user: str | None = None
+        self.taken, self.closes = 0, 0
         self._running: Script | None = None
 
     def on(self, op: str, *outputs: dict[str, Any]) -> None:
@@ -99,7 +116,7 @@ class ScriptedDriver:
             events = self.events[self.taken :]
             self.taken += len(events)
             return events
-        return {"user": self.user, "link": f"link of {self.user}"} if op == "user" else None
+        return {"user": self.user} if op in ("open", "user") else None
 
 
 @pytest.fixture
@@ -192,19 +209,29 @@ async def test_failed_sync_fails_opening_only_if_it_is_permanent_and_there_are_n
     await until(lambda: len(driver.commands["sync"]) == 5)
 
 
-async def test_module_gets_changed_contacts_and_reports_a_changed_user(
-    alice: Client, bob: Client, driver: ScriptedDriver
+async def test_linking_sets_the_user_also_if_it_is_interrupted_and_returns_the_backups(
+    alice: Client, driver: ScriptedDriver
 ) -> None:
     groups = await alice.open_groups()
-    assert driver.commands["open"][0]["contacts"] == [bob.contact]
-    await alice.remove_contact("bob")
-    await groups.sync()
-    await alice.add_contact(bob.contact)
-    driver.user = "bob"
-    await groups.sync()
-    await groups.sync()
-    assert [it["links"] for it in driver.commands["set_contacts"]][-2:] == [[], [bob.contact]]
-    assert (groups.user, groups.contact) == ("bob", "link of bob")
+    users = [groups.user]
+    driver.user = "ada"
+    driver.on("link", error("unreachable", retryable=True))
+    with pytest.raises(HeliographError, match="No"):
+        await groups.link("words")
+    assert [*users, groups.user] == [None, "ada"]
+    assert driver.commands["open"][0]["device_id"] == "alice"
+    await groups.set_backup(b"\xff")
+    backup = {"device": "phone", "data": driver.commands["set_backup"][0]["data"]}
+    driver.on("link", {"result": [backup]})
+    assert await groups.link("words") == [Backup(device="phone", data=b"\xff")]
+
+
+async def test_change_returns_the_members_and_links(alice: Client, driver: ScriptedDriver) -> None:
+    driver.on("set_admin", {"result": INFO})
+    info = await (await alice.open_groups()).get("g").set_admin("bob", is_admin=True)
+    member = Member(user="bob", is_admin=True, has_accepted=False, devices=("tablet",))
+    assert (info.members, info.links) == ((member,), (LinkInfo(key="k", uses=2),))
+    assert (info.needs_review, info.is_direct, info.roster) == (True, False, "r")
 
 
 async def test_canceled_call_finishes_if_it_has_started_and_is_withdrawn_otherwise(
@@ -342,31 +369,30 @@ async def test_stream_syncs_regularly_and_survives_reopened_groups(
     first = asyncio.ensure_future(anext(alice.messages()))
     await until(lambda: len(driver.commands["sync"]) > 4)
     await groups.close()
-    driver.events = [{"group_id": "g", "seq": 1, "type": "members", "added": ["b"], "removed": []}]
+    change = {"type": "change", "change": "added", "user": "eve"}
+    author = {**AUTHOR, "sender": None, "removed_by": "bob"}
+    driver.events = [{"group_id": "g", "seq": 1, **change, **author}]
     await alice.open_groups()
     update = await first
     assert isinstance(update, GroupUpdate)
-    assert (update.kind, update.added, update.removed) == ("members", ("b",), ())
+    assert (update.kind, update.change, update.user) == ("change", "added", "eve")
+    assert (update.sender, update.removed_by) == (None, "bob")
 
 
-async def test_invitation_is_acknowledged_by_each_decision_and_accepting_saves_the_contact(
-    alice: Client, bob: Client, driver: ScriptedDriver
+async def test_invitation_is_acknowledged_by_each_decision(
+    alice: Client, driver: ScriptedDriver
 ) -> None:
-    await alice.remove_contact("bob")
     await alice.open_groups()
-    invitation = {"type": "invitation", "seq": 1, "sender": "bob", "link": bob.contact}
+    invitation = {"type": "invitation", "seq": 1, **AUTHOR}
     driver.events = [{"group_id": group_id, **invitation} for group_id in "abc"]
-    driver.on("accept", {"result": bob.contact})
+    driver.on("accept", {"result": INFO})
     stream = alice.messages()
     for decide in (GroupInvitation.decline, GroupInvitation.block, GroupInvitation.accept):
-        assert not await alice.list_contacts()
         event = await anext(stream)
         assert isinstance(event, GroupInvitation)
         await decide(event)
     ops = ("leave", "block", "accept", "acknowledge")
     assert "".join(it["group_id"] for op in ops for it in driver.commands[op]) == "abcabc"
-    assert [contact.link for contact in await alice.list_contacts()] == [bob.contact]
-    assert driver.commands["set_contacts"][-1]["links"] == [bob.contact]
 
 
 async def test_file_is_uploaded_in_the_chunks_that_the_module_asks_for(

@@ -199,3 +199,21 @@ async def test_full_signal_filter_fails_closed() -> None:
     assert not signals.admit("a", "overflow", 0, 0)
     assert not signals.admit("a", "ahead", window, 2 * window)
     assert signals.admit("a", "later", 2 * window, 2 * window)
+
+
+async def test_device_whose_id_has_the_form_of_a_user_id_is_refused(
+    relay: FakeRelay, bob: Client, tmp_path: Path
+) -> None:
+    # The last character of the second id does not encode 32 bytes canonically.
+    async with (
+        await Client.connect(relay.urls, "A" * 43, tmp_path / "impostor") as impostor,
+        await Client.connect(relay.urls, "B" * 43, tmp_path / "other") as other,
+    ):
+        for client in (impostor, other):
+            await client.add_contact(bob.contact)
+        with pytest.raises(ContactError):
+            await bob.add_contact(impostor.contact)
+        await bob.add_contact(other.contact)
+        forged, real = await message(relay, impostor, "forged"), await message(relay, other, "real")
+    (item,) = await receive(relay, bob, [forged, {**forged, "content": ""}, real], 1)
+    assert (item.text, acknowledged(relay)) == ("real", [0, 1])

@@ -17,13 +17,14 @@ from ._errors import (
 )
 from ._files import DownloadedFile, ProgressCallback
 from ._group_events import GroupEvent, GroupFile, GroupInvitation, GroupMessage, GroupUpdate
-from ._groups import DeviceInfo, Group, GroupInfo, Groups, Member
+from ._groups import Backup, DeviceInfo, Group, GroupInfo, Groups, LinkInfo, Member
 from ._messages import ContactRequest, FileMessage, Message, Priority, Receipt, Unreadable
 from ._signals import SignalType
 from ._stream import Incoming, MessageStream
 
 __all__ = [
     "ERROR_CODES",
+    "Backup",
     "Client",
     "Contact",
     "ContactError",
@@ -43,6 +44,7 @@ __all__ = [
     "Groups",
     "HeliographError",
     "Incoming",
+    "LinkInfo",
     "Member",
     "Message",
     "MessageStream",

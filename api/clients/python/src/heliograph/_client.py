@@ -245,7 +245,7 @@ class Client(Account):
     ) -> Groups:
         """Locks and loads the device's groups, and tries to catch up with the relay.
 
-        Other users can add this device to a group only after the first call. If catching up fails
+        A new device needs a user next, which `Groups.link` gives it. If catching up fails
         temporarily, it continues in the background. Closing the client also closes the groups.
 
         Args:

@@ -28,6 +28,7 @@ _MAX_ID_BYTES = 128
 _MAX_NAME_BYTES = 255
 _LINK_PREFIX = "heliograph:contact/v2/"
 _LINK = re.compile(re.escape(_LINK_PREFIX) + "([^/]+)" + 2 * "/([A-Za-z0-9_-]{43})" + "/([^/]+)")
+_USER_ID = re.compile("[A-Za-z0-9_-]{42}[AEIMQUYcgkosw048]")
 _INVALID_ID_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f\ud800-\udfff]")
 _NOT_AUTHENTIC = (
     "the data was modified, or was encrypted with other keys. If either device has a new key, "
@@ -41,6 +42,11 @@ Kind: TypeAlias = Literal["message", "signal", "file"]
 def is_valid_id(text: str) -> bool:
     """Returns whether `text` can be a device id or a message id."""
     return not _INVALID_ID_CHARACTER.search(text) and 0 < len(text.encode()) <= _MAX_ID_BYTES
+
+
+def is_user_id(text: str) -> bool:
+    """Returns whether `text` has the form of a user id: 32 bytes in canonical base64url."""
+    return _USER_ID.fullmatch(text) is not None
 
 
 def public_url(url: str) -> str:
@@ -69,7 +75,8 @@ class Contact:
             device_id, url = (unquote(text, errors="surrogateescape") for text in match.group(1, 4))
             key, signing_key = (base64.urlsafe_b64decode(text + "=") for text in match.group(2, 3))
             is_canonical = (_encode_key(key), _encode_key(signing_key)) == match.group(2, 3)
-            if is_valid_id(device_id) and is_canonical and _is_relay_url(url):
+            is_device = is_valid_id(device_id) and not is_user_id(device_id)
+            if is_device and is_canonical and _is_relay_url(url):
                 return cls(device_id, key, signing_key, url)
         raise ContactError(
             f"invalid contact link: expected {_LINK_PREFIX}..., as in `client.contact` or the "

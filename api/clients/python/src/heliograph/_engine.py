@@ -11,9 +11,7 @@ from os import PathLike
 from typing import Any, TypeVar
 
 from . import _library
-from ._crypto import Contact
 from ._errors import (
-    ContactError,
     DeadlineError,
     DecryptionError,
     HeliographError,
@@ -28,9 +26,6 @@ from ._store import Store
 RETRY_SECONDS = (0.25, 30.0)
 
 _ERROR_CLASSES: dict[str, type[HeliographError]] = {
-    "unknown_contact": ContactError,
-    "invalid_contact": ContactError,
-    "contact_conflict": ContactError,
     "decryption_failed": DecryptionError,
     "wrong_store_key": StoreError,
     "store_corrupt": StoreError,
@@ -64,14 +59,13 @@ class Engine:
     _driver: _library.Driver
 
     def __init__(self, relay: Relay, store: Store) -> None:
-        self.user = self.user_link = ""
+        self.user: str | None = None
         # The stream that takes the events. It is woken after every command that can add one.
         self.listener: asyncio.Event | None = None
         self.closed = asyncio.Event()
         self._relay = relay
         self._store = store
         self._records = GroupStore(store.groups_directory)
-        self._contacts_version: object = None
         # With one thread, the handle and the lock are released only after their last use.
         self._thread = ThreadPoolExecutor(1, "heliograph-groups")
         self._resources = contextlib.ExitStack()
@@ -85,7 +79,8 @@ class Engine:
         """Loads the module, locks and reads the store, and syncs. Call `close` if this fails."""
         options = await self._in_thread(self._load, library)
         options["store_key"] = None if store_key is None else to_base64(store_key)
-        (await self._exclusively(lambda: self._exchange({"op": "open", **options}))).unwrap()
+        opened = await self._exclusively(lambda: self._exchange({"op": "open", **options}))
+        self.user = opened.unwrap()["user"]
         outcome = await self._try_sync()
         # A lasting error in one group must not keep the app from opening and repairing that group.
         if outcome.error and not outcome.is_retryable and not await self.run("list"):
@@ -99,15 +94,6 @@ class Engine:
     async def attempt(self, op: str, **fields: object) -> Outcome:
         """Runs a command, and returns its outcome."""
         return await self._exclusively(lambda: self._execute({"op": op, **fields}))
-
-    async def accept(self, group_id: str) -> None:
-        """Accepts an invitation and saves the contact, as one operation."""
-
-        async def operation() -> None:
-            if link := (await self._execute({"op": "accept", "group_id": group_id})).unwrap():
-                await self._in_thread(self._store.add_contact, Contact.parse(link))
-
-        await self._exclusively(operation)
 
     async def _exclusively(self, operation: Callable[[], Coroutine[None, None, T]]) -> T:
         """Waits for the earlier operations, and then runs `operation` in a task of its own."""
@@ -155,33 +141,15 @@ class Engine:
         records = self._records.open()
         return {
             "secret": to_base64(self._store.identity.signing_key.private_bytes_raw()),
-            "link": self._store.identity.contact.link,
-            "contacts": self._changed_contacts(),
+            "device_id": self._store.identity.contact.device_id,
             "records": {name: to_base64(record) for name, record in records.items()},
         }
 
-    def _changed_contacts(self) -> list[str] | None:
-        """Returns the links of all contacts, or `None` if the module has them already."""
-        version = self._store.contacts_version()
-        if version == self._contacts_version:
-            return None
-        links = [contact.link for contact in self._store.list_contacts()]
-        self._contacts_version = version
-        return links
-
     async def _execute(self, command: Mapping[str, object]) -> Outcome:
-        try:
-            # Checking here also covers the contacts that another process has saved.
-            links = await self._in_thread(self._changed_contacts)
-        except OSError as error:
-            self.request_sync()
-            return Outcome(error=error, is_retryable=True)
-        if links is not None:
-            await self._exchange({"op": "set_contacts", "links": links})
         outcome = await self._exchange(command)
-        # Any command that reads the device list can make this device a device of another user.
-        if user := (await self._exchange({"op": "user"})).result:
-            self.user, self.user_link = user["user"], user["link"]
+        if command["op"] == "link":
+            # A link that fails halfway also gives the device its user.
+            self.user = (await self._exchange({"op": "user"})).unwrap()["user"]
         if outcome.is_retryable:
             self.request_sync()
         if command["op"] != "take_events":

@@ -34,7 +34,8 @@ class DownloadedFile:
     """A decrypted file, which is proven to come from `sender`."""
 
     path: Path
-    sender: str
+    sender: str | None
+    """It is `None` only for a group's file whose device has been removed since."""
     name: str
     """The name that the sender gave the file. Never use it as a path without checking it."""
     sent_at: datetime

@@ -28,20 +28,26 @@ class _Event:
 
 
 @dataclass(frozen=True, kw_only=True)
-class _Content(_Event):
+class _Signed(_Event):
+    sender: str | None
+    """The id of the signing device's user, or `None` if that user has removed the device since."""
+    removed_by: str | None
+    """The user who has removed the device. The signature may then be a thief's."""
+    device: str
+    """The id that the device has stated. Any device can state any id."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Content(_Signed):
     id: str
     """The id that the sender chose."""
-    sender: str
-    """The id of the user who sent it."""
-    device: str
-    """The id of the device that sent it."""
     sent_at: datetime
     """The time of sending, according to the sender's clock."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class GroupMessage(_Content):
-    """A decrypted message, which is proven to come from `device` of the member `sender`."""
+    """A decrypted message, which is proven to come from a device of the member `sender`."""
 
     data: bytes = field(repr=False)
     """The decrypted content."""
@@ -64,19 +70,12 @@ class GroupFile(_Content):
 
 
 @dataclass(frozen=True, kw_only=True)
-class GroupInvitation(_Event):
-    """An invitation from a user who is not a contact. Each of its methods also acknowledges it.
-
-    Nothing proves that `link` belongs to the user whom `sender` suggests.
-    """
-
-    sender: str
-    link: str
-    """The contact link that `accept` saves."""
+class GroupInvitation(_Signed):
+    """An invitation of this device's user. Each of its methods also acknowledges it."""
 
     async def accept(self) -> Group:
-        """Joins the group and saves the contact. The stream then yields the group's messages."""
-        await self.group._engine.accept(self.group.id)
+        """Joins the group. The stream then yields the group's messages."""
+        await self.group.accept()
         await self.ack()
         return self.group
 
@@ -86,8 +85,8 @@ class GroupInvitation(_Event):
         await self.ack()
 
     async def block(self) -> None:
-        """Declines, and makes the relay reject everything from the sender's devices."""
-        await self.group._engine.run("block", group_id=self.group.id)
+        """Declines, and makes the relay reject everything from the inviting device."""
+        await self.group.block()
         await self.ack()
 
 
@@ -95,17 +94,32 @@ class GroupInvitation(_Event):
 class GroupUpdate(_Event):
     """A change or a problem in a group. Only the attributes of its `kind` are set."""
 
-    kind: Literal["joined", "members", "name", "removed", "gap", "unreadable", "send_failed"]
-    added: tuple[str, ...] = ()
-    """For `members`, the ids of the new users."""
-    removed: tuple[str, ...] = ()
-    """For `members`, the ids of the users that are no longer members."""
+    kind: Literal[
+        "joined",
+        "change",
+        "review_required",
+        "name",
+        "removed",
+        "ended",
+        "gap",
+        "unreadable",
+        "device_skipped",
+        "send_failed",
+    ]
+    change: str | None = None
+    """For `change`, the effect on `user`, such as `added`. The SDK reference lists the effects."""
+    user: str | None = None
+    """For `change` and `device_skipped`, the affected user. For `unreadable`, the claimed one."""
+    sender: str | None = None
+    """For `change` and `name`, as in `GroupMessage`."""
+    removed_by: str | None = None
+    """For `change` and `name`, as in `GroupMessage`."""
+    device: str | None = None
+    """For `change` and `name`, the signing device. For `device_skipped`, the skipped device."""
     name: str | None = None
     """For `name`, the group's name."""
     reason: str | None = None
-    """For `unreadable` and `send_failed`, the error code."""
-    device: str | None = None
-    """For `unreadable`, the device that sent the discarded entry, according to the relay."""
+    """For `ended`, `unreadable` and `send_failed`, the code of the cause."""
     id: str | None = None
     """For `send_failed`, the id of the message that can no longer be sent."""
 
@@ -117,13 +131,13 @@ GroupEvent: TypeAlias = GroupMessage | GroupFile | GroupInvitation | GroupUpdate
 def parse_event(engine: Engine, event: Mapping[str, Any]) -> GroupEvent:
     """Converts an event of the MLS module."""
     fields: dict[str, Any] = {"group": Group(event["group_id"], engine), "_seq": event["seq"]}
+    fields |= {name: event.get(name) for name in ("sender", "removed_by", "device")}
     if event["type"] == "invitation":
-        return GroupInvitation(sender=event["sender"], link=event["link"], **fields)
+        return GroupInvitation(**fields)
+    fields["id"] = event.get("id")
     if event["type"] not in ("message", "file"):
-        fields |= {name: tuple(event.get(name, ())) for name in ("added", "removed")}
-        fields |= {name: event.get(name) for name in ("name", "reason", "device", "id")}
+        fields |= {name: event.get(name) for name in ("change", "user", "name", "reason")}
         return GroupUpdate(kind=event["type"], **fields)
-    fields |= {name: event[name] for name in ("id", "sender", "device")}
     fields["sent_at"] = parse_time(event["sent_at_ms"])
     if file := event.get("file"):
         return GroupFile(name=file["name"], size=file["size"], _file=file, **fields)

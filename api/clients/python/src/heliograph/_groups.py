@@ -1,6 +1,7 @@
 """The groups of a device, and the devices of its user."""
 
 import asyncio
+import base64
 import os
 import uuid
 from collections.abc import Mapping, Sequence
@@ -19,11 +20,21 @@ class Member:
     """A user in a group."""
 
     user: str
-    link: str
-    """The user's contact link."""
+    is_admin: bool
+    has_accepted: bool
+    """Whether the user has accepted. An invited user can decrypt the messages too."""
     devices: tuple[str, ...]
-    trust: Literal["contact", "introduced", "conflict"]
-    """Whether the user's key matches a saved contact, is not saved, or differs from a contact."""
+    """The ids that the user's devices in the group have stated."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class LinkInfo:
+    """An open invitation link."""
+
+    key: str
+    """The argument for `Group.cancel_link`."""
+    uses: int
+    """The number of users that can still join."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,13 +44,17 @@ class GroupInfo:
     group: "Group"
     name: str | None
     """The name that the creator chose. It is known only after an invitation is accepted."""
-    status: Literal["active", "invited", "removed"]
+    status: Literal["active", "invited", "removed", "ended"]
+    end_reason: Literal["roster_conflict", "expired"] | None
+    is_direct: bool
+    """Whether the group is a one-to-one chat, which can never get a third user."""
+    needs_review: bool
+    """Whether this device sends nothing until the app calls `Group.accept` again."""
     members: tuple[Member, ...]
-    """The users, including this device's own user, ordered by id."""
-    epoch: int
-    """The relay's number for the current epoch."""
-    authenticator: str | None
-    """A value that is the same for all members in the same epoch, unless the group has forked."""
+    """The users, including this device's own user, in the order in which they were added."""
+    links: tuple[LinkInfo, ...]
+    roster: str
+    """The digest of the roster. Members can compare it to find a change that the relay hides."""
     unsent: tuple[str, ...]
     """The ids of this device's messages that the relay has not accepted yet."""
 
@@ -49,8 +64,16 @@ class DeviceInfo:
     """A device of this device's user."""
 
     id: str
-    is_active: bool
-    """Whether the device has called `Groups.join_user`, so that it can be added to groups."""
+    key: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class Backup:
+    """The data that the app has saved with `Groups.set_backup` on another device of the user."""
+
+    device: str
+    """The id of that device. A thief can change its data until the device is removed."""
+    data: bytes = field(repr=False)
 
 
 @dataclass(frozen=True)
@@ -106,21 +129,44 @@ class Group:
         return await self._send("send_file", message_id, upload=state["upload"])
 
     async def add(self, users: Sequence[str]) -> GroupInfo:
-        """Adds contacts with all their devices. Either all users are added or none.
+        """Invites users, who can read the messages from now on. Only an admin can do this.
 
         Raises:
-            ContactError: A user is not a contact, or has another key than the saved contact.
-            HeliographError: With the code `no_key_package`, a user has never opened its groups.
+            HeliographError: With the code `unknown_user` or `not_accepted`, a user cannot be
+                invited. No user is invited then.
         """
         return await self._describe("add", users=_user_list(users))
 
     async def remove(self, users: Sequence[str]) -> GroupInfo:
-        """Removes users. Their devices cannot read anything that is sent afterward."""
+        """Removes users, and ends all invitation links. Only an admin can do this."""
         return await self._describe("remove", users=_user_list(users))
 
+    async def set_admin(self, user: str, is_admin: bool) -> GroupInfo:
+        """Grants or withdraws a member's admin rights. Only an admin can do this."""
+        return await self._describe("set_admin", user=user, is_admin=is_admin)
+
+    async def create_link(self, uses: int) -> str:
+        """Returns a secret link with which `uses` users can join. Only an admin can do this."""
+        return str(await self._engine.run("create_link", group_id=self.id, uses=uses))
+
+    async def cancel_link(self, key: str) -> GroupInfo:
+        """Ends the invitation link with this `LinkInfo.key`. Only an admin can do this."""
+        return await self._describe("cancel_link", key=key)
+
+    async def accept(self) -> GroupInfo:
+        """Accepts an invitation for all devices of this device's user.
+
+        After the update `review_required`, accepts the members that the app has shown to the user.
+        """
+        return await self._describe("accept")
+
     async def leave(self) -> None:
-        """Leaves the group with all devices of this device's user."""
+        """Leaves the group with all devices of this device's user, or declines an invitation."""
         await self._engine.run("leave", group_id=self.id)
+
+    async def block(self) -> None:
+        """Declines an invitation, and makes the relay refuse the inviting device."""
+        await self._engine.run("block", group_id=self.id)
 
     async def update_keys(self) -> GroupInfo:
         """Replaces this device's keys now. An active group does this once a week by itself."""
@@ -154,19 +200,38 @@ class Groups:
         self._engine = engine
 
     @property
-    def user(self) -> str:
-        """The id of this device's user. It changes once `join_user` has taken effect."""
+    def user(self) -> str | None:
+        """The id with which others add this device's user to groups, or `None` before `link`."""
         return self._engine.user
 
-    @property
-    def contact(self) -> str:
-        """The contact link of this device's user, with which others add the user to groups."""
-        return self._engine.user_link
+    async def generate_phrase(self) -> str:
+        """Returns the recovery phrase of a new user. Only the user may save it, not the app."""
+        return str(await self._engine.run("generate_phrase"))
+
+    async def link(self, phrase: str) -> list[Backup]:
+        """Makes this device a device of the user with this phrase, and joins the user's groups.
+
+        Returns the backups of the user's other devices. After a temporary failure, call it again.
+        """
+        backups = await self._engine.run("link", phrase=phrase)
+        return [Backup(device=it["device"], data=base64.b64decode(it["data"])) for it in backups]
+
+    async def set_backup(self, data: bytes) -> None:
+        """Replaces the data, at most 24 KiB, that `link` returns on the user's new devices."""
+        await self._engine.run("set_backup", data=to_base64(data))
 
     async def create(self, users: Sequence[str], *, name: str | None = None) -> Group:
-        """Creates a group with these contacts and this device's user. Fails like `Group.add`."""
+        """Creates a group whose admin is this device's user, and invites users like `Group.add`."""
         info = await self._engine.run("create", users=_user_list(users), name=name)
         return self.get(info["id"])
+
+    async def create_direct(self, user: str) -> Group:
+        """Creates a one-to-one chat, which has no admins and can never get a third user."""
+        return self.get((await self._engine.run("create_direct", user=user))["id"])
+
+    async def join(self, link: str) -> Group:
+        """Joins a group with an invitation link. No other member needs to be online."""
+        return self.get((await self._engine.run("join", link=link))["id"])
 
     def get(self, group_id: str) -> Group:
         """Returns a handle. Its methods fail with `group_not_found` if the group is unknown."""
@@ -175,30 +240,15 @@ class Groups:
     async def devices(self) -> list[DeviceInfo]:
         """Returns the devices of this device's user, starting with this device."""
         devices = await self._engine.run("devices")
-        return [DeviceInfo(id=device["id"], is_active=device["is_active"]) for device in devices]
+        return [DeviceInfo(id=device["id"], key=device["key"]) for device in devices]
 
     async def list(self) -> list[GroupInfo]:
         """Returns the groups and invitations as this device last saw them."""
         return [_parse_info(self._engine, info) for info in await self._engine.run("list")]
 
-    async def join_user(self, user_link: str) -> None:
-        """Makes this new device a device of the user whose `Groups.contact` is `user_link`.
-
-        One of that user's devices must call `add_device`, before or after this call.
-        """
-        await self._engine.run("join_user", link=user_link)
-
-    async def add_device(self, device_link: str) -> None:
-        """Certifies the device whose `Client.contact` is `device_link` as a device of this user.
-
-        The device joins the user's groups once it has called `join_user`. It can read only the
-        messages that are sent afterward.
-        """
-        await self._engine.run("add_device", link=device_link)
-
-    async def remove_device(self, device_id: str) -> None:
+    async def remove_device(self, phrase: str, device_id: str) -> None:
         """Removes another device of this device's user from all groups, permanently."""
-        await self._engine.run("remove_device", device_id=device_id)
+        await self._engine.run("remove_device", phrase=phrase, device_id=device_id)
 
     async def sync(self) -> None:
         """Reads all groups, sends unsent messages and replaces old keys.
@@ -220,12 +270,19 @@ def _user_list(users: Sequence[str]) -> list[str]:
 
 def _parse_info(engine: Engine, info: Mapping[str, Any]) -> GroupInfo:
     members = (
-        Member(user=it["user"], link=it["link"], devices=tuple(it["devices"]), trust=it["trust"])
+        Member(
+            user=it["user"],
+            is_admin=it["is_admin"],
+            has_accepted=it["has_accepted"],
+            devices=tuple(it["devices"]),
+        )
         for it in info["members"]
     )
+    copied = ("name", "status", "end_reason", "is_direct", "needs_review", "roster")
     return GroupInfo(
         group=Group(info["id"], engine),
         members=tuple(members),
+        links=tuple(LinkInfo(key=it["key"], uses=it["uses"]) for it in info["links"]),
         unsent=tuple(info["unsent"]),
-        **{name: info[name] for name in ("name", "status", "epoch", "authenticator")},
+        **{name: info[name] for name in copied},
     )

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import Any
 
 from ._account import sender_path
-from ._crypto import MESSAGE_MAGIC, Announcement, Contact, Kind, Opened
+from ._crypto import MESSAGE_MAGIC, Announcement, Contact, Kind, Opened, is_user_id
 from ._errors import ContactError, DeadlineError, DecryptionError, RelayError
 from ._messages import (
     ContactRequest,
@@ -73,9 +73,14 @@ class Reader:
         self._acknowledged: deque[_Item] = deque()
 
     async def read(self, frame: Mapping[str, Any]) -> MailboxItem | None:
-        """Decodes a frame of the type `message`, `file` or `receipt`. Ignores duplicates."""
+        """Decodes a frame of the type `message`, `file` or `receipt`. Some frames are dropped."""
         position = (frame["priority"], frame["seq"], frame["message_id"])
         if position in self._positions:
+            return None
+        if is_user_id(frame["sender_id"]):
+            # An app could mistake this device for a user. The next stream repeats a failed request.
+            with contextlib.suppress(DeadlineError, RelayError):
+                await self._delete([position])
             return None
         # The relay changes `message_id` if another sender has already used the same id.
         original = frame.get("upload_id" if frame["type"] == "file" else "sender_message_id")

@@ -41,7 +41,6 @@ class Store:
         self._unsent = key_path.with_suffix(".key.outbox")
         self.groups_directory = key_path.with_suffix(".key.groups")
         self._lock = threading.Lock()
-        self._contact_changes = 0
         self._contacts: dict[str, dict[Path, Contact]] = {}
         self._invalid_contact_file: Path | None = None
         self._scanned_version: int | None = None
@@ -95,7 +94,6 @@ class Store:
                     code="contact_conflict",
                 )
             if not saved:
-                self._contact_changes += 1
                 stem = _file_stem(contact.device_id)
                 if (self._directory / f"{stem}.contact").exists():
                     stem += f"-{secrets.token_hex(4)}"
@@ -107,7 +105,6 @@ class Store:
         """Deletes the saved contact of a device, if there is one."""
         with self._lock:
             self._scan_contacts()
-            self._contact_changes += 1
             for path in self._contacts.pop(device_id, {}):
                 path.unlink(missing_ok=True)
             sync_directory(self._directory)
@@ -118,11 +115,6 @@ class Store:
             self._scan_contacts()
             saved = {contact for files in self._contacts.values() for contact in files.values()}
         return sorted(saved, key=lambda contact: contact.device_id)
-
-    def contacts_version(self) -> tuple[int, int]:
-        """Returns a value that changes whenever the contacts may have changed."""
-        with self._lock:
-            return self._contact_changes, self._directory.stat().st_mtime_ns
 
     def load_replay_record(self, device_id: str) -> bytes:
         """Returns the record of what the app has acknowledged from a device."""
