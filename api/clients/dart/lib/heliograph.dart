@@ -13,7 +13,7 @@ export 'src/crypto_provider.dart' show CryptoProvider;
 export 'src/exception.dart' show HeliographException, errorCodes;
 export 'src/groups/groups.dart' show Group, Groups;
 export 'src/groups/host.dart' show GroupStore, MlsDriver, MlsModule;
-export 'src/groups/info.dart' show GroupInfo, GroupMember, GroupStatus, MemberTrust;
+export 'src/groups/info.dart' show GroupInfo, GroupMember, GroupStatus;
 export 'src/incoming.dart'
     show
         ContactRequest,
@@ -25,6 +25,7 @@ export 'src/incoming.dart'
         GroupUpdateKind,
         Incoming,
         IncomingFile,
+        MailboxItem,
         Message,
         Priority,
         Receipt,

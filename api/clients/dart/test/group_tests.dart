@@ -22,7 +22,25 @@ const _write = {
   'write': {'name': 'group-g', 'bytes': 'AQ=='},
 };
 const _done = {'result': null};
-const _info = {'id': 'g', 'status': 'active', 'members': <Json>[], 'epoch': 1};
+const _info = {
+  'id': 'g',
+  'status': 'active',
+  'is_direct': false,
+  'needs_review': true,
+  'members': [
+    {
+      'user': 'bob',
+      'is_admin': true,
+      'has_accepted': false,
+      'devices': ['phone'],
+    },
+  ],
+  'links': [
+    {'key': 'k', 'uses': 2},
+  ],
+  'roster': 'r',
+  'unsent': <String>[],
+};
 
 Json _failure(String code, {bool retryable = false, bool fromHost = false}) => {
   'error': {'code': code, 'message': code, 'retryable': retryable, 'from_host': fromHost},
@@ -41,7 +59,7 @@ final class _Module implements MlsModule, MlsDriver {
   final commands = <Json>[];
   final log = <String>[];
   final events = <Json>[];
-  var user = 'me';
+  String? user;
   var _taken = 0;
   late Completer<Json> _output;
   Completer<Json>? _reply;
@@ -82,10 +100,10 @@ final class _Module implements MlsModule, MlsDriver {
   Object? _result(Json command) {
     switch (command['op']) {
       case 'open' || 'user':
-        return {'user': user, 'link': 'link of $user'};
+        return {'user': user};
       case 'list':
         return <Json>[];
-      case 'info':
+      case 'info' || 'accept':
         return _info;
       case 'rewind':
         _taken = 0;
@@ -188,24 +206,27 @@ void _queueTests() {
     expect([error.status, error.retryAfter?.inHours], [429, 1]);
     expect(error.id, world.module.ran('send').single['id']);
   });
-  test('module gets the current contacts, and reports the current user', () async {
+  test('link sets the user, also if it is interrupted, and returns the backups', () async {
     final world = await _World.start();
     final groups = await world.open();
-    final link = (await world.connect('bob')).contact;
-    await world.client.addContact(link);
-    await groups.list();
-    await world.client.removeContact('bob');
+    expect([groups.user, world.module.ran('open').single['device_id']], [null, 'me']);
     world.module.user = 'alice';
-    await groups.joinUser('link');
-    final links = world.module.ran('set_contacts').map((command) => command['links']);
-    expect(
-      [...links],
-      [
-        [link],
-        <String>[],
+    world.module.scripts['link'] = (_, _) async => _failure('unreachable', retryable: true);
+    await expectCode(groups.link('words'), 'unreachable');
+    expect(groups.user, 'alice');
+    await groups.setBackup(utf8.encode('names'));
+    world.module.scripts['link'] = (_, _) async => {
+      'result': [
+        {'device': 'phone', 'data': world.module.ran('set_backup').single['data']},
       ],
-    );
-    expect([groups.user, groups.contact], ['alice', 'link of alice']);
+    };
+    final (:device, :data) = (await groups.link('words')).single;
+    expect([device, utf8.decode(data)], ['phone', 'names']);
+  });
+  test('group info has the members and links', () async {
+    final info = await (await (await _World.start()).open()).get('g').info();
+    expect([info.members.single.isAdmin, info.members.single.hasAccepted], [true, false]);
+    expect([info.needsReview, info.isDirect, info.links.single.uses], [true, false, 2]);
   });
   test('missing library fails with module_missing', () async {
     final world = await _World.start();
@@ -419,22 +440,20 @@ void _eventTests() {
 }
 
 void _invitationTests() {
-  test('each decision on an invitation acknowledges it, and only accept saves', () async {
+  test('each decision on an invitation acknowledges it', () async {
     final world = await _World.start();
     await world.open();
-    final link = (await world.connect('bob')).contact;
-    world.module.addEvent({'type': 'invitation', 'sender': 'bob', 'link': link});
+    world.module.addEvent({'type': 'invitation', 'sender': null, 'removed_by': 'bob'});
     final invitation = await world.client.messages().first as GroupInvitation;
+    expect([invitation.sender, invitation.removedBy], [null, 'bob']);
     await invitation.decline();
     await invitation.block();
-    expect(await world.client.findContact('bob'), null);
     await invitation.accept();
-    expect((await world.client.findContact('bob'))?.link, link);
     const background = {'open', 'sync', 'user', 'rewind', 'take_events'};
     final ops = world.module.commands.map((command) => command['op']);
     expect(
       ops.where((op) => !background.contains(op)).join(' '),
-      'leave acknowledge block acknowledge accept set_contacts acknowledge',
+      'leave acknowledge block acknowledge accept acknowledge',
     );
   });
 }

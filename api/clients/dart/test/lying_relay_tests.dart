@@ -56,7 +56,7 @@ final class _World {
 
   Future<Json> message(String text, [Client? from]) async {
     await (from ??= alice).send('bob', text);
-    return {'sender_id': Contact.parse(from.contact).deviceId, ...bodies('send').last};
+    return {'sender_id': from.deviceId, ...bodies('send').last};
   }
 
   Future<Json> file(String text, {String? uploadId, Client? from}) async {
@@ -206,6 +206,23 @@ void _replayTests() {
 }
 
 void _contactRequestTests() {
+  test('device whose id has the form of a user id is refused', () async {
+    final world = await _World.start();
+    // The last character of the second id does not encode 32 bytes canonically.
+    final (impostor, other) = (await world.connect('A' * 43), await world.connect('B' * 43));
+    await impostor.addContact(world.bob.contact);
+    await other.addContact(world.bob.contact);
+    await expectCode(world.bob.addContact(impostor.contact), 'invalid_contact');
+    await world.bob.addContact(other.contact);
+    final forged = await world.message('forged', impostor);
+    final frames = [
+      forged,
+      {...forged, 'content': ''},
+      await world.message('real', other),
+    ];
+    expect(_describe((await world.receive(frames, 1)).single), 'real');
+    expect(world.acknowledged.length, 2);
+  });
   test('contact request can be accepted or blocked', () async {
     final world = await _World.start();
     await world.bob.removeContact('alice');

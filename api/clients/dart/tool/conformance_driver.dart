@@ -43,33 +43,45 @@ void onIncoming(Incoming item) {
 }
 
 void onGroupEvent(GroupEvent item) {
-  void report(String event, Json fields) =>
-      emit({'event': event, 'group_id': item.group.id, ...fields});
-  final origin = {'message_id': item.id, 'sender': item.sender};
+  void report(String event, Json fields) => emit({
+    'event': event,
+    'group_id': item.group.id,
+    'sender': item.sender,
+    'removed_by': item.removedBy,
+    ...fields,
+  });
   switch (item) {
     case GroupMessage():
       received[item.id] = item;
       report('group_message', {
-        ...origin,
+        'message_id': item.id,
         'device': item.device,
         'data': base64.encode(item.bytes),
       });
     case GroupFile():
       received[item.id] = item;
-      report('group_file', {...origin, 'name': item.name, 'size': item.size});
+      report('group_file', {
+        'message_id': item.id,
+        'device': item.device,
+        'name': item.name,
+        'size': item.size,
+      });
     case GroupInvitation():
       invitations[item.group.id] = item;
-      report('group_invitation', {'sender': item.sender});
+      report('group_invitation', {'device': item.device});
     case GroupUpdate():
       item.ack().ignore();
-      report('group_update', {'kind': item.kind.code});
+      report('group_update', {
+        'kind': item.kind.code,
+        'change': item.change,
+        'user': item.user,
+        'device': item.device,
+      });
   }
 }
 
-Future<Json> handleGroups(Json request) async {
+Future<Json> handleUser(Json request) async {
   String text(String name) => request[name] as String;
-  List<String> users() => (request['users'] as List<Object?>).cast();
-  Group group() => groups.get(text('group_id'));
   switch (request['op']) {
     case 'open_groups':
       groups = await client.openGroups(
@@ -78,13 +90,68 @@ Future<Json> handleGroups(Json request) async {
         ),
         DirectoryGroupStore('${store.path}/device.key.groups'),
       );
-      return {'user': groups.user, 'contact': groups.contact};
+      return {'user': groups.user};
+    case 'generate_phrase':
+      return {'phrase': await groups.generatePhrase()};
+    case 'link':
+      final backups = [
+        for (final (:device, :data) in await groups.link(text('phrase')))
+          {'device': device, 'data': base64.encode(data)},
+      ];
+      return {'user': groups.user, 'backups': backups};
+    case 'set_backup':
+      await groups.setBackup(base64.decode(text('data')));
+    case 'devices':
+      return {
+        'devices': [
+          for (final (:id, :key) in await groups.devices()) {'id': id, 'key': key},
+        ],
+      };
+    case 'remove_device':
+      await groups.removeDevice(text('phrase'), text('device_id'));
+    default:
+      return handleGroups(request);
+  }
+  return {};
+}
+
+Json describe(GroupInfo info) => {
+  'status': info.status.name,
+  'roster': info.roster,
+  'is_direct': info.isDirect,
+  'needs_review': info.needsReview,
+  'members': [
+    for (final GroupMember(:user, :isAdmin, :hasAccepted, :devices) in info.members)
+      {'user': user, 'is_admin': isAdmin, 'has_accepted': hasAccepted, 'devices': devices},
+  ],
+  'links': [
+    for (final (:key, :uses) in info.links) {'key': key, 'uses': uses},
+  ],
+};
+
+Future<Json> handleGroups(Json request) async {
+  String text(String name) => request[name] as String;
+  List<String> users() => (request['users'] as List<Object?>).cast();
+  Group group() => groups.get(text('group_id'));
+  switch (request['op']) {
+    case 'group_create_direct':
+      return {'group_id': (await groups.createDirect(text('user'))).id};
+    case 'group_join':
+      return {'group_id': (await groups.join(text('link'))).id};
     case 'group_create':
       return {'group_id': (await groups.create(users(), name: request['name'] as String?)).id};
     case 'group_add':
       await group().add(users());
     case 'group_remove':
       await group().remove(users());
+    case 'group_set_admin':
+      await group().setAdmin(text('user'), isAdmin: request['is_admin'] as bool);
+    case 'group_create_link':
+      return {'link': await group().createLink(request['uses'] as int)};
+    case 'group_cancel_link':
+      await group().cancelLink(text('key'));
+    case 'group_block':
+      await group().block();
     case 'group_leave':
       await group().leave();
     case 'group_update_keys':
@@ -98,22 +165,11 @@ Future<Json> handleGroups(Json request) async {
       await file.download(File(text('path')), onProgress: onProgress);
       return {'name': file.name};
     case 'group_accept':
-      await invitations[text('group_id')]!.accept();
+      await (invitations.remove(text('group_id'))?.accept() ?? group().accept());
     case 'group_ack':
       await received[text('message_id')]!.ack();
     case 'group_info':
-      final info = await group().info();
-      return {
-        'status': info.status.name,
-        'authenticator': info.authenticator,
-        'members': {for (final member in info.members) member.user: member.devices},
-      };
-    case 'join_user':
-      await groups.joinUser(text('link'));
-    case 'add_device':
-      await groups.addDevice(text('link'));
-    case 'remove_device':
-      await groups.removeDevice(text('device_id'));
+      return describe(await group().info());
     default:
       throw ArgumentError.value(request['op'], 'op');
   }
@@ -166,7 +222,7 @@ Future<Json> handle(Json request) async {
     case 'close':
       await client.close();
     default:
-      return handleGroups(request);
+      return handleUser(request);
   }
   return {};
 }

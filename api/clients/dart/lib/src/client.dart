@@ -114,7 +114,6 @@ final class Client {
             'call removeContact and add the contact again.',
       );
     }
-    _engine?.contactsChanged();
     return contact;
   }
 
@@ -125,10 +124,7 @@ final class Client {
   }
 
   /// Deletes the saved contact for [deviceId].
-  Future<void> removeContact(String deviceId) async {
-    await _store.delete(await _contactName(deviceId));
-    _engine?.contactsChanged();
-  }
+  Future<void> removeContact(String deviceId) async => _store.delete(await _contactName(deviceId));
 
   /// Encrypts and sends [text] as UTF-8. See [sendBytes] for the details.
   Future<String> send(
@@ -213,7 +209,7 @@ final class Client {
     return Receiver(_session, _heartbeat, reader, findContact, _signals, _feeds).stream;
   }
 
-  /// Locks [store], loads the device's groups from it, and lets other users add this device.
+  /// Locks [store] and loads the device's groups from it. A new device then needs [Groups.link].
   ///
   /// `package:heliograph/mls.dart` has the [module] and a [store]. A [storeKey] of 32 bytes
   /// encrypts the store, which then always needs the same key. If the relay is unreachable, this
@@ -226,7 +222,7 @@ final class Client {
     if (previous != null && !previous.lifetime.hasEnded) {
       throw const HeliographException('store_locked', "The client's groups are already open.");
     }
-    final engine = _engine = Engine(_session, store, (list: listContacts, add: addContact));
+    final engine = _engine = Engine(_session, store);
     try {
       await previous?.close();
       await engine.open(module, await _loadSecret(_store), storeKey);

@@ -11,12 +11,16 @@ const _maxIdBytes = 128;
 const _maxUrlBytes = 255;
 
 final _link = RegExp(r'^heliograph:contact/v2/([^/]+)/([\w-]{43})/([\w-]{43})/([^/]+)$');
+final _userId = RegExp(r'^[\w-]{42}[AEIMQUYcgkosw048]$');
 final _control = RegExp(r'\p{Cc}', unicode: true);
 final _alphanumeric = RegExp('[A-Za-z0-9]');
 
 /// Returns whether [id] can be a device id or a message id.
 bool isValidId(String id) =>
     id.isNotEmpty && utf8.encode(id).length <= _maxIdBytes && !_control.hasMatch(id);
+
+/// Returns whether [id] has the form of a user id, which is 32 bytes in canonical base64url.
+bool isUserId(String id) => _userId.hasMatch(id);
 
 /// Throws an [ArgumentError] unless the argument [name] is a valid device id or message id.
 void checkId(String id, String name) {
@@ -57,7 +61,7 @@ final class Contact {
       final match = _link.firstMatch(link.trim());
       if (match == null) throw const FormatException();
       final (id, url) = (_unescape(match[1]!), _unescape(match[4]!));
-      if (!isValidId(id) || !_isRelayUrl(url)) throw const FormatException();
+      if (!isValidId(id) || isUserId(id) || !_isRelayUrl(url)) throw const FormatException();
       return Contact(id, base64Url.decode('${match[2]}='), base64Url.decode('${match[3]}='), url);
     } on FormatException {
       throw const HeliographException(

@@ -1,24 +1,31 @@
 part of 'incoming.dart';
 
 /// Something that happened in a group. It stays in the group store until the app calls [ack].
-sealed class GroupEvent extends Incoming {
+sealed class GroupEvent implements Incoming {
   GroupEvent._(this._engine, this._event)
-    : group = groupsOf(_engine).get(_event['group_id'] as String),
-      super._((
-        id: _event['id'] as String? ?? '${_event['group_id']}/${_event['seq']}',
-        sender: _event['sender'] as String? ?? '',
-        ack: () => _engine.run({
-          'op': 'acknowledge',
-          'group_id': _event['group_id'],
-          'seqs': [_event['seq']],
-        }),
-      ));
+    : group = groupsOf(_engine).get(_event['group_id'] as String);
 
   final Engine _engine;
   final Json _event;
 
   /// The group in which the event happened.
   final Group group;
+
+  @override
+  String get id => _event['id'] as String? ?? '${group.id}/${_event['seq']}';
+
+  @override
+  String? get sender => _event['sender'] as String?;
+
+  /// The user who has removed the signing device since. The signature may then be a thief's.
+  String? get removedBy => _event['removed_by'] as String?;
+
+  @override
+  Future<void> ack() => _engine.run({
+    'op': 'acknowledge',
+    'group_id': group.id,
+    'seqs': [_event['seq']],
+  });
 }
 
 /// Decodes an event of the MLS module.
@@ -39,7 +46,7 @@ final class GroupMessage extends GroupEvent {
   /// The content as UTF-8 text. Invalid bytes become the replacement character U+FFFD.
   String get text => utf8.decode(bytes, allowMalformed: true);
 
-  /// The id of the sender's device.
+  /// The id that the sender's device has stated. Any device can state any id.
   String get device => _event['device'] as String;
 
   /// The time of sending, by the sender's clock.
@@ -58,7 +65,7 @@ final class GroupFile extends GroupEvent {
   /// The size of the decrypted file, in bytes.
   int get size => _file['size'] as int;
 
-  /// The id of the sender's device.
+  /// The id that the sender's device has stated. Any device can state any id.
   String get device => _event['device'] as String;
 
   /// The time of sending, by the sender's clock.
@@ -72,48 +79,46 @@ final class GroupFile extends GroupEvent {
       downloadGroupFile(_engine, group.id, _file, target, onProgress);
 }
 
-/// A user who is not a contact has added this device to a group.
+/// An invitation of this device's user.
 ///
-/// Nothing proves that [link] belongs to the user whom [sender] suggests. The methods [accept],
-/// [decline] and [block] also acknowledge the event. After only [ack], the invitation stays open,
-/// and the app can still decline it with [Group.leave].
+/// The methods [accept], [decline] and [block] also acknowledge the event. After only [ack], the
+/// invitation stays open, and the app can still call [Group.accept] or [Group.leave].
 final class GroupInvitation extends GroupEvent {
   GroupInvitation._(super.engine, super.event) : super._();
 
-  /// The contact link that [accept] saves.
-  String get link => _event['link'] as String;
+  /// The id that the inviting device has stated. Any device can state any id.
+  String get device => _event['device'] as String;
 
-  /// Joins the group, and saves the inviting user as a contact.
+  /// Joins the group.
   Future<Group> accept() async {
-    // The module returns no link if an earlier call was interrupted after this command.
-    final inviter = await _run('accept') as String? ?? link;
-    await _engine.contacts.add(inviter);
+    await group.accept();
     await ack();
     return group;
   }
 
   /// Leaves the group without reading it.
   Future<void> decline() async {
-    await _run('leave');
+    await group.leave();
     await ack();
   }
 
-  /// Declines the invitation, and makes the relay reject everything from the inviting user.
+  /// Declines the invitation, and makes the relay reject everything from the inviting device.
   Future<void> block() async {
-    await _run('block');
+    await group.block();
     await ack();
   }
-
-  Future<Object?> _run(String op) => _engine.run({'op': op, 'group_id': group.id});
 }
 
 /// The kinds of [GroupUpdate].
 enum GroupUpdateKind {
-  /// This device became a member, through a contact or an accepted invitation.
+  /// This device's user is a member, and has accepted on this device or on another.
   joined('joined'),
 
-  /// Users joined or left. See [GroupUpdate.added] and [GroupUpdate.removed].
-  members('members'),
+  /// The roster has changed. See [GroupUpdate.change] and [GroupUpdate.user].
+  change('change'),
+
+  /// A removed device has changed the group. This device sends nothing until [Group.accept].
+  reviewRequired('review_required'),
 
   /// The group's name became known or changed. See [GroupUpdate.name].
   name('name'),
@@ -121,11 +126,17 @@ enum GroupUpdateKind {
   /// This device is no longer a member.
   removed('removed'),
 
-  /// Some messages may be missing, because they expired or the group had to recover.
+  /// The group cannot continue. See [GroupUpdate.reason].
+  ended('ended'),
+
+  /// Some messages may be missing, because they expired or the group had to restart.
   gap('gap'),
 
-  /// An entry of the group's log was discarded. See [GroupUpdate.reason] and [GroupUpdate.device].
+  /// An entry of the group's log was discarded. See [GroupUpdate.reason] and [GroupUpdate.user].
   unreadable('unreadable'),
+
+  /// [GroupUpdate.device] of [GroupUpdate.user] cannot read this device's messages.
+  deviceSkipped('device_skipped'),
 
   /// This device's message [GroupUpdate.id] can no longer be sent. See [GroupUpdate.reason].
   sendFailed('send_failed');
@@ -136,7 +147,7 @@ enum GroupUpdateKind {
   final String code;
 }
 
-/// A change or a problem in a group. Its [sender] is empty.
+/// A change or a problem in a group. Only a change and a name have a [sender].
 final class GroupUpdate extends GroupEvent {
   GroupUpdate._(super.engine, super.event)
     : kind = GroupUpdateKind.values.firstWhere((kind) => kind.code == event['type']),
@@ -145,19 +156,19 @@ final class GroupUpdate extends GroupEvent {
   /// The kind of the update, which determines the other fields.
   final GroupUpdateKind kind;
 
-  /// The ids of the new users.
-  List<String> get added => strings(_event['added']);
+  /// The effect of a change on [user], such as `added`. The SDK reference lists the effects.
+  String? get change => _event['change'] as String?;
 
-  /// The ids of the users that are no longer members.
-  List<String> get removed => strings(_event['removed']);
+  /// The affected user, or the sender of an unreadable entry according to the relay.
+  String? get user => _event['user'] as String?;
 
   /// The group's name.
   String? get name => _event['name'] as String?;
 
-  /// The error code of an unreadable entry or a failed message.
+  /// The code of the cause of an end, an unreadable entry or a failed message.
   String? get reason => _event['reason'] as String?;
 
-  /// The device that sent an unreadable entry, according to the relay.
+  /// The device that signed a change or a name, or that was skipped.
   String? get device => _event['device'] as String?;
 }
 

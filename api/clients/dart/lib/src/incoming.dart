@@ -10,7 +10,6 @@ import 'groups/feed.dart';
 import 'groups/files.dart';
 import 'groups/groups.dart';
 import 'groups/host.dart';
-import 'groups/info.dart';
 import 'identity.dart';
 import 'nodes.dart';
 import 'progress.dart';
@@ -36,30 +35,44 @@ enum Priority {
   urgent,
 }
 
-/// An item in the device's mailbox, or a [GroupEvent].
+/// A [MailboxItem] or a [GroupEvent].
 ///
 /// Only a [Message], an [IncomingFile], a [GroupMessage] and a [GroupFile] are authenticated.
 sealed class Incoming {
-  Incoming._(this._delivery);
-
-  final _Delivery _delivery;
-
   /// The id that the sender chose. Different senders may choose the same id.
-  String get id => _delivery.id;
+  String get id;
 
   /// The sender's device id, or its user id in a group. It is proven only for messages and files.
-  String get sender => _delivery.sender;
+  ///
+  /// It is `null` only in a [GroupEvent] that has no author, or whose device was removed since.
+  String? get sender;
 
   /// Deletes the item from the mailbox, and completes when the relay has that on disk. For a
   /// [GroupEvent], it deletes the event from the group store.
   ///
   /// Call this after the app has saved or handled the item. Until then, every new stream of
   /// messages delivers the item again. Calling it twice is harmless.
+  Future<void> ack();
+}
+
+/// An item in the device's mailbox. Its [sender] is a device, and never a user of a group.
+sealed class MailboxItem implements Incoming {
+  MailboxItem._(this._delivery);
+
+  final _Delivery _delivery;
+
+  @override
+  String get id => _delivery.id;
+
+  @override
+  String get sender => _delivery.sender;
+
+  @override
   Future<void> ack() => _delivery.ack();
 }
 
 /// A decrypted message, which is proven to come from the contact [sender].
-final class Message extends Incoming {
+final class Message extends MailboxItem {
   Message._(super.delivery, this.sentAt, this.bytes) : super._();
 
   /// The time of encryption, by the sender's clock.
@@ -73,7 +86,7 @@ final class Message extends Incoming {
 }
 
 /// A file that is proven to come from the contact [sender]. Its [id] is the sender's upload id.
-final class IncomingFile extends Incoming {
+final class IncomingFile extends MailboxItem {
   IncomingFile._(super.delivery, this.sentAt, this.fileId, this._announcement) : super._();
 
   final Announcement _announcement;
@@ -98,7 +111,7 @@ Announcement announcementOf(IncomingFile file) => file._announcement;
 ///
 /// Nothing proves that [link] belongs to the user whom [sender] suggests. Calling [ack] declines
 /// the request without blocking the sender.
-final class ContactRequest extends Incoming {
+final class ContactRequest extends MailboxItem {
   ContactRequest._(super.delivery, this.link, this._accept, this._block) : super._();
 
   final Future<Incoming> Function() _accept;
@@ -115,7 +128,7 @@ final class ContactRequest extends Incoming {
 }
 
 /// The relay's report that a message from this device has left its recipient's mailbox.
-final class Receipt extends Incoming {
+final class Receipt extends MailboxItem {
   Receipt._(super.delivery, this.acceptedAt, this.messageId, this.isAcknowledged) : super._();
 
   /// The time at which the relay accepted the item, according to the relay.
@@ -131,7 +144,7 @@ final class Receipt extends Incoming {
 /// A message that the client could not decrypt or authenticate.
 ///
 /// The message stays in the mailbox until the app calls [ack] or the message expires.
-final class Unreadable extends Incoming {
+final class Unreadable extends MailboxItem {
   Unreadable._(super.delivery, this.acceptedAt, this.reason) : super._();
 
   /// The time at which the relay accepted the item, according to the relay.

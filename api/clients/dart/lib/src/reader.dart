@@ -43,7 +43,7 @@ final class Reader {
   final _items = <Object, _Item>{};
   final _acknowledged = <Object>{};
 
-  /// Decodes a frame of the type `message`, `file` or `receipt`. Returns `null` for a duplicate.
+  /// Decodes a frame of the type `message`, `file` or `receipt`. Returns `null` to drop it.
   Future<Incoming?> read(Map<String, Object?> frame) async {
     T? get<T>(String name) => frame[name] is T ? frame[name] as T : null;
     final position = positionOf(frame);
@@ -60,6 +60,11 @@ final class Reader {
       sender: get<String>('sender_id') ?? '',
       ack: () => delete([position]),
     );
+    if (isUserId(claimed.sender)) {
+      // An app could mistake this device for a user. The next stream repeats a failed request.
+      await delete([position]).onError<HeliographException>((_, _) {});
+      return null;
+    }
     final acceptedAt = _fromUnixMs((get<int>('timestamp') ?? 0).clamp(0, _maxTimeMs) * 1000);
     Incoming? incoming;
     try {

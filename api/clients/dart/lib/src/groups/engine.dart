@@ -7,7 +7,6 @@ import 'dart:async';
 import 'dart:convert';
 import 'dart:io';
 
-import '../contact.dart';
 import '../exception.dart';
 import '../lifetime.dart';
 import '../nodes.dart';
@@ -21,17 +20,8 @@ const _backgroundRounds = 3;
 /// Chunks of files and pages of a log have up to 1 MiB, so they get 4 times the usual timeout.
 const _bulkTimeScale = 4;
 
-/// The commands after which the device may belong to another user.
-const _userCommands = {'join_user', 'sync', 'notice'};
-
 /// The result of a command, or its error and whether the command may succeed later.
 typedef Outcome = ({Object? result, Object? error, bool isRetryable});
-
-/// Access to the saved contacts.
-typedef GroupContacts = ({
-  Future<List<Contact>> Function() list,
-  Future<Contact> Function(String link) add,
-});
 
 /// Delays for background work. A device that is offline tries about twice a minute.
 final class GroupBackoff {
@@ -45,16 +35,13 @@ final class GroupBackoff {
 /// The open groups of one device. It owns the driver and the store's lock until [close].
 final class Engine {
   /// Creates an engine. Call [open] next, and [close] even if that fails.
-  Engine(this._session, this._store, this.contacts);
-
-  /// The device's contacts.
-  final GroupContacts contacts;
+  Engine(this._session, this._store);
 
   /// Ends when the groups start to close.
   final lifetime = Lifetime(const HeliographException('closed', 'The groups are closed.'));
 
-  /// The id and the contact link of the device's user.
-  late ({String id, String link}) user;
+  /// The id of the device's user, if the device is linked.
+  String? user;
 
   /// Called after each command that may have produced events.
   void Function()? onChange;
@@ -67,7 +54,6 @@ final class Engine {
   Timer? _retry;
   var _backoff = GroupBackoff();
   var _hasLock = false;
-  var _hasNewContacts = false;
   var _isSyncQueued = false;
 
   /// Locks and loads the store, and syncs if the relay is reachable.
@@ -83,8 +69,7 @@ final class Engine {
       await _loadUser({
         'op': 'open',
         ...keys,
-        'link': _session.identity.contact.link,
-        'contacts': await _contactLinks(),
+        'device_id': _session.identity.contact.deviceId,
         'records': records.map((name, bytes) => MapEntry(name, base64.encode(bytes))),
       });
     });
@@ -96,9 +81,6 @@ final class Engine {
     lifetime.check();
   }
 
-  /// Makes the next command start with the current contacts.
-  void contactsChanged() => _hasNewContacts = true;
-
   /// Runs a command after all earlier commands, and returns its result.
   Future<Object?> run(Json command) async => _unwrap(await attempt(command));
 
@@ -106,7 +88,6 @@ final class Engine {
   Future<Outcome> attempt(Json command, {bool isBackground = false}) => _enqueue(() async {
     final op = command['op'];
     if (op == 'sync') _isSyncQueued = false;
-    await _updateContacts();
     final outcome = await _execute(command, isBackground: isBackground);
     if (outcome.isRetryable) {
       _syncLater(outcome.error);
@@ -115,7 +96,8 @@ final class Engine {
       _backoff = GroupBackoff();
     }
     if (op != 'take_events') onChange?.call();
-    if (_userCommands.contains(op)) await _loadUser({'op': 'user'});
+    // A link that fails halfway also gives the device its user.
+    if (op == 'link') await _loadUser({'op': 'user'});
     return outcome;
   });
 
@@ -153,25 +135,9 @@ final class Engine {
     _retry = Timer(_backoff.after(error), syncSoon);
   }
 
-  Future<List<String>> _contactLinks() async => [
-    for (final contact in await contacts.list()) contact.link,
-  ];
-
-  Future<void> _updateContacts() async {
-    if (!_hasNewContacts) return;
-    _hasNewContacts = false;
-    try {
-      _unwrap(await _execute({'op': 'set_contacts', 'links': await _contactLinks()}));
-    } catch (error) {
-      _hasNewContacts = true;
-      _syncLater(error);
-      rethrow;
-    }
-  }
-
   Future<void> _loadUser(Json command) async {
     final result = _unwrap(await _execute(command)) as Json;
-    user = (id: result['user'] as String, link: result['link'] as String);
+    user = result['user'] as String?;
   }
 
   /// Replies to every request and write, even after [close], because the module waits for them.

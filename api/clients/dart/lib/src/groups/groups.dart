@@ -1,5 +1,6 @@
 import 'dart:convert';
 import 'dart:io';
+import 'dart:typed_data';
 
 import '../bytes.dart';
 import '../exception.dart';
@@ -20,19 +21,34 @@ final class Groups {
 
   final Engine _engine;
 
-  /// The id of this device's user. It is the device's own id, unless it has called [joinUser].
-  String get user => _engine.user.id;
+  /// The id with which others add this device's user to groups, or `null` before [link].
+  String? get user => _engine.user;
 
-  /// The contact link of this device's user, with which others add the user to groups.
-  String get contact => _engine.user.link;
+  /// Returns the recovery phrase of a new user. The user must save it, and the app must not.
+  Future<String> generatePhrase() async => await _engine.run({'op': 'generate_phrase'}) as String;
 
-  /// Creates a group with the contacts [users], and with all devices of this device's user.
+  /// Makes this device a device of the user with this [phrase], and joins the user's groups.
   ///
-  /// Fails like [Group.add], and then leaves the new group again.
-  Future<Group> create(Iterable<String> users, {String? name}) async {
-    final command = {'op': 'create', 'users': users.toList(), 'name': name};
-    return get(parseGroupInfo(await _engine.run(command)).id);
-  }
+  /// Returns what the user's other devices have saved with [setBackup]. A thief can change the data
+  /// of a device until the device is removed. After a temporary error, call this method again.
+  Future<List<({String device, Uint8List data})>> link(String phrase) async => [
+    for (final backup in objects(await _engine.run({'op': 'link', 'phrase': phrase})))
+      (device: backup['device'] as String, data: base64.decode(backup['data'] as String)),
+  ];
+
+  /// Replaces the data, at most 24 KiB, that [link] returns on the user's new devices.
+  Future<void> setBackup(List<int> bytes) =>
+      _engine.run({'op': 'set_backup', 'data': base64.encode(bytes)});
+
+  /// Creates a group whose admin is this device's user, and invites [users] like [Group.add].
+  Future<Group> create(Iterable<String> users, {String? name}) =>
+      _runForGroup({'op': 'create', 'users': users.toList(), 'name': name});
+
+  /// Creates a one-to-one chat, which has no admins and can never get a third user.
+  Future<Group> createDirect(String user) => _runForGroup({'op': 'create_direct', 'user': user});
+
+  /// Joins a group with an invitation [link]. No other member needs to be online.
+  Future<Group> join(String link) => _runForGroup({'op': 'join', 'link': link});
 
   /// Returns the group with this [id]. If there is none, its methods fail with `group_not_found`.
   Group get(String id) => Group._(_engine, id);
@@ -44,26 +60,14 @@ final class Groups {
   ];
 
   /// Returns the devices of this device's user, starting with this device.
-  ///
-  /// A device is active once both [joinUser] and [addDevice] have taken effect.
-  Future<List<({String id, bool isActive})>> devices() async => [
-    for (final device in (await _engine.run({'op': 'devices'}) as List<Object?>).cast<Json>())
-      (id: device['id'] as String, isActive: device['is_active'] as bool),
+  Future<List<({String id, String key})>> devices() async => [
+    for (final device in objects(await _engine.run({'op': 'devices'})))
+      (id: device['id'] as String, key: device['key'] as String),
   ];
 
-  /// Makes this new device a device of the user whose [contact] is [userLink].
-  ///
-  /// One of the user's devices must call [addDevice], before or after this call.
-  Future<void> joinUser(String userLink) => _engine.run({'op': 'join_user', 'link': userLink});
-
-  /// Adds the device whose `Client.contact` is [deviceLink] to this user and to the user's groups.
-  ///
-  /// That device must call [joinUser]. It can read only the messages that are sent afterward.
-  Future<void> addDevice(String deviceLink) =>
-      _engine.run({'op': 'add_device', 'link': deviceLink});
-
   /// Removes another device of this user from all groups. The device cannot be added again.
-  Future<void> removeDevice(String id) => _engine.run({'op': 'remove_device', 'device_id': id});
+  Future<void> removeDevice(String phrase, String id) =>
+      _engine.run({'op': 'remove_device', 'phrase': phrase, 'device_id': id});
 
   /// Reads all groups, sends unsent messages, publishes key packages and replaces old keys.
   ///
@@ -72,6 +76,9 @@ final class Groups {
 
   /// Fails unfinished calls with the code `closed`, and completes when the store is unlocked.
   Future<void> close() => _engine.close();
+
+  Future<Group> _runForGroup(Json command) async =>
+      get(parseGroupInfo(await _engine.run(command)).id);
 }
 
 /// A conversation between users, each of whom may have several devices.
@@ -104,8 +111,15 @@ final class Group {
   Future<String> sendFile(File file, {String? name, String? id, ProgressCallback? onProgress}) =>
       _send(id, (id) async {
         // This check saves uploading a file that cannot be sent.
-        if ((await info()).status != GroupStatus.active) {
-          const message = 'This device is not a member of the group. Ask a member to add it.';
+        final status = (await info()).status;
+        if (status == GroupStatus.ended) {
+          throw const HeliographException(
+            'group_ended',
+            'The group has ended. Create a new group.',
+          );
+        }
+        if (status != GroupStatus.active) {
+          const message = 'This device is not a member of the group. Ask an admin to add it.';
           throw const HeliographException('not_a_member', message);
         }
         final fileName = name ?? file.uri.pathSegments.last;
@@ -113,22 +127,40 @@ final class Group {
         await _run('send_file', {'id': id, 'upload': upload});
       });
 
-  /// Adds the contacts [users] with all their devices. Either all users are added or none.
+  /// Invites [users], who can read the messages from now on. Only an admin can do this.
   ///
-  /// Fails with `unknown_contact`, `no_key_package`, `not_accepted` or `contact_conflict` for the
-  /// first user that cannot be added.
+  /// Fails with `unknown_user` or `not_accepted` if a user cannot be invited, and invites no user.
   Future<GroupInfo> add(Iterable<String> users) async =>
       parseGroupInfo(await _run('add', {'users': users.toList()}));
 
-  /// Removes [users]. Their devices cannot read anything that is sent afterward.
+  /// Removes [users], and ends all invitation links. Only an admin can do this.
   Future<GroupInfo> remove(Iterable<String> users) async =>
       parseGroupInfo(await _run('remove', {'users': users.toList()}));
 
   /// Replaces this device's keys now. In an active group, the client does this once a week.
   Future<GroupInfo> updateKeys() async => parseGroupInfo(await _run('update_keys'));
 
-  /// Leaves the group with all devices of this device's user.
+  /// Grants or withdraws a member's admin rights. Only an admin can do this.
+  Future<GroupInfo> setAdmin(String user, {required bool isAdmin}) async =>
+      parseGroupInfo(await _run('set_admin', {'user': user, 'is_admin': isAdmin}));
+
+  /// Returns a secret link with which [uses] users can join. Only an admin can do this.
+  Future<String> createLink(int uses) async => await _run('create_link', {'uses': uses}) as String;
+
+  /// Ends the invitation link with this [key] from [GroupInfo.links]. Only an admin can do this.
+  Future<GroupInfo> cancelLink(String key) async =>
+      parseGroupInfo(await _run('cancel_link', {'key': key}));
+
+  /// Accepts an invitation for all devices of this device's user.
+  ///
+  /// If the group [GroupInfo.needsReview], accepts the members that the app has shown to the user.
+  Future<GroupInfo> accept() async => parseGroupInfo(await _run('accept'));
+
+  /// Leaves the group with all devices of this device's user, or declines an invitation.
   Future<void> leave() => _run('leave');
+
+  /// Declines an invitation, and makes the relay reject everything from the inviting device.
+  Future<void> block() => _run('block');
 
   @override
   bool operator ==(Object other) => other is Group && other._engine == _engine && other.id == id;

@@ -10,39 +10,30 @@ enum GroupStatus {
 
   /// The device has left the group or was removed.
   removed,
-}
 
-/// How a member's key compares with the saved contacts.
-enum MemberTrust {
-  /// The key is that of a saved contact, or of this device's user.
-  contact,
-
-  /// The user is not a contact. Only the member who added the user vouches for the key.
-  introduced,
-
-  /// A contact with the same id has another key. This device sends nothing to the group.
-  conflict,
+  /// The group cannot continue. See [GroupInfo.endReason].
+  ended,
 }
 
 /// A user in a group.
 final class GroupMember {
   GroupMember._(Json json)
     : user = json['user'] as String,
-      link = json['link'] as String,
-      devices = strings(json['devices']),
-      trust = MemberTrust.values.byName(json['trust'] as String);
+      isAdmin = json['is_admin'] as bool,
+      hasAccepted = json['has_accepted'] as bool,
+      devices = _strings(json['devices']);
 
   /// The user's id.
   final String user;
 
-  /// The user's contact link.
-  final String link;
+  /// Whether the user is an admin.
+  final bool isAdmin;
 
-  /// The ids of the user's devices in the group.
+  /// Whether the user has accepted. An invited user can decrypt the messages too.
+  final bool hasAccepted;
+
+  /// The ids that the user's devices in the group have stated.
   final List<String> devices;
-
-  /// Whether the user's key matches a saved contact.
-  final MemberTrust trust;
 }
 
 /// A group as this device last saw it.
@@ -51,10 +42,16 @@ final class GroupInfo {
     : id = json['id'] as String,
       name = json['name'] as String?,
       status = GroupStatus.values.byName(json['status'] as String),
-      members = [...(json['members'] as List<Object?>).cast<Json>().map(GroupMember._)],
-      epoch = json['epoch'] as int,
-      authenticator = json['authenticator'] as String?,
-      unsent = strings(json['unsent']);
+      endReason = json['end_reason'] as String?,
+      isDirect = json['is_direct'] as bool,
+      needsReview = json['needs_review'] as bool,
+      members = [...objects(json['members']).map(GroupMember._)],
+      links = [
+        for (final link in objects(json['links']))
+          (key: link['key'] as String, uses: link['uses'] as int),
+      ],
+      roster = json['roster'] as String,
+      unsent = _strings(json['unsent']);
 
   /// The group's id.
   final String id;
@@ -65,14 +62,23 @@ final class GroupInfo {
   /// This device's relation to the group.
   final GroupStatus status;
 
-  /// The users, including this device's own user, ordered by id.
+  /// The reason for [GroupStatus.ended]: `roster_conflict` or `expired`.
+  final String? endReason;
+
+  /// Whether the group is a one-to-one chat, which can never get a third user.
+  final bool isDirect;
+
+  /// Whether this device sends nothing until the app calls `Group.accept` again.
+  final bool needsReview;
+
+  /// The users, including this device's own user, in the order in which they were added.
   final List<GroupMember> members;
 
-  /// The relay's number for the current epoch.
-  final int epoch;
+  /// The open invitation links, with the number of users that can still join.
+  final List<({String key, int uses})> links;
 
-  /// A value that all members in the same [epoch] share, unless the group has forked.
-  final String? authenticator;
+  /// The digest of the roster. Members can compare it to find a change that the relay hides.
+  final String roster;
 
   /// The ids of this device's messages that the relay has not accepted yet.
   final List<String> unsent;
@@ -81,5 +87,7 @@ final class GroupInfo {
 /// Decodes the module's description of a group.
 GroupInfo parseGroupInfo(Object? json) => GroupInfo._(json as Json);
 
-/// Decodes a list of strings. A missing list is empty.
-List<String> strings(Object? json) => List.unmodifiable(json as List<Object?>? ?? []);
+/// Decodes a list of objects.
+List<Json> objects(Object? json) => (json as List<Object?>).cast();
+
+List<String> _strings(Object? json) => List.unmodifiable(json as List<Object?>);
