@@ -7,20 +7,20 @@ import { loadMls } from "heliograph-mls";
 async function connect(id) {
   const keyFile = `${id}/device.key`;
   const client = await Client.connect([process.argv[2]], id, new FileStore(keyFile));
-  return [client, await client.openGroups(await loadMls(), new FileGroupStore(keyFile))];
+  const groups = await client.openGroups(await loadMls(), new FileGroupStore(keyFile));
+  await groups.link(await groups.generatePhrase());
+  return [client, groups];
 }
 
-const [cleo, cleoGroups] = await connect("cleo");
+const [, cleoGroups] = await connect("cleo");
 const [dan, danGroups] = await connect("dan");
-await cleo.addContact(danGroups.contact);
-await dan.addContact(cleoGroups.contact);
 
-const group = await cleoGroups.create(["dan"]);
+const group = await cleoGroups.create([danGroups.user]);
 await group.send("Hello, group!");
 for await (const event of dan.messages()) {
-  await event.ack();
-  if (event.type === "group_message") {
-    console.log(`${event.sender}: ${event.text}`);
+  await (event.type === "group_invitation" ? event.accept() : event.ack());
+  if (event.type === "group_message" && event.sender === cleoGroups.user) {
+    console.log(`${event.device}: ${event.text}`);
     break;
   }
 }

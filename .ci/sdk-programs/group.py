@@ -3,7 +3,7 @@
 import asyncio
 import sys
 
-from heliograph import Client, GroupMessage
+from heliograph import Client, GroupInvitation, GroupMessage
 
 
 async def main():
@@ -12,15 +12,15 @@ async def main():
         await Client.connect([sys.argv[1]], "ivo", store="ivo") as ivo,
     ):
         hana_groups, ivo_groups = await hana.open_groups(), await ivo.open_groups()
-        await hana.add_contact(ivo_groups.contact)
-        await ivo.add_contact(hana_groups.contact)
+        for groups in (hana_groups, ivo_groups):
+            await groups.link(await groups.generate_phrase())
 
-        group = await hana_groups.create(["ivo"])
+        group = await hana_groups.create([ivo_groups.user])
         await group.send("Hello, group!")
         async for event in ivo.messages():
-            await event.ack()
-            if isinstance(event, GroupMessage):
-                print(f"{event.sender}: {event.text}")
+            await (event.accept() if isinstance(event, GroupInvitation) else event.ack())
+            if isinstance(event, GroupMessage) and event.sender == hana_groups.user:
+                print(f"{event.device}: {event.text}")
                 break
 
 

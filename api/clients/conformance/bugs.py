@@ -98,7 +98,7 @@ class SortsGroupMessagesBySender(Driver):
     def on_event(self, event):
         super().on_event(event)
         is_reversed = int(self.id.rpartition("-")[2]) % 2 == 1
-        self.received.sort(key=lambda event: event.get("sender", ""), reverse=is_reversed)
+        self.received.sort(key=lambda event: event.get("sender") or "", reverse=is_reversed)
 
 
 KILL_CHECK = checks.all_pairs_talk_while_a_node_is_killed

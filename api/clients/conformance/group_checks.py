@@ -13,25 +13,33 @@ MESSAGES_PER_MEMBER = 10
 
 
 async def open_groups(device):
-    """Opens the groups and starts the stream. Returns the id and the link of the device's user."""
-    user = await device.request("open_groups")
+    """Opens the groups and starts the stream. A device without a user gets a new user."""
+    device.user = (await device.request("open_groups"))["user"]
+    if device.user is None:
+        device.phrase = (await device.request("generate_phrase"))["phrase"]
+        device.user = (await device.request("link", phrase=device.phrase))["user"]
     await device.listen()
-    return user
-
-
-async def restart(device):
-    await device.kill()
-    await device.start()
-    return await open_groups(device)
 
 
 async def start_group(devices):
-    """Returns the id of a new group of these devices, which must be contacts of each other."""
+    """Returns the id of a new group of these devices, whose admin is the first device's user."""
     await together(open_groups(device) for device in devices)
-    users = [device.id for device in devices[1:]]
+    users = [device.user for device in devices[1:]]
     group = (await devices[0].request("group_create", users=users, name="Hut"))["group_id"]
-    await together(wait_for_update(device, group, "joined") for device in devices[1:])
+    await together(accept(device, group, devices[0]) for device in devices[1:])
     return group
+
+
+async def accept(device, group, inviter):
+    author = {"sender": inviter.user, "removed_by": None, "device": inviter.id}
+    await device.wait_for(event="group_invitation", group_id=group, **author)
+    await device.request("group_accept", group_id=group)
+    await wait_for_update(device, group, "joined")
+
+
+async def require_error(code, call, problem):
+    error = await rejection(call, problem)
+    require(error.code == code, f"expected the code {code!r}, but got {error.code!r}: {error}")
 
 
 async def send(device, group, data):
@@ -42,8 +50,8 @@ async def wait_for_message(device, data):
     return await device.wait_for(event="group_message", data=data)
 
 
-async def wait_for_update(device, group, kind):
-    await device.wait_for(event="group_update", group_id=group, kind=kind)
+async def wait_for_update(device, group, kind, **fields):
+    await device.wait_for(event="group_update", group_id=group, kind=kind, **fields)
 
 
 def messages(device):
@@ -58,17 +66,16 @@ def is_group_send(request):
     return "/groups/" in request.path and request.path.endswith("/messages")
 
 
-async def wait_for_agreement(devices, group, members):
-    """Waits until the devices are in the same epoch, with these devices for each user."""
-    members = {user: sorted(ids) for user, ids in members.items()}
+async def wait_for_agreement(devices, group):
+    """Waits until the devices have the same roster, which lists only them. Returns its info."""
+    members = sorted((device.user, device.id) for device in devices)
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while True:
         infos = await together(device.request("group_info", group_id=group) for device in devices)
-        rosters = [{user: sorted(ids) for user, ids in it["members"].items()} for it in infos]
-        authenticators = {info["authenticator"] for info in infos}
-        if all(it == members for it in rosters) and len(authenticators) == 1:
-            require(all(authenticators), "the group has no authenticator")
-            return
+        listed = [(it["user"], name) for it in infos[0]["members"] for name in it["devices"]]
+        if sorted(listed) == members and all(info == infos[0] for info in infos):
+            require(infos[0]["roster"], "the group has no digest of its roster")
+            return infos[0]
         require(time.monotonic() < deadline, f"the members do not agree on the group: {infos}")
         await asyncio.sleep(0.05)
 
@@ -79,48 +86,85 @@ async def require_no_access(removed, group, sender, recipients):
     await send(sender, group, data)
     await together(wait_for_message(device, data) for device in recipients)
     await wait_for_update(removed, group, "removed")
-    error = await rejection(send(removed, group, b"still here"), "a removed device could send")
-    require(error.code == "not_a_member", f"the send of a removed device failed with {error.code}")
+    await require_error("not_a_member", send(removed, group, b"still here"), "a removed user sent")
     status = (await removed.request("group_info", group_id=group))["status"]
     require(status == "removed", f"the group of a removed device has the status {status!r}")
     require(data not in messages(removed), f"{removed.id} got a message after its removal")
 
 
-async def group_invitation_of_a_stranger_needs_consent(context, language):
+async def group_invitation_needs_consent(context, language):
     (device,), (stranger,) = await together(context.start(language) for _ in range(2))
     await together(map(open_groups, [device, stranger]))
-    create = {"users": [device.id], "name": "Hut"}
-    error = await rejection(stranger.request("group_create", **create), "a stranger was added")
-    require(error.code == "unknown_contact", f"adding a stranger failed with {error.code!r}")
-    await stranger.add_contact(device.contact)
-    group = (await stranger.request("group_create", **create))["group_id"]
+    # The device's signing key has the form of a user id, but no user has that key.
+    creating = stranger.request("group_create", users=[device.contact.split("/")[4]], name="Hut")
+    await require_error("unknown_user", creating, "an unknown user was invited")
+    group = (await stranger.request("group_create", users=[device.user], name="Hut"))["group_id"]
     await send(stranger, group, b"before the consent")
-    await device.wait_for(event="group_invitation", group_id=group, sender=stranger.id)
+    await device.wait_for(event="group_invitation", group_id=group, sender=stranger.user)
     status = (await device.request("group_info", group_id=group))["status"]
     require(status == "invited", f"an open invitation has the status {status!r}")
     require_messages(device, [])
-    await rejection(device.send(stranger, b"too early"), "the stranger is a contact already")
 
     await device.request("group_accept", group_id=group)
     await wait_for_message(device, b"before the consent")
     await send(device, group, b"in the group")
     await wait_for_message(stranger, b"in the group")
-    # The link is saved, and the same stream still delivers simple envelopes.
+    # The same stream still delivers simple envelopes, which come from a device and not a user.
+    await together([device.add_contact(stranger.contact), stranger.add_contact(device.contact)])
     await device.send(stranger, b"in an envelope")
-    await stranger.wait_for(event="message", data=b"in an envelope")
+    await stranger.wait_for(event="message", sender=device.id, data=b"in an envelope")
 
     await device.request("group_leave", group_id=group)
-    await wait_for_agreement([stranger], group, {stranger.id: [stranger.id]})
-    await stranger.request("group_add", group_id=group, users=[device.id])
+    await wait_for_agreement([stranger], group)
+    await stranger.request("group_add", group_id=group, users=[device.user])
     await send(stranger, group, b"welcome back")
 
-    # Even a contact needs the consent of a user who has left.
     def is_invited_again():
         return sum(event["event"] == "group_invitation" for event in device.received) == 2
 
     await device.wait_until(is_invited_again, f"{device.id} to be invited again")
     await device.request("group_accept", group_id=group)
     await wait_for_message(device, b"welcome back")
+
+
+async def group_has_admins_and_invitation_links(context, language):
+    devices = admin, guest, late = await context.start(*[language] * 3)
+    group = await start_group([admin])
+    await together(map(open_groups, [guest, late]))
+    link = (await admin.request("group_create_link", group_id=group, uses=2))["link"]
+    require(await guest.request("group_join", link=link) == {"group_id": group}, "a wrong group")
+    await wait_for_update(admin, group, "change", change="joined_by_link", user=guest.user)
+    (open_link,) = (await wait_for_agreement([admin, guest], group))["links"]
+    require(open_link["uses"] == 1, f"the link has {open_link['uses']} uses left")
+    add = {"group_id": group, "users": [late.user]}
+    await require_error("not_an_admin", guest.request("group_add", **add), "a guest added a user")
+
+    await admin.request("group_set_admin", group_id=group, user=guest.user, is_admin=True)
+    grant = {"change": "admin_granted", "user": guest.user, "sender": admin.user}
+    await wait_for_update(guest, group, "change", **grant)
+    await guest.request("group_cancel_link", group_id=group, key=open_link["key"])
+    await require_error("link_ended", late.request("group_join", link=link), "the link still works")
+    await guest.request("group_add", **add)
+    await accept(late, group, guest)
+    members = (await wait_for_agreement(devices, group))["members"]
+    rights = [(member["is_admin"], member["has_accepted"]) for member in members]
+    require(rights == [(True, True), (True, True), (False, True)], f"the members are {members}")
+
+
+async def group_of_two_users_admits_no_third(context, language):
+    devices = device, peer, third = await context.start(*[language] * 3)
+    await together(map(open_groups, devices))
+    group = (await device.request("group_create_direct", user=peer.user))["group_id"]
+    await accept(peer, group, device)
+    require((await wait_for_agreement([device, peer], group))["is_direct"], "it is not direct")
+    adding = device.request("group_add", group_id=group, users=[third.user])
+    await rejection(adding, "a one-to-one chat got a third user")
+
+    unwanted = (await third.request("group_create_direct", user=peer.user))["group_id"]
+    await peer.wait_for(event="group_invitation", group_id=unwanted)
+    await peer.request("group_block", group_id=unwanted)
+    creating = third.request("group_create_direct", user=peer.user)
+    await require_error("not_accepted", creating, "a blocked device sent an invitation")
 
 
 def lose_first_responses(device):
@@ -146,10 +190,10 @@ async def group_messages_and_files_survive_lost_responses(context, language):
     original = create_file(device, CHUNK_BYTES + 1000)
     result = await device.request("group_send_file", group_id=group, path=str(original))
 
-    event = await peer.wait_for(event="group_file", group_id=group, sender=device.id, **result)
+    event = await peer.wait_for(event="group_file", group_id=group, sender=device.user, **result)
     require_messages(peer, payloads)
     for message_id, data in zip(ids, payloads):
-        origin = {"message_id": message_id, "sender": device.id, "device": device.id}
+        origin = {"message_id": message_id, "sender": device.user, "device": device.id}
         require(origin.items() <= (await wait_for_message(peer, data)).items(), "a wrong origin")
     sent = [json.loads(it.body) for it in device.network.requests if is_group_send(it)]
     contents = {message["content"] for body in sent for message in body["messages"]}
@@ -223,22 +267,55 @@ async def group_follows_the_devices_of_a_user(context, language):
     devices = device, peer = await context.start(language, language)
     (tablet,) = await context.start(language)
     group = await start_group(devices)
+    await device.request("set_backup", data=encode(b"names"))
+    require(await tablet.request("open_groups") == {"user": None}, "a new device has a user")
+    await require_error("no_user", tablet.request("devices"), "a new device has other devices")
+    linked = await tablet.request("link", phrase=device.phrase)
+    backups = [{"device": device.id, "data": encode(b"names")}]
+    require(linked == {"user": device.user, "backups": backups}, f"linking returned {linked}")
+    await tablet.kill()
+    await tablet.start()
     await open_groups(tablet)
-    await tablet.request("join_user", link=device.contact)
-    await device.request("add_device", link=tablet.contact)
+    require(tablet.user == device.user, f"after a restart, the tablet's user is {tablet.user}")
     await wait_for_update(tablet, group, "joined")
-    members = {device.id: [device.id, tablet.id], peer.id: [peer.id]}
-    await wait_for_agreement([device, peer, tablet], group, members)
-    user = await restart(tablet)
-    require(user == {"user": device.id, "contact": device.contact}, f"the tablet's user is {user}")
+    await wait_for_agreement([device, peer, tablet], group)
+    ids = [it["id"] for it in (await device.request("devices"))["devices"]]
+    require(ids == [device.id, tablet.id], f"the user has the devices {ids}")
 
     await send(peer, group, b"to both")
     await together(wait_for_message(own, b"to both") for own in [device, tablet])
     await send(tablet, group, b"from the tablet")
     for other in devices:
-        await other.wait_for(data=b"from the tablet", sender=device.id, device=tablet.id)
-    await device.request("remove_device", device_id=tablet.id)
-    await require_no_access(tablet, group, peer, [device])
+        await other.wait_for(data=b"from the tablet", sender=device.user, device=tablet.id)
+    await remove_stolen_device(tablet, group, device, peer)
+
+
+async def remove_stolen_device(stolen, group, owner, peer):
+    """Removes a device that has used the admin rights of its owner."""
+    await stolen.request("group_create_link", group_id=group, uses=1)
+    for device in [owner, peer]:
+        await wait_for_update(device, group, "change", change="link_created", device=stolen.id)
+    await stolen.kill()
+    removing = owner.request("remove_device", phrase=peer.phrase, device_id=stolen.id)
+    await require_error("invalid_phrase", removing, "another user's phrase removed a device")
+    await owner.request("remove_device", phrase=owner.phrase, device_id=stolen.id)
+    removal = {"change": "device_removed", "sender": None, "removed_by": owner.user}
+    await wait_for_update(peer, group, "change", **removal)
+
+    await wait_for_update(owner, group, "review_required")
+    require((await owner.request("group_info", group_id=group))["needs_review"], "no review is due")
+    await require_error("review_required", send(owner, group, b"early"), "the review was skipped")
+    await owner.request("group_accept", group_id=group)
+    await send(owner, group, b"after the review")
+    await wait_for_message(peer, b"after the review")
+    await wait_for_agreement([owner, peer], group)
+
+    async def come_back():
+        await stolen.start()
+        await stolen.request("open_groups")
+        await send(stolen, group, b"still here")
+
+    await require_error("device_taken", come_back(), "a removed device could send")
 
 
 async def all_languages_share_a_group_while_a_node_is_killed(context, languages):
@@ -270,12 +347,15 @@ async def all_languages_share_a_group_while_a_node_is_killed(context, languages)
     await together([kill_node(), *second_half])
     for device, other in itertools.permutations(devices, 2):
         await wait_for_message(device, f"{other.id} {MESSAGES_PER_MEMBER - 1}".encode())
-    await wait_for_agreement(devices, group, {device.id: [device.id] for device in devices})
+    await wait_for_agreement(devices, group)
     require_one_order(devices)
 
     while len(devices) > 1:
         *devices, removed = devices
-        await devices[-1].request("group_remove", group_id=group, users=[removed.id])
+        await devices[0].request(
+            "group_set_admin", group_id=group, user=devices[-1].user, is_admin=True
+        )
+        await devices[-1].request("group_remove", group_id=group, users=[removed.user])
         await require_no_access(removed, group, devices[0], devices[1:])
 
 
@@ -308,12 +388,14 @@ def require_one_order(devices):
         require(without(device, other) == without(other, device), problem)
     for device in devices:
         kinds = {event["kind"] for event in device.received if event["event"] == "group_update"}
-        faults = kinds & {"gap", "unreadable", "send_failed"}
+        faults = kinds & {"gap", "unreadable", "device_skipped", "send_failed"}
         require(not faults, f"{device.id} reported {faults}")
 
 
 GROUP_CHECKS = [
-    group_invitation_of_a_stranger_needs_consent,
+    group_invitation_needs_consent,
+    group_has_admins_and_invitation_links,
+    group_of_two_users_admits_no_third,
     group_messages_and_files_survive_lost_responses,
     group_store_is_locked_and_survives_sigkill,
     group_follows_the_devices_of_a_user,

@@ -157,6 +157,8 @@ class Device:
         self.store.mkdir(parents=True)
         self.network = Network()
         self.contact = self.process = self._reader = None
+        # The id and the recovery phrase of the device's user, once it uses groups.
+        self.user = self.phrase = None
         # The `message`, `file`, `contact_request` and `unreadable` events of the current process.
         self.received = []
         self.progress = []

@@ -24,7 +24,10 @@ use heliograph_cluster_api::{
     ContactState,
     model::{DeviceId, MessageId, Priority},
 };
-use heliograph_group::{self as groups, Event, EventKind, GroupClient, GroupOptions, Origin};
+use heliograph_group::{
+    self as groups, Bytes, Digest, Event, EventKind, GroupClient, GroupInfo, GroupOptions, Key,
+    generate_phrase,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::{
@@ -80,26 +83,42 @@ enum Request {
     OpenGroups,
     Close,
     #[serde(untagged)]
+    User(UserRequest),
+    #[serde(untagged)]
     Group(GroupRequest),
 }
 
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
+enum UserRequest {
+    GeneratePhrase,
+    Link { phrase: String },
+    SetBackup { data: Bytes },
+    Devices,
+    RemoveDevice { phrase: String, device_id: String },
+}
+
+#[derive(Deserialize)]
+#[serde(tag = "op", rename_all = "snake_case")]
+#[allow(clippy::enum_variant_names, reason = "the variants are the names in the protocol")]
 enum GroupRequest {
-    GroupCreate { users: Vec<String>, name: Option<String> },
-    GroupAdd { group_id: String, users: Vec<String> },
-    GroupRemove { group_id: String, users: Vec<String> },
-    GroupLeave { group_id: String },
-    GroupUpdateKeys { group_id: String },
-    GroupSend { group_id: String, data: String },
-    GroupSendFile { group_id: String, path: PathBuf },
+    GroupCreate { users: Vec<Key>, name: Option<String> },
+    GroupCreateDirect { user: Key },
+    GroupJoin { link: String },
+    GroupAdd { group_id: Digest, users: Vec<Key> },
+    GroupRemove { group_id: Digest, users: Vec<Key> },
+    GroupSetAdmin { group_id: Digest, user: Key, is_admin: bool },
+    GroupCreateLink { group_id: Digest, uses: u16 },
+    GroupCancelLink { group_id: Digest, key: Key },
+    GroupAccept { group_id: Digest },
+    GroupLeave { group_id: Digest },
+    GroupBlock { group_id: Digest },
+    GroupUpdateKeys { group_id: Digest },
+    GroupSend { group_id: Digest, data: Bytes },
+    GroupSendFile { group_id: Digest, path: PathBuf },
     GroupDownloadFile { message_id: String, path: PathBuf },
-    GroupAccept { group_id: String },
     GroupAck { message_id: String },
-    GroupInfo { group_id: String },
-    JoinUser { link: String },
-    AddDevice { link: String },
-    RemoveDevice { device_id: String },
+    GroupInfo { group_id: Digest },
 }
 
 struct Device {
@@ -200,27 +219,12 @@ impl Device {
         Ok(link.context("the device is not a contact")?.parse::<ContactLink>()?.contact)
     }
 
-    async fn add_contact(&self, link: &ContactLink) -> Result<()> {
+    fn add_contact(&self, link: &ContactLink) -> Result<()> {
         if self.contact(&link.contact.device).is_ok_and(|known| known != link.contact) {
             bail!("the contact already has a different key");
         }
         let path = self.store_path(link.contact.device.as_str(), "contact");
-        write_atomically(&path, link.to_string().as_bytes())?;
-        if let Some(groups) = self.groups.get() {
-            groups.set_contacts(&self.contact_links()?).await;
-        }
-        Ok(())
-    }
-
-    fn contact_links(&self) -> Result<Vec<String>> {
-        let mut links = Vec::new();
-        for entry in fs::read_dir(&self.store)? {
-            let path = entry?.path();
-            if path.extension().is_some_and(|extension| extension == "contact") {
-                links.push(fs::read_to_string(path)?);
-            }
-        }
-        Ok(links)
+        Ok(write_atomically(&path, link.to_string().as_bytes())?)
     }
 
     fn link(&self, contact: Contact) -> ContactLink {
@@ -233,7 +237,7 @@ impl Device {
 
     async fn handle(&self, request: Request) -> Result<Value> {
         match request {
-            Request::AddContact { link } => self.add_contact(&link.parse()?).await?,
+            Request::AddContact { link } => self.add_contact(&link.parse()?)?,
             Request::Send { to, data, message_id } => {
                 let id = message_id.unwrap_or_else(MessageId::random);
                 self.send(to, &id, &STANDARD.decode(data)?).await?;
@@ -251,7 +255,7 @@ impl Device {
                 let (entry, Incoming::ContactRequest(contact)) = self.received(&message_id)? else {
                     bail!("the message is not a contact request");
                 };
-                self.add_contact(&self.link(contact)).await?;
+                self.add_contact(&self.link(contact))?;
                 self.report(&entry, true).await?;
             }
             Request::Block { message_id } => {
@@ -267,6 +271,7 @@ impl Device {
                 return Ok(json!({ "name": name }));
             }
             Request::OpenGroups => return self.open_groups().await,
+            Request::User(request) => return self.handle_user(request).await,
             Request::Group(request) => return self.handle_group(request).await,
             Request::Close => {}
         }
@@ -277,14 +282,12 @@ impl Device {
         if self.groups.get().is_none() {
             let nodes = self.nodes.borrow().clone();
             let device = RelayDevice::new(nodes, self.id.clone(), self.key.clone());
-            let store = self.store.join("device.key.groups");
-            let options = GroupOptions { store, store_key: None, contacts: self.contact_links()? };
+            let options = GroupOptions::new(self.store.join("device.key.groups"));
             let groups = GroupClient::open(device, options).await?;
             self.groups.get_or_init(|| groups);
             self.groups_opened.notify_one();
         }
-        let groups = self.groups()?;
-        Ok(json!({ "user": groups.user().await, "contact": groups.user_link().await }))
+        Ok(json!({ "user": self.groups()?.user().await }))
     }
 
     fn groups(&self) -> Result<&GroupClient> {
@@ -295,11 +298,38 @@ impl Device {
         self.group_events.borrow().get(id).cloned().context("no such event was received")
     }
 
+    async fn acknowledge_event(&self, event: &Event) -> Result<()> {
+        Ok(self.groups()?.acknowledge(&event.group_id, &[event.seq]).await?)
+    }
+
+    async fn handle_user(&self, request: UserRequest) -> Result<Value> {
+        let groups = self.groups()?;
+        match request {
+            UserRequest::GeneratePhrase => return Ok(json!({ "phrase": generate_phrase() })),
+            UserRequest::Link { phrase } => {
+                let backups = groups.link(&phrase).await?;
+                return Ok(json!({ "user": groups.user().await, "backups": backups }));
+            }
+            UserRequest::SetBackup { data } => groups.set_backup(&data).await?,
+            UserRequest::Devices => return Ok(json!({ "devices": groups.devices().await? })),
+            UserRequest::RemoveDevice { phrase, device_id } => {
+                groups.remove_device(&phrase, &device_id).await?;
+            }
+        }
+        Ok(json!({}))
+    }
+
     async fn handle_group(&self, request: GroupRequest) -> Result<Value> {
         let (groups, id) = (self.groups()?, MessageId::random());
         match request {
             GroupRequest::GroupCreate { users, name } => {
                 return Ok(json!({ "group_id": groups.create(name.as_deref(), &users).await?.id }));
+            }
+            GroupRequest::GroupCreateDirect { user } => {
+                return Ok(json!({ "group_id": groups.create_direct(user).await?.id }));
+            }
+            GroupRequest::GroupJoin { link } => {
+                return Ok(json!({ "group_id": groups.join(&link).await?.id }));
             }
             GroupRequest::GroupAdd { group_id, users } => {
                 groups.add(&group_id, &users).await?;
@@ -307,16 +337,32 @@ impl Device {
             GroupRequest::GroupRemove { group_id, users } => {
                 groups.remove(&group_id, &users).await?;
             }
+            GroupRequest::GroupSetAdmin { group_id, user, is_admin } => {
+                groups.set_admin(&group_id, user, is_admin).await?;
+            }
+            GroupRequest::GroupCreateLink { group_id, uses } => {
+                return Ok(json!({ "link": groups.create_link(&group_id, uses).await? }));
+            }
+            GroupRequest::GroupCancelLink { group_id, key } => {
+                groups.cancel_link(&group_id, key).await?;
+            }
+            GroupRequest::GroupAccept { group_id } => {
+                groups.accept(&group_id).await?;
+                if let Ok(invitation) = self.group_event(&group_id.to_string()) {
+                    self.acknowledge_event(&invitation).await?;
+                }
+            }
             GroupRequest::GroupLeave { group_id } => groups.leave(&group_id).await?,
+            GroupRequest::GroupBlock { group_id } => groups.block(&group_id).await?,
             GroupRequest::GroupUpdateKeys { group_id } => {
                 groups.update_keys(&group_id).await?;
             }
             GroupRequest::GroupSend { group_id, data } => {
-                groups.send(&group_id, id.as_str(), &STANDARD.decode(data)?).await?;
+                groups.send(&group_id, id.as_str(), &data).await?;
                 return Ok(json!({ "message_id": id }));
             }
             GroupRequest::GroupSendFile { group_id, path } => {
-                groups.send_file(&group_id, id.as_str(), &path, drop).await?;
+                groups.upload_file(&group_id, id.as_str(), &path, drop).await?;
                 return Ok(json!({ "message_id": id }));
             }
             GroupRequest::GroupDownloadFile { message_id, path } => {
@@ -325,28 +371,17 @@ impl Device {
                 groups.download_file(&group_id, &file, &path, drop).await?;
                 return Ok(json!({ "name": file.name }));
             }
-            GroupRequest::GroupAccept { group_id } => {
-                let invitation = self.group_event(&group_id)?;
-                if let Some(link) = groups.accept(&group_id).await? {
-                    self.add_contact(&link.parse()?).await?;
-                }
-                groups.acknowledge(&invitation).await?;
-            }
             GroupRequest::GroupAck { message_id } => {
-                groups.acknowledge(&self.group_event(&message_id)?).await?;
+                self.acknowledge_event(&self.group_event(&message_id)?).await?;
             }
             GroupRequest::GroupInfo { group_id } => {
-                let info = groups.info(&group_id).await?;
-                let members: HashMap<_, _> =
-                    info.members.iter().map(|member| (&member.user, &member.devices)).collect();
-                let (status, authenticator) = (info.status, &info.authenticator);
-                return Ok(
-                    json!({ "status": status, "authenticator": authenticator, "members": members }),
-                );
+                let GroupInfo { status, roster, is_direct, needs_review, members, links, .. } =
+                    groups.info(&group_id).await?;
+                return Ok(json!({
+                    "status": status, "roster": roster, "is_direct": is_direct,
+                    "needs_review": needs_review, "members": members, "links": links,
+                }));
             }
-            GroupRequest::JoinUser { link } => groups.join_user(&link).await?,
-            GroupRequest::AddDevice { link } => groups.add_device(&link).await?,
-            GroupRequest::RemoveDevice { device_id } => groups.remove_device(&device_id).await?,
         }
         Ok(json!({}))
     }
@@ -354,36 +389,28 @@ impl Device {
     /// Reports the events of all groups, until an error is permanent.
     async fn listen_to_groups(&self) -> Result<()> {
         self.groups_opened.notified().await;
-        let groups = self.groups()?;
         loop {
-            let event = groups.next_event().await?;
-            let (id, mut line) = match &event.kind {
-                EventKind::Message { origin: Origin { id, sender, device, .. }, data } => {
-                    let line = json!({
-                        "event": "group_message", "message_id": id, "sender": sender,
-                        "device": device, "data": data,
-                    });
-                    (id, line)
+            let event = self.groups()?.next_event().await?;
+            let mut line = json!(event);
+            let (name, id) = match &event.kind {
+                EventKind::Message { origin, .. } => ("group_message", origin.id.clone()),
+                EventKind::File { origin, file } => {
+                    line["name"] = json!(file.name);
+                    line["size"] = json!(file.size);
+                    ("group_file", origin.id.clone())
                 }
-                EventKind::File { origin: Origin { id, sender, .. }, file } => {
-                    let line = json!({
-                        "event": "group_file", "message_id": id, "sender": sender,
-                        "name": file.name, "size": file.size,
-                    });
-                    (id, line)
-                }
-                EventKind::Invitation { sender, .. } => {
-                    (&event.group_id, json!({ "event": "group_invitation", "sender": sender }))
-                }
-                update => {
-                    groups.acknowledge(&event).await?;
-                    let (id, kind) = (&event.group_id, &json!(update)["type"]);
-                    emit(&json!({ "event": "group_update", "group_id": id, "kind": kind }));
+                EventKind::Invitation { .. } => ("group_invitation", event.group_id.to_string()),
+                _ => {
+                    self.acknowledge_event(&event).await?;
+                    line["event"] = json!("group_update");
+                    line["kind"] = line["type"].take();
+                    emit(&line);
                     continue;
                 }
             };
-            line["group_id"] = json!(event.group_id);
-            self.group_events.borrow_mut().insert(id.clone(), event.clone());
+            line["event"] = json!(name);
+            line["message_id"] = line["id"].take();
+            self.group_events.borrow_mut().insert(id, event);
             emit(&line);
         }
     }
