@@ -141,6 +141,12 @@ impl Device {
         Ok(())
     }
 
+    /// Deletes the records of a device that has no groups.
+    pub(crate) async fn delete(host: &mut impl Host) -> Result<(), Error> {
+        host.write(USERS_RECORD.to_owned(), None).await?;
+        Ok(host.write(DEVICE_RECORD.to_owned(), None).await?)
+    }
+
     /// Publishes this device's key packages and its record, and fetches its user's other records.
     pub(crate) async fn publish(&mut self, host: &mut impl Host) -> Result<(), Error> {
         self.check_not_removed()?;

@@ -47,7 +47,7 @@ pub enum Error {
     /// A device that was removed since has changed the group.
     #[error(
         "a removed device has changed the group. Check its members, admins and links, remove any \
-         that you do not trust, and then accept the group again."
+         that you do not trust, and then confirm the members."
     )]
     ReviewRequired,
     /// The device has no record of the group.

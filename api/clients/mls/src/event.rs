@@ -118,7 +118,7 @@ pub enum EventKind {
         user: Key,
     },
     /// A device that its user has removed since has used admin rights, or has accepted the group. This device
-    /// sends nothing until the app has shown the members to the user, and accepts the group again.
+    /// sends nothing until the app has shown the members to the user, and confirms them.
     ReviewRequired,
     /// The group's name became known or changed.
     Name {

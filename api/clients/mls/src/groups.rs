@@ -20,7 +20,7 @@ use crate::{
     key_packages::STOCK,
     phrase::UserSecrets,
     record::{KEY_BYTES, RecordCodec},
-    relay::Relay,
+    relay::{FORBIDDEN, Relay},
 };
 
 /// Strangers choose how many invitations a device gets. Further invitations are ignored until the
@@ -126,7 +126,15 @@ impl<H: Host> Groups<H> {
         }
         let device = self.device.as_mut().filter(|device| device.user() == secrets.user());
         let device = device.ok_or(Error::WrongPhrase)?;
-        device.publish(&mut self.host).await?;
+        if let Err(error) = device.publish(&mut self.host).await {
+            // The relay knows this device under another user, whose phrase must still work.
+            if error.code() == FORBIDDEN && self.groups.is_empty() {
+                Device::delete(&mut self.host).await?;
+                self.device = None;
+                return Err(Error::WrongPhrase);
+            }
+            return Err(error);
+        }
         let mut backups = Vec::new();
         for sealed in Relay(&mut self.host).backups(&device.user()).await? {
             let signer =
@@ -406,12 +414,22 @@ impl<H: Host> Groups<H> {
         if info.needs_review { Err(Error::ReviewRequired) } else { Ok(info) }
     }
 
-    /// Accepts an invitation for all devices of this device's user. After the event
-    /// [`ReviewRequired`](crate::EventKind::ReviewRequired), accepts the members that the app has
-    /// shown to the user.
-    pub async fn accept(&mut self, group_id: &Digest) -> Result<GroupInfo, Error> {
+    /// Resumes sending after the event [`ReviewRequired`](crate::EventKind::ReviewRequired).
+    /// `roster` is the [`GroupInfo::roster`] whose members the app has shown to the user.
+    ///
+    /// # Errors
+    /// Returns [`Error::ReviewRequired`] if the roster has changed since.
+    pub async fn confirm(&mut self, group_id: &Digest, roster: Digest) -> Result<GroupInfo, Error> {
+        if self.change(group_id, Goal::Read).await?.roster != roster {
+            return Err(Error::ReviewRequired);
+        }
         let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;
         group.is_dirty |= std::mem::take(&mut group.needs_review);
+        self.change(group_id, Goal::Read).await
+    }
+
+    /// Accepts an invitation for all devices of this device's user.
+    pub async fn accept(&mut self, group_id: &Digest) -> Result<GroupInfo, Error> {
         self.run(group_id, Goal::Accept).await?;
         self.active_group(group_id)?;
         self.try_upload_backup().await;

@@ -15,6 +15,7 @@ use crate::{
 pub(crate) const STALE_EPOCH: &str = "stale_epoch";
 pub(crate) const STALE_ROSTER: &str = "stale_roster";
 pub(crate) const INVALID_RECORD: &str = "invalid_record";
+pub(crate) const FORBIDDEN: &str = "forbidden";
 pub(crate) const NOT_A_MEMBER: &str = "not_a_member";
 pub(crate) const NOT_ACCEPTED: &str = "not_accepted";
 pub(crate) const GROUP_NOT_FOUND: &str = "group_not_found";

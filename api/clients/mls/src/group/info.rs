@@ -55,7 +55,7 @@ pub struct GroupInfo {
     pub end_reason: Option<EndReason>,
     /// Whether the group is a one-to-one chat, which can never get a third user.
     pub is_direct: bool,
-    /// Whether this device sends nothing until the app accepts the group again.
+    /// Whether this device sends nothing until the app confirms the members.
     pub needs_review: bool,
     /// The users, including this device's own user, in the order in which they were added.
     pub members: Vec<GroupMember>,

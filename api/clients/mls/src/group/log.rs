@@ -101,7 +101,7 @@ impl Group {
         }
     }
 
-    /// Stops all sending until the app has accepted the group again.
+    /// Stops all sending until the app has confirmed the members.
     pub(crate) fn require_review(&mut self) {
         if Rule::ReviewGrants.is_on() && !self.needs_review {
             (self.needs_review, self.pending) = (true, None);

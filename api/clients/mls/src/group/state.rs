@@ -85,7 +85,7 @@ pub(crate) struct Group {
     pub(super) restarted_at_ms: u64,
     pub(super) pending: Option<PendingCommit>,
     pub(super) unsent: VecDeque<Unsent>,
-    /// Whether a removed device has used admin rights, and the app has not accepted that yet.
+    /// Whether a removed device has used admin rights, and the app has not confirmed the members.
     pub(crate) needs_review: bool,
     /// Whether the relay refuses this device although its roster lists the device.
     pub(super) is_refused: bool,

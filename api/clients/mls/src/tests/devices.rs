@@ -99,10 +99,12 @@ fn members_stop_sending_if_a_removed_device_has_added_a_user() {
             user: user("eve")
         }));
     }
+    // Neither an old invitation nor the review of an earlier roster resumes sending.
+    let reviewed = run(bob.groups.accept(&group)).unwrap();
+    assert!(reviewed.needs_review);
     phone.remove(&group, "eve");
-    [&mut phone, &mut bob]
-        .into_iter()
-        .for_each(|device| drop(run(device.groups.accept(&group)).unwrap()));
+    assert_eq!(run(bob.groups.confirm(&group, reviewed.roster)), Err(Error::ReviewRequired));
+    phone.confirm(&group).and(bob.confirm(&group)).unwrap();
     assert_connected(&group, &mut [&mut phone, &mut bob]);
     spy.listen(&relay);
     assert!(spy.texts.is_empty());
@@ -289,4 +291,14 @@ fn removal_of_a_device_that_fails_offline_is_completed_by_the_next_sync() {
     alice.groups.host().is_offline = false;
     run(alice.copy().groups.sync()).unwrap();
     assert!(relay.lock().data.users[&user("alice")].get(&key("alice-phone")).unwrap().is_removal());
+}
+
+#[test]
+fn device_that_has_lost_its_store_can_be_linked_after_a_wrong_phrase() {
+    let (relay, group, [_, mut bob, _]) = trio();
+    let mut alice = Device::unlinked(&relay, "alice");
+    assert_eq!(run(alice.groups.link(&phrase("eve"))), Err(Error::WrongPhrase));
+    let mut alice = alice.copy();
+    run(alice.groups.link(&phrase("alice"))).unwrap();
+    assert_connected(&group, &mut [&mut alice, &mut bob]);
 }

@@ -309,7 +309,7 @@ impl World {
         let able: Vec<_> =
             (0..HONEST.len()).filter(|index| is_able(&self.honest[*index])).collect();
         for &index in &able {
-            self.observe(index, |device| drop(run(device.groups.accept(&group))))?;
+            self.observe(index, |device| drop(device.confirm(&group)))?;
         }
         for &sender in &able {
             let count = self.sent.len();

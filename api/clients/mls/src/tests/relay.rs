@@ -130,7 +130,17 @@ impl Relay {
             (_, ["key-packages"]) => self.publish(caller, &body),
             (_, ["key-packages", "claim"]) => self.claim(caller, &body),
             (_, ["users", "lookup"]) => self.look_up(&body),
-            (_, ["users", _, "devices"]) => self.put_devices(caller, &body),
+            (_, ["users", user, "devices"]) => {
+                let own = field::<Vec<Bytes>>(&body["records"])
+                    .iter()
+                    .any(|bytes| DeviceRecord::decode(bytes).unwrap().key() == key(caller));
+                if own
+                    && self.record_of(caller).is_some_and(|bound| bound.user().to_string() != *user)
+                {
+                    return refuse(403, "forbidden");
+                }
+                self.put_devices(caller, &body)
+            }
             ("PUT", ["users", user, "backups"]) => {
                 json!(
                     self.data

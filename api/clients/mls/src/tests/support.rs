@@ -205,6 +205,11 @@ impl Device {
         run(self.groups.remove_device(&phrase(device), device)).unwrap();
     }
 
+    pub(super) fn confirm(&mut self, group: &Digest) -> Result<GroupInfo, Error> {
+        run(self.groups.sync())?;
+        run(self.groups.confirm(group, self.info(group).roster))
+    }
+
     pub(super) fn info(&self, group: &Digest) -> GroupInfo {
         self.groups.info(group).unwrap()
     }

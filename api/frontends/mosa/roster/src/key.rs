@@ -83,7 +83,7 @@ macro_rules! impl_text_form {
     ($name:ident) => {
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&URL_SAFE_NO_PAD.encode(self.0))
+                f.pad(&URL_SAFE_NO_PAD.encode(self.0))
             }
         }
 
