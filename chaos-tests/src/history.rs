@@ -399,14 +399,16 @@ pub enum GroupEvent {
     },
     /// The device read an entry of the log. A read is omitted if it equals an earlier read.
     Read(MlsLogEntry),
-    /// The device reached an epoch.
-    Epoch {
-        /// The relay's number for the epoch.
-        epoch: u64,
-        /// The epoch authenticator of MLS.
-        authenticator: String,
-        /// The devices in the device's MLS state.
-        members: BTreeSet<u32>,
+    /// The relay showed or confirmed a record to the device. A state is omitted if it is known.
+    Roster(RosterState),
+    /// The device sent one more message after all attacks and changes had ended.
+    SentLast,
+    /// The relay accepted (`Ok`) or refused (`Fail`) a request of a hostile device.
+    Attack {
+        /// The kind of request.
+        attack: GroupAttack,
+        /// Whether the roster for which the request was made lists the device.
+        is_listed: bool,
     },
     /// The client library gave the app a decrypted message.
     Decrypted {
@@ -424,11 +426,47 @@ pub enum GroupEvent {
         /// The number of messages that the copy tried to decrypt without success.
         failures: u64,
     },
-    /// The client library reported a gap, an unreadable entry or an unexpected error.
+    /// The client library reported an unreadable entry or a gap.
+    Discarded {
+        /// A device of the user who sent the entry, or `None` for a gap.
+        sender: Option<u32>,
+    },
+    /// The client library reported an unexpected event or error, or a record is invalid.
     Problem {
         /// The event or the error.
         description: String,
     },
+}
+
+/// A request of a hostile member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum GroupAttack {
+    /// A message of random bytes.
+    JunkMessage,
+    /// A commit and a Welcome of random bytes.
+    JunkCommit,
+    /// A copy of an earlier message, or of an earlier commit with its Welcome.
+    ReplayedEntry,
+    /// A new record that the device may not sign.
+    ForbiddenRecord,
+    /// An earlier record with its receipt, at the end of the roster.
+    MovedRecord,
+    /// An earlier record with its receipt, at its own place. The relay may confirm it again.
+    RepeatedRecord,
+}
+
+/// The roster of an MLS group after one of its records.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RosterState {
+    /// The number of records.
+    pub length: usize,
+    /// The digest of the last record.
+    pub head: String,
+    /// The listed devices.
+    pub listed: BTreeSet<u32>,
+    /// The listed devices whose users have accepted.
+    pub accepted: BTreeSet<u32>,
 }
 
 /// An entry in the log of an MLS group, as the relay returned it.
@@ -440,6 +478,8 @@ pub struct MlsLogEntry {
     pub previous: u64,
     /// The epoch in which the entry was sent.
     pub epoch: u64,
+    /// The number of roster records before the entry.
+    pub roster_length: usize,
     /// The device that sent the entry.
     pub sender: u32,
     /// The id that the sender chose.
@@ -448,10 +488,8 @@ pub struct MlsLogEntry {
     pub digest: String,
     /// Whether the entry is a commit.
     pub is_commit: bool,
-    /// The devices that the commit adds.
+    /// The devices that get the commit's Welcome.
     pub add: Vec<u32>,
-    /// The devices that the commit removes.
-    pub remove: Vec<u32>,
 }
 
 /// The kinds of writes whose loss an operator has confirmed.

@@ -8,8 +8,8 @@
 //! * [`safety::entity_delivery`]: messages between entities on different shards arrive exactly
 //!   once.
 //! * [`safety::bank`]: transfers between entities on different shards preserve the total.
-//! * [`safety::groups`]: no MLS group forks, and exactly the members of an epoch decrypt its
-//!   messages.
+//! * [`safety::groups`]: no MLS group forks, and exactly the listed devices decrypt its
+//!   messages, even if a member is hostile.
 //! * [`safety::confirmed_loss`]: a confirmation to lose data works only once, and excuses only the
 //!   loss that it describes.
 //! * [`availability::liveness`]: downtime after a fault is within the limit, and nodes recover.

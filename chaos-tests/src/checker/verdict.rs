@@ -7,7 +7,7 @@ use serde::{Serialize, Serializer};
 
 use crate::{
     faults::Attack,
-    history::{Balance, Fault, MailboxNumber, MessageNumber, SoakTraffic},
+    history::{Balance, Fault, GroupAttack, MailboxNumber, MessageNumber, SoakTraffic},
     text,
     text::format_duration,
 };
@@ -215,16 +215,30 @@ pub enum Anomaly {
         /// The position of an entry that contradicts the rest of the log.
         position: u64,
     },
-    /// A device's authenticator or members differ from those of the rest of its MLS group.
-    GroupStateForked {
+    /// Devices saw different rosters of an MLS group.
+    GroupRosterForked {
         /// The affected MLS group.
         group: u32,
-        /// The affected epoch.
-        epoch: u64,
-        /// The device whose state differs.
+        /// The number of records at which the rosters differ.
+        length: usize,
+    },
+    /// The relay accepted a request that a hostile device may not make.
+    GroupAttackAccepted {
+        /// The affected MLS group.
+        group: u32,
+        /// The hostile device.
+        device: u32,
+        /// The kind of request.
+        attack: GroupAttack,
+    },
+    /// An honest member could not send a message after all attacks had ended.
+    GroupMemberSilenced {
+        /// The affected MLS group.
+        group: u32,
+        /// The device that could not send.
         device: u32,
     },
-    /// A client replaced an MLS group with a new one, which only a fault of the group can cause.
+    /// A client replaced an MLS group with a new one, without a removal or an attack as the cause.
     GroupRestarted {
         /// The affected MLS group.
         group: u32,
@@ -376,13 +390,13 @@ pub enum Anomaly {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum GroupViolation {
-    /// A member of the message's epoch never decrypted the message.
+    /// A device that was listed when the message was sent never decrypted the message.
     NotDecrypted,
     /// The app got the message in two different events.
     Duplicated,
     /// The message was never sent, or has another content or sender.
     Corrupted,
-    /// The device decrypted the message, although it was not a member in the message's epoch.
+    /// The device decrypted the message, although it was not listed when the message was sent.
     DecryptedByOutsider,
 }
 
@@ -484,9 +498,15 @@ impl fmt::Display for Anomaly {
             Self::GroupLogForked { group, position } => {
                 format!("MLS group {group}: the log forked at position {position}")
             }
-            Self::GroupStateForked { group, epoch, device } => format!(
-                "MLS group {group}: device {device} has other keys or members in epoch {epoch}"
-            ),
+            Self::GroupRosterForked { group, length } => {
+                format!("MLS group {group}: the roster forked at record {length}")
+            }
+            Self::GroupAttackAccepted { group, device, attack } => {
+                format!("MLS group {group}: the relay accepted {attack:?} from device {device}")
+            }
+            Self::GroupMemberSilenced { group, device } => {
+                format!("MLS group {group}: device {device} could not send after the attacks")
+            }
             Self::GroupRestarted { group, position } => {
                 format!("MLS group {group}: a client restarted the group at position {position}")
             }

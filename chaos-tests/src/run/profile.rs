@@ -138,7 +138,7 @@ pub struct WorkloadProfile {
     pub streams: u32,
     /// The number of devices registered per second.
     pub registrations: u32,
-    /// The number of devices that use MLS groups: 0, or 4 to 32.
+    /// The number of honest devices that use MLS groups: 0, or 4 to 32. One more is hostile.
     #[serde(default)]
     pub group_devices: u32,
 }

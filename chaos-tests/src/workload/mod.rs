@@ -17,7 +17,7 @@
 //! * `background` runs live streams, device registrations, files, Mosaic and Meshtastic.
 //! * `invitations` tests messages between entities through the admin API.
 //! * `bank` tests transfers between entities, using the clients in `web_user`.
-//! * `groups` tests MLS groups, with clients that race to commit and that crash.
+//! * `groups` tests MLS groups, with clients that race to commit, crash or attack.
 
 mod background;
 mod bank;

@@ -197,6 +197,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "heliograph-group",
             "heliograph-mesh-wire",
             "heliograph-mosaic-wire",
+            "heliograph-roster",
             // Only the tests of `heliograph-chaos-tests` use the following crates. They simulate
             // radios and run the Mosaic server on simulated nodes.
             "heliograph-mesh-sim",

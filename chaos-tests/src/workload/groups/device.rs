@@ -7,14 +7,16 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
+use ed25519_dalek::SigningKey;
 use heliograph_client::{
     AckItem, ApiKey, Client, ClientConfig, ClientError, DeviceKey, Nodes, ReceiveOptions,
     ReceivedMessage, RelayDevice, retry_with_failover,
 };
 use heliograph_cluster_api::{ContactState, model::DeviceId};
 use heliograph_group::{
-    Bytes, DirectoryStore, Error, Groups, Host, OpenOptions, RelayHost, STORE_LOCKED, host_error,
+    Bytes, DirectoryStore, Error, Groups, Host, Key, OpenOptions, RelayHost, STORE_LOCKED,
+    host_error,
 };
 use tokio::time::{Instant, sleep};
 
@@ -32,9 +34,8 @@ pub(crate) type Records = BTreeMap<String, Bytes>;
 #[derive(Debug)]
 pub(crate) struct GroupDevice {
     pub(crate) id: DeviceId,
-    pub(crate) link: String,
     pub(crate) api_key: ApiKey,
-    secret: [u8; 32],
+    pub(super) signing_key: SigningKey,
     nodes: Nodes,
     relay: RelayDevice,
     store: PathBuf,
@@ -60,13 +61,20 @@ impl GroupDevice {
         let api_key = retry_with_failover(&nodes, Instant::now() + TIMEOUT, register).await?;
         let nodes = nodes.with_key(&api_key);
         let relay = RelayDevice::new(nodes.clone(), id.clone(), key);
-        Ok(Self { id, link: relay.link()?.to_string(), api_key, secret, nodes, relay, store })
+        let signing_key = SigningKey::from_bytes(&secret);
+        Ok(Self { id, api_key, signing_key, nodes, relay, store })
+    }
+
+    /// Adds the device to the user with this recovery phrase, and returns that user.
+    pub(crate) async fn link(&self, phrase: &str) -> Result<Key> {
+        let mut groups = self.open(|host, _| host).await?;
+        groups.link(phrase).await?;
+        groups.user().context("a linked device has no user")
     }
 
     /// Loads the store from disk. `wrap` gets the library's host and the stored records.
     pub(crate) async fn open<H: Host>(
         &self,
-        contacts: &[String],
         wrap: impl FnOnce(RelayHost, &Records) -> H,
     ) -> Result<Groups<H>, Error> {
         let deadline = Instant::now() + TIMEOUT;
@@ -78,18 +86,14 @@ impl GroupDevice {
             }
             sleep(LOCK_INTERVAL).await;
         };
-        self.load(wrap(RelayHost::new(self.relay.clone(), store), &records), contacts, records)
+        self.load(wrap(RelayHost::new(self.relay.clone(), store), &records), records)
     }
 
     /// Loads the device's groups from `records` instead of its store.
-    pub(super) fn load<H: Host>(
-        &self,
-        host: H,
-        contacts: &[String],
-        records: Records,
-    ) -> Result<Groups<H>, Error> {
-        let (secret, link, contacts) = (self.secret[..].into(), self.link.clone(), contacts.into());
-        Groups::open(host, OpenOptions { secret, link, contacts, records, store_key: None })
+    pub(super) fn load<H: Host>(&self, host: H, records: Records) -> Result<Groups<H>, Error> {
+        let secret = Bytes::from(self.signing_key.to_bytes().to_vec());
+        let device_id = self.id.as_str().to_owned();
+        Groups::open(host, OpenOptions { secret, device_id, records, store_key: None })
     }
 
     /// Approves the other devices as contacts, so that the relay does not limit their invitations.

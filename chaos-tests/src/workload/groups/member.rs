@@ -1,19 +1,24 @@
 //! The app on one device of the group workload.
 
 use std::{
-    collections::BTreeMap, future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration,
+    collections::BTreeSet, future::poll_fn, pin::pin, sync::Arc, task::Poll, time::Duration,
 };
 
 use anyhow::{Context as _, Result};
 use heliograph_client::ReceivedMessage;
-use heliograph_group::{
-    Error, Event, EventKind, GroupInfo, GroupStatus, Groups, Host as _, Notice, Request,
-};
+use heliograph_group::{Error, Event, EventKind, GroupInfo, GroupStatus, Groups, Key, Notice};
+use heliograph_roster::Error as RosterError;
 use rand::seq::IndexedRandom as _;
 use serde_json::json;
 use tokio::time::sleep;
 
-use super::{context::Context, device::GroupDevice, lying_relay::OldStore, tap::Tap};
+use super::{
+    context::{ATTACKED_GROUP, Context},
+    device::GroupDevice,
+    hostile,
+    lying_relay::OldStore,
+    tap::Tap,
+};
 use crate::{
     history::{GroupEvent, Integrity, MessageNumber, Operation, Phase},
     workload::generator::MessageGenerator,
@@ -28,6 +33,9 @@ const CRASH_PROBABILITY: f64 = 0.15;
 const CRASH_POINTS: u32 = 40;
 /// A device removes users only from a group with more users than this, so that commits still race.
 const MIN_USERS: usize = 3;
+/// A device removes no users from a longer roster, so that a long run stays below the limit of
+/// 10,000 records.
+const MAX_ROSTER_LENGTH: usize = 5_000;
 
 /// The app on one device. Its fields survive a crash, like the app's own database.
 pub(super) struct Member {
@@ -40,8 +48,8 @@ pub(super) struct Member {
     outgoing: Option<(u32, MessageNumber)>,
     /// Whether an operation was interrupted, or the store was just opened.
     must_sync: bool,
-    /// The last recorded epoch and authenticator of each group.
-    recorded_epochs: BTreeMap<u32, (u64, String)>,
+    /// The groups to which the app has not sent its last message yet.
+    owed_groups: BTreeSet<u32>,
     old_stores: Vec<OldStore>,
 }
 
@@ -61,19 +69,13 @@ impl Member {
             sent_count: 0,
             outgoing: None,
             must_sync: true,
-            recorded_epochs: BTreeMap::new(),
+            owed_groups: (0..context.groups.len() as u32).collect(),
             old_stores: Vec::new(),
         }
     }
 
-    /// Records the start of each log, which only the creator of the groups may read.
-    pub(super) async fn record_creation(&mut self) -> Result<()> {
-        let mut groups = self.open().await?;
-        for id in &self.context.groups {
-            let path = format!("/api/v1/groups/{id}/log");
-            groups.host().request(Request { method: "GET", path, body: None, range: None }).await?;
-        }
-        Ok(())
+    fn is_hostile(&self) -> bool {
+        self.context.users[self.number as usize] == self.context.hostile_user()
     }
 
     /// Runs the app until the workload ends.
@@ -97,6 +99,11 @@ impl Member {
                 context.observe(device, old.group, old.eavesdrop(&self.device, &context).await?);
             }
         }
+        context.stop_reading.run_until_cancelled(context.all_stopped.wait()).await;
+        if self.is_hostile() {
+            context.record(device, Phase::Ok, Operation::Participate { device });
+            return Ok(());
+        }
         // After one more sync, the device depends on notices to learn of the last messages.
         let mut has_finished = false;
         self.must_sync = true;
@@ -112,7 +119,7 @@ impl Member {
 
     async fn open(&mut self) -> Result<Groups<Tap>> {
         self.must_sync = true;
-        let opened = self.device.open(&self.context.contacts, |host, records| Tap {
+        let opened = self.device.open(|host, records| Tap {
             host,
             context: Arc::clone(&self.context),
             device: self.number,
@@ -128,9 +135,15 @@ impl Member {
         sleep(self.step_interval.mul_f64(1.0 - intervals.fract())).await;
     }
 
-    /// Completes interrupted work, takes one random action if it `may_act`, and then receives.
+    /// Completes interrupted work, takes one random action if it `may_act` or else sends its last
+    /// messages, and then receives.
     async fn step(&mut self, groups: &mut Groups<Tap>, may_act: bool) {
-        let group = rand::random_range(0..self.context.groups.len() as u32);
+        let mut group = rand::random_range(0..self.context.groups.len() as u32);
+        if self.is_hostile() {
+            group = ATTACKED_GROUP;
+            let (host, key) = (&mut groups.host().host, &self.device.signing_key);
+            hostile::attack(host, self.number, key, &self.context).await;
+        }
         let result = async {
             if std::mem::take(&mut self.must_sync) {
                 groups.sync().await?;
@@ -138,6 +151,8 @@ impl Member {
             }
             if may_act {
                 self.act(groups, group).await?;
+            } else {
+                self.send_last_messages(groups).await?;
             }
             self.handle_notices(groups).await?;
             self.take_events(groups).await
@@ -157,42 +172,68 @@ impl Member {
         let Ok(GroupInfo { status: GroupStatus::Active, members, .. }) = groups.info(id) else {
             return Ok(());
         };
-        let others = context.users.iter().filter(|user| *user != groups.user()).cloned();
-        let (present, absent): (Vec<_>, Vec<_>) =
-            others.partition(|user| members.iter().any(|member| member.user == *user));
-        let any = |users: &[String]| Vec::from_iter(users.choose(&mut rand::rng()).cloned());
-        let result = match rand::random_range(0..10) {
-            0 => groups.update_keys(id).await,
-            1 if members.len() > MIN_USERS => groups.remove(id, &any(&present)).await,
-            2 if !absent.is_empty() => groups.add(id, &any(&absent)).await,
-            _ => {
-                let message = MessageGenerator::message_number(self.number, self.sent_count);
-                self.sent_count += 1;
-                self.outgoing = Some((group, message));
-                return self.send(groups).await;
-            }
+        let (own, hostile) = (context.users[self.number as usize], context.hostile_user());
+        let is_admin = |user: &Key| members.iter().any(|it| it.user == *user && it.is_admin);
+        let is_candidate =
+            |user: &Key| *user != own && (*user != hostile || group == ATTACKED_GROUP);
+        let others: BTreeSet<Key> = context.users.iter().copied().filter(is_candidate).collect();
+        let (present, absent): (Vec<Key>, Vec<Key>) =
+            others.into_iter().partition(|user| members.iter().any(|member| member.user == *user));
+        let successor = present.iter().copied().find(|user| *user != hostile && !is_admin(user));
+        let may_remove =
+            members.len() > MIN_USERS && context.chain(group).len() < MAX_ROSTER_LENGTH;
+        let any = |users: &[Key]| Vec::from_iter(users.choose(&mut rand::rng()).copied());
+        let result = match (rand::random_range(0..10), is_admin(&own), successor) {
+            (0, ..) => groups.update_keys(id).await,
+            (1, true, _) if may_remove => groups.remove(id, &any(&present)).await,
+            (2, true, _) if !absent.is_empty() => groups.add(id, &any(&absent)).await,
+            (3 | 4, true, Some(user)) => groups.set_admin(id, user, true).await,
+            _ => return self.send_new(groups, group).await.map(drop),
         };
-        self.record_epochs(groups);
         match result {
-            // Another member has removed this device first.
-            Err(Error::NotAMember) => Ok(()),
+            // Another admin has removed this device's user or the other user first.
+            Err(
+                Error::NotAMember
+                | Error::Roster(RosterError::NotAnAdmin | RosterError::NotAMember),
+            ) => Ok(()),
             result => result.map(drop),
         }
     }
 
-    /// Sends the outgoing message, if there is one.
-    async fn send(&mut self, groups: &mut Groups<Tap>) -> Result<(), Error> {
-        let Some((group, message)) = self.outgoing else { return Ok(()) };
+    /// Sends one message to each group, which shows that the attacks have left it usable.
+    async fn send_last_messages(&mut self, groups: &mut Groups<Tap>) -> Result<(), Error> {
+        for group in self.owed_groups.clone() {
+            let info = groups.info(&self.context.groups[group as usize]);
+            let is_active = info.is_ok_and(|info| info.status == GroupStatus::Active);
+            if is_active && self.send_new(groups, group).await? {
+                self.owed_groups.remove(&group);
+                self.context.observe(self.number, group, GroupEvent::SentLast);
+            }
+        }
+        Ok(())
+    }
+
+    async fn send_new(&mut self, groups: &mut Groups<Tap>, group: u32) -> Result<bool, Error> {
+        let message = MessageGenerator::message_number(self.number, self.sent_count);
+        self.sent_count += 1;
+        self.outgoing = Some((group, message));
+        self.send(groups).await
+    }
+
+    /// Sends the outgoing message, if there is one. Returns `true` if the relay has accepted it.
+    async fn send(&mut self, groups: &mut Groups<Tap>) -> Result<bool, Error> {
+        let Some((group, message)) = self.outgoing else { return Ok(false) };
         let Context { generator, groups: ids, .. } = &*self.context;
         let (id, content) = (generator.message_id(message), generator.content(message));
         groups.host().outgoing = Some(message);
-        match groups.send(&ids[group as usize], &id, content.as_bytes()).await {
+        let result = groups.send(&ids[group as usize], &id, content.as_bytes()).await;
+        match &result {
             Ok(()) => self.context.observe(self.number, group, GroupEvent::Sent { message }),
             Err(Error::NotAMember) => {}
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.clone()),
         }
         self.outgoing = None;
-        Ok(())
+        Ok(result.is_ok())
     }
 
     async fn handle_notices(&mut self, groups: &mut Groups<Tap>) -> Result<(), Error> {
@@ -201,7 +242,6 @@ impl Member {
             let notice: Notice =
                 serde_json::from_value(json!(notice)).map_err(|_| Error::InvalidResponse)?;
             groups.handle_notice(&notice).await?;
-            self.record_epochs(groups);
         }
         if entries.is_empty() {
             return Ok(());
@@ -210,14 +250,16 @@ impl Member {
     }
 
     async fn take_events(&mut self, groups: &mut Groups<Tap>) -> Result<(), Error> {
-        // The library asks the app before it returns to a group whose members have changed.
         for group in groups.list().iter().filter(|group| group.status == GroupStatus::Invited) {
-            groups.accept(&group.id).await?;
+            match groups.accept(&group.id).await {
+                // An admin has removed the user meanwhile.
+                Ok(_) | Err(Error::NotAMember | Error::UnknownGroup) => {}
+                Err(error) => return Err(error),
+            }
         }
         // An error may have kept the app from acknowledging earlier events.
         groups.rewind();
         let events = groups.take_events().await?;
-        self.record_epochs(groups);
         for events in events.chunk_by(|a, b| a.group_id == b.group_id) {
             events.iter().for_each(|event| self.record_event(event));
             let seqs: Vec<_> = events.iter().map(|event| event.seq).collect();
@@ -233,44 +275,29 @@ impl Member {
             EventKind::Message { origin, data } => {
                 let message = generator.parse_id(&origin.id);
                 let is_intact = message.is_some_and(|message| {
-                    origin.device == generator.device_id(MessageGenerator::sender_of(message))
+                    let sender = MessageGenerator::sender_of(message);
+                    origin.author.device == generator.device_id(sender)
+                        && origin.author.sender == self.context.users.get(sender as usize).copied()
                         && **data == *generator.content(message).as_bytes()
                 });
                 let integrity = if is_intact { Integrity::Intact } else { Integrity::Corrupt };
                 GroupEvent::Decrypted { message, seq: event.seq, integrity }
             }
             EventKind::Invitation { .. } | EventKind::Joined | EventKind::Removed => return,
-            EventKind::Members { .. } => return,
+            EventKind::Change { .. } => return,
             EventKind::SendFailed { reason, .. } if reason == Error::NotAMember.code() => return,
             EventKind::SendFailed { id, reason } => {
                 problem(format!("message {id} was not sent ({reason})"))
             }
-            EventKind::Unreadable { reason, device } => {
-                problem(format!("an entry from {device} is unreadable ({reason})"))
+            EventKind::Unreadable { user, .. } => {
+                let sender = user.map_or(u32::MAX, |user| self.context.key_number(&user));
+                GroupEvent::Discarded { sender: Some(sender) }
             }
-            EventKind::Gap => problem("entries of the log are missing".to_owned()),
-            EventKind::File { .. } => problem("a file arrived that no device sent".to_owned()),
-            EventKind::Name { name } => problem(format!("the group was renamed to {name}")),
+            EventKind::Gap => GroupEvent::Discarded { sender: None },
+            other => problem(format!("an unexpected event arrived: {other:?}")),
         };
         let group = self.context.group_number(&event.group_id).unwrap_or(u32::MAX);
         self.context.observe(self.number, group, recorded);
-    }
-
-    fn record_epochs(&mut self, groups: &Groups<Tap>) {
-        for GroupInfo { id, epoch, authenticator, members, .. } in groups.list() {
-            let (Some(group), Some(authenticator)) =
-                (self.context.group_number(&id), authenticator)
-            else {
-                continue;
-            };
-            let state = (epoch, authenticator.clone());
-            if self.recorded_epochs.insert(group, state.clone()) != Some(state) {
-                let devices = members.iter().flat_map(|member| &member.devices);
-                let members = devices.map(|id| self.context.device_number(id)).collect();
-                let event = GroupEvent::Epoch { epoch, authenticator, members };
-                self.context.observe(self.number, group, event);
-            }
-        }
     }
 }
 

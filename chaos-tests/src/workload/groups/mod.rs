@@ -1,16 +1,18 @@
 //! A workload of MLS groups, with the real client library and real stores on disk.
 //!
 //! All devices act at the same moments, so their commits race. Each device sends messages, replaces
-//! its keys, adds and removes users, and sometimes crashes.
+//! its keys, adds and removes users, and sometimes crashes. One member is hostile.
 //!
 //! * `device` registers a device and opens its store.
 //! * `member` is the app that runs on a device.
+//! * `hostile` makes the requests of the hostile member that the client library would not make.
 //! * `tap` records the requests of the client library and the relay's responses.
 //! * `lying_relay` lets the old store of a removed device try to decrypt later messages.
 //! * `context` holds the state that the devices share.
 
 mod context;
 mod device;
+mod hostile;
 mod lying_relay;
 mod member;
 mod tap;
@@ -18,7 +20,7 @@ mod tap;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result};
-use heliograph_group::{Groups, RelayHost};
+use heliograph_group::{Digest, Key, generate_phrase};
 use tempfile::TempDir;
 use tokio::{
     task::JoinSet,
@@ -26,7 +28,10 @@ use tokio::{
 };
 
 pub(crate) use self::device::GroupDevice;
-use self::{context::Context, member::Member};
+use self::{
+    context::{ATTACKED_GROUP, Context},
+    member::Member,
+};
 use super::{
     connection::ClientOptions,
     generator::{Content, MessageGenerator},
@@ -34,7 +39,7 @@ use super::{
 use crate::{binary::run_directory, checker::safety::groups, recorder::Recorder};
 
 /// The number of groups. With more groups, fewer commits would race.
-const GROUPS: usize = 2;
+const GROUPS: u32 = 2;
 /// The size of a message before Base64, which is that of a short text.
 const CONTENT_BYTES: usize = 96;
 /// Maximum time, once the cluster is healthy, until all members have decrypted all messages.
@@ -51,8 +56,9 @@ pub struct GroupWorkload {
 }
 
 impl GroupWorkload {
-    /// Registers `count` devices, creates their groups and starts their apps. The last device
-    /// belongs to the same user as the first. Without devices, the workload does nothing.
+    /// Registers `count` honest devices and a hostile one, creates their groups and starts their
+    /// apps. The last honest device belongs to the same user as the first. If `count` is 0, the
+    /// workload does nothing.
     /// `slowdown` multiplies the interval between a device's actions.
     ///
     /// # Errors
@@ -70,23 +76,18 @@ impl GroupWorkload {
         let content = Content::Unique { bytes: CONTENT_BYTES };
         let generator = MessageGenerator::new(rand::random(), content);
         let mut devices = Vec::new();
-        for number in 0..count {
+        for number in 0..=count {
             let (id, options) = (generator.device_id(number), ClientOptions::FAULT_TEST);
             devices.push(GroupDevice::register(nodes, number, &id, stores.path(), options).await?);
         }
-        let users = &devices[..devices.len() - 1];
-        let contacts = users.iter().map(|user| user.link.clone()).collect::<Vec<_>>();
-        let users = users.iter().map(|user| user.id.as_str().to_owned()).collect::<Vec<_>>();
-        let groups = create_groups(&devices, &users, &contacts).await;
+        let users = link_devices(&devices).await.context("cannot link the devices to users")?;
+        let groups = create_groups(&devices[0], &users).await;
         let groups = groups.context("cannot create the MLS groups")?;
-        let context = Arc::new(Context::new(recorder, generator, groups, users, contacts));
+        let keys = devices.iter().map(|device| Key::of(&device.signing_key)).collect();
+        let context = Arc::new(Context::new(recorder, generator, groups, keys, users));
         let mut tasks = JoinSet::new();
         for (number, device) in (0..).zip(devices) {
-            let mut member = Member::new(number, device, slowdown, &context);
-            if number == 0 {
-                member.record_creation().await?;
-            }
-            tasks.spawn(member.run());
+            tasks.spawn(Member::new(number, device, slowdown, &context).run());
         }
         Ok(Self { tasks, running: Some((context, stores)) })
     }
@@ -117,25 +118,31 @@ fn has_converged(recorder: &Recorder) -> bool {
         && groups::check(&history).iter().all(|result| result.anomaly_count == 0)
 }
 
-/// Links the last device to the first user, who then creates the groups. Returns their ids.
-async fn create_groups(
-    devices: &[GroupDevice],
-    users: &[String],
-    contacts: &[String],
-) -> Result<Vec<String>> {
-    let mut clients: Vec<Groups<RelayHost>> = Vec::new();
-    for device in devices {
+/// Links the last honest device to the first user, and each other device to a new user. Returns
+/// the user of each device.
+async fn link_devices(devices: &[GroupDevice]) -> Result<Vec<Key>> {
+    let mut phrases: Vec<_> = devices.iter().map(|_| generate_phrase()).collect();
+    phrases[devices.len() - 2] = phrases[0].clone();
+    let mut users = Vec::new();
+    for (device, phrase) in devices.iter().zip(&phrases) {
         device.approve(devices).await?;
-        let mut client = device.open(contacts, |host, _| host).await?;
-        client.sync().await?;
-        clients.push(client);
+        users.push(device.link(phrase).await?);
     }
-    let [first, .., last] = &mut clients[..] else { anyhow::bail!("there are too few devices") };
-    first.add_device(&devices[devices.len() - 1].link).await?;
-    last.join_user(first.user_link()).await?;
-    let mut groups = Vec::new();
-    for _ in 0..GROUPS {
-        groups.push(first.create(None, &users[1..]).await?.id);
+    Ok(users)
+}
+
+/// Creates the groups, in which all honest users are admins. Returns their ids.
+async fn create_groups(founder: &GroupDevice, users: &[Key]) -> Result<Vec<Digest>> {
+    let mut client = founder.open(|host, _| host).await?;
+    client.sync().await?;
+    let (honest, mut groups) = (&users[..users.len() - 1], Vec::new());
+    for group in 0..GROUPS {
+        let id =
+            client.create(None, if group == ATTACKED_GROUP { users } else { honest }).await?.id;
+        for user in honest {
+            client.set_admin(&id, *user, true).await?;
+        }
+        groups.push(id);
     }
     Ok(groups)
 }

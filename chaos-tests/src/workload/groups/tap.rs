@@ -3,18 +3,19 @@
 use std::sync::Arc;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
-use heliograph_group::{Bytes, Host, HostError, RelayHost, Request};
+use heliograph_group::{Bytes, Digest, Host, HostError, RelayHost, Request};
+use heliograph_roster::{Record, Roster};
 use ring::digest::{SHA256, digest};
 use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::task::yield_now;
 
 use super::{
-    context::{Context, Entry},
+    context::{Context, Entry, SignedRecord},
     device::Records,
     lying_relay::OldStore,
 };
-use crate::history::{GroupEvent, MessageNumber, MlsLogEntry, Operation, Phase};
+use crate::history::{GroupEvent, MessageNumber, MlsLogEntry, Operation, Phase, RosterState};
 
 /// The library's own host, with a recorder in front of it.
 pub(super) struct Tap {
@@ -33,7 +34,9 @@ impl Host for Tap {
     async fn request(&mut self, request: Request) -> Result<Vec<u8>, HostError> {
         let (path, body) = (request.path.clone(), request.body.clone().unwrap_or_default());
         let route = path.strip_prefix("/api/v1/groups/").and_then(|rest| rest.split_once('/'));
-        let route = route.and_then(|(id, route)| Some((self.context.group_number(id)?, route)));
+        let route = route.and_then(|(id, route)| {
+            Some((self.context.group_number(&id.parse::<Digest>().ok()?)?, route))
+        });
         if let (Some((group, "messages")), Some(message)) = (route, self.outgoing) {
             for sealed in items(&body["messages"]) {
                 let event = GroupEvent::Encrypted { message, entry: text(&sealed["id"]).into() };
@@ -45,7 +48,16 @@ impl Host for Tap {
         let response: Value = response.unwrap_or_default();
         match route {
             Some((group, "commits")) => self.record_commit(group, &body, &result),
-            Some((group, _)) => self.record_entries(group, &response),
+            Some((group, "roster")) if result.is_ok() => {
+                let first = body["index"].as_u64().unwrap_or_default();
+                self.record_roster(group, first as usize, &body);
+            }
+            Some((group, route)) => {
+                match route.strip_prefix("roster?from=").map(str::parse::<usize>) {
+                    Some(Ok(first)) => self.record_roster(group, first, &response),
+                    _ => self.record_entries(group, &response),
+                }
+            }
             None => self.record_claims(&response),
         }
         // A crash here loses the response of a request that has taken effect.
@@ -90,13 +102,57 @@ impl Tap {
         }
     }
 
-    fn record_entries(&mut self, group: u32, response: &Value) {
-        let own_id = self.context.generator.device_id(self.device);
-        for mut entry in items(&response["entries"]).flat_map(Entry::deserialize) {
-            if entry.remove.contains(&own_id) {
+    /// Records the states that the records of `page` lead to. They start at the index `first`.
+    fn record_roster(&mut self, group: u32, first: usize, page: &Value) {
+        let own = self.context.devices[self.device as usize];
+        let mut chain = self.context.chain(group);
+        // The founder does not read the first records, so another device must read them first.
+        if first > chain.len() {
+            return;
+        }
+        let records = items(&page["records"]).flat_map(SignedRecord::deserialize);
+        for (index, signed) in (first..).zip(records) {
+            let before = index.checked_sub(1).map(|last| &chain[last].1);
+            let roster = match advance(before, &signed) {
+                Ok(roster) => roster,
+                Err(error) => {
+                    let description = format!("the relay has an invalid record {index}: {error}");
+                    return self.context.observe(
+                        self.device,
+                        group,
+                        GroupEvent::Problem { description },
+                    );
+                }
+            };
+            if before.is_some_and(|before| before.device(&own).is_some())
+                && roster.device(&own).is_none()
+            {
                 let records = self.records.clone();
-                self.old_stores.push(OldStore { group, removal: entry.position, records });
+                self.old_stores.push(OldStore { group, removal: roster.length(), records });
             }
+            if chain.get(index).is_none_or(|(_, known)| known.head() != roster.head()) {
+                self.context.observe(self.device, group, GroupEvent::Roster(self.state(&roster)));
+            }
+            match chain.get_mut(index) {
+                // The request of the signing device has no receipt yet.
+                Some((known, _)) => known.receipt = known.receipt.take().or(signed.receipt),
+                None => chain.push((signed, roster)),
+            }
+        }
+    }
+
+    fn state(&self, roster: &Roster) -> RosterState {
+        let numbers = |needs_acceptance: bool| {
+            let devices =
+                roster.devices().filter(|(member, _)| member.has_accepted || !needs_acceptance);
+            devices.map(|(_, device)| self.context.key_number(&device.key)).collect()
+        };
+        let (length, head) = (roster.length(), roster.head().to_string());
+        RosterState { length, head, listed: numbers(false), accepted: numbers(true) }
+    }
+
+    fn record_entries(&self, group: u32, response: &Value) {
+        for mut entry in items(&response["entries"]).flat_map(Entry::deserialize) {
             let mut log = self.context.log(group);
             let known = log.get(&entry.position);
             // Only the added devices get the Welcome.
@@ -110,20 +166,29 @@ impl Tap {
     }
 
     fn summarize(&self, entry: &Entry) -> MlsLogEntry {
-        let numbers =
-            |ids: &[String]| ids.iter().map(|id| self.context.device_number(id)).collect();
         MlsLogEntry {
             position: entry.position,
             previous: entry.previous,
             epoch: entry.epoch,
-            sender: self.context.device_number(&entry.sender),
+            roster_length: entry.roster_length,
+            sender: self.context.key_number(&entry.sender),
             id: entry.id.clone(),
             digest: hash(&entry.content),
             is_commit: entry.is_commit(),
-            add: numbers(&entry.add),
-            remove: numbers(&entry.remove),
+            add: entry.add.iter().map(|key| self.context.key_number(key)).collect(),
         }
     }
+}
+
+/// Returns the roster after a record. There is no roster before the first record.
+fn advance(
+    before: Option<&Roster>,
+    signed: &SignedRecord,
+) -> Result<Roster, heliograph_roster::Error> {
+    let record = Record::decode(&signed.record)?;
+    let Some(mut roster) = before.cloned() else { return Roster::found(&record) };
+    roster.apply(&record)?;
+    Ok(roster)
 }
 
 fn items(array: &Value) -> impl Iterator<Item = &Value> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use heliograph_group::{
-    Bytes, Error, EventKind, GroupInfo, Groups, Host, HostError, Notice, RelayHost, Request,
+    Bytes, Error, EventKind, GroupInfo, Groups, Host, HostError, Key, Notice, RelayHost, Request,
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -24,15 +24,13 @@ pub struct ClientCost {
     pub add_commit_bytes: usize,
     /// The size of that commit's Welcome.
     pub welcome_bytes: usize,
-    /// The time to verify all key packages and to create that commit.
+    /// The time to sign the roster, to verify all key packages and to create that commit.
     pub add_ms: f64,
-    /// The time to join with the Welcome.
+    /// The time to verify the roster, to accept and to join with the Welcome.
     pub join_ms: f64,
     /// The size of a commit that replaces one device's keys. Most members have never committed, so
     /// it has one ciphertext for almost every member, which is the worst case.
     pub update_commit_bytes: usize,
-    /// The size of the GroupInfo that is uploaded with that commit.
-    pub group_info_bytes: usize,
     /// The time to create that commit.
     pub update_ms: f64,
     /// The time for the whole key update, including the relay and the disk.
@@ -51,24 +49,34 @@ pub struct ClientCost {
     pub record_bytes: usize,
 }
 
-/// Creates a group of `devices`, in which the first two devices commit and send.
+/// Creates a group of `devices`, which belong to `users`. The first device commits and sends, and
+/// the second reads. Also returns the group's epoch.
 pub(super) async fn measure(
     devices: &[GroupDevice],
+    users: &[Key],
     text_bytes: usize,
-) -> Result<(GroupInfo, ClientCost)> {
-    let contacts: Vec<_> = devices.iter().map(|device| device.link.clone()).collect();
-    let users: Vec<_> = devices[1..].iter().map(|device| device.id.as_str().to_owned()).collect();
-    let mut creator = devices[0].open(&contacts, |host, _| Meter::new(host)).await?;
-    let mut member = devices[1].open(&contacts, |host, _| Meter::new(host)).await?;
+) -> Result<(GroupInfo, u64, ClientCost)> {
+    let mut creator = devices[0].open(|host, _| Meter::new(host)).await?;
+    let mut member = devices[1].open(|host, _| Meter::new(host)).await?;
 
-    let add_ms = time(&mut creator, async |it| it.create(None, &users).await).await?.own_ms;
+    let add_ms = time(&mut creator, async |it| it.create(None, users).await).await?.own_ms;
     let mut cost = ClientCost { add_ms, ..ClientCost::default() };
     cost.add_commit_bytes = creator.host().sent_bytes("/commit")?;
     cost.welcome_bytes = creator.host().sent_bytes("/welcome")?;
     let id = creator.list().pop().context("the creator has no group")?.id;
-    let notice = Notice::Group { group_id: id.clone() };
+    let notice = Notice::Group { group_id: id };
     let read = async |it: &mut Groups<Meter>| it.handle_notice(&notice).await;
-    cost.join_ms = time(&mut member, read).await?.own_ms;
+    let join = async |it: &mut Groups<Meter>| {
+        it.handle_notice(&notice).await?;
+        it.accept(&id).await
+    };
+    cost.join_ms = time(&mut member, join).await?.own_ms;
+    // The relay sends notices of new entries only to the users that have accepted.
+    for device in &devices[2..] {
+        join(&mut device.open(|host, _| Meter::new(host)).await?).await?;
+    }
+    catch_up(&mut creator).await?;
+    catch_up(&mut member).await?;
 
     let (mut updates, mut reads) = (Vec::new(), Vec::new());
     for _ in 0..SAMPLES {
@@ -78,7 +86,6 @@ pub(super) async fn measure(
     (cost.update_ms, cost.update_total_ms) = medians(&updates);
     cost.process_ms = medians(&reads).0;
     cost.update_commit_bytes = creator.host().sent_bytes("/commit")?;
-    cost.group_info_bytes = creator.host().sent_bytes("/group_info")?;
 
     let (mut sends, mut reads, text) = (Vec::new(), Vec::new(), vec![b'x'; text_bytes]);
     for number in 0..SAMPLES {
@@ -94,7 +101,19 @@ pub(super) async fn measure(
     let events = member.take_events().await?;
     let messages = events.iter().filter(|event| matches!(event.kind, EventKind::Message { .. }));
     ensure!(messages.count() == SAMPLES, "a member did not decrypt all messages: {events:?}");
-    Ok((creator.info(&id)?, cost))
+    let epoch = creator.host().last_body["epoch"].as_u64().context("a message has no epoch")?;
+    Ok((creator.info(&id)?, epoch, cost))
+}
+
+/// Reads the group and deletes its events, which would otherwise be part of each measured write.
+async fn catch_up(groups: &mut Groups<Meter>) -> Result<(), Error> {
+    groups.sync().await?;
+    loop {
+        let events = groups.take_events().await?;
+        let Some(first) = events.first() else { return Ok(()) };
+        let seqs: Vec<_> = events.iter().map(|event| event.seq).collect();
+        groups.acknowledge(&first.group_id, &seqs).await?;
+    }
 }
 
 /// The duration of one operation, in milliseconds.
@@ -127,7 +146,7 @@ struct Meter {
     host: RelayHost,
     /// The time spent in requests and writes.
     waited: Duration,
-    /// The body of the last request that had one.
+    /// The body of the last request with a commit or with messages.
     last_body: Value,
     /// The size of the last record that was written.
     record_bytes: usize,
@@ -149,7 +168,7 @@ impl Meter {
 impl Host for Meter {
     async fn request(&mut self, request: Request) -> Result<Vec<u8>, HostError> {
         let started = Instant::now();
-        if let Some(body) = &request.body {
+        if let Some(body) = request.body.as_ref().filter(|body| body["epoch"].is_u64()) {
             self.last_body = body.clone();
         }
         let result = self.host.request(request).await;

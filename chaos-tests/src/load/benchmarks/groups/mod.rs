@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use clap::value_parser;
+use heliograph_group::{Key, generate_phrase};
 use serde::Serialize;
 use tempfile::TempDir;
 
@@ -75,14 +76,14 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<Vec<GroupReport>>
     let mut reports = Vec::new();
     for (round, &size) in params.sizes.iter().enumerate() {
         eprintln!("{size} devices: publishing key packages");
-        let mut devices = Vec::new();
+        let (mut devices, mut users) = (Vec::new(), Vec::new());
         for number in 0..size {
             let (id, options) = (format!("member-{round}-{number}"), ClientOptions::BENCHMARK);
             let device = GroupDevice::register(&nodes, number, &id, stores.path(), options).await?;
-            device.open(&[], |host, _| host).await?.sync().await?;
+            users.push(device.link(&generate_phrase()).await?);
             devices.push(device);
         }
-        let report = measure_group(&target, &devices, &params).await;
+        let report = measure_group(&target, &devices, &users, &params).await;
         reports.push(report.with_context(|| format!("cannot measure a group of {size}"))?);
     }
     Ok(reports)
@@ -91,15 +92,17 @@ pub async fn run(spec: &ClusterSpec, params: Params) -> Result<Vec<GroupReport>>
 async fn measure_group(
     target: &TargetCluster,
     devices: &[GroupDevice],
+    users: &[Key],
     params: &Params,
 ) -> Result<GroupReport> {
     let size = devices.len() as u32;
     eprintln!("{size} devices: measuring commits");
-    let (group, client) = client::measure(devices, params.text_bytes).await?;
+    let (group, epoch, client) = client::measure(devices, users, params.text_bytes).await?;
     let traffic = Traffic {
         target,
         devices,
         group,
+        epoch,
         content: random_content(client.message_bytes),
         duration: Duration::from_secs(params.seconds),
     };

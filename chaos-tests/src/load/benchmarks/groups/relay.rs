@@ -48,6 +48,8 @@ pub(super) struct Traffic<'a> {
     pub(super) target: &'a TargetCluster,
     pub(super) devices: &'a [GroupDevice],
     pub(super) group: GroupInfo,
+    /// The position of the group's latest commit.
+    pub(super) epoch: u64,
     /// The content of each message, in Base64.
     pub(super) content: String,
     pub(super) duration: Duration,
@@ -70,7 +72,7 @@ impl Traffic<'_> {
         for (device, endpoint) in self.devices.iter().zip(endpoints).skip(1) {
             let (dial, key) = (endpoint.dial_options(TIMEOUT), device.api_key.expose());
             let socket = WsClient::connect(dial, key, AckMode::Explicit).await?;
-            let (group, reports) = (self.group.id.clone(), reports.clone());
+            let (group, reports) = (self.group.id.to_string(), reports.clone());
             members.spawn(async move {
                 let result = follow(socket, &group, start - 1, &reports).await;
                 // The measurement may already have ended.
@@ -164,9 +166,9 @@ impl Traffic<'_> {
     async fn send(&self, rest: &mut RestClient) -> Result<u64> {
         let id = format!("{:032x}", rand::random::<u128>());
         let messages = [json!({"id": id, "content": self.content})];
-        let body = json!({"epoch": self.group.epoch, "messages": messages}).to_string();
+        let body = json!({"epoch": self.epoch, "roster": self.group.roster, "messages": messages});
         let path = format!("/api/v1/groups/{}/messages", self.group.id);
-        let response = rest.post_raw(&path, body, TIMEOUT).await?.success()?.parse()?;
+        let response = rest.post_raw(&path, body.to_string(), TIMEOUT).await?.success()?.parse()?;
         response.body["positions"][0].as_u64().context("the response has no position")
     }
 
