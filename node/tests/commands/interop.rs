@@ -103,9 +103,8 @@ fn ts_mls_client_written_from_reference_takes_part_in_group() {
     let mut dev = DevCluster::start(dir.path(), 3);
     let nodes = dev.wait_until_ready();
     let keys = dir.path().join("users");
-    let (binary, keys) = (env!("CARGO_BIN_EXE_heliograph"), keys.to_str().unwrap());
     let group_binary = crate::group_binary::group_binary().to_str().unwrap();
-    let args = [binary, group_binary, keys, &nodes[0].url, &nodes[2].url];
+    let args = [group_binary, keys.to_str().unwrap(), &nodes[0].url, &nodes[2].url];
     assert_eq!(run_script("node", "mls_group.mjs", &args, Path::new("")), "passed");
 }
 

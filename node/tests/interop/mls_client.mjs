@@ -1,8 +1,8 @@
-// A member of a Heliograph group, built on the MLS library `ts-mls`. It is written only from the
-// pages in docs/reference, and shares no code with the SDKs. `mls_group.mjs` shows how to use it.
+// A member of a Heliograph group, built on the MLS library `ts-mls`. It follows the pages in
+// docs/reference, and shares no code with the SDKs. `mls_group.mjs` shows how to use it.
 //
-// To stay short, this example keeps one group in memory and trusts every valid credential that
-// another member adds. An app must also store its state, and follow the rest of mls.md.
+// To stay short, this example keeps one group in memory, and throws an error for an invalid entry.
+// An app must also store its state, recover from faults, and follow the rest of mls.md.
 
 import assert from "node:assert";
 import crypto from "node:crypto";
@@ -11,65 +11,81 @@ import { createRequire } from "node:module";
 import { setTimeout as sleep } from "node:timers/promises";
 import { pathToFileURL } from "node:url";
 
+import {
+  Reader,
+  Type,
+  applyRecord,
+  concat,
+  devicesOf,
+  fromKey,
+  isListed,
+  keyPair,
+  memberOf,
+  signAddition,
+  signRecord,
+  toKey,
+  uint64,
+  userKeyPair,
+} from "./mls_roster.mjs";
+
 const require = createRequire(import.meta.url);
 const load = (name) => import(pathToFileURL(require.resolve(name)));
 const WebSocket = require("ws");
 const mls = await load("ts-mls");
 const { decryptSenderData } = await load("ts-mls/privateMessage.js");
 const { makeKeyPackageRef } = await load("ts-mls/keyPackage.js");
-const { createGroupInfoWithRatchetTree } = await load("ts-mls/createCommit.js");
+const { decryptGroupInfo, decryptGroupSecrets } = await load("ts-mls/welcome.js");
 const suite = await mls.getCiphersuiteImpl(
   mls.getCiphersuiteFromName("MLS_128_DHKEMX25519_AES128GCM_SHA256_Ed25519"),
 );
 
-const base64 = (bytes, alphabet = "base64") => Buffer.from(bytes).toString(alphabet);
-const unbase64 = (text) => new Uint8Array(Buffer.from(text, "base64"));
-const concat = (...parts) => Buffer.concat(parts.map((part) => Buffer.from(part)));
-const decode = (text) => mls.decodeMlsMessage(unbase64(text), 0)[0];
+const LIFETIME_SECONDS = 2n ** 35n;
+const MAX_PACKAGE_AGE_SECONDS = 37n * 86400n;
+
+const base64 = (bytes) => Buffer.from(bytes).toString("base64");
+const unbase64 = (text) => Buffer.from(text, "base64");
+const decode = (text) => mls.decodeMlsMessage(new Uint8Array(unbase64(text)), 0)[0];
 const encode = (wireformat, fields) =>
   base64(mls.encodeMlsMessage({ version: "mls10", wireformat, ...fields }));
-const escape = (text) =>
-  Buffer.from(text)
-    .toString("hex")
-    .toUpperCase()
-    .replace(/../g, (hex) => {
-      const character = String.fromCharCode(parseInt(hex, 16));
-      return /[A-Za-z0-9]/.test(character) ? character : `%${hex}`;
-    });
+const nowSeconds = () => BigInt(Math.floor(Date.now() / 1000));
 
-function parseLink(link) {
-  const [, user, key] = link.match(/^heliograph:contact\/v2\/([^/]+)\/[\w-]{43}\/([\w-]{43})\//);
-  return { user: decodeURIComponent(user), userKey: unbase64(key) };
+// Returns the user and the device that an MLS leaf claims. Only the roster confirms the claim.
+function identify({ credential, signaturePublicKey }) {
+  assert.equal(credential.credentialType, "basic");
+  return { user: toKey(credential.identity), key: toKey(signaturePublicKey) };
 }
 
-// Returns the user and the device of an MLS leaf. Throws an error if its credential is invalid.
-async function identify({ credential, signaturePublicKey }) {
-  const { link, certificates = [] } = JSON.parse(Buffer.from(credential.identity));
-  const { user, userKey } = parseLink(link);
-  let [device, key] = [user, userKey];
-  for (const next of certificates) {
-    const signed = concat(
-      `heliograph device 1\n${user}\n${next.device}\n`,
-      userKey,
-      unbase64(next.key),
-    );
-    assert(await suite.signature.verify(key, signed, unbase64(next.signature)));
-    [device, key] = [next.device, unbase64(next.key)];
-  }
-  assert.equal(base64(key), base64(signaturePublicKey));
-  return { user, userKey, device };
+const leafAt = (state, index) => identify(state.ratchetTree[2 * index].leaf);
+const leavesOf = (state) =>
+  state.ratchetTree.filter((node) => node?.nodeType === "leaf").map(({ leaf }) => identify(leaf));
+const hasOnlyListedLeaves = (state, roster) =>
+  leavesOf(state).every((leaf) => isListed(roster, leaf));
+
+// Returns the time at which a key package was created.
+function createdAt({ leafNode: { lifetime } }) {
+  assert(lifetime.notBefore === 0n && lifetime.notAfter >= LIFETIME_SECONDS, "invalid lifetime");
+  return lifetime.notAfter - LIFETIME_SECONDS;
 }
 
-const mlsConfig = {
-  ...(await load("ts-mls/clientConfig.js")).defaultClientConfig,
-  authService: {
-    validateCredential: (credential, signaturePublicKey) =>
-      identify({ credential, signaturePublicKey }).then(
-        () => true,
-        () => false,
-      ),
-  },
-};
+// Returns a number that orders the MLS groups and epochs of one roster.
+const generationOf = (state) => Buffer.from(state.groupContext.groupId).readBigUInt64BE(32);
+const versionOf = (state) => (generationOf(state) << 64n) + state.groupContext.epoch;
+
+function newGroup(id) {
+  return {
+    id,
+    // The verified roster after each record, and the number of records that MLS has followed.
+    rosters: [],
+    applied: 0,
+    // The place in the relay's log.
+    position: 0,
+    epoch: 0,
+    // The MLS state, its version, and the counter of each device's last message in this epoch.
+    state: undefined,
+    version: 0n,
+    counters: new Map(),
+  };
+}
 
 // Repeats a request while the cluster is unavailable, and throws any other problem as an error.
 async function retry(request) {
@@ -87,16 +103,29 @@ export class Client {
   keyPackages = [];
   frames = new EventEmitter();
   notices = on(this.frames, "group");
-  // The group's id, `epoch` and `position` on the relay, and the MLS state.
+  // The decrypted messages that the app has not taken yet.
+  inbox = [];
   group;
 
-  // Creates a device, publishes its key packages, and connects its WebSocket.
+  // Creates a user with one device, and connects the device's WebSocket.
   static async start(url, id) {
-    const client = Object.assign(new Client(), { url, id });
+    const [user, device] = [userKeyPair(crypto.randomBytes(16)), keyPair(crypto.randomBytes(32))];
+    const addition = signAddition(user, device, id);
+    const client = Object.assign(new Client(), { url, id, user: user.key, device, addition });
     await client.register();
     await client.publishKeyPackages();
+    await client.http("POST", `/users/${user.key}/devices`, { records: [base64(addition)] });
     await client.connect();
     return client;
+  }
+
+  get roster() {
+    return this.group.rosters.at(-1);
+  }
+
+  // The devices in the MLS group.
+  get leaves() {
+    return this.group.state ? leavesOf(this.group.state) : [];
   }
 
   http(method, path, body) {
@@ -117,52 +146,35 @@ export class Client {
   }
 
   async register() {
-    const secret = crypto.randomBytes(32);
-    const pkcs8 = concat(Buffer.from("302e020100300506032b657004220420", "hex"), secret);
-    const privateKey = crypto.createPrivateKey({ key: pkcs8, format: "der", type: "pkcs8" });
-    this.keys = { signKey: secret, publicKey: unbase64(privateKey.export({ format: "jwk" }).x) };
-    const x25519 = await suite.hpke.exportPublicKey(
-      (await suite.hpke.deriveKeyPair(secret)).publicKey,
-    );
-    const keys = [x25519, this.keys.publicKey].map((key) => base64(key, "base64url"));
-    this.link = ["heliograph:contact/v2", escape(this.id), ...keys, escape(this.url)].join("/");
-
     const { challenge, text } = await this.http(
       "GET",
-      `/auth/challenge?device_id=${escape(this.id)}`,
+      `/auth/challenge?device_id=${encodeURIComponent(this.id)}`,
     );
     const [name, host] = [text.split("\n")[0].toLowerCase(), new URL(this.url).hostname];
     assert(name === host || (host === "127.0.0.1" && /^heliograph-[0-9a-f]{16}$/.test(name)));
-    const signature = base64(crypto.sign(null, Buffer.from(text), privateKey));
+    const signature = base64(this.device.sign(text));
     const request = {
       device_id: this.id,
       challenge,
-      public_key: base64(this.keys.publicKey),
+      public_key: base64(fromKey(this.device.key)),
       signature,
     };
     this.apiKey = (await this.http("POST", "/auth/register", request)).api_key;
   }
 
+  newKeyPackage() {
+    return mls.generateKeyPackageWithKey(
+      { credentialType: "basic", identity: new Uint8Array(fromKey(this.user)) },
+      mls.defaultCapabilities(),
+      { notBefore: 0n, notAfter: nowSeconds() + LIFETIME_SECONDS },
+      [],
+      { signKey: this.device.secret, publicKey: new Uint8Array(fromKey(this.device.key)) },
+      suite,
+    );
+  }
+
   async publishKeyPackages() {
-    const credential = {
-      credentialType: "basic",
-      identity: concat(JSON.stringify({ link: this.link })),
-    };
-    const now = BigInt(Math.floor(Date.now() / 1000));
-    const lifetime = { notBefore: now - 3600n, notAfter: now + 365n * 86400n };
-    while (this.keyPackages.length < 33) {
-      const capabilities = mls.defaultCapabilities();
-      this.keyPackages.push(
-        await mls.generateKeyPackageWithKey(
-          credential,
-          capabilities,
-          lifetime,
-          [],
-          this.keys,
-          suite,
-        ),
-      );
-    }
+    while (this.keyPackages.length < 33) this.keyPackages.push(await this.newKeyPackage());
     const [last_resort, ...single_use] = this.keyPackages.map(({ publicPackage }) =>
       encode("mls_key_package", { keyPackage: publicPackage }),
     );
@@ -180,162 +192,256 @@ export class Client {
     await once(this.frames, "auth_success");
   }
 
-  // Waits for a notice, and returns the new events of its group. There may be none.
+  // Returns the verified device records of a user.
+  async lookUp(user) {
+    const { users } = await this.http("POST", "/users/lookup", { users: [{ user }] });
+    const records = users.flatMap((found) => found.records);
+    const devices = records.map((record) => new Reader(unbase64(record)).deviceRecord());
+    assert(devices.every((device) => device.user === user));
+    return devices;
+  }
+
+  // Creates a group whose only member is this user.
+  async found() {
+    const fields = [crypto.randomBytes(16), uint64(Date.now()), this.addition, [0]];
+    const record = signRecord(undefined, this.device, Type.found, ...fields);
+    this.group = newGroup(applyRecord(undefined, record).id);
+    await this.upload(record);
+  }
+
+  // Appends a record. After the error `stale_roster`, call `read` and append it again.
+  append(type, ...fields) {
+    return this.upload(signRecord(this.roster, this.device, type, ...fields));
+  }
+
+  async upload(record) {
+    const { id, rosters } = this.group;
+    const records = [{ record: base64(record) }];
+    await this.http("POST", `/groups/${id}/roster`, { index: rosters.length, records });
+    rosters.push(applyRecord(this.roster, record));
+    await this.read();
+  }
+
+  // Waits for a notice, and reads its group. There may be nothing new.
   async receive() {
     const [{ group_id, priority, seq }] = (await this.notices.next()).value;
-    this.group ??= { id: group_id, position: 0 };
-    const events = group_id === this.group.id ? await this.read() : [];
+    this.group ??= newGroup(group_id);
+    if (group_id === this.group.id) await this.read();
     this.socket.send(JSON.stringify({ type: "ack", seqs: [{ priority, seq }] }));
-    return events;
+  }
+
+  async readRoster() {
+    const { id, rosters } = this.group;
+    for (;;) {
+      const page = await this.http("GET", `/groups/${id}/roster?from=${rosters.length}`);
+      for (const { record } of page.records) {
+        const roster = applyRecord(this.roster, unbase64(record));
+        assert.equal(roster.id, id);
+        rosters.push(roster);
+      }
+      if (page.roster.head === this.roster.head) return;
+      assert(page.records.length > 0, "the relay has another roster");
+    }
   }
 
   // Reads the log to its end, which also makes the relay send a notice for the next entry.
   async read() {
-    const [group, events] = [this.group, []];
-    for (let page = { more: true }; page.more;) {
+    const [group, own] = [this.group, { user: this.user, key: this.device.key }];
+    await this.readRoster();
+    if (memberOf(this.roster, this.user)?.hasAccepted === false) return;
+    let page;
+    do {
       page = await this.http("GET", `/groups/${group.id}/log?after=${group.position}`);
+      if (page.roster.head !== this.roster.head) await this.readRoster();
       for (const entry of page.entries) {
-        if (entry.type === "commit") events.push(await this.applyCommit(entry));
-        // MLS cannot decrypt a device's own messages.
-        else if (entry.sender !== this.id) events.push(await this.decrypt(entry));
+        const roster = this.followRoster(entry.roster_length);
+        if (isListed(roster, own)) {
+          if (entry.type === "commit") await this.applyCommit(entry, roster);
+          // MLS cannot decrypt a device's own messages.
+          else if (entry.sender !== own.key) await this.decrypt(entry, roster);
+        }
         group.position = entry.position;
       }
-    }
-    return events;
+    } while (page.more);
+    this.followRoster(page.roster.length);
+    group.epoch = page.epoch;
   }
 
-  async applyCommit(entry) {
+  // Returns the roster after `length` records, but never an earlier roster than before. A record
+  // that unlists a leaf ends the MLS group.
+  followRoster(length) {
     const group = this.group;
-    if (entry.welcome) {
-      group.state = await this.join(decode(entry.welcome).welcome);
-    } else if (entry.content === group.pending?.commit) {
-      group.state = group.pending.newState;
-    } else {
-      const commit = decode(entry.content);
-      const result = await mls.processMessage(
-        commit,
-        group.state,
-        mls.emptyPskIndex,
-        mls.acceptAll,
-        suite,
-      );
-      group.state = result.newState;
+    assert(length <= group.rosters.length, "the relay hides records");
+    for (; group.applied < length; group.applied++) {
+      const roster = group.rosters[group.applied];
+      if (group.state && !hasOnlyListedLeaves(group.state, roster)) group.state = undefined;
     }
-    group.epoch = entry.position;
-    const leaves = group.state.ratchetTree.filter((node) => node?.nodeType === "leaf");
-    const members = await Promise.all(leaves.map((node) => identify(node.leaf)));
-    return { type: "commit", devices: members.map((member) => member.device).sort() };
+    return group.rosters[group.applied - 1];
   }
 
-  async join(welcome) {
+  async applyCommit(entry, roster) {
+    const group = this.group;
+    let state;
+    if (entry.sender === this.device.key) {
+      assert.equal(entry.id, group.pending.id);
+      state = group.pending.newState;
+    } else if (entry.add.includes(this.device.key)) {
+      state = await this.join(entry);
+    } else if (group.state) {
+      state = await this.merge(entry);
+    } else {
+      return;
+    }
+    assert(hasOnlyListedLeaves(state, roster), "the MLS group has an unlisted leaf");
+    Object.assign(group, { state, version: versionOf(state), counters: new Map() });
+  }
+
+  async merge(entry) {
+    const { state } = this.group;
+    let committer;
+    const inspect = ({ kind, senderLeafIndex, proposals }) => {
+      assert.equal(kind, "commit");
+      for (const { proposal } of proposals) {
+        assert.equal(proposal.proposalType, "add");
+        createdAt(proposal.add.keyPackage);
+      }
+      committer = senderLeafIndex;
+      return "accept";
+    };
+    const commit = decode(entry.content);
+    const { newState } = await mls.processMessage(commit, state, mls.emptyPskIndex, inspect, suite);
+    assert.equal(leafAt(state, committer).key, entry.sender);
+    assert.deepEqual(leafAt(newState, committer), leafAt(state, committer));
+    return newState;
+  }
+
+  async join(entry) {
+    const { welcome } = decode(entry.welcome);
     for (const [index, { publicPackage, privatePackage }] of this.keyPackages.entries()) {
-      const reference = base64(await makeKeyPackageRef(publicPackage, suite.hash));
-      if (!welcome.secrets.some(({ newMember }) => base64(newMember) === reference)) continue;
+      const reference = await makeKeyPackageRef(publicPackage, suite.hash);
+      if (!welcome.secrets.some(({ newMember }) => toKey(newMember) === toKey(reference))) continue;
+      const noPsks = mls.emptyPskIndex;
+      const state = await mls.joinGroup(welcome, publicPackage, privatePackage, noPsks, suite);
+      const signer = await welcomeSigner(welcome, reference, privatePackage);
+      assert.equal(leafAt(state, signer).key, entry.sender);
+      assert.equal(toKey(state.groupContext.groupId.subarray(0, 32)), this.group.id);
+      assert(generationOf(state) < entry.position && versionOf(state) > this.group.version);
       // Only the last-resort package, which is the first one, may be used again.
       if (index > 0) this.keyPackages.splice(index, 1);
-      const state = await mls.joinGroup(
-        welcome,
-        publicPackage,
-        privatePackage,
-        mls.emptyPskIndex,
-        suite,
-        undefined,
-        undefined,
-        mlsConfig,
-      );
-      assert(Buffer.from(state.groupContext.groupId).toString().startsWith(`${this.group.id}/`));
       return state;
     }
     throw new Error("the Welcome is for an unknown key package");
   }
 
-  async decrypt(entry) {
-    const [{ state }, { privateMessage }] = [this.group, decode(entry.content)];
+  async decrypt(entry, roster) {
+    const [{ state, counters }, { privateMessage }] = [this.group, decode(entry.content)];
+    assert.equal(privateMessage.epoch, state.groupContext.epoch);
     const result = await mls.processPrivateMessage(state, privateMessage, mls.emptyPskIndex, suite);
+    const { senderDataSecret } = state.keySchedule;
+    const { leafIndex } = await decryptSenderData(privateMessage, senderDataSecret, suite);
+    const { user, key } = leafAt(state, leafIndex);
+    const counter = Buffer.from(privateMessage.authenticatedData).readBigUInt64BE();
+    assert(result.kind === "applicationMessage" && key === entry.sender);
+    assert(counter > (counters.get(key) ?? 0n), "the message is a replay");
+    const wasRemoved = (await this.lookUp(user)).some((it) => it.key === key && it.isRemoval);
     this.group.state = result.newState;
-    // The relay could lie in `entry.sender`, so the sender comes from the MLS leaf.
-    const { leafIndex } = await decryptSenderData(
-      privateMessage,
-      state.keySchedule.senderDataSecret,
-      suite,
-    );
-    const { user, device } = await identify(state.ratchetTree[2 * leafIndex].leaf);
+    counters.set(key, counter);
     const plaintext = Buffer.from(result.message);
     const end = plaintext.indexOf("\n");
-    return {
+    this.inbox.push({
       ...JSON.parse(plaintext.subarray(0, end)),
-      user,
-      device,
+      sender: wasRemoved ? undefined : user,
+      device: devicesOf(roster).find((device) => device.key === key).id,
       text: `${plaintext.subarray(end + 1)}`,
-    };
+    });
   }
 
   // Sends a message. After the error `stale_epoch`, call `read` and send the message again.
   async send(text, { header = { type: "message" }, websocket = false } = {}) {
+    await this.listDevices();
+    await this.addLeaves();
     const [group, id] = [this.group, crypto.randomUUID()];
     const plaintext = concat(JSON.stringify({ ...header, id, sent_at_ms: Date.now() }), "\n", text);
+    const counter = (group.counters.get(this.device.key) ?? 0n) + 1n;
     const { newState, privateMessage } = await mls.createApplicationMessage(
       group.state,
       plaintext,
       suite,
+      uint64(counter),
     );
     group.state = newState;
+    group.counters.set(this.device.key, counter);
     const messages = [{ id, content: encode("mls_private_message", { privateMessage }) }];
-    if (websocket)
-      await this.frame("group_send", { group_id: group.id, epoch: group.epoch, messages });
-    else await this.http("POST", `/groups/${group.id}/messages`, { epoch: group.epoch, messages });
+    const request = { ...this.expected(), messages };
+    if (websocket) await this.frame("group_send", { group_id: group.id, ...request });
+    else await this.http("POST", `/groups/${group.id}/messages`, request);
   }
 
-  // Adds all devices of the user with this contact link.
-  async add(link) {
-    const contact = parseLink(link);
-    const list = await this.http("GET", `/users/${escape(contact.user)}/devices`);
-    const isActive = ({ credential }) =>
-      !credential || JSON.parse(Buffer.from(credential, "base64")).active;
-    const devices = list.devices.filter(isActive).map(({ device }) => device);
-    const { key_packages } = await this.http("POST", "/key-packages/claim", { devices });
-    const extraProposals = [];
-    for (const { device, key_package } of key_packages) {
-      const { keyPackage } = decode(key_package);
-      assert.deepEqual(await identify(keyPackage.leafNode), { ...contact, device });
-      extraProposals.push({ proposalType: "add", add: { keyPackage } });
+  // Returns the state for which this device encrypts.
+  expected() {
+    const { epoch, rosters, applied } = this.group;
+    return { epoch, roster: rosters[applied - 1].head };
+  }
+
+  // Copies the members' new additions and removals of devices into the roster.
+  async listDevices() {
+    for (const { user } of this.roster.members) {
+      for (const device of await this.lookUp(user)) {
+        const isNew = !memberOf(this.roster, user).added.includes(device.key);
+        if (device.isRemoval ? isListed(this.roster, device) : isNew) {
+          await this.append(Type.device, device.bytes);
+        }
+      }
     }
-    await this.commit({ extraProposals }, { add: devices });
+  }
+
+  // Adds the listed devices that have no leaf. Without an MLS group, this is a restart.
+  async addLeaves() {
+    const { id, position } = this.group;
+    let { state } = this.group;
+    if (!state) {
+      const groupId = new Uint8Array(concat(fromKey(id), uint64(position), crypto.randomBytes(16)));
+      const { publicPackage, privatePackage } = await this.newKeyPackage();
+      state = await mls.createGroup(groupId, publicPackage, privatePackage, [], suite);
+    }
+    const leaves = leavesOf(state).map((leaf) => leaf.key);
+    const missing = devicesOf(this.roster).filter((device) => !leaves.includes(device.key));
+    if (missing.length === 0 && this.group.state) return;
+    const claim = { devices: missing.map((device) => device.id), group_id: id };
+    const claimed = missing.length ? await this.http("POST", "/key-packages/claim", claim) : {};
+    const extraProposals = missing.map(({ user, key }, index) => {
+      const { keyPackage } = decode(claimed.key_packages[index].key_package);
+      assert.deepEqual(identify(keyPackage.leafNode), { user, key });
+      assert(nowSeconds() - createdAt(keyPackage) <= MAX_PACKAGE_AGE_SECONDS);
+      return { proposalType: "add", add: { keyPackage } };
+    });
+    await this.commit({ extraProposals }, state);
   }
 
   // Sends a commit, which takes effect when `read` finds it in the log. Without proposals, it
   // replaces this device's keys. After the error `stale_epoch`, call `read` and commit again.
-  async commit(options = {}, members = {}) {
-    const group = this.group;
+  async commit(options = {}, state = this.group.state) {
+    const [group, id] = [this.group, crypto.randomUUID()];
     const { commit, welcome, newState } = await mls.createCommit(
-      { state: group.state, cipherSuite: suite },
+      { state, cipherSuite: suite },
       { ratchetTreeExtension: true, ...options },
     );
-    group.pending = { commit: encode(commit.wireformat, commit), newState };
+    group.pending = { id, newState };
     await this.http("POST", `/groups/${group.id}/commits`, {
-      id: crypto.randomUUID(),
-      epoch: group.epoch,
-      commit: group.pending.commit,
+      id,
+      ...this.expected(),
+      commit: encode(commit.wireformat, commit),
+      add: options.extraProposals?.map(({ add }) => identify(add.keyPackage.leafNode).key),
       welcome: welcome && encode("mls_welcome", { welcome }),
-      group_info: encode("mls_group_info", { groupInfo: await groupInfo(newState) }),
-      ...members,
     });
+    await this.read();
   }
 }
 
-// ts-mls 1.6.4 omits the length that RFC 9420 puts before the key in the `external_pub` extension,
-// so this function builds the extension itself.
-async function groupInfo(state) {
-  const { publicKey } = await suite.hpke.deriveKeyPair(state.keySchedule.externalSecret);
-  const key = await suite.hpke.exportPublicKey(publicKey);
-  const extensions = [{ extensionType: "external_pub", extensionData: concat([key.length], key) }];
-  const { groupContext, confirmationTag, ratchetTree } = state;
-  return createGroupInfoWithRatchetTree(
-    groupContext,
-    confirmationTag,
-    state,
-    ratchetTree,
-    extensions,
-    suite,
-  );
+// Returns the index of the leaf that has signed a Welcome, which ts-mls verifies but hides.
+async function welcomeSigner(welcome, reference, { initPrivateKey }) {
+  const key = await suite.hpke.importPrivateKey(initPrivateKey);
+  const { joinerSecret } = await decryptGroupSecrets(key, reference, welcome, suite.hpke);
+  const noPsk = new Uint8Array(suite.kdf.size);
+  return (await decryptGroupInfo(welcome, joinerSecret, noPsk, suite)).signer;
 }
