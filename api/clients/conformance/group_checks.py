@@ -303,9 +303,14 @@ async def remove_stolen_device(stolen, group, owner, peer):
     await wait_for_update(peer, group, "change", **removal)
 
     await wait_for_update(owner, group, "review_required")
-    require((await owner.request("group_info", group_id=group))["needs_review"], "no review is due")
-    await require_error("review_required", send(owner, group, b"early"), "the review was skipped")
+    info = await owner.request("group_info", group_id=group)
+    require(info["needs_review"], "no review is due")
+    # A group's id is the digest of its first roster.
+    outdated = owner.request("group_confirm", group_id=group, roster=group)
+    await require_error("review_required", outdated, "an earlier roster was confirmed")
     await owner.request("group_accept", group_id=group)
+    await require_error("review_required", send(owner, group, b"early"), "the review was skipped")
+    await owner.request("group_confirm", group_id=group, roster=info["roster"])
     await send(owner, group, b"after the review")
     await wait_for_message(peer, b"after the review")
     await wait_for_agreement([owner, peer], group)

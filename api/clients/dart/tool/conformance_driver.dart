@@ -166,6 +166,8 @@ Future<Json> handleGroups(Json request) async {
       return {'name': file.name};
     case 'group_accept':
       await (invitations.remove(text('group_id'))?.accept() ?? group().accept());
+    case 'group_confirm':
+      await group().confirm(text('roster'));
     case 'group_ack':
       await received[text('message_id')]!.ack();
     case 'group_info':

@@ -111,6 +111,7 @@ enum GroupRequest {
     GroupCreateLink { group_id: Digest, uses: u16 },
     GroupCancelLink { group_id: Digest, key: Key },
     GroupAccept { group_id: Digest },
+    GroupConfirm { group_id: Digest, roster: Digest },
     GroupLeave { group_id: Digest },
     GroupBlock { group_id: Digest },
     GroupUpdateKeys { group_id: Digest },
@@ -351,6 +352,9 @@ impl Device {
                 if let Ok(invitation) = self.group_event(&group_id.to_string()) {
                     self.acknowledge_event(&invitation).await?;
                 }
+            }
+            GroupRequest::GroupConfirm { group_id, roster } => {
+                groups.confirm(&group_id, roster).await?;
             }
             GroupRequest::GroupLeave { group_id } => groups.leave(&group_id).await?,
             GroupRequest::GroupBlock { group_id } => groups.block(&group_id).await?,

@@ -221,9 +221,15 @@ impl GroupClient {
         self.finish(self.groups.lock().await.update_keys(group_id).await)
     }
 
-    /// Accepts an invitation, or the members of a group that needs a review.
+    /// Accepts an invitation for all devices of this device's user.
     pub async fn accept(&self, group_id: &Digest) -> Result<GroupInfo, Error> {
         self.finish(self.groups.lock().await.accept(group_id).await)
+    }
+
+    /// Resumes sending in a group that needs a review. `roster` is the [`GroupInfo::roster`] whose
+    /// members the app has shown to the user.
+    pub async fn confirm(&self, group_id: &Digest, roster: Digest) -> Result<GroupInfo, Error> {
+        self.finish(self.groups.lock().await.confirm(group_id, roster).await)
     }
 
     /// Leaves a group with all devices of this device's user, or declines an invitation.

@@ -128,6 +128,8 @@ class Driver:
                 await self.groups.get(group_id).cancel_link(key)
             case {"op": "group_accept", "group_id": group_id}:
                 await (self.invitations.pop(group_id, None) or self.groups.get(group_id)).accept()
+            case {"op": "group_confirm", "group_id": group_id, "roster": roster}:
+                await self.groups.get(group_id).confirm(roster)
             case {"op": "group_block", "group_id": group_id}:
                 await self.groups.get(group_id).block()
             case _:

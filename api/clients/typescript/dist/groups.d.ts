@@ -38,7 +38,7 @@ export interface GroupInfo {
     endReason: EndReason | null;
     /** Whether the group is a one-to-one chat, which can never get a third user. */
     isDirect: boolean;
-    /** Whether this device sends nothing until the app calls `accept` again. */
+    /** Whether this device sends nothing until the app calls `confirm`. */
     needsReview: boolean;
     /** The users, including this device's own user, in the order in which they were added. */
     members: GroupMember[];
@@ -133,11 +133,13 @@ export declare class Group {
     createLink(uses: number): Promise<string>;
     /** Ends the invitation link with this key from `GroupInfo.links`. Only an admin can do this. */
     cancelLink(key: string): Promise<GroupInfo>;
-    /**
-     * Accepts an invitation for all devices of this device's user. After the update
-     * `review_required`, accepts the members that the app has shown to the user.
-     */
+    /** Accepts an invitation for all devices of this device's user. */
     accept(): Promise<GroupInfo>;
+    /**
+     * Resumes sending after the update `review_required`. `roster` is the `GroupInfo.roster` whose
+     * members the app has shown to the user. Throws `review_required` if the roster has changed since.
+     */
+    confirm(roster: string): Promise<GroupInfo>;
     /** Leaves the group with all devices of this device's user, or declines an invitation. */
     leave(): Promise<void>;
     /** Declines an invitation, and makes the relay reject everything from the inviting device. */

@@ -135,12 +135,16 @@ export class Group {
     cancelLink(key) {
         return this.#runForInfo("cancel_link", { key });
     }
-    /**
-     * Accepts an invitation for all devices of this device's user. After the update
-     * `review_required`, accepts the members that the app has shown to the user.
-     */
+    /** Accepts an invitation for all devices of this device's user. */
     accept() {
         return this.#runForInfo("accept");
+    }
+    /**
+     * Resumes sending after the update `review_required`. `roster` is the `GroupInfo.roster` whose
+     * members the app has shown to the user. Throws `review_required` if the roster has changed since.
+     */
+    confirm(roster) {
+        return this.#runForInfo("confirm", { roster });
     }
     /** Leaves the group with all devices of this device's user, or declines an invitation. */
     async leave() {

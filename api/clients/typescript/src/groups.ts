@@ -47,7 +47,7 @@ export interface GroupInfo {
   endReason: EndReason | null;
   /** Whether the group is a one-to-one chat, which can never get a third user. */
   isDirect: boolean;
-  /** Whether this device sends nothing until the app calls `accept` again. */
+  /** Whether this device sends nothing until the app calls `confirm`. */
   needsReview: boolean;
   /** The users, including this device's own user, in the order in which they were added. */
   members: GroupMember[];
@@ -245,12 +245,17 @@ export class Group {
     return this.#runForInfo("cancel_link", { key });
   }
 
-  /**
-   * Accepts an invitation for all devices of this device's user. After the update
-   * `review_required`, accepts the members that the app has shown to the user.
-   */
+  /** Accepts an invitation for all devices of this device's user. */
   accept(): Promise<GroupInfo> {
     return this.#runForInfo("accept");
+  }
+
+  /**
+   * Resumes sending after the update `review_required`. `roster` is the `GroupInfo.roster` whose
+   * members the app has shown to the user. Throws `review_required` if the roster has changed since.
+   */
+  confirm(roster: string): Promise<GroupInfo> {
+    return this.#runForInfo("confirm", { roster });
   }
 
   /** Leaves the group with all devices of this device's user, or declines an invitation. */

@@ -134,6 +134,7 @@ const operations = {
     invitations.delete(group_id);
     await (invitation ?? groups.get(group_id)).accept();
   },
+  group_confirm: async ({ group_id, roster }) => void (await groups.get(group_id).confirm(roster)),
   group_ack: (request) => operations.ack(request),
   async group_info({ group_id }) {
     const { status, roster, links, ...info } = await groups.get(group_id).info();

@@ -224,10 +224,12 @@ fn phrase_removes_a_stolen_device_and_members_review_its_changes() {
         events.contains("a REMOVED device of \"carol\" created an invitation link"),
         "{events}"
     );
-    assert!(events.contains(&format!("heliograph-group accept {id}")), "{events}");
-    user.assert_refuses("group send Hike hello", 3, "heliograph-group accept");
-    user.run("group remove Hike bob");
+    assert!(events.contains(&format!("heliograph-group confirm {id}")), "{events}");
     user.run("group accept Hike");
+    user.assert_refuses("group send Hike hello", 3, "heliograph-group confirm");
+    user.run("group remove Hike bob");
+    let confirmed = user.run("group confirm Hike");
+    assert!(confirmed.contains("\"carol\"") && !confirmed.contains("\"bob\""), "{confirmed}");
     user.run("group send Hike hello");
 
     user.run("group admin withdraw Hike carol");

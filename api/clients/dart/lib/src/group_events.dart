@@ -117,7 +117,7 @@ enum GroupUpdateKind {
   /// The roster has changed. See [GroupUpdate.change] and [GroupUpdate.user].
   change('change'),
 
-  /// A removed device has changed the group. This device sends nothing until [Group.accept].
+  /// A removed device has changed the group. This device sends nothing until [Group.confirm].
   reviewRequired('review_required'),
 
   /// The group's name became known or changed. See [GroupUpdate.name].

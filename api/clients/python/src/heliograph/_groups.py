@@ -49,7 +49,7 @@ class GroupInfo:
     is_direct: bool
     """Whether the group is a one-to-one chat, which can never get a third user."""
     needs_review: bool
-    """Whether this device sends nothing until the app calls `Group.accept` again."""
+    """Whether this device sends nothing until the app calls `Group.confirm`."""
     members: tuple[Member, ...]
     """The users, including this device's own user, in the order in which they were added."""
     links: tuple[LinkInfo, ...]
@@ -154,11 +154,19 @@ class Group:
         return await self._describe("cancel_link", key=key)
 
     async def accept(self) -> GroupInfo:
-        """Accepts an invitation for all devices of this device's user.
-
-        After the update `review_required`, accepts the members that the app has shown to the user.
-        """
+        """Accepts an invitation for all devices of this device's user."""
         return await self._describe("accept")
+
+    async def confirm(self, roster: str) -> GroupInfo:
+        """Resumes sending after the update `review_required`.
+
+        Args:
+            roster: The `GroupInfo.roster` whose members the app has shown to the user.
+
+        Raises:
+            HeliographError: With the code `review_required`, the roster has changed since.
+        """
+        return await self._describe("confirm", roster=roster)
 
     async def leave(self) -> None:
         """Leaves the group with all devices of this device's user, or declines an invitation."""

@@ -152,9 +152,14 @@ final class Group {
       parseGroupInfo(await _run('cancel_link', {'key': key}));
 
   /// Accepts an invitation for all devices of this device's user.
-  ///
-  /// If the group [GroupInfo.needsReview], accepts the members that the app has shown to the user.
   Future<GroupInfo> accept() async => parseGroupInfo(await _run('accept'));
+
+  /// Resumes sending in a group that [GroupInfo.needsReview].
+  ///
+  /// [roster] is the [GroupInfo.roster] whose members the app has shown to the user. Fails with
+  /// `review_required` if the roster has changed since.
+  Future<GroupInfo> confirm(String roster) async =>
+      parseGroupInfo(await _run('confirm', {'roster': roster}));
 
   /// Leaves the group with all devices of this device's user, or declines an invitation.
   Future<void> leave() => _run('leave');

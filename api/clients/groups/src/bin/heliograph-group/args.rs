@@ -28,6 +28,7 @@ const EXAMPLES: &[&str] = &[
     "leave Hike",
     "accept 5f0c6f1e",
     "decline 5f0c6f1e --block",
+    "confirm Hike",
     "download Hike 7 map.pdf",
     "update-keys Hike",
     "device link --device carol-tablet",
@@ -162,7 +163,7 @@ pub(super) enum GroupCommand {
     },
     /// Leave a group with all your devices
     Leave(OneGroupArgs),
-    /// Accept an invitation, or a group that you have reviewed after a device was removed
+    /// Accept an invitation
     Accept(OneGroupArgs),
     /// Decline an invitation
     Decline {
@@ -173,6 +174,8 @@ pub(super) enum GroupCommand {
         #[arg(long)]
         block: bool,
     },
+    /// Confirm and print the members of a group that needs a review, so that you can send again
+    Confirm(OneGroupArgs),
     /// Replace this device's keys in a group now, which otherwise happens once a week
     UpdateKeys(OneGroupArgs),
     /// Use your groups on several devices

@@ -82,6 +82,7 @@ fn store_args(command: &GroupCommand) -> &StoreArgs {
         )
         | GroupCommand::Leave(group)
         | GroupCommand::Accept(group)
+        | GroupCommand::Confirm(group)
         | GroupCommand::Decline { group, .. }
         | GroupCommand::UpdateKeys(group) => &group.store,
         GroupCommand::Admin(AdminCommand::Grant(args) | AdminCommand::Withdraw(args)) => {
@@ -134,6 +135,7 @@ async fn dispatch(access: &Access, command: &GroupCommand) -> Result<(), Failure
             report(access, &groups, "replaced this device's keys in", result).await
         }
         GroupCommand::Accept(args) => accept(access, args).await,
+        GroupCommand::Confirm(args) => confirm(access, args).await,
         GroupCommand::Leave(args) => {
             let (groups, group) = open_group(access, args).await?;
             groups.leave(&group.id).await?;
@@ -226,11 +228,18 @@ async fn link(access: &Access, command: &LinkCommand) -> Result<(), Failure> {
 
 async fn accept(access: &Access, args: &OneGroupArgs) -> Result<(), Failure> {
     let (groups, group) = open_group(access, args).await?;
-    let verb = if group.status == GroupStatus::Invited { "joined" } else { "accepted" };
-    if !groups.accept(&group.id).await?.needs_review {
-        acknowledge_decided(&groups, &group.id).await?;
-    }
-    report(access, &groups, verb, groups.info(&group.id).await).await
+    let group = groups.accept(&group.id).await?;
+    acknowledge_decided(&groups, &group.id, group.needs_review).await?;
+    report(access, &groups, "joined", groups.info(&group.id).await).await
+}
+
+async fn confirm(access: &Access, args: &OneGroupArgs) -> Result<(), Failure> {
+    let (groups, group) = open_group(access, args).await?;
+    let group = groups.confirm(&group.id, group.roster).await?;
+    acknowledge_decided(&groups, &group.id, group.needs_review).await?;
+    let details = output::details(&group, &access.names(groups.user().await));
+    print_result(access.output, &group, format!("confirmed these members:\n{details}"));
+    Ok(())
 }
 
 async fn decline(access: &Access, args: &OneGroupArgs, block: bool) -> Result<(), Failure> {
@@ -254,18 +263,22 @@ async fn finish_leaving(
     group: &GroupInfo,
     outcome: &str,
 ) -> Result<(), Failure> {
-    acknowledge_decided(groups, &group.id).await?;
+    acknowledge_decided(groups, &group.id, false).await?;
     let text = format!("{outcome} {}", output::label(&group.id, group.name.as_deref()));
     print_result(access.output, &json!({ "id": group.id, "outcome": outcome }), text);
     Ok(())
 }
 
 /// Acknowledges the events that have asked the user to decide on a group.
-async fn acknowledge_decided(groups: &GroupClient, group_id: &Digest) -> Result<(), Error> {
+async fn acknowledge_decided(
+    groups: &GroupClient,
+    group_id: &Digest,
+    needs_review: bool,
+) -> Result<(), Error> {
     for event in stored_events(groups).await? {
-        if event.group_id == *group_id
-            && matches!(event.kind, EventKind::Invitation { .. } | EventKind::ReviewRequired)
-        {
+        let is_decided = matches!(event.kind, EventKind::Invitation { .. })
+            || event.kind == EventKind::ReviewRequired && !needs_review;
+        if event.group_id == *group_id && is_decided {
             groups.acknowledge(group_id, &[event.seq]).await?;
         }
     }

@@ -46,7 +46,7 @@ pub(super) fn details(group: &GroupInfo, names: &Names) -> String {
     let status = match (group.end_reason, group.status) {
         (Some(reason), _) => Error::GroupEnded(reason).to_string(),
         (_, GroupStatus::Active) if group.needs_review => {
-            "needs review. If you trust these users and links, run `heliograph-group accept`."
+            "needs review. If you trust these users and links, run `heliograph-group confirm`."
                 .into()
         }
         (_, GroupStatus::Active) => "member".into(),
@@ -86,9 +86,9 @@ pub(super) fn details(group: &GroupInfo, names: &Names) -> String {
 pub(super) fn review(id: &Digest, flags: &str) -> String {
     format!(
         "WARNING: a removed device has changed this group. Check its users, admins and links, \
-         and remove any that you do not trust. You cannot send until you accept the group.\
+         and remove any that you do not trust. You cannot send until you confirm the members.\
          \n    to check:    heliograph-group show{flags} {id}\n    \
-         to continue: heliograph-group accept{flags} {id}"
+         to continue: heliograph-group confirm{flags} {id}"
     )
 }
 
