@@ -13,7 +13,7 @@ use crate::{
 const KILL: &str = "/page/demo/kill";
 const LOCAL_ORIGIN: &str = "http://localhost:1";
 const WASM: &str = "/page/mls/wasm/heliograph_mls_bg.wasm";
-const GROUPS_HINT: &str = "run api/clients/mls/build-wasm";
+const MODULE_HINT: &str = "run api/clients/mls/build-wasm";
 
 /// Sends `prefix`, such as a PROXY protocol header, and then `request`.
 fn send_after(node: &HttpClient, prefix: &str, request: Request) -> Response {
@@ -40,9 +40,8 @@ fn csp(node: &HttpClient, path: &str) -> String {
     get(node, path).expect_status(200).header("content-security-policy").unwrap().to_owned()
 }
 
-/// Returns whether the home page may have frames, and whether the messenger may be in a frame.
-fn framing(node: &HttpClient) -> [bool; 2] {
-    [csp(node, "/").contains("frame-src"), !csp(node, "/app").contains("frame-ancestors 'none'")]
+fn has_demo(node: &HttpClient) -> bool {
+    get(node, "/").text().contains("id=\"demo\"")
 }
 
 fn wait_until_live(node: &HttpClient) {
@@ -64,7 +63,8 @@ fn server_has_messenger_but_no_demo() {
     wait_until_live(&node);
 
     assert_eq!(kill(&node), 405, "only the route for assets should match the path");
-    assert_eq!(framing(&node), [false, false]);
+    assert!(!has_demo(&node));
+    assert!(csp(&node, "/app").contains("frame-ancestors 'none'"));
     assert!(csp(&node, "/app").contains("script-src 'self' 'wasm-unsafe-eval';"));
     assert!(csp(&node, "/").contains("script-src 'self';"));
     assert!(get(&node, "/app?language=de").text().contains("<html lang=\"de\""));
@@ -89,7 +89,7 @@ fn disabled_messenger_is_not_served() {
     assert_eq!(get(&node, "/invited/1f").header("location"), Some("../#invited=1f"));
     dev.wait_for_line("Press Ctrl-C");
     let output = dev.output();
-    assert!(!output.contains("Messenger") && !output.contains(GROUPS_HINT), "{output}");
+    assert!(!output.contains("Messenger") && !output.contains(MODULE_HINT), "{output}");
 }
 
 #[test]
@@ -103,7 +103,7 @@ fn development_build_serves_mls_module_if_it_was_built() {
         let node = HttpClient::new(&dev.wait_until_ready()[0].url);
         dev.wait_for_line("Press Ctrl-C");
 
-        assert_eq!(dev.output().contains(GROUPS_HINT), !is_built, "{}", dev.output());
+        assert_eq!(dev.output().contains(MODULE_HINT), !is_built, "{}", dev.output());
         assert_eq!(get(&node, "/worker.js").text().contains(&WASM[1..]), is_built);
         let wasm = get(&node, WASM).expect_status(if is_built { 200 } else { 404 });
         if is_built {
@@ -140,7 +140,7 @@ fn node_that_demo_killed_returns_by_itself() {
     let mut dev = DevCluster::start(dir.path(), 2);
     let nodes = dev.wait_until_ready();
     let [first, second] = [0, 1].map(|index| HttpClient::new(&nodes[index].url));
-    assert_eq!(framing(&first), [true, true]);
+    assert!(has_demo(&first));
     support::kill(nodes[1].pid);
     dev.wait_for_line("node 2 exited (signal: 9");
 
@@ -183,9 +183,7 @@ fn only_local_pages_of_open_cluster_can_kill_node() {
     let output =
         support::heliograph(&["cluster", "set", "registration", "invite", "--data-dir", data_dir]);
     assert!(output.status.success(), "{output:?}");
-    eventually_blocking(secs(30), || {
-        (framing(&node) == [false, false]).then_some(()).ok_or("demo")
-    });
+    eventually_blocking(secs(30), || (!has_demo(&node)).then_some(()).ok_or("demo"));
     assert_eq!(kill(&node), 404);
 
     dev.interrupt();

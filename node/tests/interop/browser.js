@@ -45,7 +45,7 @@ function run(main) {
   );
 }
 
-/** The controls of one messenger, in a page or a frame. */
+/** The controls of the messenger in one page. */
 class MessengerPage {
   constructor(root) {
     this.root = root;

@@ -5,7 +5,7 @@
 // Usage: node web_home.js NODE_URL. Kills a node. Prints "passed".
 
 const assert = require("node:assert/strict");
-const { MessengerPage, assertCallWorks, assertPresentable, launch, newProfile, run } = require("./browser.js");
+const { assertPresentable, launch, newProfile, run } = require("./browser.js");
 
 const [, , address] = process.argv;
 
@@ -96,14 +96,20 @@ async function testInsecureOrigin(browser) {
   await context.close();
 }
 
-// Opens the home page, and returns Alice's and Bob's messengers when both can write.
+// Opens the home page, and returns the controls of Alice's and Bob's phones when both can write.
 async function openDemo(page, language) {
   await page.goto(`${address}?language=${language}`);
   const users = [];
   for (const name of ["Alice", "Bob"]) {
-    const frame = await (await page.waitForSelector(`iframe[title=${name}]`)).contentFrame();
-    await frame.locator("#message-input").waitFor();
-    users.push(new MessengerPage(frame));
+    const phone = page.getByRole("article", { name });
+    const input = phone.locator("form input:enabled");
+    await input.waitFor();
+    const message = (text) => phone.getByRole("listitem").filter({ hasText: text });
+    users.push({
+      message,
+      send: (text) => input.fill(text).then(() => input.press("Enter")),
+      waitForState: (text, state) => message(text).locator(`[data-status=${state}]`).waitFor(),
+    });
   }
   return users;
 }
@@ -142,7 +148,6 @@ async function testDemo(page) {
   await bobPhone.getByText("Connected to node 2").waitFor();
   await alice.send("hello bob");
   await alice.waitForState("hello bob", "DELIVERED");
-  await assertCallWorks(alice, bob);
 
   await bobPhone.getByRole("switch").uncheck();
   await bobPhone.getByText("Not connected").waitFor();
@@ -165,6 +170,8 @@ run(async () => {
   await testInsecureOrigin(browser);
   await testInstallPushAndOffline(browser);
   const page = await (await newProfile(browser, errors, { serviceWorkers: "block" })).newPage();
+  // The demo must work after `cargo run`, which builds no MLS module.
+  await page.route("**/page/mls/**", (route) => route.abort());
   await testLayout(page);
   await testDemo(page);
   assert.deepEqual(errors, []);

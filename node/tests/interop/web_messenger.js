@@ -1,6 +1,6 @@
 // Tests the messenger in Chromium, on a cluster that requires invitations. Three users join, form a
 // group, send a photo, go offline and return, and a node is killed on the way. The test continues
-// with a second device, blocking, a full disk, and a user without the MLS module.
+// with a second device, a stolen device, blocking and a full disk.
 //
 // Usage: node web_messenger.js '{"invitations": [LINK…], "nodes": [{"url": URL, "pid": PID}…]}'
 // Needs 5 invitations. Prints "passed".
@@ -22,19 +22,55 @@ const HOSTILE_TEXT = '<img src=x onerror="throw new Error(1)">';
 const errors = [];
 
 class User extends MessengerPage {
-  // Opens an invitation, which must lead to the chat list without any further step.
-  static async join(browser, invitation, { prepare, earlierLink, ...options } = {}) {
+  // Opens an invitation, and creates a user or signs in with `phrase`.
+  static async join(browser, invitation, { phrase, earlierLink, ...options } = {}) {
     const context = await newProfile(browser, errors, { viewport: PHONE, ...options });
-    await prepare?.(context);
     const user = new User(await context.newPage());
     if (earlierLink) {
       await user.root.goto(earlierLink);
       await user.root.getByLabel("This server is for invited users").waitFor();
     }
     user.response = await user.root.goto(invitation);
-    await user.root.locator(earlierLink ? "dialog[open]" : "#no-chats").waitFor();
-    assert.equal(new URL(user.root.url()).hash, "", "the address does not keep the token");
+    assert.equal(await user.root.getByText("build-wasm").count(), 0, "Run api/clients/mls/build-wasm first.");
+    if (phrase) {
+      await user.root.getByText("I already have an account").click();
+      await user.enterPhrase(phrase.split(" ").slice(1).join(" "), "Sign in");
+      await user.root.getByText("This isn’t your recovery phrase").waitFor();
+      await assertPresentable(user.root);
+      await user.enterPhrase(phrase, "Sign in");
+    } else {
+      await user.button("Create account").click();
+    }
+    await user.root.locator("#messenger").waitFor();
+    await user.root.waitForURL(({ hash }) => !hash.includes("invited"));
+    if (phrase) assert.ok(!(await user.storedAccount()).includes(phrase), "a typed phrase is not stored");
     return user;
+  }
+
+  async enterPhrase(phrase, button) {
+    await this.root.getByRole("textbox", { name: "recovery phrase" }).fill(phrase);
+    await this.button(button).click();
+  }
+
+  storedAccount() {
+    return this.root.evaluate(async () => {
+      const { Database } = await import("/page/database.js");
+      return JSON.stringify(await new Database("messenger").get("account"));
+    });
+  }
+
+  // The reminder outlasts a reload, and the phrase is erased when the user has saved it.
+  async savePhrase() {
+    await this.root.reload();
+    await this.root.locator("#phrase-reminder").click();
+    this.phrase = (await this.root.locator("#phrase li").allTextContents()).join(" ");
+    assert.match(this.phrase, /^([a-z]+ ){11}[a-z]+$/);
+    assert.ok((await this.storedAccount()).includes(this.phrase));
+    await assertPresentable(this.root);
+    await this.button("I’ve written it down").click();
+    await this.root.locator("#phrase-reminder").waitFor({ state: "hidden" });
+    assert.ok(!(await this.storedAccount()).includes(this.phrase));
+    await this.root.keyboard.press("Escape");
   }
 
   async setName(name) {
@@ -100,6 +136,7 @@ async function startChat(guest, host) {
 async function joinAs(name, browser, invitation, options) {
   const user = Object.assign(await User.join(browser, invitation, options), { name });
   await user.setName(name);
+  await user.savePhrase();
   return user;
 }
 
@@ -107,16 +144,15 @@ async function testUsedInvitation(browser) {
   const context = await newProfile(browser, errors, { viewport: PHONE, locale: "de-DE" });
   const page = await context.newPage();
   await page.goto(invitations[0]);
+  await page.locator("#register button").click();
   await page.getByRole("alert").filter({ hasText: "Einladung" }).waitFor();
   await assertPresentable(page);
   await context.close();
 }
 
-// A link that pairs a user's id with other keys must not be saved.
-async function testForgedLink(anna, ben, cleo) {
-  const [benId, cleoId] = [await ben.link(), await cleo.link()].map((link) => link.match(/[0-9a-f]{24}/)[0]);
+async function testInvalidLink(anna, ben) {
   await anna.button("New chat").click();
-  await anna.root.getByLabel("Or paste a link").fill((await cleo.link()).replace(cleoId, benId));
+  await anna.root.getByLabel("Or paste a link").fill((await ben.link()).replace(/user=./, "user="));
   await anna.button("Open link").click();
   await anna.root.getByText("This isn’t a valid link").waitFor();
   await assertPresentable(anna.root);
@@ -210,27 +246,13 @@ async function testFullDisk(anna, ben) {
   await anna.waitForState("Needs space", "DELIVERED");
 }
 
-async function testSecondDevice(browser, anna, ben) {
-  await ben.showList();
-  await ben.button("Ben").click();
-  await assertPresentable(ben.root);
-  await ben.button("Add a device").click();
-  const link = await ben.root.locator("#add-device").getByRole("textbox", { name: "Your link" }).inputValue();
-  const laptop = await User.join(browser, invitations[3], { viewport: LAPTOP, earlierLink: link });
-  await laptop.button("Continue").click();
-  const code = await laptop.root.locator("#join-code output:not(:empty)").textContent();
-  await assertPresentable(laptop.root);
-
-  const enterCode = async (text) => {
-    await ben.root.getByLabel("Enter the code").fill(text);
-    await ben.root.keyboard.press("Enter");
-  };
-  await enterCode("1");
-  await ben.root.getByText("No device is waiting with this code").waitFor();
-  await assertPresentable(ben.root);
-  await enterCode(code);
+async function testSecondDevice(browser, anna, ben, cleo) {
+  const options = { viewport: LAPTOP, phrase: ben.phrase, earlierLink: await cleo.link() };
+  const laptop = await User.join(browser, invitations[3], options);
+  // The name and the contacts come from the backup. The link that was opened first adds Cleo.
   await laptop.button("Ben").waitFor();
-  await ben.root.keyboard.press("Escape");
+  await laptop.root.getByRole("heading", { name: "Cleo", exact: true }).waitFor();
+  await cleo.openChat("Hut tour");
 
   await laptop.openChat("Anna");
   await laptop.send("From my laptop");
@@ -255,13 +277,19 @@ async function testImpersonation(anna, cleo) {
     await cleo.root.keyboard.press("Enter");
   };
   await rename("Cleo", "ben");
-  await anna.message(/Cleo is now called ben \([0-9a-f]+\)/).waitFor();
+  await anna.message(/Cleo is now called ben \([\w-]+\)/).waitFor();
   await rename("ben", "Cleo");
   await anna.message("ben is now called Cleo").waitFor();
   await cleo.openChat("Hut tour");
 }
 
 async function testRemovalAndBlocking(anna, cleo) {
+  await cleo.chooseFromMenu("Members");
+  await cleo.root.locator("#members li").filter({ hasText: "Anna" }).getByText("Admin").waitFor();
+  assert.deepEqual(await cleo.root.getByRole("dialog").getByRole("button").allTextContents(), ["Close"]);
+  await cleo.root.keyboard.press("Escape");
+
+  await anna.openChat("Hut tour");
   await anna.chooseFromMenu("Members");
   await assertPresentable(anna.root);
   await anna.button("Remove Cleo").click();
@@ -269,7 +297,9 @@ async function testRemovalAndBlocking(anna, cleo) {
   await anna.root.keyboard.press("Escape");
 
   await Promise.all([anna.openChat("Cleo"), cleo.openChat("Anna")]);
-  const hasLeft = anna.root.waitForResponse((response) => response.url().endsWith("/membership"));
+  const hasLeft = anna.root.waitForResponse(
+    (response) => response.request().method() === "POST" && response.url().endsWith("/roster"),
+  );
   await anna.chooseFromMenu("Block");
   await hasLeft;
   await cleo.send("While blocked");
@@ -283,27 +313,80 @@ async function testRemovalAndBlocking(anna, cleo) {
   assert.equal(await anna.message("While blocked").count(), 0);
 }
 
-// Makes the page look as if the server had been built without the MLS module.
-async function removeModule(context) {
-  await context.addInitScript(() =>
-    document.addEventListener("readystatechange", () => delete document.body.dataset.mls),
-  );
-  await context.route("**/page/mls/**", (route) => route.abort());
+// Leaves the messenger, and uses its keys to send a text and a call offer to every known device.
+async function sendEnvelopes({ root }) {
+  await root.goto(new URL("/", root.url()).href);
+  await root.evaluate(async () => {
+    const [{ Database }, { Session }] = [await import("/page/database.js"), await import("/page/app/session.js")];
+    const database = new Database("messenger");
+    const [account, chats, announced] = await Promise.all(
+      ["account", "chats", "announced"].map((key) => database.get(key)),
+    );
+    const { promise: connected, resolve } = Promise.withResolvers();
+    const { client } = await Session.connect("messenger", account, { onConnectionChange: (node) => node && resolve() });
+    (async () => {
+      for await (const _ of client.messages());
+    })();
+    await connected;
+    for (const { user, directGroup: group } of chats.values()) {
+      for (const device of announced.get(user) ?? []) {
+        await client.sendSignal(device, JSON.stringify({ group, description: { type: "offer", sdp: "" } }));
+        await client.send(device, "In an envelope");
+      }
+    }
+  });
 }
 
-async function testWithoutModule(browser, anna) {
-  const dan = await joinAs("Dan", browser, invitations[4], { prepare: removeModule, serviceWorkers: "block" });
-  await startChat(dan, anna);
-  await anna.attach("hut.png", PHOTO);
-  await dan.assertPhoto("hut.png");
-  await anna.root.locator("li:has(img) [data-status=DELIVERED]").waitFor();
-  await dan.attach("route.gpx", DOCUMENT);
-  await anna.assertDocument("route.gpx");
-  const isBlocked = anna.root.waitForResponse((response) => response.request().postData()?.includes("blocked"));
-  await anna.chooseFromMenu("Block");
-  await isBlocked;
-  await dan.send("While blocked");
-  await dan.message("While blocked").getByText("doesn’t accept your messages").waitFor();
+async function testStolenDevice(browser, anna, ben) {
+  const thief = await User.join(browser, invitations[4], { phrase: anna.phrase });
+  await thief.button("New group").click();
+  await thief.root.getByLabel("Group name").fill("Trap");
+  await thief.root.getByRole("checkbox", { name: "Ben" }).check();
+  await thief.button("Create group").click();
+  await Promise.all([anna.openChat("Trap"), ben.openChat("Anna"), thief.root.locator("#chat").waitFor()]);
+  await thief.openChat("Ben");
+  await thief.send("Before the theft");
+  await thief.waitForState("Before the theft", "DELIVERED");
+  // Until the removal, the same offer rings.
+  const chatUrl = thief.root.url();
+  await sendEnvelopes(thief);
+  await ben.button("End call").click();
+  await thief.root.goto(chatUrl);
+
+  await ben.goOffline();
+  await thief.send("Send me money");
+  await thief.waitForState("Send me money", "SENT");
+  await thief.root.goto(new URL("/", thief.root.url()).href);
+  await anna.button("Anna").click();
+  await anna.root.locator("#devices button").click();
+  await anna.enterPhrase(ben.phrase, "Remove");
+  await anna.root.getByText("This isn’t your recovery phrase").waitFor();
+  await assertPresentable(anna.root);
+  await anna.enterPhrase(anna.phrase, "Remove");
+  await anna.root.locator("#remove-device").waitFor({ state: "hidden" });
+  await anna.root.keyboard.press("Escape");
+
+  await ben.goOnline();
+  await ben.message("Send me money").getByText("Unknown sender, on a device that Anna has removed").waitFor();
+  await assertPresentable(ben.root);
+  await sendEnvelopes(thief);
+
+  await anna.button("Check the members").waitFor();
+  assert.ok(await anna.root.locator("#compose").isHidden());
+  await anna.button("Check the members").click();
+  await anna.button("I trust these members").waitFor();
+  await assertPresentable(anna.root);
+  await anna.button("I trust these members").click();
+  await anna.send("After the review");
+  await anna.waitForState("After the review", "SENT");
+
+  // Ben's device has handled the thief's envelopes by the time that it confirms a later message.
+  await anna.openChat("Ben");
+  await anna.send("After the theft");
+  await anna.waitForState("After the theft", "DELIVERED");
+  assert.ok(await ben.button("Answer").isHidden());
+  assert.equal(await ben.root.getByText("In an envelope").count(), 0);
+  await thief.root.context().close();
 }
 
 run(async () => {
@@ -312,20 +395,19 @@ run(async () => {
   const anna = await joinAs("Anna", browser, invitations[0], { viewport: LAPTOP });
   const ben = await joinAs("Ben", browser, invitations[1]);
   const cleo = await joinAs("Cleo", browser, invitations[2]);
-  assert.ok(await anna.button("New group").isVisible(), "Run api/clients/mls/build-wasm before this test.");
   await assertPresentable(ben.root);
   await testUsedInvitation(browser);
-  await testForgedLink(anna, ben, cleo);
+  await testInvalidLink(anna, ben);
   await startChat(ben, anna);
   await startChat(cleo, anna);
   await formGroup(anna, [ben, cleo]);
   await testOfflineAndNodeFailure(anna, ben, cleo);
   await testFilesAndCalls(anna, ben);
   await testFullDisk(anna, ben);
-  await testSecondDevice(browser, anna, ben);
+  await testSecondDevice(browser, anna, ben, cleo);
   await testImpersonation(anna, cleo);
+  await testStolenDevice(browser, anna, ben);
   await testRemovalAndBlocking(anna, cleo);
-  await testWithoutModule(browser, anna);
   assert.deepEqual(errors, []);
   await browser.close();
 });

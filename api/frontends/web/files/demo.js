@@ -1,12 +1,25 @@
-// The demo of a development cluster: two users of the messenger side by side, on different nodes.
-// The visitor can switch each user offline and kill each node.
+// The demo of a development cluster: two devices side by side, on different nodes. The visitor can
+// switch each device offline and kill each node. The devices use the simple envelope, so the demo
+// needs no MLS module.
 
+import { discoverRelay, Session } from "./app/session.js";
+import { renderStatusLabel } from "./chat-view.js";
 import { $, createElement } from "./dom.js";
+import { errorMessage } from "./errors.js";
 import { translate } from "./i18n.js";
 import { fetchStatus, nodeUrls } from "./nodes.js";
 
 // Interval between the checks of each node. It is short because the visitor waits for the result.
 const POLL_INTERVAL_MS = 1000;
+const STATUSES = {
+  SENDING: ["…", translate("status_sending")],
+  WAITING: ["◷", translate("status_offline")],
+  SENT: ["✓", translate("status_sent")],
+  DELIVERED: ["✓✓", translate("status_delivered")],
+  FAILED: ["✗", translate("status_failed")],
+};
+
+const showError = (error) => ($("#demo [role=alert]").textContent = errorMessage(error));
 
 function renderNode(url, number) {
   const [item, status] = [createElement("li"), createElement("span")];
@@ -28,45 +41,122 @@ function renderNode(url, number) {
   return item;
 }
 
-// Shows the messenger in a frame. Resolves to its `Messenger` and its window.
-async function startPhone(name, node, nodes) {
-  const view = $("#phone").content.cloneNode(true).firstElementChild;
-  const [frame, toggle] = [createElement("iframe"), $("input", view)];
-  $("h3", view).textContent = view.ariaLabel = frame.title = name;
-  Object.assign(frame.dataset, { user: name.toLowerCase(), node });
-  frame.src = `app?language=${document.documentElement.lang}`;
-  view.append(frame);
-  $("#phones").append(view);
-  const messenger = await new Promise((resolve) => frame.addEventListener("ready", ({ detail }) => resolve(detail)));
-  const render = () => {
-    const number = nodes.findIndex((url) => messenger.node && new URL(url).port === new URL(messenger.node).port) + 1;
-    $("p", view).textContent = number ? translate("demo_connected", { number }) : translate("demo_disconnected");
-  };
-  messenger.addEventListener("connection", render);
-  render();
-  let switching = Promise.resolve();
-  toggle.onchange = () => (switching = switching.then(() => (toggle.checked ? messenger.start() : messenger.stop())));
-  toggle.disabled = false;
-  if (!messenger.account.name) await messenger.rename(name);
-  // A connected device has published the key packages with which the other one starts the chat.
-  await messenger.connected();
-  return { messenger, window: frame.contentWindow };
+// One device and its chat, which lasts until the page is closed.
+class Phone {
+  // The SDK's session, while the device is switched on.
+  session;
+  #view = $("#phone").content.cloneNode(true).firstElementChild;
+  #connect;
+  #peer;
+  // The `{ text, state, note }` of each message, by id. A received message has no state.
+  #messages = new Map();
+  #sending = Promise.resolve();
+
+  constructor(name, firstUrl, nodes, relay) {
+    const view = this.#view;
+    // A reload keeps the device, and another tab gets its own.
+    const deviceId = (sessionStorage[`demo-${name}`] ??= `demo-${crypto.randomUUID()}`);
+    const onConnectionChange = (node) => {
+      this.#showNode(nodes.findIndex((url) => node && new URL(url).port === new URL(node).port) + 1);
+    };
+    this.#connect = () => Session.connect(deviceId, { deviceId, relay }, { firstUrl, onConnectionChange });
+    $("h3", view).textContent = view.ariaLabel = name;
+    this.#showNode(0);
+    $("#phones").append(view);
+  }
+
+  async connect() {
+    this.session = await this.#connect();
+  }
+
+  // Starts the chat with the device that has this contact link.
+  async start(link) {
+    this.#peer = await this.session.client.addContact(link);
+    const [toggle, form] = [$("[role=switch]", this.#view), $("form", this.#view)];
+    let switching = Promise.resolve();
+    toggle.onchange = () => (switching = switching.then(() => this.#switch(toggle.checked)).catch(showError));
+    form.onsubmit = (event) => {
+      event.preventDefault();
+      const id = crypto.randomUUID();
+      this.#add(id, $("input", form).value, "outgoing");
+      form.reset();
+      this.#send(id);
+    };
+    for (const control of this.#view.querySelectorAll(":disabled")) control.disabled = false;
+    this.#receive(this.session).catch(showError);
+  }
+
+  async #switch(isOnline) {
+    const previous = this.session;
+    this.session = undefined;
+    await previous?.close();
+    this.#showNode(0);
+    if (isOnline) await this.connect();
+    if (isOnline) this.#receive(this.session).catch(showError);
+    for (const [id, { state }] of this.#messages) if (state === "WAITING" || state === "SENDING") this.#send(id);
+  }
+
+  async #receive(session) {
+    for await (const event of session.client.messages()) {
+      const isNew = event.type === "message" && !this.#messages.has(event.id);
+      if (isNew) this.#add(event.id, event.text);
+      if (event.type === "receipt") {
+        this.#setState(event.receiptFor, event.status === "acknowledged" ? "DELIVERED" : "FAILED");
+      }
+      // If the device is switched off first, its next session gets the event again.
+      session.retry(event.ack).catch(() => {});
+    }
+  }
+
+  #send(id) {
+    const { session } = this;
+    this.#setState(id, session ? "SENDING" : "WAITING");
+    if (!session) return;
+    const send = () => session.client.send(this.#peer, this.#messages.get(id).text, { id, receipt: true });
+    this.#sending = this.#sending.then(async () => {
+      try {
+        await session.retry(send);
+        this.#setState(id, "SENT");
+      } catch ({ code }) {
+        // A conflict means that the relay has accepted an earlier attempt.
+        if (!session.signal.aborted) this.#setState(id, code === "message_conflict" ? "SENT" : "FAILED");
+      }
+    });
+  }
+
+  #add(id, text, className) {
+    const [list, item, note] = [$("ol", this.#view), createElement("li", "", className), createElement("small")];
+    item.append(createElement("p", text), note);
+    list.append(item);
+    this.#messages.set(id, { text, note });
+    requestAnimationFrame(() => (list.scrollTop = list.scrollHeight));
+  }
+
+  #setState(id, state) {
+    const message = this.#messages.get(id);
+    // A receipt can overtake the relay's response.
+    if (!message || message.state === "DELIVERED") return;
+    message.state = state;
+    message.note.replaceChildren(renderStatusLabel(state, ...STATUSES[state]));
+  }
+
+  #showNode(number) {
+    const text = number ? translate("demo_connected", { number }) : translate("demo_disconnected");
+    $("[role=status]", this.#view).textContent = text;
+  }
 }
 
-export async function startDemo(capabilities) {
+async function startPhones(nodes) {
+  if (!window.isSecureContext) throw new Error(translate("messaging_requires_https"));
+  const relay = await discoverRelay();
+  const phones = ["Alice", "Bob"].map((name, index) => new Phone(name, nodes[index % nodes.length], nodes, relay));
+  await Promise.all(phones.map((phone) => phone.connect()));
+  const links = phones.map(({ session }) => session.client.contact);
+  await Promise.all(phones.map((phone, index) => phone.start(links[1 - index])));
+}
+
+export function startDemo(capabilities) {
   const nodes = nodeUrls(capabilities);
   $("#nodes").append(...nodes.map((url, index) => renderNode(url, index + 1)));
-  const phones = await Promise.all(
-    ["Alice", "Bob"].map((name, index) => startPhone(name, nodes[index % nodes.length], nodes)),
-  );
-  // Both users have the other's link before either writes, so neither sees a request.
-  const chats = [];
-  for (const [index, { messenger }] of phones.entries()) {
-    const { link, name } = phones[1 - index].messenger.account;
-    chats.push(await messenger.startChat(link, name));
-  }
-  for (const [index, { messenger, window }] of phones.entries()) {
-    window.location.replace(`${window.location.href.split("#")[0]}#chat=${encodeURIComponent(chats[index].id)}`);
-    if (!chats[index].announcedIn) await messenger.introduce(chats[index]);
-  }
+  startPhones(nodes).catch(showError);
 }

@@ -37,7 +37,7 @@ async function focusOrOpenWindow() {
   const usesMessenger = databases.includes("heliograph:messenger") && page.files.includes("app");
   const url = new URL(usesMessenger ? "app" : databases.includes("messages") ? "messages" : "./", location);
   const windows = await clients.matchAll({ type: "window", includeUncontrolled: true });
-  const open = windows.find((client) => client.frameType !== "nested" && new URL(client.url).pathname === url.pathname);
+  const open = windows.find((client) => new URL(client.url).pathname === url.pathname);
   return open ? open.focus() : clients.openWindow(url);
 }
 

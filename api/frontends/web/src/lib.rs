@@ -1,12 +1,12 @@
 //! The web app served at a node's root URL.
 //!
 //! The home page describes the relay and shows its health. The messenger at `/app` is a complete
-//! client for the relay. On a development cluster, the home page runs a demo with two messengers side
+//! client for the relay. On a development cluster, the home page runs a demo with two devices side
 //! by side. If the mesh frontend is enabled, another page sends messages to radios.
 //!
 //! All files are embedded in the binary, and none comes from a third party. The messenger uses the
 //! TypeScript SDK, whose compiled files are committed in `api/clients/typescript/dist`. Building this
-//! crate therefore does not need Node.js. For groups, the messenger also needs the [`MlsModule`].
+//! crate therefore does not need Node.js. The messenger also needs the [`MlsModule`].
 //!
 //! # Example
 //!
@@ -60,7 +60,7 @@ pub use self::{
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; \
                       connect-src *; manifest-src 'self'; worker-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'";
-/// Maximum length of the text in a QR code, in bytes. A contact link with its relay's URL must fit.
+/// Maximum length of the text in a QR code, in bytes. A link with a token or a user id must fit.
 /// The limit is low because anyone can request a QR code, and encoding a long text takes
 /// milliseconds of CPU time.
 const MAX_QR_TEXT_BYTES: usize = 384;
@@ -87,7 +87,7 @@ const ASSETS: &[Asset] = assets! {
 /// The assets of the messenger.
 const MESSENGER_ASSETS: &[Asset] = assets! {
     "app/" from "../files/app/":
-    "style.css" "main.js" "call.js" "formats.js" "history.js" "inbox.js" "linking.js" "messenger.js"
+    "style.css" "main.js" "backup.js" "call.js" "formats.js" "history.js" "inbox.js" "messenger.js"
     "outbox.js" "session.js" "tabs.js" "views/account.js" "views/call.js" "views/chat.js"
     "views/chat-list.js" "views/forms.js" "views/groups.js" "views/labels.js" "views/message.js"
 };
@@ -117,7 +117,7 @@ type Assets = BTreeMap<&'static str, StaticFile>;
 pub struct WebConfig {
     /// Whether to serve the messenger.
     pub messenger: bool,
-    /// The module that the messenger needs for groups and linked devices.
+    /// The module that the messenger needs. Without it, the messenger's page explains how to add it.
     pub mls: Option<MlsModule>,
     /// The function that kills this node. It enables the demo, so only nodes of `heliograph dev` may
     /// set it. The demo also needs the messenger and open registration.
@@ -167,7 +167,6 @@ struct Features {
 struct Site {
     features: Features,
     pages: Vec<LocalizedPage>,
-    home_csp: HeaderValue,
     messenger_csp: HeaderValue,
     radio_csp: HeaderValue,
 }
@@ -178,21 +177,15 @@ impl Site {
         features: Features,
         assets: &Assets,
     ) -> Result<Self, OperatorInfoError> {
-        let mut home = CONTENT_SECURITY_POLICY.to_owned();
-        let mut messenger =
-            home.replace("script-src 'self'", "script-src 'self' 'wasm-unsafe-eval'");
-        // The demo shows the messenger in two frames.
-        if features.demo {
-            home += "; frame-src 'self'";
-            messenger = messenger.replace("frame-ancestors 'none'", "frame-ancestors 'self'");
-        }
+        let messenger = CONTENT_SECURITY_POLICY
+            .replace("script-src 'self'", "script-src 'self' 'wasm-unsafe-eval'");
         let images = "img-src 'self' blob:";
         let tile_server = operator.tile_origin()?.unwrap_or_default();
         let radio = CONTENT_SECURITY_POLICY.replace(images, &format!("{images} {tile_server}"));
-        let [home_csp, messenger_csp, radio_csp] = [home, messenger, radio]
+        let [messenger_csp, radio_csp] = [messenger, radio]
             .map(|csp| HeaderValue::try_from(csp).expect("the tile server's host name is ASCII"));
         let pages = LocalizedPage::render_all(operator, features, assets)?;
-        Ok(Self { features, pages, home_csp, messenger_csp, radio_csp })
+        Ok(Self { features, pages, messenger_csp, radio_csp })
     }
 
     fn localized_page(&self, request: &Parts) -> &LocalizedPage {
@@ -280,8 +273,7 @@ impl WebApp {
 }
 
 async fn index(State(app): State<Arc<WebApp>>, request: Parts) -> HttpResponse {
-    let site = app.site();
-    html_response(&site.localized_page(&request).index, &site.home_csp)
+    app.site().localized_page(&request).index.response(CONTENT_SECURITY_POLICY)
 }
 
 async fn messenger(State(app): State<Arc<WebApp>>, request: Parts) -> HttpResponse {

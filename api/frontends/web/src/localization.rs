@@ -286,6 +286,31 @@ mod tests {
     }
 
     #[test]
+    fn messenger_without_module_names_command_and_does_not_start() {
+        for mls in [None, full_config().mls] {
+            let has_module = mls.is_some();
+            let page = render(&OperatorInfo::default(), &WebConfig { mls, ..full_config() });
+            let found = ["page/app/main.js", "api/clients/mls/build-wasm"]
+                .map(|part| text(&page[0].messenger).contains(part));
+            assert_eq!(found, [has_module, !has_module]);
+        }
+    }
+
+    #[test]
+    fn messenger_links_to_source_of_locked_hpke_crates() {
+        let page = render_pages(&OperatorInfo::default()).remove(0);
+        let html = text(&page.messenger);
+        assert!(html.contains("href=\"https://www.mozilla.org/MPL/2.0/\""));
+        let packages = include_str!("../../../../Cargo.lock").split("name = \"hpke-rs").skip(1);
+        assert_eq!(packages.clone().count(), 4);
+        for package in packages {
+            let fields: Vec<_> = package.splitn(4, '"').collect();
+            let url = format!("https://docs.rs/crate/hpke-rs{}/{}/source/", fields[0], fields[2]);
+            assert!(html.contains(&url), "update the link to {url} in templates/app.html");
+        }
+    }
+
+    #[test]
     fn service_worker_changes_when_an_asset_changes() {
         let [old, new] = ["old", "new"].map(|wasm| {
             let mls = Some(MlsModule { script: "script".into(), wasm: wasm.into() });

@@ -1,4 +1,4 @@
-//! The WebAssembly module with which the messenger runs groups and links devices.
+//! The WebAssembly module with which the messenger encrypts all of its chats.
 //!
 //! The module is not committed, and building it needs more than Rust and a C compiler. A release
 //! embeds it with the feature `embed-mls`. A development build reads it at startup if it has been

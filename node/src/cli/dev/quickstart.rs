@@ -31,17 +31,17 @@ const COMMANDS: [&str; 2] = ["send bob \"hello\"", "receive --device bob --ack"]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Messenger {
     Disabled,
-    WithoutGroups,
-    WithGroups,
+    WithoutModule,
+    WithModule,
 }
 
 impl Messenger {
     /// Checks which of the messenger's files the node serves.
     pub(super) async fn of(node: &NodeLayout) -> Self {
         if readiness::is_served(node.http, "/page/mls/index.js").await {
-            Self::WithGroups
+            Self::WithModule
         } else if readiness::is_served(node.http, "/page/sdk/index.js").await {
-            Self::WithoutGroups
+            Self::WithoutModule
         } else {
             Self::Disabled
         }
@@ -60,8 +60,8 @@ pub(super) fn print(layout: &DevLayout, pids: &BTreeMap<u16, u32>, messenger: Me
     }
     outln!("  {:13}  {}", "Console", console_link(layout));
     // An optimized build never reads the module from the disk.
-    if messenger == Messenger::WithoutGroups && cfg!(debug_assertions) {
-        outln!("\nTo add groups to the messenger, run api/clients/mls/build-wasm and restart.");
+    if messenger == Messenger::WithoutModule && cfg!(debug_assertions) {
+        outln!("\nTo use the messenger, run api/clients/mls/build-wasm and restart.");
     }
 
     outln!("\nSend an encrypted message from alice to bob in another terminal:\n");

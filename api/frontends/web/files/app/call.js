@@ -26,15 +26,16 @@ export class Call extends EventTarget {
   #ringTimer;
   #pendingCandidates = [];
 
-  // `device` is the other device.
-  constructor(messenger, device) {
+  // `peer` is the `{ group, device }` of the caller. An outgoing call gets its peer in `start`.
+  constructor(messenger, peer) {
     super();
     this.#messenger = messenger;
-    this.device = device;
+    this.peer = peer;
   }
 
-  async start() {
-    if (!(await this.#connect())) return;
+  async start(chat) {
+    this.peer = await this.#messenger.findCallee(chat);
+    if (this.hasEnded || !(await this.#connect())) return;
     this.#setRingTimeout(() => {
       this.end();
       this.#emit("unanswered");
@@ -58,7 +59,7 @@ export class Call extends EventTarget {
   }
 
   end() {
-    if (!this.hasEnded) this.#sendSignal({ end: true }, "hangup");
+    if (!this.hasEnded && this.peer) this.#sendSignal({ end: true }, "hangup");
     this.#stop();
   }
 
@@ -103,7 +104,8 @@ export class Call extends EventTarget {
 
   // A lost signal ends the call by a timeout.
   #sendSignal(signal, type) {
-    this.#messenger.session?.client.sendSignal(this.device, JSON.stringify(signal), { type }).catch(() => {});
+    const { group, device } = this.peer;
+    this.#messenger.session?.client.sendSignal(device, JSON.stringify({ ...signal, group }), { type }).catch(() => {});
   }
 
   #setRingTimeout(action) {

@@ -17,9 +17,13 @@ export const cleanText = (text) => text.replaceAll(CONTROL_PREFIX, "").trim();
 
 // Returns the control message in `text`, `{}` if it is malformed, or `undefined` for ordinary text.
 export function decodeControl(text) {
-  if (!text.startsWith(CONTROL_PREFIX)) return undefined;
+  return text.startsWith(CONTROL_PREFIX) ? parseObject(text.slice(1)) : undefined;
+}
+
+// Returns the fields of a JSON object from another device, or `{}` if the text is malformed.
+export function parseObject(text) {
   try {
-    return { ...JSON.parse(text.slice(1)) };
+    return { ...JSON.parse(text) };
   } catch {
     return {};
   }
@@ -34,16 +38,18 @@ export function cleanName(name) {
 
 // Returns a link to the messenger. The fields are in the fragment, which browsers do not send.
 export function formatLink(fields) {
-  const encode = (value) => encodeURIComponent(value).replaceAll("%3A", ":").replaceAll("%2F", "/");
   const pairs = Object.entries(fields).filter(([, value]) => value);
-  return `${baseUrl}/app#${pairs.map(([key, value]) => `${key}=${encode(value)}`).join("&")}`;
+  return `${baseUrl}/app#${pairs.map(([key, value]) => `${key}=${encodeURIComponent(value)}`).join("&")}`;
 }
 
-// Returns the fields `invited`, `contact`, `name` and `device` of a link. Also accepts an invitation
-// as the operator hands it out, and the plain contact link of another app.
+// A user id is 32 bytes in canonical base64url.
+export const isUserId = (id) => typeof id === "string" && /^[\w-]{42}[AEIMQUYcgkosw048]$/.test(id);
+
+// Returns the fields `invited`, `user` and `name` of a link. Also accepts an invitation as the
+// operator hands it out, and the plain user id from another app.
 export function parseLink(text) {
   const link = text.trim();
-  if (link.startsWith("heliograph:")) return { contact: link };
+  if (isUserId(link)) return { user: link };
   const [address, fragment] = link.split("#");
   const invited = address.match(/\/invited\/([^/?]+)/)?.[1];
   return { invited, ...Object.fromEntries(new URLSearchParams(fragment)) };
@@ -66,7 +72,7 @@ export async function deriveDeviceId(link) {
   return ID_PREFIX + Array.from(digest.slice(0, ID_BYTES), (byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
-export const isMessengerId = (id) => id.startsWith(ID_PREFIX) && id.length === ID_PREFIX.length + 2 * ID_BYTES;
+const isMessengerId = (id) => id.startsWith(ID_PREFIX) && id.length === ID_PREFIX.length + 2 * ID_BYTES;
 
 // Returns whether a contact link pairs the id of a messenger's device with other keys. Anyone can
 // make such a link, and saving it would lock out the id's real owner.

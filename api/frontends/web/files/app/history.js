@@ -1,18 +1,22 @@
 // Everything that the messenger keeps on the device, apart from the keys, which the SDK stores.
 //
-// - `account`: `{ deviceId, user, link, name, invite, relay, pendingLink, linking, linkRequests }`
-// - `chats`, by id: `{ id, status, readAt, createdAt, requestedBy, announcedIn }`. The status is
-//   `request`, `active`, `blocked` or `left`. A one-to-one chat has the other `user`, the `device`
-//   from which that user last wrote, and the `directGroup` that carries the messages. A group chat
-//   has `group`, `name` and `members`.
+// - `account`: `{ deviceId, user, name, phrase, invite, relay, pendingLink }`. The recovery `phrase`
+//   is kept only until the user has saved it.
+// - `chats`, by id: `{ id, status, readAt, createdAt, requestedBy, announcedIn, needsReview }`. The
+//   status is `request`, `active`, `blocked`, `left` or `ended`. A one-to-one chat has the other
+//   `user`, the `device` from which that user last wrote, and the `directGroup` that carries the
+//   messages. A group chat has `group`, `name` and `members`.
 // - `names`: the name of each user
-// - `devices`: the user of each known device
+// - `announced`: for each user, the devices that have sent their contact link in a one-to-one group
 // - `policies`: whether the relay has been told to approve or block each device
 // - `messages`, by `message_id`: `{ chat, sender, isOwn, at, order, state, error }`, and one of
 //   `text`, `file`, `notice` and `control`. The state of an outgoing message is `waiting`, `sent`,
 //   `delivered` or `failed`. A received file has the field `download` until its content is stored.
+//   A message from a removed device has `removedBy`, and its `sender` is `null`.
 
-const TABLES = ["chats", "names", "devices", "policies"];
+import { cleanName } from "./formats.js";
+
+const TABLES = ["chats", "names", "announced", "policies"];
 const fileKey = (messageId) => `file/${messageId}`;
 
 export const directChatId = (user) => `user/${user}`;
@@ -50,9 +54,38 @@ export class History extends EventTarget {
     return this.chats.get(directChatId(user));
   }
 
-  // A user's id is also the id of that user's first device, which nobody else can claim.
-  userOf(device) {
-    return this.directChat(device) ? device : (this.devices.get(device) ?? device);
+  // Returns the other member of a one-to-one group, unless one of the two users has left.
+  peerOf({ isDirect, members }) {
+    return isDirect ? members.find(({ user }) => user !== this.account.user) : undefined;
+  }
+
+  // Returns the chat that a group carries, if that chat exists.
+  chatOf(info) {
+    if (!info.isDirect) return this.chats.get(groupChatId(info.id));
+    const peer = this.peerOf(info);
+    return peer ? this.directChat(peer.user) : [...this.chats.values()].find((chat) => chat.directGroup === info.id);
+  }
+
+  // Returns the other user's devices that have announced themselves, and that a one-to-one group
+  // still lists. Call signals and confirmations are exchanged only with these devices.
+  peerDevices(info) {
+    const peer = info.status === "active" && this.peerOf(info);
+    return peer ? (this.announced.get(peer.user) ?? []).filter((device) => peer.devices.includes(device)) : [];
+  }
+
+  // Copies the state of a group into its chat, without saving.
+  updateChat(chat, { id, name, members, status, needsReview }) {
+    if (status === "active") {
+      chat.needsReview = needsReview;
+      if (chat.user) return void (chat.directGroup = id);
+      if (chat.status === "left") Object.assign(chat, { status: "request", announcedIn: undefined });
+      Object.assign(chat, { members: members.map(({ user }) => user), name: cleanName(name) || chat.name });
+    } else if (chat.directGroup === id) {
+      // The next message creates a new group.
+      Object.assign(chat, { directGroup: undefined, needsReview: false });
+    } else if (chat.group && status !== "invited") {
+      Object.assign(chat, { status: status === "ended" ? "ended" : "left", needsReview: false });
+    }
   }
 
   loadFile({ message_id }) {

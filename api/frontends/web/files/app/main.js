@@ -6,11 +6,10 @@ import { translate } from "../i18n.js";
 import { initNotifications, registerServiceWorker } from "../service-worker.js";
 import { parseLink } from "./formats.js";
 import { History } from "./history.js";
-import { Linking } from "./linking.js";
 import { Messenger } from "./messenger.js";
 import { discoverRelay } from "./session.js";
 import { takeOver } from "./tabs.js";
-import { initAccountDialog, initJoinDialog } from "./views/account.js";
+import { initAccountDialog } from "./views/account.js";
 import { initCalls } from "./views/call.js";
 import { initChat } from "./views/chat.js";
 import { initChatList } from "./views/chat-list.js";
@@ -18,51 +17,53 @@ import { onSubmit, openDialog, showError, showLink } from "./views/forms.js";
 import { initNewGroupDialog, showMembers } from "./views/groups.js";
 import { chatHash } from "./views/labels.js";
 
-// The home page of a development cluster shows two users in frames, each with its own storage.
-const demo = window.frameElement?.dataset;
-const storeName = demo ? `messenger-demo-${demo.user}` : "messenger";
+const storeName = "messenger";
 
 // Shows one of the page's `main` elements.
 function showScreen(id) {
   for (const screen of document.querySelectorAll("main")) screen.hidden = screen.id !== id;
 }
 
-// Registers the device, at once if the user has opened an invitation. Resolves when that is done.
+// Lets the visitor create a user or enter a recovery phrase. Resolves when the device has a user.
 async function welcome(messenger) {
-  const [form, field] = [$("#register"), $("#invitation")];
   const { account, history } = messenger;
+  const { registration } = await discoverRelay().catch(() => ({}));
   // A friend's link can arrive before the invitation, and is followed after the registration.
   const readLinks = async () => {
-    const [pasted, opened] = [parseLink(field.value), parseLink(location.hash)];
-    account.pendingLink = [pasted, opened].find(({ contact, device }) => contact || device) ?? account.pendingLink;
+    const [pasted, opened] = [parseLink($("#invitation").value), parseLink(location.hash)];
+    account.pendingLink = [pasted, opened].find(({ user }) => user) ?? account.pendingLink;
     await history.save();
     return pasted.invited ?? opened.invited;
   };
-  const register = async () => messenger.register(await readLinks());
-  const registered = new Promise((resolve) => onSubmit(form, () => register().then(resolve)));
-  const registerIfInvited = async () => !account.link && ((await readLinks()) || demo) && form.requestSubmit();
-  const { registration } = await discoverRelay().catch(() => ({}));
-  $("#invitation-field").hidden = registration !== "invite";
-  await readLinks();
-  showScreen("welcome");
-  addEventListener("hashchange", registerIfInvited);
-  await registerIfInvited();
-  return registered;
+  const render = () => {
+    $("#invitation-field").hidden = registration !== "invite";
+    // The field stays visible, so that the visitor can replace an invitation that has expired.
+    if (parseLink(location.hash).invited) $("#invitation").value = location.href;
+    return readLinks();
+  };
+  addEventListener("hashchange", render);
+  await render();
+  await new Promise((resolve) => {
+    const register = async (phrase) => messenger.register(await readLinks(), phrase).then(resolve);
+    onSubmit($("#register"), () => register());
+    onSubmit($("#sign-in"), () => register($("#phrase-input").value));
+    showScreen("welcome");
+  });
+  removeEventListener("hashchange", render);
+  $("#sign-in").reset();
 }
 
-// Returns a function that follows a link to a contact or to another device of the same user.
-function initLinks(messenger, linking) {
-  const offerToJoin = initJoinDialog(messenger, linking);
+// Returns a function that follows a link to a user.
+function initLinks(messenger) {
   const dialog = $("#new-chat");
-  const follow = async ({ contact, name, device }) => {
-    if (device) return offerToJoin(device);
-    const chat = await messenger.startChat(contact, name);
+  const follow = async ({ user, name }) => {
+    const chat = await messenger.startChat(user, name);
     // A new user chooses a name first, so that the friend knows who is writing.
     if (messenger.account.name) location.hash = chatHash(chat);
     else $("#first-name").focus();
   };
   $("#open-new-chat").onclick = () => {
-    showLink(dialog, { contact: messenger.account.link, name: messenger.account.name });
+    showLink(dialog, { user: messenger.account.user, name: messenger.account.name });
     $("form", dialog).reset();
     openDialog(dialog);
   };
@@ -70,13 +71,13 @@ function initLinks(messenger, linking) {
   return async () => {
     const link = { ...messenger.account.pendingLink, ...parseLink(location.hash) };
     messenger.account.pendingLink = undefined;
-    if (!link.invited && !link.contact && !link.device) return;
+    if (!link.invited && !link.user) return;
     // A reload must not follow the link again.
     history.replaceState(null, "", location.pathname + location.search);
     // The relay asks for an invitation again if it has forgotten the device.
     if (link.invited) messenger.account.invite = link.invited;
     await messenger.history.save();
-    if (link.contact || link.device) await follow(link).catch((error) => showError($("#chat-list"), error));
+    if (link.user) await follow(link).catch((error) => showError($("#chat-list"), error));
   };
 }
 
@@ -99,27 +100,23 @@ async function start() {
     await new Promise(() => {});
   });
   const database = new Database(storeName);
-  const options = { storeName, hasMls: "mls" in document.body.dataset, firstUrl: demo?.node };
-  messenger = new Messenger(await History.load(database), options);
-  if (!messenger.account.link) await welcome(messenger);
+  messenger = new Messenger(await History.load(database), storeName);
+  if (!messenger.account.user) await welcome(messenger);
   // Without persistent storage, the browser may evict the keys when disk space is low.
   navigator.storage.persist?.();
 
-  const linking = new Linking(messenger);
-  const followLink = initLinks(messenger, linking);
+  const followLink = initLinks(messenger);
   showScreen("messenger");
   initChatList(messenger);
   initChat(messenger, {
-    // Two users on one computer would cause audio feedback.
-    call: initCalls(messenger, { isMuted: Boolean(demo) }),
+    call: initCalls(messenger),
     showMembers: (chat) => showMembers(messenger, chat),
   });
   initNewGroupDialog(messenger);
-  initAccountDialog(messenger, linking, () => erase(messenger, database));
+  initAccountDialog(messenger, () => erase(messenger, database));
   addEventListener("hashchange", followLink);
   await followLink();
   messenger.start();
-  if (demo) return window.frameElement.dispatchEvent(new CustomEvent("ready", { detail: messenger }));
   await messenger.connected();
   await initNotifications(async () => (await messenger.startedSession()).client, database);
 }

@@ -1,8 +1,8 @@
 // The messenger without its views: the connection to the relay, and the actions of the user.
 
 import { failure } from "../errors.js";
-import { createUploadId } from "../sdk/index.js";
-import { cleanName, cleanText, deviceOf, isForged } from "./formats.js";
+import { encodeBackup, restoreBackup } from "./backup.js";
+import { cleanName, cleanText, isUserId, parseObject } from "./formats.js";
 import { directChatId, groupChatId } from "./history.js";
 import { Inbox } from "./inbox.js";
 import { announce, confirmDelivery, Outbox } from "./outbox.js";
@@ -15,29 +15,31 @@ const START_TIMEOUT_MS = 60_000;
 // What the relay does with the devices of a chat, by the chat's status. An approved device can wake
 // this device with a call.
 const POLICIES = { active: "approved", blocked: "blocked" };
+// A call needs a few dozen signals. Further signals are dropped while this many wait for their check.
+const MAX_PENDING_SIGNALS = 256;
 
 // Emits these events:
 // - `connection`: `node`, `error` or `session` has changed
 // - `message`: a new message has arrived
 // - `progress`: `{ message, fraction }` of an upload or a download
-// - `signal`: `{ device, bytes }` of a call
+// - `signal`: `{ chat, peer, signal }` of a call, where `peer` is `{ group, device }`
 export class Messenger extends EventTarget {
   // The URL of the connected node.
   node;
   // The error that ended the last session.
   error;
   session;
-  // Handles the control messages that link a new device.
-  onControl = async () => {};
-  #options;
+  #storeName;
   #running;
+  // Signals are checked one at a time, which keeps their order.
+  #signals = Promise.resolve();
+  #pendingSignals = 0;
 
-  // `storeName` names the SDK's databases, and `firstUrl` is the preferred node.
-  constructor(history, { storeName, hasMls, firstUrl }) {
+  // `storeName` names the SDK's databases.
+  constructor(history, storeName) {
     super();
     this.history = history;
-    this.#options = { storeName, firstUrl };
-    this.hasMls = hasMls;
+    this.#storeName = storeName;
   }
 
   get account() {
@@ -53,9 +55,7 @@ export class Messenger extends EventTarget {
   }
 
   async groups() {
-    const { groups } = await this.startedSession();
-    if (!groups) throw failure("module_missing");
-    return groups;
+    return (await this.startedSession()).groups;
   }
 
   // Resolves when a node has accepted the connection.
@@ -76,16 +76,35 @@ export class Messenger extends EventTarget {
     });
   }
 
-  // Creates the device's keys and registers it. A repeated attempt uses the same id and keys.
-  async register(invite) {
-    const { account } = this;
-    const deviceId = await createDeviceId(this.#options.storeName);
+  // Registers the device, and links it to the user with this recovery phrase. Creates a user if there
+  // is no phrase. A repeated attempt uses the same id, keys and new phrase.
+  async register(invite, phrase) {
+    const { account, history } = this;
+    const deviceId = await createDeviceId(this.#storeName);
     Object.assign(account, { deviceId, invite, relay: await discoverRelay() });
-    await this.history.save();
-    const session = await Session.connect(this.#options.storeName, account, {});
-    Object.assign(account, { user: account.deviceId, link: session.client.contact });
-    await session.close();
-    await this.history.save();
+    await history.save();
+    const session = await Session.connect(this.#storeName, account);
+    try {
+      await session.openGroups(this.#storeName);
+      const { groups } = session;
+      if (phrase === undefined) account.phrase ??= await groups.generatePhrase();
+      // A new phrase must be on disk before its user exists.
+      await history.save();
+      const backups = await groups.link(phrase ?? account.phrase);
+      const infos = await groups.list();
+      account.user = groups.user;
+      if (phrase !== undefined) account.phrase = undefined;
+      for (const { data } of backups) restoreBackup(history, data, infos);
+      await history.save();
+    } finally {
+      await session.close();
+    }
+  }
+
+  // Erases the recovery phrase, after the user has saved it.
+  erasePhrase() {
+    this.account.phrase = undefined;
+    return this.history.save();
   }
 
   // Connects, and stays connected until `stop` is called.
@@ -118,10 +137,8 @@ export class Messenger extends EventTarget {
   }
 
   async #runSession(signal) {
-    const { storeName, firstUrl } = this.#options;
-    const session = await Session.connect(storeName, this.account, {
-      firstUrl,
-      onSignal: (device, bytes) => this.#emit("signal", { device, bytes }),
+    const session = await Session.connect(this.#storeName, this.account, {
+      onSignal: (device, bytes) => this.#queueSignal(session, device, bytes),
       onConnectionChange: (node) => {
         this.node = node;
         if (node) this.error = undefined;
@@ -131,18 +148,18 @@ export class Messenger extends EventTarget {
     signal.addEventListener("abort", () => session.close(), { signal: session.signal });
     try {
       signal.throwIfAborted();
-      if (this.hasMls) await session.openGroups(storeName);
+      await session.openGroups(this.#storeName);
       this.session = session;
       this.#emit("connection");
       await new Promise((resolve, onFailure) => {
         const listener = {
           onFailure,
           onMessage: (message) => this.#emit("message", message),
-          onControl: (device, control) => this.onControl(device, control),
           onProgress: (message, fraction) => this.#emit("progress", { message, fraction }),
         };
         new Outbox(this.history, session, listener).start();
         this.#applyPolicies(session).catch(onFailure);
+        this.#updateBackup(session).catch(onFailure);
         new Inbox(this.history, session, listener).run().then(resolve, onFailure);
       });
     } finally {
@@ -150,38 +167,87 @@ export class Messenger extends EventTarget {
     }
   }
 
+  // Runs the tasks that `nextTask` returns until the session ends. If there is no task, waits for a
+  // change of the history.
+  async #followHistory(session, nextTask) {
+    let wake;
+    this.history.addEventListener("change", () => wake?.(), { signal: session.signal });
+    while (!session.signal.aborted) await (nextTask()?.() ?? new Promise((resolve) => (wake = resolve)));
+  }
+
   // Keeps the relay's list of approved and blocked devices in step with the chats. Blocking
   // therefore works offline, and covers devices that become known later.
-  async #applyPolicies(session) {
+  #applyPolicies(session) {
     const { history } = this;
-    const wanted = (device) => POLICIES[history.directChat(history.userOf(device))?.status];
-    const outdated = () => {
-      const users = [...history.chats.values()].flatMap(({ user }) => user ?? []);
-      const devices = [...users, ...history.devices.keys(), ...history.policies.keys()];
-      return devices.find((device) => wanted(device) !== history.policies.get(device));
-    };
+    const { client } = session;
+    // If the relay refuses, the inbox still discards the messages of a blocked user.
+    const attempt = (action) => session.retry(action).catch(() => session.signal.throwIfAborted());
     const apply = async (device, policy) => {
-      if (policy === "approved") return session.client.approveContact(device);
-      if (!policy) return session.client.resetContact(device);
-      await session.client.blockContact(device);
-      // A block does not apply to the groups that the two users already share.
-      for (const { group } of await session.directGroups(device)) await group.leave();
-    };
-    let wake;
-    history.addEventListener("change", () => wake?.(), { signal: session.signal });
-    while (!session.signal.aborted) {
-      const device = outdated();
-      if (!device) {
-        await new Promise((resolve) => (wake = resolve));
-        continue;
-      }
-      const policy = wanted(device);
-      // If the relay refuses, the inbox still discards the messages of a blocked user.
-      await session.retry(() => apply(device, policy)).catch(() => session.signal.throwIfAborted());
+      const method = { approved: "approveContact", blocked: "blockContact" }[policy] ?? "resetContact";
+      await attempt(() => client[method](device));
       if (policy) history.policies.set(device, policy);
       else history.policies.delete(device);
       await history.save();
-    }
+    };
+    // A block does not apply to the groups that the two users already share.
+    const leave = async (chat) => {
+      for (const { group } of await session.directGroups(chat.user)) await attempt(() => group.leave());
+      Object.assign(chat, { directGroup: undefined, needsReview: false });
+      await history.save();
+    };
+    return this.#followHistory(session, () => {
+      const wanted = new Map();
+      for (const [user, devices] of history.announced) {
+        for (const device of devices) wanted.set(device, POLICIES[history.directChat(user)?.status]);
+      }
+      const isOutdated = (device) => wanted.get(device) !== history.policies.get(device);
+      const device = [...wanted.keys(), ...history.policies.keys()].find(isOutdated);
+      if (device) return () => apply(device, wanted.get(device));
+      const chat = [...history.chats.values()].find(({ status, directGroup }) => status === "blocked" && directGroup);
+      return chat && (() => leave(chat));
+    });
+  }
+
+  #updateBackup(session) {
+    let saved;
+    return this.#followHistory(session, () => {
+      const backup = encodeBackup(this.history);
+      if (backup === saved) return undefined;
+      saved = backup;
+      // The SDK stores the backup first, and its next sync repeats a failed upload.
+      return () => session.groups.setBackup(new TextEncoder().encode(backup)).catch(() => {});
+    });
+  }
+
+  #queueSignal(session, device, bytes) {
+    if (this.#pendingSignals >= MAX_PENDING_SIGNALS) return;
+    this.#pendingSignals++;
+    const signal = parseObject(new TextDecoder().decode(bytes));
+    // A signal that cannot be checked is dropped, like a signal that the network has lost.
+    this.#signals = this.#signals.then(() => this.#receiveSignal(session, device, signal)).catch(() => {});
+    this.#signals.then(() => this.#pendingSignals--);
+  }
+
+  // Emits a signal if the group that it names has authenticated its device.
+  async #receiveSignal(session, device, signal) {
+    const info = await session.findGroup(signal.group);
+    const chat = info && this.history.peerDevices(info).includes(device) && this.history.chatOf(info);
+    if (!chat || chat.status !== "active") return;
+    if (signal.description?.type === "offer" && !(await this.#currentDevices(info.group)).includes(device)) return;
+    this.#emit("signal", { chat, peer: { group: info.id, device }, signal });
+  }
+
+  // Returns the `{ group, device }` that a call in this chat rings.
+  async findCallee(chat) {
+    const group = chat.directGroup;
+    const devices = group ? await this.#currentDevices(await this.#group(chat)) : [];
+    if (!devices.length) throw failure("no_callee");
+    return { group, device: devices.includes(chat.device) ? chat.device : devices.at(-1) };
+  }
+
+  // Before a key update, the SDK reads the group and unlists the devices that their users have removed.
+  async #currentDevices(group) {
+    return this.history.peerDevices(await group.updateKeys());
   }
 
   async rename(name) {
@@ -192,14 +258,10 @@ export class Messenger extends EventTarget {
     await this.history.save();
   }
 
-  // Saves a contact link, and returns the chat with its owner. Sends nothing to that user.
-  async startChat(link, name) {
-    const user = deviceOf(link);
-    if (await isForged(link)) throw failure("invalid_contact");
-    if (user === this.account.user || user === this.account.deviceId) throw failure("own_link");
-    // Saving a contact needs no connection, and a link can be opened before the session has started.
-    const session = this.session ?? (await Session.connect(this.#options.storeName, this.account, {}));
-    await session.client.addContact(link);
+  // Returns the chat with a user. Sends nothing to that user.
+  async startChat(user, name) {
+    if (!isUserId(user)) throw failure("invalid_contact");
+    if (user === this.account.user) throw failure("own_link");
     // Anyone can change the name in a link, so it never replaces a name that the user has sent.
     if (cleanName(name) && !this.history.names.has(user)) this.history.names.set(user, cleanName(name));
     const chat = this.history.ensureChat(directChatId(user), { user, status: "active" });
@@ -212,7 +274,7 @@ export class Messenger extends EventTarget {
   }
 
   sendFile(chat, file) {
-    return this.#queue(chat, { message_id: createUploadId(), file: { name: file.name, size: file.size } }, file);
+    return this.#queue(chat, { message_id: crypto.randomUUID(), file: { name: file.name, size: file.size } }, file);
   }
 
   #queue(chat, fields, content) {
@@ -235,21 +297,16 @@ export class Messenger extends EventTarget {
     await this.history.save();
   }
 
-  // Sends the user's name to a chat without waiting for the first message.
-  introduce(chat) {
-    return announce(this.history, chat);
-  }
-
   // Accepts a request, or unblocks a user.
   async accept(chat) {
     const wasRequest = chat.status === "request";
     chat.status = "active";
     if (!wasRequest) return this.history.save();
-    await this.introduce(chat);
+    await announce(this.history, chat);
     const received = this.history.messagesOf(chat).flatMap(({ confirmation }) => confirmation ?? []);
     for (const [device, confirmations] of Map.groupBy(received, ({ device }) => device)) {
       const ids = confirmations.map(({ id }) => id);
-      await confirmDelivery(this.history, device, ids);
+      await confirmDelivery(this.history, chat, device, ids);
     }
   }
 
@@ -260,7 +317,7 @@ export class Messenger extends EventTarget {
 
   // Deletes a chat and its messages from this device. Leaves the chat's group first.
   async deleteChat(chat) {
-    if (chat.group && chat.status !== "left" && this.hasMls) await this.leaveGroup(chat);
+    if (chat.group && chat.status !== "left") await this.leaveGroup(chat);
     this.history.chats.delete(chat.id);
     await this.history.remove((message) => message.chat === chat.id);
   }
@@ -282,12 +339,21 @@ export class Messenger extends EventTarget {
     await this.#recordMembers(chat, await (await this.#group(chat)).remove([user]));
   }
 
-  async #group(chat) {
-    return (await this.groups()).get(chat.group);
+  // Ends a review. `roster` identifies the members that the user has seen.
+  async confirmMembers(chat, { id, roster }) {
+    await this.#recordMembers(chat, await (await this.groups()).get(id).confirm(roster));
   }
 
-  #recordMembers(chat, { members }) {
-    chat.members = members.map(({ user }) => user);
+  async groupInfo(chat) {
+    return (await this.#group(chat)).info();
+  }
+
+  async #group(chat) {
+    return (await this.groups()).get(chat.group ?? chat.directGroup);
+  }
+
+  #recordMembers(chat, info) {
+    this.history.updateChat(chat, info);
     return this.history.save();
   }
 
@@ -295,9 +361,9 @@ export class Messenger extends EventTarget {
     try {
       await (await this.#group(chat)).leave();
     } catch (error) {
-      if (!["group_not_found", "not_a_member"].includes(error.code)) throw error;
+      if (!["group_not_found", "not_a_member", "group_ended"].includes(error.code)) throw error;
     }
-    chat.status = "left";
+    Object.assign(chat, { status: "left", needsReview: false });
     await this.history.save();
   }
 

@@ -1,34 +1,28 @@
 // Sends the messages that wait in the history. Each chat has its own queue, which keeps the order
 // of its messages without delaying other chats.
 
-import { failure } from "../errors.js";
 import { encodeControl } from "./formats.js";
 
 const isWaiting = ({ isOwn, state }) => isOwn && state === "waiting";
-// A control message for one device belongs to no chat.
-const queueOf = ({ chat, to }) => chat ?? `device/${to}`;
 
-// Queues a control message. `address` is `{ chat }`, or `{ to, priority }` for one device.
-export const queueControl = (history, address, control) =>
-  history.add({ message_id: crypto.randomUUID(), ...address, control, isOwn: true, state: "waiting" });
+const queueControl = (history, chat, control, to) =>
+  history.add({ message_id: crypto.randomUUID(), chat: chat.id, to, control, isOwn: true, state: "waiting" });
 
-// Queues the user's name for the members of a chat.
+// Queues the user's name and this device's contact link for the members of a chat.
 export async function announce(history, chat) {
   chat.announcedIn = undefined;
-  await queueControl(history, { chat: chat.id }, { type: "profile" });
+  await queueControl(history, chat, { type: "profile" });
 }
 
-// Tells a device that these messages have arrived. A message of low priority wakes no phone.
-export const confirmDelivery = (history, device, ids) =>
-  queueControl(history, { to: device, priority: "low" }, { type: "delivered", ids });
+// Tells a device of a one-to-one chat that these messages have arrived.
+export const confirmDelivery = (history, chat, device, ids) =>
+  queueControl(history, chat, { type: "delivered", ids }, device);
 
 export class Outbox {
   #history;
   #session;
   #listener;
   #runningQueues = new Set();
-  // Each attempt to create a group counts toward the relay's limit, so a session makes only one.
-  #usersWithoutGroups = new Set();
 
   // `listener` has the methods `onProgress(message, fraction)` and `onFailure(error)`.
   constructor(history, session, listener) {
@@ -45,14 +39,14 @@ export class Outbox {
   }
 
   #startQueues(messages) {
-    for (const queue of messages.filter(isWaiting).map(queueOf)) {
+    for (const queue of messages.filter(isWaiting).map(({ chat }) => chat)) {
       if (!this.#runningQueues.has(queue)) this.#runQueue(queue).catch(this.#listener.onFailure);
     }
   }
 
   async #runQueue(queue) {
     const next = () =>
-      [...this.#history.messages.values()].find((message) => isWaiting(message) && queueOf(message) === queue);
+      [...this.#history.messages.values()].find((message) => isWaiting(message) && message.chat === queue);
     this.#runningQueues.add(queue);
     for (let message; !this.#session.signal.aborted && (message = next());) await this.#sendAndRecord(message);
     this.#runningQueues.delete(queue);
@@ -65,8 +59,7 @@ export class Outbox {
       await this.#session.retry(() => this.#send(message));
     } catch ({ name, code, message: detail }) {
       if (this.#session.signal.aborted) return;
-      // A conflict means that the relay accepted the message before the app could record that.
-      if (code !== "message_conflict") result = { state: "failed", error: { name, code, message: detail } };
+      result = { state: "failed", error: { name, code, message: detail } };
     }
     if (message.control) await this.#history.remove((other) => other.message_id === message_id);
     // The confirmation of delivery can overtake the relay's response.
@@ -74,54 +67,40 @@ export class Outbox {
   }
 
   async #send(message) {
-    const { client } = this.#session;
-    const { message_id: id, control, to, priority } = message;
-    if (to) return client.send(to, encodeControl(control), { id, priority });
+    const { message_id: id, control, to } = message;
     const chat = this.#history.chats.get(message.chat);
     // The user has deleted the chat.
     if (!chat || !this.#history.messages.has(id)) return;
-    const group = await this.#findGroup(chat);
+    const group = chat.group ? this.#session.groups.get(chat.group) : await this.#directGroup(chat);
     await this.#sendProfile(chat, group);
+    if (to) return this.#sendConfirmation(message, group);
     if (control) return;
-    if (!message.file) {
-      return group ? group.send(message.text, { id }) : client.send(chat.user, message.text, { id, receipt: true });
-    }
-    const content = await this.#history.loadFile(message);
+    if (!message.file) return group.send(message.text, { id });
     const onProgress = (done, total) => this.#listener.onProgress(message, done / total);
-    const options = { name: message.file.name, onProgress };
-    if (group) await group.sendFile(content, { ...options, id });
-    else await client.sendFile(chat.user, content, { ...options, uploadId: id, receipt: true });
+    await group.sendFile(await this.#history.loadFile(message), { id, name: message.file.name, onProgress });
   }
 
   // Sends the user's name and this device's link, unless the chat's members already have them.
   async #sendProfile(chat, group) {
-    const { client } = this.#session;
     const { account } = this.#history;
-    const [route, { name }] = [group?.id ?? chat.user, account];
-    if (chat.announcedIn === route) return;
-    const profile = encodeControl({ type: "profile", name, link: client.contact });
-    await (group ? group.send(profile) : client.send(chat.user, profile));
-    if (account.name === name) chat.announcedIn = route;
+    const { name } = account;
+    if (chat.announcedIn === group.id) return;
+    await group.send(encodeControl({ type: "profile", name, link: this.#session.client.contact }));
+    if (account.name === name) chat.announcedIn = group.id;
   }
 
-  // Returns the MLS group of a chat. Returns nothing if one of two users cannot use groups.
-  async #findGroup(chat) {
-    const { groups } = this.#session;
-    if (chat.group && !groups) throw failure("module_missing");
-    if (chat.group) return groups.get(chat.group);
-    if (!groups) return undefined;
-    // A stranger can put two users into a group, so only a group that one of them has used counts.
+  // A message in the group would wake the recipient's phone, but an envelope of low priority does not.
+  async #sendConfirmation({ message_id: id, control, to }, group) {
+    if (!this.#history.peerDevices(await group.info()).includes(to)) return;
+    await this.#session.client.send(to, encodeControl({ ...control, group: group.id }), { id, priority: "low" });
+  }
+
+  // Returns the group of a one-to-one chat. Creates a group if the two users share none.
+  async #directGroup(chat) {
     const shared = await this.#session.directGroups(chat.user);
-    if (shared.some(({ id }) => id === chat.directGroup)) return groups.get(chat.directGroup);
-    if (this.#usersWithoutGroups.has(chat.user)) return undefined;
-    try {
-      const group = await groups.create([chat.user]);
-      chat.directGroup = group.id;
-      return group;
-    } catch (error) {
-      if (error.code === "not_a_member") throw failure("device_removed");
-      if (error.code !== "no_key_package") throw error;
-      this.#usersWithoutGroups.add(chat.user);
-    }
+    const known = shared.find(({ id }) => id === chat.directGroup) ?? shared[0];
+    const info = known ?? (await (await this.#session.groups.createDirect(chat.user)).info());
+    this.#history.updateChat(chat, info);
+    return info.group;
   }
 }

@@ -10,8 +10,6 @@ import { deriveDeviceId } from "./formats.js";
 const RETRY_MS = 12_000;
 // Pause before background work is tried again, after the SDK has given up.
 const PAUSE_MS = 2000;
-// Opening the groups again cannot fix these errors, so the messenger continues without groups.
-const BROKEN_STORE_CODES = ["store_corrupt", "wrong_store_key"];
 
 // Resolves after `ms`, or as soon as `signal` is aborted.
 export function sleep(ms, signal) {
@@ -56,7 +54,7 @@ export async function createDeviceId(storeName) {
 export class Session {
   #controller = new AbortController();
   signal = this.#controller.signal;
-  // The SDK's groups, or `undefined` if the server has no MLS module or their store is broken.
+  // The SDK's groups, after `openGroups`.
   groups;
 
   constructor(client) {
@@ -64,7 +62,7 @@ export class Session {
   }
 
   // Registers the device if necessary. A registered device connects without a request.
-  static async connect(storeName, { deviceId, invite, relay }, { firstUrl, ...callbacks }) {
+  static async connect(storeName, { deviceId, invite, relay }, { firstUrl, ...callbacks } = {}) {
     const urls = [...new Set([firstUrl ?? relay.urls[0], ...relay.urls])];
     const options = { ...callbacks, invite, gatewayName: relay.gatewayName, retryMs: RETRY_MS };
     return new Session(await Client.connect(urls, deviceId, new IndexedDbStore(storeName), options));
@@ -72,11 +70,7 @@ export class Session {
 
   async openGroups(storeName) {
     const { loadMls } = await import("../mls/index.js");
-    try {
-      this.groups = await this.client.openGroups(await loadMls(), new IndexedDbGroupStore(storeName));
-    } catch (error) {
-      if (!BROKEN_STORE_CODES.includes(error.code)) throw error;
-    }
+    this.groups = await this.client.openGroups(await loadMls(), new IndexedDbGroupStore(storeName));
   }
 
   // Runs `action` until it succeeds, fails for a lasting reason, or the session ends.
@@ -92,16 +86,15 @@ export class Session {
     }
   }
 
-  // Returns the groups that carry the one-to-one chat with `user`.
+  // Returns the groups that can carry the one-to-one chat with `user`.
   async directGroups(user) {
-    const infos = (await this.groups?.list()) ?? [];
-    return infos.filter((info) => info.status === "active" && this.directPeer(info) === user);
+    const hasUser = ({ members }) => members.some((member) => member.user === user);
+    return (await this.groups.list()).filter((info) => info.status === "active" && info.isDirect && hasUser(info));
   }
 
-  // A group without a name and with one other user is a one-to-one chat. Returns that user.
-  directPeer({ name, members }) {
-    const others = members.filter(({ user }) => user !== this.groups.user);
-    return name === null && others.length === 1 ? others[0].user : undefined;
+  // Returns the group with an id that another device has sent, or nothing.
+  async findGroup(id) {
+    return (await this.groups.list()).find((info) => info.id === id);
   }
 
   close() {

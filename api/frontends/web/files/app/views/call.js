@@ -9,20 +9,11 @@ import { chatTitle } from "./labels.js";
 
 const MEDIA_ERRORS = { NotFoundError: translate("no_camera"), NotAllowedError: translate("camera_not_allowed") };
 
-function parseSignal(bytes) {
-  try {
-    return { ...JSON.parse(new TextDecoder().decode(bytes)) };
-  } catch {
-    return {};
-  }
-}
-
-// Returns a function that calls the other user of a chat. `isMuted` silences that user.
-export function initCalls(messenger, { isMuted }) {
+// Returns a function that calls the other user of a chat.
+export function initCalls(messenger) {
   const [dialog, answerButton] = [$("#call"), $("#answer-call")];
   const [remoteVideo, localVideo] = [$(".remote", dialog), $(".local", dialog)];
   let call;
-  remoteVideo.muted = isMuted;
 
   const show = (text, isRinging) => {
     [$("#call-status").textContent, answerButton.hidden] = [text, !isRinging];
@@ -38,9 +29,9 @@ export function initCalls(messenger, { isMuted }) {
       show(MEDIA_ERRORS[error.name] ?? errorMessage(error));
     }
   };
-  const createCall = (chat, device) => {
+  const createCall = (chat, peer) => {
     const names = { peer: chatTitle(messenger, chat) };
-    call = new Call(messenger, device);
+    call = new Call(messenger, peer);
     call.addEventListener("unanswered", () => show(translate("call_unanswered", names)));
     call.addEventListener("streams", ({ detail }) => {
       [remoteVideo.srcObject, localVideo.srcObject] = [detail.remote, detail.local];
@@ -66,21 +57,18 @@ export function initCalls(messenger, { isMuted }) {
   $("#end-call").onclick = () => dialog.close();
   // The event comes late, so the dialog may already be open again.
   dialog.onclose = () => dialog.open || call?.end();
-  messenger.addEventListener("signal", ({ detail: { device, bytes } }) => {
-    const signal = parseSignal(bytes);
-    if (signal.description?.type !== "offer")
-      return call?.device === device && runStep(() => call.handleSignal(signal));
-    const chat = messenger.history.directChat(messenger.history.userOf(device));
-    if (chat?.status !== "active") return;
+  messenger.addEventListener("signal", ({ detail: { chat, peer, signal } }) => {
+    const isOfCall = call?.peer?.device === peer.device && call.peer.group === peer.group;
+    if (signal.description?.type !== "offer") return isOfCall && runStep(() => call.handleSignal(signal));
     // Declines a second call. If two users call each other at the same time, both calls end.
-    if (call) return new Call(messenger, device).end();
-    const text = translate("incoming_call", createCall(chat, device));
+    if (call) return new Call(messenger, peer).end();
+    const text = translate("incoming_call", createCall(chat, peer));
     show(text, true);
     notifyIfHidden(text);
     call.ring(signal.description);
   });
   return (chat) => {
-    show(translate("calling", createCall(chat, chat.device)));
-    runStep(() => call.start());
+    show(translate("calling", createCall(chat)));
+    runStep(() => call.start(chat));
   };
 }

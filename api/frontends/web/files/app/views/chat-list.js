@@ -6,28 +6,38 @@ import { errorMessage } from "../../errors.js";
 import { translate } from "../../i18n.js";
 import { notifyIfHidden } from "../../service-worker.js";
 import { onSubmit } from "./forms.js";
-import { chatHash, chatTitle, messageText, renderStatus, userName } from "./labels.js";
+import { authorName, chatHash, chatTitle, messageText, renderStatus } from "./labels.js";
 
 // A change of node or a start of the app is shorter than this, and is not worth a warning.
 const OFFLINE_DELAY_MS = 3000;
 // Number of characters of a message that a row or a notification shows at most.
 const PREVIEW_LENGTH = 200;
 
-const STATUS_PREVIEWS = { request: translate("chat_request"), blocked: translate("chat_blocked") };
+const STATUS_PREVIEWS = {
+  request: translate("chat_request"),
+  blocked: translate("chat_blocked"),
+  ended: translate("ended_notice"),
+};
+
+// A request from a removed device must not appear as the wish of that device's user.
+const statusPreview = (messenger, chat, message) =>
+  chat.status === "request" && message?.removedBy ? authorName(messenger, message) : STATUS_PREVIEWS[chat.status];
 
 function preview(messenger, chat, message) {
   const text = messageText(messenger, message).slice(0, PREVIEW_LENGTH);
-  return chat.group && message.sender && !message.isOwn ? `${userName(messenger, message.sender)}: ${text}` : text;
+  const hasAuthor = message.removedBy || (chat.group && message.sender && !message.isOwn);
+  return hasAuthor ? `${authorName(messenger, message)}: ${text}` : text;
 }
 
 function renderRow(messenger, { chat, last, isUnread }) {
   const title = chatTitle(messenger, chat);
   const [{ segment: initial }] = new Intl.Segmenter().segment(title);
+  const state = chat.needsReview ? translate("review_members") : statusPreview(messenger, chat, last);
   return renderChatRow({
     hash: chatHash(chat),
     initials: initial.toUpperCase(),
     title,
-    preview: STATUS_PREVIEWS[chat.status] ?? (last ? preview(messenger, chat, last) : translate("no_messages")),
+    preview: state ?? (last ? preview(messenger, chat, last) : translate("no_messages")),
     status: chat.status === "active" && last?.isOwn && renderStatus(messenger, last),
     time: last?.at,
     isUnread,
@@ -37,7 +47,9 @@ function renderRow(messenger, { chat, last, isUnread }) {
 // Reports a new message to screen readers, and with a notification.
 function announceMessage(messenger, message) {
   const chat = messenger.history.chats.get(message.chat);
-  const [title, body] = [chatTitle(messenger, chat), STATUS_PREVIEWS[chat.status] ?? preview(messenger, chat, message)];
+  // The title of a one-to-one chat would name the user as the sender.
+  const title = message.removedBy && chat.user ? translate("notification") : chatTitle(messenger, chat);
+  const body = statusPreview(messenger, chat, message) ?? preview(messenger, chat, message);
   $("#announcements").textContent = `${title}: ${body}`;
   notifyIfHidden(title, body);
 }
@@ -82,7 +94,6 @@ export function initChatList(messenger) {
     $("#no-chats").hidden = rows.size > 0;
     $("#choose-name").hidden = Boolean(history.account.name);
     $("#open-account").textContent = history.account.name || translate("account");
-    $("#groups-broken").hidden = !(messenger.hasMls && messenger.session && !messenger.session.groups);
     document.title = unread ? `(${unread}) ${title}` : title;
   };
   onSubmit($("#choose-name"), async () => {

@@ -12,15 +12,16 @@ import { MessageView } from "./message.js";
 const PAGE_SIZE = 100;
 
 // Returns why the user cannot write in a chat, if the reason is not an unanswered request.
-function restriction(messenger, chat) {
+function restriction(chat) {
   if (chat.status === "blocked") return translate("blocked_notice");
   if (chat.status === "left") return translate("left_notice");
-  return chat.group && !messenger.hasMls ? translate("groups_missing") : "";
+  return chat.status === "ended" ? translate("ended_notice") : "";
 }
 
 function renderHeader(messenger, chat) {
   const { relay } = messenger.account;
   const isActive = chat.status === "active";
+  const canWrite = isActive && !chat.needsReview;
   const title = chatTitle(messenger, chat);
   // Anyone can choose any name, so a one-to-one chat also shows the user's id.
   const details = chat.user ?? (chat.members ?? []).map((user) => userName(messenger, user)).join(", ");
@@ -29,16 +30,18 @@ function renderHeader(messenger, chat) {
   $("#message-input").ariaLabel = translate("compose_to", { peer: title });
   $("#chat .message-list").ariaLabel = translate("messages_with", { peer: title });
   // Each device accepts calls only from devices whose profile it has.
-  $("#start-call").hidden = !(relay.hasCalls && isActive && chat.device && chat.announcedIn);
+  const hasDevice = messenger.history.announced.get(chat.user)?.length;
+  $("#start-call").hidden = !(relay.hasCalls && canWrite && hasDevice && chat.announcedIn);
   $("#attach").hidden = !relay.hasFiles;
   $("#request").hidden = chat.status !== "request";
   $("#request p").textContent = chat.user ? translate("request_user", { peer: title }) : translate("request_group");
-  $("#restriction").textContent = restriction(messenger, chat);
+  $("#restriction").textContent = restriction(chat);
   $("#restriction").hidden = !$("#restriction").textContent;
-  $("#compose").hidden = !isActive || !$("#restriction").hidden;
+  $("#review").hidden = !(isActive && chat.needsReview);
+  $("#compose").hidden = !canWrite;
   $("#block").hidden = $("#block-request").hidden = !chat.user;
   $("#block").textContent = chat.status === "blocked" ? translate("unblock") : translate("block");
-  $("#open-members").hidden = $("#leave-group").hidden = !(chat.group && isActive && messenger.hasMls);
+  $("#open-members").hidden = $("#leave-group").hidden = !(chat.group && isActive);
   // Deleting the chat would lift the block.
   $("#delete-chat").hidden = chat.status === "blocked";
 }
@@ -123,7 +126,9 @@ export function initChat(messenger, actions) {
     menu.open = false;
     $("summary", menu).focus();
   };
-  $("#open-members").onclick = () => actions.showMembers(chat);
+  for (const button of [$("#open-members"), $("#review button")]) {
+    button.onclick = () => actions.showMembers(chat).catch((error) => showError(view, error));
+  }
   $("#start-call").onclick = () => actions.call(chat);
   $("#earlier button").onclick = () => {
     const fromBottom = list.scrollHeight - list.scrollTop;
@@ -158,8 +163,6 @@ export function initChat(messenger, actions) {
   addEventListener("hashchange", () => {
     const previous = chat;
     render();
-    // In a frame, taking the focus would scroll the page around it.
-    if (!document.hasFocus()) return;
     if (chat) focusChat(list, input);
     else if (previous) [...$("#chats").querySelectorAll("a")].find(({ hash }) => hash === chatHash(previous))?.focus();
   });

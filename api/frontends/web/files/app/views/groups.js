@@ -38,23 +38,35 @@ export function initNewGroupDialog(messenger) {
   });
 }
 
-export function showMembers(messenger, chat) {
+// Shows the members of a chat. An admin can change them, and a review ends here.
+export async function showMembers(messenger, chat) {
   const [dialog, form] = [$("#members"), $("#members form")];
-  const render = () => {
-    const rows = chat.members.map((user) => {
+  const render = async () => {
+    const info = await messenger.groupInfo(chat);
+    const canEdit = info.members.some(({ user, isAdmin }) => user === messenger.account.user && isAdmin);
+    const rows = info.members.map(({ user, isAdmin }) => {
       const [row, name] = [createElement("li"), userName(messenger, user)];
-      row.append(createElement("span", name));
-      if (user === messenger.account.user) return row;
+      const label = row.appendChild(createElement("span", name));
+      if (isAdmin) label.append(createElement("b", translate("admin")));
+      if (!canEdit || user === messenger.account.user) return row;
       const button = row.appendChild(createElement("button", translate("remove"), "secondary"));
       button.ariaLabel = translate("remove_named", { name });
       onClick(button, () => messenger.removeMember(chat, user).then(render));
       return row;
     });
     $("ul", dialog).replaceChildren(...rows);
-    renderChoices(messenger, form, chat.members);
+    $("#open-links").textContent = info.links.length ? translate("open_links", { count: info.links.length }) : "";
+    [form.hidden, $("#confirm-members").hidden] = [!canEdit, !info.needsReview];
+    const members = info.members.map(({ user }) => user);
+    renderChoices(messenger, form, members);
+    // If the members have changed meanwhile, the confirmation fails and the dialog shows the new ones.
+    onClick($("#confirm-members"), async () => {
+      await messenger.confirmMembers(chat, info).finally(render);
+      dialog.close();
+    });
     $(".close", dialog).focus();
   };
   onSubmit(form, () => messenger.addMembers(chat, chosenUsers(form)).then(render));
-  render();
+  await render();
   openDialog(dialog);
 }

@@ -2,7 +2,6 @@
 
 import { renderStatusLabel } from "../../chat-view.js";
 import { translate } from "../../i18n.js";
-import { isMessengerId } from "../formats.js";
 
 // The icon and label of each state of an outgoing message. The keys select the colors in chat.css.
 const STATUSES = {
@@ -16,10 +15,11 @@ const NOTICES = {
   added: (values) => translate("notice_added", values),
   removed: (values) => translate("notice_removed", values),
   renamed: (values) => translate("notice_renamed", values),
+  ended: () => translate("notice_ended"),
   gap: () => translate("notice_gap"),
   unreadable: () => translate("notice_unreadable"),
 };
-// Matching this many digits of another user's id takes about a trillion attempts.
+// Matching this many characters of another user's id takes about 2⁶⁰ attempts.
 const SHORT_ID_LENGTH = 10;
 
 const nameCollator = new Intl.Collator("en", { sensitivity: "base", ignorePunctuation: true });
@@ -29,12 +29,15 @@ export const chatHash = (chat) => `#chat=${encodeURIComponent(chat.id)}`;
 // Anyone can choose any name, so a name that two users share is followed by a part of the id.
 export function userName({ account, history }, user) {
   const name = user === account.user ? account.name : history.names.get(user);
-  // The messenger's own ids are hashes, but other apps choose readable ones.
-  const id = isMessengerId(user) ? user.slice(-SHORT_ID_LENGTH) : user;
-  if (!name) return isMessengerId(user) ? translate("unnamed_user", { id }) : user;
+  const id = user.slice(0, SHORT_ID_LENGTH);
+  if (!name) return translate("unnamed_user", { id });
   const isTaken = ([other, otherName]) => other !== user && nameCollator.compare(name, otherName ?? "") === 0;
   return [[account.user, account.name], ...history.names].some(isTaken) ? `${name} (${id})` : name;
 }
+
+// Names the sender of a message. A removed device may be a thief's, so it never passes as its user.
+export const authorName = (messenger, { sender, removedBy }) =>
+  sender ? userName(messenger, sender) : translate("removed_device", { name: userName(messenger, removedBy) });
 
 export const chatTitle = (messenger, chat) =>
   chat.user ? userName(messenger, chat.user) : chat.name || translate("unnamed_group");

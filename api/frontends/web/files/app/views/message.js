@@ -4,7 +4,7 @@ import { formatTime } from "../../chat-view.js";
 import { $, createElement } from "../../dom.js";
 import { errorMessage } from "../../errors.js";
 import { translate } from "../../i18n.js";
-import { messageText, renderStatus, userName } from "./labels.js";
+import { authorName, messageText, renderStatus } from "./labels.js";
 
 // An encrypted file has a name but no media type, so images are recognized by their extension. SVG
 // is left out because it can contain scripts, which would run with this page's origin.
@@ -54,6 +54,7 @@ export class MessageView {
     if (message.notice) return;
     // The side of a bubble shows its sender in a one-to-one chat, but not to a screen reader.
     const author = createElement("small", "", chat.group && !message.isOwn ? "author" : "visually-hidden");
+    if (message.removedBy) author.className = "removed-device";
     author.append(this.#author);
     this.#bubble.append(...(message.file ? [messageText(messenger, message)] : renderText(message.text)));
     if (message.file) this.#bubble.append(` (${formatSize(message.file.size)})`);
@@ -64,7 +65,7 @@ export class MessageView {
     const messenger = this.#messenger;
     const setText = (element, text) => element.textContent === text || (element.textContent = text);
     if (message.notice) return void setText(this.element, messageText(messenger, message));
-    setText(this.#author, userName(messenger, message.sender));
+    setText(this.#author, authorName(messenger, message));
     // Rendering the footer again would take the keyboard focus from its button.
     const isWaitingOffline = message.state === "waiting" && !messenger.node;
     if (this.#rendered?.message === message && this.#rendered.isWaitingOffline === isWaitingOffline) return;
