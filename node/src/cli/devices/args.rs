@@ -201,7 +201,7 @@ impl QuotaArgs {
 /// Arguments of `devices invite`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Opening the link in a browser registers the user in the web messenger, unless \
+    after_help = "Opening the link in a browser lets the user register in the messenger, unless \
         `web.messenger` is false. Other apps take the link as their gateway address. If the link \
         does not start with the address at which users reach the server, set `client.public-url`."
 )]
