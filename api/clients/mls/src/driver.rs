@@ -20,7 +20,7 @@ use crate::{
     files::{Download, Upload},
     groups::{Groups, Notice, OpenOptions},
     host::{Host, HostError, Request},
-    phrase::generate_phrase,
+    phrase::{device_record, generate_phrase},
 };
 
 #[derive(Deserialize)]
@@ -42,6 +42,7 @@ struct Reply {
 #[serde(tag = "op", rename_all = "snake_case")]
 enum Command {
     Open(OpenOptions),
+    DeviceRecord { phrase: String, secret: Bytes, device_id: String },
     GeneratePhrase,
     User,
     Link { phrase: String },
@@ -186,6 +187,9 @@ async fn execute(
     command: Command,
 ) -> Result<Value, Error> {
     let (groups, command) = match (state.as_mut(), command) {
+        (_, Command::DeviceRecord { phrase, secret, device_id }) => {
+            return Ok(json!(device_record(&phrase, &secret, &device_id)?));
+        }
         (None, Command::Open(options)) => {
             (state.insert(Groups::open(host, options)?), Command::User)
         }
@@ -195,7 +199,9 @@ async fn execute(
     let upload_state =
         |upload: &Upload| json!({"upload": upload, "next_length": upload.next_length()});
     Ok(match command {
-        Command::Open(_) => return Err(Error::InvalidArgument("the store is already open")),
+        Command::Open(_) | Command::DeviceRecord { .. } => {
+            return Err(Error::InvalidArgument("the store is already open"));
+        }
         Command::GeneratePhrase => json!(generate_phrase()),
         Command::User => json!({"user": groups.user()}),
         Command::Link { phrase } => json!(groups.link(&phrase).await?),

@@ -90,8 +90,7 @@ impl<H: Host> Groups<H> {
     /// Returns [`Error::WrongStoreKey`], [`Error::RecordCorrupt`] or [`Error::StoreCorrupt`].
     pub fn open(host: H, options: OpenOptions) -> Result<Self, Error> {
         let OpenOptions { secret, device_id: id, mut records, store_key } = options;
-        let key = SigningKey::try_from(&*secret).ok().filter(|_| is_valid_id(&id));
-        let key = key.ok_or(Error::InvalidArgument("the device's id or secret is invalid"))?;
+        let DeviceKey(key) = DeviceKey::parse(&secret, &id)?;
         if store_key.as_ref().is_some_and(|key| key.len() != KEY_BYTES) {
             return Err(Error::InvalidArgument("the store key must have 32 bytes"));
         }

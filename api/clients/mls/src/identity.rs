@@ -7,7 +7,7 @@ use openmls::prelude::{BasicCredential, Credential, CredentialWithKey, Signature
 use openmls_traits::signatures::{Signer, SignerError};
 use serde::{Deserialize, Serialize};
 
-use crate::bytes::Bytes;
+use crate::{bytes::Bytes, error::Error};
 
 /// The relay's limit for device ids and message ids.
 const MAX_ID_BYTES: usize = 128;
@@ -47,6 +47,14 @@ impl Identity {
 
 /// The private Ed25519 key of this device.
 pub(crate) struct DeviceKey(pub(crate) SigningKey);
+
+impl DeviceKey {
+    /// Checks the secret and the id that an app has passed.
+    pub(crate) fn parse(secret: &[u8], id: &str) -> Result<Self, Error> {
+        let key = SigningKey::try_from(secret).ok().filter(|_| is_valid_id(id));
+        key.map(Self).ok_or(Error::InvalidArgument("the device's id or secret is invalid"))
+    }
+}
 
 impl Signer for DeviceKey {
     fn sign(&self, payload: &[u8]) -> Result<Vec<u8>, SignerError> {

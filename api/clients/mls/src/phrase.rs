@@ -2,9 +2,9 @@
 
 use bip39::{Language, Mnemonic};
 use ed25519_dalek::SigningKey;
-use heliograph_roster::Key;
+use heliograph_roster::{DeviceRecord, Key};
 
-use crate::{bytes::Bytes, error::Error};
+use crate::{bytes::Bytes, error::Error, identity::DeviceKey};
 
 /// 128 bits make 12 words, and match the strength of Ed25519.
 const ENTROPY_BYTES: usize = 16;
@@ -15,6 +15,16 @@ const ENTROPY_BYTES: usize = 16;
 pub fn generate_phrase() -> String {
     let phrase = Mnemonic::from_entropy_in(Language::English, &Bytes::random(ENTROPY_BYTES));
     phrase.expect("BIP 39 allows 128 bits").to_string()
+}
+
+/// Returns the record with which a further device of a user registers without an invitation.
+/// `secret` is the device's Ed25519 private key.
+///
+/// # Errors
+/// Returns [`Error::InvalidPhrase`], or [`Error::InvalidArgument`] for an invalid id or secret.
+pub fn device_record(phrase: &str, secret: &[u8], device_id: &str) -> Result<Bytes, Error> {
+    let (user, key) = (UserSecrets::from_phrase(phrase)?, DeviceKey::parse(secret, device_id)?);
+    Ok(DeviceRecord::addition(&user.signing, &key.0, device_id)?.encode().into())
 }
 
 /// The private keys of a user.
