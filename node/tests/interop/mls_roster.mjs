@@ -200,6 +200,7 @@ function change(roster, signer, type, fields) {
     case Type.createLink: {
       const [key, uses] = [fields.key(), fields.take(2).readUInt16BE()];
       assert(uses > 0 && !roster.links.some((it) => it.key === key), "the record changes nothing");
+      assert(uses <= 32, "the link admits too many users");
       roster.links.push({ key, signer, uses });
       return false;
     }

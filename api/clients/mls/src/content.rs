@@ -1,8 +1,9 @@
 //! The plaintext of application messages: one line of JSON, and then the app's bytes.
 
+use heliograph_roster::is_valid_id;
 use serde::{Deserialize, Serialize};
 
-use crate::{bytes::Bytes, files::SharedFile, identity::is_valid_id};
+use crate::{bytes::Bytes, files::SharedFile};
 
 /// The maximum size of a message's content. With its header and the MLS framing, such a message
 /// stays below the relay's limit of 48 KiB.

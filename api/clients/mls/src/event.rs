@@ -120,9 +120,9 @@ pub enum EventKind {
     /// A device that its user has removed since has used admin rights, or has accepted the group. This device
     /// sends nothing until the app has shown the members to the user, and confirms them.
     ReviewRequired,
-    /// The group's name became known or changed.
+    /// The group's name became known.
     Name {
-        /// The device that sent the name.
+        /// The device that passed the name on, which need not have chosen it.
         #[serde(flatten)]
         author: Author,
         /// The name.

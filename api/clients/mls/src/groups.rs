@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ed25519_dalek::SigningKey;
-use heliograph_roster::{Change, Digest, Key, LinkProof, Record};
+use heliograph_roster::{Change, Digest, Key, LinkProof, Record, is_valid_id};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -16,7 +16,7 @@ use crate::{
     files::{Download, Upload},
     group::{Goal, Group, GroupInfo, GroupStatus, Worker},
     host::Host,
-    identity::{DeviceKey, GroupLink, Identity, is_valid_id},
+    identity::{DeviceKey, GroupLink},
     key_packages::STOCK,
     phrase::UserSecrets,
     record::{KEY_BYTES, RecordCodec},
@@ -199,14 +199,6 @@ impl<H: Host> Groups<H> {
             records.filter(|record| record.id() == device_id && *record != device.addition());
         let mut removals = Vec::new();
         for record in records.cloned().collect::<Vec<_>>() {
-            let removed = Identity { user: record.user(), device: record.key() };
-            let groups = self.groups.values_mut().filter(|_| !record.is_removal());
-            for group in groups.filter(|group| {
-                group.chain.authorities.contains_key(&removed) && group.check_active().is_ok()
-            }) {
-                group.require_review();
-                group.save(&mut self.host, device).await?;
-            }
             let removal = record.removal(&secrets.signing)?;
             device.directory.insert(removal.clone());
             removals.push(removal);
@@ -372,7 +364,7 @@ impl<H: Host> Groups<H> {
         self.change(group_id, Goal::SetAdmin(user, is_admin)).await
     }
 
-    /// Returns a new invitation link for this many users. Only an admin can do this. Anyone who has
+    /// Returns a new invitation link for up to 32 users. Only an admin can do this. Anyone who has
     /// the link can join, so it is a secret. The link is not stored.
     pub async fn create_link(&mut self, group_id: &Digest, uses: u16) -> Result<String, Error> {
         if uses == 0 {
@@ -423,7 +415,7 @@ impl<H: Host> Groups<H> {
             return Err(Error::ReviewRequired);
         }
         let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;
-        group.is_dirty |= std::mem::take(&mut group.needs_review);
+        group.confirm();
         self.change(group_id, Goal::Read).await
     }
 
@@ -539,7 +531,8 @@ impl<H: Host> Groups<H> {
     }
 
     async fn delete_if_obsolete(&mut self, group_id: &Digest) -> Result<(), Error> {
-        if let Some(group) = self.groups.get(group_id).filter(|group| group.is_obsolete()) {
+        let user = self.user().ok_or(Error::NoUser)?;
+        if let Some(group) = self.groups.get(group_id).filter(|group| group.is_obsolete(&user)) {
             group.delete(&mut self.host).await?;
             self.groups.remove(group_id);
         }

@@ -2,20 +2,12 @@
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ed25519_dalek::{Signer as _, SigningKey};
-use heliograph_roster::{Digest, Key, Roster};
+use heliograph_roster::{Digest, Key, Roster, is_valid_id};
 use openmls::prelude::{BasicCredential, Credential, CredentialWithKey, SignatureScheme};
 use openmls_traits::signatures::{Signer, SignerError};
 use serde::{Deserialize, Serialize};
 
 use crate::{bytes::Bytes, error::Error};
-
-/// The relay's limit for device ids and message ids.
-const MAX_ID_BYTES: usize = 128;
-
-/// Returns `true` if the text is valid as a device id or a message id.
-pub(crate) fn is_valid_id(id: &str) -> bool {
-    (1..=MAX_ID_BYTES).contains(&id.len()) && !id.chars().any(char::is_control)
-}
 
 /// The user and the device that an MLS leaf claims. Only a roster confirms the claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

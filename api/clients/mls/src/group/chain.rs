@@ -45,7 +45,9 @@ pub(crate) struct Chain {
     /// Every device that the roster has ever listed.
     pub(crate) listed: BTreeSet<Identity>,
     /// The devices whose admin rights have made a record valid, with the number of the last record.
-    pub(crate) authorities: BTreeMap<Identity, usize>,
+    pub(super) authorities: BTreeMap<Identity, usize>,
+    /// The devices that have signed records, with the number of the last record.
+    pub(super) signers: BTreeMap<Key, usize>,
     #[serde(skip)]
     pub(super) is_dirty: bool,
 }
@@ -103,6 +105,7 @@ impl Chain {
             self.acceptor = Some(record.signer());
         }
         self.authorities.extend(authority.map(|authority| (authority, self.records.len())));
+        self.signers.insert(record.signer(), self.records.len());
         let own = roster.device(&device.identity().device);
         if own.is_some_and(|(own, _)| own.user == user && own.has_accepted) {
             self.accepted_until = roster.length();

@@ -17,6 +17,7 @@ use crate::{
     device::Device,
     error::Error,
     event::{Author, ChangeKind, EndReason, EventKind, Origin},
+    identity::Identity,
     relay::{Entry, Page},
     rules::Rule,
     session::{Decrypted, SealedWelcome, Session},
@@ -101,8 +102,26 @@ impl Group {
         }
     }
 
+    /// Requires a review if a removed device of this device's user has used admin rights since the
+    /// last review. It does not matter when this device learned of either event.
+    pub(super) fn check_own_grants(&mut self, device: &Device) {
+        let is_suspect = |(admin, last): (&Identity, &usize)| {
+            admin.user == device.user()
+                && *last >= self.reviewed_length
+                && device.known_removal(&admin.user, &admin.device).is_some()
+        };
+        if self.check_active().is_ok() && self.chain.authorities.iter().any(is_suspect) {
+            self.require_review();
+        }
+    }
+
+    /// Records that the app has confirmed the members of the latest roster.
+    pub(crate) fn confirm(&mut self) {
+        (self.needs_review, self.reviewed_length, self.is_dirty) = (false, self.chain.len(), true);
+    }
+
     /// Stops all sending until the app has confirmed the members.
-    pub(crate) fn require_review(&mut self) {
+    fn require_review(&mut self) {
         if Rule::ReviewGrants.is_on() && !self.needs_review {
             (self.needs_review, self.pending) = (true, None);
             self.fail_unsent(&Error::ReviewRequired);
@@ -118,7 +137,11 @@ impl Group {
     /// Returns the users whose device records decide how the next records and entries are presented.
     pub(super) fn authors(&self, entries: &[Entry]) -> BTreeSet<Key> {
         let senders: BTreeSet<_> = entries.iter().map(|entry| entry.sender).collect();
-        let senders = self.chain.listed.iter().filter(|listed| senders.contains(&listed.device));
+        let is_author = |listed: &&Identity| {
+            senders.contains(&listed.device)
+                || self.chain.signers.get(&listed.device) >= Some(&self.applied_length())
+        };
+        let senders = self.chain.listed.iter().filter(is_author);
         let authorities =
             self.chain.authorities.iter().filter(|(_, last)| **last >= self.applied_length());
         senders
@@ -158,7 +181,8 @@ impl Group {
         if let Some(user) = successor.filter(|_| change != ChangeKind::AdminGranted) {
             self.emit(EventKind::Change { author, change: ChangeKind::AdminGranted, user });
         }
-        let authority = authority(before, record);
+        let authority =
+            authority(before, record).filter(|_| before.length() >= self.reviewed_length);
         if authority.is_some_and(|admin| device.known_removal(&admin.user, &admin.device).is_some())
         {
             self.require_review();
@@ -266,11 +290,12 @@ impl Group {
         let welcome = SealedWelcome::parse(entry.welcome.as_ref()?)?;
         let package = device.packages().find(&welcome)?;
         let (session, signer) = Session::join(welcome, &package.secrets)?;
-        // An earlier session would reuse keys, and accept its old messages again. The limit keeps
+        // An earlier session would reuse keys, and accept its old messages again. The limits keep
         // a member from using up all later versions.
         let version = session.version(&self.id());
-        let is_fresh =
-            version.is_some_and(|version| version > self.version && version.0 < entry.position);
+        let is_fresh = version.is_some_and(|version| {
+            version > self.version && version.0 < entry.position && version.1 <= entry.position
+        });
         let is_fresh = is_fresh || !Rule::FreshWelcome.is_on();
         if !is_fresh || signer.device != entry.sender || !self.may_use(&session) {
             return None;
@@ -316,7 +341,9 @@ impl Group {
             }
             Kind::Name { name } => {
                 self.is_name_due = false;
-                if self.name.replace(name.clone()).as_ref() != Some(&name) {
+                // Apps select groups by name, so a member must not be able to change one.
+                if self.name.is_none() {
+                    self.name = Some(name.clone());
                     self.emit(EventKind::Name { author, name });
                 }
             }

@@ -86,7 +86,9 @@ pub(crate) struct Group {
     pub(super) pending: Option<PendingCommit>,
     pub(super) unsent: VecDeque<Unsent>,
     /// Whether a removed device has used admin rights, and the app has not confirmed the members.
-    pub(crate) needs_review: bool,
+    pub(super) needs_review: bool,
+    /// The length of the chain when the app last confirmed the members.
+    pub(super) reviewed_length: usize,
     /// Whether the relay refuses this device although its roster lists the device.
     pub(super) is_refused: bool,
     /// The listed devices that had no usable key package, with the time of the last attempt.
@@ -190,11 +192,13 @@ impl Group {
         self.applied.as_ref().map_or(0, Roster::length)
     }
 
-    /// Returns `true` if this device's user never accepted the group, and no longer can.
-    pub(crate) fn is_obsolete(&self) -> bool {
-        self.chain.accepted_until == 0
-            && !matches!(self.status, Some(GroupStatus::Invited | GroupStatus::Active))
-            && self.events.is_empty()
+    /// Returns `true` if this device's user never accepted the group, and no longer can. The relay's
+    /// word is not enough for an invitation, because the relay could then offer an older roster.
+    pub(crate) fn is_obsolete(&self, user: &Key) -> bool {
+        let is_member = self.chain.roster().is_some_and(|roster| roster.member(user).is_some());
+        let is_open = matches!(self.status, Some(GroupStatus::Invited | GroupStatus::Active))
+            || self.status.is_some() && is_member;
+        self.chain.accepted_until == 0 && !is_open && self.events.is_empty()
     }
 
     /// Returns `true` if the group can change without a notice reaching this device.

@@ -178,6 +178,7 @@ impl<'a, H: Host> Worker<'a, H> {
             self.device.directory.refresh(self.host, users).await?;
         }
         self.device.check_not_removed()?;
+        self.group.check_own_grants(self.device);
         let records = plan(self.device, self.group.chain.roster(), &self.goal, may_encrypt)?;
         self.check_invited(&invited).await?;
         Ok(records)

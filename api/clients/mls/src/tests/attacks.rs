@@ -1,9 +1,14 @@
 //! A member or a relay that lies.
 
-use heliograph_roster::Change;
+use heliograph_roster::{Change, LinkProof, MAX_ADDITIONS, MAX_RECORDS, Record};
 
 use super::{attacker::*, support::*};
-use crate::{identity::DeviceKey, relay::CommitRequest};
+use crate::{
+    Notice,
+    content::{Header, Kind},
+    identity::{DeviceKey, GroupLink},
+    relay::CommitRequest,
+};
 
 /// Returns a group of Alice, who is the admin, Bob and Mallory.
 fn with_mallory() -> (SharedRelay, Digest, [Device; 3]) {
@@ -370,4 +375,96 @@ fn relay_cannot_make_a_device_keep_unlimited_keys() {
     relay.lock().data.packages.clear();
     run(bob.groups.handle_notice(&crate::Notice::KeyPackages)).unwrap();
     assert_eq!(relay.lock().data.packages["bob"].1, first);
+}
+
+#[test]
+fn relay_cannot_make_an_invited_device_forget_a_removal() {
+    let (relay, group, [mut alice, _, mut mallory]) = with_mallory();
+    let mut dave = Device::new(&relay, "dave");
+    dave.accepts = false;
+    alice.add(&group, "dave");
+    let (mut spy, before) = (spy(&relay, &mut [&mut mallory]), relay.lock().data.clone());
+    alice.remove(&group, "mallory");
+    dave.try_receive().unwrap();
+    assert_eq!(dave.listed(&group), ["alice", "bob", "dave"]);
+
+    relay.lock().refuses_reads = true;
+    run(dave.groups.sync()).unwrap();
+    dave.take_events().unwrap();
+    relay.lock().refuses_reads = false;
+    relay.lock().restore(&before);
+    run(dave.groups.handle_notice(&Notice::Group { group_id: group })).unwrap();
+
+    // Dave may refuse to accept or to send, but he must not write to Mallory.
+    let _ = run(dave.groups.accept(&group));
+    let _ = dave.try_send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+}
+
+#[test]
+fn backdated_message_of_a_removed_member_never_follows_the_event_of_the_removal() {
+    let (relay, group, [mut alice, _, mut mallory]) = with_mallory();
+    let mut session = session_of(&mut mallory, &group).unwrap();
+    let old_length = relay.lock().data.groups[&group].records.len();
+    // The flood pauses the log, so the removal returns before Alice has applied its record.
+    for number in 0..300 {
+        let message = encrypt(&mut session, "mallory", &number.to_string());
+        post_message(&relay, &group, "mallory", &message);
+    }
+    alice.remove(&group, "mallory");
+    assert_eq!(alice.listed(&group), ["alice", "bob"]);
+
+    for text in ["before the event", "after the event"] {
+        post_message(&relay, &group, "mallory", &encrypt(&mut session, "mallory", text));
+        let mut data = relay.lock();
+        let entry = data.data.groups.get_mut(&group).unwrap().entries.last_mut().unwrap();
+        entry["roster_length"] = old_length.into();
+        drop(data);
+        alice.try_receive().unwrap();
+    }
+    let is_removal =
+        |event: &EventKind| matches!(event, EventKind::Change { change: ChangeKind::Removed, .. });
+    let removal = alice.events.iter().position(|(_, event)| is_removal(event)).unwrap();
+    let later = &alice.events[removal..];
+    assert!(!later.iter().any(|(_, event)| matches!(event, EventKind::Message { .. })));
+}
+
+#[test]
+#[ignore = "slow"]
+fn guest_with_a_link_cannot_fill_the_roster() {
+    let (relay, group, [mut alice, ..]) = trio();
+    let _dave = Device::new(&relay, "dave");
+    let largest = (1..=100).rev().find_map(|uses| run(alice.groups.create_link(&group, uses)).ok());
+    let link = GroupLink::parse(&largest.unwrap()).unwrap();
+    let proof = LinkProof::new(&link.secret, &group, &key("mallory"));
+    let mut cycle = vec![Change::Join { proof, device: addition("mallory") }];
+    let devices = (1..MAX_ADDITIONS).flat_map(|n| device_records(&format!("mallory-{n}")));
+    cycle.extend(devices.map(Change::Device));
+    cycle.push(Change::Leave);
+
+    // Mallory submits the longest chain that the rules allow.
+    let mut roster = relay.lock().data.groups[&group].roster.clone().unwrap();
+    let (index, signer, mut records) = (roster.length(), secret("mallory"), Vec::new());
+    for change in cycle.iter().cycle().take(MAX_RECORDS) {
+        let record = Record::sign(roster.head(), change.clone(), &signer);
+        if roster.apply(&record).is_ok() {
+            records.push(serde_json::json!({"record": Bytes::from(record.encode())}));
+        }
+    }
+    let body = serde_json::json!({"index": index, "records": records});
+    relay.lock().append_records("mallory", &group, &body).unwrap();
+
+    alice.remove(&group, "mallory");
+    assert_eq!(run(alice.groups.add(&group, &users(&["dave"]))).err(), None);
+}
+
+#[test]
+fn member_cannot_rename_a_group() {
+    let (relay, group, [_, mut bob, mut mallory]) = with_mallory();
+    let mut session = session_of(&mut mallory, &group).unwrap();
+    let header = Header { id: "n".into(), sent_at_ms: 0, kind: Kind::Name { name: "Work".into() } };
+    let message = session.encrypt(&DeviceKey(secret("mallory")), &header.encode(&[])).unwrap();
+    post_message(&relay, &group, "mallory", &message);
+    bob.try_receive().unwrap();
+    assert_eq!(bob.info(&group).name.unwrap(), "Hike");
 }

@@ -3,7 +3,7 @@
 use heliograph_roster::Change;
 
 use super::{attacker::*, support::*};
-use crate::{Author, Backup};
+use crate::{Author, Backup, Notice};
 
 #[test]
 fn new_device_joins_existing_and_later_groups_while_all_others_are_offline() {
@@ -301,4 +301,72 @@ fn device_that_has_lost_its_store_can_be_linked_after_a_wrong_phrase() {
     let mut alice = alice.copy();
     run(alice.groups.link(&phrase("alice"))).unwrap();
     assert_connected(&group, &mut [&mut alice, &mut bob]);
+}
+
+#[test]
+fn owner_must_review_a_group_that_the_relay_refused_during_the_removal() {
+    let (relay, group, [mut stolen, ..]) = trio();
+    let [mut phone, mut eve] = ["alice-phone", "eve"].map(|id| Device::new(&relay, id));
+    let mut spy = spy(&relay, &mut [&mut eve]);
+    stolen.add(&group, "eve");
+    phone.try_receive().unwrap();
+
+    relay.lock().refuses_reads = true;
+    run(phone.groups.sync()).unwrap();
+    phone.remove_device("alice");
+    relay.lock().refuses_reads = false;
+    run(phone.groups.sync()).unwrap();
+
+    let result = phone.try_send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+    assert_eq!(result, Err(Error::ReviewRequired));
+}
+
+#[test]
+fn owner_must_review_a_group_that_she_first_reads_after_the_removal() {
+    let (relay, group, _) = trio();
+    let [mut stolen, mut eve] = ["alice-stolen", "eve"].map(|id| Device::new(&relay, id));
+    let mut spy = spy(&relay, &mut [&mut eve]);
+    stolen.add(&group, "eve");
+
+    // The relay hides the backups, so the new phone knows no group when it removes the device.
+    relay.lock().data.backups.clear();
+    let mut phone = Device::new(&relay, "alice-phone");
+    phone.remove_device("alice-stolen");
+    run(phone.groups.handle_notice(&Notice::Group { group_id: group })).unwrap();
+
+    let result = phone.try_send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+    assert_eq!(result, Err(Error::ReviewRequired));
+}
+
+#[test]
+fn second_device_of_the_owner_must_review_the_users_that_a_thief_has_added() {
+    let (relay, group, [mut stolen, ..]) = trio();
+    let [mut phone, mut tablet, mut eve] =
+        ["alice-phone", "alice-tablet", "eve"].map(|id| Device::new(&relay, id));
+    let mut spy = spy(&relay, &mut [&mut eve]);
+    stolen.add(&group, "eve");
+    tablet.try_receive().unwrap();
+    phone.remove_device("alice");
+    tablet.try_receive().unwrap();
+
+    let result = tablet.try_send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+    assert_eq!(result, Err(Error::ReviewRequired));
+}
+
+#[test]
+fn acceptance_by_a_removed_device_does_not_pass_as_its_owners() {
+    let relay = SharedRelay::default();
+    let [mut bob, _stolen] = ["bob", "alice"].map(|id| Device::new(&relay, id));
+    let group = bob.create(&["alice"]);
+    sign_record(&relay, &group, "alice", Change::Accept).unwrap();
+    Device::new(&relay, "alice-laptop").remove_device("alice");
+    relay.lock().elapsed_ms += 2 * MINUTE_MS;
+
+    bob.try_receive().unwrap();
+    let author = Author { sender: None, removed_by: Some(user("alice")), device: "alice".into() };
+    let change = ChangeKind::Accepted;
+    assert!(bob.has_event(&EventKind::Change { author, change, user: user("alice") }));
 }

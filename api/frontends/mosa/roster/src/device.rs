@@ -168,9 +168,13 @@ impl UserDevices {
     }
 }
 
+/// Returns `true` if the relay accepts the text as the id of a device or a message.
+pub fn is_valid_id(id: &str) -> bool {
+    (1..=MAX_ID_BYTES).contains(&id.len()) && !id.chars().any(char::is_control)
+}
+
 fn check_id(id: &str) -> Result<&str, Error> {
-    let is_valid = (1..=MAX_ID_BYTES).contains(&id.len()) && !id.chars().any(char::is_control);
-    if is_valid { Ok(id) } else { Err(Error::Malformed) }
+    if is_valid_id(id) { Ok(id) } else { Err(Error::Malformed) }
 }
 
 fn subject(user: &Key, device: &Key, id: &str) -> Vec<u8> {

@@ -23,11 +23,11 @@ mod roster;
 #[cfg(test)]
 mod tests;
 
-pub use device::{DeviceRecord, MAX_DEVICE_RECORDS, UserDevices};
+pub use device::{DeviceRecord, MAX_DEVICE_RECORDS, UserDevices, is_valid_id};
 pub use error::Error;
 pub use key::{Digest, Key, Signature};
 pub use record::{Change, LinkProof, Record};
 pub use roster::{
-    Device, Link, MAX_ADDITIONS, MAX_DEVICES, MAX_LINKS, MAX_RECORDS, MAX_USER_DEVICES, Member,
-    Roster,
+    Device, Link, MAX_ADDITIONS, MAX_DEVICES, MAX_LINK_USES, MAX_LINKS, MAX_RECORDS,
+    MAX_USER_DEVICES, Member, Roster,
 };

@@ -22,6 +22,9 @@ pub const MAX_USER_DEVICES: usize = 16;
 pub const MAX_ADDITIONS: usize = 64;
 /// The number of open invitation links. A group rarely needs more than one for each admin.
 pub const MAX_LINKS: usize = 16;
+/// The number of users that one link admits. Each can write 128 records, so the holder of a link
+/// can use less than half of [`MAX_RECORDS`].
+pub const MAX_LINK_USES: u16 = 32;
 /// The length from which a chain accepts only the records that take rights away. A new device must
 /// download and verify the whole chain, which then has about 3 MB.
 pub const MAX_RECORDS: usize = 10_000;
@@ -160,6 +163,7 @@ impl Roster {
             Change::CreateLink { link, uses } => {
                 self.admin(&signer)?;
                 require(*uses > 0 && self.link(link).is_none(), Error::NoChange)?;
+                require(*uses <= MAX_LINK_USES, Error::Full("32 users per link"))?;
                 require(self.links.len() < MAX_LINKS, Error::Full("16 links per group"))?;
             }
             Change::CancelLink(link) => {

@@ -555,9 +555,11 @@ async fn notices_count_toward_the_rate_limit_of_the_sender() {
     lift_rate_limit(&server);
     let alice = Device::new(&server, "alice").await;
     alice.found().await;
-    alice.append(&[Change::CreateLink { link: key("link"), uses: 100 }]).await;
     let mut guests = Vec::new();
     for number in 0..100 {
+        if number % 25 == 0 {
+            alice.append(&[Change::CreateLink { link: key("link"), uses: 25 }]).await;
+        }
         let guest = Device::new(&server, &number.to_string()).await;
         guest.join("link").await.expect_status(200);
         guests.push(guest);
