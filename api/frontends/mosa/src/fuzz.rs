@@ -3,7 +3,7 @@
 //! A target accepts arbitrary bytes and panics if an invariant is violated. `chaos-tests/fuzz/` runs the
 //! targets under libFuzzer, and a unit test runs them on a stored corpus.
 
-use heliograph_cluster_api::{Settings, model::DeviceId};
+use heliograph_cluster_api::Settings;
 use heliograph_mosa_wire::groups::{MAX_MEMBERS, MAX_SEND_MESSAGES};
 use serde_json::json;
 

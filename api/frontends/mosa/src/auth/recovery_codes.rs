@@ -72,6 +72,7 @@ impl RecoveryService {
     ) -> Result<ApiKey, Problem> {
         self.code_attempts.check(client, &registration.device)?;
         let device = registration.device.clone();
+        self.cleanup.users.check_recoverable(&device).await?;
         let key = self.relay.recover_device(registration, code, deadline).await?;
         self.cleanup.after_takeover(&device, deadline).await?;
         Ok(key)
@@ -81,7 +82,8 @@ impl RecoveryService {
 /// Set the recovery code with which another phone can take over the device id.
 ///
 /// Authorize the change with the current recovery code, which is then revoked, or with a signed
-/// challenge. After a signed challenge, the previous code stays valid for 2 weeks.
+/// challenge. After a signed challenge, the previous code stays valid for 2 weeks. A device that
+/// belongs to a user has no recovery code.
 #[utoipa::path(
     put, path = "/api/v1/auth/recovery", tag = "MOSA", security(("key" = [])),
     params(Timestamp),
@@ -106,6 +108,7 @@ pub(crate) async fn set_recovery_code(
         proof: parse_proof(&object),
     })?;
     let device = caller.device;
+    service.cleanup.users.check_recoverable(&device).await?;
     let proof = match request.recovery_code {
         Some(current_code) => {
             service.code_attempts.check(&client, &device)?;

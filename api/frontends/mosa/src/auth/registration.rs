@@ -13,7 +13,7 @@ use heliograph_mosa_wire::{
     auth::{Registered, RegistrationRequest},
     key_packages::Opaque,
 };
-use heliograph_roster::DeviceRecord;
+use heliograph_roster::{DeviceRecord, Key};
 use heliograph_server::{ClientContext, FieldError, Json, Problem, RequestBody, bearer_token};
 use http::Method;
 use tokio::time::Instant;
@@ -305,6 +305,7 @@ pub(crate) async fn register(
         Some(_) => None,
     };
     let (device, public_key) = (request.device_id, parse_public_key(&request.public_key)?.id());
+    service.users.check_registration(&device, Key(public_key)).await?;
     let network = service.entities.network_id(client.addr().network())?;
     let registration = Registration { device: device.clone(), public_key, proof, network };
     let key = match (&request.recovery_code, settings.registration) {

@@ -3,7 +3,7 @@
 //! **Invariant:** only a valid record changes the members, and every new record was sent by the
 //! device that signed it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -16,8 +16,8 @@ use super::{
     expiry::GROUP_TTL_MS,
     group::{Group, GroupError, MAX_GROUP_BYTES},
     rows::{
-        self, FORMER_MEMBERS_KEY, FormerMember, FormerMembersRow, Member, ROSTER_RANGE, RecordRow,
-        RosterChunk,
+        self, End, FORMER_MEMBERS_KEY, FormerMember, FormerMembersRow, Member, ROSTER_RANGE,
+        RecordRow, RosterChunk,
     },
 };
 
@@ -67,6 +67,8 @@ pub(super) struct Checked {
     roster: Option<Roster>,
     /// The number of records of the request that are stored already.
     known: usize,
+    /// The users that the new records take out, with the length of the roster after each.
+    departures: BTreeMap<Key, usize>,
     /// The users and keys of the devices whose links the new records use.
     pub(super) link_signers: Vec<(Key, Key)>,
     pub(super) recipients: Vec<Recipient>,
@@ -113,13 +115,17 @@ pub(super) fn check(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<Ch
         }
     }
     let (chunks, mut roster) = load_roster(txn)?;
-    let mut link_signers = Vec::new();
+    let (mut link_signers, mut departures) = (Vec::new(), BTreeMap::new());
     for (record, has_receipt) in &records[known..] {
         if !has_receipt {
             link_signers.extend(check_sender(roster.as_ref(), record, caller)?);
         }
         match &mut roster {
-            Some(roster) => roster.apply(record).map_err(GroupError::InvalidRecord)?,
+            Some(roster) => {
+                let user = departing_user(roster, record);
+                roster.apply(record).map_err(GroupError::InvalidRecord)?;
+                departures.extend(user.map(|user| (user, roster.length())));
+            }
             None => roster = Some(found(txn, record)?),
         }
         // Each new member has a reserve, so a full log would otherwise grow without a limit.
@@ -136,7 +142,15 @@ pub(super) fn check(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<Ch
         Some(Recipient { id, key: device.key, has_accepted: member.has_accepted })
     });
     let recipients = recipients.collect();
-    Ok(Checked { group, chunks, roster, known, link_signers, recipients })
+    Ok(Checked { group, chunks, roster, known, departures, link_signers, recipients })
+}
+
+fn departing_user(roster: &Roster, record: &Record) -> Option<Key> {
+    match record.change() {
+        Change::Remove(user) => Some(*user),
+        Change::Leave => roster.device(&record.signer()).map(|(member, _)| member.user),
+        _ => None,
+    }
 }
 
 fn found(txn: &mut Transaction<'_>, record: &Record) -> Result<Roster, GroupError> {
@@ -184,7 +198,7 @@ pub(super) fn append(
     append: &Append<'_>,
     reachable: &BTreeSet<Key>,
 ) -> Result<(u32, u32), GroupError> {
-    let Checked { group: before, chunks, roster, known, .. } = check(txn, append)?;
+    let Checked { group: before, chunks, roster, known, departures, .. } = check(txn, append)?;
     let new = &append.records[known..];
     let Some(roster) = roster.filter(|_| !new.is_empty()) else { return Ok((0, 0)) };
     for (index, (record, _)) in (append.index + known..).zip(new) {
@@ -198,7 +212,7 @@ pub(super) fn append(
     group.advance(txn, append.caller.id)?;
     (group.head.roster_length, group.head.roster_head) = (roster.length(), roster.head());
     group.schedule_sweep(txn, GROUP_TTL_MS)?;
-    let notices = remove_members(txn, &mut group, &roster, append)?
+    let notices = remove_members(txn, &mut group, (&roster, &departures), append)?
         + update_members(txn, &mut group, &roster, reachable)?;
     let notices = notices + group.notify_members(txn)?;
     group.save(txn, &before);
@@ -220,7 +234,7 @@ fn store_roster(txn: &mut Transaction<'_>, roster: &Roster, old: &[(Bytes, Roste
 fn remove_members(
     txn: &mut Transaction<'_>,
     group: &mut Group,
-    roster: &Roster,
+    (roster, departures): (&Roster, &BTreeMap<Key, usize>),
     append: &Append<'_>,
 ) -> Result<u32, TxnError> {
     let stored: FormerMembersRow = txn.get(FORMER_MEMBERS_KEY)?.unwrap_or_default();
@@ -238,10 +252,11 @@ fn remove_members(
         if changes.any(|device| device.is_removal() && device.key() == key) {
             continue;
         }
+        let roster_length = departures.get(&user).copied().unwrap_or(roster.length());
         former.push(FormerMember {
             device: rows::device_hash(&member.device, &key),
             start: member.start,
-            end: group.head.end(),
+            end: End { roster_length, ..group.head.end() },
         });
         if member.gets_notices && member.device != *append.caller.id {
             group.notify(txn, &member.device, None);

@@ -387,6 +387,14 @@ fn device_that_is_added_again_keeps_its_start() {
 }
 
 #[test]
+fn removed_user_reads_no_record_after_its_removal() {
+    let mut group = Fixture::new(&["bob"]);
+    let length = group.records.len() + 1;
+    group.append("alice", [Change::Remove(user("bob")), Change::Add(user("carol"))]).unwrap();
+    assert_eq!(group.read("bob", 0).unwrap().end.roster_length, length);
+}
+
+#[test]
 fn full_quotas_stop_neither_other_members_nor_removals() {
     let mut group = Fixture::new(&["bob", "carol", "mallory"]);
     group.set_stored_bytes("mallory", MAX_SENDER_BYTES, MAX_SENDER_BYTES);

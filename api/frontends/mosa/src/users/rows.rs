@@ -131,8 +131,19 @@ pub(super) fn bind(txn: &mut Transaction<'_>, binding: Binding) -> Result<(), Us
     Ok(())
 }
 
-pub(super) fn unbind(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
-    txn.delete(MAIN_KEY);
+/// Deletes the binding, unless it has changed since it was read.
+pub(super) fn unbind(txn: &mut Transaction<'_>, binding: Binding) -> Result<(), UserError> {
+    if read_binding(txn)? == Some(binding) {
+        txn.delete(MAIN_KEY);
+    }
+    Ok(())
+}
+
+/// Records that the id of the device with this key no longer belongs to the user.
+pub(super) fn forget_binding(txn: &mut Transaction<'_>, device: &Key) -> Result<(), UserError> {
+    if let Some(row) = txn.get::<DeviceRow>(device_row_key(device))?.filter(|row| row.is_bound) {
+        txn.put(device_row_key(device), &DeviceRow { is_bound: false, ..row });
+    }
     Ok(())
 }
 

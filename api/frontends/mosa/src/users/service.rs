@@ -71,6 +71,25 @@ impl UserService {
         Ok(self.entities.read(&user_entity(user), self.timeout.deadline(), check).await?)
     }
 
+    /// Fails if the id belongs to a user with this key, and the user is banned or has removed it.
+    pub(crate) async fn check_registration(&self, id: &DeviceId, key: Key) -> Result<(), Problem> {
+        match self.binding(id, self.timeout.deadline()).await? {
+            Some(binding) if binding.device == key => self.check_device(&binding.user, &key).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Fails if the device belongs to a user. With a new key, such a device would escape its removal
+    /// and the ban of its user.
+    pub(crate) async fn check_recoverable(&self, device: &DeviceId) -> Result<(), Problem> {
+        let detail = "This device belongs to a user, so it has no recovery code. Register a new \
+                      device, and add it with the user's recovery phrase.";
+        match self.owner(device).await? {
+            Some(_) => Err(Problem::from(codes::RECOVERY_INVALID).detail(detail)),
+            None => Ok(()),
+        }
+    }
+
     /// Admits a device that registers with its record instead of an invitation. The record must
     /// match the registration, and its user must have had a device before.
     pub(crate) async fn admit(
@@ -226,13 +245,13 @@ impl UserService {
         device: &DeviceId,
         kept: Option<[u8; 32]>,
     ) -> Result<(), Problem> {
-        self.ensure(&binding_entity(device), |txn| {
-            if rows::read_binding(txn)?.is_some_and(|binding| Some(binding.device.0) != kept) {
-                rows::unbind(txn)?;
-            }
-            Ok(())
-        })
-        .await
+        let binding = self.binding(device, self.timeout.deadline()).await?;
+        let Some(binding) = binding.filter(|binding| Some(binding.device.0) != kept) else {
+            return Ok(());
+        };
+        let forget = |txn: &mut Transaction<'_>| rows::forget_binding(txn, &binding.device);
+        self.ensure(&user_entity(&binding.user), forget).await?;
+        self.ensure(&binding_entity(device), |txn| rows::unbind(txn, binding)).await
     }
 
     async fn require_device_of(&self, caller: &Principal, user: &Key) -> Result<Key, Problem> {

@@ -125,7 +125,7 @@ async fn removed_device_loses_its_api_keys_its_rights_and_its_links() {
     alice.upload(&[removal("alice-2")]).await.expect_status(200);
     stolen.mailbox().await.expect_status(401);
     let sign_in = signed(&server, "alice-2", &secret("alice-2")).await;
-    assert_eq!(register(&server, &sign_in).await.unwrap_err(), "device_taken");
+    assert_eq!(register(&server, &sign_in).await.unwrap_err(), "device_removed");
     assert_fails(&Device::new(&server, "carol").await.join("link").await, 422, "invalid_record");
 
     let (end, add) = (alice.roster_end().await, [Change::Add(user("mallory"))]);
@@ -205,4 +205,48 @@ async fn ban_spares_the_next_owner_of_an_id() {
     set_banned(&server, "mallory", true).await;
     mallory.mailbox().await.expect_status(401);
     next_owner.mailbox().await.expect_status(200);
+}
+
+#[tokio::test]
+async fn next_owner_of_a_deleted_id_gets_no_notices_of_the_old_user() {
+    let server = start_server();
+    let alice = Device::new(&server, "alice").await;
+    Device::new(&server, "alice-2").await;
+    let delete = request("DELETE", "/admin/v1/devices/by-id/alice-2");
+    delete.send(server.admin_addr()).await.expect_status(200);
+    let next_owner = Device::register(&server, "alice-2", secret("bob")).await;
+    alice.upload(&[addition("alice-3")]).await.expect_status(200);
+    assert!(notices(&next_owner).await.is_empty());
+}
+
+#[tokio::test]
+async fn device_that_was_removed_during_a_ban_cannot_register_after_the_ban() {
+    let server = start_server();
+    join_all(["alice", "alice-2"].map(|name| Device::new(&server, name))).await;
+    set_banned(&server, "alice-2", true).await;
+    Device::new(&server, "bob").await.upload(&[removal("alice-2")]).await.expect_status(200);
+    set_banned(&server, "alice-2", false).await;
+    let sign_in = signed(&server, "alice-2", &secret("alice-2")).await;
+    assert_eq!(register(&server, &sign_in).await.unwrap_err(), "device_removed");
+}
+
+#[tokio::test]
+async fn recovery_code_does_not_move_the_device_of_a_user_to_another_key() {
+    const CODE: &str = "0123456789abcdef0123456789abcdef";
+    let server = start_server();
+    let stolen = Device::register(&server, "alice", secret("alice")).await;
+    let set_code = async || {
+        let mut body = signed(&server, "alice", &secret("alice")).await;
+        body["new_code"] = CODE.into();
+        stolen.call(request("PUT", "/api/v1/auth/recovery").json(body)).await
+    };
+    set_code().await.expect_status(200);
+    stolen.upload(&[addition("alice")]).await.expect_status(200);
+
+    // With a new key, a thief would escape the removal of the device and the ban of its user.
+    let mut recovery = signed(&server, "alice", &secret("thief")).await;
+    recovery["recovery_code"] = CODE.into();
+    assert_eq!(register(&server, &recovery).await.unwrap_err(), "recovery_invalid");
+    assert_fails(&set_code().await, 403, "recovery_invalid");
+    stolen.mailbox().await.expect_status(200);
 }
