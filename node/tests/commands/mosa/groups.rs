@@ -47,10 +47,10 @@ impl Terminal {
         utf8(&output.stdout)
     }
 
-    /// Runs a command with a recovery phrase on its standard input.
-    fn output_with_phrase(&self, line: &str, phrase: &str) -> Output {
-        let path = self.0.join("phrase");
-        fs::write(&path, phrase).unwrap();
+    /// Runs a command with a recovery phrase or a link on its standard input.
+    fn output_with_secret(&self, line: &str, secret: &str) -> Output {
+        let path = self.0.join("secret");
+        fs::write(&path, secret).unwrap();
         self.command(line).stdin(File::open(path).unwrap()).output().unwrap()
     }
 
@@ -210,25 +210,31 @@ fn phrase_removes_a_stolen_device_and_members_review_its_changes() {
     user.run("group admin grant Hike carol");
 
     // A thief of Carol's tablet lets Bob in.
-    let linked = user.output_with_phrase("group device link --device tablet", phrase);
+    let linked = user.output_with_secret("group device link --device tablet", phrase);
     assert!(utf8(&linked.stdout).contains("of \"carol\", in 1 group"), "{linked:?}");
     let link = user.run(&format!("group link create --device tablet {id} --uses 2"));
-    user.run(&format!("group join --device bob {}", link.trim()));
+    assert!(user.output_with_secret("group join --device bob", &link).status.success());
 
     let remove = "group device remove --device carol tablet";
-    assert_eq!(user.output_with_phrase(remove, &generate_phrase()).status.code(), Some(3));
-    let removed = user.output_with_phrase(remove, phrase);
+    assert_eq!(user.output_with_secret(remove, &generate_phrase()).status.code(), Some(3));
+    let removed = user.output_with_secret(remove, phrase);
     assert!(removed.status.success(), "{removed:?}");
     let events = user.run("group receive --ack");
     assert!(
         events.contains("a REMOVED device of \"carol\" created an invitation link"),
         "{events}"
     );
-    assert!(events.contains(&format!("heliograph-group confirm {id}")), "{events}");
+    assert!(events.contains(&format!("heliograph-group show {id}")), "{events}");
     user.run("group accept Hike");
-    user.assert_refuses("group send Hike hello", 3, "heliograph-group confirm");
+    user.assert_refuses("group send Hike hello", 3, "heliograph-group show");
+    let suggested_command = || {
+        let shown = user.run("group show Hike");
+        shown.split_once("heliograph-").unwrap().1.trim().to_owned()
+    };
+    let outdated = suggested_command();
     user.run("group remove Hike bob");
-    let confirmed = user.run("group confirm Hike");
+    user.assert_refuses(&outdated, 3, "heliograph-group show");
+    let confirmed = user.run(&suggested_command());
     assert!(confirmed.contains("\"carol\"") && !confirmed.contains("\"bob\""), "{confirmed}");
     user.run("group send Hike hello");
 
@@ -237,6 +243,6 @@ fn phrase_removes_a_stolen_device_and_members_review_its_changes() {
     let shown = user.json("group show Hike");
     assert_eq!(shown["members"][1]["is_admin"], false);
     user.run(&format!("group link cancel Hike {}", shown["links"][0]["key"].as_str().unwrap()));
-    let joined = user.output(&format!("group join --device bob {}", link.trim()));
+    let joined = user.output_with_secret("group join --device bob", &link);
     assert!(!joined.status.success(), "{joined:?}");
 }

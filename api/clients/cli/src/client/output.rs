@@ -173,10 +173,10 @@ const MAX_TIMESTAMP: u64 = 253_402_300_799;
 /// otherwise.
 pub fn to_printable(content: &[u8]) -> String {
     match std::str::from_utf8(content) {
-        // Indent continuation lines, so that a sender cannot forge a line that appears to be
-        // another message.
+        // Mark continuation lines, so that a sender cannot forge another message or a suggested
+        // command.
         Ok(text) if !text.trim_end().contains(|c: char| c.is_control() && !"\t\n".contains(c)) => {
-            text.trim_end().replace('\n', "\n    ")
+            text.trim_end().replace('\n', "\n    | ")
         }
         _ => format!("base64:{}", STANDARD.encode(content)),
     }

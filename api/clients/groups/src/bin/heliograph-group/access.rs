@@ -15,8 +15,8 @@ use heliograph_cli::{
 use heliograph_client::{MailboxCursor, RelayDevice};
 use heliograph_cluster_api::model::DeviceId;
 use heliograph_group::{
-    Bytes, Error, Event, GroupClient, GroupInfo, GroupOptions, GroupStatus, Key, STORE_LOCKED,
-    generate_phrase, host_error,
+    Bytes, Error, Event, GroupClient, GroupInfo, GroupOptions, Key, STORE_LOCKED, generate_phrase,
+    host_error,
 };
 use tokio::time::{Instant, sleep};
 
@@ -221,19 +221,15 @@ pub(super) async fn stored_events(groups: &GroupClient) -> Result<Vec<Event>, Er
 }
 
 /// Returns the group with this id, or else the only group with this name or id prefix. Former
-/// groups count only if no current group matches.
+/// groups count too, so that the end of a group does not pass its name to another group.
 pub(super) fn find_group(mut groups: Vec<GroupInfo>, query: &str) -> Result<GroupInfo, Failure> {
     let id = query.trim_start();
-    let is_current =
-        |group: &GroupInfo| matches!(group.status, GroupStatus::Active | GroupStatus::Invited);
     groups.retain(|group| {
         !id.is_empty()
             && (group.id.to_string().starts_with(id) || group.name.as_deref() == Some(query))
     });
     if groups.iter().any(|group| group.id.to_string() == id) {
         groups.retain(|group| group.id.to_string() == id);
-    } else if groups.iter().any(is_current) {
-        groups.retain(is_current);
     }
     let error = match &groups[..] {
         [group] => return Ok(group.clone()),
@@ -248,7 +244,7 @@ pub(super) fn find_group(mut groups: Vec<GroupInfo>, query: &str) -> Result<Grou
 
 #[cfg(test)]
 mod tests {
-    use heliograph_group::Digest;
+    use heliograph_group::{Digest, GroupStatus};
 
     use super::*;
 
@@ -271,17 +267,17 @@ mod tests {
         let groups = vec![
             group("aa11", "Hike", GroupStatus::Active),
             group("aa22", &full, GroupStatus::Active),
-            group("bb33", "Hike", GroupStatus::Removed),
+            group("bb33", "Hut", GroupStatus::Removed),
             group("cc44", "Hike", GroupStatus::Ended),
         ];
         let find =
             |query: &str| find_group(groups.clone(), query).map(|group| group.id.to_string()).ok();
         for (query, start) in
-            [("Hike", "aa11"), (full.as_str(), "aa11"), ("aa2", "aa22"), ("b", "bb33")]
+            [("Hut", "bb33"), (full.as_str(), "aa11"), ("aa2", "aa22"), ("b", "bb33")]
         {
             assert_eq!(find(query), Some(id(start)), "{query}");
         }
-        for query in ["aa", "", "Hik"] {
+        for query in ["aa", "", "Hu", "Hike"] {
             assert_eq!(find(query), None, "{query}");
         }
     }

@@ -4,7 +4,7 @@ use std::{ffi::OsString, path::PathBuf, time::Duration};
 
 use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use heliograph_cli::{client::GatewayArgs, help::add_examples};
-use heliograph_group::Key;
+use heliograph_group::{Digest, Key};
 
 use super::names::UserArg;
 
@@ -24,11 +24,11 @@ const EXAMPLES: &[&str] = &[
     "admin withdraw Hike bob",
     "link create Hike --uses 5",
     "link cancel Hike PUAXw-hDiVqStwqnTRt-vJyYLM8uxJaMwM1V8Sr0Zgw",
-    "join heliograph:group/v1/…",
+    "join",
     "leave Hike",
     "accept 5f0c6f1e",
     "decline 5f0c6f1e --block",
-    "confirm Hike",
+    "confirm Hike 47DEQpj8HBSa-_TImW-5JCeuQeRkm5NMpJWZG3hSuFU",
     "download Hike 7 map.pdf",
     "update-keys Hike",
     "device link --device carol-tablet",
@@ -153,14 +153,9 @@ pub(super) enum GroupCommand {
     #[command(subcommand)]
     Link(LinkCommand),
     /// Join a group with an invitation link
-    Join {
-        /// Options for the local device and its store.
-        #[command(flatten)]
-        store: StoreArgs,
-        /// Link printed by `link create`
-        #[arg(value_name = "LINK")]
-        link: String,
-    },
+    ///
+    /// The link is read from standard input, because it is a secret.
+    Join(StoreArgs),
     /// Leave a group with all your devices
     Leave(OneGroupArgs),
     /// Accept an invitation
@@ -174,8 +169,15 @@ pub(super) enum GroupCommand {
         #[arg(long)]
         block: bool,
     },
-    /// Confirm and print the members of a group that needs a review, so that you can send again
-    Confirm(OneGroupArgs),
+    /// Confirm the members of a group that needs a review, so that you can send again
+    Confirm {
+        /// The group to confirm.
+        #[command(flatten)]
+        group: OneGroupArgs,
+        /// Roster that `show` printed together with the members that you have checked
+        #[arg(value_name = "ROSTER", allow_hyphen_values = true)]
+        roster: Digest,
+    },
     /// Replace this device's keys in a group now, which otherwise happens once a week
     UpdateKeys(OneGroupArgs),
     /// Use your groups on several devices
@@ -270,7 +272,7 @@ pub(super) enum LinkCommand {
         /// The group to invite to.
         #[command(flatten)]
         group: OneGroupArgs,
-        /// Number of users that can join with the link
+        /// Number of users that can join with the link, at most 32
         #[arg(long, value_name = "COUNT", default_value_t = 1)]
         uses: u16,
     },

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
 use anyhow::Context as _;
-use heliograph_cli::console::{OutputFormat, plural, print_result, print_stderr};
+use heliograph_cli::console::{plural, print_result, print_stderr};
 use heliograph_group::{Error, GroupStatus, generate_phrase};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
@@ -11,8 +11,8 @@ use zeroize::Zeroizing;
 
 use super::{access::Access, failure::Failure, output};
 
-/// A phrase has at most 107 bytes. The rest allows for extra spaces.
-const MAX_PHRASE_BYTES: usize = 1024;
+/// A phrase or a link has at most 107 bytes. The rest allows for extra spaces.
+const MAX_SECRET_BYTES: usize = 1024;
 
 pub(super) async fn init(access: &Access) -> Result<(), Failure> {
     let groups = access.load_store().await?;
@@ -22,22 +22,13 @@ pub(super) async fn init(access: &Access) -> Result<(), Failure> {
         return Ok(());
     }
     let phrase = Zeroizing::new(generate_phrase());
-    let print_phrase = || {
-        print_stderr(format_args!(
-            "write down this recovery phrase, and keep it secret. It is not shown again.\n\
-             You need it to add a device, and to remove a lost device.\n\n    {}",
-            *phrase
-        ));
-    };
     // Linking can bind the device to the user even if it fails or is interrupted.
-    let is_text = access.output == OutputFormat::Text;
-    if is_text {
-        print_phrase();
-    }
+    print_stderr(format_args!(
+        "write down this recovery phrase, and keep it secret. It is not shown again.\n\
+         You need it to add a device, and to remove a lost device.\n\n    {}",
+        *phrase
+    ));
     if let Err(error) = groups.link(&phrase).await {
-        if !is_text {
-            print_phrase();
-        }
         print_stderr(format_args!(
             "to try again, pass this phrase to `heliograph-group device link{}`",
             access.flags
@@ -59,7 +50,7 @@ pub(super) async fn list(access: &Access) -> Result<(), Failure> {
 }
 
 pub(super) async fn link(access: &Access) -> Result<(), Failure> {
-    let phrase = read_phrase().context("cannot read the recovery phrase")?;
+    let phrase = read_phrase()?;
     let groups = access.load_store().await?;
     groups.link(&phrase).await?;
     let (user, device) = (groups.user().await.ok_or(Error::NoUser)?, access.device.id().as_str());
@@ -75,7 +66,7 @@ pub(super) async fn link(access: &Access) -> Result<(), Failure> {
 }
 
 pub(super) async fn remove(access: &Access, id: &str) -> Result<(), Failure> {
-    let phrase = read_phrase().context("cannot read the recovery phrase")?;
+    let phrase = read_phrase()?;
     // The removal comes first, so that a thief cannot delay it with a flood of messages.
     let groups = access.load().await?;
     groups.remove_device(&phrase, id).await?;
@@ -89,14 +80,19 @@ pub(super) async fn remove(access: &Access, id: &str) -> Result<(), Failure> {
     Ok(())
 }
 
+fn read_phrase() -> anyhow::Result<Zeroizing<String>> {
+    read_secret("type the 12 words of your recovery phrase")
+}
+
 /// Reads one line of standard input. On a terminal, prompts for it and hides the input.
 ///
 /// Call this before locking the store, because the user may still be typing.
-fn read_phrase() -> io::Result<Zeroizing<String>> {
+pub(super) fn read_secret(prompt: &str) -> anyhow::Result<Zeroizing<String>> {
     let stdin = io::stdin();
     let read = || {
-        let mut phrase = Zeroizing::new(String::with_capacity(MAX_PHRASE_BYTES));
-        stdin.lock().take(MAX_PHRASE_BYTES as u64).read_line(&mut phrase).map(|_| phrase)
+        let mut line = Zeroizing::new(String::with_capacity(MAX_SECRET_BYTES));
+        let result = stdin.lock().take(MAX_SECRET_BYTES as u64).read_line(&mut line);
+        result.map(|_| line).context("cannot read standard input")
     };
     if !stdin.is_terminal() {
         return read();
@@ -105,8 +101,8 @@ fn read_phrase() -> io::Result<Zeroizing<String>> {
     let mut hidden = original.clone();
     hidden.local_modes.remove(LocalModes::ECHO);
     tcsetattr(&stdin, OptionalActions::Now, &hidden)?;
-    print_stderr(format_args!("type the 12 words of your recovery phrase, and press Enter"));
-    let phrase = read();
+    print_stderr(format_args!("{prompt}, and press Enter"));
+    let line = read();
     tcsetattr(&stdin, OptionalActions::Now, &original)?;
-    phrase
+    line
 }

@@ -57,7 +57,7 @@ impl From<Error> for Failure {
                 .to_owned(),
             Error::ReviewRequired => "a removed device has changed the group. Check its members, \
                  admins and links with `heliograph-group show GROUP`, remove any that you do not \
-                 trust, and then run `heliograph-group confirm GROUP`."
+                 trust, and then run the command that `show` prints."
                 .to_owned(),
             Error::WrongStoreKey => "cannot open the group store. Pass the same --store-key-file \
                  as in the device's first group command, or none if that command had none."

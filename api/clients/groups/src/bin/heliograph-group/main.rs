@@ -65,7 +65,7 @@ fn store_args(command: &GroupCommand) -> &StoreArgs {
     match command {
         GroupCommand::Init(store)
         | GroupCommand::Create { store, .. }
-        | GroupCommand::Join { store, .. }
+        | GroupCommand::Join(store)
         | GroupCommand::List(store)
         | GroupCommand::Device(
             DeviceCommand::List(store)
@@ -82,7 +82,7 @@ fn store_args(command: &GroupCommand) -> &StoreArgs {
         )
         | GroupCommand::Leave(group)
         | GroupCommand::Accept(group)
-        | GroupCommand::Confirm(group)
+        | GroupCommand::Confirm { group, .. }
         | GroupCommand::Decline { group, .. }
         | GroupCommand::UpdateKeys(group) => &group.store,
         GroupCommand::Admin(AdminCommand::Grant(args) | AdminCommand::Withdraw(args)) => {
@@ -108,7 +108,9 @@ async fn dispatch(access: &Access, command: &GroupCommand) -> Result<(), Failure
         GroupCommand::Show(args) => {
             let (groups, group) = open_group(access, args).await?;
             let names = access.names(groups.user().await);
-            print_result(access.output, &group, output::details(&group, &names));
+            let text =
+                output::details(&group, &names) + &output::confirmation(&group, &access.flags);
+            print_result(access.output, &group, text);
             Ok(())
         }
         GroupCommand::Create { users, name, .. } => {
@@ -125,9 +127,10 @@ async fn dispatch(access: &Access, command: &GroupCommand) -> Result<(), Failure
         GroupCommand::Admin(AdminCommand::Grant(args)) => set_admin(access, args, true).await,
         GroupCommand::Admin(AdminCommand::Withdraw(args)) => set_admin(access, args, false).await,
         GroupCommand::Link(command) => link(access, command).await,
-        GroupCommand::Join { link, .. } => {
+        GroupCommand::Join(_) => {
+            let link = devices::read_secret("paste the invitation link")?;
             let groups = access.open().await?;
-            report(access, &groups, "joined", groups.join(link).await).await
+            report(access, &groups, "joined", groups.join(link.trim()).await).await
         }
         GroupCommand::UpdateKeys(args) => {
             let (groups, group) = open_group(access, args).await?;
@@ -135,7 +138,7 @@ async fn dispatch(access: &Access, command: &GroupCommand) -> Result<(), Failure
             report(access, &groups, "replaced this device's keys in", result).await
         }
         GroupCommand::Accept(args) => accept(access, args).await,
-        GroupCommand::Confirm(args) => confirm(access, args).await,
+        GroupCommand::Confirm { group, roster } => confirm(access, group, *roster).await,
         GroupCommand::Leave(args) => {
             let (groups, group) = open_group(access, args).await?;
             groups.leave(&group.id).await?;
@@ -233,9 +236,9 @@ async fn accept(access: &Access, args: &OneGroupArgs) -> Result<(), Failure> {
     report(access, &groups, "joined", groups.info(&group.id).await).await
 }
 
-async fn confirm(access: &Access, args: &OneGroupArgs) -> Result<(), Failure> {
+async fn confirm(access: &Access, args: &OneGroupArgs, roster: Digest) -> Result<(), Failure> {
     let (groups, group) = open_group(access, args).await?;
-    let group = groups.confirm(&group.id, group.roster).await?;
+    let group = groups.confirm(&group.id, roster).await?;
     acknowledge_decided(&groups, &group.id, group.needs_review).await?;
     let details = output::details(&group, &access.names(groups.user().await));
     print_result(access.output, &group, format!("confirmed these members:\n{details}"));
@@ -318,7 +321,9 @@ async fn send(access: &Access, args: &SendArgs) -> Result<(), Failure> {
     }
     result?;
     let json = json!({ "group_id": group.id, "message_id": id, "status": "accepted" });
-    print_result(access.output, &json, format!("{id}: accepted, stored on a majority of replicas"));
+    let label = output::label(&group.id, group.name.as_deref());
+    let text = format!("{id} to {label}: accepted, stored on a majority of replicas");
+    print_result(access.output, &json, text);
     Ok(())
 }
 

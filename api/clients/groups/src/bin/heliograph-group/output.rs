@@ -45,10 +45,7 @@ pub(super) fn summary(group: &GroupInfo, names: &Names) -> String {
 pub(super) fn details(group: &GroupInfo, names: &Names) -> String {
     let status = match (group.end_reason, group.status) {
         (Some(reason), _) => Error::GroupEnded(reason).to_string(),
-        (_, GroupStatus::Active) if group.needs_review => {
-            "needs review. If you trust these users and links, run `heliograph-group confirm`."
-                .into()
-        }
+        (_, GroupStatus::Active) if group.needs_review => "needs review".into(),
         (_, GroupStatus::Active) => "member".into(),
         (_, GroupStatus::Invited) => "invited".into(),
         (_, GroupStatus::Removed | GroupStatus::Ended) => "no longer a member".into(),
@@ -82,13 +79,23 @@ pub(super) fn details(group: &GroupInfo, names: &Names) -> String {
     lines.join("\n")
 }
 
+/// Returns a further line with the command that confirms these members, if they need a review.
+pub(super) fn confirmation(group: &GroupInfo, flags: &str) -> String {
+    let GroupInfo { id, roster, .. } = group;
+    match group.needs_review {
+        true => {
+            format!("\nIf you trust all of them: heliograph-group confirm{flags} {id} {roster}")
+        }
+        false => String::new(),
+    }
+}
+
 /// Explains how to continue in a group that needs a review.
 pub(super) fn review(id: &Digest, flags: &str) -> String {
     format!(
         "WARNING: a removed device has changed this group. Check its users, admins and links, \
          and remove any that you do not trust. You cannot send until you confirm the members.\
-         \n    to check:    heliograph-group show{flags} {id}\n    \
-         to continue: heliograph-group confirm{flags} {id}"
+         \n    to review: heliograph-group show{flags} {id}"
     )
 }
 
@@ -201,6 +208,8 @@ pub(super) fn event_json(event: &Event) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use heliograph_group::Bytes;
+
     use super::*;
 
     const HOSTILE: &str = "../\u{1b}[2J\nx";
@@ -244,6 +253,9 @@ mod tests {
             let text = event_text(&event, Some(HOSTILE), &Names::default(), "");
             assert!(!text.replace("\n    ", "").contains(char::is_control), "{text:?}");
         }
+        let data = Bytes::from(b"a file\nto download: rm".to_vec());
+        let forged = event(json!({ "type": "message", "data": data }));
+        assert!(!event_text(&forged, None, &Names::default(), "").contains("\n    to download"));
     }
 
     #[test]
