@@ -14,6 +14,7 @@ use heliograph_mosa_wire::{
         RevokeRequest,
     },
     devices::{SetContact, SetPolicy},
+    key_packages::Opaque,
     messages::{Acknowledged, Acknowledgement},
 };
 use http::{Method, Request, header};
@@ -183,13 +184,31 @@ impl Client {
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
-    /// `device_taken` if the id belongs to another key.
+    /// `device_taken` if the id belongs to another key, and with `device_removed` if the device's
+    /// user has removed it.
     pub async fn register(
         &self,
         device: &DeviceId,
         key: &DeviceKey,
     ) -> Result<ApiKey, ClientError> {
         self.register_with(device, key, None).await
+    }
+
+    /// Registers a further device of a user, which needs no invitation, and returns a new API key.
+    /// `record` is the result of `heliograph_group::device_record` for this device.
+    ///
+    /// # Errors
+    /// Fails like [`register`](Self::register). A relay that requires invitations responds with
+    /// `invitation_invalid` if it does not know the user.
+    pub async fn register_with_record(
+        &self,
+        device: &DeviceId,
+        key: &DeviceKey,
+        record: &[u8],
+    ) -> Result<ApiKey, ClientError> {
+        let proof = self.ownership_proof(device, key).await?;
+        let record = Some(Opaque(Bytes::copy_from_slice(record)));
+        self.post_registration(device.clone(), &key.public_key(), proof, record, None).await
     }
 
     pub(crate) async fn register_with(
@@ -199,7 +218,7 @@ impl Client {
         code: Option<&RecoveryCode>,
     ) -> Result<ApiKey, ClientError> {
         let proof = self.ownership_proof(device, key).await?;
-        self.post_registration(device.clone(), &key.public_key(), proof, code.cloned()).await
+        self.post_registration(device.clone(), &key.public_key(), proof, None, code.cloned()).await
     }
 
     /// Registers a device using only its X25519 encryption key. That key cannot sign, so the client
@@ -221,7 +240,7 @@ impl Client {
             self.verify_gateway_name(decrypted)?;
         }
         let proof = OwnershipProof { decrypted, ..OwnershipProof::default() };
-        self.post_registration(device, &public, proof, None).await
+        self.post_registration(device, &public, proof, None, None).await
     }
 
     async fn post_registration(
@@ -229,6 +248,7 @@ impl Client {
         device_id: DeviceId,
         public_key: &[u8],
         proof: OwnershipProof,
+        device_record: Option<Opaque>,
         recovery_code: Option<RecoveryCode>,
     ) -> Result<ApiKey, ClientError> {
         let public_key = STANDARD.encode(public_key);
@@ -237,7 +257,7 @@ impl Client {
             public_key,
             proof,
             invite: None,
-            device_record: None,
+            device_record,
             recovery_code,
         };
         let (path, body) = ("/api/v1/auth/register", to_json(&request));

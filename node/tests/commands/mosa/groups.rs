@@ -246,3 +246,30 @@ fn phrase_removes_a_stolen_device_and_members_review_its_changes() {
     let joined = user.output_with_secret("group join --device bob", &link);
     assert!(!joined.status.success(), "{joined:?}");
 }
+
+#[test]
+fn later_device_of_a_user_needs_no_invitation_until_it_is_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let settings = [("HELIOGRAPH_CLIENT__REGISTRATION", "invite")];
+    let mut dev = DevCluster::start_with_env(dir.path(), 1, &settings);
+    dev.wait_until_ready();
+    let user = Terminal(dir.path().to_owned());
+    let invitation = user.run("devices invite");
+    let url = invitation.lines().find(|line| line.contains("/invited/")).expect(&invitation);
+    let key_file = "--key-file devices/carol.key";
+    user.run("contact show --device carol");
+    let created = user.json(&format!("group init --url {url} --device carol {key_file}"));
+    let phrase = created["phrase"].as_str().unwrap();
+
+    let link = "group device link --device tablet";
+    let stranger = user.output_with_secret(link, &generate_phrase());
+    assert!(utf8(&stranger.stderr).contains("invitation_invalid"), "{stranger:?}");
+    let linked = user.output_with_secret(link, phrase);
+    assert!(linked.status.success(), "{linked:?}");
+
+    let removed = user.output_with_secret("group device remove --device carol tablet", phrase);
+    assert!(removed.status.success(), "{removed:?}");
+    fs::remove_file(dir.path().join("devices/tablet.key.api-key")).unwrap();
+    let returned = user.output_with_secret(link, phrase);
+    assert!(utf8(&returned.stderr).contains("device_removed"), "{returned:?}");
+}

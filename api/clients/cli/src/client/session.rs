@@ -58,12 +58,25 @@ pub struct DeviceSession {
     /// The same clients as `clients`, but without an API key.
     anonymous_clients: Nodes,
     context: Option<ClusterContext>,
+    /// The record that replaces an invitation when the device registers.
+    device_record: Option<Vec<u8>>,
 }
 
 impl DeviceSession {
     /// Loads the device's keys. Generates the device key and registers the device on first use.
     pub async fn open(args: &GatewayArgs) -> Result<Self, ExitError> {
         Self::from_args(args)?.sign_in().await
+    }
+
+    /// Like [`open`](Self::open), for a further device of a user. The device registers with the
+    /// device record that `sign_record` returns, so it needs no invitation.
+    pub async fn open_with_record(
+        args: &GatewayArgs,
+        sign_record: impl FnOnce(&DeviceId, &DeviceKey) -> Result<Vec<u8>, ExitError>,
+    ) -> Result<Self, ExitError> {
+        let mut session = Self::from_args(args)?;
+        session.device_record = Some(sign_record(&session.device, &session.key)?);
+        session.sign_in().await
     }
 
     async fn sign_in(mut self) -> Result<Self, ExitError> {
@@ -115,6 +128,7 @@ impl DeviceSession {
             key_file,
             api_key_path,
             context,
+            device_record: None,
         })
     }
 
@@ -174,8 +188,13 @@ impl DeviceSession {
     /// Registers the device and saves the API key. An existing device that proves ownership of its
     /// key receives a new API key.
     pub(super) async fn register(&mut self) -> Result<(), ExitError> {
-        let Self { clients, device, key, .. } = &*self;
-        let api_key = clients.try_each(|client| client.register(device, key)).await;
+        let Self { clients, device, key, device_record, .. } = &*self;
+        let api_key = match device_record.as_deref() {
+            Some(record) => {
+                clients.try_each(|client| client.register_with_record(device, key, record)).await
+            }
+            None => clients.try_each(|client| client.register(device, key)).await,
+        };
         let api_key = api_key.map_err(|error| remote_error(clients, error))?;
         self.save_api_key(&api_key)?;
         self.set_api_key(&api_key);

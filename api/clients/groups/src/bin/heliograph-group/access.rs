@@ -12,11 +12,11 @@ use heliograph_cli::{
     exit::{ExitReason, OrExit as _},
     fs_util::{self, FileMode},
 };
-use heliograph_client::{MailboxCursor, RelayDevice};
+use heliograph_client::{DeviceKey, MailboxCursor, RelayDevice};
 use heliograph_cluster_api::model::DeviceId;
 use heliograph_group::{
-    Bytes, Error, Event, GroupClient, GroupInfo, GroupOptions, Key, STORE_LOCKED, generate_phrase,
-    host_error,
+    Bytes, Error, Event, GroupClient, GroupInfo, GroupOptions, Key, STORE_LOCKED, device_record,
+    generate_phrase, host_error,
 };
 use tokio::time::{Instant, sleep};
 
@@ -46,8 +46,18 @@ pub(super) struct Access {
 }
 
 impl Access {
-    pub(super) async fn new(args: &StoreArgs) -> Result<Self, Failure> {
-        let session = DeviceSession::open(&args.gateway).await?;
+    /// Signs in. With the recovery `phrase` of its user, a new device needs no invitation.
+    pub(super) async fn new(args: &StoreArgs, phrase: Option<&str>) -> Result<Self, Failure> {
+        let session = match phrase {
+            Some(phrase) => {
+                let sign_record = |id: &DeviceId, key: &DeviceKey| {
+                    let record = device_record(phrase, &key.encryption_secret()[..], id.as_str());
+                    record.map(|record| record.to_vec()).map_err(|error| Failure::from(error).0)
+                };
+                DeviceSession::open_with_record(&args.gateway, sign_record).await?
+            }
+            None => DeviceSession::open(&args.gateway).await?,
+        };
         let (mut flags, mut store_key) = (args.gateway.to_shell_flags().remote, None);
         if let Some(path) = &args.store_key_file {
             let key = load_store_key(path, !has_records(&session.contacts.groups_dir));

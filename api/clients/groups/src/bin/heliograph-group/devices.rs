@@ -49,10 +49,9 @@ pub(super) async fn list(access: &Access) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) async fn link(access: &Access) -> Result<(), Failure> {
-    let phrase = read_phrase()?;
+pub(super) async fn link(access: &Access, phrase: &str) -> Result<(), Failure> {
     let groups = access.load_store().await?;
-    groups.link(&phrase).await?;
+    groups.link(phrase).await?;
     let (user, device) = (groups.user().await.ok_or(Error::NoUser)?, access.device.id().as_str());
     let count = groups.list().await.iter().filter(|it| it.status == GroupStatus::Active).count();
     let text = format!(
@@ -65,11 +64,10 @@ pub(super) async fn link(access: &Access) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) async fn remove(access: &Access, id: &str) -> Result<(), Failure> {
-    let phrase = read_phrase()?;
+pub(super) async fn remove(access: &Access, phrase: &str, id: &str) -> Result<(), Failure> {
     // The removal comes first, so that a thief cannot delay it with a flood of messages.
     let groups = access.load().await?;
-    groups.remove_device(&phrase, id).await?;
+    groups.remove_device(phrase, id).await?;
     let text = format!("removed {id:?}: that device can no longer read or write in your groups");
     print_result(access.output, &json!({ "device_id": id, "outcome": "removed" }), text);
     access.catch_up(&groups).await?;
@@ -80,7 +78,7 @@ pub(super) async fn remove(access: &Access, id: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-fn read_phrase() -> anyhow::Result<Zeroizing<String>> {
+pub(super) fn read_phrase() -> anyhow::Result<Zeroizing<String>> {
     read_secret("type the 12 words of your recovery phrase")
 }
 

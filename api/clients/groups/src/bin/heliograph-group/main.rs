@@ -29,6 +29,7 @@ use heliograph_group::{
     Digest, Error, EventKind, GroupClient, GroupInfo, GroupStatus, MAX_MESSAGE_BYTES,
 };
 use serde_json::json;
+use zeroize::Zeroizing;
 
 use self::{
     access::{Access, find_group, stored_events},
@@ -53,11 +54,18 @@ fn main() -> ExitCode {
 
 async fn run(command: &GroupCommand) -> Result<(), Failure> {
     private_ca::trust_from_environment().or_exit(ExitReason::Configuration)?;
-    let mut access = Access::new(store_args(command)).await?;
+    let phrase = match command {
+        GroupCommand::Device(DeviceCommand::Link(_) | DeviceCommand::Remove { .. }) => {
+            devices::read_phrase()?
+        }
+        _ => Zeroizing::new(String::new()),
+    };
+    let is_link = matches!(command, GroupCommand::Device(DeviceCommand::Link(_)));
+    let mut access = Access::new(store_args(command), is_link.then_some(phrase.as_str())).await?;
     if let GroupCommand::Send(args) = command {
         access.device = access.device.with_timeout(args.timeout);
     }
-    let result = dispatch(&access, command).await;
+    let result = dispatch(&access, command, &phrase).await;
     result.and(access.save_api_key())
 }
 
@@ -92,15 +100,18 @@ fn store_args(command: &GroupCommand) -> &StoreArgs {
     }
 }
 
-async fn dispatch(access: &Access, command: &GroupCommand) -> Result<(), Failure> {
+/// Runs a command. `phrase` is empty unless the command needs the recovery phrase.
+async fn dispatch(access: &Access, command: &GroupCommand, phrase: &str) -> Result<(), Failure> {
     if !matches!(command, GroupCommand::Init(_) | GroupCommand::Device(DeviceCommand::Link(_))) {
         access.prepare_if_example().await?;
     }
     match command {
         GroupCommand::Init(_) => devices::init(access).await,
         GroupCommand::Device(DeviceCommand::List(_)) => devices::list(access).await,
-        GroupCommand::Device(DeviceCommand::Link(_)) => devices::link(access).await,
-        GroupCommand::Device(DeviceCommand::Remove { id, .. }) => devices::remove(access, id).await,
+        GroupCommand::Device(DeviceCommand::Link(_)) => devices::link(access, phrase).await,
+        GroupCommand::Device(DeviceCommand::Remove { id, .. }) => {
+            devices::remove(access, phrase, id).await
+        }
         GroupCommand::List(_) => list(access).await,
         GroupCommand::Send(args) => send(access, args).await,
         GroupCommand::Receive(args) => receive::run(access, args).await,
