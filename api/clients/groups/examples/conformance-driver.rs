@@ -26,7 +26,7 @@ use heliograph_cluster_api::{
 };
 use heliograph_group::{
     self as groups, Bytes, Digest, Event, EventKind, GroupClient, GroupInfo, GroupOptions, Key,
-    generate_phrase,
+    device_record, generate_phrase,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -48,6 +48,7 @@ struct ConnectRequest {
     device_id: DeviceId,
     store: PathBuf,
     heartbeat_seconds: Option<u64>,
+    phrase: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -143,7 +144,7 @@ struct Device {
 
 impl Device {
     async fn connect(request: ConnectRequest) -> Result<Self> {
-        let ConnectRequest { urls, device_id: id, store, heartbeat_seconds } = request;
+        let ConnectRequest { urls, device_id: id, store, heartbeat_seconds, phrase } = request;
         let mut config = ClientConfig::default();
         if let Some(seconds) = heartbeat_seconds {
             config.heartbeat_interval = Duration::from_secs(seconds);
@@ -174,7 +175,7 @@ impl Device {
         };
         match fs::read_to_string(device.store.join("api-key")) {
             Ok(api_key) => device.use_api_key(&ApiKey::from_text(&api_key)),
-            Err(_) => device.register().await?,
+            Err(_) => device.register(phrase.as_deref()).await?,
         }
         Ok(device)
     }
@@ -183,9 +184,17 @@ impl Device {
         self.nodes.replace_with(|nodes| nodes.with_key(api_key));
     }
 
-    async fn register(&self) -> Result<()> {
-        let api_key =
-            self.retry(&async |client| client.register(&self.id, &self.key).await).await?;
+    /// Registers the device. With the recovery `phrase` of its user, it needs no invitation.
+    async fn register(&self, phrase: Option<&str>) -> Result<()> {
+        let (id, key) = (&self.id, &self.key);
+        let api_key = match phrase {
+            Some(phrase) => {
+                let record = device_record(phrase, &key.encryption_secret()[..], id.as_str())?;
+                self.retry(&async |client| client.register_with_record(id, key, &record).await)
+                    .await?
+            }
+            None => self.retry(&async |client| client.register(id, key).await).await?,
+        };
         write_atomically(&self.store.join("api-key"), api_key.expose().as_bytes())?;
         self.use_api_key(&api_key);
         Ok(())
@@ -203,7 +212,7 @@ impl Device {
     async fn call<T>(&self, request: impl AsyncFn(&Client) -> Result<T, ClientError>) -> Result<T> {
         match self.retry(&request).await {
             Err(error) if error.is_unauthenticated() => {
-                self.register().await?;
+                self.register(None).await?;
                 Ok(self.retry(&request).await?)
             }
             result => Ok(result?),
@@ -515,7 +524,7 @@ impl Device {
             let (_sender, mut events) = match nodes.connect(AckMode::Explicit).await {
                 Ok(connection) => connection,
                 Err(error) if error.is_unauthenticated() => {
-                    self.register().await?;
+                    self.register(None).await?;
                     continue;
                 }
                 Err(error) => {
