@@ -13,6 +13,9 @@ typedef Json = Map<String, Object?>;
 late Client client;
 late DirectoryStore store;
 late Groups groups;
+final mlsModule = NativeMlsModule(
+  '${Platform.environment['HELIOGRAPH_BIN_DIR']}/libheliograph_mls_bindings.so',
+);
 final received = <String, Incoming>{};
 final invitations = <String, GroupInvitation>{};
 
@@ -85,9 +88,7 @@ Future<Json> handleUser(Json request) async {
   switch (request['op']) {
     case 'open_groups':
       groups = await client.openGroups(
-        NativeMlsModule(
-          '${Platform.environment['HELIOGRAPH_BIN_DIR']}/libheliograph_mls_bindings.so',
-        ),
+        mlsModule,
         DirectoryGroupStore('${store.path}/device.key.groups'),
       );
       return {'user': groups.user};
@@ -189,6 +190,8 @@ Future<Json> handle(Json request) async {
         store: store = DirectoryStore(text('store')),
         crypto: OpenSslCrypto(),
         heartbeat: const Duration(seconds: 1) * heartbeat,
+        phrase: request['phrase'] as String?,
+        mlsModule: mlsModule,
       );
       return {'contact': client.contact};
     case 'add_contact':

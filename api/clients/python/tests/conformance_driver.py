@@ -26,6 +26,7 @@ from heliograph import (
 )
 
 BIN_DIR = os.environ.get("HELIOGRAPH_BIN_DIR", Path(__file__).parents[4] / "target/debug")
+LIBRARY = Path(BIN_DIR, "libheliograph_mls_bindings.so")
 
 
 def emit(**fields: object) -> None:
@@ -50,7 +51,10 @@ class Driver:
         match request:
             case {"op": "connect", "urls": urls, "device_id": device_id, "store": store}:
                 heartbeat = request.get("heartbeat_seconds", 30)
-                self.client = await Client.connect(urls, device_id, store, heartbeat=heartbeat)
+                phrase = request.get("phrase")
+                self.client = await Client.connect(
+                    urls, device_id, store, heartbeat=heartbeat, phrase=phrase, mls_module=LIBRARY
+                )
                 return {"contact": self.client.contact}
             case {"op": "add_contact", "link": link}:
                 await self.client.add_contact(link)
@@ -85,8 +89,7 @@ class Driver:
     async def handle_user(self, request: dict[str, Any]) -> dict[str, Any]:
         match request:
             case {"op": "open_groups"}:
-                library = Path(BIN_DIR, "libheliograph_mls_bindings.so")
-                self.groups = await self.client.open_groups(library)
+                self.groups = await self.client.open_groups(LIBRARY)
                 return {"user": self.groups.user}
             case {"op": "generate_phrase"}:
                 return {"phrase": await self.groups.generate_phrase()}

@@ -11,6 +11,13 @@ import type { KeyStore } from "./store.js";
 export interface ClientOptions extends RelayOptions, ConnectionOptions {
     /** Receives the signals that contacts send with `sendSignal` while `messages()` is running. */
     onSignal?: (sender: string, bytes: Bytes) => void;
+    /**
+     * The recovery phrase of a user who has another device. This device then registers without an
+     * invitation. The client does not keep the phrase, so pass it to `Groups.link` too.
+     */
+    phrase?: string;
+    /** The result of `loadMls()`, which `phrase` requires. */
+    mlsModule?: MlsModule;
 }
 /** Options for sending a message or a file. */
 export interface DeliveryOptions {
@@ -53,9 +60,10 @@ export declare class Client {
      *
      * `urls` are the addresses of one cluster, in order of preference. The client moves to another
      * URL when its node fails or is cut off from the cluster, and returns when the node has recovered.
-     * Throws `device_taken` if `deviceId` is registered with another key.
+     * Throws `device_taken` if `deviceId` is registered with another key, and `device_removed` if the
+     * device's user has removed it.
      */
-    static connect(urls: string | readonly string[], deviceId: string, store: KeyStore, options?: ClientOptions): Promise<Client>;
+    static connect(urls: string | readonly string[], deviceId: string, store: KeyStore, { phrase, mlsModule, ...options }?: ClientOptions): Promise<Client>;
     /**
      * Saves another device's contact link in the store, and returns that device's id.
      *

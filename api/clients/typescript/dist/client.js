@@ -3,7 +3,7 @@ import { Connection } from "./connection.js";
 import { checkId, formatContact, isSameContact, parseContact, publicUrl, } from "./contact.js";
 import { HeliographError, rethrowWithId } from "./errors.js";
 import * as files from "./files.js";
-import { GroupDriver } from "./group-driver.js";
+import { GroupDriver, signDeviceRecord } from "./group-driver.js";
 import { GroupFeed, NOTICE_TYPES } from "./group-feed.js";
 import { Groups, streamGroupFile } from "./groups.js";
 import { KEY_BYTES } from "./hpke.js";
@@ -59,9 +59,10 @@ export class Client {
      *
      * `urls` are the addresses of one cluster, in order of preference. The client moves to another
      * URL when its node fails or is cut off from the cluster, and returns when the node has recovered.
-     * Throws `device_taken` if `deviceId` is registered with another key.
+     * Throws `device_taken` if `deviceId` is registered with another key, and `device_removed` if the
+     * device's user has removed it.
      */
-    static async connect(urls, deviceId, store, options = {}) {
+    static async connect(urls, deviceId, store, { phrase, mlsModule, ...options } = {}) {
         const nodes = parseUrls(urls);
         const relayUrl = publicUrl(nodes[0]);
         checkId("device id", deviceId);
@@ -71,7 +72,8 @@ export class Client {
         }
         const secret = await store.loadOrCreateSecret(randomBytes(KEY_BYTES));
         const identity = await deriveIdentity(deviceId, secret);
-        const relay = new Relay(nodes, identity, store, options);
+        const deviceRecord = phrase === undefined ? undefined : signDeviceRecord(mlsModule, phrase, identity);
+        const relay = new Relay(nodes, identity, store, { ...options, deviceRecord });
         await new Outbox(store).expire();
         await relay.signIn();
         const [publicKey, signingKey] = [identity.encryption.publicKey, identity.signing.publicKey];

@@ -1,5 +1,6 @@
 import { HeliographError } from "./errors.js";
 import type { GroupStore } from "./group-store.js";
+import type { Identity } from "./identity.js";
 import { type Relay } from "./relay.js";
 import { Scope } from "./scope.js";
 /** The result of `loadMls()` from the package `heliograph-mls`. */
@@ -42,6 +43,8 @@ export declare class GroupDriver {
     /** Fails all waiting commands and requests, and unlocks the store after the last write. */
     close(): Promise<void>;
 }
+/** Returns the record with which a further device of a user registers, in Base64. */
+export declare function signDeviceRecord(module: MlsModule | undefined, phrase: string, { deviceId, secret }: Identity): string;
 export declare const isTransient: <T>(outcome: Outcome<T>) => outcome is Failure & {
     isTransient: true;
 };

@@ -29,11 +29,7 @@ export class GroupDriver {
     #unsynced;
     #isRetrying = false;
     constructor(module, relay) {
-        if (typeof module?.Driver !== "function") {
-            const message = "Install the package heliograph-mls, and pass `await loadMls()`.";
-            throw new HeliographError("module_missing", message);
-        }
-        this.#module = new module.Driver();
+        this.#module = startModule(module);
         this.#relay = relay;
     }
     /** Locks and reads the store. `fields` are the device's keys for the `open` command. */
@@ -158,6 +154,23 @@ export class GroupDriver {
         const request = { method, path, body, transferBytes, responseBytes: MAX_RESPONSE_BYTES };
         return this.#relay.rawJson(request);
     }
+}
+/** Returns the record with which a further device of a user registers, in Base64. */
+export function signDeviceRecord(module, phrase, { deviceId, secret }) {
+    const command = { op: "device_record", phrase, secret: toBase64(secret), device_id: deviceId };
+    const instance = startModule(module);
+    const output = JSON.parse(instance.call(JSON.stringify({ now_ms: Date.now(), command })));
+    instance.free();
+    if (output.error)
+        throw new HeliographError(output.error.code, output.error.message);
+    return output.result;
+}
+function startModule(module) {
+    if (typeof module?.Driver !== "function") {
+        const message = "Install the package heliograph-mls, and pass `await loadMls()`.";
+        throw new HeliographError("module_missing", message);
+    }
+    return new module.Driver();
 }
 export const isTransient = (outcome) => "isTransient" in outcome && outcome.isTransient;
 const transient = (error) => ({ error, isTransient: true });

@@ -10,7 +10,7 @@ import {
 } from "./contact.js";
 import { HeliographError, rethrowWithId } from "./errors.js";
 import * as files from "./files.js";
-import { GroupDriver, type MlsModule } from "./group-driver.js";
+import { GroupDriver, type MlsModule, signDeviceRecord } from "./group-driver.js";
 import { GroupFeed, NOTICE_TYPES } from "./group-feed.js";
 import type { GroupStore } from "./group-store.js";
 import { Groups, type OpenGroupsOptions, streamGroupFile } from "./groups.js";
@@ -35,6 +35,13 @@ const PUSH_PATH = "/api/v1/push";
 export interface ClientOptions extends RelayOptions, ConnectionOptions {
   /** Receives the signals that contacts send with `sendSignal` while `messages()` is running. */
   onSignal?: (sender: string, bytes: Bytes) => void;
+  /**
+   * The recovery phrase of a user who has another device. This device then registers without an
+   * invitation. The client does not keep the phrase, so pass it to `Groups.link` too.
+   */
+  phrase?: string;
+  /** The result of `loadMls()`, which `phrase` requires. */
+  mlsModule?: MlsModule;
 }
 
 /** Options for sending a message or a file. */
@@ -118,13 +125,14 @@ export class Client {
    *
    * `urls` are the addresses of one cluster, in order of preference. The client moves to another
    * URL when its node fails or is cut off from the cluster, and returns when the node has recovered.
-   * Throws `device_taken` if `deviceId` is registered with another key.
+   * Throws `device_taken` if `deviceId` is registered with another key, and `device_removed` if the
+   * device's user has removed it.
    */
   static async connect(
     urls: string | readonly string[],
     deviceId: string,
     store: KeyStore,
-    options: ClientOptions = {},
+    { phrase, mlsModule, ...options }: ClientOptions = {},
   ): Promise<Client> {
     const nodes = parseUrls(urls);
     const relayUrl = publicUrl(nodes[0]!);
@@ -135,7 +143,9 @@ export class Client {
     }
     const secret = await store.loadOrCreateSecret(randomBytes(KEY_BYTES));
     const identity = await deriveIdentity(deviceId, secret);
-    const relay = new Relay(nodes, identity, store, options);
+    const deviceRecord =
+      phrase === undefined ? undefined : signDeviceRecord(mlsModule, phrase, identity);
+    const relay = new Relay(nodes, identity, store, { ...options, deviceRecord });
     await new Outbox(store).expire();
     await relay.signIn();
     const [publicKey, signingKey] = [identity.encryption.publicKey, identity.signing.publicKey];

@@ -4,6 +4,7 @@
 import { fromBase64, fromUtf8, toBase64, utf8 } from "./bytes.js";
 import { HeliographError } from "./errors.js";
 import type { GroupStore, LockedGroupStore } from "./group-store.js";
+import type { Identity } from "./identity.js";
 import { type Method, type Relay, closedError } from "./relay.js";
 import { Scope, backoffMs } from "./scope.js";
 
@@ -60,11 +61,7 @@ export class GroupDriver {
   #isRetrying = false;
 
   constructor(module: MlsModule, relay: Relay) {
-    if (typeof module?.Driver !== "function") {
-      const message = "Install the package heliograph-mls, and pass `await loadMls()`.";
-      throw new HeliographError("module_missing", message);
-    }
-    this.#module = new module.Driver();
+    this.#module = startModule(module);
     this.#relay = relay;
   }
 
@@ -188,6 +185,28 @@ export class GroupDriver {
     const request = { method, path, body, transferBytes, responseBytes: MAX_RESPONSE_BYTES };
     return this.#relay.rawJson(request);
   }
+}
+
+/** Returns the record with which a further device of a user registers, in Base64. */
+export function signDeviceRecord(
+  module: MlsModule | undefined,
+  phrase: string,
+  { deviceId, secret }: Identity,
+): string {
+  const command = { op: "device_record", phrase, secret: toBase64(secret), device_id: deviceId };
+  const instance = startModule(module);
+  const output: Output = JSON.parse(instance.call(JSON.stringify({ now_ms: Date.now(), command })));
+  instance.free();
+  if (output.error) throw new HeliographError(output.error.code, output.error.message);
+  return output.result as string;
+}
+
+function startModule(module: MlsModule | undefined): InstanceType<MlsModule["Driver"]> {
+  if (typeof module?.Driver !== "function") {
+    const message = "Install the package heliograph-mls, and pass `await loadMls()`.";
+    throw new HeliographError("module_missing", message);
+  }
+  return new module.Driver();
 }
 
 export const isTransient = <T>(outcome: Outcome<T>): outcome is Failure & { isTransient: true } =>

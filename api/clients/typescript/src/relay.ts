@@ -57,14 +57,14 @@ export class Relay {
   apiKey = "";
   #identity: Identity;
   #store: KeyStore;
-  #options: RelayOptions;
+  #options: RelayOptions & { deviceRecord?: string };
   #registration: Promise<void> | undefined;
 
   constructor(
     urls: string[],
     identity: Identity,
     store: KeyStore,
-    options: RelayOptions & { heartbeatMs?: number },
+    options: RelayOptions & { heartbeatMs?: number; deviceRecord?: string },
   ) {
     this.nodes = new Nodes(urls, this.scope, options.heartbeatMs);
     this.#identity = identity;
@@ -182,6 +182,7 @@ export class Relay {
       device_id: deviceId,
       ...(await this.#prove(url)),
       invite: this.#options.invite,
+      device_record: this.#options.deviceRecord,
       // A recovery code works once, so a later registration does not send it.
       recovery_code: this.apiKey ? undefined : this.#options.recoveryCode,
     };

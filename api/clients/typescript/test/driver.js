@@ -55,9 +55,13 @@ async function listen() {
 }
 
 const operations = {
-  async connect({ urls, device_id, store, heartbeat_seconds }) {
+  async connect({ urls, device_id, store, heartbeat_seconds, phrase }) {
     directory = store;
-    const options = { heartbeatMs: heartbeat_seconds && 1000 * heartbeat_seconds };
+    const options = {
+      heartbeatMs: heartbeat_seconds && 1000 * heartbeat_seconds,
+      phrase,
+      mlsModule: phrase && (await loadMls()),
+    };
     client = await Client.connect(
       urls,
       device_id,

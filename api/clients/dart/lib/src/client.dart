@@ -47,6 +47,9 @@ final class Client {
   /// - [relayName] is the host of the relay's public URL. Set it if [urls] have other hosts.
   /// - [securityContext] holds the trusted certificate authorities, if they are not the system's.
   /// - [invite] is the invitation token, if the relay requires one to register.
+  /// - [phrase] is the recovery phrase of a user who has another device. This device then registers
+  ///   without an invitation, which needs [mlsModule]. The client does not keep the phrase, so pass
+  ///   it to [Groups.link] too.
   /// - [recoveryCode], from [Account.createRecoveryCode], moves [deviceId] to the key in [store].
   /// - [onSignal] gets the signals of contacts while [messages] has a listener and is not paused.
   /// - [onConnectionChange] gets a node's URL when [messages] has connected, and `null` when it has
@@ -62,6 +65,8 @@ final class Client {
     String? relayName,
     SecurityContext? securityContext,
     String? invite,
+    String? phrase,
+    MlsModule? mlsModule,
     String? recoveryCode,
     void Function(String sender, Uint8List bytes)? onSignal,
     void Function(String? url)? onConnectionChange,
@@ -70,11 +75,18 @@ final class Client {
     if ([requestTimeout, retryFor, heartbeat].any((duration) => duration <= Duration.zero)) {
       throw ArgumentError('requestTimeout, retryFor and heartbeat must be positive');
     }
+    if (phrase != null && mlsModule == null) {
+      throw const HeliographException('module_missing', 'Pass mlsModule together with phrase.');
+    }
     final nodes = Nodes(urls, securityContext, requestTimeout, retryFor, heartbeat);
     final relayUrl = publicUrl(urls.first);
-    final identity = await Identity.derive(crypto, deviceId, await _loadSecret(store), relayUrl);
+    final secret = await _loadSecret(store);
+    final identity = await Identity.derive(crypto, deviceId, secret, relayUrl);
+    final record = phrase == null
+        ? null
+        : await signDeviceRecord(mlsModule!, phrase, secret, deviceId);
     await Outbox(store, identity).expire();
-    final session = Session(nodes, identity, store, relayName, invite, recoveryCode);
+    final session = Session(nodes, identity, store, relayName, invite, record, recoveryCode);
     try {
       await session.start();
     } catch (_) {

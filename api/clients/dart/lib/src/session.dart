@@ -34,6 +34,7 @@ final class Session {
     this._store,
     this._relayName,
     this._invite,
+    this._deviceRecord,
     this._recoveryCode,
   );
 
@@ -49,6 +50,7 @@ final class Session {
   final Store _store;
   final String? _relayName;
   final String? _invite;
+  final String? _deviceRecord;
   String? _recoveryCode;
   Future<void>? _registration;
 
@@ -156,6 +158,7 @@ final class Session {
       'device_id': identity.contact.deviceId,
       ...await _prove(node),
       'invite': ?_invite,
+      'device_record': ?_deviceRecord,
       'recovery_code': ?_recoveryCode,
     };
     nodes.lifetime.check();

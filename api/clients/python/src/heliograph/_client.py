@@ -16,7 +16,7 @@ from typing import Self
 from . import _files, _group_events
 from ._account import Account
 from ._crypto import Contact, is_valid_id, public_url
-from ._engine import Engine
+from ._engine import Engine, sign_device_record
 from ._errors import DeadlineError, HeliographError
 from ._files import DownloadedFile, ProgressCallback
 from ._group_events import GroupFile
@@ -60,6 +60,8 @@ class Client(Account):
         ssl: SSLContext | None = None,
         gateway_name: str | None = None,
         invite: str | None = None,
+        phrase: str | None = None,
+        mls_module: str | PathLike[str] | None = None,
         recovery_code: str | None = None,
         on_signal: Callable[[str, bytes], object] | None = None,
         on_connection_change: Callable[[str | None], object] | None = None,
@@ -79,6 +81,10 @@ class Client(Account):
             ssl: The TLS settings, for example to trust a private certificate authority.
             gateway_name: The relay's public host name, if `urls` contains other host names.
             invite: The invitation token, if the relay requires one to register.
+            phrase: The recovery phrase of a user who has another device. This device then
+                registers without an invitation. The client does not keep the phrase, so pass it
+                to `Groups.link` too.
+            mls_module: The MLS module for `phrase`, like `module` of `open_groups`.
             recovery_code: A code from `create_recovery_code`. It moves `device_id` to the key in
                 `store`.
             on_signal: Called with the sender and the content of each signal from a contact. Signals
@@ -88,7 +94,7 @@ class Client(Account):
 
         Raises:
             RelayError: The relay refused the device. The code `device_taken` means that another
-                key has registered `device_id`.
+                key has registered `device_id`, and `device_removed` that its user has removed it.
             StoreError: The key file is corrupt.
         """
         node_urls = parse_urls(urls)
@@ -97,6 +103,9 @@ class Client(Account):
             raise ValueError("timeout and heartbeat must be positive numbers of seconds")
         files = await asyncio.to_thread(Store, Path(store), device_id, public_url(node_urls[0]))
         api_key = await asyncio.to_thread(files.load_api_key)
+        device_record = None
+        if phrase is not None:
+            device_record = await asyncio.to_thread(sign_device_record, mls_module, phrase, files)
         relay = Relay(
             node_urls,
             files,
@@ -106,6 +115,7 @@ class Client(Account):
             ssl=ssl,
             gateway_name=gateway_name,
             invite=invite,
+            device_record=device_record,
             recovery_code=recovery_code,
         )
         try:

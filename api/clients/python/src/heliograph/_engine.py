@@ -140,8 +140,7 @@ class Engine:
         self._resources.callback(self._records.close)
         records = self._records.open()
         return {
-            "secret": to_base64(self._store.identity.signing_key.private_bytes_raw()),
-            "device_id": self._store.identity.contact.device_id,
+            **_device_fields(self._store),
             "records": {name: to_base64(record) for name, record in records.items()},
         }
 
@@ -226,6 +225,23 @@ class Engine:
     def _wake_listener(self) -> None:
         if self.listener:
             self.listener.set()
+
+
+def sign_device_record(library: str | PathLike[str] | None, phrase: str, store: Store) -> str:
+    """Returns the record with which a further device of a user registers, in Base64. Blocks."""
+    command = {"op": "device_record", "phrase": phrase, **_device_fields(store)}
+    with contextlib.closing(_library.Driver(library)) as driver:
+        output = driver.call({"now_ms": time.time_ns() // 1_000_000, "command": command})
+    if error := output.get("error"):
+        raise _convert(error)
+    return str(output["result"])
+
+
+def _device_fields(store: Store) -> dict[str, str]:
+    return {
+        "secret": to_base64(store.identity.signing_key.private_bytes_raw()),
+        "device_id": store.identity.contact.device_id,
+    }
 
 
 def _convert(error: Mapping[str, Any]) -> Exception:

@@ -54,6 +54,7 @@ class Relay:
         ssl: SSLContext | None,
         gateway_name: str | None,
         invite: str | None,
+        device_record: str | None,
         recovery_code: str | None,
     ) -> None:
         self.nodes = Nodes(urls, heartbeat, self._fetch_health)
@@ -63,6 +64,7 @@ class Relay:
         self._transfer_seconds = MIN_TRANSFER_SECONDS
         self._gateway_name = gateway_name
         self._invite = invite
+        self._device_record = device_record
         self._recovery_code = recovery_code
         self._registration = asyncio.Lock()
         self._slots = asyncio.Semaphore(_MAX_CONCURRENT_REQUESTS)
@@ -231,6 +233,7 @@ class Relay:
             "device_id": self._store.identity.contact.device_id,
             **await self._prove(url),
             "invite": self._invite,
+            "device_record": self._device_record,
             "recovery_code": self._recovery_code,
         }
         data = json.dumps(request).encode()

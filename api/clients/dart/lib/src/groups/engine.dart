@@ -201,6 +201,33 @@ final class Engine {
   }
 }
 
+/// Returns the record with which a further device of a user registers, in Base64.
+Future<String> signDeviceRecord(
+  MlsModule module,
+  String phrase,
+  List<int> secret,
+  String deviceId,
+) async {
+  final driver = await module.start();
+  try {
+    final output = await driver.call({
+      'now_ms': DateTime.now().millisecondsSinceEpoch,
+      'command': {
+        'op': 'device_record',
+        'phrase': phrase,
+        'secret': base64.encode(secret),
+        'device_id': deviceId,
+      },
+    });
+    if (output['error'] case final Json error) {
+      Error.throwWithStackTrace(_moduleError(error), StackTrace.current);
+    }
+    return output['result'] as String;
+  } finally {
+    await driver.close();
+  }
+}
+
 Object? _unwrap(Outcome outcome) => switch (outcome.error) {
   null => outcome.result,
   final error => Error.throwWithStackTrace(error, StackTrace.current),
