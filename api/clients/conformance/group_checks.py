@@ -320,7 +320,33 @@ async def remove_stolen_device(stolen, group, owner, peer):
         await stolen.request("open_groups")
         await send(stolen, group, b"still here")
 
-    await require_error("device_taken", come_back(), "a removed device could send")
+    await require_error("device_removed", come_back(), "a removed device could send")
+
+
+async def later_device_of_a_user_needs_no_invitation(context, language):
+    """Needs a cluster with the registration policy `invite`."""
+    phone, tablet = [await context.create(language) for _ in range(2)]
+    path = await context.cluster.invite()
+    phone.network.urls = [url + path for url in phone.network.urls]
+    await phone.start()
+    await open_groups(phone)
+    stranger = (await phone.request("generate_phrase"))["phrase"]
+    for code, phrase in [("invalid_phrase", "no phrase"), ("invitation_invalid", stranger)]:
+        await require_error(code, tablet.start(phrase=phrase), "a wrong phrase admitted a device")
+        await tablet.kill()
+    await tablet.start(phrase=phone.phrase)
+    await tablet.request("open_groups")
+    linked = await tablet.request("link", phrase=phone.phrase)
+    require(linked["user"] == phone.user, f"the tablet's user is {linked['user']}")
+    files = (file for file in tablet.store.rglob("*") if file.is_file())
+    require(all(phone.phrase.encode() not in it.read_bytes() for it in files), "a stored phrase")
+
+    await phone.request("remove_device", phrase=phone.phrase, device_id=tablet.id)
+    sending = tablet.request("set_backup", data=encode(b"still here"))
+    await require_error("device_removed", sending, "a removed device saved a backup")
+    await tablet.listen()
+    await wait_until(lambda: tablet.failure, "the stream of the removed device to end")
+    require("removed" in tablet.failure, tablet.failure)
 
 
 async def all_languages_share_a_group_while_a_node_is_killed(context, languages):

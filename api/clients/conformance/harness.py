@@ -7,12 +7,13 @@ import itertools
 import json
 import os
 import random
+import re
 import signal
 import socket
 import time
 import urllib.error
 import urllib.request
-from asyncio.subprocess import DEVNULL, PIPE
+from asyncio.subprocess import DEVNULL, PIPE, STDOUT
 from pathlib import Path
 
 from network import Network
@@ -84,11 +85,13 @@ def find_free_ports():
 class Cluster:
     """A cluster that `heliograph dev` runs."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, registration=None):
         self.directory = directory
         self.ports = find_free_ports()
         self.env = {**os.environ, "no_proxy": "127.0.0.1"}
         self.env |= dict.fromkeys(["XDG_CONFIG_HOME", "XDG_STATE_HOME"], str(directory))
+        if registration:
+            self.env["HELIOGRAPH_CLIENT__REGISTRATION"] = registration
         self.device_numbers = itertools.count(1)
         self._manifest = directory / "cluster/cluster.json"
 
@@ -108,6 +111,17 @@ class Cluster:
         with contextlib.suppress(ProcessLookupError):
             self._process.terminate()
         await self._process.wait()
+
+    async def invite(self):
+        """Returns the path of a new invitation, which one device can append to the nodes' URLs."""
+        arguments = ["devices", "invite", "--data-dir", self._manifest.parent]
+        process = await asyncio.create_subprocess_exec(
+            HELIOGRAPH, *arguments, stdout=PIPE, stderr=STDOUT, env=self.env
+        )
+        output = (await process.communicate())[0].decode()
+        path = re.search(r"/invited/\w+", output)
+        require(path, f"cannot create an invitation: {output}")
+        return path[0]
 
     def kill_first_node(self):
         self.signal([0], signal.SIGKILL)
