@@ -11,9 +11,10 @@ export function downloadText(fileName, text) {
   setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
 }
 
-export function createElement(tagName, text, className) {
+// `content` is a text or a node.
+export function createElement(tagName, content, className) {
   const element = document.createElement(tagName);
-  if (text) element.textContent = text;
+  if (content) element.append(content);
   if (className) element.className = className;
   return element;
 }

@@ -27,6 +27,7 @@ const MESSAGES_BY_CODE = [
   [translate("error_invitation"), ["invitation_invalid"]],
   [translate("error_not_accepted"), ["not_accepted"]],
   [translate("error_invalid_link"), ["invalid_contact"]],
+  [translate("name_rejected"), ["invalid_name"]],
   [translate("error_own_link"), ["own_link"]],
   [translate("error_unknown_user"), ["unknown_user"]],
   [translate("error_invalid_phrase"), ["invalid_phrase"]],

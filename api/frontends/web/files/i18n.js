@@ -3,4 +3,6 @@
 const translations = JSON.parse(document.querySelector("#translations").textContent);
 
 // Returns the text for `key`, with each `{name}` placeholder replaced by `values[name]`.
-export const translate = (key, values) => translations[key].replace(/{(\w+)}/g, (_, name) => values[name]);
+// Without `values`, the placeholders remain.
+export const translate = (key, values) =>
+  translations[key].replace(/{(\w+)}/g, (placeholder, name) => (values ? values[name] : placeholder));

@@ -13,9 +13,9 @@ const encoder = new TextEncoder();
 export function encodeBackup({ account, chats, names }) {
   const backup = { name: account.name, chats: [] };
   let size = encoder.encode(JSON.stringify(backup)).length;
-  for (const { user, group, name, status } of chats.values()) {
+  for (const { user, group, name, status, isRenamed } of chats.values()) {
     if (!STATUSES.includes(status)) continue;
-    const entry = { user, group, name: user ? names.get(user) : name, status };
+    const entry = { user, group, name: user ? names.get(user) : name, status, isRenamed };
     size += encoder.encode(`${JSON.stringify(entry)},`).length;
     if (size > MAX_BACKUP_BYTES) break;
     backup.chats.push(entry);
@@ -35,6 +35,7 @@ export function restoreBackup(history, bytes, infos) {
     if (info) history.updateChat(history.ensureChat(groupChatId(group), { group, name, status: "active" }), info);
     if (!isUserId(user) || user === history.account.user || !STATUSES.includes(status)) continue;
     const chat = history.ensureChat(directChatId(user), { user, status });
+    if (entry.isRenamed) chat.isRenamed = true;
     if (status === "blocked") chat.status = status;
     if (name && !history.names.has(user)) history.names.set(user, name);
   }

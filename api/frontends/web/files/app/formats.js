@@ -7,6 +7,8 @@ import { baseUrl } from "../nodes.js";
 const CONTROL_PREFIX = "\0";
 // The same limit as that of the name fields.
 const MAX_NAME_LENGTH = 40;
+// Spaces, the blank Braille pattern, and characters such as the Hangul filler that have no glyph.
+const INVISIBLE = /[\s\u2800\p{Default_Ignorable_Code_Point}]/gu;
 const ID_PREFIX = "web-";
 // With 96 bits, nobody can guess an id or find other keys for it.
 const ID_BYTES = 12;
@@ -29,11 +31,21 @@ export function parseObject(text) {
   }
 }
 
-// Removes the characters with which a name could break a line or reorder the text around it.
+export const visiblePart = (name) => name.replace(INVISIBLE, "");
+
+// Removes the characters with which a name could break a line or reorder the text around it. Returns
+// an empty string for a name without a visible character.
 export function cleanName(name) {
   if (typeof name !== "string") return "";
-  const visible = name.replace(/[\p{Cc}\u202a-\u202e\u2066-\u2069]/gu, "").trim();
-  return visible.slice(0, MAX_NAME_LENGTH).toWellFormed();
+  const line = name.replace(/[\p{Cc}\u2028-\u202e\u2066-\u2069]/gu, "").trim();
+  const cleaned = line.slice(0, MAX_NAME_LENGTH).toWellFormed();
+  return /[\p{L}\p{N}\p{P}\p{S}]/u.test(visiblePart(cleaned)) ? cleaned : "";
+}
+
+// Cleans a name that this device's user has entered. Throws if nothing remains.
+export function requireName(name) {
+  if (!cleanName(name)) throw failure("invalid_name");
+  return cleanName(name);
 }
 
 // Returns a link to the messenger. The fields are in the fragment, which browsers do not send.

@@ -86,17 +86,17 @@ export class Inbox {
 
   async #handleGroupUpdate(event) {
     const history = this.#history;
-    const { kind, change, user } = event;
+    const { kind, change, user, removedBy } = event;
     const info = await this.#groupInfo(event.group);
     const chat = history.chatOf(info);
     if (chat && (chat.directGroup ?? info.id) === info.id) history.updateChat(chat, info);
-    if (event.removedBy) this.#forgetDevice(event);
+    if (removedBy) this.#forgetDevice(event);
     await history.save();
     if (kind === "send_failed") await this.#settle(event.id, { state: "failed", error: { code: event.reason } });
     if (chat?.status !== "active") return;
     if (["gap", "unreadable", "ended"].includes(kind)) await this.#addNotice(chat, { kind });
     const notice = MEMBER_NOTICES[change];
-    if (notice && chat.group) await this.#addNotice(chat, { kind: notice, user });
+    if (notice && chat.group) await this.#addNotice(chat, { kind: notice, user, removedBy });
     // A new member or device cannot read the profiles that were sent earlier.
     const hasNewReader = notice === "added" || change === "device_added";
     if (hasNewReader && user !== history.account.user) await announce(history, chat);
@@ -187,9 +187,10 @@ export class Inbox {
   async #handleProfile({ user, isOwn }, profile) {
     const [name, previous] = [cleanName(profile.name), this.#history.names.get(user)];
     if (name && previous && name !== previous && !isOwn) {
+      if (this.#statusOf(user) === "active") this.#history.directChat(user).isRenamed = true;
       const isShared = (chat) => chat.status === "active" && (chat.user === user || chat.members?.includes(user));
       const chats = [...this.#history.chats.values()].filter(isShared);
-      for (const chat of chats) await this.#addNotice(chat, { kind: "renamed", user, previous });
+      for (const chat of chats) await this.#addNotice(chat, { kind: "renamed", user, previous, name });
     }
     if (name && isOwn) this.#history.account.name = name;
     else if (name) this.#history.names.set(user, name);

@@ -2,7 +2,7 @@
 
 import { failure } from "../errors.js";
 import { encodeBackup, restoreBackup } from "./backup.js";
-import { cleanName, cleanText, isUserId, parseObject } from "./formats.js";
+import { cleanName, cleanText, isUserId, parseObject, requireName } from "./formats.js";
 import { directChatId, groupChatId } from "./history.js";
 import { Inbox } from "./inbox.js";
 import { announce, confirmDelivery, Outbox } from "./outbox.js";
@@ -251,7 +251,7 @@ export class Messenger extends EventTarget {
   }
 
   async rename(name) {
-    this.account.name = cleanName(name);
+    this.account.name = requireName(name);
     for (const chat of [...this.history.chats.values()]) {
       if (chat.status === "active" && chat.announcedIn) await announce(this.history, chat);
     }
@@ -323,7 +323,7 @@ export class Messenger extends EventTarget {
   }
 
   async createGroup(name, users) {
-    const { id } = await (await this.groups()).create(users, { name: cleanName(name) });
+    const { id } = await (await this.groups()).create(users, { name: requireName(name) });
     const chat = this.history.ensureChat(groupChatId(id), { group: id });
     Object.assign(chat, { name: cleanName(name), members: [this.account.user, ...users], status: "active" });
     await announce(this.history, chat);

@@ -5,7 +5,7 @@ import { errorMessage } from "../../errors.js";
 import { translate } from "../../i18n.js";
 import { notifyIfHidden } from "../../service-worker.js";
 import { Call } from "../call.js";
-import { chatTitle } from "./labels.js";
+import { chatTitle, withLabels } from "./labels.js";
 
 const MEDIA_ERRORS = { NotFoundError: translate("no_camera"), NotAllowedError: translate("camera_not_allowed") };
 
@@ -16,7 +16,8 @@ export function initCalls(messenger) {
   let call;
 
   const show = (text, isRinging) => {
-    [$("#call-status").textContent, answerButton.hidden] = [text, !isRinging];
+    $("#call-status").replaceChildren(text);
+    answerButton.hidden = !isRinging;
     if (!dialog.open) dialog.showModal();
   };
   const runStep = async (step) => {
@@ -32,13 +33,13 @@ export function initCalls(messenger) {
   const createCall = (chat, peer) => {
     const names = { peer: chatTitle(messenger, chat) };
     call = new Call(messenger, peer);
-    call.addEventListener("unanswered", () => show(translate("call_unanswered", names)));
+    call.addEventListener("unanswered", () => show(withLabels(translate("call_unanswered"), names)));
     call.addEventListener("streams", ({ detail }) => {
       [remoteVideo.srcObject, localVideo.srcObject] = [detail.remote, detail.local];
       remoteVideo.hidden = localVideo.hidden = false;
       // Autoplay starts only for videos that are in the viewport.
       for (const video of [remoteVideo, localVideo]) video.play().catch(() => {});
-      show(translate("call_connected", names));
+      show(withLabels(translate("call_connected"), names));
     });
     call.addEventListener("ended", () => {
       remoteVideo.srcObject = localVideo.srcObject = null;
@@ -62,13 +63,12 @@ export function initCalls(messenger) {
     if (signal.description?.type !== "offer") return isOfCall && runStep(() => call.handleSignal(signal));
     // Declines a second call. If two users call each other at the same time, both calls end.
     if (call) return new Call(messenger, peer).end();
-    const text = translate("incoming_call", createCall(chat, peer));
-    show(text, true);
-    notifyIfHidden(text);
+    show(withLabels(translate("incoming_call"), createCall(chat, peer)), true);
+    notifyIfHidden($("#call-status").textContent);
     call.ring(signal.description);
   });
   return (chat) => {
-    show(translate("calling", createCall(chat)));
+    show(withLabels(translate("calling"), createCall(chat)));
     runStep(() => call.start(chat));
   };
 }

@@ -1,12 +1,12 @@
 // The list of chats, with the most recent first, and the state of the connection.
 
 import { renderChatRow, replaceChatRows } from "../../chat-view.js";
-import { $ } from "../../dom.js";
+import { $, createElement } from "../../dom.js";
 import { errorMessage } from "../../errors.js";
 import { translate } from "../../i18n.js";
 import { notifyIfHidden } from "../../service-worker.js";
 import { onSubmit } from "./forms.js";
-import { authorName, chatHash, chatTitle, messageText, renderStatus } from "./labels.js";
+import { authorLabel, chatHash, chatTitle, messageText, renderNotice, renderStatus } from "./labels.js";
 
 // A change of node or a start of the app is shorter than this, and is not worth a warning.
 const OFFLINE_DELAY_MS = 3000;
@@ -21,17 +21,19 @@ const STATUS_PREVIEWS = {
 
 // A request from a removed device must not appear as the wish of that device's user.
 const statusPreview = (messenger, chat, message) =>
-  chat.status === "request" && message?.removedBy ? authorName(messenger, message) : STATUS_PREVIEWS[chat.status];
+  chat.status === "request" && message?.removedBy ? authorLabel(messenger, message) : STATUS_PREVIEWS[chat.status];
 
 function preview(messenger, chat, message) {
-  const text = messageText(messenger, message).slice(0, PREVIEW_LENGTH);
+  if (message.notice) return renderNotice(messenger, message.notice);
+  const text = createElement("span", messageText(message).slice(0, PREVIEW_LENGTH));
   const hasAuthor = message.removedBy || (chat.group && message.sender && !message.isOwn);
-  return hasAuthor ? `${authorName(messenger, message)}: ${text}` : text;
+  if (hasAuthor) text.prepend(authorLabel(messenger, message), ": ");
+  return text;
 }
 
 function renderRow(messenger, { chat, last, isUnread }) {
   const title = chatTitle(messenger, chat);
-  const [{ segment: initial }] = new Intl.Segmenter().segment(title);
+  const [{ segment: initial }] = new Intl.Segmenter().segment(($("bdi", title) ?? title).textContent);
   const state = chat.needsReview ? translate("review_members") : statusPreview(messenger, chat, last);
   return renderChatRow({
     hash: chatHash(chat),
@@ -48,8 +50,9 @@ function renderRow(messenger, { chat, last, isUnread }) {
 function announceMessage(messenger, message) {
   const chat = messenger.history.chats.get(message.chat);
   // The title of a one-to-one chat would name the user as the sender.
-  const title = message.removedBy && chat.user ? translate("notification") : chatTitle(messenger, chat);
-  const body = statusPreview(messenger, chat, message) ?? preview(messenger, chat, message);
+  const title = message.removedBy && chat.user ? translate("notification") : chatTitle(messenger, chat).textContent;
+  const content = statusPreview(messenger, chat, message) ?? preview(messenger, chat, message);
+  const body = content.textContent ?? content;
   $("#announcements").textContent = `${title}: ${body}`;
   notifyIfHidden(title, body);
 }

@@ -5,7 +5,7 @@ import { $ } from "../../dom.js";
 import { translate } from "../../i18n.js";
 import { cleanText, parseLink } from "../formats.js";
 import { onClick, showError } from "./forms.js";
-import { chatHash, chatTitle, userName } from "./labels.js";
+import { chatHash, chatTitle, userLabel, withLabels } from "./labels.js";
 import { MessageView } from "./message.js";
 
 // Number of messages that a chat shows at first, and that "Show earlier messages" adds.
@@ -18,23 +18,28 @@ function restriction(chat) {
   return chat.status === "ended" ? translate("ended_notice") : "";
 }
 
+function requestQuestion(messenger, chat) {
+  if (chat.group) return translate("request_group");
+  return withLabels(translate("request_user"), { peer: chatTitle(messenger, chat) });
+}
+
 function renderHeader(messenger, chat) {
   const { relay } = messenger.account;
   const isActive = chat.status === "active";
   const canWrite = isActive && !chat.needsReview;
   const title = chatTitle(messenger, chat);
   // Anyone can choose any name, so a one-to-one chat also shows the user's id.
-  const details = chat.user ?? (chat.members ?? []).map((user) => userName(messenger, user)).join(", ");
-  $("#chat-title").textContent = title;
-  $("#chat-details").textContent = details;
-  $("#message-input").ariaLabel = translate("compose_to", { peer: title });
-  $("#chat .message-list").ariaLabel = translate("messages_with", { peer: title });
+  const members = (chat.members ?? []).flatMap((user) => [", ", userLabel(messenger, user)]).slice(1);
+  $("#chat-title").replaceChildren(title);
+  $("#chat-details").replaceChildren(...(chat.user ? [chat.user] : members));
+  $("#message-input").ariaLabel = translate("compose_to", { peer: title.textContent });
+  $("#chat .message-list").ariaLabel = translate("messages_with", { peer: title.textContent });
   // Each device accepts calls only from devices whose profile it has.
   const hasDevice = messenger.history.announced.get(chat.user)?.length;
   $("#start-call").hidden = !(relay.hasCalls && canWrite && hasDevice && chat.announcedIn);
   $("#attach").hidden = !relay.hasFiles;
   $("#request").hidden = chat.status !== "request";
-  $("#request p").textContent = chat.user ? translate("request_user", { peer: title }) : translate("request_group");
+  $("#request p").replaceChildren(requestQuestion(messenger, chat));
   $("#restriction").textContent = restriction(chat);
   $("#restriction").hidden = !$("#restriction").textContent;
   $("#review").hidden = !(isActive && chat.needsReview);

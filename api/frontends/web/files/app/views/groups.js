@@ -3,14 +3,14 @@
 import { $, createElement } from "../../dom.js";
 import { translate } from "../../i18n.js";
 import { onClick, onSubmit, openDialog } from "./forms.js";
-import { chatHash, userName } from "./labels.js";
+import { chatHash, labelWithId, userLabel } from "./labels.js";
 
 // Fills a form with a checkbox for each contact that is not in `members`.
 function renderChoices(messenger, form, members = []) {
   const chats = [...messenger.history.chats.values()];
   const users = chats.filter(({ user, status }) => user && status === "active" && !members.includes(user));
   const labels = users.map(({ user }) => {
-    const label = createElement("label", userName(messenger, user));
+    const label = createElement("label", userLabel(messenger, user));
     label.prepend(Object.assign(createElement("input"), { type: "checkbox", name: "user", value: user }));
     return label;
   });
@@ -45,12 +45,12 @@ export async function showMembers(messenger, chat) {
     const info = await messenger.groupInfo(chat);
     const canEdit = info.members.some(({ user, isAdmin }) => user === messenger.account.user && isAdmin);
     const rows = info.members.map(({ user, isAdmin }) => {
-      const [row, name] = [createElement("li"), userName(messenger, user)];
+      const [row, name] = [createElement("li"), labelWithId(messenger, user)];
       const label = row.appendChild(createElement("span", name));
       if (isAdmin) label.append(createElement("b", translate("admin")));
       if (!canEdit || user === messenger.account.user) return row;
       const button = row.appendChild(createElement("button", translate("remove"), "secondary"));
-      button.ariaLabel = translate("remove_named", { name });
+      button.ariaLabel = translate("remove_named", { name: name.textContent });
       onClick(button, () => messenger.removeMember(chat, user).then(render));
       return row;
     });

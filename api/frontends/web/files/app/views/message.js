@@ -4,7 +4,7 @@ import { formatTime } from "../../chat-view.js";
 import { $, createElement } from "../../dom.js";
 import { errorMessage } from "../../errors.js";
 import { translate } from "../../i18n.js";
-import { authorName, messageText, renderStatus } from "./labels.js";
+import { authorLabel, messageText, renderNotice, renderStatus } from "./labels.js";
 
 // An encrypted file has a name but no media type, so images are recognized by their extension. SVG
 // is left out because it can contain scripts, which would run with this page's origin.
@@ -56,16 +56,16 @@ export class MessageView {
     const author = createElement("small", "", chat.group && !message.isOwn ? "author" : "visually-hidden");
     if (message.removedBy) author.className = "removed-device";
     author.append(this.#author);
-    this.#bubble.append(...(message.file ? [messageText(messenger, message)] : renderText(message.text)));
+    this.#bubble.append(...(message.file ? [messageText(message)] : renderText(message.text)));
     if (message.file) this.#bubble.append(` (${formatSize(message.file.size)})`);
     this.element.append(author, this.#bubble, this.#footer);
   }
 
   update(message) {
     const messenger = this.#messenger;
-    const setText = (element, text) => element.textContent === text || (element.textContent = text);
-    if (message.notice) return void setText(this.element, messageText(messenger, message));
-    setText(this.#author, authorName(messenger, message));
+    const show = (element, label) => element.textContent === label.textContent || element.replaceChildren(label);
+    if (message.notice) return void show(this.element, renderNotice(messenger, message.notice));
+    show(this.#author, authorLabel(messenger, message));
     // Rendering the footer again would take the keyboard focus from its button.
     const isWaitingOffline = message.state === "waiting" && !messenger.node;
     if (this.#rendered?.message === message && this.#rendered.isWaitingOffline === isWaitingOffline) return;
@@ -102,7 +102,7 @@ export class MessageView {
     this.#hasFile = true;
     const content = await this.#messenger.history.loadFile(message);
     if (!content || !this.element.isConnected) return;
-    const name = messageText(this.#messenger, message);
+    const name = messageText(message);
     const type = IMAGE_TYPES.get(name.split(".").pop().toLowerCase());
     this.#fileUrl = URL.createObjectURL(new Blob([content], { type: type ?? "application/octet-stream" }));
     const label = this.#bubble.textContent;
