@@ -13,9 +13,9 @@ import { initAccountDialog } from "./views/account.js";
 import { initCalls } from "./views/call.js";
 import { initChat } from "./views/chat.js";
 import { initChatList } from "./views/chat-list.js";
-import { onSubmit, openDialog, showError, showLink } from "./views/forms.js";
+import { onClick, onSubmit, openDialog, showError, showLink } from "./views/forms.js";
 import { initNewGroupDialog, showMembers } from "./views/groups.js";
-import { chatHash } from "./views/labels.js";
+import { chatHash, labelWithId, withLabels } from "./views/labels.js";
 
 const storeName = "messenger";
 
@@ -56,11 +56,25 @@ async function welcome(messenger) {
 // Returns a function that follows a link to a user.
 function initLinks(messenger) {
   const dialog = $("#new-chat");
-  const follow = async ({ user, name }) => {
-    const chat = await messenger.startChat(user, name);
+  const follow = async (link) => {
+    const chat = await messenger.startChat(link);
     // A new user chooses a name first, so that the friend knows who is writing.
     if (messenger.account.name) location.hash = chatHash(chat);
     else $("#first-name").focus();
+  };
+  // Any page can open a link, so only the user's answer adds a contact.
+  const ask = async (link) => {
+    const [question, { user, name }] = [$("#open-link"), messenger.checkLink(link)];
+    if (messenger.history.directChat(user)) return follow({ user });
+    // A second link must not replace the question just before the user answers.
+    if (question.open) return;
+    const peer = labelWithId(messenger, user, name);
+    $("#link-question").replaceChildren(withLabels(translate("request_user"), { peer }));
+    onClick($("#accept-link"), () => {
+      question.close();
+      return follow({ user, name }).catch((error) => showError($("#chat-list"), error));
+    });
+    openDialog(question);
   };
   $("#open-new-chat").onclick = () => {
     showLink(dialog, { user: messenger.account.user, name: messenger.account.name });
@@ -77,7 +91,7 @@ function initLinks(messenger) {
     // The relay asks for an invitation again if it has forgotten the device.
     if (link.invited) messenger.account.invite = link.invited;
     await messenger.history.save();
-    if (link.user) await follow(link).catch((error) => showError($("#chat-list"), error));
+    if (link.user) await ask(link).catch((error) => showError($("#chat-list"), error));
   };
 }
 

@@ -258,12 +258,18 @@ export class Messenger extends EventTarget {
     await this.history.save();
   }
 
-  // Returns the chat with a user. Sends nothing to that user.
-  async startChat(user, name) {
+  // Returns the `user` and `name` of a link, or throws. Anyone can change the name in a link, so it
+  // never replaces a name that the user has sent.
+  checkLink({ user, name }) {
     if (!isUserId(user)) throw failure("invalid_contact");
     if (user === this.account.user) throw failure("own_link");
-    // Anyone can change the name in a link, so it never replaces a name that the user has sent.
-    if (cleanName(name) && !this.history.names.has(user)) this.history.names.set(user, cleanName(name));
+    return { user, name: this.history.names.get(user) ?? cleanName(name) };
+  }
+
+  // Returns the chat with the user of a link. Sends nothing to that user.
+  async startChat(link) {
+    const { user, name } = this.checkLink(link);
+    if (name) this.history.names.set(user, name);
     const chat = this.history.ensureChat(directChatId(user), { user, status: "active" });
     await this.history.save();
     return chat;
