@@ -5,8 +5,8 @@
 // - `chats`, by id: `{ id, status, readAt, createdAt, requestedBy, announcedIn, needsReview }`. The
 //   status is `request`, `active`, `blocked`, `left` or `ended`. A one-to-one chat has the other
 //   `user`, the `device` from which that user last wrote, and the `directGroup` that carries the
-//   messages. `isRenamed` marks a contact that has changed its name. A group chat has
-//   `group`, `name` and `members`.
+//   messages. `isRenamed` marks a contact that has changed its name. `source` is the user's other
+//   device from which the contact or block came. A group chat has `group`, `name` and `members`.
 // - `names`: the name of each user
 // - `announced`: for each user, the devices that have sent their contact link in a one-to-one group
 // - `policies`: whether the relay has been told to approve or block each device
@@ -53,6 +53,17 @@ export class History extends EventTarget {
 
   directChat(user) {
     return this.chats.get(directChatId(user));
+  }
+
+  // Records the user's own decision about a chat, without saving.
+  decide(chat, status) {
+    Object.assign(chat, { status, source: undefined });
+  }
+
+  // Turns the contacts and blocks from a removed device of the user into requests, without saving.
+  // A thief may have made them.
+  distrust(device) {
+    for (const chat of this.chats.values()) if (chat.source === device) chat.status = "request";
   }
 
   // Returns the other member of a one-to-one group, unless one of the two users has left.

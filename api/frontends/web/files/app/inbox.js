@@ -30,6 +30,9 @@ const LOST_FILE_CODES = [
 const MEMBER_NOTICES = { added: "added", joined_by_link: "added", removed: "removed", left: "removed" };
 const DISCARDED_FILE = { download: undefined, error: { code: "file_discarded" } };
 
+// A request with a `source` is a former contact or block, which only the user can confirm.
+const isNewRequest = ({ status, source }) => status === "request" && !source;
+
 export class Inbox {
   #history;
   #session;
@@ -146,15 +149,16 @@ export class Inbox {
     if (!chat) return;
     if (sender || !chat.directGroup) history.updateChat(chat, info);
     // The user's other device, or a contact in a group, writes only in a chat that it has accepted.
-    if (chat.status === "request" && origin.isTrusted) {
-      chat.status = "active";
+    if (isNewRequest(chat) && origin.isTrusted) {
+      history.decide(chat, "active");
+      if (chat.user) chat.source = device;
       if (!isOwn) await announce(history, chat);
     }
     const isFromPeer = sender === chat.user;
     if (isFromPeer) chat.device = device;
     if (control && isFromPeer) await this.#saveDevice(origin, control.link);
     if (control) return this.#handleProfile(origin, control);
-    if (chat.status === "request" && history.messagesOf(chat).length >= MAX_REQUEST_MESSAGES) return;
+    if (isNewRequest(chat) && history.messagesOf(chat).length >= MAX_REQUEST_MESSAGES) return;
 
     const message = { message_id: `${user}/${device}/${id}`, chat: chat.id, sender, removedBy, isOwn };
     message.at = Math.min(sentAt.getTime(), Date.now());
@@ -213,6 +217,7 @@ export class Inbox {
 
   // A removal applies at once, even if another group of the two users still lists the device.
   #forgetDevice({ removedBy, device }) {
+    if (removedBy === this.#history.account.user) this.#history.distrust(device);
     const others = this.#history.announced.get(removedBy)?.filter((other) => other !== device);
     if (others) this.#history.announced.set(removedBy, others);
   }

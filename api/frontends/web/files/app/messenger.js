@@ -94,7 +94,7 @@ export class Messenger extends EventTarget {
       const infos = await groups.list();
       account.user = groups.user;
       if (phrase !== undefined) account.phrase = undefined;
-      for (const { data } of backups) restoreBackup(history, data, infos);
+      for (const backup of backups) restoreBackup(history, backup, infos);
       await history.save();
     } finally {
       await session.close();
@@ -160,6 +160,7 @@ export class Messenger extends EventTarget {
         new Outbox(this.history, session, listener).start();
         this.#applyPolicies(session).catch(onFailure);
         this.#updateBackup(session).catch(onFailure);
+        this.#checkSources(session).catch(onFailure);
         new Inbox(this.history, session, listener).run().then(resolve, onFailure);
       });
     } finally {
@@ -217,6 +218,21 @@ export class Messenger extends EventTarget {
       // The SDK stores the backup first, and its next sync repeats a failed upload.
       return () => session.groups.setBackup(new TextEncoder().encode(backup)).catch(() => {});
     });
+  }
+
+  // Finds the removals of the user's devices that no group has reported.
+  async #checkSources(session) {
+    const sources = new Set([...this.history.chats.values()].flatMap(({ source }) => source ?? []));
+    if (!sources.size) return;
+    for (const { id } of await session.retry(() => session.groups.devices())) sources.delete(id);
+    for (const device of sources) this.history.distrust(device);
+    await this.history.save();
+  }
+
+  async removeDevice(phrase, device) {
+    await (await this.groups()).removeDevice(phrase, device);
+    this.history.distrust(device);
+    await this.history.save();
   }
 
   #queueSignal(session, device, bytes) {
@@ -306,8 +322,8 @@ export class Messenger extends EventTarget {
   // Accepts a request, or unblocks a user.
   async accept(chat) {
     const wasRequest = chat.status === "request";
-    chat.status = "active";
-    if (!wasRequest) return this.history.save();
+    this.history.decide(chat, "active");
+    if (!wasRequest || !(chat.group ?? chat.directGroup)) return this.history.save();
     await announce(this.history, chat);
     const received = this.history.messagesOf(chat).flatMap(({ confirmation }) => confirmation ?? []);
     for (const [device, confirmations] of Map.groupBy(received, ({ device }) => device)) {
@@ -317,7 +333,7 @@ export class Messenger extends EventTarget {
   }
 
   async block(chat) {
-    chat.status = "blocked";
+    this.history.decide(chat, "blocked");
     await this.history.remove(({ chat: id, isOwn, state }) => id === chat.id && isOwn && state === "waiting");
   }
 

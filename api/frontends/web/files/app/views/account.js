@@ -9,7 +9,7 @@ function askToRemove(messenger, id) {
   const form = $("form", dialog);
   $("h2", dialog).textContent = translate("remove_named", { name: id });
   onSubmit(form, async () => {
-    await (await messenger.groups()).removeDevice($("textarea", form).value, id);
+    await messenger.removeDevice($("textarea", form).value, id);
     await renderDevices(messenger);
     dialog.close();
     $("#account .close").focus();

@@ -14,14 +14,16 @@ const OFFLINE_DELAY_MS = 3000;
 const PREVIEW_LENGTH = 200;
 
 const STATUS_PREVIEWS = {
-  request: translate("chat_request"),
   blocked: translate("chat_blocked"),
   ended: translate("ended_notice"),
 };
 
-// A request from a removed device must not appear as the wish of that device's user.
-const statusPreview = (messenger, chat, message) =>
-  chat.status === "request" && message?.removedBy ? authorLabel(messenger, message) : STATUS_PREVIEWS[chat.status];
+function statusPreview(messenger, chat, message) {
+  if (chat.status !== "request") return STATUS_PREVIEWS[chat.status];
+  if (chat.source) return translate("chat_restored");
+  // A request from a removed device must not appear as the wish of that device's user.
+  return message && (message.removedBy ? authorLabel(messenger, message) : translate("chat_request"));
+}
 
 function preview(messenger, chat, message) {
   if (message.notice) return renderNotice(messenger, message.notice);

@@ -20,7 +20,8 @@ function restriction(chat) {
 
 function requestQuestion(messenger, chat) {
   if (chat.group) return translate("request_group");
-  return withLabels(translate("request_user"), { peer: chatTitle(messenger, chat) });
+  const question = chat.source ? translate("request_restored") : translate("request_user");
+  return withLabels(question, { peer: chatTitle(messenger, chat) });
 }
 
 function renderHeader(messenger, chat) {
@@ -119,7 +120,7 @@ export function initChat(messenger, actions) {
   };
 
   bind("#accept-request", () => messenger.accept(chat));
-  bind("#delete-request", deleteChat);
+  bind("#delete-request", () => (!chat.source || confirm(translate("delete_history_confirm"))) && deleteChat());
   bind("#block-request", toggleBlock);
   bind("#block", toggleBlock);
   bind("#leave-group", () => confirm(translate("leave_group_confirm")) && messenger.leaveGroup(chat));
