@@ -57,7 +57,7 @@ export class History extends EventTarget {
 
   // Records the user's own decision about a chat, without saving.
   decide(chat, status) {
-    Object.assign(chat, { status, source: undefined });
+    Object.assign(chat, { status, source: undefined, requestedBy: undefined });
   }
 
   // Turns the contacts and blocks from a removed device of the user into requests, without saving.

@@ -5,8 +5,11 @@ import { cleanName, decodeControl, deviceOf, isForged } from "./formats.js";
 import { directChatId, groupChatId } from "./history.js";
 import { announce, confirmDelivery } from "./outbox.js";
 
-// The number of unanswered requests from one user, and from all users together.
-const [MAX_REQUESTS_PER_USER, MAX_REQUESTS] = [5, 200];
+// The number of unanswered requests from one user, and from all users together. Their groups take
+// places among the 700 groups of the SDK's backup.
+const [MAX_REQUESTS_PER_USER, MAX_REQUESTS] = [5, 50];
+// Two devices of a user can each create a group for the same one-to-one chat.
+const MAX_DIRECT_GROUPS = 2;
 // Further messages in a chat are discarded until the user accepts the chat.
 const MAX_REQUEST_MESSAGES = 100;
 // A confirmation can overtake the announcement of its device, so this many envelopes of unknown
@@ -72,10 +75,25 @@ export class Inbox {
     return this.#history.directChat(user)?.status;
   }
 
-  // Joining a group reveals nothing. Its chat appears with the first message, as a request.
-  async #answerInvitation({ sender, removedBy, accept, decline }) {
-    if (this.#statusOf(sender ?? removedBy) === "blocked") return this.#acknowledge(decline);
+  // The inviter's name and messages are readable only after joining. The inbox therefore answers
+  // without asking the user, although the answer shows the inviter that the device is online.
+  async #answerInvitation({ group, sender, removedBy, accept, decline }) {
+    const user = sender ?? removedBy;
+    const status = this.#statusOf(user);
+    const isWanted = (sender && status === "active") || (status !== "blocked" && (await this.#addRequest(group, user)));
+    if (!isWanted) return this.#acknowledge(decline);
     await this.#session.retry(accept).catch(() => this.#acknowledge(decline));
+  }
+
+  // Shows a stranger's invitation as a request. Returns `false` if it exceeds a limit.
+  async #addRequest(group, user) {
+    const info = await this.#groupInfo(group);
+    // Another device of the user has answered, or the inviter has withdrawn the invitation.
+    if (info.status !== "invited") return info.status === "active";
+    if (info.isDirect && (await this.#session.directGroups(user)).length >= MAX_DIRECT_GROUPS) return false;
+    const chat = this.#chatFor(info, { user });
+    await this.#history.save();
+    return Boolean(chat);
   }
 
   async #groupInfo(group) {
@@ -118,7 +136,7 @@ export class Inbox {
 
   // Returns the chat with this id. Creates it as a request, unless too many requests are waiting.
   #requestChat(id, fields, { user, isTrusted }) {
-    const requests = [...this.#history.chats.values()].filter(({ status }) => status === "request");
+    const requests = [...this.#history.chats.values()].filter(({ requestedBy }) => requestedBy);
     const ofUser = requests.filter(({ requestedBy }) => requestedBy === user);
     const isFull = requests.length >= MAX_REQUESTS || ofUser.length >= MAX_REQUESTS_PER_USER;
     if (isFull && !isTrusted) return this.#history.chats.get(id);

@@ -337,9 +337,12 @@ export class Messenger extends EventTarget {
     await this.history.remove(({ chat: id, isOwn, state }) => id === chat.id && isOwn && state === "waiting");
   }
 
-  // Deletes a chat and its messages from this device. Leaves the chat's group first.
+  // Deletes a chat and its messages from this device. Leaves the chat's group first, and the groups of
+  // a stranger's request, which no longer count toward the limit of requests.
   async deleteChat(chat) {
     if (chat.group && chat.status !== "left") await this.leaveGroup(chat);
+    const requested = chat.user && chat.requestedBy ? await (await this.startedSession()).directGroups(chat.user) : [];
+    for (const { group } of requested) await group.leave();
     this.history.chats.delete(chat.id);
     await this.history.remove((message) => message.chat === chat.id);
   }
