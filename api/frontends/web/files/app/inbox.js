@@ -116,6 +116,7 @@ export class Inbox {
     if (kind === "send_failed") await this.#settle(event.id, { state: "failed", error: { code: event.reason } });
     if (chat?.status !== "active") return;
     if (["gap", "unreadable", "ended"].includes(kind)) await this.#addNotice(chat, { kind });
+    if (kind === "device_skipped") await this.#addNotice(chat, { kind, user });
     const notice = MEMBER_NOTICES[change];
     if (notice && chat.group) await this.#addNotice(chat, { kind: notice, user, removedBy });
     // A new member or device cannot read the profiles that were sent earlier.

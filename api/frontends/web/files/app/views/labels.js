@@ -18,6 +18,7 @@ const NOTICES = {
   removed: translate("notice_removed"),
   renamed: translate("notice_renamed"),
   ended: translate("notice_ended"),
+  device_skipped: translate("notice_device_skipped"),
   gap: translate("notice_gap"),
   unreadable: translate("notice_unreadable"),
 };
