@@ -5,8 +5,9 @@
 // - `chats`, by id: `{ id, status, readAt, createdAt, requestedBy, announcedIn, needsReview }`. The
 //   status is `request`, `active`, `blocked`, `left` or `ended`. A one-to-one chat has the other
 //   `user`, the `device` from which that user last wrote, and the `directGroup` that carries the
-//   messages. `isRenamed` marks a contact that has changed its name. `source` is the user's other
-//   device from which the contact or block came. A group chat has `group`, `name` and `members`.
+//   messages. `isRenamed` marks a contact whose name is not the one that the user accepted.
+//   `source` is the user's other device from which the contact or block came. A group chat has
+//   `group`, `name` and `members`.
 // - `names`: the name of each user
 // - `announced`: for each user, the devices that have sent their contact link in a one-to-one group
 // - `policies`: whether the relay has been told to approve or block each device

@@ -209,8 +209,9 @@ export class Inbox {
 
   async #handleProfile({ user, isOwn }, profile) {
     const [name, previous] = [cleanName(profile.name), this.#history.names.get(user)];
-    if (name && previous && name !== previous && !isOwn) {
-      if (this.#statusOf(user) === "active") this.#history.directChat(user).isRenamed = true;
+    const isNew = name && name !== previous && !isOwn;
+    if (isNew && this.#statusOf(user) === "active") this.#history.directChat(user).isRenamed = true;
+    if (isNew && previous) {
       const isShared = (chat) => chat.status === "active" && (chat.user === user || chat.members?.includes(user));
       const chats = [...this.#history.chats.values()].filter(isShared);
       for (const chat of chats) await this.#addNotice(chat, { kind: "renamed", user, previous, name });

@@ -52,7 +52,7 @@ export function labelWithId(messenger, user, name = nameOf(messenger, user)) {
 }
 
 // Anyone can choose a name that looks like another. The id is therefore left out only for this
-// device's user, and for a contact that has kept its first name and shares it with no other user.
+// device's user, and for a contact that still has the accepted name, if no other user has that name.
 export function userLabel(messenger, user) {
   const { account, history } = messenger;
   const [name, chat] = [nameOf(messenger, user), history.directChat(user)];
