@@ -114,7 +114,7 @@ export class Inbox {
     if (removedBy) this.#forgetDevice(event);
     await history.save();
     if (kind === "send_failed") await this.#settle(event.id, { state: "failed", error: { code: event.reason } });
-    if (chat?.status !== "active") return;
+    if (chat?.status !== "active") return this.#leaveIfAbandoned(info);
     if (["gap", "unreadable", "ended"].includes(kind)) await this.#addNotice(chat, { kind });
     if (kind === "device_skipped") await this.#addNotice(chat, { kind, user });
     const notice = MEMBER_NOTICES[change];
@@ -122,6 +122,12 @@ export class Inbox {
     // A new member or device cannot read the profiles that were sent earlier.
     const hasNewReader = notice === "added" || change === "device_added";
     if (hasNewReader && user !== history.account.user) await announce(history, chat);
+  }
+
+  // A stranger could otherwise create and leave any number of one-to-one groups.
+  async #leaveIfAbandoned(info) {
+    if (info.status !== "active" || !info.isDirect || this.#history.peerOf(info)) return;
+    await this.#session.retry(() => info.group.leave()).catch(() => this.#session.signal.throwIfAborted());
   }
 
   // A notice that repeats the chat's last one is left out, so that a sender cannot flood the chat.
