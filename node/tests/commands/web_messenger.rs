@@ -19,8 +19,8 @@ use crate::{
 /// The address of each node for clients. Nodes need one address family to reach each other, so
 /// their peer addresses are 127.0.1.1 to 127.0.1.3.
 const HOSTS: [&str; 3] = ["[::1]", "127.0.0.1", "127.0.0.3"];
-/// Enough invitations for three users and two more devices.
-const INVITATIONS: usize = 5;
+/// Enough invitations for three users and three more devices.
+const INVITATIONS: usize = 6;
 
 /// Starts the nodes with the files from `init-tls`. Only the directories, the listen addresses and
 /// the limits for one client address differ.

@@ -56,7 +56,11 @@ class MessengerPage {
   }
 
   chatRow(title) {
-    return this.root.locator("#chats a").filter({ has: this.root.locator(`b:text-is("${title}")`) });
+    return this.root.locator("#chats a").filter({ has: this.root.locator(`b bdi:text-is("${title}")`) });
+  }
+
+  title(name) {
+    return this.root.locator("#chat-title").getByText(name, { exact: true });
   }
 
   message(text) {
@@ -75,7 +79,7 @@ class MessengerPage {
   async openChat(title) {
     await this.showList();
     await this.chatRow(title).click();
-    await this.root.getByRole("heading", { name: title, exact: true }).waitFor();
+    await this.title(title).waitFor();
   }
 
   async chooseFromMenu(name) {

@@ -1,9 +1,9 @@
 // Tests the messenger in Chromium, on a cluster that requires invitations. Three users join, form a
 // group, send a photo, go offline and return, and a node is killed on the way. The test continues
-// with a second device, a stolen device, blocking and a full disk.
+// with a full disk, a second device, impersonation, a stolen device, blocking and a group that ends.
 //
 // Usage: node web_messenger.js '{"invitations": [LINK…], "nodes": [{"url": URL, "pid": PID}…]}'
-// Needs 5 invitations. Prints "passed".
+// Needs 6 invitations. Prints "passed".
 
 const assert = require("node:assert/strict");
 const { readFileSync } = require("node:fs");
@@ -18,8 +18,12 @@ const PHOTO = readFileSync(join(__dirname, "../../../api/frontends/web/files/ico
 // Large enough for several chunks.
 const DOCUMENT = Buffer.alloc(1_200_000, "heliograph");
 const HOSTILE_TEXT = '<img src=x onerror="throw new Error(1)">';
+// The id of a user who has no device.
+const STRANGER = `${"Stranger".repeat(5)}AAA`;
 
 const errors = [];
+
+const idsIn = (locator) => locator.locator(".user-id").allTextContents();
 
 class User extends MessengerPage {
   // Opens an invitation, and creates a user or signs in with `phrase`.
@@ -57,6 +61,10 @@ class User extends MessengerPage {
       const { Database } = await import("/page/database.js");
       return JSON.stringify(await new Database("messenger").get("account"));
     });
+  }
+
+  async shortId() {
+    return `#${JSON.parse(await this.storedAccount()).user.slice(0, 10)}`;
   }
 
   // The reminder outlasts a reload, and the phrase is erased when the user has saved it.
@@ -99,6 +107,43 @@ class User extends MessengerPage {
     await previous.close();
   }
 
+  async createGroup(name, member) {
+    await this.showList();
+    await this.button("New group").click();
+    await this.root.getByLabel("Group name").fill(name);
+    await this.root.getByRole("checkbox", { name: member }).check();
+    await this.button("Create group").click();
+    await this.title(name).waitFor();
+  }
+
+  backedUpUsers() {
+    return this.root.evaluate(async () => {
+      const paths = ["/page/database.js", "/page/app/history.js", "/page/app/backup.js"];
+      const [{ Database }, { History }, { encodeBackup }] = await Promise.all(paths.map((path) => import(path)));
+      const { chats } = JSON.parse(encodeBackup(await History.load(new Database("messenger"))));
+      return chats.flatMap(({ user }) => user ?? []);
+    });
+  }
+
+  // Resolves when this device has appended a record to a roster.
+  rosterChange() {
+    return this.root.waitForResponse(
+      (response) => response.request().method() === "POST" && response.url().endsWith("/roster"),
+    );
+  }
+
+  // Passes the relay's JSON responses for URLs that contain `path` through `change`.
+  changeResponses(path, change) {
+    return this.root.evaluate(`{
+      const realFetch = fetch;
+      window.fetch = async (url, options) => {
+        const response = await realFetch(url, options);
+        const isChanged = response.ok && String(url).includes("${path}");
+        return isChanged ? Response.json((${change})(await response.json())) : response;
+      };
+    }`);
+  }
+
   // The reload drops the open connections, and shows that the app starts without a network.
   async goOffline() {
     await this.root.evaluate(() => navigator.serviceWorker.ready.then(() => {}));
@@ -126,9 +171,12 @@ class User extends MessengerPage {
 // `guest` opens the link of `host` and writes first, and `host` accepts the request.
 async function startChat(guest, host) {
   await guest.openInNewTab(await host.link());
+  await guest.button("Accept").click();
+  await guest.title(host.name).waitFor();
   await guest.send(`Hello from ${guest.name}`);
   await host.chatRow(guest.name).filter({ hasText: "Wants to chat with you" }).click();
   await host.message(`Hello from ${guest.name}`).waitFor();
+  assert.deepEqual(await idsIn(host.root.locator("#request")), [await guest.shortId()]);
   await host.button("Accept").click();
   await guest.waitForState(`Hello from ${guest.name}`, "DELIVERED");
 }
@@ -250,8 +298,9 @@ async function testSecondDevice(browser, anna, ben, cleo) {
   const options = { viewport: LAPTOP, phrase: ben.phrase, earlierLink: await cleo.link() };
   const laptop = await User.join(browser, invitations[3], options);
   // The name and the contacts come from the backup. The link that was opened first adds Cleo.
+  await laptop.button("Accept").click();
   await laptop.button("Ben").waitFor();
-  await laptop.root.getByRole("heading", { name: "Cleo", exact: true }).waitFor();
+  await laptop.title("Cleo").waitFor();
   await cleo.openChat("Hut tour");
 
   await laptop.openChat("Anna");
@@ -269,18 +318,125 @@ async function testSecondDevice(browser, anna, ben, cleo) {
 }
 
 // A user who takes another user's name cannot pass as that user.
-async function testImpersonation(anna, cleo) {
-  const rename = async (from, to) => {
+async function testImpersonation(anna, ben, cleo) {
+  const id = await cleo.shortId();
+  const rename = async (name) => {
     await cleo.showList();
-    await cleo.button(from).click();
-    await cleo.root.locator("#new-name").fill(to);
+    await cleo.root.locator("#open-account").click();
+    await cleo.root.locator("#new-name").fill(name);
     await cleo.root.keyboard.press("Enter");
   };
-  await rename("Cleo", "ben");
-  await anna.message(/Cleo is now called ben \([\w-]+\)/).waitFor();
-  await rename("ben", "Cleo");
-  await anna.message("ben is now called Cleo").waitFor();
+  const author = (user) => user.message("Written offline").locator(".author");
+  await ben.openChat("Hut tour");
+  assert.deepEqual(await idsIn(author(anna)), [], "a contact needs no id");
+  assert.deepEqual(await idsIn(author(ben)), [id], "a stranger has an id");
+
+  await rename("\u3164\u2800");
+  await cleo.root.getByText("This name isn’t allowed").waitFor();
+  await cleo.root.keyboard.press("Escape");
+  // The first letter is Cyrillic. The third name imitates a label, and the fourth is too wide.
+  for (const name of ["\u0412en", "Ben\u3164", `Ben ${await ben.shortId()}`, `Ben${"\u2800".repeat(36)}.`, "Cleo"]) {
+    await rename(name);
+    for (const user of [anna, ben]) {
+      await author(user).getByText(name, { exact: true }).waitFor();
+      assert.deepEqual(await idsIn(author(user)), [id]);
+      assert.deepEqual(await idsIn(user.message("is now called").last()), [id, id]);
+      const { x, width } = await author(user).locator(".user-id").boundingBox();
+      assert.ok(x + width <= user.root.viewportSize().width, "the id stays in view");
+    }
+    const ofBen = await idsIn(anna.message("After the failure"));
+    assert.deepEqual(ofBen, name === "Ben\u3164" ? [await ben.shortId()] : [], "contacts with one name have ids");
+  }
+  await assertPresentable(ben.root);
+
+  await cleo.createGroup("Ben", "Anna");
+  await cleo.send("This is Ben");
+  await anna.chatRow("Ben").filter({ hasText: "This is Ben" }).locator(".group-tag").click();
+  await anna.root.locator("#chat-title .group-tag").waitFor();
+  await assertPresentable(anna.root);
+  await anna.chooseFromMenu("Delete chat");
+  await anna.root.locator("#chat").waitFor({ state: "hidden" });
   await cleo.openChat("Hut tour");
+}
+
+// Any page can open a link, so a link alone changes nothing.
+async function testUnwantedLink(ben) {
+  const open = (hash) => ben.root.evaluate((hash) => void (location.hash = hash), hash);
+  await open(`user=${STRANGER}&name=Mom`);
+  const question = ben.root.getByRole("dialog").filter({ hasText: "Do you want to chat with Mom" });
+  await question.waitFor();
+  await open(`user=${STRANGER.replace("S", "T")}&name=Dad`);
+  await ben.root.waitForURL(({ hash }) => !hash);
+  assert.deepEqual(await idsIn(question), [`#${STRANGER.slice(0, 10)}`]);
+  await assertPresentable(ben.root);
+  await ben.root.keyboard.press("Enter");
+  await ben.root.reload();
+  await ben.chatRow("Anna").waitFor();
+  assert.equal(await ben.root.locator("#chats a").count(), 1);
+}
+
+// Cleo is not Ben's contact. His device joins 2 groups for their one-to-one chat, and holds at most
+// 5 of her requests.
+async function testInvitationFlood(ben, cleo) {
+  const [url, { user }] = [cleo.root.url(), JSON.parse(await ben.storedAccount())];
+  await leaveMessenger(cleo);
+  const answers = await cleo.root.evaluate(async (user) => {
+    const { groups } = window.session;
+    const waitFor = async (group, isDone) => {
+      for (;;) {
+        await groups.sync();
+        const member = (await group.info()).members.find((member) => member.user === user);
+        if (isDone(member)) return Boolean(member);
+      }
+    };
+    const answers = [];
+    for (let count = 0; count < 8; count++) {
+      const group = await (count < 3 ? groups.createDirect(user) : groups.create([user]));
+      answers.push(await waitFor(group, (member) => !member || member.hasAccepted));
+      window.created = [...(window.created ?? []), group];
+    }
+    return answers;
+  }, user);
+  assert.deepEqual(answers, [true, true, false, true, true, true, true, false]);
+
+  const hasLeft = ben.rosterChange();
+  await cleo.root.evaluate(() => window.created[0].leave());
+  await hasLeft;
+  await ben.showList();
+  const requests = ben.root.locator("#chats a").filter({ hasText: "No messages yet" });
+  assert.equal(await requests.count(), 5);
+  await assertPresentable(ben.root);
+  for (let count = 0; count < 5; count++) {
+    await requests.first().click();
+    await ben.button("Delete").click();
+    await ben.root.locator("#chat").waitFor({ state: "hidden" });
+  }
+  const joined = await cleo.root.evaluate(async (user) => {
+    await window.session.groups.sync();
+    const infos = await Promise.all(window.created.slice(1).map((group) => group.info()));
+    return infos.filter(({ members }) => members.some((member) => member.user === user)).length;
+  }, user);
+  assert.equal(joined, 0, "deleting a request leaves its groups");
+  await cleo.root.goto(url);
+}
+
+// The relay first has no key package of Ben's devices, and then shows another roster.
+async function testSkippedDeviceAndEndedGroup(anna) {
+  await anna.changeResponses("/key-packages/claim", (body) => ({
+    key_packages: body.key_packages.map(() => ({ error: "no_key_package" })),
+  }));
+  await anna.createGroup("Doomed", "Ben");
+  await anna.message("One of the devices of Ben can’t receive your messages").waitFor();
+
+  const group = decodeURIComponent(anna.root.url()).split("group/")[1];
+  await anna.changeResponses(group, (body) => ({ ...body, roster: { ...body.roster, head: "A".repeat(43) } }));
+  await anna.send("Never sent");
+  await anna.waitForState("Never sent", "FAILED");
+  await anna.root.locator("#restriction").getByText("This group has ended").waitFor();
+  assert.ok(await anna.root.locator("#compose").isHidden());
+  await assertPresentable(anna.root);
+  await anna.chooseFromMenu("Delete chat");
+  await anna.chatRow("Doomed").waitFor({ state: "detached" });
 }
 
 async function testRemovalAndBlocking(anna, cleo) {
@@ -292,14 +448,13 @@ async function testRemovalAndBlocking(anna, cleo) {
   await anna.openChat("Hut tour");
   await anna.chooseFromMenu("Members");
   await assertPresentable(anna.root);
-  await anna.button("Remove Cleo").click();
+  assert.equal((await idsIn(anna.root.locator("#members ul"))).length, 3);
+  await anna.button(`Remove Cleo ${await cleo.shortId()}`).click();
   await cleo.root.getByText("You’re no longer a member").waitFor();
   await anna.root.keyboard.press("Escape");
 
   await Promise.all([anna.openChat("Cleo"), cleo.openChat("Anna")]);
-  const hasLeft = anna.root.waitForResponse(
-    (response) => response.request().method() === "POST" && response.url().endsWith("/roster"),
-  );
+  const hasLeft = anna.rosterChange();
   await anna.chooseFromMenu("Block");
   await hasLeft;
   await cleo.send("While blocked");
@@ -313,21 +468,31 @@ async function testRemovalAndBlocking(anna, cleo) {
   assert.equal(await anna.message("While blocked").count(), 0);
 }
 
-// Leaves the messenger, and uses its keys to send a text and a call offer to every known device.
-async function sendEnvelopes({ root }) {
-  await root.goto(new URL("/", root.url()).href);
+// Leaves the messenger, and opens the SDK with the messenger's keys as `window.session`.
+async function leaveMessenger({ root }) {
+  // Only the messenger's page may load the MLS module.
+  await root.evaluate(() => sessionStorage.setItem("messenger", "replaced"));
+  await root.goto(new URL("/app?sdk", root.url()).href);
   await root.evaluate(async () => {
     const [{ Database }, { Session }] = [await import("/page/database.js"), await import("/page/app/session.js")];
-    const database = new Database("messenger");
-    const [account, chats, announced] = await Promise.all(
-      ["account", "chats", "announced"].map((key) => database.get(key)),
-    );
-    const { promise: connected, resolve } = Promise.withResolvers();
-    const { client } = await Session.connect("messenger", account, { onConnectionChange: (node) => node && resolve() });
+    const { promise, resolve } = Promise.withResolvers();
+    [window.database, window.connected] = [new Database("messenger"), promise];
+    const onConnectionChange = (node) => node && resolve();
+    window.session = await Session.connect("messenger", await window.database.get("account"), { onConnectionChange });
+    await window.session.openGroups("messenger");
+  });
+}
+
+// Sends a text and a call offer to every known device.
+function sendEnvelopes({ root }) {
+  return root.evaluate(async () => {
+    const [chats, announced] = await Promise.all(["chats", "announced"].map((key) => window.database.get(key)));
+    const { client, groups } = window.session;
+    await groups.close();
     (async () => {
       for await (const _ of client.messages());
     })();
-    await connected;
+    await window.connected;
     for (const { user, directGroup: group } of chats.values()) {
       for (const device of announced.get(user) ?? []) {
         await client.sendSignal(device, JSON.stringify({ group, description: { type: "offer", sdp: "" } }));
@@ -337,28 +502,45 @@ async function sendEnvelopes({ root }) {
   });
 }
 
-async function testStolenDevice(browser, anna, ben) {
+async function testStolenDevice(browser, anna, ben, cleo) {
   const thief = await User.join(browser, invitations[4], { phrase: anna.phrase });
-  await thief.button("New group").click();
-  await thief.root.getByLabel("Group name").fill("Trap");
-  await thief.root.getByRole("checkbox", { name: "Ben" }).check();
-  await thief.button("Create group").click();
-  await Promise.all([anna.openChat("Trap"), ben.openChat("Anna"), thief.root.locator("#chat").waitFor()]);
+  const { deviceId } = JSON.parse(await thief.storedAccount());
+  await thief.createGroup("Trap", "Ben");
+  await Promise.all([anna.openChat("Trap"), ben.openChat("Trap")]);
+  await ben.openChat("Anna");
   await thief.openChat("Ben");
   await thief.send("Before the theft");
   await thief.waitForState("Before the theft", "DELIVERED");
   // Until the removal, the same offer rings.
   const chatUrl = thief.root.url();
+  await leaveMessenger(thief);
   await sendEnvelopes(thief);
   await ben.button("End call").click();
   await thief.root.goto(chatUrl);
+  await thief.waitForState("Before the theft", "DELIVERED");
+
+  // A device that signs in before the removal gets the thief's contact, but does not pass it on.
+  await thief.root.evaluate((user) => void (location.hash = `user=${user}&name=Mom`), STRANGER);
+  const isSaved = thief.root.waitForResponse((response) => response.url().endsWith("/backups"));
+  await thief.button("Accept").click();
+  await isSaved;
+  const tablet = await User.join(browser, invitations[5], { phrase: anna.phrase });
+  await tablet.chatRow("Mom").filter({ hasText: "No messages yet" }).waitFor();
+  assert.deepEqual(await tablet.backedUpUsers(), []);
 
   await ben.goOffline();
+  await thief.openChat("Trap");
+  await thief.chooseFromMenu("Members");
+  await thief.root.getByRole("checkbox", { name: "Cleo" }).check();
+  await thief.button("Add").click();
+  await thief.button(`Remove Cleo ${await cleo.shortId()}`).waitFor();
+  await thief.root.keyboard.press("Escape");
+  await thief.openChat("Ben");
   await thief.send("Send me money");
   await thief.waitForState("Send me money", "SENT");
-  await thief.root.goto(new URL("/", thief.root.url()).href);
+  await leaveMessenger(thief);
   await anna.button("Anna").click();
-  await anna.root.locator("#devices button").click();
+  await anna.button(`Remove ${deviceId}`).click();
   await anna.enterPhrase(ben.phrase, "Remove");
   await anna.root.getByText("This isn’t your recovery phrase").waitFor();
   await assertPresentable(anna.root);
@@ -366,15 +548,29 @@ async function testStolenDevice(browser, anna, ben) {
   await anna.root.locator("#remove-device").waitFor({ state: "hidden" });
   await anna.root.keyboard.press("Escape");
 
+  await tablet.chatRow("Mom").filter({ hasText: "Check this contact" }).click();
+  assert.ok(await tablet.root.locator("#compose").isHidden());
+  await assertPresentable(tablet.root);
+  await tablet.button("Accept").click();
+  await tablet.root.locator("#compose").waitFor();
+  assert.deepEqual(await tablet.backedUpUsers(), [STRANGER]);
+  await tablet.root.context().close();
+
   await ben.goOnline();
   await ben.message("Send me money").getByText("Unknown sender, on a device that Anna has removed").waitFor();
   await assertPresentable(ben.root);
+  await ben.openChat("Trap");
+  await ben.message("joined the group").getByText("on a device that Anna has removed").waitFor();
+  await assertPresentable(ben.root);
+  await ben.openChat("Anna");
   await sendEnvelopes(thief);
 
   await anna.button("Check the members").waitFor();
   assert.ok(await anna.root.locator("#compose").isHidden());
   await anna.button("Check the members").click();
   await anna.button("I trust these members").waitFor();
+  const ids = await Promise.all([anna, ben, cleo].map((user) => user.shortId()));
+  assert.deepEqual(await idsIn(anna.root.locator("#members ul")), ids);
   await assertPresentable(anna.root);
   await anna.button("I trust these members").click();
   await anna.send("After the review");
@@ -400,14 +596,17 @@ run(async () => {
   await testInvalidLink(anna, ben);
   await startChat(ben, anna);
   await startChat(cleo, anna);
+  await testUnwantedLink(ben);
+  await testInvitationFlood(ben, cleo);
   await formGroup(anna, [ben, cleo]);
   await testOfflineAndNodeFailure(anna, ben, cleo);
   await testFilesAndCalls(anna, ben);
   await testFullDisk(anna, ben);
   await testSecondDevice(browser, anna, ben, cleo);
-  await testImpersonation(anna, cleo);
-  await testStolenDevice(browser, anna, ben);
+  await testImpersonation(anna, ben, cleo);
+  await testStolenDevice(browser, anna, ben, cleo);
   await testRemovalAndBlocking(anna, cleo);
+  await testSkippedDeviceAndEndedGroup(anna);
   assert.deepEqual(errors, []);
   await browser.close();
 });
