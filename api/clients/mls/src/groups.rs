@@ -72,8 +72,9 @@ pub struct DeviceInfo {
 /// # Errors
 /// Every operation that does I/O fails with [`Error::Host`] if a request or a write fails, and is
 /// safe to repeat. A message or a commit that was interrupted is completed by the next operation on
-/// its group, but the caller must repeat a change of the roster. Operations are cancel safe in the same way. Until [`link`](Self::link) has succeeded,
-/// operations that need a user fail with [`Error::NoUser`].
+/// its group, but the caller must repeat a change of the roster. Operations are cancel safe in the
+/// same way. Until [`link`](Self::link) has succeeded, operations that need a user fail with
+/// [`Error::NoUser`].
 pub struct Groups<H> {
     host: H,
     id: String,

@@ -17,7 +17,7 @@ use crate::{
 /// A relay that never ends its log or its roster must not keep the device reading forever.
 const MAX_PAGES: usize = 10_000;
 
-/// How much of a group a [`Reader`] reads.
+/// The part of a group that a [`Reader`] reads.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Depth {
     /// The roster only, so that a flood of messages cannot delay a removal.
