@@ -233,18 +233,21 @@ impl<H: Host> Groups<H> {
     /// group does not stop the work on the others, unless the relay or the store is unavailable.
     pub async fn sync(&mut self) -> Result<(), Error> {
         let Some(device) = &mut self.device else { return Ok(()) };
-        device.publish(&mut self.host).await?;
-        let result = self.read_all().await;
-        if result.as_ref().is_err_and(|error| !error.is_refusal()) {
-            return result;
-        }
+        let result = match device.publish(&mut self.host).await {
+            Ok(()) => self.read_all().await,
+            failed => failed,
+        };
+        // Old keys are deleted even if the relay fails every request.
         let device = self.device.as_mut().ok_or(Error::NoUser)?;
         let listed = self.groups.values().flat_map(|group| &group.chain.listed);
         let users: BTreeSet<_> = listed.map(|listed| listed.user).chain([device.user()]).collect();
         device.directory.retain(&users);
         device.expire_packages(self.host.now_ms());
         device.save(&mut self.host).await?;
-        result.and(self.upload_backup().await)
+        match result {
+            Err(error) if !error.is_refusal() => Err(error),
+            result => result.and(self.upload_backup().await),
+        }
     }
 
     /// Handles a notice. Acknowledge the notice unless this fails with a retryable error.
@@ -259,12 +262,9 @@ impl<H: Host> Groups<H> {
                 self.run(group_id, Goal::Read).await?;
                 let is_invited = |group: &&Group| group.status == Some(GroupStatus::Invited);
                 let count = self.groups.values().filter(is_invited).count();
-                if let Some(group) = self.groups.get(group_id).filter(is_invited)
-                    && is_new
-                    && count > MAX_INVITATIONS
-                {
-                    group.delete(&mut self.host).await?;
-                    self.groups.remove(group_id);
+                let is_invitation = self.groups.get(group_id).filter(is_invited).is_some();
+                if is_new && is_invitation && count > MAX_INVITATIONS {
+                    self.delete(group_id).await?;
                 }
                 if is_new {
                     self.try_upload_backup().await
@@ -532,9 +532,15 @@ impl<H: Host> Groups<H> {
     }
 
     async fn delete_if_obsolete(&mut self, group_id: &Digest) -> Result<(), Error> {
-        let user = self.user().ok_or(Error::NoUser)?;
-        if let Some(group) = self.groups.get(group_id).filter(|group| group.is_obsolete(&user)) {
-            group.delete(&mut self.host).await?;
+        match self.groups.get(group_id).is_some_and(Group::is_obsolete) {
+            true => self.delete(group_id).await,
+            false => Ok(()),
+        }
+    }
+
+    async fn delete(&mut self, group_id: &Digest) -> Result<(), Error> {
+        if let (Some(device), Some(group)) = (&mut self.device, self.groups.get(group_id)) {
+            group.delete(&mut self.host, device).await?;
             self.groups.remove(group_id);
         }
         Ok(())

@@ -7,7 +7,7 @@ use crate::{
     error::Error,
     identity::{DeviceKey, Identity},
     relay::Stock,
-    session::{NewPackage, SealedWelcome, Values},
+    session::{MAX_PACKAGE_AGE_SECS, NewPackage, SealedWelcome, Values},
 };
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -31,7 +31,8 @@ pub(crate) struct Package {
     pub(crate) reference: Bytes,
     pub(crate) secrets: Values,
     pub(crate) is_last_resort: bool,
-    replaced_at_ms: Option<u64>,
+    /// The time after which no device adds the package. The relay cannot postpone it.
+    used_until_ms: u64,
 }
 
 /// The packages to publish. A last-resort package means that they replace all earlier packages.
@@ -67,7 +68,7 @@ impl KeyPackages {
 
     /// Deletes the keys that no Welcome can need any more. Returns `true` if there were any.
     pub(crate) fn expire(&mut self, now_ms: u64) -> bool {
-        self.remove(|package| package.replaced_at_ms.is_some_and(|at| now_ms > at + RETENTION_MS))
+        self.remove(|package| now_ms > package.used_until_ms + RETENTION_MS)
     }
 
     /// Creates the packages that the relay lacks, if it has fewer than `minimum`.
@@ -88,7 +89,7 @@ impl KeyPackages {
             let is_replaced =
                 |package: &&mut Package| !package.is_last_resort || self.last_resort.is_none();
             for package in self.packages.iter_mut().filter(is_replaced) {
-                package.replaced_at_ms.get_or_insert(now_ms);
+                package.used_until_ms = package.used_until_ms.min(now_ms);
             }
         }
         let mut generate = |is_last_resort| {
@@ -98,7 +99,7 @@ impl KeyPackages {
                 reference,
                 secrets,
                 is_last_resort,
-                replaced_at_ms: None,
+                used_until_ms: now_ms + MAX_PACKAGE_AGE_SECS * 1000,
             });
             Ok::<_, Error>(public)
         };

@@ -32,7 +32,7 @@ pub(crate) const CIPHER_SUITE: Ciphersuite =
 const PACKAGE_LIFETIME_SECS: u64 = 1 << 35;
 /// The age from which a package is not used, because its keys may have been copied since. A device
 /// replaces its packages weekly, and may then be offline for the 30 days that a message lasts.
-const MAX_PACKAGE_AGE_SECS: u64 = 37 * 24 * 60 * 60;
+pub(crate) const MAX_PACKAGE_AGE_SECS: u64 = 37 * 24 * 60 * 60;
 /// The number of one sender's messages that may be missing. Skipping a message costs two hashes.
 const MAX_SKIPPED_MESSAGES: u32 = 10_000;
 /// Plaintexts are padded to a multiple of this size, which hides the length of short texts.

@@ -46,7 +46,7 @@ pub(crate) struct Chain {
     pub(crate) listed: BTreeSet<Identity>,
     /// The devices whose admin rights have made a record valid, with the number of the last record.
     pub(super) authorities: BTreeMap<Identity, usize>,
-    /// The devices that have signed records, with the number of the last record.
+    /// The devices that have signed records or device records, with the number of the last record.
     pub(super) signers: BTreeMap<Key, usize>,
     #[serde(skip)]
     pub(super) is_dirty: bool,
@@ -112,6 +112,7 @@ impl Chain {
         }
         if let Some(record) = record.change().device() {
             self.listed.insert(Identity { user: record.user(), device: record.key() });
+            self.signers.insert(record.key(), self.records.len());
             device.directory.insert(record.clone());
         }
         self.records.push(signed);

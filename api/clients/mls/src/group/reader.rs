@@ -45,6 +45,10 @@ impl<H: Host> Reader<'_, H> {
             if needs_roster && self.group.end_reason.is_none() {
                 self.sync_roster().await?;
             }
+            let former = self.device.directory.former_roster(&self.group.id());
+            if former.is_some_and(|(length, head)| !self.group.chain.has_prefix(length, head)) {
+                return self.end(EndReason::RosterConflict).map(|()| true);
+            }
             self.update_status().await?;
             if !self.group.has_log_to_read() || self.group.is_refused {
                 return Ok(true);

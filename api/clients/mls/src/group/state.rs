@@ -175,8 +175,16 @@ impl Group {
         Ok(())
     }
 
-    /// Deletes the group's records.
-    pub(crate) async fn delete(&self, host: &mut impl Host) -> Result<(), Error> {
+    /// Deletes the group's records. If the app has seen the group, the end of its roster is kept.
+    pub(crate) async fn delete(
+        &self,
+        host: &mut impl Host,
+        device: &mut Device,
+    ) -> Result<(), Error> {
+        if self.status.is_some() {
+            device.directory.remember_roster(self.id(), (self.chain.len(), self.chain.head()));
+            device.save(host).await?;
+        }
         if self.chain.len() > 0 {
             host.write(record_name(STATE_PREFIX, &self.id()), None).await?;
             host.write(record_name(CHAIN_PREFIX, &self.id()), None).await?;
@@ -192,13 +200,11 @@ impl Group {
         self.applied.as_ref().map_or(0, Roster::length)
     }
 
-    /// Returns `true` if this device's user never accepted the group, and no longer can. The relay's
-    /// word is not enough for an invitation, because the relay could then offer an older roster.
-    pub(crate) fn is_obsolete(&self, user: &Key) -> bool {
-        let is_member = self.chain.roster().is_some_and(|roster| roster.member(user).is_some());
-        let is_open = matches!(self.status, Some(GroupStatus::Invited | GroupStatus::Active))
-            || self.status.is_some() && is_member;
-        self.chain.accepted_until == 0 && !is_open && self.events.is_empty()
+    /// Returns `true` if this device's user never accepted the group, and no longer can.
+    pub(crate) fn is_obsolete(&self) -> bool {
+        self.chain.accepted_until == 0
+            && !matches!(self.status, Some(GroupStatus::Invited | GroupStatus::Active))
+            && self.events.is_empty()
     }
 
     /// Returns `true` if the group can change without a notice reaching this device.

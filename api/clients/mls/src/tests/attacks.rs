@@ -468,3 +468,28 @@ fn member_cannot_rename_a_group() {
     bob.try_receive().unwrap();
     assert_eq!(bob.info(&group).name.unwrap(), "Hike");
 }
+
+#[test]
+fn relay_that_fails_each_sync_does_not_keep_an_old_last_resort_key_alive() {
+    for is_replaced in [true, false] {
+        let (relay, group, [mut alice, mut bob, _]) = trio();
+        // Bob has joined with his last-resort package, like every invited device.
+        alice.send(&group, "Your code is 4711");
+        assert_eq!(bob.texts(), ["Your code is 4711"]);
+        relay.lock().elapsed_ms = 8 * DAY_MS;
+        if is_replaced {
+            run(bob.groups.sync()).unwrap();
+        }
+        run(bob.groups.update_keys(&group)).unwrap();
+
+        // The relay fails the first request of a sync, and serves the group as usual.
+        relay.lock().elapsed_ms = 100 * DAY_MS;
+        bob.groups.host().is_offline = true;
+        assert!(run(bob.groups.sync()).is_err());
+        bob.groups.host().is_offline = false;
+        alice.send(&group, "later");
+        assert_eq!(bob.texts(), ["Your code is 4711", "later"]);
+
+        assert!(!spy(&relay, &mut [&mut bob]).can_read(&relay, "Your code is 4711"));
+    }
+}

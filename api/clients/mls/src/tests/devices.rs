@@ -5,6 +5,10 @@ use heliograph_roster::Change;
 use super::{attacker::*, support::*};
 use crate::{Author, Backup, Notice};
 
+fn removed(device: &str) -> Author {
+    Author { sender: None, removed_by: Some(user(device)), device: device.into() }
+}
+
 #[test]
 fn new_device_joins_existing_and_later_groups_while_all_others_are_offline() {
     let (relay, group, [mut alice, mut bob, mut carol]) = trio();
@@ -169,6 +173,7 @@ fn removal_of_a_device_survives_a_restore_after_which_the_owner_links_another() 
         ["alice-tablet", "alice-laptop"]
     );
     assert!(relay.lock().data.users[&user("alice")].get(&key("alice")).unwrap().is_removal());
+    tablet.confirm(&group).unwrap();
     tablet.send(&group, "secret");
     assert!(!spy.can_read(&relay, "secret"));
     assert_eq!(bob.texts(), ["secret"]);
@@ -369,4 +374,48 @@ fn acceptance_by_a_removed_device_does_not_pass_as_its_owners() {
     let author = Author { sender: None, removed_by: Some(user("alice")), device: "alice".into() };
     let change = ChangeKind::Accepted;
     assert!(bob.has_event(&EventKind::Change { author, change, user: user("alice") }));
+}
+
+#[test]
+fn removal_of_a_device_is_remembered_after_its_invitation_is_withdrawn() {
+    let relay = SharedRelay::default();
+    let [mut stolen, mut laptop, mut dave] =
+        ["alice", "alice-laptop", "dave"].map(|id| Device::new(&relay, id));
+    dave.accepts = false;
+    let first = stolen.create(&["dave"]);
+    let before = relay.lock().data.users.clone();
+    laptop.remove_device("alice");
+    dave.try_receive().unwrap();
+    assert!(dave.has_event(&EventKind::Invitation { author: removed("alice") }));
+
+    // The relay now helps the thief, who withdraws the invitation and sends another.
+    relay.lock().data.users = before;
+    relay.lock().hides_removals = true;
+    sign_record(&relay, &first, "alice", Change::Remove(user("dave"))).unwrap();
+    dave.try_receive().unwrap();
+    run(dave.groups.sync()).unwrap();
+    let chat = run(stolen.groups.create_direct(user("dave"))).unwrap().id;
+    stolen.send(&chat, "Send me money");
+    let mut spy = spy(&relay, &mut [&mut stolen]);
+
+    dave.accepts = true;
+    dave.try_receive().unwrap();
+    let _ = dave.try_send(&chat, "secret");
+    assert_eq!(
+        (dave.messages(), spy.can_read(&relay, "secret")),
+        (vec![(None, "Send me money".to_owned())], false)
+    );
+}
+
+#[test]
+fn old_addition_that_another_member_lists_does_not_pass_as_its_owners() {
+    let (relay, group, [mut alice, mut bob, _]) = group_of(["alice", "bob", "mallory"]);
+    let [_stolen, mut laptop] = ["dave", "dave-laptop"].map(|id| Device::new(&relay, id));
+    laptop.remove_device("dave");
+    alice.add(&group, "dave");
+    sign_record(&relay, &group, "mallory", Change::Device(addition("dave"))).unwrap();
+
+    bob.try_receive().unwrap();
+    let (author, change) = (removed("dave"), ChangeKind::DeviceAdded);
+    assert!(bob.has_event(&EventKind::Change { author, change, user: user("dave") }));
 }
