@@ -24,8 +24,8 @@ use crate::{
     event::EventKind,
     host::Host,
     relay::{
-        CommitRequest, GROUP_NOT_FOUND, MAX_REQUEST_RECORDS, NOT_A_MEMBER, NOT_ACCEPTED, Relay,
-        STALE_EPOCH, STALE_ROSTER, SealedMessage, SendRequest, SignedRecord,
+        CommitRequest, GROUP_NOT_FOUND, INVALID_RECORD, MAX_REQUEST_RECORDS, NOT_A_MEMBER,
+        NOT_ACCEPTED, Relay, STALE_EPOCH, STALE_ROSTER, SealedMessage, SendRequest, SignedRecord,
     },
     rules::Rule,
     session::{Candidate, Session},
@@ -221,6 +221,11 @@ impl<'a, H: Host> Worker<'a, H> {
                         (true, Goal::Join(_)) => Err(heliograph_roster::Error::LinkEnded.into()),
                         (true, _) => Err(Error::GroupBusy),
                     };
+                }
+                // A send does not read first, and a restore may have forked the roster.
+                Err(error) if error.code() == INVALID_RECORD && matches!(self.goal, Goal::Send) => {
+                    let has_read = self.stale_length.replace(index) == Some(index);
+                    return if has_read { Err(error) } else { Ok(()) };
                 }
                 result => result?,
             };
