@@ -35,6 +35,16 @@ pub(super) fn device_records(device: &str) -> [DeviceRecord; 2] {
     [addition(device), addition(device).removal(&secrets.signing).unwrap()]
 }
 
+/// Replaces the user's signature on a device record with the signature of a device.
+pub(super) fn forge(record: &DeviceRecord, signer: &str) -> DeviceRecord {
+    let kind = if record.is_removal() { "removal" } else { "addition" };
+    let (label, bytes) = (format!("heliograph device {kind} 1\n"), record.encode());
+    let subject = &bytes[..bytes.len() - (64 + 1 + 64)];
+    let mut forged = json!(record);
+    forged["signature"] = json!(Signature::new(&secret(signer), &[label.as_bytes(), subject]));
+    field(&forged)
+}
+
 fn copy(session: &Session) -> Session {
     session.export().try_into().unwrap()
 }
@@ -56,6 +66,24 @@ pub(super) fn sign_record(
     let body =
         json!({"index": records.len(), "records": [{"record": Bytes::from(record.encode())}]});
     relay.append_records(signer, group, &body).map(drop)
+}
+
+/// Lets a hostile relay serve a record that it should have refused, and checks that `reader`
+/// rejects the record. The relay then withdraws the record.
+#[track_caller]
+pub(super) fn assert_rejects_record(
+    reader: &mut Device,
+    group: &Digest,
+    signer: &str,
+    change: Change,
+) {
+    reader.try_receive().unwrap();
+    let (relay, before) = (reader.groups.host().relay.clone(), reader.info(group));
+    let record = Record::sign(before.roster, change, &secret(signer));
+    relay.lock().data.groups.get_mut(group).unwrap().records.push(record);
+    assert_eq!(run(reader.groups.sync()), Err(Error::InvalidResponse));
+    assert_eq!(reader.info(group), before);
+    relay.lock().data.groups.get_mut(group).unwrap().records.pop();
 }
 
 pub(super) fn post_commit(

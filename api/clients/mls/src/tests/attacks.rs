@@ -44,60 +44,95 @@ fn removed_member_does_not_read_through_a_second_account() {
 fn fork_does_not_undo_a_removal() {
     let (relay, group, [mut alice, mut bob, mut mallory]) = with_mallory();
     let mut spy = spy(&relay, &mut [&mut mallory]);
-    spy.keep("mallory", post_restart(&relay, &group, "mallory", &["alice", "bob"], &["bob"]));
-    bob.try_receive().unwrap();
+    // The commit is valid for Alice, but its Welcome moves Bob into another MLS group.
+    let session = session_of(&mut mallory, &group).unwrap();
+    let (next, request) = session.commit(&DeviceKey(secret("mallory")), Vec::new()).unwrap();
+    let (fork, CommitRequest { welcome, .. }) =
+        build_session(&relay, &group, "mallory", &["alice", "bob"]);
+    let request = CommitRequest { add: vec![key("bob")], welcome, ..request };
+    post_commit(&relay, &group, "mallory", request);
+    for (device, expected) in [(&mut alice, next), (&mut bob, fork)] {
+        device.try_receive().unwrap();
+        let session = session_of(device, &group).unwrap();
+        assert_eq!((session.export().0, session.epoch()), (expected.export().0, expected.epoch()));
+        spy.keep("mallory", expected);
+    }
+
     alice.remove(&group, "mallory");
     bob.try_receive().unwrap();
     bob.send(&group, "secret");
     assert!(!spy.can_read(&relay, "secret"));
     assert_eq!(alice.texts(), ["secret"]);
+    assert_eq!(bob.listed(&group), ["alice", "bob"]);
 }
 
 #[test]
 fn relay_cannot_join_with_its_own_group_under_the_id_of_a_real_group() {
-    let (relay, group, [mut alice, mut bob, _]) = trio();
-    let [mut dave, mut operator] = ["dave", "operator"].map(|id| Device::new(&relay, id));
-    dave.accepts = false;
-    let own = operator.create(&["dave"]);
-    let mut spy = spy(&relay, &mut [&mut operator]);
-    let real = relay.lock().data.groups[&group].clone();
+    let (relay, group, [mut alice, mut bob, mut carol]) = trio();
+    let [mut dave, mut eve, mut operator] =
+        ["dave", "eve", "operator"].map(|id| Device::new(&relay, id));
+    alice.add(&group, "dave");
+    (carol.accepts, dave.accepts) = (false, false);
+    let own = operator.create(&["carol", "dave", "eve"]);
+    // The relay's second user leaves, so that a commit is due in the relay's group.
+    eve.try_receive().unwrap();
+    run(eve.groups.leave(&own)).unwrap();
+    let mut spy = spy(&relay, &mut [&mut operator, &mut eve]);
+    let submitted = relay.lock().submitted.len();
+
+    // Carol has verified the real roster. Dave is invited to it, but has not read it yet.
     let forged = relay.lock().data.groups[&own].clone();
-    relay.lock().data.groups.insert(group, forged);
-    let notice = crate::Notice::Group { group_id: group };
+    let real = relay.lock().data.groups.insert(group, forged.clone()).unwrap();
+    let notice = Notice::Group { group_id: group };
     assert_eq!(run(dave.groups.handle_notice(&notice)), Err(Error::InvalidResponse));
+    run(carol.groups.handle_notice(&notice)).unwrap();
+    assert_eq!(carol.info(&group).end_reason, Some(EndReason::RosterConflict));
+    run(carol.groups.leave(&group)).unwrap();
+    assert_eq!(relay.lock().data.groups[&group].records, forged.records);
 
-    // Declining an invitation signs nothing for the inviter's MLS group.
+    // Under the group's own id, declining signs nothing for the inviter's MLS group either.
     relay.lock().data.groups.insert(group, real);
-    dave.try_receive().unwrap();
-    run(dave.groups.leave(&own)).unwrap();
-    assert!(relay.lock().submitted.iter().all(|(sender, _)| *sender != key("dave")));
+    carol.try_receive().unwrap();
+    run(carol.groups.leave(&own)).unwrap();
+    assert_eq!(relay.lock().submitted.len(), submitted);
 
+    // The relay's Welcome names the real group, and comes in the relay's name or in Carol's.
     let members = ["alice", "bob", "carol"];
-    spy.keep("operator", post_restart(&relay, &group, "operator", &members, &members));
-    bob.send(&group, "secret");
-    assert!(!spy.can_read(&relay, "secret"));
-    assert_eq!(alice.texts(), ["secret"]);
+    for sender in ["operator", "carol"] {
+        let (session, request) = build_session(&relay, &group, "operator", &members);
+        post_commit(&relay, &group, sender, request);
+        spy.keep("operator", session);
+        bob.send(&group, sender);
+        assert!(!spy.can_read(&relay, sender));
+    }
+    assert_eq!(alice.texts(), ["operator", "carol"]);
 }
 
 #[test]
 fn leaf_with_a_key_of_zeros_prevents_neither_sending_nor_removing_nor_leaving() {
-    let (relay, group, [mut alice, mut bob, mut mallory]) = with_mallory();
-    let _second = Device::new(&relay, "mallory-2");
-    publish_zero_key(&relay, "mallory");
-    mallory.remove_device("mallory-2");
+    let (relay, group, [mut alice, mut bob, _]) = with_mallory();
+    let _others = ["mallory-2", "mallory-3", "mallory-4"].map(|id| Device::new(&relay, id));
     publish_zero_key(&relay, "mallory");
     post_junk_commit(&relay, &group, "mallory");
     alice.send(&group, "restarted");
-    bob.try_receive().unwrap();
-    let session = session_of(&mut bob, &group).unwrap();
-    assert!(
-        session.commit(&DeviceKey(secret("bob")), Vec::new()).is_err(),
-        "the attack should work"
-    );
+    // The leaf blocks every commit. Mallory then removes a device, whose leaf must leave the tree.
+    let attack = |victim: &mut Device, removed: &str| {
+        victim.try_receive().unwrap();
+        let session = session_of(victim, &group).unwrap();
+        assert!(session.commit(&DeviceKey(secret(&victim.id)), Vec::new()).is_err());
+        assert!(session.leaves().unwrap().contains(&identity(removed)));
+        let [_, removal] = device_records(removed);
+        sign_record(&relay, &group, "mallory", Change::Device(removal)).unwrap();
+    };
 
-    run(bob.groups.update_keys(&group)).unwrap();
-    assert_connected(&group, &mut [&mut alice, &mut bob]);
+    attack(&mut bob, "mallory-2");
+    bob.send(&group, "sent");
+    assert_eq!(alice.texts(), ["sent"]);
+    run(alice.groups.update_keys(&group)).unwrap();
+    attack(&mut bob, "mallory-3");
     run(bob.groups.leave(&group)).unwrap();
+    alice.send(&group, "restarted again");
+    attack(&mut alice, "mallory-4");
     alice.remove(&group, "mallory");
     assert_eq!(alice.listed(&group), ["alice"]);
 }
@@ -131,7 +166,12 @@ fn restart_after_junk_keeps_the_admin_and_her_rights() {
     post_junk_commit(&relay, &group, "mallory");
     post_restart(&relay, &group, "mallory", &["bob"], &["bob"]);
     let promotion = Change::SetAdmin { user: user("mallory"), is_admin: true };
-    assert!(sign_record(&relay, &group, "mallory", promotion).is_err());
+    for change in [promotion, Change::Remove(user("alice"))] {
+        assert!(sign_record(&relay, &group, "mallory", change.clone()).is_err());
+        assert_rejects_record(&mut bob, &group, "mallory", change);
+    }
+    let leaves = session_of(&mut bob, &group).unwrap().leaves().unwrap();
+    assert_eq!(leaves, ["mallory", "bob"].map(identity), "Bob should have followed the restart");
     assert_eq!(
         run(mallory.groups.remove(&group, &users(&["alice"]))).unwrap_err().code(),
         "not_an_admin"
@@ -198,19 +238,17 @@ fn member_cannot_return_through_her_own_link_or_by_leaving_before_her_removal() 
 #[test]
 fn member_who_changes_her_devices_without_pause_is_still_removed() {
     let (relay, group, [mut alice, ..]) = with_mallory();
-    let records = (2..200).flat_map(|number| device_records(&format!("mallory-{number}")));
-    let mut changes = records.map(Change::Device);
-    // Mallory wins every race for as long as the rules let her write.
-    let mut races = 0;
-    while changes
-        .next()
-        .is_some_and(|change| sign_record(&relay, &group, "mallory", change).is_ok())
-    {
-        races += 1;
+    let length = || relay.lock().data.groups[&group].records.len();
+    let (mut head, before) = (alice.info(&group).roster, length());
+    for device in (0..MAX_ADDITIONS).flat_map(|n| device_records(&format!("mallory-{n}"))) {
+        let record = Record::sign(head, Change::Device(device), &secret("mallory"));
+        head = record.digest();
+        relay.lock().racing_records.push_back(record);
     }
-    assert_eq!(races, 2 * (heliograph_roster::MAX_ADDITIONS - 1));
     alice.remove(&group, "mallory");
     assert_eq!(alice.listed(&group), ["alice", "bob"]);
+    // Mallory has made the removal stale for as long as the rules let her write.
+    assert_eq!(length() - before, 2 * (MAX_ADDITIONS - 1) + 1);
 }
 
 #[test]
@@ -249,7 +287,7 @@ fn relay_cannot_substitute_a_key_package() {
 }
 
 #[test]
-fn relay_cannot_force_a_restart_with_an_old_key_package_that_a_thief_has_copied() {
+fn copied_key_package_opens_a_forced_restart_only_until_it_is_too_old() {
     for (days, is_readable) in [(8, true), (38, false)] {
         let (relay, group, [mut alice, mut bob, _]) = trio();
         let mut thief = spy(&relay, &mut [&mut bob]);

@@ -68,6 +68,20 @@ fn thief_can_neither_link_a_device_nor_outlast_the_removal() {
     );
     let mut spy = spy(&relay, &mut [&mut laptop, &mut own]);
 
+    // The thief signs with the stolen key, to link his own device and to remove Alice's phone.
+    let [_, removal] = device_records("alice-phone");
+    relay.lock().is_lenient = true;
+    for forged in [addition("alice-thief"), removal].map(|record| forge(&record, "alice")) {
+        assert_rejects_record(&mut bob, &group, "alice", Change::Device(forged.clone()));
+        let genuine = relay.lock().data.users.clone();
+        relay.lock().data.users.get_mut(&user("alice")).unwrap().insert(forged).unwrap();
+        relay.lock().elapsed_ms += MINUTE_MS;
+        assert_eq!(run(bob.groups.update_keys(&group)), Err(Error::InvalidResponse));
+        assert_eq!(run(phone.groups.devices()), Err(Error::InvalidResponse));
+        relay.lock().data.users = genuine;
+    }
+    relay.lock().is_lenient = false;
+
     phone.remove_device("alice");
     let devices = run(phone.groups.devices()).unwrap();
     assert_eq!(devices.iter().map(|device| &device.id).collect::<Vec<_>>(), ["alice-phone"]);
@@ -119,11 +133,13 @@ fn removed_phone_does_not_pass_as_its_owner_to_a_user_outside_her_groups() {
     let relay = SharedRelay::default();
     let [mut stolen, mut laptop, mut dave] =
         ["alice", "alice-laptop", "dave"].map(|id| Device::new(&relay, id));
-    // The relay accepts the group before the removal, and Dave reads it afterward.
+    let before = relay.lock().data.users.clone();
+    laptop.remove_device("alice");
+    // The relay serves the removed phone, whose client must not see the removal.
+    let after = std::mem::replace(&mut relay.lock().data.users, before);
     let chat = run(stolen.groups.create_direct(user("dave"))).unwrap().id;
     stolen.send(&chat, "Send me money");
-    relay.lock().notices.retain(|notice| notice.0 == "dave");
-    laptop.remove_device("alice");
+    relay.lock().data.users = after;
     let mut spy = spy(&relay, &mut [&mut stolen]);
 
     dave.try_receive().unwrap();
@@ -133,6 +149,25 @@ fn removed_phone_does_not_pass_as_its_owner_to_a_user_outside_her_groups() {
     dave.send(&chat, "secret");
     assert!(!spy.can_read(&relay, "secret"));
     assert_eq!(laptop.texts(), ["secret"]);
+}
+
+#[test]
+fn removed_phone_does_not_pass_as_its_owner_to_a_member_who_joins_later() {
+    let (relay, group, [mut bob, mut stolen, _]) = group_of(["bob", "alice", "carol"]);
+    let [mut laptop, mut dave] = ["alice-laptop", "dave"].map(|id| Device::new(&relay, id));
+    // Dave can learn of the removal only from records that are older than his membership.
+    relay.lock().hides_removals = true;
+    laptop.remove_device("alice");
+    bob.add(&group, "dave");
+    assert_rejects_record(&mut dave, &group, "alice", Change::Device(addition("alice")));
+
+    let mut session = post_restart(&relay, &group, "alice", &["dave"], &["dave"]);
+    post_message(&relay, &group, "alice", &encrypt(&mut session, "alice", "in the group"));
+    let chat = run(stolen.groups.create_direct(user("dave"))).unwrap().id;
+    stolen.send(&chat, "in a new chat");
+    dave.try_receive().unwrap();
+    assert_eq!(dave.messages(), [(None, "in a new chat".into())]);
+    assert_connected(&group, &mut [&mut bob, &mut laptop, &mut dave]);
 }
 
 #[test]
@@ -147,7 +182,7 @@ fn old_addition_of_a_removed_phone_does_not_get_it_into_a_later_group() {
         bob.try_receive().unwrap();
         let later = bob.create(&["alice", "dave"]);
         settle(&mut [&mut laptop, &mut dave, &mut bob]);
-        let _ = sign_record(&relay, &later, "alice", Change::Device(addition("alice")));
+        sign_record(&relay, &later, "alice", Change::Device(addition("alice"))).unwrap();
 
         if hides_removal { &mut bob } else { &mut dave }.send(&later, "secret");
         assert!(!spy.can_read(&relay, "secret"));
@@ -173,10 +208,36 @@ fn removal_of_a_device_survives_a_restore_after_which_the_owner_links_another() 
         ["alice-tablet", "alice-laptop"]
     );
     assert!(relay.lock().data.users[&user("alice")].get(&key("alice")).unwrap().is_removal());
+    // The removed device has used admin rights.
+    assert!(tablet.info(&group).needs_review);
     tablet.confirm(&group).unwrap();
     tablet.send(&group, "secret");
     assert!(!spy.can_read(&relay, "secret"));
     assert_eq!(bob.texts(), ["secret"]);
+}
+
+#[test]
+fn removal_of_a_device_survives_a_restore_that_also_takes_it_out_of_the_roster() {
+    let (relay, group, [mut bob, mut stolen, _]) = group_of(["bob", "alice", "carol"]);
+    let mut laptop = Device::new(&relay, "alice-laptop");
+    let (mut spy, backup) = (spy(&relay, &mut [&mut stolen]), relay.lock().data.clone());
+    laptop.remove_device("alice");
+    bob.try_receive().unwrap();
+    relay.lock().restore(&backup);
+    relay.lock().elapsed_ms += MINUTE_MS;
+
+    // The laptop is lost too, and the tablet's record takes the position of the removal.
+    let mut tablet = Device::new(&relay, "alice-tablet");
+    assert!(tablet.listed(&group).contains(&"alice".into()));
+    assert_eq!(bob.try_send(&group, "from Bob"), Err(Error::GroupEnded(EndReason::RosterConflict)));
+    // Bob has uploaded the removal again, so the tablet applies it to the restored roster.
+    tablet.try_receive().unwrap();
+    tablet.send(&group, "from the tablet");
+    assert!(!tablet.listed(&group).contains(&"alice".into()));
+    let next = bob.create(&["alice"]);
+    assert_connected(&next, &mut [&mut bob, &mut tablet]);
+    spy.listen(&relay);
+    assert!(spy.texts.is_empty());
 }
 
 #[test]
@@ -259,14 +320,22 @@ fn removed_admin_device_cannot_hand_a_group_to_an_accomplice_unnoticed() {
 #[test]
 fn owner_must_review_a_group_that_her_removed_device_has_founded() {
     let relay = SharedRelay::default();
-    let [mut stolen, mut laptop, _eve] =
-        ["alice", "alice-laptop", "eve"].map(|id| Device::new(&relay, id));
+    let [mut stolen, mut laptop, mut dave] =
+        ["alice", "alice-laptop", "dave"].map(|id| Device::new(&relay, id));
     relay.lock().hides_removals = true;
     laptop.remove_device("alice");
     run(stolen.groups.sync()).unwrap();
-    let group = stolen.create(&["eve"]);
+    let group = stolen.create(&["dave"]);
     laptop.try_receive().unwrap();
     assert_eq!(laptop.try_send(&group, "secret"), Err(Error::ReviewRequired));
+
+    // The laptop has put the removal into the roster, where the invited user finds it.
+    let mut spy = spy(&relay, &mut [&mut stolen]);
+    dave.try_receive().unwrap();
+    let author = Author { sender: None, removed_by: Some(user("alice")), device: "alice".into() };
+    assert!(dave.has_event(&EventKind::Invitation { author }));
+    dave.send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! A model of the Delivery Service, whose state is open to the tests.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use heliograph_roster::{Change, DeviceRecord, LinkProof, Record, Roster, UserDevices};
@@ -54,6 +54,8 @@ pub(super) struct Relay {
     pub(super) hides_removals: bool,
     /// Whether the relay treats every reader of a group as a stranger.
     pub(super) refuses_reads: bool,
+    /// A hostile member's records. One arrives just before each request that appends records.
+    pub(super) racing_records: VecDeque<Record>,
 }
 
 type Outcome = Result<Value, HostError>;
@@ -173,7 +175,13 @@ impl Relay {
                     ("GET", _) if self.refuses_reads => refuse(403, "not_a_member"),
                     ("GET", "log") => self.read(caller, &group, query[0].parse().unwrap()),
                     ("GET", "roster") => self.read_roster(caller, &group, &query),
-                    (_, "roster") => self.append_records(caller, &group, &body),
+                    (_, "roster") => {
+                        if let Some(record) = self.racing_records.pop_front() {
+                            // The roster's rules decide whether the record wins the race.
+                            let _ = self.data.groups.get_mut(&group).unwrap().push(record);
+                        }
+                        self.append_records(caller, &group, &body)
+                    }
                     _ => self.write(caller, &group, &body),
                 }?
             }
