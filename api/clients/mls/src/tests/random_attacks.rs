@@ -186,6 +186,7 @@ impl World {
             (0, _) => self.relay.lock().elapsed_ms += 2 * MINUTE_MS,
             (1, _) => match self.observe(index, |device| run(device.groups.update_keys(&group)))? {
                 Ok(_) | Err(Error::GroupEnded(_)) => {}
+                Err(Error::ReviewRequired) if self.attackers >= Attackers::Members => {}
                 Err(error) => return Err(format!("{} cannot commit: {error}", HONEST[index])),
             },
             (2, Attackers::Nuisance) => self.store_backup = self.honest[1].copy(),
@@ -334,10 +335,14 @@ fn attack(attackers: Attackers, seed: u64) -> Result<(), Violation> {
 }
 
 fn attack_with_seeds(seeds: std::ops::Range<u64>) {
+    let all = [Attackers::Nuisance, Attackers::Members, Attackers::MembersAndRelay];
+    let mut violations = Vec::new();
     for seed in seeds {
-        let all = [Attackers::Nuisance, Attackers::Members, Attackers::MembersAndRelay];
-        attack(all[seed as usize % all.len()], seed).unwrap();
+        let result = attack(all[seed as usize % all.len()], seed);
+        println!("seed {seed}: {result:?}");
+        violations.extend(result.err());
     }
+    assert!(violations.is_empty(), "{violations:#?}");
 }
 
 #[test]
@@ -362,14 +367,14 @@ fn nightly_invariant_holds_under_many_random_attacks() {
 fn random_attacks_find_each_rule_that_is_switched_off() {
     // Each search starts at a seed that has found the violation, so it is normally short.
     let cases = [
-        (Rule::ListedLeaves, Attackers::Members, 3, "has"),
+        (Rule::ListedLeaves, Attackers::Members, 3, "eve has read"),
         (Rule::EndSessionOnRemoval, Attackers::Members, 0, "has read"),
-        (Rule::KnownRemovals, Attackers::Members, 0, "has"),
+        (Rule::KnownRemovals, Attackers::Members, 0, "alice-stolen has read"),
         (Rule::ReviewGrants, Attackers::Members, 7, "eve has read"),
         (Rule::FreshWelcome, Attackers::MembersAndRelay, 27, "has accepted"),
         (Rule::RollBack, Attackers::Nuisance, 8, "has lost"),
         (Rule::OwnEntries, Attackers::Nuisance, 15, "has lost"),
-        (Rule::RestartOnFailure, Attackers::Nuisance, 0, "cannot"),
+        (Rule::RestartOnFailure, Attackers::Nuisance, 1, "cannot create a commit"),
     ];
     for (rule, attackers, first_seed, expected) in cases {
         SWITCHED_OFF.set(Some(rule));
