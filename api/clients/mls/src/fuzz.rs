@@ -129,6 +129,8 @@ mod corpus;
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use super::*;
 
     #[test]
@@ -139,5 +141,16 @@ mod tests {
     #[test]
     fn mls_content_corpus_passes() {
         corpus::run("mls_content", mls_content);
+    }
+
+    /// A fuzzer cannot sign, so it reaches the code behind a signature only from a valid sample.
+    #[test]
+    fn mls_content_corpus_has_valid_signed_records() {
+        let (has_record, has_device_record) = (Cell::new(false), Cell::new(false));
+        corpus::run("mls_content", |input| {
+            has_record.set(has_record.get() || Record::decode(input).is_ok());
+            has_device_record.set(has_device_record.get() || DeviceRecord::decode(input).is_ok());
+        });
+        assert!(has_record.get() && has_device_record.get());
     }
 }
