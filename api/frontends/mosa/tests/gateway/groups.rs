@@ -351,6 +351,21 @@ async fn removed_user_reads_up_to_its_removal_and_removed_device_reads_nothing()
 }
 
 #[tokio::test]
+async fn commit_that_names_members_to_remove_takes_no_access_away() {
+    let server = start_server();
+    let ([alice, bob, carol], first) = trio(&server).await;
+    let end = alice.roster_end().await;
+    let remove = json!(["alice", "bob", key("alice"), key("bob")]);
+    let epoch = carol.commit(first, json!({ "commit": filler(40), "remove": remove })).await;
+    let sent = carol.send(epoch, &["m"], 1).await.expect_status(200).json();
+    for member in [&alice, &bob] {
+        assert_eq!(member.roster_end().await, end);
+        assert_eq!(sent["positions"][0], member.log(epoch).await.entries[0].position);
+        member.send(epoch, &["reply"], 1).await.expect_status(200);
+    }
+}
+
+#[tokio::test]
 async fn record_of_another_signer_needs_its_receipt() {
     let (server, restored) = (start_server(), start_server());
     let ([_, bob, _], _) = trio(&server).await;
