@@ -216,7 +216,9 @@ pub(super) fn put_records(
         check_id(txn, caller, key)?;
     }
     let (before, mut set) = (user.clone(), UserDevices::default());
-    for record in stored.iter().map(|row| &row.record).chain(records) {
+    // Members would list a banned user's new device. The removals in the same request still count.
+    let allowed = records.iter().filter(|record| record.is_removal() || !before.is_banned);
+    for record in stored.iter().map(|row| &row.record).chain(allowed) {
         set.insert(record.clone()).map_err(|_| UserError::Full)?;
     }
     for record in set.iter() {

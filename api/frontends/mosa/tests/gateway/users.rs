@@ -197,6 +197,26 @@ async fn device_record_replaces_an_invitation_unless_the_user_is_banned() {
 }
 
 #[tokio::test]
+async fn banned_user_cannot_add_a_device_that_has_registered_without_its_record() {
+    let server = start_server();
+    let (alice, bob) = (Device::new(&server, "alice").await, Device::new(&server, "bob").await);
+    alice.found().await;
+    let end = alice.roster_end().await;
+    set_banned(&server, "alice", true).await;
+
+    let tablet = Device::register(&server, "alice-2", secret("alice-2")).await;
+    assert_fails(&tablet.upload(&[addition("alice-2")]).await, 403, "device_banned");
+    // Members list the devices that they look up, so an upload by another device must not count.
+    bob.upload(&[addition("alice-2"), removal("alice")]).await.expect_status(200);
+    let found = bob.call(post(LOOKUP, &json!({ "users": [{ "user": user("alice") }] }))).await;
+    let expected = json!([STANDARD.encode(removal("alice").encode())]);
+    assert_eq!(found.json()["users"][0]["records"], expected);
+    let own = [Change::Device(addition("alice-2"))];
+    assert_fails(&tablet.append_at(end, &own).await, 403, "no_user");
+    assert_fails(&tablet.try_log(0).await, 403, "not_a_member");
+}
+
+#[tokio::test]
 async fn ban_spares_the_next_owner_of_an_id() {
     let server = start_server();
     let mallory = Device::new(&server, "mallory").await;
