@@ -14,19 +14,27 @@ use crate::{error::Error, host::Host, relay::Relay};
 /// roster at once takes effect this much later. Without this time, each message in a full group
 /// would cost 256 lookups.
 const FRESH_MS: u64 = 60 * 1000;
-/// The number of records that are kept of users who share no group with this device, which is about
-/// 1 MB. Strangers can cause such records with invitations.
-const MAX_FORMER_RECORDS: usize = 4096;
-/// The number of past invitations whose rosters are remembered, which is about 100 kB.
-const MAX_FORMER_ROSTERS: usize = 1024;
+/// Strangers choose how many invitations a device gets, and each inviter can have 80 kB of records.
+const MAX_PAST_INVITATIONS: usize = 256;
 /// The relay's limit for the users in one lookup.
 const MAX_LOOKUP_USERS: usize = 32;
+
+/// An invitation that was declined or withdrawn. The relay must not be able to repeat it with an
+/// older roster, or with a device that the inviter has removed.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PastInvitation {
+    pub(crate) id: Digest,
+    pub(crate) inviter: Key,
+    /// The length and the head of the roster.
+    pub(crate) length: usize,
+    pub(crate) head: Digest,
+}
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Directory {
     users: BTreeMap<Key, UserDevices>,
-    /// The id, length and head of the rosters of past invitations, oldest first.
-    former_rosters: VecDeque<(Digest, (usize, Digest))>,
+    /// The latest invitations, oldest first.
+    invitations: VecDeque<PastInvitation>,
     #[serde(skip)]
     fetched_at_ms: BTreeMap<Key, u64>,
     #[serde(skip)]
@@ -52,35 +60,21 @@ impl Directory {
         self.is_dirty |= self.users.entry(record.user()).or_default().insert(record) == Ok(true);
     }
 
-    /// Forgets the other users, unless they have removed a device. If their records exceed the
-    /// limit, the users with the most records are forgotten first.
-    pub(crate) fn retain(&mut self, users: &BTreeSet<Key>) {
-        let former = self.users.iter().filter(|(user, records)| {
-            !users.contains(user) && records.iter().any(DeviceRecord::is_removal)
-        });
-        let former: BTreeSet<_> =
-            former.map(|(user, records)| (records.iter().count(), *user)).collect();
-        let mut total = 0;
-        let fits = |(count, _): &(usize, Key)| {
-            total += count;
-            total <= MAX_FORMER_RECORDS
-        };
-        let kept: BTreeSet<_> = former.into_iter().take_while(fits).map(|(_, user)| user).collect();
-        let is_unused = |user: &Key, _: &mut _| !users.contains(user) && !kept.contains(user);
-        self.is_dirty |= self.users.extract_if(.., is_unused).count() > 0;
+    /// Forgets all users except these and the past inviters.
+    pub(crate) fn retain(&mut self, mut users: BTreeSet<Key>) {
+        users.extend(self.invitations.iter().map(|invitation| invitation.inviter));
+        self.is_dirty |= self.users.extract_if(.., |user, _| !users.contains(user)).count() > 0;
         self.fetched_at_ms.retain(|user, _| users.contains(user));
     }
 
-    /// Remembers the end of a roster, so that the relay cannot repeat the invitation with an older one.
-    pub(crate) fn remember_roster(&mut self, id: Digest, end: (usize, Digest)) {
-        self.former_rosters.retain(|(other, _)| *other != id);
-        self.former_rosters.push_back((id, end));
-        self.former_rosters.drain(..self.former_rosters.len().saturating_sub(MAX_FORMER_ROSTERS));
+    pub(crate) fn remember(&mut self, invitation: PastInvitation) {
+        self.invitations.push_back(invitation);
+        self.invitations.drain(..self.invitations.len().saturating_sub(MAX_PAST_INVITATIONS));
         self.is_dirty = true;
     }
 
-    pub(crate) fn former_roster(&self, id: &Digest) -> Option<(usize, Digest)> {
-        self.former_rosters.iter().find(|(other, _)| other == id).map(|(_, end)| *end)
+    pub(crate) fn past_invitation(&self, id: &Digest) -> Option<&PastInvitation> {
+        self.invitations.iter().rfind(|invitation| invitation.id == *id)
     }
 
     /// Makes the next [`refresh`](Self::refresh) fetch this user's records.

@@ -117,8 +117,9 @@ pub enum EventKind {
         /// The user that the change concerns.
         user: Key,
     },
-    /// A device that its user has removed since has used admin rights, or has accepted the group. This device
-    /// sends nothing until the app has shown the members to the user, and confirms them.
+    /// A device that its user has removed since has used admin rights, or has accepted the group.
+    /// This device sends nothing until the app has shown the members to the user, and confirms
+    /// them.
     ReviewRequired,
     /// The group's name became known.
     Name {

@@ -143,7 +143,7 @@ impl<H: Host> Groups<H> {
             let (Some(signer), Some((groups, data))) = (signer, opened) else { continue };
             // An id is only a hint. The group's roster decides whether the user is a member.
             for id in groups {
-                self.groups.entry(id).or_insert_with(|| Group::new(id)).is_from_backup = true;
+                self.groups.entry(id).or_insert_with(|| Group::new(id));
             }
             if signer != device.addition() {
                 backups.push(Backup { device: signer.id().to_owned(), data });
@@ -181,7 +181,7 @@ impl<H: Host> Groups<H> {
 
     /// Removes the user's other devices that have this id, for good and from all groups.
     ///
-    /// A thief may have added users, so each group in which such a device has used admin rights
+    /// A thief may have added users, so each group that such a device has entered or changed
     /// raises [`ReviewRequired`](crate::EventKind::ReviewRequired).
     ///
     /// # Errors
@@ -233,21 +233,19 @@ impl<H: Host> Groups<H> {
     /// group does not stop the work on the others, unless the relay or the store is unavailable.
     pub async fn sync(&mut self) -> Result<(), Error> {
         let Some(device) = &mut self.device else { return Ok(()) };
-        let result = match device.publish(&mut self.host).await {
-            Ok(()) => self.read_all().await,
-            failed => failed,
-        };
-        // Old keys are deleted even if the relay fails every request.
-        let device = self.device.as_mut().ok_or(Error::NoUser)?;
-        let listed = self.groups.values().flat_map(|group| &group.chain.listed);
-        let users: BTreeSet<_> = listed.map(|listed| listed.user).chain([device.user()]).collect();
-        device.directory.retain(&users);
+        // This comes first, so that a relay cannot keep old keys alive by not responding.
         device.expire_packages(self.host.now_ms());
         device.save(&mut self.host).await?;
-        match result {
-            Err(error) if !error.is_refusal() => Err(error),
-            result => result.and(self.upload_backup().await),
+        device.publish(&mut self.host).await?;
+        let result = self.read_all().await;
+        if result.as_ref().is_err_and(|error| !error.is_refusal()) {
+            return result;
         }
+        let device = self.device.as_mut().ok_or(Error::NoUser)?;
+        let listed = self.groups.values().flat_map(|group| &group.chain.listed);
+        device.directory.retain(listed.map(|listed| listed.user).chain([device.user()]).collect());
+        device.save(&mut self.host).await?;
+        result.and(self.upload_backup().await)
     }
 
     /// Handles a notice. Acknowledge the notice unless this fails with a retryable error.
@@ -262,9 +260,12 @@ impl<H: Host> Groups<H> {
                 self.run(group_id, Goal::Read).await?;
                 let is_invited = |group: &&Group| group.status == Some(GroupStatus::Invited);
                 let count = self.groups.values().filter(is_invited).count();
-                let is_invitation = self.groups.get(group_id).filter(is_invited).is_some();
-                if is_new && is_invitation && count > MAX_INVITATIONS {
-                    self.delete(group_id).await?;
+                if let Some(group) = self.groups.get(group_id).filter(is_invited)
+                    && is_new
+                    && count > MAX_INVITATIONS
+                {
+                    group.delete(&mut self.host).await?;
+                    self.groups.remove(group_id);
                 }
                 if is_new {
                     self.try_upload_backup().await
@@ -532,17 +533,15 @@ impl<H: Host> Groups<H> {
     }
 
     async fn delete_if_obsolete(&mut self, group_id: &Digest) -> Result<(), Error> {
-        match self.groups.get(group_id).is_some_and(Group::is_obsolete) {
-            true => self.delete(group_id).await,
-            false => Ok(()),
+        let Some(group) = self.groups.get(group_id).filter(|group| group.is_obsolete()) else {
+            return Ok(());
+        };
+        if let (Some(device), Some(invitation)) = (&mut self.device, group.as_past_invitation()) {
+            device.directory.remember(invitation);
+            device.save(&mut self.host).await?;
         }
-    }
-
-    async fn delete(&mut self, group_id: &Digest) -> Result<(), Error> {
-        if let (Some(device), Some(group)) = (&mut self.device, self.groups.get(group_id)) {
-            group.delete(&mut self.host, device).await?;
-            self.groups.remove(group_id);
-        }
+        group.delete(&mut self.host).await?;
+        self.groups.remove(group_id);
         Ok(())
     }
 

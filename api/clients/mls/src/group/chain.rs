@@ -40,11 +40,10 @@ pub(crate) struct Chain {
     pub(super) accepted_until: usize,
     /// The device that last invited this device's user.
     pub(crate) inviter: Option<Signer>,
-    /// The device that last accepted the group for this device's user.
-    pub(super) acceptor: Option<Key>,
     /// Every device that the roster has ever listed.
     pub(crate) listed: BTreeSet<Identity>,
-    /// The devices whose admin rights have made a record valid, with the number of the last record.
+    /// The devices whose admin rights have made a record valid, or that have entered the group for
+    /// this device's user, with the number of the last such record.
     pub(super) authorities: BTreeMap<Identity, usize>,
     /// The devices that have signed records or device records, with the number of the last record.
     pub(super) signers: BTreeMap<Key, usize>,
@@ -101,8 +100,9 @@ impl Chain {
         {
             self.inviter = Signer::find(roster, &record.signer());
         }
-        if !had_accepted && has_accepted(Some(roster), &user) {
-            self.acceptor = Some(record.signer());
+        // A one-to-one chat shows its only other user, so a thief cannot hide an accomplice in it.
+        if !had_accepted && has_accepted(Some(roster), &user) && !roster.is_direct() {
+            self.authorities.insert(Identity { user, device: record.signer() }, self.records.len());
         }
         self.authorities.extend(authority.map(|authority| (authority, self.records.len())));
         self.signers.insert(record.signer(), self.records.len());

@@ -92,18 +92,10 @@ impl Group {
             (self.session, self.pending, self.fault, self.is_paused) = (None, None, None, false);
         }
         self.emit(event);
-        // A removed device may have founded or accepted the group in the name of this device's user.
-        let acceptor =
-            self.chain.acceptor.filter(|_| status == GroupStatus::Active && !self.is_from_backup);
-        if acceptor
-            .is_some_and(|acceptor| device.known_removal(&device.user(), &acceptor).is_some())
-        {
-            self.require_review();
-        }
     }
 
-    /// Requires a review if a removed device of this device's user has used admin rights since the
-    /// last review. It does not matter when this device learned of either event.
+    /// Requires a review if a removed device of this device's user has used admin rights or entered
+    /// the group since the last review. It does not matter when this device learned of either event.
     pub(super) fn check_own_grants(&mut self, device: &Device) {
         let is_suspect = |(admin, last): (&Identity, &usize)| {
             admin.user == device.user()
@@ -342,7 +334,7 @@ impl Group {
             Kind::Name { name } => {
                 self.is_name_due = false;
                 // Apps select groups by name, so a member must not be able to change one.
-                if self.name.is_none() {
+                if self.name.is_none() && !self.chain.roster().is_some_and(Roster::is_direct) {
                     self.name = Some(name.clone());
                     self.emit(EventKind::Name { author, name });
                 }

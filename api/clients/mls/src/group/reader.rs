@@ -45,8 +45,8 @@ impl<H: Host> Reader<'_, H> {
             if needs_roster && self.group.end_reason.is_none() {
                 self.sync_roster().await?;
             }
-            let former = self.device.directory.former_roster(&self.group.id());
-            if former.is_some_and(|(length, head)| !self.group.chain.has_prefix(length, head)) {
+            let past = self.device.directory.past_invitation(&self.group.id());
+            if past.is_some_and(|past| !self.group.chain.has_prefix(past.length, past.head)) {
                 return self.end(EndReason::RosterConflict).map(|()| true);
             }
             self.update_status().await?;

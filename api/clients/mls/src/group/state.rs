@@ -10,6 +10,7 @@ use crate::{
     bytes::{Bytes, random_id},
     content::{Header, Kind},
     device::Device,
+    directory::PastInvitation,
     error::Error,
     event::{EndReason, Event, EventKind},
     host::Host,
@@ -97,8 +98,6 @@ pub(crate) struct Group {
     pub(super) version: (u64, u64),
     /// The key packages with which this device joined. Their deletion is a separate write.
     pub(super) used_packages: Vec<Bytes>,
-    /// Whether a current device of the user has named the group in its backup.
-    pub(crate) is_from_backup: bool,
     pub(super) keys_updated_at_ms: u64,
     /// Whether this device's leaf still has the key of a last-resort package.
     pub(super) has_shared_key: bool,
@@ -175,16 +174,19 @@ impl Group {
         Ok(())
     }
 
-    /// Deletes the group's records. If the app has seen the group, the end of its roster is kept.
-    pub(crate) async fn delete(
-        &self,
-        host: &mut impl Host,
-        device: &mut Device,
-    ) -> Result<(), Error> {
-        if self.status.is_some() {
-            device.directory.remember_roster(self.id(), (self.chain.len(), self.chain.head()));
-            device.save(host).await?;
-        }
+    /// Returns the facts to remember of an invitation that the app has seen.
+    pub(crate) fn as_past_invitation(&self) -> Option<PastInvitation> {
+        let inviter = self.status.and(self.chain.inviter.as_ref())?.user;
+        Some(PastInvitation {
+            id: self.id(),
+            inviter,
+            length: self.chain.len(),
+            head: self.chain.head(),
+        })
+    }
+
+    /// Deletes the group's records.
+    pub(crate) async fn delete(&self, host: &mut impl Host) -> Result<(), Error> {
         if self.chain.len() > 0 {
             host.write(record_name(STATE_PREFIX, &self.id()), None).await?;
             host.write(record_name(CHAIN_PREFIX, &self.id()), None).await?;

@@ -1,10 +1,11 @@
 //! A member or a relay that lies.
 
+use futures_util::FutureExt as _;
 use heliograph_roster::{Change, LinkProof, MAX_ADDITIONS, MAX_RECORDS, Record};
 
 use super::{attacker::*, support::*};
 use crate::{
-    Notice,
+    Groups, Host, HostError, Notice, OpenOptions, Request,
     content::{Header, Kind},
     identity::{DeviceKey, GroupLink},
     relay::CommitRequest,
@@ -530,4 +531,43 @@ fn relay_that_fails_each_sync_does_not_keep_an_old_last_resort_key_alive() {
 
         assert!(!spy(&relay, &mut [&mut bob]).can_read(&relay, "Your code is 4711"));
     }
+}
+
+/// A host whose relay does not answer before the app is closed.
+struct StalledHost(TestHost);
+
+impl Host for StalledHost {
+    async fn request(&mut self, _: Request) -> Result<Vec<u8>, HostError> {
+        std::future::pending().await
+    }
+
+    async fn write(&mut self, name: String, record: Option<Bytes>) -> Result<(), HostError> {
+        self.0.write(name, record).await
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.0.now_ms()
+    }
+}
+
+#[test]
+fn relay_that_stalls_each_sync_does_not_keep_an_old_last_resort_key_alive() {
+    let (relay, group, [mut alice, mut bob, _]) = trio();
+    alice.send(&group, "Your code is 4711");
+    assert_eq!(bob.texts(), ["Your code is 4711"]);
+    run(bob.groups.update_keys(&group)).unwrap();
+
+    relay.lock().elapsed_ms = 100 * DAY_MS;
+    let host = bob.groups.host().clone();
+    let options = OpenOptions {
+        secret: secret("bob").as_bytes()[..].into(),
+        device_id: "bob".into(),
+        records: host.records.clone(),
+        store_key: None,
+    };
+    let mut stalled = Groups::open(StalledHost(host), options).unwrap();
+    assert!(stalled.sync().now_or_never().is_none());
+    bob.groups = open(stalled.host().0.clone(), None).unwrap();
+
+    assert!(!spy(&relay, &mut [&mut bob]).can_read(&relay, "Your code is 4711"));
 }

@@ -167,6 +167,7 @@ fn removed_phone_does_not_pass_as_its_owner_to_a_member_who_joins_later() {
     stolen.send(&chat, "in a new chat");
     dave.try_receive().unwrap();
     assert_eq!(dave.messages(), [(None, "in a new chat".into())]);
+    laptop.confirm(&group).unwrap();
     assert_connected(&group, &mut [&mut bob, &mut laptop, &mut dave]);
 }
 
@@ -232,6 +233,7 @@ fn removal_of_a_device_survives_a_restore_that_also_takes_it_out_of_the_roster()
     assert_eq!(bob.try_send(&group, "from Bob"), Err(Error::GroupEnded(EndReason::RosterConflict)));
     // Bob has uploaded the removal again, so the tablet applies it to the restored roster.
     tablet.try_receive().unwrap();
+    tablet.confirm(&group).unwrap();
     tablet.send(&group, "from the tablet");
     assert!(!tablet.listed(&group).contains(&"alice".into()));
     let next = bob.create(&["alice"]);
@@ -341,7 +343,8 @@ fn owner_must_review_a_group_that_her_removed_device_has_founded() {
 #[test]
 fn recovering_owner_must_review_the_groups_to_which_the_lost_device_has_added_users() {
     let (relay, group, [mut stolen, mut bob, _]) = trio();
-    let (_eve, unaffected) = (Device::new(&relay, "eve"), bob.create(&["alice"]));
+    let _eve = Device::new(&relay, "eve");
+    let unaffected = run(bob.groups.create_direct(user("alice"))).unwrap().id;
     stolen.try_receive().unwrap();
     stolen.add(&group, "eve");
     let mut phone = Device::new(&relay, "alice-phone");
@@ -487,4 +490,20 @@ fn old_addition_that_another_member_lists_does_not_pass_as_its_owners() {
     bob.try_receive().unwrap();
     let (author, change) = (removed("dave"), ChangeKind::DeviceAdded);
     assert!(bob.has_event(&EventKind::Change { author, change, user: user("dave") }));
+}
+
+#[test]
+fn owner_must_review_a_group_that_a_thief_has_accepted_before_the_removal() {
+    let relay = SharedRelay::default();
+    let [mut stolen, mut laptop, mut eve] =
+        ["alice", "alice-laptop", "eve"].map(|id| Device::new(&relay, id));
+    laptop.accepts = false;
+    let group = eve.create(&["alice"]);
+    let mut spy = spy(&relay, &mut [&mut eve]);
+    stolen.try_receive().unwrap();
+    laptop.try_receive().unwrap();
+    laptop.remove_device("alice");
+
+    let result = laptop.try_send(&group, "secret");
+    assert_eq!((result, spy.can_read(&relay, "secret")), (Err(Error::ReviewRequired), false));
 }

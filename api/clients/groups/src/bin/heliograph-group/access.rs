@@ -92,8 +92,8 @@ impl Access {
 
     /// Brings all groups up to date.
     pub(super) async fn catch_up(&self, groups: &GroupClient) -> Result<(), Error> {
-        self.read_notices(groups, &mut MailboxCursor::default()).await?;
         self.sync(groups).await?;
+        self.read_notices(groups, &mut MailboxCursor::default()).await?;
         // A group with many events is read to its end only while the events are being taken.
         stored_events(groups).await.map(drop)
     }

@@ -125,11 +125,11 @@ impl Receiver<'_> {
     /// keeps it.
     async fn fetch(&mut self) -> Result<Vec<(Event, String, bool)>, Error> {
         let groups = self.access.load().await?;
-        self.access.read_notices(&groups, &mut self.cursor).await?;
         if self.synced_at.is_none_or(|at| at.elapsed() >= SYNC_INTERVAL) {
             self.access.sync(&groups).await?;
             self.synced_at = Some(Instant::now());
         }
+        self.access.read_notices(&groups, &mut self.cursor).await?;
         let mut events = stored_events(&groups).await?;
         events.retain(|event| self.printed.get(&event.group_id) < Some(&event.seq));
         self.version = store_version(&self.access.session.contacts.groups_dir);
