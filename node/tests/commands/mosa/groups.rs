@@ -250,10 +250,14 @@ fn phrase_removes_a_stolen_device_and_members_review_its_changes() {
 #[test]
 fn later_device_of_a_user_needs_no_invitation_until_it_is_removed() {
     let dir = tempfile::tempdir().unwrap();
-    let settings = [("HELIOGRAPH_CLIENT__REGISTRATION", "invite")];
-    let mut dev = DevCluster::start_with_env(dir.path(), 1, &settings);
-    dev.wait_until_ready();
+    let mut dev = DevCluster::start(dir.path(), 1);
+    let node = HttpClient::new(&dev.wait_until_ready()[0].url);
     let user = Terminal(dir.path().to_owned());
+    user.run("cluster set registration invite");
+    eventually_blocking(secs(60), || match node.get("/api/v1/gateway/status", "") {
+        Some((200, status)) if status["capabilities"]["registration"] == "invite" => Ok(()),
+        other => Err(other),
+    });
     let invitation = user.run("devices invite");
     let url = invitation.lines().find(|line| line.contains("/invited/")).expect(&invitation);
     let key_file = "--key-file devices/carol.key";
