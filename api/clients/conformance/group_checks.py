@@ -50,7 +50,7 @@ async def wait_for_message(device, data):
     return await device.wait_for(event="group_message", data=data)
 
 
-async def wait_for_update(device, group, kind, **fields):
+async def wait_for_update(device, group, kind, /, **fields):
     await device.wait_for(event="group_update", group_id=group, kind=kind, **fields)
 
 
@@ -346,7 +346,8 @@ async def later_device_of_a_user_needs_no_invitation(context, language):
     await require_error("device_removed", sending, "a removed device saved a backup")
     await tablet.listen()
     await wait_until(lambda: tablet.failure, "the stream of the removed device to end")
-    require("removed" in tablet.failure, tablet.failure)
+    # The stream must report the relay's error, whose `detail` has this text.
+    require("A removal is final" in tablet.failure, tablet.failure)
 
 
 async def all_languages_share_a_group_while_a_node_is_killed(context, languages):

@@ -85,13 +85,11 @@ def find_free_ports():
 class Cluster:
     """A cluster that `heliograph dev` runs."""
 
-    def __init__(self, directory, registration=None):
+    def __init__(self, directory):
         self.directory = directory
         self.ports = find_free_ports()
         self.env = {**os.environ, "no_proxy": "127.0.0.1"}
         self.env |= dict.fromkeys(["XDG_CONFIG_HOME", "XDG_STATE_HOME"], str(directory))
-        if registration:
-            self.env["HELIOGRAPH_CLIENT__REGISTRATION"] = registration
         self.device_numbers = itertools.count(1)
         self._manifest = directory / "cluster/cluster.json"
 
@@ -112,16 +110,32 @@ class Cluster:
             self._process.terminate()
         await self._process.wait()
 
-    async def invite(self):
-        """Returns the path of a new invitation, which one device can append to the nodes' URLs."""
-        arguments = ["devices", "invite", "--data-dir", self._manifest.parent]
+    async def _administer(self, *arguments):
+        command = [HELIOGRAPH, *arguments, "--data-dir", self._manifest.parent]
         process = await asyncio.create_subprocess_exec(
-            HELIOGRAPH, *arguments, stdout=PIPE, stderr=STDOUT, env=self.env
+            *command, stdout=PIPE, stderr=STDOUT, env=self.env
         )
         output = (await process.communicate())[0].decode()
-        path = re.search(r"/invited/\w+", output)
-        require(path, f"cannot create an invitation: {output}")
-        return path[0]
+        require(process.returncode == 0, f"{' '.join(arguments)} failed: {output}")
+        return output
+
+    async def require_invitations(self):
+        """Sets the registration policy `invite`, and waits until all nodes apply it."""
+        await self._administer("cluster", "set", "registration", "invite")
+
+        async def policy(node):
+            status = json.loads(await self.request(node, "gateway/status"))
+            return status["capabilities"]["registration"]
+
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        for node in range(NODES):
+            while await policy(node) != "invite":
+                require(time.monotonic() < deadline, "timed out waiting for the policy")
+                await asyncio.sleep(0.05)
+
+    async def invite(self):
+        """Returns the path of a new invitation, which one device can append to the nodes' URLs."""
+        return re.search(r"/invited/\w+", await self._administer("devices", "invite"))[0]
 
     def kill_first_node(self):
         self.signal([0], signal.SIGKILL)
