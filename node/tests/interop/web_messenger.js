@@ -335,7 +335,7 @@ async function testImpersonation(anna, ben, cleo) {
   await cleo.root.getByText("This name isn’t allowed").waitFor();
   await cleo.root.keyboard.press("Escape");
   // The first letter is Cyrillic. The third name imitates a label, and the fourth is too wide.
-  for (const name of ["\u0412en", "Ben\u3164", `Ben ${await ben.shortId()}`, `Ben${"\u2800".repeat(36)}.`, "Cleo"]) {
+  for (const name of ["\u0412en", "Ben\u3164", `Ben ${await ben.shortId()}`, `Ben${"\u2800".repeat(36)}x`, "Cleo"]) {
     await rename(name);
     for (const user of [anna, ben]) {
       await author(user).getByText(name, { exact: true }).waitFor();
