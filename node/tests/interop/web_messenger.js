@@ -111,7 +111,7 @@ class User extends MessengerPage {
     await this.showList();
     await this.button("New group").click();
     await this.root.getByLabel("Group name").fill(name);
-    await this.root.getByRole("checkbox", { name: member }).check();
+    await this.root.getByRole("checkbox", { name: new RegExp(`^${member}`) }).check();
     await this.button("Create group").click();
     await this.title(name).waitFor();
   }
@@ -489,10 +489,10 @@ function sendEnvelopes({ root }) {
     const [chats, announced] = await Promise.all(["chats", "announced"].map((key) => window.database.get(key)));
     const { client, groups } = window.session;
     await groups.close();
-    (async () => {
+    const stream = (async () => {
       for await (const _ of client.messages());
     })();
-    await window.connected;
+    await Promise.race([window.connected, stream]);
     for (const { user, directGroup: group } of chats.values()) {
       for (const device of announced.get(user) ?? []) {
         await client.sendSignal(device, JSON.stringify({ group, description: { type: "offer", sdp: "" } }));
@@ -563,7 +563,7 @@ async function testStolenDevice(browser, anna, ben, cleo) {
   await ben.message("joined the group").getByText("on a device that Anna has removed").waitFor();
   await assertPresentable(ben.root);
   await ben.openChat("Anna");
-  await sendEnvelopes(thief);
+  await assert.rejects(sendEnvelopes(thief), /A removal is final/);
 
   await anna.button("Check the members").waitFor();
   assert.ok(await anna.root.locator("#compose").isHidden());
