@@ -167,7 +167,7 @@ void formatTests() {
     expect(await device.sign(vector.text('text')), vector.hex('signature'));
   });
   _each('gateway_names', (vector) async {
-    final host = Uri.parse('http://${vector['host']}').host;
+    final host = Uri.decodeFull(Uri.parse('http://${vector['host']}').host);
     expect(isRelayName(vector.text('name'), host), vector['accepted']);
   });
 

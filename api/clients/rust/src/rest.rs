@@ -309,7 +309,9 @@ impl Client {
         // such a name. Accept a generated name only from a gateway on this machine, such as
         // `heliograph dev`.
         let is_local = is_generated_name(name) && is_loopback(expected);
-        if !is_local && !name.eq_ignore_ascii_case(expected) {
+        // The device key also signs records and MLS messages, whose first lines contain a space.
+        let is_host_name = !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic());
+        if !is_host_name || !is_local && !name.eq_ignore_ascii_case(expected) {
             return Err(ClientError::GatewayMismatch(name.to_owned()));
         }
         Ok(())

@@ -168,7 +168,11 @@ fn challenges_are_signed_and_decrypted() {
 fn gateway_name_must_match_the_url() {
     for vector in vectors("gateway_names") {
         let url = format!("http://{}:8080", text(vector, "host"));
-        let client = Client::new(&url, &ClientConfig::default()).unwrap();
+        let client = Client::new(&url, &ClientConfig::default()).unwrap_or_else(|_| {
+            let gateway_name = Some(text(vector, "host").to_owned());
+            Client::new("http://relay", &ClientConfig { gateway_name, ..Default::default() })
+                .unwrap()
+        });
         let result = client.verify_gateway_name(&format!("{}\nalice\n00", text(vector, "name")));
         assert_eq!(vector["accepted"], result.is_ok(), "{vector}");
     }

@@ -210,7 +210,9 @@ export function checkGatewayName(name, expected) {
     // accepted only from this machine.
     const isLocal = /^heliograph-[0-9a-f]{16}$/i.test(name) &&
         /^(localhost|127(\.\d+){3}|\[::1\])$/i.test(expected);
-    if (isLocal || name.toLowerCase() === expected.toLowerCase())
+    // The device key also signs records and MLS messages, whose first lines contain a space.
+    const isHostName = /^[!-~]+$/.test(name);
+    if (isLocal || (isHostName && name.toLowerCase() === expected.toLowerCase()))
         return;
     throw new HeliographError("gateway_mismatch", `The relay identifies itself as ${JSON.stringify(name)}, not as ${expected}. Use the relay's ` +
         "public URL, or set the `gatewayName` option if you trust that name.");

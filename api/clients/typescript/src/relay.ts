@@ -256,7 +256,9 @@ export function checkGatewayName(name: string, expected: string): void {
   const isLocal =
     /^heliograph-[0-9a-f]{16}$/i.test(name) &&
     /^(localhost|127(\.\d+){3}|\[::1\])$/i.test(expected);
-  if (isLocal || name.toLowerCase() === expected.toLowerCase()) return;
+  // The device key also signs records and MLS messages, whose first lines contain a space.
+  const isHostName = /^[!-~]+$/.test(name);
+  if (isLocal || (isHostName && name.toLowerCase() === expected.toLowerCase())) return;
   throw new HeliographError(
     "gateway_mismatch",
     `The relay identifies itself as ${JSON.stringify(name)}, not as ${expected}. Use the relay's ` +

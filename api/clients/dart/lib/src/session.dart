@@ -22,6 +22,8 @@ final _generatedName = RegExp(r'^heliograph-[0-9a-fA-F]{16}$');
 bool isRelayName(String name, String host) {
   final address = InternetAddress.tryParse(host.replaceAll(RegExp(r'[\[\]]'), ''));
   final isLoopback = host.toLowerCase() == 'localhost' || (address?.isLoopback ?? false);
+  // The device key also signs records and MLS messages, whose first lines contain a space.
+  if (!RegExp(r'^[!-~]+$').hasMatch(name)) return false;
   return name.toLowerCase() == host.toLowerCase() || (isLoopback && _generatedName.hasMatch(name));
 }
 

@@ -297,7 +297,9 @@ def is_expected_name(name: str, host: str) -> bool:
     with contextlib.suppress(ValueError):
         is_loopback = ipaddress.ip_address(host.strip("[]")).is_loopback
     is_generated = re.fullmatch("heliograph-[0-9a-fA-F]{16}", name) is not None
-    is_same = name.isascii() and name.lower().strip("[]") == host.lower().strip("[]")
+    # The device key also signs records and MLS messages, whose first lines contain a space.
+    is_host_name = re.fullmatch("[!-~]+", name) is not None
+    is_same = is_host_name and name.lower().strip("[]") == host.lower().strip("[]")
     return is_same or (is_generated and is_loopback)
 
 

@@ -33,7 +33,7 @@ export async function discoverRelay() {
   return {
     urls: [...new Set([baseUrl, ...nodeUrls(capabilities)])],
     // The SDK normally rejects a name that differs from the URL's host. The messenger can trust any
-    // name, because the same relay served this page and the keys are used nowhere else.
+    // host name, because the same relay served this page and the device registers nowhere else.
     gatewayName: text.split("\n")[0],
     registration: capabilities.registration,
     hasFiles: capabilities.files_enabled ?? true,
