@@ -40,6 +40,9 @@ pub(crate) struct Chain {
     pub(super) accepted_until: usize,
     /// The device that last invited this device's user.
     pub(crate) inviter: Option<Signer>,
+    /// The number of the record with which an admin first admitted this device's user: the
+    /// invitation, or the creation of the link.
+    pub(super) admitted_at: Option<usize>,
     /// Every device that the roster has ever listed.
     pub(crate) listed: BTreeSet<Identity>,
     /// The devices whose admin rights have made a record valid, or that have entered the group for
@@ -115,9 +118,20 @@ impl Chain {
             self.signers.insert(record.key(), self.records.len());
             device.directory.insert(record.clone());
         }
+        if self.admitted_at.is_none() && roster.member(&user).is_some() {
+            self.admitted_at = Some(self.grant_of(&record));
+        }
         self.records.push(signed);
         self.is_dirty = true;
         Ok(())
+    }
+
+    /// Returns the number of the record that has allowed the next record to admit a user.
+    fn grant_of(&self, next: &Record) -> usize {
+        let Change::Join { proof, .. } = next.change() else { return self.len() };
+        // The first creation counts, because a thief could cancel a link and create it again.
+        let creates_link = |index: &usize| matches!(self.record(*index).change(), Change::CreateLink { link, .. } if *link == proof.link);
+        (0..self.len()).find(creates_link).unwrap_or_default()
     }
 }
 

@@ -94,17 +94,24 @@ impl Group {
         self.emit(event);
     }
 
-    /// Requires a review if a removed device of this device's user has used admin rights or entered
-    /// the group since the last review. It does not matter when this device learned of either event.
-    pub(super) fn check_own_grants(&mut self, device: &Device) {
-        let is_suspect = |(admin, last): (&Identity, &usize)| {
-            admin.user == device.user()
-                && *last >= self.reviewed_length
-                && device.known_removal(&admin.user, &admin.device).is_some()
-        };
-        if self.check_active().is_ok() && self.chain.authorities.iter().any(is_suspect) {
+    /// Requires a review if the chain has a record that needs one.
+    pub(super) fn check_grants(&mut self, device: &Device) {
+        let mut grants = self.chain.authorities.iter();
+        let is_suspect = grants.any(|(admin, last)| self.is_suspect(device, admin, *last));
+        if is_suspect && self.check_active().is_ok() {
             self.require_review();
         }
+    }
+
+    /// Returns `true` if the record with this number needs a review because `admin` was removed.
+    ///
+    /// The removed device's user reviews all its records. Other users skip the records that they
+    /// have seen before the removal, and those for which their inviter has vouched.
+    fn is_suspect(&self, device: &Device, admin: &Identity, index: usize) -> bool {
+        let is_new = index >= self.applied_length().max(self.chain.admitted_at.unwrap_or(0));
+        (is_new || admin.user == device.user())
+            && index >= self.reviewed_length
+            && device.known_removal(&admin.user, &admin.device).is_some()
     }
 
     /// Records that the app has confirmed the members of the latest roster.
@@ -149,6 +156,10 @@ impl Group {
             let (record, own) = (self.chain.record(index), device.identity());
             // A new device of a member does not replay what happened before it was listed.
             let before = self.applied.clone().filter(|before| own.is_listed(before));
+            let admin = self.applied.as_ref().and_then(|before| authority(before, &record));
+            if admin.is_some_and(|admin| self.is_suspect(device, &admin, index)) {
+                self.require_review();
+            }
             let after = advance(&mut self.applied, &record).expect("the chain was verified");
             // The removed device knows the session's secrets, and may have damaged the session for
             // a device that is offline. The next sender therefore restarts the group.
@@ -172,12 +183,6 @@ impl Group {
         let successor = admins.map(|member| member.user).find(|user| !was_admin(user));
         if let Some(user) = successor.filter(|_| change != ChangeKind::AdminGranted) {
             self.emit(EventKind::Change { author, change: ChangeKind::AdminGranted, user });
-        }
-        let authority =
-            authority(before, record).filter(|_| before.length() >= self.reviewed_length);
-        if authority.is_some_and(|admin| device.known_removal(&admin.user, &admin.device).is_some())
-        {
-            self.require_review();
         }
     }
 

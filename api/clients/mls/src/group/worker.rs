@@ -178,7 +178,11 @@ impl<'a, H: Host> Worker<'a, H> {
             self.device.directory.refresh(self.host, users).await?;
         }
         self.device.check_not_removed()?;
-        self.group.check_own_grants(self.device);
+        self.group.check_grants(self.device);
+        // A new member would take the invitation as this user's word for the other members.
+        if self.group.needs_review && matches!(self.goal, Goal::Add(_) | Goal::CreateLink(..)) {
+            return Err(Error::ReviewRequired);
+        }
         let records = plan(self.device, self.group.chain.roster(), &self.goal, may_encrypt)?;
         self.check_invited(&invited).await?;
         Ok(records)

@@ -507,3 +507,55 @@ fn owner_must_review_a_group_that_a_thief_has_accepted_before_the_removal() {
     let result = laptop.try_send(&group, "secret");
     assert_eq!((result, spy.can_read(&relay, "secret")), (Err(Error::ReviewRequired), false));
 }
+
+/// Returns a group that Alice has founded after she removed her stolen device, with her laptop, Bob
+/// and a spy who has Eve's secrets. Bob has seen the removal, and is not in the group yet.
+fn group_after_removal() -> (SharedRelay, Digest, [Device; 2], Spy) {
+    let (relay, earlier, [_stolen, mut bob, _]) = trio();
+    let [mut laptop, mut eve] = ["alice-laptop", "eve"].map(|id| Device::new(&relay, id));
+    laptop.remove_device("alice");
+    bob.try_receive().unwrap();
+    assert!(!bob.listed(&earlier).contains(&"alice".into()));
+    let group = laptop.create(&["carol"]);
+    let spy = spy(&relay, &mut [&mut eve]);
+    (relay, group, [laptop, bob], spy)
+}
+
+/// Lets the stolen device list itself with its old addition, and invite Eve. The relay helps.
+fn add_accomplice(relay: &SharedRelay, group: &Digest) {
+    for change in [Change::Device(addition("alice")), Change::Add(user("eve"))] {
+        sign_record(relay, group, "alice", change).unwrap();
+    }
+}
+
+#[test]
+fn guest_must_review_a_user_that_a_removed_device_has_added_since_the_link_was_created() {
+    let (relay, group, [mut laptop, mut bob], mut spy) = group_after_removal();
+    let link = run(laptop.groups.create_link(&group, 1)).unwrap();
+    add_accomplice(&relay, &group);
+    run(bob.groups.join(&link)).unwrap();
+
+    let result = bob.try_send(&group, "secret");
+    assert_eq!((result, spy.can_read(&relay, "secret")), (Err(Error::ReviewRequired), false));
+}
+
+#[test]
+fn invited_user_must_review_a_user_that_a_removed_device_has_added_since_the_invitation() {
+    let (relay, group, [_laptop, mut bob], mut spy) = group_after_removal();
+    // Of the laptop's request, the relay keeps the invitation and drops the listing of Bob's device.
+    sign_record(&relay, &group, "alice-laptop", Change::Add(user("bob"))).unwrap();
+    add_accomplice(&relay, &group);
+    sign_record(&relay, &group, "alice", Change::Device(addition("bob"))).unwrap();
+    bob.try_receive().unwrap();
+
+    let result = bob.try_send(&group, "secret");
+    assert_eq!((result, spy.can_read(&relay, "secret")), (Err(Error::ReviewRequired), false));
+}
+
+#[test]
+fn admin_invites_nobody_before_her_review() {
+    let (relay, group, [mut laptop, _], _) = group_after_removal();
+    add_accomplice(&relay, &group);
+    assert_eq!(run(laptop.groups.create_link(&group, 1)), Err(Error::ReviewRequired));
+    assert_eq!(run(laptop.groups.add(&group, &users(&["bob"]))), Err(Error::ReviewRequired));
+}
