@@ -430,8 +430,10 @@ async function testSkippedDeviceAndEndedGroup(anna) {
 
   const group = decodeURIComponent(anna.root.url()).split("group/")[1];
   await anna.changeResponses(group, (body) => ({ ...body, roster: { ...body.roster, head: "A".repeat(43) } }));
-  await anna.send("Never sent");
-  await anna.waitForState("Never sent", "FAILED");
+  await anna.chooseFromMenu("Members");
+  await anna.root.getByRole("button", { name: "Remove Ben" }).click();
+  await anna.root.getByRole("alert").getByText("This group has ended").waitFor();
+  await anna.root.keyboard.press("Escape");
   await anna.root.locator("#restriction").getByText("This group has ended").waitFor();
   assert.ok(await anna.root.locator("#compose").isHidden());
   await assertPresentable(anna.root);
@@ -554,6 +556,7 @@ async function testStolenDevice(browser, anna, ben, cleo) {
   await tablet.button("Accept").click();
   await tablet.root.locator("#compose").waitFor();
   assert.deepEqual(await tablet.backedUpUsers(), [STRANGER]);
+  const { deviceId: tabletId } = JSON.parse(await tablet.storedAccount());
   await tablet.root.context().close();
 
   await ben.goOnline();
@@ -583,6 +586,13 @@ async function testStolenDevice(browser, anna, ben, cleo) {
   assert.ok(await ben.button("Answer").isHidden());
   assert.equal(await ben.root.getByText("In an envelope").count(), 0);
   await thief.root.context().close();
+
+  // A block applies to one device, so the test of blocking needs Anna to have only one.
+  await anna.button("Anna").click();
+  await anna.button(`Remove ${tabletId}`).click();
+  await anna.enterPhrase(anna.phrase, "Remove");
+  await anna.root.locator("#remove-device").waitFor({ state: "hidden" });
+  await anna.root.keyboard.press("Escape");
 }
 
 run(async () => {
