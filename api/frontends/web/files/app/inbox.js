@@ -174,7 +174,8 @@ export class Inbox {
     if (!chat) return;
     if (sender || !chat.directGroup) history.updateChat(chat, info);
     // The user's other device, or a contact in a group, writes only in a chat that it has accepted.
-    if (isNewRequest(chat) && origin.isTrusted) {
+    // The other device sends its profile unasked, also in a chat that a thief has accepted.
+    if (isNewRequest(chat) && origin.isTrusted && !(isOwn && control)) {
       history.decide(chat, "active");
       if (chat.user) chat.source = device;
       if (!isOwn) await announce(history, chat);
