@@ -456,6 +456,12 @@ pub enum GroupAttack {
     RepeatedRecord,
 }
 
+impl fmt::Display for GroupAttack {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
 /// The roster of an MLS group after one of its records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RosterState {

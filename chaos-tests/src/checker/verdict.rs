@@ -502,7 +502,7 @@ impl fmt::Display for Anomaly {
                 format!("MLS group {group}: the roster forked at record {length}")
             }
             Self::GroupAttackAccepted { group, device, attack } => {
-                format!("MLS group {group}: the relay accepted {attack:?} from device {device}")
+                format!("MLS group {group}: the relay accepted {attack} from device {device}")
             }
             Self::GroupMemberSilenced { group, device } => {
                 format!("MLS group {group}: device {device} could not send after the attacks")

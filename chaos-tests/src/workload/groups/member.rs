@@ -294,7 +294,7 @@ impl Member {
                 GroupEvent::Discarded { sender: Some(sender) }
             }
             EventKind::Gap => GroupEvent::Discarded { sender: None },
-            other => problem(format!("an unexpected event arrived: {other:?}")),
+            other => problem(format!("an unexpected event arrived: {}", serde_json::json!(other))),
         };
         let group = self.context.group_number(&event.group_id).unwrap_or(u32::MAX);
         self.context.observe(self.number, group, recorded);
