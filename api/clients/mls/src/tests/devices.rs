@@ -336,6 +336,8 @@ fn owner_must_review_a_group_that_her_removed_device_has_founded() {
     dave.try_receive().unwrap();
     let author = Author { sender: None, removed_by: Some(user("alice")), device: "alice".into() };
     assert!(dave.has_event(&EventKind::Invitation { author }));
+    assert_eq!(dave.try_send(&group, "secret"), Err(Error::ReviewRequired));
+    dave.confirm(&group).unwrap();
     dave.send(&group, "secret");
     assert!(!spy.can_read(&relay, "secret"));
 }

@@ -652,9 +652,11 @@ impl EntityBackend for Gate {
             if proposal.change.row_owners.values().any(|owner| owner.user == device_hash("carol")) {
                 return Err(self.rejection);
             }
-            self.proposals.fetch_add(1, SeqCst);
             let _open = self.pause.read().await;
-            self.inner.propose(entity, proposal, deadline).await
+            let outcome = self.inner.propose(entity, proposal, deadline).await?;
+            // The test cluster repeats every third proposal, which then conflicts with itself.
+            self.proposals.fetch_add(usize::from(outcome != CommitOutcome::Conflict), SeqCst);
+            Ok(outcome)
         })
     }
 
