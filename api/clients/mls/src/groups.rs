@@ -374,7 +374,9 @@ impl<H: Host> Groups<H> {
         }
         let secret = SigningKey::try_from(&*Bytes::random(32)).expect("a secret has 32 bytes");
         self.change(group_id, Goal::CreateLink(Key::of(&secret), uses)).await?;
-        Ok(GroupLink { group: *group_id, secret }.to_text())
+        let creation = self.active_group(group_id)?.chain.link_creation(&Key::of(&secret));
+        let (_, creation) = creation.ok_or(Error::InvalidResponse)?;
+        Ok(GroupLink { group: *group_id, creation, secret }.to_text())
     }
 
     /// Ends the invitation link with this key. Only an admin can do this.
@@ -389,10 +391,10 @@ impl<H: Host> Groups<H> {
     pub async fn join(&mut self, link: &str) -> Result<GroupInfo, Error> {
         const INVALID: Error =
             Error::InvalidArgument("an invitation link starts with heliograph:group/v1/");
-        let GroupLink { group: id, secret } = GroupLink::parse(link).ok_or(INVALID)?;
+        let GroupLink { group: id, creation, secret } = GroupLink::parse(link).ok_or(INVALID)?;
         let proof = LinkProof::new(&secret, &id, &Key::of(&self.key));
         self.groups.entry(id).or_insert_with(|| Group::new(id));
-        self.run(&id, Goal::Join(proof)).await?;
+        self.run(&id, Goal::Join(proof, creation)).await?;
         match self.active_group(&id) {
             Ok(_) => self.try_upload_backup().await,
             Err(error @ Error::GroupEnded(_)) => return Err(error),

@@ -61,6 +61,8 @@ impl Signer for DeviceKey {
 /// An invitation link: the id of a group, and the secret with which a guest signs itself in.
 pub(crate) struct GroupLink {
     pub(crate) group: Digest,
+    /// The digest of the record that created the link. Its signer vouches for the records before it.
+    pub(crate) creation: Digest,
     pub(crate) secret: SigningKey,
 }
 
@@ -68,13 +70,18 @@ impl GroupLink {
     const PREFIX: &str = "heliograph:group/v1/";
 
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        let (group, secret) = text.trim().strip_prefix(Self::PREFIX)?.split_once('/')?;
+        let (group, rest) = text.trim().strip_prefix(Self::PREFIX)?.split_once('/')?;
+        let (creation, secret) = rest.split_once('/')?;
         let secret = Bytes::from(URL_SAFE_NO_PAD.decode(secret).ok()?);
-        Some(Self { group: group.parse().ok()?, secret: SigningKey::try_from(&*secret).ok()? })
+        Some(Self {
+            group: group.parse().ok()?,
+            creation: creation.parse().ok()?,
+            secret: SigningKey::try_from(&*secret).ok()?,
+        })
     }
 
     pub(crate) fn to_text(&self) -> String {
         let secret = URL_SAFE_NO_PAD.encode(self.secret.as_bytes());
-        format!("{}{}/{secret}", Self::PREFIX, self.group)
+        format!("{}{}/{}/{secret}", Self::PREFIX, self.group, self.creation)
     }
 }

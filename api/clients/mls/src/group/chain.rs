@@ -38,6 +38,8 @@ pub(crate) struct Chain {
     roster: Option<Roster>,
     /// The greatest length at which this device was listed and its user had accepted, or 0.
     pub(super) accepted_until: usize,
+    /// Whether this device's user has ever accepted, on any device.
+    pub(super) was_accepted: bool,
     /// The device that last invited this device's user.
     pub(crate) inviter: Option<Signer>,
     /// The number of the record with which an admin first admitted this device's user: the
@@ -103,6 +105,7 @@ impl Chain {
         {
             self.inviter = Signer::find(roster, &record.signer());
         }
+        self.was_accepted |= has_accepted(Some(roster), &user);
         // A one-to-one chat shows its only other user, so a thief cannot hide an accomplice in it.
         if !had_accepted && has_accepted(Some(roster), &user) && !roster.is_direct() {
             self.authorities.insert(Identity { user, device: record.signer() }, self.records.len());
@@ -129,9 +132,30 @@ impl Chain {
     /// Returns the number of the record that has allowed the next record to admit a user.
     fn grant_of(&self, next: &Record) -> usize {
         let Change::Join { proof, .. } = next.change() else { return self.len() };
-        // The first creation counts, because a thief could cancel a link and create it again.
-        let creates_link = |index: &usize| matches!(self.record(*index).change(), Change::CreateLink { link, .. } if *link == proof.link);
-        (0..self.len()).find(creates_link).unwrap_or_default()
+        self.link_creation(&proof.link).map_or(0, |(index, _)| index)
+    }
+
+    /// Returns the number and the digest of the first record that has created this link.
+    pub(crate) fn link_creation(&self, key: &Key) -> Option<(usize, Digest)> {
+        let mut records = (0..self.len()).map(|index| (index, self.record(index)));
+        let (index, record) = records.find(
+            |(_, record)| matches!(record.change(), Change::CreateLink { link, .. } if link == key),
+        )?;
+        Some((index, record.digest()))
+    }
+
+    /// Checks that the chain has the record that a link names. The user relies on that record's
+    /// signer from now on, even if another admin has invited the user since.
+    pub(super) fn admit_by_link(
+        &mut self,
+        link: &Key,
+        creation: Digest,
+    ) -> Result<(), heliograph_roster::Error> {
+        let found = self.link_creation(link).filter(|(_, digest)| *digest == creation);
+        let (index, _) = found.ok_or(heliograph_roster::Error::LinkEnded)?;
+        self.admitted_at = Some(self.admitted_at.map_or(index, |earlier| earlier.min(index)));
+        self.is_dirty = true;
+        Ok(())
     }
 }
 

@@ -1,6 +1,6 @@
 //! Decides which records this device signs. This module performs no I/O.
 
-use heliograph_roster::{Change, Key, LinkProof, Record, Roster};
+use heliograph_roster::{Change, Digest, Key, LinkProof, Record, Roster};
 
 use super::chain::advance;
 use crate::{device::Device, error::Error};
@@ -27,8 +27,8 @@ pub(crate) enum Goal {
     CreateLink(Key, u16),
     /// The link with this key is not open.
     CancelLink(Key),
-    /// This device's user is a member through a link.
-    Join(LinkProof),
+    /// This device's user is a member through a link, which the record with this digest has created.
+    Join(LinkProof, Digest),
     /// This device has replaced its keys.
     UpdateKeys,
 }
@@ -71,7 +71,7 @@ pub(super) fn plan(
     let Some(roster) = roster else { return Ok(records) };
     let mut draft = Draft { device, roster, records };
     let own = device.identity();
-    if let Goal::Join(proof) = goal
+    if let Goal::Join(proof, _) = goal
         && draft.roster.member(&own.user).is_none()
     {
         draft.push(Change::Join { proof: *proof, device: device.addition().clone() })?;
@@ -79,7 +79,7 @@ pub(super) fn plan(
     let Some(member) = draft.roster.member(&own.user) else { return Ok(draft.records) };
     // A device signs nothing for a group that its user ignores, except to lock out a thief.
     let takes_part =
-        member.has_accepted || matches!(goal, Goal::Accept | Goal::Leave | Goal::Join(_));
+        member.has_accepted || matches!(goal, Goal::Accept | Goal::Leave | Goal::Join(..));
     draft.remove_devices(|user| takes_part || *user == own.user)?;
     if !takes_part {
         return Ok(draft.records);
@@ -144,7 +144,7 @@ impl Draft<'_> {
                 let change = Change::SetAdmin { user: *user, is_admin: *is_admin };
                 (!is_reached).then_some(change).into_iter().collect()
             }
-            Goal::Accept | Goal::Join(_) => {
+            Goal::Accept | Goal::Join(..) => {
                 let invited = roster.member(&own).filter(|member| !member.has_accepted);
                 invited.map(|_| Change::Accept).into_iter().collect()
             }

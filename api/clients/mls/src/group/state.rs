@@ -204,7 +204,9 @@ impl Group {
 
     /// Returns `true` if this device's user never accepted the group, and no longer can.
     pub(crate) fn is_obsolete(&self) -> bool {
-        self.chain.accepted_until == 0
+        let has_joined =
+            self.chain.accepted_until > 0 || self.chain.was_accepted && self.status.is_some();
+        !has_joined
             && !matches!(self.status, Some(GroupStatus::Invited | GroupStatus::Active))
             && self.events.is_empty()
     }

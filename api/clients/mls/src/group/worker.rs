@@ -152,7 +152,7 @@ impl<'a, H: Host> Worker<'a, H> {
             false => Depth::Paced,
         };
         let had_pending = self.has_committed && self.group.pending.is_some();
-        let link = if let Goal::Join(proof) = self.goal { Some(proof) } else { None };
+        let link = if let Goal::Join(proof, _) = self.goal { Some(proof) } else { None };
         let last_sent = self.group.last_sent;
         let reader = Reader { host: self.host, device: self.device, group: self.group, link };
         let is_complete = reader.read(depth).await?;
@@ -168,6 +168,9 @@ impl<'a, H: Host> Worker<'a, H> {
 
     /// Returns the records that must be in the roster before anything else happens.
     async fn plan(&mut self) -> Result<Vec<Record>, Error> {
+        if let Goal::Join(proof, creation) = &self.goal {
+            self.group.chain.admit_by_link(&proof.link, *creation)?;
+        }
         let may_encrypt = self.has_work() || self.wants_restart();
         let members = self.group.chain.roster().into_iter().flat_map(|roster| roster.members());
         let members: BTreeSet<_> = members.map(|member| member.user).collect();
@@ -222,7 +225,7 @@ impl<'a, H: Host> Worker<'a, H> {
                     // is still open.
                     return match (self.stale_length.replace(index) == Some(index), &self.goal) {
                         (false, _) => Ok(()),
-                        (true, Goal::Join(_)) => Err(heliograph_roster::Error::LinkEnded.into()),
+                        (true, Goal::Join(..)) => Err(heliograph_roster::Error::LinkEnded.into()),
                         (true, _) => Err(Error::GroupBusy),
                     };
                 }

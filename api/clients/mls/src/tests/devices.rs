@@ -561,3 +561,78 @@ fn admin_invites_nobody_before_her_review() {
     assert_eq!(run(laptop.groups.create_link(&group, 1)), Err(Error::ReviewRequired));
     assert_eq!(run(laptop.groups.add(&group, &users(&["bob"]))), Err(Error::ReviewRequired));
 }
+
+/// Lets the stolen device list itself with its old addition, and make Eve an admin.
+fn promote_accomplice(relay: &SharedRelay, group: &Digest) {
+    let records = [
+        ("alice", Change::Device(addition("alice"))),
+        ("alice", Change::Add(user("eve"))),
+        ("alice", Change::SetAdmin { user: user("eve"), is_admin: true }),
+        ("eve", Change::Device(addition("eve"))),
+        ("eve", Change::Accept),
+    ];
+    for (signer, change) in records {
+        sign_record(relay, group, signer, change).unwrap();
+    }
+}
+
+#[test]
+fn accomplice_cannot_spare_a_guest_the_review_by_inviting_the_guest() {
+    let (relay, group, [mut laptop, mut bob], mut spy) = group_after_removal();
+    let link = run(laptop.groups.create_link(&group, 1)).unwrap();
+    promote_accomplice(&relay, &group);
+    sign_record(&relay, &group, "eve", Change::Add(user("bob"))).unwrap();
+    run(bob.groups.join(&link)).unwrap();
+
+    let result = bob.try_send(&group, "secret");
+    assert_eq!((result, spy.can_read(&relay, "secret")), (Err(Error::ReviewRequired), false));
+}
+
+#[test]
+fn accomplice_cannot_spare_a_guest_the_review_by_creating_the_link_in_a_fork() {
+    let (relay, group, [mut laptop, mut bob], mut spy) = group_after_removal();
+    let before = relay.lock().data.groups.clone();
+    let link = run(laptop.groups.create_link(&group, 1)).unwrap();
+    // The relay drops Alice's record. Eve needs only the link's public key to sign her own.
+    let copy = Change::CreateLink { link: laptop.info(&group).links[0].key, uses: 1 };
+    relay.lock().data.groups = before;
+    promote_accomplice(&relay, &group);
+    sign_record(&relay, &group, "eve", copy).unwrap();
+
+    let _ = run(bob.groups.join(&link));
+    let _ = bob.try_send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+}
+
+#[test]
+fn relay_cannot_make_a_device_that_is_not_listed_yet_forget_a_removal() {
+    let (relay, group, [mut alice, _, mut mallory]) = group_of(["alice", "bob", "mallory"]);
+    let mut spy = spy(&relay, &mut [&mut mallory]);
+    let before = relay.lock().data.groups.clone();
+    alice.remove(&group, "mallory");
+
+    // The tablet verifies the whole roster, but its own record does not reach the relay.
+    relay.lock().data.backups.clear();
+    let mut tablet = Device::new(&relay, "alice-tablet");
+    let notice = Notice::Group { group_id: group };
+    for _ in 0..10 {
+        if tablet.groups.info(&group).is_err() {
+            tablet.groups.host().steps_left = 2;
+            run(tablet.groups.handle_notice(&notice)).unwrap_err();
+        }
+    }
+    tablet.groups.host().steps_left = usize::MAX;
+    assert_eq!(tablet.info(&group).status, GroupStatus::Active);
+    assert_eq!(tablet.info(&group).roster, alice.info(&group).roster);
+
+    // The relay refuses the tablet for a moment, and then shows it the roster with Mallory.
+    relay.lock().refuses_reads = true;
+    run(tablet.groups.sync()).unwrap();
+    tablet.take_events().unwrap();
+    relay.lock().refuses_reads = false;
+    relay.lock().data.groups = before;
+
+    let _ = run(tablet.groups.handle_notice(&notice));
+    let _ = tablet.try_send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+}

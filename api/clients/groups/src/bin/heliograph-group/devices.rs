@@ -11,7 +11,7 @@ use zeroize::Zeroizing;
 
 use super::{access::Access, failure::Failure, output};
 
-/// A phrase or a link has at most 107 bytes. The rest allows for extra spaces.
+/// A phrase or a link has at most 151 bytes. The rest allows for extra spaces.
 const MAX_SECRET_BYTES: usize = 1024;
 
 pub(super) async fn init(access: &Access) -> Result<(), Failure> {
