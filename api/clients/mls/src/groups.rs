@@ -419,7 +419,7 @@ impl<H: Host> Groups<H> {
             return Err(Error::ReviewRequired);
         }
         let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;
-        group.confirm();
+        group.confirm(self.device.as_ref().ok_or(Error::NoUser)?);
         self.change(group_id, Goal::Read).await
     }
 

@@ -43,7 +43,8 @@ pub(crate) struct Chain {
     /// The device that last invited this device's user.
     pub(crate) inviter: Option<Signer>,
     /// The number of the record with which an admin first admitted this device's user: the
-    /// invitation, or the creation of the link.
+    /// invitation, or the creation of the link. It is 0 if another device has entered the group,
+    /// because this device cannot know on which admin the user has relied.
     pub(super) admitted_at: Option<usize>,
     /// Every device that the roster has ever listed.
     pub(crate) listed: BTreeSet<Identity>,
@@ -106,8 +107,12 @@ impl Chain {
             self.inviter = Signer::find(roster, &record.signer());
         }
         self.was_accepted |= has_accepted(Some(roster), &user);
+        let enters = !had_accepted && has_accepted(Some(roster), &user);
+        if enters && record.signer() != device.identity().device {
+            self.admitted_at = Some(0);
+        }
         // A one-to-one chat shows its only other user, so a thief cannot hide an accomplice in it.
-        if !had_accepted && has_accepted(Some(roster), &user) && !roster.is_direct() {
+        if enters && !roster.is_direct() {
             self.authorities.insert(Identity { user, device: record.signer() }, self.records.len());
         }
         self.authorities.extend(authority.map(|authority| (authority, self.records.len())));
@@ -121,18 +126,12 @@ impl Chain {
             self.signers.insert(record.key(), self.records.len());
             device.directory.insert(record.clone());
         }
-        if self.admitted_at.is_none() && roster.member(&user).is_some() {
-            self.admitted_at = Some(self.grant_of(&record));
+        if roster.member(&user).is_some() {
+            self.admitted_at.get_or_insert(self.records.len());
         }
         self.records.push(signed);
         self.is_dirty = true;
         Ok(())
-    }
-
-    /// Returns the number of the record that has allowed the next record to admit a user.
-    fn grant_of(&self, next: &Record) -> usize {
-        let Change::Join { proof, .. } = next.change() else { return self.len() };
-        self.link_creation(&proof.link).map_or(0, |(index, _)| index)
     }
 
     /// Returns the number and the digest of the first record that has created this link.

@@ -110,13 +110,15 @@ impl Group {
     fn is_suspect(&self, device: &Device, admin: &Identity, index: usize) -> bool {
         let is_new = index >= self.applied_length().max(self.chain.admitted_at.unwrap_or(0));
         (is_new || admin.user == device.user())
-            && index >= self.reviewed_length
+            && self.reviewed.get(admin) < Some(&index)
             && device.known_removal(&admin.user, &admin.device).is_some()
     }
 
-    /// Records that the app has confirmed the members of the latest roster.
-    pub(crate) fn confirm(&mut self) {
-        (self.needs_review, self.reviewed_length, self.is_dirty) = (false, self.chain.len(), true);
+    /// Records that the app has confirmed the latest roster, in view of the removals known so far.
+    pub(crate) fn confirm(&mut self, device: &Device) {
+        self.reviewed = self.chain.authorities.clone();
+        self.reviewed.retain(|admin, _| device.known_removal(&admin.user, &admin.device).is_some());
+        (self.needs_review, self.is_dirty) = (false, true);
     }
 
     /// Stops all sending until the app has confirmed the members.

@@ -14,6 +14,7 @@ use crate::{
     error::Error,
     event::{EndReason, Event, EventKind},
     host::Host,
+    identity::Identity,
     relay::{CommitRequest, SealedMessage},
     session::Session,
 };
@@ -88,8 +89,8 @@ pub(crate) struct Group {
     pub(super) unsent: VecDeque<Unsent>,
     /// Whether a removed device has used admin rights, and the app has not confirmed the members.
     pub(super) needs_review: bool,
-    /// The length of the chain when the app last confirmed the members.
-    pub(super) reviewed_length: usize,
+    /// The removed devices that the app has reviewed, with the number of their last record then.
+    pub(super) reviewed: BTreeMap<Identity, usize>,
     /// Whether the relay refuses this device although its roster lists the device.
     pub(super) is_refused: bool,
     /// The listed devices that had no usable key package, with the time of the last attempt.

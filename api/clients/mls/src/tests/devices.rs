@@ -636,3 +636,73 @@ fn relay_cannot_make_a_device_that_is_not_listed_yet_forget_a_removal() {
     let _ = tablet.try_send(&group, "secret");
     assert!(!spy.can_read(&relay, "secret"));
 }
+
+/// Lets Bob follow Alice's link, after her removed device has made Eve an admin and Eve has signed
+/// the records from `changes`, which gets the link's key. Bob's tablet must then send nothing.
+fn assert_second_device_of_guest_needs_review(changes: impl FnOnce(Key) -> Vec<Change>) {
+    let (relay, _, [_stolen, mut bob, _]) = trio();
+    let [mut laptop, mut eve] = ["alice-laptop", "eve"].map(|id| Device::new(&relay, id));
+    laptop.remove_device("alice");
+    bob.try_receive().unwrap();
+    let group = laptop.create(&["carol"]);
+    let mut spy = spy(&relay, &mut [&mut eve]);
+    let link = run(laptop.groups.create_link(&group, 1)).unwrap();
+
+    let records = [
+        ("alice", Change::Device(addition("alice"))),
+        ("alice", Change::Add(user("eve"))),
+        ("alice", Change::SetAdmin { user: user("eve"), is_admin: true }),
+        ("eve", Change::Device(addition("eve"))),
+        ("eve", Change::Accept),
+    ];
+    let by_eve = changes(laptop.info(&group).links[0].key).into_iter();
+    for (signer, change) in records.into_iter().chain(by_eve.map(|change| ("eve", change))) {
+        sign_record(&relay, &group, signer, change).unwrap();
+    }
+    // Refusing the link is safe too.
+    let _ = run(bob.groups.join(&link));
+
+    let mut tablet = Device::new(&relay, "bob-tablet");
+    let _ = tablet.try_send(&group, "secret");
+    assert!(!spy.can_read(&relay, "secret"));
+}
+
+#[test]
+fn accomplice_cannot_spare_a_guests_second_device_the_review_by_inviting_the_guest() {
+    assert_second_device_of_guest_needs_review(|_| vec![Change::Add(user("bob"))]);
+}
+
+#[test]
+fn accomplice_cannot_spare_a_guests_second_device_the_review_with_a_withdrawn_invitation() {
+    assert_second_device_of_guest_needs_review(|link| {
+        vec![
+            Change::Add(user("bob")),
+            Change::Remove(user("bob")),
+            Change::CreateLink { link, uses: 1 },
+        ]
+    });
+}
+
+#[test]
+fn confirmation_from_before_the_removal_does_not_spare_the_owner_the_review() {
+    let (relay, group, [mut stolen, ..]) = trio();
+    let [mut laptop, mut eve, _spare] =
+        ["alice-laptop", "eve", "eve-spare"].map(|id| Device::new(&relay, id));
+    let mut spy = spy(&relay, &mut [&mut eve]);
+    stolen.add(&group, "eve");
+    run(stolen.groups.set_admin(&group, user("eve"), true)).unwrap();
+
+    // Eve provokes a review with a device of her own, before Alice knows of the theft.
+    for change in [Change::Accept, Change::CreateLink { link: key("link"), uses: 1 }] {
+        sign_record(&relay, &group, "eve-spare", change).unwrap();
+    }
+    let [_, removal] = device_records("eve-spare");
+    sign_record(&relay, &group, "eve", Change::Device(removal)).unwrap();
+    laptop.try_receive().unwrap();
+    assert!(laptop.info(&group).needs_review);
+    laptop.confirm(&group).unwrap();
+
+    laptop.remove_device("alice");
+    let result = laptop.try_send(&group, "secret");
+    assert_eq!((result, spy.can_read(&relay, "secret")), (Err(Error::ReviewRequired), false));
+}
