@@ -177,7 +177,8 @@ export class Inbox {
     // The other device sends its profile unasked, also in a chat that a thief has accepted.
     if (isNewRequest(chat) && origin.isTrusted && !(isOwn && control)) {
       history.decide(chat, "active");
-      if (chat.user) chat.source = device;
+      // This device does not know under which name the user has accepted the contact.
+      if (chat.user) Object.assign(chat, { source: device, isRenamed: true });
       if (!isOwn) await announce(history, chat);
     }
     const isFromPeer = sender === chat.user;
