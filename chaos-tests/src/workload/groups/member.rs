@@ -36,6 +36,9 @@ const MIN_USERS: usize = 3;
 /// A device removes no users from a longer roster, so that a long run stays below the limit of
 /// 10,000 records.
 const MAX_ROSTER_LENGTH: usize = 5_000;
+/// The admins keep the hostile member in its group and out of it in turn, for this long each. Even
+/// a short run thus has attacks from both sides.
+const HOSTILE_TURN: Duration = Duration::from_secs(15);
 
 /// The app on one device. Its fields survive a crash, like the app's own database.
 pub(super) struct Member {
@@ -174,16 +177,20 @@ impl Member {
         };
         let (own, hostile) = (context.users[self.number as usize], context.hostile_user());
         let is_admin = |user: &Key| members.iter().any(|it| it.user == *user && it.is_admin);
-        let is_candidate =
-            |user: &Key| *user != own && (*user != hostile || group == ATTACKED_GROUP);
+        let is_candidate = |user: &Key| *user != own && *user != hostile;
         let others: BTreeSet<Key> = context.users.iter().copied().filter(is_candidate).collect();
         let (present, absent): (Vec<Key>, Vec<Key>) =
             others.into_iter().partition(|user| members.iter().any(|member| member.user == *user));
-        let successor = present.iter().copied().find(|user| *user != hostile && !is_admin(user));
-        let may_remove =
-            members.len() > MIN_USERS && context.chain(group).len() < MAX_ROSTER_LENGTH;
+        let successor = present.iter().copied().find(|user| !is_admin(user));
+        let has_room = context.chain(group).len() < MAX_ROSTER_LENGTH;
+        let may_remove = members.len() > MIN_USERS && has_room;
+        let has_hostile = members.iter().any(|member| member.user == hostile);
+        let turn = context.started_at.elapsed().as_secs() / HOSTILE_TURN.as_secs();
+        let is_due = group == ATTACKED_GROUP && has_hostile != turn.is_multiple_of(2);
         let any = |users: &[Key]| Vec::from_iter(users.choose(&mut rand::rng()).copied());
         let result = match (rand::random_range(0..10), is_admin(&own), successor) {
+            (_, true, _) if is_due && !has_hostile => groups.add(id, &[hostile]).await,
+            (_, true, _) if is_due && has_room => groups.remove(id, &[hostile]).await,
             (0, ..) => groups.update_keys(id).await,
             (1, true, _) if may_remove => groups.remove(id, &any(&present)).await,
             (2, true, _) if !absent.is_empty() => groups.add(id, &any(&absent)).await,
