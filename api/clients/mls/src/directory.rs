@@ -15,16 +15,16 @@ use crate::{error::Error, host::Host, relay::Relay};
 /// would cost 256 lookups.
 const FRESH_MS: u64 = 60 * 1000;
 /// Strangers choose how many invitations a device gets, and each inviter can have 80 kB of records.
+/// This many invitations and this many inviters are remembered.
 const MAX_PAST_INVITATIONS: usize = 256;
 /// The relay's limit for the users in one lookup.
 const MAX_LOOKUP_USERS: usize = 32;
 
 /// An invitation that was declined or withdrawn. The relay must not be able to repeat it with an
-/// older roster, or with a device that the inviter has removed.
+/// older roster.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct PastInvitation {
     pub(crate) id: Digest,
-    pub(crate) inviter: Key,
     /// The length and the head of the roster.
     pub(crate) length: usize,
     pub(crate) head: Digest,
@@ -35,6 +35,8 @@ pub(crate) struct Directory {
     users: BTreeMap<Key, UserDevices>,
     /// The latest invitations, oldest first.
     invitations: VecDeque<PastInvitation>,
+    /// The latest users that have invited this device's user, oldest first. Their records are kept.
+    inviters: VecDeque<Key>,
     #[serde(skip)]
     fetched_at_ms: BTreeMap<Key, u64>,
     #[serde(skip)]
@@ -62,7 +64,7 @@ impl Directory {
 
     /// Forgets all users except these and the past inviters.
     pub(crate) fn retain(&mut self, mut users: BTreeSet<Key>) {
-        users.extend(self.invitations.iter().map(|invitation| invitation.inviter));
+        users.extend(&self.inviters);
         self.is_dirty |= self.users.extract_if(.., |user, _| !users.contains(user)).count() > 0;
         self.fetched_at_ms.retain(|user, _| users.contains(user));
     }
@@ -70,6 +72,13 @@ impl Directory {
     pub(crate) fn remember(&mut self, invitation: PastInvitation) {
         self.invitations.push_back(invitation);
         self.invitations.drain(..self.invitations.len().saturating_sub(MAX_PAST_INVITATIONS));
+        self.is_dirty = true;
+    }
+
+    pub(crate) fn remember_inviter(&mut self, user: Key) {
+        self.inviters.retain(|other| *other != user);
+        self.inviters.push_back(user);
+        self.inviters.drain(..self.inviters.len().saturating_sub(MAX_PAST_INVITATIONS));
         self.is_dirty = true;
     }
 

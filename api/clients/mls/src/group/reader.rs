@@ -120,6 +120,7 @@ impl<H: Host> Reader<'_, H> {
             // The invitation must not pass as the user's if the user has removed the device.
             self.device.directory.invalidate(&inviter.user);
             self.device.directory.refresh(self.host, [inviter.user].into()).await?;
+            self.device.directory.remember_inviter(inviter.user);
         }
         self.group.update_status(self.device);
         Ok(())

@@ -177,13 +177,8 @@ impl Group {
 
     /// Returns the facts to remember of an invitation that the app has seen.
     pub(crate) fn as_past_invitation(&self) -> Option<PastInvitation> {
-        let inviter = self.status.and(self.chain.inviter.as_ref())?.user;
-        Some(PastInvitation {
-            id: self.id(),
-            inviter,
-            length: self.chain.len(),
-            head: self.chain.head(),
-        })
+        let (length, head) = (self.chain.len(), self.chain.head());
+        self.status.map(|_| PastInvitation { id: self.id(), length, head })
     }
 
     /// Deletes the group's records.

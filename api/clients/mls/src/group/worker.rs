@@ -180,10 +180,16 @@ impl<'a, H: Host> Worker<'a, H> {
             let users = members.into_iter().chain(invited.iter().copied()).collect();
             self.device.directory.refresh(self.host, users).await?;
         }
+        let admits_users = matches!(self.goal, Goal::Add(_) | Goal::CreateLink(..));
+        if admits_users {
+            let mut users = self.group.authors(&[]);
+            users.insert(self.device.user());
+            self.device.directory.refresh(self.host, users).await?;
+        }
         self.device.check_not_removed()?;
         self.group.check_grants(self.device);
         // A new member would take the invitation as this user's word for the other members.
-        if self.group.needs_review && matches!(self.goal, Goal::Add(_) | Goal::CreateLink(..)) {
+        if self.group.needs_review && admits_users {
             return Err(Error::ReviewRequired);
         }
         let records = plan(self.device, self.group.chain.roster(), &self.goal, may_encrypt)?;

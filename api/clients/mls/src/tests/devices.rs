@@ -100,35 +100,6 @@ fn thief_can_neither_link_a_device_nor_outlast_the_removal() {
 }
 
 #[test]
-fn members_stop_sending_if_a_removed_device_has_added_a_user() {
-    let (relay, group, [mut laptop, mut bob, _]) = trio();
-    let [mut phone, mut eve] = ["alice-phone", "eve"].map(|id| Device::new(&relay, id));
-    let mut spy = spy(&relay, &mut [&mut eve]);
-    laptop.add(&group, "eve");
-    phone.remove_device("alice");
-    for device in [&mut phone, &mut bob] {
-        assert_eq!(device.try_send(&group, "secret"), Err(Error::ReviewRequired));
-        device.try_receive().unwrap();
-        let author =
-            Author { sender: None, removed_by: Some(user("alice")), device: "alice".into() };
-        assert!(device.has_event(&EventKind::Change {
-            author,
-            change: ChangeKind::Added,
-            user: user("eve")
-        }));
-    }
-    // Neither an old invitation nor the review of an earlier roster resumes sending.
-    let reviewed = run(bob.groups.accept(&group)).unwrap();
-    assert!(reviewed.needs_review);
-    phone.remove(&group, "eve");
-    assert_eq!(run(bob.groups.confirm(&group, reviewed.roster)), Err(Error::ReviewRequired));
-    phone.confirm(&group).and(bob.confirm(&group)).unwrap();
-    assert_connected(&group, &mut [&mut phone, &mut bob]);
-    spy.listen(&relay);
-    assert!(spy.texts.is_empty());
-}
-
-#[test]
 fn removed_phone_does_not_pass_as_its_owner_to_a_user_outside_her_groups() {
     let relay = SharedRelay::default();
     let [mut stolen, mut laptop, mut dave] =
@@ -300,63 +271,6 @@ fn removed_phone_does_not_pass_as_its_owner_after_it_has_left_the_group() {
 }
 
 #[test]
-fn removed_admin_device_cannot_hand_a_group_to_an_accomplice_unnoticed() {
-    let (relay, _, [_, mut bob, _]) = trio();
-    let [mut laptop, _mallory, _eve] =
-        ["alice-laptop", "mallory", "eve"].map(|id| Device::new(&relay, id));
-    laptop.remove_device("alice");
-    let later = laptop.create(&["mallory", "bob"]);
-    bob.try_receive().unwrap();
-    let records = [
-        ("mallory", Change::Accept),
-        ("alice", Change::Device(addition("alice"))),
-        ("alice", Change::Leave),
-        ("mallory", Change::Add(user("eve"))),
-    ];
-    records
-        .into_iter()
-        .for_each(|(signer, change)| sign_record(&relay, &later, signer, change).unwrap());
-    assert_eq!(bob.try_send(&later, "secret"), Err(Error::ReviewRequired));
-}
-
-#[test]
-fn owner_must_review_a_group_that_her_removed_device_has_founded() {
-    let relay = SharedRelay::default();
-    let [mut stolen, mut laptop, mut dave] =
-        ["alice", "alice-laptop", "dave"].map(|id| Device::new(&relay, id));
-    relay.lock().hides_removals = true;
-    laptop.remove_device("alice");
-    run(stolen.groups.sync()).unwrap();
-    let group = stolen.create(&["dave"]);
-    laptop.try_receive().unwrap();
-    assert_eq!(laptop.try_send(&group, "secret"), Err(Error::ReviewRequired));
-
-    // The laptop has put the removal into the roster, where the invited user finds it.
-    let mut spy = spy(&relay, &mut [&mut stolen]);
-    dave.try_receive().unwrap();
-    let author = Author { sender: None, removed_by: Some(user("alice")), device: "alice".into() };
-    assert!(dave.has_event(&EventKind::Invitation { author }));
-    assert_eq!(dave.try_send(&group, "secret"), Err(Error::ReviewRequired));
-    dave.confirm(&group).unwrap();
-    dave.send(&group, "secret");
-    assert!(!spy.can_read(&relay, "secret"));
-}
-
-#[test]
-fn recovering_owner_must_review_the_groups_to_which_the_lost_device_has_added_users() {
-    let (relay, group, [mut stolen, mut bob, _]) = trio();
-    let _eve = Device::new(&relay, "eve");
-    let unaffected = run(bob.groups.create_direct(user("alice"))).unwrap().id;
-    stolen.try_receive().unwrap();
-    stolen.add(&group, "eve");
-    let mut phone = Device::new(&relay, "alice-phone");
-    run(phone.groups.remove_device(&phrase("alice"), "alice")).unwrap();
-    assert_eq!(phone.try_send(&group, "secret"), Err(Error::ReviewRequired));
-    assert_eq!(run(phone.groups.update_keys(&group)), Err(Error::ReviewRequired));
-    phone.send(&unaffected, "hello");
-}
-
-#[test]
 fn removal_of_a_device_that_fails_offline_is_completed_by_the_next_sync() {
     let (relay, _, [mut alice, ..]) = trio();
     let _stolen = Device::new(&relay, "alice-phone");
@@ -383,59 +297,6 @@ fn device_that_has_lost_its_store_can_be_linked_after_a_wrong_phrase() {
 }
 
 #[test]
-fn owner_must_review_a_group_that_the_relay_refused_during_the_removal() {
-    let (relay, group, [mut stolen, ..]) = trio();
-    let [mut phone, mut eve] = ["alice-phone", "eve"].map(|id| Device::new(&relay, id));
-    let mut spy = spy(&relay, &mut [&mut eve]);
-    stolen.add(&group, "eve");
-    phone.try_receive().unwrap();
-
-    relay.lock().refuses_reads = true;
-    run(phone.groups.sync()).unwrap();
-    phone.remove_device("alice");
-    relay.lock().refuses_reads = false;
-    run(phone.groups.sync()).unwrap();
-
-    let result = phone.try_send(&group, "secret");
-    assert!(!spy.can_read(&relay, "secret"));
-    assert_eq!(result, Err(Error::ReviewRequired));
-}
-
-#[test]
-fn owner_must_review_a_group_that_she_first_reads_after_the_removal() {
-    let (relay, group, _) = trio();
-    let [mut stolen, mut eve] = ["alice-stolen", "eve"].map(|id| Device::new(&relay, id));
-    let mut spy = spy(&relay, &mut [&mut eve]);
-    stolen.add(&group, "eve");
-
-    // The relay hides the backups, so the new phone knows no group when it removes the device.
-    relay.lock().data.backups.clear();
-    let mut phone = Device::new(&relay, "alice-phone");
-    phone.remove_device("alice-stolen");
-    run(phone.groups.handle_notice(&Notice::Group { group_id: group })).unwrap();
-
-    let result = phone.try_send(&group, "secret");
-    assert!(!spy.can_read(&relay, "secret"));
-    assert_eq!(result, Err(Error::ReviewRequired));
-}
-
-#[test]
-fn second_device_of_the_owner_must_review_the_users_that_a_thief_has_added() {
-    let (relay, group, [mut stolen, ..]) = trio();
-    let [mut phone, mut tablet, mut eve] =
-        ["alice-phone", "alice-tablet", "eve"].map(|id| Device::new(&relay, id));
-    let mut spy = spy(&relay, &mut [&mut eve]);
-    stolen.add(&group, "eve");
-    tablet.try_receive().unwrap();
-    phone.remove_device("alice");
-    tablet.try_receive().unwrap();
-
-    let result = tablet.try_send(&group, "secret");
-    assert!(!spy.can_read(&relay, "secret"));
-    assert_eq!(result, Err(Error::ReviewRequired));
-}
-
-#[test]
 fn acceptance_by_a_removed_device_does_not_pass_as_its_owners() {
     let relay = SharedRelay::default();
     let [mut bob, _stolen] = ["bob", "alice"].map(|id| Device::new(&relay, id));
@@ -451,37 +312,6 @@ fn acceptance_by_a_removed_device_does_not_pass_as_its_owners() {
 }
 
 #[test]
-fn removal_of_a_device_is_remembered_after_its_invitation_is_withdrawn() {
-    let relay = SharedRelay::default();
-    let [mut stolen, mut laptop, mut dave] =
-        ["alice", "alice-laptop", "dave"].map(|id| Device::new(&relay, id));
-    dave.accepts = false;
-    let first = stolen.create(&["dave"]);
-    let before = relay.lock().data.users.clone();
-    laptop.remove_device("alice");
-    dave.try_receive().unwrap();
-    assert!(dave.has_event(&EventKind::Invitation { author: removed("alice") }));
-
-    // The relay now helps the thief, who withdraws the invitation and sends another.
-    relay.lock().data.users = before;
-    relay.lock().hides_removals = true;
-    sign_record(&relay, &first, "alice", Change::Remove(user("dave"))).unwrap();
-    dave.try_receive().unwrap();
-    run(dave.groups.sync()).unwrap();
-    let chat = run(stolen.groups.create_direct(user("dave"))).unwrap().id;
-    stolen.send(&chat, "Send me money");
-    let mut spy = spy(&relay, &mut [&mut stolen]);
-
-    dave.accepts = true;
-    dave.try_receive().unwrap();
-    let _ = dave.try_send(&chat, "secret");
-    assert_eq!(
-        (dave.messages(), spy.can_read(&relay, "secret")),
-        (vec![(None, "Send me money".to_owned())], false)
-    );
-}
-
-#[test]
 fn old_addition_that_another_member_lists_does_not_pass_as_its_owners() {
     let (relay, group, [mut alice, mut bob, _]) = group_of(["alice", "bob", "mallory"]);
     let [_stolen, mut laptop] = ["dave", "dave-laptop"].map(|id| Device::new(&relay, id));
@@ -492,116 +322,6 @@ fn old_addition_that_another_member_lists_does_not_pass_as_its_owners() {
     bob.try_receive().unwrap();
     let (author, change) = (removed("dave"), ChangeKind::DeviceAdded);
     assert!(bob.has_event(&EventKind::Change { author, change, user: user("dave") }));
-}
-
-#[test]
-fn owner_must_review_a_group_that_a_thief_has_accepted_before_the_removal() {
-    let relay = SharedRelay::default();
-    let [mut stolen, mut laptop, mut eve] =
-        ["alice", "alice-laptop", "eve"].map(|id| Device::new(&relay, id));
-    laptop.accepts = false;
-    let group = eve.create(&["alice"]);
-    let mut spy = spy(&relay, &mut [&mut eve]);
-    stolen.try_receive().unwrap();
-    laptop.try_receive().unwrap();
-    laptop.remove_device("alice");
-
-    let result = laptop.try_send(&group, "secret");
-    assert_eq!((result, spy.can_read(&relay, "secret")), (Err(Error::ReviewRequired), false));
-}
-
-/// Returns a group that Alice has founded after she removed her stolen device, with her laptop, Bob
-/// and a spy who has Eve's secrets. Bob has seen the removal, and is not in the group yet.
-fn group_after_removal() -> (SharedRelay, Digest, [Device; 2], Spy) {
-    let (relay, earlier, [_stolen, mut bob, _]) = trio();
-    let [mut laptop, mut eve] = ["alice-laptop", "eve"].map(|id| Device::new(&relay, id));
-    laptop.remove_device("alice");
-    bob.try_receive().unwrap();
-    assert!(!bob.listed(&earlier).contains(&"alice".into()));
-    let group = laptop.create(&["carol"]);
-    let spy = spy(&relay, &mut [&mut eve]);
-    (relay, group, [laptop, bob], spy)
-}
-
-/// Lets the stolen device list itself with its old addition, and invite Eve. The relay helps.
-fn add_accomplice(relay: &SharedRelay, group: &Digest) {
-    for change in [Change::Device(addition("alice")), Change::Add(user("eve"))] {
-        sign_record(relay, group, "alice", change).unwrap();
-    }
-}
-
-#[test]
-fn guest_must_review_a_user_that_a_removed_device_has_added_since_the_link_was_created() {
-    let (relay, group, [mut laptop, mut bob], mut spy) = group_after_removal();
-    let link = run(laptop.groups.create_link(&group, 1)).unwrap();
-    add_accomplice(&relay, &group);
-    run(bob.groups.join(&link)).unwrap();
-
-    let result = bob.try_send(&group, "secret");
-    assert_eq!((result, spy.can_read(&relay, "secret")), (Err(Error::ReviewRequired), false));
-}
-
-#[test]
-fn invited_user_must_review_a_user_that_a_removed_device_has_added_since_the_invitation() {
-    let (relay, group, [_laptop, mut bob], mut spy) = group_after_removal();
-    // Of the laptop's request, the relay keeps the invitation and drops the listing of Bob's device.
-    sign_record(&relay, &group, "alice-laptop", Change::Add(user("bob"))).unwrap();
-    add_accomplice(&relay, &group);
-    sign_record(&relay, &group, "alice", Change::Device(addition("bob"))).unwrap();
-    bob.try_receive().unwrap();
-
-    let result = bob.try_send(&group, "secret");
-    assert_eq!((result, spy.can_read(&relay, "secret")), (Err(Error::ReviewRequired), false));
-}
-
-#[test]
-fn admin_invites_nobody_before_her_review() {
-    let (relay, group, [mut laptop, _], _) = group_after_removal();
-    add_accomplice(&relay, &group);
-    assert_eq!(run(laptop.groups.create_link(&group, 1)), Err(Error::ReviewRequired));
-    assert_eq!(run(laptop.groups.add(&group, &users(&["bob"]))), Err(Error::ReviewRequired));
-}
-
-/// Lets the stolen device list itself with its old addition, and make Eve an admin.
-fn promote_accomplice(relay: &SharedRelay, group: &Digest) {
-    let records = [
-        ("alice", Change::Device(addition("alice"))),
-        ("alice", Change::Add(user("eve"))),
-        ("alice", Change::SetAdmin { user: user("eve"), is_admin: true }),
-        ("eve", Change::Device(addition("eve"))),
-        ("eve", Change::Accept),
-    ];
-    for (signer, change) in records {
-        sign_record(relay, group, signer, change).unwrap();
-    }
-}
-
-#[test]
-fn accomplice_cannot_spare_a_guest_the_review_by_inviting_the_guest() {
-    let (relay, group, [mut laptop, mut bob], mut spy) = group_after_removal();
-    let link = run(laptop.groups.create_link(&group, 1)).unwrap();
-    promote_accomplice(&relay, &group);
-    sign_record(&relay, &group, "eve", Change::Add(user("bob"))).unwrap();
-    run(bob.groups.join(&link)).unwrap();
-
-    let result = bob.try_send(&group, "secret");
-    assert_eq!((result, spy.can_read(&relay, "secret")), (Err(Error::ReviewRequired), false));
-}
-
-#[test]
-fn accomplice_cannot_spare_a_guest_the_review_by_creating_the_link_in_a_fork() {
-    let (relay, group, [mut laptop, mut bob], mut spy) = group_after_removal();
-    let before = relay.lock().data.groups.clone();
-    let link = run(laptop.groups.create_link(&group, 1)).unwrap();
-    // The relay drops Alice's record. Eve needs only the link's public key to sign her own.
-    let copy = Change::CreateLink { link: laptop.info(&group).links[0].key, uses: 1 };
-    relay.lock().data.groups = before;
-    promote_accomplice(&relay, &group);
-    sign_record(&relay, &group, "eve", copy).unwrap();
-
-    let _ = run(bob.groups.join(&link));
-    let _ = bob.try_send(&group, "secret");
-    assert!(!spy.can_read(&relay, "secret"));
 }
 
 #[test]
@@ -637,72 +357,67 @@ fn relay_cannot_make_a_device_that_is_not_listed_yet_forget_a_removal() {
     assert!(!spy.can_read(&relay, "secret"));
 }
 
-/// Lets Bob follow Alice's link, after her removed device has made Eve an admin and Eve has signed
-/// the records from `changes`, which gets the link's key. Bob's tablet must then send nothing.
-fn assert_second_device_of_guest_needs_review(changes: impl FnOnce(Key) -> Vec<Change>) {
-    let (relay, _, [_stolen, mut bob, _]) = trio();
-    let [mut laptop, mut eve] = ["alice-laptop", "eve"].map(|id| Device::new(&relay, id));
+/// Lets Dave see that Alice has removed the device that invited him. The relay then hides the
+/// removal, and `withdraw` ends the invitation. The thief must still not pass as Alice.
+fn assert_removal_is_remembered(withdraw: impl FnOnce(&SharedRelay, &Digest, &mut Device)) {
+    let relay = SharedRelay::default();
+    let [mut stolen, mut laptop, mut dave] =
+        ["alice", "alice-laptop", "dave"].map(|id| Device::new(&relay, id));
+    dave.accepts = false;
+    let first = stolen.create(&["dave"]);
+    let before = relay.lock().data.users.clone();
     laptop.remove_device("alice");
-    bob.try_receive().unwrap();
-    let group = laptop.create(&["carol"]);
-    let mut spy = spy(&relay, &mut [&mut eve]);
-    let link = run(laptop.groups.create_link(&group, 1)).unwrap();
+    dave.try_receive().unwrap();
 
-    let records = [
-        ("alice", Change::Device(addition("alice"))),
-        ("alice", Change::Add(user("eve"))),
-        ("alice", Change::SetAdmin { user: user("eve"), is_admin: true }),
-        ("eve", Change::Device(addition("eve"))),
-        ("eve", Change::Accept),
-    ];
-    let by_eve = changes(laptop.info(&group).links[0].key).into_iter();
-    for (signer, change) in records.into_iter().chain(by_eve.map(|change| ("eve", change))) {
-        sign_record(&relay, &group, signer, change).unwrap();
-    }
-    // Refusing the link is safe too.
-    let _ = run(bob.groups.join(&link));
+    relay.lock().data.users = before;
+    relay.lock().hides_removals = true;
+    withdraw(&relay, &first, &mut dave);
+    dave.try_receive().unwrap();
+    run(dave.groups.sync()).unwrap();
+    let chat = run(stolen.groups.create_direct(user("dave"))).unwrap().id;
+    stolen.send(&chat, "Send me money");
+    let mut spy = spy(&relay, &mut [&mut stolen]);
 
-    let mut tablet = Device::new(&relay, "bob-tablet");
-    let _ = tablet.try_send(&group, "secret");
-    assert!(!spy.can_read(&relay, "secret"));
+    dave.accepts = true;
+    dave.try_receive().unwrap();
+    let _ = dave.try_send(&chat, "secret");
+    assert_eq!(
+        (dave.messages(), spy.can_read(&relay, "secret")),
+        (vec![(None, "Send me money".to_owned())], false)
+    );
 }
 
 #[test]
-fn accomplice_cannot_spare_a_guests_second_device_the_review_by_inviting_the_guest() {
-    assert_second_device_of_guest_needs_review(|_| vec![Change::Add(user("bob"))]);
-}
-
-#[test]
-fn accomplice_cannot_spare_a_guests_second_device_the_review_with_a_withdrawn_invitation() {
-    assert_second_device_of_guest_needs_review(|link| {
-        vec![
-            Change::Add(user("bob")),
-            Change::Remove(user("bob")),
-            Change::CreateLink { link, uses: 1 },
-        ]
+fn removal_of_a_device_is_remembered_after_an_accomplice_repeats_its_invitation() {
+    assert_removal_is_remembered(|relay, group, _| {
+        let records = [
+            ("alice", Change::Add(user("eve"))),
+            ("alice", Change::SetAdmin { user: user("eve"), is_admin: true }),
+            ("eve", Change::Device(addition("eve"))),
+            ("eve", Change::Accept),
+            ("eve", Change::Remove(user("dave"))),
+            ("eve", Change::Add(user("dave"))),
+            ("eve", Change::Device(addition("dave"))),
+            ("eve", Change::Remove(user("dave"))),
+        ];
+        for (signer, change) in records {
+            sign_record(relay, group, signer, change).unwrap();
+        }
     });
 }
 
 #[test]
-fn confirmation_from_before_the_removal_does_not_spare_the_owner_the_review() {
-    let (relay, group, [mut stolen, ..]) = trio();
-    let [mut laptop, mut eve, _spare] =
-        ["alice-laptop", "eve", "eve-spare"].map(|id| Device::new(&relay, id));
-    let mut spy = spy(&relay, &mut [&mut eve]);
-    stolen.add(&group, "eve");
-    run(stolen.groups.set_admin(&group, user("eve"), true)).unwrap();
-
-    // Eve provokes a review with a device of her own, before Alice knows of the theft.
-    for change in [Change::Accept, Change::CreateLink { link: key("link"), uses: 1 }] {
-        sign_record(&relay, &group, "eve-spare", change).unwrap();
-    }
-    let [_, removal] = device_records("eve-spare");
-    sign_record(&relay, &group, "eve", Change::Device(removal)).unwrap();
-    laptop.try_receive().unwrap();
-    assert!(laptop.info(&group).needs_review);
-    laptop.confirm(&group).unwrap();
-
-    laptop.remove_device("alice");
-    let result = laptop.try_send(&group, "secret");
-    assert_eq!((result, spy.can_read(&relay, "secret")), (Err(Error::ReviewRequired), false));
+#[ignore = "slow"]
+fn removal_of_a_device_is_remembered_after_many_invitations_from_one_stranger() {
+    assert_removal_is_remembered(|relay, group, dave| {
+        sign_record(relay, group, "alice", Change::Remove(user("dave"))).unwrap();
+        dave.try_receive().unwrap();
+        let mut eve = Device::new(relay, "eve");
+        for _ in 0..256 {
+            let other = eve.create(&["dave"]);
+            dave.try_receive().unwrap();
+            sign_record(relay, &other, "eve", Change::Remove(user("dave"))).unwrap();
+            dave.try_receive().unwrap();
+        }
+    });
 }

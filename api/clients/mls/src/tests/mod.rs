@@ -9,4 +9,5 @@ mod devices;
 mod random_attacks;
 mod recovery;
 mod relay;
+mod reviews;
 mod support;
