@@ -54,6 +54,16 @@ def sign_in():
     return post(f"{MESH}/auth/token", proof)["token"], public_key
 
 
+def sign_device_record():
+    """Returns a new user, and a list with the record that adds a device to that user."""
+    user, device = Ed25519PrivateKey.generate(), Ed25519PrivateKey.generate()
+    user_id = user.public_key().public_bytes_raw()
+    subject = user_id + device.public_key().public_bytes_raw() + b"\x05phone"
+    consent = device.sign(b"heliograph device consent 1\n" + subject)
+    record = subject + consent + b"\0" + user.sign(b"heliograph device addition 1\n" + subject)
+    return base64.urlsafe_b64encode(user_id).decode().rstrip("="), [base64.b64encode(record).decode()]
+
+
 KEY = register(DEVICE)
 # Each account allows a burst of 100 requests, so the test rotates through several.
 ACCOUNTS = itertools.cycle([sign_in() for _ in range(20)])
@@ -166,10 +176,8 @@ def before_call(context, case, kwargs):
     if case.path.endswith(("files/send", "files/chunk")):
         # An earlier upload with the same id may have expired.
         case.body["message_id"] = secrets.token_hex(8)
-    if case.path.endswith("{group_id}/commits"):
-        # A device may not be both added and removed.
-        added = case.body.get("add") or []
-        case.body["remove"] = [device for device in case.body.get("remove") or [] if device not in added]
+    if case.path.endswith("{user}/devices"):
+        case.path_parameters["user"], case.body["records"] = sign_device_record()
     if case.path.endswith("{group_id}/messages"):
         for message in case.body["messages"]:
             message["id"] = secrets.token_hex(8)

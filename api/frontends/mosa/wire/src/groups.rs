@@ -92,6 +92,7 @@ pub struct GroupCommit {
     /// The keys of the devices that get the Welcome.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>, max_items = 256, nullable)]
+    #[schema(pattern = "^[A-Za-z0-9_-]{42}[AEIMQUYcgkosw048]$")]
     pub add: Vec<Key>,
     /// The Welcome for the devices in `add`, of at most 320 KiB.
     #[serde(default, skip_serializing_if = "Option::is_none")]
