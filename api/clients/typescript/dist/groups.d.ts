@@ -38,7 +38,7 @@ export interface GroupInfo {
     endReason: EndReason | null;
     /** Whether the group is a one-to-one chat, which can never get a third user. */
     isDirect: boolean;
-    /** Whether this device sends nothing until the app calls `confirm`. */
+    /** Whether sending and inviting fail until the app calls `confirm`. */
     needsReview: boolean;
     /** The users, including this device's own user, in the order in which they were added. */
     members: GroupMember[];
@@ -129,7 +129,7 @@ export declare class Group {
     remove(users: readonly string[]): Promise<GroupInfo>;
     /** Grants or withdraws a member's admin rights. Only an admin can do this. */
     setAdmin(user: string, isAdmin: boolean): Promise<GroupInfo>;
-    /** Returns a secret link with which `uses` users can join. Only an admin can do this. */
+    /** Returns a secret link for `uses` users, at most 32. Only an admin can do this. */
     createLink(uses: number): Promise<string>;
     /** Ends the invitation link with this key from `GroupInfo.links`. Only an admin can do this. */
     cancelLink(key: string): Promise<GroupInfo>;

@@ -127,7 +127,7 @@ export class Group {
     setAdmin(user, isAdmin) {
         return this.#runForInfo("set_admin", { user, is_admin: isAdmin });
     }
-    /** Returns a secret link with which `uses` users can join. Only an admin can do this. */
+    /** Returns a secret link for `uses` users, at most 32. Only an admin can do this. */
     createLink(uses) {
         return this.#run("create_link", { uses });
     }

@@ -47,7 +47,7 @@ export interface GroupInfo {
   endReason: EndReason | null;
   /** Whether the group is a one-to-one chat, which can never get a third user. */
   isDirect: boolean;
-  /** Whether this device sends nothing until the app calls `confirm`. */
+  /** Whether sending and inviting fail until the app calls `confirm`. */
   needsReview: boolean;
   /** The users, including this device's own user, in the order in which they were added. */
   members: GroupMember[];
@@ -235,7 +235,7 @@ export class Group {
     return this.#runForInfo("set_admin", { user, is_admin: isAdmin });
   }
 
-  /** Returns a secret link with which `uses` users can join. Only an admin can do this. */
+  /** Returns a secret link for `uses` users, at most 32. Only an admin can do this. */
   createLink(uses: number): Promise<string> {
     return this.#run("create_link", { uses });
   }

@@ -117,10 +117,10 @@ enum GroupUpdateKind {
   /// The roster has changed. See [GroupUpdate.change] and [GroupUpdate.user].
   change('change'),
 
-  /// A removed device has changed the group. This device sends nothing until [Group.confirm].
+  /// A removed device entered or changed the group. Sending and inviting need [Group.confirm].
   reviewRequired('review_required'),
 
-  /// The group's name became known or changed. See [GroupUpdate.name].
+  /// The group's name became known. See [GroupUpdate.name].
   name('name'),
 
   /// This device is no longer a member.

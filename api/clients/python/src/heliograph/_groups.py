@@ -49,7 +49,7 @@ class GroupInfo:
     is_direct: bool
     """Whether the group is a one-to-one chat, which can never get a third user."""
     needs_review: bool
-    """Whether this device sends nothing until the app calls `Group.confirm`."""
+    """Whether sending and inviting fail until the app calls `Group.confirm`."""
     members: tuple[Member, ...]
     """The users, including this device's own user, in the order in which they were added."""
     links: tuple[LinkInfo, ...]
@@ -146,7 +146,7 @@ class Group:
         return await self._describe("set_admin", user=user, is_admin=is_admin)
 
     async def create_link(self, uses: int) -> str:
-        """Returns a secret link with which `uses` users can join. Only an admin can do this."""
+        """Returns a secret link for `uses` users, at most 32. Only an admin can do this."""
         return str(await self._engine.run("create_link", group_id=self.id, uses=uses))
 
     async def cancel_link(self, key: str) -> GroupInfo:

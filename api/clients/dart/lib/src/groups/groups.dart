@@ -144,7 +144,7 @@ final class Group {
   Future<GroupInfo> setAdmin(String user, {required bool isAdmin}) async =>
       parseGroupInfo(await _run('set_admin', {'user': user, 'is_admin': isAdmin}));
 
-  /// Returns a secret link with which [uses] users can join. Only an admin can do this.
+  /// Returns a secret link for [uses] users, at most 32. Only an admin can do this.
   Future<String> createLink(int uses) async => await _run('create_link', {'uses': uses}) as String;
 
   /// Ends the invitation link with this [key] from [GroupInfo.links]. Only an admin can do this.

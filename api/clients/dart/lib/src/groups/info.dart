@@ -68,7 +68,7 @@ final class GroupInfo {
   /// Whether the group is a one-to-one chat, which can never get a third user.
   final bool isDirect;
 
-  /// Whether this device sends nothing until the app calls `Group.confirm`.
+  /// Whether sending and inviting fail until the app calls `Group.confirm`.
   final bool needsReview;
 
   /// The users, including this device's own user, in the order in which they were added.
