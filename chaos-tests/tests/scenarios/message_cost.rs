@@ -26,7 +26,7 @@ const CLUSTER: ClusterSpec = ClusterSpec {
 
 /// The work for messages in flight is counted, but the messages are not. A measurement is accurate
 /// enough if it has accepted this many times the number of messages in flight.
-const MIN_ROUND_TRIPS: u64 = 4;
+const MIN_ROUND_TRIPS: u64 = 8;
 /// The durations of a measurement and of its repetitions on a machine that is too slow for that.
 const MEASUREMENT_SECONDS: [u64; 4] = [2, 8, 32, 128];
 
