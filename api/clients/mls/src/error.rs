@@ -1,8 +1,19 @@
 //! The errors of group operations.
 
 use heliograph_roster::Key;
+use serde::{Deserialize, Serialize};
 
-use crate::{event::EndReason, host::HostError};
+use crate::host::HostError;
+
+/// The reason why a group cannot continue. The users need a new group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EndReason {
+    /// The relay has another roster than this device. It was restored from a backup, or it lies.
+    RosterConflict,
+    /// The relay has deleted the group, because no member used it for a long time.
+    Expired,
+}
 
 /// The failure of a group operation. `docs/reference/sdks.md` lists the [codes](Self::code).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -3,7 +3,7 @@
 use heliograph_roster::{Digest, Key};
 use serde::{Deserialize, Serialize};
 
-use crate::{bytes::Bytes, files::SharedFile};
+use crate::{bytes::Bytes, error::EndReason, files::SharedFile};
 
 /// Something that happened in a group. It stays in the store until the app acknowledges it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,16 +67,6 @@ pub enum ChangeKind {
     LinkCreated,
     /// The user canceled an invitation link.
     LinkCanceled,
-}
-
-/// The reason why a group cannot continue. The users need a new group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum EndReason {
-    /// The relay has another roster than this device. It was restored from a backup, or it lies.
-    RosterConflict,
-    /// The relay has deleted the group, because no member used it for a long time.
-    Expired,
 }
 
 /// The content of an [`Event`].

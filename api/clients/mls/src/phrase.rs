@@ -38,7 +38,8 @@ impl UserSecrets {
     pub(crate) fn from_phrase(phrase: &str) -> Result<Self, Error> {
         let phrase = zeroize::Zeroizing::new(phrase.to_lowercase());
         let phrase = Mnemonic::parse_in_normalized(Language::English, &phrase);
-        let entropy = Bytes::from(phrase.map_err(|_| Error::InvalidPhrase)?.to_entropy());
+        let (bytes, length) = phrase.map_err(|_| Error::InvalidPhrase)?.to_entropy_array();
+        let entropy = Bytes::from(&zeroize::Zeroizing::new(bytes)[..length]);
         if entropy.len() != ENTROPY_BYTES {
             return Err(Error::InvalidPhrase);
         }

@@ -1,24 +1,10 @@
 //! A group as the app sees it.
 
 use heliograph_roster::{Digest, Key, Member};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-use super::state::Group;
-use crate::event::EndReason;
-
-/// This device's relation to a group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum GroupStatus {
-    /// The device's user is a member, and has accepted.
-    Active,
-    /// The app must accept or decline an invitation.
-    Invited,
-    /// The device's user has left the group or was removed.
-    Removed,
-    /// The group cannot continue.
-    Ended,
-}
+use super::state::{Group, GroupStatus};
+use crate::error::EndReason;
 
 /// A user in a group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]

@@ -9,14 +9,13 @@ use heliograph_roster::{Change, Key, Record, Roster};
 
 use super::{
     chain::{Signer, advance, authority},
-    info::GroupStatus,
-    state::{Fault, Group, PendingCommit},
+    state::{Fault, Group, GroupStatus, PendingCommit},
 };
 use crate::{
     content::{Header, Kind},
     device::Device,
-    error::Error,
-    event::{Author, ChangeKind, EndReason, EventKind, Origin},
+    error::{EndReason, Error},
+    event::{Author, ChangeKind, EventKind, Origin},
     identity::Identity,
     relay::{Entry, Page},
     rules::Rule,

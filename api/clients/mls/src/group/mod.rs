@@ -13,7 +13,8 @@ mod reader;
 mod state;
 mod worker;
 
-pub use info::{GroupInfo, GroupMember, GroupStatus, LinkInfo};
+pub use info::{GroupInfo, GroupMember, LinkInfo};
 pub(crate) use plan::Goal;
 pub(crate) use state::Group;
+pub use state::GroupStatus;
 pub(crate) use worker::Worker;

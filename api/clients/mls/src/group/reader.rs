@@ -2,11 +2,10 @@
 
 use heliograph_roster::LinkProof;
 
-use super::{info::GroupStatus, state::Group};
+use super::state::{Group, GroupStatus};
 use crate::{
     device::Device,
-    error::Error,
-    event::EndReason,
+    error::{EndReason, Error},
     host::Host,
     relay::{
         GROUP_EXPIRED, GROUP_NOT_FOUND, INVALID_RECORD, MAX_REQUEST_RECORDS, NOT_A_MEMBER, Page,

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, VecDeque};
 use heliograph_roster::{Digest, Key, Roster};
 use serde::{Deserialize, Serialize};
 
-use super::{chain::Chain, info::GroupStatus};
+use super::chain::Chain;
 use crate::{
     bytes::{Bytes, random_id},
     content::{Header, Kind},
     device::Device,
     directory::PastInvitation,
-    error::Error,
-    event::{EndReason, Event, EventKind},
+    error::{EndReason, Error},
+    event::{Event, EventKind},
     host::Host,
     identity::Identity,
     relay::{CommitRequest, SealedMessage},
@@ -34,6 +34,20 @@ const MAX_UNSENT_MESSAGES: usize = 256;
 const MAX_RECENT_IDS: usize = MAX_UNSENT_MESSAGES;
 const CHAIN_PREFIX: &str = "roster-";
 const STATE_PREFIX: &str = "group-";
+
+/// This device's relation to a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum GroupStatus {
+    /// The device's user is a member, and has accepted.
+    Active,
+    /// The app must accept or decline an invitation.
+    Invited,
+    /// The device's user has left the group or was removed.
+    Removed,
+    /// The group cannot continue.
+    Ended,
+}
 
 /// The reason why this device must restart the group before it can follow it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
