@@ -1,4 +1,4 @@
-//! What a hostile member, a thief and a hostile relay can do with the secrets that they have.
+//! Helpers with which a test plays a hostile member, a thief or a hostile relay.
 
 use std::collections::{BTreeMap, BTreeSet};
 

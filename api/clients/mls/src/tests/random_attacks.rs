@@ -33,7 +33,7 @@ fn require(condition: bool, violation: impl FnOnce() -> Violation) -> Result<(),
     if condition { Ok(()) } else { Err(violation()) }
 }
 
-/// What an honest device knew before a step.
+/// A snapshot of an honest device's rosters and events, for comparing them across a step.
 struct Knowledge {
     listed: BTreeSet<(Digest, String)>,
     knows_theft: bool,
@@ -240,7 +240,7 @@ impl World {
                 let leaves = choose(&["alice", "bob", "carol", "mallory", STOLEN, "eve"]);
                 let (mut session, request) = build_session(&relay, &group, &id, &leaves);
                 let add = choose(&HONEST).into_iter().map(key).collect();
-                // The other hostile devices use the Welcome, whoever the relay gives it to.
+                // The hostile devices get a copy of the Welcome, even if `add` does not name them.
                 let entry = super::relay::commit_entry(&serde_json::json!(request));
                 relay.lock().submitted.push((key(&id), entry));
                 post_commit(&relay, &group, &id, crate::relay::CommitRequest { add, ..request });

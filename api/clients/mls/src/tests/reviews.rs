@@ -257,24 +257,11 @@ fn accomplice_cannot_spare_a_guest_the_review_by_creating_the_link_in_a_fork() {
 /// Lets Bob follow Alice's link, after her removed device has made Eve an admin and Eve has signed
 /// the records from `changes`, which gets the link's key. Bob's tablet must then send nothing.
 fn assert_second_device_of_guest_needs_review(changes: impl FnOnce(Key) -> Vec<Change>) {
-    let (relay, _, [_stolen, mut bob, _]) = trio();
-    let [mut laptop, mut eve] = ["alice-laptop", "eve"].map(|id| Device::new(&relay, id));
-    laptop.remove_device("alice");
-    bob.try_receive().unwrap();
-    let group = laptop.create(&["carol"]);
-    let mut spy = spy(&relay, &mut [&mut eve]);
+    let (relay, group, [mut laptop, mut bob], mut spy) = group_after_removal();
     let link = run(laptop.groups.create_link(&group, 1)).unwrap();
-
-    let records = [
-        ("alice", Change::Device(addition("alice"))),
-        ("alice", Change::Add(user("eve"))),
-        ("alice", Change::SetAdmin { user: user("eve"), is_admin: true }),
-        ("eve", Change::Device(addition("eve"))),
-        ("eve", Change::Accept),
-    ];
-    let by_eve = changes(laptop.info(&group).links[0].key).into_iter();
-    for (signer, change) in records.into_iter().chain(by_eve.map(|change| ("eve", change))) {
-        sign_record(&relay, &group, signer, change).unwrap();
+    promote_accomplice(&relay, &group);
+    for change in changes(laptop.info(&group).links[0].key) {
+        sign_record(&relay, &group, "eve", change).unwrap();
     }
     // Refusing the link is safe too.
     let _ = run(bob.groups.join(&link));
