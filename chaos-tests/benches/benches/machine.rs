@@ -10,7 +10,10 @@ use std::{hint::black_box, sync::Arc};
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
 use heliograph_cluster::{
-    machine::{Command, CommandBatch, Effect, Enqueue, ShardConfig, MessageOrigin, ShardStateMachine, SendOrder},
+    machine::{
+        Command, CommandBatch, Effect, Enqueue, MessageOrigin, SendOrder, ShardConfig,
+        ShardStateMachine,
+    },
     model::MailboxKey,
 };
 use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
@@ -56,7 +59,8 @@ impl MessageGenerator {
         Enqueue {
             receipt: None,
             mailbox: self.mailboxes[index],
-            sender: DeviceId::new("device-0123456789").expect("the id has a valid length and characters"),
+            sender: DeviceId::new("device-0123456789")
+                .expect("the id has a valid length and characters"),
             message_id: MessageId::new(&id).expect("the id has a valid length and characters"),
             priority: Priority::Normal,
             ttl_ms: 30 * 24 * 3_600_000,
@@ -66,8 +70,9 @@ impl MessageGenerator {
             content: self.content.clone(),
             order: SendOrder::default(),
             blob: None,
-            origin: MessageOrigin::Entity,
+            origin: MessageOrigin::Salvage,
             payer: None,
+            notice: None,
         }
     }
 }
@@ -80,9 +85,10 @@ fn apply(machine: &mut ShardStateMachine, state: &GroupState, batch: &Bytes) -> 
 /// Builds a batch with one acknowledgment command per enqueued message.
 fn ack_batch(effects: &[Effect]) -> Bytes {
     let command = |effect: &Effect| match effect {
-        Effect::Enqueued { mailbox, message: next_message, .. } => {
-            Command::Acknowledge { mailbox: *mailbox, items: vec![(next_message.priority, next_message.seq)] }
-        }
+        Effect::Enqueued { mailbox, message: next_message, .. } => Command::Acknowledge {
+            mailbox: *mailbox,
+            items: vec![(next_message.priority, next_message.seq)],
+        },
         other => panic!("expected an Enqueued effect, got {other:?}"),
     };
     CommandBatch { time_ms: 0, commands: effects.iter().map(command).collect() }.encode()
@@ -94,9 +100,11 @@ fn round_trip(criterion: &mut Criterion) {
     for mailboxes in [100, 10_000] {
         let mut generator = MessageGenerator::new(mailboxes);
         let store = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
-        let state = GroupState::open(store, GroupId(1)).expect("failed to open the empty state store");
+        let state =
+            GroupState::open(store, GroupId(1)).expect("failed to open the empty state store");
         let limits = ShardConfig::default();
-        let mut machine = ShardStateMachine::load(&state.read(), limits).expect("failed to load the state machine from an empty store");
+        let mut machine = ShardStateMachine::load(&state.read(), limits)
+            .expect("failed to load the state machine from an empty store");
         for _ in 0..BACKLOG / BATCH_SIZE {
             apply(&mut machine, &state, &generator.next_batch());
         }
@@ -113,7 +121,9 @@ fn round_trip(criterion: &mut Criterion) {
         });
         group.bench_function(format!("decode/{mailboxes}-mailboxes"), |bencher| {
             let batch = generator.next_batch();
-            bencher.iter(|| black_box(CommandBatch::decode(&batch).expect("an encoded batch can be decoded")));
+            bencher.iter(|| {
+                black_box(CommandBatch::decode(&batch).expect("an encoded batch can be decoded"))
+            });
         });
     }
     group.finish();

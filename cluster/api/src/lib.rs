@@ -8,6 +8,7 @@
 //! - [`entities`]: transactional rows for all other replicated application state.
 //! - [`blobs`]: data that is too large for a row.
 //! - [`storage`]: the owners to which stored data is charged.
+//! - [`work`]: the clients to which calls are charged.
 //! - [`admin`]: cluster status and operator commands.
 //! - [`settings`]: the definitions of the cluster settings.
 //! - [`Secrets`]: the replaceable keys that authenticate clients and the relay.
@@ -48,6 +49,7 @@ mod size;
 pub mod storage;
 mod subnet;
 mod traces;
+pub mod work;
 
 pub use futures_util::future::BoxFuture;
 
@@ -62,7 +64,7 @@ pub use secrets::{
     ParseSecretNameError, Secret, SecretCache, SecretName, SecretReplacement, Secrets,
     WrongSecretVersion,
 };
-pub use services::ClusterServices;
+pub use services::{ClusterServices, DeletedData};
 pub use settings::{AckPolicy, RegistrationPolicy, SettingError, SettingValues, Settings};
 pub use size::{Size, SizeError};
 pub use subnet::{ParseSubnetError, Subnet};

@@ -24,6 +24,40 @@ use crate::model::DeviceId;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NetworkId(pub u64);
 
+impl NetworkId {
+    /// Set in the ids of IPv6 networks. Their upper half identifies the provider.
+    const IPV6: u64 = 1 << 63;
+
+    /// Computes the id of a client's network with a keyed `hash` function.
+    pub(crate) fn new<E>(
+        network: IpAddr,
+        hash: impl Fn(&str) -> Result<u64, E>,
+    ) -> Result<Self, E> {
+        let own = hash(&network.to_string())?;
+        Ok(Self(match provider_prefix(network) {
+            Some(prefix) => Self::IPV6 | hash(&prefix.to_string())? << 32 | (own >> 32).max(1),
+            None => own & !Self::IPV6,
+        }))
+    }
+
+    /// Returns the id of the provider of an IPv6 network. See [`provider_prefix`].
+    pub fn provider(self) -> Option<Self> {
+        (self.0 & Self::IPV6 != 0).then_some(Self(self.0 >> 32 << 32))
+    }
+
+    /// Returns `true` if this is the id of `network` or of its provider.
+    pub fn contains(self, network: Self) -> bool {
+        self == network || Some(self) == network.provider()
+    }
+}
+
+/// Returns the /32 prefix of an IPv6 address, which is the block that one provider usually gets.
+/// All networks of a provider together are limited like one network that is very large.
+pub fn provider_prefix(address: IpAddr) -> Option<u32> {
+    let IpAddr::V6(address) = address else { return None };
+    Some((address.to_bits() >> 96) as u32)
+}
+
 impl fmt::Display for NetworkId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
@@ -54,7 +88,7 @@ impl StorageOwner {
     /// The owner of client data whose client is unknown, such as the writes of a background task.
     /// All such data shares the allowance of one network.
     pub const UNATTRIBUTED: Self =
-        Self { network: NetworkId(u64::MAX), user: u64::MAX, is_device: false };
+        Self { network: NetworkId(!NetworkId::IPV6), user: u64::MAX, is_device: false };
 
     /// Returns the owner for the members of a group within one network. See [`identify_group`].
     pub(crate) fn group(network: NetworkId, group: u64) -> Self {

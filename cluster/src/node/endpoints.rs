@@ -13,7 +13,7 @@ use crate::{
     messaging::{
         calls::{ephemeral, signaling},
         devices::{admin, contacts, credentials, registration},
-        entities::requests,
+        entities::{owned_rows, requests},
         leader::{Leader, key_invalidation},
         messages::{receive, status},
         routing::Routed,
@@ -74,6 +74,7 @@ fn add_relay_requests(table: &mut Endpoints<Components>) {
 
     table.add::<Routed<machine::Ban>>(leader);
     table.add::<Routed<admin::PurgeSenders>>(leader);
+    table.add::<Routed<owned_rows::FindOwnedRows>>(leader);
     table.add::<Routed<admin::GetDevice>>(leader);
     table.add::<Routed<admin::ListDevices>>(leader);
     table.add::<Routed<admin::GetUsage>>(leader);

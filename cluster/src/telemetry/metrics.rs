@@ -162,6 +162,9 @@ pub(crate) const ENTITY_WATCHES: &str = "heliograph_cluster_entity_watches";
 /// Name of the gauge for problems that an operator must resolve, such as dead-lettered messages. It
 /// is labeled by reason.
 pub(crate) const PENDING_ISSUES: &str = "heliograph_cluster_pending_issues";
+/// Work that this node did for other nodes and for itself, labeled by unit. A test compares it with
+/// the work that clients are charged for, so the two must not share code.
+pub(crate) const SERVED_WORK_TOTAL: &str = "heliograph_cluster_served_work_total";
 
 // The metric handles below are cached, because looking up a metric by name for every message would
 // be a large part of the cost of counting. Each handle is created on first use, from the metrics
@@ -176,6 +179,21 @@ pub(crate) static IN_FLIGHT_GAUGE: LazyLock<Gauge> =
 /// Cached handle for [`PUSHED_TOTAL`].
 pub(crate) static PUSHED_COUNTER: LazyLock<Counter> =
     LazyLock::new(|| metrics::counter!(PUSHED_TOTAL));
+/// Cached handle for the calls in [`SERVED_WORK_TOTAL`].
+pub(crate) static SERVED_CALLS: LazyLock<Counter> =
+    LazyLock::new(|| metrics::counter!(SERVED_WORK_TOTAL, "unit" => "calls"));
+/// Cached handle for the rows in [`SERVED_WORK_TOTAL`].
+pub(crate) static SERVED_ROWS: LazyLock<Counter> =
+    LazyLock::new(|| metrics::counter!(SERVED_WORK_TOTAL, "unit" => "rows"));
+/// Cached handle for the bytes in [`SERVED_WORK_TOTAL`].
+pub(crate) static SERVED_BYTES: LazyLock<Counter> =
+    LazyLock::new(|| metrics::counter!(SERVED_WORK_TOTAL, "unit" => "bytes"));
+
+/// Counts rows that a read returns, given the size of each row in bytes.
+pub(crate) fn record_read_rows(sizes: impl ExactSizeIterator<Item = usize>) {
+    SERVED_ROWS.increment(sizes.len() as u64);
+    SERVED_BYTES.increment(sizes.sum::<usize>() as u64);
+}
 
 // Every metric listed below is exported from startup.
 
@@ -183,6 +201,11 @@ pub(crate) static PUSHED_COUNTER: LazyLock<Counter> =
 pub const COUNTERS: &[(&str, &str)] = &[
     (ELECTIONS_TOTAL, "Elections that this node started because a leader was dead or missing"),
     (SUSPICIONS_TOTAL, "Times that this node began to suspect a peer of having failed"),
+    (
+        SERVED_WORK_TOTAL,
+        "Work that this node did, by unit: calls to its shard leaders, rows that they read or \
+         changed, and bytes of read rows and of blobs",
+    ),
     (SCRUB_BYTES_TOTAL, "Bytes read by the scrubber"),
     (SCRUB_CORRUPTIONS_TOTAL, "Corruptions found by the scrubber"),
     (DISK_ROLLBACKS_TOTAL, "Rollbacks of this node's disk that peers have reported"),
@@ -406,6 +429,7 @@ pub const LABELS: &[(&str, &str, &[&str])] = &[
     (ZONE_ROUND_TRIP_SECONDS, "to_zone", &[""]),
     (ZONE_LOSS_GROUPS_AT_RISK, "lost_zone", &[""]),
     (ALARMS, "kind", AlarmKind::NAMES),
+    (SERVED_WORK_TOTAL, "unit", &["calls", "rows", "bytes"]),
     (REJECTED_TOTAL, "reason", REJECTION_REASONS),
     (CATCH_UP_BYTES_TOTAL, "peer_zone", &["same", "other"]),
     (TICKETS_TOTAL, "outcome", &["accepted", "rejected"]),

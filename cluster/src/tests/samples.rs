@@ -8,8 +8,8 @@ use heliograph_cluster_api::{
     MessageStatus, RelayError, SignalKind,
     admin::{BackupSnapshot, ClockAction, DeadLetterAction, PendingSnapshot, SalvageAction},
     entities::{
-        ChangeCause, CommitOutcome, EntityId, EntityKind, EntityView, IdempotencyKey, Increment,
-        RowRange, TimerUpdate, index,
+        ChangeCause, CommitOutcome, Deletion, EntityId, EntityKind, EntityView, IdempotencyKey,
+        Increment, OwnedPage, OwnedRows, RowRange, TimerUpdate, index,
     },
 };
 use heliograph_storage::{BlobId, GroupId};
@@ -35,6 +35,7 @@ use crate::{
         ReleaseDevice, RemovalReason, SendOrder, SetRecoveryCode, UpdateContacts, UsageTotals,
         typed::{EnqueueResult, NewKeyStatus},
     },
+    messaging::entities::owned_rows::FindOwnedRows,
     messaging::{
         calls::{ephemeral::*, signaling::*},
         devices::{admin::*, contacts::*, credentials::*, registration::*},
@@ -157,9 +158,10 @@ pub(crate) fn enqueue() -> Enqueue {
         content: Bytes::from_static(&[0xc0, 0x01]),
         order: SendOrder::new(9, Some((1 << 100, 8))),
         blob: None,
-        origin: MessageOrigin::Entity,
+        origin: MessageOrigin::Salvage,
         receipt: None,
         payer: None,
+        notice: None,
     }
 }
 
@@ -202,6 +204,7 @@ pub(crate) fn entity_change() -> EntityChange {
         index: Some(Box::new((entity(), indexing))),
         payer: None,
         row_payers: Default::default(),
+        forgotten_requests: Vec::new(),
     }
 }
 
@@ -325,7 +328,7 @@ fn devices(calls: &mut Calls) {
     calls.routed(ListDevices { from: mailbox }, (vec![info], Some(mailbox)));
     calls.routed(Ban { mailbox, device: device("d"), is_banned: true, deletes_device: false }, ());
     calls.routed(
-        PurgeSenders { shard, senders: vec![device("s")], from: Slot(7) },
+        PurgeSenders { shard, senders: vec![device("s")], from: Slot(7), approved: Some(9) },
         (1, Some(Slot(7))),
     );
     let usage = UsageTotals { messages: 1, bytes: 2, ..UsageTotals::default() };
@@ -345,6 +348,12 @@ fn entities(calls: &mut Calls) {
     };
     let lock_for = Some(ChangeCause::Request(IdempotencyKey([1; 16])));
     calls.routed(ReadEntity { entity: entity(), ranges, lock_for }, view);
+    let requests = vec![IdempotencyKey([1; 16])];
+    let owned = OwnedRows { entity: entity().id, rows: vec![("k".into(), 9)], requests };
+    calls.routed(
+        FindOwnedRows { deletion: Deletion::Device(7), from: "f".into() },
+        OwnedPage { entities: vec![owned], next: None },
+    );
     calls.routed(entity_change(), Some(CommitOutcome::Duplicate(None)));
     let (added, removed) = (vec![entity()], Vec::new());
     let update =

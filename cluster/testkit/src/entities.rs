@@ -12,9 +12,9 @@ use futures_util::{StreamExt, stream};
 use heliograph_cluster_api::{
     BoxFuture, Clock, Env, SecretName, SecretReplacement, Secrets,
     entities::{
-        ChangeCause, ChangeSet, CommitOutcome, EntityBackend, EntityError, EntityId, EntityKind,
-        EntityMessage, EntityProposal, EntityView, EntityWatch, Epoch, HandlerRegistry,
-        IdempotencyKey, OutboxMessage, RowRange,
+        ChangeCause, ChangeSet, CommitOutcome, Deletion, EntityBackend, EntityError, EntityId,
+        EntityKind, EntityMessage, EntityProposal, EntityView, EntityWatch, Epoch, HandlerRegistry,
+        IdempotencyKey, OutboxMessage, OwnedPage, RowRange,
         index::{self, IndexUpdate},
     },
 };
@@ -297,6 +297,22 @@ impl EntityBackend for InMemoryEntities {
 
     fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
         Ok((0..SHARDS).map(|shard| index::entity_id(kind, shard)).collect())
+    }
+
+    fn find_owned<'a>(
+        &'a self,
+        deletion: &'a Deletion,
+        _: Bytes,
+        _: Instant,
+    ) -> BoxFuture<'a, Result<OwnedPage, EntityError>> {
+        Box::pin(ready(Ok(OwnedPage {
+            entities: self.state.lock().ledger.find(deletion),
+            next: None,
+        })))
+    }
+
+    fn handlers(&self) -> &HandlerRegistry {
+        &self.handlers
     }
 
     fn features(&self) -> u64 {

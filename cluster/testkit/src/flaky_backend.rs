@@ -10,8 +10,9 @@ use std::{
 
 use futures_util::{FutureExt as _, future::BoxFuture};
 use heliograph_cluster_api::entities::{
-    ChangeCause, CommitOutcome, Entities, EntityBackend, EntityError, EntityId, EntityKind,
-    EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange,
+    ChangeCause, CommitOutcome, Deletion, Entities, EntityBackend, EntityError, EntityId,
+    EntityKind, EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey,
+    OwnedPage, RowRange,
 };
 use tokio::time::Instant;
 
@@ -84,6 +85,19 @@ impl EntityBackend for FlakyBackend {
 
     fn index_parts(&self, index: &EntityId) -> Result<Vec<EntityId>, EntityError> {
         self.inner.index_parts(index)
+    }
+
+    fn find_owned<'a>(
+        &'a self,
+        deletion: &'a Deletion,
+        from: bytes::Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<OwnedPage, EntityError>> {
+        self.inner.find_owned(deletion, from, deadline)
+    }
+
+    fn handlers(&self) -> &HandlerRegistry {
+        self.inner.handlers()
     }
 
     fn features(&self) -> u64 {

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{ChangeSet, EntityId},
+    entities::{ChangeSet, Deletion, EntityId, MAX_OWNED_ROWS, OwnedRows},
     storage::StorageOwner,
 };
 use parking_lot::Mutex;
@@ -27,10 +27,32 @@ impl Ledger {
                 (_, Some(owner), Some((_, new))) => {
                     _ = charges.insert(row, (owner, new.blob.bytes))
                 }
-                (_, Some(owner), None) => _ = charges.entry(row).or_insert((owner, 0)),
-                (_, None, _) => {}
+                // The uploader of a blob continues to pay for its row.
+                (_, Some(owner), None) if charges.get(&row).is_none_or(|old| old.1 == 0) => {
+                    _ = charges.insert(row, (owner, 0))
+                }
+                _ => {}
             }
         }
+    }
+
+    pub(crate) fn find(&self, deletion: &Deletion) -> Vec<OwnedRows> {
+        let mut found: Vec<OwnedRows> = Vec::new();
+        let charges = self.0.lock();
+        for ((entity, key), (_, bytes)) in charges.iter().filter(|(_, it)| deletion.selects(it.0)) {
+            let row = (key.clone(), 1 + bytes);
+            match found.last_mut() {
+                Some(last) if last.entity == *entity && last.rows.len() < MAX_OWNED_ROWS => {
+                    last.rows.push(row)
+                }
+                _ => found.push(OwnedRows {
+                    entity: entity.clone(),
+                    rows: vec![row],
+                    requests: Vec::new(),
+                }),
+            }
+        }
+        found
     }
 
     pub(crate) fn owners(&self) -> Vec<StorageOwner> {

@@ -72,9 +72,12 @@ fn sim_ban_revokes_keys_and_purges_sent_messages() {
             }
             others.push(other);
         }
-        let dropped = cluster.relay(2).set_banned(&mallory.id, true, deadline()).await;
+        let dropped = cluster.relay(2).ban_all(std::slice::from_ref(&mallory.id), deadline()).await;
         assert_eq!(dropped, Ok(300));
-        assert_eq!(cluster.relay(0).set_banned(&mallory.id, true, deadline()).await, Ok(0));
+        assert_eq!(
+            cluster.relay(0).ban_all(std::slice::from_ref(&mallory.id), deadline()).await,
+            Ok(0)
+        );
         for other in &others {
             let remaining = other.receive(&cluster, 0, std::time::Duration::ZERO).await;
             assert_eq!(ids(&remaining), ["hello"]);
@@ -93,7 +96,7 @@ fn sim_ban_revokes_keys_and_purges_sent_messages() {
             assert_eq!(authenticated, Err(RelayError::Unauthenticated));
             assert_eq!(register(node, RegistrationProof::Signature).await, Err(RelayError::Banned));
         }
-        cluster.relay(0).set_banned(&mallory.id, false, deadline()).await.unwrap();
+        cluster.relay(0).unban(&mallory.id, deadline()).await.unwrap();
         // After the device's ban is removed, the device must sign its new registration. Knowing the
         // device's public key must not be enough to access its mailbox.
         assert_eq!(register(1, RegistrationProof::None).await, Err(RelayError::DeviceTaken));
@@ -118,7 +121,10 @@ fn sim_ban_purges_many_mailboxes_with_few_raft_entries() {
         try_join_all(sends).await.unwrap();
         let leader = cluster.wait_for_leader(&mallory.id).await;
         let before = cluster.applied_index(leader, &mallory.id);
-        assert_eq!(relay.set_banned(&mallory.id, true, deadline()).await, Ok(RECIPIENTS));
+        assert_eq!(
+            relay.ban_all(std::slice::from_ref(&mallory.id), deadline()).await,
+            Ok(RECIPIENTS)
+        );
         let entries = cluster.applied_index(leader, &mallory.id) - before;
         assert!(entries < RECIPIENTS / 5, "the ban needed {entries} Raft entries");
     });

@@ -18,8 +18,8 @@ use heliograph_cluster_api::{
     },
     entities::{
         ChangeCause, ChangeError, Entities, EntityError, EntityHandler, EntityId, EntityKind,
-        EntityMessage, HandlerError, HandlerRegistry, IdempotencyKey, Row, RowPolicy, Since,
-        Transaction, TxnError, encode,
+        EntityMessage, HandlerError, HandlerRegistry, IdempotencyKey, OnDeletion, Row, RowPolicy,
+        Since, Transaction, TxnError, encode,
     },
     model::DeviceId,
 };
@@ -49,6 +49,10 @@ struct ListHandler;
 impl EntityHandler for ListHandler {
     fn kind(&self) -> EntityKind {
         LIST
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::DeleteRows
     }
 
     fn on_message(
@@ -537,6 +541,7 @@ fn sim_out_of_sync_shards_start_new_outbox_epoch() {
             index: None,
             payer: None,
             row_payers: Default::default(),
+            forgotten_requests: Vec::new(),
         });
         // Simulate a lost message between two shards. One command queues the message, and another
         // command deletes it. Both go into the same Raft log entry, so the message is deleted

@@ -266,7 +266,9 @@ fn sim_full_network_still_allows_texts_and_recovers_after_bans() {
         let stranger = Device::register(&cluster, 0, "stranger").await;
         send(&cluster, &stranger, 0, PHOTO).await.unwrap();
 
-        let bans = hostile.iter().map(|device| relay.set_banned(&device.id, true, deadline()));
+        let bans = hostile
+            .iter()
+            .map(|device| relay.ban_all(std::slice::from_ref(&device.id), deadline()));
         try_join_all(bans).await.unwrap();
         sleep(REPORT_DELAY).await;
         send(&cluster, &neighbor, 1, 100_000).await.unwrap();

@@ -10,7 +10,7 @@ use heliograph_cluster_api::{
     blobs::BlobError,
     entities::{
         ChangeError, Entities, EntityError, EntityHandler, EntityId, EntityKind, EntityMessage,
-        HandlerError, RowRange, Transaction, TxnError, index,
+        HandlerError, OnDeletion, RowRange, Transaction, TxnError, index,
     },
     model::{Blob, CHUNK_BYTES, Priority, UploadedBlob},
 };
@@ -38,6 +38,10 @@ pub(crate) struct CounterHandler;
 impl EntityHandler for CounterHandler {
     fn kind(&self) -> EntityKind {
         COUNTER
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::DeleteRows
     }
 
     fn on_message(

@@ -17,9 +17,9 @@ use heliograph_cluster_api::{
     FetchOptions, Relay,
     entities::{
         ChangeError, Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError,
-        MailboxMessage, Row, RowPolicy, Transaction, TxnError,
+        MailboxMessage, NoticeRules, OnDeletion, Row, RowPolicy, Transaction, TxnError,
     },
-    model::{DeviceId, MessageId, Priority},
+    model::DeviceId,
 };
 use heliograph_testkit::eventually;
 use rand::{RngExt, rngs::SmallRng};
@@ -131,6 +131,10 @@ impl EntityHandler for AccountHandler {
         ACCOUNT
     }
 
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::DeleteRows
+    }
+
     fn on_message(
         &self,
         txn: &mut Transaction<'_>,
@@ -143,13 +147,14 @@ impl EntityHandler for AccountHandler {
                 balance.amount += amount;
                 balance.received += 1;
                 txn.put("", &balance);
-                let id = txn.generate_id().map(|byte| format!("{byte:02x}")).concat();
+                let subject = format!("{:?}", txn.generate_id());
                 txn.send_to_mailbox(MailboxMessage {
                     recipient: auditor(),
+                    recipient_key: None,
                     sender: DeviceId::new(message.from.key.as_str())?,
-                    message_id: MessageId::new(&id)?,
-                    priority: Priority::Normal,
-                    ttl: None,
+                    rules: NoticeRules::Subscribed,
+                    subject,
+                    nonce: 0,
                     content: amount.to_string().into(),
                 });
             }

@@ -87,6 +87,7 @@ const EXAMPLES: &[&str] = &[
     "devices ban-network 5f0c2a9be1d47386 --registered-within 2days",
     "devices unban mallory",
     "devices delete mallory",
+    "devices delete-group mJ8DqLh0Tq5nXr2vKf7yWc1aZe4uBs9gPo6iNd3lHxA",
     "devices import devices.csv",
     "mesh gateway add '!a1b2c3d4'",
     "mesh gateway list",

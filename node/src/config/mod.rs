@@ -474,8 +474,9 @@ pub(crate) struct ClientSection {
     #[schemars(range(min = 1))]
     pub(crate) max_connections: usize,
     /// Memory budget for all clients together. Defaults to 25% of `node.memory`. One client address
-    /// may hold only as much memory as it leaves free, which is at most 50% of the budget. Behind a
-    /// trusted proxy, the node counts by the client address that the proxy reports.
+    /// or IPv6 /32 may hold only as much memory as it leaves free. If a request does not fit, the
+    /// node closes a connection of the largest holder. Behind a trusted proxy, the node counts by the
+    /// client address that the proxy reports.
     #[schemars(extend("x-minimum" = Size(MIN_MEMORY_BYTES as u64), "x-maximum" = "1024GiB"))]
     pub(crate) max_memory: Option<Size>,
     /// Maximum idle time between two HTTP requests on one connection. Set it higher than the idle

@@ -4,10 +4,10 @@
 //! `HELIOGRAPH_TEST_HOOKS__SNAPSHOT_AGE`. They exist in every build, because `chaos` tests the
 //! released binary. They are not part of the schema, and their ranges are not checked.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster::{CheckpointConfig, ScrubConfig};
-use heliograph_cluster_api::{Size, settings::DEFAULT_DEDUP_WINDOW_MS};
+use heliograph_cluster_api::{Clock, Env, Size, settings::DEFAULT_DEDUP_WINDOW_MS};
 use serde::Deserialize;
 use smart_default::SmartDefault;
 
@@ -44,4 +44,27 @@ pub(crate) struct TestHooks {
     #[default(Duration::from_millis(DEFAULT_DEDUP_WINDOW_MS))]
     #[serde(with = "humantime_serde")]
     pub(crate) dedup_window: Duration,
+    /// Time that is added to the wall clock of the cluster and the frontends.
+    #[serde(with = "humantime_serde")]
+    pub(crate) clock_offset: Duration,
+}
+
+impl TestHooks {
+    /// Returns the operating system's environment, with the clock moved by `clock_offset`.
+    pub(crate) fn env(&self) -> Env {
+        let system = Env::system();
+        if self.clock_offset.is_zero() {
+            return system;
+        }
+        Env { clock: Arc::new(OffsetClock(system.clock, self.clock_offset)), ..system }
+    }
+}
+
+/// A clock that is ahead of another clock by a fixed time.
+struct OffsetClock(Arc<dyn Clock>, Duration);
+
+impl Clock for OffsetClock {
+    fn wall_ms(&self) -> u64 {
+        self.0.wall_ms().saturating_add(u64::try_from(self.1.as_millis()).unwrap_or(u64::MAX))
+    }
 }

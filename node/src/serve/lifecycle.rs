@@ -4,7 +4,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use heliograph_cluster::{Node, NodeFailure, StartError};
-use heliograph_cluster_api::{ClusterServices, Env, entities::Entities};
+use heliograph_cluster_api::{ClusterServices, entities::Entities};
 use heliograph_server::{Server, ServerStartError};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::{Network as _, QuicNetwork};
@@ -248,7 +248,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
             .or_exit(ExitReason::Configuration)?;
     let (tracer, trace_exporter) = traces.unzip();
     cluster.tracer = tracer;
-    let node = Node::start(cluster, stores, Arc::clone(&network) as _, Env::system())
+    let node = Node::start(cluster, stores, Arc::clone(&network) as _, config.test_hooks.env())
         .await
         .map_err(map_start_error)?;
     let tasks = Supervisor::new(shutdown.clone());
@@ -262,7 +262,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
         entities: node.entities(),
         blobs: node.blobs(),
         admin: node.admin(),
-        env: Env::system(),
+        env: config.test_hooks.env(),
     };
     let server_config = components::server_config(config, acme.as_ref());
     let server = Server::start(server_config, cluster, frontends, shutdown.clone());

@@ -19,6 +19,7 @@ mod layers;
 mod metrics;
 mod module_cycles;
 mod row_policies;
+mod row_types;
 mod size_limits;
 mod sources;
 mod task_spawning;

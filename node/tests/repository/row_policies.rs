@@ -3,15 +3,13 @@
 //! The compiler requires a `RowPolicy` for each type, and transactions enforce all policies except
 //! `Cluster`. This test fails for any type that avoids the enforcement and is not listed here.
 
-use syn::{Expr, ImplItem, ItemImpl, ItemMod, Type, visit::Visit};
-
-use crate::sources::production_sources;
+use crate::row_types::{RowType, parse_row_types, production_row_types};
 
 /// The policies under which a client either pays for a row or cannot create it.
 const ENFORCED: [&str; 4] = ["Message", "Client", "ClientWithTimer", "Operator"];
 /// The row types that need no owner. Before you add one, check that its declared bound holds for a
 /// client with any number of requests and identities.
-const UNOWNED: [&str; 16] = [
+const UNOWNED: [&str; 18] = [
     "api/frontends/admin EntryRow",
     "api/frontends/admin RingCounter",
     "api/frontends/mesh FailedLoginRow",
@@ -21,6 +19,8 @@ const UNOWNED: [&str; 16] = [
     "api/frontends/mesh RefundCount",
     "api/frontends/mesh WebhookChangeRow",
     "api/frontends/mesh WebhookCountersRow",
+    "api/frontends/mosa SenderEntry",
+    "api/frontends/mosa SenderKey",
     "api/http/acme AccountRow",
     "api/http/acme CertificateRow",
     "api/http/acme ChallengeResponse",
@@ -30,45 +30,17 @@ const UNOWNED: [&str; 16] = [
     "cluster/api IndexEntry",
 ];
 
-/// Collects the names of the row types whose policy is not in [`ENFORCED`].
-struct Unenforced(Vec<String>);
-
-impl Visit<'_> for Unenforced {
-    fn visit_item_mod(&mut self, module: &ItemMod) {
-        if module.ident != "tests" {
-            syn::visit::visit_item_mod(self, module);
-        }
-    }
-
-    fn visit_item_impl(&mut self, block: &ItemImpl) {
-        let name = |path: &syn::Path| path.segments.last().unwrap().ident.to_string();
-        let is_enforced = |item: &ImplItem| {
-            matches!(item, ImplItem::Const(constant) if constant.ident == "POLICY"
-                && matches!(&constant.expr, Expr::Path(it) if ENFORCED.contains(&&*name(&it.path))))
-        };
-        let is_row = block.trait_.as_ref().is_some_and(|(_, path, _)| name(path) == "Row");
-        if is_row && !block.items.iter().any(is_enforced) {
-            let Type::Path(row) = &*block.self_ty else { panic!("a row type should have a name") };
-            self.0.push(name(&row.path));
-        }
-        syn::visit::visit_item_impl(self, block);
-    }
-}
-
-fn unenforced_types(source: &str) -> Vec<String> {
-    let mut found = Unenforced(Vec::new());
-    found.visit_file(&syn::parse_file(source).unwrap());
-    found.0
+/// Returns the crate's folder and the name of each row type whose policy is not in [`ENFORCED`].
+fn unenforced(mut types: Vec<RowType>) -> Vec<String> {
+    types.retain(|row| !ENFORCED.contains(&&*row.policy));
+    let name = |row: &RowType| format!("{} {}", row.path.split("/src/").next().unwrap(), row.name);
+    types.iter().map(name).collect()
 }
 
 #[test]
 #[ignore = "slow"]
 fn every_row_type_has_owner_or_reviewed_bound() {
-    let mut found = Vec::new();
-    for (path, source) in production_sources().iter().filter(|(_, text)| text.contains("Row")) {
-        let folder = path.split("/src/").next().unwrap();
-        found.extend(unenforced_types(source).iter().map(|name| format!("{folder} {name}")));
-    }
+    let mut found = unenforced(production_row_types());
     found.sort();
     assert_eq!(found, UNOWNED, "use RowPolicy::Client for each row that a client can cause");
 }
@@ -80,5 +52,5 @@ fn unowned_and_indirect_policies_are_found() {
         impl Row for Free { const POLICY: RowPolicy = RowPolicy::Cluster { bound: "" }; }
         mod nested { impl entities::Row for Indirect { const POLICY: RowPolicy = Free::POLICY; } }
     "#;
-    assert_eq!(unenforced_types(source), ["Free", "Indirect"]);
+    assert_eq!(unenforced(parse_row_types("api/src/lib.rs", source)), ["api Free", "api Indirect"]);
 }

@@ -107,7 +107,7 @@ pub use heliograph_cluster_api::{AckItem, ApiKey, RecoveryCode, RevokeScope};
 pub use heliograph_mosa_wire::{
     admin::{
         AdminDeviceInfo, BanOutcome, CreatedInvitation, DeviceList, ImportOutcome, Invitation,
-        InvitationList, NetworkBanOutcome, NetworkBanRequest, NetworkInfo, NetworkList,
+        InvitationList, KeptGroup, NetworkBanOutcome, NetworkBanRequest, NetworkInfo, NetworkList,
         RejectedImport, TakeoverList, TakeoverRequest,
     },
     auth::Delegation,

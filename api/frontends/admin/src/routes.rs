@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
+use heliograph_cluster_api::entities::{EntityHandler, NoopHandler, OnDeletion};
 use heliograph_server::{ClientContext, Frontend, FrontendContext, Port, ServerBuilder};
 use utoipa_axum::routes;
 
@@ -82,7 +82,10 @@ impl AdminFrontend {
 /// disabled.
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     [CLUSTER_CA, AUDIT, LAST_BACKUP, CREDENTIALS]
-        .map(|kind| Arc::new(NoopHandler(kind)) as Arc<dyn EntityHandler>)
+        .map(|kind| {
+            Arc::new(NoopHandler(kind, OnDeletion::Keep("No client owns these rows")))
+                as Arc<dyn EntityHandler>
+        })
         .into()
 }
 

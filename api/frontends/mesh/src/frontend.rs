@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
+use heliograph_cluster_api::entities::{EntityHandler, NoopHandler, OnDeletion};
 use heliograph_egress::{Dependency, EgressClient, EgressPolicy};
 use heliograph_push::PushClient;
 use heliograph_server::{Frontend, FrontendContext, Port, ServerBuilder, Subnet};
@@ -137,7 +137,7 @@ pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     vec![
         Arc::new(accounts::AccountHandler),
         Arc::new(nodes::NodeHandler),
-        Arc::new(NoopHandler(billing::rows::ORDER_KIND)),
+        Arc::new(NoopHandler(billing::rows::ORDER_KIND, OnDeletion::Run(billing::delete_unpaid))),
         Arc::new(billing::OpenOrdersHandler),
         Arc::new(gateways::GatewayHandler),
         Arc::new(gateways::GatewayListHandler),

@@ -1,8 +1,8 @@
-//! Deletes the key packages of a device that is banned or loses its id, and unbinds a lost id.
+//! Deletes the key packages of a device that loses its id to another key, and unbinds the id.
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::{ClusterServices, DeviceAdmin, DeviceInfo, model::DeviceId};
+use heliograph_cluster_api::{ClusterServices, DeviceAdmin, model::DeviceId};
 use heliograph_server::Problem;
 use tokio::time::Instant;
 
@@ -25,15 +25,6 @@ impl DeviceCleanup {
         Self { relay: cluster.relay.clone(), packages, users }
     }
 
-    /// Deletes the key packages of a banned device.
-    pub(crate) async fn after_ban(
-        &self,
-        device: &DeviceId,
-        deadline: Instant,
-    ) -> Result<(), Problem> {
-        self.packages.withdraw(device, deadline).await
-    }
-
     /// Deletes the data of the id's previous owner. The data of the current owner stays, because a
     /// repeated takeover request can arrive after that owner has published.
     pub(crate) async fn after_takeover(
@@ -42,27 +33,7 @@ impl DeviceCleanup {
         deadline: Instant,
     ) -> Result<(), Problem> {
         let owner = self.relay.device(device, deadline).await?;
-        self.erase(device, owner, deadline).await
-    }
-
-    /// Deletes the data of a banned device whose id is about to become free.
-    pub(crate) async fn before_deletion(
-        &self,
-        device: &DeviceId,
-        deadline: Instant,
-    ) -> Result<(), Problem> {
-        self.erase(device, None, deadline).await
-    }
-
-    async fn erase(
-        &self,
-        device: &DeviceId,
-        kept: Option<DeviceInfo>,
-        deadline: Instant,
-    ) -> Result<(), Problem> {
-        self.packages
-            .erase(device, kept.as_ref().map(|owner| owner.registered_ms), deadline)
-            .await?;
-        self.users.unbind(device, kept.and_then(|owner| owner.proven_key)).await
+        self.packages.erase(device, owner.as_ref().map(|it| it.registered_ms), deadline).await?;
+        self.users.unbind(device, owner.and_then(|owner| owner.proven_key)).await
     }
 }

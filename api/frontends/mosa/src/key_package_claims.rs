@@ -5,13 +5,14 @@ use std::sync::Arc;
 use axum::extract::State;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    AcceptPolicy, ClusterServices, ContactState, Contacts, Principal,
+    AcceptPolicy, ClusterServices, ContactState, Principal, Relay,
     entities::{Entities, EntityId},
     model::DeviceId,
 };
 use heliograph_mosa_wire::key_packages::{
     ClaimError, ClaimKeyPackages, ClaimResult, ClaimedKeyPackages, Opaque,
 };
+use heliograph_roster::Key;
 use heliograph_server::{ClientContext, FieldError, Json, Problem};
 use metrics::counter;
 use tokio::time::Instant;
@@ -22,10 +23,9 @@ use crate::{
     groups,
     key_packages::{Claimed, KeyPackageService, Relation},
     metrics::KEY_PACKAGE_CLAIMS,
-    request_checks::{
-        AuthorizedBody, Authorizer, BodyProblems, HeaderProblems, KeyProblems, Timestamp,
-    },
+    request_checks::{AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, Timestamp},
     timeout::RequestTimeout,
+    users::UserService,
     wire::{
         fields::{self, JsonObject, field_error, missing_field, validated},
         opaque::MAX_OPAQUE_BYTES,
@@ -40,26 +40,26 @@ const CLAIM_CONCURRENCY: usize = 32;
 
 /// Claims key packages on behalf of devices.
 pub(crate) struct ClaimService {
-    relay: Arc<dyn Contacts>,
+    relay: Arc<dyn Relay>,
     entities: Entities,
     timeout: RequestTimeout,
-    authorizer: Arc<Authorizer>,
     packages: Arc<KeyPackageService>,
+    users: Arc<UserService>,
 }
 
 impl ClaimService {
     pub(crate) fn new(
         cluster: &ClusterServices,
         config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
         packages: &Arc<KeyPackageService>,
+        users: &Arc<UserService>,
     ) -> Self {
         Self {
             relay: cluster.relay.clone(),
             entities: cluster.entities.clone(),
             timeout: RequestTimeout(config.request_timeout),
-            authorizer: Arc::clone(authorizer),
             packages: Arc::clone(packages),
+            users: Arc::clone(users),
         }
     }
 
@@ -69,18 +69,28 @@ impl ClaimService {
         claimer: &Principal,
         group: Option<EntityId>,
         deadline: Instant,
-    ) -> Result<Vec<DeviceId>, Problem> {
+    ) -> Result<Vec<(DeviceId, Key)>, Problem> {
         let Some(group) = group else { return Ok(Vec::new()) };
-        Ok(groups::fellow_members(&self.entities, &group, claimer, deadline).await?)
+        match self.users.authorize(claimer).await {
+            Ok(device) => {
+                Ok(groups::fellow_members(&self.entities, &group, &device, deadline).await?)
+            }
+            Err(problem) if problem.code() == codes::NO_USER => Ok(Vec::new()),
+            Err(problem) => Err(problem),
+        }
     }
 
     async fn claim(
         &self,
         claimer: &DeviceId,
         device: DeviceId,
-        is_member: bool,
+        member_keys: Vec<[u8; 32]>,
         deadline: Instant,
     ) -> Result<ClaimResult, Problem> {
+        let is_member = !member_keys.is_empty()
+            && (self.relay.device(&device, deadline).await?)
+                .and_then(|info| info.proven_key)
+                .is_some_and(|key| member_keys.contains(&key));
         let relation = match self.relay.contact(&device, claimer, deadline).await? {
             (_, Some(ContactState::Approved)) => Relation::Approved,
             _ if is_member => Relation::Member,
@@ -109,8 +119,7 @@ impl ClaimService {
 /// Claim one MLS key package of each device.
 ///
 /// A single-use package is handed out at most once. A stranger, and a caller that has used up
-/// its allowance for a device, get the last-resort package. Each device counts as one request for the
-/// rate limit.
+/// its allowance for a device, get the last-resort package.
 #[utoipa::path(
     post, path = "/api/v1/key-packages/claim", tag = "MOSA", security(("key" = [])),
     params(Timestamp),
@@ -133,12 +142,10 @@ pub(crate) async fn claim_key_packages(
     let group = group_id.as_deref().map(|id| groups::parse_group_id(Some(id))).transpose()?;
     let _memory = client.reserve_memory(devices.len() * MAX_OPAQUE_BYTES)?;
     let (claimer, deadline) = (&caller.device, service.timeout.deadline());
-    // The request itself has paid for the first device.
-    service.authorizer.charge_fan_out(claimer, devices.len().saturating_sub(1));
     let members = service.fellow_members(&caller, group, deadline).await?;
     let claims = devices.into_iter().map(|device| {
-        let is_member = members.contains(&device);
-        service.claim(claimer, device, is_member, deadline)
+        let keys = members.iter().filter(|(id, _)| *id == device).map(|(_, key)| key.0).collect();
+        service.claim(claimer, device, keys, deadline)
     });
     let claims: Vec<_> = claims.collect();
     let key_packages = stream::iter(claims).buffered(CLAIM_CONCURRENCY).try_collect().await?;

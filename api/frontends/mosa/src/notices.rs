@@ -1,39 +1,26 @@
 //! Notices: mailbox entries that only the gateway creates, to tell a device that it has work to do.
 
-use std::time::Duration;
-
 use bytes::Bytes;
+pub(crate) use heliograph_cluster_api::entities::NoticeRules;
 use heliograph_cluster_api::{
     entities::{MailboxMessage, Transaction},
-    model::{DeviceId, MessageId, Priority},
+    model::DeviceId,
 };
 pub(crate) use heliograph_mosa_wire::messages::Notice;
+use heliograph_roster::Key;
 
-use crate::wire::{
-    message::write_json_string,
-    metadata::{MessageMetadata, NoticeMetadata},
-};
+use crate::wire::{message::write_json_string, metadata::MessageMetadata};
 
-/// Sends a notice as part of a transaction, whose owner pays for it. The recipient sees `sender`,
-/// the device that caused the notice, as `sender_id`.
+/// Sends a notice from the device that causes it, as part of a transaction. The notice replaces an
+/// equal one in the recipient's mailbox.
 ///
-/// The recipient's policy and blocks do not apply, so the caller must decide whether `sender` may
-/// reach `recipient`. Only a full mailbox drops a notice.
+/// A record can state any device id, and an id can get a new owner. If the recipient has a `key`,
+/// only a registration with that key gets the notice.
 pub(crate) fn send_notice(
     txn: &mut Transaction<'_>,
-    recipient: &DeviceId,
-    sender: &DeviceId,
+    (recipient, key): (&DeviceId, Option<Key>),
+    (sender, rules): (&DeviceId, NoticeRules),
     notice: &Notice,
-) {
-    send_expiring_notice(txn, (recipient, sender), notice, None);
-}
-
-/// Sends a notice like [`send_notice`]. It expires after `ttl`, or after the cluster's default.
-pub(crate) fn send_expiring_notice(
-    txn: &mut Transaction<'_>,
-    (recipient, sender): (&DeviceId, &DeviceId),
-    notice: &Notice,
-    ttl: Option<Duration>,
 ) {
     let mut fields = Vec::new();
     let kind = match notice {
@@ -45,19 +32,18 @@ pub(crate) fn send_expiring_notice(
         Notice::KeyPackages => "key_packages",
         Notice::Devices => "devices",
     };
-    let metadata = MessageMetadata {
-        extra_fields: String::from_utf8_lossy(&fields),
-        notice: Some(NoticeMetadata { kind, sender: sender.as_str() }),
-        ..MessageMetadata::default()
-    };
-    let message_id = MessageId::new(&hex::encode(txn.generate_id()));
+    let extra_fields = String::from_utf8_lossy(&fields);
+    let subject = format!("{kind} {extra_fields}");
+    let metadata =
+        MessageMetadata { extra_fields, notice: Some(kind), ..MessageMetadata::default() };
+    let nonce = u128::from_le_bytes(txn.generate_id()) as u64;
     txn.send_to_mailbox(MailboxMessage {
         recipient: recipient.clone(),
-        // A device always accepts its own messages, and no other device can cancel them.
-        sender: recipient.clone(),
-        message_id: message_id.expect("hex digits are a valid message id"),
-        priority: Priority::Normal,
-        ttl,
+        recipient_key: key.map(|key| key.0),
+        sender: sender.clone(),
+        rules,
+        subject,
+        nonce,
         content: metadata.prepend_to(Bytes::new()).0,
     });
 }

@@ -126,13 +126,6 @@ impl Authorizer {
     pub(crate) fn consume_rate_limit(&self, device: &DeviceId) -> RateLimitStatus {
         self.request_limiter.acquire(device, self.relay.settings().as_ref().into(), Instant::now())
     }
-
-    /// Counts the work that a request causes for `count` other devices against the caller's rate
-    /// limit. The request itself proceeds, because it may cost more than a full burst.
-    pub(crate) fn charge_fan_out(&self, device: &DeviceId, count: usize) {
-        let (count, rate) = (count.try_into().unwrap_or(u32::MAX), self.relay.settings());
-        self.request_limiter.overdraw(device, count, rate.as_ref().into(), Instant::now());
-    }
 }
 
 /// The state of a route that uses the extractors below. Its handler extracts `State<Arc<T>>`.

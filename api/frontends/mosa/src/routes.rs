@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
+use heliograph_cluster_api::entities::{EntityHandler, NoopHandler, OnDeletion};
 use heliograph_server::{Frontend, FrontendContext, Port, Routes, ServerBuilder};
 use utoipa::{
     OpenApi,
@@ -75,11 +75,14 @@ impl Frontend for MosaFrontend {
             Arc::new(challenge::UsedChallengeHandler),
             Arc::new(takeover_requests::TakeoverListHandler),
             Arc::new(key_packages::KeyPackageHandler),
-            Arc::new(NoopHandler(users::USER_KIND)),
-            Arc::new(NoopHandler(users::BINDING_KIND)),
-            Arc::new(NoopHandler(push::PUSH_SUBSCRIPTION_KIND)),
-            Arc::new(NoopHandler(heliograph_push::VAPID_KEY)),
-            Arc::new(NoopHandler(confusables::SKELETON_KIND)),
+            Arc::new(NoopHandler(users::USER_KIND, OnDeletion::Run(users::delete_owned))),
+            Arc::new(NoopHandler(users::BINDING_KIND, OnDeletion::DeleteWithDevice)),
+            Arc::new(NoopHandler(push::PUSH_SUBSCRIPTION_KIND, OnDeletion::DeleteWithDevice)),
+            Arc::new(NoopHandler(
+                heliograph_push::VAPID_KEY,
+                OnDeletion::Keep("No client owns the key"),
+            )),
+            Arc::new(NoopHandler(confusables::SKELETON_KIND, OnDeletion::DeleteWithDevice)),
         ]
     }
 
@@ -146,6 +149,7 @@ fn add_group_routes(routes: &mut Routes<'_>, services: &Services) {
     routes
         .add("group_commit", &state, routes!(groups::routes::commit_to_group))
         .add("group_send", &state, routes!(groups::routes::send_to_group))
+        .add("group_ack", &state, routes!(groups::routes::acknowledge_group_log))
         .add("group_read", &state, routes!(groups::routes::read_group_log))
         .add(
             "group_roster",
@@ -229,6 +233,7 @@ fn add_admin_routes(routes: &mut Routes<'_>, services: &Services) {
             routes!(admin::devices::get_device, admin::devices::delete_device),
         )
         .add("admin_ban", device_admin, routes!(admin::devices::ban_device))
+        .add("admin_delete_group", &services.groups, routes!(groups::routes::delete_group))
         .add("admin_networks", device_admin, routes!(admin::devices::list_networks))
         .add("admin_ban_network", device_admin, routes!(admin::devices::ban_network))
         .add("admin_import", imports, routes!(admin::import::import_devices))

@@ -70,7 +70,7 @@ impl Services {
         let challenges = Arc::new(ChallengeService::new(cluster, config, &auth));
         let verifier = Arc::new(KeyVerifier::new(config, &challenges));
         let key_packages = Arc::new(KeyPackageService::new(cluster, config));
-        let users = Arc::new(UserService::new(cluster, config, &auth));
+        let users = Arc::new(UserService::new(cluster, config));
         let cleanup = Arc::new(DeviceCleanup::new(cluster, &key_packages, &users));
         let recovery =
             Arc::new(RecoveryService::new(cluster, config, &verifier, &attempts, &cleanup));
@@ -80,8 +80,7 @@ impl Services {
         let sent = Arc::new(SentFiles::new(cluster, config));
         let builder = Arc::new(MessageBuilder::new(cluster, &upload_matcher));
         let downloads = Arc::new(DownloadService::new(config, store.clone()));
-        let groups =
-            Arc::new(GroupService::new(cluster, config, &auth, &users, &store, &downloads));
+        let groups = Arc::new(GroupService::new(cluster, config, &users, &store, &downloads));
 
         watch_entity_lists(context, upload_matcher, takeovers.clone());
         tasks.spawn_restarting(
@@ -110,9 +109,9 @@ impl Services {
                 cluster, config, &auth, &bandwidth, &urls, &builder, &groups,
             )
             .into(),
-            device_admin: DeviceAdminService::new(cluster, config, &sent, &push, &cleanup).into(),
+            device_admin: DeviceAdminService::new(cluster, config, &sent, &users, &groups).into(),
             imports: ImportService::new(cluster, config).into(),
-            claims: ClaimService::new(cluster, config, &auth, &key_packages).into(),
+            claims: ClaimService::new(cluster, config, &key_packages, &users).into(),
             authorizer: auth,
             key_packages,
             users,

@@ -17,8 +17,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
-        Transaction, TxnError,
+        Deadline, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion,
+        Row, RowPolicy, Transaction, TxnError,
     },
     storage::NetworkId,
 };
@@ -38,13 +38,8 @@ const OVERHEAD_BYTES: u64 = 512;
 /// The expiry time and the quota usage of one anonymously submitted record or blob.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Lease {
-    /// Time at which the record or blob expires, in milliseconds since the Unix epoch. It is
-    /// measured in shard time, which does not follow jumps of the wall clock.
-    expires_ms: u64,
-    /// A second expiry time for the record or blob, measured by the wall clock. The data expires at
-    /// this time or at `expires_ms`, whichever comes first. This time comes first only if the wall
-    /// clock has jumped forward and the jump was confirmed as correct.
-    expiry_date_ms: u64,
+    /// Time at which the record or blob expires.
+    expires: Deadline,
     /// Number of bytes that the record or blob counts toward the quota for anonymously submitted
     /// data.
     cost: u64,
@@ -78,6 +73,10 @@ pub(crate) struct LedgerHandler;
 impl EntityHandler for LedgerHandler {
     fn kind(&self) -> EntityKind {
         LEDGER
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("Each counter is deleted with the last lease of its network")
     }
 
     fn is_large(&self) -> bool {
@@ -118,8 +117,7 @@ impl Lease {
     /// `grant`.
     pub(crate) fn new(cost: u64) -> Self {
         Self {
-            expires_ms: 0,
-            expiry_date_ms: 0,
+            expires: Deadline::default(),
             cost,
             network: NetworkId::default(),
             address: Bytes::new(),
@@ -144,9 +142,7 @@ impl Lease {
                 &UsageChange(self.network, self.cost.cast_signed()),
             );
         }
-        let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
-        self.expires_ms = txn.shard_time()?.saturating_add(retention_ms);
-        self.expiry_date_ms = txn.latest_date()?.saturating_add(retention_ms);
+        self.expires = txn.deadline(retention)?;
         txn.put(key, &self);
         txn.set_timer(key, retention, &Expiry(Bytes::copy_from_slice(key)));
         Ok(())
@@ -180,9 +176,9 @@ impl Expiry {
         txn: &mut Transaction<'_>,
     ) -> Result<Option<Lease>, TxnError> {
         let Some(lease) = txn.get::<Lease>(&self.0)? else { return Ok(None) };
-        let remaining_ms = lease.expires_ms.saturating_sub(txn.shard_time()?);
-        if remaining_ms > 0 && txn.now()? < lease.expiry_date_ms {
-            txn.set_timer(&self.0, Duration::from_millis(remaining_ms), self);
+        let remaining = txn.time_left(lease.expires)?;
+        if !remaining.is_zero() {
+            txn.set_timer(&self.0, remaining, self);
             return Ok(None);
         }
         Ok(Some(lease))

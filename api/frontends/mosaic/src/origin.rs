@@ -6,18 +6,18 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::{
-    entities::{Row, RowPolicy, Transaction, TxnError},
+    entities::{Deletion, Row, RowPolicy, Transaction, TxnError},
     storage::NetworkId,
 };
 use serde::{Deserialize, Serialize};
 
-/// The source of all records of one author, or of one owner's uploads of a blob.
+/// The source of all records of one author, of one owner's uploads of a blob, or of a block.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Origin {
-    /// The network of all submissions, or `None` if they came from several networks.
-    network: Option<NetworkId>,
+    /// The network or IPv6 provider of all submissions, or `None` if there is no such one.
+    pub(crate) network: Option<NetworkId>,
     /// The time of the first submission, in milliseconds since the Unix epoch.
-    first_seen_ms: u64,
+    pub(crate) first_seen_ms: u64,
 }
 impl Row for Origin {
     const POLICY: RowPolicy = RowPolicy::Client;
@@ -38,12 +38,21 @@ impl Origin {
 
     /// Returns this origin after the further submission that `txn` handles.
     pub(crate) fn updated(self, txn: &Transaction<'_>) -> Self {
-        let current = txn.owner().map(|owner| owner.network);
-        Self { network: self.network.filter(|_| self.network == current), ..self }
+        let network = self.network.zip(txn.owner()).and_then(|(network, owner)| {
+            let candidates = [Some(network), network.provider()];
+            candidates.into_iter().flatten().find(|candidate| candidate.contains(owner.network))
+        });
+        Self { network, ..self }
     }
 }
 
 impl OriginFilter {
+    /// Returns the conditions of a prune. Returns `None` for other deletions, which select devices.
+    pub(crate) fn from_deletion(deletion: &Deletion) -> Option<Self> {
+        let Deletion::Prune { network, first_seen_within } = *deletion else { return None };
+        Some(Self { network: Some(network), first_seen_within })
+    }
+
     pub(crate) fn is_empty(self) -> bool {
         self.network.is_none() && self.first_seen_within.is_none()
     }
@@ -52,7 +61,7 @@ impl OriginFilter {
     pub(crate) fn excludes(self, origin: Option<Origin>, now_ms: u64) -> bool {
         origin.is_some_and(|Origin { network, first_seen_ms }| {
             let age = Duration::from_millis(now_ms.saturating_sub(first_seen_ms));
-            (self.network.is_some() && self.network != network)
+            self.network.is_some_and(|own| network.is_none_or(|network| !own.contains(network)))
                 || self.first_seen_within.is_some_and(|max_age| age > max_age)
         })
     }

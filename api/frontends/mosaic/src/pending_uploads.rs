@@ -67,10 +67,11 @@ impl Drop for PendingUpload {
         let (bytes, reservation) = (self.bytes, std::mem::take(&mut self.reservation));
         let (uploads, entity, upload) =
             (Arc::clone(&self.uploads), self.entity.clone(), self.upload.clone());
-        self.uploads.tasks.spawn("mosaic-abort-upload", async move {
+        let abort = heliograph_server::cpu::inherit(async move {
             let deadline = uploads.timeout.deadline();
             uploads.cluster.blobs.abort_upload(&entity, &upload, bytes, deadline).await;
             drop(reservation);
         });
+        self.uploads.tasks.spawn("mosaic-abort-upload", abort);
     }
 }

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::extract::State;
-use heliograph_cluster_api::entities::{EntityHandler, NoopHandler};
+use heliograph_cluster_api::entities::{EntityHandler, NoopHandler, OnDeletion};
 use heliograph_mosaic_wire::api::MosaicServerInfo;
 use heliograph_server::{
     Frontend, FrontendContext, Json, Port, Problem, Routes, Security, ServerBuilder, codes,
@@ -18,7 +18,7 @@ use crate::{
     blobs::rows::BlobHandler,
     blocklist::rows::{MODERATION, moderation_entity},
     config::{InboxPolicy, MosaicConfig},
-    dht::DHT_PUBLICATIONS,
+    dht::{DHT_PUBLICATIONS, prune_publications},
     home_page::{self, ServerInfo},
     html,
     identity::ServerIdentity,
@@ -172,11 +172,11 @@ pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
         Arc::new(AuthorHandler),
         Arc::new(ListHandler(rows::TAG)),
         Arc::new(ListHandler(INBOX)),
-        Arc::new(NoopHandler(MODERATION)),
+        Arc::new(NoopHandler(MODERATION, OnDeletion::Keep("Only operators add rows"))),
         Arc::new(BlobHandler),
         Arc::new(LedgerHandler),
-        Arc::new(NoopHandler(USERS)),
-        Arc::new(NoopHandler(DHT_PUBLICATIONS)),
+        Arc::new(NoopHandler(USERS, OnDeletion::Keep("Only operators add rows"))),
+        Arc::new(NoopHandler(DHT_PUBLICATIONS, OnDeletion::Run(prune_publications))),
     ]
 }
 

@@ -1,6 +1,7 @@
 //! Admin routes that list and delete stored Mosaic records and blobs.
 //!
-//! Each request scans one page and returns a cursor for the next page.
+//! Each request scans one page and returns a cursor for the next page. A prune by network searches
+//! the storage ledger instead of the indexes, and deletes by the rules of the entity kinds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +14,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
     ClusterServices,
-    entities::{Entities, EntityId, RowRange, Transaction, TxnError},
+    entities::{Deletion, Entities, EntityId, OwnedRows, RowRange, Transaction, TxnError},
     model::Blob,
 };
 use heliograph_mosaic_wire::{
@@ -31,14 +32,15 @@ use crate::{
         ANONYMOUS_OWNER, BLOB, blob_entity, blob_hash, load_owners, owner_origin, remove_owners,
     },
     config::MosaicConfig,
+    dht::DHT_PUBLICATIONS,
     error::MosaicError,
     origin::OriginFilter,
     publishing_policy::UserService,
     records::{
         counters,
         rows::{
-            AUTHOR, ArrivalRow, MarkerRow, RecordContent, RecordPosition, RecordRow, arrival_key,
-            author_entity, record_key,
+            AUTHOR, ArrivalRow, INBOX, MarkerRow, RecordContent, RecordPosition, RecordRow,
+            arrival_key, author_entity, record_key,
         },
         store::RecordStore,
         transactions,
@@ -52,6 +54,10 @@ const PAGE_SIZE: usize = 200;
 /// Number of records or blobs that are read concurrently. Deleting them takes up to 1 MiB of memory
 /// each.
 const CONCURRENCY: usize = 8;
+/// Number of entities that a prune by network handles concurrently. A page has up to 1,000.
+const CONCURRENT_ENTITIES: usize = 32;
+/// The description of a valid cursor in an error response.
+const CURSOR_DETAIL: &str = "must be the value of the `next` field in the previous response";
 /// The owner name that the admin API uses for blobs that were uploaded without authentication.
 const ANONYMOUS: &str = "anonymous";
 
@@ -182,6 +188,12 @@ impl Selector {
         Ok(self.origin.excludes(origin, txn.now()?))
     }
 
+    /// Returns `true` for a key schedule, unless the selector names its kind. A key schedule may
+    /// revoke stolen keys.
+    fn protects(&self, item: &Item) -> bool {
+        self.kind.is_none() && item.record.is_some_and(|(_, kind)| kind == Kind::KEY_SCHEDULE)
+    }
+
     fn selects(&self, item: &Item) -> bool {
         let is_of_kind = match (self.kind, item.record) {
             (None, _) | (Some(KindFilter::Blob), None) => true,
@@ -220,47 +232,118 @@ impl UsageService {
         }
     }
 
-    /// Deletes a record or blob, and returns the deleted item. Returns `None` without deleting
-    /// anything if the item is protected:
+    /// Prunes the page at `cursor`, and returns the deleted items and the next cursor.
+    async fn prune_page(
+        &self,
+        cursor: Option<&str>,
+        selector: &Selector,
+        is_dry_run: bool,
+    ) -> Result<(Vec<Item>, Option<String>), Problem> {
+        let OriginFilter { network: Some(network), first_seen_within } = selector.origin else {
+            let (items, next) = self.select_page(cursor, selector).await?;
+            let steps: Vec<_> =
+                items.into_iter().map(|item| self.prune_item(selector, item, is_dry_run)).collect();
+            let pruned: Vec<_> = stream::iter(steps).buffered(CONCURRENCY).try_collect().await?;
+            return Ok((pruned.into_iter().flatten().collect(), next));
+        };
+        let deletion = &Deletion::Prune { network, first_seen_within };
+        let from = parse_param("cursor", cursor, CURSOR_DETAIL, |text| hex::decode(text).ok())?;
+        let from = Bytes::from(from.unwrap_or_default());
+        let page = self.entities.find_owned(deletion, from, self.timeout.deadline()).await?;
+        // The parts of one entity run in order, because an author's records must be deleted first.
+        let entities = page.entities.chunk_by(|a, b| a.entity == b.entity).map(<[_]>::to_vec);
+        let prune = |parts: Vec<OwnedRows>| async move {
+            let mut items = Vec::new();
+            for owned in parts {
+                items.extend(self.prune_owned(selector, deletion, owned, is_dry_run).await?);
+            }
+            Ok::<_, MosaicError>(items)
+        };
+        let steps: Vec<_> = entities.map(prune).collect();
+        let pruned = stream::iter(steps).buffered(CONCURRENT_ENTITIES).try_concat().await?;
+        Ok((pruned, page.next.map(hex::encode)))
+    }
+
+    /// Deletes the rows that `selector` selects, and returns the records and blobs among them.
     ///
-    /// - A key schedule (a user's list of subkeys) is protected because it may revoke stolen keys.
-    ///   To delete it, `selector` must name the record kind.
-    /// - Data is protected if its owner is a user that the operator has added. To delete it,
-    ///   `selector` must name that user.
+    /// A kind's rule sees only one entity, so this omits the rows that other entities protect.
+    async fn prune_owned(
+        &self,
+        selector: &Selector,
+        deletion: &Deletion,
+        owned: OwnedRows,
+        is_dry_run: bool,
+    ) -> Result<Vec<Item>, MosaicError> {
+        let OwnedRows { entity, mut rows, requests } = owned;
+        let users: BTreeSet<_> = rows.iter().filter_map(|row| row_user(&entity, &row.0)).collect();
+        let mut selected = BTreeSet::new();
+        for user in users {
+            if self.selects_user(selector, user).await? {
+                selected.insert(user);
+            }
+        }
+        rows.retain(|row| row_user(&entity, &row.0).is_some_and(|user| selected.contains(&user)));
+        let (item_rows, mut rows): (Vec<_>, Vec<_>) = rows.into_iter().partition(|row| {
+            entity.kind == BLOB || (entity.kind == AUTHOR && row.0.starts_with(b"a"))
+        });
+        // The other rows have no kind and no age.
+        rows.retain(|_| selector.kind.is_none() && selector.min_age.is_none());
+        let reads: Vec<_> = item_rows
+            .iter()
+            .map(|row| self.read_item(selector, row.0.slice(1..), entity.clone()))
+            .collect();
+        let items: Vec<Option<Item>> =
+            stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
+        let mut items: Vec<_> = std::iter::zip(item_rows, items)
+            .filter_map(|(row, item)| Some((row, item.filter(|item| !selector.protects(item))?)))
+            .collect();
+        rows.extend(items.iter().map(|(row, _)| row.clone()));
+        if !is_dry_run && !rows.is_empty() {
+            let (owned, deadline) = (OwnedRows { entity, rows, requests }, self.timeout.deadline());
+            let rest = self.entities.delete_owned(deletion, owned, false, deadline).await?;
+            items.retain(|(row, _)| !rest.rows.contains(row));
+        }
+        Ok(items.into_iter().map(|(_, item)| item).collect())
+    }
+
+    /// Returns `false` if `user` is another user, an added user or an author with another origin.
+    async fn selects_user(
+        &self,
+        selector: &Selector,
+        user: PublicKey,
+    ) -> Result<bool, MosaicError> {
+        let author = author_entity(&user);
+        let excludes = |txn: &mut Transaction<'_>| selector.excludes(txn, &user);
+        Ok(selector.owner.is_none_or(|owner| owner == user)
+            && !self.entities.read(&author, self.timeout.deadline(), excludes).await?
+            && !self.is_protected(selector, user).await?)
+    }
+
+    /// Deletes and returns a record or blob, unless it is protected.
     async fn prune_item(
         &self,
         selector: &Selector,
         item: Item,
         is_dry_run: bool,
     ) -> Result<Option<Item>, MosaicError> {
-        let is_schedule = item.record.is_some_and(|(_, kind)| kind == Kind::KEY_SCHEDULE);
-        if (is_schedule && selector.kind.is_none())
-            || self.is_protected(selector, item.owner).await?
-        {
+        if selector.protects(&item) || self.is_protected(selector, item.owner).await? {
             return Ok(None);
         }
         if is_dry_run {
             return Ok(Some(item));
         }
-        // Check the origin again, because another network may have submitted the data since the scan.
-        let is_removed = if let Some((position, _)) = item.record {
+        if let Some((position, _)) = item.record {
             let Some(stored) = self.records.load_record(&item.entity, &position).await? else {
                 return Ok(None);
             };
-            let remove = |txn: &mut Transaction<'_>| match selector.excludes(txn, &item.owner)? {
-                true => Ok(false),
-                false => transactions::prune(txn, &stored.record).map(|()| true),
-            };
-            self.entities.ensure(&item.entity, self.timeout.deadline(), remove).await?
+            let remove = |txn: &mut Transaction<'_>| transactions::prune(txn, &stored.record);
+            self.entities.ensure(&item.entity, self.timeout.deadline(), remove).await?;
         } else {
-            let remove = |txn: &mut Transaction<'_>| match selector.excludes(txn, &item.owner)? {
-                true => Ok(false),
-                false => remove_owners(txn, Some(&item.owner)).map(|()| true),
-            };
+            let remove = |txn: &mut Transaction<'_>| remove_owners(txn, Some(&item.owner));
             let key = self.entities.new_idempotency_key();
-            self.entities.transact(&item.entity, key, self.timeout.deadline(), remove).await?
-        };
-        Ok(is_removed.then_some(item))
+            self.entities.transact(&item.entity, key, self.timeout.deadline(), remove).await?;
+        }
+        Ok(Some(item))
     }
 
     /// Returns `true` if `owner` is an added user that `selector` does not name.
@@ -301,12 +384,7 @@ impl UsageService {
             let (scan_index, key) = text.split_once('-')?;
             Some((scan_index.parse::<usize>().ok()?, hex::decode(key).ok()?))
         };
-        let cursor = parse_param(
-            "cursor",
-            cursor,
-            "must be the value of the `next` field in the previous response",
-            parse_cursor,
-        )?;
+        let cursor = parse_param("cursor", cursor, CURSOR_DETAIL, parse_cursor)?;
         let (scan_index, from) = cursor.unwrap_or_default();
         let scans = Self::scans(selector);
         let Some(scan) = scans.get(scan_index) else { return Ok((Vec::new(), None)) };
@@ -413,7 +491,7 @@ pub(crate) async fn get_mosaic_usage(
 /// Delete stored Mosaic data permanently
 ///
 /// At least one condition is required. Key schedules are deleted only if `kind` names them, and the
-/// data of added users only if `key` names the user. Each request scans at most 200 items. Repeat it
+/// data of added users only if `key` names the user. Each request scans one page. Repeat it
 /// with the new cursor until `next` is null.
 #[utoipa::path(
     post, path = "/admin/v1/mosaic/prune", tag = TAG, params(SelectorParams, PruneParams),
@@ -445,13 +523,8 @@ pub(crate) async fn prune_mosaic_data(
     if let Some(key) = key {
         audit.identity(key);
     }
-    let (items, next) = service.select_page(params.cursor.as_deref(), &selector).await?;
-    let pruned: Vec<_> = stream::iter(items)
-        .map(|item| service.prune_item(&selector, item, is_dry_run == Some(true)))
-        .buffered(CONCURRENCY)
-        .try_collect()
-        .await?;
-    let pruned: Vec<_> = pruned.into_iter().flatten().collect();
+    let (pruned, next) =
+        service.prune_page(params.cursor.as_deref(), &selector, is_dry_run == Some(true)).await?;
     if is_dry_run != Some(true) && !pruned.is_empty() {
         tracing::info!(items = pruned.len(), "operator pruned Mosaic data");
     }
@@ -462,6 +535,17 @@ pub(crate) async fn prune_mosaic_data(
         .try_collect()
         .await?;
     Ok(usage_response(&pruned, next, remaining.into_iter().flatten().collect()))
+}
+
+/// Returns the user that a row belongs to, or `None` if a prune must not pass the row to its rule.
+fn row_user(entity: &EntityId, key: &[u8]) -> Option<PublicKey> {
+    match (entity.kind, key) {
+        (AUTHOR, _) | (INBOX, [b'b', ..]) => entity.key.as_str().parse().ok(),
+        (BLOB, [b'o', ..]) | (DHT_PUBLICATIONS, [b'b', ..]) => {
+            key.last_chunk().copied().map(PublicKey)
+        }
+        _ => None,
+    }
 }
 
 fn read_blob(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, TxnError> {

@@ -4,8 +4,8 @@ use std::{fmt, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy, Transaction,
-    TxnError, time_until,
+    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion, Row, RowPolicy,
+    Transaction, TxnError, time_until,
 };
 use serde::{Deserialize, Serialize};
 
@@ -261,6 +261,10 @@ pub(crate) struct CertificateHandler;
 impl EntityHandler for CertificateHandler {
     fn kind(&self) -> EntityKind {
         CERTIFICATES
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("No client owns a certificate")
     }
 
     fn on_message(&self, _: &mut Transaction<'_>, _: &EntityMessage) -> Result<(), HandlerError> {

@@ -180,7 +180,8 @@ pub struct ListenerLimits {
     /// connections are closed earlier.
     pub keep_alive_timeout: Duration,
     /// Memory budget for all clients together, in bytes. It covers incomplete requests, messages in
-    /// flight and unsent responses. Requests over the budget get a 503 response.
+    /// flight and unsent responses. When it is exhausted, the server closes the connections of the
+    /// largest holders, or responds with 503.
     pub max_memory_bytes: usize,
     /// Timeout for reading a request body. It is extended by 1 second for each KiB received.
     pub body_timeout: Duration,

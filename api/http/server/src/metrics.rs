@@ -24,11 +24,17 @@ pub const REQUEST_DURATION: &str = "heliograph_server_request_duration_seconds";
 pub const RATE_LIMITED: &str = "heliograph_server_rate_limited_total";
 /// Times that a client waited 1 ms or longer for CPU time.
 pub const THROTTLED: &str = "heliograph_server_cpu_throttled_total";
+/// Work inside the cluster that was charged to clients, by `unit`.
+pub const CLUSTER_WORK: &str = "heliograph_server_cluster_work_total";
+/// Calls to the cluster that waited because their network had too much unfinished work.
+pub const CLUSTER_CALLS_QUEUED: &str = "heliograph_server_cluster_calls_queued_total";
 
 /// Bytes reserved for clients: incomplete requests, messages in flight and unsent responses.
 pub const MEMORY_BYTES: &str = "heliograph_server_client_memory_bytes";
 /// Requests, messages and pushes rejected because the client memory budget was exhausted.
 pub const MEMORY_REJECTIONS: &str = "heliograph_server_client_memory_rejections_total";
+/// Connections closed to free client memory for other connections.
+pub const MEMORY_EVICTIONS: &str = "heliograph_server_client_memory_evictions_total";
 
 /// All metrics of the server crate.
 pub const METRICS: MetricSet = MetricSet {
@@ -41,6 +47,9 @@ pub const METRICS: MetricSet = MetricSet {
         (REQUESTS, "HTTP requests, by route and status"),
         (RATE_LIMITED, "Requests and frames that exceeded a rate limit"),
         (THROTTLED, "Times that a client waited 1 ms or longer for CPU time"),
+        (CLUSTER_WORK, "Cluster work charged to clients, by unit: calls, rows or bytes"),
+        (CLUSTER_CALLS_QUEUED, "Calls that waited behind other calls of their network"),
+        (MEMORY_EVICTIONS, "Connections closed to free client memory for other connections"),
         (
             MEMORY_REJECTIONS,
             "Requests, messages and pushes rejected because the client memory budget was \
@@ -167,6 +176,11 @@ pub(crate) fn record_memory_released(bytes: usize) {
 /// Counts a rejected memory reservation.
 pub(crate) fn record_memory_rejection() {
     counter!(MEMORY_REJECTIONS).increment(1);
+}
+
+/// Counts a connection that was closed to free client memory.
+pub(crate) fn record_memory_eviction() {
+    counter!(MEMORY_EVICTIONS).increment(1);
 }
 
 pub(crate) fn record_request(route: &'static str, status: u16, seconds: f64) {

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{
-    ChangeCause, ChangeSet, EntityId, EntityKind, EntityView, EntityWatch, IdempotencyKey, RowRange,
+    ChangeCause, ChangeSet, Deletion, EntityId, EntityKind, EntityView, EntityWatch,
+    HandlerRegistry, IdempotencyKey, OwnedPage, RowRange,
 };
 use crate::Secrets;
 
@@ -129,6 +130,18 @@ pub trait EntityBackend: Send + Sync + 'static {
     fn index_parts(&self, index: &EntityId) -> Result<Vec<EntityId>, EntityError> {
         Ok(vec![index.clone()])
     }
+
+    /// Returns the page at the cursor `from` of the rows that are charged to the owners of
+    /// `deletion`. The first page has an empty cursor.
+    fn find_owned<'a>(
+        &'a self,
+        deletion: &'a Deletion,
+        from: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<OwnedPage, EntityError>>;
+
+    /// Returns this node's entity handlers.
+    fn handlers(&self) -> &HandlerRegistry;
 
     /// Returns the mask of enabled [`crate::Feature`]s.
     fn features(&self) -> u64;

@@ -1,13 +1,13 @@
 //! The writes of a transaction, and their size limits.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{EntityId, index_rows::IndexUpdate};
+use super::{EntityId, IdempotencyKey, index_rows::IndexUpdate};
 use crate::{
-    model::{DeviceId, MessageId, Priority, UploadedBlob},
+    model::{DeviceId, UploadedBlob},
     storage::StorageOwner,
 };
 
@@ -46,8 +46,8 @@ pub struct ChangeSet {
     pub owner: Option<StorageOwner>,
     /// The rows that are charged to another owner than `owner`, by key.
     pub row_owners: BTreeMap<Bytes, StorageOwner>,
-    /// The mailbox messages that are charged to another owner than `owner`, by index in `outbox`.
-    pub message_owners: BTreeMap<usize, StorageOwner>,
+    /// Idempotency keys to delete before they expire.
+    pub forgotten_requests: Vec<IdempotencyKey>,
 }
 
 /// An addition to a row that stores a counter, with bounds for the result. A missing row counts as
@@ -83,21 +83,36 @@ pub enum OutboxMessage {
     Mailbox(MailboxMessage),
 }
 
-/// A message from an entity to a device's mailbox.
+/// A notice from an entity to a device's mailbox. It replaces the earlier notice with its subject.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MailboxMessage {
     /// The recipient device.
     pub recipient: DeviceId,
-    /// The sender id that the recipient sees.
+    /// If set, the notice is dropped unless the recipient has proven this public key.
+    pub recipient_key: Option<[u8; 32]>,
+    /// The device that causes the notice.
     pub sender: DeviceId,
-    /// The message id. Use [`super::Transaction::generate_id`] to create one.
-    pub message_id: MessageId,
-    /// The message's priority.
-    pub priority: Priority,
-    /// The message's time to live, or `None` for the cluster's default.
-    pub ttl: Option<Duration>,
-    /// The encrypted content.
+    /// The rules by which the mailbox accepts the notice.
+    pub rules: NoticeRules,
+    /// The topic of the notice. The recipient does not see it.
+    pub subject: String,
+    /// A number that differs between the notices with one subject. It is part of the message id.
+    pub nonce: u64,
+    /// The content.
     pub content: Bytes,
+}
+
+/// The rules by which a mailbox accepts a notice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NoticeRules {
+    /// The notice counts as a message of its sender, and the transaction's owner pays for it.
+    Unsolicited {
+        /// See [`crate::Principal::is_new_device`].
+        is_new_device: bool,
+    },
+    /// The recipient has asked for notices with this subject, and pays for them. No block, policy or
+    /// ban of the sender removes such a notice.
+    Subscribed,
 }
 
 impl ChangeSet {
@@ -109,7 +124,8 @@ impl ChangeSet {
     fn op_count(&self) -> usize {
         let Self { rows, blobs, increments, timers, outbox, index, .. } = self;
         let indexed = index.keys.len() + index.feed_payloads.len();
-        rows.len() + blobs.len() + increments.len() + timers.len() + outbox.len() + indexed
+        let writes = rows.len() + blobs.len() + increments.len() + self.forgotten_requests.len();
+        writes + timers.len() + outbox.len() + indexed
     }
 
     /// Returns `true` if the transaction's writes are within all limits on their size and number.

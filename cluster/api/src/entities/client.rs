@@ -11,8 +11,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
 use super::{
-    ChangeCause, EntityBackend, EntityError, EntityHandler, EntityId, EntityKind, EntityMessage,
-    EntityWatch, HandlerError, HandlerPanicked, IdempotencyKey, Row, Transaction, TxnError,
+    ChangeCause, Deletion, EntityBackend, EntityError, EntityHandler, EntityId, EntityKind,
+    EntityMessage, EntityWatch, HandlerError, HandlerPanicked, IdempotencyKey, OwnedPage,
+    OwnedRows, Row, Transaction, TxnError,
     read_set::ReadSet,
     runner::{Next, Runner},
 };
@@ -84,8 +85,8 @@ impl Entities {
     /// Returns [`EntityError::Unavailable`] if this node is not part of a cluster yet.
     pub fn network_id(&self, network: IpAddr) -> Result<NetworkId, EntityError> {
         // No device can register an id with a leading space, so no client can derive this key.
-        let hash = self.derive_idempotency_key(" network", &network.to_string())?;
-        Ok(NetworkId(storage::truncate_hash(&hash.0)))
+        let key = |text: &str| self.derive_idempotency_key(" network", text);
+        NetworkId::new(network, |text| key(text).map(|key| storage::truncate_hash(&key.0)))
     }
 
     /// Returns the owner of a transaction that does not name one.
@@ -302,6 +303,61 @@ impl Entities {
         self.backend.watch(entity)
     }
 
+    /// Returns the page at the cursor `from` of the rows that are charged to the owners of
+    /// `deletion`. The first page has an empty cursor.
+    ///
+    /// # Errors
+    /// Fails if a shard is unavailable. Safe to retry.
+    pub async fn find_owned(
+        &self,
+        deletion: &Deletion,
+        from: Bytes,
+        deadline: Instant,
+    ) -> Result<OwnedPage, EntityError> {
+        self.backend.find_owned(deletion, from, deadline).await
+    }
+
+    /// Deletes rows from [`Entities::find_owned`] by the rule of their entity kind, and returns
+    /// those that stay. This also works on a full disk. With `is_dry_run`, only the first step runs,
+    /// and its writes are discarded.
+    ///
+    /// # Errors
+    /// Fails if a transaction fails. Safe to retry.
+    pub async fn delete_owned(
+        &self,
+        deletion: &Deletion,
+        mut owned: OwnedRows,
+        is_dry_run: bool,
+        deadline: Instant,
+    ) -> Result<OwnedRows, ChangeError<TxnError>> {
+        let Some(handler) = self.backend.handlers().get(owned.entity.kind) else {
+            return Ok(owned);
+        };
+        loop {
+            let mut body =
+                |txn: &mut Transaction<'_>| owned.delete(txn, deletion, handler.on_deletion());
+            if is_dry_run {
+                return self.read(&owned.entity, deadline, body).await;
+            }
+            let (cause, rows) =
+                (ChangeCause::Ensure(self.new_idempotency_key()), ReadSet::new(handler.is_large()));
+            let runner = self.runner(&owned.entity, cause, deadline, rows);
+            let mut runner = Runner { is_operator: true, is_repeatable: true, ..runner };
+            let remaining = loop {
+                let result = runner.call(&mut body);
+                runner.response = Some(Bytes::new());
+                if !matches!(runner.commit().await?, Next::Rerun) {
+                    break result.map_err(ChangeError::Rejected)?;
+                }
+            };
+            if remaining.rows.is_empty() || remaining.rows.len() == owned.rows.len() {
+                return Ok(remaining);
+            }
+            drop(runner);
+            owned = remaining;
+        }
+    }
+
     /// Runs `handler` on a message from the entity's inbox and commits the result.
     ///
     /// # Errors
@@ -384,6 +440,8 @@ impl Entities {
             deadline,
             owner: None,
             is_operator: false,
+            is_repeatable: false,
+            permit: None,
             read_set,
             fetches: 0,
             outcome: None,

@@ -8,7 +8,9 @@ use std::{
 
 use bytes::Bytes;
 
-use super::{EntityId, EntityKind, Row, Transaction, TxnError, message_owner::split_owner, row};
+use super::{
+    EntityId, EntityKind, OnDeletion, Row, Transaction, TxnError, message_owner::split_owner, row,
+};
 use crate::storage::StorageOwner;
 
 /// An error from an entity handler. Operators see it if the message is dead-lettered, so it must
@@ -87,6 +89,9 @@ pub trait EntityHandler: Send + Sync + 'static {
         false
     }
 
+    /// Returns what happens to rows of this kind when their owner's data is deleted.
+    fn on_deletion(&self) -> OnDeletion;
+
     /// Processes a message.
     ///
     /// The writes to `txn` and the removal of the message commit atomically, so each message takes
@@ -104,11 +109,15 @@ pub trait EntityHandler: Send + Sync + 'static {
 
 /// The handler for an entity kind that receives no messages. It rejects every message.
 #[derive(Clone, Copy, Debug)]
-pub struct NoopHandler(pub EntityKind);
+pub struct NoopHandler(pub EntityKind, pub OnDeletion);
 
 impl EntityHandler for NoopHandler {
     fn kind(&self) -> EntityKind {
         self.0
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        self.1
     }
 
     fn on_message(&self, _: &mut Transaction<'_>, _: &EntityMessage) -> Result<(), HandlerError> {

@@ -13,6 +13,7 @@
 mod backend;
 mod change_set;
 mod client;
+mod deletion;
 mod epoch;
 mod handler;
 mod id;
@@ -31,9 +32,10 @@ mod watch;
 pub use backend::{CommitOutcome, EntityBackend, EntityError, EntityProposal};
 pub use change_set::{
     ChangeSet, Increment, MAX_CHANGE_BYTES, MAX_CHANGE_OPS, MAX_RESPONSE_BYTES, MAX_ROW_BYTES,
-    MAX_ROW_KEY_BYTES, MailboxMessage, OutboxMessage, TimerUpdate,
+    MAX_ROW_KEY_BYTES, MailboxMessage, NoticeRules, OutboxMessage, TimerUpdate,
 };
 pub use client::{ChangeError, Entities};
+pub use deletion::{DeleteRows, Deletion, MAX_OWNED_ROWS, OnDeletion, OwnedPage, OwnedRows};
 pub use epoch::Epoch;
 pub use handler::{
     DuplicateKindError, EntityHandler, EntityMessage, HandlerError, HandlerPanicked,
@@ -42,7 +44,7 @@ pub use handler::{
 pub use id::{ChangeCause, EntityId, EntityKind, IdempotencyKey};
 pub use read_set::{EntityView, RowRange};
 pub use row::{Row, RowPolicy, Since, decode, encode};
-pub use time::{ClockOffsets, time_until};
+pub use time::{ClockOffsets, Deadline, time_until};
 pub use transaction::{Transaction, run_locally};
 pub use txn_error::TxnError;
 pub use watch::EntityWatch;

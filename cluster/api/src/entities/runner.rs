@@ -14,8 +14,13 @@ use super::{
     row::to_msgpack,
     transaction::{Body, RunInput, RunOutcome, run},
 };
-use crate::storage::StorageOwner;
+use crate::{
+    storage::StorageOwner,
+    work::{self, Lane, MAX_CALL_TIME, Permit, Work},
+};
 
+/// The work for which a transaction holds a place: a few reads and a commit.
+const WEIGHT: Work = Work { calls: 4, rows: 0, bytes: 0 };
 /// Maximum number of bytes that one transaction may read. A transaction should only touch closely
 /// related rows.
 const MAX_READ_BYTES: usize = 4 * 1024 * 1024;
@@ -38,6 +43,9 @@ pub(super) struct Runner<'a> {
     pub(super) deadline: Instant,
     pub(super) owner: Option<StorageOwner>,
     pub(super) is_operator: bool,
+    /// Whether the transaction may be applied twice.
+    pub(super) is_repeatable: bool,
+    pub(super) permit: Option<Permit>,
     pub(super) read_set: ReadSet,
     pub(super) fetches: u32,
     /// The outcome of the last call of the closure, until the next step takes it.
@@ -80,6 +88,10 @@ impl Runner<'_> {
     /// Commits the writes of [`Self::call_for_commit`], or fetches the rows that the call lacked.
     pub(super) async fn commit(&mut self) -> Result<Next, EntityError> {
         let (cause, is_ensured) = (self.cause, self.is_ensured());
+        if self.permit.is_none() {
+            let admitted = work::admit(Lane::Transactions, WEIGHT, MAX_CALL_TIME, self.deadline);
+            self.permit = Some(admitted.await.ok_or(EntityError::Overloaded)?);
+        }
         let change = match self.take_outcome() {
             RunOutcome::NeedsRows(ranges) => {
                 // A call to `Entities::ensure` often has nothing to write. Therefore, its first
@@ -103,7 +115,7 @@ impl Runner<'_> {
             RunOutcome::Completed(change) => {
                 let is_versioned = change.read_version.is_some() && !change.rows.is_empty();
                 assert!(
-                    is_versioned || !is_ensured,
+                    is_versioned || !is_ensured || self.is_repeatable,
                     "a transaction run by `ensure` must both read and write a row, because its \
                      change could otherwise be applied twice"
                 );

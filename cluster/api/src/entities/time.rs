@@ -27,6 +27,17 @@ pub struct ClockOffsets {
     pub jump_ms: i64,
 }
 
+/// The time at which stored data expires, from [`super::Transaction::deadline`].
+///
+/// It passes when a timer with the same delay fires: after that much shard time, or when the shard
+/// confirms a jump of the wall clock beyond it. Deadlines are ordered by shard time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Deadline {
+    /// The shard time of the deadline, in milliseconds.
+    pub shard_ms: u64,
+    pub(super) date_ms: u64,
+}
+
 /// Returns the milliseconds remaining until a stored deadline, or 0 if the deadline has passed.
 /// `max_duration` is the longest time ahead for which such a deadline is ever set.
 ///

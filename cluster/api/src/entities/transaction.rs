@@ -8,6 +8,7 @@
 //! wall clock.
 
 use std::{
+    any::type_name,
     collections::BTreeMap,
     ops::{Bound, RangeInclusive},
     time::Duration,
@@ -16,8 +17,8 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    ChangeCause, ChangeSet, EntityId, Epoch, Increment, MailboxMessage, OutboxMessage, Row,
-    RowPolicy, TimerUpdate, TxnError,
+    ChangeCause, ChangeSet, Deadline, EntityId, Epoch, IdempotencyKey, Increment, MailboxMessage,
+    OutboxMessage, Row, RowPolicy, TimerUpdate, TxnError,
     index_rows::IndexUpdate,
     message_owner::with_owner,
     read_set::{EntityView, ReadSet, RowRange},
@@ -49,11 +50,13 @@ pub struct Transaction<'a> {
     /// The owner of the writes during a call to [`Transaction::on_behalf_of`].
     acting_for: Option<StorageOwner>,
     row_owners: BTreeMap<Bytes, StorageOwner>,
-    message_owners: BTreeMap<usize, StorageOwner>,
+    forgotten_requests: Vec<IdempotencyKey>,
     /// Whether an operator has requested the transaction.
     is_operator: bool,
     /// Whether the transaction handles a message or a timer.
     pub(super) is_handler: bool,
+    /// Whether the transaction writes a row whose policy is not [`RowPolicy::Cluster`].
+    writes_owned_rows: bool,
     /// The policies of the rows that the transaction creates, without duplicates.
     created: Vec<RowPolicy>,
     generated_ids: u32,
@@ -78,8 +81,8 @@ impl Transaction<'_> {
         self.owner = Some(owner);
     }
 
-    /// Runs `body`, and charges the rows that it writes and its mailbox messages to `owner` instead
-    /// of the transaction's owner. One transaction can then hold the writes of several clients.
+    /// Runs `body`, and charges the rows that it writes to `owner` instead of the transaction's
+    /// owner. One transaction can then hold the writes of several clients.
     ///
     /// The whole transaction fails if any of its owners has exceeded its quota.
     pub fn on_behalf_of<T>(&mut self, owner: StorageOwner, body: impl FnOnce(&mut Self) -> T) -> T {
@@ -117,6 +120,23 @@ impl Transaction<'_> {
         let rows = self.scan_raw(from.as_ref(), to.as_ref(), limit)?;
         let decoded = rows.into_iter().map(|(key, value)| Ok((key, row::decode(&value)?)));
         decoded.collect::<Result<_, _>>().map_err(|error| self.abort(error))
+    }
+
+    /// Returns the keys of up to `limit` rows of any type with `from <= key < to`.
+    ///
+    /// # Errors
+    /// Returns [`TxnError::NotFetched`] if the rows are not fetched yet.
+    pub fn scan_keys(
+        &mut self,
+        from: impl AsRef<[u8]>,
+        to: impl AsRef<[u8]>,
+        limit: usize,
+    ) -> Result<Vec<Bytes>, TxnError> {
+        Ok(self
+            .scan_raw(from.as_ref(), to.as_ref(), limit)?
+            .into_iter()
+            .map(|(key, _)| key)
+            .collect())
     }
 
     /// Returns the rows of several ranges, range by range. The ranges are fetched together.
@@ -166,9 +186,7 @@ impl Transaction<'_> {
     /// Writes the row at `key`.
     pub fn put<T: Row>(&mut self, key: impl AsRef<[u8]>, value: &T) {
         const { assert!(!matches!(T::POLICY, RowPolicy::Message), "a message is not a row") };
-        if self.acting_for.is_none() || T::POLICY != RowPolicy::Client {
-            self.record_policy(key.as_ref(), T::POLICY);
-        }
+        self.record_policy(key.as_ref(), (type_name::<T>(), T::POLICY));
         let value = self.encode(value);
         self.write(key.as_ref(), Some(value));
     }
@@ -201,7 +219,7 @@ impl Transaction<'_> {
     /// the row, so a transaction that only increments counters never conflicts with another
     /// transaction.
     pub fn increment(&mut self, key: impl AsRef<[u8]>, delta: i64, bounds: RangeInclusive<i64>) {
-        self.record_policy(key.as_ref(), i64::POLICY);
+        self.record_policy(key.as_ref(), (type_name::<i64>(), i64::POLICY));
         let (min, max) = bounds.into_inner();
         self.increments.push(Increment {
             key: Bytes::copy_from_slice(key.as_ref()),
@@ -257,6 +275,24 @@ impl Transaction<'_> {
         self.read_set.now_ms.ok_or_else(|| self.request_fetch(vec![RowRange::single([])]))
     }
 
+    /// Returns the deadline that is `ttl` from now.
+    ///
+    /// # Errors
+    /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
+    pub fn deadline(&mut self, ttl: Duration) -> Result<Deadline, TxnError> {
+        let after = |now_ms: u64| now_ms.saturating_add(ttl.as_millis().try_into().unwrap_or(!0));
+        Ok(Deadline { shard_ms: after(self.shard_time()?), date_ms: after(self.latest_date()?) })
+    }
+
+    /// Returns the time until `deadline`, or zero if it has passed.
+    ///
+    /// # Errors
+    /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
+    pub fn time_left(&mut self, deadline: Deadline) -> Result<Duration, TxnError> {
+        let left_ms = deadline.shard_ms.saturating_sub(self.shard_time()?);
+        Ok(Duration::from_millis(left_ms.min(deadline.date_ms.saturating_sub(self.now()?))))
+    }
+
     /// Returns the shard's epoch. A counter that clients see must get its values from
     /// [`Epoch::next_seq`], so that it does not repeat after a restore.
     ///
@@ -280,9 +316,8 @@ impl Transaction<'_> {
         self.outbox.push(OutboxMessage::Entity(to.clone(), message));
     }
 
-    /// Sends a message to a device's mailbox.
+    /// Sends a notice to a device's mailbox.
     pub fn send_to_mailbox(&mut self, message: MailboxMessage) {
-        self.message_owners.extend(self.acting_for.map(|owner| (self.outbox.len(), owner)));
         self.outbox.push(OutboxMessage::Mailbox(message));
     }
 
@@ -298,6 +333,24 @@ impl Transaction<'_> {
         self.timers.insert(Bytes::copy_from_slice(name.as_ref()), None);
     }
 
+    /// Makes the commit fail if the entity changes, even if the transaction reads no row.
+    pub(super) fn require_unchanged(&mut self) -> Result<(), TxnError> {
+        self.has_read = true;
+        self.shard_time().map(drop)
+    }
+
+    /// Returns `true` if the transaction has deleted the row, or has read that it does not exist.
+    pub(super) fn is_gone(&self, key: &[u8]) -> bool {
+        match self.writes.get(key) {
+            Some(value) => value.is_none(),
+            None => self.read_set.covered_until(key).is_some() && self.read_set.get(key).is_none(),
+        }
+    }
+
+    pub(super) fn forget_requests(&mut self, keys: Vec<IdempotencyKey>) {
+        self.forgotten_requests = keys;
+    }
+
     /// Encodes a value, or aborts the transaction if the value needs a disabled feature.
     fn encode<T: Row>(&mut self, value: &T) -> Bytes {
         row::encode_for(value, self.features).unwrap_or_else(|error| {
@@ -306,8 +359,11 @@ impl Transaction<'_> {
         })
     }
 
-    fn record_policy(&mut self, key: &[u8], policy: RowPolicy) {
-        if self.read_set.get(key).is_none() && !self.created.contains(&policy) {
+    fn record_policy(&mut self, key: &[u8], (row_type, policy): (&str, RowPolicy)) {
+        tracing::trace!(kind = self.entity.kind.0, row_type, "writing a row");
+        self.writes_owned_rows |= !matches!(policy, RowPolicy::Cluster { .. });
+        let has_owner = self.acting_for.is_some() && policy == RowPolicy::Client;
+        if !has_owner && self.read_set.get(key).is_none() && !self.created.contains(&policy) {
             self.created.push(policy);
         }
     }
@@ -330,6 +386,10 @@ impl Transaction<'_> {
                 self.owner = Some(StorageOwner::UNATTRIBUTED)
             }
             None => {}
+        }
+        // Nothing would ever refund the cluster's own rows to the client that caused the message.
+        if self.is_handler && !self.writes_owned_rows && self.outbox.is_empty() {
+            self.owner = None;
         }
     }
 
@@ -459,7 +519,7 @@ impl Transaction<'_> {
             index: self.index,
             owner: self.owner,
             row_owners: self.row_owners,
-            message_owners: self.message_owners,
+            forgotten_requests: self.forgotten_requests,
         }
     }
 }
@@ -564,9 +624,10 @@ fn run_checked(
             owner,
             acting_for: None,
             row_owners: BTreeMap::new(),
-            message_owners: BTreeMap::new(),
+            forgotten_requests: Vec::new(),
             is_operator,
             is_handler: false,
+            writes_owned_rows: false,
             created: Vec::new(),
             generated_ids: 0,
             error: None,

@@ -36,28 +36,22 @@ pub trait DeviceAdmin: Send + Sync + 'static {
     /// Returns the networks that use the most storage.
     fn storage_usage(&self, deadline: Instant) -> BoxFuture<'_, Result<StorageUsage, RelayError>>;
 
-    /// Bans or unbans a device, and revokes all its API keys.
-    ///
-    /// A banned device cannot register, and the pending messages that it sent are deleted. Returns
-    /// the number of deleted messages.
-    fn set_banned(
-        &self,
-        device: &DeviceId,
-        is_banned: bool,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<u64, RelayError>>;
+    /// Lifts the ban of a device, which must then sign its next registration.
+    fn unban(&self, device: &DeviceId, deadline: Instant) -> BoxFuture<'_, Result<(), RelayError>>;
 
-    /// Bans several devices like [`set_banned`](Self::set_banned), but searches the mailboxes for
-    /// their messages only once. Returns the number of deleted messages.
+    /// Bans devices, revokes their API keys, and deletes the messages that are charged to them.
+    /// Returns the number of deleted messages. A banned device cannot register.
+    ///
+    /// Use [`crate::ClusterServices::ban_devices`], which also deletes the devices' other data.
     fn ban_all(
         &self,
         devices: &[DeviceId],
         deadline: Instant,
     ) -> BoxFuture<'_, Result<u64, RelayError>>;
 
-    /// Deletes a banned device with its contacts and its pending messages, which frees its id. Has
-    /// no effect on a device that is not banned, so a delayed retry cannot delete the id's next
-    /// owner.
+    /// Deletes a banned device with its contacts, its pending messages and other devices' approvals
+    /// of it, which frees its id. Has no effect on a device that is not banned, so a delayed retry
+    /// cannot delete the id's next owner.
     fn delete_banned(
         &self,
         device: &DeviceId,

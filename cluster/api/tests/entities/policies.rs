@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster_api::{
     entities::{
         ChangeError, Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError,
-        HandlerRegistry, Row, RowPolicy, Transaction, TxnError,
+        HandlerRegistry, OnDeletion, Row, RowPolicy, Transaction, TxnError,
     },
     storage::{self, NetworkId, StorageOwner},
 };
@@ -34,6 +34,10 @@ struct Countdown;
 impl EntityHandler for Countdown {
     fn kind(&self) -> EntityKind {
         KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::DeleteRows
     }
 
     fn on_message(

@@ -8,7 +8,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cache::TableSpec;
-use heliograph_cluster_api::{EphemeralFrame, EphemeralOutcome, RelayError};
+use heliograph_cluster_api::{
+    EphemeralFrame, EphemeralOutcome, RelayError,
+    work::{self, Work},
+};
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::OnceCell, time::Instant};
@@ -110,6 +113,7 @@ impl EphemeralRouter {
         push_locally: impl Fn(&MailboxKey, &Bytes) -> bool,
         deadline: Instant,
     ) -> Result<EphemeralOutcome, RelayError> {
+        work::charge(Work::call(frame.payload.len()));
         let topology = self.router.topology()?;
         let mailbox = topology.key_hasher().mailbox(&frame.recipient);
         let shard = topology.shard_of(mailbox.slot());

@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use heliograph_cluster_api::{EphemeralFrame, EphemeralOutcome, RelayError, SignalKind};
+use heliograph_cluster_api::{EphemeralFrame, EphemeralOutcome, RelayError, SignalKind, work};
 use heliograph_tasks::Supervisor;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -82,10 +82,11 @@ impl ConfirmCall {
     /// Sends the request in the background.
     pub(crate) fn spawn(self, router: &Arc<ShardRouter>, tasks: &Supervisor) {
         let router = Arc::clone(router);
-        tasks.spawn("confirm-call", async move {
+        let confirm = async move {
             // If the request fails, the device only gets a needless push notification.
             let _ = router.call(&self, Instant::now() + CONFIRM_TIMEOUT).await;
-        });
+        };
+        tasks.spawn("confirm-call", work::scope(work::account(), confirm));
     }
 }
 

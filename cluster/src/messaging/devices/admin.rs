@@ -1,7 +1,7 @@
 //! An operator's requests about the devices of one shard: listing them, reading their usage, and
 //! purging messages.
 
-use std::{cmp::Reverse, time::Duration};
+use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
 use heliograph_cluster_api::DeviceInfo;
@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use crate::{
     ShardHandle,
     machine::{
-        DeviceOwnership, DeviceRow, LedgerAccount, UsageTotals, queries,
+        ContactsChange, DeviceOwnership, DeviceRow, LedgerAccount, UpdateContacts, UsageTotals,
+        queries,
         typed::{self, TypedCommand},
     },
     messaging::{
@@ -149,7 +150,7 @@ impl ShardRequest for GetUsage {
     }
 }
 
-async fn read_usage(
+pub(crate) async fn read_usage(
     shard: &ShardHandle,
     accounts: &[LedgerAccount],
 ) -> LeaderResult<Vec<UsageTotals>> {
@@ -161,8 +162,9 @@ async fn read_usage(
     Ok(totals)
 }
 
-/// Deletes a batch of some senders' pending messages from a shard. The response is the number of
-/// deleted messages, and the slot at which the next request must continue, if there is one.
+/// Deletes a batch of the pending messages that are charged to some devices from a shard. The
+/// response is the number of deleted messages, and the slot at which the next request must
+/// continue, if there is one.
 ///
 /// No index lists messages by sender, so the request searches the shard's mailboxes. It stops as
 /// soon as the storage ledger shows that the senders have nothing left in the shard.
@@ -172,6 +174,8 @@ pub(crate) struct PurgeSenders {
     pub(crate) senders: Vec<DeviceId>,
     /// The hash slot at which the search for messages starts.
     pub(crate) from: Slot,
+    /// If set, the request also deletes all approvals of the sender with this fingerprint.
+    pub(crate) approved: Option<u64>,
 }
 
 impl ShardRequest for PurgeSenders {
@@ -183,15 +187,21 @@ impl ShardRequest for PurgeSenders {
     }
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
-        let (Self { shard, senders, from }, deadline) = (&self, call.deadline);
+        let (Self { shard, senders, from, approved }, deadline) = (&self, call.deadline);
         let (handle, _) = leader.shards.require_leader(*shard)?;
         let (budget_end, mut purged) = (Instant::now() + PURGE_TIME_BUDGET, 0);
         let mut accounts = queries::sender_accounts(senders);
+        // A device pays for the receipts and notices in its own mailbox.
+        let topology = leader.shards.topology().ok_or(LeaderError::NotReady)?;
+        let own = senders.iter().map(|sender| topology.key_hasher().mailbox(sender));
+        let own: Vec<_> =
+            own.filter(|it| *from == Slot(0) && topology.shard_of(it.slot()) == *shard).collect();
+        purged += purge(&handle, &own, Purge::ChargedTo(&accounts), deadline).await?;
         for step in slots(leader, *shard, *from)?.chunks(PURGE_STEP_SLOTS) {
             let listed = Vec::from_iter(accounts);
             let usage = listed.iter().zip(read_usage(&handle, &listed).await?);
             accounts = usage.filter(|(_, usage)| !usage.is_empty()).map(|it| *it.0).collect();
-            if accounts.is_empty() {
+            if accounts.is_empty() && approved.is_none() {
                 break;
             }
             if step[0] > *from && Instant::now() >= budget_end {
@@ -202,13 +212,33 @@ impl ShardRequest for PurgeSenders {
                 let found =
                     handle.read(|rows| queries::mailboxes_with_senders(rows, slot, &accounts));
                 mailboxes.extend(found.map_err(storage_error)?);
+                if let Some(sender) = *approved {
+                    remove_approvals(leader, slot, sender, call).await?;
+                }
                 // Searching a slot can take milliseconds, so let other tasks run.
                 tokio::task::yield_now().await;
             }
-            purged += purge(&handle, &mailboxes, Purge::SentBy(senders), deadline).await?;
+            purged += purge(&handle, &mailboxes, Purge::ChargedTo(&accounts), deadline).await?;
         }
         Ok((purged, None))
     }
+}
+
+/// Removes the sender with this fingerprint from the approved contacts of the mailboxes in `slot`.
+async fn remove_approvals(
+    leader: &Leader,
+    slot: Slot,
+    sender: u64,
+    call: Call,
+) -> LeaderResult<()> {
+    let found =
+        leader.shards.read(slot, |rows| queries::mailboxes_approving(rows, slot, sender))?;
+    for mailbox in found {
+        let update =
+            UpdateContacts { mailbox, change: ContactsChange::Set(sender, None), key_id: None };
+        update.handle(leader, call).await?.map_err(|_| LeaderError::Unknown)?;
+    }
+    Ok(())
 }
 
 /// Returns the hash slots that belong to the shard, starting at slot `from`.
@@ -250,8 +280,8 @@ fn device_info(
 /// The messages that [`purge`] deletes from a mailbox.
 #[derive(Clone, Copy)]
 pub(super) enum Purge<'a> {
-    /// The messages of these senders.
-    SentBy(&'a [DeviceId]),
+    /// The messages that these accounts pay for.
+    ChargedTo(&'a BTreeSet<LedgerAccount>),
     /// All messages, but only while the mailbox's device is banned. A delayed request therefore
     /// cannot delete the messages of the id's next owner.
     AllWhileBanned,
@@ -275,23 +305,21 @@ pub(super) async fn purge(
                 {
                     return Ok(Vec::new());
                 }
-                queries::pending_messages(
+                queries::charged_messages(
                     rows,
                     &mailbox,
                     after,
-                    PURGE_BATCH_SIZE,
-                    PURGE_BATCH_BYTES,
-                    0,
+                    (PURGE_BATCH_SIZE, PURGE_BATCH_BYTES),
                 )
             });
             let page = page.map_err(storage_error)?;
-            let Some(last) = page.last() else { break };
+            let Some((last, _)) = page.last() else { break };
             after = Some(last.position());
-            let selected = page.iter().filter(|message| match selection {
-                Purge::SentBy(senders) => senders.contains(&message.sender),
+            let selected = page.iter().filter(|(_, payer)| match selection {
+                Purge::ChargedTo(accounts) => accounts.contains(payer),
                 Purge::AllWhileBanned => true,
             });
-            cancels.extend(selected.map(|message| {
+            cancels.extend(selected.map(|(message, _)| {
                 let (sender, message_id) = (message.sender.clone(), message.message_id.clone());
                 typed::cancel(mailbox, message.position(), sender, message_id)
             }));

@@ -3,17 +3,20 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use heliograph_cluster_api::{
     Env, RelayError, Secrets,
     entities::{
-        ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityKind,
-        EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange, index::IndexId,
+        ChangeCause, CommitOutcome, Deletion, EntityBackend, EntityError, EntityId, EntityKind,
+        EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey, OwnedPage,
+        RowRange, index::IndexId,
     },
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
 
 use super::{
+    owned_rows::FindOwnedRows,
     requests::ReadEntity,
     routing::{current_index, index_parts, is_split_index, locate, route_proposal},
     watch_client::WatchClient,
@@ -30,6 +33,7 @@ pub(crate) struct ClusterEntityBackend {
     pub(crate) router: Arc<ShardRouter>,
     pub(crate) membership: Arc<Membership>,
     pub(crate) env: Env,
+    pub(crate) handlers: HandlerRegistry,
     pub(crate) watches: Arc<WatchClient>,
 }
 
@@ -112,6 +116,22 @@ impl EntityBackend for ClusterEntityBackend {
     fn index_parts(&self, index: &EntityId) -> Result<Vec<EntityId>, EntityError> {
         let topology = self.topology()?;
         Ok(IndexId::parse(index).map(|index| index_parts(index, &topology)).unwrap_or_default())
+    }
+
+    fn find_owned<'a>(
+        &'a self,
+        deletion: &'a Deletion,
+        from: Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<OwnedPage, EntityError>> {
+        Box::pin(async move {
+            let request = FindOwnedRows { deletion: deletion.clone(), from };
+            self.router.call(&request, deadline).await.map_err(|_| EntityError::Unavailable)
+        })
+    }
+
+    fn handlers(&self) -> &HandlerRegistry {
+        &self.handlers
     }
 
     fn features(&self) -> u64 {

@@ -7,6 +7,7 @@
 mod backend;
 mod gauges;
 mod outbox_dispatcher;
+pub(crate) mod owned_rows;
 pub(crate) mod requests;
 mod retry_queue;
 mod routing;
@@ -42,6 +43,7 @@ pub(crate) fn start(
         router: Arc::clone(router),
         membership: Arc::clone(membership),
         env: process.env.clone(),
+        handlers: process.config.entity_handlers.clone(),
         watches,
     };
     let entities = Entities::new(Arc::new(backend));
@@ -50,7 +52,6 @@ pub(crate) fn start(
         signal: Arc::clone(&router.local_leader.dispatch_signal),
         router: Arc::clone(router),
         entities: entities.clone(),
-        handlers: process.config.entity_handlers.clone(),
         alarms: health.alarms.clone(),
         backup_barrier: Arc::clone(backup_barrier),
     };

@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use heliograph_cluster_api::{
     admin::{AlarmKind, Alarms, IssueKind},
-    entities::{ChangeError, Entities, EntityKind, HandlerPanicked, HandlerRegistry},
+    entities::{ChangeError, Entities, EntityKind, HandlerPanicked},
 };
 use tokio::time::Instant;
 
@@ -62,7 +62,6 @@ pub(crate) struct OutboxDispatcher {
     pub(crate) signal: Arc<DispatchSignal>,
     pub(crate) router: Arc<ShardRouter>,
     pub(crate) entities: Entities,
-    pub(crate) handlers: HandlerRegistry,
     pub(crate) alarms: Alarms,
     pub(crate) backup_barrier: Arc<BackupBarrier>,
 }
@@ -82,6 +81,7 @@ impl OutboxDispatcher {
                     running.push(self.run_job(job, failures));
                 }
             }
+            tracing::trace!(jobs = running.len(), "dispatching entity messages");
             let next_retry = queue.next_retry();
             let retry_timer = async {
                 match next_retry {
@@ -263,7 +263,8 @@ impl OutboxDispatcher {
                 return Ok(());
             };
             // Without a handler, leave the message for a leader with another build or release.
-            let Some(handler) = self.handlers.get(entity.id.kind) else {
+            let backend = self.entities.backend();
+            let Some(handler) = backend.handlers().get(entity.id.kind) else {
                 self.report_missing_handler(shard, entity.id.kind);
                 return Err(JobError::Unavailable);
             };

@@ -5,6 +5,7 @@ use std::{pin::pin, time::Duration};
 use heliograph_cluster_api::{
     RelayError,
     entities::{ChangeCause, CommitOutcome, EntityView, RowRange},
+    work::Work,
 };
 use heliograph_storage::{self as storage, RowsRead};
 use serde::{Deserialize, Serialize};
@@ -22,10 +23,11 @@ use crate::{
             led_shards::{LeaderError, LeaderResult, propose, storage_error},
             watch_registry::{EntityChanges, WatchUpdate},
         },
-        routing::{RequestClass, ShardRequest, ShardRouter, Target},
+        routing::{READ_WORK, RequestClass, ShardRequest, ShardRouter, Target},
     },
     model::ShardId,
     rpc::Call,
+    telemetry::metrics,
 };
 
 /// Limits on the idempotency keys and the queued messages that one shard stores for its entities.
@@ -55,6 +57,12 @@ const LIMITS: EntityLimits = EntityLimits {
     max_outbox_messages: 20_000,
 };
 
+/// Time for which a response is delayed for each message of the change, if the shard's outbox is
+/// full. This is about 400 times the work of delivering the message.
+const MAX_DELAY_PER_MESSAGE: Duration = Duration::from_millis(20);
+/// Shortest delay of a response that is worth a timer.
+const MIN_RESPONSE_DELAY: Duration = Duration::from_millis(5);
+
 /// Maximum time that the leader holds a watch request open before it returns an empty list of
 /// changes.
 const WATCH_POLL_TIMEOUT: Duration = Duration::from_secs(7);
@@ -77,6 +85,19 @@ impl ShardRequest for ReadEntity {
         Target::Slot(self.entity.slot)
     }
 
+    fn work(&self) -> Work {
+        Work { rows: READ_WORK.rows.max(self.ranges.len()), ..READ_WORK }
+    }
+
+    fn response_work(view: &EntityView) -> Work {
+        let bytes = view.rows.iter().map(|(key, value)| key.len() + value.len()).sum();
+        Work { calls: 0, rows: view.rows.len(), bytes }
+    }
+
+    fn may_wait(&self) -> bool {
+        self.lock_for.is_some()
+    }
+
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<EntityView> {
         let Self { entity, ranges, lock_for } = &self;
         leader.shards.require_slot_leader(entity.slot)?;
@@ -94,6 +115,7 @@ impl ShardRequest for ReadEntity {
         let view = view.await;
         // Either the shard or the reader is behind on a split, and will soon catch up.
         let view = view.map_err(storage_error)?.ok_or(LeaderError::NotReady)?;
+        metrics::record_read_rows(view.rows.iter().map(|(key, value)| key.len() + value.len()));
         Ok(EntityView { offsets, ..view })
     }
 }
@@ -108,8 +130,18 @@ impl ShardRequest for EntityChange {
         Target::Slot(self.entity.slot)
     }
 
+    fn work(&self) -> Work {
+        let rows = 1 + self.rows.len() + self.increments.len() + self.timers.len();
+        // Each message is stored as a row until it is delivered.
+        let rows = rows + self.messages.len();
+        let rows = rows
+            + self.index.iter().map(|it| it.1.keys.len() + it.1.feed_payloads.len()).sum::<usize>();
+        Work { calls: 1 + self.messages.len(), rows, bytes: EntityChange::content_bytes(self) }
+    }
+
     async fn handle(mut self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
-        let (entity, cause) = (self.entity.clone(), self.cause);
+        let (entity, cause, messages) = (self.entity.clone(), self.cause, self.messages.len());
+        metrics::SERVED_ROWS.increment((self.rows.len() + self.timers.len() + messages) as u64);
         let Some(_admitted) = leader.quotas.admit_change(&mut self)? else {
             leader.write_queue.release(&entity, cause);
             return Ok(None);
@@ -124,6 +156,14 @@ impl ShardRequest for EntityChange {
         }
         let outcome = propose(&handle, command, call.deadline).await?;
         leader.write_queue.release(&entity, cause);
+        if messages > 0 && !matches!(cause, ChangeCause::Message(_)) {
+            let counts = handle.read(|rows| queries::counts(rows)).unwrap_or_default();
+            let delay = response_delay(messages, counts.outbox_len.max(counts.inbox_len));
+            if delay >= MIN_RESPONSE_DELAY {
+                let remaining = call.deadline.saturating_duration_since(Instant::now());
+                tokio::time::sleep(delay.min(remaining / 2)).await;
+            }
+        }
         Ok(Some(outcome))
     }
 }
@@ -258,6 +298,15 @@ impl ShardRequest for WatchEntities {
     }
 }
 
+/// Returns the time for which the response to a change with this many `messages` is delayed.
+///
+/// The messages are delivered after the response, so a fast client could fill the shard's queues.
+/// The delay grows with the square of their `backlog`, and slows down those who send the most.
+fn response_delay(messages: usize, backlog: u64) -> Duration {
+    let share = (backlog as f64 / LIMITS.max_outbox_messages as f64).min(1.0);
+    MAX_DELAY_PER_MESSAGE.mul_f64(messages as f64 * share * share)
+}
+
 async fn acquire_write_lock(
     leader: &Leader,
     entity: &EntityAddress,
@@ -359,6 +408,7 @@ mod tests {
             index: None,
             payer: None,
             row_payers: Default::default(),
+            forgotten_requests: Vec::new(),
         };
         let mut bench = TestShard::new(ShardConfig::default());
         bench.apply_one(Command::Entities(Box::new(EntityCommand::Change(change(1)))));

@@ -5,7 +5,7 @@
 use heliograph_cluster_api::{
     NewMessage,
     entities::{
-        ChangeSet, EntityError, EntityId, EntityKind, EntityProposal, MailboxMessage,
+        ChangeSet, EntityError, EntityId, EntityKind, EntityProposal, MailboxMessage, NoticeRules,
         OutboxMessage,
         index::{self, IndexId},
     },
@@ -13,9 +13,11 @@ use heliograph_cluster_api::{
 
 use crate::{
     Topology,
-    machine::{EntityAddress, EntityChange, MessageOrigin, RoutedMessage},
-    messaging::messages::enqueue::build_enqueue,
-    model::{MAX_INLINE_CONTENT_BYTES, ShardId},
+    machine::{
+        Enqueue, EntityAddress, EntityChange, MessageOrigin, NoticeTarget, Payer, RoutedMessage,
+    },
+    messaging::{mailbox::fingerprint::hash_subject, messages::enqueue::build_enqueue},
+    model::{MAX_INLINE_CONTENT_BYTES, MessageId, Priority, ShardId},
 };
 
 /// Returns the entity's address: its id and its hash slot, which determines the shard that stores
@@ -71,17 +73,21 @@ pub(super) fn route_proposal(
         index,
         owner,
         row_owners,
-        message_owners,
+        forgotten_requests,
     } = change;
     let payer = owner.map(Into::into);
     let index = (!index.is_empty()).then(|| {
         Box::new((locate(&index::entity_id(entity.id.kind, original_shard.0), topology), index))
     });
-    let messages = outbox.into_iter().enumerate().map(|(number, outgoing)| {
-        let mut message = route_message(&entity.id, outgoing, topology)?;
-        if let RoutedMessage::Mailbox(enqueue) = &mut message {
-            enqueue.set_payer(message_owners.get(&number).copied().or(owner).map(Into::into));
-        }
+    let messages = outbox.into_iter().map(|outgoing| {
+        let message = match outgoing {
+            OutboxMessage::Entity(to, body) => {
+                RoutedMessage::Entity { to: locate(&to, topology), from: entity.id.clone(), body }
+            }
+            OutboxMessage::Mailbox(notice) => {
+                RoutedMessage::Mailbox(build_notice(notice, payer, topology)?)
+            }
+        };
         Ok((topology.destination(entity.slot, message.slot()), message))
     });
     let messages = messages.collect::<Result<_, EntityError>>()?;
@@ -98,38 +104,45 @@ pub(super) fn route_proposal(
         entity,
         payer,
         row_payers: row_owners.into_iter().map(|(key, owner)| (key, owner.into())).collect(),
+        forgotten_requests,
     })
 }
 
-fn route_message(
-    from: &EntityId,
-    outgoing: OutboxMessage,
+/// Builds the command that stores a notice.
+///
+/// The id of a notice is a keyed hash of its subject, with its nonce as the suffix. The mailbox
+/// indexes it by the first part, which no other sender can compute.
+fn build_notice(
+    notice: MailboxMessage,
+    payer: Option<Payer>,
     topology: &Topology,
-) -> Result<RoutedMessage, EntityError> {
-    Ok(match outgoing {
-        OutboxMessage::Entity(to, body) => {
-            let to = locate(&to, topology);
-            RoutedMessage::Entity { to, from: from.clone(), body }
-        }
-        OutboxMessage::Mailbox(notice) => {
-            let MailboxMessage { recipient, sender, message_id, priority, ttl, content } = notice;
-            if content.len() > MAX_INLINE_CONTENT_BYTES {
-                return Err(EntityError::TooLarge);
-            }
-            let message = NewMessage {
-                sender,
-                is_new_device: false,
-                auto_approves_contacts: false,
-                recipient,
-                message_id,
-                priority,
-                ttl,
-                content,
-                metadata_bytes: 0,
-                receipt: None,
-                network: Default::default(),
-            };
-            RoutedMessage::Mailbox(build_enqueue(message, MessageOrigin::Entity, topology))
-        }
-    })
+) -> Result<Enqueue, EntityError> {
+    let MailboxMessage { recipient, recipient_key, sender, rules, subject, nonce, content } =
+        notice;
+    if content.len() > MAX_INLINE_CONTENT_BYTES {
+        return Err(EntityError::TooLarge);
+    }
+    let subject = hash_subject(&recipient, &subject, &topology.settings.digest_key);
+    let [subject, message_id] = [format!("{subject:016x}"), format!("{subject:016x}~{nonce:016x}")]
+        .map(|id| MessageId::new(&id).expect("hex digits are a valid message id"));
+    let message = NewMessage {
+        sender,
+        is_new_device: false,
+        auto_approves_contacts: false,
+        recipient,
+        message_id: subject,
+        priority: Priority::Normal,
+        ttl: None,
+        content,
+        metadata_bytes: 0,
+        receipt: None,
+        network: Default::default(),
+    };
+    let (origin, payer) = match rules {
+        NoticeRules::Unsolicited { is_new_device: true } => (MessageOrigin::NewDevice, payer),
+        NoticeRules::Unsolicited { .. } => (MessageOrigin::EstablishedDevice, payer),
+        NoticeRules::Subscribed => (MessageOrigin::Subscription, None),
+    };
+    let notice = Some(Box::new(NoticeTarget { key: recipient_key }));
+    Ok(Enqueue { message_id, payer, notice, ..build_enqueue(message, origin, topology) })
 }

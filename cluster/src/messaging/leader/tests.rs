@@ -381,9 +381,10 @@ impl Fixture {
             content: Bytes::from_static(b"sealed"),
             order: SendOrder::default(),
             blob: None,
-            origin: MessageOrigin::Entity,
+            origin: MessageOrigin::Salvage,
             receipt: None,
             payer: None,
+            notice: None,
         }
     }
 

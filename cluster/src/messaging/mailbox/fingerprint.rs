@@ -46,6 +46,11 @@ pub(crate) fn hash_message_id(recipient: &DeviceId, id: &MessageId, key: &[u8; 3
     u128::from_le_bytes(bytes)
 }
 
+/// Returns the keyed hash of a recipient and the subject of a notice.
+pub(crate) fn hash_subject(recipient: &DeviceId, subject: &str, key: &[u8; 32]) -> u64 {
+    truncate_to_u64(&digest(key, b"subject", [recipient.as_str().as_bytes(), subject.as_bytes()]))
+}
+
 /// Returns a device's pseudonym for use outside the cluster. The pseudonym changes every day.
 pub(crate) fn pseudonym(device: &DeviceId, day: u64, key: &[u8; 32]) -> u64 {
     truncate_to_u64(&digest(

@@ -69,6 +69,7 @@ pub(crate) fn build_enqueue(
         blob: None,
         origin,
         payer: None,
+        notice: None,
     }
 }
 

@@ -4,12 +4,13 @@
 //! then stored with only a reference to the blob. When the message is delivered, the recipient's
 //! node fetches the blob.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
     Accepted, NewMessage, RelayError,
     storage::{StorageOwner, UploadReservation},
+    work::{self, MAX_CALL_TIME, Work},
 };
 use tokio::time::Instant;
 
@@ -18,7 +19,7 @@ use crate::{
     machine::{Enqueue, MessageOrigin, typed::EnqueueResult},
     messaging::{leader::quotas::SenderQuotas, routing::ShardRouter},
     model::{Blob, MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, MailboxKey, Message, UploadedBlob},
-    replication::blobs::{BlobLocation, BlobReadError, ClusterBlobs},
+    replication::blobs::{BlobReadError, ClusterBlobs},
 };
 
 /// The content of a large message that is being sent.
@@ -162,7 +163,9 @@ impl LargeContent {
         deadline: Instant,
     ) -> Result<Box<UploadedBlob>, RelayError> {
         let shard = self.router.topology()?.shard_of(mailbox.slot());
-        self.blobs.writer.write(shard, content, deadline).await.map(Box::new)
+        let write = pin!(self.blobs.writer.write(shard, content, deadline));
+        let written = work::call(Work::call(content.len()), MAX_CALL_TIME, deadline, write).await;
+        written.ok_or(RelayError::Overloaded)?.map(Box::new)
     }
 
     /// Ends an upload with the `result` of its message, and deletes the blob if the shard has not
@@ -202,7 +205,7 @@ impl LargeContent {
     ) -> Result<Option<Message>, RelayError> {
         let mut message = message.clone();
         let Some(blob) = &message.blob else { return Ok(Some(message)) };
-        match self.blobs.reader.read(BlobLocation::Owner(mailbox.slot()), blob, 0, deadline).await {
+        match self.blobs.read_chunk(mailbox.slot(), blob, 0, deadline).await {
             Ok(content) => {
                 message.blob = None;
                 message.content = content;

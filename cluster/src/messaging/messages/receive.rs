@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_cluster_api::AckItem;
+use heliograph_cluster_api::{AckItem, work::Work};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::oneshot,
@@ -19,10 +19,11 @@ use crate::{
         mailbox::event::{
             FetchMode, MESSAGE_FIELDS_BYTES, MailboxEvent, MessagePosition, PendingFetch,
         },
-        routing::{RequestClass, ShardRequest, Target},
+        routing::{READ_WORK, RequestClass, ShardRequest, Target},
     },
     model::{MailboxKey, Message},
     rpc::Call,
+    telemetry::metrics,
 };
 
 /// Maximum time that a leader holds a long poll. The requesting node then polls again, possibly at
@@ -82,6 +83,14 @@ impl ShardRequest for Receive {
         if self.wait_ms == 0 { RequestClass::Normal } else { RequestClass::LongPoll }
     }
 
+    fn work(&self) -> Work {
+        READ_WORK
+    }
+
+    fn response_work(messages: &Self::Response) -> Work {
+        Work { calls: 0, rows: messages.len(), bytes: Self::response_bytes(messages) }
+    }
+
     fn response_bytes(messages: &Self::Response) -> usize {
         messages.iter().map(|message| message.content.len() + MESSAGE_FIELDS_BYTES).sum()
     }
@@ -100,7 +109,10 @@ impl Receive {
         let (max_bytes, after) = (MAX_RECEIVE_BYTES, self.after);
         let request = PendingFetch { limit, max_bytes, after, mode, reply };
         leader.mailboxes.send(self.mailbox, MailboxEvent::Fetch(request))?;
-        reply_rx.await.map_err(|_| LeaderError::NotReady)
+        let messages = reply_rx.await.map_err(|_| LeaderError::NotReady)?;
+        let fetched = messages.as_deref().unwrap_or_default();
+        metrics::record_read_rows(fetched.iter().map(|message| message.content.len()));
+        Ok(messages)
     }
 }
 
@@ -119,6 +131,10 @@ impl ShardRequest for Acknowledge {
 
     fn target(&self) -> Target {
         Target::Slot(self.mailbox.slot())
+    }
+
+    fn work(&self) -> Work {
+        Work { rows: self.items.len(), ..Work::call(0) }
     }
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<u32> {

@@ -57,11 +57,10 @@ pub(crate) async fn replay(
         content,
         order: SendOrder::default(),
         blob: None,
-        // Use the origin `Entity`, which is exempt from the sender's quota. The cluster already
-        // accepted this message once, so the quota must not apply again.
-        origin: MessageOrigin::Entity,
+        origin: MessageOrigin::Salvage,
         receipt: None,
         payer: None,
+        notice: None,
     };
     loop {
         if let Some(content) = &blob_content {

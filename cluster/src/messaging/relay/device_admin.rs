@@ -17,6 +17,7 @@ use crate::{
         devices::admin::{
             GetDevice, GetUsage, ListDevices, ListHeavyNetworks, MAX_LISTED_NETWORKS, PurgeSenders,
         },
+        mailbox::fingerprint::hash_sender,
         routing::{ShardRequest, ShardRouter},
     },
     model::{DeviceId, MailboxKey, SLOT_COUNT, ShardId, Slot},
@@ -114,19 +115,8 @@ impl DeviceAdmin for ClusterRelay {
         })
     }
 
-    fn set_banned(
-        &self,
-        device: &DeviceId,
-        is_banned: bool,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<u64, RelayError>> {
-        let device = device.clone();
-        Box::pin(async move {
-            if is_banned {
-                return self.ban_all(&[device], deadline).await;
-            }
-            propose_ban(&self.router, device, false, deadline).await.map(|()| 0)
-        })
+    fn unban(&self, device: &DeviceId, deadline: Instant) -> BoxFuture<'_, Result<(), RelayError>> {
+        Box::pin(propose_ban(&self.router, device.clone(), false, deadline))
     }
 
     fn ban_all(
@@ -140,17 +130,7 @@ impl DeviceAdmin for ClusterRelay {
                 let ban = |device: &DeviceId| propose_ban(router, device.clone(), true, deadline);
                 try_join_all(batch.iter().map(ban)).await?;
             }
-            let (mut purged_shards, mut dropped) = (0, 0);
-            loop {
-                let shards = growing_shards(router).skip(purged_shards).take(MAX_CONCURRENT_PURGES);
-                let purges: Vec<_> =
-                    shards.map(|shard| purge_shard(router, shard, &devices, deadline)).collect();
-                if purges.is_empty() {
-                    return Ok(dropped);
-                }
-                purged_shards += purges.len();
-                dropped += try_join_all(purges).await?.into_iter().sum::<u64>();
-            }
+            purge_all(router, &devices, None, deadline).await
         })
     }
 
@@ -161,7 +141,12 @@ impl DeviceAdmin for ClusterRelay {
     ) -> BoxFuture<'_, Result<(), RelayError>> {
         let device = device.clone();
         Box::pin(async move {
-            let mailbox = self.router.mailbox(&device)?;
+            let (mailbox, topology) = (self.router.mailbox(&device)?, self.router.topology()?);
+            if self.device(&device, deadline).await?.is_some_and(|info| info.is_banned) {
+                let sender = hash_sender(&device, &topology.settings.digest_key);
+                purge_all(&self.router, std::slice::from_ref(&device), Some(sender), deadline)
+                    .await?;
+            }
             let ban = Ban { mailbox, device, is_banned: false, deletes_device: true };
             self.router.call(&ban, deadline).await
         })
@@ -178,21 +163,32 @@ async fn propose_ban(
     router.call(&ban, deadline).await
 }
 
-/// Deletes the messages of `senders` from one shard, and returns their number.
-async fn purge_shard(
+/// Sends [`PurgeSenders`] to all shards, and returns the number of deleted messages.
+async fn purge_all(
     router: &ShardRouter,
-    shard: ShardId,
     senders: &[DeviceId],
+    approved: Option<u64>,
     deadline: Instant,
 ) -> Result<u64, RelayError> {
-    let (mut next, mut dropped) = (Some(Slot(0)), 0);
-    while let Some(from) = next {
-        let request = PurgeSenders { shard, senders: senders.to_vec(), from };
-        let (count, remaining) = call_shard(router, shard, &request, deadline).await?;
-        dropped += u64::from(count);
-        next = remaining;
+    let purge = |shard| async move {
+        let (mut next, mut dropped) = (Some(Slot(0)), 0);
+        while let Some(from) = next {
+            let request = PurgeSenders { shard, senders: senders.to_vec(), from, approved };
+            let (count, remaining) = call_shard(router, shard, &request, deadline).await?;
+            (dropped, next) = (dropped + u64::from(count), remaining);
+        }
+        Ok::<_, RelayError>(dropped)
+    };
+    let (mut purged_shards, mut dropped) = (0, 0);
+    loop {
+        let shards = growing_shards(router).skip(purged_shards).take(MAX_CONCURRENT_PURGES);
+        let purges: Vec<_> = shards.map(purge).collect();
+        if purges.is_empty() {
+            return Ok(dropped);
+        }
+        purged_shards += purges.len();
+        dropped += try_join_all(purges).await?.into_iter().sum::<u64>();
     }
-    Ok(dropped)
 }
 
 /// Adds up each account's usage in all shards.

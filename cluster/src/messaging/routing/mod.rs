@@ -3,21 +3,26 @@
 //! Every [`ShardRequest`] is idempotent, so the router retries until the caller's deadline. It
 //! follows leader hints and tries each replica if the leader is unknown. It abandons a pending
 //! attempt as soon as another node is known to be the leader.
+//!
+//! Every request is charged to the current client, and waits for its turn: see [`work`].
 
 mod request;
 mod retry_order;
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc};
 
 use bytes::Bytes;
-use heliograph_cluster_api::{Env, RelayError};
+use heliograph_cluster_api::{
+    Env, RelayError,
+    work::{self, MAX_CALL_TIME, WAITING_CALL_TIME},
+};
 use heliograph_transport::{CallError, NodeId, quic::MAX_CALLS_PER_PEER};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::{Instant, timeout_at},
 };
 
-pub(crate) use self::request::{RequestClass, Routed, ShardRequest, Target};
+pub(crate) use self::request::{READ_WORK, RequestClass, Routed, ShardRequest, Target};
 use self::{
     request::{Exchange, TypedExchange},
     retry_order::{RouteFailure, RoutePlan, RouteStep},
@@ -132,10 +137,16 @@ impl ShardRouter {
         deadline: Instant,
     ) -> Result<Reply<R::Response>, RelayError> {
         let mut exchange = TypedExchange { request, response: None };
-        let Reply { response: (), shard, node, sent_at, maybe_applied } = self
-            .deliver(&mut exchange, request.target(), request.class(), pinned, deadline)
-            .await?;
+        let max_time = if request.may_wait() { WAITING_CALL_TIME } else { MAX_CALL_TIME };
+        let reply = {
+            let (target, class) = (request.target(), request.class());
+            let delivery = pin!(self.deliver(&mut exchange, target, class, pinned, deadline));
+            work::call(request.work(), max_time, deadline, delivery).await
+        };
+        let Reply { response: (), shard, node, sent_at, maybe_applied } =
+            reply.ok_or(RelayError::Overloaded)??;
         let response = exchange.response.expect("a successful attempt stores its response");
+        work::charge(R::response_work(&response));
         Ok(Reply { response, shard, node, sent_at, maybe_applied })
     }
 

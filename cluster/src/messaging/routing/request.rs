@@ -1,6 +1,7 @@
 //! Requests that the leader of a shard handles.
 
 use bytes::Bytes;
+use heliograph_cluster_api::work::Work;
 use heliograph_transport::BoxFuture;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
@@ -11,7 +12,12 @@ use crate::{
     },
     model::{ShardId, Slot},
     rpc::{self, Call, Encoded, Request},
+    telemetry::metrics,
 };
+
+/// The work that is assumed for a read of unknown size, until its response arrives. Most reads are
+/// smaller, and a larger one takes longer.
+pub(crate) const READ_WORK: Work = Work { calls: 1, rows: 4, bytes: 4096 };
 
 /// A request to the leader of a shard. It travels as a [`Routed`] request.
 ///
@@ -50,6 +56,21 @@ pub(crate) trait ShardRequest:
     /// See [`Request::response_bytes`].
     fn response_bytes(_response: &Self::Response) -> usize {
         0
+    }
+
+    /// Returns the work for which the client is charged before the request is sent.
+    fn work(&self) -> Work {
+        Work { rows: 1, ..Work::call(self.content_bytes()) }
+    }
+
+    /// Returns the further work that the response reveals.
+    fn response_work(response: &Self::Response) -> Work {
+        Work { bytes: Self::response_bytes(response), ..Work::default() }
+    }
+
+    /// Returns `true` if the handler may wait for a message or a lock.
+    fn may_wait(&self) -> bool {
+        self.class() == RequestClass::LongPoll
     }
 }
 
@@ -92,6 +113,7 @@ impl<R: ShardRequest> Request for Routed<R> {
     type Response = LeaderResult<R::Response>;
 
     async fn handle(self, leader: &Leader, call: Call) -> Option<Self::Response> {
+        metrics::SERVED_CALLS.increment(1);
         let route = self.0;
         if !leader.shards.is_current(route) {
             return Some(Err(LeaderError::WrongShard));

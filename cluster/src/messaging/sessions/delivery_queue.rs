@@ -2,7 +2,7 @@
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use heliograph_cluster_api::{CloseReason, Push};
+use heliograph_cluster_api::{CloseReason, Push, work::Work};
 use heliograph_tasks::{Supervisor, catch_panic};
 use tokio::time::Instant;
 
@@ -66,6 +66,10 @@ impl Pusher {
         for index in 0..messages.len() {
             if entry.is_closed() {
                 return Ok(());
+            }
+            // The fetch does not wait for the client's turn, because it holds a shared permit.
+            if let (Some(account), Some(blob)) = (&entry.account, &messages[index].blob) {
+                account.charge(Work::call(blob.bytes as usize));
             }
             // Limit concurrent fetches so that slow clients cannot keep many blobs in memory.
             let sessions = entry.shard_sessions();

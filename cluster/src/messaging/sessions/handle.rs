@@ -12,6 +12,7 @@ use std::{
 use heliograph_cluster_api::{
     Accepted, AckItem, CloseReason, DeliveryWindow, NewMessage, Principal, PushSink, RelayError,
     Session,
+    work::{self, Work},
 };
 use heliograph_transport::BoxFuture;
 use tokio::{sync::Mutex, time::Instant};
@@ -39,6 +40,8 @@ impl SessionHandle {
         sink: Arc<dyn PushSink>,
         connected_ms: u64,
     ) -> Option<Self> {
+        // Subscriptions and acknowledgments travel in batches, with one in flight for each shard.
+        work::charge(Work { rows: 1 + received.len(), ..Work::call(0) });
         let entry = manager.register(principal, received, window, sink, connected_ms)?;
         let outbound = OrderedSender::new(entry.id.rotate_right(16) ^ manager.boot_id);
         Some(Self { entry, manager: Arc::clone(manager), outbound, contact_lock: OnceLock::new() })
@@ -89,6 +92,7 @@ impl Session for SessionHandle {
         }
         let (count, has_update) = self.entry.with_state(|state| state.acknowledge(items));
         if has_update {
+            work::charge(Work { rows: items.len(), ..Work::call(0) });
             self.entry.shard_sessions().mark_dirty(self.entry.id);
         }
         count
@@ -97,6 +101,7 @@ impl Session for SessionHandle {
     fn retain(&self, items: &[(Priority, u64)]) {
         let is_revoked = self.entry.is_revoked.load(Ordering::Relaxed);
         if !is_revoked && self.entry.with_state(|state| state.retain(items)) {
+            work::charge(Work { rows: items.len(), ..Work::call(0) });
             self.entry.shard_sessions().mark_dirty(self.entry.id);
         }
     }

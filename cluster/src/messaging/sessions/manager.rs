@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    AckItem, CloseReason, DeliveryWindow, Principal, Push, PushSink, SecretName,
+    AckItem, CloseReason, DeliveryWindow, Principal, Push, PushSink, SecretName, work,
 };
 use heliograph_tasks::Supervisor;
 use heliograph_transport::NodeId;
@@ -183,6 +183,7 @@ impl SessionManager {
         let is_traced = self.tracer.is_enabled();
         let device = is_traced.then(|| Box::new(principal.device.clone()));
         let entry = Arc::new(SessionEntry {
+            account: work::account(),
             id: self.next_id.fetch_add(1, Ordering::Relaxed),
             mailbox,
             key_id: principal.key_id,

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{CloseReason, DeliveryWindow, Push, PushSink};
+use heliograph_cluster_api::{CloseReason, DeliveryWindow, Push, PushSink, work::WorkAccount};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
@@ -65,6 +65,8 @@ pub(crate) struct SessionEntry {
     /// The connection's device id. Set only if message tracing is enabled.
     pub(crate) device: Option<Box<DeviceId>>,
     pub(crate) sink: Arc<dyn PushSink>,
+    /// The client that pays for fetching the content of large messages.
+    pub(crate) account: Option<Arc<dyn WorkAccount>>,
     /// The sessions of the shard that stores the mailbox. A split can change that shard. Lock this
     /// before the state of a `ShardSessions`.
     pub(crate) shard_sessions: Mutex<Arc<ShardSessions>>,
@@ -528,6 +530,7 @@ mod tests {
     fn panic_in_one_session_closes_only_that_session() {
         let sink = Arc::new(PanickingSink::default());
         let entry = SessionEntry {
+            account: None,
             id: 1,
             mailbox: MailboxKey([0; 16]),
             key_id: 1,

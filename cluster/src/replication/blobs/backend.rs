@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Range,
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
@@ -12,6 +13,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
     blobs::{BlobError, BlobService, Upload},
     entities::EntityId,
+    work::{self, MAX_CALL_TIME, Work},
 };
 use heliograph_storage::{BlobId, BlobKey, checksum_of, compute_root_checksum};
 use heliograph_transport::BoxFuture;
@@ -73,18 +75,35 @@ impl ClusterBlobs {
         Ok(topology.key_hasher().slot(&owner.key))
     }
 
+    /// Reads a chunk for the current client, who pays for all of it.
+    pub(crate) async fn read_chunk(
+        &self,
+        slot: Slot,
+        blob: &Blob,
+        index: u32,
+        deadline: Instant,
+    ) -> Result<Bytes, BlobReadError> {
+        let rest = blob.bytes.saturating_sub(u64::from(index) * CHUNK_BYTES as u64);
+        let work = Work::call(rest.min(CHUNK_BYTES as u64) as usize);
+        let read = pin!(self.reader.read(BlobLocation::Owner(slot), blob, index, deadline));
+        work::call(work, MAX_CALL_TIME, deadline, read).await.ok_or(BlobReadError::Unavailable)?
+    }
+
     /// Runs one step of an upload on the shard of `owner`. Repeats the step if it fails because of
     /// a split: the new shard may have no replicas yet, and the old shard lacks the newer chunks.
     async fn upload_step<T, F: Future<Output = Result<T, BlobError>>>(
         &self,
         owner: &EntityId,
+        bytes: usize,
         deadline: Instant,
         step: impl Fn(ShardId) -> F,
     ) -> Result<T, BlobError> {
         loop {
             let topology = self.membership.topology().ok_or(BlobError::Unavailable)?;
             let shard = topology.shard_of(self.slot(owner)?);
-            let result = step(shard).await;
+            let result =
+                work::call(Work::call(bytes), MAX_CALL_TIME, deadline, pin!(step(shard))).await;
+            let result = result.ok_or(BlobError::Unavailable)?;
             let is_splitting = topology.is_being_created(shard) || self.shard(owner)? != shard;
             match result {
                 Err(BlobError::Unavailable | BlobError::Incomplete)
@@ -230,7 +249,7 @@ impl BlobService for ClusterBlobs {
             }
             let put =
                 |shard| self.put(shard, upload, (index, chunk.clone()), deadline, |_, _, _| ());
-            self.upload_step(owner, deadline, put).await.map(drop)
+            self.upload_step(owner, chunk.len(), deadline, put).await.map(drop)
         })
     }
 
@@ -242,7 +261,7 @@ impl BlobService for ClusterBlobs {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<UploadedBlob, BlobError>> {
         let complete = move |shard| self.complete_upload(shard, upload, bytes, deadline);
-        Box::pin(self.upload_step(owner, deadline, complete))
+        Box::pin(self.upload_step(owner, 0, deadline, complete))
     }
 
     fn write_blob<'a>(
@@ -252,8 +271,9 @@ impl BlobService for ClusterBlobs {
         content: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<UploadedBlob, BlobError>> {
+        let bytes = content.len();
         let put_all = move |shard| self.put_all(shard, upload, content.clone(), deadline);
-        Box::pin(self.upload_step(owner, deadline, put_all))
+        Box::pin(self.upload_step(owner, bytes, deadline, put_all))
     }
 
     fn abort_upload<'a>(
@@ -265,6 +285,7 @@ impl BlobService for ClusterBlobs {
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let Ok(shard) = self.shard(owner) else { return };
+            work::charge(Work::call(0));
             self.server
                 .abort(group_of(shard), (BlobId(upload.id), chunk_count(bytes)), deadline)
                 .await;
@@ -280,8 +301,7 @@ impl BlobService for ClusterBlobs {
     ) -> BoxFuture<'a, Result<Bytes, BlobError>> {
         Box::pin(async move {
             let Some((index, part)) = blob.locate(&range) else { return Ok(Bytes::new()) };
-            let location = BlobLocation::Owner(self.slot(owner)?);
-            match self.reader.read(location, blob, index, deadline).await {
+            match self.read_chunk(self.slot(owner)?, blob, index, deadline).await {
                 // Limit the range to the chunk's real length, which can be less than the size that
                 // the uploader declared.
                 Ok(chunk) => {

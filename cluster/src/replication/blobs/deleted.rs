@@ -9,6 +9,8 @@ use std::collections::VecDeque;
 use heliograph_storage::{self as storage, BlobId, BlobStore, GroupId};
 use parking_lot::Mutex;
 
+use crate::telemetry::metrics;
+
 /// Number of blobs to remember. This covers several seconds of uploads, and searching the list
 /// takes far less time than syncing a chunk.
 const MAX_BLOBS: usize = 8_192;
@@ -39,6 +41,7 @@ impl DeletedBlobs {
         chunk: &[u8],
     ) -> Result<bool, storage::Error> {
         store.put(group, blob, index, chunk)?;
+        metrics::SERVED_BYTES.increment(chunk.len() as u64);
         let is_deleted = self.0.lock().contains(&(group, blob));
         if is_deleted {
             store.remove(group, blob, index);

@@ -23,6 +23,7 @@ use crate::{
     replication::{raft::RaftGroup, replicas::Replicas},
     rpc::{Call, Request},
     runtime::spawn_blocking,
+    telemetry::metrics,
 };
 
 /// Maximum number of chunks read from or written to disk at a time. Each needs 1 MiB and a file
@@ -189,7 +190,10 @@ impl LocalBlobs {
         let get =
             move || store.get(id, blob, index).ok_or_else(|| store.is_absent(id, blob, index));
         let is_absent = match spawn_blocking(get).await {
-            Ok(chunk) => return Some(ChunkResult::Chunk(chunk)),
+            Ok(chunk) => {
+                metrics::SERVED_BYTES.increment(chunk.len() as u64);
+                return Some(ChunkResult::Chunk(chunk));
+            }
             Err(is_absent) => is_absent,
         };
         match read_rows(group, |rows| blobs::read(rows, blob))? {

@@ -128,12 +128,11 @@ impl Charge {
         Self { payer, disk_bytes, file_bytes: 0, is_device: false }
     }
 
-    /// Returns the accounts of the owner's network and of the owner.
-    pub fn accounts(self) -> [LedgerAccount; 2] {
-        [
-            LedgerAccount::network(self.payer.owner.network),
-            LedgerAccount::user(self.payer.owner.user),
-        ]
+    /// Returns the accounts of the owner's network, of the owner, and of its IPv6 provider, if any.
+    pub fn accounts(self) -> impl Iterator<Item = LedgerAccount> {
+        let StorageOwner { network, user, .. } = self.payer.owner;
+        let provider = network.provider().map(LedgerAccount::network);
+        [LedgerAccount::network(network), LedgerAccount::user(user)].into_iter().chain(provider)
     }
 
     /// Returns the amount that the charge adds to each of its accounts.

@@ -40,6 +40,33 @@ pub fn pending_messages(
     max_bytes: usize,
     now_ms: u64,
 ) -> Result<Vec<Arc<Message>>, storage::Error> {
+    scan_messages(rows, mailbox, after, (limit, max_bytes), now_ms, |message, _| message)
+}
+
+/// Like [`pending_messages`], but includes expired messages, and the account that pays for each.
+///
+/// # Errors
+/// Returns a storage error if a row is unreadable or corrupt.
+pub fn charged_messages(
+    rows: &(impl RowsRead + ?Sized),
+    mailbox: &MailboxKey,
+    after: Option<(Priority, u64)>,
+    limits: (usize, usize),
+) -> Result<Vec<(Arc<Message>, LedgerAccount)>, storage::Error> {
+    scan_messages(rows, mailbox, after, limits, 0, |message, row| {
+        let user = row.charge.map_or_else(|| senders::hash(row.sender), |it| it.payer.owner.user);
+        (message, LedgerAccount::user(user))
+    })
+}
+
+fn scan_messages<T>(
+    rows: &(impl RowsRead + ?Sized),
+    mailbox: &MailboxKey,
+    after: Option<(Priority, u64)>,
+    (limit, max_bytes): (usize, usize),
+    now_ms: u64,
+    convert: impl Fn(Arc<Message>, &MessageRow<'_>) -> T,
+) -> Result<Vec<T>, storage::Error> {
     let (priority, seq) = after.unwrap_or((Priority::Urgent, 0));
     let counters = cache::read_mailbox(rows, mailbox)?;
     let scan = |count: u32, before: &[u8], end: &[u8]| MessageScan {
@@ -76,7 +103,7 @@ pub fn pending_messages(
             break;
         }
         bytes += row.bytes(&value);
-        found.push(row.to_message(position, &value)?);
+        found.push(convert(row.to_message(position, &value)?, &row));
     }
     Ok(found)
 }
@@ -407,6 +434,24 @@ pub fn mailboxes_with_senders(
             || charges.any(|(_, charge)| accounts.contains(&LedgerAccount::user(charge.sender)))
     };
     mailboxes_where(rows, slot, has_sender)
+}
+
+/// Lists the mailboxes in one slot that have approved the sender with this fingerprint.
+///
+/// # Errors
+/// Returns a storage error if a row is unreadable or corrupt.
+pub fn mailboxes_approving(
+    rows: &(impl RowsRead + ?Sized),
+    slot: Slot,
+    sender: u64,
+) -> Result<Vec<MailboxKey>, storage::Error> {
+    let has_contacts = |row: &MailboxRow| row.senders.iter().any(|it| it.contact_count > 0);
+    let mut found = Vec::new();
+    for mailbox in mailboxes_where(rows, slot, has_contacts)? {
+        let state = contacts::read_contact(rows, &mailbox, sender)?;
+        found.extend((state == Some(ContactState::Approved)).then_some(mailbox));
+    }
+    Ok(found)
 }
 
 fn mailboxes_where(

@@ -121,9 +121,10 @@ pub fn message(to: u8, sender: &str, id: &str, content: &str) -> Enqueue {
         content: Bytes::copy_from_slice(content.as_bytes()),
         order: SendOrder::default(),
         blob: None,
-        origin: MessageOrigin::Entity,
+        origin: MessageOrigin::Salvage,
         receipt: None,
         payer: None,
+        notice: None,
     }
 }
 

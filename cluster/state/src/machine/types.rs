@@ -17,9 +17,11 @@ pub enum MessageOrigin {
     /// The message is a delivery receipt. A device always accepts a receipt, even from a sender
     /// that it otherwise rejects, because the device itself asked for the receipt.
     Receipt,
-    /// The message comes from an entity (an application object in the cluster), which sends it on
-    /// behalf of a device. The limit on how much of the mailbox one sender may fill does not apply.
-    Entity,
+    /// The message was accepted before, and is stored again by a salvage. The limit on how much of
+    /// the mailbox one sender may fill does not apply.
+    Salvage,
+    /// The message is a notice that the recipient has asked for. No policy or block rejects it.
+    Subscription,
 }
 
 impl MessageOrigin {
@@ -42,8 +44,9 @@ impl TryFrom<u8> for MessageOrigin {
             0 => Ok(Self::EstablishedDevice),
             1 => Ok(Self::NewDevice),
             2 => Ok(Self::Receipt),
-            3 => Ok(Self::Entity),
-            _ => Err("message origin must be between 0 and 3"),
+            3 => Ok(Self::Salvage),
+            4 => Ok(Self::Subscription),
+            _ => Err("message origin must be between 0 and 4"),
         }
     }
 }
@@ -179,4 +182,6 @@ pub struct MessageSummary {
     /// Whether the message is retained: only an automatic WebSocket Pong has confirmed it, so it is
     /// no longer pushed but can still be read over REST.
     pub is_retained: bool,
+    /// Whether the message counts toward the quotas of its sender.
+    pub is_counted: bool,
 }

@@ -29,6 +29,8 @@ pub(super) struct Mailbox {
     pub(super) retained: HashSet<Position>,
     /// The messages that [`heliograph_cluster_api::Messaging::receive`] has returned.
     pub(super) fetched: HashSet<Position>,
+    /// The notices that the device has asked for, which a ban of their sender does not delete.
+    pub(super) subscribed: HashSet<Position>,
     pub(super) cancelled: Vec<Position>,
     /// The delivery receipt to send when a message is acknowledged.
     pub(super) receipts: HashMap<Position, NewMessage>,

@@ -21,7 +21,7 @@ use heliograph_cluster_api::{
     PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof, Registration, RelayError,
     RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage, Session,
     Settings, SignalKind, WakeReason, WakeUp,
-    entities::MailboxMessage,
+    entities::{MailboxMessage, NoticeRules},
     model::{DeviceId, MAX_CONTENT_BYTES, Message, MessageId, Priority},
     settings::DEFAULT_DEDUP_WINDOW_MS,
     storage::{NetworkUsage, StorageOwner, StorageUsage, UploadReservation, device_hash},
@@ -164,22 +164,36 @@ impl InMemoryRelay {
         eventually("the relay meets the condition", TEST_TIMEOUT, move || ready(condition(self)))
     }
 
-    /// Stores a message from an entity. As in the cluster, a rejected message is dropped.
-    pub(crate) fn send_from_entity(&self, message: MailboxMessage) {
-        let MailboxMessage { recipient, sender, message_id, priority, ttl, content } = message;
-        let _ = self.state.lock().send(NewMessage {
-            sender,
-            is_new_device: false,
-            auto_approves_contacts: false,
-            recipient,
-            message_id,
+    /// Stores a notice from an entity. As in the cluster, a rejected notice is dropped.
+    pub(crate) fn send_from_entity(&self, notice: MailboxMessage) {
+        let MailboxMessage { recipient, recipient_key, sender, rules, subject, nonce, content } =
+            notice;
+        let state = &mut *self.state.lock();
+        let proven_key = state.devices.all.get(&recipient).and_then(|device| device.proven_key());
+        let subject = MessageId::new(&format!("{:x}", device_hash(&subject))).expect("a valid id");
+        let ttl = state.settings.default_ttl;
+        let mailbox = state.mailbox(&recipient);
+        let is_subscribed = rules == NoticeRules::Subscribed;
+        if recipient_key.is_some_and(|key| Some(key) != proven_key)
+            || !is_subscribed && !mailbox.accepts(&recipient, &sender)
+        {
+            return;
+        }
+        mailbox.pending.retain(|old| old.message_id.without_suffix().as_ref() != Some(&subject));
+        let (priority, accepted_ms) = (Priority::Normal, now_ms());
+        let message = Message {
+            seq: mailbox.next_seq(priority),
             priority,
-            ttl,
+            sender,
+            message_id: MessageId::new(&format!("{}~{nonce:016x}", subject.as_str()))
+                .expect("a valid id"),
+            accepted_ms,
+            expires_ms: accepted_ms + ttl.as_millis() as u64,
             content,
-            metadata_bytes: 0,
-            receipt: None,
-            network: Default::default(),
-        });
+            blob: None,
+        };
+        mailbox.subscribed.extend(is_subscribed.then_some(message.position()));
+        state.deliver(&recipient, message);
         self.changed.notify_waiters();
     }
 
@@ -944,13 +958,10 @@ impl DeviceAdmin for InMemoryRelay {
         })
     }
 
-    fn set_banned(&self, device: &DeviceId, is_banned: bool, deadline: Instant) -> Reply<'_, u64> {
-        if is_banned {
-            return self.ban_all(std::slice::from_ref(device), deadline);
-        }
+    fn unban(&self, device: &DeviceId, _: Instant) -> Reply<'_, ()> {
         self.call(|state| {
             state.devices.lift_ban(device);
-            Ok(0)
+            Ok(())
         })
     }
 
@@ -960,7 +971,11 @@ impl DeviceAdmin for InMemoryRelay {
                 state.devices.ban(device);
             }
             let delete = |mailbox: &mut Mailbox| {
-                mailbox.pending.extract_if(.., |it| devices.contains(&it.sender)).count() as u64
+                let Mailbox { pending, subscribed, .. } = mailbox;
+                let is_charged = |it: &mut Message| {
+                    devices.contains(&it.sender) && !subscribed.contains(&it.position())
+                };
+                pending.extract_if(.., is_charged).count() as u64
             };
             Ok(state.mailboxes.values_mut().map(delete).sum())
         })
@@ -968,10 +983,11 @@ impl DeviceAdmin for InMemoryRelay {
 
     fn delete_banned(&self, device: &DeviceId, _: Instant) -> Reply<'_, ()> {
         self.call(|state| {
-            if state.devices.delete_banned(device)
-                && let Some(mailbox) = state.mailboxes.get_mut(device)
-            {
-                mailbox.pending.clear();
+            if state.devices.delete_banned(device) {
+                state.mailbox(device).pending.clear();
+                for mailbox in state.mailboxes.values_mut() {
+                    mailbox.contacts.retain(|id, it| id != device || *it != ContactState::Approved);
+                }
             }
             Ok(())
         })

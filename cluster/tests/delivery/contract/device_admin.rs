@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use heliograph_cluster_api::{
-    CloseReason, DeviceCursor, Quota, RegistrationProof as Proof, RelayError, RelayHealth,
-    SenderUsage, Settings,
+    CloseReason, ContactChange, ContactState, DeviceCursor, Quota, RegistrationProof as Proof,
+    RelayError, RelayHealth, SenderUsage, Settings,
 };
 use heliograph_testkit::eventually;
 
@@ -117,8 +117,21 @@ async fn deletion_frees_id_of_banned_device_only(services: &Services) {
 async fn next_owner_of_deleted_id_gets_only_new_messages(services: &Services) {
     let bob = services.sign_up("bob").await;
     services.send("alice", "bob", "old").await.unwrap();
+    let contacts = [("alice", ContactState::Approved), ("carol", ContactState::Blocked)];
+    for (name, state) in contacts {
+        let change = ContactChange::Set(bob.device.clone(), Some(state));
+        services
+            .relay
+            .update_contacts(&services.sign_up(name).await.device, change, None, deadline())
+            .await
+            .unwrap();
+    }
     services.set_banned("bob", true).await;
     services.relay.delete_banned(&bob.device, deadline()).await.unwrap();
+    for (name, expected) in [("alice", None), ("carol", Some(ContactState::Blocked))] {
+        let contact = services.relay.contact(&id(name), &bob.device, deadline()).await;
+        assert_eq!(contact.unwrap().1, expected, "an approval should end with the registration");
+    }
 
     services.register("bob", STRANGER, Proof::None).await.unwrap();
     services.send("alice", "bob", "new").await.unwrap();

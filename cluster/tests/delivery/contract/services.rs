@@ -95,7 +95,10 @@ impl Services {
     }
 
     pub(super) async fn set_banned(&self, name: &str, is_banned: bool) -> u64 {
-        self.relay.set_banned(&id(name), is_banned, deadline()).await.unwrap()
+        match is_banned {
+            true => self.relay.ban_all(&[id(name)], deadline()).await.unwrap(),
+            false => self.relay.unban(&id(name), deadline()).await.map(|()| 0).unwrap(),
+        }
     }
 
     pub(super) async fn update_contacts(&self, name: &str, change: ContactChange) {

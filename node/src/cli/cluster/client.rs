@@ -172,6 +172,11 @@ impl ClusterClient {
         self.call(was_not_executed, async |client| client.set_banned(device, is_banned).await).await
     }
 
+    /// Deletes a group with its roster and its log.
+    pub(crate) async fn delete_group(&self, group: &str) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.delete_group(group).await).await
+    }
+
     /// Lists the networks that use the most storage.
     pub(crate) async fn networks(&self) -> Result<NetworkList, ExitError> {
         self.call(can_retry_idempotent, async |client| client.networks().await).await

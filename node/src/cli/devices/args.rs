@@ -36,8 +36,8 @@ pub(super) enum DevicesCommand {
     Usage(DeviceListArgs),
     /// Override the default quotas for a device
     Quota(QuotaArgs),
-    /// Ban a device: revoke its API keys, delete the undelivered messages that it sent, and prevent
-    /// it from registering again
+    /// Ban a device: revoke its API keys, delete what it has stored, and prevent it from registering
+    /// again
     Ban(DeviceArgs),
     /// Ban the devices that recently registered from one network, and delete what they sent
     BanNetwork(BanNetworkArgs),
@@ -45,6 +45,8 @@ pub(super) enum DevicesCommand {
     Unban(DeviceArgs),
     /// Delete a device and all undelivered messages to and from it, and let any device register its id
     Delete(DeviceArgs),
+    /// Delete groups with their members and messages; the members cannot restore them
+    DeleteGroup(DeleteGroupArgs),
     /// Import device ids and public keys from another server; each id is then reserved for the
     /// device with that key
     Import(ImportArgs),
@@ -58,6 +60,16 @@ pub(super) struct ImportArgs {
     #[arg(value_name = "FILE")]
     pub(super) file: PathBuf,
     /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
+}
+
+/// Arguments of `devices delete-group`.
+#[derive(Debug, Args)]
+pub(super) struct DeleteGroupArgs {
+    /// Ids of the groups; put `--` before an id that starts with a hyphen
+    #[arg(value_name = "GROUP", required = true)]
+    pub(super) groups: Vec<String>,
     #[command(flatten)]
     pub(super) admin: AdminArgs,
 }

@@ -13,13 +13,15 @@ use heliograph_client::{
 use heliograph_cluster_api::{Quota, Size};
 use indicatif::{HumanBytes, ProgressBar};
 use serde::Serialize;
+use serde_json::json;
 
 pub(crate) use args::DevicesArgs;
 
 use self::args::{
-    ApproveTakeoverArgs, DeviceArgs, DeviceListArgs, DevicesCommand, InviteArgs, QuotaArgs,
-    RevokeInvitationArgs,
+    ApproveTakeoverArgs, DeleteGroupArgs, DeviceArgs, DeviceListArgs, DevicesCommand, InviteArgs,
+    QuotaArgs, RevokeInvitationArgs,
 };
+use self::usage::format_kept;
 use crate::{
     cli::{
         cluster::{AdminArgs, ClusterClient},
@@ -47,6 +49,7 @@ pub(crate) fn run(args: &DevicesArgs) -> Result<(), ExitError> {
         DevicesCommand::BanNetwork(args) => block_on(usage::ban_network(args)),
         DevicesCommand::Quota(args) => block_on(set_quota(args)),
         DevicesCommand::Ban(args) => block_on(set_banned(args, true)),
+        DevicesCommand::DeleteGroup(args) => block_on(delete_groups(args)),
         DevicesCommand::Unban(args) => block_on(set_banned(args, false)),
         DevicesCommand::Delete(args) => block_on(delete_device(args)),
         DevicesCommand::Import(args) => block_on(import::run(args)),
@@ -266,7 +269,11 @@ async fn set_banned(args: &DeviceArgs, is_banned: bool) -> Result<(), ExitError>
             plural(files, "file")
         ),
     };
-    print_result(args.admin.output, &outcome, format!("done: {summary}"));
+    print_result(
+        args.admin.output,
+        &outcome,
+        format!("done: {summary}{}", format_kept(&outcome.groups)),
+    );
     Ok(())
 }
 
@@ -274,7 +281,21 @@ async fn delete_device(args: &DeviceArgs) -> Result<(), ExitError> {
     let outcome = ClusterClient::from_args(&args.admin)?.delete_device(&args.device).await?;
     let (messages, files) = (plural(outcome.messages, "message"), plural(outcome.files, "file"));
     let text = format!("done: deleted the device, and {messages} and {files} that it sent");
-    print_result(args.admin.output, &outcome, text);
+    print_result(args.admin.output, &outcome, text + &format_kept(&outcome.groups));
+    Ok(())
+}
+
+async fn delete_groups(args: &DeleteGroupArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let progress = progress_bar("{spinner} {human_pos} groups deleted in {elapsed}", 0);
+    for group in &args.groups {
+        client.delete_group(group).await?;
+        progress.inc(1);
+    }
+    progress.finish_and_clear();
+    let count = args.groups.len() as u64;
+    let text = format!("done: deleted {}", plural(count, "group"));
+    print_result(args.admin.output, &json!({ "deleted": count }), text);
     Ok(())
 }
 

@@ -2,7 +2,9 @@
 
 use std::cmp::Reverse;
 
-use heliograph_client::{AdminDeviceInfo, NetworkBanOutcome, NetworkBanRequest, NetworkList};
+use heliograph_client::{
+    AdminDeviceInfo, KeptGroup, NetworkBanOutcome, NetworkBanRequest, NetworkList,
+};
 use indicatif::HumanBytes;
 use serde::Serialize;
 
@@ -88,19 +90,22 @@ pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> 
         total.devices += step.devices;
         total.messages += step.messages;
         total.files += step.files;
+        total.groups.extend(step.groups);
         request.after = step.next;
         if request.after.is_none() {
             break;
         }
     }
     progress.finish_and_clear();
+    total.groups.sort_by_key(|group| Reverse(group.disk_bytes));
     match args.admin.output {
         OutputFormat::Text => {
             outln!(
-                "done: banned {}, and dropped {} and {}",
+                "done: banned {}, and dropped {} and {}{}",
                 plural(total.devices, "device"),
                 plural(total.messages, "message"),
-                plural(total.files, "file")
+                plural(total.files, "file"),
+                format_kept(&total.groups)
             );
             let mut frontends = vec!["mosaic", "mesh"];
             frontends.retain(|name| !crate::features::is_omitted(name));
@@ -118,4 +123,27 @@ pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> 
         OutputFormat::Json => print_json(&total),
     }
     Ok(())
+}
+
+/// Describes the groups in which much data of banned or deleted devices stays. Each line starts with
+/// a line break.
+pub(super) fn format_kept(groups: &[KeptGroup]) -> String {
+    /// An honest member's records and commits in one group rarely take this much.
+    const NOTABLE_BYTES: u64 = 1 << 20;
+    /// Number of groups that fit on a screen with the other output.
+    const MAX_ROWS: usize = 10;
+    let total: u64 = groups.iter().map(|group| group.disk_bytes).sum();
+    if total < NOTABLE_BYTES {
+        return String::new();
+    }
+    let row = |group: &KeptGroup| {
+        format!("\n{:>10}  {}", HumanBytes(group.disk_bytes).to_string(), group.id)
+    };
+    format!(
+        "\n{} of records and commits stay in {} that other devices use. The largest are:{}\n\
+         Delete abusive groups with `heliograph devices delete-group`. `--output json` lists all.",
+        HumanBytes(total),
+        plural(groups.len() as u64, "group"),
+        groups.iter().take(MAX_ROWS).map(row).collect::<String>(),
+    )
 }

@@ -145,6 +145,15 @@ impl AdminClient {
         parse(&self.client.call_authenticated(Method::DELETE, &path, None, BAN_TIMEOUT).await?)
     }
 
+    /// Deletes a group with its roster and its log.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
+    pub async fn delete_group(&self, group: &str) -> Result<(), ClientError> {
+        let path = format!("/admin/v1/groups/{}", utf8_percent_encode(group, NON_ALPHANUMERIC));
+        self.client.call_authenticated(Method::DELETE, &path, None, BAN_TIMEOUT).await.map(drop)
+    }
+
     /// Imports devices from another server. Each device is a pair of its id and its public key
     /// (Base64, hex or PEM). One request can hold at most 200 devices and 12 KiB.
     ///

@@ -9,8 +9,9 @@ use std::{
 use heliograph_cluster_api::{
     BoxFuture, ClusterServices,
     entities::{
-        ChangeCause, CommitOutcome, EntityBackend, EntityError, EntityId, EntityKind,
-        EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange,
+        ChangeCause, CommitOutcome, Deletion, EntityBackend, EntityError, EntityId, EntityKind,
+        EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey, OwnedPage,
+        RowRange,
     },
 };
 use heliograph_server::ProblemCode;
@@ -58,6 +59,19 @@ impl EntityBackend for Backend {
 
     fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
         self.inner.indexes(kind)
+    }
+
+    fn find_owned<'a>(
+        &'a self,
+        deletion: &'a Deletion,
+        from: bytes::Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<OwnedPage, EntityError>> {
+        self.inner.find_owned(deletion, from, deadline)
+    }
+
+    fn handlers(&self) -> &HandlerRegistry {
+        self.inner.handlers()
     }
 
     fn features(&self) -> u64 {

@@ -2,7 +2,7 @@
 //! handles it.
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError,
+    EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
 };
 
 use crate::{
@@ -21,6 +21,10 @@ pub(crate) struct AccountHandler;
 impl EntityHandler for AccountHandler {
     fn kind(&self) -> EntityKind {
         ACCOUNT_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Run(super::prune::delete_rows)
     }
 
     fn on_message(

@@ -1,6 +1,6 @@
 //! State transitions of accounts: challenges, virtual nodes, packet ids and deletion.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
@@ -10,7 +10,7 @@ use crate::{
         account::{AccountMessage, AccountRow, UsedChallengeRow, VirtualNode},
         blocklist::BLOCKED_NODES,
         node::{NodeMessage, node_entity},
-        origin,
+        origin::ORIGIN_KEY,
         radio_keys::AcceptedKeysRow,
     },
     plans::{self, grants::PLAN_EXPIRY_TIMER, quota::ALLOWED_NODES},
@@ -19,8 +19,8 @@ use crate::{
 
 /// Time after which a sign-in challenge expires.
 pub(crate) const CHALLENGE_TTL: Duration = Duration::from_secs(5 * 60);
-/// Maximum number of blocked and linked nodes that fit in one transaction with a batch of messages
-/// and a full list of plan members.
+/// Maximum number of blocked, linked and own nodes that fit in one transaction with a batch of
+/// messages and a full list of plan members.
 const MAX_NODES_BESIDE_SWEEP: usize = 25;
 
 /// Marks a challenge as used. Returns `false` if it was used before.
@@ -42,7 +42,7 @@ pub(crate) fn consume_challenge(txn: &mut Transaction<'_>, nonce: &str) -> Resul
 const MAX_NODE_ATTEMPTS: usize = 32;
 
 /// Counts an attempt by the account to reserve a mesh node number. Returns `false` if the account
-/// has no attempts left. Attempts are limited because only pruning releases a reserved number.
+/// has no attempts left. Attempts are limited because each number stays reserved.
 pub(crate) fn record_node_attempt(
     txn: &mut Transaction<'_>,
     number: u32,
@@ -91,19 +91,26 @@ pub(crate) fn allocate_packet_ids(
 
 /// Deletes the account and all of its data. Messages are deleted in batches. A suspension stays.
 pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    delete_rows(txn, true)
+}
+
+/// Like [`delete_account`]. Unless `may_sweep` is set, leaves all messages to later transactions.
+pub(super) fn delete_rows(txn: &mut Transaction<'_>, may_sweep: bool) -> Result<(), TxnError> {
     let account: AccountRow = txn.get("")?.unwrap_or_default();
-    if let Some(node) = &account.node {
-        txn.send_to_entity(&node_entity(node.number), &NodeMessage::AccountDeleted);
+    let mut numbers: BTreeSet<_> = account.node_attempts.iter().copied().collect();
+    numbers.extend(account.node.as_ref().map(|node| node.number));
+    for number in &numbers {
+        txn.send_to_entity(&node_entity(*number), &NodeMessage::AccountDeleted);
     }
     let (blocked, allowed) = (BLOCKED_NODES.list(txn)?, ALLOWED_NODES.list(txn)?);
-    let has_long_lists = blocked.len() + allowed.len() > MAX_NODES_BESIDE_SWEEP;
+    let has_long_lists = blocked.len() + allowed.len() + numbers.len() > MAX_NODES_BESIDE_SWEEP;
     for number in blocked {
         BLOCKED_NODES.remove(txn, number);
     }
     for number in allowed {
         plans::quota::disallow_node(txn, number);
     }
-    origin::remove(txn)?;
+    txn.delete(ORIGIN_KEY);
     plans::members::remove_all(txn)?;
     webhooks::transactions::remove_all(txn)?;
     txn.delete(AcceptedKeysRow::KEY);
@@ -115,7 +122,7 @@ pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     // message change. If the user signs in again, the new account continues with these values.
     let AccountRow { last_change_seq, usage, .. } = account;
     txn.put("", &AccountRow { last_change_seq, usage, ..AccountRow::default() });
-    if has_long_lists {
+    if has_long_lists || !may_sweep {
         messages::deletion::schedule_sweep(txn, Duration::ZERO, last_change_seq);
         return Ok(());
     }

@@ -117,7 +117,7 @@ async fn authenticate(
     let check = |txn: &mut Transaction<'_>| {
         let keys = [revocation::TOMBSTONE_KEY, origin::ORIGIN_KEY, suspension::SUSPENSION_KEY];
         txn.prefetch(keys.map(RowRange::single))?;
-        let (is_revoked, origin) = (revocation::is_revoked(txn, &token)?, origin::index_key(txn)?);
+        let (is_revoked, origin) = (revocation::is_revoked(txn, &token)?, origin::load(txn)?);
         Ok::<_, TxnError>((is_revoked, origin.is_some(), suspension::is_suspended(txn)?))
     };
     let account = account_entity(&token.account);

@@ -3,8 +3,10 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError,
+    Deletion, EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction,
+    TxnError,
 };
 use heliograph_mesh_wire::api::OrderStatus;
 
@@ -167,6 +169,20 @@ pub(super) fn update_status(
     Ok(status)
 }
 
+/// Deletes an unpaid order that is no longer polled, whatever its age. A late payment restores the
+/// order from its invoice.
+pub(crate) fn delete_unpaid(
+    txn: &mut Transaction<'_>,
+    _: &Deletion,
+    _: &[Bytes],
+) -> Result<(), TxnError> {
+    let order = txn.get::<OrderRow>("")?;
+    if order.is_some_and(|order| order.status == OrderStatus::Closed && !order.is_listed) {
+        txn.delete("");
+    }
+    Ok(())
+}
+
 /// Returns the sorted ids of the orders that are still polled. If there are too many, returns the
 /// ids that follow `cursor`, and continues from the start of the list if it reaches the end.
 pub(super) fn list_open_orders(
@@ -196,6 +212,12 @@ pub(crate) struct OpenOrdersHandler;
 impl EntityHandler for OpenOrdersHandler {
     fn kind(&self) -> EntityKind {
         OPEN_ORDERS_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep(
+            "Each network has a limit of open orders, and finished orders leave the list",
+        )
     }
 
     fn is_large(&self) -> bool {

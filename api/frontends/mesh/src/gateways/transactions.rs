@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError,
+    EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
 };
 
 use super::{
@@ -391,6 +391,10 @@ impl EntityHandler for GatewayHandler {
         GATEWAY_KIND
     }
 
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("Only operators admit gateways, and each has a bounded queue")
+    }
+
     fn on_message(
         &self,
         txn: &mut Transaction<'_>,
@@ -412,6 +416,10 @@ pub(crate) struct GatewayListHandler;
 impl EntityHandler for GatewayListHandler {
     fn kind(&self) -> EntityKind {
         GATEWAY_LIST_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("Only operators admit gateways, and each has one row")
     }
 
     fn is_large(&self) -> bool {

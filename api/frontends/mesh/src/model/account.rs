@@ -14,7 +14,7 @@ pub(crate) const ACCOUNT_KIND: EntityKind = EntityKind(20);
 /// have this name, because the account names of users are longer.
 pub(crate) const SERVICE_ACCOUNT: &str = "service";
 /// Account name that is stored as the owner of a mesh node number after the real account is
-/// deleted. The number stays reserved, because radios remember the public key that belongs to it.
+/// deleted. The number stays reserved for a year, because radios remember its public key.
 pub(crate) const DELETED_ACCOUNT: &str = "gone";
 
 /// The main stored record of a web user's account. Its row key is the empty string.

@@ -331,9 +331,9 @@ pub(crate) enum NodeMessage {
     Timeout(DeliveryId),
     /// The time allowed for delivering the message with this delivery id has passed.
     Expired(DeliveryId),
-    /// The account that owns this mesh node number was deleted.
+    /// The sending account was deleted. It may not own this mesh node number.
     AccountDeleted,
-    /// An operator has pruned the account with this name. Frees the number if the account owns it.
+    /// Frees the number if the account with this name owns it.
     ReleaseNumber(String),
     /// The account with this name has added the radio to its allowlist.
     Linked(String),

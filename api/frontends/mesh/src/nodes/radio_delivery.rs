@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError, time_until,
+    EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
+    time_until,
 };
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
@@ -76,6 +77,9 @@ const RETRANSMIT_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How long a radio's data is kept after a gateway last received a packet from it. The list of web
 /// users that the radio has blocked is kept even after this time.
 pub(crate) const RADIO_TTL: Duration = Duration::from_secs(31 * 24 * 60 * 60);
+/// Time for which the node number of a deleted account stays reserved. Radios remember its key, but
+/// they keep only 80 to 250 nodes and replace the silent ones first.
+const RETIRED_NUMBER_TTL: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// Routing error codes, as defined by the Meshtastic protocol.
 const PKI_UNKNOWN_KEY: u32 = 35;
 const DECRYPT_ERRORS: [u32; 2] = [6, 34];
@@ -116,6 +120,18 @@ pub(crate) fn claim_number(txn: &mut Transaction<'_>, account: &str) -> Result<(
     }
     node.account = Some(account.to_owned());
     txn.put("", &node);
+    Ok(())
+}
+
+/// Keeps this node number reserved for [`RETIRED_NUMBER_TTL`], if the deleted `account` owns it.
+fn retire_number(txn: &mut Transaction<'_>, account: &str) -> Result<(), TxnError> {
+    let node: NodeRow = txn.get("")?.unwrap_or_default();
+    if node.account.as_deref() == Some(account) {
+        super::attribution::remember_former_owner(txn, account);
+        txn.put("", &NodeRow { account: Some(DELETED_ACCOUNT.to_owned()), ..node });
+        let release = NodeMessage::ReleaseNumber(DELETED_ACCOUNT.to_owned());
+        txn.set_timer("retired", RETIRED_NUMBER_TTL, &release);
+    }
     Ok(())
 }
 
@@ -691,6 +707,13 @@ impl EntityHandler for NodeHandler {
         NODE_KIND
     }
 
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep(
+            "Only gateways add radios. Deliveries expire, and an account's deletion frees its \
+             links and, within a year, its node numbers",
+        )
+    }
+
     fn on_message(
         &self,
         txn: &mut Transaction<'_>,
@@ -746,11 +769,7 @@ impl EntityHandler for NodeHandler {
                     txn.delete("");
                 }
             }
-            NodeMessage::AccountDeleted => {
-                super::attribution::remember_former_owner(txn, message.from.key.as_str());
-                let node: NodeRow = txn.get("")?.unwrap_or_default();
-                txn.put("", &NodeRow { account: Some(DELETED_ACCOUNT.to_owned()), ..node });
-            }
+            NodeMessage::AccountDeleted => retire_number(txn, message.from.key.as_str())?,
         }
         Ok(())
     }
@@ -775,6 +794,22 @@ mod tests {
         plans::PlanCatalog,
         test_world::TestWorld,
     };
+
+    #[test]
+    fn deleted_account_keeps_only_its_own_numbers_for_one_year() {
+        use crate::accounts::lifecycle::{delete_account, record_node_attempt};
+
+        let (mut world, alice) = (TestWorld::default(), account_entity("alice"));
+        for (number, owner) in [(7, "alice"), (8, "bob")] {
+            world.transact(&alice, |txn| record_node_attempt(txn, number)).unwrap();
+            world.transact(&node_entity(number), |txn| claim_number(txn, owner)).unwrap();
+        }
+        world.transact(&alice, delete_account).unwrap();
+        world.advance(RETIRED_NUMBER_TTL / 2);
+        assert!(!world.is_empty(&node_entity(7)));
+        world.advance(RETIRED_NUMBER_TTL);
+        assert_eq!([7, 8].map(|number| world.is_empty(&node_entity(number))), [true, false]);
+    }
 
     #[test]
     fn node_number_has_single_owner() {

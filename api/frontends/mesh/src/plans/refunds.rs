@@ -2,8 +2,8 @@
 //! reports its refunds to one shared counter. A periodic task exports that counter as a metric.
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy, Transaction,
-    TxnError,
+    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion, Row, RowPolicy,
+    Transaction, TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +40,10 @@ pub(crate) struct RefundsHandler;
 impl EntityHandler for RefundsHandler {
     fn kind(&self) -> EntityKind {
         REFUNDS_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("One row")
     }
 
     fn on_message(

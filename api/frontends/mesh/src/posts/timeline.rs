@@ -7,7 +7,8 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError, time_until,
+    EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
+    time_until,
 };
 use heliograph_mesh_wire::{NodeNum, api::MessageState};
 use heliograph_server::Gcra;
@@ -260,6 +261,10 @@ pub(crate) struct ChannelHandler;
 impl EntityHandler for ChannelHandler {
     fn kind(&self) -> EntityKind {
         CHANNEL_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("Only operators add channels, and each keeps 500 posts for at most 7 days")
     }
 
     fn on_message(

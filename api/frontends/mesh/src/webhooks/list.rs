@@ -11,7 +11,8 @@
 //! ```
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, Epoch, HandlerError, RowRange, Transaction, TxnError,
+    EntityHandler, EntityKind, EntityMessage, Epoch, HandlerError, OnDeletion, RowRange,
+    Transaction, TxnError,
 };
 
 use super::rows::{
@@ -136,6 +137,10 @@ pub(crate) struct WebhookListHandler;
 impl EntityHandler for WebhookListHandler {
     fn kind(&self) -> EntityKind {
         WEBHOOK_LIST_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("Each entry is deleted with its webhook's account")
     }
 
     fn is_large(&self) -> bool {

@@ -1,15 +1,16 @@
 //! Admin endpoints that list, inspect, ban and delete devices, and that list their networks.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::extract::{RawQuery, State};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    ClusterServices, DeviceCursor, DeviceInfo, Relay, SenderUsage, model::DeviceId,
+    ClusterServices, DeletedData, DeviceCursor, DeviceInfo, Relay, SenderUsage, model::DeviceId,
+    storage::NetworkId,
 };
 use heliograph_mosa_wire::admin::{
-    AdminDeviceInfo, BanOutcome, BanRequest, DeviceList, NetworkBanOutcome, NetworkBanRequest,
-    NetworkInfo, NetworkList,
+    AdminDeviceInfo, BanOutcome, BanRequest, DeviceList, KeptGroup, NetworkBanOutcome,
+    NetworkBanRequest, NetworkInfo, NetworkList,
 };
 use heliograph_server::{AuditDetails, Json, Problem};
 use tokio::time::Instant;
@@ -17,15 +18,15 @@ use tokio::time::Instant;
 use crate::{
     codes,
     config::MosaConfig,
-    device_cleanup::DeviceCleanup,
-    devices::push::PushService,
     files::SentFiles,
+    groups::{GROUP_KIND, GroupService},
     request_checks::LastParam,
     timeout::RequestTimeout,
+    users::UserService,
     wire::fields::{field_error, parse_admin_device},
 };
 
-/// Timeout for a ban, including the deletion of the messages and files that the device has sent.
+/// Timeout for a ban, including the deletion of the device's data.
 const BAN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Time after which a request to ban a network stops examining devices. Each request also searches
@@ -39,13 +40,17 @@ const NETWORK_BAN_BATCH_SIZE: usize = 500;
 /// Maximum number of devices that one request looks up or bans concurrently.
 const MAX_CONCURRENT_DEVICES: usize = 16;
 
+/// Maximum number of groups in a response. A repeated request lists the next ones.
+const MAX_LISTED_GROUPS: usize = 1_000;
+
 /// Lists, inspects, bans and deletes devices.
 pub(crate) struct DeviceAdminService {
     relay: Arc<dyn Relay>,
     timeout: RequestTimeout,
     sent_files: Arc<SentFiles>,
-    push: Arc<PushService>,
-    cleanup: Arc<DeviceCleanup>,
+    users: Arc<UserService>,
+    groups: Arc<GroupService>,
+    cluster: ClusterServices,
 }
 
 impl DeviceAdminService {
@@ -53,15 +58,16 @@ impl DeviceAdminService {
         cluster: &ClusterServices,
         config: &MosaConfig,
         sent_files: &Arc<SentFiles>,
-        push: &Arc<PushService>,
-        cleanup: &Arc<DeviceCleanup>,
+        users: &Arc<UserService>,
+        groups: &Arc<GroupService>,
     ) -> Self {
         Self {
             relay: Arc::clone(&cluster.relay),
             timeout: RequestTimeout(config.request_timeout),
             sent_files: Arc::clone(sent_files),
-            push: Arc::clone(push),
-            cleanup: Arc::clone(cleanup),
+            users: Arc::clone(users),
+            groups: Arc::clone(groups),
+            cluster: cluster.clone(),
         }
     }
 
@@ -74,29 +80,29 @@ impl DeviceAdminService {
         self.relay.device(device, self.timeout.deadline()).await?.ok_or_else(not_found)
     }
 
-    /// Bans or unbans a device. Returns the numbers of deleted messages and files.
-    async fn set_banned(
-        &self,
-        device: &DeviceId,
-        is_banned: bool,
-        deadline: Instant,
-    ) -> Result<(u64, u64), Problem> {
-        let messages = self.relay.set_banned(device, is_banned, deadline).await?;
-        Ok((messages, self.ban_data(device, is_banned, deadline).await? as u64))
+    /// Bans devices, their users and the other devices of those users, and deletes their data.
+    async fn ban(&self, devices: &[DeviceId], deadline: Instant) -> Result<BanOutcome, Problem> {
+        let others = for_each(devices, |device| self.users.set_banned(device, true)).await?;
+        let all: BTreeSet<_> =
+            others.into_iter().flatten().chain(devices.iter().cloned()).collect();
+        let all = Vec::from_iter(all);
+        let files = for_each(&all, |device| self.sent_files.file_count(device)).await?;
+        let deleted = self.cluster.ban_devices::<Problem>(&all, deadline).await?;
+        self.outcome(deleted, files.iter().sum()).await
     }
 
-    /// Applies a ban or its end to the device's files and key packages. Returns the number of
-    /// deleted files.
-    async fn ban_data(
-        &self,
-        device: &DeviceId,
-        is_banned: bool,
-        deadline: Instant,
-    ) -> Result<usize, Problem> {
-        if is_banned {
-            self.cleanup.after_ban(device, deadline).await?;
-        }
-        self.sent_files.ban_files(device, is_banned, deadline).await
+    async fn outcome(&self, deleted: DeletedData, files: u64) -> Result<BanOutcome, Problem> {
+        let DeletedData { messages, mut kept } = deleted;
+        kept.retain(|(entity, _)| entity.kind == GROUP_KIND);
+        kept.truncate(MAX_LISTED_GROUPS);
+        let exists = for_each(&kept, |(group, _)| self.groups.exists(group)).await?;
+        let groups = kept.iter().zip(exists).filter(|(_, exists)| *exists);
+        let groups = groups.map(|((group, disk_bytes), _)| KeptGroup {
+            id: group.key.as_str().into(),
+            disk_bytes: *disk_bytes,
+        });
+        tracing::info!(messages, files, "data of banned or deleted devices dropped");
+        Ok(BanOutcome { outcome: "done".into(), messages, files, groups: groups.collect() })
     }
 
     async fn describe_devices(
@@ -106,12 +112,10 @@ impl DeviceAdminService {
     ) -> Result<Vec<AdminDeviceInfo>, Problem> {
         let devices: Vec<_> = infos.iter().map(|info| info.device.clone()).collect();
         let usage = self.relay.sender_usage(&devices, self.timeout.deadline()).await?;
-        let lookups = infos
-            .iter()
-            .zip(usage)
-            .map(|(info, usage)| self.describe_device(info, usage, include_ids));
-        let lookups: Vec<_> = lookups.collect();
-        stream::iter(lookups).buffered(MAX_CONCURRENT_DEVICES).try_collect().await
+        for_each(infos.iter().zip(usage), |(info, usage)| {
+            self.describe_device(info, usage, include_ids)
+        })
+        .await
     }
 
     async fn describe_device(
@@ -140,6 +144,15 @@ impl DeviceAdminService {
             quota: self.relay.quota(&info.device),
         })
     }
+}
+
+/// Runs `request` for several items at a time, and returns the results in order.
+fn for_each<I: IntoIterator, T, F: Future<Output = Result<T, Problem>>, R: FnMut(I::Item) -> F>(
+    items: I,
+    request: R,
+) -> impl Future<Output = Result<Vec<T>, Problem>> + use<I, T, F, R> {
+    let requests: Vec<_> = items.into_iter().map(request).collect();
+    stream::iter(requests).buffered(MAX_CONCURRENT_DEVICES).try_collect()
 }
 
 /// List registered devices by pseudonym.
@@ -194,9 +207,9 @@ pub(crate) async fn get_device(
 
 /// Ban or unban a device.
 ///
-/// A ban revokes the API keys of the device, and deletes the messages and files that it has sent.
-/// It also deletes the device's key packages. If the device belongs to a user, the change applies to
-/// all devices of that user, and a banned user cannot add devices.
+/// A ban revokes the API keys of the device, and deletes the data that it has stored. Its records
+/// and commits stay in the groups that other devices use. If the device belongs to a user, the change
+/// applies to all devices of that user, and a banned user cannot add devices.
 #[utoipa::path(
     post, path = "/admin/v1/devices/ban", tag = "Devices",
     security(("admin_token" = ["operator"])),
@@ -215,20 +228,22 @@ pub(crate) async fn ban_device(
     let state = |is_banned| if is_banned { "banned" } else { "allowed" };
     audit.change(state(service.require_device(&device).await?.is_banned), state(banned));
     let deadline = Instant::now() + BAN_TIMEOUT;
-    let (mut dropped, mut files) = (0, 0);
-    for device in service.cleanup.users.set_banned(&device, banned).await?.iter().chain([&device]) {
-        let deleted = service.set_banned(device, banned, deadline).await?;
-        (dropped, files) = (dropped + deleted.0, files + deleted.1);
+    if banned {
+        return service.ban(&[device], deadline).await.map(Json);
     }
-    tracing::info!(banned, dropped, files, "device ban status updated");
-    Ok(Json(BanOutcome { outcome: "done".into(), messages: dropped, files }))
+    for device in service.users.set_banned(&device, false).await?.iter().chain([&device]) {
+        service.relay.unban(device, deadline).await?;
+    }
+    tracing::info!("device ban lifted");
+    Ok(Json(BanOutcome { outcome: "done".into(), messages: 0, files: 0, groups: Vec::new() }))
 }
 
 /// Delete a device and free its id.
 ///
-/// Like a ban, this revokes the API keys of the device, and deletes the messages and files that it
-/// has sent. It also deletes the messages that wait for the device. Any device may then register
-/// the id. If the request fails, the device may stay banned until the request is repeated.
+/// Like a ban, this revokes the API keys of the device, and deletes the data that it has stored. It
+/// also deletes the messages that wait for the device, and other devices' approvals of it. Any device
+/// may then register the id. If the request fails, the device may stay banned until the request is
+/// repeated.
 #[utoipa::path(
     delete, path = "/admin/v1/devices/by-id/{device}", tag = "Devices",
     params(("device" = DeviceId, Path, description = "The id of the device")),
@@ -244,15 +259,10 @@ pub(crate) async fn delete_device(
     let device = device.device_id("device")?;
     service.require_device(&device).await?;
     let deadline = Instant::now() + BAN_TIMEOUT;
-    // The ban keeps the device from storing anything new while its data is deleted.
-    let (dropped, files) = service.set_banned(&device, true, deadline).await?;
-    service.push.disable_push(&device).await?;
-    service.cleanup.before_deletion(&device, deadline).await?;
-    // Allow the id's next owner to send files.
-    service.sent_files.ban_files(&device, false, deadline).await?;
-    service.relay.delete_banned(&device, deadline).await?;
-    tracing::info!(dropped, files, "device deleted");
-    Ok(Json(BanOutcome { outcome: "done".into(), messages: dropped, files }))
+    let files = service.sent_files.file_count(&device).await?;
+    service.users.unbind(&device, None).await?;
+    let deleted = service.cluster.delete_device::<Problem>(&device, deadline).await?;
+    service.outcome(deleted, files).await.map(Json)
 }
 
 /// List the networks that use the most storage.
@@ -275,8 +285,8 @@ pub(crate) async fn list_networks(
 
 /// Ban the devices that recently registered from one network.
 ///
-/// This deletes the messages and files that the devices have sent. One request examines devices for
-/// up to 10 seconds, so repeat it until `next` is null.
+/// Each device is banned as by `POST /admin/v1/devices/ban`. One request examines devices for up to
+/// 10 seconds, so repeat it until `next` is null.
 #[utoipa::path(
     post, path = "/admin/v1/networks/ban", tag = "Devices",
     security(("admin_token" = ["operator"])),
@@ -291,7 +301,7 @@ pub(crate) async fn ban_network(
     Json(request): Json<NetworkBanRequest>,
 ) -> Result<Json<NetworkBanOutcome>, Problem> {
     let invalid = || vec![field_error("network", "invalid", "must be the id of a network")];
-    let network = request.network.parse().map_err(|_| invalid())?;
+    let network: NetworkId = request.network.parse().map_err(|_| invalid())?;
     let cursor = request.after.as_deref().map(parse_cursor).transpose()?.unwrap_or_default();
     audit.identity(&request.network);
     audit.change("allowed", "banned");
@@ -303,21 +313,15 @@ pub(crate) async fn ban_network(
     {
         let page = service.relay.list_devices(cursor, deadline).await?;
         let matching = page.devices.into_iter().filter(|info| {
-            info.network == Some(network) && info.registered_ms / 1000 >= request.registered_since
+            info.network.is_some_and(|own| network.contains(own))
+                && info.registered_ms / 1000 >= request.registered_since
         });
         devices.extend(matching.map(|info| info.device));
         next = page.next;
     }
-    let messages = service.relay.ban_all(&devices, deadline).await?;
-    let bans: Vec<_> =
-        devices.iter().map(|device| service.ban_data(device, true, deadline)).collect();
-    let files: Vec<_> = stream::iter(bans).buffered(MAX_CONCURRENT_DEVICES).try_collect().await?;
-    Ok(Json(NetworkBanOutcome {
-        devices: devices.len() as u64,
-        messages,
-        files: files.iter().sum::<usize>() as u64,
-        next: next.map(|next| hex::encode(next.0)),
-    }))
+    let BanOutcome { messages, files, groups, .. } = service.ban(&devices, deadline).await?;
+    let (devices, next) = (devices.len() as u64, next.map(|next| hex::encode(next.0)));
+    Ok(Json(NetworkBanOutcome { devices, messages, files, groups, next }))
 }
 
 fn parse_cursor(text: &str) -> Result<DeviceCursor, Problem> {

@@ -72,7 +72,7 @@ impl ImportService {
                 // Look-alike ids are not rejected on import, because they already existed on the
                 // previous gateway.
                 self.confusables
-                    .reserve_skeletons(&device, ConfusableCheck::default(), deadline)
+                    .reserve_skeletons((&device, None), ConfusableCheck::default(), deadline)
                     .await?;
                 Ok(DeviceOutcome::Imported)
             }

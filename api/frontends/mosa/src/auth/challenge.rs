@@ -24,8 +24,8 @@ use axum::extract::{RawQuery, State};
 use heliograph_cluster_api::{
     ClusterServices, Env, SecretName,
     entities::{
-        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
-        Transaction, TxnError,
+        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion,
+        Row, RowPolicy, Transaction, TxnError,
     },
     model::DeviceId,
 };
@@ -78,6 +78,10 @@ pub(crate) struct UsedChallengeHandler;
 impl EntityHandler for UsedChallengeHandler {
     fn kind(&self) -> EntityKind {
         USED_CHALLENGE_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("The row prevents a replay, and expires within minutes")
     }
 
     fn on_message(

@@ -11,6 +11,7 @@ use heliograph_cluster_api::{
     ClusterServices, DeviceAdmin,
     entities::{Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError, time_until},
     model::DeviceId,
+    storage::StorageOwner,
 };
 use heliograph_server::Problem;
 use serde::{Deserialize, Serialize};
@@ -241,19 +242,20 @@ impl ConfusableIds {
     }
 
     /// Reserves the normalized forms (skeletons) of the device's id, so that look-alike ids are
-    /// rejected from now on.
+    /// rejected from now on. The rows are charged to `owner`, so that they are deleted with it.
     ///
     /// Returns `true` if the device may register. If several devices with look-alike ids register
     /// concurrently, only one of them succeeds.
     pub(crate) async fn reserve_skeletons(
         &self,
-        device: &DeviceId,
+        (device, owner): (&DeviceId, Option<StorageOwner>),
         ConfusableCheck { stale_owners, require_all }: ConfusableCheck,
         deadline: Instant,
     ) -> Result<bool, Problem> {
         for entity in skeleton_entities(device) {
             let op = |txn: &mut Transaction<'_>| {
                 let now_ms = txn.now()?;
+                owner.into_iter().for_each(|owner| txn.charge_to(owner));
                 reserve(txn, device, &stale_owners, now_ms)
             };
             let is_owner = self

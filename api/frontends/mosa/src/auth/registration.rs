@@ -8,6 +8,7 @@ use heliograph_cluster_api::{
     Relay, RelayError,
     entities::{Entities, EntityId, Transaction},
     model::DeviceId,
+    storage::StorageOwner,
 };
 use heliograph_mosa_wire::{
     auth::{Registered, RegistrationRequest},
@@ -130,10 +131,11 @@ impl RegistrationService {
         confusable_check: Option<ConfusableCheck>,
         deadline: Instant,
     ) -> Result<ApiKey, Problem> {
+        let owner = StorageOwner::device(registration.network, &registration.device);
         if let Some(confusable_check) = confusable_check
             && !self
                 .confusables
-                .reserve_skeletons(&registration.device, confusable_check, deadline)
+                .reserve_skeletons((&registration.device, Some(owner)), confusable_check, deadline)
                 .await?
         {
             return Err(confusables::confusable_id_error());

@@ -9,8 +9,8 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster_api::{
     ClusterServices, Relay, Settings,
     entities::{
-        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
-        Transaction, TxnError,
+        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion,
+        Row, RowPolicy, Transaction, TxnError,
     },
 };
 use heliograph_server::{ClientAddr, ClientContext, Gcra, LimitPolicy, Problem, Rate, RateLimiter};
@@ -110,6 +110,10 @@ pub(crate) struct RegistrationLimitHandler;
 impl EntityHandler for RegistrationLimitHandler {
     fn kind(&self) -> EntityKind {
         REGISTRATION_LIMIT_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("The row enforces a rate limit, and expires with it")
     }
 
     fn on_message(

@@ -16,10 +16,11 @@ use heliograph_cluster_api::{
         ChangeError, Entities, EntityError, EntityId, IdempotencyKey, Transaction, TxnError,
     },
     is_new_device,
+    model::MessageId,
     model::{Blob, DeviceId, chunk_count},
     storage::{NetworkId, StorageOwner},
 };
-use heliograph_server::{LimitPolicy, MemoryReservation, Problem};
+use heliograph_server::{LimitPolicy, MemoryReservation, Problem, cpu};
 use heliograph_tasks::Supervisor;
 use tokio::time::Instant;
 
@@ -160,14 +161,15 @@ impl FileStore {
         }
     }
 
-    /// Returns a complete file if `device` may download it, and whether that download is pending.
+    /// Returns a complete file if the device with this id and registration time may download it, and
+    /// whether that download is pending.
     ///
     /// The same read fills the cache of [`Self::file_blobs`] for a small file, which saves a round
     /// trip to the leader.
     pub(super) async fn find_download(
         &self,
         entity: &EntityId,
-        device: &DeviceId,
+        device: (&DeviceId, u64),
     ) -> Result<Option<(rows::FileRow, bool)>, Problem> {
         let find = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
             let found = find_downloadable(txn, device)?;
@@ -217,7 +219,7 @@ impl FileStore {
         reservation: MemoryReservation,
     ) -> Result<UploadProgress, Problem> {
         let store = self.charged_to(incoming.network, &incoming.sender);
-        let task = self.tasks.spawn("store-chunk", async move {
+        let task = cpu::inherit(async move {
             let sender = incoming.sender.clone();
             let progress = store.persist_chunk(&file, incoming, data.into()).await?;
             drop(reservation);
@@ -229,6 +231,7 @@ impl FileStore {
             }
             Ok(progress)
         });
+        let task = self.tasks.spawn("store-chunk", task);
         task.await.ok().flatten().unwrap_or_else(|| Err(codes::INTERNAL.into()))
     }
 
@@ -450,12 +453,24 @@ impl FileStore {
                 result = prefer_retryable(result, error.into());
                 continue;
             }
-            let op = |txn: &mut Transaction<'_>| mark_notified(txn, &recipient, &message_id);
-            self.entities
-                .transact(file, self.entities.new_idempotency_key(), self.deadline(), op)
-                .await?;
+            self.record_announcement(file, &recipient, &message_id).await?;
         }
         result
+    }
+
+    async fn record_announcement(
+        &self,
+        file: &EntityId,
+        recipient: &DeviceId,
+        message_id: &MessageId,
+    ) -> Result<(), Problem> {
+        // An unused registration has no fixed time yet.
+        let info = self.relay.device(recipient, self.deadline()).await?;
+        let registered_ms = info.filter(|info| !info.is_unused).map(|info| info.registered_ms);
+        let op =
+            |txn: &mut Transaction<'_>| mark_notified(txn, (recipient, registered_ms), message_id);
+        let key = self.entities.new_idempotency_key();
+        Ok(self.entities.transact(file, key, self.deadline(), op).await?)
     }
 
     /// Finds the recipients of a file that was uploaded without any. If the sender has sent
@@ -695,7 +710,7 @@ mod tests {
             assert_eq!(start.elapsed(), 3 * ROUND_TRIP);
         }
         let (start, store) = (Instant::now(), &fixture.store);
-        let (row, _) = store.find_download(&file(1), &device("bob")).await.unwrap().unwrap();
+        let (row, _) = store.find_download(&file(1), (&device("bob"), 0)).await.unwrap().unwrap();
         assert_eq!(store.file_blobs(&file(1), &row).await.unwrap().len(), 2);
         assert_eq!(start.elapsed(), ROUND_TRIP);
     }

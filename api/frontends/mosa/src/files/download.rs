@@ -21,7 +21,7 @@ use heliograph_cluster_api::{
     model::{Blob, CHUNK_BYTES, DeviceId},
 };
 use heliograph_mosa_wire::files::FileContent;
-use heliograph_server::{BodyError, HttpResponse, Problem, stream_response};
+use heliograph_server::{BodyError, HttpResponse, Problem, cpu, stream_response};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::Instant;
@@ -57,7 +57,7 @@ impl DownloadService {
         request_headers: &HeaderMap,
     ) -> Result<HttpResponse, Problem> {
         let entity = rows::file_entity(file_id).ok_or_else(file_not_found)?;
-        let found = self.file_store.find_download(&entity, &rows::group_recipient()).await?;
+        let found = self.file_store.find_download(&entity, (&rows::group_recipient(), 0)).await?;
         let (file, _) = found.ok_or_else(file_not_found)?;
         respond(self, principal, (entity, (file, false)), method, request_headers).await
     }
@@ -118,7 +118,7 @@ pub(crate) async fn fetch_file(
     method: Method,
     request_headers: HeaderMap,
 ) -> Result<HttpResponse, Problem> {
-    let device = &principal.device;
+    let device = (&principal.device, principal.registered_ms);
     let entity = file_id.as_deref().and_then(rows::file_entity).ok_or_else(file_not_found)?;
     let found = service.file_store.find_download(&entity, device).await?;
     let found = found.ok_or_else(file_not_found)?;
@@ -340,7 +340,7 @@ impl Drop for Download {
             let _ = store.entities.transact(&entity, idempotency_key, deadline, op).await;
         };
         if tokio::runtime::Handle::try_current().is_ok() {
-            self.store.tasks.spawn("record-download", record_progress);
+            self.store.tasks.spawn("record-download", cpu::inherit(record_progress));
         }
     }
 }

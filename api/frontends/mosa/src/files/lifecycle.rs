@@ -2,9 +2,11 @@
 
 use std::{ops::Range, time::Duration};
 
+use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{
-        EntityHandler, EntityKind, EntityMessage, HandlerError, RowRange, Transaction, TxnError,
+        Deletion, EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, RowRange,
+        Transaction, TxnError,
     },
     model::{Blob, DeviceId, MessageId, Priority, UploadedBlob},
 };
@@ -194,6 +196,7 @@ fn add_recipient(txn: &mut Transaction<'_>, recipient: &DeviceId) -> Result<bool
         &RecipientRow {
             device,
             is_notified: false,
+            registered_ms: None,
             has_downloaded: false,
             downloaded_ranges: Vec::new(),
         },
@@ -282,6 +285,7 @@ pub(super) fn keep_for_group(txn: &mut Transaction<'_>, ttl: Duration) -> Result
     let recipient = RecipientRow {
         device: rows::group_recipient(),
         is_notified: true,
+        registered_ms: None,
         has_downloaded: false,
         downloaded_ranges: Vec::new(),
     };
@@ -381,13 +385,16 @@ fn file_fields_json(file: &FileRow) -> String {
 /// nothing if the sender has cancelled and replaced the file in the meantime.
 pub(super) fn mark_notified(
     txn: &mut Transaction<'_>,
-    recipient: &DeviceId,
+    (recipient, registered_ms): (&DeviceId, Option<u64>),
     message_id: &MessageId,
 ) -> Result<(), TxnError> {
     if txn.get::<FileRow>("")?.is_some_and(|file| file.message_id == *message_id)
         && let Some(found) = txn.get::<RecipientRow>(recipient_key(recipient))?
     {
-        txn.put(recipient_key(recipient), &RecipientRow { is_notified: true, ..found });
+        txn.put(
+            recipient_key(recipient),
+            &RecipientRow { is_notified: true, registered_ms, ..found },
+        );
     }
     Ok(())
 }
@@ -415,10 +422,11 @@ pub(super) fn missing_chunks(
 /// `true` if `device` is a recipient that has not downloaded the file yet.
 pub(super) fn find_downloadable(
     txn: &mut Transaction<'_>,
-    device: &DeviceId,
+    (device, registered_ms): (&DeviceId, u64),
 ) -> Result<Option<(FileRow, bool)>, TxnError> {
     let Some(file) = txn.get::<FileRow>("")?.filter(FileRow::is_complete) else { return Ok(None) };
     let row = txn.get::<RecipientRow>(recipient_key(device))?;
+    let row = row.filter(|row| row.registered_ms.is_none_or(|own| registered_ms <= own));
     let can_download = row.is_some() || file.sender == *device;
     Ok(can_download.then_some((file, row.is_some_and(|row| !row.has_downloaded))))
 }
@@ -561,12 +569,31 @@ fn delete_file(txn: &mut Transaction<'_>, mut file: FileRow) -> Result<(), TxnEr
     Ok(())
 }
 
+/// Deletes the file of a banned or deleted sender.
+fn delete_owned(
+    txn: &mut Transaction<'_>,
+    deletion: &Deletion,
+    _: &[Bytes],
+) -> Result<(), TxnError> {
+    match txn.get::<FileRow>("")? {
+        Some(file) if deletion.selects_device(file.sender.as_str()) => {
+            txn.cancel_timer("over");
+            delete_file(txn, FileRow { is_cancelled: false, ..file })
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Entity handler that deletes a file when it expires.
 pub(crate) struct FileHandler;
 
 impl EntityHandler for FileHandler {
     fn kind(&self) -> EntityKind {
         FILE_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Run(delete_owned)
     }
 
     fn on_message(
@@ -648,7 +675,8 @@ mod tests {
             return Vec::new();
         };
         let notify = |recipient: &DeviceId| {
-            file.transact(|txn| mark_notified(txn, recipient, &pending.message_id)).unwrap();
+            file.transact(|txn| mark_notified(txn, (recipient, None), &pending.message_id))
+                .unwrap();
             (recipient.as_str().to_owned(), pending.extra_fields.clone())
         };
         pending.recipients.iter().map(notify).collect()
@@ -801,7 +829,7 @@ mod tests {
     fn only_sender_and_recipients_can_download_complete_file() {
         let mut file = TestEntity::new(entity());
         let find = |file: &mut TestEntity, name: &str| {
-            file.transact(|txn| super::find_downloadable(txn, &device(name))).unwrap().0
+            file.transact(|txn| super::find_downloadable(txn, (&device(name), 0))).unwrap().0
         };
         upload(&mut file, &incoming_chunk(1, 2, Some("bob"))).unwrap();
         assert!(find(&mut file, "bob").is_none());
@@ -863,6 +891,22 @@ mod tests {
         assert!(!expire(&mut file), "a deleted file should not schedule another deletion");
         assert_eq!(freed, -i64::from(total));
         assert_eq!(file.get::<FileRow>("").unwrap(), None);
+    }
+
+    #[test]
+    fn only_ban_of_the_sender_deletes_the_file_and_leaves_no_row() {
+        let mut file = TestEntity::new(entity());
+        let total = DELETE_BATCH_SIZE as u32 + 1;
+        for index in 0..total {
+            upload(&mut file, &incoming_chunk(index, total, Some("bob"))).unwrap();
+        }
+        let keys = [Bytes::from(recipient_key(&device("bob")))];
+        for (name, delta) in [("bob", 0), ("alice", 1 - i64::from(total)), ("alice", -1)] {
+            let ban = Deletion::ban(&[device(name)]);
+            let ((), change) = file.transact(|txn| delete_owned(txn, &ban, &keys)).unwrap();
+            assert_eq!((chunk_delta(&change), change.is_empty()), (delta, delta == 0), "{name}");
+        }
+        assert!(file.is_empty());
     }
 
     #[test]

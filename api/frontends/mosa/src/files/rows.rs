@@ -150,6 +150,9 @@ pub(super) struct RecipientRow {
     pub(super) device: DeviceId,
     /// Whether the recipient has been sent the message that announces the file.
     pub(super) is_notified: bool,
+    /// When the recipient registered, if it had done so when the file was announced. A later owner
+    /// of the id cannot download the file.
+    pub(super) registered_ms: Option<u64>,
     /// Whether the recipient has downloaded the whole file.
     pub(super) has_downloaded: bool,
     /// Byte ranges that the recipient has downloaded. They are sorted and never overlap or touch.

@@ -5,7 +5,7 @@
 //! rows, and a node reads only the entries after the last one that it knows.
 //!
 //! ```text
-//! (empty key)    i64: the last sequence number
+//! (empty key)    SenderEntry: the last sequence number
 //! l/{seq}        SenderKey
 //! s/{sender}     SenderEntry
 //! ```
@@ -14,8 +14,8 @@ use std::collections::{HashMap, VecDeque};
 
 use heliograph_cache::TableMetrics;
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, Epoch, HandlerError, Row, RowPolicy,
-    RowRange, Transaction, TxnError,
+    EntityHandler, EntityId, EntityKind, EntityMessage, Epoch, HandlerError, OnDeletion, Row,
+    RowPolicy, RowRange, Transaction, TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -32,7 +32,7 @@ pub(super) const PAGE_SIZE: usize = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(super) struct SenderKey(#[serde(with = "serde_bytes")] [u8; 16]);
 impl Row for SenderKey {
-    const POLICY: RowPolicy = RowPolicy::Client;
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "A ring of fixed size" };
 }
 
 impl SenderKey {
@@ -50,7 +50,7 @@ impl SenderKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct SenderEntry(u64);
 impl Row for SenderEntry {
-    const POLICY: RowPolicy = RowPolicy::Client;
+    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "A ring of fixed size" };
 }
 
 /// Internal message that adds the device whose entity sends it to the list.
@@ -72,7 +72,7 @@ fn ring_key(seq: u64) -> Vec<u8> {
 /// Moves a sender to the front of a ring of `capacity` entries, unless it is in the newer half.
 fn add_sender(txn: &mut Transaction<'_>, sender: SenderKey, capacity: u64) -> Result<(), TxnError> {
     txn.prefetch([RowRange::single(""), RowRange::single(sender.row_key())])?;
-    let seq = txn.get::<i64>("")?.unwrap_or_default().cast_unsigned() + 1;
+    let seq = txn.get("")?.map_or(1, |SenderEntry(last)| last + 1);
     match txn.get(sender.row_key())? {
         Some(SenderEntry(listed)) if seq - listed <= capacity / 2 => return Ok(()),
         Some(SenderEntry(listed)) => txn.delete(ring_key(listed)),
@@ -86,7 +86,7 @@ fn add_sender(txn: &mut Transaction<'_>, sender: SenderKey, capacity: u64) -> Re
     }
     txn.put(ring_key(seq), &sender);
     txn.put(sender.row_key(), &SenderEntry(seq));
-    txn.put("", &seq.cast_signed());
+    txn.put("", &SenderEntry(seq));
     Ok(())
 }
 
@@ -100,6 +100,10 @@ impl EntityHandler for SenderListHandler {
 
     fn is_large(&self) -> bool {
         true
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("No client pays for the ring")
     }
 
     fn on_message(

@@ -1,4 +1,4 @@
-//! Operations on a sender's files: status queries, cancellation, usage and deletion after a ban.
+//! Operations on a sender's files: status queries, cancellation and usage.
 
 use std::sync::Arc;
 
@@ -9,18 +9,17 @@ use heliograph_cluster_api::{
 };
 use heliograph_server::Problem;
 use http::HeaderMap;
-use tokio::time::Instant;
 
 use super::{
     lifecycle::{Cancellation, cancel_for_recipient},
     rows::{self, FileRow, RequestTime},
     upload::single_upload_file_id,
     upload_matcher::chunked_file_id,
-    usage::{DROP_BATCH_SIZE, count_files, set_banned},
+    usage::count_files,
 };
 use crate::{config::MosaConfig, timeout::RequestTimeout};
 
-/// Looks up, cancels and deletes the files that devices have sent.
+/// Looks up and cancels the files that devices have sent.
 pub(crate) struct SentFiles {
     relay: Arc<dyn Relay>,
     entities: Entities,
@@ -121,28 +120,5 @@ impl SentFiles {
             .for_large_entities()
             .read(&rows::usage_entity(device), self.timeout.deadline(), count_files)
             .await?)
-    }
-
-    /// Deletes a banned device's files and blocks new ones, or lifts the block. Returns the number
-    /// of files deleted.
-    pub(crate) async fn ban_files(
-        &self,
-        device: &DeviceId,
-        is_banned: bool,
-        deadline: Instant,
-    ) -> Result<usize, Problem> {
-        let (usage, mut dropped) = (rows::usage_entity(device), 0);
-        loop {
-            let op = |txn: &mut Transaction<'_>| set_banned(txn, is_banned);
-            let count = self
-                .entities
-                .for_large_entities()
-                .transact(&usage, self.entities.new_idempotency_key(), deadline, op)
-                .await?;
-            dropped += count;
-            if count < DROP_BATCH_SIZE {
-                return Ok(dropped);
-            }
-        }
     }
 }

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use heliograph_cluster_api::{
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
-        Transaction, TxnError,
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion, Row,
+        RowPolicy, Transaction, TxnError,
     },
     model::DeviceId,
 };
@@ -212,6 +212,14 @@ pub(crate) struct SenderUploadsHandler;
 impl EntityHandler for SenderUploadsHandler {
     fn kind(&self) -> EntityKind {
         SENDER_UPLOADS_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Run(|txn, _, keys| {
+            keys.iter().for_each(|key| txn.delete(key));
+            txn.cancel_timer("");
+            Ok(())
+        })
     }
 
     fn on_message(

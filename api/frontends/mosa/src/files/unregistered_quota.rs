@@ -9,8 +9,8 @@ use std::{collections::BTreeMap, time::Duration};
 use heliograph_cluster_api::{
     QuotaCheck, RelayError, Settings,
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
-        Transaction, TxnError,
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion, Row,
+        RowPolicy, Transaction, TxnError,
     },
     settings::MAX_UNREGISTERED_BYTES,
 };
@@ -113,6 +113,10 @@ pub(crate) struct UnregisteredQuota;
 impl EntityHandler for UnregisteredQuota {
     fn kind(&self) -> EntityKind {
         UNREGISTERED_QUOTA_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("Several senders share the row, and it expires within a day")
     }
 
     fn on_message(

@@ -88,7 +88,8 @@ impl PendingMatches {
         let notify = Arc::<Notify>::default();
         pending.insert(sender.clone(), ([message].into(), Arc::clone(&notify)));
         let (this, sender) = (Arc::clone(self), sender.clone());
-        let matching = Arc::clone(self).process_sender(store.clone(), sender.clone(), notify);
+        let matching =
+            cpu::inherit(Arc::clone(self).process_sender(store.clone(), sender.clone(), notify));
         store.tasks.spawn("match-uploads", async move {
             if catch_panic("match-uploads", matching).await.is_none() {
                 // Remove the sender's queue, so that the sender's next message starts a new task.

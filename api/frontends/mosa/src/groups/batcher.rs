@@ -12,7 +12,9 @@ use std::{
 use heliograph_cluster_api::{
     ClusterServices, Relay,
     entities::{ChangeError, Entities, EntityError, EntityId, Transaction},
+    work::{self, Work, WorkAccount},
 };
+use heliograph_mosa_wire::groups::GroupSend;
 use heliograph_mosa_wire::groups::MAX_SEND_BYTES;
 use heliograph_server::Problem;
 use heliograph_tasks::Supervisor;
@@ -28,12 +30,14 @@ use crate::{codes, metrics, timeout::RequestTimeout};
 
 /// Maximum number of operations that wait for one group on one node. It allows 4 for each member.
 const MAX_WAITING: usize = 1024;
-/// Maximum number of messages and files in a transaction. Each needs up to 5 rows, which leaves
-/// room for a notice to every member.
+/// Maximum number of messages, files and acknowledgments in a transaction. Each needs up to 5 rows,
+/// which leaves room for a notice to every member.
 const MAX_BATCH_ITEMS: usize = 140;
 
 struct Waiting {
     operation: Operation,
+    /// The client that has requested the operation.
+    account: Option<Arc<dyn WorkAccount>>,
     reply: oneshot::Sender<Result<Outcome, Problem>>,
 }
 
@@ -80,8 +84,10 @@ impl Batcher {
         group: &EntityId,
         operation: Operation,
     ) -> Result<Outcome, Problem> {
+        // The batch may run as another member, which must not make this operation free.
+        work::charge(work_of(&operation));
         let (reply, result) = oneshot::channel();
-        let waiting = Waiting { operation, reply };
+        let waiting = Waiting { operation, account: work::account(), reply };
         let is_idle = match self.queues.lock().entry(group.clone()) {
             Entry::Occupied(queue) if queue.get().len() >= MAX_WAITING => {
                 return Err(codes::OVERLOADED.into());
@@ -133,7 +139,11 @@ impl Batcher {
             let body = |txn: &mut Transaction<'_>| {
                 apply(txn, &operations, retention).map(|each| Results { each })
             };
-            let result = self.entities.ensure(group, self.timeout.deadline(), body).await;
+            // One client pays for the batch. If possible, it is one whose calls need not wait.
+            let accounts = batch.iter().filter_map(|waiting| waiting.account.as_ref());
+            let payer = accounts.min_by_key(|account| account.is_backlogged()).cloned();
+            let result = self.entities.ensure(group, self.timeout.deadline(), body);
+            let result = work::scope(payer, result).await;
             metrics::record_group_batch();
             let results: Vec<_> = match result {
                 Ok(Results { each }) => each.into_iter().map(|result| Ok(result?)).collect(),
@@ -162,6 +172,16 @@ impl Batcher {
     }
 }
 
+fn work_of(operation: &Operation) -> Work {
+    match &operation.action {
+        Action::Send(GroupSend { messages, .. }) => Work {
+            rows: messages.len(),
+            ..Work::call(messages.iter().map(|message| message.content.len()).sum())
+        },
+        Action::ShareFile(_) | Action::Acknowledge(_) => Work { rows: 1, ..Work::call(0) },
+    }
+}
+
 fn adds_rows(waiting: &Waiting) -> bool {
     matches!(waiting.operation.action, Action::Send(_) | Action::ShareFile(_))
 }
@@ -170,14 +190,8 @@ fn adds_rows(waiting: &Waiting) -> bool {
 pub(super) fn batch_len<'a>(operations: impl Iterator<Item = &'a Operation>) -> usize {
     let (mut items, mut bytes) = (0, 0);
     let fitting = operations.take_while(|operation| {
-        match &operation.action {
-            Action::Send(request) => {
-                items += request.messages.len();
-                bytes += request.messages.iter().map(|one| one.content.len()).sum::<usize>();
-            }
-            Action::ShareFile(_) => items += 1,
-            Action::Rearm(_) => {}
-        }
+        let Work { rows, bytes: size, .. } = work_of(operation);
+        (items, bytes) = (items + rows, bytes + size);
         items <= MAX_BATCH_ITEMS && bytes <= MAX_SEND_BYTES
     });
     fitting.count()

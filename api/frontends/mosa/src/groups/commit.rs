@@ -1,20 +1,17 @@
 //! The transaction that appends a commit.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{RowRange, Transaction},
-    model::{DeviceId, UploadedBlob},
+    model::UploadedBlob,
 };
 use heliograph_mosa_wire::groups::{GroupCommit, GroupCommitted};
-use heliograph_roster::Key;
 
 use super::{
-    expiry::GROUP_TTL_MS,
-    group::{Expected, Group, GroupError, OVERHEAD_BYTES, Retention, Stored},
-    rows::{self, CommitBody, Member, Object, PositionRow},
+    group::{Expected, GROUP_TTL, Group, GroupError, OVERHEAD_BYTES, Retention, Stored},
+    rows::{self, CommitBody, Listed, Member, Object, PositionRow},
 };
+use crate::users::UserDevice;
 
 /// The body of a commit, ready to be stored.
 #[derive(Clone, Debug)]
@@ -50,33 +47,32 @@ pub(super) fn encode_body(request: &GroupCommit) -> Bytes {
 /// Checks a commit whose body has `body_bytes`, without writing anything.
 pub(super) fn check(
     txn: &mut Transaction<'_>,
-    (sender, key): (&DeviceId, &Key),
+    sender @ UserDevice { key, .. }: &UserDevice,
     request: &GroupCommit,
     body_bytes: u64,
 ) -> Result<Checked, GroupError> {
     let id_key = rows::id_key(key, &request.id, true);
-    let group = Group::load(txn, [id_key.clone(), rows::last_sent_key(key)].map(RowRange::single))?;
+    let group = Group::load(txn, [id_key.clone(), rows::device_key(key)].map(RowRange::single))?;
     let group = group.ok_or(GroupError::NotFound)?;
     if let Some(PositionRow(position)) = txn.get(id_key)? {
         return Ok(Checked::Duplicate(position));
     }
     let GroupCommit { epoch, roster, last_sent, .. } = *request;
-    let member =
-        group.require_current(txn, (sender, key), Expected { epoch, roster, last_sent })?;
+    let member = group.require_current(txn, sender, Expected { epoch, roster, last_sent })?;
     group.check_quota(txn, &member.user, body_bytes + OVERHEAD_BYTES)?;
     Ok(Checked::New(Box::new(group), member))
 }
 
-/// Appends a commit. Also returns the number of notices that it sent.
+/// Appends a commit.
 pub(super) fn commit(
     txn: &mut Transaction<'_>,
-    sender: (&DeviceId, &Key),
+    sender: &UserDevice,
     (request, body): (&GroupCommit, &NewObject),
     retention: Retention,
-) -> Result<(GroupCommitted, u32), GroupError> {
+) -> Result<GroupCommitted, GroupError> {
     let (before, member) = match check(txn, sender, request, body.to_object().bytes())? {
         Checked::Duplicate(position) => {
-            return Ok((GroupCommitted { position, duplicate: true }, 0));
+            return Ok(GroupCommitted { position, duplicate: true });
         }
         Checked::New(group, member) => (*group, member),
     };
@@ -90,9 +86,9 @@ pub(super) fn commit(
         }
     }
     // Commits outlive messages, so a device that was offline can read the messages that remain.
-    let ttl = retention.ttl.max(Duration::from_millis(GROUP_TTL_MS));
-    group.record(txn, &member.user, stored, Retention { ttl, ..retention })?;
-    let notices = group.notify_members(txn)?;
+    let retention = Retention { ttl: retention.ttl.max(GROUP_TTL), ..retention };
+    group.record(txn, &member.user, (Listed::Commits, stored), retention)?;
+    group.notify_members(txn, &[&member.device]);
     group.save(txn, &before);
-    Ok((GroupCommitted { position, duplicate: false }, notices))
+    Ok(GroupCommitted { position, duplicate: false })
 }

@@ -4,20 +4,21 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{RowRange, Transaction, TxnError},
+    entities::{Deadline, RowRange, Transaction, TxnError},
     model::{DeviceId, MessageId},
 };
 use heliograph_roster::{Digest, Key};
 use heliograph_server::Problem;
 
 use super::rows::{
-    self, End, EntryRow, ExpiryRow, FORMER_MEMBERS_KEY, FormerMembersRow, HEAD_KEY, HeadRow,
-    MEMBERS_KEY, Member, MembersRow, NOTICES_KEY, NoticesRow, Object, PositionRow, SWEEP_TIMER,
-    SentNotice, Timer, UsageRow,
+    self, DeviceRow, End, EntryRow, ExpiryRow, FORMER_MEMBERS_KEY, FormerMembersRow, HEAD_KEY,
+    HeadRow, Listed, MEMBERS_KEY, Member, MembersRow, Object, PositionRow, SWEEP_TIMER, Timer,
+    UsageRow,
 };
 use crate::{
     codes,
-    notices::{Notice, send_expiring_notice},
+    notices::{Notice, NoticeRules, send_notice},
+    users::UserDevice,
     wire::signed::invalid_record,
 };
 
@@ -31,8 +32,8 @@ pub(super) const MAX_GROUP_BYTES: u64 = 4 << 30;
 const RESERVED_BYTES: u64 = 8 << 20;
 /// Bytes that each entry or file counts in addition to its content, for its ids and index rows.
 pub(super) const OVERHEAD_BYTES: u64 = 768;
-/// Age at which a notice is sent again, in case a full mailbox dropped it or the device lost it.
-pub(super) const NOTICE_REPEAT_MS: u64 = 24 * 60 * 60 * 1000;
+/// Time after its last use at which a group is deleted. Key packages last equally long.
+pub(super) const GROUP_TTL: Duration = Duration::from_secs(180 * 24 * 60 * 60);
 /// The latest date at which a log starts, in microseconds (the year 2112). With a clock that is far
 /// ahead, positions would otherwise exceed 2^53.
 const MAX_START_MICROS: u64 = 1 << 52;
@@ -52,7 +53,7 @@ pub(super) enum GroupError {
     InvalidRecord(heliograph_roster::Error),
     #[error("a new record was not signed by the caller")]
     ForeignRecord,
-    #[error("the founding record is not recent")]
+    #[error("the group was deleted, or its founding record is not recent")]
     Expired,
     #[error("the log has no room for the sender")]
     QuotaExceeded,
@@ -102,8 +103,7 @@ pub(super) struct Stored {
 pub(super) struct Access {
     pub(super) start: u64,
     pub(super) end: End,
-    /// The index of a current member in `members` and `notices`.
-    pub(super) index: Option<usize>,
+    pub(super) is_member: bool,
 }
 
 /// The state for which a device has encrypted a commit or messages.
@@ -114,12 +114,19 @@ pub(super) struct Expected {
     pub(super) last_sent: Option<u64>,
 }
 
-/// A group's head, members and notices. Changes take effect with [`Group::save`].
+impl Member {
+    /// Returns `true` if this is the entry of `caller`. A removed device can register its key under
+    /// another id, and a device of a banned user can join another user, so all three must match.
+    pub(super) fn is(&self, caller: &UserDevice) -> bool {
+        (self.key, self.user, &self.device) == (caller.key, caller.user, &caller.id)
+    }
+}
+
+/// A group's head and members. Changes take effect with [`Group::save`].
 #[derive(Clone, Debug)]
 pub(super) struct Group {
     pub(super) head: HeadRow,
     pub(super) members: MembersRow,
-    pub(super) notices: NoticesRow,
 }
 
 impl Group {
@@ -131,24 +138,23 @@ impl Group {
         txn.prefetch([rows::state_range()].into_iter().chain(also))?;
         let Some(head) = txn.get(HEAD_KEY)? else { return Ok(None) };
         let members = txn.get(MEMBERS_KEY)?.unwrap_or_default();
-        Ok(Some(Self { head, members, notices: txn.get(NOTICES_KEY)?.unwrap_or_default() }))
+        Ok(Some(Self { head, members }))
     }
 
     /// Returns a group without members and entries.
-    pub(super) fn new(creator: &DeviceId) -> Self {
+    pub(super) fn new() -> Self {
         let head = HeadRow {
             epoch: 0,
             position: 0,
-            last_sender: creator.clone(),
             roster_length: 0,
             roster_head: Digest::default(),
-            other_progress: 0,
-            used_ms: 0,
+            expires: Deadline::default(),
             sweep_ms: u64::MAX,
             stored_bytes: 0,
             next_expiry: 0,
+            first_unacknowledged: Bytes::new(),
         };
-        Self { head, members: MembersRow::default(), notices: NoticesRow::default() }
+        Self { head, members: MembersRow::default() }
     }
 
     /// Writes the rows that differ from `before`.
@@ -159,33 +165,27 @@ impl Group {
         if self.members != before.members {
             txn.put(MEMBERS_KEY, &self.members);
         }
-        if self.notices != before.notices {
-            txn.put(NOTICES_KEY, &self.notices);
-        }
     }
 
-    /// Returns the index of a current member in `members` and `notices`.
+    /// Returns the index of a current member in `members`.
     pub(super) fn find(&self, key: &Key) -> Option<usize> {
         self.members.0.iter().position(|member| member.key == *key)
     }
 
-    /// Returns the index of the caller. A removed device can register its key under another id, so
-    /// the id must match too.
-    pub(super) fn require_member(&self, id: &DeviceId, key: &Key) -> Result<usize, GroupError> {
-        self.find(key)
-            .filter(|index| self.members.0[*index].device == *id)
-            .ok_or(GroupError::NotAMember)
+    /// Returns the caller's entry.
+    pub(super) fn require_member(&self, caller: &UserDevice) -> Result<&Member, GroupError> {
+        self.members.0.iter().find(|member| member.is(caller)).ok_or(GroupError::NotAMember)
     }
 
     /// Checks that the sender is a member, and knows the group's current state.
     pub(super) fn require_current(
         &self,
         txn: &mut Transaction<'_>,
-        (id, key): (&DeviceId, &Key),
+        sender: &UserDevice,
         expected: Expected,
     ) -> Result<Member, GroupError> {
-        let member = &self.members.0[self.require_member(id, key)?];
-        let stored = txn.get(rows::last_sent_key(key))?.map_or(0, |PositionRow(position)| position);
+        let member = self.require_member(sender)?;
+        let stored = load_device(txn, &sender.key)?.last_sent;
         // A device whose store was restored does not remember its latest entries, and would reuse
         // their keys.
         let is_current = (expected.epoch, expected.roster)
@@ -198,21 +198,16 @@ impl Group {
     pub(super) fn access(
         &self,
         txn: &mut Transaction<'_>,
-        id: &DeviceId,
-        key: &Key,
+        caller: &UserDevice,
     ) -> Result<Access, GroupError> {
-        if let Ok(index) = self.require_member(id, key) {
-            return Ok(Access {
-                start: self.members.0[index].start,
-                end: self.head.end(),
-                index: Some(index),
-            });
+        if let Ok(member) = self.require_member(caller) {
+            return Ok(Access { start: member.start, end: self.head.end(), is_member: true });
         }
         let FormerMembersRow(former) = txn.get(FORMER_MEMBERS_KEY)?.unwrap_or_default();
-        let hash = rows::device_hash(id, key);
+        let hash = rows::device_hash(&caller.id, &caller.key, &caller.user);
         let found =
             former.iter().find(|former| former.device == hash).ok_or(GroupError::NotAMember)?;
-        Ok(Access { start: found.start, end: found.end, index: None })
+        Ok(Access { start: found.start, end: found.end, is_member: false })
     }
 
     /// Checks that `user` may store `cost` more bytes.
@@ -228,30 +223,16 @@ impl Group {
         if used + cost <= limit { Ok(()) } else { Err(GroupError::QuotaExceeded) }
     }
 
-    /// Records that `sender` is about to add an entry or records.
-    pub(super) fn advance(
-        &mut self,
-        txn: &mut Transaction<'_>,
-        sender: &DeviceId,
-    ) -> Result<(), TxnError> {
-        let head = &mut self.head;
-        if head.last_sender != *sender {
-            (head.last_sender, head.other_progress) = (sender.clone(), head.end().progress());
-        }
-        head.used_ms = txn.shard_time()?;
-        Ok(())
-    }
-
-    /// Makes sure that a sweep runs within `delay_ms`.
+    /// Makes sure that a sweep runs within `delay`.
     pub(super) fn schedule_sweep(
         &mut self,
         txn: &mut Transaction<'_>,
-        delay_ms: u64,
+        delay: Duration,
     ) -> Result<(), TxnError> {
-        let due_ms = txn.shard_time()? + delay_ms;
+        let due_ms = txn.deadline(delay)?.shard_ms;
         if due_ms < self.head.sweep_ms {
             self.head.sweep_ms = due_ms;
-            txn.set_timer(SWEEP_TIMER, Duration::from_millis(delay_ms), &Timer::Sweep);
+            txn.set_timer(SWEEP_TIMER, delay, &Timer::Sweep);
         }
         Ok(())
     }
@@ -265,8 +246,8 @@ impl Group {
         (body, is_commit): (Object, bool),
         stored: &mut Stored,
     ) -> Result<EntryRow, TxnError> {
-        self.advance(txn, &sender.device)?;
         let head = &mut self.head;
+        head.expires = txn.deadline(GROUP_TTL)?;
         let (previous, epoch) = (head.position, head.epoch);
         // A group that a restore has lost, and that is created again, must not repeat its positions.
         let last = match previous {
@@ -275,7 +256,8 @@ impl Group {
         };
         let position = txn.epoch()?.next_seq(last);
         head.position = position;
-        txn.put(rows::last_sent_key(&sender.key), &PositionRow(position));
+        let device = DeviceRow { last_sent: position, ..load_device(txn, &sender.key)? };
+        txn.put(rows::device_key(&sender.key), &device);
         if is_commit {
             head.epoch = position;
         }
@@ -293,66 +275,43 @@ impl Group {
         &mut self,
         txn: &mut Transaction<'_>,
         user: &Key,
-        Stored { keys, id_keys, cost }: Stored,
+        (list, Stored { keys, id_keys, cost }): (Listed, Stored),
         retention: Retention,
     ) -> Result<(), TxnError> {
-        let (usage_key, now_ms) = (rows::usage_key(user), txn.shard_time()?);
+        let usage_key = rows::usage_key(user);
         let UsageRow(used) = txn.get(&usage_key)?.unwrap_or_default();
         txn.put(&usage_key, &UsageRow(used + cost));
-        let [expires_ms, dedup_until_ms] =
-            [retention.ttl, retention.dedup_window].map(|time| now_ms + time.as_millis() as u64);
-        let row = ExpiryRow { expires_ms, keys, dedup_until_ms, id_keys, usage_key, cost };
-        txn.put(rows::expiry_key(expires_ms, self.head.next_expiry), &row);
-        self.schedule_sweep(txn, expires_ms - now_ms)?;
+        let (expires, dedup_until) =
+            (txn.deadline(retention.ttl)?, txn.deadline(retention.dedup_window)?);
+        let key = list.key(expires, self.head.next_expiry);
+        txn.put(&key, &ExpiryRow { expires, keys, dedup_until, id_keys, usage_key, cost });
+        self.schedule_sweep(txn, retention.ttl)?;
+        // The key is lower than earlier ones if an operator has shortened the retention.
+        if list == Listed::Messages && key < self.head.first_unacknowledged {
+            self.head.first_unacknowledged = key;
+        }
         self.head.next_expiry += 1;
         self.head.stored_bytes += cost;
         Ok(())
     }
 
-    /// Tells the members other than the latest sender that the group has grown, unless they are only
-    /// invited or have a recent outstanding notice. Returns the number of notices.
-    pub(super) fn notify_members(&mut self, txn: &mut Transaction<'_>) -> Result<u32, TxnError> {
-        let (now_ms, mut count) = (txn.shard_time()?, 0);
-        for index in 0..self.members.0.len() {
-            let is_due =
-                self.notices.0[index].is_none_or(|sent| sent.sent_ms + NOTICE_REPEAT_MS <= now_ms);
-            let member = &self.members.0[index];
-            if is_due
-                && member.has_accepted
-                && member.gets_notices
-                && member.device != self.head.last_sender
-            {
-                // A reminder lasts only until the next one, or reminders would fill the mailbox of
-                // a device that stays offline.
-                let ttl = self.notices.0[index].map(|_| Duration::from_millis(NOTICE_REPEAT_MS));
-                self.notify_member(txn, index, ttl)?;
-                count += 1;
+    /// Tells the members that have accepted the group that `senders` have added to it. A device gets
+    /// no notice if it is the only sender.
+    pub(super) fn notify_members(&self, txn: &mut Transaction<'_>, senders: &[&DeviceId]) {
+        for member in self.members.0.iter().filter(|member| member.has_accepted) {
+            if let Some(sender) = senders.iter().rev().find(|sender| ***sender != member.device) {
+                notify(txn, member, (sender, NoticeRules::Subscribed));
             }
         }
-        Ok(count)
     }
+}
 
-    /// Sends a notice to one member, and records it as outstanding.
-    pub(super) fn notify_member(
-        &mut self,
-        txn: &mut Transaction<'_>,
-        index: usize,
-        ttl: Option<Duration>,
-    ) -> Result<(), TxnError> {
-        let (progress, sent_ms) = (self.head.end().progress(), txn.shard_time()?);
-        self.notices.0[index] = Some(SentNotice { progress, sent_ms });
-        self.notify(txn, &self.members.0[index].device, ttl);
-        Ok(())
-    }
+pub(super) fn load_device(txn: &mut Transaction<'_>, key: &Key) -> Result<DeviceRow, TxnError> {
+    Ok(txn.get(rows::device_key(key))?.unwrap_or_default())
+}
 
-    /// Sends a notice to any device, without recording it.
-    pub(super) fn notify(
-        &self,
-        txn: &mut Transaction<'_>,
-        device: &DeviceId,
-        ttl: Option<Duration>,
-    ) {
-        let notice = Notice::Group { group_id: txn.entity().key.as_str().to_owned() };
-        send_expiring_notice(txn, (device, &self.head.last_sender), &notice, ttl);
-    }
+/// Sends a notice about the group to a device.
+pub(super) fn notify(txn: &mut Transaction<'_>, to: &Member, from: (&DeviceId, NoticeRules)) {
+    let notice = Notice::Group { group_id: txn.entity().key.as_str().to_owned() };
+    send_notice(txn, (&to.device, Some(to.key)), from, &notice);
 }

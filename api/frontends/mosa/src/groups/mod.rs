@@ -6,14 +6,12 @@
 //! - `rows`, `group`: the stored rows, and the state and steps that all transactions share.
 //! - `roster`, `commit`, `operations`, `read`, `expiry`: the transactions.
 //! - `batcher`: combines concurrent operations on one group into one transaction.
-//! - `invitations`: decides whether an added device gets notices.
 //! - `service`, `parse`, `routes`: the requests, which REST and WebSocket share.
 
 mod batcher;
 mod commit;
 mod expiry;
 mod group;
-mod invitations;
 mod operations;
 mod parse;
 mod read;
@@ -27,4 +25,5 @@ mod tests;
 pub(crate) use expiry::GroupHandler;
 pub(crate) use parse::{GroupRequest, parse_frame, parse_group_id};
 pub(crate) use read::fellow_members;
+pub(crate) use rows::GROUP_KIND;
 pub(crate) use service::GroupService;

@@ -6,23 +6,25 @@
 use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{RowRange, Transaction, TxnError},
-    model::DeviceId,
     storage::StorageOwner,
 };
 use heliograph_mosa_wire::groups::GroupSend;
-use heliograph_roster::Key;
 
 use super::{
-    group::{Expected, Group, GroupError, OVERHEAD_BYTES, Retention, Stored},
-    rows::{self, Object, PositionRow},
+    expiry::MIN_SWEEP_INTERVAL,
+    group::{
+        Expected, GROUP_TTL, Group, GroupError, OVERHEAD_BYTES, Retention, Stored, load_device,
+    },
+    read::needs_renewal,
+    rows::{self, DeviceRow, Listed, Object, PositionRow},
 };
+use crate::users::UserDevice;
 
 /// A change that one device requests.
 #[derive(Clone, Debug)]
 pub(super) struct Operation {
-    pub(super) device: DeviceId,
-    pub(super) key: Key,
-    /// The owner to which new rows and the notices about them are charged.
+    pub(super) device: UserDevice,
+    /// The owner to which new rows are charged.
     pub(super) owner: StorageOwner,
     pub(super) action: Action,
 }
@@ -33,8 +35,8 @@ pub(super) enum Action {
     Send(GroupSend),
     /// Lets the members download the file with this id.
     ShareFile(String),
-    /// Allows the next notice, because the device has read the group up to this progress.
-    Rearm(u64),
+    /// Records that the device needs no messages up to this position, and that it uses the group.
+    Acknowledge(u64),
 }
 
 /// The result of an operation. Only [`Action::Send`] fills the fields.
@@ -43,7 +45,6 @@ pub(super) struct Outcome {
     pub(super) positions: Vec<u64>,
     /// Number of messages that were not stored before.
     pub(super) appended: u32,
-    pub(super) notices: u32,
 }
 
 impl Operation {
@@ -51,12 +52,13 @@ impl Operation {
     fn keys(&self) -> Vec<Bytes> {
         match &self.action {
             Action::Send(GroupSend { messages, .. }) => {
-                let ids =
-                    messages.iter().map(|message| rows::id_key(&self.key, &message.id, false));
-                ids.chain([rows::last_sent_key(&self.key)]).collect()
+                let ids = messages
+                    .iter()
+                    .map(|message| rows::id_key(&self.device.key, &message.id, false));
+                ids.chain([rows::device_key(&self.device.key)]).collect()
             }
             Action::ShareFile(file_id) => vec![rows::file_key(file_id)],
-            Action::Rearm(_) => Vec::new(),
+            Action::Acknowledge(_) => vec![rows::device_key(&self.device.key)],
         }
     }
 }
@@ -74,13 +76,21 @@ pub(super) fn apply(
         return Ok(vec![Err(GroupError::NotFound); operations.len()]);
     };
     let writers =
-        operations.iter().filter(|operation| !matches!(operation.action, Action::Rearm(_)));
-    let users =
-        writers.filter_map(|operation| Some(before.members.0[before.find(&operation.key)?].user));
+        operations.iter().filter(|operation| !matches!(operation.action, Action::Acknowledge(_)));
+    let users = writers.map(|operation| operation.device.user);
     txn.prefetch(users.map(|user| RowRange::single(rows::usage_key(&user))))?;
-    let (mut group, mut results) = (before.clone(), Vec::new());
-    for Operation { device, key, owner, action } in operations {
-        let (group, device) = (&mut group, (device, key));
+    // An earlier operation of the batch may create a device's row, and the device must still pay.
+    let mut without_row = Vec::new();
+    for Operation { device: UserDevice { key, .. }, action, .. } in operations {
+        if matches!(action, Action::Acknowledge(_))
+            && txn.get::<DeviceRow>(rows::device_key(key))?.is_none()
+        {
+            without_row.push(key);
+        }
+    }
+    let (mut group, mut results, mut senders) = (before.clone(), Vec::new(), Vec::new());
+    for Operation { device, owner, action } in operations {
+        let group = &mut group;
         let result = match action {
             Action::Send(request) => {
                 txn.on_behalf_of(*owner, |txn| send(txn, group, device, request, retention))
@@ -88,14 +98,20 @@ pub(super) fn apply(
             Action::ShareFile(file_id) => {
                 txn.on_behalf_of(*owner, |txn| share_file(txn, group, device, file_id, retention))
             }
-            // This stores nothing new, so a full quota must not prevent it.
-            Action::Rearm(progress) => rearm(txn, group, device, *progress),
+            Action::Acknowledge(position) if without_row.contains(&&device.key) => {
+                txn.on_behalf_of(*owner, |txn| acknowledge(txn, group, device, *position))
+            }
+            // This frees space, so a full quota or disk must not prevent it.
+            Action::Acknowledge(position) => acknowledge(txn, group, device, *position),
         };
-        if let Err(GroupError::Txn(error)) = result {
-            return Err(error);
+        match &result {
+            Err(GroupError::Txn(error)) => return Err(*error),
+            Ok(outcome) if outcome.appended > 0 => senders.push(&device.id),
+            _ => {}
         }
         results.push(result);
     }
+    group.notify_members(txn, &senders);
     group.save(txn, &before);
     Ok(results)
 }
@@ -103,13 +119,13 @@ pub(super) fn apply(
 fn send(
     txn: &mut Transaction<'_>,
     group: &mut Group,
-    sender: (&DeviceId, &Key),
+    sender: &UserDevice,
     GroupSend { epoch, roster, last_sent, messages }: &GroupSend,
     retention: Retention,
 ) -> Result<Outcome, GroupError> {
     let (mut known, mut cost) = (Vec::new(), 0);
     for message in messages {
-        let row = txn.get::<PositionRow>(rows::id_key(sender.1, &message.id, false))?;
+        let row = txn.get::<PositionRow>(rows::id_key(&sender.key, &message.id, false))?;
         if row.is_none() {
             cost += message.content.len() as u64 + OVERHEAD_BYTES;
         }
@@ -137,51 +153,44 @@ fn send(
         }
         outcome.positions.push(known.unwrap_or(group.head.position));
     }
-    group.record(txn, &sender.user, stored, retention)?;
-    outcome.notices = group.notify_members(txn)?;
+    group.record(txn, &sender.user, (Listed::Messages, stored), retention)?;
     Ok(outcome)
 }
 
 fn share_file(
     txn: &mut Transaction<'_>,
     group: &mut Group,
-    (id, key): (&DeviceId, &Key),
+    sender: &UserDevice,
     file_id: &str,
     retention: Retention,
 ) -> Result<Outcome, GroupError> {
-    let user = group.members.0[group.require_member(id, key)?].user;
+    let user = group.require_member(sender)?.user;
     let key = rows::file_key(file_id);
     if txn.get::<PositionRow>(&key)?.is_none() {
         group.check_quota(txn, &user, OVERHEAD_BYTES)?;
         txn.put(&key, &PositionRow(group.head.position));
         let stored = Stored { keys: vec![key], id_keys: Vec::new(), cost: OVERHEAD_BYTES };
-        group.record(txn, &user, stored, retention)?;
+        group.record(txn, &user, (Listed::Files, stored), retention)?;
     }
     Ok(Outcome::default())
 }
 
-fn rearm(
+fn acknowledge(
     txn: &mut Transaction<'_>,
     group: &mut Group,
-    (id, key): (&DeviceId, &Key),
-    read_progress: u64,
+    device @ UserDevice { key, .. }: &UserDevice,
+    position: u64,
 ) -> Result<Outcome, GroupError> {
-    let Ok(index) = group.require_member(id, key) else { return Ok(Outcome::default()) };
-    if super::read::needs_renewal(group, txn.shard_time()?) {
-        group.head.used_ms = txn.shard_time()?;
+    if !group.access(txn, device)?.is_member {
+        return Ok(Outcome::default());
     }
-    // The device has shown that the mailbox is its own, and that it follows the group.
-    group.members.0[index].gets_notices = true;
-    // A notice that was sent after the read is still outstanding.
-    if group.notices.0[index].is_none_or(|notice| notice.progress <= read_progress) {
-        let head = &group.head;
-        let latest =
-            if head.last_sender == *id { head.other_progress } else { head.end().progress() };
-        match latest > read_progress {
-            // The changes since the read caused no notice, because one was outstanding.
-            true => group.notify_member(txn, index, None)?,
-            false => group.notices.0[index] = None,
-        }
+    if needs_renewal(txn, group)? {
+        group.head.expires = txn.deadline(GROUP_TTL)?;
+    }
+    let (stored, acknowledged) = (load_device(txn, key)?, position.min(group.head.position));
+    if acknowledged > stored.acknowledged {
+        txn.put(rows::device_key(key), &DeviceRow { acknowledged, ..stored });
+        group.schedule_sweep(txn, MIN_SWEEP_INTERVAL)?;
     }
     Ok(Outcome::default())
 }

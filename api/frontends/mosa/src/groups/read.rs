@@ -3,8 +3,9 @@
 //! A read may combine rows from several versions of a busy group. It therefore reads the head
 //! first, and then only entries up to that head, which never change.
 
+use std::time::Duration;
+
 use heliograph_cluster_api::{
-    Principal,
     entities::{ChangeError, Entities, EntityId, RowRange, Transaction, TxnError},
     model::DeviceId,
 };
@@ -12,9 +13,10 @@ use heliograph_roster::{Digest, Key};
 use tokio::time::Instant;
 
 use super::{
-    group::{Access, Group, GroupError},
+    group::{Access, GROUP_TTL, Group, GroupError, load_device},
     rows::{self, End, EntryRow, MEMBERS_KEY, MembersRow, PositionRow, RecordRow},
 };
+use crate::users::UserDevice;
 
 /// Maximum number of entries in a page.
 const MAX_PAGE_ENTRIES: usize = 256;
@@ -28,7 +30,7 @@ const EAGER_ENTRIES: usize = 4;
 const SCAN_ENTRIES: usize = 32;
 /// Age of a group's last use from which a read renews it. A quiet group whose members still sync
 /// therefore does not expire.
-pub(super) const RENEWAL_MS: u64 = 30 * 24 * 60 * 60 * 1000;
+pub(super) const RENEWAL_AGE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// A page of the log, with the blobs still unread.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,63 +40,55 @@ pub(super) struct Page {
     pub(super) end: End,
     pub(super) roster_head: Digest,
     pub(super) last_sent: u64,
-    /// Whether the reader has reached the end of the log, and the group must record that.
-    pub(super) needs_rearm: bool,
+    /// Whether the group must record that a member still uses it.
+    pub(super) needs_renewal: bool,
 }
 
-/// Returns the devices whose users have accepted a group, or none unless it lists `caller`.
+/// Returns the devices whose users have accepted a group, or none unless it lists `caller`. A member
+/// can state any id, so an id counts only while it is registered with its key.
 pub(crate) async fn fellow_members(
     entities: &Entities,
     group: &EntityId,
-    caller: &Principal,
+    caller: &UserDevice,
     deadline: Instant,
-) -> Result<Vec<DeviceId>, ChangeError<TxnError>> {
+) -> Result<Vec<(DeviceId, Key)>, ChangeError<TxnError>> {
     let read = |txn: &mut Transaction<'_>| txn.get::<MembersRow>(MEMBERS_KEY);
     let MembersRow(members) =
         entities.for_large_entities().read(group, deadline, read).await?.unwrap_or_default();
-    let is_listed = members
-        .iter()
-        .any(|member| member.device == caller.device && Some(member.key.0) == caller.proven_key);
-    // A member can state the id of any device, and only a device's own record gets notices.
-    let fellows = members
-        .into_iter()
-        .filter(|member| is_listed && member.has_accepted && member.gets_notices);
-    Ok(fellows.map(|member| member.device).collect())
+    let is_listed = members.iter().any(|member| member.is(caller));
+    let fellows = members.into_iter().filter(|member| is_listed && member.has_accepted);
+    Ok(fellows.map(|member| (member.device, member.key)).collect())
 }
 
-pub(super) fn needs_renewal(group: &Group, now_ms: u64) -> bool {
-    group.head.used_ms + RENEWAL_MS <= now_ms
+pub(super) fn needs_renewal(txn: &mut Transaction<'_>, group: &Group) -> Result<bool, TxnError> {
+    Ok(txn.time_left(group.head.expires)? + RENEWAL_AGE <= GROUP_TTL)
 }
 
 /// Returns the entries after the position `after` that the device may read.
 pub(super) fn read_log(
     txn: &mut Transaction<'_>,
-    (id, key): (&DeviceId, &Key),
+    reader @ UserDevice { key, .. }: &UserDevice,
     after: u64,
 ) -> Result<Page, GroupError> {
     let first = after.saturating_add(1);
     let eager = RowRange::new(rows::entry_key(first), "f", EAGER_ENTRIES);
-    let group = Group::load(txn, [eager, RowRange::single(rows::last_sent_key(key))])?
+    let group = Group::load(txn, [eager, RowRange::single(rows::device_key(key))])?
         .ok_or(GroupError::NotFound)?;
-    let Access { start, end, index } = group.access(txn, id, key)?;
+    let Access { start, end, is_member } = group.access(txn, reader)?;
     let (entries, more) = scan_entries(txn, first.max(start), end.position)?;
-    let roster_head = match index {
-        Some(_) => group.head.roster_head,
-        None => {
+    let roster_head = match is_member {
+        true => group.head.roster_head,
+        false => {
             txn.get::<RecordRow>(rows::record_key(end.roster_length - 1))?
                 .ok_or(GroupError::NotFound)?
                 .digest
         }
     };
-    let last_sent = txn.get(rows::last_sent_key(key))?.map_or(0, |PositionRow(position)| position);
-    let is_old = needs_renewal(&group, txn.shard_time()?);
-    let needs_rearm = !more
-        && index.is_some_and(|index| {
-            is_old || group.notices.0[index].is_some() || !group.members.0[index].gets_notices
-        });
+    let last_sent = load_device(txn, key)?.last_sent;
+    let needs_renewal = is_member && needs_renewal(txn, &group)?;
     // This row may be newer than the head.
     let last_sent = if last_sent <= end.position { last_sent } else { 0 };
-    Ok(Page { entries, more, end, roster_head, last_sent, needs_rearm })
+    Ok(Page { entries, more, end, roster_head, last_sent, needs_renewal })
 }
 
 /// Returns one page of the entries from `first` to `last`, and whether more of them follow.
@@ -124,19 +118,19 @@ fn scan_entries(
 /// `needs_member`, fails for a removed device.
 pub(super) fn has_file(
     txn: &mut Transaction<'_>,
-    (id, device): (&DeviceId, &Key),
+    device: &UserDevice,
     file_id: &str,
     needs_member: bool,
 ) -> Result<bool, GroupError> {
     let key = rows::file_key(file_id);
     let group = Group::load(txn, [RowRange::single(&key)])?.ok_or(GroupError::NotFound)?;
-    let (access, shared) = (group.access(txn, id, device)?, txn.get::<PositionRow>(&key)?);
-    match (access.index, shared) {
-        (Some(_), shared) => Ok(shared.is_some()),
+    let (access, shared) = (group.access(txn, device)?, txn.get::<PositionRow>(&key)?);
+    match (access.is_member, shared) {
+        (true, shared) => Ok(shared.is_some()),
         // A file is shared just before the message that names it.
-        (None, Some(PositionRow(position))) if position < access.end.position && !needs_member => {
+        (false, Some(PositionRow(position))) if position < access.end.position && !needs_member => {
             Ok(true)
         }
-        (None, _) => Err(GroupError::NotAMember),
+        (false, _) => Err(GroupError::NotAMember),
     }
 }

@@ -3,7 +3,7 @@
 //! **Invariant:** only a valid record changes the members, and every new record was sent by the
 //! device that signed it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -13,13 +13,14 @@ use heliograph_cluster_api::{
 use heliograph_roster::{Change, Key, LinkProof, Record, Roster};
 
 use super::{
-    expiry::GROUP_TTL_MS,
-    group::{Group, GroupError, MAX_GROUP_BYTES},
+    expiry::MIN_SWEEP_INTERVAL,
+    group::{GROUP_TTL, Group, GroupError, MAX_GROUP_BYTES, load_device, notify},
     rows::{
-        self, End, FORMER_MEMBERS_KEY, FormerMember, FormerMembersRow, Member, ROSTER_RANGE,
-        RecordRow, RosterChunk,
+        self, DELETED_KEY, DEVICE_RANGE, DeletedRow, DeviceRow, End, FORMER_MEMBERS_KEY,
+        FormerMember, FormerMembersRow, Member, ROSTER_RANGE, RecordRow, RosterChunk,
     },
 };
+use crate::{notices::NoticeRules, users::UserDevice};
 
 /// Maximum number of devices of removed users that a group remembers. They fill most of a row.
 pub(super) const MAX_FORMER_MEMBERS: usize = 1024;
@@ -34,29 +35,15 @@ pub(super) const MAX_FOUNDING_LEAD_MS: u64 = 12 * 60 * 60 * 1000;
 /// The rows of an encoded roster, with their keys.
 type Chunks = Vec<(Bytes, RosterChunk)>;
 
-/// A device that has authenticated as a device of a user.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Caller<'a> {
-    pub(super) id: &'a DeviceId,
-    pub(super) key: Key,
-    pub(super) user: Key,
-}
-
 /// Records with valid signatures, of which the first has the number `index`.
 #[derive(Clone, Debug)]
 pub(super) struct Append<'a> {
-    pub(super) caller: Caller<'a>,
+    pub(super) caller: &'a UserDevice,
+    /// See [`heliograph_cluster_api::Principal::is_new_device`].
+    pub(super) is_new_device: bool,
     pub(super) index: usize,
     /// Each record, and whether it has a valid receipt from an earlier time.
     pub(super) records: &'a [(Record, bool)],
-}
-
-/// A listed device that gets no notices yet, and could get them after a change.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Recipient {
-    pub(super) id: DeviceId,
-    pub(super) key: Key,
-    pub(super) has_accepted: bool,
 }
 
 /// The result of [`check`]. It names what the service must look up outside the group.
@@ -71,7 +58,6 @@ pub(super) struct Checked {
     departures: BTreeMap<Key, usize>,
     /// The users and keys of the devices whose links the new records use.
     pub(super) link_signers: Vec<(Key, Key)>,
-    pub(super) recipients: Vec<Recipient>,
 }
 
 impl Checked {
@@ -91,11 +77,14 @@ fn load_roster(txn: &mut Transaction<'_>) -> Result<(Chunks, Option<Roster>), Tx
 
 /// Applies the records to a copy of the roster, without writing anything.
 pub(super) fn check(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<Checked, GroupError> {
-    let Append { caller, index, records } = *append;
+    let Append { caller, index, records, .. } = *append;
     let group =
         match Group::load(txn, [rows::roster_range(), RowRange::single(FORMER_MEMBERS_KEY)])? {
             Some(group) => group,
-            None if index == 0 => Group::new(caller.id),
+            None if txn.get::<DeletedRow>(DELETED_KEY)?.is_some() => {
+                return Err(GroupError::Expired);
+            }
+            None if index == 0 => Group::new(),
             None => return Err(GroupError::NotFound),
         };
     let known = group
@@ -134,15 +123,7 @@ pub(super) fn check(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<Ch
             return Err(GroupError::QuotaExceeded);
         }
     }
-    let recipients = roster.iter().flat_map(Roster::devices).filter_map(|(member, device)| {
-        let old = group.find(&device.key).map(|index| &group.members.0[index]);
-        let is_open =
-            old.is_none_or(|old| !old.gets_notices && old.has_accepted != member.has_accepted);
-        let id = DeviceId::new(&device.id).ok().filter(|_| is_open)?;
-        Some(Recipient { id, key: device.key, has_accepted: member.has_accepted })
-    });
-    let recipients = recipients.collect();
-    Ok(Checked { group, chunks, roster, known, departures, link_signers, recipients })
+    Ok(Checked { group, chunks, roster, known, departures, link_signers })
 }
 
 fn departing_user(roster: &Roster, record: &Record) -> Option<Key> {
@@ -160,7 +141,7 @@ fn found(txn: &mut Transaction<'_>, record: &Record) -> Result<Roster, GroupErro
     }
     // A former member could otherwise create an expired group again, up to before its removal.
     let now_ms = txn.now()?;
-    let valid = now_ms.saturating_sub(GROUP_TTL_MS - 2 * MAX_FOUNDING_LEAD_MS)
+    let valid = now_ms.saturating_sub(GROUP_TTL.as_millis() as u64 - 2 * MAX_FOUNDING_LEAD_MS)
         ..=now_ms + MAX_FOUNDING_LEAD_MS;
     match record.change() {
         Change::Found { founded_ms, .. } if valid.contains(founded_ms) => Ok(roster),
@@ -173,7 +154,7 @@ fn found(txn: &mut Transaction<'_>, record: &Record) -> Result<Roster, GroupErro
 fn check_sender(
     roster: Option<&Roster>,
     record: &Record,
-    caller: Caller<'_>,
+    caller: &UserDevice,
 ) -> Result<Option<(Key, Key)>, GroupError> {
     let listed = roster.and_then(|roster| roster.device(&caller.key));
     let listed = listed.map(|(member, device)| (member.user, device.id.as_str()));
@@ -191,16 +172,11 @@ fn check_sender(
     Ok(signer.map(|(member, device)| (member.user, device.key)))
 }
 
-/// Appends the records that are not stored yet. The devices in `reachable` get notices from now on.
-/// Returns the numbers of new records and of notices.
-pub(super) fn append(
-    txn: &mut Transaction<'_>,
-    append: &Append<'_>,
-    reachable: &BTreeSet<Key>,
-) -> Result<(u32, u32), GroupError> {
+/// Appends the records that are not stored yet, and returns their number.
+pub(super) fn append(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<u32, GroupError> {
     let Checked { group: before, chunks, roster, known, departures, .. } = check(txn, append)?;
     let new = &append.records[known..];
-    let Some(roster) = roster.filter(|_| !new.is_empty()) else { return Ok((0, 0)) };
+    let Some(roster) = roster.filter(|_| !new.is_empty()) else { return Ok(0) };
     for (index, (record, _)) in (append.index + known..).zip(new) {
         txn.put(
             rows::record_key(index),
@@ -209,14 +185,27 @@ pub(super) fn append(
     }
     store_roster(txn, &roster, &chunks);
     let mut group = before.clone();
-    group.advance(txn, append.caller.id)?;
+    group.head.expires = txn.deadline(GROUP_TTL)?;
     (group.head.roster_length, group.head.roster_head) = (roster.length(), roster.head());
-    group.schedule_sweep(txn, GROUP_TTL_MS)?;
-    let notices = remove_members(txn, &mut group, (&roster, &departures), append)?
-        + update_members(txn, &mut group, &roster, reachable)?;
-    let notices = notices + group.notify_members(txn)?;
+    group.schedule_sweep(txn, GROUP_TTL)?;
+    txn.prefetch([RowRange::new(DEVICE_RANGE[0], DEVICE_RANGE[1], usize::MAX)])?;
+    let stored: FormerMembersRow = txn.get(FORMER_MEMBERS_KEY)?.unwrap_or_default();
+    let mut former = stored.0.clone();
+    remove_members(txn, (&mut group, &mut former), (&roster, &departures), append)?;
+    update_members(txn, (&mut group, &mut former), &roster, append);
+    former.drain(..former.len().saturating_sub(MAX_FORMER_MEMBERS));
+    if former != stored.0 {
+        txn.put(FORMER_MEMBERS_KEY, &FormerMembersRow(former));
+    }
+    let UserDevice { id, key, .. } = append.caller;
+    if group.require_member(append.caller).is_ok()
+        && txn.get::<DeviceRow>(rows::device_key(key))?.is_none()
+    {
+        txn.put(rows::device_key(key), &DeviceRow::default());
+    }
+    group.notify_members(txn, &[id]);
     group.save(txn, &before);
-    Ok((new.len() as u32, notices))
+    Ok(new.len() as u32)
 }
 
 fn store_roster(txn: &mut Transaction<'_>, roster: &Roster, old: &[(Bytes, RosterChunk)]) {
@@ -230,87 +219,72 @@ fn store_roster(txn: &mut Transaction<'_>, roster: &Roster, old: &[(Bytes, Roste
     }
 }
 
-/// Removes the devices that the roster no longer lists. Returns the number of notices.
-fn remove_members(
-    txn: &mut Transaction<'_>,
-    group: &mut Group,
-    (roster, departures): (&Roster, &BTreeMap<Key, usize>),
-    append: &Append<'_>,
-) -> Result<u32, TxnError> {
-    let stored: FormerMembersRow = txn.get(FORMER_MEMBERS_KEY)?.unwrap_or_default();
-    let (mut former, mut notices) = (stored.0.clone(), 0);
-    for index in (0..group.members.0.len()).rev() {
-        let Member { user, key, .. } = group.members.0[index];
-        if roster.is_listed(&user, &key) {
-            continue;
-        }
-        let member = group.members.0.remove(index);
-        group.notices.0.remove(index);
-        txn.delete(rows::last_sent_key(&key));
-        // A removed device may be in the hands of a thief, so it reads nothing more.
-        let mut changes = append.records.iter().filter_map(|(record, _)| record.change().device());
-        if changes.any(|device| device.is_removal() && device.key() == key) {
-            continue;
-        }
-        let roster_length = departures.get(&user).copied().unwrap_or(roster.length());
-        former.push(FormerMember {
-            device: rows::device_hash(&member.device, &key),
-            start: member.start,
-            end: End { roster_length, ..group.head.end() },
-        });
-        if member.gets_notices && member.device != *append.caller.id {
-            group.notify(txn, &member.device, None);
-            notices += 1;
-        }
+/// Sends a notice from the caller to a device that was added or removed. Until its user has accepted
+/// the group, its mailbox treats the notice like any other message of the caller.
+fn notify_of_change(txn: &mut Transaction<'_>, member: &Member, append: &Append<'_>) {
+    let rules = match member.has_accepted {
+        true => NoticeRules::Subscribed,
+        false => NoticeRules::Unsolicited { is_new_device: append.is_new_device },
+    };
+    if member.device != append.caller.id {
+        notify(txn, member, (&append.caller.id, rules));
     }
-    former.drain(..former.len().saturating_sub(MAX_FORMER_MEMBERS));
-    if former != stored.0 {
-        txn.put(FORMER_MEMBERS_KEY, &FormerMembersRow(former));
-    }
-    Ok(notices)
 }
 
-/// Adds the newly listed devices, and records acceptances. Returns the number of notices.
+/// Removes the devices that the roster no longer lists.
+fn remove_members(
+    txn: &mut Transaction<'_>,
+    (group, former): (&mut Group, &mut Vec<FormerMember>),
+    (roster, departures): (&Roster, &BTreeMap<Key, usize>),
+    append: &Append<'_>,
+) -> Result<(), TxnError> {
+    let is_unlisted = |member: &mut Member| !roster.is_listed(&member.user, &member.key);
+    let removed: Vec<_> = group.members.0.extract_if(.., is_unlisted).collect();
+    for member in &removed {
+        let acknowledged = load_device(txn, &member.key)?.acknowledged;
+        txn.delete(rows::device_key(&member.key));
+        group.schedule_sweep(txn, MIN_SWEEP_INTERVAL)?;
+        // A removed device may be in the hands of a thief, so it reads nothing more.
+        let mut changes = append.records.iter().filter_map(|(record, _)| record.change().device());
+        if changes.any(|device| device.is_removal() && device.key() == member.key) {
+            continue;
+        }
+        let roster_length = departures.get(&member.user).copied().unwrap_or(roster.length());
+        former.push(FormerMember {
+            device: rows::device_hash(&member.device, &member.key, &member.user),
+            start: member.start.max(acknowledged + 1),
+            end: End { roster_length, ..group.head.end() },
+        });
+        notify_of_change(txn, member, append);
+    }
+    Ok(())
+}
+
+/// Adds the newly listed devices, and records acceptances.
 fn update_members(
     txn: &mut Transaction<'_>,
-    group: &mut Group,
+    (group, former): (&mut Group, &mut Vec<FormerMember>),
     roster: &Roster,
-    reachable: &BTreeSet<Key>,
-) -> Result<u32, TxnError> {
-    let stored: FormerMembersRow = txn.get(FORMER_MEMBERS_KEY)?.unwrap_or_default();
-    let (mut former, mut notices) = (stored.0.clone(), 0);
+    append: &Append<'_>,
+) {
     for (member, device) in roster.devices() {
-        let (has_accepted, is_reachable) = (member.has_accepted, reachable.contains(&device.key));
+        let has_accepted = member.has_accepted;
         if let Some(index) = group.find(&device.key) {
-            let old = &mut group.members.0[index];
-            (old.has_accepted, old.gets_notices) = (has_accepted, old.gets_notices || is_reachable);
+            group.members.0[index].has_accepted = has_accepted;
             continue;
         }
         // A device that states an invalid id can neither authenticate nor get notices.
         let Ok(id) = DeviceId::new(&device.id) else { continue };
-        let hash = rows::device_hash(&id, &device.key);
+        let hash = rows::device_hash(&id, &device.key, &member.user);
         let earlier = former.iter().position(|former| former.device == hash);
         let start = earlier.map_or(group.head.position + 1, |index| former.remove(index).start);
-        if is_reachable && !has_accepted {
+        let added = Member { device: id, key: device.key, user: member.user, start, has_accepted };
+        if !has_accepted {
             // An invited device gets this one notice, however long the group goes on.
-            group.notify(txn, &id, None);
-            notices += 1;
+            notify_of_change(txn, &added, append);
         }
-        let (user, key) = (member.user, device.key);
-        group.members.0.push(Member {
-            device: id,
-            key,
-            user,
-            start,
-            has_accepted,
-            gets_notices: is_reachable,
-        });
-        group.notices.0.push(None);
+        group.members.0.push(added);
     }
-    if former != stored.0 {
-        txn.put(FORMER_MEMBERS_KEY, &FormerMembersRow(former));
-    }
-    Ok(notices)
 }
 
 /// Returns the records from the number `from` that the caller may read, and the last such record.
@@ -319,7 +293,7 @@ fn update_members(
 /// record.
 pub(super) fn read(
     txn: &mut Transaction<'_>,
-    caller: Caller<'_>,
+    caller: &UserDevice,
     from: usize,
     link: Option<&LinkProof>,
 ) -> Result<(Vec<RecordRow>, (usize, RecordRow)), GroupError> {
@@ -328,9 +302,9 @@ pub(super) fn read(
         roster.member(&caller.user).is_some()
             || link.is_some_and(|proof| roster.check_link(proof, &caller.key).is_ok())
     };
-    let length = match group.require_member(caller.id, &caller.key) {
+    let length = match group.require_member(caller) {
         Err(_) if !load_roster(txn)?.1.is_some_and(may_join) => {
-            group.access(txn, caller.id, &caller.key)?.end.roster_length
+            group.access(txn, caller)?.end.roster_length
         }
         _ => group.head.roster_length,
     };

@@ -7,12 +7,12 @@ use heliograph_cluster_api::entities::EntityId;
 use heliograph_mosa_wire::{
     files::FileContent,
     groups::{
-        AppendRecords, GroupCommit, GroupCommitted, GroupFileShared, GroupLog, GroupSend,
-        GroupSent, RecordsAppended, RosterPage, ShareGroupFile,
+        AppendRecords, GroupAck, GroupAcknowledged, GroupCommit, GroupCommitted, GroupFileShared,
+        GroupLog, GroupSend, GroupSent, RecordsAppended, RosterPage, ShareGroupFile,
     },
 };
 use heliograph_server::{HttpResponse, Json, Problem, problems};
-use http::{HeaderMap, Method, request::Parts};
+use http::{HeaderMap, Method, StatusCode, request::Parts};
 
 use super::{
     parse::{
@@ -27,10 +27,10 @@ use crate::{
         Authenticated, Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems,
         LastParam, Timestamp,
     },
-    wire::fields::{JsonObject, validated},
+    wire::fields::{JsonObject, missing_field, validated},
 };
 
-problems!(pub(crate) GroupProblems: codes::GROUP_NOT_FOUND, codes::NOT_A_MEMBER, codes::NO_USER);
+problems!(pub(crate) GroupProblems: codes::GROUP_NOT_FOUND, codes::NOT_A_MEMBER, codes::NO_USER, codes::DEVICE_REMOVED);
 problems!(pub(crate) QuotaProblems: codes::SENDER_FULL, codes::NETWORK_FULL);
 
 /// The OpenAPI description of the path parameter that [`GroupParam`] extracts.
@@ -101,8 +101,6 @@ pub(crate) async fn send_to_group(
 }
 
 /// Read a page of a group's log.
-///
-/// After a read that reaches the end of the log, the next entry causes a new `group` notice.
 #[utoipa::path(
     get, path = "/api/v1/groups/{group_id}/log", tag = "MOSA", security(("key" = [])),
     params(
@@ -125,6 +123,52 @@ pub(crate) async fn read_group_log(
     service.log(&caller, &group, after).await.map(Json)
 }
 
+/// Acknowledge a group's log up to a position.
+///
+/// The gateway deletes a message once every device in the roster has acknowledged it.
+#[utoipa::path(
+    post, path = "/api/v1/groups/{group_id}/ack", tag = "MOSA", security(("key" = [])),
+    params(Timestamp, GroupId),
+    request_body = GroupAck,
+    responses(
+        (status = 200, body = GroupAcknowledged, description = "The position is stored"),
+        HeaderProblems, KeyProblems, BodyProblems, GroupProblems, codes::NETWORK_FULL,
+    ),
+)]
+pub(crate) async fn acknowledge_group_log(
+    State(service): State<Arc<GroupService>>,
+    GroupParam(group): GroupParam,
+    AuthorizedBody(caller, body): AuthorizedBody,
+) -> Result<Json<GroupAcknowledged>, Problem> {
+    let position = JsonObject::parse(&body)?.integer("position", "must be a whole number");
+    let GroupAck { position } = validated!(GroupAck {
+        position: position.and_then(|position| position.ok_or_else(|| missing_field("position"))),
+    })?;
+    service.acknowledge(&caller, &group?, position).await?;
+    Ok(Json(GroupAcknowledged { success: true }))
+}
+
+/// Delete a group with its roster and its log.
+///
+/// All access ends at once, and the members cannot create the group again.
+#[utoipa::path(
+    delete, path = "/admin/v1/groups/{group_id}", tag = "Devices",
+    security(("admin_token" = ["operator"])),
+    params(GroupId),
+    responses(
+        (status = 204, description = "The group is deleted"),
+        codes::VALIDATION_FAILED, codes::GROUP_NOT_FOUND, codes::UNAVAILABLE,
+    ),
+)]
+pub(crate) async fn delete_group(
+    State(service): State<Arc<GroupService>>,
+    GroupParam(group): GroupParam,
+) -> Result<StatusCode, Problem> {
+    service.take_down(&group?).await?;
+    tracing::info!("group deleted");
+    Ok(StatusCode::NO_CONTENT)
+}
+
 /// Append records to a group's roster, or create the group with its first record.
 ///
 /// Records that are stored already are skipped, so a retry is safe.
@@ -135,7 +179,7 @@ pub(crate) async fn read_group_log(
     responses(
         (status = 200, body = RecordsAppended, description = "The records are on disk on a majority of replicas"),
         HeaderProblems, KeyProblems, BodyProblems, GroupProblems, QuotaProblems,
-        codes::STALE_ROSTER, codes::INVALID_RECORD, codes::GROUP_EXPIRED, codes::DEVICE_REMOVED,
+        codes::STALE_ROSTER, codes::INVALID_RECORD, codes::GROUP_EXPIRED,
     ),
 )]
 pub(crate) async fn append_to_roster(

@@ -4,25 +4,23 @@
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row, RowPolicy, RowRange},
+    entities::{Deadline, EntityId, EntityKind, Row, RowPolicy, RowRange},
     model::{Blob, DeviceId, MessageId},
 };
 use heliograph_roster::{Digest, Key};
 use serde::{Deserialize, Serialize};
 
 /// Entity kind of a group. The key is the group id.
-pub(super) const GROUP_KIND: EntityKind = EntityKind(51);
+pub(crate) const GROUP_KIND: EntityKind = EntityKind(51);
 
 pub(super) const HEAD_KEY: &str = "";
-pub(super) const NOTICES_KEY: &str = "a";
+pub(super) const DELETED_KEY: &str = "a";
 pub(super) const MEMBERS_KEY: &str = "b";
 pub(super) const FORMER_MEMBERS_KEY: &str = "f";
 /// Key range of the [`RosterChunk`]s.
 pub(super) const ROSTER_RANGE: [&str; 2] = ["g", "h"];
-/// Key range of all [`RecordRow`]s.
-pub(super) const RECORD_RANGE: [&str; 2] = ["r", "s"];
-/// Key range of all [`ExpiryRow`]s.
-pub(super) const EXPIRY_RANGE: [&str; 2] = ["x", "y"];
+/// Key range of all [`DeviceRow`]s.
+pub(super) const DEVICE_RANGE: [&str; 2] = ["l", "m"];
 /// Name of the timer that sends [`Timer::Sweep`].
 pub(super) const SWEEP_TIMER: &str = "sweep";
 
@@ -37,19 +35,21 @@ pub(super) struct HeadRow {
     pub(super) roster_length: usize,
     /// Digest of the latest record.
     pub(super) roster_head: Digest,
-    /// Sender of the latest entry or record.
-    pub(super) last_sender: DeviceId,
-    /// The [progress](End::progress) after the latest change that `last_sender` did not make.
-    pub(super) other_progress: u64,
-    /// Shard time at which a member last used the group, in milliseconds.
-    pub(super) used_ms: u64,
+    /// The time at which the group is deleted, unless a member uses it.
+    pub(super) expires: Deadline,
     /// Shard time for which the timer [`SWEEP_TIMER`] is set, in milliseconds.
     pub(super) sweep_ms: u64,
     /// Total cost of all [`ExpiryRow`]s.
     pub(super) stored_bytes: u64,
     /// Number in the key of the next [`ExpiryRow`].
     pub(super) next_expiry: u64,
+    /// The key in [`Listed::Messages`] from which a sweep looks for acknowledged messages.
+    pub(super) first_unacknowledged: Bytes,
 }
+
+/// Marks a deleted group, which cannot be created again before this deadline.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct DeletedRow(pub(super) Deadline);
 
 /// The end of a log and its roster at some time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,13 +57,6 @@ pub(super) struct End {
     pub(super) position: u64,
     pub(super) epoch: u64,
     pub(super) roster_length: usize,
-}
-
-impl End {
-    /// Returns a number that rises with each entry and each record.
-    pub(super) fn progress(&self) -> u64 {
-        self.position + self.roster_length as u64
-    }
 }
 
 impl HeadRow {
@@ -95,21 +88,15 @@ pub(super) struct Member {
     /// Position of the first entry that the device may read.
     pub(super) start: u64,
     pub(super) has_accepted: bool,
-    /// Whether the mailbox `device` is registered with `key`, and has not refused its inviter.
-    pub(super) gets_notices: bool,
 }
 
-/// The outstanding notice of each member, in the order of [`MembersRow`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct NoticesRow(pub(super) Vec<Option<SentNotice>>);
-
-/// A notice after which its recipient has not yet read the log to the end.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SentNotice {
-    /// The group's [progress](End::progress) when the notice was sent.
-    pub(super) progress: u64,
-    /// Shard time of the notice, in milliseconds.
-    pub(super) sent_ms: u64,
+/// The state of a listed device that has used the group. Only that device pays for the row.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct DeviceRow {
+    /// Position of the device's latest entry.
+    pub(super) last_sent: u64,
+    /// Position up to which the device needs no messages.
+    pub(super) acknowledged: u64,
 }
 
 /// The devices of removed users, which may still read up to their removal, oldest first.
@@ -166,8 +153,7 @@ impl Object {
     }
 }
 
-/// The position of the entry with a certain id, of a device's latest entry, or the end of the log
-/// when a file was shared.
+/// The position of the entry with a certain id, or the end of the log when a file was shared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PositionRow(pub(super) u64);
 
@@ -178,16 +164,50 @@ pub(super) struct UsageRow(pub(super) u64);
 /// Lists the rows of one request, so that they can be deleted without reading their content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ExpiryRow {
-    /// Shard time at which `keys` are deleted, in milliseconds.
-    pub(super) expires_ms: u64,
+    /// The time at which `keys` are deleted.
+    pub(super) expires: Deadline,
     pub(super) keys: Vec<Bytes>,
-    /// Shard time before which `id_keys` must not be deleted, in milliseconds.
-    pub(super) dedup_until_ms: u64,
+    /// The time before which `id_keys` must not be deleted.
+    pub(super) dedup_until: Deadline,
     pub(super) id_keys: Vec<Bytes>,
     /// Key of the sender's [`UsageRow`].
     pub(super) usage_key: Bytes,
     /// The bytes that count toward the quotas of the sender and the group.
     pub(super) cost: u64,
+}
+
+impl ExpiryRow {
+    /// Returns the first and the last position of the request's entries.
+    pub(super) fn positions(&self) -> Option<(u64, u64)> {
+        let position =
+            |key: &Bytes| Some(u64::from_be_bytes(key.strip_prefix(b"e")?.try_into().ok()?));
+        position(self.keys.first()?).zip(position(self.keys.last()?))
+    }
+}
+
+/// A list of [`ExpiryRow`]s, which is ordered by the time of expiry. The value is its key prefix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub(super) enum Listed {
+    Files = b'v',
+    Messages = b'w',
+    Commits = b'x',
+}
+
+impl Listed {
+    pub(super) const ALL: [Self; 3] = [Self::Files, Self::Messages, Self::Commits];
+
+    pub(super) fn range(self, limit: usize) -> RowRange {
+        RowRange::with_prefix(&[self as u8], limit)
+    }
+
+    pub(super) fn key(self, expires: Deadline, number: u64) -> Bytes {
+        key(self as u8, &[expires.shard_ms.to_be_bytes(), number.to_be_bytes()].concat())
+    }
+
+    pub(super) fn contains(self, key: &[u8]) -> bool {
+        key.first() == Some(&(self as u8))
+    }
 }
 
 /// The messages of a group's timers.
@@ -205,8 +225,11 @@ impl Row for HeadRow {
 impl Row for MembersRow {
     const POLICY: RowPolicy = RowPolicy::Client;
 }
-impl Row for NoticesRow {
+impl Row for DeviceRow {
     const POLICY: RowPolicy = RowPolicy::Client;
+}
+impl Row for DeletedRow {
+    const POLICY: RowPolicy = RowPolicy::Operator;
 }
 impl Row for FormerMembersRow {
     const POLICY: RowPolicy = RowPolicy::Client;
@@ -240,7 +263,7 @@ pub(super) fn group_entity(id: &str) -> Option<EntityId> {
         .map(|_| EntityId::new(GROUP_KIND, id).expect("a group id is a valid entity key"))
 }
 
-/// Returns the range of the head, the notices and the members. One response holds all three, so
+/// Returns the range of the head, the [`DeletedRow`] and the members. One response holds all three, so
 /// they always belong to one version of the group.
 pub(super) fn state_range() -> RowRange {
     RowRange::new(HEAD_KEY, "c", usize::MAX)
@@ -262,8 +285,7 @@ pub(super) fn record_key(index: usize) -> Bytes {
     key(b'r', &(index as u64).to_be_bytes())
 }
 
-/// Returns the key of the [`PositionRow`] of a device's latest entry.
-pub(super) fn last_sent_key(device: &Key) -> Bytes {
+pub(super) fn device_key(device: &Key) -> Bytes {
     key(b'l', &key_hash(device))
 }
 
@@ -281,14 +303,14 @@ pub(super) fn usage_key(user: &Key) -> Bytes {
     key(b'u', &key_hash(user))
 }
 
-/// Returns the key of an [`ExpiryRow`]. The keys are ordered by the time of expiry.
-pub(super) fn expiry_key(expires_ms: u64, number: u64) -> Bytes {
-    key(b'x', &[expires_ms.to_be_bytes(), number.to_be_bytes()].concat())
+/// Returns `true` for a result of [`id_key`] or [`device_key`]. No other row depends on these rows.
+pub(super) fn is_id_or_device(key: &[u8]) -> bool {
+    matches!(key.first(), Some(b'i' | b'l'))
 }
 
 /// Returns the hash of a device's id and key. A stolen key under another id has another hash.
-pub(super) fn device_hash(id: &DeviceId, key: &Key) -> [u8; 16] {
-    hash(&format!("{key}\n{}", id.as_str()))
+pub(super) fn device_hash(id: &DeviceId, key: &Key, user: &Key) -> [u8; 16] {
+    hash(&format!("{key}\n{user}\n{}", id.as_str()))
 }
 
 fn key_hash(key: &Key) -> [u8; 16] {

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    ClusterServices, Principal, Relay, SecretName,
+    ClusterServices, Env, Principal, Relay, SecretName,
     blobs::{BlobError, BlobService, Upload},
     entities::{ChangeError, Entities, EntityError, EntityId, Transaction, TxnError},
-    model::MessageId,
+    model::{DeviceId, MessageId},
 };
 use heliograph_mosa_wire::groups::{
     AppendRecords, GroupCommit, GroupCommitted, GroupEntry, GroupEntryType, GroupLog, GroupSend,
@@ -15,34 +15,40 @@ use heliograph_mosa_wire::groups::{
 };
 use heliograph_mosa_wire::key_packages::Opaque;
 use heliograph_roster::{Digest, Key, LinkProof, Record};
-use heliograph_server::Problem;
+use heliograph_server::{Problem, Rate, RateLimiter};
 use serde::Serialize;
 use subtle::ConstantTimeEq as _;
+use tokio::time::Instant;
 
 use super::{
     batcher::Batcher,
     commit::{self, Checked, NewObject},
+    expiry,
     group::GroupError,
-    invitations::Invitations,
     operations::{Action, Operation, Outcome},
     parse::GroupRequest,
     read::{self, Page},
-    roster::{self, Append, Caller},
-    rows::{CommitBody, EntryRow, Object, RecordRow},
+    roster::{self, Append},
+    rows::{CommitBody, EntryRow, HEAD_KEY, HeadRow, Object, RecordRow},
 };
 use crate::{
     codes,
     config::MosaConfig,
     files::{DownloadService, FileStore, group_files},
     metrics,
-    request_checks::Authorizer,
     timeout::RequestTimeout,
-    users::{UserService, device_key},
+    users::UserService,
     wire::signed,
 };
 
 /// Largest object that is stored in a row instead of a blob.
 const MAX_INLINE_BYTES: usize = MAX_MESSAGE_BYTES;
+
+/// Seconds of [`CREATIONS`] that one new group takes.
+const CREATION_COST: u32 = 60;
+/// A device may create 1,000 groups at once, and then one per minute. The burst lets an app create
+/// all of its groups again after the relay was restored.
+const CREATIONS: Rate = Rate { per_second: 1, burst: 1000 * CREATION_COST };
 
 /// The response to a [`GroupRequest`].
 #[derive(Debug, Serialize)]
@@ -59,10 +65,10 @@ pub(crate) struct GroupService {
     entities: Entities,
     blobs: Arc<dyn BlobService>,
     timeout: RequestTimeout,
-    authorizer: Arc<Authorizer>,
+    env: Env,
     users: Arc<UserService>,
     batcher: Arc<Batcher>,
-    invitations: Invitations,
+    creations: RateLimiter<DeviceId>,
     files: FileStore,
     pub(super) downloads: Arc<DownloadService>,
 }
@@ -71,7 +77,6 @@ impl GroupService {
     pub(crate) fn new(
         cluster: &ClusterServices,
         config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
         users: &Arc<UserService>,
         files: &FileStore,
         downloads: &Arc<DownloadService>,
@@ -82,10 +87,10 @@ impl GroupService {
             entities: cluster.entities.for_large_entities(),
             blobs: Arc::clone(&cluster.blobs),
             timeout,
-            authorizer: Arc::clone(authorizer),
+            env: cluster.env.clone(),
             users: Arc::clone(users),
             batcher: Arc::new(Batcher::new(cluster, timeout)),
-            invitations: Invitations::new(cluster),
+            creations: RateLimiter::new(),
             files: files.clone(),
             downloads: Arc::clone(downloads),
         }
@@ -115,11 +120,9 @@ impl GroupService {
         group: &EntityId,
         request: GroupSend,
     ) -> Result<GroupSent, Problem> {
-        let Outcome { positions, appended, notices } =
+        let Outcome { positions, appended } =
             self.run(caller, group, Action::Send(request)).await?;
         metrics::record_group_entries("message", appended);
-        self.authorizer
-            .charge_fan_out(&caller.device, (appended.saturating_sub(1) + notices) as usize);
         Ok(GroupSent { positions })
     }
 
@@ -129,8 +132,8 @@ impl GroupService {
         group: &EntityId,
         request: &GroupCommit,
     ) -> Result<GroupCommitted, Problem> {
-        let (key, body) = (device_key(caller)?, commit::encode_body(request));
-        let (sender, bytes) = ((&caller.device, &key), body.len() as u64);
+        let (sender, body) = (&self.users.authorize(caller).await?, commit::encode_body(request));
+        let bytes = body.len() as u64;
         // Check a large commit first, so that a stranger or the loser of a race uploads nothing.
         let mut _reservation = None;
         if body.len() > MAX_INLINE_BYTES {
@@ -153,7 +156,7 @@ impl GroupService {
                 .transact(group, entities.new_idempotency_key(), self.timeout.deadline(), store)
                 .await;
             is_attached = match &result {
-                Ok((committed, _)) => !committed.duplicate,
+                Ok(committed) => !committed.duplicate,
                 Err(error) => *error == ChangeError::Failed(EntityError::Unavailable),
             };
             result.map_err(|error| match error {
@@ -166,10 +169,9 @@ impl GroupService {
         if let Some(upload) = upload.filter(|_| !is_attached) {
             self.blobs.abort_upload(group, &upload, bytes, self.timeout.deadline()).await;
         }
-        let (committed, notices) = result?;
+        let committed = result?;
         if !committed.duplicate {
             metrics::record_group_entries("commit", 1);
-            self.authorizer.charge_fan_out(&caller.device, notices as usize);
         }
         Ok(committed)
     }
@@ -182,8 +184,7 @@ impl GroupService {
         AppendRecords { index, records }: AppendRecords,
     ) -> Result<RecordsAppended, Problem> {
         // A group's roster may not have the removal of the caller yet, but its user's records do.
-        let caller = self.caller(principal).await?;
-        self.authorizer.charge_fan_out(caller.id, records.len() - 1);
+        let caller = &self.users.authorize(principal).await?;
         let bytes = records.iter().map(|signed| signed.record.0.clone()).collect();
         let decoded = signed::verify_all(bytes, Record::decode).await?;
         let receipts = self.receipts(decoded.iter().map(Record::digest))?;
@@ -191,11 +192,14 @@ impl GroupService {
             signed.receipt.as_ref().is_some_and(|receipt| receipt.0.ct_eq(&valid.0).into())
         });
         let records: Vec<_> = decoded.into_iter().zip(has_receipt).collect();
-        let append = Append { caller, index, records: &records };
+        let is_new_device = principal.is_new_device(self.env.clock.wall_ms());
+        let append = Append { caller, is_new_device, index, records: &records };
 
         let checked = self.read(group, |txn| roster::check(txn, &append)).await?;
         if checked.creates_group() {
-            self.invitations.admit_creation(caller.id)?;
+            self.creations
+                .acquire_many(&caller.id, CREATION_COST, CREATIONS, Instant::now())
+                .check()?;
         }
         for (user, device) in &checked.link_signers {
             self.users.check_device(user, device).await.map_err(|problem| {
@@ -206,14 +210,11 @@ impl GroupService {
             })?;
         }
         let deadline = self.timeout.deadline();
-        let reachable =
-            self.invitations.reachable(principal, &checked.recipients, deadline).await?;
         let entities = self.entities.charged_to(principal.storage_owner());
-        let store = |txn: &mut Transaction<'_>| roster::append(txn, &append, &reachable);
-        let (appended, notices) =
+        let store = |txn: &mut Transaction<'_>| roster::append(txn, &append);
+        let appended =
             entities.transact(group, entities.new_idempotency_key(), deadline, store).await?;
         metrics::record_group_entries("record", appended);
-        self.authorizer.charge_fan_out(caller.id, notices as usize);
         Ok(RecordsAppended { receipts })
     }
 
@@ -224,7 +225,7 @@ impl GroupService {
         from: usize,
         link: Option<LinkProof>,
     ) -> Result<RosterPage, Problem> {
-        let caller = self.caller(principal).await?;
+        let caller = &self.users.authorize(principal).await?;
         let (rows, (length, last)) =
             self.read(group, |txn| roster::read(txn, caller, from, link.as_ref())).await?;
         let receipts = self.receipts(rows.iter().map(|row| row.digest))?;
@@ -235,11 +236,6 @@ impl GroupService {
             records: records.collect(),
             roster: RosterEnd { length, head: last.digest },
         })
-    }
-
-    async fn caller<'a>(&self, principal: &'a Principal) -> Result<Caller<'a>, Problem> {
-        let (key, user) = (device_key(principal)?, self.users.user_of(principal).await?);
-        Ok(Caller { id: &principal.device, key, user })
     }
 
     /// Returns the receipts of the records with these digests. A backup contains the secret, so a
@@ -273,20 +269,39 @@ impl GroupService {
         group: &EntityId,
         after: u64,
     ) -> Result<GroupLog, Problem> {
-        let device = &device_key(caller)?;
-        let Page { entries: rows, more, end, roster_head, last_sent, needs_rearm } =
-            self.read(group, |txn| read::read_log(txn, (&caller.device, device), after)).await?;
+        let device = &self.users.authorize(caller).await?;
+        let Page { entries: rows, more, end, roster_head, last_sent, needs_renewal } =
+            self.read(group, |txn| read::read_log(txn, device, after)).await?;
         let mut entries = Vec::with_capacity(rows.len());
         for row in rows {
-            entries.push(self.load_entry(group, row, device).await?);
+            entries.push(self.load_entry(group, row, &device.key).await?);
         }
-        if needs_rearm {
-            // If this fails, the read must fail too. The device would otherwise wait for a notice
-            // that is not sent.
-            self.run(caller, group, Action::Rearm(end.progress())).await?;
+        if needs_renewal {
+            // The group lasts for months yet, so a later read can renew it instead.
+            let _ = self.acknowledge(caller, group, 0).await;
         }
         let roster = RosterEnd { length: end.roster_length, head: roster_head };
         Ok(GroupLog { entries, more, epoch: end.epoch, position: end.position, last_sent, roster })
+    }
+
+    pub(super) async fn acknowledge(
+        &self,
+        caller: &Principal,
+        group: &EntityId,
+        position: u64,
+    ) -> Result<(), Problem> {
+        self.run(caller, group, Action::Acknowledge(position)).await.map(drop)
+    }
+
+    /// Deletes a group for an operator.
+    pub(super) async fn take_down(&self, group: &EntityId) -> Result<(), Problem> {
+        let (key, deadline) = (self.entities.new_idempotency_key(), self.timeout.deadline());
+        Ok(self.entities.transact(group, key, deadline, expiry::take_down).await?)
+    }
+
+    /// Returns `true` if the group exists.
+    pub(crate) async fn exists(&self, group: &EntityId) -> Result<bool, Problem> {
+        self.read(group, |txn| Ok(txn.get::<HeadRow>(HEAD_KEY)?.is_some())).await
     }
 
     /// Converts a stored entry to the form that `reader` sees.
@@ -346,7 +361,7 @@ impl GroupService {
         upload_id: &MessageId,
     ) -> Result<String, Problem> {
         let file_id = group_files::upload_file_id(&self.files, &caller.device, upload_id)?;
-        let device = (&caller.device, &device_key(caller)?);
+        let device = &self.users.authorize(caller).await?;
         if !self.read(group, |txn| read::has_file(txn, device, &file_id, true)).await? {
             group_files::keep_file(&self.files, &file_id, self.batcher.retention().ttl).await?;
             self.run(caller, group, Action::ShareFile(file_id.clone())).await?;
@@ -361,7 +376,7 @@ impl GroupService {
         group: &EntityId,
         file_id: &str,
     ) -> Result<bool, Problem> {
-        let device = (&caller.device, &device_key(caller)?);
+        let device = &self.users.authorize(caller).await?;
         self.read(group, |txn| read::has_file(txn, device, file_id, false)).await
     }
 
@@ -379,8 +394,7 @@ impl GroupService {
         group: &EntityId,
         action: Action,
     ) -> Result<Outcome, Problem> {
-        let (device, key, owner) =
-            (caller.device.clone(), device_key(caller)?, caller.storage_owner());
-        self.batcher.run(group, Operation { device, key, owner, action }).await
+        let (device, owner) = (self.users.authorize(caller).await?, caller.storage_owner());
+        self.batcher.run(group, Operation { device, owner, action }).await
     }
 }

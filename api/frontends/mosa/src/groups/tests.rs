@@ -2,13 +2,14 @@
 //!
 //! Each user has one device. All keys are derived from the id of that device.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use heliograph_cluster_api::{
     entities::{
-        ChangeSet, EntityHandler as _, EntityId, EntityMessage, OutboxMessage, TxnError, encode,
+        ChangeSet, ClockOffsets, Deletion, EntityHandler as _, EntityId, EntityMessage,
+        MAX_OWNED_ROWS, OnDeletion, OutboxMessage, TxnError, encode,
     },
     model::{DeviceId, MessageId},
     storage::{NetworkId, StorageOwner},
@@ -21,20 +22,22 @@ use super::{
     GroupHandler,
     batcher::batch_len,
     commit::{self, NewObject},
-    expiry::GROUP_TTL_MS,
-    group::{GroupError, MAX_GROUP_BYTES, MAX_SENDER_BYTES, NOTICE_REPEAT_MS, Retention},
+    expiry::take_down,
+    group::{GROUP_TTL, GroupError, MAX_GROUP_BYTES, MAX_SENDER_BYTES, Retention},
     operations::{Action, Operation, Outcome, apply},
-    read::{Page, RENEWAL_MS, read_log},
-    roster::{self, Append, Caller, MAX_FORMER_MEMBERS, MAX_FOUNDING_LEAD_MS},
+    read::{Page, RENEWAL_AGE, read_log},
+    roster::{self, Append, MAX_FORMER_MEMBERS, MAX_FOUNDING_LEAD_MS},
     rows::{
         self, End, FORMER_MEMBERS_KEY, FormerMember, FormerMembersRow, HEAD_KEY, HeadRow,
         MEMBERS_KEY, Timer, UsageRow,
     },
 };
+use crate::users::UserDevice;
 
 /// The time at which a [`TestEntity`] starts.
 const START_MS: u64 = 1_800_000_000_000;
 const TTL_MS: u64 = 60_000;
+const GROUP_TTL_MS: u64 = GROUP_TTL.as_millis() as u64;
 const RETENTION: Retention =
     Retention { ttl: Duration::from_millis(TTL_MS), dedup_window: Duration::from_secs(10) };
 
@@ -80,8 +83,12 @@ fn group_entity(founding: &Record) -> EntityId {
     rows::group_entity(&founding.digest().to_string()).unwrap()
 }
 
+fn caller(name: &str) -> UserDevice {
+    UserDevice { id: device(name), key: key(name), user: user(name) }
+}
+
 fn operation(name: &str, action: Action) -> Operation {
-    Operation { device: device(name), key: key(name), owner: owner(name), action }
+    Operation { device: caller(name), owner: owner(name), action }
 }
 
 struct Fixture {
@@ -111,16 +118,13 @@ impl Fixture {
         Ok(group)
     }
 
-    /// Creates a group of Alice and `others`, who have read everything except Alice's first commit.
-    /// Alice's clock is as far ahead as the relay allows.
+    /// Creates a group of Alice and `others`, with one commit of Alice. Alice's clock is as far
+    /// ahead as the relay allows.
     fn new(others: &[&str]) -> Self {
         let mut group = Self::found(founding(START_MS + MAX_FOUNDING_LEAD_MS)).unwrap();
         for name in others {
             group.append("alice", invitation(name)).unwrap();
             group.append(name, [Change::Accept]).unwrap();
-        }
-        for name in others.iter().chain(&["alice"]) {
-            group.catch_up(name);
         }
         group.commit("alice").unwrap();
         group
@@ -141,7 +145,6 @@ impl Fixture {
         records.collect()
     }
 
-    /// Appends records in the same steps as the service. Every device is reachable.
     fn upload(
         &mut self,
         caller: &str,
@@ -149,12 +152,9 @@ impl Fixture {
         has_receipts: bool,
     ) -> Result<(), GroupError> {
         let signed: Vec<_> = records.iter().map(|record| (record.clone(), has_receipts)).collect();
-        let id = device(caller);
-        let caller = Caller { id: &id, key: key(caller), user: user(caller) };
-        let append = Append { caller, index: self.records.len(), records: &signed };
-        let (checked, _) = self.entity.clone().transact(|txn| roster::check(txn, &append))?;
-        let reachable = checked.recipients.iter().map(|recipient| recipient.key).collect();
-        self.change = self.entity.transact(|txn| roster::append(txn, &append, &reachable))?.1;
+        let (caller, index) = (&self::caller(caller), self.records.len());
+        let append = Append { caller, is_new_device: false, index, records: &signed };
+        self.change = self.entity.transact(|txn| roster::append(txn, &append))?.1;
         self.records.extend_from_slice(records);
         Ok(())
     }
@@ -180,8 +180,8 @@ impl Fixture {
             welcome: None,
         };
         let body = NewObject::Inline(vec![1; MAX_MESSAGE_BYTES].into());
-        let (sender, retention) = ((&device(sender), &key(sender)), self.retention);
-        let ((committed, _), change) = self
+        let (sender, retention) = (&caller(sender), self.retention);
+        let (committed, change) = self
             .entity
             .transact(|txn| commit::commit(txn, sender, (&request, &body), retention))?;
         (self.epoch, self.change) = (committed.position, change);
@@ -209,21 +209,24 @@ impl Fixture {
         self.batch(&[send]).remove(0).map(|outcome| outcome.positions[0])
     }
 
-    fn rearm(&mut self, reader: &str, progress: u64) {
-        self.batch(&[operation(reader, Action::Rearm(progress))]).remove(0).unwrap();
+    /// Sends `count` requests with 64 messages each, and returns the keys of the sender's rows.
+    fn send_largest(&mut self, sender: &str, count: usize) -> BTreeSet<Bytes> {
+        let ids: Vec<_> = (0..count * 64).map(|number| number.to_string()).collect();
+        let mut keys = BTreeSet::new();
+        for ids in ids.iter().map(String::as_str).collect::<Vec<_>>().chunks(64) {
+            let send = operation(sender, self.messages(self.epoch, ids, 1));
+            self.batch(&[send]).remove(0).unwrap();
+            keys.extend(self.change.row_owners.keys().cloned());
+        }
+        keys
     }
 
-    fn progress(&mut self) -> u64 {
-        self.read("alice", u64::MAX).unwrap().end.progress()
-    }
-
-    fn catch_up(&mut self, reader: &str) {
-        let progress = self.progress();
-        self.rearm(reader, progress);
+    fn acknowledge(&mut self, reader: &str, position: u64) {
+        self.batch(&[operation(reader, Action::Acknowledge(position))]).remove(0).unwrap();
     }
 
     fn read(&mut self, reader: &str, after: u64) -> Result<Page, GroupError> {
-        let reader = (&device(reader), &key(reader));
+        let reader = &caller(reader);
         let read = self.entity.transact(|txn| read_log(txn, reader, after));
         read.map(|(page, _)| page)
     }
@@ -232,13 +235,13 @@ impl Fixture {
         self.read(reader, 0).unwrap().entries.iter().map(|entry| entry.position).collect()
     }
 
-    /// Returns the recipients of the latest transaction's notices.
-    fn notified(&self) -> Vec<&str> {
-        let recipients = self.change.outbox.iter().map(|message| match message {
-            OutboxMessage::Mailbox(message) => message.recipient.as_str(),
+    /// Returns the sender and the recipient of each notice of the latest transaction.
+    fn notices(&self) -> Vec<(&str, &str)> {
+        let notices = self.change.outbox.iter().map(|message| match message {
+            OutboxMessage::Mailbox(notice) => (notice.sender.as_str(), notice.recipient.as_str()),
             OutboxMessage::Entity(..) => panic!("a group sends only notices"),
         });
-        recipients.collect()
+        notices.collect()
     }
 
     /// Handles a timer's message after `delay_ms`, and returns the delay of the next sweep.
@@ -246,12 +249,41 @@ impl Fixture {
         self.entity.now_ms += delay_ms;
         let message = EntityMessage::new(group_entity(&self.records[0]), body);
         self.change = self.entity.transact(|txn| GroupHandler.on_message(txn, &message)).unwrap().1;
+        self.next_sweep()
+    }
+
+    /// Returns the delay of the sweep that the latest transaction has scheduled.
+    fn next_sweep(&self) -> Option<u64> {
         let sweep = self.change.timers.iter().find(|timer| timer.name == rows::SWEEP_TIMER)?;
         sweep.schedule.as_ref().map(|(delay_ms, _)| *delay_ms)
     }
 
     fn sweep(&mut self, delay_ms: u64) -> Option<u64> {
         self.fire(delay_ms, encode(&Timer::Sweep))
+    }
+
+    /// Runs all sweeps, checks that no row remains, and returns the time that has passed.
+    fn sweep_until_empty(&mut self) -> u64 {
+        let (start_ms, mut next) = (self.entity.now_ms, Some(0));
+        while let Some(delay_ms) = next {
+            next = self.sweep(delay_ms);
+        }
+        assert!(self.entity.is_empty());
+        self.entity.now_ms - start_ms
+    }
+
+    /// Returns the usage row of a sender, and the stored bytes of the whole group.
+    fn usage(&self, sender: &str) -> (Option<UsageRow>, u64) {
+        let head: HeadRow = self.entity.get(HEAD_KEY).unwrap().unwrap();
+        (self.entity.get(rows::usage_key(&user(sender))).unwrap(), head.stored_bytes)
+    }
+
+    /// Tries to create the group again from the first `count` records, with their receipts.
+    fn restore(&mut self, caller: &str, count: usize) -> Result<(), GroupError> {
+        let records = std::mem::take(&mut self.records);
+        let result = self.upload(caller, &records[..count], true);
+        self.records = records;
+        result
     }
 
     fn set_stored_bytes(&mut self, sender: &str, of_sender: u64, stored_bytes: u64) {
@@ -266,37 +298,115 @@ impl Fixture {
 }
 
 #[test]
-fn member_gets_one_notice_until_it_reads_or_a_day_passes() {
+fn each_append_notifies_the_accepted_members_except_its_only_sender() {
     let mut group = Fixture::new(&["bob", "carol"]);
-    assert_eq!(group.notified(), ["bob", "carol"]);
-    group.send("alice", "1").unwrap();
-    assert!(group.notified().is_empty());
-    assert!(group.read("bob", 0).unwrap().needs_rearm);
-    group.catch_up("bob");
-    assert!(group.notified().is_empty() && !group.read("bob", 0).unwrap().needs_rearm);
-    group.send("carol", "2").unwrap();
-    assert_eq!(group.notified(), ["alice", "bob"]);
-    group.entity.now_ms += NOTICE_REPEAT_MS;
-    group.send("alice", "3").unwrap();
-    assert_eq!(group.notified(), ["bob", "carol"]);
-    group.append("alice", [Change::Remove(user("carol"))]).unwrap();
-    assert_eq!(group.notified(), ["carol"], "a removed device should always get a notice");
+    assert_eq!(group.notices(), [("alice", "bob"), ("alice", "carol")]);
+    group.append("alice", invitation("dave")).unwrap();
+    assert_eq!(group.notices(), [("alice", "dave"), ("alice", "bob"), ("alice", "carol")]);
+    for id in ["1", "2"] {
+        group.send("bob", id).unwrap();
+        assert_eq!(group.notices(), [("bob", "alice"), ("bob", "carol")]);
+    }
+    let position = group.send("bob", "2").unwrap();
+    assert!(group.change.is_empty(), "a retry should change nothing");
+    group.acknowledge("carol", position);
+    assert!(group.notices().is_empty());
+    let sends =
+        ["alice", "bob"].map(|name| operation(name, group.messages(group.epoch, &["3"], 1)));
+    group.batch(&sends);
+    assert_eq!(group.notices(), [("bob", "alice"), ("alice", "bob"), ("bob", "carol")]);
+    group.append("alice", ["carol", "dave"].map(|name| Change::Remove(user(name)))).unwrap();
+    assert_eq!(group.notices(), [("alice", "carol"), ("alice", "dave"), ("alice", "bob")]);
 }
 
 #[test]
-fn entry_between_read_and_rearm_causes_exactly_one_notice() {
+fn message_is_deleted_after_every_listed_device_has_acknowledged_it() {
+    let names = ["alice", "bob", "invited"];
+    for last in names {
+        let mut group = Fixture::new(&["bob"]);
+        group.append("alice", invitation("invited")).unwrap();
+        let (commit, usage) = (group.epoch, group.usage("bob"));
+        let position = group.send("bob", "1").unwrap();
+        group.append("alice", invitation("latecomer")).unwrap();
+        for name in names {
+            group.acknowledge(name, position - u64::from(name == last));
+        }
+        group.sweep(1000);
+        assert_eq!(group.positions("alice"), [commit, position], "{last}");
+        group.acknowledge(last, position);
+        assert_eq!(group.next_sweep(), Some(1000));
+        group.sweep(1000);
+        assert_eq!(group.send("bob", "1"), Ok(position), "a retry should still be recognized");
+        assert_eq!((group.positions("alice"), group.usage("bob")), (vec![commit], usage));
+    }
+}
+
+#[test]
+fn removed_user_reads_the_messages_that_it_has_not_acknowledged() {
     let mut group = Fixture::new(&["bob"]);
-    let read = group.progress();
+    let [read, unread] = ["1", "2"].map(|id| group.send("alice", id).unwrap());
+    group.acknowledge("bob", read);
+    group.append("alice", [Change::Remove(user("bob"))]).unwrap();
+    let later = group.send("alice", "3").unwrap();
+    group.acknowledge("bob", later);
+    assert!(group.change.is_empty(), "a removed device should store nothing");
+    group.acknowledge("alice", later);
+    group.sweep(1000);
+    assert_eq!(group.positions("bob"), [unread]);
+    assert_eq!(group.positions("alice"), [group.epoch, unread]);
+    group.sweep(TTL_MS);
+    assert!(group.positions("bob").is_empty());
+}
+
+#[test]
+fn acknowledgment_covers_no_later_message_and_never_goes_back() {
+    let mut group = Fixture::new(&[]);
     group.send("alice", "1").unwrap();
-    group.send("bob", "2").unwrap();
-    let last = group.progress();
-    group.rearm("bob", read);
-    assert_eq!(group.notified(), ["bob"]);
-    group.rearm("bob", read);
-    assert!(group.change.is_empty(), "a repeated transaction should change nothing");
-    group.send("bob", "3").unwrap();
-    group.rearm("bob", last);
-    assert!(group.notified().is_empty(), "a device's own entry should cause no notice");
+    group.acknowledge("alice", u64::MAX);
+    let later = group.send("alice", "2").unwrap();
+    group.acknowledge("alice", 1);
+    group.sweep(1000);
+    assert_eq!(group.positions("alice"), [group.epoch, later]);
+}
+
+#[test]
+fn messages_are_deleted_after_the_ttl_was_shortened() {
+    let mut group = Fixture::new(&[]);
+    for id in ["long", "short"] {
+        let position = group.send("alice", id).unwrap();
+        group.acknowledge("alice", position);
+        group.sweep(1000);
+        assert_eq!(group.positions("alice"), [group.epoch], "{id}");
+        group.retention.ttl /= 2;
+    }
+    group.send("alice", "unacknowledged").unwrap();
+    assert_eq!(group.next_sweep(), Some(TTL_MS / 4));
+    group.sweep(TTL_MS / 4);
+    assert_eq!(group.positions("alice"), [group.epoch]);
+}
+
+#[test]
+fn sweeps_continue_past_more_kept_messages_than_one_sweep_reads() {
+    let mut group = Fixture::new(&["bob"]);
+    for number in 0..260 {
+        if number == 130 {
+            group.append("alice", [Change::Remove(user("bob"))]).unwrap();
+        }
+        group.send("alice", &number.to_string()).unwrap();
+    }
+    group.acknowledge("alice", u64::MAX);
+    assert_eq!([0; 3].map(|delay_ms| group.sweep(delay_ms)), [Some(0), Some(0), Some(TTL_MS)]);
+    assert_eq!(group.positions("alice"), Vec::from_iter(group.epoch..=group.epoch + 130));
+}
+
+#[test]
+fn device_pays_for_its_new_row_if_it_acknowledges_in_the_same_batch() {
+    let mut group = Fixture::new(&[]);
+    group.append("alice", invitation("bob")).unwrap();
+    let actions = [group.messages(group.epoch, &["1"], 1), Action::Acknowledge(u64::MAX)];
+    group.batch(&actions.map(|action| operation("bob", action)));
+    let payer = group.change.row_owners.get(&rows::device_key(&key("bob")));
+    assert_eq!((payer, group.change.owner), (Some(&owner("bob")), None));
 }
 
 #[test]
@@ -315,11 +425,10 @@ fn batch_charges_each_sender_and_survives_rejected_operations() {
     let accepted = |offsets: &[u64]| Ok(offsets.iter().map(|offset| epoch + offset).collect());
     let (stranger, stale) = (Err(GroupError::NotAMember), Err(GroupError::StaleEpoch));
     assert_eq!(positions, [accepted(&[1, 2]), stranger, stale, accepted(&[3]), accepted(&[2, 4])]);
-    let ChangeSet { owner: batch_owner, row_owners, message_owners, rows, .. } = &group.change;
+    let ChangeSet { owner: batch_owner, row_owners, rows, .. } = &group.change;
     assert_eq!(*batch_owner, None);
     assert_eq!(row_owners[&rows::entry_key(epoch + 2)], owner("alice"));
     assert_eq!(row_owners[&rows::entry_key(epoch + 3)], owner("bob"));
-    assert_eq!((group.notified(), message_owners[&0]), (vec!["alice"], owner("bob")));
     assert!(rows.iter().all(|(key, _)| key != MEMBERS_KEY));
 }
 
@@ -347,7 +456,6 @@ fn largest_transactions_of_a_full_group_are_within_the_limits() {
     });
     written.unwrap();
 
-    group.entity.now_ms += NOTICE_REPEAT_MS;
     let removals = members[..31].iter().map(|name| ("alice", Change::Remove(user(name))));
     let links =
         ["link", "spare"].map(|name| ("alice", Change::CreateLink { link: key(name), uses: 31 }));
@@ -358,20 +466,49 @@ fn largest_transactions_of_a_full_group_are_within_the_limits() {
     });
     let records = group.sign(removals.chain(links).chain(joins));
     group.upload(members[254], &records, true).unwrap();
-    assert_eq!((records.len(), group.notified().len()), (64, 31 + 255));
+    assert_eq!((records.len(), group.notices().len()), (64, 31 + 255));
 
-    group.entity.now_ms += NOTICE_REPEAT_MS;
     let send = |name: &&str| operation(name, group.messages(group.epoch, &[name], 1872));
     let operations: Vec<_> = names[31..].iter().map(send).collect();
     let len = batch_len(operations.iter());
     assert!(group.batch(&operations[..len]).iter().all(Result::is_ok));
-    assert_eq!((len, group.notified().len()), (140, 256));
+    assert_eq!((len, group.notices().len()), (140, 256));
+    group.sweep_until_empty();
+}
 
-    let mut next = Some(GROUP_TTL_MS);
-    while let Some(delay_ms) = next {
-        next = group.sweep(delay_ms);
+#[test]
+fn removal_of_240_devices_is_within_the_limits() {
+    let mut group = Fixture::new(&[]);
+    let names: Vec<_> = (0..39).map(|number| number.to_string()).collect();
+    let (removed, added) = names.split_at(15);
+    for name in removed {
+        let devices = (0..16).map(|number| {
+            let id = format!("{name}-{number}");
+            Change::Device(DeviceRecord::addition(&user_secret(name), &secret(&id), &id).unwrap())
+        });
+        group.append("alice", [Change::Add(user(name))].into_iter().chain(devices)).unwrap();
     }
-    assert!(group.entity.is_empty());
+    let removals = removed.iter().map(|name| Change::Remove(user(name)));
+    group.append("alice", removals.chain(added.iter().flat_map(|name| invitation(name)))).unwrap();
+    assert_eq!(group.notices().len(), 240 + 24);
+}
+
+#[test]
+fn ban_deletes_the_largest_requests_within_the_limits() {
+    let mut group = Fixture::new(&["bob"]);
+    let kept = vec![group.epoch, group.send("alice", "1").unwrap()];
+    let usage = group.usage("bob");
+    let keys = Vec::from_iter(group.send_largest("bob", 8));
+    let OnDeletion::Run(delete) = GroupHandler.on_deletion() else { panic!() };
+    let ban = Deletion::ban(&[device("bob")]);
+    // The last 250 keys are the 8 requests, and ids that mostly belong to other requests.
+    let owned = &keys[keys.len() - MAX_OWNED_ROWS..];
+    for _ in 0..2 {
+        group.entity.transact(|txn| delete(txn, &ban, owned)).unwrap();
+    }
+    assert_eq!((group.positions("alice"), group.usage("bob")), (kept, usage));
+    let (rest, _) = group.entity.transact(|txn| txn.scan_keys("", "z", usize::MAX)).unwrap();
+    assert!(rest.iter().all(|key| !keys.contains(key)));
 }
 
 #[test]
@@ -439,13 +576,9 @@ fn messages_then_commits_and_then_the_group_expire_without_leaving_rows() {
     let mut group = Fixture::new(&["bob", "carol"]);
     let commit = group.epoch;
     group.send("carol", "1").unwrap();
-    assert_eq!(group.change.timers[0].schedule.as_ref().unwrap().0, TTL_MS);
+    assert_eq!(group.next_sweep(), Some(TTL_MS));
     group.append("alice", [Change::Remove(user("carol"))]).unwrap();
-    let ids: Vec<_> = (0..448).map(|number| number.to_string()).collect();
-    for ids in ids.iter().map(String::as_str).collect::<Vec<_>>().chunks(64) {
-        let send = operation("bob", group.messages(commit, ids, 1));
-        group.batch(&[send]);
-    }
+    group.send_largest("bob", 7);
     group.entity.now_ms += 5000;
     group.batch(&[operation("bob", Action::ShareFile("file".into()))]);
     let last = group.send("alice", "last").unwrap();
@@ -458,12 +591,41 @@ fn messages_then_commits_and_then_the_group_expire_without_leaving_rows() {
     assert_eq!(group.sweep(until_commit_expires), Some(5000));
     let page = group.read("bob", 0).unwrap();
     assert_eq!((page.entries.len(), page.more, page.end.position), (0, false, last));
+    assert_eq!(["alice", "bob", "carol"].map(|name| group.usage(name)), [(None, 0); 3]);
 
-    assert_eq!(group.sweep(5000), None);
-    assert!(group.entity.is_empty());
+    assert_eq!(group.sweep_until_empty(), 5000);
     assert_eq!(group.send("bob", "late"), Err(GroupError::NotFound));
-    let records = std::mem::take(&mut group.records);
-    assert_eq!(group.upload("carol", &records[..7], true), Err(GroupError::Expired));
+    assert_eq!(group.restore("carol", 7), Err(GroupError::Expired));
+}
+
+#[test]
+fn jump_of_the_clock_expires_entries_and_the_group_only_after_it_is_confirmed() {
+    let mut group = Fixture::new(&["bob"]);
+    let (early, jump_ms) = (group.send("bob", "1").unwrap(), GROUP_TTL_MS.cast_signed());
+    group.entity.offsets.jump_ms = jump_ms;
+    assert_eq!(group.sweep(0), Some(TTL_MS));
+    assert_eq!(group.positions("alice"), [group.epoch, early]);
+    let during_jump = group.send("bob", "2").unwrap();
+    group.entity.offsets = ClockOffsets { confirmed_ms: jump_ms, jump_ms: 0 };
+    assert_eq!(group.sweep(0), Some(TTL_MS));
+    assert_eq!(group.positions("alice"), [during_jump]);
+    group.entity.offsets.confirmed_ms += jump_ms;
+    assert_eq!(group.sweep_until_empty(), 0);
+}
+
+#[test]
+fn deleted_group_cannot_be_restored_and_finally_leaves_no_row() {
+    let mut group = Fixture::new(&["bob"]);
+    group.send_largest("bob", 1);
+    group.entity.transact(take_down).unwrap();
+    assert_eq!(group.read("bob", 0), Err(GroupError::NotFound));
+    // The group has about 140 rows, and each sweep deletes 48.
+    for next_ms in [0, 0, GROUP_TTL_MS] {
+        assert_eq!(group.sweep(0), Some(next_ms));
+        assert_eq!(group.restore("bob", 4), Err(GroupError::Expired));
+    }
+    assert_eq!(group.sweep_until_empty(), GROUP_TTL_MS);
+    assert_eq!(group.restore("bob", 4), Err(GroupError::Expired));
 }
 
 #[test]
@@ -473,14 +635,13 @@ fn founding_record_from_the_future_is_rejected() {
 }
 
 #[test]
-fn read_renews_a_quiet_group() {
-    let mut group = Fixture::new(&[]);
-    assert!(!group.read("alice", 0).unwrap().needs_rearm);
-    group.entity.now_ms += RENEWAL_MS;
-    assert!(group.read("alice", 0).unwrap().needs_rearm);
-    group.catch_up("alice");
-    assert_eq!(group.sweep(GROUP_TTL_MS - RENEWAL_MS), Some(RENEWAL_MS));
-    assert_eq!(group.sweep(RENEWAL_MS), None);
+fn reader_renews_a_quiet_group() {
+    let (mut group, age_ms) = (Fixture::new(&[]), RENEWAL_AGE.as_millis() as u64);
+    assert!(!group.read("alice", 0).unwrap().needs_renewal);
+    group.entity.now_ms += age_ms;
+    assert!(group.read("alice", 0).unwrap().needs_renewal);
+    group.acknowledge("alice", 0);
+    assert_eq!(group.sweep_until_empty(), GROUP_TTL_MS);
 }
 
 #[test]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use heliograph_cluster_api::{
     ClusterServices,
-    entities::{Entities, Transaction, TxnError},
+    entities::{ChangeError, Entities, EntityError, Transaction, TxnError},
     model::DeviceId,
 };
 use heliograph_mosa_wire::key_packages::{KeyPackageStock, PublishKeyPackages};
@@ -70,16 +70,6 @@ impl KeyPackageService {
         Ok(candidates.into_iter().find(|candidate| Some(candidate.choice()) == choice))
     }
 
-    /// Deletes the packages of a device that keeps its id.
-    pub(crate) async fn withdraw(
-        &self,
-        device: &DeviceId,
-        deadline: Instant,
-    ) -> Result<(), Problem> {
-        let key = self.entities.new_idempotency_key();
-        Ok(self.entities.transact(&entity(device), key, deadline, stock::withdraw).await?)
-    }
-
     /// Deletes all rows of a device id, unless they belong to the owner that registered at
     /// `kept_owner_ms`.
     pub(crate) async fn erase(
@@ -96,7 +86,8 @@ impl KeyPackageService {
 
 /// Publish MLS key packages for this device.
 ///
-/// All packages expire 180 days after the last such request.
+/// All packages expire 180 days after the last such request. If the storage quota of the device's
+/// network is full, only the last-resort package is stored.
 #[utoipa::path(
     put, path = "/api/v1/key-packages", tag = "MOSA", security(("key" = [])),
     params(Timestamp),
@@ -116,9 +107,20 @@ pub(crate) async fn publish_key_packages(
         last_resort: opaque::parse_optional(&object, "last_resort"),
         replace: object.flag("replace"),
     })?;
-    let publish = |txn: &mut Transaction<'_>| stock::publish(txn, &caller, &request);
-    let (key, deadline) = (service.entities.new_idempotency_key(), service.timeout.deadline());
-    Ok(Json(service.entities.transact(&entity(&caller.device), key, deadline, publish).await?))
+    let publish = async |request: &PublishKeyPackages| {
+        let (key, deadline) = (service.entities.new_idempotency_key(), service.timeout.deadline());
+        let publish = |txn: &mut Transaction<'_>| stock::publish(txn, &caller, request);
+        service.entities.transact(&entity(&caller.device), key, deadline, publish).await
+    };
+    Ok(Json(match publish(&request).await {
+        // One package fits in the device's reserve, and is enough to add the device to groups.
+        Err(ChangeError::Failed(EntityError::NetworkQuotaExceeded))
+            if request.last_resort.is_some() =>
+        {
+            publish(&PublishKeyPackages { single_use: Vec::new(), ..request }).await?
+        }
+        result => result?,
+    }))
 }
 
 /// Count the stored key packages of this device.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Epoch, Row, RowPolicy},
+    entities::{Deadline, EntityId, EntityKind, Epoch, Row, RowPolicy},
     model::DeviceId,
 };
 use serde::{Deserialize, Serialize};
@@ -52,8 +52,8 @@ pub(super) struct Stock {
     pub(super) has_last_resort: bool,
     /// The shard time at which the device last added single-use packages.
     pub(super) restocked_ms: u64,
-    /// The shard time at which all rows expire.
-    pub(super) expires_ms: u64,
+    /// The time at which all rows expire.
+    pub(super) expires: Deadline,
     /// Whether the device was asked for more packages since it last published.
     pub(super) is_notified: bool,
     pub(super) allowances: Allowances,

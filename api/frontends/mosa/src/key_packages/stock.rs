@@ -9,7 +9,8 @@ use bytes::Bytes;
 use heliograph_cluster_api::{
     Principal,
     entities::{
-        EntityHandler, EntityKind, EntityMessage, HandlerError, RowRange, Transaction, TxnError,
+        Deletion, EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, RowRange,
+        Transaction, TxnError,
     },
     model::DeviceId,
 };
@@ -23,7 +24,7 @@ use super::{
         STOCK_KEY, Stock,
     },
 };
-use crate::notices::{Notice, send_notice};
+use crate::notices::{Notice, NoticeRules, send_notice};
 
 /// Maximum number of single-use packages of a device. That many fit in one transaction.
 const MAX_SINGLE_USE: usize = 100;
@@ -110,7 +111,7 @@ pub(super) fn publish(
     }
     add_single_use(txn, &mut stock, &request.single_use)?;
     stock.is_notified = false;
-    stock.expires_ms = txn.shard_time()? + PACKAGE_TTL.as_millis() as u64;
+    stock.expires = txn.deadline(PACKAGE_TTL)?;
     txn.put(STOCK_KEY, &stock);
     txn.set_timer(EXPIRY_TIMER, PACKAGE_TTL, &PackagesExpired);
     Ok(summarize(&stock))
@@ -194,7 +195,7 @@ fn take_single_use(
     };
     if needs_more && !stock.is_notified {
         // The device is the sender, so that it does not learn who has claimed its packages.
-        send_notice(txn, target, target, &Notice::KeyPackages);
+        send_notice(txn, (target, None), (target, NoticeRules::Subscribed), &Notice::KeyPackages);
         stock.is_notified = true;
     }
     txn.put(STOCK_KEY, &stock);
@@ -226,7 +227,7 @@ fn summarize(stock: &Stock) -> KeyPackageStock {
 }
 
 /// Deletes all packages. The history stays until it expires, because the device may publish again.
-pub(super) fn withdraw(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+fn withdraw(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     if let Some(stock) = txn.get::<Stock>(STOCK_KEY)? {
         for digest in stock.single_use {
             txn.delete(digest.row_key());
@@ -256,6 +257,15 @@ impl EntityHandler for KeyPackageHandler {
         KEY_PACKAGES_KIND
     }
 
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Run(|txn, deletion, _| match deletion {
+            // The latest claimer pays for the stock of another device.
+            _ if !deletion.selects_device(txn.entity().key.as_str()) => Ok(()),
+            Deletion::Ban(_) => withdraw(txn),
+            _ => erase(txn, None),
+        })
+    }
+
     fn on_message(
         &self,
         txn: &mut Transaction<'_>,
@@ -263,12 +273,10 @@ impl EntityHandler for KeyPackageHandler {
     ) -> Result<(), HandlerError> {
         let PackagesExpired = message.decode()?;
         // The device may have published between the firing of the timer and this call.
-        let expires_ms = txn.get::<Stock>(STOCK_KEY)?.map_or(0, |stock| stock.expires_ms);
-        match expires_ms.saturating_sub(txn.shard_time()?) {
-            0 => erase(txn, None)?,
-            left_ms => {
-                txn.set_timer(EXPIRY_TIMER, Duration::from_millis(left_ms), &PackagesExpired)
-            }
+        let expires = txn.get::<Stock>(STOCK_KEY)?.unwrap_or_default().expires;
+        match txn.time_left(expires)? {
+            Duration::ZERO => erase(txn, None)?,
+            left => txn.set_timer(EXPIRY_TIMER, left, &PackagesExpired),
         }
         Ok(())
     }

@@ -5,8 +5,9 @@ use std::ops::Range;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     Principal,
-    entities::{EntityMessage, encode},
+    entities::{ClockOffsets, Deletion, EntityHandler as _, EntityMessage, OnDeletion, encode},
     model::DeviceId,
+    storage::device_hash,
 };
 use heliograph_mosa_wire::key_packages::{Opaque, PublishKeyPackages};
 use heliograph_testkit::TestEntity;
@@ -90,6 +91,11 @@ impl Target {
         claims.filter(|claimed| matches!(claimed, Claimed::SingleUse(_))).count()
     }
 
+    fn delete_owned(&mut self, deletion: &Deletion) {
+        let OnDeletion::Run(delete) = KeyPackageHandler.on_deletion() else { panic!() };
+        self.entity.transact(|txn| delete(txn, deletion, &[])).unwrap();
+    }
+
     fn fire_timer(&mut self) {
         let message =
             EntityMessage::new(rows::entity(&self.owner.device), encode(&PackagesExpired));
@@ -107,7 +113,7 @@ fn repeated_publish_does_not_bring_back_claimed_package() {
             assert_eq!(target.claim("alice", Approved), Some(Claimed::SingleUse(package(number))));
         }
         assert_eq!(target.claim("alice", Approved), Some(Claimed::LastResort(LAST_RESORT)));
-        target.entity.transact(stock::withdraw).unwrap();
+        target.delete_owned(&Deletion::Ban([device_hash("bob")].into()));
         assert_eq!(target.claim("alice", Approved), None);
         assert_eq!(target.publish(&repeated), 0);
     }
@@ -232,6 +238,24 @@ fn packages_expire_180_days_after_last_publish() {
     assert_eq!(target.count(), 3, "a timer that fired before the publish should delete nothing");
     target.entity.now_ms += PACKAGE_TTL.as_millis() as u64;
     target.fire_timer();
+    assert!(target.entity.is_empty());
+}
+
+#[test]
+fn jump_of_the_clock_expires_packages_only_after_it_is_confirmed() {
+    let (mut target, jump_ms) = (Target::with_packages(3), PACKAGE_TTL.as_millis() as i64);
+    target.entity.offsets.jump_ms = jump_ms;
+    target.fire_timer();
+    assert_eq!(target.count(), 3);
+    target.entity.offsets = ClockOffsets { confirmed_ms: jump_ms, jump_ms: 0 };
+    target.fire_timer();
+    assert!(target.entity.is_empty());
+}
+
+#[test]
+fn deletion_of_the_device_leaves_no_row() {
+    let mut target = Target::with_packages(3);
+    target.delete_owned(&Deletion::Device(device_hash("bob")));
     assert!(target.entity.is_empty());
 }
 

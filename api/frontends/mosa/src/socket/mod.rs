@@ -4,7 +4,6 @@ mod attached;
 mod connection;
 mod frames;
 mod handshake;
-mod pipelining;
 mod send_queue;
 mod shared;
 mod signals;

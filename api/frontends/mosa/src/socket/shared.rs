@@ -5,7 +5,6 @@ use std::sync::Arc;
 use heliograph_cluster_api::{ClusterServices, Env, Relay};
 use heliograph_server::Pacer;
 
-use super::pipelining::PipelineLimiter;
 use crate::{
     bandwidth::DeviceBandwidth,
     config::{MosaConfig, SocketConfig},
@@ -30,7 +29,6 @@ pub(crate) struct SocketService {
     /// Paces logins with an API key, and therefore the subscriptions and deliveries that follow.
     /// Resume tickets need no pacing, because a draining node issues them gradually.
     pub(super) logins: Pacer,
-    pub(super) pipelines: PipelineLimiter,
 }
 
 impl SocketService {
@@ -54,7 +52,6 @@ impl SocketService {
             message_builder: Arc::clone(message_builder),
             groups: Arc::clone(groups),
             logins: Pacer::for_current_runtime(),
-            pipelines: PipelineLimiter::default(),
         }
     }
 }

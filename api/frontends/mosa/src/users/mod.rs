@@ -11,6 +11,6 @@ mod rows;
 mod service;
 
 pub(crate) use self::{
-    rows::{BINDING_KIND, USER_KIND},
-    service::{UserService, device_key},
+    rows::{BINDING_KIND, USER_KIND, delete_owned},
+    service::{UserDevice, UserService},
 };

@@ -72,7 +72,6 @@ pub(crate) async fn put_device_records(
         _ => Err(field_error("records", "too_many", "must contain at most 256 records")),
     });
     let records = records.map_err(|error| vec![error])?;
-    service.authorizer.charge_fan_out(&caller.device, records.len() - 1);
     let records = signed::verify_all(
         records.into_iter().map(|record| record.0).collect(),
         DeviceRecord::decode,
@@ -103,11 +102,10 @@ pub(crate) async fn put_device_records(
 pub(crate) async fn look_up_users(
     State(service): State<Arc<UserService>>,
     client: ClientContext,
-    AuthorizedBody(caller, body): AuthorizedBody,
+    AuthorizedBody(_caller, body): AuthorizedBody,
 ) -> Result<Json<FoundUsers>, Problem> {
     let users = parse_known_users(&JsonObject::parse(&body)?).map_err(|error| vec![error])?;
     let _memory = client.reserve_memory(users.len() * USER_RECORDS_BYTES)?;
-    service.authorizer.charge_fan_out(&caller.device, users.len().saturating_sub(1));
     let deadline = service.timeout.deadline();
     let lookups = users.iter().map(|known| service.look_up(&known.user, known.digest, deadline));
     let found = users.iter().zip(try_join_all(lookups).await?).filter_map(|(known, records)| {

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction, TxnError},
+    entities::{Deletion, EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction, TxnError},
     model::DeviceId,
 };
 use heliograph_roster::{DeviceRecord, Digest, Key, MAX_DEVICE_RECORDS, UserDevices};
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     codes,
-    notices::{Notice, send_notice},
+    notices::{Notice, NoticeRules, send_notice},
 };
 
 /// Entity kind of a user. The entity key is the text form of the user's key.
@@ -44,9 +44,17 @@ struct DeviceRow {
     record: DeviceRecord,
     /// Whether the registration that the record names has confirmed it.
     is_bound: bool,
+    /// Whether a registration has ever confirmed the record, even if it was deleted since.
+    was_bound: bool,
 }
 impl Row for DeviceRow {
     const POLICY: RowPolicy = RowPolicy::Client;
+}
+
+impl DeviceRow {
+    fn is_current(&self) -> bool {
+        self.is_bound && !self.record.is_removal()
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,7 +149,7 @@ pub(super) fn unbind(txn: &mut Transaction<'_>, binding: Binding) -> Result<(), 
 
 /// Records that the id of the device with this key no longer belongs to the user.
 pub(super) fn forget_binding(txn: &mut Transaction<'_>, device: &Key) -> Result<(), UserError> {
-    if let Some(row) = txn.get::<DeviceRow>(device_row_key(device))?.filter(|row| row.is_bound) {
+    if let Some(row) = txn.get::<DeviceRow>(device_row_key(device))?.filter(DeviceRow::is_current) {
         txn.put(device_row_key(device), &DeviceRow { is_bound: false, ..row });
     }
     Ok(())
@@ -157,9 +165,9 @@ fn load_devices(txn: &mut Transaction<'_>) -> Result<Vec<DeviceRow>, TxnError> {
     Ok(txn.scan(from, to, MAX_DEVICE_RECORDS)?.into_iter().map(|(_, row)| row).collect())
 }
 
-fn bound_mailboxes(rows: Vec<DeviceRow>) -> impl Iterator<Item = DeviceId> {
-    let current = rows.into_iter().filter(|row| row.is_bound && !row.record.is_removal());
-    current.filter_map(|row| DeviceId::new(row.record.id()).ok())
+fn bound_mailboxes(rows: Vec<DeviceRow>) -> impl Iterator<Item = (DeviceId, Key)> {
+    let current = rows.into_iter().filter(DeviceRow::is_current);
+    current.filter_map(|row| Some((DeviceId::new(row.record.id()).ok()?, row.record.key())))
 }
 
 /// Returns all records, or `None` if they have the digest `known`.
@@ -183,6 +191,13 @@ pub(super) fn check_device(txn: &mut Transaction<'_>, device: &Key) -> Result<()
         Some(row) if row.record.is_removal() => Err(UserError::Removed),
         _ => Ok(()),
     }
+}
+
+/// Like [`check_device`], but also fails unless a ban of the user would find the device.
+pub(super) fn check_bound(txn: &mut Transaction<'_>, device: &Key) -> Result<(), UserError> {
+    check_device(txn, device)?;
+    let row = txn.get::<DeviceRow>(device_row_key(device))?;
+    row.filter(DeviceRow::is_current).map(drop).ok_or(UserError::Unlinked)
 }
 
 /// Fails if the user has added the key with another id. A user has one record for each key, so
@@ -227,6 +242,7 @@ pub(super) fn put_records(
         let row = DeviceRow {
             record: record.clone(),
             is_bound: is_caller || old.is_some_and(|old| old.is_bound),
+            was_bound: is_caller || old.is_some_and(|old| old.was_bound),
         };
         if old != Some(&row) {
             txn.put(device_row_key(&record.key()), &row);
@@ -238,8 +254,8 @@ pub(super) fn put_records(
     if user != before {
         txn.put(MAIN_KEY, &user);
         // Only the user's key can change the set, so a stranger cannot cause these notices.
-        for recipient in bound_mailboxes(stored).filter(|recipient| recipient != caller) {
-            send_notice(txn, &recipient, caller, &Notice::Devices);
+        for (id, key) in bound_mailboxes(stored).filter(|(id, _)| id != caller) {
+            send_notice(txn, (&id, Some(key)), (caller, NoticeRules::Subscribed), &Notice::Devices);
         }
     }
     Ok(())
@@ -253,7 +269,43 @@ pub(super) fn set_banned(
     if let Some(user) = txn.get::<UserRow>(MAIN_KEY)?.filter(|user| user.is_banned != is_banned) {
         txn.put(MAIN_KEY, &UserRow { is_banned, ..user });
     }
-    Ok(bound_mailboxes(load_devices(txn)?).collect())
+    Ok(bound_mailboxes(load_devices(txn)?).map(|(id, _)| id).collect())
+}
+
+/// Deletes the backups of banned or deleted devices, and the records that they have uploaded for a
+/// user without other devices. A ban of the user stays, and so does the removal of every device that
+/// has used the relay.
+pub(crate) fn delete_owned(
+    txn: &mut Transaction<'_>,
+    deletion: &Deletion,
+    keys: &[Bytes],
+) -> Result<(), TxnError> {
+    let (before, mut devices) = (load_user(txn)?, load_devices(txn)?);
+    let (mut user, mut set) = (before.clone(), UserDevices::default());
+    let is_owned = |key: &[u8]| keys.iter().any(|owned| owned == key);
+    for device in user.backups.extract_if(.., |device| is_owned(&backup_row_key(device))) {
+        txn.delete(backup_row_key(&device));
+    }
+    let is_active = |row: &DeviceRow| row.is_current() && !deletion.selects_device(row.record.id());
+    let is_abandoned = user.is_banned || !devices.iter().any(is_active);
+    let is_deleted = |row: &mut DeviceRow| {
+        let is_needed = row.was_bound && row.record.is_removal()
+            || row.is_bound && matches!(deletion, Deletion::Ban(_));
+        is_abandoned && !is_needed && is_owned(&device_row_key(&row.record.key()))
+    };
+    devices
+        .extract_if(.., is_deleted)
+        .for_each(|row| txn.delete(device_row_key(&row.record.key())));
+    for row in &devices {
+        set.insert(row.record.clone()).map_err(|_| TxnError::Malformed)?;
+    }
+    user.digest = set.digest();
+    if devices.is_empty() && user.backups.is_empty() && !user.is_banned {
+        txn.delete(MAIN_KEY);
+    } else if user != before {
+        txn.put(MAIN_KEY, &user);
+    }
+    Ok(())
 }
 
 pub(super) fn put_backup(

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use heliograph_cache::{Cache, TableSpec};
 use heliograph_cluster_api::{
     ClusterServices, Env, Principal, Relay, RelayError,
     entities::{Entities, EntityId, Transaction},
@@ -14,7 +15,11 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::rows::{self, Binding, UserError, binding_entity, user_entity};
-use crate::{codes, config::MosaConfig, request_checks::Authorizer, timeout::RequestTimeout};
+use crate::{codes, config::MosaConfig, timeout::RequestTimeout};
+
+/// With 8 GiB of memory, the cache holds about 100,000 devices.
+const BOUND_DEVICES: TableSpec =
+    TableSpec { name: "bound_devices", memory_divisor: 512, entry_bytes: 160 };
 
 /// The key to which the id of a removed device is reassigned. It is the neutral point of Ed25519,
 /// which registration refuses, so nobody can get an API key for the id again.
@@ -24,8 +29,16 @@ const UNUSABLE_KEY: [u8; 32] = {
     key
 };
 
+/// A device that has authenticated as a device of a user.
+#[derive(Clone, Debug)]
+pub(crate) struct UserDevice {
+    pub(crate) id: DeviceId,
+    pub(crate) key: Key,
+    pub(crate) user: Key,
+}
+
 /// Returns the key that names the caller in records.
-pub(crate) fn device_key(caller: &Principal) -> Result<Key, Problem> {
+fn device_key(caller: &Principal) -> Result<Key, Problem> {
     let detail = "Groups need a device that has registered with an Ed25519 key and a signature.";
     caller.proven_key.map(Key).ok_or_else(|| Problem::from(codes::NO_USER).detail(detail))
 }
@@ -36,33 +49,47 @@ pub(crate) struct UserService {
     entities: Entities,
     env: Env,
     pub(super) timeout: RequestTimeout,
-    pub(super) authorizer: Arc<Authorizer>,
+    /// The user of each API key, by device and key id.
+    bound: Cache<(DeviceId, u64), Key>,
 }
 
 impl UserService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
-    ) -> Self {
+    pub(crate) fn new(cluster: &ClusterServices, config: &MosaConfig) -> Self {
         Self {
             relay: Arc::clone(&cluster.relay),
             // A user's backups can have 768 KiB, and most requests need only one small row.
             entities: cluster.entities.for_large_entities(),
             env: cluster.env.clone(),
             timeout: RequestTimeout(config.request_timeout),
-            authorizer: Arc::clone(authorizer),
+            bound: Cache::new(BOUND_DEVICES),
         }
     }
 
     /// Returns the caller's user. Fails if the caller has none or was removed, or if the user is
     /// banned.
-    pub(crate) async fn user_of(&self, caller: &Principal) -> Result<Key, Problem> {
+    async fn user_of(&self, caller: &Principal) -> Result<Key, Problem> {
         let (device, deadline) = (device_key(caller)?, self.timeout.deadline());
         let binding = self.binding(&caller.device, deadline).await?;
         let user =
             binding.filter(|binding| binding.device == device).ok_or(UserError::Unlinked)?.user;
-        self.check_device(&user, &device).await.map(|()| user)
+        let check = |txn: &mut Transaction<'_>| rows::check_bound(txn, &device);
+        self.entities.read(&user_entity(&user), deadline, check).await?;
+        Ok(user)
+    }
+
+    /// Returns the caller with its user, or fails like [`Self::user_of`]. One check is enough for an
+    /// API key, because a later ban or removal revokes the API keys of the user's devices.
+    pub(crate) async fn authorize(&self, caller: &Principal) -> Result<UserDevice, Problem> {
+        let api_key = (caller.device.clone(), caller.key_id);
+        let user = match self.bound.get(&api_key) {
+            Some(user) => user,
+            None => {
+                let user = Box::pin(self.user_of(caller)).await?;
+                self.bound.insert(api_key, user);
+                user
+            }
+        };
+        Ok(UserDevice { id: caller.device.clone(), key: device_key(caller)?, user })
     }
 
     /// Fails if the user is banned or has removed the device.

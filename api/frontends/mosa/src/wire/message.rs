@@ -233,18 +233,20 @@ pub(crate) fn write_message(
     let kind = match (&metadata.file_id, metadata.is_receipt) {
         (Some(_), _) => "file",
         (None, true) => "receipt",
-        (None, false) => metadata.notice.map_or("message", |notice| notice.kind),
+        (None, false) => metadata.notice.unwrap_or("message"),
     };
     out.extend_from_slice(b"{\"type\":\"");
     out.extend_from_slice(kind.as_bytes());
     out.extend_from_slice(b"\",\"message_id\":");
     write_json_string(out, message.message_id.as_str());
-    if let Some(original_id) = message.message_id.without_suffix() {
+    if let Some(original_id) = message.message_id.without_suffix()
+        && metadata.notice.is_none()
+    {
         out.extend_from_slice(b",\"sender_message_id\":");
         write_json_string(out, original_id.as_str());
     }
     out.extend_from_slice(b",\"sender_id\":");
-    write_json_string(out, metadata.notice.map_or(message.sender.as_str(), |notice| notice.sender));
+    write_json_string(out, message.sender.as_str());
     out.extend_from_slice(b",\"recipient_id\":");
     write_json_string(out, recipient.as_str());
     out.extend_from_slice(b",\"content\":\"");

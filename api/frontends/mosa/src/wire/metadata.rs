@@ -28,18 +28,9 @@ pub(crate) struct MessageMetadata<'a> {
     /// Whether the message is a delivery receipt for another message.
     #[serde(default)]
     pub(crate) is_receipt: bool,
-    /// Set if the message is a notice from the gateway.
+    /// The `type` that the recipient sees, if the message is a notice from the gateway.
     #[serde(borrow, default, skip_serializing_if = "Option::is_none")]
-    pub(crate) notice: Option<NoticeMetadata<'a>>,
-}
-
-/// The fields in which a notice differs from the message that carries it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NoticeMetadata<'a> {
-    /// The `type` that the recipient sees.
-    pub(crate) kind: &'a str,
-    /// The device that caused the notice.
-    pub(crate) sender: &'a str,
+    pub(crate) notice: Option<&'a str>,
 }
 
 impl MessageMetadata<'_> {
@@ -97,7 +88,7 @@ mod tests {
             extra_fields: "\"a\":1".into(),
             file_id: Some("ab12".into()),
             is_receipt: true,
-            notice: Some(NoticeMetadata { kind: "devices", sender: "alice" }),
+            notice: Some("devices"),
         };
         let (stored, prefix_len) = metadata.prepend_to(content.clone());
         assert_eq!(stored[prefix_len as usize..], content);

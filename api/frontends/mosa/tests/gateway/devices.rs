@@ -83,7 +83,7 @@ async fn banned_device_cannot_register_again() {
     };
     assert_eq!(
         ban(true).await.json(),
-        json!({ "outcome": "done", "dropped": 1, "dropped_files": 0 })
+        json!({ "outcome": "done", "dropped": 1, "dropped_files": 0, "groups": [] })
     );
     assert_eq!(server.relay.pending("bob"), 0);
     assert_eq!(register().await.problem_code(), "device_banned");
@@ -160,7 +160,7 @@ async fn network_ban_removes_recent_devices_and_their_unfinished_uploads() {
         let outcome = post("/admin/v1/networks/ban", &body).send(server.admin_addr()).await.json();
         assert_eq!(
             outcome,
-            json!({ "devices": devices, "messages": 0, "files": files, "next": null })
+            json!({ "devices": devices, "messages": 0, "files": files, "groups": [], "next": null })
         );
     }
     assert_eq!(admin("/admin/v1/devices/by-id/m1").await["file_bytes"], 0);

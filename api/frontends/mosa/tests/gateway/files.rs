@@ -6,10 +6,14 @@ use heliograph_testkit::eventually;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt as _;
 
-use super::support::{
-    TEST_TIMEOUT, TestServer,
-    http::{Response, get, post, raw, request},
-    start_server, with_timeout,
+use super::{
+    bans::ban_or_delete,
+    groups::{Device, secret},
+    support::{
+        TEST_TIMEOUT, TestServer,
+        http::{Response, get, post, raw, request},
+        start_server, with_timeout,
+    },
 };
 
 pub(super) const SEND: &str = "/api/v1/files/send";
@@ -296,4 +300,29 @@ async fn ban_deletes_files_of_device() {
         download(&server, &bob, &url, "").await.status == 404
     })
     .await;
+}
+
+#[tokio::test]
+async fn ban_and_deletion_of_a_recipient_leave_the_file_to_its_sender() {
+    let server = start_server();
+    let [alice, bob] = ["alice", "bob"].map(|name| server.relay.device(name));
+    post(SEND, &file(b"photo")).bearer(&alice).send(server.address).await;
+    let url = receive_messages(&server, &bob).await[0]["url"].as_str().unwrap().to_owned();
+    download(&server, &bob, &url, "").await.expect_status(200);
+    for is_deletion in [false, true] {
+        assert_eq!(ban_or_delete(&server, "bob", is_deletion).await["dropped_files"], 0);
+        assert_eq!(download(&server, &alice, &url, "").await.text(), "photo");
+    }
+}
+
+#[tokio::test]
+async fn next_owner_of_a_deleted_id_cannot_download_its_files() {
+    let server = start_server();
+    let [alice, bob] = ["alice", "bob"].map(|name| server.relay.device(name));
+    receive_messages(&server, &bob).await;
+    post(SEND, &file(b"photo")).bearer(&alice).send(server.address).await;
+    let url = receive_messages(&server, &bob).await[0]["url"].as_str().unwrap().to_owned();
+    ban_or_delete(&server, "bob", true).await;
+    let stranger = Device::register(&server, "bob", secret("mallory")).await;
+    download(&server, &stranger.key, &url, "").await.expect_status(404);
 }

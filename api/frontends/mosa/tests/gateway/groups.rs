@@ -20,8 +20,9 @@ use heliograph_cluster_api::{
     AcceptPolicy, ApiKey, Auth as _, BoxFuture, ClusterServices, ContactChange, ContactState,
     Contacts as _, Messaging as _, Registration, RegistrationProof, Secrets, WakeReason, WakeUp,
     entities::{
-        ChangeCause, CommitOutcome, Entities, EntityBackend, EntityError, EntityId, EntityKind,
-        EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange,
+        ChangeCause, ChangeSet, CommitOutcome, Deletion, Entities, EntityBackend, EntityError,
+        EntityId, EntityKind, EntityProposal, EntityView, EntityWatch, HandlerRegistry,
+        IdempotencyKey, OwnedPage, RowRange,
     },
     model::DeviceId,
     storage::device_hash,
@@ -39,16 +40,21 @@ use super::{
         server_builder, start_server, test_config, unix_seconds, with_timeout,
         ws::WsClient,
     },
+    users::set_banned,
 };
 
-/// The first record of the group that most tests use.
-static FOUNDING: LazyLock<Record> = LazyLock::new(|| founding("alice", 0));
+/// The first record of the group that the tests use.
+static FOUNDING: LazyLock<Record> = LazyLock::new(|| {
+    let (founded_ms, device) = (unix_seconds() * 1000, addition("alice"));
+    let change = Change::Found { nonce: [0; 16], founded_ms, device, peer: None };
+    Record::sign(Digest::default(), change, &secret("alice"))
+});
 
 /// A device that has registered with a signature.
 pub(super) struct Device<'a> {
     server: &'a TestServer,
     name: String,
-    key: ApiKey,
+    pub(super) key: ApiKey,
     secret: SigningKey,
 }
 
@@ -80,12 +86,6 @@ fn invitation(device: &str) -> [Change; 2] {
     [Change::Add(user(device)), Change::Device(addition(device))]
 }
 
-fn founding(founder: &str, nonce: u128) -> Record {
-    let (nonce, founded_ms) = (nonce.to_be_bytes(), unix_seconds() * 1000);
-    let change = Change::Found { nonce, founded_ms, device: addition(founder), peer: None };
-    Record::sign(Digest::default(), change, &secret(founder))
-}
-
 /// Signs a chain of records that follows `previous`.
 fn sign(signer: &SigningKey, mut previous: Digest, changes: &[Change]) -> Vec<Record> {
     let records = changes.iter().map(|change| {
@@ -109,18 +109,17 @@ pub(super) fn path(rest: &str) -> String {
     format!("/api/v1/groups/{}/{rest}", group_id())
 }
 
-fn filler(bytes: usize) -> String {
+fn block(device: &str) -> ContactChange {
+    ContactChange::Set(DeviceId::new(device).unwrap(), Some(ContactState::Blocked))
+}
+
+pub(super) fn filler(bytes: usize) -> String {
     STANDARD.encode(vec![7; bytes])
 }
 
 #[track_caller]
 pub(super) fn assert_fails(response: &Response, status: u16, code: &str) {
     assert_eq!((response.status, response.problem_code().as_str()), (status, code));
-}
-
-/// Lets one device upload hundreds of records without waiting.
-pub(super) fn lift_rate_limit(server: &TestServer) {
-    server.relay.update_settings(|settings| settings.requests_per_second = 100_000);
 }
 
 impl<'a> Device<'a> {
@@ -142,6 +141,14 @@ impl<'a> Device<'a> {
         let publish = request("PUT", "/api/v1/key-packages").json(json!({ "last_resort": "aGk=" }));
         device.call(publish).await.expect_status(200);
         device.upload(&[addition(name)]).await.expect_status(200);
+        device
+    }
+
+    /// Registers the key of `device` with this id, as a device of the user Mallory.
+    pub(super) async fn of_mallory(server: &'a TestServer, id: &str, device: &str) -> Self {
+        let record = DeviceRecord::addition(&user_secret("mallory"), &secret(device), id).unwrap();
+        let device = Self::register(server, id, secret(device)).await;
+        device.upload(&[record]).await.expect_status(200);
         device
     }
 
@@ -177,7 +184,7 @@ impl<'a> Device<'a> {
         self.append_at(self.roster_end().await, changes).await.expect_status(200);
     }
 
-    async fn invite(&self, names: &[impl AsRef<str>]) {
+    pub(super) async fn invite(&self, names: &[impl AsRef<str>]) {
         let changes: Vec<_> = names.iter().flat_map(|name| invitation(name.as_ref())).collect();
         for changes in changes.chunks(64) {
             self.append(changes).await;
@@ -194,7 +201,7 @@ impl<'a> Device<'a> {
     }
 
     /// Sends a commit with the additional `fields`.
-    async fn try_commit(&self, id: &str, epoch: u64, mut fields: Value) -> Response {
+    pub(super) async fn try_commit(&self, id: &str, epoch: u64, mut fields: Value) -> Response {
         let roster = self.roster_end().await.head;
         let body = fields.as_object_mut().unwrap();
         body.extend([("id".into(), id.into()), ("epoch".into(), epoch.into())]);
@@ -203,7 +210,7 @@ impl<'a> Device<'a> {
         self.call(post(&path("commits"), &fields)).await
     }
 
-    async fn commit(&self, epoch: u64, fields: Value) -> u64 {
+    pub(super) async fn commit(&self, epoch: u64, fields: Value) -> u64 {
         let response = self.try_commit(&epoch.to_string(), epoch, fields).await;
         response.expect_status(200).json()["position"].as_u64().unwrap()
     }
@@ -224,24 +231,32 @@ impl<'a> Device<'a> {
         serde_json::from_value(self.try_log(after).await.expect_status(200).json()).unwrap()
     }
 
+    pub(super) async fn positions(&self) -> Vec<u64> {
+        self.log(0).await.entries.iter().map(|entry| entry.position).collect()
+    }
+
+    async fn acknowledge(&self, position: u64) -> Response {
+        self.call(post(&path("ack"), &json!({ "position": position }))).await
+    }
+
     pub(super) async fn mailbox(&self) -> Response {
         self.call(get(&format!("/api/v1/messages/receive/{}", self.name))).await
     }
 
-    async fn notices(&self) -> usize {
+    pub(super) async fn notices(&self) -> usize {
         let mailbox = self.mailbox().await.json();
         mailbox.as_array().unwrap().iter().filter(|entry| entry["type"] == "group").count()
     }
 
-    async fn change_contacts(&self, change: ContactChange) {
+    pub(super) async fn change_contacts(&self, change: ContactChange) {
         let device = DeviceId::new(&self.name).unwrap();
         self.server.relay.update_contacts(&device, change, None, Instant::now()).await.unwrap();
     }
 }
 
-/// Creates a group of Alice, Bob and Carol, and returns them with the epoch. Alice then has one
-/// notice, and the others have two. The roster has 7 records.
-async fn trio(server: &TestServer) -> ([Device<'_>; 3], u64) {
+/// Creates a group of Alice, Bob and Carol, and returns them with the epoch. Each device then has
+/// one notice. The roster has 7 records.
+pub(super) async fn trio(server: &TestServer) -> ([Device<'_>; 3], u64) {
     let new = |name| Device::new(server, name);
     let devices = [new("alice").await, new("bob").await, new("carol").await];
     devices[0].found().await;
@@ -263,6 +278,7 @@ async fn members_read_the_same_log_and_only_added_devices_get_the_welcome() {
     };
     let ([alice, bob, _], epoch) = trio(&server).await;
     check("post", "messages", &bob.send(epoch, &["m"], 1).await);
+    check("post", "ack", &bob.acknowledge(epoch).await.expect_status(200));
     let log = bob.try_log(0).await;
     check("get", "log", &log);
     let mut expected = json!({
@@ -337,10 +353,11 @@ async fn removed_user_reads_up_to_its_removal_and_removed_device_reads_nothing()
     let epoch = alice.commit(first, json!({})).await;
     let GroupLog { entries, more, position, roster, .. } = bob.log(0).await;
     assert_eq!((entries.len(), more, position, roster.length), (1, false, first, 8));
-    assert_eq!((bob.roster_end().await, bob.notices().await), (roster, 3));
+    assert_eq!((bob.roster_end().await, bob.notices().await), (roster, 1));
     assert_fails(&carol.try_log(0).await, 403, "not_a_member");
-    let thief = Device::register(&server, "thief", secret("bob")).await;
+    let thief = Device::of_mallory(&server, "thief", "bob").await;
     assert_fails(&thief.try_log(0).await, 403, "not_a_member");
+    assert_fails(&thief.acknowledge(epoch).await, 403, "not_a_member");
     alice.append(&[Change::Leave]).await;
     for removed in [&alice, &bob, &carol] {
         assert_fails(&removed.send(epoch, &["m"], 1).await, 403, "not_a_member");
@@ -425,7 +442,6 @@ async fn pages_are_limited_by_entries_and_by_bytes() {
 #[tokio::test]
 async fn group_of_256_devices_accepts_objects_of_the_maximum_size() {
     let server = start_server();
-    lift_rate_limit(&server);
     let names: Vec<_> = (0..255).map(|number| format!("{number:0128}")).collect();
     let mut devices = Vec::new();
     for name in &names {
@@ -465,62 +481,72 @@ async fn invalid_and_oversized_requests_are_rejected() {
     }
     let large = alice.try_commit("c", epoch, json!({ "welcome": filler(320 * 1024 + 1) })).await;
     assert_fails(&large, 413, "content_too_large");
+    for body in [json!({}), json!({ "position": -1 })] {
+        assert_eq!(alice.call(post(&path("ack"), &body)).await.error_fields(), ["position"]);
+    }
     assert_fails(&alice.call(get("/api/v1/groups/short/log")).await, 400, "validation_failed");
     assert_eq!(alice.log(0).await.position, epoch);
 }
 
 #[tokio::test]
-async fn notices_wake_a_device_despite_its_policy_and_are_rearmed_by_a_read() {
+async fn new_notice_replaces_the_old_one_and_survives_policy_block_and_ban() {
     let server = start_server();
-    let ([alice, bob, carol], epoch) = trio(&server).await;
-    let notice = &bob.mailbox().await.json()[0];
-    assert!(notice["type"] == "group" && notice["group_id"] == json!(group_id()), "{notice}");
-    assert!(notice["sender_id"] == "alice" && notice["content"] == "", "{notice}");
+    let ([_, bob, carol], epoch) = trio(&server).await;
+    let old = bob.mailbox().await.json()[0].take();
+    assert!(old["type"] == "group" && old["group_id"] == json!(group_id()), "{old}");
+    assert!(old["sender_id"] == "alice" && old["content"] == "", "{old}");
     bob.change_contacts(ContactChange::SetPolicy(AcceptPolicy::Listed)).await;
+    bob.change_contacts(block("carol")).await;
     bob.change_contacts(ContactChange::SetPushEnabled(true)).await;
-    bob.log(0).await;
-    for id in ["1", "2"] {
-        alice.send(epoch, &[id], 1).await.expect_status(200);
-    }
+    carol.send(epoch, &["m"], 1).await.expect_status(200);
     let device = DeviceId::new("bob").unwrap();
-    let wake_up = WakeUp { device, reason: WakeReason::Message };
-    assert!(server.relay.is_wake_up_needed(&wake_up));
-    assert_eq!([alice.notices().await, bob.notices().await, carol.notices().await], [1, 3, 2]);
+    assert!(server.relay.is_wake_up_needed(&WakeUp { device, reason: WakeReason::Message }));
+
+    let acknowledge = async |notice: &Value| {
+        let seqs = json!([{ "priority": notice["priority"], "seq": notice["seq"] }]);
+        let body = json!({ "message_id": notice["message_id"], "seqs": seqs });
+        bob.call(post("/api/v1/messages/acknowledge", &body)).await.json()["acknowledged"].take()
+    };
+    assert_eq!(acknowledge(&old).await, 0);
+    set_banned(&server, "carol", true).await;
+    let new = bob.mailbox().await.json()[0].take();
+    assert_eq!(new["sender_id"], "carol");
+    assert_eq!(acknowledge(&new).await, 1);
+    assert_eq!(bob.notices().await, 0);
 }
 
 #[tokio::test]
-async fn invitation_notice_needs_consent_and_room_in_the_mailbox() {
+async fn notices_to_an_invited_device_obey_its_policy_its_blocks_and_a_ban() {
     let server = start_server();
-    let ([alice, bob, _], _) = trio(&server).await;
+    let ([alice, ..], _) = trio(&server).await;
     let names = ["dave", "erin", "frank", "grace"];
     let invited = join_all(names.map(|name| Device::new(&server, name))).await;
-    let block = ContactChange::Set(DeviceId::new("alice").unwrap(), Some(ContactState::Blocked));
-    invited[0].change_contacts(ContactChange::SetPolicy(AcceptPolicy::Listed)).await;
-    invited[1].change_contacts(block).await;
-    server.relay.update_settings(|settings| settings.mailbox_messages = 3);
-    for (name, id) in [("frank", "1"), ("frank", "2"), ("grace", "3"), ("grace", "4")] {
-        let text = json!({ "recipient_id": name, "message_id": id, "content": "aGk=" });
-        bob.call(post("/api/v1/messages/send", &text)).await.expect_status(202);
+    invited[0].change_contacts(block("alice")).await;
+    for device in &invited[1..3] {
+        device.change_contacts(ContactChange::SetPolicy(AcceptPolicy::Listed)).await;
     }
-    approve_contact(&server, "grace", "alice").await;
-    alice.invite(&names).await;
-    assert_eq!(join_all(invited.iter().map(Device::notices)).await, [0, 0, 0, 1]);
+    approve_contact(&server, "frank", "alice").await;
+    for _ in 0..2 {
+        alice.invite(&names).await;
+        alice.append(&names.map(|name| Change::Remove(user(name)))).await;
+        assert_eq!(join_all(invited.iter().map(Device::notices)).await, [0, 0, 1, 1]);
+    }
+    set_banned(&server, "alice", true).await;
+    assert_eq!(join_all(invited.iter().map(Device::notices)).await, [0; 4]);
 }
 
 #[tokio::test]
-async fn invited_device_gets_one_notice_until_it_accepts() {
+async fn invited_device_gets_no_further_notice_until_it_accepts() {
     let server = start_server();
-    let ([alice, ..], epoch) = trio(&server).await;
+    let ([alice, bob, _], epoch) = trio(&server).await;
     let dave = Device::new(&server, "dave").await;
     alice.invite(&["dave"]).await;
-    alice.send(epoch, &["1"], 1).await.expect_status(200);
-    dave.log(0).await;
-    alice.invite(&["erin"]).await;
-    let epoch = alice.commit(epoch, json!({})).await;
-    assert_eq!(dave.notices().await, 1);
+    bob.send(epoch, &["1"], 1).await.expect_status(200);
+    let epoch = bob.commit(epoch, json!({})).await;
     dave.append(&[Change::Accept]).await;
-    alice.send(epoch, &["2"], 1).await.expect_status(200);
-    assert_eq!(dave.notices().await, 2);
+    assert_eq!(dave.mailbox().await.json()[0]["sender_id"], "alice");
+    bob.send(epoch, &["2"], 1).await.expect_status(200);
+    assert_eq!(dave.mailbox().await.json()[0]["sender_id"], "bob");
 }
 
 #[tokio::test]
@@ -539,52 +565,6 @@ async fn only_fellow_members_claim_key_packages_despite_a_policy() {
     assert_eq!(claimed[1]["error"], "not_accepted", "an invitation should not lift a policy");
     let stranger = Device::new(&server, "mallory").await;
     assert_eq!(stranger.call(claim()).await.json()["key_packages"][0]["error"], "not_accepted");
-}
-
-#[tokio::test]
-async fn stranger_can_invite_a_device_only_so_often() {
-    let server = start_server();
-    lift_rate_limit(&server);
-    let mallory = Device::new(&server, "mallory").await;
-    Device::new(&server, "bob").await;
-    let changes = invitation("bob");
-    let invite = async |nonce: u128| {
-        let mut records = vec![founding("mallory", nonce)];
-        let id = records[0].digest();
-        records.extend(sign(&mallory.secret, id, &changes));
-        let create = post(&format!("/api/v1/groups/{id}/roster"), &roster_request(0, &records));
-        mallory.call(create).await.expect_status(200);
-    };
-    for nonce in 0..=256 {
-        invite(nonce).await;
-    }
-    assert_eq!(server.relay.pending("bob"), 256);
-    approve_contact(&server, "bob", "mallory").await;
-    invite(257).await;
-    assert_eq!(server.relay.pending("bob"), 257);
-}
-
-#[tokio::test]
-async fn notices_count_toward_the_rate_limit_of_the_sender() {
-    let server = start_server();
-    lift_rate_limit(&server);
-    let alice = Device::new(&server, "alice").await;
-    alice.found().await;
-    let mut guests = Vec::new();
-    for number in 0..100 {
-        if number % 25 == 0 {
-            alice.append(&[Change::CreateLink { link: key("link"), uses: 25 }]).await;
-        }
-        let guest = Device::new(&server, &number.to_string()).await;
-        guest.join("link").await.expect_status(200);
-        guests.push(guest);
-    }
-    for guest in &guests {
-        guest.log(0).await;
-    }
-    server.relay.update_settings(|settings| settings.requests_per_second = 1);
-    alice.commit(0, json!({})).await;
-    assert_fails(&alice.try_log(0).await, 429, "rate_limited");
 }
 
 #[tokio::test]
@@ -623,7 +603,8 @@ async fn members_download_a_file_that_was_shared_before_their_removal() {
     assert_fails(&stranger.call(direct).await, 404, "not_found");
 }
 
-/// A backend that counts and pauses proposals, and rejects those that are charged to Carol.
+/// A backend that counts and pauses proposals, and rejects Carol's group messages and all
+/// single-use key packages.
 struct Gate {
     inner: Arc<dyn EntityBackend>,
     pause: Arc<RwLock<()>>,
@@ -649,7 +630,10 @@ impl EntityBackend for Gate {
         deadline: Instant,
     ) -> BoxFuture<'a, Result<CommitOutcome, EntityError>> {
         Box::pin(async move {
-            if proposal.change.row_owners.values().any(|owner| owner.user == device_hash("carol")) {
+            let ChangeSet { rows, row_owners, .. } = &proposal.change;
+            if row_owners.values().any(|owner| owner.user == device_hash("carol"))
+                || rows.iter().any(|(key, _)| key.starts_with(b"p/"))
+            {
                 return Err(self.rejection);
             }
             let _open = self.pause.read().await;
@@ -666,6 +650,19 @@ impl EntityBackend for Gate {
 
     fn indexes(&self, kind: EntityKind) -> Result<Vec<EntityId>, EntityError> {
         self.inner.indexes(kind)
+    }
+
+    fn find_owned<'a>(
+        &'a self,
+        deletion: &'a Deletion,
+        from: bytes::Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<OwnedPage, EntityError>> {
+        self.inner.find_owned(deletion, from, deadline)
+    }
+
+    fn handlers(&self) -> &HandlerRegistry {
+        self.inner.handlers()
     }
 
     fn features(&self) -> u64 {
@@ -718,7 +715,9 @@ async fn queue_sends(ws: &mut WsClient, (epoch, roster): (u64, Digest), round: u
 }
 
 /// Starts a server behind a [`Gate`], and also returns the gate's pause and counter.
-fn start_gated(rejection: EntityError) -> (TestServer, Arc<RwLock<()>>, Arc<AtomicUsize>) {
+pub(super) fn start_gated(
+    rejection: EntityError,
+) -> (TestServer, Arc<RwLock<()>>, Arc<AtomicUsize>) {
     let (pause, proposals) = (Arc::new(RwLock::new(())), Arc::new(AtomicUsize::new(0)));
     let mut config = test_config();
     config.mosa.request_timeout = Duration::from_secs(60);
@@ -731,7 +730,7 @@ fn start_gated(rejection: EntityError) -> (TestServer, Arc<RwLock<()>>, Arc<Atom
 }
 
 #[tokio::test]
-async fn read_succeeds_if_a_full_disk_rejects_the_sends_in_its_batch() {
+async fn acknowledgment_succeeds_if_a_full_disk_rejects_the_sends_in_its_batch() {
     let (server, pause, _) = start_gated(EntityError::Overloaded);
     let ([alice, _, carol], epoch) = trio(&server).await;
     let state = (epoch, alice.roster_end().await.head);
@@ -739,13 +738,15 @@ async fn read_succeeds_if_a_full_disk_rejects_the_sends_in_its_batch() {
     let mut ws = WsClient::open(server.address, &carol.key).await;
     let paused = pause.write().await;
     queue_sends(&mut first, state, 0).await;
-    ws.send(&json!({ "type": "group_read", "request_id": "read", "group_id": group_id() })).await;
-    queue_sends(&mut ws, state, 0).await;
-    drop(paused);
-    for _ in 0..11 {
-        let reply = next_reply(&mut ws).await;
-        let expected = if reply["request_id"] == "read" { "group_result" } else { "error" };
-        assert_eq!(reply["type"], expected, "{reply}");
+    let send = async {
+        queue_sends(&mut ws, state, 0).await;
+        // This request gives the acknowledgment time to reach the group's queue.
+        carol.log(0).await;
+        drop(paused);
+    };
+    tokio::join!(carol.acknowledge(epoch), send).0.expect_status(200);
+    for _ in 0..10 {
+        assert_eq!(next_reply(&mut ws).await["type"], "error");
     }
 }
 
@@ -776,5 +777,5 @@ async fn concurrent_sends_share_a_transaction_that_a_full_quota_does_not_fail() 
     assert_eq!(devices[2].log(0).await.position, epoch + 40);
     let before = proposals.load(SeqCst);
     devices[2].log(0).await;
-    assert_eq!(proposals.load(SeqCst), before, "a read with nothing to re-arm should not write");
+    assert_eq!(proposals.load(SeqCst), before, "a read should not write");
 }

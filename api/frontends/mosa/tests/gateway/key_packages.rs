@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::future::join_all;
 use heliograph_client::{Client, ClientConfig, DeviceKey, RecoveryCode};
-use heliograph_cluster_api::{ApiKey, Env, model::DeviceId};
+use heliograph_cluster_api::{ApiKey, Env, entities::EntityError, model::DeviceId};
 use heliograph_testkit::{eventually, with_round_trip};
 use serde_json::{Value, json};
 
 use super::{
+    bans::ban_or_delete,
+    groups::start_gated,
     openapi::assert_described,
     support::{
         TEST_TIMEOUT, TestServer, approve_contact,
@@ -147,21 +149,30 @@ async fn attacker_with_many_identities_cannot_drain_packages() {
 }
 
 #[tokio::test]
-async fn largest_claim_succeeds_and_is_charged_per_device() {
+async fn largest_claim_succeeds() {
     let server = start_server();
     let names: Vec<_> = (0..256).map(|number| format!("device{number}")).collect();
     for name in &names {
         Device::new(&server, name).publish(1).await;
         approve_contact(&server, name, "alice").await;
     }
-    server.relay.update_settings(|settings| settings.requests_per_second = 1);
     let alice = Device::new(&server, "alice");
     let claimed = alice.claim_with(json!({ "devices": names })).await.json();
     let packages = claimed["key_packages"].as_array().unwrap().iter();
     let packages: Vec<_> = packages.map(|claim| claim["key_package"].as_str().unwrap()).collect();
     let expected: Vec<_> = names.iter().map(|name| STANDARD.encode(format!("{name} 0"))).collect();
     assert_eq!(packages, expected);
-    assert_eq!(alice.call("GET", PACKAGES).await.problem_code(), "rate_limited");
+}
+
+#[tokio::test]
+async fn full_network_stores_only_the_last_resort_package() {
+    let (server, ..) = start_gated(EntityError::NetworkQuotaExceeded);
+    let bob = Device::new(&server, "bob");
+    let rejected = bob.put(PACKAGES, json!({ "single_use": [bob.package(0)] })).await;
+    assert_eq!(rejected.problem_code(), "network_quota_exceeded");
+    assert_eq!(bob.publish(3).await, json!({ "single_use": 0, "has_last_resort": true }));
+    let claimed = Device::new(&server, "alice").claim("bob").await;
+    assert_eq!(claimed["key_package"], bob.package("last"));
 }
 
 #[tokio::test]
@@ -247,5 +258,19 @@ async fn ban_deletes_key_packages() {
         assert!(!alice_has_package(&server).await);
         request("DELETE", device).send(admin).await.expect_status(200);
         assert!(!alice_has_package(&server).await);
+    }
+}
+
+#[tokio::test]
+async fn ban_and_deletion_of_a_claimer_leave_the_packages_of_the_other_device() {
+    let server = start_server();
+    let bob = Device::new(&server, "bob");
+    bob.publish(3).await;
+    approve_contact(&server, "bob", "mallory").await;
+    Device::new(&server, "mallory").claim("bob").await;
+    for is_deletion in [false, true] {
+        ban_or_delete(&server, "mallory", is_deletion).await;
+        let stock = bob.call("GET", PACKAGES).await.json();
+        assert_eq!(stock, json!({ "single_use": 2, "has_last_resort": true }));
     }
 }

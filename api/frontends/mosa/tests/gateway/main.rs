@@ -5,6 +5,7 @@
 
 mod attached;
 mod bandwidth;
+mod bans;
 mod client;
 mod client_regions;
 mod contacts;

@@ -323,57 +323,6 @@ async fn pipelined_sends_keep_order() {
 }
 
 #[tokio::test]
-async fn network_with_many_requests_in_flight_gets_one_more_per_connection() {
-    let server = start_server();
-    let started = || server.relay.sends_started.load(Ordering::SeqCst);
-    // The second round checks that finished requests no longer count.
-    for round in 0..2 {
-        let guard = server.relay.send_gate.clone().write_owned().await;
-        let (before, mut clients) = (started(), Vec::new());
-        for expected in [256, 512, 768, 1024, 1025, 1026] {
-            let name = format!("device-{round}-{expected}");
-            let mut client = WsClient::open(server.address, &server.relay.device(&name)).await;
-            for number in 0..256 {
-                client.send(&message(&format!("to-{name}"), &number.to_string())).await;
-            }
-            server.relay.wait_until(|_| started() >= before + expected).await;
-            clients.push(client);
-        }
-        // The remaining frames may still be on their way, so give the server time to read them.
-        let more = server.relay.wait_until(|_| started() > before + 1026);
-        assert!(tokio::time::timeout(Duration::from_millis(500), more).await.is_err());
-        drop(guard);
-        for client in &mut clients {
-            for _ in 0..256 {
-                assert_eq!(client.next_json().await["type"], "accepted");
-            }
-        }
-    }
-}
-
-#[tokio::test]
-async fn rejected_messages_reduce_pipelining_until_messages_are_accepted() {
-    let server = start_server();
-    let started = || server.relay.sends_started.load(Ordering::SeqCst);
-    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
-    server.relay.fail_next([const { RelayError::MailboxFull }; 20]);
-    for (round, (window, response)) in
-        [(20, "error"), (4, "accepted"), (20, "accepted")].into_iter().enumerate()
-    {
-        let (guard, before) = (server.relay.send_gate.clone().write_owned().await, started());
-        for number in 0..20 {
-            alice.send(&message("bob", &format!("{round}-{number}"))).await;
-        }
-        server.relay.wait_until(|_| started() >= before + window).await;
-        assert_eq!(started(), before + window);
-        drop(guard);
-        for _ in 0..20 {
-            assert_eq!(alice.next_json().await["type"], response);
-        }
-    }
-}
-
-#[tokio::test]
 async fn error_frame_names_message_and_keeps_connection_open() {
     let server = start_server();
     let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;

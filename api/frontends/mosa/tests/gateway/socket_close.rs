@@ -56,7 +56,7 @@ async fn ban_closes_connection_with_forbidden_code() {
     let server = start_server();
     let mut ws = WsClient::open(server.address, &server.relay.device("bob")).await;
     let bob = DeviceId::new("bob").unwrap();
-    server.relay.set_banned(&bob, true, Instant::now() + TEST_TIMEOUT).await.unwrap();
+    server.relay.ban_all(std::slice::from_ref(&bob), Instant::now() + TEST_TIMEOUT).await.unwrap();
     assert_eq!(ws.wait_for_close().await, 3003);
 }
 

@@ -8,10 +8,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    groups::{
-        Device, addition, assert_fails, key, lift_rate_limit, path, removal, secret, user,
-        user_secret,
-    },
+    groups::{Device, addition, assert_fails, key, path, removal, secret, user, user_secret},
     key_packages::start_server_with_conflicts,
     openapi::assert_described,
     registration::{register, signed},
@@ -35,7 +32,7 @@ async fn notices(device: &Device<'_>) -> Vec<Value> {
     received.as_array().unwrap().iter().map(|entry| entry["type"].clone()).collect()
 }
 
-async fn set_banned(server: &TestServer, device: &str, banned: bool) {
+pub(super) async fn set_banned(server: &TestServer, device: &str, banned: bool) {
     let ban = post("/admin/v1/devices/ban", &json!({ "device": device, "banned": banned }));
     ban.send(server.admin_addr()).await.expect_status(200);
 }
@@ -95,9 +92,8 @@ async fn only_current_devices_of_a_user_have_backups() {
 }
 
 #[tokio::test]
-async fn concurrent_additions_stop_at_256_devices_and_records_are_charged() {
+async fn concurrent_additions_stop_at_256_devices() {
     let server = start_server_with_conflicts();
-    lift_rate_limit(&server);
     let alice = Device::new(&server, "alice").await;
     let records: Vec<_> = (0..257).map(|number| addition(&format!("alice-{number}"))).collect();
     let (first, rest) = records.split_at(254);
@@ -105,10 +101,6 @@ async fn concurrent_additions_stop_at_256_devices_and_records_are_charged() {
     let responses = join_all(rest.chunks(1).map(|record| alice.upload(record))).await;
     let rejected = responses.iter().filter(|response| response.status != 200);
     assert_eq!(rejected.map(Response::problem_code).collect::<Vec<_>>(), ["too_many_devices"; 2]);
-
-    server.relay.update_settings(|settings| settings.requests_per_second = 1);
-    alice.upload(first).await.expect_status(200);
-    assert_fails(&alice.mailbox().await, 429, "rate_limited");
 }
 
 #[tokio::test]
@@ -143,7 +135,7 @@ async fn removed_device_loses_its_api_keys_its_rights_and_its_links() {
 async fn record_that_states_the_mailbox_of_another_device_does_not_affect_it() {
     let server = start_server();
     let alice = Device::new(&server, "alice").await;
-    let bob = Device::register(&server, "bob", secret("bob")).await;
+    let bob = Device::new(&server, "bob").await;
     let stated = record("alice", "alice-2", "bob");
     alice.upload(std::slice::from_ref(&stated)).await.expect_status(200);
     alice.upload(&[addition("alice-3")]).await.expect_status(200);
@@ -213,7 +205,7 @@ async fn banned_user_cannot_add_a_device_that_has_registered_without_its_record(
     assert_eq!(found.json()["users"][0]["records"], expected);
     let own = [Change::Device(addition("alice-2"))];
     assert_fails(&tablet.append_at(end, &own).await, 403, "no_user");
-    assert_fails(&tablet.try_log(0).await, 403, "not_a_member");
+    assert_fails(&tablet.try_log(0).await, 403, "no_user");
 }
 
 #[tokio::test]

@@ -167,6 +167,17 @@ pub struct BanOutcome {
     /// Number of deleted files.
     #[serde(rename = "dropped_files", default)]
     pub files: u64,
+    /// The groups in which records and commits of the device stay, largest first.
+    pub groups: Vec<KeptGroup>,
+}
+
+/// A group that keeps data of banned or deleted devices, because other devices use it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct KeptGroup {
+    /// The id of the group.
+    pub id: String,
+    /// The disk space that one replica of that data needs, in bytes.
+    pub disk_bytes: u64,
 }
 
 /// A request to reserve the device ids of a previous gateway for their owners.
@@ -269,6 +280,8 @@ pub struct NetworkBanOutcome {
     pub messages: u64,
     /// Number of deleted files.
     pub files: u64,
+    /// The groups in which records and commits of the devices stay, largest first.
+    pub groups: Vec<KeptGroup>,
     /// The value to pass as `after` in the next request, or null if no devices remain.
     pub next: Option<String>,
 }

@@ -145,6 +145,20 @@ pub struct GroupSent {
     pub positions: Vec<u64>,
 }
 
+/// The part of a group's log whose messages a device no longer needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupAck {
+    /// The position up to which the device has saved all entries.
+    pub position: u64,
+}
+
+/// The response to a [`GroupAck`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct GroupAcknowledged {
+    /// Always true.
+    pub success: bool,
+}
+
 /// A page of a group's log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct GroupLog {

@@ -11,9 +11,11 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Transaction, TxnError,
+        Deletion, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion,
+        Transaction, TxnError,
     },
     model::{Blob, UploadedBlob},
 };
@@ -21,7 +23,7 @@ use heliograph_mosaic_wire::PublicKey;
 
 use crate::{
     anonymous_lease::{Expiry, Lease, blob_cost},
-    origin::Origin,
+    origin::{Origin, OriginFilter},
 };
 
 /// The entity kind that stores one blob and its owners.
@@ -43,6 +45,10 @@ pub(crate) struct BlobHandler;
 impl EntityHandler for BlobHandler {
     fn kind(&self) -> EntityKind {
         BLOB
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Run(prune_owners)
     }
 
     fn on_message(
@@ -144,6 +150,21 @@ pub(crate) fn remove_owners(
     }
     if load_owners(txn)?.is_empty() {
         txn.delete("");
+    }
+    Ok(())
+}
+
+/// Removes the owners whose rows are among `keys`, if `deletion` selects their origin.
+fn prune_owners(
+    txn: &mut Transaction<'_>,
+    deletion: &Deletion,
+    keys: &[Bytes],
+) -> Result<(), TxnError> {
+    let Some(filter) = OriginFilter::from_deletion(deletion) else { return Ok(()) };
+    for owner in keys.iter().filter_map(|key| key.last_chunk().copied().map(PublicKey)) {
+        if !filter.excludes(owner_origin(txn, &owner)?, txn.now()?) {
+            remove_owners(txn, Some(&owner))?;
+        }
     }
     Ok(())
 }

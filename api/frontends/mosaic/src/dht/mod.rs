@@ -11,4 +11,4 @@ pub(crate) mod lookup;
 pub(crate) mod publish;
 mod rows;
 
-pub(crate) use self::rows::DHT_PUBLICATIONS;
+pub(crate) use self::rows::{DHT_PUBLICATIONS, prune_publications};

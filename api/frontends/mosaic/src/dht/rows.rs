@@ -12,14 +12,18 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError},
+    entities::{Deletion, EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction, TxnError},
     storage::NetworkId,
 };
 use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey};
 use serde::{Deserialize, Serialize};
 
-use crate::shared_quota;
+use crate::{
+    origin::{Origin, OriginFilter},
+    shared_quota,
+};
 
 /// Kind of the entity that stores all entries that the cluster publishes in the DHT.
 pub(crate) const DHT_PUBLICATIONS: EntityKind = EntityKind(37);
@@ -160,7 +164,7 @@ fn find_due(
     kind: BootstrapKind,
     now: u64,
     limit: usize,
-) -> Result<Vec<(bytes::Bytes, DueRow)>, TxnError> {
+) -> Result<Vec<(Bytes, DueRow)>, TxnError> {
     let mut entries = txn.scan(due_key(kind, 0, &[]), due_key(kind, now, &[0xff]), limit)?;
     let implausible = due_key(kind, add_duration(now, 2 * REPUBLISH_INTERVAL), &[]);
     entries.extend(txn.scan(implausible, due_key(kind, u64::MAX, &[]), limit)?);
@@ -254,6 +258,27 @@ pub(super) fn remove(
         txn.delete(row_key);
         if kind == BootstrapKind::User {
             shared_quota::add(txn, publication.network, -1)?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the entries of users among `keys`, if `deletion` selects the network of their first
+/// request and the time of their last request.
+pub(crate) fn prune_publications(
+    txn: &mut Transaction<'_>,
+    deletion: &Deletion,
+    keys: &[Bytes],
+) -> Result<(), TxnError> {
+    let Some(filter) = OriginFilter::from_deletion(deletion) else { return Ok(()) };
+    let prefix = publication_key(&[kind_tag(BootstrapKind::User)]);
+    let rows: Vec<_> =
+        keys.iter().filter(|key| key.starts_with(&prefix)).map(RowRange::single).collect();
+    for (key, row) in txn.scan_ranges::<PublicationRow>(&rows)? {
+        let origin = Origin { network: Some(row.network), first_seen_ms: row.requested_ms };
+        if !filter.excludes(Some(origin), txn.now()?) {
+            let user = PublicKey(*key.last_chunk().ok_or(TxnError::Malformed)?);
+            remove(txn, BootstrapKind::User, &user, None)?;
         }
     }
     Ok(())
@@ -356,5 +381,14 @@ mod tests {
         assert_eq!(request(&mut entity, 1, User, 2), Scheduled);
         assert_eq!(request(&mut entity, 2, User, 3), Scheduled);
         assert_eq!(request(&mut entity, 1, Server, 4), Scheduled);
+
+        let entries = [(User, 2), (User, 3), (Server, 4)];
+        let keys: [Bytes; 3] = entries.map(|(kind, seed)| {
+            publication_key(&publication_id(kind, &key(seed).public_key())).into()
+        });
+        let deletion = Deletion::Prune { network: NetworkId(1), first_seen_within: None };
+        entity.transact(|txn| prune_publications(txn, &deletion, &keys)).unwrap();
+        let is_kept = keys.map(|key| entity.get::<PublicationRow>(key).unwrap().is_some());
+        assert_eq!(is_kept, [false, true, true]);
     }
 }

@@ -20,25 +20,30 @@ const RECHECK: EphemeralExpiry = EphemeralExpiry([0; 48]);
 
 /// Returns the entity's counters, or their initial values.
 pub(super) fn load(txn: &mut Transaction<'_>) -> Result<CountersRow, TxnError> {
-    Ok(match txn.get("")? {
-        Some(counters) => counters,
-        // An author keeps its counters, because they show that it has published here.
-        None if txn.entity().kind == AUTHOR => {
-            CountersRow { origin: Some(Origin::new(txn)?), ..CountersRow::default() }
-        }
-        None => CountersRow { next_seq: txn.shard_time()? * SEQS_PER_MS, stored: 0, origin: None },
-    })
+    let mut counters: CountersRow = txn.get("")?.unwrap_or_default();
+    if counters.next_seq == 0 {
+        counters.next_seq = txn.shard_time()? * SEQS_PER_MS;
+    }
+    // Only a prune deletes an author's counters, because they show that it has published here.
+    if counters.origin.is_none() && txn.entity().kind == AUTHOR {
+        counters.origin = Some(Origin::new(txn)?);
+    }
+    Ok(counters)
 }
 
-/// Returns the origin of the author's records, or `None` if the author has never published here.
+/// Returns the origin of the author's records, or `None` if nothing is known about the author.
 pub(crate) fn origin(txn: &mut Transaction<'_>) -> Result<Option<Origin>, TxnError> {
     Ok(txn.get::<CountersRow>("")?.and_then(|counters| counters.origin))
 }
 
-/// Records that the transaction's client has submitted one of the author's records.
-pub(super) fn update_origin(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+/// Records that the transaction's client has submitted one of the author's records. An author
+/// without an origin gets one only with `may_create`.
+pub(super) fn update_origin(txn: &mut Transaction<'_>, may_create: bool) -> Result<(), TxnError> {
     let counters: CountersRow = txn.get("")?.unwrap_or_default();
-    let origin = counters.origin.map(|origin| origin.updated(txn));
+    let origin = match counters.origin {
+        None if may_create => Some(Origin::new(txn)?),
+        origin => origin.map(|origin| origin.updated(txn)),
+    };
     if origin != counters.origin {
         txn.put("", &CountersRow { origin, ..counters });
     }

@@ -5,11 +5,15 @@
 
 use std::collections::BTreeSet;
 
-use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError};
+use bytes::Bytes;
+use heliograph_cluster_api::entities::{Deletion, RowRange, Transaction, TxnError};
 use heliograph_mosaic_wire::{DuplicateHandling, InboxRequest, PublicKey, ReadAccess, Record, Tag};
 
-use super::rows::{MarkerRow, RecipientKey};
-use crate::anonymous_lease::record_cost;
+use super::rows::RecipientKey;
+use crate::{
+    anonymous_lease::record_cost,
+    origin::{Origin, OriginFilter},
+};
 
 const BLOCKED_COUNT_KEY: &[u8] = b"c";
 
@@ -94,12 +98,12 @@ fn block_key(sender: &PublicKey) -> Vec<u8> {
 
 /// Returns `true` if the owner of the inbox has blocked `sender`.
 pub(crate) fn is_blocked(txn: &mut Transaction<'_>, sender: &PublicKey) -> Result<bool, TxnError> {
-    Ok(txn.get::<MarkerRow>(block_key(sender))?.is_some())
+    Ok(txn.get::<Origin>(block_key(sender))?.is_some())
 }
 
 /// Returns the senders that the owner of the inbox has blocked.
 pub(crate) fn blocked_senders(txn: &mut Transaction<'_>) -> Result<Vec<PublicKey>, TxnError> {
-    let rows = txn.scan::<MarkerRow>("b", "c", InboxRequest::MAX_BLOCKED_SENDERS)?;
+    let rows = txn.scan::<Origin>("b", "c", InboxRequest::MAX_BLOCKED_SENDERS)?;
     Ok(rows.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect())
 }
 
@@ -120,9 +124,10 @@ pub(crate) fn set_blocked(
     if usize::try_from(count).is_ok_and(|count| count > InboxRequest::MAX_BLOCKED_SENDERS) {
         return Ok(false);
     }
+    let origin = Origin::new(txn)?;
     for key in changed {
         match is_blocked_now {
-            true => txn.put(key, &MarkerRow(true)),
+            true => txn.put(key, &origin),
             false => txn.delete(key),
         }
     }
@@ -131,6 +136,26 @@ pub(crate) fn set_blocked(
         count => txn.put(BLOCKED_COUNT_KEY, &count),
     }
     Ok(true)
+}
+
+/// Deletes the blocks among `keys` whose origin `deletion` selects. The other rows of an inbox are
+/// deleted with their records.
+pub(super) fn prune_blocks(
+    txn: &mut Transaction<'_>,
+    deletion: &Deletion,
+    keys: &[Bytes],
+) -> Result<(), TxnError> {
+    let Some(filter) = OriginFilter::from_deletion(deletion) else { return Ok(()) };
+    let blocks: Vec<_> =
+        keys.iter().filter(|key| key.starts_with(b"b")).map(RowRange::single).collect();
+    let (mut blocks, now_ms) = (txn.scan_ranges::<Origin>(&blocks)?, txn.now()?);
+    blocks.retain(|(_, origin)| !filter.excludes(Some(*origin), now_ms));
+    let senders: Vec<_> =
+        blocks.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect();
+    if !senders.is_empty() {
+        set_blocked(txn, &senders, false)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

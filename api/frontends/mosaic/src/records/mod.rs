@@ -10,10 +10,10 @@ pub(crate) mod tombstones;
 pub(crate) mod transactions;
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction,
+    EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction,
 };
 
-use self::rows::{AUTHOR, EphemeralExpiry};
+use self::rows::{AUTHOR, EphemeralExpiry, INBOX};
 use crate::anonymous_lease::Expiry;
 
 /// Timer handler for the entity that stores one author's records. It deletes short-lived
@@ -23,6 +23,10 @@ pub(crate) struct AuthorHandler;
 impl EntityHandler for AuthorHandler {
     fn kind(&self) -> EntityKind {
         AUTHOR
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Run(transactions::prune_author)
     }
 
     fn is_large(&self) -> bool {
@@ -53,6 +57,13 @@ pub(crate) struct ListHandler(pub(crate) EntityKind);
 impl EntityHandler for ListHandler {
     fn kind(&self) -> EntityKind {
         self.0
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        match self.0 {
+            INBOX => OnDeletion::Run(inbox::prune_blocks),
+            _ => OnDeletion::Keep("Each entry is deleted with its record"),
+        }
     }
 
     fn is_large(&self) -> bool {

@@ -34,7 +34,7 @@
 //!
 //! ```text
 //! t  tag hash (8)  kind is public (1)  POSITION    MarkerRow: records by tag
-//! b  key (32)                                      MarkerRow: a blocked sender
+//! b  key (32)                                      Origin: a blocked sender
 //! c                                                i64: the number of `b` rows
 //! ```
 //!
@@ -229,6 +229,7 @@ pub(crate) fn attestation_prefix(key: &PublicKey) -> Vec<u8> {
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 pub(crate) struct CountersRow {
     /// Sequence number for the next record that is added to this author's or this tag's list.
+    /// It is 0 until the first record is added.
     pub(crate) next_seq: u64,
     /// The number of stored records, excluding ephemeral records.
     pub(crate) stored: u64,

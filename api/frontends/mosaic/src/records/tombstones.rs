@@ -9,8 +9,11 @@
 use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError};
 use heliograph_mosaic_wire::{DuplicateHandling, Record, Reference, Timestamp};
 
-use super::rows::{
-    CountersRow, PositionRow, RecordPosition, RecordRow, SignerRow, address_prefix, record_key,
+use super::{
+    counters,
+    rows::{
+        CountersRow, PositionRow, RecordPosition, RecordRow, SignerRow, address_prefix, record_key,
+    },
 };
 
 /// Maximum number of early tombstones per author. They take about 3 MB, and are far more than a
@@ -80,7 +83,7 @@ impl Tombstone {
                 let versions = RowRange::with_prefix(&address_prefix(address), 1);
                 txn.scan_ranges::<SignerRow>(&[versions])?.is_empty()
             }
-            Scope::Author => txn.get::<CountersRow>("")?.is_none(),
+            Scope::Author => txn.get::<CountersRow>("")?.is_none_or(|row| row.next_seq == 0),
         })
     }
 
@@ -104,6 +107,7 @@ impl Tombstone {
             txn.put(EARLY_COUNT_KEY, &(count + 1));
             txn.put([EARLY_PREFIX, &name].concat(), &PositionRow(self.newest));
         }
+        counters::update_origin(txn, true)?;
         self.write(txn)?;
         Ok(true)
     }

@@ -5,7 +5,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{EntityId, MAX_CHANGE_OPS, RowRange, Transaction, TxnError},
+    entities::{
+        Deletion, EntityId, MAX_CHANGE_OPS, MAX_OWNED_ROWS, RowRange, Transaction, TxnError,
+    },
     model::UploadedBlob,
 };
 use heliograph_mosaic_wire::{
@@ -27,7 +29,10 @@ use super::{
     },
     tombstones::{self, Tombstone},
 };
-use crate::anonymous_lease::{Expiry, Lease, record_cost};
+use crate::{
+    anonymous_lease::{Expiry, Lease, record_cost},
+    origin::OriginFilter,
+};
 
 /// Time for which current subscribers can still receive a short-lived (ephemeral) record. The time
 /// is long enough for the shard to replace a failed leader.
@@ -175,7 +180,7 @@ pub(crate) fn check_and_renew(
     let (result, position) = (check(txn, record)?, RecordPosition::from_id(&record.id()));
     // Duplicates count too, because an attacker may have submitted the author's record first.
     if result != Some(StoreResult::UnauthorizedSigner) {
-        counters::update_origin(txn)?;
+        counters::update_origin(txn, false)?;
     }
     if result == Some(StoreResult::Duplicate) && has_lease(txn, &position, record.kind())? {
         match options.retention {
@@ -591,8 +596,50 @@ pub(crate) fn erase_page(
     newest: RecordPosition,
     from: &[u8],
 ) -> Result<Option<Vec<u8>>, TxnError> {
-    let entries = txn.scan::<SignerRow>([b"a", from].concat(), b"b", MAX_ERASED_RECORDS)?;
-    let positions = entries.iter().filter_map(|(key, _)| RecordPosition::from_key(key));
+    let keys = txn.scan_keys([b"a", from].concat(), b"b", MAX_ERASED_RECORDS)?;
+    Ok(match erase(txn, user, newest, &keys, MAX_CHANGE_OPS)? {
+        Some(next) => Some(next[1..].to_vec()),
+        None => keys.get(MAX_ERASED_RECORDS - 1).map(|last| [&last[1..], &[0]].concat()),
+    })
+}
+
+/// Deletes a batch of the records whose address rows are among `keys`, if `deletion` selects the
+/// author's origin. Once the author has no records, deletes its counters and all rows in `keys`.
+///
+/// The caller must omit the keys of protected records, such as key schedules.
+pub(super) fn prune_author(
+    txn: &mut Transaction<'_>,
+    deletion: &Deletion,
+    keys: &[Bytes],
+) -> Result<(), TxnError> {
+    let Some(filter) = OriginFilter::from_deletion(deletion) else { return Ok(()) };
+    if filter.excludes(counters::origin(txn)?, txn.now()?) {
+        return Ok(());
+    }
+    let user: PublicKey = txn.entity().key.as_str().parse().map_err(|_| TxnError::Malformed)?;
+    let listed = keys.iter().filter(|key| key.starts_with(b"a"));
+    let batch: Vec<_> = listed.take(MAX_ERASED_RECORDS).cloned().collect();
+    erase(txn, &user, RecordPosition::NEWEST, &batch, MAX_CHANGE_OPS - MAX_OWNED_ROWS)?;
+    // `stored` does not count ephemeral records. The scan fetches the deleted rows in one request.
+    if txn.get::<CountersRow>("")?.is_none_or(|counters| counters.stored == 0)
+        && txn.scan_keys(b"n", b"o", MAX_ERASED_RECORDS + 1)?.is_empty()
+    {
+        keys.iter().for_each(|key| txn.delete(key));
+        txn.delete("");
+    }
+    Ok(())
+}
+
+/// Deletes the records with these address rows, except records that are newer than `newest`.
+/// Returns the first key that does not fit in `max_parts` operations.
+fn erase(
+    txn: &mut Transaction<'_>,
+    user: &PublicKey,
+    newest: RecordPosition,
+    keys: &[Bytes],
+    max_parts: usize,
+) -> Result<Option<Bytes>, TxnError> {
+    let positions = keys.iter().filter_map(|key| RecordPosition::from_key(key));
     txn.prefetch(
         positions
             .flat_map(|position| [record_key(&position), lease_key(&position)])
@@ -602,7 +649,7 @@ pub(crate) fn erase_page(
     // operation for each possible subkey, because deleting the user's current list of subkeys also
     // deletes one row per subkey.
     let mut parts = MAX_SUBKEYS;
-    for (key, _) in &entries {
+    for key in keys {
         // The row key consists of 1 prefix byte, the first 16 bytes of the record's address (nonce
         // and kind), and the record's sort key.
         if let (Some(address_start), Some(position)) =
@@ -610,9 +657,11 @@ pub(crate) fn erase_page(
             && position >= newest
         {
             parts += txn.get(record_key(&position))?.as_ref().map_or(0, removal_parts);
-            if parts > MAX_CHANGE_OPS {
-                return Ok(Some(key[1..].to_vec()));
+            if parts > max_parts {
+                return Ok(Some(key.clone()));
             }
+            // Delete the key even if its record is missing, so that a prune makes progress.
+            txn.delete(key);
             let address = [address_start, &user.0].concat().try_into();
             remove(
                 txn,
@@ -623,8 +672,7 @@ pub(crate) fn erase_page(
             )?;
         }
     }
-    let last = entries.get(MAX_ERASED_RECORDS - 1);
-    Ok(last.map(|(key, _)| [&key[1..], &[0]].concat()))
+    Ok(None)
 }
 
 /// Removes a record permanently, and writes a tombstone to prevent resubmission.
@@ -690,7 +738,7 @@ pub(crate) fn delete_for_recipient(
 
 /// Returns `true` if the user has ever published a record on this server.
 pub(crate) fn has_published(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
-    Ok(txn.get::<CountersRow>("")?.is_some())
+    Ok(txn.get::<CountersRow>("")?.is_some_and(|counters| counters.next_seq > 0))
 }
 
 /// Removes a record, its keys in the shard's index, and its entries in the per-tag lists of
@@ -820,12 +868,14 @@ mod tests {
             found
         }
 
+        /// Counts the arrivals from 0, although their numbers start at the shard time.
         fn arrivals_since(&mut self, seq: u64) -> (Vec<u64>, u64) {
             let found = self.entity.transact(|txn| {
-                let (found, next) = scan_plan(&[]).read_arrivals(txn, seq)?.unwrap();
+                let first = txn.shard_time()? * 1000;
+                let (found, next) = scan_plan(&[]).read_arrivals(txn, first + seq)?.unwrap();
                 Ok::<_, TxnError>((
                     found.iter().map(|(position, _)| position.id().timestamp().0).collect(),
-                    next,
+                    next - first,
                 ))
             });
             found.unwrap().0

@@ -11,8 +11,9 @@ use std::{
 use heliograph_cluster_api::{
     BoxFuture,
     entities::{
-        ChangeCause, CommitOutcome, Entities, EntityBackend, EntityError, EntityId, EntityKind,
-        EntityProposal, EntityView, EntityWatch, IdempotencyKey, RowRange,
+        ChangeCause, CommitOutcome, Deletion, Entities, EntityBackend, EntityError, EntityId,
+        EntityKind, EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey,
+        OwnedPage, RowRange,
         index::{self, IndexId},
     },
     model::EntityKey,
@@ -121,6 +122,19 @@ impl EntityBackend for SplittingBackend {
         let old_shards = INITIAL_SHARDS * end_slot.unwrap();
         let parts = self.current(kind).filter(|part| part.shard % old_shards == shard);
         Ok(parts.map(IndexId::entity_id).collect())
+    }
+
+    fn find_owned<'a>(
+        &'a self,
+        deletion: &'a Deletion,
+        from: bytes::Bytes,
+        deadline: Instant,
+    ) -> BoxFuture<'a, Result<OwnedPage, EntityError>> {
+        self.inner.find_owned(deletion, from, deadline)
+    }
+
+    fn handlers(&self) -> &HandlerRegistry {
+        self.inner.handlers()
     }
 
     fn features(&self) -> u64 {

@@ -292,12 +292,27 @@ async fn prune_by_network_frees_rows_of_throwaway_keys() {
         assert_eq!(store(&node, None, seed, Kind::MICROBLOG_ROOT, 1).await, OK);
     }
     assert_eq!(count(&node, "POST prune?network=1").await, 0);
-    assert_eq!(count(&node, &prune_loopback(&node, 3_600)).await, 12);
-    assert_eq!(
-        node.server.relay.row_owners().len(),
-        rows_before + 3,
-        "each author keeps its counters"
-    );
+    let prune = prune_loopback(&node, 3_600);
+    assert_eq!(count(&node, &format!("{prune}&dry_run=true")).await, 12);
+    assert_eq!(count(&node, &format!("{prune}&kind=author-only")).await, 3);
+    assert_eq!(count(&node, &prune).await, 9);
+    assert_eq!(node.server.relay.row_owners().len(), rows_before);
+}
+
+#[tokio::test]
+async fn prune_by_network_counts_large_author_once_and_keeps_protected_data() {
+    let (node, spammer) = (TestNode::start().await, user_key(1));
+    let connection = node.connect(Some(&spammer)).await;
+    // Each record has 4 rows, so the author appears twice in the page.
+    for time in 0..70 {
+        let record = RecordDraft { kind: AUTHOR_ONLY, ..draft(&spammer, time, b"12345678") };
+        publish(&connection, &record, &spammer).await;
+    }
+    assert_eq!(submit(&connection, &schedule(&spammer, 1, (0x40, 1), &user_key(2))).await, OK);
+    node.admin_request(&format!("PUT users/{}", user_key(9).public_key()), "").await;
+    assert_eq!(store(&node, None, 9, Kind::MICROBLOG_ROOT, 1).await, OK);
+    assert_eq!(count(&node, &prune_loopback(&node, 3_600)).await, 70);
+    assert_eq!(count(&node, "GET usage?").await, 2);
 }
 
 #[tokio::test]

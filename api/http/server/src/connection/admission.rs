@@ -11,8 +11,8 @@ use tokio::{
 };
 
 use crate::{
-    ForwardingHeader, LimitPolicy, ListenerConfig, ListenerLimits, MemoryBudget, Problem,
-    ProxyProtocolConfig, Scheme, Subnet, codes,
+    ForwardingHeader, LimitPolicy, ListenerConfig, ListenerLimits, Problem, ProxyProtocolConfig,
+    Scheme, Subnet, codes,
     connection::{
         drain,
         forwarded::{self, Proxies},
@@ -45,7 +45,7 @@ pub(crate) struct ListenerState {
     /// Notified when the listener is close to its maximum number of connections.
     nearly_full: Notify,
     limiter: Arc<ConnectionLimiter>,
-    memory: Arc<MemoryPool>,
+    pub(crate) memory: Arc<MemoryPool>,
     /// The relay service, which supplies the per-address limits and bans that the operator has set.
     /// `None` on the admin and health ports.
     relay: Option<Arc<dyn Relay>>,
@@ -105,7 +105,8 @@ impl ListenerState {
         let client_addr = self.client_addr_for_ip(address);
         let client_permit = self.limiter.try_acquire(
             client_addr,
-            per_client_limit(free, capacity).min(self.max_connections(client_addr)),
+            per_client_limit(free, capacity),
+            self.max_connections(client_addr),
         )?;
         Some(AdmissionPermit { _permit: permit, _client_permit: Some(client_permit) })
     }
@@ -216,7 +217,7 @@ impl ListenerState {
         }
         let client_addr = self.client_addr_for_ip(address).with_ambiguous(is_ambiguous);
         let max_connections = self.max_connections(client_addr);
-        match self.limiter.try_acquire(client_addr, max_connections) {
+        match self.limiter.try_acquire(client_addr, usize::MAX, max_connections) {
             Some(client_permit) => Ok(Some(client_permit)),
             None => {
                 self.record_rejection(address);
@@ -233,18 +234,13 @@ impl ListenerState {
     /// the oldest of these. It rejects new connections only after that.
     pub(crate) async fn eviction_requested(&self, client_addr: Option<ClientAddr>) {
         sleep(MIN_WAIT_BEFORE_EVICTION).await;
-        let client_nearly_full = client_addr
-            .and_then(|client_addr| self.limiter.nearly_full(client_addr))
-            .unwrap_or_default();
+        let [top_level, network] =
+            client_addr.map(|client| self.limiter.nearly_full(client)).unwrap_or_default();
         tokio::select! {
             () = self.nearly_full.notified() => {}
-            () = client_nearly_full.notified() => {}
+            () = top_level.notified() => {}
+            () = network.notified() => {}
         }
-    }
-
-    /// Returns the memory budget of a client.
-    pub(crate) fn budget(&self, client_addr: ClientAddr) -> MemoryBudget {
-        self.memory.budget(client_addr)
     }
 }
 

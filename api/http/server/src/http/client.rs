@@ -17,6 +17,7 @@ use crate::{
         admission::ListenerState,
         forwarded,
     },
+    limits::memory::ConnectionMemory,
 };
 
 /// Extractor for the client's address, origin and resource limits. Clones share their state.
@@ -41,6 +42,7 @@ impl ClientContext {
         listener: &Arc<ListenerState>,
         peer: IpAddr,
         activity: Arc<Activity>,
+        memory: &ConnectionMemory,
         headers: &HeaderMap,
     ) -> Self {
         let proxies = listener.proxies();
@@ -48,7 +50,7 @@ impl ClientContext {
         let client_addr = listener.client_addr_for_ip(address).with_ambiguous(is_ambiguous);
         Self(Arc::new(State {
             rate_limit_ip: (address, is_ambiguous),
-            budget: listener.budget(client_addr),
+            budget: memory.budget(client_addr),
             origin: forwarded::request_origin(headers, listener.scheme, Some(peer), proxies),
             listener: Arc::clone(listener),
             peer,

@@ -6,6 +6,8 @@
 //! On an idle listener, one address can therefore open about 40% of the maximum. An attacker needs
 //! about 420 addresses to use up 50,000 connections. With the simpler limit of `free` connections
 //! per address, an attacker would need only 16 addresses.
+//!
+//! The same limit applies to all networks of one IPv6 provider together.
 
 use std::{
     collections::HashMap,
@@ -19,10 +21,17 @@ use tokio::sync::Notify;
 
 use crate::Rate;
 
-/// The key for per-address limits: an IPv4 address or an IPv6 /48 prefix.
+/// The one key that identifies a client for CPU, cluster work, memory, connections and storage.
 ///
-/// A /48 is the largest block that one customer usually gets, so its 65,536 subnets count as one
-/// client.
+/// The key has two levels:
+///
+/// - The *network* is an IPv4 address or an IPv6 /48 prefix. A /48 is the largest block that one
+///   customer usually gets, so its 65,536 subnets count as one client.
+/// - The *provider* is an IPv6 /32 prefix. An IPv4 address or an address that is marked as shared
+///   has no provider, and is its own top level.
+///
+/// A limit that is a share of a pool applies at both levels. A fixed limit, such as a rate, applies
+/// only to the network, because a provider can be a whole mobile carrier.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ClientAddr {
     network: IpAddr,
@@ -31,6 +40,13 @@ pub struct ClientAddr {
     /// Whether the request came through a proxy that did not clearly identify the client. All such
     /// requests from one proxy share their limits.
     is_ambiguous: bool,
+}
+
+/// The addresses that share a limit at one level of a [`ClientAddr`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum AddressGroup {
+    Provider(u32),
+    Network(ClientAddr),
 }
 
 /// Factor by which per-address limits are raised for an IP address that many users share, such as
@@ -69,8 +85,21 @@ impl ClientAddr {
 
     /// Returns the /32 prefix of an IPv6 address, which is the block that one provider usually gets.
     pub(crate) fn provider_prefix(&self) -> Option<u32> {
-        let IpAddr::V6(network) = self.network else { return None };
-        Some((network.to_bits() >> 96) as u32)
+        heliograph_cluster_api::storage::provider_prefix(self.network)
+    }
+
+    /// Returns the client's provider, or its network if it has no provider.
+    pub(crate) fn top_level(self) -> AddressGroup {
+        self.provider().unwrap_or(AddressGroup::Network(self))
+    }
+
+    fn provider(self) -> Option<AddressGroup> {
+        self.provider_prefix().filter(|_| !self.is_shared).map(AddressGroup::Provider)
+    }
+
+    /// Returns the client's provider, if it has one, and its network.
+    fn groups(self) -> impl Iterator<Item = AddressGroup> {
+        self.provider().into_iter().chain([AddressGroup::Network(self)])
     }
 
     /// Returns the client's IPv4 address or IPv6 /48 prefix. It must not be logged or stored.
@@ -109,8 +138,15 @@ impl fmt::Debug for ClientAddr {
     }
 }
 
-/// Returns the maximum number of connections for one client address. `capacity` is the listener's
-/// total limit, and `free` is how much of it remains unused after the new connection.
+/// Hides the prefix, for the same reason as in [`ClientAddr`].
+impl fmt::Debug for AddressGroup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("AddressGroup(…)")
+    }
+}
+
+/// Returns the maximum number of connections for one network or provider. `capacity` is the
+/// listener's total limit, and `free` is how much of it remains unused after the new connection.
 pub(crate) fn per_client_limit(free: usize, capacity: usize) -> usize {
     free.saturating_mul(free) / capacity + 1
 }
@@ -125,47 +161,54 @@ pub(crate) fn is_nearly_full(free: usize, capacity: usize) -> bool {
     free <= capacity / 32 + 2
 }
 
-/// Resources used by all connections of one client address.
+/// Resources used by all connections of one network or provider.
 #[derive(Default)]
 struct ClientUsage {
     connections: usize,
-    /// Notified when this client address has almost reached its maximum number of connections.
+    /// Notified when the network or provider has almost reached its maximum number of connections.
     nearly_full: Arc<Notify>,
 }
 
-/// Counts the connections of each client address on a listener.
+/// Counts the connections of each network and provider on a listener.
 #[derive(Default)]
-pub(crate) struct ConnectionLimiter(Mutex<HashMap<ClientAddr, ClientUsage>>);
+pub(crate) struct ConnectionLimiter(Mutex<HashMap<AddressGroup, ClientUsage>>);
 
 impl ConnectionLimiter {
-    /// Counts a connection or a proxied request toward the connection limit of `client`, until the
-    /// returned permit is dropped. Returns `None` if `client` already holds `limit` permits.
+    /// Counts a connection or a proxied request toward the connection limits of `client`, until the
+    /// returned permit is dropped. Returns `None` if the client's network or provider already holds
+    /// `share` permits, or if its network already holds `network_limit` permits.
     pub(crate) fn try_acquire(
         self: &Arc<Self>,
         client: ClientAddr,
-        limit: usize,
+        share: usize,
+        network_limit: usize,
     ) -> Option<ConnectionPermit> {
-        let mut clients = self.0.lock();
-        let usage = clients.entry(client).or_default();
-        if is_nearly_full(limit.saturating_sub(usage.connections + 1), limit) {
-            usage.nearly_full.notify_one();
-        }
-        if usage.connections >= limit {
-            // If the client has no connections, its map entry was created just above. Remove the
-            // entry here, because normally only dropping a permit removes it.
-            if usage.connections == 0 {
-                clients.remove(&client);
+        let (mut groups, mut is_allowed) = (self.0.lock(), true);
+        for group in client.groups() {
+            let limit = match group {
+                AddressGroup::Provider(_) => share,
+                AddressGroup::Network(_) => share.min(network_limit),
+            };
+            let usage = groups.entry(group).or_default();
+            usage.connections += 1;
+            if is_nearly_full(limit.saturating_sub(usage.connections), limit) {
+                usage.nearly_full.notify_one();
             }
-            return None;
+            is_allowed &= usage.connections <= limit;
         }
-        usage.connections += 1;
-        Some(ConnectionPermit { limiter: Arc::clone(self), client })
+        drop(groups);
+        // If the connection is not allowed, dropping the permit restores the counts.
+        let permit = ConnectionPermit { limiter: Arc::clone(self), client };
+        is_allowed.then_some(permit)
     }
 
-    /// Returns a `Notify` that fires when `client` has almost reached its connection limit. Returns
-    /// `None` if `client` has no connections.
-    pub(crate) fn nearly_full(&self, client: ClientAddr) -> Option<Arc<Notify>> {
-        self.0.lock().get(&client).map(|usage| Arc::clone(&usage.nearly_full))
+    /// Returns a `Notify` for the top level of `client` and one for its network. Each fires when
+    /// that level has almost reached its connection limit.
+    pub(crate) fn nearly_full(&self, client: ClientAddr) -> [Arc<Notify>; 2] {
+        let groups = self.0.lock();
+        [client.top_level(), AddressGroup::Network(client)].map(|group| {
+            groups.get(&group).map(|usage| Arc::clone(&usage.nearly_full)).unwrap_or_default()
+        })
     }
 }
 
@@ -177,11 +220,13 @@ pub(crate) struct ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut clients = self.limiter.0.lock();
-        let usage = clients.get_mut(&self.client).expect("the entry exists while a permit is held");
-        usage.connections -= 1;
-        if usage.connections == 0 {
-            clients.remove(&self.client);
+        let mut groups = self.limiter.0.lock();
+        for group in self.client.groups() {
+            let usage = groups.get_mut(&group).expect("the entry exists while a permit is held");
+            usage.connections -= 1;
+            if usage.connections == 0 {
+                groups.remove(&group);
+            }
         }
     }
 }
@@ -204,6 +249,20 @@ mod tests {
     }
 
     #[test]
+    fn share_applies_to_provider_and_fixed_limit_only_to_network() {
+        let limiter = Arc::new(ConnectionLimiter::default());
+        let acquire = |client| limiter.try_acquire(client, 2, 1);
+        let first = acquire(client("2001:db8:1::1")).unwrap();
+        assert!(acquire(client("2001:db8:1::2")).is_none());
+        let second = acquire(client("2001:db8:2::1")).unwrap();
+        assert!(acquire(client("2001:db8:3::1")).is_none());
+        assert!(acquire(client("2001:db8:3::1").with_shared(true)).is_some());
+        assert!(acquire(client("2001:db9:3::1")).is_some());
+        drop((first, second));
+        assert!(limiter.0.lock().is_empty());
+    }
+
+    #[test]
     fn four_hundred_greedy_addresses_do_not_exhaust_listener() {
         const CAPACITY: usize = 50_000;
         let limiter = Arc::new(ConnectionLimiter::default());
@@ -211,9 +270,11 @@ mod tests {
         let hoarders =
             (0..400).map(|number| client(&format!("192.0.{}.{}", number / 200, number % 200)));
         for hoarder in hoarders {
-            while let Some(permit) = limiter
-                .try_acquire(hoarder, per_client_limit(CAPACITY - permits.len() - 1, CAPACITY))
-            {
+            while let Some(permit) = limiter.try_acquire(
+                hoarder,
+                per_client_limit(CAPACITY - permits.len() - 1, CAPACITY),
+                usize::MAX,
+            ) {
                 permits.push(permit);
             }
         }
@@ -222,9 +283,9 @@ mod tests {
         assert_eq!(held_by(client("192.0.0.0")), 19_098);
         assert_eq!(held_by(client("192.0.0.1")), 9_318);
         let limit = per_client_limit(CAPACITY - permits.len() - 1, CAPACITY);
-        assert!(limiter.try_acquire(client("192.0.2.3"), limit).is_some());
+        assert!(limiter.try_acquire(client("192.0.2.3"), limit, usize::MAX).is_some());
         assert!(
-            limiter.try_acquire(client("192.0.0.1"), 200).is_none(),
+            limiter.try_acquire(client("192.0.0.1"), usize::MAX, 200).is_none(),
             "an explicit limit should apply even if slots are free"
         );
         drop(permits);

@@ -1,26 +1,49 @@
 //! The memory budget that all clients of a listener share.
 //!
 //! The budget covers requests that are still being processed and responses that have not been sent.
-//! One client address may not hold more memory than it leaves free, so it holds at most 50% of the
-//! budget. The clients that use the most memory are therefore rejected first, and a new client can
-//! always get 50% of the memory that is still free.
+//! A client may not hold more memory than it leaves free, so it holds at most 50% of the budget.
+//! This rule applies at both levels of a [`ClientAddr`].
+//!
+//! If a reservation does not fit, the pool evicts the largest holder and closes its connection. The
+//! pool selects the largest provider, then that provider's largest network, and then a connection
+//! in that network. The connection is evicted in two cases:
+//!
+//! - Its client holds more than the requesting client would hold.
+//! - It has held memory for [`LONG_HOLD_TIME`], and the requesting connection needs little memory.
+//!   Many small holders therefore cannot block an upload that is larger than each of them.
+//!
+//! Evicted memory counts as free at once, although it is freed only when its task runs again.
 
 use std::{
     collections::HashMap,
+    future::poll_fn,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
+    task::Poll,
+    time::Duration,
 };
 
+use futures_util::{FutureExt as _, task::AtomicWaker};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
-use crate::{ClientAddr, metrics};
+use crate::{ClientAddr, limits::connections::AddressGroup, metrics};
 
 /// Memory reservations are rounded down to a multiple of this size before they are counted. Most
 /// requests and frames are smaller, so they never update the shared usage counter. Ignoring such
 /// amounts is safe, because the connection itself uses at least as much memory.
 const GRANULARITY_BYTES: usize = 8 * 1024;
+/// Time after which a holder can be evicted for a client that holds more memory. A 1 MiB upload
+/// finishes within this time on a 2 Mbit/s link.
+const LONG_HOLD_TIME: Duration = Duration::from_secs(5);
+/// A connection needs little memory if it would hold at most the pool's size divided by this
+/// number. In the smallest allowed pool, that is 2 MiB, which is enough for the largest message.
+const SMALL_HOLDER_DIVISOR: usize = 16;
+/// Maximum evictions for one reservation, which bounds the time for which the pool is locked. Even
+/// if all holders have the minimum size, this many evictions make room for 1 MiB.
+const MAX_EVICTIONS: usize = 256;
 
 /// The client's memory budget is exhausted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -31,44 +54,254 @@ pub struct MemoryExhausted;
 #[derive(Debug)]
 pub(crate) struct MemoryPool {
     max_bytes: usize,
-    /// Bytes held by all clients. It changes only while `clients` is locked.
+    /// Bytes held by all clients. It changes only while `holders` is locked.
     used: AtomicUsize,
-    /// Bytes held by each client address. An entry exists for as long as the address holds memory,
-    /// which can be longer than its request or connection. Each entry stands for at least
-    /// [`GRANULARITY_BYTES`], so `max_bytes` bounds the table.
-    clients: Mutex<HashMap<ClientAddr, usize>>,
+    holders: Mutex<Holders>,
 }
 
 impl MemoryPool {
     pub(crate) fn new(max_bytes: usize) -> Arc<Self> {
-        Arc::new(Self { max_bytes, used: AtomicUsize::new(0), clients: Mutex::default() })
+        Arc::new(Self { max_bytes, used: AtomicUsize::new(0), holders: Mutex::default() })
     }
 
-    /// Returns the memory budget of `client`. All budgets of one client share one limit.
-    pub(crate) fn budget(self: &Arc<Self>, client: ClientAddr) -> MemoryBudget {
-        MemoryBudget { pool: Arc::clone(self), client: Some(client) }
+    /// Creates the handle for a new connection.
+    pub(crate) fn connection(self: &Arc<Self>) -> ConnectionMemory {
+        ConnectionMemory(Arc::new(ConnectionState {
+            pool: Arc::clone(self),
+            is_evicted: AtomicBool::new(false),
+            task: AtomicWaker::new(),
+        }))
+    }
+
+    fn free_bytes(&self) -> usize {
+        self.max_bytes - self.used.load(Relaxed)
+    }
+
+    fn subtract(&self, bytes: usize) {
+        self.used.fetch_sub(bytes, Relaxed);
+        metrics::record_memory_released(bytes);
+    }
+}
+
+/// A connection's handle to the memory pool, through which the pool can close the connection.
+#[derive(Clone, Debug)]
+pub(crate) struct ConnectionMemory(Arc<ConnectionState>);
+
+/// The state behind a [`ConnectionMemory`]. Every idle connection has one, so it must stay small.
+#[derive(Debug)]
+struct ConnectionState {
+    pool: Arc<MemoryPool>,
+    /// Changes only while the pool is locked.
+    is_evicted: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl ConnectionMemory {
+    /// Returns the budget of `client` on this connection. All budgets of a client share one limit.
+    pub(crate) fn budget(&self, client: ClientAddr) -> MemoryBudget {
+        MemoryBudget { connection: self.clone(), client: Some(client) }
+    }
+
+    /// Runs the connection's `task`. Returns `None` if the connection is evicted first.
+    pub(crate) fn run_until_evicted<F: Future + Unpin>(
+        self,
+        mut task: F,
+    ) -> impl Future<Output = Option<F::Output>> {
+        poll_fn(move |cx| {
+            self.0.task.register(cx.waker());
+            if self.is_evicted() { Poll::Ready(None) } else { task.poll_unpin(cx).map(Some) }
+        })
+    }
+
+    fn is_evicted(&self) -> bool {
+        self.0.is_evicted.load(Relaxed)
+    }
+
+    /// Returns a number that is unique for as long as any clone of this handle exists.
+    fn id(&self) -> usize {
+        Arc::as_ptr(&self.0).addr()
+    }
+
+    /// Evicts other connections until `client` may hold `bytes` more on this connection. Evicts no
+    /// connection if the allowed evictions would not make enough room.
+    fn make_room(
+        &self,
+        holders: &mut Holders,
+        client: ClientAddr,
+        bytes: usize,
+    ) -> Result<(), MemoryExhausted> {
+        let pool = &self.0.pool;
+        let wanted = holders.bytes_of(client, self.id()).saturating_add(bytes);
+        if self.is_evicted() || wanted > pool.max_bytes / 2 {
+            return Err(MemoryExhausted);
+        }
+        let is_small = wanted <= pool.max_bytes / SMALL_HOLDER_DIVISOR;
+        let (mut free, mut victims) = (pool.free_bytes(), Vec::new());
+        while victims.len() <= MAX_EVICTIONS {
+            // The top level includes the network, so one check covers both levels.
+            let (top_level, network) = holders.totals(client);
+            if fits(top_level, bytes, free) {
+                victims.into_iter().for_each(Holder::evict);
+                return Ok(());
+            }
+            let Some(mut victim) = holders.largest_except(self.id(), false) else { break };
+            // Within one provider, only the sizes of the two networks differ.
+            let is_same_provider = victim.1.client.top_level() == client.top_level();
+            let top_level = if is_same_provider { top_level } else { top_level + bytes };
+            if victim.0.totals <= (top_level, network + bytes) {
+                // A large holder that keeps reconnecting must not protect the long-held memory of
+                // other networks.
+                if victim.1.client != client {
+                    victim = holders.largest_except(self.id(), true).unwrap_or(victim);
+                }
+                if !(victim.0.is_long_held && is_small) {
+                    break;
+                }
+            }
+            let (rank, largest) = victim;
+            let (owner, connection) = (largest.client, largest.connection.id());
+            free += rank.bytes;
+            victims.extend(holders.remove(owner, connection));
+        }
+        victims.into_iter().for_each(|victim| holders.insert(victim));
+        Err(MemoryExhausted)
+    }
+}
+
+/// The memory that one client holds on one connection.
+#[derive(Debug)]
+struct Holder {
+    client: ClientAddr,
+    connection: ConnectionMemory,
+    bytes: usize,
+    /// The last time at which `bytes` was 0.
+    since: Instant,
+}
+
+impl Holder {
+    /// Frees the memory of a holder that was removed from [`Holders`], and closes its connection.
+    fn evict(self) {
+        let ConnectionState { pool, is_evicted, task } = &*self.connection.0;
+        pool.subtract(self.bytes);
+        is_evicted.store(true, Relaxed);
+        task.wake();
+        metrics::record_memory_eviction();
+    }
+}
+
+/// A holder's place in the order of eviction. The highest rank is evicted first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// Bytes held by the top level of the holder's address, and by its network.
+    totals: (usize, usize),
+    is_long_held: bool,
+    bytes: usize,
+}
+
+/// All holders of a pool, by the top level of their address.
+///
+/// A holder exists for as long as it holds memory, which can be longer than its request or
+/// connection. Each holds at least [`GRANULARITY_BYTES`], so the pool's size bounds the tables.
+#[derive(Debug, Default)]
+struct Holders(HashMap<AddressGroup, TopLevelUsage>);
+
+#[derive(Debug, Default)]
+struct TopLevelUsage {
+    bytes: usize,
+    networks: HashMap<ClientAddr, NetworkUsage>,
+}
+
+#[derive(Debug, Default)]
+struct NetworkUsage {
+    bytes: usize,
+    /// The holders, by [`ConnectionMemory::id`].
+    holders: HashMap<usize, Holder>,
+}
+
+impl Holders {
+    /// Returns the bytes held by the top level of `client`, and by its network.
+    fn totals(&self, client: ClientAddr) -> (usize, usize) {
+        let Some(top) = self.0.get(&client.top_level()) else { return (0, 0) };
+        (top.bytes, top.networks.get(&client).map_or(0, |network| network.bytes))
+    }
+
+    fn bytes_of(&self, client: ClientAddr, connection: usize) -> usize {
+        let network = self.0.get(&client.top_level()).and_then(|top| top.networks.get(&client));
+        let holder = network.and_then(|network| network.holders.get(&connection));
+        holder.map_or(0, |holder| holder.bytes)
+    }
+
+    /// Adds a holder that is not in the tables, unless it holds no memory.
+    fn insert(&mut self, holder: Holder) {
+        if holder.bytes == 0 {
+            return;
+        }
+        let top = self.0.entry(holder.client.top_level()).or_default();
+        let network = top.networks.entry(holder.client).or_default();
+        top.bytes += holder.bytes;
+        network.bytes += holder.bytes;
+        network.holders.insert(holder.connection.id(), holder);
+    }
+
+    fn remove(&mut self, client: ClientAddr, connection: usize) -> Option<Holder> {
+        let top = self.0.get_mut(&client.top_level())?;
+        let network = top.networks.get_mut(&client)?;
+        let holder = network.holders.remove(&connection)?;
+        top.bytes -= holder.bytes;
+        network.bytes -= holder.bytes;
+        if network.bytes == 0 {
+            top.networks.remove(&client);
+        }
+        if top.bytes == 0 {
+            self.0.remove(&client.top_level());
+        }
+        Some(holder)
+    }
+
+    /// Returns the holder with the highest rank that does not belong to `connection`.
+    fn largest_except(&self, connection: usize, only_long_held: bool) -> Option<(Rank, &Holder)> {
+        let now = Instant::now();
+        let mut largest: Option<(Rank, &Holder)> = None;
+        for top in self.0.values() {
+            for network in top.networks.values() {
+                let totals = (top.bytes, network.bytes);
+                if largest.is_some_and(|(highest, _)| totals < highest.totals) {
+                    continue;
+                }
+                for (id, holder) in &network.holders {
+                    let is_long_held = now.duration_since(holder.since) >= LONG_HOLD_TIME;
+                    let rank = Rank { totals, is_long_held, bytes: holder.bytes };
+                    let is_candidate = *id != connection && (is_long_held || !only_long_held);
+                    if is_candidate && largest.is_none_or(|(highest, _)| rank > highest) {
+                        largest = Some((rank, holder));
+                    }
+                }
+            }
+        }
+        largest
     }
 }
 
 /// A client's handle to the shared client memory pool.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
-    pool: Arc<MemoryPool>,
+    connection: ConnectionMemory,
     /// The client that pays for the reservations. It is `None` only in a standalone budget.
     client: Option<ClientAddr>,
 }
 
 impl MemoryBudget {
     /// Creates a budget with its own pool of `max_bytes`, in which each reservation counts as a
-    /// separate client.
+    /// separate client. Its reservations are never evicted.
     pub fn standalone(max_bytes: usize) -> Self {
-        Self { pool: MemoryPool::new(max_bytes), client: None }
+        Self { connection: MemoryPool::new(max_bytes).connection(), client: None }
     }
 
     /// Returns `true` if clients use more than half of the listener's total memory budget. Callers
     /// should then buffer less data.
     pub fn is_under_pressure(&self) -> bool {
-        self.pool.used.load(Relaxed) > self.pool.max_bytes / 2
+        let pool = &self.connection.0.pool;
+        pool.used.load(Relaxed) > pool.max_bytes / 2
     }
 
     /// Creates an empty reservation.
@@ -76,34 +309,40 @@ impl MemoryBudget {
         MemoryReservation { budget: self.clone(), bytes: 0 }
     }
 
-    /// Adds `bytes` to a reservation of `reserved` bytes, unless the client would then hold more
-    /// memory than remains free.
+    /// Returns the handle of the connection that this budget belongs to.
+    pub(crate) fn connection(&self) -> &ConnectionMemory {
+        &self.connection
+    }
+
+    /// Adds `bytes` to a reservation of `reserved` bytes, and evicts other connections if needed.
     fn acquire(&self, reserved: usize, bytes: usize) -> Result<(), MemoryExhausted> {
-        let Self { pool, client } = self;
-        let mut clients = pool.clients.lock();
-        let held = client.map_or(reserved, |client| clients.get(&client).copied().unwrap_or(0));
-        let free = pool.max_bytes - pool.used.load(Relaxed);
-        if bytes > free || held + bytes > free - bytes {
+        let (connection, pool) = (&self.connection, &self.connection.0.pool);
+        let mut holders = pool.holders.lock();
+        if let Some(client) = self.client {
+            connection.make_room(&mut holders, client, bytes)?;
+            let previous = holders.remove(client, connection.id());
+            let (held, since) =
+                previous.map_or_else(|| (0, Instant::now()), |holder| (holder.bytes, holder.since));
+            let connection = connection.clone();
+            holders.insert(Holder { client, connection, bytes: held + bytes, since });
+        } else if !fits(reserved, bytes, pool.free_bytes()) {
             return Err(MemoryExhausted);
         }
-        if let Some(client) = client {
-            clients.insert(*client, held + bytes);
-        }
         pool.used.fetch_add(bytes, Relaxed);
+        metrics::record_memory_reserved(bytes);
         Ok(())
     }
 
     fn release(&self, bytes: usize) {
-        let Self { pool, client } = self;
-        let mut clients = pool.clients.lock();
-        if let Some(client) = client {
-            let held = clients.get_mut(client).expect("the entry exists while memory is held");
-            *held -= bytes;
-            if *held == 0 {
-                clients.remove(client);
-            }
+        let pool = &self.connection.0.pool;
+        let mut holders = pool.holders.lock();
+        if let Some(client) = self.client {
+            // A holder is missing only after its eviction, which released all of its memory.
+            let Some(mut holder) = holders.remove(client, self.connection.id()) else { return };
+            holder.bytes -= bytes;
+            holders.insert(holder);
         }
-        pool.used.fetch_sub(bytes, Relaxed);
+        pool.subtract(bytes);
     }
 }
 
@@ -130,10 +369,8 @@ impl MemoryReservation {
         if after > before {
             let acquired = self.budget.acquire(before, after - before);
             acquired.inspect_err(|_| metrics::record_memory_rejection())?;
-            metrics::record_memory_reserved(after - before);
         } else if after < before {
             self.budget.release(before - after);
-            metrics::record_memory_released(before - after);
         }
         self.bytes = bytes;
         Ok(())
@@ -187,13 +424,19 @@ impl Drop for MemoryReservation {
     }
 }
 
+/// Returns `true` if a client that holds `held` bytes can take `bytes` more, and still leaves as
+/// much memory free as it holds.
+fn fits(held: usize, bytes: usize, free: usize) -> bool {
+    bytes <= free && held + bytes <= free - bytes
+}
+
 fn tracked_bytes(bytes: usize) -> usize {
     bytes - bytes % GRANULARITY_BYTES
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
+    use std::{future::pending, net::IpAddr};
 
     use proptest::{collection::vec, prelude::*};
 
@@ -201,13 +444,93 @@ mod tests {
 
     const MIB: usize = 1 << 20;
 
-    /// Returns an empty reservation for the client with the given number.
+    /// Returns an empty reservation on a new connection of the client with the given number.
     fn reservation(pool: &Arc<MemoryPool>, client: u8) -> MemoryReservation {
-        pool.budget(IpAddr::from([192, 0, 2, client]).into()).reservation()
+        pool.connection().budget(IpAddr::from([192, 0, 2, client]).into()).reservation()
+    }
+
+    /// Like [`reservation`], for an IPv6 /48 network of a provider.
+    fn reservation_v6(pool: &Arc<MemoryPool>, provider: u16, network: u16) -> MemoryReservation {
+        let address = IpAddr::from([0x2001, provider, network, 0, 0, 0, 0, 1]);
+        pool.connection().budget(address.into()).reservation()
+    }
+
+    fn holding(mut reservation: MemoryReservation, bytes: usize) -> MemoryReservation {
+        reservation.try_resize(bytes).unwrap();
+        reservation
+    }
+
+    fn is_evicted(reservation: &MemoryReservation) -> bool {
+        reservation.budget.connection.is_evicted()
+    }
+
+    fn count_evicted(reservations: &[MemoryReservation]) -> usize {
+        reservations.iter().filter(|reservation| is_evicted(reservation)).count()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn eviction_ends_task_of_largest_holder_and_frees_its_memory_once() {
+        let pool = MemoryPool::new(64 * MIB);
+        let mut largest = holding(reservation(&pool, 0), 32 * MIB);
+        let smaller = holding(reservation(&pool, 1), 16 * MIB);
+        let task = largest.budget.connection.clone().run_until_evicted(pending::<()>());
+        let task = tokio::spawn(task);
+        tokio::task::yield_now().await;
+        let _new = holding(reservation(&pool, 2), 12 * MIB);
+        assert_eq!(tokio::time::timeout(LONG_HOLD_TIME, task).await.unwrap().unwrap(), None);
+        assert!(!is_evicted(&smaller));
+        largest.clear();
+        assert_eq!(largest.try_grow(MIB), Err(MemoryExhausted));
+        assert_eq!(pool.used.load(Relaxed), 28 * MIB);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_request_evicts_only_long_held_memory_of_largest_network() {
+        let pool = MemoryPool::new(64 * MIB);
+        let bystander = holding(reservation(&pool, 1), 2 * MIB);
+        tokio::time::advance(LONG_HOLD_TIME).await;
+        let hoard: Vec<_> = (0..31).map(|_| holding(reservation(&pool, 0), MIB)).collect();
+        assert_eq!(reservation(&pool, 0).try_resize(MIB), Err(MemoryExhausted));
+        tokio::time::advance(LONG_HOLD_TIME).await;
+        assert_eq!(reservation(&pool, 0).try_resize(5 * MIB), Err(MemoryExhausted));
+        assert_eq!(reservation(&pool, 0).try_resize(4 * MIB), Ok(()));
+        assert_eq!((count_evicted(&hoard), is_evicted(&bystander)), (4, false));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn recent_holder_does_not_protect_smaller_long_held_ones() {
+        let pool = MemoryPool::new(64 * MIB);
+        let hoard: Vec<_> =
+            (0..59).map(|client| holding(reservation(&pool, client), MIB)).collect();
+        tokio::time::advance(LONG_HOLD_TIME).await;
+        let recent = holding(reservation(&pool, 100), 2 * MIB);
+        assert_eq!(reservation(&pool, 101).try_resize(3 * MIB), Ok(()));
+        assert_eq!((count_evicted(&hoard), is_evicted(&recent)), (3, false));
     }
 
     #[test]
-    fn heavy_users_are_rejected_first_and_leave_room_for_new_client() {
+    fn no_connection_is_evicted_if_evictions_cannot_make_enough_room() {
+        let pool = MemoryPool::new(64 * MIB);
+        let hoard = [(0, 11), (0, 11), (1, 18), (2, 10)]
+            .map(|(client, size)| holding(reservation(&pool, client), size * MIB));
+        assert_eq!(reservation(&pool, 3).try_resize(20 * MIB), Err(MemoryExhausted));
+        assert_eq!((count_evicted(&hoard), pool.used.load(Relaxed)), (0, 50 * MIB));
+    }
+
+    #[test]
+    fn networks_of_one_provider_share_one_limit_and_largest_is_evicted() {
+        let pool = MemoryPool::new(64 * MIB);
+        let hoard: Vec<_> =
+            (0..8).map(|network| holding(reservation_v6(&pool, 0, network), 4 * MIB)).collect();
+        assert_eq!(reservation_v6(&pool, 0, 8).try_resize(5 * MIB), Err(MemoryExhausted));
+        assert_eq!(reservation_v6(&pool, 1, 8).try_resize(5 * MIB), Ok(()));
+        assert_eq!(count_evicted(&hoard), 0);
+        assert_eq!(reservation_v6(&pool, 0, 8).try_resize(MIB), Ok(()));
+        assert_eq!(count_evicted(&hoard), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn heavy_users_are_rejected_first_and_leave_room_for_new_client() {
         let pool = MemoryPool::new(64 * MIB);
         let mut hoarders: Vec<_> = (0..99).map(|client| reservation(&pool, client)).collect();
         // Let 99 clients take turns reserving more memory, until the pool rejects all of them.
@@ -237,11 +560,11 @@ mod tests {
         for bytes in [32 * MIB + GRANULARITY_BYTES, 64 * MIB] {
             assert_eq!(reservation(&pool, 0).try_resize(bytes), Err(MemoryExhausted));
         }
-        assert!(pool.clients.lock().is_empty());
+        assert!(pool.holders.lock().0.is_empty());
     }
 
-    #[test]
-    fn connections_of_one_client_share_one_limit() {
+    #[tokio::test(start_paused = true)]
+    async fn connections_of_one_client_share_one_limit() {
         let pool = MemoryPool::new(64 * MIB);
         let hoard = |client| {
             let mut reservations: Vec<_> = (0..1000).map(|_| reservation(&pool, client)).collect();
@@ -257,10 +580,11 @@ mod tests {
             "one client should be able to reserve half of the total memory budget"
         );
         let second = hoard(1);
-        assert_eq!(pool.used.load(Relaxed), 48 * MIB);
+        let held = |client| pool.holders.lock().totals(IpAddr::from([192, 0, 2, client]).into()).0;
+        assert!(held(0).abs_diff(held(1)) <= MIB / 2, "two clients should get equal shares");
         assert_eq!(reservation(&pool, 2).try_resize(8 * MIB), Ok(()));
         drop((first, second));
-        assert_eq!((pool.clients.lock().len(), pool.used.load(Relaxed)), (0, 0));
+        assert_eq!((pool.holders.lock().0.len(), pool.used.load(Relaxed)), (0, 0));
     }
 
     #[test]
@@ -288,15 +612,20 @@ mod tests {
             resizes in vec((0..8_usize, 0..3 * MIB), 0..200)
         ) {
             let pool = MemoryPool::new(8 * MIB);
-            let mut reservations: Vec<_> = (0..8).map(|index| reservation(&pool, index / 2)).collect();
+            let mut reservations: Vec<_> =
+                (0..8).map(|index| reservation_v6(&pool, index / 3, index / 2)).collect();
             for (index, bytes) in resizes {
                 let before = reservations[index].bytes;
-                let expected = if reservations[index].try_resize(bytes).is_ok() { bytes } else { before };
-                prop_assert_eq!(reservations[index].bytes, expected);
-                let sum: usize = reservations.iter().map(|reservation| tracked_bytes(reservation.bytes)).sum();
+                let evicted = count_evicted(&reservations);
+                let is_resized = reservations[index].try_resize(bytes).is_ok();
+                prop_assert_eq!(reservations[index].bytes, if is_resized { bytes } else { before });
+                prop_assert!(is_resized || count_evicted(&reservations) == evicted);
+                let open = reservations.iter().filter(|reservation| !is_evicted(reservation));
+                let sum: usize = open.map(|reservation| tracked_bytes(reservation.bytes)).sum();
                 prop_assert_eq!(pool.used.load(Relaxed), sum);
-                prop_assert_eq!(pool.clients.lock().values().sum::<usize>(), sum);
-                prop_assert!(pool.clients.lock().values().all(|held| *held <= 4 * MIB));
+                let totals: Vec<_> = pool.holders.lock().0.values().map(|top| top.bytes).collect();
+                prop_assert_eq!(totals.iter().sum::<usize>(), sum);
+                prop_assert!(totals.iter().all(|held| *held <= 4 * MIB));
                 prop_assert!(sum <= 8 * MIB);
             }
             drop(reservations);

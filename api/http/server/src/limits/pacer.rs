@@ -9,7 +9,7 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use parking_lot::Mutex;
 use tokio::{runtime::Handle, sync::oneshot, task::yield_now, time::timeout};
 
-use super::cpu::{account::Threads, fair_queue::FairQueue, task::current_account};
+use super::cpu::{account::Resource, fair_queue::FairQueue, task::current_account};
 
 /// Number of concurrent steps per worker thread. Fewer permits make a reconnect storm last longer,
 /// and more permits increase the latency of other clients.
@@ -55,7 +55,7 @@ impl Pacer {
     /// Panics if called outside a Tokio runtime.
     pub fn for_current_runtime() -> Self {
         let workers = Handle::current().metrics().num_workers();
-        let waiters = FairQueue::new(Threads::Async);
+        let waiters = FairQueue::new(Resource::Async);
         Self(Arc::new(Mutex::new(State { free_permits: workers * PERMITS_PER_WORKER, waiters })))
     }
 

@@ -25,7 +25,10 @@ use tokio_util::task::TaskTracker;
 use crate::{
     Subnet,
     connection::{admission::AdmissionPermit, stream::Stream},
-    limits::cpu::{self, Class},
+    limits::{
+        cpu::{self, Class},
+        memory::ConnectionMemory,
+    },
     listener::{
         proxy_protocol::HeaderReader,
         serve::{Shared, serve},
@@ -188,8 +191,10 @@ impl AcceptLoop {
         let class = if is_prober { Class::Operator } else { shared.state.cpu_class() };
         let client = shared.state.cpu_client(address);
         let tls = TlsPolicy { acceptor: tls, allow_plaintext };
-        let task = Stage::new(handshake_and_serve(tcp, tls, address, shared));
+        let memory = shared.state.memory.connection();
+        let task = Stage::new(handshake_and_serve(tcp, tls, address, memory.clone(), shared));
         let task = self.shared.state.cpu.meter(class, client, task);
+        let task = memory.run_until_evicted(task).map(drop);
         self.connections.spawn(async move {
             let _admission = admission;
             let _gauge = GaugeGuard::new(CONNECTIONS);
@@ -296,6 +301,7 @@ async fn handshake_and_serve(
     tcp: TcpStream,
     tls: TlsPolicy,
     peer: IpAddr,
+    memory: ConnectionMemory,
     shared: Arc<Shared>,
 ) -> Option<Stage> {
     let stream = handshake(tcp, tls, &shared).await?;
@@ -306,7 +312,7 @@ async fn handshake_and_serve(
     if alpn.as_deref() == Some(ALPN_ACME_TLS) {
         return None;
     }
-    Some(serve(stream, alpn.as_deref(), peer, shared))
+    Some(serve(stream, alpn.as_deref(), peer, memory, shared))
 }
 
 async fn handshake(tcp: TcpStream, tls: TlsPolicy, shared: &Shared) -> Option<Stream> {

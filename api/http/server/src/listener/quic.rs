@@ -205,16 +205,23 @@ fn admit(state: &ListenerState, address: IpAddr) -> Option<(AdmissionPermit, Mem
         return None;
     }
     let admission = state.admit(address)?;
-    let mut window_memory = state.budget(state.client_addr_for_ip(address)).reservation();
+    let budget = state.memory.connection().budget(state.client_addr_for_ip(address));
+    let mut window_memory = budget.reservation();
     window_memory.try_resize(2 * WINDOW_BYTES as usize).ok()?;
     Some((admission, window_memory))
 }
 
+/// Waits for CPU time and then performs the handshake. Each step may take `time_limit`.
+async fn connect(incoming: quinn::Incoming, time_limit: Duration) -> Option<quinn::Connection> {
+    timeout(time_limit, cpu::turn()).await.ok()?;
+    timeout(time_limit, incoming).await.ok()?.ok()
+}
+
 async fn serve(incoming: quinn::Incoming, mut conn: ConnectionContext, shared: &Shared) {
     let _gauge = GaugeGuard::new(CONNECTIONS);
-    let Ok(()) = timeout(shared.state.limits.tls_timeout, cpu::turn()).await else { return };
-    let handshake = timeout(shared.state.limits.tls_timeout, incoming);
-    let Ok(Ok(connection)) = handshake.await else { return };
+    let memory = conn.budget.connection().clone();
+    let connecting = Box::pin(connect(incoming, shared.state.limits.tls_timeout));
+    let Some(Some(connection)) = memory.clone().run_until_evicted(connecting).await else { return };
     let handshake = connection.handshake_data();
     let handshake =
         handshake.and_then(|data| data.downcast::<quinn::crypto::rustls::HandshakeData>().ok());
@@ -228,5 +235,9 @@ async fn serve(incoming: quinn::Incoming, mut conn: ConnectionContext, shared: &
         .and_then(|peer_certs| peer_certs.downcast::<Vec<CertificateDer<'static>>>().ok());
     conn.certificate = peer_certs.and_then(|peer_certs| peer_certs.into_iter().next());
     let _drain_token = shared.drain.track_connection();
-    serve(QuicConnection(connection), conn).await;
+    let task = serve(QuicConnection(connection.clone()), conn);
+    if memory.run_until_evicted(task).await.is_none() {
+        // Streams in the frontend's other tasks would keep the connection open.
+        connection.close(VarInt::from_u32(0), b"client memory budget exhausted");
+    }
 }

@@ -50,9 +50,12 @@ use crate::{
         request_body::request_memory_exhausted,
         upgrade::{OnUpgrade, PendingUpgrade},
     },
-    limits::cpu::{
-        self,
-        task::{expect_proxied_request, start_request},
+    limits::{
+        cpu::{
+            self,
+            task::{expect_proxied_request, start_request},
+        },
+        memory::ConnectionMemory,
     },
     listener::{
         stage::Stage,
@@ -86,9 +89,14 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    fn connection_context(&self, address: IpAddr, stream: &Stream) -> ConnectionContext {
+    fn connection_context(
+        &self,
+        address: IpAddr,
+        stream: &Stream,
+        memory: &ConnectionMemory,
+    ) -> ConnectionContext {
         let (client_addr, round) = (self.state.client_addr_for_ip(address), self.drain.current());
-        let budget = self.state.budget(client_addr);
+        let budget = memory.budget(client_addr);
         let peer_certs = match stream {
             Stream::Right(tls) => tls.get_ref().1.peer_certificates(),
             Stream::Left(_) => None,
@@ -118,11 +126,16 @@ struct HttpConnection {
 }
 
 impl HttpConnection {
-    fn new(shared: &Arc<Shared>, handler: &Arc<Dispatcher>, peer: IpAddr) -> Arc<Self> {
+    fn new(
+        shared: &Arc<Shared>,
+        handler: &Arc<Dispatcher>,
+        peer: IpAddr,
+        memory: &ConnectionMemory,
+    ) -> Arc<Self> {
         let is_proxied = shared.state.is_trusted_proxy(peer);
         // A proxy has not identified the client before the head is complete.
         let client_addr = shared.state.client_addr_for_ip(peer).with_ambiguous(is_proxied);
-        let head_budget = shared.state.budget(client_addr);
+        let head_budget = memory.budget(client_addr);
         Arc::new(Self {
             shared: Arc::clone(shared),
             handler: Arc::clone(handler),
@@ -185,8 +198,8 @@ impl HttpConnection {
 
     async fn dispatch(&self, mut request: Request<Body>) -> Result<HttpResponse, Problem> {
         let Self { shared, handler, peer, activity, .. } = self;
-        let client =
-            ClientContext::new(&shared.state, *peer, Arc::clone(activity), request.headers());
+        let (activity, memory) = (Arc::clone(activity), self.head_budget.connection());
+        let client = ClientContext::new(&shared.state, *peer, activity, memory, request.headers());
         let is_probe = handler.is_probe(request.uri().path());
         let is_proxy_probe = self.is_proxied && client.ip() == Some(*peer) && is_probe;
         let class = if is_proxy_probe { cpu::Class::Operator } else { shared.state.cpu_class() };
@@ -243,13 +256,14 @@ pub(crate) fn serve(
     stream: Stream,
     alpn: Option<&[u8]>,
     peer: IpAddr,
+    memory: ConnectionMemory,
     shared: Arc<Shared>,
 ) -> Stage {
     let alpn_handler =
         shared.stream_handlers.iter().find(|(name, _)| Some(name.as_bytes()) == alpn);
     match (alpn_handler, shared.handler.clone()) {
         (None, Some(handler)) => Stage::new(async move {
-            match serve_http(stream, handler, peer, &shared).await {
+            match serve_http(stream, handler, peer, &memory, &shared).await {
                 NextStage::Close => None,
                 NextStage::Linger(stream) => Some(Stage::last(async move {
                     let client_addr = shared.state.client_addr_for_ip(peer);
@@ -257,7 +271,7 @@ pub(crate) fn serve(
                     linger(stream, shared.shutdown.clone(), evicted).await;
                 })),
                 NextStage::Upgrade(stream, read_buf, on_upgrade) => {
-                    let conn = shared.connection_context(peer, &stream);
+                    let conn = shared.connection_context(peer, &stream, &memory);
                     Some(frontend_stage(on_upgrade(stream, read_buf, conn), &shared))
                 }
             }
@@ -265,7 +279,7 @@ pub(crate) fn serve(
         _ if shared.state.is_banned(peer) => Stage::last(std::future::ready(())),
         (alpn_handler, _) => {
             let (_, serve) = alpn_handler.unwrap_or_else(|| &shared.stream_handlers[0]);
-            let conn = shared.connection_context(peer, &stream);
+            let conn = shared.connection_context(peer, &stream, &memory);
             frontend_stage(serve(Box::new(stream), conn), &shared)
         }
     }
@@ -297,10 +311,11 @@ async fn serve_http(
     stream: Stream,
     handler: Arc<Dispatcher>,
     peer: IpAddr,
+    memory: &ConnectionMemory,
     shared: &Arc<Shared>,
 ) -> NextStage {
     let limits = &shared.state.limits;
-    let http = HttpConnection::new(shared, &handler, peer);
+    let http = HttpConnection::new(shared, &handler, peer, memory);
     let request_memory = Arc::clone(&http.request_memory);
     let io = TokioIo::new(ActivityStream {
         stream: WriteTimeoutStream::new(stream, limits.write_timeout, request_memory),

@@ -1,13 +1,14 @@
-//! Tests that memory counts toward the real client when all connections come from one proxy.
+//! Tests that memory counts toward the real client when all connections come from one proxy, and
+//! that the server closes the connections of the largest holders when memory is exhausted.
 
-use std::{sync::Arc, task::Context};
+use std::{io::ErrorKind, net::UdpSocket, sync::Arc, task::Context};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use heliograph_http_testkit::{Request, TestServer, raw, with_timeout};
 use heliograph_server::{
-    ClientContext, Frontend, FrontendContext, HttpResponse, MemoryReservation, Path, Port, Problem,
-    RequestBody, ServerBuilder, sse_response, stream_response,
+    ClientContext, Frontend, FrontendContext, HttpResponse, ListenerLimits, MemoryReservation,
+    Path, Port, Problem, RequestBody, ServerBuilder, sse_response, stream_response,
 };
 use heliograph_testkit::{eventually, secs};
 use heliograph_websocket::{
@@ -17,11 +18,15 @@ use heliograph_websocket::{
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 use utoipa_axum::routes;
 
+use crate::{SERVER_NAME, TestNode};
+
 const MAX_MEMORY_BYTES: usize = 4 << 20;
 /// The memory that the greedy client holds.
 const HELD_BYTES: usize = 1 << 20;
 /// A reservation that fits beside [`HELD_BYTES`] only if another client holds those bytes.
 const PROBE_BYTES: usize = HELD_BYTES + HELD_BYTES / 4;
+/// An upload just below 1/16 of the memory, which may evict holders that are smaller than itself.
+const UPLOAD_BYTES: usize = 240 << 10;
 const GREEDY: &str = "192.0.2.1";
 const HONEST: &str = "192.0.2.2";
 
@@ -171,4 +176,94 @@ async fn reused_proxy_connection_charges_each_request_to_its_own_client() {
         with_timeout(reused.write_all(&forwarding_header(request, client))).await.unwrap();
         assert_eq!(read_status(&mut reused).await, status, "{bytes} bytes from {client}");
     }
+}
+
+/// Returns `true` if the server has neither sent more data nor closed the connection.
+fn is_waiting(stream: &TcpStream) -> bool {
+    stream.try_read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+}
+
+async fn assert_one_is_closed(streams: &[TcpStream]) {
+    eventually("a hoarder is closed", secs(20), async || !streams.iter().all(is_waiting)).await;
+}
+
+/// Leaves a request body of `bytes` unfinished for each address in `hoarders`. Asserts that a large
+/// upload from `honest` then succeeds, and that the server closes a hoarder's connection for it.
+async fn assert_upload_evicts(hoarders: impl Iterator<Item = String>, bytes: usize, honest: &str) {
+    let (server, mut held) = (start(), Vec::new());
+    for hoarder in hoarders {
+        let request = Request::new("PUT", "/upload").header("content-length", bytes + 1);
+        let mut stream = raw::send(server.address, forwarding_header(request, &hoarder)).await;
+        // The write may fail if the server has already rejected the request.
+        let _ = with_timeout(stream.write_all(&vec![0; bytes])).await;
+        held.push(stream);
+        // The server runs on this thread and needs a few turns per read. Let it read the body.
+        for _ in 0..bytes / 256 {
+            tokio::task::yield_now().await;
+        }
+        held.retain(is_waiting);
+    }
+    // After 5 s, a holder can be evicted even for a client that holds more memory.
+    tokio::time::pause();
+    tokio::time::advance(secs(5)).await;
+    tokio::time::resume();
+    held.retain(is_waiting);
+    let upload = Request::new("PUT", "/upload").body(vec![0; UPLOAD_BYTES]);
+    let mut stream = raw::send(server.address, forwarding_header(upload, honest)).await;
+    assert_eq!(read_status(&mut stream).await, 200);
+    assert_one_is_closed(&held).await;
+}
+
+#[tokio::test]
+async fn unfinished_bodies_from_14_addresses_do_not_block_upload() {
+    let hoarders = (0..140).map(|number| format!("198.18.0.{}", number % 14));
+    assert_upload_evicts(hoarders, 32 << 10, HONEST).await;
+}
+
+#[tokio::test]
+async fn unfinished_bodies_from_300_addresses_do_not_block_upload() {
+    let hoarders = (0..300).map(|number| format!("198.18.{}.{}", number / 100, number % 100));
+    assert_upload_evicts(hoarders, 16 << 10, HONEST).await;
+}
+
+#[tokio::test]
+async fn unfinished_bodies_from_ipv6_40_bit_prefix_do_not_block_upload_from_same_provider() {
+    let hoarders = (0..256).map(|number| format!("2001:db8:1{number:02x}::1"));
+    assert_upload_evicts(hoarders, 16 << 10, "2001:db8:200::1").await;
+}
+
+#[tokio::test]
+async fn unfinished_bodies_do_not_block_upload_from_same_address() {
+    assert_upload_evicts((0..70).map(|_| GREEDY.to_owned()), 32 << 10, GREEDY).await;
+}
+
+#[tokio::test]
+async fn evicted_websocket_is_closed() {
+    let (server, mut held) = (start(), Vec::new());
+    for hoarder in ["198.18.0.1", "198.18.0.2", "198.18.0.3"] {
+        let request = forwarding_header(upgrade("/session"), hoarder);
+        let mut stream = raw::send(server.address, request).await;
+        assert_eq!(read_status(&mut stream).await, 101);
+        held.push(stream);
+    }
+    let request = Request::get(&format!("/events/{}", HELD_BYTES * 3 / 4));
+    let mut stream = raw::send(server.address, forwarding_header(request, HONEST)).await;
+    assert_eq!(read_status(&mut stream).await, 200);
+    assert_one_is_closed(&held).await;
+}
+
+#[tokio::test]
+async fn evicted_quic_connection_is_closed() {
+    // Each connection reserves 128 KiB, so the fourth connection does not fit.
+    let limits = ListenerLimits { max_memory_bytes: 512 << 10, ..ListenerLimits::default() };
+    let (node, mut held) = (TestNode::with_limits(limits), Vec::new());
+    for source in ["127.0.0.1:0", "127.0.0.1:0", "127.0.0.2:0", "127.0.0.3:0"] {
+        let endpoint = node.quic_endpoint("echo");
+        endpoint.rebind(UdpSocket::bind(source).unwrap()).unwrap();
+        let connecting = endpoint.connect(node.server.address, SERVER_NAME).unwrap();
+        held.push(with_timeout(connecting.into_future()).await.unwrap());
+    }
+    let is_closed = |connection: &quinn::Connection| connection.close_reason().is_some();
+    eventually("a hoarder is closed", secs(20), async || held[..2].iter().any(is_closed)).await;
+    assert!(!held[2..].iter().any(is_closed));
 }

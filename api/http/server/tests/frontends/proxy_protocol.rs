@@ -98,6 +98,17 @@ async fn connection_limit_and_bans_apply_to_each_client() {
 }
 
 #[tokio::test]
+async fn one_ipv6_provider_cannot_take_all_connections() {
+    let (node, mut held) = (Node::start(|_| {}), Vec::new());
+    for network in 0..64 {
+        held.push(node.greet_as(&format!("2001:db8:{network:x}::1")).await);
+    }
+    let served = held.iter().filter(|(response, _)| !response.is_empty()).count();
+    assert!((16..32).contains(&served), "{served} of 64 connections were served");
+    assert_eq!(node.greet_as("2001:db9::1").await.0, "2001:db9::1 hello\n");
+}
+
+#[tokio::test]
 async fn http_routes_see_the_client_and_not_its_forwarding_headers() {
     let node = Node::start(|_| {});
     let forged = Request::get("/metrics").header("x-forwarded-for", "10.0.0.7");

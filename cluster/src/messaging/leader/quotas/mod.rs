@@ -46,7 +46,9 @@ use crate::{
     health::NodeHealth,
     machine::{
         CONTACT_COST, Charge, ContactsChange, Enqueue, EntityChange, LedgerAccount, Payer,
-        Register, UpdateContacts, UsageTotals, blob_cost, entities, queries, sender_hash,
+        Register, UpdateContacts, UsageTotals, blob_cost,
+        entities::{self, WriteCost},
+        queries, sender_hash,
     },
     model::{DeviceId, ShardId},
     runtime::spawn_blocking,
@@ -95,22 +97,29 @@ impl LedgerView {
         }
     }
 
-    fn find_payer(&self, owner: StorageOwner, write: (WriteKind, u64)) -> Option<Payer> {
+    fn find_payer(&self, owner: StorageOwner, write: (WriteKind, WriteCost)) -> Option<Payer> {
         let Some(allowance) = self.allowance else { return Some(owner.into()) };
         let accounts = [LedgerAccount::network(owner.network), LedgerAccount::user(owner.user)];
-        allowance.admit(owner, write, accounts.map(|account| self.account(account)))
+        let payer = allowance.admit(owner, write, accounts.map(|account| self.account(account)));
+        payer.filter(|_| self.admits_provider(owner.network, write.1.reserve))
     }
 
     /// Like [`Self::find_payer`], for permanent data that must not occupy a reserve.
     fn find_common_payer(&self, owner: StorageOwner, cost: u64) -> Option<Payer> {
-        self.find_payer(owner, (WriteKind::Rows, cost)).filter(|payer| !payer.uses_reserve)
+        self.find_payer(owner, (WriteKind::Rows, cost.into())).filter(|payer| !payer.uses_reserve)
+    }
+
+    fn admits_provider(&self, network: NetworkId, cost: u64) -> bool {
+        self.allowance.zip(network.provider()).is_none_or(|(allowance, provider)| {
+            allowance.admits_provider(self.account(LedgerAccount::network(provider)), cost)
+        })
     }
 }
 
 /// Adds a charge to its accounts, and returns the new total of its network.
 fn add_charge(totals: &mut Totals, charge: Charge) -> UsageTotals {
-    let [network, _] = charge.accounts().map(|account| add_usage(totals, account, charge.usage()));
-    network
+    let totals = charge.accounts().map(|account| add_usage(totals, account, charge.usage()));
+    totals.reduce(|network, _| network).unwrap_or_default()
 }
 
 /// Returns the part of a network's allowance that its data or its devices take, in bytes.
@@ -134,7 +143,9 @@ impl Drop for Admitted<'_> {
         let Some((quotas, charge)) = self.0 else { return };
         let mut view = quotas.view.lock();
         let finished = weight(add_charge(&mut view.finished, charge));
-        if view.allowance.is_some_and(|allowance| finished >= allowance.bytes / NEGLIGIBLE_DIVISOR)
+        // Until the next report, a write takes several times its cost from a reserve.
+        if charge.payer.uses_reserve
+            || view.allowance.is_some_and(|it| finished >= it.bytes / NEGLIGIBLE_DIVISOR)
         {
             quotas.report_due.notify_one();
         }
@@ -266,7 +277,7 @@ impl SenderQuotas {
         let blob_bytes = enqueue.blob.as_ref().map_or(0, |uploaded| uploaded.blob.bytes);
         let cost = enqueue.cost();
         let decide = |view: &mut LedgerView| {
-            let payer = view.find_payer(owner, (WriteKind::Message, cost))?;
+            let payer = view.find_payer(owner, (WriteKind::Message, cost.into()))?;
             view.transient.count_message(payer);
             Some(Charge::new(payer, cost))
         };
@@ -290,7 +301,8 @@ impl SenderQuotas {
         let payer = StorageOwner::device(network, &register.device).into();
         let admitted = self.admit(|view| {
             let usage = view.account(LedgerAccount::network(network));
-            let fits = view.allowance.is_none_or(|allowance| allowance.admits_device(usage));
+            let fits = view.allowance.is_none_or(|allowance| allowance.admits_device(usage))
+                && view.admits_provider(network, 0);
             fits.then_some(Charge { is_device: true, ..Charge::new(payer, 0) })
         });
         if admitted.is_some() {
@@ -344,27 +356,18 @@ impl SenderQuotas {
         if matches!(change.cause, ChangeCause::Message(_)) {
             return Ok(Some(Vec::new()));
         }
-        let admit_rows = |owner, cost, file_bytes| {
-            self.admit(|view| {
-                let payer = view.find_payer(owner, (WriteKind::Rows, cost))?;
-                Some(Charge { file_bytes, ..Charge::new(payer, cost) })
-            })
-        };
         let (slot, mut admissions) = (change.entity.slot, Vec::new());
-        for (owner, cost) in entities::other_owners_costs(change) {
-            let admitted = admit_rows(owner, cost, 0);
+        let file_bytes = change.blobs.iter().map(|(_, uploaded)| uploaded.blob.bytes).sum();
+        for (owner, cost) in self.shards.read(slot, |rows| entities::change_costs(rows, change))? {
+            let admitted = self.admit(|view| {
+                let payer = view.find_payer(owner, (WriteKind::Rows, cost))?;
+                let cost = if payer.uses_reserve { cost.reserve } else { cost.total };
+                Some(Charge { file_bytes, ..Charge::new(payer, cost) })
+            });
             if let Some(payer) = admitted.as_ref().and_then(Admitted::payer) {
-                let rows = change.row_payers.values_mut().filter(|row| row.owner == owner);
-                rows.for_each(|row| *row = payer);
+                change.set_payer(payer);
             }
             admissions.push(admitted);
-        }
-        if let Some(Payer { owner, .. }) = change.payer {
-            let cost = self.shards.read(slot, |rows| entities::change_cost(rows, change))?;
-            let file_bytes = change.blobs.iter().map(|(_, uploaded)| uploaded.blob.bytes).sum();
-            let admitted = admit_rows(owner, cost, file_bytes);
-            change.payer = admitted.as_ref().and_then(Admitted::payer).or(change.payer);
-            admissions.push(admitted.or_else(|| (cost == 0).then(Admitted::default)));
         }
         match (admissions.into_iter().collect(), change.cause) {
             // A retry must get the original response.

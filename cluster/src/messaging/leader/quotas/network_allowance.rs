@@ -4,31 +4,43 @@
 //!
 //! | Part | Share | Use |
 //! |---|---|---|
-//! | Common | 50% | Any write |
-//! | Common | 5% | Small writes |
+//! | Common | 40% | Any write |
+//! | Common | 3% | Small writes |
 //! | Anonymous reserve | 5% | Small writes without an identity, such as a sign-in |
 //! | Device reserves | 40% | An equal amount for each device's small writes |
+//! | Larger reserves | 10% | More for each device, while the network has few devices |
+//! | Margin | 2% | Devices whose own rows are unusually large |
 //!
 //! A user may not hold more of the common part than it leaves free. The heaviest users' largest
-//! writes are therefore rejected first, and no device can take another device's reserve.
+//! writes are therefore rejected first, and no device can take another device's reserve. The same
+//! rule limits all networks of an IPv6 provider together.
 
 use heliograph_cluster_api::storage::StorageOwner;
 
-use crate::machine::{CONTACT_COST, Payer, UsageTotals, row_cost};
+use crate::machine::{CONTACT_COST, Payer, UsageTotals, entities::WriteCost, row_cost};
 
-const LARGE_WRITES_PERCENT: u64 = 50;
-const SMALL_WRITES_PERCENT: u64 = 55;
+const LARGE_WRITES_PERCENT: u64 = 40;
+const SMALL_WRITES_PERCENT: u64 = 43;
 const ANONYMOUS_RESERVE_PERCENT: u64 = 5;
 const DEVICE_RESERVES_PERCENT: u64 = 40;
+const LARGER_RESERVES_PERCENT: u64 = 10;
 
-/// Maximum cost of a small write. It fits a text of 4 KiB with its receipt, but no blob.
-const SMALL_WRITE_COST: u64 = row_cost(5 * 1024);
+/// Maximum cost of a small write. It fits a text of 4 KiB with its receipt, the creation of a small
+/// group or a commit with a Welcome, but no blob.
+const SMALL_WRITE_COST: u64 = row_cost(10 * 1024);
 /// Minimum space for each device, in bytes. It holds the device's own rows and
 /// about 10 waiting texts. A network cannot register more devices than it has space for.
 pub(super) const MIN_DEVICE_BYTES: u64 = 24 * 1024;
 /// Number of devices among which the device reserves are divided, unless the network has more. At
 /// the default rate, registering this many devices takes 34 days.
 const EXPECTED_DEVICES: u64 = 16_384;
+/// Maximum space for each device of a network with few devices, in bytes. It holds a new group and
+/// about 20 texts that the other members have not read.
+const LARGER_DEVICE_BYTES: u64 = 128 * 1024;
+/// Each of `n` devices may have `1 / (5 × n)` of the device reserves. If devices register one by one
+/// and fill that space, the excess is `ln(128 / 24) / 5` of 75% of those reserves, which is
+/// [`LARGER_RESERVES_PERCENT`] of the allowance.
+const LARGER_RESERVE_DIVISOR: u64 = 5;
 /// Maximum number of leaders that are assumed to fill one reserve at the same time. With a higher
 /// number, the smallest reserve would fit no text.
 const MAX_RESERVE_WRITERS: u64 = 3;
@@ -37,7 +49,7 @@ const MAX_RESERVE_WRITERS: u64 = 3;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum WriteKind {
     Message,
-    /// Any other data. It may use only half of a device's reserve, so messages are rejected last.
+    /// Any other data. It may not use the last 1/6 of a device's reserve, because it can be permanent.
     Rows,
 }
 
@@ -78,10 +90,10 @@ impl NetworkAllowance {
     pub(super) fn admit(
         self,
         owner: StorageOwner,
-        (kind, cost): (WriteKind, u64),
+        (kind, WriteCost { total: cost, reserve: reserve_cost }): (WriteKind, WriteCost),
         [network, user]: [AccountView; 2],
     ) -> Option<Payer> {
-        let is_small = cost <= SMALL_WRITE_COST;
+        let is_small = reserve_cost <= SMALL_WRITE_COST;
         let percent = if is_small { SMALL_WRITES_PERCENT } else { LARGE_WRITES_PERCENT };
         let common = self.bytes.min(self.free_bytes) / 100 * percent;
         let left = common.saturating_sub(self.estimate(network, |usage| usage.disk_bytes));
@@ -95,15 +107,23 @@ impl NetworkAllowance {
             }
             _ if !owner.is_device => return None,
             WriteKind::Message => self.device_bytes(network) * 3 / 4,
-            WriteKind::Rows => self.device_bytes(network) * 3 / 8,
+            WriteKind::Rows => self.device_bytes(network) * 5 / 8,
         };
         let writers = self.nodes.min(MAX_RESERVE_WRITERS);
-        let all_reserves = self.part(ANONYMOUS_RESERVE_PERCENT + DEVICE_RESERVES_PERCENT);
+        let all_reserves = self
+            .part(ANONYMOUS_RESERVE_PERCENT + DEVICE_RESERVES_PERCENT + LARGER_RESERVES_PERCENT);
         let fits = is_small
-            && user.reported.reserve_bytes + (user.unreported.reserve_bytes + cost) * writers
+            && user.reported.reserve_bytes + user.unreported.reserve_bytes * writers + reserve_cost
                 <= reserve
-            && self.estimate(network, |usage| usage.reserve_bytes) + cost <= all_reserves;
+            && self.estimate(network, |usage| usage.reserve_bytes) + reserve_cost <= all_reserves;
         fits.then_some(Payer { owner, uses_reserve: true })
+    }
+
+    /// Returns `true` if an IPv6 provider may store `cost` more bytes. Beyond the allowance of one
+    /// network, it may hold as much as it leaves free, or half as much for a large write.
+    pub(super) fn admits_provider(self, provider: AccountView, cost: u64) -> bool {
+        let free = if cost <= SMALL_WRITE_COST { self.free_bytes } else { self.free_bytes / 2 };
+        self.estimate(provider, |usage| usage.disk_bytes) + cost <= self.bytes.max(free)
     }
 
     /// Returns `true` if the network has a reserve for one more device.
@@ -114,13 +134,20 @@ impl NetworkAllowance {
 
     /// Returns the number of contacts that a device may have even if the common part is full.
     pub(super) fn guaranteed_contacts(self, network: AccountView) -> u64 {
-        self.device_bytes(network) / 8 / CONTACT_COST
+        self.equal_share(network) / 8 / CONTACT_COST
     }
 
     /// Returns the space for each device: 75% is its reserve, and the rest holds its own rows.
-    fn device_bytes(self, network: AccountView) -> u64 {
+    fn equal_share(self, network: AccountView) -> u64 {
         let devices = EXPECTED_DEVICES.max(network.reported.devices.into());
         MIN_DEVICE_BYTES.max(self.part(DEVICE_RESERVES_PERCENT) / devices)
+    }
+
+    /// Returns the size on which a device's reserve is based. It is larger in a small network.
+    fn device_bytes(self, network: AccountView) -> u64 {
+        let devices = u64::from(network.reported.devices).max(1);
+        let larger = self.part(DEVICE_RESERVES_PERCENT) / LARGER_RESERVE_DIVISOR / devices;
+        self.equal_share(network).max(larger.min(LARGER_DEVICE_BYTES))
     }
 
     fn part(self, percent: u64) -> u64 {
@@ -156,7 +183,7 @@ mod tests {
     ) -> u64 {
         let mut user = AccountView::default();
         for &cost in costs {
-            let write = (WriteKind::Message, cost);
+            let write = (WriteKind::Message, cost.into());
             while let Some(payer) = allowance.admit(owner, write, [*network, user]) {
                 for view in [&mut *network, &mut user] {
                     view.reported = view.reported.saturating_add(Charge::new(payer, cost).usage());
@@ -192,7 +219,30 @@ mod tests {
     fn heavy_user_leaves_room_for_photos_of_its_neighbors() {
         let (allowance, mut network) = (allowance(1000 * MIB, 1000 * MIB), AccountView::default());
         let stored = [(); 3].map(|()| fill(allowance, &mut network, DEVICE, &[MIB]) / MIB);
-        assert_eq!(stored, [25, 12, 6]);
+        assert_eq!(stored, [20, 10, 5]);
+    }
+
+    #[test]
+    fn neighbor_of_14_attackers_has_room_for_group_and_texts() {
+        let (allowance, mut network) = (allowance(224 * MIB, 256 * MIB), AccountView::default());
+        network.reported.devices = 15;
+        for _ in 0..14 {
+            fill(allowance, &mut network, DEVICE, &[MIB, SMALL_WRITE_COST, TEXT]);
+        }
+        assert!(fill(allowance, &mut network, DEVICE, &[4_000]) >= 90_000);
+    }
+
+    #[test]
+    fn provider_may_hold_as_much_as_it_leaves_free() {
+        let holding = |disk_bytes| AccountView {
+            reported: UsageTotals { disk_bytes, ..UsageTotals::default() },
+            ..AccountView::default()
+        };
+        let admits = |held, cost| {
+            allowance(1000 * MIB - held, 1000 * MIB).admits_provider(holding(held), cost)
+        };
+        assert_eq!([300, 400, 500].map(|held| admits(held * MIB, MIB)), [true, false, false]);
+        assert_eq!([300, 400, 500].map(|held| admits(held * MIB, TEXT)), [true, true, false]);
     }
 
     #[test]
@@ -203,6 +253,6 @@ mod tests {
         assert_eq!([bytes(3000, 3, 10), bytes(3000, 5, 10)], [Some(300), Some(500)]);
         assert_eq!([bytes(0, 3, 10), bytes(3000, 3, 100)], [None, None]);
         let almost_full = allowance(9 * MIB, 1000 * MIB);
-        assert_eq!(fill(almost_full, &mut AccountView::default(), DEVICE, &[MIB]), 2 * MIB);
+        assert_eq!(fill(almost_full, &mut AccountView::default(), DEVICE, &[MIB]), MIB);
     }
 }

@@ -9,7 +9,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     admin::{DeadLetterAction, IssueKind},
-    entities::{ChangeCause, CommitOutcome, EntityId, Increment, TimerUpdate, index::IndexUpdate},
+    entities::{
+        ChangeCause, CommitOutcome, EntityId, IdempotencyKey, Increment, TimerUpdate,
+        index::IndexUpdate,
+    },
 };
 use serde::{Deserialize, Serialize};
 
@@ -143,8 +146,9 @@ pub struct EntityChange {
     /// The owner to which the writes are charged. With `None`, overwritten rows keep their owners.
     pub payer: Option<Payer>,
     /// The rows that are charged to another owner than `payer`, by key.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub row_payers: BTreeMap<Bytes, Payer>,
+    /// Idempotency keys to delete before they expire.
+    pub forgotten_requests: Vec<IdempotencyKey>,
 }
 
 /// A message that a shard forwards internally, to a device's mailbox or to an entity (a replicated
@@ -238,6 +242,16 @@ impl EntityCommand {
 }
 
 impl EntityChange {
+    /// Sets how the rows and notices of one of the change's owners are paid for.
+    pub fn set_payer(&mut self, payer: Payer) {
+        let notices = self.messages.iter_mut().filter_map(|(_, message)| match message {
+            RoutedMessage::Mailbox(notice) => notice.payer.as_mut(),
+            RoutedMessage::Entity { .. } => None,
+        });
+        let payers = self.row_payers.values_mut().chain(&mut self.payer).chain(notices);
+        payers.filter(|old| old.owner == payer.owner).for_each(|old| *old = payer);
+    }
+
     fn adds_data(&self) -> bool {
         /// A deletion may also write this much, such as a tombstone or the row of its parent.
         const MAX_DELETION_BYTES: usize = 2048;
@@ -257,7 +271,8 @@ impl EntityChange {
         indexing.flat_map(|index| index.keys.iter().map(|(key, _)| key).chain(&index.feed_payloads))
     }
 
-    fn content_bytes(&self) -> usize {
+    /// Returns the approximate payload size in bytes.
+    pub fn content_bytes(&self) -> usize {
         let bytes = |value: &Option<Bytes>| value.as_ref().map_or(0, Bytes::len);
         let rows = self.rows.iter().map(|(key, value)| key.len() + bytes(value));
         let timers = self.timers.iter().map(|timer| {

@@ -459,6 +459,17 @@ pub struct Enqueue {
     pub receipt: Option<Box<ReceiptCommand>>,
     /// The owner to which the message is charged, or `None` if no client has caused it.
     pub payer: Option<Payer>,
+    /// Set if the message is a notice from an entity. `fingerprint` then identifies its subject.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notice: Option<Box<NoticeTarget>>,
+}
+
+/// The registration for which a notice is meant.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NoticeTarget {
+    /// The public key that the recipient must have proven, if any.
+    #[serde(with = "serde_bytes")]
+    pub key: Option<[u8; 32]>,
 }
 
 impl Enqueue {

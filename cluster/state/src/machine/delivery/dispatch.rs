@@ -752,6 +752,7 @@ mod tests {
         let delivery =
             DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(9), 1_000);
         let summary = |accepted_ms| MessageSummary {
+            is_counted: true,
             priority: NORMAL,
             seq: 1,
             sender: DeviceId::new("s").unwrap(),

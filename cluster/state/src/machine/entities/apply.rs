@@ -195,6 +195,13 @@ fn apply_change(
         target.delete(&layout::inbox(entity, seq));
         outbox.counts.inbox_len -= 1;
     }
+    for key in change.forgotten_requests.iter().map(|key| layout::idempotency(entity, *key)) {
+        if let Some(IdempotencyRow { due_ms, .. }) = rows::read(target, &key)? {
+            target.delete(&layout::due(due_ms, &key));
+            target.delete(&key);
+            outbox.counts.idempotency_keys -= 1;
+        }
+    }
     let blob_count = update_blob_refs(target, blobs, time_ms, change, blob_count)?;
     write_rows(target, &mut outbox.counts, change, counters, blob_count)?;
     write_index(target, &mut outbox.counts, change)?;
@@ -362,9 +369,9 @@ fn record_idempotency_key(
 ) {
     let ChangeCause::Request(idempotency_key) = change.cause else { return };
     let key = layout::idempotency(&change.entity, idempotency_key);
-    rows::write(target, &key, &IdempotencyRow { response });
-    let due_key = layout::due(time_ms.saturating_add(IDEMPOTENCY_TTL_MS), &key);
-    target.put(&due_key, shard_rows::KEY_ONLY);
+    let due_ms = time_ms.saturating_add(IDEMPOTENCY_TTL_MS);
+    rows::write(target, &key, &IdempotencyRow { response, due_ms });
+    target.put(&layout::due(due_ms, &key), shard_rows::KEY_ONLY);
     counts.idempotency_keys += 1;
 }
 
@@ -405,13 +412,14 @@ pub(crate) fn stamp_timers(
     Ok(())
 }
 
-/// Fires the timers that became due because the shard accepted a forward jump of the wall clock.
-/// Timers that were set after the jump are not fired.
+/// Fires the timers and deletes the idempotency keys that became due because the shard accepted a
+/// forward jump of the wall clock. Those that were written after the jump stay.
 ///
 /// Checks up to `limit` entries in the index of due times, starting at the key `from`. Returns the
 /// key at which the next call must continue, or `None` if the scan is complete.
 pub(crate) fn fire_skipped_timers(
     target: &mut (impl RowsWrite + ?Sized),
+    ledger: &mut Ledger,
     skipped: SkippedTime,
     from: &[u8],
     limit: usize,
@@ -421,23 +429,21 @@ pub(crate) fn fire_skipped_timers(
     let first = layout::due_from(0);
     let end = layout::due_from(skipped.expired_until_ms.saturating_add(1));
     let entries = target.scan(from.max(&first), &end, limit + 1)?;
-    let ownership = Ownership::read(target)?;
-    for (entry, _) in entries.iter().take(limit) {
-        let (_, key, kind) =
-            layout::parse_due(entry).ok_or(shard_rows::corruption("due index key"))?;
-        let layout::DueKind::Timer(entity) = kind else { continue };
-        if !ownership.owns(entity.slot) {
-            continue;
-        }
-        let timer: TimerRow = rows::read(target, key)?.ok_or(shard_rows::corruption(
-            "the index of timer deadlines refers to a timer that does not exist",
-        ))?;
-        if timer.set_ms.is_none_or(|set_ms| set_ms < skipped.written_before_ms) {
-            outbox.push_inbox(target, &entity, entity.id.clone(), timer.body);
-            target.delete(key);
-            target.delete(entry);
+    let mut due = Vec::new();
+    for entry in entries.iter().take(limit) {
+        let (due_ms, key, kind) =
+            layout::parse_due(&entry.0).ok_or(shard_rows::corruption("due index key"))?;
+        let written_ms = match kind {
+            layout::DueKind::Timer(_) => {
+                rows::read::<TimerRow>(target, key)?.and_then(|it| it.set_ms)
+            }
+            layout::DueKind::IdempotencyKey => due_ms.checked_sub(IDEMPOTENCY_TTL_MS),
+        };
+        if written_ms.is_none_or(|written_ms| written_ms < skipped.written_before_ms) {
+            due.push(entry.clone());
         }
     }
+    outbox.process_due(target, ledger, &due)?;
     if outbox.counts != counts {
         rows::write(target, &layout::counts(), &outbox.counts);
     }

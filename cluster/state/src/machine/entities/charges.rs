@@ -33,56 +33,69 @@ impl RowWrite {
     }
 }
 
-/// Returns the disk space that a change needs, or 0 if it deletes at least as much as it writes.
-/// The result excludes [`other_owners_costs`].
+/// The disk space that a change needs on behalf of one owner, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WriteCost {
+    /// The cost of all rows, blobs and messages that the owner writes.
+    pub total: u64,
+    /// The part of `total` that the owner's reserve would pay. It excludes what is stored already.
+    pub reserve: u64,
+}
+
+impl From<u64> for WriteCost {
+    fn from(cost: u64) -> Self {
+        Self { total: cost, reserve: cost }
+    }
+}
+
+/// Returns the disk space that a change needs on behalf of each owner. The change's own payer needs
+/// none if the change deletes more than it writes.
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
-pub fn change_cost(
+pub fn change_costs(
     source: &(impl RowsRead + ?Sized),
     change: &EntityChange,
-) -> Result<u64, storage::Error> {
-    let messages =
-        change.messages.iter().filter(|(_, message)| other_owner(change, message).is_none());
-    let messages = messages.map(|(_, message)| row_cost(message.content_bytes()));
+) -> Result<Vec<(StorageOwner, WriteCost)>, storage::Error> {
+    let mut costs: Vec<(StorageOwner, WriteCost)> = Vec::new();
+    let mut add = |owner, total, reserve| match costs.iter_mut().find(|(it, _)| *it == owner) {
+        Some((_, cost)) => {
+            (cost.total, cost.reserve) = (cost.total + total, cost.reserve + reserve)
+        }
+        None => costs.push((owner, WriteCost { total, reserve })),
+    };
     let (mut written, mut deleted) = (0, 0);
     for RowWrite { key, cost, file_bytes, payer } in data_writes(change) {
-        match cost {
-            Some(_) if payer.is_some() => {}
-            Some(cost) => written += cost + file_bytes.map_or(0, blob_cost),
-            None => deleted += rows::read_charge(source, &key)?.map_or(0, |old| old.disk_bytes),
-        }
+        let Some(Payer { owner, .. }) = payer.or(change.payer) else { continue };
+        let previous = rows::read_charge(source, &key)?;
+        let Some(cost) = cost.map(|cost| cost + file_bytes.map_or(0, blob_cost)) else {
+            deleted += previous.map_or(0, |old| old.disk_bytes);
+            continue;
+        };
+        let is_covered = |old: &Charge| {
+            old.payer == Payer { owner, uses_reserve: true } || keeps_payer(*old, owner, cost)
+        };
+        let covered = previous.filter(is_covered).map_or(0, |old| old.disk_bytes);
+        add(owner, cost, cost.saturating_sub(covered));
+        written += if payer.is_none() { cost } else { 0 };
     }
-    if deleted > written {
-        return Ok(0);
+    if let Some(Payer { owner, .. }) = change.payer {
+        let messages = change.messages.iter().map(|(_, message)| match message {
+            RoutedMessage::Mailbox(notice) if notice.payer.is_none() => 0,
+            _ => row_cost(message.content_bytes()),
+        });
+        let cost =
+            messages.sum::<u64>() + response_write(change).and_then(|it| it.cost).unwrap_or(0);
+        add(owner, cost, cost);
+        costs.retain(|(other, cost)| cost.total > 0 && (*other != owner || deleted <= written));
     }
-    let response = response_write(change).and_then(|write| write.cost).unwrap_or(0);
-    Ok(written + response + messages.sum::<u64>())
+    Ok(costs)
 }
 
-/// Returns the disk space that a change needs on behalf of each owner other than its payer.
-pub fn other_owners_costs(change: &EntityChange) -> Vec<(StorageOwner, u64)> {
-    let rows = data_writes(change).filter_map(|write| {
-        Some((write.payer?.owner, write.cost? + write.file_bytes.map_or(0, blob_cost)))
-    });
-    let messages = change.messages.iter().filter_map(|(_, message)| {
-        Some((other_owner(change, message)?, row_cost(message.content_bytes())))
-    });
-    let mut costs: Vec<(StorageOwner, u64)> = Vec::new();
-    for (owner, cost) in rows.chain(messages) {
-        match costs.iter_mut().find(|(other, _)| *other == owner) {
-            Some((_, total)) => *total += cost,
-            None => costs.push((owner, cost)),
-        }
-    }
-    costs
-}
-
-/// Returns the owner of a message, if it is not the payer of the change.
-fn other_owner(change: &EntityChange, message: &RoutedMessage) -> Option<StorageOwner> {
-    let RoutedMessage::Mailbox(enqueue) = message else { return None };
-    let owner = enqueue.payer?.owner;
-    change.payer.is_none_or(|payer| payer.owner != owner).then_some(owner)
+/// Returns `true` if a row keeps its payer when `writer` overwrites it from its reserve. A reserve
+/// is too small to take over the rows that a whole group shares.
+fn keeps_payer(old: Charge, writer: StorageOwner, cost: u64) -> bool {
+    !old.payer.uses_reserve && (old.payer.owner != writer || cost <= old.disk_bytes)
 }
 
 /// Updates the ledger for a change that had the given outcome.
@@ -97,14 +110,23 @@ pub(crate) fn charge_change(
         EntityOutcome::Change(CommitOutcome::OutOfBounds) => false,
         _ => return Ok(()),
     };
-    for write in data_writes(change).filter(|_| has_written).chain(response_write(change)) {
+    let forgotten = change.forgotten_requests.iter();
+    let forgotten =
+        forgotten.map(|key| RowWrite::new(layout::idempotency(&change.entity, *key), None, None));
+    let writes = data_writes(change).chain(forgotten).filter(|_| has_written);
+    for write in writes.chain(response_write(change)) {
         ledger.update_row_charge(target, &write.key, |previous| {
             let (payer, file_bytes) = match (previous, write.file_bytes) {
                 // An overwritten row keeps its blob, and the uploader continues to pay for it.
                 (Some(old), None) if old.file_bytes > 0 => (old.payer, old.file_bytes),
                 (_, bytes) => {
-                    let payer = write.payer.or(change.payer).or(previous.map(|old| old.payer))?;
-                    (payer, bytes.unwrap_or(0))
+                    let (writer, cost) = (write.payer.or(change.payer), write.cost?);
+                    let kept = previous.filter(|old| {
+                        // A background task must not hide a row from the deletion of its owner.
+                        let writer = writer.filter(|it| it.owner != StorageOwner::UNATTRIBUTED);
+                        writer.is_none_or(|it| it.uses_reserve && keeps_payer(*old, it.owner, cost))
+                    });
+                    (kept.map(|old| old.payer).or(writer)?, bytes.unwrap_or(0))
                 }
             };
             Some(Charge { file_bytes, ..Charge::new(payer, write.cost? + blob_cost(file_bytes)) })

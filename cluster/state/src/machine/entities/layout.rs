@@ -145,6 +145,23 @@ pub(super) fn blob_ref(entity: &EntityAddress, key: &[u8]) -> Vec<u8> {
     entity_key(entity, BLOB_REF, key)
 }
 
+/// A row of an entity that can have a charge.
+pub(super) enum ChargedRow {
+    Data(Bytes),
+    Request(IdempotencyKey),
+}
+
+/// Parses the storage key of a data row or an idempotency key.
+pub(super) fn parse_charged(key: &[u8]) -> Option<(EntityId, ChargedRow)> {
+    let (entity, suffix) = split_entity_prefix(key)?;
+    let row = match suffix.split_first()? {
+        (&ROW, key) => ChargedRow::Data(Bytes::copy_from_slice(key)),
+        (&IDEMPOTENCY, key) => ChargedRow::Request(IdempotencyKey(key.try_into().ok()?)),
+        _ => return None,
+    };
+    Some((entity.id, row))
+}
+
 /// What an entry in the index of due times refers to: a timer that will fire, or an idempotency key
 /// that will expire.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -12,6 +12,7 @@ mod charges;
 mod forks;
 mod layout;
 mod outbox;
+pub mod owned;
 pub mod queries;
 mod rows;
 pub(super) mod split;
@@ -25,7 +26,7 @@ pub(super) use apply::{
     process_due, route, stamp_timers,
 };
 pub(super) use charges::charge_change;
-pub use charges::{change_cost, other_owners_costs};
+pub use charges::{WriteCost, change_costs};
 pub(super) use layout::shard_wide_range;
 
 #[cfg(test)]

@@ -82,6 +82,8 @@ pub(super) struct IdempotencyRow {
     /// The response to replay, or `None` if the request was rejected because a counter would go out
     /// of bounds.
     pub(super) response: Option<Bytes>,
+    /// The shard time at which the row expires, in milliseconds.
+    pub(super) due_ms: u64,
 }
 
 /// A stored message that waits to be processed by an entity (a replicated application object).

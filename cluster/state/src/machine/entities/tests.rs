@@ -47,6 +47,7 @@ fn change(key: &str, number: u8) -> EntityChange {
         index: None,
         payer: None,
         row_payers: Default::default(),
+        forgotten_requests: Vec::new(),
     }
 }
 

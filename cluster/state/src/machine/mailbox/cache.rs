@@ -163,7 +163,7 @@ impl MailboxCache {
             return Ok(Some(RemovedMessage {
                 bytes,
                 fingerprint,
-                dedup_location: Some(dedup_location),
+                dedup_location,
                 blob,
                 pending,
                 charge,
@@ -473,14 +473,14 @@ mod tests {
             let (priority, value) = (Priority::Normal, value.clone());
             let message = UnflushedMessage {
                 charge: None,
-                dedup_location: 0,
+                dedup_location: Some(0),
                 priority,
                 seq,
                 expires_ms: 9,
                 fingerprint: 7,
                 value,
                 blob: None,
-                sender_hash: 0,
+                sender_hash: None,
             };
             cache.insert_message(rows, &key(1), message).unwrap();
         };

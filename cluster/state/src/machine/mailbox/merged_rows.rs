@@ -75,8 +75,8 @@ mod tests {
             fingerprint: 0,
             value,
             blob,
-            sender_hash: 0,
-            dedup_location: 0,
+            sender_hash: None,
+            dedup_location: Some(0),
         };
         mailboxes.insert_message(rows, &key(number), message).unwrap();
     }

@@ -33,10 +33,10 @@ pub(crate) struct UnflushedMessage {
     /// The blob that holds the content, if the content is too large for a row.
     pub(crate) blob: Option<Box<Blob>>,
     /// The hash under which the message counts as pending, from `MessageRow::sender_hash`.
-    pub(crate) sender_hash: u64,
+    pub(crate) sender_hash: Option<u64>,
     /// The message's location in the deduplication table, as returned by
     /// [`super::dedup::DedupTable::insert`].
-    pub(crate) dedup_location: u64,
+    pub(crate) dedup_location: Option<u64>,
     /// The amount that the message added to the storage ledger.
     pub(crate) charge: Option<Charge>,
 }

@@ -150,7 +150,7 @@ impl Ledger {
         combine: fn(UsageTotals, UsageTotals) -> UsageTotals,
     ) -> Result<(), storage::Error> {
         let Some(charge) = charge else { return Ok(()) };
-        charge.accounts().into_iter().try_for_each(|account| {
+        charge.accounts().try_for_each(|account| {
             self.update(source, account, |usage| combine(usage, charge.usage()))
         })
     }

@@ -371,6 +371,17 @@ pub(crate) fn charge(key: &[u8]) -> Vec<u8> {
     [slot, &[CHARGE], rest].concat()
 }
 
+/// Returns the range of the charge rows of the entities in `slot`.
+pub(crate) fn entity_charge_range(slot: Slot) -> ([u8; 3], [u8; 3]) {
+    let key = |kind| concat_key(&[&slot.0.to_be_bytes(), &[kind]]);
+    (key(CHARGE), key(CHARGE + 1))
+}
+
+/// Returns the key of the entity row to which the charge row at `key` belongs.
+pub(crate) fn charged_row(key: &[u8]) -> Vec<u8> {
+    [&key[..2], &key[3..]].concat()
+}
+
 /// Returns `true` if `key` is the key of a charge row.
 pub(crate) fn is_charge(key: &[u8]) -> bool {
     slot_row_kind(key) == Some(CHARGE)

@@ -262,10 +262,10 @@ impl MailboxRow {
     /// subtracted, or `None` if the mailbox does not track usage for that sender.
     pub(super) fn release_sender_charge(
         &mut self,
-        sender: u64,
+        sender: Option<u64>,
         bytes: usize,
     ) -> Option<SenderCharge> {
-        self.senders.as_mut()?.remove(sender, bytes as u64)
+        self.senders.as_mut()?.remove(sender?, bytes as u64)
     }
 
     pub(super) fn counts(&self) -> MailboxCounts {
@@ -292,6 +292,8 @@ pub(super) struct MessageRow<'a> {
     /// Whether a suffix is added to the message id that the recipient sees. The suffix makes the id
     /// unique if another sender had already used the same id in this mailbox.
     pub(super) has_suffix: bool,
+    /// Whether the message counts toward the quotas of its sender.
+    pub(super) is_counted: bool,
     pub(super) sender: &'a str,
     pub(super) message_id: &'a str,
     #[serde(with = "serde_bytes")]
@@ -310,8 +312,8 @@ impl MessageRow<'_> {
     }
 
     /// Returns the hash under which the mailbox and the ledger count this message as pending.
-    pub(super) fn sender_hash(&self) -> u64 {
-        senders::hash(self.sender)
+    pub(super) fn sender_hash(&self) -> Option<u64> {
+        self.is_counted.then(|| senders::hash(self.sender))
     }
 
     /// Converts the row to a [`Message`] whose content shares the buffer of `value`.
@@ -346,6 +348,7 @@ impl MessageRow<'_> {
             message_id,
             accepted_ms: self.accepted_ms,
             is_retained,
+            is_counted: self.is_counted,
         })
     }
 
@@ -492,7 +495,7 @@ mod tests {
             ),
             // The expected row of the mailbox. Its fields are `[last_seq, count, gaps]` for each
             // priority, followed by `bytes` and `total_accepted`.
-            format!("{prefix}12 01939493000000930302019300000093000000 5403"),
+            format!("{prefix}12 01939493000000930302019300000093000000 5603"),
             // The expected row of skipped sequence numbers. It holds `[first, last, reason]` for
             // each skipped range.
             format!("{prefix}13fe 01919193030302"),
@@ -500,15 +503,15 @@ mod tests {
             format!("{prefix}140000000000000102fe0000000000000001 01"),
             format!("{prefix}140000000000000102fe0000000000000002 01"),
             // The expected rows of the two pending messages. Their fields are `[fingerprint,
-            // ordinal, accepted_ms, expires_ms, has_suffix, sender, message_id,
+            // ordinal, accepted_ms, expires_ms, has_suffix, is_counted, sender, message_id,
             // content, charge]`.
             format!(
                 "{prefix}15fe0000000000000001 \
-                 0199c4100000000000000000000000000000010200cd03e8cd03f2c2a173a16dc407636f6e74656e74c0"
+                 019ac4100000000000000000000000000000010200cd03e8cd03f2c2c2a173a16dc407636f6e74656e74c0"
             ),
             format!(
                 "{prefix}15fe0000000000000002 \
-                 0199c4100000000000000000000000000000010201cd03e8cd03f2c3a173a16d\
+                 019ac4100000000000000000000000000000010201cd03e8cd03f2c3c2a173a16d\
                  c407636f6e74656e74c0"
             ),
             // The expected row of the API key. Its fields are `[mailbox, device, hash, replaces,
@@ -569,11 +572,12 @@ mod tests {
         let queue = QueueRow { last_seq: 3, count: 2, gaps: 1 };
         assert_eq!((row.queues[1], row.bytes, row.total_accepted), (queue, 0x54, 3));
         let value = from_hex(
-            "0199c4100000000000000000000000000000010201cd03e8cd03f2c3a173a16d\
+            "019ac4100000000000000000000000000000010201cd03e8cd03f2c3c3a173a16d\
              c407636f6e74656e74c0",
         );
         let row: MessageRow<'_> = decode(&value).unwrap();
         let expected = MessageRow {
+            is_counted: true,
             fingerprint: 0x0102,
             ordinal: 1,
             accepted_ms: 1_000,

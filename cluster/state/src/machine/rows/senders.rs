@@ -126,9 +126,6 @@ impl SendersRow {
 
     /// Subtracts a removed message from its sender's usage in this mailbox. Returns the amount
     /// subtracted, or `None` if no usage is tracked for the sender.
-    ///
-    /// The message is subtracted even if it was never added to the usage. The usage never drops
-    /// below 0.
     pub(crate) fn remove(&mut self, sender: u64, bytes: u64) -> Option<SenderCharge> {
         let index = self.find(sender).ok()?;
         let usage = &mut self.usage[index];

@@ -146,9 +146,10 @@ impl ShardStateMachine {
         }
         if let Some(from) = next_timer {
             // Use a larger limit for timers than for messages. Most entries in the index of due
-            // times are idempotency keys, which are cheap to skip.
+            // times are idempotency keys, which are cheap to delete.
+            let limit = MAX_EXPIRE_BATCH as usize;
             next_timer =
-                entities::fire_skipped_timers(ctx.rows, skipped, &from, MAX_EXPIRE_BATCH as usize)?;
+                entities::fire_skipped_timers(ctx.rows, &mut self.ledger, skipped, &from, limit)?;
             ctx.emit(|| Effect::EntityMessagesPending);
         }
         if next_message.is_some() || next_timer.is_some() {
@@ -264,6 +265,7 @@ mod tests {
             index: None,
             payer: None,
             row_payers: Default::default(),
+            forgotten_requests: Vec::new(),
         };
         shard.apply_one(Command::Entities(Box::new(EntityCommand::Change(change))));
     }

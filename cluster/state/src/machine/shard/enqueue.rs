@@ -16,7 +16,10 @@ use crate::{
             unflushed::UnflushedMessage,
         },
         quota::mailbox_quota::MailboxQuota,
-        rows::{self, MailboxRow, MessageRow, layout, senders::SenderCharge},
+        rows::{
+            self, MailboxRow, MessageRow, layout,
+            senders::{self, SenderCharge},
+        },
     },
     model::{MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, MailboxKey, Message, Priority},
 };
@@ -68,9 +71,12 @@ impl ShardStateMachine {
         {
             return Ok(Err(CommandOutcome::TooLarge));
         }
+        // Notices arrive exactly once, so they need no deduplication.
+        let is_notice = enqueue.notice.is_some();
         let duplicates = self.dedup.lookup(enqueue.fingerprint, time_ms);
         if let Some(original) =
             duplicates.iter().find(|duplicate| duplicate.entry.sender == enqueue.sender_fingerprint)
+            && !is_notice
         {
             return Ok(Err(self.duplicate_outcome(enqueue, original)));
         }
@@ -80,14 +86,17 @@ impl ShardStateMachine {
             return Ok(Err(CommandOutcome::NotUploaded));
         }
         let has_suffix = !duplicates.is_empty() || enqueue.message_id.without_suffix().is_some();
+        let has_suffix = has_suffix && !is_notice;
         let (senders_row, sender) = (mailbox.senders.as_deref(), enqueue.sender_fingerprint);
         let access = contacts::sender_access(rows, &enqueue.mailbox, senders_row, sender)?;
-        if !access.is_accepted && enqueue.origin != MessageOrigin::Receipt {
+        let is_requested =
+            matches!(enqueue.origin, MessageOrigin::Receipt | MessageOrigin::Subscription);
+        if !access.is_accepted && !is_requested {
             return Ok(Err(CommandOutcome::SenderNotAccepted));
         }
         let row = self.message_row(enqueue, mailbox.total_accepted, quota, has_suffix);
         let value = encode_message(&row);
-        let (sender, bytes) = (row.sender_hash(), row.bytes(&value) as u64);
+        let (sender, bytes) = (senders::hash(row.sender), row.bytes(&value) as u64);
         let had_senders = mailbox.senders.is_some();
         if !quota.try_reserve(mailbox, (sender, enqueue.origin, bytes), access) {
             // A rejected message must not create the mailbox's row.
@@ -122,7 +131,8 @@ impl ShardStateMachine {
         self.blobs.acquired.extend(row.blob.as_ref().map(|blob| storage::BlobId(blob.id)));
         let (fingerprint, blob) = (enqueue.fingerprint, row.blob.map(Box::new));
         let wakes_device = mailbox.row.wakes_device(priority);
-        let dedup_location = self.record_dedup(enqueue, (priority, seq), ctx.rows);
+        let dedup_location =
+            enqueue.notice.is_none().then(|| self.record_dedup(enqueue, (priority, seq), ctx.rows));
         let unflushed = UnflushedMessage {
             priority,
             seq,
@@ -130,7 +140,7 @@ impl ShardStateMachine {
             fingerprint,
             value,
             blob,
-            sender_hash: charge.sender,
+            sender_hash: row.is_counted.then_some(charge.sender),
             dedup_location,
             charge: row.charge,
         };
@@ -171,6 +181,7 @@ impl ShardStateMachine {
             accepted_ms: self.time_ms,
             expires_ms: self.time_ms.saturating_add(enqueue.ttl_ms.clamp(1, quota.max_ttl_ms)),
             has_suffix,
+            is_counted: enqueue.origin.counts_toward_sender_quota(),
             sender: enqueue.sender.as_str(),
             message_id: enqueue.message_id.as_str(),
             content: &enqueue.content,

@@ -3,15 +3,15 @@
 use bytes::Bytes;
 use heliograph_cluster_api::{
     ContactState,
-    entities::{ChangeCause, EntityId, EntityKind, IdempotencyKey},
-    storage::NetworkId,
+    entities::{ChangeCause, Deletion, EntityId, EntityKind, IdempotencyKey, OwnedPage},
+    storage::{NetworkId, StorageOwner},
 };
 
 use crate::{
     machine::{
         Ban, CONTACT_COST, Command, ContactsChange, Enqueue, EntityAddress, EntityChange,
         EntityCommand, LedgerAccount, Payer, Register, ShardConfig, UpdateContacts,
-        entities::{change_cost, other_owners_costs},
+        entities::{change_costs, owned},
         queries, sender_hash,
         test_support::{NETWORK, TestShard, mailbox, message, payer, register, with_blob},
     },
@@ -25,6 +25,7 @@ fn write_row(request: u8, value: Option<&'static str>, payer: Option<Payer>) -> 
         rows: vec![("row".into(), value.map(Bytes::from))],
         payer,
         row_payers: Default::default(),
+        forgotten_requests: Vec::new(),
         response: Some(Bytes::new()),
         read_version: None,
         blobs: Vec::new(),
@@ -33,6 +34,10 @@ fn write_row(request: u8, value: Option<&'static str>, payer: Option<Payer>) -> 
         messages: Vec::new(),
         index: None,
     }
+}
+
+fn total_cost(shard: &TestShard, change: &EntityChange) -> u64 {
+    change_costs(&shard.rows, change).unwrap().iter().map(|(_, cost)| cost.total).sum()
 }
 
 fn apply(shard: &mut TestShard, change: EntityChange) {
@@ -45,7 +50,7 @@ fn one_byte_chunk_is_charged_to_its_uploader_until_it_is_deleted() {
     let blob = *with_blob(message(1, "a", "1", ""), 50, 1).blob.unwrap();
     let upload =
         EntityChange { blobs: vec![("row".into(), blob)], ..write_row(1, Some("x"), payer("a")) };
-    let cost = change_cost(&shard.rows, &upload).unwrap();
+    let cost = total_cost(&shard, &upload);
     assert!(cost > 16 * 1024);
     for change in
         [upload.clone(), upload, write_row(2, Some("y"), None), write_row(3, Some("z"), payer("b"))]
@@ -57,7 +62,7 @@ fn one_byte_chunk_is_charged_to_its_uploader_until_it_is_deleted() {
         assert_eq!((usage[0].disk_bytes, usage[0].file_bytes), (cost, 1));
     }
     let delete = write_row(4, None, payer("b"));
-    assert_eq!(change_cost(&shard.rows, &delete).unwrap(), 0);
+    assert_eq!(total_cost(&shard, &delete), 0);
     apply(&mut shard, delete);
     assert!((1..4096).contains(&shard.network_usage().disk_bytes), "only idempotency keys remain");
     shard.apply(1 << 30, vec![Command::Expire { limit: 9 }]);
@@ -72,15 +77,81 @@ fn rows_of_one_change_are_charged_to_their_own_payers() {
         cause: ChangeCause::Ensure(IdempotencyKey([1; 16])),
         rows: vec![("a".into(), Some("x".into())), ("b".into(), Some(vec![0; 9000].into()))],
         row_payers: [("a".into(), a), ("b".into(), b)].into(),
+        forgotten_requests: Vec::new(),
         ..write_row(1, None, None)
     };
-    assert_eq!(change_cost(&shard.rows, &change).unwrap(), 0);
-    let costs = other_owners_costs(&change);
+    let costs = change_costs(&shard.rows, &change).unwrap();
     apply(&mut shard, change);
     let accounts = ["a", "b"].map(|user| LedgerAccount::user(sender_hash(user)));
     let usage = shard.machine.usage(&shard.rows, &accounts).unwrap();
-    assert_eq!(costs, [(a.owner, usage[0].disk_bytes), (b.owner, usage[1].disk_bytes)]);
+    assert_eq!(
+        costs,
+        [(a.owner, usage[0].disk_bytes.into()), (b.owner, usage[1].disk_bytes.into())]
+    );
     assert!(usage[0].disk_bytes + 8000 < usage[1].disk_bytes);
+}
+
+#[test]
+fn reserve_pays_only_for_growth_of_row_that_another_owner_wrote() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let write = |request, bytes, payer| EntityChange {
+        cause: ChangeCause::Ensure(IdempotencyKey([request; 16])),
+        rows: vec![("members".into(), Some(vec![0; bytes].into()))],
+        ..write_row(request, None, payer)
+    };
+    let from_reserve = |name| payer(name).map(|payer| Payer { uses_reserve: true, ..payer });
+    apply(&mut shard, write(1, 30_000, payer("a")));
+    let reserve_cost = |shard: &TestShard, name| {
+        change_costs(&shard.rows, &write(2, 30_100, payer(name))).unwrap()[0].1.reserve
+    };
+    assert_eq!(reserve_cost(&shard, "b"), 300);
+    assert!(reserve_cost(&shard, "a") > 90_000, "an owner must not grow its own rows for free");
+    apply(&mut shard, write(2, 30_100, from_reserve("b")));
+    assert_eq!(shard.network_usage().reserve_bytes, 0);
+}
+
+#[test]
+fn search_finds_rows_and_requests_of_owner_and_deletion_leaves_no_row() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let keys =
+        |owner: &str| (0..300).map(|it| Bytes::from(format!("{it}{owner}"))).collect::<Vec<_>>();
+    for (request, owner) in [(1, "a"), (2, "b")] {
+        let rows = keys(owner).into_iter().map(|key| (key, Some("x".into()))).collect();
+        apply(&mut shard, EntityChange { rows, ..write_row(request, None, payer(owner)) });
+    }
+    for (request, owner) in [(1, "a"), (2, "b")] {
+        let deletion = Deletion::Device(sender_hash(owner));
+        let mut page = OwnedPage { entities: Vec::new(), next: Some(Bytes::new()) };
+        while let Some(from) = page.next.take() {
+            owned::search(&shard.rows, &deletion, &from, &mut page).unwrap();
+        }
+        let [first, second] = &page.entities[..] else { panic!("{page:?}") };
+        assert_eq!(second.requests, [IdempotencyKey([request; 16])]);
+        let rows: Vec<_> =
+            first.rows.iter().chain(&second.rows).map(|it| (it.0.clone(), None)).collect();
+        assert!(rows.len() == 300 && rows.iter().all(|(key, _)| key.ends_with(owner.as_bytes())));
+        let (cause, forgotten_requests) =
+            (ChangeCause::Ensure(Default::default()), second.requests.clone());
+        apply(
+            &mut shard,
+            EntityChange { cause, rows, forgotten_requests, ..write_row(0, None, None) },
+        );
+    }
+    shard.reload();
+    assert_eq!(shard.rows.len(), 2, "only the clock and the counters should remain");
+}
+
+#[test]
+fn ipv6_data_also_counts_toward_its_provider() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let networks = [0x8000_0001_0000_0001, 0x8000_0001_0000_0002].map(NetworkId);
+    for (id, network) in ["1", "2"].into_iter().zip(networks) {
+        let payer = Some(StorageOwner::anonymous(network).into());
+        shard.apply_one(Command::Enqueue(Enqueue { payer, ..message(1, "a", id, "x") }));
+    }
+    let accounts = [networks[0], networks[0].provider().unwrap()].map(LedgerAccount::network);
+    let usage = shard.machine.usage(&shard.rows, &accounts).unwrap();
+    assert!(usage[0].disk_bytes > 0 && usage[1].disk_bytes == 2 * usage[0].disk_bytes);
 }
 
 #[test]

@@ -338,7 +338,7 @@ fn arb_sender_command() -> impl Strategy<Value = Command> {
         any::<bool>().prop_map(ContactsChange::SetPushEnabled),
     ];
     let origin = prop_oneof![
-        Just(MessageOrigin::Entity),
+        Just(MessageOrigin::Salvage),
         Just(MessageOrigin::EstablishedDevice),
         Just(MessageOrigin::NewDevice)
     ];

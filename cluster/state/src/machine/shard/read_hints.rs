@@ -93,7 +93,7 @@ impl ShardStateMachine {
             && let Ok(row) = rows::decode::<MessageRow<'_>>(value)
         {
             let payer = row.charge.map(|charge| charge.payer);
-            usage_rows(Some(row.sender_hash()), payer, &mut self.skip_cached(visit));
+            usage_rows(row.sender_hash(), payer, &mut self.skip_cached(visit));
         }
     }
 

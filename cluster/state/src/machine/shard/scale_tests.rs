@@ -146,6 +146,7 @@ fn set_timer(number: u64) -> Command {
         index: None,
         payer: payer("alice"),
         row_payers: Default::default(),
+        forgotten_requests: Vec::new(),
     })))
 }
 

@@ -163,6 +163,7 @@ impl Cluster {
             index: None,
             payer: None,
             row_payers: Default::default(),
+            forgotten_requests: Vec::new(),
         }
     }
 

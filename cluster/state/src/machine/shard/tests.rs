@@ -319,7 +319,7 @@ fn sender_usage_is_summed_across_mailboxes() {
         }
         expect_enqueued(&enqueue(
             &mut shard,
-            with_origin(3, format!("m{number}"), MessageOrigin::Entity),
+            with_origin(3, format!("m{number}"), MessageOrigin::Salvage),
         ));
     }
     let heavy = shard.machine.heavy_accounts();

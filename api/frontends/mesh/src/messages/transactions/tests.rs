@@ -518,6 +518,8 @@ fn bulk_send_is_all_or_nothing() {
 #[ignore = "slow"]
 fn deleted_account_leaves_only_reserved_node_number() {
     let mut mesh = Fixture::new(&[9]);
+    let claim = |txn: &mut Transaction<'_>| nodes::radio_delivery::claim_number(txn, "alice");
+    mesh.0.transact(&node_entity(WEB_USER), claim).unwrap();
     for number in 0..450 {
         mesh.0.advance(10 * SECOND);
         mesh.send(&format!("m{number}"), &[number + 1]).unwrap();

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::{
-    entities::{EntityHandler, EntityKind, EntityMessage, HandlerError, Transaction, TxnError},
+    entities::{
+        EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
+    },
     model::DeviceId,
 };
 
@@ -142,6 +144,10 @@ impl EntityHandler for InvitationHandler {
         INVITATION_KIND
     }
 
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("An operator limits the uses and the lifetime of an invitation")
+    }
+
     fn on_message(
         &self,
         txn: &mut Transaction<'_>,
@@ -158,6 +164,10 @@ pub(crate) struct InvitationListHandler;
 impl EntityHandler for InvitationListHandler {
     fn kind(&self) -> EntityKind {
         INVITATION_LIST_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("An operator limits the uses and the lifetime of an invitation")
     }
 
     fn on_message(

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use heliograph_cluster_api::{
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, Row, RowPolicy,
-        Transaction, TxnError,
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion, Row,
+        RowPolicy, Transaction, TxnError,
     },
     model::DeviceId,
 };
@@ -111,6 +111,10 @@ pub(crate) struct TakeoverListHandler;
 impl EntityHandler for TakeoverListHandler {
     fn kind(&self) -> EntityKind {
         TAKEOVER_LIST_KIND
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        OnDeletion::Keep("The list has a fixed size, and its entries expire")
     }
 
     fn on_message(

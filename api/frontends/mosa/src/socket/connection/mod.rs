@@ -21,6 +21,7 @@ use heliograph_cluster_api::{
     Accepted, AckItem, AckPolicy, CloseReason, DeliveryWindow, EphemeralFrame, EphemeralOutcome,
     Principal, RelayError, Session, SignalKind,
     model::{DeviceId, Message, MessageId, Priority},
+    work,
 };
 use heliograph_mosa_wire::frames::{ControlFrame, Resume};
 use heliograph_server::{
@@ -36,7 +37,6 @@ use self::notice_limit::{NoticeLimiter, Pair};
 use super::{
     attached::{AttachedDevices, Attachment},
     frames::{self, AuthMethod, ErrorContext},
-    pipelining::next_window,
     send_queue::{AttachedDevice, ConnectionMessage, SendQueue},
     signals,
 };
@@ -180,9 +180,7 @@ pub(super) struct ConnectionActor {
     unwritten: Vec<(Priority, u64)>,
     /// Requests in flight to the cluster, or `None` if there are none.
     in_flight: Option<Box<FuturesUnordered<RequestFuture>>>,
-    /// Number of requests that count toward the limit of the device's network.
-    pipelined: usize,
-    /// Maximum for `pipelined`, which shrinks while messages are rejected.
+    /// Maximum number of requests in flight.
     request_window: usize,
     /// Memory reserved for this connection's unfinished requests to the cluster.
     reservation: MemoryReservation,
@@ -242,7 +240,6 @@ impl ConnectionActor {
             offer_ping: None,
             unwritten: Vec::new(),
             in_flight: None,
-            pipelined: 0,
             reservation,
             unavailable_notices: None,
             attached_devices: None,
@@ -256,11 +253,11 @@ impl ConnectionActor {
     /// Returns `true` if the connection can process another WebSocket frame from the client now. If
     /// it is `false`, reading from the socket pauses.
     pub(super) fn is_ready_for_input(&self) -> bool {
-        // When memory is low or the network has many unfinished cluster requests, allow only one
-        // per connection. The client's further frames stay unread in the socket.
-        let is_under_pressure = self.reservation.budget().is_under_pressure()
-            || self.service.pipelines.is_full(self.principal.network);
-        let max_in_flight = if is_under_pressure { 1 } else { self.request_window };
+        // When memory is low or the network's cluster requests are waiting, allow only one per
+        // connection. The client's further frames stay unread in the socket.
+        let in_flight = self.in_flight.as_ref().map_or(0, |requests| requests.len());
+        let is_under_pressure = in_flight > 0
+            && (self.reservation.budget().is_under_pressure() || work::is_backlogged());
         let has_deferred = self
             .attached_devices
             .as_ref()
@@ -268,7 +265,7 @@ impl ConnectionActor {
         let can_process = self.key_check.is_none()
             && !has_deferred
             && matches!(self.drain_phase, DrainPhase::NotDraining | DrainPhase::Quiescing(_));
-        can_process && self.pipelined < max_in_flight
+        can_process && !is_under_pressure && in_flight < self.request_window
     }
 
     /// Starts a graceful shutdown: stops delivery, and closes the connection once pending work is
@@ -526,19 +523,14 @@ impl ConnectionActor {
     ) {
         match future.as_mut().poll(cx) {
             Poll::Ready(completion) => self.on_completed(completion, out),
-            Poll::Pending => {
-                self.in_flight.get_or_insert_default().push(future);
-                self.service.pipelines.start(self.principal.network);
-                self.pipelined += 1;
-            }
+            Poll::Pending => self.in_flight.get_or_insert_default().push(future),
         }
     }
 
     fn on_completed(&mut self, (completion, bytes): (Completion, usize), out: &mut SendBuffer) {
         self.reservation.shrink(bytes);
-        if let Completion::Sent(.., result) = &completion {
-            let max = self.service.config.max_in_flight;
-            self.request_window = next_window(self.request_window, max, result.as_ref().err());
+        if let Completion::Sent(..) = completion {
+            self.request_window = self.service.config.max_in_flight;
         }
         match completion {
             Completion::Sent(message_id, device_id, Ok(accepted)) => {
@@ -812,8 +804,6 @@ impl ConnectionActor {
         while let Some(in_flight) = &mut self.in_flight {
             match in_flight.poll_next_unpin(cx) {
                 Poll::Ready(Some(completion)) => {
-                    self.service.pipelines.finish(self.principal.network, 1);
-                    self.pipelined -= 1;
                     self.on_completed(completion, out);
                 }
                 Poll::Ready(None) => self.in_flight = None,
@@ -846,7 +836,6 @@ fn close_code(reason: CloseReason) -> CloseCode {
 
 impl Drop for ConnectionActor {
     fn drop(&mut self) {
-        self.service.pipelines.finish(self.principal.network, self.pipelined);
         self.send_queue.close();
     }
 }

@@ -12,6 +12,8 @@ use std::{
     time::Duration,
 };
 
+use super::cluster_queue::ClusterQueue;
+
 /// Maximum lag of the clock behind the busy accounts, in nanoseconds. A light client starts at the
 /// clock, so it can use this much before it has to take turns with them. 20 ms also absorb a poll
 /// that seems long because the operating system preempted the thread.
@@ -24,17 +26,21 @@ const MAX_LEAD_NS: u64 = 100_000_000;
 /// logged in, so a reconnect storm completes connections in order instead of all at the end.
 const PREPAID_NS: u64 = 2_000_000;
 
-/// A kind of thread. Each kind is shared separately, because they run in parallel.
+/// A resource of the clients. Each is shared separately, because they work in parallel.
 #[derive(Clone, Copy)]
-pub(crate) enum Threads {
+pub(crate) enum Resource {
+    /// The async worker threads.
     Async,
+    /// The blocking threads.
     Blocking,
+    /// The cluster, whose CPU time is estimated from calls, rows and bytes.
+    Cluster,
 }
 
 /// The work that was charged to an account.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Time on async and blocking threads.
+    /// Time on async and blocking threads, and inside the cluster.
     pub time: Duration,
     /// Number of reads, requests, frames and other steps that needed a turn.
     pub turns: u64,
@@ -49,7 +55,9 @@ pub(crate) struct Account {
     weight: u64,
     used_ns: AtomicU64,
     turns: AtomicU64,
-    times: [VirtualTime; 2],
+    times: [VirtualTime; 3],
+    /// The queue in front of the cluster. Only the root has it.
+    pub(super) cluster: Option<Arc<ClusterQueue>>,
 }
 
 #[derive(Default)]
@@ -61,6 +69,11 @@ struct VirtualTime {
 }
 
 impl Account {
+    /// Creates the root of the clients' accounts.
+    pub(super) fn root(cluster: &Arc<ClusterQueue>) -> Arc<Self> {
+        Arc::new(Self { cluster: Some(Arc::clone(cluster)), ..Self::default() })
+    }
+
     /// Creates a child. Busy siblings get CPU time in proportion to their weights.
     pub(super) fn child(self: &Arc<Self>, weight: u64) -> Arc<Self> {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
@@ -73,7 +86,7 @@ impl Account {
     }
 
     /// Charges this account and its ancestors.
-    pub(super) fn charge(&self, threads: Threads, usage: Usage) {
+    pub(super) fn charge(&self, resource: Resource, usage: Usage) {
         let Some(parent) = &self.parent else { return };
         let cost = usage.time.as_nanos().min(MAX_LEAD_NS.into()) as u64;
         if usage.turns > 0 {
@@ -83,14 +96,14 @@ impl Account {
         let due = cost.saturating_sub(prepaid) / self.weight;
         // The clock runs at up to half the speed of the busy accounts, so that they pull ahead of
         // light clients. It must run, or a stream of new accounts would starve the old ones.
-        let shared = &parent.times[threads as usize];
+        let shared = &parent.times[resource as usize];
         let tick = cost / self.weight / (2 * (shared.waiting_children.load(Relaxed) + 1));
         let clock = shared.clock.fetch_add(tick, Relaxed);
         if due > 0 {
             let advance = |old: u64| Some((old.max(clock) + due).min(clock + MAX_LEAD_NS));
-            let _ = self.times[threads as usize].position.fetch_update(Relaxed, Relaxed, advance);
+            let _ = self.times[resource as usize].position.fetch_update(Relaxed, Relaxed, advance);
         }
-        parent.charge(threads, usage);
+        parent.charge(resource, usage);
     }
 
     pub(super) fn usage(&self) -> Usage {
@@ -98,8 +111,8 @@ impl Account {
         Usage { time, turns: self.turns.load(Relaxed) }
     }
 
-    pub(super) fn position(&self, threads: Threads) -> u64 {
-        self.times[threads as usize].position.load(Relaxed)
+    pub(super) fn position(&self, resource: Resource) -> u64 {
+        self.times[resource as usize].position.load(Relaxed)
     }
 
     /// Returns how far the account is ahead of its parent's clocks, in nanoseconds.
@@ -113,19 +126,19 @@ impl Account {
     }
 
     /// Records that this account starts to wait among its siblings.
-    pub(super) fn start_waiting(&self, threads: Threads) {
+    pub(super) fn start_waiting(&self, resource: Resource) {
         if let Some(parent) = &self.parent {
-            parent.times[threads as usize].waiting_children.fetch_add(1, Relaxed);
+            parent.times[resource as usize].waiting_children.fetch_add(1, Relaxed);
         }
     }
 
     /// Records that this account was chosen among its siblings. No waiting sibling has used less,
     /// so the clock catches up. CPU time that no other client wanted thus leaves no debt.
-    pub(super) fn finish_waiting(&self, threads: Threads) {
+    pub(super) fn finish_waiting(&self, resource: Resource) {
         if let Some(parent) = &self.parent {
-            let shared = &parent.times[threads as usize];
+            let shared = &parent.times[resource as usize];
             shared.waiting_children.fetch_sub(1, Relaxed);
-            shared.clock.fetch_max(self.position(threads).saturating_sub(BURST_NS), Relaxed);
+            shared.clock.fetch_max(self.position(resource).saturating_sub(BURST_NS), Relaxed);
         }
     }
 }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::{
-    account::{Account, Threads, Usage},
+    account::{Account, Resource, Usage},
     fair_queue::FairQueue,
     scheduler::record_wait,
 };
@@ -26,7 +26,7 @@ impl BlockingPool {
     /// Creates a pool that leaves one core to the async workers, if the node has more than one.
     pub(super) fn new(workers: usize) -> Self {
         let free_threads = (workers - 1).max(1);
-        Self(Mutex::new(State { jobs: FairQueue::new(Threads::Blocking), free_threads }))
+        Self(Mutex::new(State { jobs: FairQueue::new(Resource::Blocking), free_threads }))
     }
 
     /// Queues `work`. It is skipped if the returned receiver is dropped before it starts.
@@ -44,7 +44,7 @@ impl BlockingPool {
             let started_at = Instant::now();
             record_wait(started_at - queued_at);
             let result = catch_unwind(AssertUnwindSafe(work));
-            payer.charge(Threads::Blocking, Usage { time: started_at.elapsed(), turns: 1 });
+            payer.charge(Resource::Blocking, Usage { time: started_at.elapsed(), turns: 1 });
             drop(sender.send(result));
         });
         self.push(account, job);

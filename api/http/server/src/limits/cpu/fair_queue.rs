@@ -5,12 +5,12 @@ use std::{
     sync::Arc,
 };
 
-use super::account::{Account, Threads};
+use super::account::{Account, Resource};
 
 /// Items that wait for CPU time. Each item belongs to a connection, so the connection limits bound
 /// the queue. Operations take logarithmic time.
 pub(crate) struct FairQueue<T> {
-    threads: Threads,
+    resource: Resource,
     /// The accounts that have a waiting item in their subtree, by id.
     branches: HashMap<u64, Branch<T>>,
 }
@@ -22,8 +22,8 @@ struct Branch<T> {
 }
 
 impl<T> FairQueue<T> {
-    pub(crate) fn new(threads: Threads) -> Self {
-        Self { threads, branches: HashMap::new() }
+    pub(crate) fn new(resource: Resource) -> Self {
+        Self { resource, branches: HashMap::new() }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -48,8 +48,8 @@ impl<T> FairQueue<T> {
 
     fn link_to_parent(&mut self, account: &Arc<Account>) {
         let Some(parent) = &account.parent else { return };
-        account.start_waiting(self.threads);
-        let key = (account.position(self.threads), account.id);
+        account.start_waiting(self.resource);
+        let key = (account.position(self.resource), account.id);
         self.branch(parent).children.insert(key, Arc::clone(account));
     }
 
@@ -57,8 +57,8 @@ impl<T> FairQueue<T> {
         let branch = self.branches.get_mut(&id)?;
         let mut item = branch.items.pop_front();
         if item.is_none() {
-            let child = branch.pop_lightest_child(self.threads)?;
-            child.finish_waiting(self.threads);
+            let child = branch.pop_lightest_child(self.resource)?;
+            child.finish_waiting(self.resource);
             item = self.pop_below(child.id);
             if self.branches.contains_key(&child.id) {
                 self.link_to_parent(&child);
@@ -73,11 +73,11 @@ impl<T> FairQueue<T> {
 }
 
 impl<T> Branch<T> {
-    fn pop_lightest_child(&mut self, threads: Threads) -> Option<Arc<Account>> {
+    fn pop_lightest_child(&mut self, resource: Resource) -> Option<Arc<Account>> {
         // Charging takes no lock, so a child may have advanced since it was inserted.
         for _ in 0..self.children.len() {
             let ((inserted_at, id), child) = self.children.pop_first()?;
-            let position = child.position(threads);
+            let position = child.position(resource);
             if position <= inserted_at {
                 return Some(child);
             }

@@ -7,7 +7,10 @@ use std::{
 
 use heliograph_cache::{KeyHash, LimitTable};
 
-use super::account::{Account, Usage};
+use super::{
+    account::{Account, Usage},
+    cluster_queue::ClusterQueue,
+};
 use crate::limits::{client_table, connections::ClientAddr};
 
 /// Weight of authenticated clients. They keep 75% of the clients' CPU time during a reconnect storm
@@ -38,8 +41,8 @@ pub(super) struct Ledger {
 }
 
 impl Ledger {
-    pub(super) fn new() -> Self {
-        let root = Arc::<Account>::default();
+    pub(super) fn new(cluster: &Arc<ClusterQueue>) -> Self {
+        let root = Account::root(cluster);
         Self {
             classes: [1, AUTHENTICATED_WEIGHT, 1].map(|weight| root.child(weight)),
             accounts: client_table("cpu_accounts", 160),

@@ -18,10 +18,13 @@
 //! - [`turn`] in a loop that does much work for little input.
 //! - [`inherit`] for a task in its own `JoinSet`.
 //!
+//! The same accounts pay for the calls that a client makes to the cluster: see `cluster_queue`.
+//!
 //! Outside a client's task, these functions neither charge nor wait.
 
 pub(crate) mod account;
 mod blocking;
+mod cluster_queue;
 pub(crate) mod fair_queue;
 pub(crate) mod io;
 pub(crate) mod ledger;

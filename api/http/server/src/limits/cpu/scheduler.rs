@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use tokio::{runtime::RuntimeMetrics, sync::Notify, task::yield_now, time::Instant};
 
 use super::{
-    account::{Account, Threads},
+    account::{Account, Resource},
     fair_queue::FairQueue,
 };
 use crate::metrics::THROTTLED;
@@ -86,7 +86,7 @@ impl Scheduler {
             runtime,
             spent_ns: AtomicU64::new(0),
             has_waiters: AtomicBool::new(false),
-            queue: Mutex::new(Some(FairQueue::new(Threads::Async))),
+            queue: Mutex::new(Some(FairQueue::new(Resource::Async))),
             first_waiter: Notify::new(),
             unused_turns: Arc::default(),
         }

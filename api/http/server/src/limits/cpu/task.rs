@@ -12,12 +12,14 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_cache::KeyHash;
+use heliograph_cluster_api::work;
 use heliograph_tasks::{PollWrapper, Supervisor};
 use tokio::{runtime::Handle, time::Instant};
 
 use super::{
-    account::{Account, Threads, Usage},
+    account::{Account, Resource, Usage},
     blocking::BlockingPool,
+    cluster_queue::ClusterQueue,
     ledger::{Class, Ledger},
     scheduler::{Scheduler, TIME_SLICE, Ticket},
 };
@@ -79,7 +81,9 @@ impl CpuBudget {
         let blocking = Arc::new(BlockingPool::new(runtime.num_workers()));
         let scheduler = Arc::new(Scheduler::new(runtime));
         tasks.spawn_permanent("cpu-scheduler", Arc::clone(&scheduler).run());
-        Arc::new(Self { ledger: Ledger::new(), scheduler, blocking })
+        let cluster = Arc::new(ClusterQueue::new());
+        tasks.spawn_permanent("cluster-queue", Arc::clone(&cluster).run());
+        Arc::new(Self { ledger: Ledger::new(&cluster), scheduler, blocking })
     }
 
     /// Wraps the task of a new connection.
@@ -133,6 +137,7 @@ impl ClientTask {
             // The waiting parts of the task wake up, and queue again under the new account.
             self.budget.scheduler.grant(&ticket, false);
         }
+        work::set_account(Some(account.clone()));
         self.account = account;
     }
 }
@@ -167,6 +172,7 @@ impl<'a> PollGuard<'a> {
     fn enter(home: &'a mut Option<Box<ClientTask>>, waker: &'a Waker) -> Option<Self> {
         let mut task = home.take_if(|_| CURRENT.with_borrow(Option::is_none))?;
         let is_granted = task.budget.scheduler.redeem(&mut task.ticket);
+        work::set_account(Some(task.account.clone()));
         CURRENT.set(Some(CurrentPoll { task, started_at: Instant::now(), is_granted, turns: 0 }));
         Some(Self { home, waker })
     }
@@ -175,8 +181,9 @@ impl<'a> PollGuard<'a> {
 impl Drop for PollGuard<'_> {
     fn drop(&mut self) {
         let Some(CurrentPoll { task, started_at, turns, .. }) = CURRENT.take() else { return };
+        work::set_account(None);
         let time = started_at.elapsed();
-        task.account.charge(Threads::Async, Usage { time, turns });
+        task.account.charge(Resource::Async, Usage { time, turns });
         task.budget.scheduler.record(time);
         // The task must run and release its turn even if the future that asked for it is gone.
         if let Some(ticket) = &task.ticket {
