@@ -244,7 +244,7 @@ export class Client {
     }
   }
 
-  // Reads the log to its end, which also makes the relay send a notice for the next entry.
+  // Reads the log to its end. This client stores nothing, so it never acknowledges the log.
   async read() {
     const [group, own] = [this.group, { user: this.user, key: this.device.key }];
     await this.readRoster();

@@ -14,7 +14,7 @@ use crate::{
     error::Error,
     event::Event,
     files::{Download, Upload},
-    group::{Goal, Group, GroupInfo, GroupStatus, Worker},
+    group::{Goal, Group, GroupInfo, GroupStatus, Volume, Worker},
     host::Host,
     identity::{DeviceKey, GroupLink},
     key_packages::STOCK,
@@ -26,6 +26,15 @@ use crate::{
 /// Strangers choose how many invitations a device gets. Further invitations are ignored until the
 /// app has decided on some.
 const MAX_INVITATIONS: usize = 100;
+/// A device acknowledges the log after reading this much, once the app has all events. The relay
+/// then keeps little for an online device, and short messages share a request.
+const ACKNOWLEDGE_WHEN_IDLE: Volume = Volume { messages: 4, bytes: 4 * 1024 };
+/// After reading this much, a device acknowledges even if events are waiting, because they may
+/// never stop. This is one page of the log, so the delay is at most one request per page.
+const ACKNOWLEDGE_WHEN_BUSY: Volume = Volume { messages: 256, bytes: 1024 * 1024 };
+/// A device gets no notices of its own messages, so it reads and acknowledges them after sending
+/// this much. The limit is above [`ACKNOWLEDGE_WHEN_IDLE`], so a conversation rarely reaches it.
+const ACKNOWLEDGE_WHEN_SENDING: Volume = Volume { messages: 8, bytes: 32 * 1024 };
 
 /// The keys and stored data of a device.
 #[derive(Debug, Deserialize)]
@@ -227,7 +236,8 @@ impl<H: Host> Groups<H> {
         self.groups.get(group_id).and_then(GroupInfo::new).ok_or(Error::UnknownGroup)
     }
 
-    /// Publishes key packages, reads all groups, sends unsent messages and replaces old keys.
+    /// Publishes key packages, reads and acknowledges all logs, sends unsent messages and replaces
+    /// old keys.
     ///
     /// Call this after opening, after a retryable error, and about once an hour. A failure in one
     /// group does not stop the work on the others, unless the relay or the store is unavailable.
@@ -245,6 +255,7 @@ impl<H: Host> Groups<H> {
         let listed = self.groups.values().flat_map(|group| &group.chain.listed);
         device.directory.retain(listed.map(|listed| listed.user).chain([device.user()]).collect());
         device.save(&mut self.host).await?;
+        self.acknowledge_logs(Volume::default()).await;
         result.and(self.upload_backup().await)
     }
 
@@ -294,6 +305,8 @@ impl<H: Host> Groups<H> {
             group.save(&mut self.host, device).await?;
             events.extend(group.waiting_events().cloned());
         }
+        let minimum = if events.is_empty() { ACKNOWLEDGE_WHEN_IDLE } else { ACKNOWLEDGE_WHEN_BUSY };
+        self.acknowledge_logs(minimum).await;
         for group in self.groups.values_mut() {
             group.taken_seq =
                 group.waiting_events().last().map_or(group.taken_seq, |last| last.seq);
@@ -559,6 +572,16 @@ impl<H: Host> Groups<H> {
         result
     }
 
+    /// Acknowledges each log of which this device has read at least `minimum`. The next sync makes
+    /// up for a failure.
+    async fn acknowledge_logs(&mut self, minimum: Volume) {
+        for group in self.groups.values_mut().filter(|group| group.read.reaches(minimum)) {
+            if group.acknowledge_log(&mut self.host).await.is_err_and(|error| !error.is_refusal()) {
+                return;
+            }
+        }
+    }
+
     async fn change(&mut self, group_id: &Digest, goal: Goal) -> Result<GroupInfo, Error> {
         self.active_group(group_id)?;
         self.run(group_id, goal).await?;
@@ -592,10 +615,17 @@ impl<H: Host> Groups<H> {
         let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;
         group.queue(&Header { id: id.to_owned(), sent_at_ms: self.host.now_ms(), kind }, body)?;
         let result = Worker::new(&mut self.host, device, group, Goal::Send).run().await;
-        if group.is_accepted(id) {
-            return Ok(());
+        if !group.is_accepted(id) {
+            return result.and(group.check_active()).and(Err(Error::ReviewRequired));
         }
-        result.and(group.check_active()).and(Err(Error::ReviewRequired))
+        // A read that pauses would make each later send read the whole log, and fill the backlog.
+        if group.sent.reaches(ACKNOWLEDGE_WHEN_SENDING) && !group.should_pause() {
+            group.sent = Volume::default();
+            if Worker::new(&mut self.host, device, group, Goal::Read).run().await.is_ok() {
+                let _ = group.acknowledge_log(&mut self.host).await;
+            }
+        }
+        Ok(())
     }
 }
 

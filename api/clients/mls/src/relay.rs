@@ -159,6 +159,12 @@ impl<H: Host> Relay<'_, H> {
         self.get(group_path(group, &format!("log?after={after}"))).await
     }
 
+    /// Lets the relay delete the messages up to `position`, as far as this device is concerned.
+    pub(crate) async fn acknowledge(self, group: &Digest, position: u64) -> Result<(), Error> {
+        let body = json!({"position": position});
+        self.call("POST", group_path(group, "ack"), Some(body)).await.map(drop)
+    }
+
     pub(crate) async fn roster(
         self,
         group: &Digest,

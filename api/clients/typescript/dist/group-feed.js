@@ -8,6 +8,8 @@ import { Scope } from "./scope.js";
 export const NOTICE_TYPES = ["group", "key_packages", "devices"];
 /** A sync replaces old keys, and makes up for a notice that has expired. */
 const SYNC_INTERVAL_MS = 60 * 60 * 1000;
+/** Notices about one subject share a command. This limit keeps their acknowledgment small. */
+const MAX_NOTICES_PER_ACK = 64;
 export class GroupFeed {
     #context;
     #inbox;
@@ -90,8 +92,22 @@ export class GroupFeed {
     }
     async #handle({ driver, scope }, frame) {
         const command = { op: "notice", notice: { type: frame.type, group_id: frame.group_id } };
+        const isSame = (other) => other.type === frame.type && other.group_id === frame.group_id;
+        let batch = [];
+        const attempt = async () => {
+            if (scope.isClosed || !this.#notices.has(frame))
+                return undefined;
+            // A notice that arrives during the command may announce more than the command has read.
+            const others = [...this.#notices].filter((other) => other !== frame && isSame(other));
+            batch = [frame, ...others].slice(0, MAX_NOTICES_PER_ACK);
+            const outcome = await driver.attempt(command);
+            if (!isTransient(outcome))
+                for (const notice of batch)
+                    this.#notices.delete(notice);
+            return outcome;
+        };
         for (let failures = 0;; failures++) {
-            const turn = this.#turn.then(() => (scope.isClosed ? undefined : driver.attempt(command)));
+            const turn = this.#turn.then(attempt);
             this.#turn = turn;
             const outcome = await turn;
             if (!outcome)
@@ -100,10 +116,9 @@ export class GroupFeed {
                 break;
             await scope.sleep(retryDelayMs(failures, outcome.error));
         }
-        this.#notices.delete(frame);
         for (let failures = 0; !this.#scope.isClosed; failures++) {
             try {
-                return await deleteEntries(this.#context.relay, this.#inbox, [frame]);
+                return await deleteEntries(this.#context.relay, this.#inbox, batch);
             }
             catch (error) {
                 // The next stream gets the notice again.

@@ -283,6 +283,17 @@ test("notices wait for open groups, and a failing notice delays no other", optio
   assert.equal(module.events.length, 1, "the repeated notice was handled twice");
 });
 
+test("waiting notices of one group share a command", options, async (t) => {
+  const { module, acknowledged, open, listen } = await setUp(t);
+  const { first, send } = await listen();
+  for (const seq of [1, 2, 3]) send(notice(seq, "g"));
+  send({ type: "receipt", priority: "normal", seq: 4 });
+  await first;
+  await open();
+  await until(() => acknowledged().length === 3);
+  assert.equal(module.calls("notice").length, 1);
+});
+
 test("the next stream repeats the unacknowledged events, and syncs", options, async (t) => {
   const { client, module, open } = await setUp(t);
   await open();

@@ -194,9 +194,11 @@ impl Group {
         if is_listed {
             self.skip_to(entry.previous, entry.epoch);
         }
-        (self.cursor, self.is_dirty) = (entry.position, true);
+        (self.cursor, self.was_unlisted, self.is_dirty) = (entry.position, !is_listed, true);
         if entry.is_commit() {
             self.epoch = entry.position;
+        } else {
+            self.read.count(&entry.content);
         }
         match (entry.is_commit(), entry.sender == own.device) {
             _ if !is_listed => {}
@@ -224,7 +226,8 @@ impl Group {
 
     /// Accounts for the entries up to `position` that this device did not get.
     fn skip_to(&mut self, position: u64, epoch: u64) {
-        if self.cursor != 0 && position > self.cursor {
+        // The relay deletes the messages between a removal and a return without this device.
+        if self.cursor != 0 && !self.was_unlisted && position > self.cursor {
             self.emit(EventKind::Gap);
         }
         if epoch != self.epoch && self.session.take().is_some() {

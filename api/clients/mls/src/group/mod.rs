@@ -15,6 +15,6 @@ mod worker;
 
 pub use info::{GroupInfo, GroupMember, LinkInfo};
 pub(crate) use plan::Goal;
-pub(crate) use state::Group;
 pub use state::GroupStatus;
+pub(crate) use state::{Group, Volume};
 pub(crate) use worker::Worker;

@@ -15,7 +15,7 @@ use crate::{
     event::{Event, EventKind},
     host::Host,
     identity::Identity,
-    relay::{CommitRequest, SealedMessage},
+    relay::{CommitRequest, Relay, SealedMessage},
     session::Session,
 };
 
@@ -76,6 +76,24 @@ pub(super) struct Unsent {
     pub(super) sealed: Option<SealedMessage>,
 }
 
+/// A number of messages, and the total size of their ciphertexts.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Volume {
+    pub(crate) messages: usize,
+    pub(crate) bytes: usize,
+}
+
+impl Volume {
+    pub(super) fn count(&mut self, content: &[u8]) {
+        self.messages += 1;
+        self.bytes = self.bytes.saturating_add(content.len());
+    }
+
+    pub(crate) fn reaches(self, limit: Self) -> bool {
+        self.messages >= limit.messages || self.bytes >= limit.bytes
+    }
+}
+
 /// A group on this device.
 ///
 /// **Invariant:** `applied` lists every leaf of `session`.
@@ -90,6 +108,10 @@ pub(crate) struct Group {
     pub(super) name: Option<String>,
     /// The position of the last entry that was applied.
     pub(super) cursor: u64,
+    /// Whether the roster did not list this device at the last entry that was applied.
+    pub(super) was_unlisted: bool,
+    /// The last position that was acknowledged to the relay. The stored value may be older.
+    acknowledged_position: u64,
     /// The roster at the cursor. It is a prefix of the chain.
     pub(super) applied: Option<Roster>,
     /// The position of the latest commit.
@@ -131,6 +153,12 @@ pub(crate) struct Group {
     /// The number of the last event that the app has taken since the store was opened.
     #[serde(skip)]
     pub(crate) taken_seq: u64,
+    /// The messages that this device has read, and those that it has sent, since it last tried to
+    /// acknowledge the log.
+    #[serde(skip)]
+    pub(crate) read: Volume,
+    #[serde(skip)]
+    pub(crate) sent: Volume,
     /// Whether the record has changes that are not stored yet.
     #[serde(skip)]
     pub(crate) is_dirty: bool,
@@ -186,6 +214,22 @@ impl Group {
         self.used_packages.iter().for_each(|package| device.consume_package(package));
         device.save(host).await?;
         self.used_packages.clear();
+        Ok(())
+    }
+
+    /// Acknowledges the log up to the cursor, if the cursor is stored. One record holds the cursor
+    /// and the events, and the cursor never goes back, so this device needs no earlier message.
+    pub(crate) async fn acknowledge_log(&mut self, host: &mut impl Host) -> Result<(), Error> {
+        // The host retries for a long time, so a failure must not be repeated in each operation.
+        (self.read, self.sent) = Default::default();
+        if !self.is_dirty && self.cursor > self.acknowledged_position {
+            match Relay(host).acknowledge(&self.id(), self.cursor).await {
+                Err(error) if error.is_retryable() => return Err(error),
+                _ => self.acknowledged_position = self.cursor,
+            }
+            // Without a write, each former group would cost a request at every start, forever.
+            self.is_dirty = !self.needs_sync();
+        }
         Ok(())
     }
 

@@ -418,6 +418,7 @@ impl<'a, H: Host> Worker<'a, H> {
             Ok(positions) => {
                 for (sealed, position) in request.messages.iter().zip(positions) {
                     self.group.mark_accepted(&sealed.id, position);
+                    self.group.sent.count(&sealed.content);
                 }
                 Ok(false)
             }

@@ -2,6 +2,7 @@
 //!
 //! The tests of the SDKs, the CLI and `chaos` run the same code against real nodes.
 
+mod acknowledgments;
 mod attacker;
 mod attacks;
 mod conversations;

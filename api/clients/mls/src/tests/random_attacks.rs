@@ -114,7 +114,7 @@ impl World {
         let index = self.rng.random_range(0..HONEST.len());
         match self.rng.random_range(0..10) {
             0..3 => self.send(index, group),
-            3..5 => self.observe(index, |device| drop(device.try_receive())),
+            3..5 => self.receive(index, group),
             5 => self.act_as_owner(index, group),
             8.. if self.attackers == Attackers::MembersAndRelay => {
                 self.act_as_relay(group);
@@ -179,6 +179,19 @@ impl World {
             Err(error) => return Err(format!("{} cannot send: {error}", HONEST[index])),
         }
         Ok(())
+    }
+
+    /// Receives, and acknowledges the log at once, so that the relay deletes messages early.
+    fn receive(&mut self, index: usize, group: Digest) -> Result<(), Violation> {
+        for device in &self.hostile {
+            let _ = self.relay.lock().acknowledge(&device.id, &group, u64::MAX);
+        }
+        self.observe(index, |device| {
+            let (_, mut host) = (device.try_receive(), device.groups.host().clone());
+            if let (_, Some(group)) = device.groups.parts(&group) {
+                let _ = run(group.acknowledge_log(&mut host));
+            }
+        })
     }
 
     fn act_as_owner(&mut self, index: usize, group: Digest) -> Result<(), Violation> {
@@ -373,7 +386,7 @@ fn random_attacks_find_each_rule_that_is_switched_off() {
         (Rule::ReviewGrants, Attackers::Members, 7, "eve has read"),
         (Rule::FreshWelcome, Attackers::MembersAndRelay, 27, "has accepted"),
         (Rule::RollBack, Attackers::Nuisance, 8, "has lost"),
-        (Rule::OwnEntries, Attackers::Nuisance, 15, "has lost"),
+        (Rule::OwnEntries, Attackers::Nuisance, 67, "has lost"),
         (Rule::RestartOnFailure, Attackers::Nuisance, 1, "cannot create a commit"),
     ];
     for (rule, attackers, first_seed, expected) in cases {

@@ -10,7 +10,7 @@ fn expire(relay: &SharedRelay, group: &Digest, types: &[&str]) {
 }
 
 /// Runs `attempt` with a crash after 0, 1, 2 and more steps, until it succeeds.
-fn at_each_step(mut attempt: impl FnMut(usize) -> bool) {
+pub(super) fn at_each_step(mut attempt: impl FnMut(usize) -> bool) {
     assert!((0..200).position(&mut attempt).unwrap() > 6);
 }
 

@@ -24,6 +24,8 @@ pub(super) struct Log {
     last_sent: BTreeMap<Key, u64>,
     /// The position after which each device may read, and the end for a device of a removed user.
     access: BTreeMap<Key, (u64, Option<End>)>,
+    /// The position up to which each device has acknowledged the log.
+    acknowledged: BTreeMap<Key, u64>,
 }
 
 /// The data that a backup contains.
@@ -48,6 +50,10 @@ pub(super) struct Relay {
     /// Every commit and message that a device has submitted, with the device. A hostile relay keeps
     /// the rejected ones too.
     pub(super) submitted: Vec<(Key, Value)>,
+    /// The number of requests that have tried to acknowledge a log.
+    pub(super) acknowledgments: usize,
+    /// The requests of a group that fail with the status 503, by the last segment of their path.
+    pub(super) unavailable: Option<&'static str>,
     /// Whether the relay serves devices that it should refuse.
     pub(super) is_lenient: bool,
     /// Whether the relay discards the removals that users upload.
@@ -89,6 +95,18 @@ impl Log {
         self.roster.iter().flat_map(Roster::devices).map(|(_, device)| device.id.clone()).collect()
     }
 
+    /// Deletes the messages that every device has acknowledged, or may not read.
+    fn delete_acknowledged(&mut self) {
+        self.entries.retain(|entry| {
+            let position: u64 = field(&entry["position"]);
+            let is_needed = self.access.iter().any(|(device, (start, end))| {
+                position > *start.max(self.acknowledged.get(device).unwrap_or(&0))
+                    && end.is_none_or(|(last, ..)| position <= last)
+            });
+            is_needed || entry["type"] == "commit"
+        });
+    }
+
     fn push(&mut self, record: Record) -> Result<(), heliograph_roster::Error> {
         let listed = |log: &Self| -> Vec<_> {
             log.roster.iter().flat_map(Roster::devices).map(|(_, device)| device.key).collect()
@@ -110,6 +128,7 @@ impl Log {
         for device in listed(self) {
             self.access.entry(device).or_insert((self.head, None)).1 = None;
         }
+        self.delete_acknowledged();
         Ok(())
     }
 }
@@ -171,17 +190,14 @@ impl Relay {
             }
             (method, ["groups", group, resource]) => {
                 let group = group.parse().unwrap();
+                self.acknowledgments += usize::from(*resource == "ack");
                 match (method, *resource) {
-                    ("GET", _) if self.refuses_reads => refuse(403, "not_a_member"),
+                    _ if self.unavailable == Some(*resource) => refuse(503, "unavailable"),
+                    ("GET", _) | (_, "ack") if self.refuses_reads => refuse(403, "not_a_member"),
                     ("GET", "log") => self.read(caller, &group, query[0].parse().unwrap()),
                     ("GET", "roster") => self.read_roster(caller, &group, &query),
-                    (_, "roster") => {
-                        if let Some(record) = self.racing_records.pop_front() {
-                            // The roster's rules decide whether the record wins the race.
-                            let _ = self.data.groups.get_mut(&group).unwrap().push(record);
-                        }
-                        self.append_records(caller, &group, &body)
-                    }
+                    (_, "ack") => self.acknowledge(caller, &group, field(&body["position"])),
+                    (_, "roster") => self.race_and_append_records(caller, &group, &body),
                     _ => self.write(caller, &group, &body),
                 }?
             }
@@ -281,6 +297,15 @@ impl Relay {
         }))
     }
 
+    pub(super) fn acknowledge(&mut self, caller: &str, group: &Digest, position: u64) -> Outcome {
+        let (_, (end, ..)) = self.view(self.log(group)?, caller)?;
+        let log = self.data.groups.get_mut(group).unwrap();
+        let acknowledged = log.acknowledged.entry(key(caller)).or_default();
+        *acknowledged = position.min(end).max(*acknowledged);
+        log.delete_acknowledged();
+        Ok(json!({"success": true}))
+    }
+
     fn read_roster(&self, caller: &str, group: &Digest, query: &[&str]) -> Outcome {
         let log = self.log(group)?;
         let roster = log.roster.as_ref().unwrap();
@@ -297,6 +322,14 @@ impl Relay {
             receipt: Some(receipt(record)),
         });
         Ok(json!({"records": records.collect::<Vec<_>>(), "roster": log.roster_end(length)}))
+    }
+
+    fn race_and_append_records(&mut self, caller: &str, group: &Digest, body: &Value) -> Outcome {
+        if let Some(record) = self.racing_records.pop_front() {
+            // The roster's rules decide whether the record wins the race.
+            let _ = self.data.groups.get_mut(group).unwrap().push(record);
+        }
+        self.append_records(caller, group, body)
     }
 
     pub(super) fn append_records(&mut self, caller: &str, group: &Digest, body: &Value) -> Outcome {

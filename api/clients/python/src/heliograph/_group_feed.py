@@ -19,6 +19,8 @@ NOTICE_TYPES = ("group", "key_packages", "devices")
 _SYNC_SECONDS = 3600.0
 # By default, a mailbox holds at most this many entries. The next connection repeats any others.
 _MAX_NOTICES = 10_000
+# Notices about one subject share a command. This limit keeps their acknowledgment small.
+_MAX_NOTICES_PER_ACK = 64
 
 T = TypeVar("T")
 
@@ -135,28 +137,31 @@ class GroupFeed:
             if not self._notices:
                 await self._has_notice.wait()
                 continue
-            position, notice = min(self._notices.items(), key=lambda item: item[1].due)
+            notice = min(self._notices.values(), key=lambda it: it.due)
             if (delay := notice.due - time.monotonic()) > 0:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(delay):
                         await self._has_notice.wait()
-            elif await self._handle(engine, position, notice):
-                del self._notices[position]
-            else:
+            elif not await self._handle(engine, notice):
                 notice.due = time.monotonic() + next(notice.delays)
 
-    async def _handle(self, engine: Engine, position: tuple[str, int], notice: _Notice) -> bool:
-        """Returns whether the notice is handled and acknowledged."""
+    async def _handle(self, engine: Engine, notice: _Notice) -> bool:
+        """Handles and acknowledges notices with the same subject. Returns `False` to retry."""
+        # A notice that arrives during the command may announce more than the command has read.
+        same = [position for position, it in self._notices.items() if it.fields == notice.fields]
+        batch = same[:_MAX_NOTICES_PER_ACK]
         try:
             outcome = await engine.attempt("notice", notice=notice.fields)
             if outcome.is_retryable:
                 return False
             if outcome.error:
                 logger.warning("cannot handle a notice: %s", summarize(outcome.error))
-            body = {"seqs": [{"priority": position[0], "seq": position[1]}]}
+            body = {"seqs": [{"priority": priority, "seq": seq} for priority, seq in batch]}
             await self._relay.call("POST", "/api/v1/messages/acknowledge", body)
         except HeliographError:
             return False
+        for position in batch:
+            del self._notices[position]
         return True
 
     async def _sync_regularly(self) -> None:

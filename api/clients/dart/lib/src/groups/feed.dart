@@ -14,7 +14,7 @@ const _syncInterval = Duration(hours: 1);
 /// By default, a mailbox holds at most this many entries. The next stream gets any further notices.
 const _maxNotices = 10000;
 
-/// An honest relay has few notices about one subject. This keeps an acknowledgment small.
+/// Notices about one subject share a command. This limit keeps their acknowledgment small.
 const _maxNoticesPerAck = 64;
 
 /// An entry of the mailbox. A relay that is restored from a backup uses sequence numbers again,
