@@ -51,20 +51,24 @@ pub(crate) async fn register_named_devices(
     numbers: Range<u32>,
 ) -> Result<Vec<Device>> {
     stream::iter(numbers)
-        .map(|number| register_with_retry(endpoints, number as usize, format!("{name}-{number}")))
+        .map(|number| {
+            let id = format!("{name}-{number}");
+            register_with_retry(endpoints, number as usize, id, rand::random())
+        })
         .buffered(CONCURRENCY)
         .try_collect()
         .await
 }
 
-async fn register_with_retry(
+/// Registers a device, first at the endpoint `index`. Each retry uses the same `secret`, because a
+/// failed request may have registered the device.
+pub(crate) async fn register_with_retry(
     endpoints: &[ClientEndpoint],
     mut index: usize,
     id: String,
+    secret: [u8; 32],
 ) -> Result<Device> {
     let deadline = Instant::now() + TIMEOUT;
-    // Reuse the secret on retries, because a failed request may have registered the device.
-    let secret = rand::random();
     loop {
         let mut rest = endpoints[index % endpoints.len()].rest_client(None);
         let result = register_with_secret(&mut rest, &id, &secret, REQUEST_TIMEOUT).await;
@@ -161,7 +165,8 @@ async fn post_all<'a, T>(
     Ok(results.into_iter().map(|(_, result)| result).collect())
 }
 
-fn is_temporary(error: &WireError) -> bool {
+/// Returns `true` if a retry of the failed request may succeed.
+pub(crate) fn is_temporary(error: &WireError) -> bool {
     match error {
         WireError::UnexpectedResponse { status, .. } => matches!(status, 429 | 500..),
         _ => true,

@@ -20,8 +20,8 @@ use serde_json::{Value, json};
 use tokio::{sync::Notify, task::yield_now, time::sleep};
 
 use crate::wire::{
-    AckMode, ClientEndpoint, Device, RestClient, WireError, WsClient,
-    registration::register_devices,
+    AckMode, ClientEndpoint, Device, RawResponse, RestClient, WireError, WsClient,
+    registration::{is_temporary, register_with_retry},
 };
 
 /// The timeout of one request. It is long, because the cluster may make an attacker wait.
@@ -39,6 +39,8 @@ const SUMMARY_ENTRIES: usize = 8;
 pub(super) struct HostileClient {
     endpoints: Vec<ClientEndpoint>,
     devices: Vec<Device>,
+    /// The key with which each device has signed its registration.
+    keys: Vec<SigningKey>,
     responses: Mutex<BTreeMap<String, u64>>,
     effective: Notify,
 }
@@ -49,8 +51,13 @@ impl HostileClient {
         let endpoint =
             |node| ClientEndpoint { source: Some(source), ..ClientEndpoint::plain(node) };
         let endpoints: Vec<_> = nodes.iter().copied().map(endpoint).collect();
-        let devices = register_devices(&endpoints, "attacker", DEVICES as u32).await?;
-        Ok(Self { endpoints, devices, responses: Mutex::default(), effective: Notify::new() })
+        let (name, mut devices, mut keys) = (rand::random::<u32>(), Vec::new(), Vec::new());
+        for number in 0..DEVICES {
+            let (id, secret) = (format!("attacker-{name:08x}-{number}"), rand::random());
+            devices.push(register_with_retry(&endpoints, number, id, secret).await?);
+            keys.push(SigningKey::from_bytes(&secret));
+        }
+        Ok(Self { endpoints, devices, keys, responses: Mutex::default(), effective: Notify::new() })
     }
 
     /// Returns the node that the connection with this number uses.
@@ -65,6 +72,15 @@ impl HostileClient {
 
     pub(super) fn devices(&self) -> &[Device] {
         &self.devices
+    }
+
+    pub(super) fn key(&self, device: usize) -> &SigningKey {
+        &self.keys[device]
+    }
+
+    /// Returns a REST client for the connection with this number, authenticated as `device`.
+    pub(super) fn rest_client(&self, connection: usize, device: usize) -> RestClient {
+        self.endpoint(connection).rest_client(Some(&self.device(device).api_key))
     }
 
     /// Records that the cluster has done the work that the attack asks for. An attack that only
@@ -121,6 +137,39 @@ impl HostileClient {
         let response = rest.request(method, path, body, TIMEOUT).await?.success();
         self.count(response.as_ref().map_or_else(WireError::label, |_| "succeeded".to_owned()));
         Ok(response.is_ok())
+    }
+
+    /// Repeats a request until it succeeds or fails for good, and returns the response's body.
+    pub(super) async fn call(
+        &self,
+        rest: &mut RestClient,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, WireError> {
+        loop {
+            let sent =
+                rest.request(method.clone(), path, body.map(Value::to_string), TIMEOUT).await;
+            match sent.and_then(RawResponse::success) {
+                Ok(response) => {
+                    self.count("succeeded");
+                    return Ok(response.parse()?.body);
+                }
+                Err(error) if is_temporary(&error) => self.count(error.label()),
+                Err(error) => return Err(error),
+            }
+            sleep(ERROR_DELAY).await;
+        }
+    }
+
+    /// Like [`Self::call`], for a POST request.
+    pub(super) async fn post(
+        &self,
+        rest: &mut RestClient,
+        path: &str,
+        body: &Value,
+    ) -> Result<Value, WireError> {
+        self.call(rest, Method::POST, path, Some(body)).await
     }
 
     /// Opens an authenticated WebSocket.
@@ -190,9 +239,7 @@ pub(super) fn message(recipient: &str, id: u32, content: &str) -> String {
     )
 }
 
-/// Returns `bytes` random bytes in Base64.
-pub(super) fn random_content(bytes: usize) -> String {
-    let mut content = vec![0u8; bytes];
-    rand::fill(&mut content[..]);
-    STANDARD.encode(content)
+/// Returns random digits that are valid as an id and as Base64.
+pub(super) fn random_id() -> String {
+    format!("{:032x}", rand::random::<u128>())
 }

@@ -12,10 +12,14 @@ use tokio::{
 };
 
 use super::{
-    client::{DEVICES, HostileClient, TIMEOUT, message, random_content},
+    client::{DEVICES, HostileClient, TIMEOUT, message},
+    insider::{Insider, MEMBERS},
     openapi, storage,
 };
-use crate::wire::{mosaic::MosaicClient, register_with_secret};
+use crate::{
+    wire::{mosaic::MosaicClient, register_with_secret},
+    workload::random_content,
+};
 
 /// The number of connections of a flood. By default, one address may have 200 on each node.
 const CONNECTIONS: usize = 150;
@@ -23,6 +27,9 @@ const CONNECTIONS: usize = 150;
 const OPERATION_CONNECTIONS: usize = 48;
 /// The duration of the flood of one operation. It keeps a pass over all operations under a minute.
 const OPERATION_DURATION: Duration = Duration::from_millis(500);
+/// The share of requests with the longest allowed lists. A quota can reject all of those, so most
+/// requests stay small.
+const LARGE_PROBABILITY: f64 = 0.25;
 /// The number of requests in one pipelined write, which is enough to keep the connection busy.
 const PIPELINE_DEPTH: usize = 32;
 
@@ -62,28 +69,36 @@ pub(super) async fn operations(client: &HostileClient) -> Result<()> {
     let document = rest.get("/openapi.json", TIMEOUT).await?.body;
     let operations = openapi::operations(&document);
     ensure!(!operations.is_empty(), "the OpenAPI document lists no operations");
-    let (id, secret) = (format!("{}-flood", client.device(0).id), rand::random());
-    let mut device = register_with_secret(&mut rest, &id, &secret, TIMEOUT).await?;
-    let mut account = client.create_mesh_account(0).await?;
+    let account = client.create_mesh_account(0).await?;
+    let insider = Insider::create(client).await?;
+    // The operations that can revoke their credential get a spare one. If the cluster refuses to
+    // renew the spare credential, all other operations still have a valid one.
+    let (spare, secret) = (client.device(MEMBERS), client.key(MEMBERS).to_bytes());
+    let mut spare_key = spare.api_key.clone();
+    let mut spare_account = client.create_mesh_account(0).await?;
     loop {
         for operation in &operations {
-            let is_mesh = operation.path.starts_with("/api/v1/mesh/");
-            let token = if is_mesh { &account } else { &device.api_key };
+            let known = insider.known_values().await?;
+            let token = match operation.path {
+                "/api/v1/mesh/account" => &spare_account,
+                path if path.starts_with("/api/v1/mesh/") => &account,
+                path if path.starts_with("/api/v1/auth/") => &spare_key,
+                _ => &client.device(0).api_key,
+            };
             let flood = client.repeat(OPERATION_CONNECTIONS, async |connection| {
                 let mut rest = client.endpoint(connection).rest_client(Some(token));
                 loop {
-                    let (path, body) = operation.request(&id);
+                    let is_large = rand::random_bool(LARGE_PROBABILITY);
+                    let (path, body) = operation.request(&known, is_large);
                     client.request(&mut rest, operation.method.clone(), &path, body).await?;
                 }
             });
             let _elapsed = timeout(OPERATION_DURATION, flood).await;
-            // Some operations revoke the credential. If the cluster refuses a new one, the attack
-            // continues with the old one.
             if operation.path.starts_with("/api/v1/auth/") {
-                device =
-                    register_with_secret(&mut rest, &id, &secret, TIMEOUT).await.unwrap_or(device);
+                let renewed = register_with_secret(&mut rest, &spare.id, &secret, TIMEOUT).await;
+                spare_key = renewed.map_or(spare_key, |device| device.api_key);
             } else if operation.path == "/api/v1/mesh/account" {
-                account = client.create_mesh_account(0).await.unwrap_or(account);
+                spare_account = client.create_mesh_account(0).await.unwrap_or(spare_account);
             }
         }
         client.mark_effective();

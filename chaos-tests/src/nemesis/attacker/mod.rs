@@ -5,6 +5,7 @@
 
 mod client;
 mod floods;
+mod insider;
 mod openapi;
 mod storage;
 
@@ -92,6 +93,8 @@ async fn run(client: &HostileClient, attack: Attack) -> Result<()> {
         Attack::LargeMessages => storage::large_messages(client).await,
         Attack::TinyChunks => storage::tiny_chunks(client).await,
         Attack::LargeChunks => storage::large_chunks(client).await,
+        Attack::Groups => insider::groups(client).await?,
+        Attack::LateFailures => insider::late_failures(client).await?,
         Attack::Identities => storage::identities(client).await,
     }
     Ok(())

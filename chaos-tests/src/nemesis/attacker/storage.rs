@@ -4,8 +4,11 @@ use anyhow::bail;
 use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, SecretKey, Timestamp};
 use hyper::Method;
 
-use super::client::{DEVICES, HostileClient, TIMEOUT, message, random_content};
-use crate::wire::{mosaic::MosaicClient, register};
+use super::client::{DEVICES, HostileClient, TIMEOUT, message};
+use crate::{
+    wire::{mosaic::MosaicClient, register},
+    workload::random_content,
+};
 
 /// The size of a large message. It is just small enough to be stored in the Raft log.
 const LARGE_MESSAGE_BYTES: usize = 60_000;
@@ -58,8 +61,7 @@ async fn upload_chunks(client: &HostileClient, chunk_bytes: usize, chunks_per_fi
 /// Posts requests as each device. `body` gets the connection's number and its request count.
 async fn post_repeatedly(client: &HostileClient, path: &str, body: impl Fn(usize, u32) -> String) {
     let post = async |connection| {
-        let api_key = &client.device(connection).api_key;
-        let mut rest = client.endpoint(connection).rest_client(Some(api_key));
+        let mut rest = client.rest_client(connection, connection);
         for count in 0..u32::MAX {
             if client.request(&mut rest, Method::POST, path, Some(body(connection, count))).await? {
                 client.mark_effective();

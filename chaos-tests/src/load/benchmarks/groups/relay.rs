@@ -103,7 +103,7 @@ impl Traffic<'_> {
 
     /// Keeps `in_flight` messages in flight, from the members in turn, while no member reads.
     pub(super) async fn measure_offline(&self, in_flight: u32) -> Result<RelayCost> {
-        // Only the first unread message causes notices, which the online measurement includes.
+        // After this message, each member has a notice, which every measured message replaces.
         self.send(&mut self.rest_client(0)).await?;
         let work = async |accept: &LatencyHistogram, end: Instant| {
             let sender = async |number| {
