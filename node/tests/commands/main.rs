@@ -4,6 +4,8 @@
 // Only a build with all protocols uses every shared helper, so only that build reports unused code.
 #![cfg_attr(not(all(feature = "mesh", feature = "mosaic")), allow(unused))]
 
+#[cfg(all(feature = "mesh", feature = "mosaic"))]
+mod accounting;
 mod admin;
 mod api_spec;
 mod cli;

@@ -1,0 +1,323 @@
+//! The node under test, and the recorder of each request's work and charge.
+
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeMap,
+    fs,
+    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    net::{SocketAddr, TcpListener, TcpStream},
+    path::PathBuf,
+    thread,
+};
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use heliograph_http_testkit::Request;
+use heliograph_testkit::{eventually_blocking, secs};
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use crate::{
+    node_process::NodeProcess,
+    support::{self, HttpClient, utf8},
+};
+
+/// Number of shards. With two, messages between entities also travel between shards.
+pub(super) const SHARDS: u32 = 2;
+/// The admin token, which is also the API key and the webhook secret of the payment provider.
+pub(super) const SECRET: &str = "0123456789abcdef0123456789abcdef";
+/// The units of work, in the order in which [`Amounts`] lists them.
+pub(super) const UNITS: [&str; 3] = ["calls", "rows", "bytes"];
+/// Enables the log lines that name the written rows and count the running deliveries.
+const LOG_FILTER: &str = "info,heliograph_cluster_api::entities::transaction=trace,\
+                          heliograph_cluster::messaging::entities::outbox_dispatcher=trace";
+const PLANS: &str = r#"[{ name = "free", api = true },
+    { name = "team", api = true, members = 5, nodes = 5, price = "1" }]"#;
+
+/// The work that the cluster has done, and the work for which it has charged clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Amounts {
+    pub(super) work: [u64; 3],
+    pub(super) charge: [u64; 3],
+}
+
+/// One request of the tour.
+pub(super) struct Sample {
+    /// The method or protocol, a space, and the path, frame type, message type or topic.
+    pub(super) operation: String,
+    pub(super) is_success: bool,
+    pub(super) amounts: Amounts,
+}
+
+/// A node with all frontends, and the requests that it has served.
+pub(super) struct Tour {
+    // Fields are dropped in order, so the process ends before its directory is deleted.
+    pub(super) node: NodeProcess,
+    pub(super) client: HttpClient,
+    pub(super) mqtt: SocketAddr,
+    pub(super) mosaic: SocketAddr,
+    /// The URL of the fake push service, webhook receiver and payment provider.
+    pub(super) service_url: String,
+    pub(super) samples: RefCell<Vec<Sample>>,
+    /// Readable names for the keys of entities.
+    pub(super) aliases: RefCell<BTreeMap<String, &'static str>>,
+    /// The node's counters after the last step.
+    totals: Cell<Amounts>,
+    admin_url: String,
+    /// The path and the initial text of the node's configuration.
+    config: (String, String),
+    _dht: mainline::Testnet,
+    dir: TempDir,
+}
+
+impl Tour {
+    pub(super) fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        support::init_tls(dir.path());
+        fs::write(dir.path().join("secret"), SECRET).unwrap();
+        let [http, admin, mqtt, mosaic] =
+            [(); 4].map(|()| SocketAddr::from(([127, 0, 0, 1], support::free_port())));
+        let (dht, service_url) = (mainline::Testnet::builder(5).build().unwrap(), start_service());
+        let sections = format!(
+            "[log]\nlevel = \"{LOG_FILTER}\"\n\
+             [client]\nlisten = \"{http}\"\ntls = \"off\"\n\
+             [admin]\nlisten = \"{admin}\"\ntoken-file = \"../secret\"\n\
+             [push]\nallowed-private-networks = [\"127.0.0.0/8\"]\n\
+             [mosaic]\nlisten = \"{mosaic}\"\ndht-bootstrap-nodes = {:?}\n\
+             [mesh]\nlisten = \"{mqtt}\"\nallowed-private-networks = [\"127.0.0.0/8\"]\n\
+             channels = [{{ name = \"LongFast\", web-access = \"post\" }}]\nplans = {PLANS}\n\
+             [mesh.billing]\nurl = \"{service_url}\"\nstore = \"store\"\n\
+             api-key-file = \"../secret\"\nwebhook-secret-file = \"../secret\"\n",
+            dht.bootstrap
+        );
+        let shards = format!("shards = {SHARDS}");
+        let path = support::configure_single_node(dir.path(), &shards, &sections);
+        // Without a limit, registrations would not write the row that counts them.
+        let limit = [("HELIOGRAPH_LIMITS__REGISTRATIONS_PER_HOUR", "20")];
+        let tour = Self {
+            node: NodeProcess::start_with_env(&dir.path().join("log"), &path, &limit),
+            client: HttpClient::new(&format!("http://{http}")),
+            mqtt,
+            mosaic,
+            service_url,
+            samples: RefCell::default(),
+            aliases: RefCell::default(),
+            totals: Cell::default(),
+            admin_url: format!("http://{admin}"),
+            config: (path.clone(), fs::read_to_string(&path).unwrap()),
+            _dht: dht,
+            dir,
+        };
+        tour.wait_until_ready();
+        tour
+    }
+
+    /// Starts the stopped node again, with a wall clock that is this many days ahead.
+    pub(super) fn restart(&mut self, days: u32) {
+        let (path, text) = &self.config;
+        fs::write(path, format!("{text}[test-hooks]\nclock-offset = \"{days}days\"\n")).unwrap();
+        self.node.restart();
+        self.wait_until_ready();
+    }
+
+    pub(super) fn data_dir(&self) -> PathBuf {
+        self.dir.path().join("data")
+    }
+
+    pub(super) fn alias(&self, entity_key: &str, name: &'static str) {
+        self.aliases.borrow_mut().insert(entity_key.to_owned(), name);
+    }
+
+    /// Runs an operator's command until it succeeds, and returns its output if that is JSON.
+    pub(super) fn operate(&self, line: &str) -> Value {
+        self.wait_for(|| {
+            let mut command = support::command();
+            command.args(line.split(' ')).args(["--url", self.admin_url.as_str(), "--token-file"]);
+            let output = command.arg(self.dir.path().join("secret")).output().unwrap();
+            match output.status.success() {
+                true => Ok(serde_json::from_slice(&output.stdout).unwrap_or_default()),
+                false => Err(format!("{line}: {}", utf8(&output.stderr))),
+            }
+        })
+    }
+
+    /// Repeats `attempt` until it succeeds. The work during that time belongs to no sample.
+    pub(super) fn wait_for<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
+        let result = eventually_blocking(secs(100), attempt);
+        self.settle();
+        result
+    }
+
+    /// Runs one request, and records its charge and all work that it causes.
+    pub(super) fn measure<T>(
+        &self,
+        (operation, is_success): (&str, bool),
+        request: impl FnOnce() -> T,
+    ) -> T {
+        let (before, response) = (self.totals.get(), request());
+        let after = self.settle();
+        let amounts = Amounts {
+            work: [0, 1, 2].map(|unit| after.work[unit] - before.work[unit]),
+            charge: [0, 1, 2].map(|unit| after.charge[unit] - before.charge[unit]),
+        };
+        let sample = Sample { operation: operation.to_owned(), is_success, amounts };
+        self.samples.borrow_mut().push(sample);
+        response
+    }
+
+    /// Sends a request that must succeed. `line` is the method and the path after `/api/v1/`.
+    pub(super) fn call(&self, token: &str, line: &str, body: Value) -> Value {
+        self.send(token, line, None, |request| request.json(body))
+    }
+
+    /// Like [`Self::call`], for a request without a body.
+    pub(super) fn get(&self, token: &str, line: &str) -> Value {
+        self.send(token, line, None, |request| request.json(""))
+    }
+
+    /// Like [`Self::call`], for a request that must fail with `status`.
+    pub(super) fn fail(&self, token: &str, line: &str, status: u16, body: Value) {
+        self.send(token, line, Some(status), |request| request.json(body));
+    }
+
+    /// Sends the request that `build` completes, and expects the status `failure` or a success.
+    pub(super) fn send(
+        &self,
+        token: &str,
+        line: &str,
+        failure: Option<u16>,
+        build: impl FnOnce(Request) -> Request,
+    ) -> Value {
+        let (method, path) = line.split_once(' ').unwrap();
+        let (path, address) = (format!("/api/v1/{path}"), self.client.address());
+        let request = support::mosa_request(method, &path, token).header("host", address);
+        let request = build(request).timeout(secs(60));
+        let operation = format!("{method} {}", path.split('?').next().unwrap());
+        let send = || support::block_on(request.send(address));
+        let response = self.measure((&operation, failure.is_none()), send);
+        let actual = Some(response.status).filter(|status| *status >= 300);
+        assert_eq!(actual, failure, "{line}: {}", response.text());
+        serde_json::from_slice(&response.body).unwrap_or_default()
+    }
+
+    /// Opens a stream of server-sent events, and closes it when the node is idle.
+    pub(super) fn open_stream(&self, token: &str, path: &str) {
+        self.measure((&format!("GET {path}"), true), || self.client.download(path, token, None));
+    }
+
+    /// Returns a Web Push subscription for a path of the fake service.
+    pub(super) fn push_subscription(&self, path: &str) -> Value {
+        // The key and the secret are the examples from RFC 8291, section 5.
+        let key = "BCVxsr7N_eNgVRqvHtD0zTZsEc6-VV-JvLexhqUzORcxaOzi6-AYWXvTBHm4bjyPjs7Vd8pZGH6SRpkN\
+                   toIAiw4";
+        let endpoint = format!("{}/{path}", self.service_url);
+        json!({"endpoint": endpoint, "keys": {"p256dh": key, "auth": "BTBZMqHH6r4Tts7J_aSIgg"}})
+    }
+
+    /// Returns a function that looks up the current value of a metric, without its common prefix.
+    pub(super) fn metrics(&self) -> impl Fn(&str) -> u64 + use<> {
+        let (_, text) = self.client.get("/metrics", "").expect("the node should serve metrics");
+        move |name: &str| {
+            let (text, prefix) = (text.as_str().unwrap(), format!("\nheliograph_{name} "));
+            let (_, rest) = text.split_once(&prefix).expect(name);
+            rest.lines().next().unwrap().parse::<f64>().unwrap() as u64
+        }
+    }
+
+    fn wait_until_ready(&self) {
+        self.wait_for(|| match self.client.get("/readyz", "") {
+            Some((200, _)) => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    }
+
+    /// Returns the node's counters, and the number of its unfinished calls to shards.
+    fn read_totals(&self) -> (Amounts, u64) {
+        let metric = self.metrics();
+        let by_unit = |name: &str| UNITS.map(|unit| metric(&format!("{name}{{unit=\"{unit}\"}}")));
+        let [calls, rows, bytes] = by_unit("cluster_served_work_total");
+        // Each Raft command changes at least one row.
+        let rows = rows + metric("cluster_entry_commands_sum");
+        let work = [calls, rows, bytes + metric("storage_log_append_bytes_total")];
+        let charge = by_unit("server_cluster_work_total");
+        (Amounts { work, charge }, metric("cluster_requests_in_flight"))
+    }
+
+    /// Waits until no call is running, and until all notices and entity messages are delivered.
+    fn settle(&self) -> Amounts {
+        let totals = eventually_blocking(secs(150), || {
+            let (before, log) = (self.read_totals(), self.node.log());
+            let jobs = log.rsplit_once("dispatching entity messages jobs=").map(|(_, rest)| rest);
+            let is_idle = jobs.expect("the node should log its deliveries").starts_with('0');
+            match self.read_totals() {
+                after @ (totals, 0) if is_idle && after == before => Ok(totals),
+                after => Err((is_idle, before, after)),
+            }
+        });
+        self.totals.set(totals);
+        totals
+    }
+}
+
+/// Returns the Ed25519 key pair that is derived from `name`.
+pub(super) fn key_pair(name: &str) -> Ed25519KeyPair {
+    Ed25519KeyPair::from_seed_unchecked(blake3::hash(name.as_bytes()).as_bytes()).unwrap()
+}
+
+pub(super) fn public_key(name: &str) -> Vec<u8> {
+    key_pair(name).public_key().as_ref().to_vec()
+}
+
+/// Returns the fields with which the key of `name` responds to a challenge.
+pub(super) fn sign_challenge(name: &str, challenge: &Value) -> Value {
+    let signature = key_pair(name).sign(challenge["text"].as_str().unwrap().as_bytes());
+    json!({
+        "public_key": STANDARD.encode(public_key(name)),
+        "challenge": challenge["challenge"],
+        "signature": STANDARD.encode(signature),
+    })
+}
+
+/// Returns the object `fields` with the fields of `more`.
+pub(super) fn merge(mut fields: Value, more: Value) -> Value {
+    fields.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    fields
+}
+
+/// Returns a string field of a response.
+pub(super) fn field(response: &Value, name: &str) -> String {
+    response[name].as_str().unwrap_or_else(|| panic!("{response} has no {name}")).to_owned()
+}
+
+/// Returns this many bytes in Base64.
+pub(super) fn filler(bytes: usize) -> String {
+    STANDARD.encode(vec![7; bytes])
+}
+
+/// Returns distinct ids that no device has registered.
+pub(super) fn unknown_ids(count: usize) -> Vec<String> {
+    (0..count).map(|number| format!("unknown-{number}")).collect()
+}
+
+/// Starts the server that receives the node's outgoing requests, and returns its URL.
+fn start_service() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    // Ignore errors, because the node may stop during a request.
+    thread::spawn(move || listener.incoming().flatten().for_each(|stream| drop(respond(&stream))));
+    url
+}
+
+fn respond(mut stream: &TcpStream) -> io::Result<()> {
+    let (mut reader, mut head) = (BufReader::new(stream), String::new());
+    while reader.read_line(&mut head)? > "\r\n".len() {}
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+    reader.read_exact(&mut vec![0; length.map_or(0, |length| length.parse().unwrap())])?;
+    let (status, body) = match &head {
+        head if head.starts_with("POST /unavailable") => (503, ""),
+        head if head.starts_with("GET") => (200, "[]"),
+        _ => (200, r#"{"id":"invoice","status":"New","amount":"1","currency":"USD"}"#),
+    };
+    let headers = format!("connection: close\r\ncontent-length: {}", body.len());
+    stream.write_all(format!("HTTP/1.1 {status} Status\r\n{headers}\r\n\r\n{body}").as_bytes())
+}
