@@ -62,7 +62,7 @@ impl Deletion {
 /// owners. Some of the rows may be gone, or may have another owner by now.
 pub type DeleteRows = fn(&mut Transaction<'_>, &Deletion, &[Bytes]) -> Result<(), TxnError>;
 
-/// What a [`Deletion`] does with the rows of one entity kind.
+/// The effect of a [`Deletion`] on the rows of one entity kind.
 #[derive(Clone, Copy, Debug)]
 pub enum OnDeletion {
     /// The owners' rows are deleted. Only use this if no other row depends on them.

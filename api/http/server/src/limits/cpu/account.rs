@@ -12,7 +12,8 @@ use std::{
     time::Duration,
 };
 
-use super::cluster_queue::ClusterQueue;
+use heliograph_cluster_api::work::{Lane, Ticket, Work, WorkAccount};
+use tokio::sync::oneshot;
 
 /// Maximum lag of the clock behind the busy accounts, in nanoseconds. A light client starts at the
 /// clock, so it can use this much before it has to take turns with them. 20 ms also absorb a poll
@@ -57,7 +58,21 @@ pub(crate) struct Account {
     turns: AtomicU64,
     times: [VirtualTime; 3],
     /// The queue in front of the cluster. Only the root has it.
-    pub(super) cluster: Option<Arc<ClusterQueue>>,
+    cluster: Option<Arc<dyn WorkQueue>>,
+}
+
+/// The queue that implements [`WorkAccount`] for all accounts of a tree.
+pub(super) trait WorkQueue: Send + Sync {
+    fn charge(&self, account: &Account, work: Work);
+    fn admit(
+        &self,
+        account: &Arc<Account>,
+        lane: Lane,
+        work: Work,
+        max_time: Duration,
+    ) -> Result<Ticket, oneshot::Receiver<Ticket>>;
+    fn finish(&self, ticket: Ticket);
+    fn is_backlogged(&self, account: &Account) -> bool;
 }
 
 #[derive(Default)]
@@ -70,8 +85,8 @@ struct VirtualTime {
 
 impl Account {
     /// Creates the root of the clients' accounts.
-    pub(super) fn root(cluster: &Arc<ClusterQueue>) -> Arc<Self> {
-        Arc::new(Self { cluster: Some(Arc::clone(cluster)), ..Self::default() })
+    pub(super) fn root(cluster: Arc<dyn WorkQueue>) -> Arc<Self> {
+        Arc::new(Self { cluster: Some(cluster), ..Self::default() })
     }
 
     /// Creates a child. Busy siblings get CPU time in proportion to their weights.
@@ -83,6 +98,15 @@ impl Account {
         });
         let (id, parent) = (NEXT_ID.fetch_add(1, Relaxed), Some(Arc::clone(self)));
         Arc::new(Self { id, parent, weight, times, ..Self::default() })
+    }
+
+    fn queue(&self) -> &dyn WorkQueue {
+        match &self.parent {
+            Some(parent) => parent.queue(),
+            None => {
+                self.cluster.as_deref().expect("the root of the clients' accounts has the queue")
+            }
+        }
     }
 
     /// Charges this account and its ancestors.
@@ -140,5 +164,28 @@ impl Account {
             shared.waiting_children.fetch_sub(1, Relaxed);
             shared.clock.fetch_max(self.position(resource).saturating_sub(BURST_NS), Relaxed);
         }
+    }
+}
+
+impl WorkAccount for Account {
+    fn charge(&self, work: Work) {
+        self.queue().charge(self, work);
+    }
+
+    fn admit(
+        self: Arc<Self>,
+        lane: Lane,
+        work: Work,
+        max_time: Duration,
+    ) -> Result<Ticket, oneshot::Receiver<Ticket>> {
+        self.queue().admit(&self, lane, work, max_time)
+    }
+
+    fn finish(&self, ticket: Ticket) {
+        self.queue().finish(ticket);
+    }
+
+    fn is_backlogged(&self) -> bool {
+        self.queue().is_backlogged(self)
     }
 }

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::work::{Lane, Ticket, Work, WorkAccount};
+use heliograph_cluster_api::work::{Lane, Ticket, Work};
 use metrics::{Counter, counter};
 use parking_lot::Mutex;
 use tokio::{
@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{
-    account::{Account, Resource, Usage},
+    account::{Account, Resource, Usage, WorkQueue},
     fair_queue::FairQueue,
 };
 use crate::metrics::{CLUSTER_CALLS_QUEUED, CLUSTER_WORK};
@@ -143,44 +143,42 @@ impl State {
     }
 }
 
-impl Account {
-    /// Returns the queue, and the id of the account's network or IPv6 provider.
-    fn cluster_queue(&self) -> (&ClusterQueue, u64) {
-        let (mut account, mut ids) = (self, [self.id; 2]);
-        while let Some(parent) = &account.parent {
-            (account, ids) = (parent, [account.id, ids[0]]);
-        }
-        (account.cluster.as_ref().expect("the root of the clients' accounts has the queue"), ids[1])
+/// Returns the id of the account's network or IPv6 provider, which is two levels below the root.
+fn network_of(mut account: &Account) -> u64 {
+    let mut ids = [account.id; 2];
+    while let Some(parent) = &account.parent {
+        (account, ids) = (parent, [account.id, ids[0]]);
     }
+    ids[1]
 }
 
-impl WorkAccount for Account {
-    fn charge(&self, work: Work) {
+impl WorkQueue for ClusterQueue {
+    fn charge(&self, account: &Account, work: Work) {
         let time = CALL_TIME.saturating_mul(weight(work).try_into().unwrap_or(u32::MAX));
-        Account::charge(self, Resource::Cluster, Usage { time, turns: 0 });
+        account.charge(Resource::Cluster, Usage { time, turns: 0 });
         let amounts = [work.calls, work.rows, work.bytes];
-        for (counter, amount) in self.cluster_queue().0.charged.iter().zip(amounts) {
+        for (counter, amount) in self.charged.iter().zip(amounts) {
             counter.increment(amount as u64);
         }
     }
 
     fn admit(
-        self: Arc<Self>,
+        &self,
+        account: &Arc<Account>,
         lane: Lane,
         work: Work,
         max_time: Duration,
     ) -> Result<Ticket, oneshot::Receiver<Ticket>> {
-        let (queue, network) = self.cluster_queue();
-        let (key, weight, now) = ((lane, network), weight(work).max(1), Instant::now());
-        let mut state = queue.state.lock();
+        let (key, weight, now) = ((lane, network_of(account)), weight(work).max(1), Instant::now());
+        let mut state = self.state.lock();
         if state.expire(now).has_room(key) && state.network(key).waiting.is_empty() {
             return Ok(state.start(key, weight, now + max_time));
         }
         let (admitted, receiver) = oneshot::channel();
-        state.network(key).waiting.push(&self, Waiter { weight, max_time, admitted });
+        state.network(key).waiting.push(account, Waiter { weight, max_time, admitted });
         state.waiters += 1;
         if state.waiters == 1 {
-            queue.first_waiter.notify_one();
+            self.first_waiter.notify_one();
         }
         drop(state);
         counter!(CLUSTER_CALLS_QUEUED).increment(1);
@@ -188,12 +186,11 @@ impl WorkAccount for Account {
     }
 
     fn finish(&self, ticket: Ticket) {
-        self.cluster_queue().0.state.lock().finish(ticket);
+        self.state.lock().finish(ticket);
     }
 
-    fn is_backlogged(&self) -> bool {
-        let (queue, network) = self.cluster_queue();
-        let state = queue.state.lock();
+    fn is_backlogged(&self, account: &Account) -> bool {
+        let (network, state) = (network_of(account), self.state.lock());
         state.waiters > 0
             && [Lane::Calls, Lane::Transactions].into_iter().any(|lane| {
                 state.networks.get(&(lane, network)).is_some_and(|it| !it.waiting.is_empty())
@@ -205,7 +202,7 @@ impl WorkAccount for Account {
 mod tests {
     use std::net::{IpAddr, Ipv6Addr};
 
-    use heliograph_cluster_api::work::{self, MAX_CALL_TIME};
+    use heliograph_cluster_api::work::{self, MAX_CALL_TIME, WorkAccount};
 
     use super::{super::ledger::Ledger, *};
 

@@ -42,7 +42,7 @@ pub(super) struct Ledger {
 
 impl Ledger {
     pub(super) fn new(cluster: &Arc<ClusterQueue>) -> Self {
-        let root = Account::root(cluster);
+        let root = Account::root(Arc::<ClusterQueue>::clone(cluster));
         Self {
             classes: [1, AUTHENTICATED_WEIGHT, 1].map(|weight| root.child(weight)),
             accounts: client_table("cpu_accounts", 160),
