@@ -57,6 +57,8 @@ pub(crate) struct Account {
     used_ns: AtomicU64,
     turns: AtomicU64,
     times: [VirtualTime; 3],
+    /// The time until which a light network would need for this network's calls into the cluster.
+    pub(super) busy_until_ms: AtomicU64,
     /// The queue in front of the cluster. Only the root has it.
     cluster: Option<Arc<dyn WorkQueue>>,
 }

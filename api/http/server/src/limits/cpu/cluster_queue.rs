@@ -1,17 +1,18 @@
-//! Limits the unfinished work that each network has inside the cluster.
+//! Limits the unfinished work that clients have inside the cluster.
 //!
-//! A network may start more work while it has less in progress than remains free of a fixed window.
-//! One busy network therefore gets half of the window, and several share it equally. Further calls
-//! wait, and the network's devices that have used the least go first. Every network may have a
-//! little work in progress, so a light client never waits for another network.
+//! All busy networks share one [`Window`]. A network may start more work while it has less in
+//! progress than remains free, so one network gets half of the window. Further calls wait, and the
+//! networks and devices that have used the least go first. A light network may always have a little
+//! work in progress, so it never waits for another network.
 
 use std::{
     collections::{BTreeMap, HashMap},
-    sync::Arc,
+    iter::successors,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
-use heliograph_cluster_api::work::{Lane, Ticket, Work};
+use heliograph_cluster_api::work::{Lane, MAX_CALL_TIME, Ticket, Work};
 use metrics::{Counter, counter};
 use parking_lot::Mutex;
 use tokio::{
@@ -22,14 +23,18 @@ use tokio::{
 use super::{
     account::{Account, Resource, Usage, WorkQueue},
     fair_queue::FairQueue,
+    window::{MAX_SIZE, Window},
 };
 use crate::metrics::{CLUSTER_CALLS_QUEUED, CLUSTER_WORK};
 
-/// Size of each lane's window, in calls. Half of it allows 200,000 calls per second at a latency of
-/// 5 ms, and all of it is 25% of what a node's router accepts.
-const WINDOW: usize = 2048;
-/// Number of calls that a network may always have in progress, which is enough for a household.
-const MIN_SHARE: usize = 16;
+/// Number of calls that a light network may always have in progress.
+const LIGHT_SHARE: usize = 4;
+/// A network is light while it averages less than one call in this time, like a household.
+const LIGHT_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for which a light network may use its calls in advance. It allows a burst of 100 calls.
+const LIGHT_BURST: Duration = Duration::from_secs(5);
+/// Maximum time for which an idle network still counts as busy.
+const MAX_BUSY_TIME: Duration = Duration::from_secs(60);
 /// Number of bytes that cost as much as one call.
 const BYTES_PER_CALL: usize = 2048;
 /// Number of rows that cost as much as one call.
@@ -48,22 +53,49 @@ pub(super) struct ClusterQueue {
     first_waiter: Notify,
     /// The calls, rows and bytes that were charged.
     charged: [Counter; 3],
+    /// The time from which [`Account::busy_until_ms`] counts.
+    started: Instant,
 }
 
 #[derive(Default)]
 struct State {
-    /// The weight of all unfinished work, in order of expiry.
-    unfinished: BTreeMap<Ticket, (Key, usize)>,
-    /// The networks that have unfinished work. The connection limits bound their number.
+    /// All unfinished work, in order of expiry.
+    unfinished: BTreeMap<Ticket, Started>,
+    /// The networks with unfinished or waiting work. The connection limits bound their number.
     networks: HashMap<Key, Network>,
-    lane_weights: [usize; 2],
+    lanes: [LaneState; 2],
     waiters: usize,
     last_ticket: u64,
 }
 
+struct Started {
+    key: Key,
+    weight: usize,
+    /// The weight that counts toward the window. It is 0 for a light network, so that many light
+    /// networks cannot starve the busy ones.
+    window_weight: usize,
+}
+
+struct LaneState {
+    window: Window,
+    /// The used part of the window.
+    weight: usize,
+    /// The networks that wait for room in the window.
+    networks: FairQueue<Key>,
+}
+
+impl Default for LaneState {
+    fn default() -> Self {
+        Self { window: Window::default(), weight: 0, networks: FairQueue::new(Resource::Cluster) }
+    }
+}
+
 struct Network {
+    account: Arc<Account>,
     weight: usize,
     waiting: FairQueue<Waiter>,
+    /// Whether the network is in [`LaneState::networks`].
+    is_queued: bool,
 }
 
 struct Waiter {
@@ -80,7 +112,15 @@ fn weight(work: Work) -> usize {
 impl ClusterQueue {
     pub(super) fn new() -> Self {
         let charged = ["calls", "rows", "bytes"].map(|unit| counter!(CLUSTER_WORK, "unit" => unit));
-        Self { state: Mutex::default(), first_waiter: Notify::new(), charged }
+        let mut state = State::default();
+        // Transactions wait for their calls, so their latency cannot size their window.
+        state.lanes[Lane::Transactions as usize].window.size = MAX_SIZE;
+        Self {
+            state: Mutex::new(state),
+            first_waiter: Notify::new(),
+            charged,
+            started: Instant::now(),
+        }
     }
 
     /// Admits the calls that wait only for canceled or slow work. Runs until the future is dropped.
@@ -95,41 +135,68 @@ impl ClusterQueue {
 }
 
 impl State {
+    /// Returns `true` if the network has less work in progress than remains free.
     fn has_room(&self, key @ (lane, _): Key) -> bool {
-        let free = WINDOW.saturating_sub(self.lane_weights[lane as usize]);
-        self.networks.get(&key).is_none_or(|network| network.weight < free.max(MIN_SHARE))
+        let lane = &self.lanes[lane as usize];
+        self.networks[&key].weight < lane.window.size.saturating_sub(lane.weight)
     }
 
     fn network(&mut self, key: Key) -> &mut Network {
-        let empty = || Network { weight: 0, waiting: FairQueue::new(Resource::Cluster) };
-        self.networks.entry(key).or_insert_with(empty)
+        self.networks.get_mut(&key).expect("a network stays while it has any work")
     }
 
-    fn start(&mut self, key: Key, weight: usize, until: Instant) -> Ticket {
+    fn start(&mut self, work: Started, max_time: Duration, now: Instant) -> Ticket {
+        let Started { key, weight, window_weight } = work;
         self.network(key).weight += weight;
-        self.lane_weights[key.0 as usize] += weight;
+        self.lanes[key.0 as usize].weight += window_weight;
         self.last_ticket += 1;
-        self.unfinished.insert((until, self.last_ticket), (key, weight));
-        (until, self.last_ticket)
+        // Other work may wait for a message or a lock, so its latency says nothing about the load.
+        let is_timed = key.0 == Lane::Calls && max_time == MAX_CALL_TIME;
+        let ticket = (now + max_time, self.last_ticket << 1 | u64::from(is_timed));
+        self.unfinished.insert(ticket, work);
+        ticket
     }
 
-    /// Ends the work of `ticket`, and admits the next calls of its network. A network whose calls
-    /// wait always has unfinished work, so no other network needs a check.
+    /// Ends the work of `ticket`, and admits waiting calls.
     fn finish(&mut self, ticket: Ticket) {
-        let Some((key, weight)) = self.unfinished.remove(&ticket) else { return };
+        let Some(Started { key, weight, window_weight }) = self.unfinished.remove(&ticket) else {
+            return;
+        };
         self.network(key).weight -= weight;
-        self.lane_weights[key.0 as usize] -= weight;
-        while self.has_room(key)
-            && let Some(Waiter { weight, max_time, admitted }) = self.network(key).waiting.pop()
-        {
-            self.waiters -= 1;
-            if !admitted.is_closed() {
-                // If the caller gives up just now, its work expires like that of a canceled call.
-                let _ = admitted.send(self.start(key, weight, Instant::now() + max_time));
-            }
-        }
-        if self.network(key).weight == 0 {
+        self.lanes[key.0 as usize].weight -= window_weight;
+        self.requeue(key);
+        self.admit_waiting(key.0);
+    }
+
+    /// Puts a network whose calls wait in its lane's queue, and forgets a network without work.
+    fn requeue(&mut self, key: Key) {
+        let network = self.networks.get_mut(&key).expect("a network stays while it has any work");
+        if network.waiting.is_empty() && network.weight == 0 {
             self.networks.remove(&key);
+        } else if !network.waiting.is_empty() && !network.is_queued {
+            network.is_queued = true;
+            self.lanes[key.0 as usize].networks.push(&network.account, key);
+        }
+    }
+
+    fn admit_waiting(&mut self, lane: Lane) {
+        let lane = lane as usize;
+        while self.lanes[lane].weight < self.lanes[lane].window.size
+            && let Some(key) = self.lanes[lane].networks.pop()
+        {
+            self.network(key).is_queued = false;
+            // A network without room has unfinished work, whose end puts it in the queue again.
+            if self.has_room(key)
+                && let Some(Waiter { weight, max_time, admitted }) = self.network(key).waiting.pop()
+            {
+                self.waiters -= 1;
+                if !admitted.is_closed() {
+                    // If the caller gives up just now, its work expires like a canceled call.
+                    let work = Started { key, weight, window_weight: weight };
+                    let _ = admitted.send(self.start(work, max_time, Instant::now()));
+                }
+                self.requeue(key);
+            }
         }
     }
 
@@ -143,19 +210,23 @@ impl State {
     }
 }
 
-/// Returns the id of the account's network or IPv6 provider, which is two levels below the root.
-fn network_of(mut account: &Account) -> u64 {
-    let mut ids = [account.id; 2];
-    while let Some(parent) = &account.parent {
-        (account, ids) = (parent, [account.id, ids[0]]);
-    }
-    ids[1]
+/// Returns the account's network or IPv6 provider, which is two levels below the root.
+fn network_of(account: &Account) -> Option<&Arc<Account>> {
+    let depth = |account: &Account| successors(Some(account), |it| it.parent.as_deref()).count();
+    successors(account.parent.as_ref(), |it| it.parent.as_ref()).find(|it| depth(it) == 3)
 }
 
 impl WorkQueue for ClusterQueue {
     fn charge(&self, account: &Account, work: Work) {
         let time = CALL_TIME.saturating_mul(weight(work).try_into().unwrap_or(u32::MAX));
         account.charge(Resource::Cluster, Usage { time, turns: 0 });
+        if let Some(network) = network_of(account) {
+            let now_ms = self.started.elapsed().as_millis() as u64;
+            let cost_ms = weight(work) as u64 * LIGHT_INTERVAL.as_millis() as u64;
+            let latest_ms = now_ms + MAX_BUSY_TIME.as_millis() as u64;
+            let extend = |until_ms: u64| Some((until_ms.max(now_ms) + cost_ms).min(latest_ms));
+            let _ = network.busy_until_ms.fetch_update(Relaxed, Relaxed, extend);
+        }
         let amounts = [work.calls, work.rows, work.bytes];
         for (counter, amount) in self.charged.iter().zip(amounts) {
             counter.increment(amount as u64);
@@ -169,13 +240,24 @@ impl WorkQueue for ClusterQueue {
         work: Work,
         max_time: Duration,
     ) -> Result<Ticket, oneshot::Receiver<Ticket>> {
-        let (key, weight, now) = ((lane, network_of(account)), weight(work).max(1), Instant::now());
+        let top = network_of(account).unwrap_or(account);
+        let (key, weight, now) = ((lane, top.id), weight(work).max(1), Instant::now());
+        let busy_until = self.started + Duration::from_millis(top.busy_until_ms.load(Relaxed));
         let mut state = self.state.lock();
-        if state.expire(now).has_room(key) && state.network(key).waiting.is_empty() {
-            return Ok(state.start(key, weight, now + max_time));
+        let network = state.expire(now).networks.entry(key).or_insert_with(|| Network {
+            account: Arc::clone(top),
+            weight: 0,
+            waiting: FairQueue::new(Resource::Cluster),
+            is_queued: false,
+        });
+        let is_light = busy_until < now + LIGHT_BURST && network.weight < LIGHT_SHARE;
+        if network.waiting.is_empty() && (is_light || state.has_room(key)) {
+            let window_weight = if is_light { 0 } else { weight };
+            return Ok(state.start(Started { key, weight, window_weight }, max_time, now));
         }
         let (admitted, receiver) = oneshot::channel();
         state.network(key).waiting.push(account, Waiter { weight, max_time, admitted });
+        state.requeue(key);
         state.waiters += 1;
         if state.waiters == 1 {
             self.first_waiter.notify_one();
@@ -186,11 +268,18 @@ impl WorkQueue for ClusterQueue {
     }
 
     fn finish(&self, ticket: Ticket) {
-        self.state.lock().finish(ticket);
+        let (mut state, (until, number)) = (self.state.lock(), ticket);
+        if number & 1 == 1 {
+            let own = state.unfinished.get(&ticket).map_or(0, |work| work.window_weight);
+            let (lane, now) = (&mut state.lanes[Lane::Calls as usize], Instant::now());
+            lane.window.record(now + MAX_CALL_TIME - until, lane.weight - own, now);
+        }
+        state.finish(ticket);
     }
 
     fn is_backlogged(&self, account: &Account) -> bool {
-        let (network, state) = (network_of(account), self.state.lock());
+        let (network, state) =
+            (network_of(account).map_or(account.id, |it| it.id), self.state.lock());
         state.waiters > 0
             && [Lane::Calls, Lane::Transactions].into_iter().any(|lane| {
                 state.networks.get(&(lane, network)).is_some_and(|it| !it.waiting.is_empty())
@@ -202,9 +291,15 @@ impl WorkQueue for ClusterQueue {
 mod tests {
     use std::net::{IpAddr, Ipv6Addr};
 
-    use heliograph_cluster_api::work::{self, MAX_CALL_TIME, WorkAccount};
+    use heliograph_cluster_api::work::{self, WorkAccount};
 
-    use super::{super::ledger::Ledger, *};
+    use super::{
+        super::{
+            ledger::Ledger,
+            window::{IDLE_SIZE as WINDOW, MIN_SIZE},
+        },
+        *,
+    };
 
     struct Clients {
         queue: Arc<ClusterQueue>,
@@ -238,14 +333,53 @@ mod tests {
         let shares: Vec<_> = (0..300_u32)
             .map(|network| fill(&clients.device(network.to_be_bytes(), "mallory"), 0).len())
             .collect();
-        assert_eq!((shares[0], shares[1], shares[299]), (WINDOW / 2, WINDOW / 4, MIN_SHARE));
-        assert!(admit(&clients.device([192, 0, 2, 1], "alice"), 1 << 20).is_ok());
+        assert_eq!(
+            (shares[0], shares[1], shares[299]),
+            (WINDOW / 2 + 2, WINDOW / 4 + 3, LIGHT_SHARE)
+        );
+        assert!(admit(&clients.device([192, 0, 2, 1], "alice"), 4096).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_busy_networks_cannot_build_a_backlog_in_the_cluster() {
+        let clients = Clients::new();
+        let devices = (0..300_u32).map(|network| clients.device(network.to_be_bytes(), "mallory"));
+        // Each attacker keeps 16 calls open. The cluster serves one in 1 ms, in order of arrival.
+        let cluster = Arc::new(tokio::sync::Mutex::new(()));
+        let call = async move |device: Arc<Account>| {
+            let serve = std::pin::pin!(async {
+                let _turn = cluster.lock().await;
+                sleep(Duration::from_millis(1)).await;
+                work::charge(Work { rows: 256, ..Work::default() });
+            });
+            let deadline = Instant::now() + Duration::from_secs(10);
+            let call = work::call(Work::call(0), MAX_CALL_TIME, deadline, serve);
+            work::scope(Some(device), call).await
+        };
+        let mut tasks = tokio::task::JoinSet::new();
+        tasks.spawn(Arc::clone(&clients.queue).run());
+        for device in devices.flat_map(|device| vec![device; 16]) {
+            let call = call.clone();
+            tasks.spawn(async move {
+                for _ in 0..1_000 {
+                    call(Arc::clone(&device)).await;
+                }
+            });
+        }
+        sleep(Duration::from_secs(20)).await;
+        for _ in 0..20 {
+            let started = Instant::now();
+            call(clients.device([192, 0, 2, 1], "alice")).await.unwrap();
+            let latency = started.elapsed();
+            assert!(latency < Duration::from_millis(8 * MIN_SIZE as u64), "{latency:?}");
+            sleep(Duration::from_secs(1)).await;
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn large_calls_take_more_of_the_window() {
         let calls = fill(&Clients::new().device([192, 0, 2, 1], "mallory"), 63 * BYTES_PER_CALL);
-        assert_eq!(calls.len(), WINDOW / 2 / 64);
+        assert_eq!(calls.len(), WINDOW / 2 / 64 + 1);
     }
 
     #[tokio::test(start_paused = true)]
@@ -253,7 +387,7 @@ mod tests {
         let clients = Clients::new();
         let device =
             |network| clients.device(Ipv6Addr::new(0x2001, 0xdb8, network, 0, 0, 0, 0, 1), "");
-        assert_eq!((fill(&device(1), 0).len(), fill(&device(2), 0).len()), (WINDOW / 2, 0));
+        assert_eq!((fill(&device(1), 0).len(), fill(&device(2), 0).len()), (WINDOW / 2 + 2, 0));
     }
 
     #[tokio::test(start_paused = true)]
@@ -290,6 +424,6 @@ mod tests {
         }
         assert!((MAX_CALL_TIME..2 * MAX_CALL_TIME).contains(&started.elapsed()));
         let state = clients.queue.state.lock();
-        assert!(state.networks.is_empty() && state.lane_weights == [0; 2] && state.waiters == 0);
+        assert!(state.networks.is_empty() && state.lanes[0].weight == 0 && state.waiters == 0);
     }
 }

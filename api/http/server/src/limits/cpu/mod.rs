@@ -32,6 +32,7 @@ mod scheduler;
 pub(crate) mod task;
 #[cfg(test)]
 mod tests;
+mod window;
 
 pub use account::Usage;
 pub use ledger::Class;
