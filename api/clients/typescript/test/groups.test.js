@@ -90,7 +90,8 @@ async function setUp(t) {
     new MemoryGroupStore(),
   ];
   const requests = (path) => relay.requests.filter((request) => request.path === path);
-  const acknowledged = () => requests("messages/acknowledge").map(({ body }) => body.seqs[0].seq);
+  const acknowledged = () =>
+    requests("messages/acknowledge").flatMap(({ body }) => body.seqs.map(({ seq }) => seq));
   const open = (openOptions) => client.openGroups(module, store, openOptions);
   /** Starts a stream, and returns the promise of its first message as `first`. */
   const listen = async () => {
