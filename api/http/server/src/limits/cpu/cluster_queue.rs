@@ -33,6 +33,9 @@ const LIGHT_SHARE: usize = 4;
 const LIGHT_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for which a light network may use its calls in advance. It allows a burst of 100 calls.
 const LIGHT_BURST: Duration = Duration::from_secs(5);
+/// Number of calls that a busy network may have in progress, however little of the window is free.
+/// Otherwise a full window would give each network one call at a time, regardless of its usage.
+const MIN_BUSY_SHARE: usize = 16;
 /// Maximum time for which an idle network still counts as busy.
 const MAX_BUSY_TIME: Duration = Duration::from_secs(60);
 /// Number of bytes that cost as much as one call.
@@ -135,10 +138,12 @@ impl ClusterQueue {
 }
 
 impl State {
-    /// Returns `true` if the network has less work in progress than remains free.
+    /// Returns `true` if the window is not full, and the network has less work in progress than
+    /// remains free or than [`MIN_BUSY_SHARE`].
     fn has_room(&self, key @ (lane, _): Key) -> bool {
         let lane = &self.lanes[lane as usize];
-        self.networks[&key].weight < lane.window.size.saturating_sub(lane.weight)
+        let free = lane.window.size.saturating_sub(lane.weight);
+        free > 0 && self.networks[&key].weight < free.max(MIN_BUSY_SHARE)
     }
 
     fn network(&mut self, key: Key) -> &mut Network {
