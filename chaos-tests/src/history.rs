@@ -218,6 +218,25 @@ pub enum Operation {
     /// The test read the final message credits of an account, after the cluster had recovered from
     /// all faults. This event is always recorded as successful.
     Balance(Balance),
+    /// A client replaced the value of an entity. Only the start and a success are recorded.
+    WriteRegister {
+        /// The number that identifies the entity within the test run.
+        register: u32,
+        /// The new value, which is unique for the register.
+        version: u64,
+    },
+    /// A client read the value of an entity. This event is always recorded as successful.
+    ReadRegister {
+        /// The number that identifies the entity within the test run.
+        register: u32,
+        /// The value that was read, or 0 if the entity had none.
+        version: u64,
+        /// The time at which the request was sent, measured from the start of the test run.
+        requested_at: Duration,
+    },
+    /// The test program itself got too little CPU time during the last seconds. This event is always
+    /// recorded as successful.
+    Starved,
     /// A device of the group workload acted in an MLS group, or observed that group.
     Group {
         /// The number that identifies the device within the group workload.

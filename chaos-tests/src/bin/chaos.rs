@@ -17,12 +17,12 @@ use heliograph_chaos_tests::{
     namespace,
     report::{Fact, HISTORY_FILE, HTML_FILE, Report},
     run::{
-        self, Profile, ProgressListener, RunConfig, RunResult, StopCondition,
+        self, Profile, ProgressListener, RunConfig, RunResult, StopCondition, StopRequests,
         profile::BUILT_IN_PROFILES,
     },
 };
 use indicatif::{ProgressBar, ProgressStyle};
-use tokio_util::sync::CancellationToken;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// The exit status when the program itself fails, as opposed to a failed or inconclusive run.
 const EXIT_FAILURE: u8 = 3;
@@ -270,14 +270,8 @@ async fn run_profile(config: &RunConfig, common: &CommonArgs, suffix: &str) -> R
     let name = format!("{}-{}{suffix}", config.profile.name, config.seed);
     let run_dir = create_run_dir(&name, common.out.as_deref())?;
     eprintln!("{}", repro_command(config, common));
-    let stop = CancellationToken::new();
-    let interrupted = stop.clone();
-    let signal_task = tokio::spawn(async move {
-        if tokio::signal::ctrl_c().await.is_ok() {
-            eprintln!("interrupted: stopping fault injection and checking the history so far");
-            interrupted.cancel();
-        }
-    });
+    let stop = StopRequests::default();
+    let signal_task = tokio::spawn(handle_signals(stop.clone())?);
     eprintln!(
         "injecting faults for {} min, or longer until every step has run once",
         config.profile.minutes
@@ -293,6 +287,26 @@ async fn run_profile(config: &RunConfig, common: &CommonArgs, suffix: &str) -> R
         ("To repeat", format!("`{}`", repro_command(config, common))),
     ];
     write_report(name, facts, result?, &run_dir)
+}
+
+/// Installs the signal handlers, and returns the future that passes the signals on to `stop`.
+fn handle_signals(stop: StopRequests) -> Result<impl Future<Output = ()>> {
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let mut terminate = signal(SignalKind::terminate())?;
+    Ok(async move {
+        let interrupted_twice = async {
+            interrupt.recv().await;
+            eprintln!("interrupted: ending the faults. Press Ctrl-C again to stop at once");
+            stop.finish.cancel();
+            interrupt.recv().await
+        };
+        // The sender of SIGTERM usually kills the process a few seconds later.
+        tokio::select! {
+            _ = interrupted_twice => {}
+            _ = terminate.recv() => {}
+        }
+        stop.abort.cancel();
+    })
 }
 
 async fn run_chart(
@@ -348,8 +362,7 @@ fn create_run_dir(name: &str, out: Option<&Path>) -> Result<PathBuf> {
 /// Returns the command line that reproduces the run.
 fn repro_command(config: &RunConfig, common: &CommonArgs) -> String {
     let mut command = format!(
-        "cargo run -p heliograph-chaos-tests --bin chaos -- run --profile {} --seed {} \
-         --minutes {} --nodes {} --bin {}",
+        "chaos run --profile {} --seed {} --minutes {} --nodes {} --bin {}",
         common.profile,
         config.seed,
         config.profile.minutes,

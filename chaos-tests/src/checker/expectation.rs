@@ -57,6 +57,8 @@ pub struct Expectation {
     pub leadership: Option<LeadershipLimits>,
     /// Whether the run has the workload of MLS groups, whose checks must then pass.
     pub has_groups: bool,
+    /// Whether the run reads and writes registers, which must then be linearizable.
+    pub has_registers: bool,
     /// The limits of a soak test, if the run is one.
     pub soak: Option<SoakLimits>,
 }
@@ -74,6 +76,7 @@ impl Expectation {
             required_faults: Vec::new(),
             leadership: None,
             has_groups: false,
+            has_registers: false,
             soak: None,
         }
     }

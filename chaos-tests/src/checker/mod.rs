@@ -1,6 +1,7 @@
 //! Checkers that turn a history into a verdict. They are pure functions and use no clock or I/O.
 //!
 //! * [`safety::messages`]: no message is lost, duplicated, reordered or changed.
+//! * [`safety::linearizability`]: every read of an entity returns its current value.
 //! * [`safety::single_leader`]: no node acts as leader after another node has led in a newer term.
 //! * [`safety::replicas`]: all replicas of a group have the same state.
 //! * [`safety::live_stream`]: live stream frames reach only their recipient, unmodified.
@@ -52,7 +53,7 @@ pub use self::{
         Verdict,
     },
 };
-use crate::history::History;
+use crate::history::{History, Operation};
 
 /// Returns `true` if the history of an unfinished run already contains an anomaly. Missing messages
 /// do not count, because they may still arrive.
@@ -96,6 +97,14 @@ pub fn check(history: &History, expectation: &Expectation) -> Verdict {
         None => at_end.push(resources::check(history, expectation)),
     }
     verdict.checks.extend(at_end.into_iter().filter(|result| is_relevant(result, expectation)));
+    excuse_starvation(history, verdict)
+}
+
+/// Makes the failed checks of a starved run inconclusive, except those about safety.
+fn excuse_starvation(history: &History, mut verdict: Verdict) -> Verdict {
+    if history.events.iter().any(|event| event.operation == Operation::Starved) {
+        verdict.excuse("the test got too little CPU time: repeat it on an idle machine");
+    }
     verdict
 }
 
@@ -130,11 +139,12 @@ pub(crate) fn check_round(history: &History, expectation: &Expectation) -> Verdi
     if expectation.has_groups {
         checks.extend(safety::groups::check(history));
     }
+    checks.extend(expectation.has_registers.then(|| safety::linearizability::check(history)));
     let limits = expectation.leadership.as_ref();
     checks.extend(limits.map(|limits| availability::leadership::check(history, limits)));
     let confirmations = safety::confirmed_loss::check(history);
     checks.extend((confirmations.checked_count > 0).then_some(confirmations));
     let (fairness, attacks) = availability::fairness::check(history);
     checks.extend((!attacks.is_empty()).then_some(fairness));
-    Verdict { checks, downtimes, attacks }
+    excuse_starvation(history, Verdict { checks, downtimes, attacks })
 }

@@ -311,6 +311,22 @@ pub enum Anomaly {
         /// have had no quorum.
         critical: u16,
     },
+    /// An entity had one version both before and after it had another version.
+    NotLinearizable {
+        /// The affected register.
+        register: u32,
+        /// The version that was read although it was outdated.
+        version: u64,
+        /// The version that had replaced it.
+        other: u64,
+    },
+    /// A read returned a version that no client had written.
+    UnwrittenVersion {
+        /// The affected register.
+        register: u32,
+        /// The version that was read.
+        version: u64,
+    },
     /// Two replicas of the same group have different state.
     ReplicasDiverged {
         /// The affected Raft group.
@@ -535,6 +551,13 @@ impl fmt::Display for Anomaly {
                 "node {node} reported healthy after {}, but a quorum depended on node {critical}",
                 time(requested_at)
             ),
+            Self::NotLinearizable { register, version, other } => format!(
+                "register {register}: a read returned version {version} after version {other} had \
+                 replaced it"
+            ),
+            Self::UnwrittenVersion { register, version } => {
+                format!("register {register}: a read returned the unwritten version {version}")
+            }
             Self::ReplicasDiverged { group, nodes } => {
                 format!("group {group}: the replicas on {} differ", text::nodes(nodes))
             }
@@ -573,6 +596,13 @@ pub enum CoverageGap {
     Aborted {
         /// The error that ended the run.
         reason: String,
+    },
+    /// The check found anomalies that the test program or its machine may have caused.
+    Disturbed {
+        /// The number of those anomalies.
+        anomalies: u64,
+        /// The disturbance.
+        cause: &'static str,
     },
     /// Some mailboxes were not seen to be empty at the end of the test run.
     NotEmptied {
@@ -619,6 +649,9 @@ impl fmt::Display for CoverageGap {
         match self {
             Self::NoObservations => write!(f, "the run recorded nothing to check"),
             Self::Aborted { reason } => write!(f, "{reason}"),
+            Self::Disturbed { anomalies, cause } => {
+                write!(f, "{anomalies} anomalies do not count, because {cause}")
+            }
             Self::NotEmptied { unread, total } => {
                 write!(f, "{unread} of {total} mailboxes were unreadable or not empty at the end")
             }
@@ -781,6 +814,11 @@ impl CheckResult {
         }
     }
 
+    fn is_about_safety(&self) -> bool {
+        !["liveness", "completion", "rejections", "fairness", "leadership", "logs", "resources"]
+            .contains(&self.name)
+    }
+
     /// Returns `true` if the check had enough evidence and found no anomaly.
     pub fn passed(&self) -> bool {
         self.outcome() == TestOutcome::Passed
@@ -910,11 +948,17 @@ impl Verdict {
     /// availability, logged errors and resource usage, because a slow machine can make those checks
     /// fail.
     pub fn has_safety_violation(&self) -> bool {
-        let mut failed = self.checks.iter().filter(|check| check.anomaly_count > 0);
-        failed.any(|check| {
-            !["liveness", "completion", "rejections", "fairness", "leadership", "logs", "resources"]
-                .contains(&check.name)
-        })
+        self.checks.iter().any(|check| check.anomaly_count > 0 && check.is_about_safety())
+    }
+
+    /// Makes the failed checks inconclusive because of `cause`, except those about safety.
+    pub(crate) fn excuse(&mut self, cause: &'static str) {
+        let failed = self.checks.iter_mut().filter(|check| check.anomaly_count > 0);
+        for check in failed.filter(|check| !check.is_about_safety()) {
+            let anomalies = std::mem::take(&mut check.anomaly_count);
+            (check.anomalies, check.first_anomaly_at) = (Vec::new(), None);
+            check.add_coverage_gap(CoverageGap::Disturbed { anomalies, cause });
+        }
     }
 
     /// Returns the recorded anomalies of all checks.
@@ -942,6 +986,19 @@ impl fmt::Display for Verdict {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn disturbance_excuses_only_the_checks_that_are_not_about_safety() {
+        for (name, expected) in
+            [("completion", TestOutcome::Inconclusive), ("loss", TestOutcome::Failed)]
+        {
+            let failed =
+                CheckResult { checked_count: 5, anomaly_count: 1, ..CheckResult::new(name) };
+            let mut verdict = Verdict { checks: vec![failed], ..Verdict::default() };
+            verdict.excuse("the machine was too busy");
+            assert_eq!(verdict.outcome(), expected);
+        }
+    }
 
     #[test]
     fn good_round_does_not_hide_failed_or_empty_round() {

@@ -4,6 +4,7 @@
 //! All nodes use the same ports, each on its own IP address.
 
 use std::{
+    collections::BTreeSet,
     fs,
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -24,8 +25,10 @@ const HTTP_PORT_OFFSET: u16 = 0;
 const PEER_PORT_OFFSET: u16 = 1;
 const ADMIN_PORT_OFFSET: u16 = 2;
 const MQTT_PORT_OFFSET: u16 = 3;
+/// Offset of the peer port of a node that has moved.
+const MOVED_PEER_PORT_OFFSET: u16 = 4;
 /// The number of ports that a cluster uses.
-pub(super) const PORT_COUNT: u16 = 4;
+pub(super) const PORT_COUNT: u16 = 5;
 /// The admin token. A fixed value is safe because test clusters are short-lived and listen only on
 /// loopback.
 const ADMIN_TOKEN: &str = "chaos-chaos-chaos-chaos-chaos-chaos";
@@ -63,6 +66,8 @@ pub(super) struct ClusterLayout {
     production_limits: bool,
     zones: u16,
     members: Vec<u16>,
+    /// The nodes that use their second peer address.
+    moved: BTreeSet<u16>,
     cluster_id: String,
 }
 
@@ -95,6 +100,7 @@ impl ClusterLayout {
             production_limits: options.production_limits,
             zones,
             members: (1..=nodes).collect(),
+            moved: BTreeSet::new(),
             cluster_id: String::new(),
         };
         layout.init_cluster(binary)?;
@@ -180,11 +186,23 @@ impl ClusterLayout {
 
     /// Returns the address at which peers reach a node.
     pub(super) fn peer_address(&self, id: u16) -> SocketAddr {
+        self.peer_addresses(id)[usize::from(self.moved.contains(&id))]
+    }
+
+    /// Returns the two addresses between which a node can move.
+    pub(super) fn peer_addresses(&self, id: u16) -> [SocketAddr; 2] {
         let ip = match self.peer_network {
             PeerNetwork::Direct => node_ip(id),
             PeerNetwork::Proxied => proxy_ip(id),
         };
-        SocketAddr::new(ip, self.first_port + PEER_PORT_OFFSET)
+        [PEER_PORT_OFFSET, MOVED_PEER_PORT_OFFSET]
+            .map(|offset| SocketAddr::new(ip, self.first_port + offset))
+    }
+
+    /// Moves nodes to their other peer address, and rewrites only their configuration files.
+    pub(super) fn move_nodes(&mut self, ids: &[u16]) -> Result<()> {
+        self.moved = &self.moved ^ &BTreeSet::from_iter(ids.iter().copied());
+        ids.iter().try_for_each(|id| self.write_config(*id, Discovery::Seeds))
     }
 
     /// Returns a node's zone, or an empty string if the cluster has no zones.
@@ -284,7 +302,7 @@ impl ClusterLayout {
             limits = self.limits_section(),
             data = dir.join("data"),
             cluster = self.cluster_id,
-            peer = self.socket_addr(id, PEER_PORT_OFFSET),
+            peer = SocketAddr::new(node_ip(id), self.peer_address(id).port()),
             certificate = tls_dir.join(format!("node-{id}.crt")),
             key = tls_dir.join(format!("node-{id}.key")),
             ca = tls_dir.join("cluster-ca.crt"),

@@ -110,7 +110,8 @@ impl LocalCluster {
             PeerNetwork::Proxied => {
                 // Also start a network proxy for the spare node, which may join the cluster later.
                 let ids = 1..=layout.spare_node_id();
-                let links: Vec<_> = ids.map(|id| (id, layout.peer_address(id))).collect();
+                let links = ids.flat_map(|id| layout.peer_addresses(id).map(|it| (id, it)));
+                let links: Vec<_> = links.collect();
                 let distance = |a, b| options.distances.between(&layout.zone(a), &layout.zone(b));
                 Some(LinkProxies::start(&links, distance)?)
             }

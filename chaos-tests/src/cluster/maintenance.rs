@@ -13,6 +13,8 @@ use crate::{text, wire::RestClient};
 /// check their certificates only once a minute, and a renewal needs two checks. The first check
 /// loads the certificates, and the second renews them.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(150);
+/// Time after which a drain that still waits counts as a refusal. A drain normally takes 1 s.
+const SAFE_STOP_TIMEOUT: Duration = Duration::from_secs(8);
 /// The interval between polls. It stays well within the admin API's limit of 20 requests per
 /// second.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -46,6 +48,29 @@ impl LocalCluster {
         self.wait_ready(id).await?;
         self.wait_healthy(OPERATION_TIMEOUT).await?;
         Ok(led_before)
+    }
+
+    /// Stops node `id` if the cluster is healthy, or if a drain soon reports that the stop is
+    /// safe. Returns `true` if the node was stopped.
+    pub(crate) async fn stop_if_safe(&mut self, id: u16) -> Result<bool> {
+        let node = id.to_string();
+        let drain = ["drain", &node, "--wait"];
+        let is_safe = self.status().await?.health == "healthy"
+            || matches!(
+                timeout(SAFE_STOP_TIMEOUT, self.run_cluster_command(&drain)).await,
+                Ok(Ok(()))
+            );
+        match is_safe {
+            true => self.stop_node(id).await?,
+            false => self.run_cluster_command(&["undrain", &node]).await?,
+        }
+        Ok(is_safe)
+    }
+
+    /// Kills nodes and gives them new peer addresses, of which the other nodes know nothing.
+    pub(crate) async fn change_addresses(&mut self, ids: &[u16]) -> Result<()> {
+        self.kill(ids).await?;
+        self.layout.move_nodes(ids)
     }
 
     /// Triggers automatic certificate renewal on all nodes, and returns the number of nodes.

@@ -77,8 +77,32 @@ pub enum Fault {
         /// The impairment to apply to every link.
         links: super::Impairment,
     },
-    /// Removes the impairment from all links. The distances between zones remain.
+    /// Ends the proxy that carries a node's peer traffic, which closes the node's TCP connections
+    /// and drops its datagrams. The node keeps running.
+    ExitProxy {
+        /// The id of the target node.
+        node: u16,
+    },
+    /// Limits the bandwidth of a node's links, and waits for the node to fall behind.
+    SlowLink {
+        /// The id of the target node.
+        node: u16,
+        /// The bandwidth in each direction.
+        bytes_per_second: u64,
+    },
+    /// Removes the impairment from all links, and restarts the proxies that have exited. The
+    /// distances between zones remain.
     ResetLinks,
+    /// Stops a node if the cluster is healthy, or if a drain reports that the stop is safe.
+    StopIfSafe {
+        /// The id of the target node.
+        node: u16,
+    },
+    /// Kills nodes, and gives them new values of `node.address` and `cluster.seeds`.
+    NewAddresses {
+        /// The ids of the target nodes.
+        nodes: Vec<u16>,
+    },
     /// Offsets the wall clocks of nodes.
     Clock {
         /// The ids of the target nodes.
@@ -281,6 +305,10 @@ impl Fault {
             Self::LoseRegion { .. } => "lose-region",
             Self::ReturnRegion { .. } => "return-region",
             Self::Links { .. } => "links",
+            Self::ExitProxy { .. } => "exit-proxy",
+            Self::SlowLink { .. } => "slow-link",
+            Self::StopIfSafe { .. } => "stop-if-safe",
+            Self::NewAddresses { .. } => "new-addresses",
             Self::ResetLinks => "reset-links",
             Self::Clock { .. } => "clock",
             Self::Strobe { .. } => "strobe",
@@ -321,6 +349,10 @@ impl Fault {
             Self::LoseRegion { .. } => "regional outage",
             Self::ReturnRegion { .. } => "return",
             Self::Links { .. } => "network impairment",
+            Self::ExitProxy { .. } => "proxy exit",
+            Self::SlowLink { .. } => "slow link",
+            Self::StopIfSafe { .. } => "safe stop",
+            Self::NewAddresses { .. } => "address change",
             Self::ResetLinks => "end of the network impairment",
             Self::Clock { .. } => "clock jump",
             Self::Strobe { .. } => "repeated clock jump",
@@ -371,6 +403,7 @@ impl Fault {
         let is_operation = matches!(
             self,
             Self::Stop { .. }
+                | Self::StopIfSafe { .. }
                 | Self::Upgrade { .. }
                 | Self::Drain { .. }
                 | Self::Rollback { .. }
@@ -404,6 +437,7 @@ impl Fault {
             | Self::Disk { nodes, .. }
             | Self::RepairDisk { nodes }
             | Self::Attack { nodes, .. }
+            | Self::NewAddresses { nodes }
             | Self::Restore { nodes } => nodes.clone(),
             Self::Incident { nodes, .. } => nodes.to_vec(),
             Self::Stop { node }
@@ -415,6 +449,9 @@ impl Fault {
             | Self::Leave { node }
             | Self::Drain { node }
             | Self::Rollback { node }
+            | Self::ExitProxy { node }
+            | Self::SlowLink { node, .. }
+            | Self::StopIfSafe { node }
             | Self::Upgrade { node, .. } => vec![*node],
             Self::Partition { cuts, clients, .. } => {
                 let linked_nodes = cuts.iter().flat_map(|(from, to)| [*from, *to]);
@@ -446,10 +483,12 @@ impl Fault {
             // Count a node with an injected disk fault as down, because it cannot take part in a
             // quorum.
             | Self::Disk { nodes, .. }
+            | Self::NewAddresses { nodes }
             | Self::Restore { nodes } => QuorumEffect::Down(nodes.clone()),
-            Self::Stop { node } | Self::LoseDisk { node } | Self::Corrupt { node, .. } => {
-                QuorumEffect::Down(vec![*node])
-            }
+            Self::Stop { node }
+            | Self::StopIfSafe { node }
+            | Self::LoseDisk { node }
+            | Self::Corrupt { node, .. } => QuorumEffect::Down(vec![*node]),
             Self::Restart { nodes }
             | Self::RepairDisk { nodes }
             | Self::Resume { nodes }
@@ -474,6 +513,8 @@ impl Fault {
             | Self::Slow { .. }
             | Self::LoseBlobs { .. }
             | Self::Links { .. }
+            | Self::ExitProxy { .. }
+            | Self::SlowLink { .. }
             | Self::ResetLinks
             | Self::Renew
             | Self::Split { .. }

@@ -25,6 +25,7 @@ use tokio::{
     io::copy_bidirectional,
     net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
     runtime::{Builder, Handle},
+    sync::watch,
     time::Instant,
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -63,14 +64,32 @@ pub struct LinkProxies {
 #[derive(Debug)]
 struct Shared {
     impairment: Mutex<(Impairment, SmallRng)>,
+    scope: watch::Sender<Scope>,
     received: AtomicU64,
     impaired: AtomicU64,
     received_bytes: AtomicU64,
     delayed: DelayQueue,
 }
 
+/// The links that the current fault affects.
+#[derive(Clone, Copy, Debug, Default)]
+struct Scope {
+    /// The address of the only node whose links are affected, if there is one.
+    node: Option<IpAddr>,
+    /// Whether the node's TCP connections are closed too.
+    has_exited: bool,
+}
+
+impl Scope {
+    fn includes(self, ends: [IpAddr; 2]) -> bool {
+        self.node.is_none_or(|node| ends.contains(&node))
+    }
+}
+
 /// One direction of the link between two nodes.
 struct Path {
+    /// The addresses of the two nodes.
+    ends: [IpAddr; 2],
     socket: Arc<UdpSocket>,
     to: SocketAddr,
     distance: Option<Distance>,
@@ -93,6 +112,7 @@ impl LinkProxies {
         let proxies = Self {
             state: Arc::new(Shared {
                 impairment: Mutex::new((Impairment::default(), SmallRng::seed_from_u64(0))),
+                scope: watch::Sender::default(),
                 received: AtomicU64::new(0),
                 impaired: AtomicU64::new(0),
                 received_bytes: AtomicU64::new(0),
@@ -112,15 +132,32 @@ impl LinkProxies {
                 .collect();
             let state = proxies.state.clone();
             tokio::spawn(UdpProxy { state, listener, node, id, distances }.run());
-            tokio::spawn(proxy_tripwires(tcp, id, node));
+            tokio::spawn(proxy_tripwires(tcp, id, node, proxies.state.scope.subscribe()));
         }
         Ok(proxies)
     }
 
     /// Sets the impairment of all links. Their distances stay as they are.
     pub fn set_impairment(&self, impairment: Impairment, seed: u64) {
+        self.set_fault(Scope::default(), impairment, seed);
+    }
+
+    /// Impairs only the links of one node.
+    pub(crate) fn impair_node(&self, id: u16, impairment: Impairment) {
+        self.set_fault(Scope { node: Some(node_ip(id)), has_exited: false }, impairment, 0);
+    }
+
+    /// Acts like a proxy that carried all peer traffic of one node, and has exited. The next
+    /// impairment restarts that proxy.
+    pub(crate) fn exit(&self, id: u16) {
+        let impairment = Impairment { loss_per_mille: 1000, ..Impairment::default() };
+        self.set_fault(Scope { node: Some(node_ip(id)), has_exited: true }, impairment, 0);
+    }
+
+    fn set_fault(&self, scope: Scope, impairment: Impairment, seed: u64) {
         let mut guard = self.state.impairment.lock().unwrap_or_else(PoisonError::into_inner);
         *guard = (impairment, SmallRng::seed_from_u64(seed));
+        self.state.scope.send_replace(scope);
     }
 
     /// Returns the datagram counters.
@@ -141,11 +178,13 @@ impl LinkProxies {
 impl Shared {
     /// Decides whether to drop, delay, duplicate or corrupt a datagram. Also applies the bandwidth
     /// limit and updates the datagram counters.
-    fn plan(&self, len: usize, next_send_at: &mut Instant) -> DatagramPlan {
+    fn plan(&self, len: usize, ends: [IpAddr; 2], next_send_at: &mut Instant) -> DatagramPlan {
         let mut guard = self.impairment.lock().unwrap_or_else(PoisonError::into_inner);
         self.received.fetch_add(1, Ordering::Relaxed);
         self.received_bytes.fetch_add(len as u64, Ordering::Relaxed);
         let (impairment, rng) = &mut *guard;
+        let is_affected = self.scope.borrow().includes(ends);
+        let impairment = if is_affected { *impairment } else { Impairment::default() };
         let mut plan = impairment.plan(len, rng);
         if impairment.bytes_per_second > 0 {
             let now = Instant::now();
@@ -166,7 +205,7 @@ impl Shared {
 
     /// Sends a datagram along `path`, with the current impairment.
     fn forward(&self, bytes: &[u8], path: &mut Path, next_send_at: &mut Instant) {
-        let (now, plan) = (Instant::now(), self.plan(bytes.len(), next_send_at));
+        let (now, plan) = (Instant::now(), self.plan(bytes.len(), path.ends, next_send_at));
         let Some(arrival) = path.cross(now) else { return };
         for delay in plan.delays {
             let mut bytes = bytes.to_vec();
@@ -183,8 +222,13 @@ impl Shared {
 }
 
 impl Path {
-    fn new(socket: Arc<UdpSocket>, to: SocketAddr, distance: Option<Distance>) -> Self {
-        Self { socket, to, distance, rng: rand::make_rng(), last_arrival: Instant::now() }
+    fn new(
+        ends: [IpAddr; 2],
+        socket: Arc<UdpSocket>,
+        to: SocketAddr,
+        distance: Option<Distance>,
+    ) -> Self {
+        Self { ends, socket, to, distance, rng: rand::make_rng(), last_arrival: Instant::now() }
     }
 
     /// Returns the time at which a datagram has crossed the distance, or `None` if it is lost.
@@ -235,7 +279,8 @@ impl UdpProxy {
         let session = bind_udp(SocketAddr::new(proxy_ip(self.id), 0))?;
         let distance = self.distances.get(&peer.ip()).cloned();
         let (socket, state) = (session.clone(), self.state.clone());
-        let mut return_path = Path::new(self.listener.clone(), peer, distance.clone());
+        let ends = [peer.ip(), self.node.ip()];
+        let mut return_path = Path::new(ends, self.listener.clone(), peer, distance.clone());
         tokio::spawn(async move {
             let mut buffer = vec![0; MAX_DATAGRAM_BYTES];
             let mut next_send_at = Instant::now();
@@ -244,7 +289,7 @@ impl UdpProxy {
                 state.forward(&buffer[..length], &mut return_path, &mut next_send_at);
             }
         });
-        Ok(Path::new(session, self.node, distance))
+        Ok(Path::new(ends, session, self.node, distance))
     }
 }
 
@@ -275,14 +320,24 @@ fn bind_tcp(address: SocketAddr) -> std::io::Result<TcpListener> {
 /// Forwards the TCP connections that peers open to one node. These connections (called tripwires)
 /// stay idle, and peers use them only to detect a crash of the node. If either side closes a
 /// connection, the proxy also closes the other side.
-async fn proxy_tripwires(listener: TcpListener, id: u16, node: SocketAddr) {
+async fn proxy_tripwires(
+    listener: TcpListener,
+    id: u16,
+    node: SocketAddr,
+    scope: watch::Receiver<Scope>,
+) {
     loop {
-        let Ok((mut inbound, _)) = listener.accept().await else { continue };
+        let Ok((mut inbound, peer)) = listener.accept().await else { continue };
+        let (mut scope, ends) = (scope.clone(), [peer.ip(), node.ip()]);
         tokio::spawn(async move {
             if let Ok(mut outbound) = dial(id, node).await {
                 // Ignore forwarding errors. The connection carries no important data: nodes only
                 // watch for it to close, which signals a crash.
-                let _ = copy_bidirectional(&mut inbound, &mut outbound).await;
+                tokio::select! {
+                    biased; // A proxy that has exited forwards nothing.
+                    _ = scope.wait_for(|scope| scope.has_exited && scope.includes(ends)) => {}
+                    _ = copy_bidirectional(&mut inbound, &mut outbound) => {}
+                }
             }
         });
     }

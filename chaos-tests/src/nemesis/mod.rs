@@ -46,6 +46,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time to wait after changing a node's clock offset, so that the node uses the new offset.
 /// libfaketime reloads the offset once a second, and this delay is twice as long.
 const CLOCK_RELOAD_DELAY: Duration = Duration::from_secs(2);
+/// The time for which a node with a slow link falls behind before the next fault.
+const BACKLOG_TIME: Duration = Duration::from_secs(10);
 /// The interval between checks of whether an injected fault has taken effect.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -75,6 +77,8 @@ pub struct Nemesis {
     /// The number of attacks that have been started.
     attack_count: u32,
     is_partitioned: bool,
+    /// The node that [`Fault::StopIfSafe`] has left running, so that it needs no restart.
+    spared: Option<u16>,
     operator: Operator,
     /// The second binary of an upgrade test.
     upgrade_binary: Option<PathBuf>,
@@ -92,6 +96,7 @@ impl Nemesis {
             attacker: None,
             attack_count: 0,
             is_partitioned: false,
+            spared: None,
             operator: Operator::new(recorder),
             upgrade_binary,
         }
@@ -140,6 +145,7 @@ impl Nemesis {
         match fault {
             Fault::Kill { .. }
             | Fault::Stop { .. }
+            | Fault::NewAddresses { .. }
             | Fault::Restart { .. }
             | Fault::Pause { .. }
             | Fault::Resume { .. }
@@ -150,8 +156,15 @@ impl Nemesis {
             Fault::Heal => self.heal_partition()?,
             Fault::LoseRegion { nodes, .. } => return self.lose_region(cluster, nodes).await,
             Fault::ReturnRegion { nodes, .. } => cluster.return_region(nodes).await?,
-            Fault::Links { links } => return impair_links(cluster, *links).await,
-            Fault::ResetLinks => cluster.links()?.set_impairment(Impairment::default(), 0),
+            Fault::Links { .. }
+            | Fault::ExitProxy { .. }
+            | Fault::SlowLink { .. }
+            | Fault::ResetLinks => return apply_link_fault(cluster, fault).await,
+            Fault::StopIfSafe { node } => {
+                self.spared = (!cluster.stop_if_safe(*node).await?).then_some(*node);
+                let reason = self.spared.map(|_| "the stop was not safe".to_owned());
+                return Ok(InjectionResult::Installed(reason));
+            }
             Fault::Clock { .. } | Fault::Strobe { .. } | Fault::ResetClocks { .. } => {
                 return self.apply_clock_fault(cluster, fault).await;
             }
@@ -208,8 +221,11 @@ impl Nemesis {
         match fault {
             Fault::Kill { nodes } => cluster.kill(nodes).await?,
             Fault::Stop { node } => cluster.stop_node(*node).await?,
+            Fault::NewAddresses { nodes } => cluster.change_addresses(nodes).await?,
             Fault::Restart { nodes } => {
-                cluster.restart(nodes)?;
+                if self.spared.take_if(|node| *nodes == [*node]).is_none() {
+                    cluster.restart(nodes)?;
+                }
                 wait_all_ready(cluster, nodes).await?;
             }
             Fault::Pause { nodes } => {
@@ -555,13 +571,24 @@ async fn wait_all_ready(cluster: &mut LocalCluster, nodes: &[u16]) -> Result<()>
     Ok(())
 }
 
-async fn impair_links(cluster: &LocalCluster, impairment: Impairment) -> Result<InjectionResult> {
+async fn apply_link_fault(cluster: &LocalCluster, fault: &Fault) -> Result<InjectionResult> {
     let proxies = match cluster.links() {
         Ok(proxies) => proxies,
         Err(error) => return Ok(InjectionResult::Skipped(format!("{error:#}"))),
     };
     let before = proxies.stats().impaired;
-    proxies.set_impairment(impairment, before);
+    match *fault {
+        Fault::Links { links } => proxies.set_impairment(links, before),
+        Fault::ExitProxy { node } => proxies.exit(node),
+        Fault::SlowLink { node, bytes_per_second } => {
+            proxies.impair_node(node, Impairment { bytes_per_second, ..Impairment::default() });
+            sleep(BACKLOG_TIME).await;
+        }
+        _ => {
+            proxies.set_impairment(Impairment::default(), 0);
+            return Ok(InjectionResult::Installed(None));
+        }
+    }
     confirm_installed(|| Ok(proxies.stats().impaired - before), "datagrams were impaired").await
 }
 

@@ -5,6 +5,7 @@
 //! * `mistakes` chooses an operator's mistakes in the recovery guides from the seed.
 //! * `observer` records leadership, health, resource usage and logged errors.
 //! * `sampler` measures each node over time, and `soak` runs a long test in rounds.
+//! * `starvation` detects that the machine is too busy for the test.
 //! * `runner` combines the cluster, workload, nemesis and checkers.
 //! * [`run_helm_chart`] tests the Helm chart's pods, with operator actions instead of faults.
 
@@ -16,9 +17,10 @@ mod runner;
 mod sampler;
 mod schedule;
 mod soak;
+mod starvation;
 
 pub use self::{
     helm::run_helm_chart,
     profile::Profile,
-    runner::{ProgressListener, RunConfig, RunResult, StopCondition, run},
+    runner::{ProgressListener, RunConfig, RunResult, StopCondition, StopRequests, run},
 };

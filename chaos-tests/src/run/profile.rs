@@ -23,12 +23,13 @@ const REPLICATION_FACTOR: u16 = 3;
 const PARKED_BLOBS: u32 = 8;
 
 /// The name and TOML text of each built-in profile.
-pub const BUILT_IN_PROFILES: [(&str, &str); 16] = [
+pub const BUILT_IN_PROFILES: [(&str, &str); 17] = [
     ("smoke", include_str!("../../profiles/smoke.toml")),
     ("standard", include_str!("../../profiles/standard.toml")),
     ("disk", include_str!("../../profiles/disk.toml")),
     ("power", include_str!("../../profiles/power.toml")),
     ("network", include_str!("../../profiles/network.toml")),
+    ("peers", include_str!("../../profiles/peers.toml")),
     ("regions", include_str!("../../profiles/regions.toml")),
     ("clocks", include_str!("../../profiles/clocks.toml")),
     ("membership", include_str!("../../profiles/membership.toml")),
@@ -141,6 +142,10 @@ pub struct WorkloadProfile {
     /// The number of honest devices that use MLS groups: 0, or 4 to 32. One more is hostile.
     #[serde(default)]
     pub group_devices: u32,
+    /// The number of entities that clients read and write through every node, to check that they
+    /// are linearizable.
+    #[serde(default)]
+    pub registers: u32,
 }
 
 /// The rounds and limits of a soak test.
@@ -257,6 +262,29 @@ pub enum FaultSpec {
     Links {
         /// The impairment to apply to every link.
         links: Impairment,
+    },
+    /// Ends the proxy that carries a node's peer traffic. The node keeps running.
+    ExitProxy {
+        /// The node to target. Must select a single node.
+        target: NodeSelector,
+    },
+    /// Limits the bandwidth of a node's links, and lets the node fall behind for 10 s.
+    #[serde(rename_all = "kebab-case")]
+    SlowLink {
+        /// The node to target. Must select a single node.
+        target: NodeSelector,
+        /// The bandwidth in each direction.
+        bytes_per_second: u64,
+    },
+    /// Stops a node if the cluster is healthy, or if a drain reports that the stop is safe.
+    StopIfSafe {
+        /// The node to target. Must select a single node.
+        target: NodeSelector,
+    },
+    /// Kills nodes, and gives them new values of `node.address` and `cluster.seeds`.
+    NewAddresses {
+        /// The nodes to target.
+        target: NodeSelector,
     },
     /// Offsets the wall clocks of nodes.
     Clock {
@@ -453,7 +481,7 @@ impl Profile {
             ensure!(self.faulty_clocks || !needs_clock, "{spec:?} needs faulty-clocks = true");
             let needs_limits = matches!(spec, FaultSpec::Attack { .. });
             ensure!(self.default_limits || !needs_limits, "{spec:?} needs default-limits = true");
-            let needs_links = matches!(spec, FaultSpec::Links { .. });
+            let needs_links = matches!(spec.kind(), "links" | "exit-proxy" | "slow-link");
             ensure!(self.proxied_links || !needs_links, "{spec:?} needs proxied-links = true");
         }
         for step in &self.step {
@@ -543,9 +571,10 @@ impl Profile {
         let loses_data =
             |spec: &FaultSpec| matches!(spec, FaultSpec::Restore {} | FaultSpec::Mistakes { .. });
         ensure!(
-            devices == 0 || !self.step.iter().flat_map(|step| &step.faults).any(loses_data),
-            "the checks of groups allow no data loss: remove group-devices, or the faults restore \
-             and mistakes"
+            devices == 0 && self.workload.registers == 0
+                || !self.step.iter().flat_map(|step| &step.faults).any(loses_data),
+            "the checks of groups and registers allow no data loss: remove group-devices and \
+             registers, or the faults restore and mistakes"
         );
         Ok(())
     }
@@ -595,6 +624,7 @@ impl Profile {
             memory_slack: u64::from(self.memory_slack_mib) << 20,
             require_all_checks: true,
             has_groups: self.workload.group_devices > 0,
+            has_registers: self.workload.registers > 0,
             soak: self.soak.map(|soak| SoakLimits {
                 disk_slack: u64::from(soak.disk_slack_mib) << 20,
                 disk_per_round: u64::from(soak.disk_mib_per_round) << 20,
@@ -617,7 +647,7 @@ impl Profile {
             messages_per_node,
             streams,
             registrations,
-            group_devices: _,
+            ..
         } = self.workload;
         let parked_blobs = PARKED_BLOBS;
         WorkloadConfig {
@@ -695,6 +725,8 @@ impl FaultSpec {
             self,
             Self::Kill { .. }
                 | Self::Stop { .. }
+                | Self::StopIfSafe { .. }
+                | Self::NewAddresses { .. }
                 | Self::Corrupt { .. }
                 | Self::LoseDisk { .. }
                 | Self::Rollback { .. }
@@ -715,6 +747,10 @@ impl FaultSpec {
             }
             Self::LoseRegion { .. } => "lose-region",
             Self::Links { .. } => "links",
+            Self::ExitProxy { .. } => "exit-proxy",
+            Self::SlowLink { .. } => "slow-link",
+            Self::StopIfSafe { .. } => "stop-if-safe",
+            Self::NewAddresses { .. } => "new-addresses",
             Self::Clock { .. } => "clock",
             Self::Strobe { .. } => "strobe",
             Self::PowerCut { .. } => "power-cut",

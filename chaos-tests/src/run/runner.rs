@@ -7,7 +7,10 @@ use std::{
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use rand::{RngExt as _, rngs::SmallRng};
-use tokio::time::{Instant, sleep};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -16,6 +19,7 @@ use super::{
     profile::{FaultSpec, Profile, Step},
     schedule::{self, NodePicker, Schedule},
     soak::Soak,
+    starvation,
 };
 use crate::{
     checker::{self, Expectation, Verdict, check, resources::UsageLimits},
@@ -26,7 +30,9 @@ use crate::{
     nemesis::{InjectionResult, Nemesis},
     recorder::Recorder,
     timeline::Measurements,
-    workload::{BankWorkload, GroupWorkload, InvitationWorkload, PLANS_SETTING, Workload},
+    workload::{
+        BankWorkload, GroupWorkload, InvitationWorkload, PLANS_SETTING, RegisterWorkload, Workload,
+    },
 };
 
 /// At the end of a test run, the remaining messages count as lost if no message has been delivered
@@ -76,6 +82,15 @@ pub enum StopCondition {
     FirstViolation,
 }
 
+/// The requests that end a run early.
+#[derive(Clone, Debug, Default)]
+pub struct StopRequests {
+    /// Ends the fault injection. The run then lets the cluster recover, and makes all checks.
+    pub finish: CancellationToken,
+    /// Ends the run at once. The checks cover only what has been recorded.
+    pub abort: CancellationToken,
+}
+
 /// The results of a run.
 #[derive(Debug)]
 pub struct RunResult {
@@ -120,29 +135,62 @@ pub trait ProgressListener {
 pub async fn run(
     config: &RunConfig,
     run_dir: &Path,
-    stop: &CancellationToken,
+    stop: &StopRequests,
     listener: &mut impl ProgressListener,
 ) -> Result<RunResult> {
     let profile = &config.profile;
     listener.on_step("starting the cluster");
     fd_limit::raise_to_max();
-    let mut cluster = LocalCluster::start(cluster_options(config)).await?;
+    let cluster = stop.abort.run_until_cancelled(LocalCluster::start(cluster_options(config)));
+    let mut cluster = cluster.await.context("terminated while the cluster was starting")??;
     for node in cluster.ids() {
         if let Ok(disk) = cluster.disk(node) {
             disk.set_rules(&profile.disk_rules)?;
         }
     }
-    let recorder = Recorder::new(Instant::now());
-    let mut nemesis = Nemesis::new(&recorder, config.upgrade_binary.clone());
+    let (recorder, mut background) = (Recorder::new(Instant::now()), JoinSet::new());
+    background.spawn(starvation::watch(recorder.clone()));
+    let mut verdict = Verdict::default();
+    let rounds = run_rounds(
+        config,
+        run_dir,
+        (&mut cluster, &mut verdict),
+        &recorder,
+        &stop.finish,
+        listener,
+    );
+    let ended = stop.abort.run_until_cancelled(Box::pin(rounds)).await.transpose()?;
+    let is_terminated = ended.is_none();
+    let abort_reason = ended.unwrap_or_else(|| Some(anyhow!("terminated")));
+    let saved = save_logs(&cluster, profile, run_dir, &recorder);
+    let mut last = RunResult::new(&recorder, &profile.expectation(), abort_reason.or(saved.err()));
+    if is_terminated {
+        last.verdict.excuse("the run was terminated");
+    }
+    verdict.merge(last.verdict);
+    Ok(RunResult { verdict, ..last })
+}
+
+/// Runs all rounds and stops the cluster. Stores the results of all rounds but the last in
+/// `verdict`, and returns the reason why the run was aborted, if it was.
+async fn run_rounds(
+    config: &RunConfig,
+    run_dir: &Path,
+    (cluster, verdict): (&mut LocalCluster, &mut Verdict),
+    recorder: &Recorder,
+    stop: &CancellationToken,
+    listener: &mut impl ProgressListener,
+) -> Result<Option<anyhow::Error>> {
+    let profile = &config.profile;
+    let mut nemesis = Nemesis::new(recorder, config.upgrade_binary.clone());
     let mut soak = None;
     if profile.soak.is_some() {
         listener.on_step("measuring the starting values");
-        soak = Some(Soak::start(profile, &cluster, &recorder).await?);
+        soak = Some(Soak::start(profile, cluster, recorder).await?);
     }
     let ((rounds, _), mut end) = (profile.rounds(), RoundEnd::default());
     for round in 1..=rounds {
-        let ended =
-            run_round(config, round, (&mut cluster, &mut nemesis), &recorder, stop, listener);
+        let ended = run_round(config, round, (cluster, &mut nemesis), recorder, stop, listener);
         end = match ended.await {
             Ok(end) => end,
             Err(error) if round == 1 => return Err(error),
@@ -152,10 +200,10 @@ pub async fn run(
         listener.on_step(&format!("round {round} of {rounds}: waiting for the data to expire"));
         soak.rest(round, stop).await;
         if round == rounds || stop.is_cancelled() {
-            end.abort_reason = soak.probe_latency(&cluster).await.err();
+            end.abort_reason = soak.probe_latency(cluster).await.err();
             break;
         }
-        match soak.close_round(round, run_dir) {
+        match soak.close_round(round, run_dir, verdict) {
             Ok(outcome) => listener.on_step(&format!("round {round} of {rounds}: {outcome}")),
             Err(error) => {
                 end.abort_reason = Some(error);
@@ -163,22 +211,12 @@ pub async fn run(
             }
         }
     }
-    let mut verdict = soak.map(Soak::finish).unwrap_or_default();
-    let RoundEnd { is_healthy, resource_limits, mut abort_reason } = end;
-    let compared = collect_final_state(
-        (cluster, resource_limits),
-        config,
-        run_dir,
-        &recorder,
-        is_healthy,
-        listener,
-    )
-    .await;
-    abort_reason = abort_reason.or(compared.err());
-    abort_reason = abort_reason.or(stop.is_cancelled().then(|| anyhow!("interrupted")));
-    let last_round = RunResult::new(&recorder, &profile.expectation(), abort_reason);
-    verdict.merge(last_round.verdict);
-    Ok(RunResult { verdict, ..last_round })
+    drop(soak);
+    let RoundEnd { is_healthy, resource_limits, abort_reason } = end;
+    let compared =
+        collect_final_state((cluster, resource_limits), config, recorder, is_healthy, listener);
+    let abort_reason = abort_reason.or(compared.await.err());
+    Ok(abort_reason.or(stop.is_cancelled().then(|| anyhow!("interrupted"))))
 }
 
 /// The state of a run after its clients have stopped.
@@ -208,6 +246,8 @@ async fn run_round(
     let addresses: Vec<_> = all_nodes.iter().map(|node| node.http).collect();
     let devices = profile.workload.group_devices;
     let groups = GroupWorkload::start(&addresses, devices, slowdown, recorder).await?;
+    let registers =
+        RegisterWorkload::start(&addresses, profile.workload.registers, recorder).await?;
     let mut workload = Workload::start(&addresses, profile.workload_config(), recorder).await?;
     workload.driver.start_recipients();
     if is_soak {
@@ -229,6 +269,7 @@ async fn run_round(
     };
     let mut abort_reason = runner.run_nemesis(round, stop).await.err();
     observer.stop().await;
+    drop(registers);
     // If the run stopped at a violated guarantee, do not wait for the cluster to recover. It may
     // never become healthy again.
     let failed_fast = runner.should_fail_fast();
@@ -290,11 +331,10 @@ fn cluster_options(config: &RunConfig) -> ClusterOptions {
     }
 }
 
-/// Records final resource usage, replica digests and logged errors after traffic has stopped.
+/// Records final resource usage and replica digests after traffic has stopped. Stops the cluster.
 async fn collect_final_state(
-    (mut cluster, resource_limits): (LocalCluster, Option<UsageLimits>),
+    (cluster, resource_limits): (&mut LocalCluster, Option<UsageLimits>),
     config: &RunConfig,
-    run_dir: &Path,
     recorder: &Recorder,
     is_healthy: bool,
     listener: &mut impl ProgressListener,
@@ -303,7 +343,7 @@ async fn collect_final_state(
     if is_healthy {
         if config.profile.soak.is_none() {
             listener.on_step("waiting for nodes to release memory");
-            observer::record_final_resources(&mut cluster, recorder, resource_limits).await;
+            observer::record_final_resources(cluster, recorder, resource_limits).await;
         }
         let mut scrubbed = Ok(());
         if config.profile.corrupts_files() {
@@ -311,16 +351,25 @@ async fn collect_final_state(
             scrubbed = cluster.wait_for_scrub(&cluster.ids()).await;
         }
         listener.on_step("comparing the replicas");
-        compared = scrubbed.and(observer::record_replicas(&mut cluster, recorder).await);
+        compared = scrubbed.and(observer::record_replicas(cluster, recorder).await);
     }
-    let stopped = cluster.stop().await;
+    compared.and(cluster.stop().await)
+}
+
+/// Records the errors in the nodes' logs, and copies the logs to `run_dir`.
+fn save_logs(
+    cluster: &LocalCluster,
+    profile: &Profile,
+    run_dir: &Path,
+    recorder: &Recorder,
+) -> Result<()> {
     for node in cluster.all_known_nodes() {
-        observer::scan_log(node.id, &node.log, &config.profile.expected_errors, recorder)?;
+        observer::scan_log(node.id, &node.log, &profile.expected_errors, recorder)?;
         let destination = run_dir.join(format!("node-{}.log", node.id));
         std::fs::copy(&node.log, destination)
             .context("cannot copy a node's log to the run directory")?;
     }
-    compared.and(stopped)
+    Ok(())
 }
 
 /// The cluster, clients and fault injector of a test run that is in progress.

@@ -114,6 +114,7 @@ fn each(nodes: Vec<u16>, fault: impl Fn(u16) -> Fault) -> Vec<Fault> {
 
 /// Turns one fault entry of a profile into the concrete faults to inject, in order. Most entries
 /// produce one fault. An entry produces none if no node is left to target.
+#[expect(clippy::too_many_lines, reason = "one match arm for each kind of fault")]
 pub(super) fn resolve_faults(
     spec: &FaultSpec,
     picker: &mut NodePicker,
@@ -156,6 +157,16 @@ pub(super) fn resolve_faults(
         }
         FaultSpec::Split { until } => {
             return vec![Fault::Split { until: *until, seed: rng.random() }];
+        }
+        FaultSpec::NewAddresses { target } => Fault::NewAddresses { nodes: choose(*target, rng) },
+        FaultSpec::StopIfSafe { target } => {
+            return each(choose(*target, rng), |node| Fault::StopIfSafe { node });
+        }
+        FaultSpec::ExitProxy { target } => {
+            return each(choose(*target, rng), |node| Fault::ExitProxy { node });
+        }
+        &FaultSpec::SlowLink { target, bytes_per_second } => {
+            return each(choose(target, rng), |node| Fault::SlowLink { node, bytes_per_second });
         }
         FaultSpec::Renew {} => return vec![Fault::Renew],
         FaultSpec::LoseBlobs { target } => {
@@ -215,10 +226,11 @@ pub(super) fn order_recoveries(mut recoveries: Vec<Fault>) -> Vec<Fault> {
 /// the fault needs no recovery.
 pub(super) fn recovery_for(fault: &Fault) -> Option<Fault> {
     match fault {
-        Fault::Kill { nodes } | Fault::PowerCut { nodes, .. } | Fault::Restore { nodes } => {
-            Some(Fault::Restart { nodes: nodes.clone() })
-        }
-        Fault::Stop { node } | Fault::Corrupt { node, .. } => {
+        Fault::Kill { nodes }
+        | Fault::PowerCut { nodes, .. }
+        | Fault::Restore { nodes }
+        | Fault::NewAddresses { nodes } => Some(Fault::Restart { nodes: nodes.clone() }),
+        Fault::Stop { node } | Fault::StopIfSafe { node } | Fault::Corrupt { node, .. } => {
             Some(Fault::Restart { nodes: vec![*node] })
         }
         Fault::LoseDisk { node } => Some(Fault::Replace { node: *node }),
@@ -231,7 +243,9 @@ pub(super) fn recovery_for(fault: &Fault) -> Option<Fault> {
         Fault::LoseRegion { zone, nodes } => {
             Some(Fault::ReturnRegion { zone: zone.clone(), nodes: nodes.clone() })
         }
-        Fault::Links { .. } => Some(Fault::ResetLinks),
+        Fault::Links { .. } | Fault::ExitProxy { .. } | Fault::SlowLink { .. } => {
+            Some(Fault::ResetLinks)
+        }
         Fault::Clock { nodes, .. } | Fault::Strobe { nodes, .. } => {
             Some(Fault::ResetClocks { nodes: nodes.clone() })
         }

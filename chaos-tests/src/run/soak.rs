@@ -28,8 +28,6 @@ pub(super) struct Soak<'a> {
     profile: &'a Profile,
     recorder: Recorder,
     sampler: Sampler,
-    /// The combined results of the rounds whose history was dropped.
-    verdict: Verdict,
     saved_histories: u32,
 }
 
@@ -42,8 +40,7 @@ impl<'a> Soak<'a> {
     ) -> Result<Self> {
         let (sampler, recorder) = (Sampler::spawn(cluster, recorder), recorder.clone());
         sampler.record_rest(0).await;
-        let soak =
-            Self { profile, recorder, sampler, verdict: Verdict::default(), saved_histories: 0 };
+        let soak = Self { profile, recorder, sampler, saved_histories: 0 };
         soak.probe_latency(cluster).await?;
         Ok(soak)
     }
@@ -73,9 +70,14 @@ impl<'a> Soak<'a> {
     }
 
     /// Checks and drops the history of a round that is not the last, and describes the round's
-    /// outcome, such as `failed (fairness)`. Saves the history in `run_dir` if the round did not
-    /// pass.
-    pub(super) fn close_round(&mut self, round: u32, run_dir: &Path) -> Result<String> {
+    /// outcome, such as `failed (fairness)`. Adds its results to `total`, and saves its history in
+    /// `run_dir` if it did not pass.
+    pub(super) fn close_round(
+        &mut self,
+        round: u32,
+        run_dir: &Path,
+        total: &mut Verdict,
+    ) -> Result<String> {
         let history = self.recorder.start_round(checker::soak::spans_rounds);
         let verdict = checker::check_round(&history, &self.profile.expectation());
         let must_save = !verdict.passed() && self.saved_histories < MAX_SAVED_HISTORIES;
@@ -84,16 +86,11 @@ impl<'a> Soak<'a> {
             names if names.is_empty() => verdict.outcome().to_string(),
             names => format!("{} ({names})", verdict.outcome()),
         };
-        self.verdict.merge(verdict);
+        total.merge(verdict);
         if must_save {
             self.saved_histories += 1;
             history.save(&run_dir.join(format!("history-{round}.jsonl")))?;
         }
         Ok(outcome)
-    }
-
-    /// Stops sampling, and returns the results of all rounds except the last.
-    pub(super) fn finish(self) -> Verdict {
-        self.verdict
     }
 }

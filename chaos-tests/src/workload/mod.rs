@@ -17,6 +17,7 @@
 //! * `background` runs live streams, device registrations, files, Mosaic and Meshtastic.
 //! * `invitations` tests messages between entities through the admin API.
 //! * `bank` tests transfers between entities, using the clients in `web_user`.
+//! * `registers` reads and writes entities through every node.
 //! * `groups` tests MLS groups, with clients that race to commit, crash or attack.
 
 mod background;
@@ -29,6 +30,7 @@ mod invitations;
 mod mixed;
 mod population;
 mod recipient;
+mod registers;
 mod schedule;
 mod sender;
 mod web_user;
@@ -39,6 +41,7 @@ pub use self::{
     groups::GroupWorkload,
     invitations::InvitationWorkload,
     mixed::{Workload, WorkloadConfig},
+    registers::RegisterWorkload,
     web_user::{WebUser, terminal_error},
 };
 pub(crate) use self::{

@@ -59,6 +59,7 @@ impl Outages {
         let detection_delay = match fault {
             Fault::Kill { .. }
             | Fault::Stop { .. }
+            | Fault::NewAddresses { .. }
             | Fault::Pause { .. }
             | Fault::PowerCut { .. }
             | Fault::LoseDisk { .. } => PROCESS_DETECTION_DELAY,

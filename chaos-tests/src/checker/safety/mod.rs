@@ -5,6 +5,7 @@ pub mod bank;
 pub mod confirmed_loss;
 pub mod entity_delivery;
 pub mod groups;
+pub mod linearizability;
 pub mod live_stream;
 pub mod messages;
 pub mod registration;
