@@ -170,6 +170,15 @@ impl State {
         self.disconnect(local, peer);
     }
 
+    pub(super) fn exit_proxy(&mut self, id: NodeId) {
+        self.isolate(id);
+        let ends = self.connections.keys().copied().filter(|(a, b)| *a == id || *b == id);
+        for (local, peer) in Vec::from_iter(ends) {
+            self.emit_peer_event(local, PeerEvent::TripwireBroken(peer));
+            self.disconnect(local, peer);
+        }
+    }
+
     pub(super) fn on_idle_timeout(&mut self, local: NodeId, peer: NodeId) {
         let Some(connection) = self.disconnect(local, peer) else { return };
         // QUIC does not notify the peer when it closes an idle connection. The peer therefore

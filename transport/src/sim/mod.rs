@@ -214,6 +214,12 @@ impl SimFabric {
         self.inner.update(|state| state.isolate(id));
     }
 
+    /// Isolates a node as the exit of a proxy in front of it would. The node keeps running, but
+    /// both ends of each of its connections see the tripwire close.
+    pub fn exit_proxy(&self, id: NodeId) {
+        self.inner.update(|state| state.exit_proxy(id));
+    }
+
     /// Removes all partitions.
     pub fn heal(&self) {
         self.inner.update(State::heal);

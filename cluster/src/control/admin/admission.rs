@@ -221,11 +221,9 @@ impl Admission {
         node: NodeId,
         applicant: &Applicant,
     ) -> JoinResponse {
-        let metadata = self.replicas.group(METADATA_GROUP);
-        let Some(metadata) =
-            metadata.filter(|it| it.leased_term().is_some() && it.has_active_leader())
-        else {
-            return self.respond_as_follower(topology, node, applicant);
+        let metadata = match self.replicas.group(METADATA_GROUP) {
+            Some(metadata) if metadata.confirmed_term().await.is_some() => metadata,
+            _ => return self.respond_as_follower(topology, node, applicant),
         };
         // Read the topology again, because it is known to be current only after the check above.
         let Some(topology) = self.membership.topology() else {

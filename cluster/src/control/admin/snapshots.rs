@@ -7,7 +7,6 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use heliograph_cluster_api::admin::{BackupSnapshot, PendingSnapshot};
 use heliograph_storage::{GroupId, SnapshotInfo};
-use openraft::ReadPolicy;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::oneshot,
@@ -42,8 +41,8 @@ impl Request for GetShardCount {
     type Handler = AdminHandler;
     type Response = Option<u16>;
 
-    async fn handle(self, admin: &AdminHandler, _: Call) -> Option<Option<u16>> {
-        admin.led_group(METADATA_GROUP)?;
+    async fn handle(self, admin: &AdminHandler, call: Call) -> Option<Option<u16>> {
+        confirm_leadership(admin, METADATA_GROUP, call.deadline).await?;
         let topology = admin.membership.topology()?;
         let is_stable = topology.splitting().is_none_or(|split| !split.is_committed);
         Some(is_stable.then_some(topology.shard_count()))
@@ -214,10 +213,6 @@ async fn confirm_leadership(
     deadline: Instant,
 ) -> Option<(Arc<RaftGroup>, u64)> {
     let group = admin.replicas.group(group)?;
-    let term = group.leased_term()?;
-    // Perform a Raft ReadIndex check. When it completes, this replica has applied every entry
-    // that was committed before the check started.
-    let read_index = group.raft.ensure_linearizable(ReadPolicy::ReadIndex);
-    timeout_at(deadline, read_index).await.ok()?.ok()?;
-    (group.leased_term() == Some(term)).then_some((group, term))
+    let term = timeout_at(deadline, group.confirmed_term()).await.ok()??;
+    Some((group, term))
 }

@@ -94,6 +94,11 @@ impl ShardRequest for ReadEntity {
         Work { calls: 0, rows: view.rows.len(), bytes }
     }
 
+    /// A transaction that takes the lock ends with a proposal, which checks the version that it read.
+    fn must_be_current(&self) -> bool {
+        self.lock_for.is_none()
+    }
+
     fn may_wait(&self) -> bool {
         self.lock_for.is_some()
     }
@@ -262,6 +267,11 @@ impl ShardRequest for WatchEntities {
 
     fn target(&self) -> Target {
         Target::Shard(self.shard)
+    }
+
+    /// A watch only prompts a read, and a new leader reports every watched entity as changed.
+    fn must_be_current(&self) -> bool {
+        false
     }
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {

@@ -104,6 +104,12 @@ impl LedShards {
         Err(not_leader(&handle))
     }
 
+    /// Waits until a majority has confirmed that this node leads the shard.
+    pub(crate) async fn confirm_leader(&self, shard: ShardId) -> LeaderResult<()> {
+        let (handle, _) = self.require_leader(shard)?;
+        if handle.confirm_leadership().await { Ok(()) } else { Err(not_leader(&handle)) }
+    }
+
     pub(crate) fn shard_of(&self, slot: Slot) -> Result<ShardId, LeaderError> {
         let topology = self.topology.borrow();
         topology.as_ref().map(|topology| topology.shard_of(slot)).ok_or(LeaderError::NotReady)

@@ -11,7 +11,8 @@
 //! - `push_triggers` finds the devices that need a push notification.
 //! - `write_queue`, `watch_registry` and `dispatch_signal` lock, watch and wake entities.
 //!
-//! A leader acts only under a valid leader lease ([`crate::ShardHandle::fence`]). When this node
+//! A leader acts only under a valid leader lease ([`crate::ShardHandle::fence`]), and a majority
+//! confirms the leadership before each read. When this node
 //! stops leading a shard, it discards the shard's mailbox subscriptions. Other nodes learn of that
 //! from a new Raft term, a lease renewal or a notice. They then resubscribe at the next leader.
 

@@ -233,6 +233,10 @@ impl ShardBackend for FakeShard {
         has_lease.then_some(Fence { shard: SHARD, term })
     }
 
+    fn confirm_leadership(&self) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(self.fence().is_some()))
+    }
+
     fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead)) {
         assert!(!self.panics_on_read.swap(false, Ordering::Relaxed), "injected panic");
         self.reads.fetch_add(1, Ordering::Relaxed);

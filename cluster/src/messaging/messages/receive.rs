@@ -145,10 +145,11 @@ impl ShardRequest for Acknowledge {
         leader.mailboxes.send(mailbox, MailboxEvent::Resolve { items, reply })?;
         let positions = timeout_at(call.deadline, reply_rx).await;
         let Ok(Ok(items)) = positions else { return Err(LeaderError::NotReady) };
-        if items.is_empty() {
-            return Ok(0);
-        }
         let shard = leader.shards.replica(mailbox.slot())?;
+        if items.is_empty() {
+            // A newer leader could have the messages.
+            return leader.shards.confirm_leader(shard.id()).await.map(|()| 0);
+        }
         propose(&shard, typed::acknowledge(mailbox, items), call.deadline).await
     }
 }

@@ -43,6 +43,12 @@ pub(crate) trait ShardRequest:
         call: Call,
     ) -> impl Future<Output = LeaderResult<Self::Response>> + Send;
 
+    /// Returns `true` if a majority must confirm the leadership before the handler runs. A command
+    /// is confirmed when it is proposed. Any other exception must tolerate a second leader.
+    fn must_be_current(&self) -> bool {
+        !Self::IS_COMMAND
+    }
+
     /// Returns the concurrency limit that applies to the request on the sending node.
     fn class(&self) -> RequestClass {
         RequestClass::Normal
@@ -117,6 +123,11 @@ impl<R: ShardRequest> Request for Routed<R> {
         let route = self.0;
         if !leader.shards.is_current(route) {
             return Some(Err(LeaderError::WrongShard));
+        }
+        if self.1.must_be_current()
+            && let Err(error) = leader.shards.confirm_leader(route.shard).await
+        {
+            return Some(Err(error));
         }
         Some(match self.1.handle(leader, call).await {
             Ok(outcome) if R::IS_COMMAND => Ok(outcome),

@@ -33,6 +33,15 @@ struct HeldLease {
     /// The shards for which the leader granted the lease, each with the leader's Raft term at that
     /// time.
     shards: BTreeMap<ShardId, u64>,
+    /// The time until which each shard's cached API keys are valid.
+    keys_valid_until: BTreeMap<ShardId, Instant>,
+}
+
+impl HeldLease {
+    fn extend_keys(&mut self, shard: ShardId, until: Instant) {
+        let current = self.keys_valid_until.entry(shard).or_insert(until);
+        *current = until.max(*current);
+    }
 }
 
 /// The leases that keep this node's mailbox subscriptions and cached API keys valid. There is one
@@ -63,7 +72,7 @@ impl HeldLeases {
             }
         }
         let valid_until = sent_at + LEASE_TTL;
-        let new_lease = || HeldLease { lease: grant.lease, valid_until, shards: BTreeMap::new() };
+        let new_lease = || HeldLease { lease: grant.lease, valid_until, shards: BTreeMap::new(), keys_valid_until: BTreeMap::new() };
         let held = self.nodes.entry(grant.node).or_insert_with(new_lease);
         if held.lease != grant.lease {
             if valid_until < held.valid_until {
@@ -74,6 +83,7 @@ impl HeldLeases {
             invalidated.extend(std::mem::replace(held, new_lease()).shards.into_keys());
         }
         held.valid_until = held.valid_until.max(valid_until);
+        held.extend_keys(shard, valid_until);
         let previous_term = held.shards.insert(shard, grant.term);
         if previous_term.is_some_and(|term| term != grant.term) {
             invalidated.push(shard);
@@ -88,7 +98,7 @@ impl HeldLeases {
     pub(crate) fn is_valid(&self, shard: ShardId, grant: Grant, now: Instant) -> bool {
         let Some(held) = self.nodes.get(&grant.node) else { return false };
         held.lease == grant.lease
-            && held.valid_until > now
+            && held.keys_valid_until.get(&shard).is_some_and(|until| *until > now)
             && held.shards.get(&shard) == Some(&grant.term)
     }
 
@@ -106,12 +116,14 @@ impl HeldLeases {
 
     /// Records that the leader `node` has renewed a lease. The lease's new duration counts from
     /// `sent_at`, the time at which the renewal request was sent. The lease no longer covers
-    /// `lost_shards`, because `node` has stopped leading them.
+    /// `lost_shards`, because `node` has stopped leading them. The cached keys of
+    /// `doubtful_shards` are not renewed.
     pub(crate) fn on_renewed(
         &mut self,
         node: NodeId,
         lease: u64,
         lost_shards: &[ShardId],
+        doubtful_shards: &[ShardId],
         sent_at: Instant,
     ) {
         if let Some(held) = self.nodes.get_mut(&node)
@@ -120,6 +132,10 @@ impl HeldLeases {
             held.valid_until = held.valid_until.max(sent_at + LEASE_TTL);
             for shard in lost_shards {
                 held.shards.remove(shard);
+            }
+            let shards = held.shards.keys().filter(|shard| !doubtful_shards.contains(shard));
+            for shard in Vec::from_iter(shards.copied()) {
+                held.extend_keys(shard, sent_at + LEASE_TTL);
             }
         }
     }
@@ -179,9 +195,11 @@ mod tests {
         assert!(leases.is_valid(S, grant(A, 7, 1), just_before));
         assert!(!leases.is_valid(S, grant(A, 7, 1), sent_at + LEASE_TTL));
         assert!(!leases.is_valid(T, grant(A, 7, 1), sent_at));
-        leases.on_renewed(A, 7, &[], just_before);
+        leases.on_renewed(A, 7, &[], &[S], just_before);
+        assert!(!leases.is_valid(S, grant(A, 7, 1), sent_at + LEASE_TTL));
+        leases.on_renewed(A, 7, &[], &[], just_before);
         assert!(leases.is_valid(S, grant(A, 7, 1), sent_at + LEASE_TTL));
-        leases.on_renewed(A, 7, &[S], just_before);
+        leases.on_renewed(A, 7, &[S], &[], just_before);
         assert!(!leases.is_valid(S, grant(A, 7, 1), just_before));
     }
 

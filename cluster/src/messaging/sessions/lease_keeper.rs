@@ -60,6 +60,9 @@ pub(crate) enum RenewResult {
         /// The shards that the lease no longer covers, because the leader's term for them has
         /// ended. A split also ends the cover, because the child's leader does not know the lease.
         lost_shards: Vec<ShardId>,
+        /// The shards whose leader has not reached a majority lately, so that another leader may
+        /// have revoked keys. Their subscriptions are extended, but their cached keys are not.
+        doubtful_shards: Vec<ShardId>,
         /// The sessions that have missed a delivery. Each pair is a session id and the number of
         /// the last delivery that should have arrived.
         lagging: Vec<(u64, u64)>,
@@ -86,8 +89,10 @@ impl Request for RenewLease {
                     || !leader.shards.is_current(Route { shard, shard_count })
             })
         };
+        let ids = shards.iter().map(|(shard, _)| *shard);
+        let doubtful_shards = ids.filter(|id| leader.shards.require_leader(*id).is_err()).collect();
         let lost_shards = shards.into_iter().filter(is_lost).map(|(shard, _)| shard).collect();
-        Some(RenewResult::Renewed { lost_shards, lagging })
+        Some(RenewResult::Renewed { lost_shards, doubtful_shards, lagging })
     }
 }
 
@@ -214,8 +219,8 @@ impl LeaseKeeper {
         let shard_count = self.router.topology().map_or(0, |topology| topology.shard_count());
         let request = RenewLease { lease, shard_count, shards, received: received.concat() };
         match self.router.call_node((node, shard), request, sent_at + LEASE_TTL).await {
-            Ok(RenewResult::Renewed { lost_shards, lagging }) => {
-                self.leases.lock().on_renewed(node, lease, &lost_shards, sent_at);
+            Ok(RenewResult::Renewed { lost_shards, doubtful_shards, lagging }) => {
+                self.leases.lock().on_renewed(node, lease, &lost_shards, &doubtful_shards, sent_at);
                 self.detach(lost_shards);
                 if !lagging.is_empty() {
                     ::metrics::counter!(metrics::DELIVERY_GAPS_TOTAL)

@@ -221,6 +221,11 @@ impl ShardRequest for UpdateSessions {
         Target::Shard(self.shard)
     }
 
+    /// The acknowledgments are commands, and the rest only concerns this leader's deliveries.
+    fn must_be_current(&self) -> bool {
+        false
+    }
+
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
         let (Self { shard, entries, closed }, Call { from, deadline }) = (self, call);
         let (handle, _) = leader.shards.require_leader(shard)?;

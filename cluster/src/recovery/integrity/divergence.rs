@@ -103,7 +103,7 @@ pub(crate) async fn should_accept_rpc(
 }
 
 /// Returns whether a stopped replica has applied entries that its shard's leader lacks. Returns
-/// `None` if no leader with a valid lease responds.
+/// `None` if no confirmed leader responds.
 ///
 /// This check runs before the replica's data is deleted. It is needed because the usual check runs
 /// only on RPCs from the leader. A replica that was replaced while its node was down gets no such
@@ -126,8 +126,8 @@ pub(crate) async fn has_diverged(checker: &IntegrityChecker, group: GroupId) -> 
             continue;
         }
         let history = checker.ask(peer, GetHistory { group, index }).await;
-        if let Some(leader) = history.filter(|history| history.leased_term.is_some()) {
-            // The replica stopped before this request, so a leader that holds a lease now must have
+        if let Some(leader) = history.filter(|history| history.confirmed_term.is_some()) {
+            // The replica stopped before this request, so a leader that is confirmed now must have
             // all of its applied entries, even if the leader's term is lower.
             return Some(compare_histories(&local, log.term(), &leader) != Verdict::Contained);
         }
@@ -164,9 +164,9 @@ pub(crate) struct GetHistory {
 pub(crate) struct PeerHistory {
     /// A compact summary of the log entries that the peer's replica has applied.
     pub(crate) history: AppliedHistory,
-    /// The peer's Raft term if its replica is the leader and holds a valid lease, and otherwise
-    /// `None`.
-    pub(crate) leased_term: Option<u64>,
+    /// The peer's Raft term if its replica is the leader and a majority has just confirmed that, and
+    /// otherwise `None`.
+    pub(crate) confirmed_term: Option<u64>,
     /// The last index in the replica's log.
     pub(crate) last_index: u64,
     /// The term of the peer's log entry at the requested index. Set only if the peer has that entry
@@ -181,19 +181,19 @@ impl Request for GetHistory {
 
     async fn handle(self, checker: &IntegrityChecker, _: Call) -> Option<PeerHistory> {
         let (group, index) = (checker.replicas.group(self.group)?, self.index);
-        let (leased_term, history) = (group.leased_term(), group.log.history());
+        let (confirmed_term, history) = (group.confirmed_term().await, group.log.history());
         let last_index = group.log.last_index().unwrap_or(0);
         let is_applied = history.last().is_some_and(|last| last.index >= index);
         let term_at_index = if is_applied { None } else { group.log.term_at(index).await.ok()? };
-        Some(PeerHistory { history, leased_term, last_index, term_at_index })
+        Some(PeerHistory { history, confirmed_term, last_index, term_at_index })
     }
 }
 
 /// Decides who is wrong when the local replica and a peer have applied different entries. If the
-/// peer holds a leader lease, the local replica has diverged. Otherwise the conflict stays
+/// peer is the confirmed leader, the local replica has diverged. Otherwise the conflict stays
 /// undecided.
 fn conflict_verdict(peer: &PeerHistory) -> Verdict {
-    if peer.leased_term.is_some() { Verdict::Diverged } else { Verdict::Disputed }
+    if peer.confirmed_term.is_some() { Verdict::Diverged } else { Verdict::Disputed }
 }
 
 fn compare_histories(local: &AppliedHistory, local_term: u64, peer: &PeerHistory) -> Verdict {
@@ -206,7 +206,7 @@ fn compare_histories(local: &AppliedHistory, local_term: u64, peer: &PeerHistory
     match is_missing {
         // Raft guarantees that a leader has all entries committed up to its term. This leader lacks
         // an entry that the local replica applied, so the local replica has diverged.
-        true if peer.leased_term >= Some(local_term) => Verdict::Diverged,
+        true if peer.confirmed_term >= Some(local_term) => Verdict::Diverged,
         true => Verdict::Missing,
         false => Verdict::Contained,
     }
@@ -220,7 +220,7 @@ mod tests {
 
     fn verdict(applied: &[(u64, &str)], log: (u64, Option<u64>), lease: Option<u64>) -> Verdict {
         let (history, (last_index, term_at_index)) = (AppliedHistory::from_entries(applied), log);
-        let peer = PeerHistory { history, leased_term: lease, last_index, term_at_index };
+        let peer = PeerHistory { history, confirmed_term: lease, last_index, term_at_index };
         compare_histories(&AppliedHistory::from_entries(&LOCAL), 2, &peer)
     }
 

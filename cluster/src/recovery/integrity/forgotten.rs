@@ -54,17 +54,17 @@ pub(crate) async fn forgotten_replicas(
     if is_confirmed { replicas } else { Vec::new() }
 }
 
-/// Returns `true` if this node has applied every entry in the log of a metadata leader that holds a
-/// lease. Those entries include all that were committed before the call.
+/// Returns `true` if this node has applied every entry in the log of a confirmed metadata
+/// leader. Those entries include all that were committed before the call.
 async fn has_whole_metadata_log(checker: &IntegrityChecker) -> Option<bool> {
     let metadata = checker.replicas.group(METADATA_GROUP)?;
-    let last_index = match metadata.leased_term() {
+    let last_index = match metadata.confirmed_term().await {
         Some(_) => metadata.log.last_index()?,
         None => {
             let (leader, term) = (*metadata.checked_leader.lock())?;
             let history =
                 checker.ask(leader, GetHistory { group: METADATA_GROUP, index: 0 }).await?;
-            (history.leased_term == Some(term)).then_some(history.last_index)?
+            (history.confirmed_term == Some(term)).then_some(history.last_index)?
         }
     };
     Some(metadata.state.applied().index() >= last_index)

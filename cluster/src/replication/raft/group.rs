@@ -27,6 +27,7 @@ use super::{
     log_hold::LogHolds,
     log_store::GroupLog,
     network::GroupNetworkFactory,
+    read_index::{Electorate, ReadIndex},
     replica_state::ReplicaState,
     rollback_gate::ReplicaGate,
     rpc::{self, RpcKind, SnapshotBegin, SnapshotEnd, SnapshotOffset},
@@ -66,6 +67,7 @@ pub(crate) struct RaftGroup {
     snapshots: Arc<dyn SnapshotStore>,
     network: Arc<dyn Network>,
     lease: Arc<LeaderLease>,
+    read_index: Arc<ReadIndex>,
     incoming_snapshot: IncomingSnapshot,
     log_holds: Arc<LogHolds>,
     leadership: watch::Sender<Leadership>,
@@ -112,6 +114,7 @@ impl RaftGroup {
         let disk_stalled = Arc::clone(&network.disk_stalled);
         let (gate, at_start) = (network.gate.clone(), (log.term(), log.state().last));
         let (lease, transport) = (Arc::clone(&network.lease), Arc::clone(&network.network));
+        let read_index = ReadIndex::new(network.clone(), raft_id, tasks.clone());
         let machine = GroupStateMachine(Arc::clone(&state), tasks);
         let raft = Raft::new(raft_id, config, network, log.clone(), machine).await;
         let raft = raft.map_err(io::Error::other)?;
@@ -126,6 +129,7 @@ impl RaftGroup {
             snapshots,
             network: transport,
             lease,
+            read_index,
             incoming_snapshot: IncomingSnapshot::default(),
             log_holds,
             leadership: watch::Sender::new(Leadership::default()),
@@ -332,7 +336,8 @@ impl RaftGroup {
         Leadership { term, leader: metrics.current_leader.map(node_of), role }
     }
 
-    /// Returns the current term if this replica is the leader and holds a valid lease.
+    /// Returns the current term if this replica is the leader and holds a valid lease. Another
+    /// leader may exist nevertheless: see [`Self::confirmed_term`].
     pub(crate) fn leased_term(&self) -> Option<u64> {
         let leadership = self.current_leadership();
         let is_transferring = self.transfer_term.load(Ordering::Relaxed) == leadership.term;
@@ -345,6 +350,25 @@ impl RaftGroup {
         let is_held = self.lease.is_held(*self.raft.node_id(), leadership.term, voter_sets);
         (is_held || heliograph_storage::injected_bug::InjectedBug::NoFence.is_enabled())
             .then_some(leadership.term)
+    }
+
+    /// Returns this leader's term once a majority has confirmed the leadership. The replica's state
+    /// then contains every write that was accepted before this call.
+    pub(crate) fn confirmed_term(self: &Arc<Self>) -> impl Future<Output = Option<u64>> + use<> {
+        let round = self.leased_term().map(|term| {
+            let group = Arc::clone(self);
+            (term, self.read_index.join(move || group.electorate()))
+        });
+        async move {
+            let (term, confirmed) = round?;
+            (confirmed.await == Ok(term)).then_some(term)
+        }
+    }
+
+    fn electorate(&self) -> Option<Electorate> {
+        let (term, metrics) = (self.leased_term()?, self.raft.server_metrics());
+        let membership = Arc::clone(&metrics.borrow_watched().membership_config);
+        Some((term, membership.membership().get_joint_config().clone()))
     }
 
     /// Returns `true` if this replica has been elected leader and its disk works. The replica may
@@ -461,6 +485,7 @@ impl RaftGroup {
                 let response = self.raft.handle_transfer_leader(request).await.ok()?;
                 Some(rpc::encode(&response))
             }
+            RpcKind::Term => Some(rpc::encode(&self.log.term())),
             RpcKind::SnapshotBegin => self.on_snapshot_begin(rpc::decode(&body)?).await,
             RpcKind::SnapshotChunk => {
                 let written = self.incoming_snapshot.write(rpc::decode(&body)?).await?;
@@ -499,6 +524,11 @@ impl RaftGroup {
         let info = info.ok()?;
         drop(guard);
         let meta = super::applied::AppliedState::decode(&info.applied).ok()?.snapshot_meta();
+        // openraft panics if it purges the log for a snapshot while its command queue waits for a
+        // flush (databendlabs/openraft#2116). It responds to an empty append after that flush.
+        let (vote, entries) = (end.vote, Vec::new());
+        let empty = rpc::AppendRequest { vote, prev_log_id: None, entries, leader_commit: None };
+        self.raft.append_entries(empty).await.ok()?;
         let snapshot = openraft::Snapshot { meta, snapshot: info };
         let response = self.raft.install_full_snapshot(end.vote, snapshot).await.ok()?;
         Some(rpc::encode(&response))

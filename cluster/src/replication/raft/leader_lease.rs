@@ -1,7 +1,10 @@
-//! The leader lease, during which a leader may serve reads and deliver messages.
+//! The leader lease, during which a leader may deliver messages.
 //!
 //! A follower does not vote for another candidate soon after it has heard from its leader. The lease
 //! therefore starts when the leader *sends* a request to which a majority later responds.
+//!
+//! A closed tripwire ends that promise early, so a second leader may exist until the lease expires.
+//! Anything that must be current also needs [`super::read_index`]. ADR 47 lists the uses of each.
 //!
 //! openraft's `last_quorum_acked` cannot be used for this. It matches responses to requests by log
 //! position. With pipelining, a response thus also counts for a later request without entries, which
@@ -37,10 +40,15 @@ impl LeaderLease {
         let (followers, now) = (self.0.lock(), Instant::now());
         let is_recent =
             |(of, sent_at): &(u64, Instant)| *of == term && now < *sent_at + LEADER_LEASE_TTL;
-        let confirms =
-            |voter: &&u64| **voter == leader || followers.get(voter).is_some_and(is_recent);
-        voter_sets.iter().all(|voters| voters.iter().filter(confirms).count() > voters.len() / 2)
+        has_majority(voter_sets, |voter| {
+            voter == leader || followers.get(&voter).is_some_and(is_recent)
+        })
     }
+}
+
+/// Returns `true` if a majority of each set of voters `agrees`.
+pub(super) fn has_majority(voter_sets: &[BTreeSet<u64>], agrees: impl Fn(u64) -> bool) -> bool {
+    voter_sets.iter().all(|set| set.iter().filter(|voter| agrees(**voter)).count() > set.len() / 2)
 }
 
 #[cfg(test)]

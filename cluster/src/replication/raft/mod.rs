@@ -14,6 +14,7 @@ mod log_hold;
 mod log_reversion;
 mod log_store;
 mod network;
+mod read_index;
 mod replica_integrity;
 mod replica_state;
 #[cfg(test)]

@@ -71,6 +71,32 @@ pub(crate) struct GroupNetworkFactory {
     pub(crate) gate: ReplicaGate,
 }
 
+impl GroupNetworkFactory {
+    /// Sends a request to the replica with this Raft id.
+    pub(super) async fn call<A: DeserializeOwned>(
+        &self,
+        replica: u64,
+        lane: Lane,
+        kind: RpcKind,
+        request: &impl Serialize,
+        size_hint: usize,
+        deadline: Instant,
+    ) -> Result<A, RPCError<TypeConfig>> {
+        if self.disk_stalled.load(Ordering::SeqCst) {
+            return Err(Unreachable::from_string("the local disk is stalled").into());
+        }
+        if !self.gate.allows(node_of(replica)) {
+            let reason = "the peer has not yet checked this node for a disk rollback";
+            return Err(Unreachable::from_string(reason).into());
+        }
+        let target = RpcTarget { group: self.group, incarnation: incarnation_of(replica) };
+        let request = rpc::encode_request(kind, target, request, size_hint);
+        let response = self.network.call(node_of(replica), lane, request, deadline).await;
+        let response = response.map_err(|error| rpc_error(&error))?;
+        rpc::decode(&response).ok_or_else(decode_error)
+    }
+}
+
 impl RaftNetworkFactory<TypeConfig> for GroupNetworkFactory {
     type Network = GroupClient;
 
@@ -79,7 +105,6 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetworkFactory {
             factory: self.clone(),
             replica: target,
             target: node_of(target),
-            incarnation: incarnation_of(target),
             progress: Mutex::default(),
             landmark: OnceLock::new(),
             distance: Mutex::default(),
@@ -94,7 +119,6 @@ pub(crate) struct GroupClient {
     /// The Raft id of the peer's replica.
     replica: u64,
     target: NodeId,
-    incarnation: u32,
     progress: Mutex<FollowerProgress>,
     /// The last of the probed [`landmarks`] that the peer has. Empty until the peer has responded.
     landmark: OnceLock<Option<LogId>>,
@@ -146,20 +170,9 @@ impl GroupClient {
         size_hint: usize,
         timeout: Duration,
     ) -> Result<A, RPCError<TypeConfig>> {
-        if self.factory.disk_stalled.load(Ordering::SeqCst) {
-            return Err(Unreachable::from_string("the local disk is stalled").into());
-        }
-        if !self.factory.gate.allows(self.target) {
-            let reason = "the peer has not yet checked this node for a disk rollback";
-            return Err(Unreachable::from_string(reason).into());
-        }
-        let target = RpcTarget { group: self.factory.group, incarnation: self.incarnation };
-        let request = rpc::encode_request(kind, target, request, size_hint);
         // openraft's timeouts are constants. Allow for the distance, and for one lost packet.
         let deadline = Instant::now() + timeout + self.round_trip().smoothed * 2;
-        let response = self.factory.network.call(self.target, lane, request, deadline).await;
-        let response = response.map_err(|error| rpc_error(&error))?;
-        rpc::decode(&response).ok_or_else(decode_error)
+        self.factory.call(self.replica, lane, kind, request, size_hint, deadline).await
     }
 
     /// Sends one request. `bytes_ahead` is the size of the earlier requests that are in flight.

@@ -37,10 +37,12 @@ pub(crate) enum RpcKind {
     SnapshotBegin,
     SnapshotChunk,
     SnapshotEnd,
+    /// Requests the term of the replica's last vote. The request has no body.
+    Term,
 }
 
 impl RpcKind {
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Append,
         Self::Vote,
         Self::PreVote,
@@ -48,6 +50,7 @@ impl RpcKind {
         Self::SnapshotBegin,
         Self::SnapshotChunk,
         Self::SnapshotEnd,
+        Self::Term,
     ];
 
     fn code(self) -> u8 {
@@ -59,6 +62,7 @@ impl RpcKind {
             Self::SnapshotBegin => 5,
             Self::SnapshotChunk => 6,
             Self::SnapshotEnd => 7,
+            Self::Term => 8,
         }
     }
 
@@ -171,6 +175,7 @@ pub(crate) fn fuzz(body: Bytes) {
         RpcKind::SnapshotBegin => check_round_trip::<SnapshotBegin>(&request),
         RpcKind::SnapshotChunk => check_round_trip::<SnapshotChunk>(&request),
         RpcKind::SnapshotEnd => check_round_trip::<SnapshotEnd>(&request),
+        RpcKind::Term => {}
     }
 }
 

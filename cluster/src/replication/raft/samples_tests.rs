@@ -82,6 +82,7 @@ fn requests(vote: Vote, applied: &Bytes) -> Vec<Sample> {
         request(RpcKind::SnapshotBegin, &begin),
         request(RpcKind::SnapshotChunk, &chunk_request),
         request(RpcKind::SnapshotEnd, &end),
+        request(RpcKind::Term, &()),
     ]
 }
 

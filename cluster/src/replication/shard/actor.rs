@@ -2,7 +2,8 @@
 //!
 //! Commands that arrive while the shard cannot propose another entry (see [`super::in_flight`]) go
 //! into the next entry, which the shard proposes in the node's next round (see [`super::rounds`]).
-//! Commands that would change nothing get their response without an entry.
+//! Commands that would change nothing get their response without an entry, as soon as a
+//! majority has confirmed the leadership.
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
@@ -371,15 +372,34 @@ impl ShardState {
         if verdicts.iter().all(|verdict| *verdict == PrecheckVerdict::Propose) {
             return (batch, deferred);
         }
+        let mut decided = Vec::new();
         for (pending, verdict) in batch.into_iter().zip(verdicts) {
             match verdict {
                 PrecheckVerdict::Propose => proposed.push(pending),
-                // The caller may have timed out.
-                PrecheckVerdict::Respond(outcome) => drop(pending.reply.send(Ok(outcome))),
+                PrecheckVerdict::Respond(outcome) => {
+                    decided.push(((pending.reply, pending.permit), outcome));
+                }
                 PrecheckVerdict::Defer => deferred.push(pending),
             }
         }
+        self.respond_when_confirmed(decided);
         (proposed, deferred)
+    }
+
+    /// Sends outcomes that were derived from the local state, unless another leader may have
+    /// changed that state.
+    fn respond_when_confirmed(&self, decided: Vec<(Responder, CommandOutcome)>) {
+        if decided.is_empty() {
+            return;
+        }
+        let confirmed = self.group.confirmed_term();
+        self.tasks.spawn_critical("confirm-precheck", async move {
+            let confirmed = confirmed.await.ok_or(ProposeError::NotLeader { leader: None });
+            for ((reply, _permit), outcome) in decided {
+                // The caller may have timed out.
+                let _ = reply.send(confirmed.clone().map(|_| outcome));
+            }
+        });
     }
 
     /// Runs the periodic work of the shard. A busy shard nearly always has an entry in flight, so
@@ -576,6 +596,11 @@ impl ShardBackend for RaftShard {
     fn fence(&self) -> Option<Fence> {
         let term = self.group.leased_term()?;
         Some(Fence { shard: self.shard, term })
+    }
+
+    fn confirm_leadership(&self) -> BoxFuture<'static, bool> {
+        let confirmed = self.group.confirmed_term();
+        Box::pin(async { confirmed.await.is_some() })
     }
 
     fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead)) {

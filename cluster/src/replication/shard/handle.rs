@@ -52,6 +52,9 @@ pub trait ShardBackend: Send + Sync + 'static {
     fn leadership(&self) -> watch::Receiver<Leadership>;
     /// Returns the fencing token if this replica holds the leader lease.
     fn fence(&self) -> Option<Fence>;
+
+    /// Returns `true` once a majority has confirmed that this replica is the leader.
+    fn confirm_leadership(&self) -> BoxFuture<'static, bool>;
     /// Runs `reader` on the shard's rows, which do not change during the call.
     fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead));
     /// Like [`Self::with_rows`], but reads that would wait for the disk fail. Returns those reads.
@@ -146,6 +149,12 @@ impl ShardHandle {
     /// it within the last second.
     pub fn fence(&self) -> Option<Fence> {
         self.0.fence()
+    }
+
+    /// Returns `true` once a majority has confirmed that this replica is the leader. Its rows then
+    /// contain every write that was accepted before this call. A [`Self::fence`] does not prove that.
+    pub(crate) fn confirm_leadership(&self) -> BoxFuture<'static, bool> {
+        self.0.confirm_leadership()
     }
 
     /// Runs `reader` on the shard's rows. Writes are blocked during the call, so `reader` must be
