@@ -70,6 +70,9 @@ impl HeartbeatLoop {
 
     async fn tick(&mut self) {
         self.fail_safe.check_stores();
+        for group in self.replicas.all_groups() {
+            group.record_commit_point();
+        }
         if self.health.disk.is_low_on_space() {
             self.elections.transfer_leaderships(Instant::now()).await;
         }

@@ -29,6 +29,8 @@ pub(crate) struct Heartbeat {
     pub(crate) secrets_version: u32,
     /// The number of peers with which the sender exchanges heartbeats in both directions.
     pub(crate) reach: u16,
+    /// The nodes with a voter that lags in a group that the sender leads.
+    pub(crate) lagging: BTreeSet<NodeId>,
 }
 
 impl Heartbeat {
@@ -88,10 +90,11 @@ mod tests {
             metadata_version: 0,
             secrets_version: 0,
             reach: 4,
+            lagging: BTreeSet::new(),
         };
         let bytes = heartbeat.encode();
-        let mut expected = vec![3, 1, 0x97, 0xCD, 3, 0xE8, 0x91, 0x92, 3, 7, 0x91, 2, 0x94, 5, 6];
-        expected.extend_from_slice(b"\xA8Draining\xA1w\x00\x00\x04");
+        let mut expected = vec![3, 1, 0x98, 0xCD, 3, 0xE8, 0x91, 0x92, 3, 7, 0x91, 2, 0x94, 5, 6];
+        expected.extend_from_slice(b"\xA8Draining\xA1w\x00\x00\x04\x90");
         assert_eq!(bytes.as_ref(), expected);
         assert_eq!(decode::<Heartbeat>(&bytes[1..]), Some(heartbeat));
         assert_eq!(decode::<Heartbeat>(&[]), None);

@@ -119,6 +119,7 @@ fn heartbeat(led_shards: u16, suspects: BTreeSet<NodeId>) -> Heartbeat {
         metadata_version: 1_000_000,
         secrets_version: 2,
         reach: 999,
+        lagging: [NodeId(1)].into(),
     }
 }
 

@@ -210,6 +210,7 @@ fn heartbeats() -> Vec<Heartbeat> {
         metadata_version: 0,
         secrets_version: 0,
         reach: 4,
+        lagging: [NodeId(3)].into(),
     };
     vec![Heartbeat { metadata_version: 9, secrets_version: 2, ..heartbeat.clone() }, heartbeat]
 }

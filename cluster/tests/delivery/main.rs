@@ -24,6 +24,7 @@ mod rejections;
 mod restart;
 mod retention;
 mod rolling_restart;
+mod lagging_follower;
 mod second_leader;
 mod secrets;
 #[path = "../sim/seeds.rs"]

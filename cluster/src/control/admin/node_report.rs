@@ -152,9 +152,9 @@ impl NodeReporter {
 fn group_report(group: &RaftGroup, replicas: &Replicas) -> GroupReport {
     let leadership = group.current_leadership();
     let is_active_leader = group.leased_term().is_some();
-    let is_catching_up = !group.has_caught_up();
+    let is_catching_up = !group.has_applied_backlog();
     let backlog = is_active_leader.then(|| replicas.backlog(group)).flatten();
-    let voter_sets = voter_sets(group);
+    let (voter_sets, lagging) = (voter_sets(group), group.lagging_voters());
     let metrics = group.raft.data_metrics();
     let metrics = metrics.borrow_watched();
     let voters: Vec<u64> = group.raft.voter_ids().collect();
@@ -172,6 +172,7 @@ fn group_report(group: &RaftGroup, replicas: &Replicas) -> GroupReport {
         learners,
         voters,
         is_catching_up,
+        lagging,
         backlog,
         voter_sets,
     }

@@ -1,6 +1,6 @@
 //! The report in which a node describes itself and its replicas.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::{BTreeMap, BTreeSet}, time::Duration};
 
 use heliograph_cluster_api::admin::{
     Alarm, Backlog, CertificateExpiry, DiskUsage, RebalanceProgress,
@@ -68,8 +68,10 @@ pub(crate) struct GroupReport {
     /// The Raft id and matched log index of each voter, including the leader. Reported only by a
     /// leader.
     pub(crate) voters: Vec<(u64, Option<u64>)>,
-    /// Whether the replica still lacks entries that it missed during a restart or a disk stall.
+    /// Whether the replica still lacks entries that it missed during a restart.
     pub(crate) is_catching_up: bool,
+    /// The voters that lack what was committed a few seconds ago. Reported only by a leader.
+    pub(crate) lagging: BTreeSet<NodeId>,
     /// The shard's waiting messages. Reported only by a leader that has counted them.
     pub(crate) backlog: Option<Backlog>,
     /// The sets of voters in the replica's committed and latest Raft memberships. There is only one

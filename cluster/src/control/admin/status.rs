@@ -311,6 +311,7 @@ mod tests {
             learners: Vec::new(),
             voters: Vec::new(),
             is_catching_up: false,
+            lagging: [].into(),
             backlog: None,
             voter_sets: Vec::new(),
         }

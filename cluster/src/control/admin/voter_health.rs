@@ -49,7 +49,8 @@ pub(super) fn unhealthy_voters(
             node: node_health(report),
             group,
             is_corrupt: report.corrupt_groups.contains(&group.0),
-            has_caught_up: replica(node).map(|replica| !replica.is_catching_up),
+            has_applied_backlog: replica(node).map(|replica| !replica.is_catching_up),
+            is_lagging: leader.and_then(replica).is_some_and(|it| it.lagging.contains(&node)),
         };
         let is_partitioned =
             leader.is_some_and(|leader| is_silent(leader, node) || is_silent(node, leader));

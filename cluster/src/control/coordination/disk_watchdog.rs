@@ -85,9 +85,6 @@ impl DiskWatchdog {
         if !self.health.disk.is_stalled() {
             return;
         }
-        for group in self.replicas.all_groups() {
-            group.restart_catch_up();
-        }
         self.health.disk.set_stalled(false);
         self.health.alarms.clear(AlarmKind::DiskStalled, None);
         self.heartbeats.send();

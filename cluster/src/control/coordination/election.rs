@@ -283,10 +283,13 @@ impl Elections {
         self.transfers.lock().get(&group.id).is_some_and(|transfer| transfer.term == term)
     }
 
-    /// Returns `true` if `node` is a voter that lags this leader by at most `MAX_TRANSFER_LAG`
-    /// entries and the entries in flight.
+    /// Returns `true` if `node` is a voter that is not lagging. Writes pause until a transferee has
+    /// the whole log, so it may also lack at most `MAX_TRANSFER_LAG` entries and those in flight.
     pub(super) fn is_caught_up(&self, group: &RaftGroup, node: NodeId) -> bool {
         let Some(raft_id) = group.voter_id(node) else { return false };
+        if group.lagging_replicas().contains(&raft_id) {
+            return false;
+        }
         let max_lag = MAX_TRANSFER_LAG + self.membership.round_trip.max_entries_in_flight();
         let metrics = group.raft.data_metrics();
         let metrics = metrics.borrow_watched();

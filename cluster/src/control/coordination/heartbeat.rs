@@ -1,7 +1,7 @@
 //! Exchanges heartbeats with all peers, runs the failure detector and starts elections when a peer
 //! fails.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{collections::BTreeSet, sync::{Arc, atomic::Ordering}};
 
 use heliograph_transport::{Lane, NodeId, PeerEvent};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -76,6 +76,8 @@ impl Heartbeats {
         if !is_disk_operational && holds_no_lease {
             suspects.insert(self.membership.local_id());
         }
+        let lagging = self.lagging_nodes();
+        self.membership.lag_reports.lock().insert(self.membership.local_id(), lagging.clone());
         let heartbeat = Heartbeat {
             wall_ms: self.process.env.clock.wall_ms(),
             led_shards,
@@ -84,12 +86,21 @@ impl Heartbeats {
             metadata_version: self.membership.topology().map_or(0, |topology| topology.version),
             secrets_version: self.membership.secrets_version(),
             reach,
+            lagging,
         };
         let heartbeat = heartbeat.encode();
         for (peer, _) in self.membership.peers() {
             // Ignore send errors, because an unreachable peer gets a later heartbeat.
             let _ = self.membership.network.notify(peer, Lane::Urgent, heartbeat.clone());
         }
+    }
+
+    /// Returns the nodes that lag in the groups that this node leads. A new leader reports none, or
+    /// every election would make the followers unready until their first response.
+    fn lagging_nodes(&self) -> BTreeSet<NodeId> {
+        let groups = self.replicas.all_groups().into_iter();
+        let led = groups.filter(|group| group.is_leader() && group.has_settled_term());
+        led.flat_map(|group| group.lagging_voters()).collect()
     }
 
     /// Updates the leadership and readiness gauges.
@@ -172,6 +183,7 @@ impl Heartbeats {
         for (shard, term) in heartbeat.led_shards {
             self.membership.leaders.update(shard, term, from);
         }
+        self.membership.lag_reports.lock().insert(from, heartbeat.lagging);
         self.membership.peer_table.on_heartbeat(from, heartbeat.info, now);
         let changes = self.membership.detector.lock().on_heartbeat(from, heartbeat.suspects, now);
         // Hold the detector's lock, so that a concurrent suspicion is recorded after the reach.

@@ -118,7 +118,7 @@ impl SeedClient {
         let newest = membership.peer_metadata_versions.lock().values().copied().max();
         topology.member(local).is_some_and(|it| it.admitted && it.state != MemberState::Leaving)
             && !membership.is_refused()
-            && metadata.has_caught_up()
+            && metadata.has_applied_backlog()
             && metadata.current_leadership().leader.is_some_and(is_live)
             && newest.is_none_or(|newest| newest <= topology.version)
     }

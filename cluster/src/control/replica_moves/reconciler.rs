@@ -324,9 +324,10 @@ fn observe_membership(group: &RaftGroup, max_in_flight: u64) -> ObservedMembersh
         let server = server.borrow_watched();
         (server.membership_config.clone(), server.committed_membership_config.clone())
     };
+    let lagging = group.lagging_replicas();
     let data = group.raft.data_metrics();
     let data = data.borrow_watched();
-    let replication = data.replication.iter().flatten();
+    let replication = data.replication.iter().flatten().filter(|(id, _)| !lagging.contains(id));
     let matched = replication.filter_map(|(id, matched)| Some((*id, matched.as_ref()?.index)));
     ObservedMembership {
         voters: effective.membership().get_joint_config().clone(),

@@ -280,7 +280,7 @@ impl Forker {
 
     /// Returns `true` if the local metadata has caught up since this node started.
     fn has_current_metadata(&self) -> bool {
-        self.replicas.group(METADATA_GROUP).is_some_and(|metadata| metadata.has_caught_up())
+        self.replicas.group(METADATA_GROUP).is_some_and(|metadata| metadata.has_applied_backlog())
     }
 
     fn has_replica(&self, shard: ShardId) -> bool {

@@ -10,7 +10,7 @@ pub(crate) mod round_trip;
 pub(crate) mod stability;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
@@ -63,6 +63,8 @@ pub(crate) struct Membership {
     /// The metadata version that each peer reported in its last heartbeat.
     pub(crate) peer_metadata_versions: Mutex<BTreeMap<NodeId, u64>>,
     pub(crate) peer_secrets: PeerSecrets,
+    /// The lagging voters that each node, including this one, reported in its last heartbeat.
+    pub(crate) lag_reports: Mutex<BTreeMap<NodeId, BTreeSet<NodeId>>>,
     /// Peer addresses learned from redirects while joining. The local metadata may be too old to
     /// contain these peers.
     discovered_peers: Mutex<BTreeMap<NodeId, String>>,
@@ -96,6 +98,7 @@ impl Membership {
             peer_table: PeerTable::default(),
             peer_metadata_versions: Mutex::default(),
             peer_secrets: PeerSecrets::default(),
+            lag_reports: Mutex::default(),
             discovered_peers: Mutex::default(),
             initial_cluster: Mutex::default(),
             pending_restore: OnceLock::new(),

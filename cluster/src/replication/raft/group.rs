@@ -1,6 +1,6 @@
 //! The local replica of one Raft group: its openraft instance, log and applied state.
 
-use std::{
+use std::{collections::BTreeSet, 
     io,
     sync::{
         Arc,
@@ -28,6 +28,7 @@ use super::{
     log_store::GroupLog,
     network::GroupNetworkFactory,
     read_index::{Electorate, ReadIndex},
+    replica_lag::{CommitHistory, CommitPoint},
     replica_state::ReplicaState,
     rollback_gate::ReplicaGate,
     rpc::{self, RpcKind, SnapshotBegin, SnapshotEnd, SnapshotOffset},
@@ -78,9 +79,9 @@ pub(crate) struct RaftGroup {
     is_retired: AtomicBool,
     /// Whether the disk is stalled. A replica with a stalled disk neither leads nor serves RPCs.
     disk_stalled: Arc<AtomicBool>,
-    /// The log index that this replica must apply to count as caught up. It is the first commit
-    /// index that a leader sent after startup, or after the last disk stall.
+    /// The first commit index that a leader sent after startup.
     catch_up_index: AtomicU64,
+    commit_history: CommitHistory,
     is_stopped: AtomicBool,
     /// Whether the group has no majority without a node that is low on disk space.
     needs_full_disk: AtomicBool,
@@ -137,6 +138,7 @@ impl RaftGroup {
             is_retired: AtomicBool::new(false),
             disk_stalled,
             catch_up_index: AtomicU64::new(NO_INDEX),
+            commit_history: CommitHistory::default(),
             is_stopped: AtomicBool::new(false),
             needs_full_disk: AtomicBool::new(false),
             blobs_paused: RwLock::new(false),
@@ -261,12 +263,9 @@ impl RaftGroup {
         committed.is_some_and(|committed| self.state.applied().index() >= committed.index)
     }
 
-    /// Returns `true` if this replica has applied the entries that it missed while the node was
-    /// down or its disk was stalled.
-    ///
-    /// Once the replica has caught up, the result stays `true` under load. In contrast, the result
-    /// of [`Self::is_up_to_date`] often alternates between `true` and `false`.
-    pub(crate) fn has_caught_up(&self) -> bool {
+    /// Returns `true` once this replica has applied the entries that it missed while the node was
+    /// down. Any later lag is for the leader to judge: see [`Self::lagging_replicas`].
+    pub(crate) fn has_applied_backlog(&self) -> bool {
         let index = self.catch_up_index.load(Ordering::Relaxed);
         if index == NO_INDEX && self.leased_term().is_some() {
             self.catch_up_index.store(0, Ordering::Relaxed);
@@ -275,10 +274,33 @@ impl RaftGroup {
         self.state.applied().index() >= index
     }
 
-    /// Marks this replica as no longer caught up. `has_caught_up` returns `true` again once the
-    /// replica has received a new commit index from a leader and applied all entries up to it.
-    pub(crate) fn restart_catch_up(&self) {
-        self.catch_up_index.store(NO_INDEX, Ordering::Relaxed);
+    /// Records how far the group has committed. Called once per heartbeat interval.
+    pub(crate) fn record_commit_point(&self) {
+        let (term, index) = (self.current_leadership().term, self.state.applied().index());
+        self.commit_history.record(CommitPoint { term, index });
+    }
+
+    /// Returns the Raft ids of the voters and learners that have not acknowledged what was
+    /// committed a few seconds ago. Returns none unless this replica is the leader.
+    pub(crate) fn lagging_replicas(&self) -> BTreeSet<u64> {
+        let baseline = self.commit_history.baseline().index;
+        let metrics = self.raft.data_metrics();
+        let metrics = metrics.borrow_watched();
+        let others = metrics.replication.iter().flatten().filter(|it| it.0 != self.raft.node_id());
+        let lagging = others.filter(|(_, matched)| matched.is_none_or(|it| it.index < baseline));
+        lagging.map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the nodes of the voters among [`Self::lagging_replicas`].
+    pub(crate) fn lagging_voters(&self) -> BTreeSet<NodeId> {
+        let lagging = self.lagging_replicas();
+        self.raft.voter_ids().filter(|id| lagging.contains(id)).map(node_of).collect()
+    }
+
+    /// Returns `true` if the current term is old enough for every working follower to have
+    /// responded to its leader.
+    pub(crate) fn has_settled_term(&self) -> bool {
+        self.commit_history.baseline().term == self.current_leadership().term
     }
 
     /// Returns the group's current term and leader, and this replica's role.

@@ -15,6 +15,7 @@ mod log_reversion;
 mod log_store;
 mod network;
 mod read_index;
+mod replica_lag;
 mod replica_integrity;
 mod replica_state;
 #[cfg(test)]

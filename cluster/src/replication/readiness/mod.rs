@@ -7,6 +7,7 @@ pub(crate) mod monitor;
 pub(crate) mod replica_health;
 
 use std::{
+    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,6 +20,7 @@ use heliograph_cluster_api::{
     admin::{AlarmKind, NO_CLIENT_CERTIFICATE},
 };
 use heliograph_storage::GroupId;
+use heliograph_transport::NodeId;
 
 use self::replica_health::{NodeCondition, ReplicaCondition};
 use crate::{
@@ -228,23 +230,73 @@ impl Readiness {
             .placements()
             .filter(|(_, placement)| placement.is_voter(self.membership.local_id()))
             .filter(|(group, _)| shard_of(*group).is_none_or(|it| !topology.is_being_created(it)));
+        let is_lagging = self.is_lagging(&topology);
         let problems = voting.filter_map(|(group, _)| {
             let is_corrupt = self.replicas.corrupt.lock().contains_key(&group);
-            let has_caught_up = self.replicas.group(group).map(|replica| replica.has_caught_up());
-            ReplicaCondition { node, group, is_corrupt, has_caught_up }.problem()
+            let has_applied_backlog = self.replicas.group(group).map(|replica| replica.has_applied_backlog());
+            ReplicaCondition { node, group, is_corrupt, has_applied_backlog, is_lagging }.problem()
         });
         problems.chain(node.problem()).min()
+    }
+
+    /// Returns `true` if this node is not ready because a leader reports that it lags.
+    fn is_lagging(&self, topology: &Topology) -> bool {
+        let local = self.membership.local_id();
+        let reports = self.membership.lag_reports.lock().clone();
+        let detector = self.membership.detector.lock();
+        let is_live = |node: NodeId| node == local || detector.is_live(node);
+        let current = reports.into_iter().filter(|(leader, _)| is_live(*leader));
+        let lagging = current.flat_map(|(_, nodes)| nodes).collect();
+        let members: Vec<_> = topology.members.iter().map(|member| member.id).collect();
+        is_unready_for_lag(local, &members, &lagging, is_live)
     }
 
     /// Waits until all local replicas have caught up with their leaders after startup, and then
     /// sets `has_caught_up`.
     ///
     /// This is tracked only once. After a restart, the node lacks everything that the cluster
-    /// accepted while it was down. Any later lag is ordinary replication delay.
+    /// accepted while it was down. The leaders judge any later lag.
     pub(crate) async fn track_initial_catch_up(self: Arc<Self>) {
         while !self.all_replicas_current() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         self.health.has_caught_up.send_replace(true);
+    }
+}
+
+/// Returns `true` if `node` lags and reporting that leaves a majority of the members in service.
+///
+/// Under overload, every node can lag in some group. Only the lagging nodes with the lowest ids then
+/// become unready. One unready node is enough to stop a rolling restart.
+fn is_unready_for_lag(
+    node: NodeId,
+    members: &[NodeId],
+    lagging: &BTreeSet<NodeId>,
+    is_live: impl Fn(NodeId) -> bool,
+) -> bool {
+    let is_out = |other: &&NodeId| !is_live(**other) || (**other < node && lagging.contains(other));
+    lagging.contains(&node)
+        && members.iter().filter(is_out).count() < members.len().saturating_sub(1) / 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn unready(members: u16, lagging: &[u16], dead: &[u16]) -> Vec<u16> {
+        let members: Vec<_> = (1..=members).map(NodeId).collect();
+        let lagging = lagging.iter().copied().map(NodeId).collect();
+        let is_live = |node: NodeId| !dead.contains(&node.0);
+        let is_unready = |node: &&NodeId| is_unready_for_lag(**node, &members, &lagging, is_live);
+        members.iter().filter(is_unready).map(|node| node.0).collect()
+    }
+
+    #[test]
+    fn lag_never_takes_a_majority_out_of_service() {
+        assert_eq!(unready(3, &[3], &[]), [3]);
+        assert_eq!(unready(3, &[1, 2, 3], &[]), [1]);
+        assert_eq!(unready(5, &[1, 2, 3, 4, 5], &[]), [1, 2]);
+        assert_eq!(unready(5, &[2, 3], &[5]), [2]);
+        assert!(unready(3, &[1, 2], &[3]).is_empty());
     }
 }

@@ -21,6 +21,7 @@ pub(crate) enum HealthProblem {
     NotRunning,
     DisconnectedFromLeader,
     CatchingUp,
+    Lagging,
 }
 
 impl HealthProblem {
@@ -39,6 +40,7 @@ impl HealthProblem {
             Self::NotRunning => "a replica is not running",
             Self::DisconnectedFromLeader => "a replica has no connection to its leader",
             Self::CatchingUp => "a replica is catching up with its leader",
+            Self::Lagging => "a replica lags behind its leader: check the network and the disk",
         }
     }
 }
@@ -66,24 +68,26 @@ impl NodeCondition<'_> {
     }
 }
 
-/// A replica's condition, as observed by its node.
+/// A replica's condition, as observed by its node and its leader.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReplicaCondition<'a> {
     pub(crate) node: NodeCondition<'a>,
     pub(crate) group: GroupId,
     pub(crate) is_corrupt: bool,
-    /// Whether the replica has applied the entries that it missed during a restart or a disk stall.
-    /// `None` if the replica is not running.
-    pub(crate) has_caught_up: Option<bool>,
+    /// Whether the replica has applied the entries that it missed during a restart. `None` if the
+    /// replica is not running.
+    pub(crate) has_applied_backlog: Option<bool>,
+    /// Whether the leader reports that the replica lacks what was committed a few seconds ago.
+    pub(crate) is_lagging: bool,
 }
 
 impl ReplicaCondition<'_> {
     /// Returns why the replica is unhealthy, or `None` if it is healthy.
     pub(crate) fn problem(&self) -> Option<HealthProblem> {
-        let progress = match self.has_caught_up {
+        let progress = match self.has_applied_backlog {
             None => Some(HealthProblem::NotRunning),
             Some(false) => Some(HealthProblem::CatchingUp),
-            Some(true) => None,
+            Some(true) => self.is_lagging.then_some(HealthProblem::Lagging),
         };
         let alarm = self.node.alarm(Some(self.group.0));
         self.node

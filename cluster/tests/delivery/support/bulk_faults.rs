@@ -34,6 +34,8 @@ struct State {
     link_rate: Option<u32>,
     /// The time at which each link, from one node to another, has sent all queued requests.
     idle_at: BTreeMap<(NodeId, NodeId), Instant>,
+    /// The node whose link carries only small requests in time, on any lane.
+    slow_node: Option<NodeId>,
 }
 
 /// Injected faults and request statistics for large transfers between nodes, such as snapshots.
@@ -69,6 +71,11 @@ impl BulkLaneFaults {
     /// Makes the requests from one node to another queue for a link of this speed.
     pub(crate) fn set_link_rate(&self, bytes_per_second: u32) {
         self.0.lock().link_rate = Some(bytes_per_second);
+    }
+
+    /// Makes every request of more than 1 KiB to `node` time out, as on a saturated link.
+    pub(crate) fn set_slow_node(&self, node: Option<NodeId>) {
+        self.0.lock().slow_node = node;
     }
 
     pub(crate) fn heal(&self) {
@@ -196,6 +203,12 @@ impl Network for FaultyNetwork {
         request: Bytes,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
+        if request.len() > 1024 && self.faults.0.lock().slow_node == Some(to) {
+            return Box::pin(async move {
+                tokio::time::sleep_until(deadline).await;
+                Err(CallError::Timeout(to))
+            });
+        }
         if lane != Lane::Bulk {
             return self.inner.call(to, lane, request, deadline);
         }

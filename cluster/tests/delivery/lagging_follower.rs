@@ -1,0 +1,42 @@
+//! Tests for a follower that stays connected, but cannot keep up with the writes.
+
+use heliograph_cluster_api::admin::ClusterHealth;
+use heliograph_testkit::secs;
+use tokio::time::sleep;
+
+use crate::{
+    sim_node::node_id,
+    simulate,
+    support::{
+        cluster::{Cluster, NODES, deadline},
+        device::Device,
+    },
+};
+
+#[test]
+fn sim_lagging_follower_is_unhealthy_and_not_ready_until_it_catches_up() {
+    simulate(3, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let leader = cluster.wait_for_leader(&bob.id).await;
+        let slow = (leader + 1) % NODES;
+        let observe = async || {
+            let status = cluster.node(leader).admin().status(deadline()).await.unwrap();
+            let is_unready = |node: &usize| cluster.relay(*node).status().not_ready_reason.is_some();
+            (status.health, Vec::from_iter((0..NODES).filter(is_unready)))
+        };
+        sleep(secs(5)).await;
+        assert_eq!(observe().await, (ClusterHealth::Healthy, vec![]));
+
+        cluster.bulk.set_slow_node(Some(node_id(slow)));
+        let mut message = bob.message(&bob, "large", heliograph_cluster_api::model::Priority::Normal);
+        message.payload = vec![7; 4096].into();
+        cluster.relay(leader).send(message, deadline()).await.unwrap();
+        sleep(secs(5)).await;
+        assert_eq!(observe().await, (ClusterHealth::Degraded, vec![slow]));
+
+        cluster.bulk.set_slow_node(None);
+        sleep(secs(15)).await;
+        assert_eq!(observe().await, (ClusterHealth::Healthy, vec![]));
+    });
+}
