@@ -165,8 +165,8 @@ impl WaitReason {
             }
             Self::DiskLost => {
                 "the node's disk is empty, but it is already a cluster member: wait until the old \
-                 process has been gone for `cluster.replace-after`, or run `heliograph cluster \
-                 replace`"
+                 process has been gone for `cluster.replace-after` and the other replicas are \
+                 healthy, or run `heliograph cluster replace`"
             }
             Self::DiskLostWithoutMajority => {
                 "the node's disk is empty, and a Raft group has no healthy majority without it: \

@@ -48,6 +48,9 @@ const MAX_LISTED_NODES: usize = 5;
 /// Time after its last request at which a node no longer counts as blocked. A blocked node asks at
 /// least every 5 s, unless its requests time out.
 const BLOCKED_TTL: Duration = Duration::from_secs(15);
+/// Time for which a group must lack a majority before an applicant is told so, because that reason
+/// points to a destructive recovery. Elections and the restart of another node take less time.
+const LOST_MAJORITY_DELAY: Duration = Duration::from_secs(20);
 /// Interval at which the alarm is updated.
 const ALARM_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -98,6 +101,7 @@ impl Request for Applicant {
             return Some(JoinResponse::NoCluster(admission.candidates()));
         };
         let response = admission.respond(&topology, call.from, &self).await;
+        let response = admission.hide_brief_majority_loss(call.from, response);
         admission.track_blocked(call.from, &self, &response);
         Some(response)
     }
@@ -125,6 +129,8 @@ pub(crate) struct Admission {
     candidates: Mutex<BTreeMap<NodeId, Candidate>>,
     /// The nodes that need an operator, each with the time of its last request.
     blocked: Mutex<BTreeMap<NodeId, (WaitReason, Instant)>>,
+    /// The times of each applicant's first and last request since a group lost its majority.
+    without_majority: Mutex<BTreeMap<NodeId, (Instant, Instant)>>,
     /// The queue of admissions that the audit log has not recorded yet.
     audit: mpsc::Sender<NodeAdmission>,
     unaudited: tokio::sync::Mutex<mpsc::Receiver<NodeAdmission>>,
@@ -146,6 +152,7 @@ impl Admission {
             client: Arc::clone(client),
             candidates: Mutex::default(),
             blocked: Mutex::default(),
+            without_majority: Mutex::default(),
             audit,
             unaudited: unaudited.into(),
         })
@@ -290,6 +297,21 @@ impl Admission {
         Ok(())
     }
 
+    /// Reports a lost majority only after it has lasted for [`LOST_MAJORITY_DELAY`].
+    fn hide_brief_majority_loss(&self, node: NodeId, response: JoinResponse) -> JoinResponse {
+        let (mut requests, now) = (self.without_majority.lock(), Instant::now());
+        let previous = requests.remove(&node).filter(|(_, last)| now - *last < BLOCKED_TTL);
+        if response != JoinResponse::Wait(WaitReason::DiskLostWithoutMajority) {
+            return response;
+        }
+        let first = previous.map_or(now, |(first, _)| first);
+        requests.insert(node, (first, now));
+        match now - first < LOST_MAJORITY_DELAY {
+            true => JoinResponse::Wait(WaitReason::DiskLost),
+            false => response,
+        }
+    }
+
     fn track_blocked(&self, node: NodeId, applicant: &Applicant, response: &JoinResponse) {
         match response {
             JoinResponse::Wait(reason) if reason.needs_operator() => {
@@ -377,8 +399,8 @@ impl Admission {
             }
             MetadataOutcome::AddressTaken(_) => Err(WaitReason::BadAddress),
             MetadataOutcome::NotWanted => Err(WaitReason::NotWanted),
-            MetadataOutcome::WouldLoseMajority(_) => Err(WaitReason::DiskLostWithoutMajority),
-            // A replica is still moving away from the node, or another process was admitted first.
+            // A replica is still moving away from the node, another replica is being re-seeded, or
+            // another process was admitted first.
             _ => Err(WaitReason::DiskLost),
         }
     }

@@ -91,7 +91,12 @@ pub(super) fn check_replacement(
         let voters = placement.voters.iter().map(|voter| voter.node);
         let healthy = voters.filter(|voter| *voter != node && !unhealthy.contains_key(voter));
         if healthy.count() <= placement.voters.len() / 2 {
-            return Err(WaitReason::DiskLostWithoutMajority);
+            // A group with an active leader has a majority, even if its voters are busy or behind.
+            let mut replicas = reports.values().flat_map(|report| &report.groups);
+            return Err(match replicas.any(|it| it.group == group.0 && it.is_active_leader) {
+                true => WaitReason::DiskLost,
+                false => WaitReason::DiskLostWithoutMajority,
+            });
         }
     }
     // The members measure this time, because any holder of the node's certificate can apply. After
