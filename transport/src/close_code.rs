@@ -28,9 +28,8 @@ pub(crate) enum CloseCode {
     /// The peer's incarnation (a counter that increases when its disk is replaced) is lower than in
     /// an earlier connection.
     StaleIncarnation,
-    /// The node with the higher id opened the connection. Of any two nodes, only the one with the
-    /// lower id may do so.
-    WrongDirection,
+    /// Both nodes dialed, and the other connection is kept.
+    Redundant,
     /// The handshake is malformed.
     BadHandshake,
     /// The handshake timed out.
@@ -66,7 +65,7 @@ impl CloseCode {
             Self::ClusterMismatch => (17, "another cluster"),
             Self::IdentityMismatch => (18, "node id is not the certificate's"),
             Self::StaleIncarnation => (19, "older incarnation"),
-            Self::WrongDirection => (20, "the lower node id dials"),
+            Self::Redundant => (20, "already connected"),
             Self::BadHandshake => (21, "malformed handshake"),
             Self::HandshakeTimeout => (22, "handshake timeout"),
             Self::NoCommonProtocol => (23, "no protocol in common"),

@@ -82,13 +82,12 @@ const OUTCOMES: [&str; 7] =
     ["ok", "not_connected", "overloaded", "too_large", "lost", "deadline", "rejected"];
 /// Values of the `reason` label on the metric for rejected handshakes. Each value is the reason
 /// text of a `CloseCode`.
-const REJECTION_REASONS: [&str; 8] = [
+const REJECTION_REASONS: [&str; 7] = [
     CloseCode::NotAPeer.reason(),
     CloseCode::UnknownHandshakeVersion.reason(),
     CloseCode::ClusterMismatch.reason(),
     CloseCode::IdentityMismatch.reason(),
     CloseCode::StaleIncarnation.reason(),
-    CloseCode::WrongDirection.reason(),
     CloseCode::NoCommonProtocol.reason(),
     CloseCode::DuplicateIdentity.reason(),
 ];

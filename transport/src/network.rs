@@ -243,6 +243,9 @@ pub trait Network: Send + Sync + 'static {
 
     /// Sets the peers and their `host:port` addresses. Unlisted peers are disconnected and
     /// rejected. New peers are dialed in the background with exponential backoff.
+    ///
+    /// Addresses are only hints, because a certificate identifies each peer. A peer may be listed
+    /// with several addresses, and it may connect to this node from any address.
     fn set_peers(&self, peers: Vec<(NodeId, String)>);
 
     /// Returns `true` if the control connection to `peer` is established.

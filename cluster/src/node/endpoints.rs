@@ -6,7 +6,7 @@ use crate::{
         admin::{
             AdminHandler, Admission, client, dead_letters, leader_operations, service, snapshots,
         },
-        coordination::{bootstrap, metadata_client, own_address},
+        coordination::{bootstrap, metadata_client},
         splits::forker,
     },
     machine,
@@ -95,7 +95,6 @@ fn add_cluster_requests(table: &mut Endpoints<Components>) {
     table.add::<bootstrap::Probe>(|node| Some(&node.bootstrap));
     table.add::<metadata_client::Join>(|node| Some(&node.metadata));
     table.add::<metadata_client::ProposeMetadata>(|node| Some(&node.metadata));
-    table.add::<own_address::CheckAddress>(|node| Some(&node.membership));
     table.add::<forker::GetForkProgress>(|node| Some(&node.forker));
 
     table.add::<progress_counter::ReportCounter>(|node| Some(&node.checker));

@@ -127,7 +127,7 @@ impl Node {
         }
         let membership = &node.membership;
         membership.network.serve(Arc::new(RpcHandler::new(Arc::clone(&node))));
-        membership.network.set_peers(membership.peers());
+        membership.connect_peers();
         spawn_startup_tasks(&node, &actor);
         spawn_loops(&node);
         Ok(Self { components: node, actor })
@@ -423,7 +423,7 @@ async fn watch_topology(
                 process.fail(NodeFailure::FeaturesMissing { missing });
                 return;
             }
-            membership.network.set_peers(membership.peers());
+            membership.connect_peers();
             if actor.cast(ReplicaRequest::Tick).is_err() {
                 return;
             }

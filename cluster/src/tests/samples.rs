@@ -25,7 +25,6 @@ use crate::{
         coordination::{
             bootstrap::{Probe, ProbeResult},
             metadata_client::*,
-            own_address::CheckAddress,
         },
         splits::forker::{ForkProgress, GetForkProgress},
     },
@@ -375,7 +374,6 @@ fn joining(calls: &mut Calls) {
         calls.add(Probe, result);
     }
     let (node, address, zone) = (NodeId(4), "node-4:7400".to_owned(), "west".to_owned());
-    calls.add(CheckAddress { address: address.clone() }, true);
     let token = "hgj1_q6urq6urq6urq6urq6urq6urq6urq6urq6urq6urq6s".parse().unwrap();
     let join = Join { storage_id: [9; 16], token: Some(token) };
     calls.add(join.clone(), Ok(JoinDecision::Joined { metadata_incarnation: 4 }));

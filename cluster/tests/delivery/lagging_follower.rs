@@ -1,6 +1,7 @@
 //! Tests for a follower that stays connected, but cannot keep up with the writes.
 
-use heliograph_cluster_api::admin::ClusterHealth;
+use heliograph_cluster::CheckpointConfig;
+use heliograph_cluster_api::{admin::ClusterHealth, model::Priority};
 use heliograph_testkit::secs;
 use tokio::time::sleep;
 
@@ -8,6 +9,7 @@ use crate::{
     sim_node::node_id,
     simulate,
     support::{
+        bulk_faults::BulkLaneFaults,
         cluster::{Cluster, NODES, deadline},
         device::Device,
     },
@@ -16,7 +18,8 @@ use crate::{
 #[test]
 fn sim_lagging_follower_is_unhealthy_and_not_ready_until_it_catches_up() {
     simulate(3, |seed| async move {
-        let cluster = Cluster::start(seed).await;
+        let faults = BulkLaneFaults::default();
+        let cluster = Cluster::start_with(seed, CheckpointConfig::default(), &faults).await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let leader = cluster.wait_for_leader(&bob.id).await;
         let slow = (leader + 1) % NODES;
@@ -28,14 +31,14 @@ fn sim_lagging_follower_is_unhealthy_and_not_ready_until_it_catches_up() {
         sleep(secs(5)).await;
         assert_eq!(observe().await, (ClusterHealth::Healthy, vec![]));
 
-        cluster.bulk.set_slow_node(Some(node_id(slow)));
-        let mut message = bob.message(&bob, "large", heliograph_cluster_api::model::Priority::Normal);
-        message.payload = vec![7; 4096].into();
+        faults.set_slow_node(Some(node_id(slow)));
+        let mut message = bob.message(&bob, "large", Priority::Normal);
+        message.content = vec![7; 4096].into();
         cluster.relay(leader).send(message, deadline()).await.unwrap();
         sleep(secs(5)).await;
         assert_eq!(observe().await, (ClusterHealth::Degraded, vec![slow]));
 
-        cluster.bulk.set_slow_node(None);
+        faults.set_slow_node(None);
         sleep(secs(15)).await;
         assert_eq!(observe().await, (ClusterHealth::Healthy, vec![]));
     });

@@ -1,17 +1,21 @@
 //! Establishes outgoing and incoming connections between nodes. The handshake authenticates the
 //! peer and opens the connection's lanes (long-lived QUIC streams).
 //!
-//! 1. The node with the lower id (the dialer) opens a bidirectional stream and sends a handshake
-//!    frame (see `hello`). The other node responds with its own frame on the same stream.
+//! 1. The node that connects (the dialer) opens a bidirectional stream and sends a handshake frame
+//!    (see `hello`). The other node responds with its own frame on the same stream.
 //! 2. For the control connection, the dialer also opens the tripwire.
 //! 3. The dialer opens the lanes in order, and sends two bytes on each: the lane version and the
 //!    lane's index.
+//!
+//! Either node may dial, so one working address is enough for a pair of nodes. If both dial at once,
+//! the node with the lower id keeps the connection that reaches it first (see [`Peer::claim`]).
 
 use std::{io, net::SocketAddr, sync::Arc};
 
+use futures_util::future::select_ok;
 use quinn::{Connection, Incoming, RecvStream};
 use rustls_pki_types::CertificateDer;
-use tokio::time::{Duration, Instant, sleep, timeout, timeout_at};
+use tokio::{sync::OwnedSemaphorePermit, time::{Duration, Instant, sleep, timeout, timeout_at}};
 
 use super::{
     CloseCode, HANDSHAKE_TIMEOUT, Shared,
@@ -67,10 +71,8 @@ pub(super) enum HandshakeError {
         "cannot generate a random token to authenticate the TCP connection for crash detection"
     )]
     Randomness,
-    #[error(
-        "the peer's connection was only a request for this node to open a connection to the peer"
-    )]
-    DialBackRequested,
+    #[error("the two nodes already have a connection")]
+    Redundant,
 }
 
 impl From<CloseCode> for HandshakeError {
@@ -88,15 +90,14 @@ impl From<HelloError> for HandshakeError {
     }
 }
 
-/// Connects to `peer` at a `host:port` address and performs the handshake.
+/// Connects to `peer` at the first of its addresses that responds, and performs the handshake.
 pub(super) async fn dial(
     shared: &Shared,
     peer: &Peer,
-    address: &str,
     kind: LinkKind,
 ) -> Result<Established, HandshakeError> {
     let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-    let connect = async {
+    let connect = |address: String| async move {
         let addresses = tokio::net::lookup_host(address).await.map_err(HandshakeError::Resolve)?;
         connect_either_family(shared.local_addr, addresses, |address| async move {
             let name = node_dns_name(peer.node, shared.cluster_id);
@@ -105,28 +106,10 @@ pub(super) async fn dial(
         })
         .await
     };
-    let connection: Connection = with_deadline(deadline, connect).await?;
+    let attempts = select_ok(peer.addresses().into_iter().map(connect).map(Box::pin));
+    let (connection, _) = with_deadline(deadline, attempts).await?;
     let handshake = client_handshake(shared, peer, &connection, kind);
     close_on_error(shared, &connection, with_deadline(deadline, handshake).await)
-}
-
-/// Asks a peer with a lower node id to connect to this node immediately.
-///
-/// Of two nodes, only the one with the lower id may open a lasting connection. This node therefore
-/// makes the request by opening a temporary connection. The peer confirms the request by closing
-/// that connection with the code `WrongDirection`.
-pub(super) async fn request_dial_back(
-    shared: &Shared,
-    peer: &Peer,
-    address: &str,
-) -> Result<(), HandshakeError> {
-    match dial(shared, peer, address, LinkKind::Control).await {
-        Ok(_) => Err(CloseCode::WrongDirection.into()),
-        Err(HandshakeError::Connection(error)) if CloseCode::WrongDirection.matches(&error) => {
-            Ok(())
-        }
-        Err(error) => Err(error),
-    }
 }
 
 /// Performs the TLS handshake for an incoming connection.
@@ -172,7 +155,7 @@ fn close_on_error<T>(
             shared.metrics.record_rejected_handshake(CloseCode::NoCommonProtocol.reason());
             CloseCode::NoCommonProtocol.close_with_reason(connection, &mismatch.to_string());
         }
-        Err(HandshakeError::DialBackRequested) => CloseCode::WrongDirection.close(connection),
+        Err(HandshakeError::Redundant) => CloseCode::Redundant.close(connection),
         Err(HandshakeError::Timeout) => CloseCode::HandshakeTimeout.close(connection),
         Err(_) => CloseCode::BadHandshake.close(connection),
     }
@@ -219,6 +202,7 @@ async fn client_handshake(
     if authenticated_node(shared, connection)? != peer.node {
         return Err(CloseCode::IdentityMismatch.into());
     }
+    let claim = claim(shared, peer, kind)?;
     let (mut send, mut recv) = connection.open_bi().await?;
     let hello = shared.hello(kind, None);
     send.write_all(&hello.encode()).await.map_err(|_| HandshakeError::Stream)?;
@@ -254,6 +238,7 @@ async fn client_handshake(
         streams,
         info,
         tripwire_source: tripwire,
+        claim,
     })
 }
 
@@ -265,14 +250,10 @@ async fn server_handshake(
     let (mut send, mut recv) = connection.accept_bi().await?;
     let hello = read_hello(connection, &mut recv).await?;
     validate_hello(shared, &hello, node)?;
-    if node >= shared.node {
-        let peer = shared.peer(node).ok_or(CloseCode::WrongDirection)?;
-        peer.on_dial_back_request();
-        return Err(HandshakeError::DialBackRequested);
-    }
     let peer = shared.peer(node).ok_or(CloseCode::NotAPeer)?;
     let info = PeerInfo::negotiate(&shared.capabilities, hello.capabilities)?;
     peer.admit(hello.incarnation, &info.capabilities)?;
+    let claim = claim(shared, &peer, hello.kind)?;
     let tripwire_source = match hello.kind {
         LinkKind::Control => {
             let token = Token::random().map_err(|_| HandshakeError::Randomness)?;
@@ -303,8 +284,18 @@ async fn server_handshake(
         streams,
         info,
         tripwire_source,
+        claim,
     };
     Ok((peer, established))
+}
+
+/// Reserves the right to have a connection of this kind, if this node decides for the pair.
+fn claim(
+    shared: &Shared,
+    peer: &Peer,
+    kind: LinkKind,
+) -> Result<Option<OwnedSemaphorePermit>, HandshakeError> {
+    (shared.node < peer.node).then(|| peer.claim(kind).ok_or(HandshakeError::Redundant)).transpose()
 }
 
 /// Returns the node id in the peer's certificate. rustls has already verified the chain.

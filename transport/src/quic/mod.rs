@@ -26,7 +26,7 @@ mod probe;
 mod socket;
 mod tls;
 
-use std::{collections::BTreeMap, future::ready, net::SocketAddr, sync::Arc};
+use std::{collections::{BTreeMap, BTreeSet}, future::ready, net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
 use heliograph_tasks::Supervisor;
@@ -221,7 +221,10 @@ impl Network for QuicNetwork {
 
     fn set_peers(&self, peers: Vec<(NodeId, String)>) {
         let shared = &self.shared;
-        let mut desired: BTreeMap<_, _> = peers.into_iter().collect();
+        let mut desired = BTreeMap::<_, BTreeSet<_>>::new();
+        for (node, address) in peers {
+            desired.entry(node).or_default().insert(address);
+        }
         desired.remove(&shared.node);
         let mut table = shared.peers.write();
         if shared.shutdown.is_cancelled() {
@@ -234,11 +237,11 @@ impl Network for QuicNetwork {
             }
             is_retained
         });
-        for (node, address) in desired {
+        for (node, addresses) in desired {
             match table.get(&node) {
-                Some(peer) => peer.set_address(address),
+                Some(peer) => peer.set_addresses(addresses),
                 None => {
-                    table.insert(node, shared.spawn_peer(node, address));
+                    table.insert(node, shared.spawn_peer(node, addresses));
                 }
             }
         }
@@ -356,21 +359,15 @@ impl Shared {
 
     /// Spawns the tasks that connect to a peer and manage its connections. The tasks do nothing
     /// until `Network::serve` is called.
-    fn spawn_peer(self: &Arc<Self>, node: NodeId, address: String) -> Arc<Peer> {
+    fn spawn_peer(self: &Arc<Self>, node: NodeId, addresses: BTreeSet<String>) -> Arc<Peer> {
         let removed = self.shutdown.child_token();
-        let (peer, commands) = Peer::new(node, address, self.limits.max_calls_per_peer, removed);
+        let (peer, commands) = Peer::new(node, addresses, self.limits.max_calls_per_peer, removed);
         let (shared, task_peer) = (Arc::clone(self), Arc::clone(&peer));
         self.peer_tasks.spawn_critical("peer-actor", async move {
             let Some(handler) = shared.wait_for_handler(&task_peer.removed).await else { return };
-            if shared.node < node {
-                for kind in [LinkKind::Control, LinkKind::Bulk] {
-                    let dial =
-                        peer_actor::dial_loop(Arc::clone(&shared), Arc::clone(&task_peer), kind);
-                    shared.peer_tasks.spawn_critical("peer-dial", dial);
-                }
-            } else {
-                let dial = peer_actor::dial_back_loop(Arc::clone(&shared), Arc::clone(&task_peer));
-                shared.peer_tasks.spawn_critical("peer-dial-back", dial);
+            for kind in [LinkKind::Control, LinkKind::Bulk] {
+                let dial = peer_actor::dial_loop(Arc::clone(&shared), Arc::clone(&task_peer), kind);
+                shared.peer_tasks.spawn_critical("peer-dial", dial);
             }
             peer_actor::run(shared, task_peer, commands, handler).await;
         });
@@ -446,7 +443,7 @@ async fn accept_connection(shared: &Shared, incoming: Incoming, permit: OwnedSem
     match result {
         Ok((peer, established)) => peer.send(PeerCommand::LinkUp(established)).await,
         // A node that waits to join has no peers yet, but the members may already dial it.
-        Err(HandshakeError::Rejected(CloseCode::NotAPeer | CloseCode::WrongDirection))
+        Err(HandshakeError::Rejected(CloseCode::NotAPeer))
             if shared.peers.read().is_empty() =>
         {
             tracing::debug!("rejected peer connection before joining");

@@ -4,13 +4,10 @@
 //! Code that sends to the peer reads [`Peer`] directly. Only the actor in `peer_actor` adds and
 //! removes connections.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU32, Ordering},
-};
+use std::{collections::BTreeSet, sync::{Arc, atomic::{AtomicU32, Ordering}}};
 
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Notify, Semaphore, mpsc};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -31,13 +28,15 @@ pub(super) struct Peer {
     pub(super) node: NodeId,
     /// Canceled when the peer is removed or the network shuts down.
     pub(super) removed: CancellationToken,
-    pub(super) address: Mutex<String>,
-    /// Notified to start a new connection attempt immediately. This happens when the peer's address
-    /// changes, or when the peer asks this node to connect to it.
+    /// The `host:port` addresses at which the peer may listen. Never empty.
+    addresses: Mutex<BTreeSet<String>>,
+    /// Notified when the addresses change, to start a new connection attempt immediately.
     pub(super) redial: Notify,
     incarnation: AtomicU32,
     pub(super) control: RwLock<Option<Arc<Link>>>,
     bulk: RwLock<Option<Arc<Link>>>,
+    control_claim: Arc<Semaphore>,
+    bulk_claim: Arc<Semaphore>,
     pub(super) call_permits: Arc<Semaphore>,
     commands: mpsc::Sender<PeerCommand>,
 }
@@ -54,7 +53,7 @@ pub(super) enum PeerCommand {
 impl Peer {
     pub(super) fn new(
         node: NodeId,
-        address: String,
+        addresses: BTreeSet<String>,
         max_calls: usize,
         removed: CancellationToken,
     ) -> (Arc<Self>, mpsc::Receiver<PeerCommand>) {
@@ -62,30 +61,43 @@ impl Peer {
         let peer = Self {
             node,
             removed,
-            address: Mutex::new(address),
+            addresses: Mutex::new(addresses),
             redial: Notify::new(),
             incarnation: AtomicU32::new(0),
             control: RwLock::default(),
             bulk: RwLock::default(),
+            control_claim: Arc::new(Semaphore::new(1)),
+            bulk_claim: Arc::new(Semaphore::new(1)),
             call_permits: Arc::new(Semaphore::new(max_calls)),
             commands,
         };
         (Arc::new(peer), receiver)
     }
 
-    /// Updates the peer's address. If it changed, dialing restarts immediately.
-    pub(super) fn set_address(&self, address: String) {
-        let mut current = self.address.lock();
-        if *current != address {
-            *current = address;
+    pub(super) fn addresses(&self) -> BTreeSet<String> {
+        self.addresses.lock().clone()
+    }
+
+    /// Updates the peer's addresses. If they changed, dialing restarts immediately.
+    pub(super) fn set_addresses(&self, addresses: BTreeSet<String>) {
+        let mut current = self.addresses.lock();
+        if *current != addresses {
+            *current = addresses;
             self.redial.notify_waiters();
         }
     }
 
-    /// Starts a new connection attempt immediately, because the peer has asked this node to connect
-    /// to it.
-    pub(super) fn on_dial_back_request(&self) {
-        self.redial.notify_waiters();
+    /// Reserves the only connection of this kind, for an incoming or an outgoing handshake. Returns
+    /// `None` while another handshake or connection has it.
+    ///
+    /// Only the node with the lower id calls this. The other node accepts every connection that
+    /// gets this far, so the two always keep the same one.
+    pub(super) fn claim(&self, kind: LinkKind) -> Option<OwnedSemaphorePermit> {
+        let claim = match kind {
+            LinkKind::Control => &self.control_claim,
+            LinkKind::Bulk => &self.bulk_claim,
+        };
+        Arc::clone(claim).try_acquire_owned().ok()
     }
 
     /// Checks whether a process that claims this peer's node id may connect. The process is

@@ -3,22 +3,20 @@
 //!
 //! Only the actor ([`run`]) adds and removes connections and emits peer events, so the events have
 //! a defined order.
-//!
-//! Of two nodes, the one with the lower id opens both connections, with one task for each. The node
-//! with the higher id runs one task that asks the other node to connect.
 
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering},
 };
 
+use quinn::Connection;
 use tokio::{
     sync::mpsc,
     time::{Duration, sleep, timeout},
 };
 
 use super::{
-    HANDSHAKE_TIMEOUT, Shared,
+    Shared,
     handshake::{self, HandshakeError},
     hello::LinkKind,
     link::{Established, Link, TripwireSource, reader::InboundContext},
@@ -35,9 +33,6 @@ use crate::{
 /// closed the QUIC connection. A peer that is shutting down may take 1 s to exit.
 const TRIPWIRE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Interval at which this node repeats its request that a peer connect to it. The interval starts
-/// when the peer has confirmed the previous request, and equals the handshake timeout.
-const DIAL_BACK_INTERVAL: Duration = HANDSHAKE_TIMEOUT;
 
 /// Runs the task that manages the connections to `peer`. It processes `commands` until the peer is
 /// removed.
@@ -85,7 +80,7 @@ struct PeerActor {
 impl PeerActor {
     fn on_link_up(&mut self, established: Established) {
         static LINK_IDS: AtomicU64 = AtomicU64::new(1);
-        let Established { connection, kind, streams, info, tripwire_source } = established;
+        let Established { connection, kind, streams, info, tripwire_source, claim } = established;
         let shared = &self.shared;
         let link = Arc::new(Link::new(
             LINK_IDS.fetch_add(1, Ordering::Relaxed),
@@ -126,6 +121,7 @@ impl PeerActor {
         let (peer, task_link) = (Arc::clone(&self.peer), Arc::clone(&link));
         shared.peer_tasks.spawn_critical("peer-link", async move {
             task_link.run(streams, service).await;
+            drop(claim);
             peer.send(PeerCommand::LinkDown(task_link)).await;
         });
         if let Some(tripwire_source) = tripwire_source {
@@ -172,70 +168,49 @@ impl PeerActor {
     }
 }
 
-/// Connects to the peer, and reconnects whenever the connection closes. Of two nodes, only the one
-/// with the lower id runs this loop.
+/// Dials the peer whenever the two nodes have no connection of this kind. Both nodes run this loop.
 pub(super) async fn dial_loop(shared: Arc<Shared>, peer: Arc<Peer>, kind: LinkKind) {
     let mut backoff = Backoff::default();
     while !peer.removed.is_cancelled() {
-        let address = peer.address.lock().clone();
-        let dial = handshake::dial(&shared, &peer, &address, kind);
-        // If a new attempt is requested during this one, start again immediately. The packets of
-        // this attempt may have arrived before the peer was listening.
-        let Some(result) = run_until_redial(&peer, dial).await else { continue };
-        match result {
-            Ok(established) => {
-                let connection = established.connection.clone();
-                let connected_at = tokio::time::Instant::now();
-                peer.send(PeerCommand::LinkUp(established)).await;
-                tokio::select! {
-                    biased;
-                    () = peer.removed.cancelled() => return,
-                    _ = connection.closed() => {}
-                }
-                drop(connection);
-                backoff.on_disconnect(connected_at.elapsed());
+        let existing = peer.slot(kind).read().as_ref().map(|link| link.connection.clone());
+        let connection = match existing {
+            Some(connection) => Some(connection),
+            None => match run_until_redial(&peer, dial(&shared, &peer, kind)).await {
+                Some(connection) => connection,
+                None => continue,
+            },
+        };
+        if let Some(connection) = connection {
+            let connected_at = tokio::time::Instant::now();
+            tokio::select! {
+                biased;
+                () = peer.removed.cancelled() => return,
+                _ = connection.closed() => {}
             }
-            Err(error) => {
-                shared.metrics.dials_failed.increment(1);
-                log_dial_failure(&peer, kind, &error);
-            }
+            backoff.on_disconnect(connected_at.elapsed());
         }
         let delay = backoff.next_delay(&mut *shared.rng.lock());
         run_until_redial(&peer, sleep(delay)).await;
     }
 }
 
-/// Repeatedly asks the peer to connect to this node while the two are disconnected. Of two nodes,
-/// only the one with the higher id runs this loop.
-///
-/// This speeds up reconnection after an outage. At that point the peer's backoff is long, and each
-/// of its failed connection attempts takes seconds.
-pub(super) async fn dial_back_loop(shared: Arc<Shared>, peer: Arc<Peer>) {
-    let mut backoff = Backoff::default();
-    while !peer.removed.is_cancelled() {
-        let current_link = peer.control.read().clone();
-        let delay = if let Some(link) = current_link {
-            tokio::select! {
-                biased;
-                () = peer.removed.cancelled() => return,
-                () = link.closed.cancelled() => {}
-            }
-            backoff = Backoff::default();
-            backoff.next_delay(&mut *shared.rng.lock())
-        } else {
-            let address = peer.address.lock().clone();
-            let request = handshake::request_dial_back(&shared, &peer, &address);
-            let Some(result) = run_until_redial(&peer, request).await else { continue };
-            match result {
-                Ok(()) => DIAL_BACK_INTERVAL,
-                Err(error) => {
-                    tracing::debug!(peer = peer.node.0, %error, "dial-back request failed");
-                    backoff.next_delay(&mut *shared.rng.lock())
-                }
-            }
-        };
-        run_until_redial(&peer, sleep(delay)).await;
+/// Makes one connection attempt, and passes the new connection to the peer's actor.
+async fn dial(shared: &Shared, peer: &Peer, kind: LinkKind) -> Option<Connection> {
+    match handshake::dial(shared, peer, kind).await {
+        Ok(established) => {
+            let connection = established.connection.clone();
+            peer.send(PeerCommand::LinkUp(established)).await;
+            return Some(connection);
+        }
+        // The peer's own attempt has won.
+        Err(HandshakeError::Redundant) => {}
+        Err(HandshakeError::Connection(error)) if CloseCode::Redundant.matches(&error) => {}
+        Err(error) => {
+            shared.metrics.dials_failed.increment(1);
+            log_dial_failure(peer, kind, &error);
+        }
     }
+    None
 }
 
 /// Runs `future` and returns its output. Returns `None` early if a new connection attempt is
@@ -346,34 +321,34 @@ mod tests {
     use crate::network::NodeId;
 
     fn peer() -> Arc<Peer> {
-        Peer::new(NodeId(2), "peer:1".to_owned(), 1, CancellationToken::new()).0
+        Peer::new(NodeId(2), ["peer:1".to_owned()].into(), 1, CancellationToken::new()).0
     }
 
     #[tokio::test(start_paused = true)]
-    async fn dial_back_request_interrupts_backoff() {
+    async fn new_address_interrupts_backoff() {
         let peer = peer();
         let delay = Duration::from_secs(2);
         let start = Instant::now();
         let (slept, ()) = tokio::join!(run_until_redial(&peer, sleep(delay)), async {
-            peer.on_dial_back_request();
+            peer.set_addresses(["peer:2".to_owned()].into());
         });
         assert!(slept.is_none());
         assert_eq!(start.elapsed(), Duration::ZERO);
         assert!(
             run_until_redial(&peer, sleep(delay)).await.is_some(),
-            "the peer's request for a new connection should interrupt only one backoff delay"
+            "a new address should interrupt only one backoff delay"
         );
         assert_eq!(start.elapsed(), delay);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn dial_back_request_cancels_pending_dial() {
+    async fn new_address_cancels_pending_dial() {
         let peer = peer();
         let attempt = run_until_redial(&peer, std::future::pending::<()>());
-        let (result, ()) = tokio::join!(attempt, async { peer.on_dial_back_request() });
+        let (result, ()) = tokio::join!(attempt, async { peer.set_addresses(["peer:2".to_owned()].into()) });
         assert!(
             result.is_none(),
-            "the peer's request for a new connection should cancel the connection attempt in \
+            "a new address should cancel the connection attempt in \
              progress"
         );
     }

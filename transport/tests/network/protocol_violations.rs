@@ -24,9 +24,6 @@ use tokio::{
 const TARGET: NodeId = NodeId(3);
 const HONEST: u16 = 2;
 const ATTACKER: u16 = 1;
-/// A peer whose id is higher than that of `TARGET`, so that `TARGET` is the node that must open the
-/// connection.
-const DIALED_PEER: u16 = 4;
 
 struct Fixture {
     harness: QuicHarness,
@@ -43,7 +40,6 @@ impl Fixture {
         target.network.set_peers(vec![
             (honest.id, harness.address(honest.id)),
             (NodeId(ATTACKER), unreachable_address.to_owned()),
-            (NodeId(DIALED_PEER), unreachable_address.to_owned()),
         ]);
         target.wait_for_event(PeerEvent::Connected(honest.id)).await;
         Self { harness, target, honest }
@@ -104,9 +100,8 @@ async fn invalid_hello_is_rejected_with_close_code() {
         ("version", ATTACKER, RawHello { version: 3, ..valid }.encode(), 16),
         ("cluster", ATTACKER, RawHello { cluster_id: [0; 16], ..valid }.encode(), 17),
         ("wrong node id", ATTACKER, RawHello::new(HONEST).encode(), 18),
-        ("dial-back", DIALED_PEER, RawHello::new(DIALED_PEER).encode(), 20),
-        ("direction", 5, RawHello::new(5).encode(), 20),
-        ("own id", TARGET.0, RawHello::new(TARGET.0).encode(), 20),
+        ("higher id that is not a peer", 5, RawHello::new(5).encode(), 2),
+        ("own id", TARGET.0, RawHello::new(TARGET.0).encode(), 2),
         ("not a peer", 0, RawHello::new(0).encode(), 2),
         ("empty", ATTACKER, vec![0, 0], 21),
         ("too long", ATTACKER, vec![0xff, 0xff], 21),

@@ -36,6 +36,38 @@ async fn peer_connects_by_hostname_and_after_address_change() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_working_address_on_either_node_connects_both_lanes() {
+    for (dialer, other) in [(1, 2), (2, 1)] {
+        let mut harness = QuicHarness::new(10);
+        let (mut dialer, mut other) = (harness.start_node(dialer, &[]), harness.start_node(other, &[]));
+        let outdated = || "127.0.0.1:9".to_owned();
+        other.network.set_peers(vec![(dialer.id, outdated())]);
+        dialer.network.set_peers(vec![(other.id, harness.address(other.id)), (other.id, outdated())]);
+        dialer.wait_for_event(PeerEvent::Connected(other.id)).await;
+        other.wait_for_event(PeerEvent::Connected(dialer.id)).await;
+        let deadline = test_deadline();
+        while other.network.call(dialer.id, Lane::Bulk, Bytes::new(), deadline).await.is_err() {
+            assert!(Instant::now() < deadline, "no bulk connection");
+            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_dial_each_other_at_once_keep_their_first_connection() {
+    for _ in 0..10 {
+        let mut harness = QuicHarness::new(10);
+        let (mut one, mut two) = (harness.start_node(1, &[]), harness.start_node(2, &[]));
+        harness.set_peers(&one, &[2]);
+        harness.set_peers(&two, &[1]);
+        one.wait_for_event(PeerEvent::Connected(two.id)).await;
+        two.wait_for_event(PeerEvent::Connected(one.id)).await;
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        assert!(one.observed.try_recv().is_err() && two.observed.try_recv().is_err());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewed_identity_applies_only_to_new_connections() {
     let mut harness = QuicHarness::new(10);
     let renewed = harness.bind_with(NodeId(5), 1, QuicLimits::default(), test_capabilities());

@@ -100,6 +100,13 @@ impl Request for Applicant {
             admission.add_candidate(call.from, self);
             return Some(JoinResponse::NoCluster(admission.candidates()));
         };
+        // A member asks when it is out of touch, for example because it has a new address.
+        let stored_id = topology.member(call.from).and_then(|member| member.storage_id);
+        if let Some(address) = self.address.as_ref().filter(|_| stored_id == Some(self.storage_id))
+            && is_valid(call.from, address, "")
+        {
+            admission.membership.add_address_hint(call.from, address);
+        }
         let response = admission.respond(&topology, call.from, &self).await;
         let response = admission.hide_brief_majority_loss(call.from, response);
         admission.track_blocked(call.from, &self, &response);
@@ -243,7 +250,7 @@ impl Admission {
             Decision::Erase => return JoinResponse::Erase,
             Decision::Wait(reason) => Err(reason),
         };
-        result.map_or_else(JoinResponse::Wait, |()| peers(&topology))
+        result.map_or_else(JoinResponse::Wait, |()| self.peers(&topology))
     }
 
     /// Redirects to the leader if possible. Otherwise gives only responses that are harmless if the
@@ -265,7 +272,7 @@ impl Admission {
             .filter(|leader| self.membership.network.is_connected(*leader))
             .and_then(|leader| topology.member(leader));
         match (decide(topology, node, applicant), leader) {
-            (Decision::Connect, None) => peers(topology),
+            (Decision::Connect, None) => self.peers(topology),
             (_, Some(leader)) => JoinResponse::Redirect(leader.address.clone()),
             (Decision::Replace, None) if applicant.has_waited => {
                 JoinResponse::Wait(WaitReason::DiskLostWithoutMajority)
@@ -273,6 +280,14 @@ impl Admission {
             (Decision::Replace, None) => JoinResponse::Wait(WaitReason::DiskLost),
             (_, None) => JoinResponse::Wait(WaitReason::NoLeader),
         }
+    }
+
+    /// Lists the members with their stored addresses, and then with any other known addresses.
+    fn peers(&self, topology: &Topology) -> JoinResponse {
+        let stored = topology.members.iter().map(|member| (member.id, member.address.clone()));
+        let mut hints = self.membership.address_hints();
+        hints.retain(|(node, _)| topology.member(*node).is_some());
+        JoinResponse::Peers(stored.chain(hints).collect())
     }
 
     async fn replace(
@@ -421,9 +436,4 @@ impl Drop for AuditOnDrop<'_> {
 fn is_valid(node: NodeId, address: &str, zone: &str) -> bool {
     let (address, zone) = (address.to_owned(), zone.to_owned());
     validate_command(&AdminCommand::Invite { node: node.0, address, zone }).is_ok()
-}
-
-fn peers(topology: &Topology) -> JoinResponse {
-    let members = topology.members.iter();
-    JoinResponse::Peers(members.map(|member| (member.id, member.address.clone())).collect())
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::metadata_client::{Join, JoinDecision, MetadataClient, ProposeResult, RPC_TIMEOUT};
-use super::{announcer::ANNOUNCEMENT_WAIT, own_address, restore_start};
+use super::{announcer::ANNOUNCEMENT_WAIT, restore_start};
 use crate::{
     config::{Config, InitialMember},
     metadata::{
@@ -169,13 +169,21 @@ impl Bootstrap {
         }
     }
 
-    /// Starts to change this node's address if the configured address differs from `stored`.
+    /// Starts to change this node's address if the configured address differs from `stored`. A wrong
+    /// address does not cut this node off, because this node also dials its peers.
     fn update_address(&self, stored: &str) {
-        if let Some(address) = self.process.config.address.clone().filter(|it| it != stored) {
-            let (membership, metadata) = (Arc::clone(&self.membership), Arc::clone(&self.metadata));
-            let update = own_address::update(address, membership, metadata);
-            self.process.tasks.spawn("address-update", update);
-        }
+        let Some(address) = self.process.config.address.clone().filter(|it| it != stored) else {
+            return;
+        };
+        let command = MetadataCommand::SetAddress { node: self.membership.local_id(), address };
+        let metadata = Arc::clone(&self.metadata);
+        self.process.tasks.spawn("address-update", async move {
+            let propose = || metadata.propose(&command, Instant::now() + JOIN_TIMEOUT);
+            while !matches!(propose().await, ProposeResult::Applied(_)) {
+                tokio::time::sleep(JOIN_TIMEOUT).await;
+            }
+            tracing::info!("stored this node's new address");
+        });
     }
 
     /// Starts a cluster from this node's restored data as soon as that is safe. Does nothing if the

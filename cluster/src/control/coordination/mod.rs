@@ -21,6 +21,5 @@ pub(crate) mod election;
 mod election_delays;
 pub(crate) mod heartbeat;
 pub(crate) mod metadata_client;
-pub(crate) mod own_address;
 mod restore_start;
 pub(crate) mod seed_client;

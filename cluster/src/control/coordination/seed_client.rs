@@ -149,6 +149,9 @@ impl SeedClient {
         );
         let mut responses = stream::iter(calls).buffer_unordered(concurrency);
         while let Some((response, address)) = responses.next().await {
+            if let Ok((responders, _)) = &response {
+                self.membership.add_address_hint(responders[0], &address);
+            }
             match response {
                 Ok((_, JoinResponse::NoCluster(known))) => candidates.extend(known),
                 Ok((_, JoinResponse::Redirect(_) | JoinResponse::Wait(WaitReason::NoLeader))) => {

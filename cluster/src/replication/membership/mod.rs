@@ -41,6 +41,9 @@ use crate::{
 /// this.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Number of further addresses to try for one peer. Each costs a handshake per connection attempt.
+const MAX_ADDRESS_HINTS: usize = 3;
+
 /// The members of the cluster, the network that reaches them, and what their heartbeats reported.
 pub(crate) struct Membership {
     process: Arc<Process>,
@@ -68,6 +71,9 @@ pub(crate) struct Membership {
     /// Peer addresses learned from redirects while joining. The local metadata may be too old to
     /// contain these peers.
     discovered_peers: Mutex<BTreeMap<NodeId, String>>,
+    /// Further addresses of known peers, newest first, for the time in which the stored addresses
+    /// are out of date.
+    address_hints: Mutex<BTreeMap<NodeId, Vec<String>>>,
     /// The cluster that an operator has asked this node to create.
     initial_cluster: Mutex<Option<InitialCluster>>,
     /// The restore that filled this node's disk, if its cluster had not started when this process
@@ -100,6 +106,7 @@ impl Membership {
             peer_secrets: PeerSecrets::default(),
             lag_reports: Mutex::default(),
             discovered_peers: Mutex::default(),
+            address_hints: Mutex::default(),
             initial_cluster: Mutex::default(),
             pending_restore: OnceLock::new(),
             announced_by: Mutex::default(),
@@ -148,23 +155,56 @@ impl Membership {
         peers.into_iter().collect()
     }
 
-    /// Connects to a peer whose address came from a redirect to the metadata leader. Does nothing
-    /// if the peer is already known. Adding a known peer here would keep it connected after its
-    /// removal from the cluster.
-    pub(crate) fn add_discovered_peer(&self, node: NodeId, address: String) {
-        let is_discovered = self.discovered_peers.lock().contains_key(&node);
-        if !is_discovered && self.peers().iter().any(|(peer, _)| *peer == node) {
-            return;
-        }
-        self.discovered_peers.lock().insert(node, address);
-        self.network.set_peers(self.peers());
+    /// Gives the network all peers, each with every address at which it may listen.
+    pub(crate) fn connect_peers(&self) {
+        let mut addresses = self.peers();
+        let peers = BTreeSet::from_iter(addresses.iter().map(|(node, _)| *node));
+        let topology = self.topology();
+        let members = topology.iter().flat_map(|topology| &topology.members);
+        let others = members.map(|it| (it.id, it.address.clone())).chain(self.address_hints());
+        addresses.extend(others.filter(|(node, _)| peers.contains(node)));
+        self.network.set_peers(addresses);
     }
 
-    /// Forgets the peer addresses that this node learned from redirects while joining. After the
-    /// join, the topology lists every peer that is still a member.
+    /// Returns the addresses that [`Self::add_address_hint`] has recorded.
+    pub(crate) fn address_hints(&self) -> Vec<(NodeId, String)> {
+        let hints = self.address_hints.lock();
+        hints.iter().flat_map(|(node, all)| all.iter().map(|it| (*node, it.clone()))).collect()
+    }
+
+    /// Tries `address` as well whenever this node dials `node`. Returns `false`, and does nothing,
+    /// if `node` is not a peer. A wrong hint is harmless, because certificates identify the peers.
+    pub(crate) fn add_address_hint(&self, node: NodeId, address: &str) -> bool {
+        let Some((_, known)) = self.peers().into_iter().find(|(peer, _)| *peer == node) else {
+            return false;
+        };
+        let mut all_hints = self.address_hints.lock();
+        if known != address && all_hints.get(&node).is_none_or(|it| it.iter().all(|it| it != address)) {
+            let hints = all_hints.entry(node).or_default();
+            hints.insert(0, address.to_owned());
+            hints.truncate(MAX_ADDRESS_HINTS);
+            drop(all_hints);
+            self.connect_peers();
+        }
+        true
+    }
+
+    /// Connects to a peer whose address came from another node. The address of a known peer is only
+    /// a hint, which does not keep that peer connected after its removal from the cluster.
+    pub(crate) fn add_discovered_peer(&self, node: NodeId, address: String) {
+        if !self.add_address_hint(node, &address) {
+            self.discovered_peers.lock().insert(node, address);
+            self.connect_peers();
+        }
+    }
+
+    /// Forgets the peers and addresses that this node learned while it was out of touch with the
+    /// cluster. The current topology lists every member.
     pub(crate) fn clear_discovered_peers(&self) {
-        if !std::mem::take(&mut *self.discovered_peers.lock()).is_empty() {
-            self.network.set_peers(self.peers());
+        let peers = std::mem::take(&mut *self.discovered_peers.lock());
+        let hints = std::mem::take(&mut *self.address_hints.lock());
+        if !peers.is_empty() || !hints.is_empty() {
+            self.connect_peers();
         }
     }
 
@@ -191,7 +231,7 @@ impl Membership {
         if let Some(reason) = reason {
             tracing::warn!(reason = reason.describe(), "waiting to join the cluster");
         }
-        self.network.set_peers(self.peers());
+        self.connect_peers();
     }
 
     /// Returns `true` if a message that this node accepted now would be less safe than promised.
@@ -226,7 +266,7 @@ impl Membership {
         if self.process.config.members.is_empty() {
             *self.initial_cluster.lock() = Some(initial);
             self.set_wait_reason(None);
-            self.network.set_peers(self.peers());
+            self.connect_peers();
         }
     }
 

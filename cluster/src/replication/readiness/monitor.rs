@@ -106,7 +106,7 @@ impl HealthMonitor {
             let detail = format!(
                 "Groups without a quorum: {groups_lost}. These Raft groups cannot accept or \
                  deliver messages. Unavailable nodes: {}. Start these nodes, or repair their \
-                 disks or network.",
+                 disks or network. If they run at new addresses, list those in `cluster.seeds`.",
                 nodes.join(", ")
             );
             health.alarms.raise(AlarmKind::QuorumLost, None, detail);

@@ -422,7 +422,7 @@ impl Topology {
     }
 
     fn set_address(&mut self, node: NodeId, address: String) -> Result<(), MetadataOutcome> {
-        self.check_address_unused(node, &address)?;
+        // The address may still be stored for another member, because two nodes can swap addresses.
         self.member_mut(node)?.address = address;
         Ok(())
     }

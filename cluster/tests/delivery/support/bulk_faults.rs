@@ -206,7 +206,7 @@ impl Network for FaultyNetwork {
         if request.len() > 1024 && self.faults.0.lock().slow_node == Some(to) {
             return Box::pin(async move {
                 tokio::time::sleep_until(deadline).await;
-                Err(CallError::Timeout(to))
+                Err(CallError::DeadlineExceeded(to))
             });
         }
         if lane != Lane::Bulk {

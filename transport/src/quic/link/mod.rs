@@ -87,6 +87,8 @@ pub(super) struct Established {
     /// How to obtain the tripwire (the TCP connection for crash detection). `None` for the bulk
     /// connection, which has no tripwire.
     pub(super) tripwire_source: Option<TripwireSource>,
+    /// The result of `Peer::claim` on the node with the lower id. Held until the connection closes.
+    pub(super) claim: Option<tokio::sync::OwnedSemaphorePermit>,
 }
 
 /// Determines which of the two nodes opens the tripwire (the TCP connection for crash detection).
@@ -109,7 +111,7 @@ pub(super) struct Link {
     pub(super) closed: CancellationToken,
     /// The peer's negotiated protocol version and capabilities.
     pub(super) info: PeerInfo,
-    connection: Connection,
+    pub(super) connection: Connection,
     lanes: Vec<LaneQueue>,
     pub(super) pending: PendingCalls,
     metrics: Arc<Metrics>,
