@@ -160,11 +160,7 @@ impl Nemesis {
             | Fault::ExitProxy { .. }
             | Fault::SlowLink { .. }
             | Fault::ResetLinks => return apply_link_fault(cluster, fault).await,
-            Fault::StopIfSafe { node } => {
-                self.spared = (!cluster.stop_if_safe(*node).await?).then_some(*node);
-                let reason = self.spared.map(|_| "the stop was not safe".to_owned());
-                return Ok(InjectionResult::Installed(reason));
-            }
+            Fault::StopIfSafe { node } => return self.stop_if_safe(cluster, *node).await,
             Fault::Clock { .. } | Fault::Strobe { .. } | Fault::ResetClocks { .. } => {
                 return self.apply_clock_fault(cluster, fault).await;
             }
@@ -211,6 +207,11 @@ impl Nemesis {
             }
         }
         Ok(InjectionResult::Installed(None))
+    }
+
+    async fn stop_if_safe(&mut self, cluster: &mut LocalCluster, node: u16) -> Result<InjectionResult> {
+        self.spared = (!cluster.stop_if_safe(node).await?).then_some(node);
+        Ok(InjectionResult::Installed(self.spared.map(|_| "the stop was not safe".to_owned())))
     }
 
     async fn apply_process_fault(

@@ -275,7 +275,11 @@ fn sessions(calls: &mut Calls) {
         RenewLease { lease: 1, shard_count: 2, shards: vec![(shard, 3)], received: vec![(4, 5)] };
     calls.add(
         renew.clone(),
-        RenewResult::Renewed { lost_shards: vec![shard], doubtful_shards: vec![shard], lagging: vec![(2, 3)] },
+        RenewResult::Renewed {
+            lost_shards: vec![shard],
+            doubtful_shards: vec![shard],
+            lagging: vec![(2, 3)],
+        },
     );
     calls.add(renew, RenewResult::UnknownLease);
 }

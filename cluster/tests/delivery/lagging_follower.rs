@@ -25,7 +25,8 @@ fn sim_lagging_follower_is_unhealthy_and_not_ready_until_it_catches_up() {
         let slow = (leader + 1) % NODES;
         let observe = async || {
             let status = cluster.node(leader).admin().status(deadline()).await.unwrap();
-            let is_unready = |node: &usize| cluster.relay(*node).status().not_ready_reason.is_some();
+            let is_unready =
+                |node: &usize| cluster.relay(*node).status().not_ready_reason.is_some();
             (status.health, Vec::from_iter((0..NODES).filter(is_unready)))
         };
         sleep(secs(5)).await;

@@ -11,6 +11,7 @@ mod disk_space;
 mod drain;
 mod entities;
 mod failover;
+mod lagging_follower;
 mod long_poll_overload;
 mod messaging;
 mod network_quota;
@@ -24,7 +25,6 @@ mod rejections;
 mod restart;
 mod retention;
 mod rolling_restart;
-mod lagging_follower;
 mod second_leader;
 mod secrets;
 #[path = "../sim/seeds.rs"]

@@ -15,7 +15,10 @@ use std::{io, net::SocketAddr, sync::Arc};
 use futures_util::future::select_ok;
 use quinn::{Connection, Incoming, RecvStream};
 use rustls_pki_types::CertificateDer;
-use tokio::{sync::OwnedSemaphorePermit, time::{Duration, Instant, sleep, timeout, timeout_at}};
+use tokio::{
+    sync::OwnedSemaphorePermit,
+    time::{Duration, Instant, sleep, timeout, timeout_at},
+};
 
 use super::{
     CloseCode, HANDSHAKE_TIMEOUT, Shared,

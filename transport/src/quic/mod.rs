@@ -26,7 +26,12 @@ mod probe;
 mod socket;
 mod tls;
 
-use std::{collections::{BTreeMap, BTreeSet}, future::ready, net::SocketAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    future::ready,
+    net::SocketAddr,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use heliograph_tasks::Supervisor;
@@ -443,9 +448,7 @@ async fn accept_connection(shared: &Shared, incoming: Incoming, permit: OwnedSem
     match result {
         Ok((peer, established)) => peer.send(PeerCommand::LinkUp(established)).await,
         // A node that waits to join has no peers yet, but the members may already dial it.
-        Err(HandshakeError::Rejected(CloseCode::NotAPeer))
-            if shared.peers.read().is_empty() =>
-        {
+        Err(HandshakeError::Rejected(CloseCode::NotAPeer)) if shared.peers.read().is_empty() => {
             tracing::debug!("rejected peer connection before joining");
         }
         // Log a warning, because an operator should investigate when a peer is rejected even though

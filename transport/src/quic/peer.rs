@@ -4,7 +4,13 @@
 //! Code that sends to the peer reads [`Peer`] directly. Only the actor in `peer_actor` adds and
 //! removes connections.
 
-use std::{collections::BTreeSet, sync::{Arc, atomic::{AtomicU32, Ordering}}};
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
+};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};

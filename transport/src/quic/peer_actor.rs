@@ -33,7 +33,6 @@ use crate::{
 /// closed the QUIC connection. A peer that is shutting down may take 1 s to exit.
 const TRIPWIRE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-
 /// Runs the task that manages the connections to `peer`. It processes `commands` until the peer is
 /// removed.
 pub(super) async fn run(
@@ -345,7 +344,8 @@ mod tests {
     async fn new_address_cancels_pending_dial() {
         let peer = peer();
         let attempt = run_until_redial(&peer, std::future::pending::<()>());
-        let (result, ()) = tokio::join!(attempt, async { peer.set_addresses(["peer:2".to_owned()].into()) });
+        let (result, ()) =
+            tokio::join!(attempt, async { peer.set_addresses(["peer:2".to_owned()].into()) });
         assert!(
             result.is_none(),
             "a new address should cancel the connection attempt in \

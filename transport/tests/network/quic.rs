@@ -39,10 +39,13 @@ async fn peer_connects_by_hostname_and_after_address_change() {
 async fn one_working_address_on_either_node_connects_both_lanes() {
     for (dialer, other) in [(1, 2), (2, 1)] {
         let mut harness = QuicHarness::new(10);
-        let (mut dialer, mut other) = (harness.start_node(dialer, &[]), harness.start_node(other, &[]));
+        let (mut dialer, mut other) =
+            (harness.start_node(dialer, &[]), harness.start_node(other, &[]));
         let outdated = || "127.0.0.1:9".to_owned();
         other.network.set_peers(vec![(dialer.id, outdated())]);
-        dialer.network.set_peers(vec![(other.id, harness.address(other.id)), (other.id, outdated())]);
+        dialer
+            .network
+            .set_peers(vec![(other.id, harness.address(other.id)), (other.id, outdated())]);
         dialer.wait_for_event(PeerEvent::Connected(other.id)).await;
         other.wait_for_event(PeerEvent::Connected(dialer.id)).await;
         let deadline = test_deadline();

@@ -1,6 +1,9 @@
 //! The report in which a node describes itself and its replicas.
 
-use std::{collections::{BTreeMap, BTreeSet}, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use heliograph_cluster_api::admin::{
     Alarm, Backlog, CertificateExpiry, DiskUsage, RebalanceProgress,

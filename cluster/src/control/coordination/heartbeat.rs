@@ -1,7 +1,10 @@
 //! Exchanges heartbeats with all peers, runs the failure detector and starts elections when a peer
 //! fails.
 
-use std::{collections::BTreeSet, sync::{Arc, atomic::Ordering}};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::Ordering},
+};
 
 use heliograph_transport::{Lane, NodeId, PeerEvent};
 use tokio::time::{Instant, MissedTickBehavior, interval};

@@ -72,7 +72,12 @@ impl HeldLeases {
             }
         }
         let valid_until = sent_at + LEASE_TTL;
-        let new_lease = || HeldLease { lease: grant.lease, valid_until, shards: BTreeMap::new(), keys_valid_until: BTreeMap::new() };
+        let new_lease = || HeldLease {
+            lease: grant.lease,
+            valid_until,
+            shards: BTreeMap::new(),
+            keys_valid_until: BTreeMap::new(),
+        };
         let held = self.nodes.entry(grant.node).or_insert_with(new_lease);
         if held.lease != grant.lease {
             if valid_until < held.valid_until {

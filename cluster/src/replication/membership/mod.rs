@@ -179,7 +179,9 @@ impl Membership {
             return false;
         };
         let mut all_hints = self.address_hints.lock();
-        if known != address && all_hints.get(&node).is_none_or(|it| it.iter().all(|it| it != address)) {
+        if known != address
+            && all_hints.get(&node).is_none_or(|it| it.iter().all(|it| it != address))
+        {
             let hints = all_hints.entry(node).or_default();
             hints.insert(0, address.to_owned());
             hints.truncate(MAX_ADDRESS_HINTS);

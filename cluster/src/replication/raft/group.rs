@@ -1,6 +1,7 @@
 //! The local replica of one Raft group: its openraft instance, log and applied state.
 
-use std::{collections::BTreeSet, 
+use std::{
+    collections::BTreeSet,
     io,
     sync::{
         Arc,

@@ -15,8 +15,8 @@ mod log_reversion;
 mod log_store;
 mod network;
 mod read_index;
-mod replica_lag;
 mod replica_integrity;
+mod replica_lag;
 mod replica_state;
 #[cfg(test)]
 mod replica_state_tests;

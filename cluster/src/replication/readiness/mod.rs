@@ -233,7 +233,8 @@ impl Readiness {
         let is_lagging = self.is_lagging(&topology);
         let problems = voting.filter_map(|(group, _)| {
             let is_corrupt = self.replicas.corrupt.lock().contains_key(&group);
-            let has_applied_backlog = self.replicas.group(group).map(|replica| replica.has_applied_backlog());
+            let has_applied_backlog =
+                self.replicas.group(group).map(|replica| replica.has_applied_backlog());
             ReplicaCondition { node, group, is_corrupt, has_applied_backlog, is_lagging }.problem()
         });
         problems.chain(node.problem()).min()
