@@ -13,6 +13,14 @@ impl LocalCluster {
     /// # Errors
     /// Returns an error if the previous backup cannot be removed or `heliograph backup` fails.
     pub async fn back_up(&mut self) -> Result<()> {
+        self.back_up_with(&[]).await
+    }
+
+    /// Backs up the running cluster, with further arguments for `heliograph backup`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::back_up`].
+    pub async fn back_up_with(&mut self, args: &[&str]) -> Result<()> {
         let [backup_dir, key_file] = self.backup_paths();
         if backup_dir.exists() {
             fs::remove_dir_all(&backup_dir)?;
@@ -27,7 +35,7 @@ impl LocalCluster {
         let admins = self.nodes().iter().filter_map(|node| node.admin);
         let urls: Vec<String> = admins.map(|admin| format!("http://{admin}")).collect();
         let mut command = std::process::Command::new(self.initial_binary()?);
-        command.args(["backup", "--url", &urls.join(","), "--token-file"]);
+        command.arg("backup").args(args).args(["--url", &urls.join(","), "--token-file"]);
         command
             .arg(self.layout.admin_token_file())
             .arg("--to")

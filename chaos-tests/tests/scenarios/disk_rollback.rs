@@ -78,7 +78,14 @@ impl Fixture {
         for _ in 0..2 {
             self.cluster.run_cluster_command(&["salvage", "1"]).await?;
         }
-        self.cluster.run_cluster_command(&["salvage", "1", "--discard"]).await?;
+        // Without a divergence, there is nothing to discard.
+        if let Err(plan) = self.cluster.run_cluster_command(&["salvage", "1", "--discard"]).await {
+            let plan = plan.to_string();
+            ensure!(plan.contains("devices: ") && !plan.contains("were not salvaged"), "{plan}");
+            let id = plan.split([' ', '`', '\n']).rfind(|word| word.starts_with("plan-"));
+            let id = id.context("no plan id")?.trim_end_matches('.');
+            self.cluster.run_cluster_command(&["salvage", "1", "--discard", "--confirm-plan", id]).await?;
+        }
         self.cluster.wait_healthy(TIMEOUT).await?;
         let mut rest = self.bob.rest_client(self.cluster.node(3)?.http);
         let reply = rest.get("/api/v1/messages/receive/bob?limit=100", TIMEOUT).await?;
@@ -121,13 +128,43 @@ async fn messages_lost_to_stale_majority_are_salvaged() -> Result<()> {
     salvage_after_divergence(&mut fixture).await.inspect_err(|_| fixture.cluster.keep_logs())
 }
 
-async fn salvage_after_divergence(fixture: &mut Fixture) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn backup_of_diverged_node_restores_what_salvage_cannot() -> Result<()> {
+    let mut fixture = Fixture::start("rollback-backup").await?;
+    let content = "QUJD".repeat(50_000);
+    let carol = diverge(&mut fixture, Some(&content)).await?;
+    let mailbox = async |cluster: &LocalCluster| {
+        carol.rest_client(cluster.node(3)?.http).get("/api/v1/messages/receive/carol", TIMEOUT).await.map_err(anyhow::Error::from)
+    };
+    ensure!(mailbox(&fixture.cluster).await?.status == StatusCode::UNAUTHORIZED);
+    ensure!(fixture.cluster.back_up_with(&["--diverged-node", "2"]).await.is_err());
+    fixture.cluster.back_up_with(&["--diverged-node", "1"]).await?;
+    fixture.cluster.restore().await?;
+    fixture.cluster.restart(&[1, 2, 3])?;
+    fixture.cluster.wait_healthy(TIMEOUT).await?;
+    let reply = mailbox(&fixture.cluster).await?;
+    ensure!(reply.body[0]["content"] == content, "status {}", reply.status);
+    fixture.cluster.stop().await
+}
+
+/// Leaves node 1 with the only copy of 30 messages for Bob, of a new device, and of that device's
+/// message with `content`. Returns the device.
+async fn diverge(fixture: &mut Fixture, content: Option<&str>) -> Result<Device> {
     // Stop node 3 first. It then never sees node 2 run after node 2's disk is copied, so it cannot
     // detect the later rollback to that copy.
     fixture.cluster.stop_node(3).await?;
     fixture.cluster.kill(&[2]).await?;
     fixture.cluster.snapshot_disk(2)?;
     fixture.cluster.restart(&[2])?;
+    fixture.cluster.wait_ready(2).await?;
+    let address = fixture.cluster.node(1)?.http;
+    let carol = register(&mut RestClient::new(address, None), "carol", TIMEOUT).await?;
+    if let Some(content) = content {
+    let body = json!({ "recipient_id": "carol", "message_id": "large", "content": content });
+    let reply = carol.rest_client(address).post("/api/v1/messages/send", &body, TIMEOUT).await?;
+    ensure!(reply.status == StatusCode::ACCEPTED, "{reply:?}");
+    }
     fixture.accept_and_roll_back().await?;
 
     fixture.send(3, 30..42).await?;
@@ -138,7 +175,11 @@ async fn salvage_after_divergence(fixture: &mut Fixture) -> Result<()> {
     fixture.wait_for_alarm(1, "replica-diverged").await;
     fixture.cluster.wait_ready(1).await?;
     ensure!(fixture.cluster.status().await?.health != "healthy");
+    Ok(carol)
+}
 
+async fn salvage_after_divergence(fixture: &mut Fixture) -> Result<()> {
+    diverge(fixture, None).await?;
     // Node 1 keeps a separate copy of its replica whose data conflicted with the leader's. That
     // copy must pass `heliograph verify` and must still exist after a restart.
     fixture.cluster.stop_node(1).await?;

@@ -19,6 +19,7 @@ mod mesh;
 mod message_cost;
 mod messaging;
 mod mosaic_subscribers;
+mod new_addresses;
 mod population;
 mod resource_exhaustion;
 mod rolling_restart;

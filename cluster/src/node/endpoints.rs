@@ -101,6 +101,7 @@ fn add_cluster_requests(table: &mut Endpoints<Components>) {
     table.add::<divergence::GetHistory>(|node| Some(&node.checker));
     table.add::<digests::GetDigests>(|node| Some(&node.checker));
     table.add::<salvage::Salvage>(|node| Some(&node.salvager));
+    table.add::<salvage::ReadDiverged>(|node| Some(&node.salvager));
 
     // Reject blob requests while the disk is stalled, because each would block one more thread.
     let chunks: Locate<Components, LocalBlobs> =

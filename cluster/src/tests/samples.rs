@@ -6,7 +6,7 @@ use bytes::Bytes;
 use heliograph_cluster_api::{
     AcceptPolicy, Accepted, AckItem, ContactState, DeliveryWindow, DeviceInfo, EphemeralOutcome,
     MessageStatus, RelayError, SignalKind,
-    admin::{BackupSnapshot, ClockAction, DeadLetterAction, PendingSnapshot, SalvageAction},
+    admin::{BackupSnapshot, ClockAction, DeadLetterAction, DivergedPart, PendingSnapshot, SalvageAction},
     entities::{
         ChangeCause, CommitOutcome, Deletion, EntityId, EntityKind, EntityView, IdempotencyKey,
         Increment, OwnedPage, OwnedRows, RowRange, TimerUpdate, index,
@@ -428,6 +428,7 @@ fn replicas(calls: &mut Calls) {
     calls.add(ReportCounter { storage_id: 7, counter: 9 }, 9);
     calls.add(GetHistory { group, index: 1 }, PeerHistory::default());
     calls.add(GetDigests { group }, vec![(1, 1 << 100)]);
+    calls.add(ReadDiverged(DivergedPart::Page { copy: 1, page: 2 }), Ok(Bytes::from_static(b"x")));
     let salvage = Salvage { action: SalvageAction::Replay, confirm_plan: None };
     calls.add(salvage, Err(SalvageError::Failed("why".into())));
     calls.add(GetForkProgress { parent: ShardId(1), child: ShardId(2) }, ForkProgress::Prepared);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use heliograph_cluster_api::{
     BoxFuture,
     admin::{
-        AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef,
+        AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef, DivergedPart,
         ClockAction, ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, DesiredState,
         NodeAdmission, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
     },
@@ -104,6 +104,10 @@ impl ClusterAdmin for StubAdmin {
         _: u64,
         _: Instant,
     ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
+        not_bootstrapped()
+    }
+
+    fn read_diverged(&self, _: u16, _: DivergedPart, _: Instant) -> BoxFuture<'_, Result<Bytes, AdminError>> {
         not_bootstrapped()
     }
 

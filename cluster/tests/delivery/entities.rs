@@ -51,6 +51,10 @@ impl EntityHandler for ListHandler {
         LIST
     }
 
+    fn name(&self) -> &'static str {
+        "test rows"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::DeleteRows
     }

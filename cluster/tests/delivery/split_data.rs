@@ -40,6 +40,10 @@ impl EntityHandler for CounterHandler {
         COUNTER
     }
 
+    fn name(&self) -> &'static str {
+        "test rows"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::DeleteRows
     }

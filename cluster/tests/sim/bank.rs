@@ -131,6 +131,10 @@ impl EntityHandler for AccountHandler {
         ACCOUNT
     }
 
+    fn name(&self) -> &'static str {
+        "test rows"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::DeleteRows
     }

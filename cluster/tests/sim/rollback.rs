@@ -95,7 +95,7 @@ async fn salvage_and_verify(world: &World) {
     assert_eq!(world.receive_all(2).await, numbers(42));
     assert_eq!(world.salvage(0, Replay).await.unwrap().salvaged, 0);
     assert_eq!(world.receive_all(2).await, numbers(0));
-    world.salvage(0, Discard).await.unwrap();
+    discard(world).await;
     assert!(!world.has_alarm(0, ReplicaDiverged));
     world.check_all_replicas().await;
 }
@@ -283,7 +283,7 @@ fn sim_shard_that_majority_forgot_is_salvaged_and_can_be_created_again() {
                 .await;
             assert_eq!(world.receive_all(2).await, numbers(42), "seed {seed}");
             world.wait_until_reseeded().await;
-            world.salvage(0, Discard).await.unwrap();
+            discard(&world).await;
             move_mailbox_to_new_shard(&mut world).await;
             world.send_all(0, 42..50).await;
             assert_eq!(world.receive_all(0).await, Vec::from_iter(42..50), "seed {seed}");
@@ -370,7 +370,12 @@ fn sim_cluster_with_most_nodes_rolled_back_waits_for_recovery() {
     });
 }
 
-/// Returns the plan id that confirms the loss of the messages in node 0's saved copies.
+/// Deletes node 0's saved copies, which must need a plan id even after a complete salvage.
+async fn discard(world: &World) {
+    world.salvage_with_plan(0, Discard, discard_plan(world).await).await.unwrap();
+}
+
+/// Returns the plan id that confirms the loss of node 0's saved copies.
 async fn discard_plan(world: &World) -> Option<String> {
     match world.salvage(0, Discard).await {
         Err(AdminError::Plan(PlanError::NotConfirmed { id, .. })) => Some(id),
@@ -413,7 +418,7 @@ fn sim_replica_with_different_digest_is_quarantined_and_reseeded() {
             world.wait_for_reseed(ShardId(1), 0).await;
             let report = world.salvage(0, Replay).await.unwrap();
             assert_eq!((report.copies, report.salvaged), (1, 0), "seed {seed}");
-            world.salvage(0, Discard).await.unwrap();
+            discard(&world).await;
             sleep(Duration::from_secs(10)).await;
             assert_eq!(world.health().await, ClusterHealth::Healthy, "seed {seed}");
             assert_eq!(world.receive_all(0).await, numbers(10));

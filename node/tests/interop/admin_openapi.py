@@ -62,6 +62,7 @@ for operation_id in ("acceptBlobLoss", "confirmClock", "resetClock", "rebalance"
 pending = call("startBackup").json()
 snapshot = call("waitForSnapshot", body=pending[0]).json()
 call("readSnapshotChunk", body={"copy": snapshot, "offset": 0})
+call("readDivergedPart", body={"node": 1, "part": "list"})
 assert call("inviteNode", body={"address": "127.0.0.1:9"}, node=2).json()["token"]
 call("inviteNode", 400, body={"address": "no port"}, node=3)
 for operation_id in ("drainNode", "undrainNode", "replaceNode", "removeNode"):

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{
+use super::{builder::SnapshotBuilder, 
     backend::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
     engine::SnapshotEngine,
     receiver::BlockReceiver,
@@ -49,6 +49,11 @@ impl FileSnapshots {
     /// corrupt files in place.
     pub fn open_read_only(dir: &Path, keys: Keyring) -> Result<Self, Error> {
         Self::open_backend(FileBackend { dir: dir.to_path_buf(), is_read_only: true }, keys)
+    }
+
+    /// Starts a snapshot of `group` at the log position `applied`, whose rows the caller supplies.
+    pub fn build(&self, group: GroupId, applied: Bytes) -> Result<SnapshotBuilder, Error> {
+        SnapshotBuilder::new(&self.engine, group, applied)
     }
 
     fn open_backend(backend: FileBackend, keys: Keyring) -> Result<Self, Error> {

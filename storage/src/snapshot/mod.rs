@@ -6,6 +6,7 @@
 
 mod backend;
 mod block;
+mod builder;
 mod checksum;
 mod encryption;
 mod engine;
@@ -24,6 +25,7 @@ mod encryption_tests;
 #[cfg(test)]
 mod tests;
 
+pub use builder::SnapshotBuilder;
 pub use file::FileSnapshots;
 pub use inspect::{SnapshotReport, inspect_snapshots};
 #[cfg(feature = "test-util")]

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use axum::extract::State;
 use bytes::Bytes;
-use heliograph_admin_wire::SnapshotChunkRequest;
+use heliograph_admin_wire::{DivergedPartRequest, SnapshotChunkRequest};
 use heliograph_cluster_api::admin::{BackupSnapshot, BlobChunkRef, ClusterAdmin, PendingSnapshot};
 use heliograph_server::{HttpResponse, Json, Problem, bytes_response, codes};
 use http::StatusCode;
@@ -105,6 +105,26 @@ pub(crate) async fn read_blob_chunk(
     Json(chunk): Json<BlobChunkRef>,
 ) -> Result<HttpResponse, Problem> {
     admin.read_blob_chunk(chunk, deadline()).await.map(binary_response).map_err(to_problem)
+}
+
+/// Read a part of a node's saved copies of diverged replicas.
+///
+/// `heliograph backup --diverged-node` uses this. A copy may contain a CA key that the cluster has
+/// lost, so the `backup` role is not enough.
+#[utoipa::path(
+    post, path = "/admin/v1/backup/diverged", operation_id = "readDivergedPart", tag = "backup",
+    security(("admin_token" = ["admin"])),
+    request_body = DivergedPartRequest,
+    responses(
+        (status = 200, description = "The part", content_type = "application/octet-stream"),
+        codes::BAD_JSON, codes::NOT_FOUND, codes::STORAGE_FAILED, ChangeProblems,
+    ),
+)]
+pub(crate) async fn read_diverged(
+    State(admin): State<Arc<dyn ClusterAdmin>>,
+    Json(DivergedPartRequest { node, part }): Json<DivergedPartRequest>,
+) -> Result<HttpResponse, Problem> {
+    admin.read_diverged(node, part, deadline()).await.map(binary_response).map_err(to_problem)
 }
 
 fn binary_response(body: Bytes) -> HttpResponse {

@@ -83,7 +83,7 @@ impl AdminFrontend {
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     [CLUSTER_CA, AUDIT, LAST_BACKUP, CREDENTIALS]
         .map(|kind| {
-            Arc::new(NoopHandler(kind, OnDeletion::Keep("No client owns these rows")))
+            Arc::new(NoopHandler(kind, "admin tokens and audit log", OnDeletion::Keep("No client owns these rows")))
                 as Arc<dyn EntityHandler>
         })
         .into()
@@ -132,6 +132,7 @@ impl Frontend for AdminFrontend {
             .add("admin_cut", admin, routes!(backup::start_backup))
             .add("admin_copy", admin, routes!(backup::wait_for_snapshot))
             .add("admin_piece", admin, routes!(backup::read_snapshot_chunk))
+            .add("admin_diverged", admin, routes!(backup::read_diverged))
             .add("admin_blob", admin, routes!(backup::read_blob_chunk));
     }
 }

@@ -75,6 +75,10 @@ impl EntityHandler for LedgerHandler {
         LEDGER
     }
 
+    fn name(&self) -> &'static str {
+        "quota counters"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep("Each counter is deleted with the last lease of its network")
     }

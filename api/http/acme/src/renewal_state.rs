@@ -263,6 +263,10 @@ impl EntityHandler for CertificateHandler {
         CERTIFICATES
     }
 
+    fn name(&self) -> &'static str {
+        "certificates"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep("No client owns a certificate")
     }

@@ -194,6 +194,10 @@ impl Operator {
             if let Some(Incident { guide: Guide::Salvage, nodes: [node, ..], .. }) = self.incident {
                 self.salvage(cluster, node).await?;
                 self.discard(cluster, node, None).await?;
+                let plan = self.discard_plans.get(&node).cloned();
+                if let Some(plan) = plan.filter(|it| it.scope == LossScope::ExceptMessages) {
+                    self.discard(cluster, node, Some(plan)).await?;
+                }
             }
             if !is_applied {
                 let wait = STEP_TIMEOUT / 4;
@@ -330,8 +334,7 @@ impl Operator {
         Ok(output)
     }
 
-    /// Deletes the copies of diverged replicas. Without a plan, this gives up only the data that
-    /// `cluster salvage` never recovers.
+    /// Deletes the copies of diverged replicas. Without a plan, this only notes the plan id.
     async fn discard(
         &mut self,
         cluster: &LocalCluster,
@@ -347,13 +350,14 @@ impl Operator {
             Some(plan) if has_deleted => {
                 self.record_confirmation(plan.incident, plan.scope, Some(plan.id));
             }
-            None if has_deleted => {
-                self.record_confirmation(self.incident_count, LossScope::ExceptMessages, None);
-            }
             Some(_) => {}
             None => {
+                let scope = match output.text.contains("were not salvaged") {
+                    true => LossScope::Everything,
+                    false => LossScope::ExceptMessages,
+                };
                 let plan = self.read_plan(&output);
-                self.discard_plans.extend(plan.map(|plan| (node, plan)));
+                self.discard_plans.extend(plan.map(|plan| (node, Plan { scope, ..plan })));
             }
         }
         Ok(output)

@@ -24,7 +24,7 @@ pub use dead_letters::*;
 pub use desired::*;
 pub use error::AdminError;
 pub use progress::RebalanceProgress;
-pub use salvage::{SalvageAction, SalvageReport};
+pub use salvage::{DivergedPart, SalvageAction, SalvageReport};
 pub use scope::{MAX_GENERATION_STEP, MAX_RANGES, NodeRange, Scope, ScopeError, check_ranges};
 pub use status::*;
 pub use traffic::{Backlog, Traffic};
@@ -158,6 +158,14 @@ pub trait ClusterAdmin: Send + Sync + 'static {
     fn read_blob_chunk(
         &self,
         chunk: BlobChunkRef,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Bytes, AdminError>>;
+
+    /// Reads a part of the saved copies of diverged replicas on `node`, in an internal encoding.
+    fn read_diverged(
+        &self,
+        node: NodeNumber,
+        part: DivergedPart,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<Bytes, AdminError>>;
 }

@@ -14,8 +14,8 @@ pub enum SalvageAction {
     /// Finds the undelivered messages in the saved replica copies, and stores those that the
     /// cluster lacks. The copies are kept.
     Replay,
-    /// Deletes the saved replica copies and clears their alarms. If a copy contains a message that
-    /// has not been recovered, the operator must confirm the loss with a plan id.
+    /// Deletes the saved replica copies and clears their alarms. The operator must confirm the loss
+    /// with a plan id.
     Discard,
 }
 
@@ -36,4 +36,28 @@ pub struct SalvageReport {
     /// The number of messages that could not be recovered, because their mailbox rejected them or
     /// their content is unreadable. These messages stay in the saved replica copy.
     pub rejected: u64,
+}
+
+/// A part of one node's saved replica copies, which `heliograph backup --diverged-node` reads.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "kebab-case")]
+pub enum DivergedPart {
+    /// The list of copies.
+    List,
+    /// One page of a copy's rows.
+    Page {
+        /// The copy's id in the list.
+        copy: u32,
+        /// The page's number, starting at 1.
+        page: u64,
+    },
+    /// One encrypted chunk of a file or large message. It is empty if the copy lacks it.
+    Blob {
+        /// The copy's id in the list.
+        copy: u32,
+        /// The blob's id, in hexadecimal.
+        blob: String,
+        /// The chunk's index in the blob.
+        chunk: u32,
+    },
 }

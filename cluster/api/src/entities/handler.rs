@@ -83,6 +83,9 @@ pub trait EntityHandler: Send + Sync + 'static {
     /// Returns the entity kind that this handler serves.
     fn kind(&self) -> EntityKind;
 
+    /// Returns a plural name for the rows of this kind, which operators see before they delete them.
+    fn name(&self) -> &'static str;
+
     /// Returns `true` if entities of this kind can have thousands of rows. See
     /// [`Entities::for_large_entities`](super::Entities::for_large_entities).
     fn is_large(&self) -> bool {
@@ -109,15 +112,19 @@ pub trait EntityHandler: Send + Sync + 'static {
 
 /// The handler for an entity kind that receives no messages. It rejects every message.
 #[derive(Clone, Copy, Debug)]
-pub struct NoopHandler(pub EntityKind, pub OnDeletion);
+pub struct NoopHandler(pub EntityKind, pub &'static str, pub OnDeletion);
 
 impl EntityHandler for NoopHandler {
     fn kind(&self) -> EntityKind {
         self.0
     }
 
-    fn on_deletion(&self) -> OnDeletion {
+    fn name(&self) -> &'static str {
         self.1
+    }
+
+    fn on_deletion(&self) -> OnDeletion {
+        self.2
     }
 
     fn on_message(&self, _: &mut Transaction<'_>, _: &EntityMessage) -> Result<(), HandlerError> {

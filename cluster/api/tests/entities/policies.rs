@@ -36,6 +36,10 @@ impl EntityHandler for Countdown {
         KIND
     }
 
+    fn name(&self) -> &'static str {
+        "test rows"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::DeleteRows
     }

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::admin::{
-    AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction,
+    AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef, DivergedPart, ClockAction,
     ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, DesiredState, NodeAdmission,
     NodeNumber, PendingIssues, PendingSnapshot, RaftGroupStatus, SalvageAction, SalvageReport,
 };
@@ -211,6 +211,10 @@ impl ClusterAdmin for AdminService {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<SalvageReport, AdminError>> {
         Box::pin(self.salvager.salvage(node, action, confirm_plan, deadline))
+    }
+
+    fn read_diverged(&self, node: NodeNumber, part: DivergedPart, deadline: Instant) -> BoxFuture<'_, Result<Bytes, AdminError>> {
+        Box::pin(self.salvager.read(node, part, deadline))
     }
 
     fn start_backup(

@@ -3,6 +3,7 @@
 //! - `manifest`: the [`Manifest`] that describes a backup.
 //! - `stats`: the [`BackupStats`] counted from a shard's rows.
 //! - `blobs`: the blobs (files and large messages) of a shard, stored next to its snapshot.
+//! - `diverged`: backups of the saved copies of diverged replicas.
 //! - `restore`: fills one node's stores from a backup.
 //!
 //! A backup has one snapshot per Raft group, written by the group's leader. The snapshots are
@@ -14,12 +15,14 @@
 //! `coordination::restore_start` decides when the restored node starts the cluster.
 
 mod blobs;
+mod diverged;
 mod error;
 mod manifest;
 mod restore;
 mod stats;
 
 pub use blobs::ReferencedBlob;
+pub use diverged::{DivergedCopy, has_consistent_shards};
 pub use error::RestoreError;
 pub use manifest::{BACKUP_FORMAT, Manifest, ManifestGroup};
 pub use restore::{restore, validate_restore};

@@ -153,16 +153,7 @@ impl RestorePlan {
             ));
         }
         let info = find_snapshot(&manifest.groups[0], backup)?;
-        let mut rows = MemoryRows::default();
-        backup
-            .for_each_row(&info, &mut |key, value| rows.put(key, value.to_vec().into()))
-            .map_err(map_storage_error(METADATA_GROUP))?;
-        let machine =
-            MetadataStateMachine::load(&rows).map_err(map_storage_error(METADATA_GROUP))?;
-        let old = machine.topology().cloned();
-        let old = old.ok_or_else(|| {
-            corrupt_error(METADATA_GROUP, "the snapshot contains no cluster metadata")
-        })?;
+        let old = read_topology(backup, &info)?;
         if old.features & !SUPPORTED_FEATURES != 0 {
             return Err(RestoreError::UnsupportedFeatures(old.features & !SUPPORTED_FEATURES));
         }
@@ -252,6 +243,17 @@ impl RestorePlan {
         let log = GroupLog::new(Arc::clone(&stores.log), group, 0);
         log.initialize_at(leader, &start).await.map_err(|error| storage_error(group, error))
     }
+}
+
+/// Reads the topology from a snapshot of the metadata group.
+pub(super) fn read_topology(backup: &dyn SnapshotStore, info: &SnapshotInfo) -> Result<Topology, RestoreError> {
+    let mut rows = MemoryRows::default();
+    backup
+        .for_each_row(info, &mut |key, value| rows.put(key, value.to_vec().into()))
+        .map_err(map_storage_error(METADATA_GROUP))?;
+    let machine = MetadataStateMachine::load(&rows).map_err(map_storage_error(METADATA_GROUP))?;
+    let topology = machine.topology().cloned();
+    topology.ok_or_else(|| corrupt_error(METADATA_GROUP, "the snapshot contains no cluster metadata"))
 }
 
 /// Returns the backup's snapshot of a group, after checking its size and position against the

@@ -20,7 +20,7 @@ mod forgotten;
 pub(crate) mod inspect;
 mod monitor;
 pub(crate) mod progress_counter;
-mod quarantine;
+pub(crate) mod quarantine;
 pub(crate) mod replay;
 pub(crate) mod salvage;
 

@@ -84,9 +84,9 @@ pub(super) fn update_alarms(checker: &IntegrityChecker) {
     for (_, copy) in quarantine::list(checker.replicas.stores.log.as_ref()) {
         let detail = format!(
             "The replica diverged, and a copy of it was saved. Run `heliograph cluster salvage \
-             {node}` to recover the undelivered messages in the copy. That command does not \
-             recover other changes, such as key revocations, bans and settings, so make those \
-             changes again."
+             {node}` to recover the undelivered messages in the copy. That command recovers \
+             nothing else, such as group messages, files, key revocations and bans. `heliograph \
+             backup --diverged-node {node}` saves all data in the copy."
         );
         details.insert(copy.group.0, detail);
     }

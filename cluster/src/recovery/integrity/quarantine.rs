@@ -39,21 +39,21 @@ pub(super) type Page = Vec<(Bytes, Bytes)>;
 /// Describes a saved copy of a diverged replica. This header is written last, so it exists only for
 /// a complete copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct CopyHeader {
+pub(crate) struct CopyHeader {
     /// The group of the diverged replica.
-    pub(super) group: GroupId,
+    pub(crate) group: GroupId,
     /// The incarnation of the diverged replica, a number that increases each time the replica is
     /// re-seeded.
-    pub(super) incarnation: u32,
+    pub(crate) incarnation: u32,
     /// The term and the index of the last entry in the replica's log. They tell replicas apart if a
     /// cluster that was rolled back has used a shard id or an incarnation twice.
-    pub(super) last_entry: Option<(u64, u64)>,
+    pub(crate) last_entry: Option<(u64, u64)>,
     /// The number of messages that were waiting in the diverged replica's mailboxes when it was
     /// copied.
     pub(super) messages: u64,
     /// The number of pages of rows in the copy. Each page is one log entry, at the indexes 1 to
     /// `pages`.
-    pub(super) pages: u64,
+    pub(crate) pages: u64,
     /// The number of pages, counted from the start of the copy, whose messages have all been
     /// recovered into the cluster.
     pub(super) salvaged_pages: u64,
@@ -70,7 +70,7 @@ pub(super) fn list(log: &dyn LogStore) -> Vec<(GroupId, CopyHeader)> {
 
 /// Reads one page of rows from the saved copy of a diverged replica.
 pub(super) async fn read_page(log: &dyn LogStore, copy: GroupId, page: u64) -> io::Result<Page> {
-    let entries = log.read(copy, page..page + 1, 1).await.map_err(io::Error::other)?;
+    let entries = log.read(copy, page..page.saturating_add(1), 1).await.map_err(io::Error::other)?;
     let entry = entries.first().ok_or_else(|| {
         io::Error::other(
             "the saved copy of a diverged replica is incomplete: a page of rows is missing",

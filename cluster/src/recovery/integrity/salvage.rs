@@ -1,12 +1,12 @@
 //! Recovers messages from the saved copies of diverged replicas by storing them in the cluster
-//! again. Also deletes those copies when an operator requests it.
+//! again. Also serves those copies for a backup, and deletes them when an operator requests it.
 
-use std::{error::Error, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
     RelayError,
-    admin::{AdminError, NodeNumber, PlanError, SalvageAction, SalvageReport, check_plan, plan_id},
+    admin::{AdminError, DivergedPart, NodeNumber, PlanError, SalvageAction, SalvageReport, check_plan, plan_id},
 };
 use heliograph_storage::{BlobId, BlobKey, GroupId};
 use heliograph_transport::{Lane, NodeId};
@@ -20,7 +20,7 @@ use super::{
     quarantine::{self, CopyHeader},
 };
 use crate::{
-    machine::queries::{self, StoredMessage},
+    machine::{entities::{RowType, row_type}, queries::{self, StoredMessage}},
     messaging::{
         entities::requests::start_epoch,
         messages::{large_content::LargeContent, replay},
@@ -39,6 +39,8 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a salvage checks that condition, which needs no I/O.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+const STILL_COPYING: &str = "a diverged replica is still being copied. Retry in a moment";
+
 type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Makes a node recover the messages in its saved copies of diverged replicas, or delete the
@@ -52,7 +54,7 @@ pub(crate) struct Salvage {
 /// The reason why a node did not process all its saved copies of diverged replicas.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SalvageError {
-    /// The operator has not confirmed the loss of the messages in the copies.
+    /// The operator has not confirmed the loss of the copies.
     Plan(PlanError),
     /// Any other failure, as a message for the operator.
     Failed(String),
@@ -65,6 +67,20 @@ impl Request for Salvage {
 
     async fn handle(self, salvager: &Salvager, call: Call) -> Option<Self::Response> {
         Some(salvager.salvage_local(self.action, self.confirm_plan, call.deadline).await)
+    }
+}
+
+/// Reads a part of a node's saved copies of diverged replicas.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct ReadDiverged(pub(crate) DivergedPart);
+
+impl Request for ReadDiverged {
+    const NAME: &str = "ReadDiverged";
+    type Handler = Salvager;
+    type Response = Result<Bytes, SalvageError>;
+
+    async fn handle(self, salvager: &Salvager, _: Call) -> Option<Self::Response> {
+        Some(salvager.read_local(self.0).await.map_err(|it| SalvageError::Failed(it.to_string())))
     }
 }
 
@@ -101,16 +117,30 @@ impl Salvager {
     /// copies, as `action` specifies. `node` may be this node.
     pub(crate) async fn salvage(
         &self,
-
         node: NodeNumber,
         action: SalvageAction,
         confirm_plan: Option<String>,
         deadline: Instant,
     ) -> Result<SalvageReport, AdminError> {
+        self.call(node, Lane::Urgent, Salvage { action, confirm_plan }, deadline).await
+    }
+
+    /// Reads a part of the saved copies on `node`, which may be this node.
+    pub(crate) async fn read(&self, node: NodeNumber, part: DivergedPart, deadline: Instant) -> Result<Bytes, AdminError> {
+        self.call(node, Lane::Bulk, ReadDiverged(part), deadline).await
+    }
+
+    async fn call<T>(
+        &self,
+        node: NodeNumber,
+        lane: Lane,
+        request: impl Request<Handler = Self, Response = Result<T, SalvageError>>,
+        deadline: Instant,
+    ) -> Result<T, AdminError> {
         let topology = self.membership.topology().ok_or(AdminError::NotBootstrapped)?;
         let target = topology.member(NodeId(node)).ok_or(AdminError::UnknownNode(node))?.id;
-        let (network, request) = (&*self.membership.network, Salvage { action, confirm_plan });
-        let result = rpc::call(network, self, (target, Lane::Urgent), request, deadline).await;
+        let network = &*self.membership.network;
+        let result = rpc::call(network, self, (target, lane), request, deadline).await;
         let result = result.unwrap_or_else(|_| {
             let reason = "the node did not respond. Check that it is running, then retry";
             Err(SalvageError::Failed(reason.to_owned()))
@@ -134,12 +164,11 @@ impl Salvager {
         let may_miss_copies = action == SalvageAction::Replay && !self.wait_for_all_copies().await;
         let _exclusive = self.checker.quarantine_lock.lock().await;
         if !self.checker.copying.lock().is_empty() {
-            let reason = "a diverged replica is still being copied. Retry in a moment";
-            return Err(SalvageError::Failed(reason.to_owned()));
+            return Err(SalvageError::Failed(STILL_COPYING.to_owned()));
         }
         let copies = quarantine::list(self.replicas.stores.log.as_ref());
         if action == SalvageAction::Discard {
-            self.check_discard(&copies, confirm_plan.as_deref()).map_err(SalvageError::Plan)?;
+            self.check_discard(&copies, confirm_plan.as_deref()).await?;
         }
         let mut report = SalvageReport { copies: copies.len() as u64, ..SalvageReport::default() };
         for (id, mut copy) in copies {
@@ -171,25 +200,80 @@ impl Salvager {
         Ok(report)
     }
 
-    /// Checks that deleting `copies` loses no messages, or that the operator has confirmed the loss
-    /// of exactly these copies.
-    fn check_discard(
+    async fn read_local(&self, part: DivergedPart) -> Result<Bytes, BoxError> {
+        let stores = &self.replicas.stores;
+        // A copy's id comes from the caller, who must not be able to read a running group.
+        let find = |id| {
+            let mut ids = quarantine::list(stores.log.as_ref()).into_iter().map(|(id, _)| id);
+            ids.find(|it| it.0 == id).ok_or("the copy does not exist, or has been discarded")
+        };
+        Ok(match part {
+            DivergedPart::List => {
+                if !self.wait_for_all_copies().await || !self.checker.copying.lock().is_empty() {
+                    return Err(STILL_COPYING.into());
+                }
+                rmp_serde::to_vec(&quarantine::list(stores.log.as_ref()))?.into()
+            }
+            DivergedPart::Page { copy, page } => {
+                rmp_serde::to_vec(&quarantine::read_page(stores.log.as_ref(), find(copy)?, page).await?)?.into()
+            }
+            DivergedPart::Blob { copy, blob, chunk } => {
+                let (copy, blobs) = (find(copy)?, Arc::clone(&stores.blobs));
+                let blob = BlobId(hex::FromHex::from_hex(blob)?);
+                spawn_blocking(move || blobs.get(copy, blob, chunk)).await.unwrap_or_default()
+            }
+        })
+    }
+
+    /// Checks that the operator has confirmed the loss of exactly these copies. A salvage recovers
+    /// only messages, so any copy may hold the last version of other rows.
+    async fn check_discard(
         &self,
         copies: &[(GroupId, CopyHeader)],
         confirm_plan: Option<&str>,
-    ) -> Result<(), PlanError> {
-        let pending = copies.iter().filter(|(_, copy)| is_pending(copy));
-        let messages: u64 = pending.map(|(_, copy)| copy.messages).sum();
-        if messages == 0 && confirm_plan.is_none() {
+    ) -> Result<(), SalvageError> {
+        if copies.is_empty() && confirm_plan.is_none() {
             return Ok(());
         }
         let node = self.membership.local_id();
-        let warning = format!(
-            "the saved copies on node {node} hold up to {messages} messages that were not \
-             salvaged, and deleting the copies loses those messages permanently. Run \
-             `heliograph cluster salvage {node}` first to recover them"
-        );
-        check_plan(plan_id(&(node, copies)), confirm_plan, warning)
+        let mut warning = String::new();
+        if confirm_plan.is_none() {
+            // A copy that cannot be read must still be deletable.
+            let rows = self.count_rows(copies).await.unwrap_or_else(|it| format!("unknown ({it})"));
+            warning = format!(
+                "this permanently deletes the saved copies on node {node}. Their rows: {rows}. The \
+                 cluster may lack any of these rows, because a salvage recovers only the messages \
+                 in mailboxes. To keep all of them, first run `heliograph backup --diverged-node \
+                 {node}`"
+            );
+            let pending = copies.iter().filter(|(_, copy)| is_pending(copy));
+            if let messages @ 1.. = pending.map(|(_, copy)| copy.messages).sum::<u64>() {
+                warning += &format!(
+                    ". Up to {messages} messages were not salvaged: run `heliograph cluster \
+                     salvage {node}` to recover them"
+                );
+            }
+        }
+        check_plan(plan_id(&(node, copies)), confirm_plan, warning).map_err(SalvageError::Plan)
+    }
+
+    /// Lists the number of rows of each type in `copies`. Every row counts toward some type.
+    async fn count_rows(&self, copies: &[(GroupId, CopyHeader)]) -> Result<String, BoxError> {
+        let handlers = &self.checker.process.config.entity_handlers;
+        let mut counts = BTreeMap::<&str, u64>::new();
+        for (id, copy) in copies {
+            for page in 1..=copy.pages {
+                for (key, _) in quarantine::read_page(&*self.replicas.stores.log, *id, page).await? {
+                    let name = match shard_of(copy.group).map(|_| row_type(&key)) {
+                        None => "cluster settings and members",
+                        Some(RowType::Builtin(name)) => name,
+                        Some(RowType::Entity(kind)) => handlers.get(kind).map_or("other", |it| it.name()),
+                    };
+                    *counts.entry(name).or_default() += 1;
+                }
+            }
+        }
+        Ok(Vec::from_iter(counts.iter().map(|(name, count)| format!("{name}: {count}"))).join(", "))
     }
 
     /// Waits until the node has saved every copy that it needs to save. Returns `false` after a
@@ -225,7 +309,6 @@ impl Salvager {
     /// progress.
     async fn replay(
         &self,
-
         (id, mut copy): (GroupId, CopyHeader),
         report: &mut SalvageReport,
         deadline: Instant,
@@ -250,7 +333,6 @@ impl Salvager {
 
     async fn replay_message(
         &self,
-
         copy: GroupId,
         mut message: StoredMessage,
         report: &mut SalvageReport,

@@ -53,6 +53,12 @@ pub(super) struct CreateArgs {
     /// cluster are deleted
     #[arg(long, value_name = "COUNT", requires = "into", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) keep: Option<u16>,
+    /// Back up this node's saved copies of diverged replicas in place of the cluster's current
+    /// replicas
+    ///
+    /// See docs/runbooks/HeliographReplicaDiverged.md.
+    #[arg(long, value_name = "NODE", conflicts_with = "into")]
+    pub(crate) diverged_node: Option<u16>,
     /// Public key (`age1...`) to encrypt the backup to; repeat the flag or use commas for several
     /// keys
     ///

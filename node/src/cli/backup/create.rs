@@ -21,6 +21,7 @@ use super::{
     args::CreateArgs,
     client_ca,
     directory::{self, BackupWriter},
+    diverged::DivergedNode,
     retention::{self, BackupRepository},
     s3::S3Location,
 };
@@ -162,10 +163,14 @@ async fn write_backup(
     client: &ClusterClient,
 ) -> Result<Manifest, ExitError> {
     let client_ca = client_ca::find(args, cluster_id)?;
+    let diverged = match args.diverged_node {
+        Some(node) => Some(DivergedNode::list(client, node).await?),
+        None => None,
+    };
     let mut attempts = 1;
     let (started_ms, groups) = loop {
         let started_ms = wall_ms();
-        match download_groups(client, backup).await? {
+        match download_groups(client, backup, diverged.as_ref()).await? {
             Ok(groups) => break (started_ms, groups),
             Err(group) if attempts == MAX_ATTEMPTS => {
                 return Err(ExitError::new(ExitReason::Remote, BackupError::SnapshotLost(group)));
@@ -174,6 +179,9 @@ async fn write_backup(
         }
         tokio::time::sleep(RETRY_DELAY).await;
     };
+    if let Some(diverged) = diverged {
+        diverged.check_shards(&backup.snapshots, groups.len().saturating_sub(1))?;
+    }
     let mut total = BackupStats::default();
     groups.iter().for_each(|group| total.merge(&group.stats));
     let mut id = [0; 16];
@@ -202,6 +210,7 @@ async fn write_backup(
 async fn download_groups(
     client: &ClusterClient,
     backup: &BackupWriter,
+    diverged: Option<&DivergedNode>,
 ) -> Result<Result<Vec<ManifestGroup>, String>, ExitError> {
     let pending_snapshots = client.start_backup().await?;
     let bar = console::progress_bar(
@@ -212,7 +221,7 @@ async fn download_groups(
     for pending in &pending_snapshots {
         let name = group_name(GroupId(pending.group));
         bar.set_message(format!("{}, {name}", HumanBytes(bytes)));
-        let Some(group) = download_group(client, backup, pending, &name).await? else {
+        let Some(group) = download_group(client, backup, pending, diverged, &name).await? else {
             return Ok(Err(name));
         };
         bytes += group.snapshot.bytes;
@@ -233,15 +242,26 @@ async fn download_group(
     client: &ClusterClient,
     backup: &BackupWriter,
     pending: &PendingSnapshot,
+    diverged: Option<&DivergedNode>,
     name: &str,
 ) -> Result<Option<ManifestGroup>, ExitError> {
-    let store = &backup.snapshots;
-    let Some(snapshot) = client.wait_for_snapshot(pending).await? else { return Ok(None) };
-    let Some(blake3) = download_snapshot(client, store, name, &snapshot).await? else {
-        return Ok(None);
+    let (store, group) = (&backup.snapshots, pending.group);
+    let copy = diverged.and_then(|node| Some((node, node.copies.get(&GroupId(group))?)));
+    let (snapshot, blake3) = if let Some((node, copy)) = copy {
+        node.download(client, store, (GroupId(group), copy)).await?
+    } else {
+        let Some(snapshot) = client.wait_for_snapshot(pending).await? else { return Ok(None) };
+        let Some(blake3) = download_snapshot(client, store, name, &snapshot).await? else {
+            return Ok(None);
+        };
+        (snapshot, blake3)
     };
-    let (stats, referenced) = scan_snapshot(store, pending.group, name)?;
-    let blobs = download_blobs(client, &backup.blobs, pending.group, name, referenced).await?;
+    let (stats, referenced) = scan_snapshot(store, group, name)?;
+    let read = async |blob, chunk| match copy {
+        Some((node, copy)) => node.read_blob_chunk(client, copy, (blob, chunk)).await,
+        None => client.read_blob_chunk(&BlobChunkRef { group, blob, chunk }).await,
+    };
+    let blobs = download_blobs(&read, &backup.blobs, group, name, referenced).await?;
     Ok(Some(ManifestGroup { name: name.to_owned(), snapshot, blake3, stats, blobs }))
 }
 
@@ -298,7 +318,7 @@ fn next_offsets(start: u64, chunk_bytes: Option<usize>, total: u64) -> impl Iter
 /// Downloads the blobs (large messages and files) of one Raft group into the backup, and returns
 /// how many were stored. Skips blobs that the cluster has deleted since the snapshot was taken.
 async fn download_blobs(
-    client: &ClusterClient,
+    read_chunk: &impl AsyncFn(String, u32) -> Result<Bytes, ExitError>,
     store: &FileBlobStore,
     group: u32,
     name: &str,
@@ -317,8 +337,7 @@ async fn download_blobs(
             continue;
         }
         let read = |index| async move {
-            let chunk = BlobChunkRef { group, blob: hex::encode(blob.0), chunk: index };
-            client.read_blob_chunk(&chunk).await.map(|chunk| (index, chunk))
+            read_chunk(hex::encode(blob.0), index).await.map(|chunk| (index, chunk))
         };
         let mut chunks = stream::iter(0..chunk_count).map(read).buffered(MAX_CONCURRENT_CHUNKS);
         while let Some((index, chunk)) = chunks.try_next().await? {

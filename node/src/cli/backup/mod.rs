@@ -15,6 +15,7 @@ mod args;
 mod client_ca;
 mod create;
 mod directory;
+mod diverged;
 mod keys;
 pub(crate) mod restore;
 mod retention;

@@ -447,12 +447,11 @@ pub(super) struct SalvageArgs {
     /// Id of the node that raised the `replica-diverged` alarm
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) node: u16,
-    /// Delete the saved data from which you have recovered the messages, and clear the
-    /// `replica-diverged` alarm
+    /// List the rows in the saved data, and print the plan id for deleting that data and clearing
+    /// the `replica-diverged` alarm
     #[arg(long)]
     pub(super) discard: bool,
-    /// Let --discard delete messages that were not recovered; --discard prints the id, which is
-    /// valid only while the saved data is unchanged
+    /// Let --discard delete the saved data; the id is valid only while that data is unchanged
     #[arg(long, value_name = "ID", requires = "discard")]
     pub(super) confirm_plan: Option<String>,
     /// Options for connecting to the admin API.

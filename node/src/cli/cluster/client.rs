@@ -14,7 +14,7 @@ use heliograph_client::{
 use heliograph_cluster_api::{
     Quota, SettingValues,
     admin::{
-        ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction,
+        ApplyReport, BackupSnapshot, BlobChunkRef, DivergedPart, ClockAction, ClusterStatus, DeadLetterAction,
         DeadLetterId, DesiredState, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction,
         SalvageReport,
     },
@@ -395,6 +395,11 @@ impl ClusterClient {
     /// if the blob has been deleted.
     pub(crate) async fn read_blob_chunk(&self, chunk: &BlobChunkRef) -> Result<Bytes, ExitError> {
         self.call_until_available(async |client| client.read_blob_chunk(chunk).await).await
+    }
+
+    /// Reads a part of the saved copies of diverged replicas on `node`.
+    pub(crate) async fn read_diverged(&self, node: u16, part: &DivergedPart) -> Result<Bytes, ExitError> {
+        self.call_until_available(async |client| client.read_diverged(node, part.clone()).await).await
     }
 
     /// Sends an idempotent request that is one step of a long operation. Repeats the request while

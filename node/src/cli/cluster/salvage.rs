@@ -35,9 +35,10 @@ fn format_report(node: u16, action: SalvageAction, report: &SalvageReport) -> St
         SalvageAction::Replay => {
             let mut text = format!(
                 "Salvaged {} ({already_present} already present, {expired} \
-                 expired, {rejected} rejected).\nOnly messages are salvaged. Repeat any key \
-                 revocation, ban or setting change from the affected period, and ask users to \
-                 do the same.",
+                 expired, {rejected} rejected).\nOnly messages in mailboxes are salvaged, not \
+                 group messages, files or other data. `heliograph backup --diverged-node {node}` \
+                 saves all of it. Repeat any key revocation, ban or setting change from the \
+                 affected period, and ask users to do the same.",
                 plural(salvaged, "message")
             );
             if rejected == 0 {

@@ -14,12 +14,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use heliograph_admin_wire::{
     ApplyRequest, BlobLossRequest, ChangeResponse, CountOutcome, DrainRequest, NodeInviteRequest,
-    QuotaRequest, SalvageRequest, SnapshotChunkRequest,
+    QuotaRequest, SalvageRequest, SnapshotChunkRequest, DivergedPartRequest,
 };
 use heliograph_cluster_api::{
     ApiKey, Quota, SettingValues,
     admin::{
-        ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction,
+        ApplyReport, BackupSnapshot, BlobChunkRef, DivergedPart, ClockAction, ClusterStatus, DeadLetterAction,
         DeadLetterId, DesiredState, DrainUntil, NodeNumber, PendingIssues, PendingSnapshot,
         SalvageAction, SalvageReport,
     },
@@ -204,6 +204,15 @@ impl AdminClient {
     /// `unavailable` if none of the replicas that store the blob responds.
     pub async fn read_blob_chunk(&self, chunk: &BlobChunkRef) -> Result<Bytes, ClientError> {
         self.call_json(Method::POST, "/admin/v1/backup/blobs", chunk, Duration::ZERO).await
+    }
+
+    /// Reads a part of the saved copies of diverged replicas on `node`, for a backup.
+    ///
+    /// # Errors
+    /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
+    pub async fn read_diverged(&self, node: u16, part: DivergedPart) -> Result<Bytes, ClientError> {
+        let request = DivergedPartRequest { node, part };
+        self.call_json(Method::POST, "/admin/v1/backup/diverged", &request, Duration::ZERO).await
     }
 
     /// Declares the nodes, replica count, zones and settings that the cluster should have, and

@@ -11,7 +11,7 @@ use std::fmt;
 
 use heliograph_cluster_api::{
     Quota,
-    admin::{BackupSnapshot, DesiredState, DrainUntil, SalvageAction},
+    admin::{BackupSnapshot, DesiredState, DivergedPart, DrainUntil, SalvageAction},
 };
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -153,6 +153,16 @@ pub struct SnapshotChunkRequest {
     /// The position of the first byte to read.
     #[schema(examples(0))]
     pub offset: u64,
+}
+
+/// A request for a part of a node's saved copies of diverged replicas.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct DivergedPartRequest {
+    /// The node that raised the alarm `replica-diverged`.
+    pub node: u16,
+    /// The part to read.
+    pub part: DivergedPart,
 }
 
 /// A backup that has completed.

@@ -23,6 +23,10 @@ impl EntityHandler for AccountHandler {
         ACCOUNT_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "Meshtastic accounts and texts"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Run(super::prune::delete_rows)
     }

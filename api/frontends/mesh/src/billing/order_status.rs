@@ -214,6 +214,10 @@ impl EntityHandler for OpenOrdersHandler {
         OPEN_ORDERS_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "orders"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep(
             "Each network has a limit of open orders, and finished orders leave the list",

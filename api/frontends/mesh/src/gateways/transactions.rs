@@ -391,6 +391,10 @@ impl EntityHandler for GatewayHandler {
         GATEWAY_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "radio gateways"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep("Only operators admit gateways, and each has a bounded queue")
     }
@@ -416,6 +420,10 @@ pub(crate) struct GatewayListHandler;
 impl EntityHandler for GatewayListHandler {
     fn kind(&self) -> EntityKind {
         GATEWAY_LIST_KIND
+    }
+
+    fn name(&self) -> &'static str {
+        "radio gateways"
     }
 
     fn on_deletion(&self) -> OnDeletion {

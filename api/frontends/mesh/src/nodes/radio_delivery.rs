@@ -707,6 +707,10 @@ impl EntityHandler for NodeHandler {
         NODE_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "radios"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep(
             "Only gateways add radios. Deliveries expire, and an account's deletion frees its \

@@ -42,6 +42,10 @@ impl EntityHandler for RefundsHandler {
         REFUNDS_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "refunds"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep("One row")
     }

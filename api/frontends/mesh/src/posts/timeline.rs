@@ -263,6 +263,10 @@ impl EntityHandler for ChannelHandler {
         CHANNEL_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "channel posts"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep("Only operators add channels, and each keeps 500 posts for at most 7 days")
     }

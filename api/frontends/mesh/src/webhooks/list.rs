@@ -139,6 +139,10 @@ impl EntityHandler for WebhookListHandler {
         WEBHOOK_LIST_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "webhooks"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep("Each entry is deleted with its webhook's account")
     }

@@ -80,6 +80,10 @@ impl EntityHandler for UsedChallengeHandler {
         USED_CHALLENGE_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "used login challenges"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep("The row prevents a replay, and expires within minutes")
     }

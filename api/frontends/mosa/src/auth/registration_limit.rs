@@ -112,6 +112,10 @@ impl EntityHandler for RegistrationLimitHandler {
         REGISTRATION_LIMIT_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "quota counters"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep("The row enforces a rate limit, and expires with it")
     }

@@ -592,6 +592,10 @@ impl EntityHandler for FileHandler {
         FILE_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "file records"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Run(delete_owned)
     }

@@ -98,6 +98,10 @@ impl EntityHandler for SenderListHandler {
         SENDER_LIST_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "file lists"
+    }
+
     fn is_large(&self) -> bool {
         true
     }

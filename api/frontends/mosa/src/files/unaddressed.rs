@@ -214,6 +214,10 @@ impl EntityHandler for SenderUploadsHandler {
         SENDER_UPLOADS_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "file lists"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Run(|txn, _, keys| {
             keys.iter().for_each(|key| txn.delete(key));

@@ -115,6 +115,10 @@ impl EntityHandler for UnregisteredQuota {
         UNREGISTERED_QUOTA_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "quota counters"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep("Several senders share the row, and it expires within a day")
     }

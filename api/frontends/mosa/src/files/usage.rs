@@ -37,6 +37,10 @@ impl EntityHandler for FileUsageHandler {
         FILE_USAGE_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "quota counters"
+    }
+
     fn is_large(&self) -> bool {
         true
     }

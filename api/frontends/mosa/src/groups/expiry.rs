@@ -37,6 +37,10 @@ impl EntityHandler for GroupHandler {
         GROUP_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "group messages and members"
+    }
+
     fn is_large(&self) -> bool {
         true
     }

@@ -257,6 +257,10 @@ impl EntityHandler for KeyPackageHandler {
         KEY_PACKAGES_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "key packages"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Run(|txn, deletion, _| match deletion {
             // The latest claimer pays for the stock of another device.

@@ -47,6 +47,10 @@ impl EntityHandler for BlobHandler {
         BLOB
     }
 
+    fn name(&self) -> &'static str {
+        "Mosaic blobs"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Run(prune_owners)
     }

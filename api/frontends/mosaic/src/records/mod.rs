@@ -25,6 +25,10 @@ impl EntityHandler for AuthorHandler {
         AUTHOR
     }
 
+    fn name(&self) -> &'static str {
+        "Mosaic records"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Run(transactions::prune_author)
     }
@@ -57,6 +61,10 @@ pub(crate) struct ListHandler(pub(crate) EntityKind);
 impl EntityHandler for ListHandler {
     fn kind(&self) -> EntityKind {
         self.0
+    }
+
+    fn name(&self) -> &'static str {
+        "Mosaic tags and inboxes"
     }
 
     fn on_deletion(&self) -> OnDeletion {

@@ -31,7 +31,7 @@ use heliograph_cluster_api::entities::{
 };
 
 use super::EntityAddress;
-use crate::model::{EntityKey, ShardId, Slot};
+use crate::{machine::rows::layout::row_name, model::{EntityKey, ShardId, Slot}};
 
 /// The byte in a storage key that marks the row as belonging to an entity. Lower values of this
 /// byte mark the rows of mailboxes.
@@ -143,6 +143,23 @@ pub(super) fn idempotency(entity: &EntityAddress, key: IdempotencyKey) -> Vec<u8
 /// is attached to the entity's row `key`.
 pub(super) fn blob_ref(entity: &EntityAddress, key: &[u8]) -> Vec<u8> {
     entity_key(entity, BLOB_REF, key)
+}
+
+/// The type of a shard's row, as an operator would name it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RowType {
+    /// A row of the engine, with its plural name.
+    Builtin(&'static str),
+    /// A data row of an entity.
+    Entity(EntityKind),
+}
+
+/// Returns the type of any row of a shard.
+pub fn row_type(key: &[u8]) -> RowType {
+    match parse_charged(key) {
+        Some((id, ChargedRow::Data(_))) if id.kind != INDEX_KIND => RowType::Entity(id.kind),
+        _ => RowType::Builtin(row_name(key).unwrap_or("indexes, counters and queues")),
+    }
 }
 
 /// A row of an entity that can have a charge.

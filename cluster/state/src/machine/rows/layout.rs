@@ -476,6 +476,18 @@ pub fn row_kind(key: &[u8]) -> Option<RowKind> {
     }
 }
 
+/// Returns the plural name of a row that users would miss, or `None` for any other row.
+pub(crate) fn row_name(key: &[u8]) -> Option<&'static str> {
+    match slot_row_kind(key) {
+        Some(DEVICE) => Some("devices"),
+        Some(KEY) => Some("API keys"),
+        Some(MESSAGE | RETAINED) => Some("mailbox messages"),
+        Some(CONTACT) => Some("contacts"),
+        None if key.get(2) == Some(&BLOB) => Some("contents of files and large messages"),
+        _ => None,
+    }
+}
+
 fn parse_position(priority_byte: u8, seq: &[u8]) -> Option<(Priority, u64)> {
     let priority = Priority::try_from(255 - priority_byte).ok()?;
     Some((priority, u64::from_be_bytes(seq.try_into().ok()?)))

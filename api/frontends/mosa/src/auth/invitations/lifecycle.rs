@@ -144,6 +144,10 @@ impl EntityHandler for InvitationHandler {
         INVITATION_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "invitations"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep("An operator limits the uses and the lifetime of an invitation")
     }
@@ -164,6 +168,10 @@ pub(crate) struct InvitationListHandler;
 impl EntityHandler for InvitationListHandler {
     fn kind(&self) -> EntityKind {
         INVITATION_LIST_KIND
+    }
+
+    fn name(&self) -> &'static str {
+        "invitations"
     }
 
     fn on_deletion(&self) -> OnDeletion {

@@ -113,6 +113,10 @@ impl EntityHandler for TakeoverListHandler {
         TAKEOVER_LIST_KIND
     }
 
+    fn name(&self) -> &'static str {
+        "takeover requests"
+    }
+
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Keep("The list has a fixed size, and its entries expire")
     }

@@ -1,0 +1,98 @@
+//! `heliograph backup --diverged-node`: downloads a node's saved copies of diverged replicas.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, anyhow};
+use bytes::Bytes;
+use heliograph_cluster::backup::{DivergedCopy, has_consistent_shards};
+use heliograph_cluster_api::admin::{BackupSnapshot, DivergedPart};
+use heliograph_storage::{FileSnapshots, GroupId, MAX_SNAPSHOT_CHUNK_BYTES, SnapshotStore as _};
+
+use crate::{
+    cli::cluster::ClusterClient,
+    exit::{ExitError, ExitReason, OrExit as _},
+};
+
+const MALFORMED: &str = "the node sent a malformed copy: run the same release as the node";
+
+/// The saved copies of one node, by the group that each of them replaces in the backup.
+pub(super) struct DivergedNode {
+    node: u16,
+    pub(super) copies: BTreeMap<GroupId, DivergedCopy>,
+}
+
+impl DivergedNode {
+    /// Lists the copies of `node`. Fails if it has none.
+    pub(super) async fn list(client: &ClusterClient, node: u16) -> Result<Self, ExitError> {
+        let list = client.read_diverged(node, &DivergedPart::List).await?;
+        let copies = DivergedCopy::decode_list(&list).context(MALFORMED)?;
+        if copies.is_empty() {
+            let error = anyhow!(
+                "node {node} has no saved copy of a diverged replica. Use the node that raised the \
+                 alarm `replica-diverged`"
+            );
+            return Err(ExitError::new(ExitReason::Cluster, error));
+        }
+        Ok(Self { node, copies })
+    }
+
+    /// Writes the rows of `copy` as the snapshot of `group`. Also returns the snapshot's hash.
+    pub(super) async fn download(
+        &self,
+        client: &ClusterClient,
+        store: &FileSnapshots,
+        (group, copy): (GroupId, &DivergedCopy),
+    ) -> Result<(BackupSnapshot, String), ExitError> {
+        let write_error = |error| {
+            let error = anyhow::Error::new(error).context("cannot write a snapshot");
+            ExitError::new(ExitReason::DataDirectory, error)
+        };
+        let mut builder = store.build(group, copy.applied()).map_err(write_error)?;
+        for page in 1..=copy.pages {
+            let part = DivergedPart::Page { copy: copy.id, page };
+            let page = client.read_diverged(self.node, &part).await?;
+            for (key, value) in DivergedCopy::decode_page(&page).context(MALFORMED)? {
+                builder.add_row(&key, &value).map_err(write_error)?;
+            }
+        }
+        let info = builder.finish().map_err(write_error)?;
+        let mut hasher = blake3::Hasher::new();
+        while hasher.count() < info.bytes {
+            let chunk = store.read_chunk(&info, hasher.count(), MAX_SNAPSHOT_CHUNK_BYTES);
+            hasher.update(&chunk.map_err(write_error)?);
+        }
+        let snapshot = BackupSnapshot {
+            group: group.0,
+            node: self.node,
+            id: info.id,
+            term: copy.position.term,
+            index: copy.position.index,
+            applied: hex::encode(&info.applied),
+            bytes: info.bytes,
+        };
+        Ok((snapshot, hasher.finalize().to_hex().to_string()))
+    }
+
+    /// Reads one chunk of a blob in `copy`. The chunk is empty if the copy lacks it.
+    pub(super) async fn read_blob_chunk(
+        &self,
+        client: &ClusterClient,
+        copy: &DivergedCopy,
+        (blob, chunk): (String, u32),
+    ) -> Result<Bytes, ExitError> {
+        client.read_diverged(self.node, &DivergedPart::Blob { copy: copy.id, blob, chunk }).await
+    }
+
+    /// Checks that the copies and the cluster's other shards fit together.
+    pub(super) fn check_shards(&self, store: &FileSnapshots, shards: usize) -> Result<(), ExitError> {
+        if has_consistent_shards(store, shards).or_exit(ExitReason::DataDirectory)? {
+            return Ok(());
+        }
+        let error = anyhow!(
+            "a shard was split after node {} diverged, so its copies do not fit the cluster's other \
+             shards. To keep their data, stop the node and copy its data directory",
+            self.node
+        );
+        Err(ExitError::new(ExitReason::Cluster, error))
+    }
+}
