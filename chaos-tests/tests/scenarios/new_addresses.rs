@@ -22,6 +22,7 @@ async fn cluster_recovers_after_one_node_and_then_all_nodes_get_new_addresses() 
         scenario.cluster.wait_healthy(Duration::from_secs(60)).await?;
         scenario.run_traffic(Duration::from_secs(1)).await?;
     }
-    let (verdict, _) = scenario.finish(&Expectation::default()).await?;
-    assert_passed(&verdict)
+    let limit = Duration::from_secs(60);
+    let (verdict, report) = scenario.finish(&Expectation::three_nodes(limit, limit)).await?;
+    assert_passed(&verdict, &report)
 }
