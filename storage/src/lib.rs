@@ -86,8 +86,8 @@ pub use log::{
 pub use rows::{MAX_VALUE_BYTES, MemoryRows, RowsRead, RowsWrite};
 pub use scrub::ScrubStep;
 pub use snapshot::{
-    FileSnapshots, MAX_SNAPSHOT_CHUNK_BYTES, SnapshotBuilder, SnapshotInfo, SnapshotReceiver, SnapshotReport,
-    SnapshotStore, inspect_snapshots,
+    FileSnapshots, MAX_SNAPSHOT_CHUNK_BYTES, SnapshotBuilder, SnapshotInfo, SnapshotReceiver,
+    SnapshotReport, SnapshotStore, inspect_snapshots,
 };
 pub use state::{
     DiskRead, GroupReadGuard, GroupState, GroupStateReport, GroupWriteGuard, MAX_BATCH_BYTES,

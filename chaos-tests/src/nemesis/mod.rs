@@ -209,7 +209,11 @@ impl Nemesis {
         Ok(InjectionResult::Installed(None))
     }
 
-    async fn stop_if_safe(&mut self, cluster: &mut LocalCluster, node: u16) -> Result<InjectionResult> {
+    async fn stop_if_safe(
+        &mut self,
+        cluster: &mut LocalCluster,
+        node: u16,
+    ) -> Result<InjectionResult> {
         self.spared = (!cluster.stop_if_safe(node).await?).then_some(node);
         Ok(InjectionResult::Installed(self.spared.map(|_| "the stop was not safe".to_owned())))
     }

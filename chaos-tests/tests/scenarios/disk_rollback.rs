@@ -84,7 +84,9 @@ impl Fixture {
             ensure!(plan.contains("devices: ") && !plan.contains("were not salvaged"), "{plan}");
             let id = plan.split([' ', '`', '\n']).rfind(|word| word.starts_with("plan-"));
             let id = id.context("no plan id")?.trim_end_matches('.');
-            self.cluster.run_cluster_command(&["salvage", "1", "--discard", "--confirm-plan", id]).await?;
+            self.cluster
+                .run_cluster_command(&["salvage", "1", "--discard", "--confirm-plan", id])
+                .await?;
         }
         self.cluster.wait_healthy(TIMEOUT).await?;
         let mut rest = self.bob.rest_client(self.cluster.node(3)?.http);
@@ -135,7 +137,11 @@ async fn backup_of_diverged_node_restores_what_salvage_cannot() -> Result<()> {
     let content = "QUJD".repeat(50_000);
     let carol = diverge(&mut fixture, Some(&content)).await?;
     let mailbox = async |cluster: &LocalCluster| {
-        carol.rest_client(cluster.node(3)?.http).get("/api/v1/messages/receive/carol", TIMEOUT).await.map_err(anyhow::Error::from)
+        carol
+            .rest_client(cluster.node(3)?.http)
+            .get("/api/v1/messages/receive/carol", TIMEOUT)
+            .await
+            .map_err(anyhow::Error::from)
     };
     ensure!(mailbox(&fixture.cluster).await?.status == StatusCode::UNAUTHORIZED);
     ensure!(fixture.cluster.back_up_with(&["--diverged-node", "2"]).await.is_err());
@@ -161,9 +167,10 @@ async fn diverge(fixture: &mut Fixture, content: Option<&str>) -> Result<Device>
     let address = fixture.cluster.node(1)?.http;
     let carol = register(&mut RestClient::new(address, None), "carol", TIMEOUT).await?;
     if let Some(content) = content {
-    let body = json!({ "recipient_id": "carol", "message_id": "large", "content": content });
-    let reply = carol.rest_client(address).post("/api/v1/messages/send", &body, TIMEOUT).await?;
-    ensure!(reply.status == StatusCode::ACCEPTED, "{reply:?}");
+        let body = json!({ "recipient_id": "carol", "message_id": "large", "content": content });
+        let reply =
+            carol.rest_client(address).post("/api/v1/messages/send", &body, TIMEOUT).await?;
+        ensure!(reply.status == StatusCode::ACCEPTED, "{reply:?}");
     }
     fixture.accept_and_roll_back().await?;
 

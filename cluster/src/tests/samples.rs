@@ -6,7 +6,9 @@ use bytes::Bytes;
 use heliograph_cluster_api::{
     AcceptPolicy, Accepted, AckItem, ContactState, DeliveryWindow, DeviceInfo, EphemeralOutcome,
     MessageStatus, RelayError, SignalKind,
-    admin::{BackupSnapshot, ClockAction, DeadLetterAction, DivergedPart, PendingSnapshot, SalvageAction},
+    admin::{
+        BackupSnapshot, ClockAction, DeadLetterAction, DivergedPart, PendingSnapshot, SalvageAction,
+    },
     entities::{
         ChangeCause, CommitOutcome, Deletion, EntityId, EntityKind, EntityView, IdempotencyKey,
         Increment, OwnedPage, OwnedRows, RowRange, TimerUpdate, index,

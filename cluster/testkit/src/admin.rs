@@ -6,9 +6,10 @@ use bytes::Bytes;
 use heliograph_cluster_api::{
     BoxFuture,
     admin::{
-        AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef, DivergedPart,
+        AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef,
         ClockAction, ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, DesiredState,
-        NodeAdmission, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction, SalvageReport,
+        DivergedPart, NodeAdmission, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction,
+        SalvageReport,
     },
 };
 use tokio::time::Instant;
@@ -107,7 +108,12 @@ impl ClusterAdmin for StubAdmin {
         not_bootstrapped()
     }
 
-    fn read_diverged(&self, _: u16, _: DivergedPart, _: Instant) -> BoxFuture<'_, Result<Bytes, AdminError>> {
+    fn read_diverged(
+        &self,
+        _: u16,
+        _: DivergedPart,
+        _: Instant,
+    ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
         not_bootstrapped()
     }
 

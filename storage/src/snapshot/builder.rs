@@ -20,7 +20,11 @@ pub struct SnapshotBuilder {
 }
 
 impl SnapshotBuilder {
-    pub(super) fn new(engine: &Arc<SnapshotEngine>, group: GroupId, applied: Bytes) -> Result<Self, Error> {
+    pub(super) fn new(
+        engine: &Arc<SnapshotEngine>,
+        group: GroupId,
+        applied: Bytes,
+    ) -> Result<Self, Error> {
         let writer = RowWriter::new(engine.create_writer()?, group, &applied)?;
         Ok(Self { engine: Arc::clone(engine), writer, group, applied })
     }

@@ -12,8 +12,9 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{builder::SnapshotBuilder, 
+use super::{
     backend::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
+    builder::SnapshotBuilder,
     engine::SnapshotEngine,
     receiver::BlockReceiver,
     store::{SnapshotInfo, SnapshotReceiver, SnapshotStore},

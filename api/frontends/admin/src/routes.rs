@@ -83,8 +83,11 @@ impl AdminFrontend {
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     [CLUSTER_CA, AUDIT, LAST_BACKUP, CREDENTIALS]
         .map(|kind| {
-            Arc::new(NoopHandler(kind, "admin tokens and audit log", OnDeletion::Keep("No client owns these rows")))
-                as Arc<dyn EntityHandler>
+            Arc::new(NoopHandler(
+                kind,
+                "admin tokens and audit log",
+                OnDeletion::Keep("No client owns these rows"),
+            )) as Arc<dyn EntityHandler>
         })
         .into()
 }

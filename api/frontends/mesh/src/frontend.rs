@@ -137,7 +137,11 @@ pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
     vec![
         Arc::new(accounts::AccountHandler),
         Arc::new(nodes::NodeHandler),
-        Arc::new(NoopHandler(billing::rows::ORDER_KIND, "orders", OnDeletion::Run(billing::delete_unpaid))),
+        Arc::new(NoopHandler(
+            billing::rows::ORDER_KIND,
+            "orders",
+            OnDeletion::Run(billing::delete_unpaid),
+        )),
         Arc::new(billing::OpenOrdersHandler),
         Arc::new(gateways::GatewayHandler),
         Arc::new(gateways::GatewayListHandler),

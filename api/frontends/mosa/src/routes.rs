@@ -77,12 +77,21 @@ impl Frontend for MosaFrontend {
             Arc::new(key_packages::KeyPackageHandler),
             Arc::new(NoopHandler(users::USER_KIND, "users", OnDeletion::Run(users::delete_owned))),
             Arc::new(NoopHandler(users::BINDING_KIND, "users", OnDeletion::DeleteWithDevice)),
-            Arc::new(NoopHandler(push::PUSH_SUBSCRIPTION_KIND, "push subscriptions", OnDeletion::DeleteWithDevice)),
             Arc::new(NoopHandler(
-                heliograph_push::VAPID_KEY, "push keys",
+                push::PUSH_SUBSCRIPTION_KIND,
+                "push subscriptions",
+                OnDeletion::DeleteWithDevice,
+            )),
+            Arc::new(NoopHandler(
+                heliograph_push::VAPID_KEY,
+                "push keys",
                 OnDeletion::Keep("No client owns the key"),
             )),
-            Arc::new(NoopHandler(confusables::SKELETON_KIND, "reserved device ids", OnDeletion::DeleteWithDevice)),
+            Arc::new(NoopHandler(
+                confusables::SKELETON_KIND,
+                "reserved device ids",
+                OnDeletion::DeleteWithDevice,
+            )),
         ]
     }
 

@@ -172,11 +172,19 @@ pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
         Arc::new(AuthorHandler),
         Arc::new(ListHandler(rows::TAG)),
         Arc::new(ListHandler(INBOX)),
-        Arc::new(NoopHandler(MODERATION, "Mosaic moderation entries", OnDeletion::Keep("Only operators add rows"))),
+        Arc::new(NoopHandler(
+            MODERATION,
+            "Mosaic moderation entries",
+            OnDeletion::Keep("Only operators add rows"),
+        )),
         Arc::new(BlobHandler),
         Arc::new(LedgerHandler),
         Arc::new(NoopHandler(USERS, "Mosaic users", OnDeletion::Keep("Only operators add rows"))),
-        Arc::new(NoopHandler(DHT_PUBLICATIONS, "Mosaic DHT publications", OnDeletion::Run(prune_publications))),
+        Arc::new(NoopHandler(
+            DHT_PUBLICATIONS,
+            "Mosaic DHT publications",
+            OnDeletion::Run(prune_publications),
+        )),
     ]
 }
 

@@ -4,9 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::admin::{
-    AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef, DivergedPart, ClockAction,
-    ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, DesiredState, NodeAdmission,
-    NodeNumber, PendingIssues, PendingSnapshot, RaftGroupStatus, SalvageAction, SalvageReport,
+    AdminCommand, AdminError, AdminOutcome, ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction,
+    ClusterAdmin, ClusterStatus, DeadLetterAction, DeadLetterId, DesiredState, DivergedPart,
+    NodeAdmission, NodeNumber, PendingIssues, PendingSnapshot, RaftGroupStatus, SalvageAction,
+    SalvageReport,
 };
 use heliograph_transport::{BoxFuture, Lane};
 use serde::{Deserialize, Serialize};
@@ -213,7 +214,12 @@ impl ClusterAdmin for AdminService {
         Box::pin(self.salvager.salvage(node, action, confirm_plan, deadline))
     }
 
-    fn read_diverged(&self, node: NodeNumber, part: DivergedPart, deadline: Instant) -> BoxFuture<'_, Result<Bytes, AdminError>> {
+    fn read_diverged(
+        &self,
+        node: NodeNumber,
+        part: DivergedPart,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
         Box::pin(self.salvager.read(node, part, deadline))
     }
 

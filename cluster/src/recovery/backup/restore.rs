@@ -246,14 +246,18 @@ impl RestorePlan {
 }
 
 /// Reads the topology from a snapshot of the metadata group.
-pub(super) fn read_topology(backup: &dyn SnapshotStore, info: &SnapshotInfo) -> Result<Topology, RestoreError> {
+pub(super) fn read_topology(
+    backup: &dyn SnapshotStore,
+    info: &SnapshotInfo,
+) -> Result<Topology, RestoreError> {
     let mut rows = MemoryRows::default();
     backup
         .for_each_row(info, &mut |key, value| rows.put(key, value.to_vec().into()))
         .map_err(map_storage_error(METADATA_GROUP))?;
     let machine = MetadataStateMachine::load(&rows).map_err(map_storage_error(METADATA_GROUP))?;
     let topology = machine.topology().cloned();
-    topology.ok_or_else(|| corrupt_error(METADATA_GROUP, "the snapshot contains no cluster metadata"))
+    topology
+        .ok_or_else(|| corrupt_error(METADATA_GROUP, "the snapshot contains no cluster metadata"))
 }
 
 /// Returns the backup's snapshot of a group, after checking its size and position against the

@@ -70,7 +70,8 @@ pub(super) fn list(log: &dyn LogStore) -> Vec<(GroupId, CopyHeader)> {
 
 /// Reads one page of rows from the saved copy of a diverged replica.
 pub(super) async fn read_page(log: &dyn LogStore, copy: GroupId, page: u64) -> io::Result<Page> {
-    let entries = log.read(copy, page..page.saturating_add(1), 1).await.map_err(io::Error::other)?;
+    let entries =
+        log.read(copy, page..page.saturating_add(1), 1).await.map_err(io::Error::other)?;
     let entry = entries.first().ok_or_else(|| {
         io::Error::other(
             "the saved copy of a diverged replica is incomplete: a page of rows is missing",

@@ -6,7 +6,10 @@ use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 use bytes::Bytes;
 use heliograph_cluster_api::{
     RelayError,
-    admin::{AdminError, DivergedPart, NodeNumber, PlanError, SalvageAction, SalvageReport, check_plan, plan_id},
+    admin::{
+        AdminError, DivergedPart, NodeNumber, PlanError, SalvageAction, SalvageReport, check_plan,
+        plan_id,
+    },
 };
 use heliograph_storage::{BlobId, BlobKey, GroupId};
 use heliograph_transport::{Lane, NodeId};
@@ -20,7 +23,10 @@ use super::{
     quarantine::{self, CopyHeader},
 };
 use crate::{
-    machine::{entities::{RowType, row_type}, queries::{self, StoredMessage}},
+    machine::{
+        entities::{RowType, row_type},
+        queries::{self, StoredMessage},
+    },
     messaging::{
         entities::requests::start_epoch,
         messages::{large_content::LargeContent, replay},
@@ -126,7 +132,12 @@ impl Salvager {
     }
 
     /// Reads a part of the saved copies on `node`, which may be this node.
-    pub(crate) async fn read(&self, node: NodeNumber, part: DivergedPart, deadline: Instant) -> Result<Bytes, AdminError> {
+    pub(crate) async fn read(
+        &self,
+        node: NodeNumber,
+        part: DivergedPart,
+        deadline: Instant,
+    ) -> Result<Bytes, AdminError> {
         self.call(node, Lane::Bulk, ReadDiverged(part), deadline).await
     }
 
@@ -214,9 +225,10 @@ impl Salvager {
                 }
                 rmp_serde::to_vec(&quarantine::list(stores.log.as_ref()))?.into()
             }
-            DivergedPart::Page { copy, page } => {
-                rmp_serde::to_vec(&quarantine::read_page(stores.log.as_ref(), find(copy)?, page).await?)?.into()
-            }
+            DivergedPart::Page { copy, page } => rmp_serde::to_vec(
+                &quarantine::read_page(stores.log.as_ref(), find(copy)?, page).await?,
+            )?
+            .into(),
             DivergedPart::Blob { copy, blob, chunk } => {
                 let (copy, blobs) = (find(copy)?, Arc::clone(&stores.blobs));
                 let blob = BlobId(hex::FromHex::from_hex(blob)?);
@@ -263,11 +275,14 @@ impl Salvager {
         let mut counts = BTreeMap::<&str, u64>::new();
         for (id, copy) in copies {
             for page in 1..=copy.pages {
-                for (key, _) in quarantine::read_page(&*self.replicas.stores.log, *id, page).await? {
+                for (key, _) in quarantine::read_page(&*self.replicas.stores.log, *id, page).await?
+                {
                     let name = match shard_of(copy.group).map(|_| row_type(&key)) {
                         None => "cluster settings and members",
                         Some(RowType::Builtin(name)) => name,
-                        Some(RowType::Entity(kind)) => handlers.get(kind).map_or("other", |it| it.name()),
+                        Some(RowType::Entity(kind)) => {
+                            handlers.get(kind).map_or("other", |it| it.name())
+                        }
                     };
                     *counts.entry(name).or_default() += 1;
                 }

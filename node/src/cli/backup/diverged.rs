@@ -84,7 +84,11 @@ impl DivergedNode {
     }
 
     /// Checks that the copies and the cluster's other shards fit together.
-    pub(super) fn check_shards(&self, store: &FileSnapshots, shards: usize) -> Result<(), ExitError> {
+    pub(super) fn check_shards(
+        &self,
+        store: &FileSnapshots,
+        shards: usize,
+    ) -> Result<(), ExitError> {
         if has_consistent_shards(store, shards).or_exit(ExitReason::DataDirectory)? {
             return Ok(());
         }

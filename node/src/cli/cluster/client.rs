@@ -14,9 +14,9 @@ use heliograph_client::{
 use heliograph_cluster_api::{
     Quota, SettingValues,
     admin::{
-        ApplyReport, BackupSnapshot, BlobChunkRef, DivergedPart, ClockAction, ClusterStatus, DeadLetterAction,
-        DeadLetterId, DesiredState, NodeNumber, PendingIssues, PendingSnapshot, SalvageAction,
-        SalvageReport,
+        ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction,
+        DeadLetterId, DesiredState, DivergedPart, NodeNumber, PendingIssues, PendingSnapshot,
+        SalvageAction, SalvageReport,
     },
 };
 
@@ -398,8 +398,13 @@ impl ClusterClient {
     }
 
     /// Reads a part of the saved copies of diverged replicas on `node`.
-    pub(crate) async fn read_diverged(&self, node: u16, part: &DivergedPart) -> Result<Bytes, ExitError> {
-        self.call_until_available(async |client| client.read_diverged(node, part.clone()).await).await
+    pub(crate) async fn read_diverged(
+        &self,
+        node: u16,
+        part: &DivergedPart,
+    ) -> Result<Bytes, ExitError> {
+        self.call_until_available(async |client| client.read_diverged(node, part.clone()).await)
+            .await
     }
 
     /// Sends an idempotent request that is one step of a long operation. Repeats the request while

@@ -13,15 +13,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_admin_wire::{
-    ApplyRequest, BlobLossRequest, ChangeResponse, CountOutcome, DrainRequest, NodeInviteRequest,
-    QuotaRequest, SalvageRequest, SnapshotChunkRequest, DivergedPartRequest,
+    ApplyRequest, BlobLossRequest, ChangeResponse, CountOutcome, DivergedPartRequest, DrainRequest,
+    NodeInviteRequest, QuotaRequest, SalvageRequest, SnapshotChunkRequest,
 };
 use heliograph_cluster_api::{
     ApiKey, Quota, SettingValues,
     admin::{
-        ApplyReport, BackupSnapshot, BlobChunkRef, DivergedPart, ClockAction, ClusterStatus, DeadLetterAction,
-        DeadLetterId, DesiredState, DrainUntil, NodeNumber, PendingIssues, PendingSnapshot,
-        SalvageAction, SalvageReport,
+        ApplyReport, BackupSnapshot, BlobChunkRef, ClockAction, ClusterStatus, DeadLetterAction,
+        DeadLetterId, DesiredState, DivergedPart, DrainUntil, NodeNumber, PendingIssues,
+        PendingSnapshot, SalvageAction, SalvageReport,
     },
 };
 use http::Method;

@@ -12,7 +12,8 @@ use serde_json::Value;
 pub(crate) const SIGN_IN: &str = "sign_in";
 /// Operations that are recorded only if they are denied. They only read data, and each backup calls
 /// them many times.
-const BACKUP_READS: [&str; 4] = ["waitForSnapshot", "readSnapshotChunk", "readBlobChunk", "readDivergedPart"];
+const BACKUP_READS: [&str; 4] =
+    ["waitForSnapshot", "readSnapshotChunk", "readBlobChunk", "readDivergedPart"];
 
 /// Returns the record for a request, without its time and id. Returns `None` if the request is not
 /// recorded.

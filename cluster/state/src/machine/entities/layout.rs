@@ -31,7 +31,10 @@ use heliograph_cluster_api::entities::{
 };
 
 use super::EntityAddress;
-use crate::{machine::rows::layout::row_name, model::{EntityKey, ShardId, Slot}};
+use crate::{
+    machine::rows::layout::row_name,
+    model::{EntityKey, ShardId, Slot},
+};
 
 /// The byte in a storage key that marks the row as belonging to an entity. Lower values of this
 /// byte mark the rows of mailboxes.

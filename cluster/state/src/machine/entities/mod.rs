@@ -26,9 +26,9 @@ pub(super) use apply::{
     process_due, route, stamp_timers,
 };
 pub(super) use charges::charge_change;
-pub use layout::{RowType, row_type};
 pub use charges::{WriteCost, change_costs};
 pub(super) use layout::shard_wide_range;
+pub use layout::{RowType, row_type};
 
 #[cfg(test)]
 mod tests;
