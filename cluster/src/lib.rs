@@ -83,6 +83,7 @@ mod telemetry;
 #[cfg(test)]
 mod tests;
 
+pub use control::coordination::shared_config::ConfigDifferences;
 pub use heliograph_cluster_state::{machine, model};
 use heliograph_cluster_state::{metadata, placement};
 pub use heliograph_transport::NodeId;

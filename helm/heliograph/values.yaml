@@ -52,8 +52,8 @@ nodeZones: {}
 # empty list spreads the leaders over all zones. See docs/guides/regions.md.
 leaderZones: []
 # Cluster settings, with the names and values of `heliograph cluster set`. Example:
-# { message-size: 32KiB }. A change restarts no pod. A setting that you delete here returns to the
-# value that it had before you added it.
+# { registration: invite, message-size: 32KiB }. A change restarts no pod. A setting that you delete
+# here returns to the value that it had before you added it.
 settings: {}
 
 # Who adds and removes nodes: the chart (automatic), or you (manual). The default is automatic, but
@@ -132,15 +132,6 @@ tls:
 
 # Settings for clients and their connections.
 client:
-  # Initial. Which new devices may register: any (open, the default), those that prove their key
-  # (signed), invited ones (invite) or imported ones (closed).
-  registration: ""
-  # Initial. Whether the cluster sends push notifications. The default, null, means true.
-  push: null
-  # Initial. How WebSocket clients confirm a message. With pong (the default), a WebSocket Pong
-  # counts as confirmation. With explicit, the app must confirm. Use explicit if a proxy sends the
-  # Pongs.
-  acknowledgement: ""
   # Public URL of the cluster, for example https://relay.example.org.
   publicUrl: ""
   # Secret of type kubernetes.io/tls, for example from cert-manager. If set, all pods serve this
@@ -224,12 +215,8 @@ push:
 
 # STUN and TURN servers that let calls traverse NAT.
 calls:
-  # Initial. STUN servers, such as [stun:turn.example.org:3478].
-  stunUrls: null
-  # Initial. TURN servers, such as [turn:turn.example.org:3478].
-  turnUrls: null
   # Secret with the TURN servers' shared secret, under the key `turn-secret`. Required if
-  # calls.turnUrls is set.
+  # settings.turn-urls is set.
   turnSecretName: ""
 
 # The Meshtastic frontend, which lets web users send messages to radios. See
@@ -287,15 +274,6 @@ mesh:
 mosaic:
   # Enables the Mosaic frontend and its Service.
   enabled: false
-  # Which records to store: those that users publish (outbox), public records addressed to users
-  # (inbox), and private records addressed to users (encryption).
-  roles: ["outbox", "inbox", "encryption"]
-  # Who may use this Mosaic server. With allowlist, you add each user with
-  # `heliograph mosaic user add`.
-  users: everyone
-  # Who may read the replies that outside authors send to this server's users: anyone (public),
-  # anyone after approval (moderated), or only the author and the recipient (private).
-  inbox: public
   # Public Mosaic URLs of the cluster, for example [mosaic://relay.example.org:1320].
   urls: []
   # Hosts to contact first to join the BitTorrent distributed hash table (DHT). Mosaic clients find
@@ -303,13 +281,6 @@ mosaic:
   dhtBootstrapNodes: []
   # A node begins to reject new Mosaic data when this percentage of its disk is full.
   diskShare: 60
-  # Total quota for anonymous data: files and private records from clients that have not
-  # authenticated as the author. See docs/reference/mosaic.md.
-  anonymousSize: 1GiB
-  # Time after which anonymous Mosaic data expires, such as files uploaded without authentication.
-  anonymousRetention: 30days
-  # Quota for the private messages from one sender that one recipient has not deleted.
-  senderSize: 16MiB
   # A service of yours that accepts or rejects each new record and blob.
   admission:
     # URL of the admission webhook, for example http://spam-filter:8000/admit. Empty disables it.

@@ -33,7 +33,7 @@ pub(super) const PORT_COUNT: u16 = 5;
 /// loopback.
 const ADMIN_TOKEN: &str = "chaos-chaos-chaos-chaos-chaos-chaos";
 const ADMIN_TOKEN_FILE: &str = "admin-token";
-/// TOML values for the `[limits]` section that disable the limits on new devices and the limits per
+/// TOML values for the `[test-hooks]` section that disable the limits on new devices and the limits per
 /// IP address. Tests must disable these limits, because all test clients are new and share one
 /// address.
 pub(crate) const LIMIT_OVERRIDES: [(&str, &str); 5] = [
@@ -295,9 +295,9 @@ impl ClusterLayout {
              replace-after = \"60s\"\n\n\
              [peer]\nlisten = \"{peer}\"\ncertificate-file = {certificate:?}\n\
              private-key-file = {key:?}\nca-file = {ca:?}\n\n\
-             {mesh_section}[client]\nlisten = \"{http}\"\nregistration = \"open\"\n{client_section}\n\
+             {mesh_section}[client]\nlisten = \"{http}\"\n{client_section}\n\
              [admin]\nlisten = \"{admin}\"\ntoken-file = {token:?}\n\n\
-             [limits]\n{limits}\n\
+             [test-hooks]\n{limits}\n\
              [shutdown]\ntimeout = \"10s\"\n",
             limits = self.limits_section(),
             data = dir.join("data"),

@@ -53,7 +53,7 @@ impl ClusterSpec {
         let mut settings = vec![("HELIOGRAPH_CLUSTER__SHARDS".to_owned(), self.shards.to_string())];
         // Disable the storage quota per sender and the quota for new devices. A benchmark would
         // exceed these quotas, because a few newly registered senders fill all mailboxes.
-        settings.push(("HELIOGRAPH_LIMITS__SENDER_SHARE".to_owned(), "100".to_owned()));
+        settings.push(("HELIOGRAPH_TEST_HOOKS__SENDER_SHARE".to_owned(), "100".to_owned()));
         if std::env::var_os(WORKER_THREADS_ENV).is_none() {
             let cpus = std::thread::available_parallelism().map_or(1, usize::from);
             let threads = (cpus / usize::from(self.nodes.max(1))).max(1);

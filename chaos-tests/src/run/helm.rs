@@ -110,7 +110,7 @@ impl<'a> Operator<'a> {
             fs::read_to_string(tls_dir.join("cluster.toml"))?.parse()?;
         let limits = LIMIT_OVERRIDES.map(|(key, value)| {
             let key = key.to_uppercase().replace('-', "_");
-            json!({ "name": format!("HELIOGRAPH_LIMITS__{key}"), "value": value })
+            json!({ "name": format!("HELIOGRAPH_TEST_HOOKS__{key}"), "value": value })
         });
         let values = json!({
             "clusterId": cluster_config["cluster"]["id"].as_str().context("cluster.toml contains no cluster id")?,

@@ -23,6 +23,7 @@ mod new_addresses;
 mod population;
 mod resource_exhaustion;
 mod rolling_restart;
+mod shared_config;
 #[path = "../support/mod.rs"]
 mod support;
 mod upload_cost;

@@ -212,6 +212,8 @@ pub struct Config {
     /// Handlers for messages to entities, by entity kind. They are the same on every node of a
     /// release.
     pub entity_handlers: HandlerRegistry,
+    /// A hash of each configured value that must be the same on every node, by key.
+    pub shared_hashes: std::collections::BTreeMap<String, u64>,
     /// This node's own WebSocket URL. Draining peers redirect their clients to it.
     pub client_url: Option<String>,
     /// Optional tracer that records the progress of individual messages.
@@ -248,6 +250,7 @@ impl Config {
             clock_jump_confirm_delay: CLOCK_JUMP_CONFIRM_DELAY,
             host: Arc::new(NullHost),
             entity_handlers: HandlerRegistry::default(),
+            shared_hashes: Default::default(),
             client_url: None,
             tracer: None,
             features: SUPPORTED_FEATURES,

@@ -6,7 +6,7 @@ use crate::{
         admin::{
             AdminHandler, Admission, client, dead_letters, leader_operations, service, snapshots,
         },
-        coordination::{bootstrap, metadata_client},
+        coordination::{bootstrap, metadata_client, shared_config},
         splits::forker,
     },
     machine,
@@ -92,6 +92,7 @@ fn add_relay_requests(table: &mut Endpoints<Components>) {
 }
 
 fn add_cluster_requests(table: &mut Endpoints<Components>) {
+    table.add::<shared_config::GetConfigHashes>(|node| Some(&node.process));
     table.add::<bootstrap::Probe>(|node| Some(&node.bootstrap));
     table.add::<metadata_client::Join>(|node| Some(&node.metadata));
     table.add::<metadata_client::ProposeMetadata>(|node| Some(&node.metadata));

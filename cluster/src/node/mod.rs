@@ -31,6 +31,7 @@ use tokio::{sync::oneshot, time::Instant};
 use self::components::Components;
 use crate::{
     config::{Config, ConfigError, Stores},
+    control::coordination::shared_config::ConfigDifferences,
     control::{
         admin::zone_metrics,
         coordination::{announcer, disk_watchdog::DiskWatchdog, drain, seed_client::SeedClient},
@@ -156,6 +157,11 @@ impl Node {
     /// Returns this node's alarms.
     pub fn alarms(&self) -> Alarms {
         self.components.health.alarms.clone()
+    }
+
+    /// Updates `differences` with the configuration of the peers that have started or stopped.
+    pub async fn compare_config(&self, differences: &mut ConfigDifferences) {
+        differences.update(&self.components.process, &self.components.membership).await;
     }
 
     /// Returns the current topology, or `None` before the cluster is bootstrapped.

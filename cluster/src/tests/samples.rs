@@ -431,6 +431,10 @@ fn replicas(calls: &mut Calls) {
     calls.add(GetHistory { group, index: 1 }, PeerHistory::default());
     calls.add(GetDigests { group }, vec![(1, 1 << 100)]);
     calls.add(ReadDiverged(DivergedPart::Page { copy: 1, page: 2 }), Ok(Bytes::from_static(b"x")));
+    calls.add(
+        crate::control::coordination::shared_config::GetConfigHashes,
+        (7, [("web.messenger".into(), 9)].into()),
+    );
     let salvage = Salvage { action: SalvageAction::Replay, confirm_plan: None };
     calls.add(salvage, Err(SalvageError::Failed("why".into())));
     calls.add(GetForkProgress { parent: ShardId(1), child: ShardId(2) }, ForkProgress::Prepared);

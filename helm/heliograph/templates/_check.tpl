@@ -40,8 +40,8 @@
 {{- fail "restore.from must be either s3://bucket/folder/time with restore.claimName empty, or a directory on the volume in restore.claimName" -}}
 {{- end -}}
 {{- end -}}
-{{- if and $.Values.calls.turnUrls (not $.Values.calls.turnSecretName) -}}
-{{- fail "calls.turnUrls requires calls.turnSecretName: set it to a Secret whose key `turn-secret` is shared with the TURN servers" -}}
+{{- if and (get ($.Values.settings | default dict) "turn-urls") (not $.Values.calls.turnSecretName) -}}
+{{- fail "settings.turn-urls requires calls.turnSecretName: set it to a Secret whose key `turn-secret` is shared with the TURN servers" -}}
 {{- end -}}
 {{- if and $.Values.mesh.billing.url (not $.Values.mesh.billing.secretName) -}}
 {{- fail "mesh.billing.url requires mesh.billing.secretName: set it to a Secret with the keys `api-key` and `webhook-secret`" -}}

@@ -93,33 +93,10 @@ confirm-single-replica = {{ toJson . }}
 {{- if $isOwner }}
 
 [settings]
-{{- range $name, $value := include "heliograph.settings" . | fromJson }}
+{{- range $name, $value := .Values.settings }}
 {{ $name }} = {{ toJson $value }}
 {{- end }}
 {{- end }}
-{{- end -}}
-
-{{- /* All cluster settings in the values, as a JSON object with the names of `cluster set`. */ -}}
-{{- define "heliograph.settings" -}}
-{{- $settings := dict -}}
-{{- $named := dict
-  "registration" .Values.client.registration
-  "acknowledgement" .Values.client.acknowledgement
-  "push" .Values.client.push
-  "stun-urls" .Values.calls.stunUrls
-  "turn-urls" .Values.calls.turnUrls
--}}
-{{- range $source := list $named (.Values.settings | default dict) -}}
-{{- range $name, $value := $source -}}
-{{- if not (has (toJson $value) (list "null" "\"\"")) -}}
-{{- if hasKey $settings $name -}}
-{{- fail (printf "settings.%s is also set by its own chart value: remove one of them" $name) -}}
-{{- end -}}
-{{- $_ := set $settings $name $value -}}
-{{- end -}}
-{{- end -}}
-{{- end -}}
-{{- toJson $settings -}}
 {{- end -}}
 
 {{- /*

@@ -48,9 +48,6 @@ data:
 {{- $values := toJson .Values | fromJson -}}
 {{- $_ := set $values "automatic" (dict "certificateNames" (include "heliograph.certificateNames" . | fromJsonArray)) -}}
 {{- $_ := set $values.admin.service "enabled" true -}}
-{{- /* The Job applies the cluster settings. In this file, a change would restart the pods. */ -}}
-{{- $_ := unset (unset (unset $values.client "registration") "acknowledgement") "push" -}}
-{{- $_ := unset (unset $values.calls "stunUrls") "turnUrls" -}}
 {{- include "heliograph.configBody" (dict "Values" $values "Chart" .Chart "Release" .Release) -}}
 {{- end -}}
 
@@ -111,15 +108,6 @@ data:
     {{- if or .Values.client.tlsSecretName (not (or .Values.automatic .Values.acme.names)) }}
     certificate-file = "/etc/heliograph/client/tls.crt"
     private-key-file = "/etc/heliograph/client/tls.key"
-    {{- end }}
-    {{- if kindIs "bool" .Values.client.push }}
-    push = {{ .Values.client.push }}
-    {{- end }}
-    {{- with .Values.client.registration }}
-    registration = {{ . | quote }}
-    {{- end }}
-    {{- with .Values.client.acknowledgement }}
-    acknowledgement = {{ . | quote }}
     {{- end }}
     max-connections = {{ int .Values.client.maxConnections }}
     {{- with .Values.client.publicUrl }}
@@ -184,12 +172,6 @@ data:
     {{- end }}
 
     [calls]
-    {{- if kindIs "slice" .Values.calls.stunUrls }}
-    stun-urls = {{ toJson .Values.calls.stunUrls }}
-    {{- end }}
-    {{- if kindIs "slice" .Values.calls.turnUrls }}
-    turn-urls = {{ toJson .Values.calls.turnUrls }}
-    {{- end }}
     {{- if .Values.calls.turnSecretName }}
     turn-secret-file = "/etc/heliograph/calls/turn-secret"
     {{- end }}
@@ -197,15 +179,9 @@ data:
 
     [mosaic]
     listen = "[::]:1320"
-    roles = {{ toJson .Values.mosaic.roles }}
-    users = {{ .Values.mosaic.users | quote }}
-    inbox = {{ .Values.mosaic.inbox | quote }}
     urls = {{ toJson .Values.mosaic.urls }}
     dht-bootstrap-nodes = {{ toJson .Values.mosaic.dhtBootstrapNodes }}
     disk-share = {{ int .Values.mosaic.diskShare }}
-    anonymous-size = {{ .Values.mosaic.anonymousSize | quote }}
-    anonymous-retention = {{ .Values.mosaic.anonymousRetention | quote }}
-    sender-size = {{ .Values.mosaic.senderSize | quote }}
 
     [mosaic.admission]
     {{- with .Values.mosaic.admission.url }}

@@ -3,9 +3,8 @@
 //! Some keys only take effect when a cluster is formed or a node joins. A running node compares
 //! them with the cluster's metadata, which it also saves in its data directory for `doctor`.
 //!
-//! Only a key that is set explicitly, in the file or in the environment, can drift. A default that
-//! was changed with `cluster set` is not drift. Neither is a key that the desired state sets,
-//! because `cluster apply` then decides its value.
+//! Only a key that is set explicitly, in the file or in the environment, can drift. A key that the
+//! desired state sets cannot, because `cluster apply` then decides its value.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,11 +13,7 @@ use std::{
 };
 
 use heliograph_cluster::{Convergence, MemberState, Topology};
-use heliograph_cluster_api::{
-    SettingValues,
-    admin::Comparison,
-    settings::{Allowed, DEFINITIONS, Definition},
-};
+use heliograph_cluster_api::admin::Comparison;
 use serde::{Deserialize, Serialize};
 
 use super::Config;
@@ -39,16 +34,14 @@ const ZONE: &str = "cluster.members.zone";
 /// The addresses of nodes are not in this list. For those, a node's own configuration file
 /// overrides the value stored in the cluster.
 pub(crate) fn bootstrap_keys() -> impl Iterator<Item = &'static str> {
-    let settings = DEFINITIONS.iter().map(|definition| definition.key);
-    [REPLICAS, SHARDS, MEMBERS, ZONE].into_iter().chain(settings)
+    [REPLICAS, SHARDS, MEMBERS, ZONE].into_iter()
 }
 
 /// A value in a node's configuration that differs from the value that the cluster actually uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Drift {
-    /// The configuration key whose value differs from the value that the cluster uses. It is one of
-    /// [`bootstrap_keys`].
-    pub(crate) key: &'static str,
+    /// The configuration key whose value differs.
+    pub(crate) key: String,
     /// A sentence for the operator that states the configured value and the value that the cluster
     /// actually uses.
     pub(crate) problem: String,
@@ -70,8 +63,8 @@ pub(crate) struct EffectiveConfig {
     /// The ids of nodes that are still listed in `cluster.members`, but that an operator has
     /// removed from the cluster. The node does not warn about them.
     removed: BTreeSet<u16>,
-    /// The value that the cluster currently uses for each setting, by setting name.
-    settings: BTreeMap<String, String>,
+    /// Whether the cluster setting `turn-urls` is set.
+    has_turn_servers: bool,
     /// The configuration keys that the desired state overrides.
     pub(crate) overridden: BTreeSet<String>,
     /// The nodes whose zone the desired state sets.
@@ -96,9 +89,7 @@ impl EffectiveConfig {
             shards: topology.shards.len(),
             removed: configured.filter(|id| was_member(id) && !members.contains_key(id)).collect(),
             members,
-            settings: loggable(&topology.settings.all())
-                .map(|(setting, text)| (setting.name().to_owned(), text))
-                .collect(),
+            has_turn_servers: !topology.settings.current().turn_urls.is_empty(),
             overridden: overridden_keys(topology),
             zoned: topology.extensions.desired.zones.iter().flatten().map(|(id, _)| *id).collect(),
             differences: differences(topology),
@@ -125,10 +116,13 @@ impl EffectiveConfig {
     /// Lists the values in `config` that differ from the values that the cluster actually uses.
     pub(crate) fn drift(&self, config: &Config) -> Vec<Drift> {
         let drift = self.immutable_drift(config).into_iter().chain(self.member_drift(config));
-        let drift = drift.chain(self.setting_drift(config));
-        let ignored = &config.cluster.ignore_drift;
-        let drift = drift.filter(|drift| !self.overridden.contains(drift.key));
-        drift.filter(|drift| !ignored.iter().any(|key| key == drift.key)).collect()
+        let lacks_secret = self.has_turn_servers && config.calls.turn_secret_file.is_none();
+        let drift = drift.chain(lacks_secret.then(|| Drift {
+            key: "calls.turn-secret-file".into(),
+            problem: "The cluster setting `turn-urls` has no effect without a secret.".into(),
+            fix: "Set `calls.turn-secret-file` to a file with coturn's static-auth-secret.".into(),
+        }));
+        drift.filter(|drift| !self.overridden.contains(&drift.key)).collect()
     }
 
     /// Lists the differences between `config` and the cluster for the replica count and the shard
@@ -136,10 +130,10 @@ impl EffectiveConfig {
     fn immutable_drift(&self, config: &Config) -> Vec<Drift> {
         let (cluster, mut drift) = (&config.cluster, Vec::new());
         let is_explicit = |key| config.explicit_keys.contains(key);
-        let mut add = |key, configured: String, effective: String, alternative: &str| {
+        let mut add = |key: &str, configured: String, effective: String, alternative: &str| {
             drift.push(Drift {
-                key,
-                problem: format_difference(key, &configured, &effective),
+                key: key.into(),
+                problem: format!("`{key}` is {configured}, but {effective} is in force."),
                 fix: format!(
                     "The key applies only to a new cluster: set it back to {effective}{alternative}."
                 ),
@@ -170,7 +164,7 @@ impl EffectiveConfig {
             let join = format!("`heliograph cluster join {id} --address {address}{flag}`");
             match self.members.get(id) {
                 None => Some(Drift {
-                    key: MEMBERS,
+                    key: MEMBERS.into(),
                     problem: format!("`{MEMBERS}` lists node {id}, which has not joined."),
                     fix: format!(
                         "Run {join} and start the node with the token, or remove it from the list."
@@ -178,7 +172,7 @@ impl EffectiveConfig {
                 }),
                 Some(_) if self.zoned.contains(id) => None,
                 Some(effective) if !zone.is_empty() && zone != effective => Some(Drift {
-                    key: ZONE,
+                    key: ZONE.into(),
                     problem: format!(
                         "`{MEMBERS}` puts node {id} in zone {zone:?}, but {effective:?} is in force."
                     ),
@@ -189,30 +183,12 @@ impl EffectiveConfig {
         });
         drift.collect()
     }
-
-    fn setting_drift(&self, config: &Config) -> Vec<Drift> {
-        let drift = loggable(&config.settings).filter_map(|(setting, configured)| {
-            let (key, name) = (setting.key, setting.name());
-            let (configured, effective) = (&configured, self.settings.get(name)?);
-            let value = if configured.contains(' ') { "NETWORK,..." } else { configured };
-            (configured != effective).then(|| Drift {
-                key,
-                problem: format_difference(key, configured, effective),
-                fix: format!(
-                    "Run `heliograph cluster set {name} {value}`, or remove the key from the \
-                     configuration."
-                ),
-            })
-        });
-        drift.collect()
-    }
 }
 
 fn overridden_keys(topology: &Topology) -> BTreeSet<String> {
     let desired = &topology.extensions.desired;
     let keys = [desired.replicas.map(|_| REPLICAS), desired.nodes.as_ref().map(|_| MEMBERS)];
-    let settings = desired.settings.iter().flat_map(SettingValues::texts).map(|(it, _)| it.key);
-    keys.into_iter().flatten().chain(settings).map(str::to_owned).collect()
+    keys.into_iter().flatten().map(str::to_owned).collect()
 }
 
 fn differences(topology: &Topology) -> Option<Vec<Comparison>> {
@@ -226,24 +202,6 @@ fn differences(topology: &Topology) -> Option<Vec<Comparison>> {
     Some(differences)
 }
 
-fn format_difference(key: &str, configured: &str, effective: &str) -> String {
-    format!("`{key}` is {configured}, but {effective} is in force.")
-}
-
-/// Returns each setting with its value, as text that can be compared and logged.
-fn loggable(settings: &SettingValues) -> impl Iterator<Item = (&'static Definition, String)> {
-    settings.texts().map(|(setting, text)| match setting.allowed {
-        // These lists contain IP addresses of clients, which must never be logged. Use a hash of
-        // the list instead.
-        Allowed::Networks(_) if text != "none" => {
-            let sorted = Vec::from_iter(BTreeSet::from_iter(text.split(','))).join(",");
-            let digest = blake3::hash(sorted.as_bytes()).to_hex();
-            (setting, format!("a list of networks with the digest {}", &digest[..6]))
-        }
-        _ => (setting, text),
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use heliograph_cluster::{ClusterMember, ClusterSettings, NodeId, Placement};
@@ -254,9 +212,8 @@ mod tests {
     const TWO_MEMBERS: &str = "replicas = 1\nmembers = [{ id = 1, address = \"a:7400\", zone = \"east\" }, \
                        { id = 2, address = \"b:7400\" }]";
 
-    /// Writes and loads a minimal test configuration. The text `cluster` is added to the
-    /// `[cluster]` section, and the text `extra` to the `[client]` section.
-    fn config(cluster: &str, extra: &str, environment: &[(&str, &str)]) -> Config {
+    /// Loads a minimal configuration, with the text `cluster` in its `[cluster]` section.
+    fn config(cluster: &str) -> Config {
         let dir = tempfile::tempdir().unwrap();
         for name in ["n.crt", "n.key", "ca.crt"] {
             fs::write(dir.path().join(name), "").unwrap();
@@ -264,13 +221,12 @@ mod tests {
         let text = format!(
             "[node]\nid = 1\ndata-dir = \"data\"\n[cluster]\nid = \"{}\"\n{cluster}\n\
              [peer]\ncertificate-file = \"n.crt\"\nprivate-key-file = \"n.key\"\nca-file = \"ca.crt\"\n\
-             [client]\nlisten = \"127.0.0.1:1\"\ntls = \"off\"\n{extra}",
+             [client]\nlisten = \"127.0.0.1:1\"\ntls = \"off\"\n",
             "00".repeat(16)
         );
         let path = dir.path().join("heliograph.toml");
         fs::write(&path, text).unwrap();
-        let environment = environment.iter().map(|&(name, value)| (name.into(), value.into()));
-        crate::config::load(&path, environment).unwrap()
+        crate::config::load(&path, []).unwrap()
     }
 
     /// Returns the metadata (nodes, shards and settings) that a new cluster would have if it were
@@ -298,84 +254,31 @@ mod tests {
         EffectiveConfig::new(topology, config, &EffectiveConfig::default()).drift(config)
     }
 
-    fn drifted_keys(topology: &Topology, config: &Config) -> Vec<&'static str> {
-        drift(topology, config).iter().map(|drift| drift.key).collect()
-    }
-
-    #[test]
-    fn every_configurable_cluster_setting_is_checked_for_drift() {
-        let topology = bootstrapped_topology(&config(ONE_MEMBER, "", &[]));
-        for definition in DEFINITIONS {
-            let texts = match definition.allowed {
-                Allowed::Switch => "on off".to_owned(),
-                Allowed::OneOf(words) => words.join(" "),
-                Allowed::Range { unit, min, .. } => {
-                    [min, min + 1].map(|it| unit.format(it)).join(" ")
-                }
-                Allowed::Networks(_) => "192.0.2.0/24".to_owned(),
-                Allowed::Urls(scheme) => format!("{scheme}:a"),
-            };
-            let mut values = texts.split(' ').map(|text| definition.parse(text).unwrap());
-            let changed = values.find(|raw| *raw != definition.default_value()).unwrap();
-            let mut config = config(ONE_MEMBER, "", &[]);
-            config.settings.0.insert(definition.name().to_owned(), changed);
-            assert_eq!(drifted_keys(&topology, &config), [definition.key]);
-        }
-        for key in bootstrap_keys() {
-            assert!(crate::config::schema::Key::find(key).is_some(), "{key}");
-        }
-    }
-
-    #[test]
-    fn setting_drifts_only_if_explicitly_configured() {
-        let implicit = config(ONE_MEMBER, "", &[]);
-        let mut topology = bootstrapped_topology(&implicit);
-        topology.settings.set(&SettingValues::parse(&[("registration", "invite")]).unwrap());
-        assert_eq!(drift(&topology, &implicit), []);
-
-        let explicit = config(ONE_MEMBER, "registration = \"open\"", &[]);
-        let [found] = &drift(&topology, &explicit)[..] else {
-            panic!("expected exactly one drifted key")
-        };
-        assert_eq!(found.problem, "`client.registration` is open, but invite is in force.");
-        assert!(found.fix.contains("`heliograph cluster set registration open`"), "{}", found.fix);
-        let overridden = config(ONE_MEMBER, "", &[("HELIOGRAPH_CLIENT__PUSH", "false")]);
-        assert_eq!(drifted_keys(&topology, &overridden), ["client.push"]);
-
-        let ignoring = format!("{ONE_MEMBER}\nignore-drift = [\"client.registration\"]");
-        assert_eq!(drift(&topology, &config(&ignoring, "registration = \"open\"", &[])), []);
+    fn drifted_keys(topology: &Topology, config: &Config) -> Vec<String> {
+        drift(topology, config).into_iter().map(|drift| drift.key).collect()
     }
 
     #[test]
     fn changed_immutable_values_are_reported_as_drift() {
-        let topology =
-            bootstrapped_topology(&config(&format!("{ONE_MEMBER}\nshards = 4"), "", &[]));
-        assert_eq!(
-            drift(&topology, &config(ONE_MEMBER, "", &[])),
-            [],
-            "an unset key should not drift"
-        );
-        let changed = config(&format!("{TWO_MEMBERS}\nshards = 8"), "", &[]);
+        let topology = bootstrapped_topology(&config(&format!("{ONE_MEMBER}\nshards = 4")));
+        assert_eq!(drift(&topology, &config(ONE_MEMBER)), [], "an unset key should not drift");
+        let changed = config(&format!("{TWO_MEMBERS}\nshards = 8"));
         assert_eq!(drifted_keys(&topology, &changed), [SHARDS, ZONE, MEMBERS]);
         let members = (1..=3).map(|id| format!("{{ id = {id}, address = \"n{id}:7400\" }},"));
-        let by_default = config(&format!("members = [{}]", members.collect::<String>()), "", &[]);
+        let by_default = config(&format!("members = [{}]", members.collect::<String>()));
         assert_eq!(drifted_keys(&topology, &by_default), [REPLICAS, MEMBERS, MEMBERS]);
     }
 
     #[test]
     fn keys_that_the_desired_state_sets_do_not_drift() {
-        let mut topology = bootstrapped_topology(&config(ONE_MEMBER, "", &[]));
+        let mut topology = bootstrapped_topology(&config(ONE_MEMBER));
         topology.settings.replicas = 3;
-        let config = config(TWO_MEMBERS, "registration = \"closed\"", &[]);
-        assert_eq!(
-            drifted_keys(&topology, &config),
-            [REPLICAS, ZONE, MEMBERS, "client.registration"]
-        );
+        let config = config(TWO_MEMBERS);
+        assert_eq!(drifted_keys(&topology, &config), [REPLICAS, ZONE, MEMBERS]);
         topology.extensions.desired = heliograph_cluster_api::admin::DesiredState {
             replicas: Some(3),
             nodes: Some([1].into()),
             zones: Some([(1, String::new())].into()),
-            settings: Some(SettingValues::parse(&[("registration", "open")]).unwrap()),
             ..Default::default()
         };
         assert_eq!(drift(&topology, &config), []);
@@ -383,7 +286,7 @@ mod tests {
 
     #[test]
     fn removed_member_is_not_drift_until_configured_again() {
-        let (one, two) = (config(ONE_MEMBER, "", &[]), config(TWO_MEMBERS, "", &[]));
+        let (one, two) = (config(ONE_MEMBER), config(TWO_MEMBERS));
         let mut topology = bootstrapped_topology(&two);
         let mut effective = EffectiveConfig::new(&topology, &two, &EffectiveConfig::default());
         topology.members.pop();
@@ -391,15 +294,5 @@ mod tests {
             effective = EffectiveConfig::new(&topology, config, &effective);
             assert_eq!(effective.drift(config).len(), count);
         }
-    }
-
-    #[test]
-    fn network_lists_ignore_order_and_are_redacted() {
-        let config_with_bans =
-            |list| config(ONE_MEMBER, &format!("[limits]\nbanned-networks = [{list}]"), &[]);
-        let topology = bootstrapped_topology(&config_with_bans("'192.0.2.1', '192.0.2.2'"));
-        assert_eq!(drift(&topology, &config_with_bans("'192.0.2.2', '192.0.2.1'")), []);
-        let found = drift(&topology, &config_with_bans("'192.0.2.3'"));
-        assert!(found.len() == 1 && !format!("{found:?}").contains("192."), "{found:?}");
     }
 }

@@ -6,7 +6,10 @@ use std::{
 };
 
 use figment::{Figment, error::Kind, providers::Serialized, value::Value};
-use heliograph_cluster_api::{SettingError, SettingValues};
+use heliograph_cluster_api::{
+    SettingError, SettingValues,
+    settings::{DEFINITIONS, Definition},
+};
 use serde_json::Value as Json;
 
 use super::{
@@ -81,6 +84,9 @@ pub(crate) fn load(
     let figment = sources.map(Serialized::defaults).fold(Figment::new(), Figment::merge);
     let mut values: Json = figment.extract().map_err(|error| file_error(&error))?;
     let value_error = |error: SettingError| error_at(error.setting, error.to_string());
+    if let Some((key, problem)) = find_cluster_setting(&values) {
+        return Err(error_at(&key, problem));
+    }
     let settings = take_settings(&mut values).map_err(value_error)?;
     let test_hooks = take_test_hooks(&mut values)?;
     check_ranges(&mut values).map_err(value_error)?;
@@ -97,14 +103,31 @@ pub(crate) fn load(
     Ok(config)
 }
 
-/// Removes the cluster settings from the configuration `values`, and returns them. Their ranges are
+/// Returns the key and the error message if `values` contain a cluster setting.
+fn find_cluster_setting(values: &Json) -> Option<(String, String)> {
+    let sections = values.as_object()?.iter().filter(|(name, _)| *name != test_hooks::SECTION);
+    let mut entries = sections.flat_map(|(section, table)| {
+        table.as_object().into_iter().flatten().map(move |(name, _)| (section, name))
+    });
+    entries.find_map(|(section, name)| {
+        let key = format!("{section}.{name}");
+        let setting = Definition::find(&format!("{section}-{name}")).or(Definition::find(name));
+        let setting = setting.ok().filter(|_| Key::find(&key).is_none())?.name();
+        let problem = format!(
+            "`{key}` is a setting that the cluster stores for all nodes; remove it here, and run \
+             `heliograph cluster set {setting} VALUE`"
+        );
+        Some((key, problem))
+    })
+}
+
+/// Removes the cluster settings from the test hooks in `values`, and returns them. Their ranges are
 /// checked later, together with the rules that involve several settings.
 fn take_settings(values: &mut Json) -> Result<SettingValues, SettingError> {
-    let settings = KEYS.iter().filter_map(|key| {
-        let (definition, (section, name)) = (key.setting?, key.name.split_once('.')?);
-        let text = to_text(&values.get_mut(section)?.as_object_mut()?.remove(name)?);
-        let raw = definition.parse(&text).map_err(|_| key.error(text));
-        Some(raw.map(|raw| (name.to_owned(), raw)))
+    let settings = DEFINITIONS.iter().filter_map(|definition| {
+        let hooks = values.get_mut(test_hooks::SECTION)?.as_object_mut()?;
+        let raw = definition.parse(&to_text(&hooks.remove(definition.name())?));
+        Some(raw.map(|raw| (definition.name().to_owned(), raw)))
     });
     settings.collect::<Result<_, _>>().map(SettingValues)
 }
@@ -193,10 +216,7 @@ fn describe_error(error: &figment::Error, values: &Json) -> (String, String) {
             // The path in the error may or may not end with the unknown key. Remove the key if it
             // is there, to get the name of the section.
             let section = path.strip_suffix(field.as_str()).unwrap_or(&path).trim_end_matches('.');
-            let settings = KEYS.iter().filter(|key| key.setting.is_some());
-            let settings =
-                settings.filter_map(|key| key.name.strip_prefix(section)?.strip_prefix('.'));
-            let valid = Vec::from_iter(expected.iter().copied().chain(settings)).join(", ");
+            let valid = expected.join(", ");
             if section.is_empty() {
                 return (
                     field.clone(),

@@ -20,7 +20,7 @@ pub(crate) struct MeshSection {
     /// addresses and `mesh.trusted-networks`.
     pub(crate) listen: Option<SocketAddr>,
     /// The Meshtastic channels that the cluster serves. If the list is empty, the cluster serves
-    /// `LongFast` with Meshtastic's public default key. Must be the same on every node.
+    /// `LongFast` with Meshtastic's public default key.
     pub(crate) channels: Vec<ChannelSection>,
     /// The IP networks from which Meshtastic gateway radios may connect without a password.
     pub(crate) trusted_networks: Vec<Subnet>,
@@ -38,10 +38,9 @@ pub(crate) struct MeshSection {
     /// unencrypted messages of Meshtastic web users. `mesh.blocked-words` applies in either case.
     #[default(true)]
     pub(crate) spam_filter: bool,
-    /// The subscription plans and their limits. Must be the same on every node.
+    /// The subscription plans and their limits.
     pub(crate) plans: Vec<Plan>,
-    /// The external identity providers whose tokens authenticate Meshtastic web users. Must be the
-    /// same on every node.
+    /// The external identity providers whose tokens authenticate Meshtastic web users.
     pub(crate) issuers: Vec<IssuerSection>,
     /// Settings for selling subscription plans to Meshtastic web users.
     pub(crate) billing: BillingSection,

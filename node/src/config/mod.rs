@@ -1,9 +1,8 @@
 //! The configuration file of `heliograph serve`.
 //!
 //! Each field of a section is the only definition of its key. Its doc comment is the description
-//! that operators read, and its attributes give the default and the range (see [`schema`]). Keys
-//! that set the initial value of a cluster setting have no field here, because
-//! [`heliograph_cluster_api::settings`] defines them.
+//! that operators read, and its attributes give the default and the range (see [`schema`]). The
+//! settings that the cluster stores are not keys: see [`heliograph_cluster_api::settings`].
 
 pub(crate) mod drift;
 mod load;
@@ -18,6 +17,7 @@ mod oidc;
 #[cfg(all(feature = "mesh", feature = "mosaic"))]
 mod reference;
 mod schema;
+mod shared;
 mod storage;
 mod telemetry;
 mod test_hooks;
@@ -67,8 +67,7 @@ struct DurationText;
 pub(crate) struct Config {
     /// This node's id, data directory and number of threads.
     pub(crate) node: NodeSection,
-    /// The cluster's id, initial nodes, and numbers of shards and replicas. Must be the same on
-    /// every node.
+    /// The cluster's id, initial nodes, and numbers of shards and replicas.
     pub(crate) cluster: ClusterSection,
     /// Settings for connections between nodes.
     pub(crate) peer: PeerSection,
@@ -86,11 +85,10 @@ pub(crate) struct Config {
     /// Settings for the admin API.
     #[serde(default)]
     pub(crate) admin: AdminSection,
-    /// Information about the cluster's operator. The web app shows this information to users. Must
-    /// be the same on every node.
+    /// Information about the cluster's operator. The web app shows this information to users.
     #[serde(default)]
     pub(crate) operator: OperatorInfo,
-    /// Settings for the web app. Must be the same on every node.
+    /// Settings for the web app.
     #[serde(default)]
     pub(crate) web: WebSection,
     /// Settings for the HTTP endpoints that serve health checks and metrics.
@@ -103,7 +101,7 @@ pub(crate) struct Config {
     /// [Certificates](../guides/certificates.md).
     #[serde(default)]
     pub(crate) acme: AcmeSection,
-    /// The STUN and TURN servers that help devices behind NAT to make audio and video calls. See
+    /// Settings for the TURN servers that relay audio and video calls. See
     /// the [guide to calls](../guides/push-and-calls.md#calls).
     #[serde(default)]
     pub(crate) calls: CallsSection,
@@ -118,10 +116,6 @@ pub(crate) struct Config {
     #[cfg(feature = "mosaic")]
     #[serde(default)]
     pub(crate) mosaic: mosaic::MosaicSection,
-    /// The initial limits for clients. To change a limit in an existing cluster, run
-    /// `heliograph cluster set`. See the [guide to limits](../guides/abuse.md).
-    #[serde(default)]
-    pub(crate) limits: LimitsSection,
     /// Settings for on-disk storage.
     #[serde(default)]
     pub(crate) storage: StorageSection,
@@ -138,7 +132,7 @@ pub(crate) struct Config {
     /// nor an error message lists their section.
     #[serde(skip)]
     pub(crate) test_hooks: TestHooks,
-    /// The cluster settings that are set in the configuration file or the environment.
+    /// The settings with which a new cluster starts. Only tests and `heliograph dev` set any.
     #[serde(skip)]
     pub(crate) settings: SettingValues,
     /// The keys in [`drift::bootstrap_keys`] that are set in the configuration file or the
@@ -291,7 +285,6 @@ pub(crate) struct NodeSection {
 }
 
 /// The `[cluster]` section: the cluster's id, initial nodes, and numbers of shards and replicas.
-/// Must be the same on every node.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct ClusterSection {
@@ -333,10 +326,6 @@ pub(crate) struct ClusterSection {
     /// replaces the disk only if every Raft group has a healthy majority without it.
     #[serde(default = "default_replace_lost_disks")]
     pub(crate) replace_lost_disks: bool,
-    /// Configuration keys whose values may differ from the cluster's current settings without
-    /// raising the `config-drift` alarm.
-    #[serde(default)]
-    pub(crate) ignore_drift: Vec<String>,
 }
 
 /// The `[cluster.split]` section.
@@ -542,8 +531,7 @@ pub(crate) struct AdminSection {
     pub(crate) trusted_proxies: Vec<Subnet>,
     /// The header in which the proxies in `admin.trusted-proxies` report the client's address.
     pub(crate) forwarding_header: ForwardingHeader,
-    /// Settings for [single sign-on](../guides/access.md#set-up-single-sign-on) to the console. They
-    /// must be the same on every node.
+    /// Settings for [single sign-on](../guides/access.md#set-up-single-sign-on) to the console.
     pub(crate) oidc: OidcSection,
 }
 
@@ -569,7 +557,7 @@ impl AdminSection {
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct AcmeSection {
     /// The DNS names for which the cluster requests a certificate. If the list is empty, ACME is
-    /// disabled. Must be the same on every node.
+    /// disabled.
     #[schemars(extend("x-allowed" = "DNS names such as relay.example.org"))]
     pub(crate) names: Vec<String>,
     /// The directory URL of the ACME server.
@@ -632,11 +620,6 @@ pub(crate) struct MetricsSection {
     #[default(Subnet::private())]
     pub(crate) allowed_cidrs: Vec<Subnet>,
 }
-
-/// The `[limits]` section, whose keys are all cluster settings.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct LimitsSection {}
 
 /// Settings for graceful shutdown.
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]

@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use expect_test::expect_file;
-use heliograph_cluster_api::settings::{Allowed, Unit};
+use heliograph_cluster_api::settings::DEFINITIONS;
 use serde_json::Value;
 
 use super::{
@@ -26,16 +26,22 @@ A relative path starts at the directory of the file. Secrets are always read fro
 An environment variable overrides the file. Its name is `HELIOGRAPH_` followed by the key in upper
 case, with `__` for each dot and `_` for each dash. Write a list as `[a, b]`.
 
-Some keys are marked as a **cluster setting**. The file sets only their initial value. To change
-such a setting in an existing cluster, use `heliograph cluster set` or `POST /admin/v1/settings`.
-The admin API takes JSON booleans, arrays and numbers without a unit suffix. If a node's file
-differs from the cluster's current value, the node reports
-[configuration drift](../guides/configuration.md#configuration-drift).
+[Cluster settings](#cluster-settings) are not in the file, because the cluster stores them. A few
+keys of the file must be the **same on every node**. The nodes compare hashes of these values, and
+report [configuration drift](../guides/configuration.md#configuration-drift).
 
 `heliograph config schema` prints the [JSON Schema](configuration.schema.json) of the file, which
 editors can use for completion. To validate a file completely, run
 `heliograph serve --config FILE --check`.
 "#;
+
+const SETTINGS_INTRODUCTION: &str = "
+## Cluster settings
+
+Change these with `heliograph cluster set`, the [desired state](desired-state.md) or
+`POST /admin/v1/settings`. The admin API takes JSON booleans and arrays, sizes in bytes, and
+durations in milliseconds.
+";
 
 fn render() -> String {
     let mut page = INTRODUCTION.to_owned();
@@ -45,6 +51,17 @@ fn render() -> String {
             write!(page, "\n### `{}`\n\n{}\n\n", key.name, description(key.schema)).unwrap();
             facts(key).iter().for_each(|fact| writeln!(page, "- {fact}").unwrap());
         }
+    }
+    page.push_str(SETTINGS_INTRODUCTION);
+    for setting in DEFINITIONS {
+        let (name, allowed) = (setting.name(), setting.allowed);
+        let (description, default) =
+            (setting.description(), allowed.format(&setting.default_value()));
+        write!(
+            page,
+            "\n### `{name}`\n\n{description}\n\n- Default: `{default}`\n- Allowed: {allowed}\n"
+        )
+        .unwrap();
     }
     page
 }
@@ -67,16 +84,7 @@ fn facts(key: &Key) -> Vec<String> {
     if table["type"] != "array" {
         facts.push(format!("Environment variable: `{}`", variable_name(&key.name)));
     }
-    if let Some(definition) = key.setting {
-        let unit = match definition.allowed {
-            Allowed::Range { unit: Unit::Bytes, .. } => " (in bytes in the admin API)",
-            Allowed::Range { unit: Unit::Milliseconds, .. } => {
-                " (in milliseconds in the admin API)"
-            }
-            _ => "",
-        };
-        facts.push(format!("Cluster setting: `{}`{unit}", definition.name()));
-    }
+    facts.extend(key.is_shared().then(|| "Must be the same on every node".into()));
     facts
 }
 

@@ -1,7 +1,7 @@
 //! The JSON Schema of the configuration file, and the list of keys that is read from it.
 //!
-//! The schema combines the fields of [`Config`] with the cluster settings. Loading takes each key's
-//! range from it. Besides the standard keywords, a key can have these:
+//! The schema lists the fields of [`Config`]. Loading takes each key's range from it.
+//! Besides the standard keywords, a key can have these:
 //!
 //! - `x-type`: `size`, `duration` or `network`, for a string with that syntax.
 //! - `x-minimum`, `x-maximum`: the range of a size or duration, such as `"1MiB"`.
@@ -9,28 +9,20 @@
 
 use std::sync::LazyLock;
 
-use heliograph_cluster_api::{
-    SettingError,
-    settings::{Allowed, DEFINITIONS, Definition, Unit},
-};
+use heliograph_cluster_api::SettingError;
 use schemars::{Schema, generate::SchemaSettings, transform::RecursiveTransform};
-use serde_json::{Value, json};
+use serde_json::Value;
 
-use super::{Config, DurationText, Size};
+use super::{Config, Size};
 
 /// The JSON Schema of the configuration file.
 pub(crate) static SCHEMA: LazyLock<Value> = LazyLock::new(|| {
     let settings = SchemaSettings::draft07().with_transform(RecursiveTransform(remove_noise));
-    let mut generator = settings.with(|it| it.inline_subschemas = true).into_generator();
-    let mut schema = generator.root_schema_for::<Config>().to_value();
-    let (size, duration) =
-        (generator.subschema_for::<Size>(), generator.subschema_for::<DurationText>());
-    for definition in DEFINITIONS {
-        let (section, name) = definition.key.split_once('.').expect("every key has a section");
-        schema["properties"][section]["properties"][name] =
-            setting_schema(definition, &size, &duration);
-    }
-    schema
+    settings
+        .with(|it| it.inline_subschemas = true)
+        .into_generator()
+        .root_schema_for::<Config>()
+        .to_value()
 });
 
 /// All configuration keys, sorted by name.
@@ -47,35 +39,6 @@ fn remove_noise(schema: &mut Schema) {
     }
 }
 
-/// Returns the schema of a cluster setting as it is written in the configuration file.
-fn setting_schema(definition: &Definition, size: &Schema, duration: &Schema) -> Value {
-    let (mut schema, mut default) = (definition.allowed.raw_schema(), definition.default_value());
-    match definition.allowed {
-        Allowed::Range { unit: unit @ (Unit::Bytes | Unit::Milliseconds), min, max, .. } => {
-            schema = json!(if unit == Unit::Bytes { size } else { duration });
-            schema["x-minimum"] = unit.format(min).into();
-            if max < u64::MAX {
-                schema["x-maximum"] = unit.format(max).into();
-            }
-            default = definition.allowed.format(&default).into();
-        }
-        Allowed::Range { min, .. } => schema["minimum"] = min.into(),
-        _ => {}
-    }
-    let special_values = match definition.allowed {
-        Allowed::Switch => Some(json!(["on", "off"])),
-        Allowed::Range { can_be_unlimited: true, .. } => Some(json!([0, "none"])),
-        Allowed::Networks(_) | Allowed::Urls(_) => Some(json!(["none"])),
-        _ => None,
-    };
-    if let Some(values) = special_values {
-        schema = json!({ "anyOf": [schema, { "enum": values }] });
-    }
-    schema["description"] = definition.description().into();
-    schema["default"] = default;
-    schema
-}
-
 /// Lists the keys in `table`, including those in nested tables and in arrays of tables.
 fn keys_in(prefix: &str, table: &'static Value) -> Vec<Key> {
     let mut keys = Vec::new();
@@ -83,8 +46,7 @@ fn keys_in(prefix: &str, table: &'static Value) -> Vec<Key> {
         let name = format!("{prefix}{name}");
         let nested = keys_in(&format!("{name}."), schema.get("items").unwrap_or(schema));
         if schema["type"] != "object" {
-            let setting = DEFINITIONS.iter().find(|definition| definition.key == name);
-            keys.push(Key { name, schema, setting });
+            keys.push(Key { name, schema });
         }
         keys.extend(nested);
     }
@@ -97,8 +59,6 @@ pub(super) struct Key {
     pub(super) name: String,
     /// The JSON Schema of the key's value.
     pub(super) schema: &'static Value,
-    /// The cluster setting whose initial value this key sets, if any.
-    pub(super) setting: Option<&'static Definition>,
 }
 
 impl Key {
@@ -135,9 +95,6 @@ impl Key {
 
     /// Describes the allowed values in words.
     pub(super) fn allowed(&self) -> String {
-        if let Some(definition) = self.setting {
-            return definition.allowed.to_string();
-        }
         if let Some(text) = self.schema["x-allowed"].as_str() {
             return text.to_owned();
         }

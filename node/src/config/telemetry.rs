@@ -39,7 +39,7 @@ pub(crate) struct TracesSection {
     /// unset.
     #[schemars(extend("x-allowed" = "a URL that begins with http:// or https://"))]
     pub(crate) collector_url: Option<String>,
-    /// Fraction of messages to trace. Must be the same on every node.
+    /// Fraction of messages to trace.
     // On a busy cluster, the default still gives hundreds of traces per second.
     #[default(0.01)]
     #[schemars(range(min = 0, max = 1))]

@@ -3,6 +3,8 @@
 //! The hooks form the section `[test-hooks]`, so a test can also set them with variables such as
 //! `HELIOGRAPH_TEST_HOOKS__SNAPSHOT_AGE`. They exist in every build, because `chaos` tests the
 //! released binary. They are not part of the schema, and their ranges are not checked.
+//!
+//! The section also takes the name of any cluster setting, as its value in a new cluster.
 
 use std::{sync::Arc, time::Duration};
 

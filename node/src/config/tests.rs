@@ -152,7 +152,7 @@ fn test_hooks_are_read_but_never_listed() {
 
 #[test]
 fn zero_from_environment_removes_size_limit() {
-    let environment = [("HELIOGRAPH_LIMITS__SENDER_FILES_SIZE", "0")];
+    let environment = [("HELIOGRAPH_TEST_HOOKS__SENDER_FILES_SIZE", "0")];
     let config = load_with(&minimal_config(), &environment).unwrap();
     assert_eq!(config.initial_settings().current().sender_files_size, 0);
 }
@@ -187,7 +187,6 @@ fn parse_errors_name_key_and_fix() {
             "invalid value `on`: `client.tls` must be one of required, off",
         ),
         (minimal_config().replace("id = 2\n", "id = 70000\n"), "`node.id`"),
-        (minimal_config() + "timestamp-skew = 5\n", "`client.timestamp-skew`"),
         (
             minimal_config() + "listen = \"8443\"\n",
             "`8443`: `client.listen` must be an IP address and port",
@@ -206,15 +205,50 @@ fn parse_errors_name_key_and_fix() {
 }
 
 #[test]
+fn cluster_setting_in_file_or_environment_is_rejected_with_its_command() {
+    for (key, name) in [
+        ("limits.message-size", "message-size"),
+        ("client.registration", "registration"),
+        ("mosaic.users", "mosaic-users"),
+        ("mosaic.sender-size", "mosaic-sender-size"),
+    ] {
+        for result in load_from_both_sources(key, &"x".into()) {
+            let error = result.unwrap_err();
+            assert!(error.contains(&format!("`heliograph cluster set {name} VALUE`")), "{error}");
+        }
+    }
+}
+
+#[test]
+fn shared_hashes_cover_values_and_file_contents_but_not_paths() {
+    let dir = tempfile::tempdir().unwrap();
+    let hashes = |file: &str, secret: &str, name: &str| {
+        let path = dir.path().join(file);
+        std::fs::write(&path, secret).unwrap();
+        let environment = [
+            ("HELIOGRAPH_CALLS__TURN_SECRET_FILE", path.to_str().unwrap()),
+            ("HELIOGRAPH_OPERATOR__NAME", name),
+        ];
+        load_with(&minimal_config(), &environment).unwrap().shared_hashes()
+    };
+    let base = hashes("a", "secret", "club");
+    let changed = |other: std::collections::BTreeMap<String, u64>| {
+        Vec::from_iter(other.into_iter().filter(|(key, hash)| base[key] != *hash).map(|it| it.0))
+    };
+    assert_eq!(changed(hashes("b", "secret\n", "club")), [""; 0]);
+    assert_eq!(changed(hashes("a", "leaked", "bar")), ["calls.turn-secret-file", "operator.name"]);
+}
+
+#[test]
 fn missing_file_error_names_path() {
     let error = load(Path::new("/nowhere/h.toml"), []).unwrap_err();
     assert_eq!(error.to_string(), "cannot read the configuration file /nowhere/h.toml");
 }
 
 /// Loads the minimal configuration with `key` set to `value`: first from the file, then from the
-/// environment. The default and maximum TTL are at their extremes, so neither limits the other.
+/// environment.
 fn load_from_both_sources(key: &str, value: &Value) -> [Result<Config, String>; 2] {
-    let base = minimal_config() + "[limits]\ndefault-ttl = '1s'\nmax-ttl = '366days'\n";
+    let base = minimal_config();
     let mut file = json!(base.parse::<toml::Table>().unwrap());
     *key.split('.').fold(&mut file, |table, name| &mut table[name]) = value.clone();
     let variable = load::variable_name(key);
@@ -227,12 +261,8 @@ fn load_from_both_sources(key: &str, value: &Value) -> [Result<Config, String>; 
 /// Returns the values that the reference page documents for a cluster setting, each as operators
 /// write it and as the admin API takes it.
 fn documented_values(definition: &Definition) -> Vec<(Value, Value)> {
-    let key = schema::Key::find(definition.key).unwrap();
     let raw_default = definition.default_value();
-    let mut values = vec![
-        (key.schema["default"].clone(), raw_default.clone()),
-        (definition.allowed.format(&raw_default).into(), raw_default),
-    ];
+    let mut values = vec![(definition.allowed.format(&raw_default).into(), raw_default)];
     let pairs = match definition.allowed {
         Allowed::Switch => json!([["on", true], ["off", false], [true, true], [false, false]]),
         Allowed::OneOf(words) => words.iter().map(|word| json!([word, word])).collect(),
@@ -246,6 +276,7 @@ fn documented_values(definition: &Definition) -> Vec<(Value, Value)> {
             let (full, two) = (vec!["192.0.2.1/32"; max], ["203.0.113.0/24", "2001:db8::/32"]);
             json!([["none", []], [two.join(","), two], [full, full]])
         }
+        Allowed::SomeOf(words) => json!([[words[0], [words[0]]], [words, words]]),
         Allowed::Urls(_) => json!([["none", []]]),
     };
     values.extend(serde_json::from_value::<Vec<(Value, Value)>>(pairs).unwrap());
@@ -256,16 +287,12 @@ fn documented_values(definition: &Definition) -> Vec<(Value, Value)> {
 fn documented_setting_values_are_accepted_everywhere() {
     for definition in DEFINITIONS {
         for (written, raw) in documented_values(definition) {
-            let context = format!("{} = {written}", definition.key);
+            let context = format!("{} = {written}", definition.name());
             let request = json!({ definition.name(): raw }).to_string();
             let from_api: SettingValues = serde_json::from_str(&request).expect(&context);
             assert_eq!(from_api.validate(), Ok(()), "{context}");
             let from_cli = SettingValues::parse(&[(definition.name(), &to_text(&written))]);
             assert_eq!(from_cli.as_ref(), Ok(&from_api), "{context}");
-            for config in load_from_both_sources(definition.key, &written) {
-                let settings = config.expect(&context).initial_settings();
-                assert_eq!(settings.all().0[definition.name()], raw, "{context}");
-            }
         }
     }
 }
@@ -276,7 +303,7 @@ fn setting_values_just_out_of_range_are_rejected_everywhere() {
         let Allowed::Range { unit, min, max, can_be_unlimited } = definition.allowed else {
             continue;
         };
-        let outside = [Some(min - 1), max.checked_add(1)].into_iter().flatten();
+        let outside = [min.checked_sub(1), max.checked_add(1)].into_iter().flatten();
         for raw in outside.filter(|raw| *raw > 0 || !can_be_unlimited) {
             let (text, allowed) = (unit.format(raw), definition.allowed);
             let message = |name| format!("invalid value `{text}`: `{name}` must be {allowed}");
@@ -285,12 +312,6 @@ fn setting_values_just_out_of_range_are_rejected_everywhere() {
                 .validate()
                 .unwrap_err();
             assert_eq!(error.to_string(), message(definition.name()));
-            let results = load_from_both_sources(definition.key, &text.as_str().into());
-            for (result, source) in results.into_iter().zip(["heliograph.toml:", "environment"]) {
-                let error = result.unwrap_err();
-                assert!(error.starts_with(source), "{error}");
-                assert!(error.ends_with(&message(definition.key)), "{error}");
-            }
         }
     }
 }
@@ -303,11 +324,9 @@ fn documented_node_values_are_accepted_from_file_and_environment() {
         ("cluster.members", json!([])),
         ("cluster.replicas", json!(5)),
         ("client.tls", json!("off")),
-        ("mosaic.inbox", json!("moderated")),
-        ("mosaic.inbox", json!("private")),
     ];
     let is_in_list = |name: &str| schema::Key::find(name.rsplit_once('.').unwrap().0).is_some();
-    for key in KEYS.iter().filter(|key| key.setting.is_none() && !is_in_list(&key.name)) {
+    for key in KEYS.iter().filter(|key| !is_in_list(&key.name)) {
         let choices = key.choices().filter(|_| key.schema["type"] != "array");
         let values = choices.unwrap_or_else(|| key.range().into_iter().flatten().collect());
         for value in values.into_iter().chain(key.schema.get("default")) {
@@ -411,15 +430,7 @@ fn invalid_optional_sections_are_rejected_with_fix() {
         ("max-memory = \"1KiB\"\n", "GiB, from 32MiB to 1024GiB"),
         ("[storage]\nkey-rotation-interval = \"0s\"\n", "`storage.key-rotation-interval` must"),
         ("[shutdown]\ntimeout = \"0s\"\n", "`shutdown.timeout` must be a duration, from 1s to 10m"),
-        ("[limits]\nmessage-size = \"1025KiB\"\n", "`limits.message-size` must be a size"),
-        (
-            "[limits]\ndefault-ttl = \"91days\"\n",
-            "`91days`: `limits.default-ttl` must be at most `max-ttl`, which is 90days",
-        ),
         ("max-connections = 0\n", "`client.max-connections` must be at least 1"),
-        ("[calls]\nstun-urls = [\"t:1\"]\n", "`calls.stun-urls` must be addresses such"),
-        ("timestamp-skew = \"2days\"\n", "`client.timestamp-skew` must be a duration"),
-        ("[calls]\nturn-urls = [\"turn:t\"]\n", "requires `calls.turn-secret-file`"),
         ("[acme]\nnames = [\"a.org\"]\n", "and `client.certificate-file` are both set"),
         ("[log]\nlevel = \"loud=very\"\n", "`log.level` must be a level, or a filter"),
         ("[log]\nlevel = \"warning\"\n", "`log.level` must be a level, or a filter"),
@@ -435,11 +446,8 @@ fn invalid_optional_sections_are_rejected_with_fix() {
 #[cfg(feature = "mosaic")]
 fn invalid_mosaic_values_are_rejected_with_fix() {
     let cases = [
-        ("[mosaic]\nroles = []\n", "`mosaic.roles` must include at least one of"),
-        ("[mosaic]\ninbox = \"private\"\n", "`mosaic.inbox` must be"),
         ("[mosaic]\nurls = [\"https://a.org\"]\n", "`mosaic.urls` must be URLs"),
         ("[mosaic]\ndisk-share = 101\n", "`101`: `mosaic.disk-share` must be from 0 to 100"),
-        ("[mosaic]\nanonymous-retention = \"0s\"\n", "`mosaic.anonymous-retention`"),
     ];
     for (text, expected) in cases {
         let error = load_error(&(minimal_config() + text));

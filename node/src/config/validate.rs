@@ -6,7 +6,8 @@ use std::{
     path::PathBuf,
 };
 
-use heliograph_cluster_api::{SettingError, settings::Definition};
+use heliograph_cluster::ClusterSettings;
+use heliograph_cluster_api::SettingError;
 
 use super::{
     ClientTls, Config,
@@ -108,26 +109,6 @@ pub(super) enum ValidationError {
         /// The configuration key that cannot be combined with `acme.names`.
         key: &'static str,
     },
-    /// `calls.turn-urls` is set without `calls.turn-secret-file`. Without a secret, anyone could
-    /// relay traffic through the TURN servers.
-    #[error(
-        "`calls.turn-urls` requires `calls.turn-secret-file`, which must contain coturn's \
-         static-auth-secret"
-    )]
-    MissingTurnSecret,
-    /// Mosaic is enabled, but `mosaic.roles` is empty.
-    #[error(
-        "`mosaic.roles` must include at least one of outbox, inbox and encryption; to disable \
-         Mosaic, remove `mosaic.listen`"
-    )]
-    MosaicRoles,
-    /// `mosaic.inbox` restricts who may read replies, but this would have no effect because the
-    /// server publishes the records of all users.
-    #[error(
-        "`mosaic.inbox` must be \"public\" if the server is an outbox for all users; set \
-         `mosaic.users = \"allowlist\"`, or remove \"outbox\" from `mosaic.roles`"
-    )]
-    MosaicInbox,
 }
 
 impl ValidationError {
@@ -161,7 +142,9 @@ pub(super) fn validate(config: &Config) -> Result<(), ValidationError> {
     validate_cluster(config)?;
     validate_certificates(config)?;
     validate_client(config)?;
-    validate_settings(config)?;
+    ClusterSettings::default()
+        .validate_changes(&config.settings)
+        .map_err(ValidationError::Value)?;
     #[cfg(feature = "mosaic")]
     validate_mosaic(config)?;
     if let Some(url) = &config.traces.collector_url {
@@ -296,28 +279,10 @@ fn validate_client(config: &Config) -> Result<(), ValidationError> {
     }
 }
 
-fn validate_settings(config: &Config) -> Result<(), ValidationError> {
-    let settings = config.initial_settings();
-    settings.validate_changes(&config.settings).map_err(|error| {
-        let setting = Definition::find(error.setting).map_or(error.setting, |found| found.key);
-        ValidationError::Value(SettingError { setting, ..error })
-    })?;
-    if !settings.current().turn_urls.is_empty() && config.calls.turn_secret_file.is_none() {
-        return Err(ValidationError::MissingTurnSecret);
-    }
-    Ok(())
-}
-
 #[cfg(feature = "mosaic")]
 fn validate_mosaic(config: &Config) -> Result<(), ValidationError> {
     use heliograph_mosaic_wire::{MAX_BOOTSTRAP_BYTES, format_server_urls};
 
-    if config.mosaic.roles.is_empty() {
-        return Err(ValidationError::MosaicRoles);
-    }
-    if config.mosaic.has_ineffective_inbox_policy() {
-        return Err(ValidationError::MosaicInbox);
-    }
     let is_url = |url: &String| {
         let schemes = ["mosaic://", "mosaictcp://", "mosaicwss://"];
         let host = schemes.iter().find_map(|scheme| url.strip_prefix(scheme));

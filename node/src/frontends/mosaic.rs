@@ -22,15 +22,11 @@ pub(super) const FRONTEND: OptionalFrontend = OptionalFrontend {
 fn build(config: &Config, _: Security) -> Result<Option<Box<dyn Frontend>>, ExitError> {
     let admission_webhook = load_admission_webhook(config)?;
     let Some(listen) = config.mosaic.listen else { return Ok(None) };
-    let MosaicSection { roles, users, inbox, urls, dht_bootstrap_nodes, .. } =
-        config.mosaic.clone();
+    let MosaicSection { urls, dht_bootstrap_nodes, .. } = config.mosaic.clone();
     Ok(Some(Box::new(MosaicFrontend(mosaic::MosaicConfig {
-        roles,
-        users,
-        inbox,
         urls,
         dht_bootstrap_nodes,
-        storage: config.mosaic.storage_limits(),
+        disk_percent: config.mosaic.disk_share,
         admission_webhook,
         ..mosaic::MosaicConfig::new(listen)
     }))))

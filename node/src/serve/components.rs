@@ -283,6 +283,7 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
     cluster.splits_automatically = config.cluster.split.automatic;
     cluster.replicas = config.cluster.replicas;
     cluster.settings = config.initial_settings();
+    cluster.shared_hashes = config.shared_hashes();
     // The initial members serve as seeds if the configuration has no others.
     cluster.seeds = match config.cluster.seeds.is_empty() {
         true => cluster.members.iter().map(|member| member.address.clone()).collect(),

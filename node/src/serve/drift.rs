@@ -1,16 +1,16 @@
 //! Reports the values in a node's configuration that differ from the values that the cluster
-//! actually uses. A running node raises an alarm for these differences, logs them, and counts them
-//! in a metric.
+//! actually uses, or from those of its peers. A running node raises an alarm for these differences,
+//! logs them, and counts them in a metric.
 
 use std::{convert::Infallible, time::Duration};
 
-use heliograph_cluster::Node;
+use heliograph_cluster::{ConfigDifferences, Node, NodeId};
 use heliograph_cluster_api::admin::{AlarmKind, Alarms};
 
 use crate::{
     config::{
         Config,
-        drift::{Drift, EffectiveConfig, bootstrap_keys},
+        drift::{Drift, EffectiveConfig},
     },
     telemetry::metrics::CONFIG_DRIFT,
 };
@@ -31,15 +31,12 @@ pub(super) async fn watch(node: &Node, config: &Config) -> Infallible {
     let loaded = tokio::task::spawn_blocking(move || EffectiveConfig::load(&data_dir)).await;
     let mut saved = loaded.ok().flatten().unwrap_or_default();
     let _ = tokio::time::timeout(READY_TIMEOUT, node.ready()).await;
-    let (mut version, mut reported) = (None, Vec::new());
+    let (mut version, mut reported, mut peers) = (None, Vec::new(), ConfigDifferences::default());
     loop {
         if let Some(topology) = node.topology()
             && version.replace(topology.version) != Some(topology.version)
         {
             let effective = EffectiveConfig::new(&topology, config, &saved);
-            let drift = effective.drift(config);
-            report(&node.alarms(), &drift, &reported);
-            reported = drift;
             if effective != saved {
                 saved = effective.clone();
                 let data_dir = config.node.data_dir.clone();
@@ -49,7 +46,23 @@ pub(super) async fn watch(node: &Node, config: &Config) -> Infallible {
                 }
             }
         }
+        node.compare_config(&mut peers).await;
+        let mut drift = if version.is_some() { saved.drift(config) } else { Vec::new() };
+        drift.extend(peers.by_key().into_iter().map(peer_drift));
+        if drift != reported {
+            report(&node.alarms(), &drift, &reported);
+            reported = drift;
+        }
         tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+fn peer_drift((key, nodes): (&str, Vec<NodeId>)) -> Drift {
+    let nodes = Vec::from_iter(nodes.iter().map(NodeId::to_string)).join(", ");
+    Drift {
+        key: key.to_owned(),
+        problem: format!("`{key}` has another value on these nodes: {nodes}."),
+        fix: "Give all nodes the same value, and restart the nodes that still use another.".into(),
     }
 }
 
@@ -59,12 +72,12 @@ fn report(alarms: &Alarms, drift: &[Drift], reported: &[Drift]) {
             key,
             problem,
             fix,
-            "configured value is not in force, because the cluster uses a different value"
+            "configured value differs from that of the cluster or of another node"
         );
     }
-    for key in bootstrap_keys() {
-        let count = drift.iter().filter(|drift| drift.key == key).count();
-        metrics::gauge!(CONFIG_DRIFT, "key" => key).set(count as f64);
+    for Drift { key, .. } in reported.iter().chain(drift) {
+        let count = drift.iter().filter(|drift| drift.key == *key).count();
+        metrics::gauge!(CONFIG_DRIFT, "key" => key.clone()).set(count as f64);
     }
     if drift.is_empty() {
         return alarms.clear(AlarmKind::ConfigDrift, None);

@@ -317,20 +317,19 @@ impl BackupKey {
 /// Node configuration that removes the limits for newly registered devices and for each client IP
 /// address. Tests would otherwise reach these limits: all test devices are new, all connect from
 /// loopback, and a developer's disk may be nearly full.
-pub(crate) const LIMITS_CONFIG: &str =
-    "[limits]\nnetwork-disk-share = 100\nregistrations-per-hour = 0\nconnections-per-address = 0\n";
+pub(crate) const LIMITS_CONFIG: &str = "[test-hooks]\nnetwork-disk-share = 100\nregistrations-per-hour = 0\nconnections-per-address = 0\n";
 
 /// Writes the configuration of a single-node cluster and returns its path.
 ///
 /// The node stores its data in `DIR/data`. `cluster` holds extra keys for the `[cluster]` section,
-/// and `sections` holds additional TOML sections.
+/// and `sections` holds additional TOML sections. Keys before its first section are test hooks.
 pub(crate) fn configure_single_node(dir: &Path, cluster: &str, sections: &str) -> String {
     let tls = dir.join("tls");
     let cluster_toml = std::fs::read_to_string(tls.join("cluster.toml")).unwrap();
     let config = format!(
         "{}\n[node]\nid = 1\ndata-dir = \"../data\"\n\n\
          [peer]\nlisten = \"127.0.0.1:{}\"\ncertificate-file = \"node-1.crt\"\n\
-         private-key-file = \"node-1.key\"\nca-file = \"cluster-ca.crt\"\n\n{LIMITS_CONFIG}\n{sections}",
+         private-key-file = \"node-1.key\"\nca-file = \"cluster-ca.crt\"\n\n{LIMITS_CONFIG}{sections}",
         cluster_toml.replace("[cluster]", &format!("[cluster]\n{cluster}")),
         free_port()
     );

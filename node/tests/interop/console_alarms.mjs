@@ -8,10 +8,10 @@ const occurrences = async (page, text) => (await page.locator("body").innerText(
 
 // Raises a real alarm on all nodes, and follows the link to its runbook.
 export async function checkRealAlarm(page, admin, definitions) {
-  await admin("settings", { "requests-per-second": 4000 });
+  await admin("settings", { "turn-urls": ["turn:turn.example.org"] });
   const finding = page.getByRole("listitem").filter({ hasText: "Alarm config-drift on nodes 1, 2 and 3" });
   await finding.getByText(definitions["config-drift"].summary).waitFor();
-  await finding.getByText("heliograph cluster set requests-per-second 3000").waitFor();
+  await finding.getByText("calls.turn-secret-file").waitFor();
   await page.getByText("Messages are accepted and delivered. 1 problem needs your attention.").waitFor();
   assert.equal(await occurrences(page, "config-drift"), 1);
   await checkAppearance(page, "alarm");
@@ -20,7 +20,7 @@ export async function checkRealAlarm(page, admin, definitions) {
   await page.getByRole("heading", { name: "HeliographConfigDrift" }).waitFor();
   await checkAppearance(page, "runbook");
   await page.goBack();
-  await admin("settings", { "requests-per-second": 3000 });
+  await admin("settings", { "turn-urls": [] });
   await page.getByText("The cluster is healthy").waitFor();
 }
 

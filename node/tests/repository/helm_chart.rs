@@ -76,7 +76,7 @@ pub(crate) fn render_chart(values: &Value) -> Result<String, String> {
 pub(crate) fn all_features_values() -> Value {
     json!({
         "client": { "publicUrl": "https://relay.example.org", "trustedProxies": ["10.0.0.0/8"] },
-        "calls": { "turnUrls": ["turn:turn.example.org:3478"], "turnSecretName": "turn" },
+        "calls": { "turnSecretName": "turn" },
         "mesh": {
             "enabled": true,
             "channels": [{ "name": "LongFast", "secretName": "club" }],
@@ -124,7 +124,7 @@ pub(crate) fn all_features_values() -> Value {
         "priorityClassName": "high",
         "podAnnotations": { "a": "b" },
         "imagePullSecrets": [{ "name": "registry" }],
-        "extraEnv": [{ "name": "HELIOGRAPH_LIMITS__MAILBOX_SIZE", "value": "128MiB" }],
+        "extraEnv": [{ "name": "HELIOGRAPH_CLIENT__MAX_MEMORY", "value": "128MiB" }],
         "serviceMonitor": { "enabled": true },
         "alerts": { "enabled": true },
         "dashboards": { "enabled": true },
@@ -246,14 +246,14 @@ fn interop_rendered_manifests_pass_kubernetes_validation() {
 #[ignore = "requires helm"]
 fn interop_chart_rejects_invalid_values() {
     let proxied = json!({ "publicUrl": "https://relay.example.org" });
-    let turn = json!({ "turnUrls": ["turn:turn.example.org:3478"] });
+    let turn = json!({ "turn-urls": ["turn:turn.example.org:3478"] });
     let with_tls_secret = json!({ "tlsSecretName": "relay" });
     let names = json!({ "names": ["relay.example.org"] });
     let exposed_admin = json!({ "secretName": "admin", "service": { "enabled": true } });
     for (values, expected) in [
         (json!({ "nodes": 2 }), "increase nodes or decrease replicas"),
         (json!({ "nodes": 4, "replicas": 4 }), "must be 1, 3 or 5"),
-        (json!({ "calls": turn }), "requires calls.turnSecretName"),
+        (json!({ "settings": turn }), "requires calls.turnSecretName"),
         (
             json!({ "mesh": { "billing": { "url": "https://a.example" } } }),
             "mesh.billing.secretName",
@@ -406,24 +406,6 @@ fn interop_readiness_probe_excludes_certificate_with_acme() {
     for (values, is_excluded) in [(acme, true), (json!({}), false)] {
         let rendered = render_chart(&values);
         assert_eq!(rendered.unwrap().contains("/readyz?exclude=certificate"), is_excluded);
-    }
-}
-
-/// Checks that the Helm chart writes a cluster setting to the node configuration only if the user
-/// set it. A written default would be reported as a mismatch after an operator changes the setting
-/// with `cluster set`.
-#[test]
-#[ignore = "requires helm"]
-fn interop_chart_writes_cluster_settings_only_when_set() {
-    let set = json!({
-        "client": { "registration": "open", "acknowledgement": "pong", "push": true },
-        "calls": { "stunUrls": [], "turnUrls": [] },
-    });
-    for (values, is_written) in [(json!({}), false), (set, true)] {
-        let rendered = render_chart(&values).unwrap();
-        for key in ["registration", "acknowledgement", "push", "stun-urls", "turn-urls"] {
-            assert_eq!(rendered.contains(&format!("    {key} = ")), is_written, "{key}");
-        }
     }
 }
 

@@ -44,9 +44,14 @@ fn changed_values() -> Value {
         "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
         "nodeZones": { "1": "north" },
         "leaderZones": ["west"],
-        "settings": { "message-size": "32KiB", "requests-per-second": 1_000_000 },
-        "client": { "registration": "invite", "acknowledgement": "explicit", "push": false },
-        "calls": { "stunUrls": ["stun:a.example:3478"] },
+        "settings": {
+            "message-size": "32KiB",
+            "requests-per-second": 1_000_000,
+            "registration": "invite",
+            "acknowledgement": "explicit",
+            "push": false,
+            "stun-urls": ["stun:a.example:3478"],
+        },
         "persistence": { "initialSize": "50Gi", "size": "1Ti" },
     })
 }

@@ -3,7 +3,6 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use heliograph_cluster_api::settings::DEFINITIONS;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -127,8 +126,6 @@ fn interop_rendered_config_passes_serve_check() {
         ("/web/messenger", json!(false)),
         ("/push/contact", json!("admin@example.org")),
         ("/push/allowedPrivateNetworks", json!(["10.0.0.0/8"])),
-        ("/calls/stunUrls", json!(["stun:turn.example.org:3478"])),
-        ("/calls/turnUrls", json!(["turn:turn.example.org:3478"])),
         ("/calls/turnSecretName", json!("turn")),
         ("/mesh/enabled", json!(true)),
         ("/mesh/trustedNetworks", json!(["10.0.0.0/8"])),
@@ -193,7 +190,6 @@ fn chart_exposes_all_operator_and_frontend_config_keys() {
         let prefix = format!("{section}.");
         let missing: Vec<&str> = config_keys
             .iter()
-            .filter(|key| DEFINITIONS.iter().all(|setting| setting.key != *key))
             .filter_map(|key| key.strip_prefix(&prefix))
             .filter(|key| !CONFIGMAP_TEMPLATE.contains(&format!("    [{section}.{key}]\n")))
             .filter(|key| !key.contains('.') && !text.contains(&format!("    {key} = ")))

@@ -26,7 +26,7 @@ use metrics::gauge;
 
 use crate::{
     anonymous_lease,
-    config::{MosaicConfig, StorageLimits},
+    config::MosaicConfig,
     connected_client::Client,
     error::{MosaicError, error_to_outcome},
     limits::write::WriteLimiter,
@@ -78,7 +78,7 @@ pub(crate) struct StorageAdmission {
     relay: Arc<dyn Relay>,
     entities: Entities,
     timeout: ClusterTimeout,
-    limits: StorageLimits,
+    disk_percent: u8,
     write_limiter: Arc<WriteLimiter>,
     users: Arc<UserService>,
 }
@@ -94,7 +94,7 @@ impl StorageAdmission {
             relay: Arc::clone(&cluster.relay),
             entities: cluster.entities.clone(),
             timeout: ClusterTimeout(config.cluster_timeout),
-            limits: config.storage,
+            disk_percent: config.disk_percent,
             write_limiter: Arc::clone(write_limiter),
             users: Arc::clone(users),
         }
@@ -179,7 +179,7 @@ impl StorageAdmission {
 
     /// Returns how long anonymously submitted data is kept.
     pub(crate) fn anonymous_retention(&self) -> Duration {
-        self.limits.anonymous_retention
+        self.relay.settings().mosaic_anonymous_retention
     }
 
     /// Checks that the client's network may store `cost` more bytes of anonymous data.
@@ -207,7 +207,7 @@ impl StorageAdmission {
     async fn has_anonymous_room(&self, cost: u64) -> Result<bool, MosaicError> {
         let network = shared_quota::network_of(self.entities.default_owner()?);
         let check = |txn: &mut Transaction<'_>| {
-            shared_quota::has_room(txn, network, cost, self.limits.anonymous_bytes)
+            shared_quota::has_room(txn, network, cost, self.relay.settings().mosaic_anonymous_size)
         };
         let ledger = anonymous_lease::ledger_entity();
         Ok(self.entities.read(&ledger, self.timeout.deadline(), check).await?)
@@ -222,7 +222,7 @@ impl StorageAdmission {
 
     /// Returns the disk usage, in percent, at or above which new data of this class is rejected.
     fn disk_limit(&self, class: DataClass) -> u8 {
-        self.limits.disk_percent.saturating_add(class as u8)
+        self.disk_percent.saturating_add(class as u8)
     }
 
     /// Watches the disk usage, and keeps the `MosaicStorageFull` alarm raised while the disk is so
@@ -259,7 +259,7 @@ impl StorageAdmission {
                          rejects {rejected}. Add disk space, or list stored data with \
                          `heliograph mosaic usage` and delete some with `heliograph mosaic \
                          prune`.",
-                        self.limits.disk_percent
+                        self.disk_percent
                     );
                     alarms.raise(AlarmKind::MosaicStorageFull, None, detail);
                 }

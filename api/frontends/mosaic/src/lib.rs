@@ -35,11 +35,10 @@
 //!
 //! ```
 //! use heliograph_cluster_api::entities::HandlerRegistry;
-//! use heliograph_mosaic::{MosaicConfig, MosaicFrontend, UserPolicy};
+//! use heliograph_mosaic::{MosaicConfig, MosaicFrontend};
 //! use heliograph_server::Frontend;
 //!
-//! let mut config = MosaicConfig::new("127.0.0.1:8081".parse()?);
-//! config.users = UserPolicy::Allowlist;
+//! let config = MosaicConfig::new("127.0.0.1:8081".parse()?);
 //! let frontend = MosaicFrontend(config);
 //! let handlers = HandlerRegistry::new(frontend.entity_handlers())?;
 //! assert_eq!(frontend.name(), "mosaic");
@@ -82,7 +81,7 @@ mod usage_routes;
 mod write_services;
 
 pub use admission_webhook::{AdmissionWebhookConfig, FailurePolicy, WebhookSecret};
-pub use config::{InboxPolicy, MosaicConfig, StorageLimits, UserPolicy};
+pub use config::MosaicConfig;
 #[cfg(feature = "test-util")]
 pub use in_process::InProcessServer;
 pub use routes::{MosaicFrontend, entity_handlers};

@@ -9,8 +9,9 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    ClusterServices,
+    ClusterServices, Relay,
     entities::{Entities, EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction, TxnError},
+    settings::{InboxPolicy, UserPolicy},
 };
 use heliograph_mosaic_wire::{
     Kind, PublicKey, ReadAccess, Record, ServerRole, Tag,
@@ -22,7 +23,7 @@ use utoipa::IntoParams;
 
 use crate::{
     admin_api::{AdminProblems, TAG, invalid, parse_param},
-    config::{InboxPolicy, MosaicConfig, UserPolicy},
+    config::{MosaicConfig, server_roles},
     error::MosaicError,
     limits::write::WriteLimiter,
     records::{rows::Audience, store::MAX_INLINE_BYTES},
@@ -72,9 +73,7 @@ fn relevant_users(roles: &BTreeSet<ServerRole>, record: &Record) -> Vec<PublicKe
 pub(crate) struct UserService {
     entities: Entities,
     timeout: ClusterTimeout,
-    roles: BTreeSet<ServerRole>,
-    user_policy: UserPolicy,
-    inbox_policy: InboxPolicy,
+    relay: Arc<dyn Relay>,
     write_limiter: Arc<WriteLimiter>,
 }
 
@@ -87,11 +86,14 @@ impl UserService {
         Self {
             entities: cluster.entities.clone(),
             timeout: ClusterTimeout(config.cluster_timeout),
-            roles: config.roles.clone(),
-            user_policy: config.users,
-            inbox_policy: config.inbox,
+            relay: Arc::clone(&cluster.relay),
             write_limiter: Arc::clone(write_limiter),
         }
+    }
+
+    /// Returns the server's current roles.
+    pub(crate) fn roles(&self) -> BTreeSet<ServerRole> {
+        server_roles(&self.relay.settings())
     }
 
     /// Decides who may read a submitted record once it is stored. Returns `None` if this server
@@ -101,8 +103,10 @@ impl UserService {
         client_addr: &ClientAddr,
         record: &Record,
     ) -> Result<Option<Audience>, MosaicError> {
-        if self.serves_any(&relevant_users(&self.roles, record)).await? {
-            let restricted = match self.inbox_policy {
+        let settings = self.relay.settings();
+        let roles = server_roles(&settings);
+        if self.serves_any(&relevant_users(&roles, record)).await? {
+            let restricted = match settings.mosaic_inbox {
                 InboxPolicy::Moderated if record.is_readable_by(None) => Audience::Unapproved,
                 InboxPolicy::Private if record.is_readable_by(None) => Audience::Participants,
                 _ => return Ok(Some(Audience::ByKind)),
@@ -110,8 +114,8 @@ impl UserService {
             // Do not restrict who may read the record if the author is a user of this server and
             // the server stores its users' own posts (the outbox role). The inbox policy applies
             // only to records from other authors.
-            let is_in_outbox = self.roles.contains(&ServerRole::Outbox)
-                && self.serves_any(&[record.author()]).await?;
+            let is_in_outbox =
+                roles.contains(&ServerRole::Outbox) && self.serves_any(&[record.author()]).await?;
             return Ok(Some(if is_in_outbox { Audience::ByKind } else { restricted }));
         }
         // Accept a small key schedule (list of subkeys) even if its author is not a user of this
@@ -126,7 +130,7 @@ impl UserService {
 
     /// Returns `true` if this server stores data for at least one of `users`.
     pub(crate) async fn serves_any(&self, users: &[PublicKey]) -> Result<bool, MosaicError> {
-        if self.user_policy == UserPolicy::Everyone || users.is_empty() {
+        if self.relay.settings().mosaic_users == UserPolicy::Everyone || users.is_empty() {
             return Ok(!users.is_empty());
         }
         self.is_any_added(users).await
@@ -190,7 +194,7 @@ pub(crate) async fn list_mosaic_users(
         let until = membership.until_ms.map(|until| until / 1000);
         Some(MosaicUser { key: key(row_key)?, since: membership.since_ms / 1000, until })
     });
-    let serves = match service.user_policy {
+    let serves = match service.relay.settings().mosaic_users {
         UserPolicy::Everyone => ServedUsers::Everyone,
         UserPolicy::Allowlist => ServedUsers::Allowlist,
     };
@@ -236,7 +240,7 @@ pub(crate) async fn add_mosaic_user(
 
 /// Remove a user from the Mosaic server
 ///
-/// If `mosaic.users` is `allowlist`, the server then rejects new data from or for this user. Stored
+/// If `mosaic-users` is `allowlist`, the server then rejects new data from or for this user. Stored
 /// data is kept.
 #[utoipa::path(
     delete, path = "/admin/v1/mosaic/users/{key}", tag = TAG, params(UserPath),

@@ -17,7 +17,7 @@ use crate::{
     anonymous_lease::{LedgerHandler, ledger_entity},
     blobs::rows::BlobHandler,
     blocklist::rows::{MODERATION, moderation_entity},
-    config::{InboxPolicy, MosaicConfig},
+    config::MosaicConfig,
     dht::{DHT_PUBLICATIONS, prune_publications},
     home_page::{self, ServerInfo},
     html,
@@ -73,7 +73,7 @@ impl Frontend for MosaicFrontend {
         let Services { identity, pages, handlers, .. } = &services;
         let key_ready = CancellationToken::new();
         let security = Security::SelfSigned(Arc::clone(identity) as _, key_ready.clone());
-        spawn_tasks(context, &self.0, &services, key_ready);
+        spawn_tasks(context, &services, key_ready);
 
         let info = Arc::new(ServerInfo { identity: Arc::clone(identity), urls: self.0.urls });
         let endpoint = Arc::new(WebSocketEndpoint {
@@ -134,12 +134,7 @@ fn add_admin_routes(routes: &mut Routes<'_>, services: &Services) {
 }
 
 /// Starts the background tasks, which run until the server stops.
-fn spawn_tasks(
-    context: &FrontendContext,
-    config: &MosaicConfig,
-    services: &Services,
-    key_ready: CancellationToken,
-) {
+fn spawn_tasks(context: &FrontendContext, services: &Services, key_ready: CancellationToken) {
     let tasks = &context.tasks;
     if services.publisher.is_enabled() {
         tasks.spawn_restarting("dht-publisher", Arc::clone(&services.publisher), |dht| dht.run());
@@ -152,16 +147,9 @@ fn spawn_tasks(
         let storage = Arc::clone(&storage);
         async move { storage.update_anonymous_gauge().await }
     });
-    if config.inbox == InboxPolicy::Moderated {
-        let approvals = Arc::clone(&services.approvals);
-        tasks.spawn_restarting("mosaic-unapproved-gauge", approvals, |approvals| {
-            approvals.run_unapproved_gauge()
-        });
-    }
-    let blocklist = Arc::clone(&services.blocklist);
-    context.watch_entity("mosaic-blocklist", moderation_entity(), move || {
-        let blocklist = Arc::clone(&blocklist);
-        async move { blocklist.reload().await }
+    let state = (Arc::clone(&services.approvals), Arc::clone(&context.cluster.relay));
+    tasks.spawn_restarting("mosaic-unapproved-gauge", state, |(approvals, relay)| {
+        approvals.run_unapproved_gauge(relay)
     });
 }
 

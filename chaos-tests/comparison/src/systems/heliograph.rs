@@ -182,9 +182,9 @@ fn node_config(directory: &Path, first_port: u16, node: usize, cluster_id: &str)
          [cluster]\nid = \"{cluster_id}\"\nmembers = [{members}]\n\n\
          [peer]\nlisten = \"127.0.0.1:{peer}\"\ncertificate-file = {certificate:?}\n\
          private-key-file = {key:?}\nca-file = {ca:?}\n\n\
-         [client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\nregistration = \"open\"\n\
+         [client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n\
          websocket-url = \"ws://127.0.0.1:{http}/ws\"\n\n\
-         [limits]\nregistrations-per-hour = 0\nconnections-per-address = 10000\n\
+         [test-hooks]\nregistrations-per-hour = 0\nconnections-per-address = 10000\n\
          network-disk-share = 100\n\n\
          [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = {token:?}\n",
         data = directory.join(format!("data-{node}")),

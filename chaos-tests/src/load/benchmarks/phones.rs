@@ -111,7 +111,7 @@ fn production_options(spec: &ClusterSpec) -> ClusterOptions {
     let mut options = spec.to_options("load-phones");
     options.client_protocol = ClientProtocol::Tls;
     options.production_limits = true;
-    options.settings.retain(|(name, _)| !name.starts_with("HELIOGRAPH_LIMITS__"));
+    options.settings.retain(|(name, _)| name != "HELIOGRAPH_TEST_HOOKS__SENDER_SHARE");
     // By default, a node takes a client on a loopback address for a reverse proxy.
     options.settings.push(("HELIOGRAPH_CLIENT__TRUSTED_PROXIES".to_owned(), "[]".to_owned()));
     options

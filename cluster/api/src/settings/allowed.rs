@@ -21,6 +21,8 @@ pub enum Allowed {
     Switch,
     /// One of these words.
     OneOf(&'static [&'static str]),
+    /// A list of at least one of these words.
+    SomeOf(&'static [&'static str]),
     /// A quantity in a range.
     Range {
         /// The unit of the raw value.
@@ -62,7 +64,7 @@ impl Allowed {
     }
 
     /// Converts text to a raw value, without checking its range. Accepts the syntax of the command
-    /// line (`off`, `a,b`) and that of the configuration file (`false`, `["a", "b"]`).
+    /// line (`off`, `a,b`) and that of the desired state (`false`, `["a", "b"]`).
     pub(super) fn parse(self, text: &str) -> Option<Value> {
         match (self, text) {
             (Self::Switch, "on" | "true") => Some(true.into()),
@@ -72,7 +74,7 @@ impl Allowed {
             (Self::Range { can_be_unlimited: true, .. }, NONE | "0") => Some(0.into()),
             (Self::Range { unit, .. }, _) => unit.parse(text).map(Value::from),
             (Self::Networks(_) | Self::Urls(_), NONE) => Some(json!([])),
-            (Self::Networks(_) | Self::Urls(_), _) => {
+            (Self::SomeOf(_) | Self::Networks(_) | Self::Urls(_), _) => {
                 let split = |_| text.split(',').map(str::trim).collect();
                 Some(serde_json::from_str(text).unwrap_or_else(split))
             }
@@ -101,6 +103,9 @@ impl Allowed {
             Self::Range { min, max, can_be_unlimited, .. } => raw.as_u64().is_some_and(|value| {
                 (min..=max).contains(&value) || (can_be_unlimited && value == 0)
             }),
+            Self::SomeOf(words) => {
+                !items.is_empty() && items.iter().all(|it| words.iter().any(|word| it == word))
+            }
             Self::Networks(max) => items.len() <= max,
             Self::Urls(scheme) => items.iter().all(|url| {
                 let rest = url.as_str().and_then(|url| url.strip_prefix(scheme));
@@ -116,6 +121,7 @@ impl Allowed {
         match self {
             Self::Switch => json!({ "type": "boolean" }),
             Self::OneOf(words) => json!({ "type": "string", "enum": words }),
+            Self::SomeOf(words) => list(json!({ "type": "string", "enum": words })),
             Self::Range { min, max, can_be_unlimited, .. } => {
                 let min = if can_be_unlimited { 0 } else { min };
                 let mut schema = json!({ "type": "integer", "minimum": min });
@@ -141,6 +147,9 @@ impl fmt::Display for Allowed {
         match *self {
             Self::Switch => f.write_str("on or off"),
             Self::OneOf(words) => write!(f, "one of {}", words.join(", ")),
+            Self::SomeOf(words) => {
+                write!(f, "one or more of {}, with commas between them", words.join(", "))
+            }
             Self::Range { unit, min, max, can_be_unlimited } => {
                 let noun = match unit {
                     Unit::Count => "",

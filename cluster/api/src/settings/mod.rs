@@ -1,7 +1,7 @@
 //! The cluster settings, which operators can change at run time.
 //!
-//! Each setting is defined once, in `table.rs`. The configuration file, environment variables,
-//! `cluster set`, the admin API, the console and the reference page derive from that table.
+//! Each setting is defined once, in `table.rs`. `cluster set`, the desired state, the admin API,
+//! the console and the reference page derive from that table. A node's configuration has none.
 //!
 //! Settings are sent and stored as [`SettingValues`], a map from names to raw values. Code reads
 //! them from [`Settings`], the typed view of such a map.
@@ -21,8 +21,9 @@ use utoipa::{
 pub use self::{
     allowed::{Allowed, Unit},
     table::{
-        AckPolicy, DEFAULT_DEDUP_WINDOW_MS, DEFINITIONS, Definition, MAX_TTL_MS,
+        AckPolicy, DEFAULT_DEDUP_WINDOW_MS, DEFINITIONS, Definition, InboxPolicy, MAX_TTL_MS,
         MAX_UNREGISTERED_BYTES, MAX_UNREGISTERED_MESSAGES, RegistrationPolicy, Settings,
+        UserPolicy,
     },
 };
 
@@ -51,9 +52,9 @@ impl Definition {
         })
     }
 
-    /// Returns the setting's name, which is its key without the section.
+    /// Returns the setting's name.
     pub fn name(&self) -> &'static str {
-        self.key.split_once('.').expect("every key has a section").1
+        self.name
     }
 
     /// Returns the first line of the description, which has no final period.
@@ -295,7 +296,12 @@ mod tests {
         assert_eq!(properties.len(), DEFINITIONS.len());
         for definition in DEFINITIONS {
             for (keyword, expected) in definition.allowed.raw_schema().as_object().unwrap() {
-                assert_eq!(&properties[definition.name()][keyword], expected, "{}", definition.key);
+                assert_eq!(
+                    &properties[definition.name()][keyword],
+                    expected,
+                    "{}",
+                    definition.name
+                );
             }
         }
         assert_eq!(properties["message-size"]["maximum"], 1 << 20);

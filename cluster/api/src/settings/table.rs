@@ -27,6 +27,31 @@ pub const MAX_UNREGISTERED_MESSAGES: u32 = 32;
 /// files. The quota is small, because a sender can invent any number of ids.
 pub const MAX_UNREGISTERED_BYTES: u64 = MIB;
 
+const MOSAIC_ROLES: &[&str] = &["outbox", "inbox", "encryption"];
+
+/// The users for whom the Mosaic server stores data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum UserPolicy {
+    /// The server accepts data from any user.
+    Everyone,
+    /// The server serves only users that an operator has added.
+    Allowlist,
+}
+
+/// The readers of a public Mosaic record that the server stores only because it is addressed to one
+/// of the server's users. That user and the record's author can always read it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum InboxPolicy {
+    /// Any client can read the record.
+    Public,
+    /// Any client can read the record after an operator has approved it.
+    Moderated,
+    /// Only the author and the notified users can read the record.
+    Private,
+}
+
 /// The policy for registering new devices.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
@@ -55,11 +80,11 @@ pub enum AckPolicy {
     Explicit,
 }
 
-/// The key, allowed values and description of a setting.
+/// The name, allowed values and description of a setting.
 #[derive(Debug)]
 pub struct Definition {
-    /// The key in the configuration file: a section, a dot and the setting's name.
-    pub key: &'static str,
+    /// The name that `cluster set` takes.
+    pub(super) name: &'static str,
     /// The allowed values.
     pub allowed: Allowed,
     /// The lines of the doc comment.
@@ -72,7 +97,7 @@ macro_rules! settings {
         $(#[doc = $doc:literal])+
         $(#[serde(with = $with:literal)])?
         $field:ident: $type:ty {
-            key: $key:literal,
+            name: $name:literal,
             default: $default:expr,
             allowed: $allowed:expr,
         }
@@ -93,7 +118,7 @@ macro_rules! settings {
 
         /// The definitions of all settings.
         pub static DEFINITIONS: &[Definition] =
-            &[$(Definition { key: $key, allowed: $allowed, doc: &[$($doc),+] }),+];
+            &[$(Definition { name: $name, allowed: $allowed, doc: &[$($doc),+] }),+];
     };
 }
 
@@ -103,7 +128,7 @@ settings! {
     /// The WebSocket frame that delivers a message is about 1.4 times as large as the content. Many
     /// clients accept frames only up to 1 MiB, and the default limit keeps frames below that size.
     message_size: usize {
-        key: "limits.message-size",
+        name: "message-size",
         default: 720 * KIB as usize,
         allowed: Allowed::range(Bytes, KIB, MAX_CONTENT_BYTES as u64),
     }
@@ -112,7 +137,7 @@ settings! {
     /// It must not exceed `max-ttl`.
     #[serde(with = "milliseconds")]
     default_ttl: Duration {
-        key: "limits.default-ttl",
+        name: "default-ttl",
         // The MOSA specification prescribes this default.
         default: Duration::from_millis(30 * DAY),
         allowed: Allowed::range(Milliseconds, SECOND, MAX_TTL_MS),
@@ -120,7 +145,7 @@ settings! {
     /// Maximum time to live that a sender may request
     #[serde(with = "milliseconds")]
     max_ttl: Duration {
-        key: "limits.max-ttl",
+        name: "max-ttl",
         default: Duration::from_millis(90 * DAY),
         allowed: Allowed::range(Milliseconds, 60 * SECOND, MAX_TTL_MS),
     }
@@ -128,7 +153,7 @@ settings! {
     ///
     /// A device may send a burst of five times this number.
     requests_per_second: u32 {
-        key: "limits.requests-per-second",
+        name: "requests-per-second",
         // A phone sends fewer than 10 requests per second, and a gateway for 100 devices fewer
         // than 1,000. The default only stops clients that misbehave.
         default: 2_000,
@@ -141,37 +166,37 @@ settings! {
     /// `heliograph devices invite`. With `closed`, only an operator can add devices, with
     /// `heliograph devices import`.
     registration: RegistrationPolicy {
-        key: "client.registration",
+        name: "registration",
         default: RegistrationPolicy::Open,
         allowed: Allowed::OneOf(&["open", "signed", "invite", "closed"]),
     }
     /// Allow file uploads
     files: bool {
-        key: "limits.files",
+        name: "files",
         default: true,
         allowed: Allowed::Switch,
     }
     /// Forward audio and video call frames, which are never stored
     ephemeral_frames: bool {
-        key: "limits.ephemeral-frames",
+        name: "ephemeral-frames",
         default: true,
         allowed: Allowed::Switch,
     }
     /// Send push notifications to offline devices
     push: bool {
-        key: "client.push",
+        name: "push",
         default: true,
         allowed: Allowed::Switch,
     }
     /// Bandwidth limit per device, node and direction, in bytes per second
     device_bandwidth: u64 {
-        key: "limits.device-bandwidth",
+        name: "device-bandwidth",
         default: 0,
         allowed: Allowed::range_or_unlimited(Bytes, KIB, u64::MAX),
     }
     /// Bandwidth limit per connection and direction, in bytes per second
     connection_bandwidth: u64 {
-        key: "limits.connection-bandwidth",
+        name: "connection-bandwidth",
         default: 0,
         allowed: Allowed::range_or_unlimited(Bytes, KIB, u64::MAX),
     }
@@ -181,7 +206,7 @@ settings! {
     /// an IPv6 /48 network as one address. It does not apply to devices that register with an
     /// invitation.
     registrations_per_hour: u32 {
-        key: "limits.registrations-per-hour",
+        name: "registrations-per-hour",
         // The default is enough for a family or a small office.
         default: 20,
         allowed: Allowed::range_or_unlimited(Count, 1, 1_000_000),
@@ -191,21 +216,21 @@ settings! {
     /// For connections through a trusted proxy, the node counts by the client address that the
     /// proxy reports. If the proxy reports no address, all its clients share one connection limit.
     connections_per_address: u32 {
-        key: "limits.connections-per-address",
+        name: "connections-per-address",
         // The default allows 200 people with one phone each to share an address.
         default: 200,
         allowed: Allowed::range_or_unlimited(Count, 1, 1_000_000),
     }
     /// Maximum number of messages in a mailbox
     mailbox_messages: u32 {
-        key: "limits.mailbox-messages",
+        name: "mailbox-messages",
         // The default covers a month offline at 1 message every 4 minutes.
         default: 10_000,
         allowed: Allowed::range(Count, 100, 100_000),
     }
     /// Maximum total size of the messages in a mailbox
     mailbox_size: u64 {
-        key: "limits.mailbox-size",
+        name: "mailbox-size",
         // The default holds about 1,000 messages of the largest size that is stored in a row.
         default: 64 * MIB,
         allowed: Allowed::range(Bytes, MIB, GIB),
@@ -214,7 +239,7 @@ settings! {
     ///
     /// All senders that registered in the last 24 hours may together fill twice this percentage.
     sender_share: u8 {
-        key: "limits.sender-share",
+        name: "sender-share",
         default: 25,
         allowed: Allowed::range(Percent, 1, 100),
     }
@@ -223,19 +248,19 @@ settings! {
     /// The shards exchange their usage counts only once per second. A sender can therefore exceed
     /// this quota, or `sender-size`, by what it sends in one second.
     sender_messages: u32 {
-        key: "limits.sender-messages",
+        name: "sender-messages",
         default: 5_000,
         allowed: Allowed::range_or_unlimited(Count, 100, u64::MAX),
     }
     /// Maximum total size of one sender's pending messages
     sender_size: u64 {
-        key: "limits.sender-size",
+        name: "sender-size",
         default: 64 * MIB,
         allowed: Allowed::range_or_unlimited(Bytes, MIB, u64::MAX),
     }
     /// Maximum total size of one sender's files
     sender_files_size: u64 {
-        key: "limits.sender-files-size",
+        name: "sender-files-size",
         // The default is enough for two files of the maximum size.
         default: 4 * GIB,
         allowed: Allowed::range_or_unlimited(Bytes, MIB, u64::MAX),
@@ -246,27 +271,27 @@ settings! {
     /// is reserved for small messages. Raise the percentage if most clients share one address. 100
     /// turns off this limit, and the limit on message sizes that applies from 80% disk usage.
     network_disk_share: u8 {
-        key: "limits.network-disk-share",
+        name: "network-disk-share",
         default: 10,
         allowed: Allowed::range(Percent, 1, 100),
     }
     /// Networks in which each IP address may have 100 times the usual connections and registrations
     shared_networks: Vec<Subnet> {
-        key: "limits.shared-networks",
+        name: "shared-networks",
         // This list and the next are limited in length, because every request searches them.
         default: Vec::new(),
         allowed: Allowed::Networks(100),
     }
     /// Networks from which clients cannot register or connect
     banned_networks: Vec<Subnet> {
-        key: "limits.banned-networks",
+        name: "banned-networks",
         default: Vec::new(),
         allowed: Allowed::Networks(1_000),
     }
     /// Maximum difference between a client's `X-MOSA-Timestamp` and the server's clock
     #[serde(with = "milliseconds")]
     timestamp_skew: Duration {
-        key: "client.timestamp-skew",
+        name: "timestamp-skew",
         // The MOSA specification prescribes this default.
         default: Duration::from_millis(300 * SECOND),
         allowed: Allowed::range(Milliseconds, SECOND, DAY),
@@ -277,13 +302,13 @@ settings! {
     /// Ping. With `explicit`, the client must acknowledge each message. Use `explicit` if a proxy
     /// replies to Pings itself.
     acknowledgement: AckPolicy {
-        key: "client.acknowledgement",
+        name: "acknowledgement",
         default: AckPolicy::Pong,
         allowed: Allowed::OneOf(&["pong", "explicit"]),
     }
     /// STUN servers that calls use for NAT traversal
     stun_urls: Vec<String> {
-        key: "calls.stun-urls",
+        name: "stun-urls",
         default: Vec::new(),
         allowed: Allowed::Urls("stun"),
     }
@@ -291,14 +316,14 @@ settings! {
     ///
     /// Every node also needs `calls.turn-secret-file`.
     turn_urls: Vec<String> {
-        key: "calls.turn-urls",
+        name: "turn-urls",
         default: Vec::new(),
         allowed: Allowed::Urls("turn"),
     }
     /// Time for which the server keeps a message that was acknowledged only by a WebSocket Pong
     #[serde(with = "milliseconds")]
     pong_retention: Duration {
-        key: "limits.pong-retention",
+        name: "pong-retention",
         // Most users open the app again within a day.
         default: Duration::from_millis(DAY),
         allowed: Allowed::range(Milliseconds, SECOND, MAX_TTL_MS),
@@ -309,15 +334,71 @@ settings! {
     /// blobs that it fetches from other zones. It does not apply within a zone, or to Raft entries,
     /// backups and the uploads and downloads of clients.
     catch_up_bandwidth: u64 {
-        key: "limits.catch-up-bandwidth",
+        name: "catch-up-bandwidth",
         default: 0,
         // At the minimum, a shard of 4 GiB takes about an hour. A transfer must take far less than
         // a day, because the rotation of storage keys restarts it.
         allowed: Allowed::range_or_unlimited(Bytes, MIB, u64::MAX),
     }
+    /// Services that the Mosaic server provides
+    ///
+    /// `outbox` stores the records that the server's users publish. `inbox` stores public records
+    /// that are sent to these users, and `encryption` stores private records that are sent to them.
+    mosaic_roles: Vec<String> {
+        name: "mosaic-roles",
+        default: MOSAIC_ROLES.iter().map(ToString::to_string).collect(),
+        allowed: Allowed::SomeOf(MOSAIC_ROLES),
+    }
+    /// Users for whom the Mosaic server stores records
+    ///
+    /// With `allowlist`, add each user with `heliograph mosaic user add`.
+    mosaic_users: UserPolicy {
+        name: "mosaic-users",
+        default: UserPolicy::Everyone,
+        allowed: Allowed::OneOf(&["everyone", "allowlist"]),
+    }
+    /// Read access to the replies that Mosaic users receive from outside authors
+    ///
+    /// With `public`, anyone can read a reply. With `moderated`, an operator must approve the reply
+    /// first. With `private`, only its author and recipients can read it. A change applies only to
+    /// later replies. An outbox for all users has no outside authors, and must use `public`.
+    mosaic_inbox: InboxPolicy {
+        name: "mosaic-inbox",
+        default: InboxPolicy::Public,
+        allowed: Allowed::OneOf(&["public", "moderated", "private"]),
+    }
+    /// Maximum total size of anonymous Mosaic data, such as files uploaded without authentication
+    mosaic_anonymous_size: u64 {
+        name: "mosaic-anonymous-size",
+        // The default holds thousands of pictures, and is a small part of any useful disk.
+        default: GIB,
+        allowed: Allowed::range(Bytes, 0, u64::MAX),
+    }
+    /// Time after which anonymous Mosaic data expires
+    ///
+    /// A change applies only to later uploads.
+    #[serde(with = "milliseconds")]
+    mosaic_anonymous_retention: Duration {
+        name: "mosaic-anonymous-retention",
+        // The default is long enough for a recipient to return from a vacation.
+        default: Duration::from_millis(30 * DAY),
+        allowed: Allowed::range(Milliseconds, SECOND, 3650 * DAY),
+    }
+    /// Maximum total size of one sender's private Mosaic messages at one recipient
+    mosaic_sender_size: u64 {
+        name: "mosaic-sender-size",
+        // The default holds about 12,000 short messages, which is years of a conversation.
+        default: 16 * MIB,
+        allowed: Allowed::range(Bytes, 0, u64::MAX),
+    }
 }
 
 impl Settings {
+    /// Returns `true` if `mosaic-roles` contains the role with this name.
+    pub fn has_mosaic_role(&self, role: &str) -> bool {
+        self.mosaic_roles.iter().any(|it| it == role)
+    }
+
     /// Returns the number of requests that a device may send in a burst. With 5 s of the rate, a
     /// device can by default acknowledge a full mailbox without waiting.
     pub fn requests_burst(&self) -> u32 {

@@ -23,3 +23,4 @@ pub(crate) mod heartbeat;
 pub(crate) mod metadata_client;
 mod restore_start;
 pub(crate) mod seed_client;
+pub(crate) mod shared_config;

@@ -44,6 +44,11 @@ impl PeerTable {
         self.0.lock().peers.insert(from, (info, now));
     }
 
+    /// Returns the boot id in each peer's last heartbeat.
+    pub(crate) fn boot_ids(&self) -> BTreeMap<NodeId, u64> {
+        self.0.lock().peers.iter().map(|(node, (info, _))| (*node, info.boot_id)).collect()
+    }
+
     /// Returns the configured client URLs of all serving peers.
     pub(crate) fn client_urls(&self, now: Instant) -> Vec<String> {
         let state = self.0.lock();

@@ -11,6 +11,7 @@
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
+use heliograph_cluster_api::settings::{InboxPolicy, UserPolicy};
 use heliograph_cluster_api::{
     Quota, Secrets, SettingError, SettingValues, Settings, settings::Unit,
 };
@@ -137,6 +138,17 @@ impl ClusterSettings {
             Err(SettingError { setting, value: text(value), allowed })
         };
         let settings = self.current();
+        if settings.mosaic_inbox != InboxPolicy::Public
+            && settings.mosaic_users == UserPolicy::Everyone
+            && settings.has_mosaic_role("outbox")
+        {
+            return Err(SettingError {
+                setting: "mosaic-inbox",
+                value: format!("{:?}", settings.mosaic_inbox).to_lowercase(),
+                allowed: "public while `mosaic-users` is everyone and `mosaic-roles` has outbox"
+                    .into(),
+            });
+        }
         // The shards' limit is fixed when a cluster is formed, so it can be below today's maximum.
         let shard_limit = Duration::from_millis(self.shard_config.max_ttl_ms);
         at_most("max-ttl", settings.max_ttl, shard_limit, "the shards' limit")?;
@@ -151,6 +163,19 @@ mod tests {
 
     use super::*;
     use crate::machine::SenderShares;
+
+    #[test]
+    fn mosaic_inbox_cannot_be_restricted_if_the_restriction_has_no_effect() {
+        let is_valid = |other: (&str, &str)| {
+            let changes = SettingValues::parse(&[("mosaic-inbox", "private"), other]).unwrap();
+            ClusterSettings::default().validate_changes(&changes).is_ok()
+        };
+        assert!(is_valid(("mosaic-users", "allowlist")) && is_valid(("mosaic-roles", "inbox")));
+        assert!(
+            !is_valid(("mosaic-users", "everyone")) && !is_valid(("mosaic-roles", "inbox,outbox"))
+        );
+        assert!(!is_valid(("mosaic-roles", "[]")) && !is_valid(("mosaic-roles", "relay")));
+    }
 
     #[test]
     fn changes_must_be_in_range_and_fit_the_other_settings() {

@@ -5,7 +5,7 @@
 The test connects to each pod by name and registers a device. It is omitted if the certificate does
 not cover the pod names, or if registration is restricted.
 */ -}}
-{{- if not (or .Values.client.tlsSecretName .Values.acme.names (has (include "heliograph.settings" . | fromJson).registration (list "invite" "closed"))) -}}
+{{- if not (or .Values.client.tlsSecretName .Values.acme.names (has (.Values.settings).registration (list "invite" "closed"))) -}}
 {{- $name := include "heliograph.fullname" . -}}
 {{- $nodes := include "heliograph.nodeIds" . | splitList "," -}}
 # `helm test` sends a message through each node, and receives all of them through one node.

@@ -276,10 +276,8 @@ impl DevLayout {
             connections-per-address = 0
             shared-networks = (loopback.clone())
         };
-        // These limits are only initial values, so `cluster set` must not cause a drift warning.
-        let initial_keys = Vec::from_iter(limits.keys().map(|name| format!("limits.{name}")));
         let mut config = toml::toml! {
-            limits = limits
+            test-hooks = limits
             [node]
             id = (node.id)
             data-dir = (path(node.data_dir()))
@@ -290,7 +288,6 @@ impl DevLayout {
             shards = (shard_count(self.nodes.len()))
             replicas = replicas
             replace-after = (format!("{}s", REPLACE_AFTER.as_secs()))
-            ignore-drift = initial_keys
             [peer]
             listen = (node.peer.to_string())
             certificate-file = (tls_file(&format!("{name}.crt")))

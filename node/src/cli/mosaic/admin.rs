@@ -195,7 +195,7 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
                 }
                 (ServedUsers::Allowlist, false) => {}
                 _ => outln!(
-                    "the server is open to all users; set `mosaic.users = \"allowlist\"` to \
+                    "the server is open to all users; set `mosaic-users` to `allowlist` to \
                      restrict it to the listed users"
                 ),
             }

@@ -129,7 +129,7 @@ pub(super) enum MosaicCommand {
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Manage the users whose records the Mosaic server accepts, for clusters where `mosaic.users`
+    /// Manage the users whose records the Mosaic server accepts, for clusters where `mosaic-users`
     /// is "allowlist"
     #[command(subcommand)]
     User(UserCommand),
@@ -173,7 +173,7 @@ pub(super) enum MosaicCommand {
         admin: AdminArgs,
     },
     /// List the Mosaic replies that wait for a moderator's approval, for clusters where
-    /// `mosaic.inbox` is "moderated"
+    /// `mosaic-inbox` is "moderated"
     Pending {
         /// Options for connecting to the admin API.
         #[command(flatten)]

@@ -93,7 +93,7 @@ impl Tour {
         let shards = format!("shards = {SHARDS}");
         let path = support::configure_single_node(dir.path(), &shards, &sections);
         // Without a limit, registrations would not write the row that counts them.
-        let limit = [("HELIOGRAPH_LIMITS__REGISTRATIONS_PER_HOUR", "20")];
+        let limit = [("HELIOGRAPH_TEST_HOOKS__REGISTRATIONS_PER_HOUR", "20")];
         let tour = Self {
             node: NodeProcess::start_with_env(&dir.path().join("log"), &path, &limit),
             client: HttpClient::new(&format!("http://{http}")),
@@ -115,7 +115,11 @@ impl Tour {
     /// Starts the stopped node again, with a wall clock that is this many days ahead.
     pub(super) fn restart(&mut self, days: u32) {
         let (path, text) = &self.config;
-        fs::write(path, format!("{text}[test-hooks]\nclock-offset = \"{days}days\"\n")).unwrap();
+        fs::write(
+            path,
+            text.replace("[test-hooks]", &format!("[test-hooks]\nclock-offset = \"{days}days\"")),
+        )
+        .unwrap();
         self.node.restart();
         self.wait_until_ready();
     }

@@ -7,7 +7,7 @@ use heliograph_testkit::{eventually_blocking, secs};
 
 use crate::{
     node_process::NodeProcess,
-    support::{self, DevCluster, HttpClient, heliograph, utf8},
+    support::{self, HttpClient, heliograph, utf8},
 };
 
 /// Timeout for each step. No step takes nearly this long, even on a busy machine.
@@ -20,7 +20,7 @@ fn wait_for(poll: impl Fn() -> String, is_expected: impl Fn(&str) -> bool) {
     });
 }
 
-/// Simulates a `helm upgrade` that scales from one node to three and closes registration.
+/// Simulates a `helm upgrade` that scales from one node to three.
 #[test]
 #[ignore = "slow"]
 fn config_drift_is_reported_until_resolved() {
@@ -29,15 +29,14 @@ fn config_drift_is_reported_until_resolved() {
     let token = dir.path().join("token");
     fs::write(&token, "0123456789abcdef".repeat(2)).unwrap();
     let [client, admin] = [0; 2].map(|_| format!("127.0.0.1:{}", support::free_port()));
-    let sections = |extra: &str| {
+    let sections = {
         format!(
             "[admin]\nlisten = \"{admin}\"\ntoken-file = \"../token\"\n\
-             [client]\nlisten = \"{client}\"\ntls = \"off\"\n{extra}\n"
+             [client]\nlisten = \"{client}\"\ntls = \"off\"\n"
         )
     };
-    let start = |cluster, extra| {
-        NodeProcess::start(support::configure_single_node(dir.path(), cluster, &sections(extra)))
-    };
+    let start =
+        || NodeProcess::start(support::configure_single_node(dir.path(), "shards = 1", &sections));
     let url = format!("http://{admin}");
     let cluster = |args: &[&str]| {
         let target = ["--url", &url, "--token-file", token.to_str().unwrap()];
@@ -49,7 +48,7 @@ fn config_drift_is_reported_until_resolved() {
     let http = HttpClient::new(&format!("http://{client}"));
     let metrics = || http.get("/metrics", "").unwrap().1.as_str().unwrap().to_owned();
 
-    let node = start("shards = 1", "");
+    let node = start();
     wait_for(doctor, |output| output.contains("the configuration matches the cluster"));
     drop(node);
     let cluster_toml = dir.path().join("tls/cluster.toml");
@@ -58,7 +57,7 @@ fn config_drift_is_reported_until_resolved() {
     let three_nodes = format!("{one_node}{}{}", member(2), member(3));
     fs::write(&cluster_toml, three_nodes.replace("replicas = 1", "replicas = 3")).unwrap();
 
-    let node = start("shards = 1", "registration = \"closed\"");
+    let node = start();
     wait_for(status, |output| {
         output.contains(": degraded, ") && output.contains("ALARM config-drift")
     });
@@ -66,41 +65,15 @@ fn config_drift_is_reported_until_resolved() {
         for expected in [
             "`cluster.replicas` is 3, but 1 is in force.",
             "`heliograph cluster join 3 --address 127.0.0.3:9`",
-            "`heliograph cluster set registration closed`",
         ] {
             assert!(report.contains(expected), "expected {expected} in {report}");
         }
     }
-    assert!(metrics().contains("heliograph_node_config_drift{key=\"client.registration\"} 1"));
-    wait_for(
-        || cluster(&["set", "registration", "closed"]),
-        |output| output.contains("takes effect"),
-    );
-    wait_for(metrics, |output| output.contains("config_drift{key=\"client.registration\"} 0"));
     assert!(metrics().contains("heliograph_node_config_drift{key=\"cluster.replicas\"} 1"));
     drop(node);
 
-    // Remove the setting from the configuration file, while it stays in effect in the cluster.
-    // `doctor` must not report this as a mismatch between the file and the cluster.
     fs::write(&cluster_toml, one_node).unwrap();
-    let _node = start("shards = 1", "");
+    let _node = start();
     wait_for(status, |output| output.contains(": healthy, "));
     wait_for(doctor, |output| output.contains("the configuration matches the cluster"));
-}
-
-#[test]
-#[ignore = "slow"]
-fn cluster_set_causes_no_drift_in_dev_cluster() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut dev = DevCluster::start(dir.path(), 1);
-    let node = dev.wait_until_ready().remove(0);
-    for (name, value) in [("registration", "closed"), ("sender-share", "37")] {
-        let set = ["cluster", "set", name, value, "--data-dir", dir.path().to_str().unwrap()];
-        wait_for(|| utf8(&heliograph(&set).stdout), |output| output.contains("takes effect"));
-    }
-    let saved =
-        || fs::read_to_string(format!("{}/in-force.json", node.data_dir)).unwrap_or_default();
-    wait_for(saved, |saved| saved.contains("\"sender-share\": \"37\""));
-    let doctor = utf8(&heliograph(&["doctor", "--config", &node.config]).stdout);
-    assert!(doctor.contains("the configuration matches the cluster"), "{doctor}");
 }

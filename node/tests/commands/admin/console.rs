@@ -11,9 +11,7 @@ use crate::{
 #[ignore = "requires Chromium and Playwright"]
 fn interop_console_shows_problems_and_remedies_in_browser() {
     let dir = tempfile::tempdir().unwrap();
-    // The script changes this setting in the cluster, which raises the alarm `config-drift`.
-    let configured = [("HELIOGRAPH_LIMITS__REQUESTS_PER_SECOND", "3000")];
-    let mut dev = DevCluster::start_with_env(dir.path(), 3, &configured);
+    let mut dev = DevCluster::start(dir.path(), 3);
     dev.wait_until_ready();
     // The console must use the same setting names as the CLI.
     let listed =

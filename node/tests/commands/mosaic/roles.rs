@@ -105,8 +105,11 @@ impl Client<'_> {
 #[ignore = "slow"]
 fn cluster_meets_outbox_inbox_and_encryption_role_requirements() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev =
-        DevCluster::start_with_env(dir.path(), 3, &[("HELIOGRAPH_MOSAIC__USERS", "allowlist")]);
+    let mut dev = DevCluster::start_with_env(
+        dir.path(),
+        3,
+        &[("HELIOGRAPH_TEST_HOOKS__MOSAIC_USERS", "allowlist")],
+    );
     let nodes = dev.wait_until_ready();
     let (server, addresses) = server_key_and_addresses(dir.path());
     let [user, outsider, other] = [1, 2, 3].map(|seed| SecretKey::new(&[seed; 32]));

@@ -74,8 +74,8 @@ fn wait_for_outcome(dir: &Path, message: &MosaicMessage, expected: ResultCode) {
 fn anonymous_mosaic_data_expires_and_frees_its_quota() {
     let temp = tempfile::tempdir().unwrap();
     let settings = [
-        ("HELIOGRAPH_MOSAIC__ANONYMOUS_RETENTION", "1s"),
-        ("HELIOGRAPH_MOSAIC__ANONYMOUS_SIZE", "200KiB"),
+        ("HELIOGRAPH_TEST_HOOKS__MOSAIC_ANONYMOUS_RETENTION", "1s"),
+        ("HELIOGRAPH_TEST_HOOKS__MOSAIC_ANONYMOUS_SIZE", "200KiB"),
     ];
     let (dir, mut dev) = (temp.path(), DevCluster::start_with_env(temp.path(), 1, &settings));
     dev.wait_until_ready();

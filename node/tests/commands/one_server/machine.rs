@@ -73,7 +73,7 @@ impl Machine {
         let binary = env!("CARGO_BIN_EXE_heliograph");
         wrapper.args(line.split(' ').map(|word| if word == "heliograph" { binary } else { word }));
         // A developer's disk may be nearly full.
-        wrapper.env("HELIOGRAPH_LIMITS__NETWORK_DISK_SHARE", "100");
+        wrapper.env("HELIOGRAPH_TEST_HOOKS__NETWORK_DISK_SHARE", "100");
         support::isolate(&mut wrapper, self.dir.path());
         wrapper
     }

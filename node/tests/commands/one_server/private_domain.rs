@@ -27,7 +27,7 @@ impl Site {
         let mut command = support::command_in_home(self.dir.path());
         command.args(line.split(' ')).current_dir(self.dir.path());
         // A developer's disk may be nearly full.
-        command.env("HELIOGRAPH_LIMITS__NETWORK_DISK_SHARE", "100");
+        command.env("HELIOGRAPH_TEST_HOOKS__NETWORK_DISK_SHARE", "100");
         for (section, port) in ["CLIENT", "PEER", "ADMIN"].iter().zip(self.ports) {
             command.env(format!("HELIOGRAPH_{section}__LISTEN"), format!("127.0.0.1:{port}"));
         }

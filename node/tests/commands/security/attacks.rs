@@ -26,9 +26,9 @@ const ACK_PATH: &str = "/api/v1/messages/acknowledge";
 /// Limits that are low enough to reach with a few requests. By default, `heliograph dev` does not
 /// limit senders.
 const LIMITS: [(&str, &str); 3] = [
-    ("HELIOGRAPH_LIMITS__SENDER_SIZE", "1MiB"),
-    ("HELIOGRAPH_LIMITS__MAILBOX_MESSAGES", "100"),
-    ("HELIOGRAPH_LIMITS__SENDER_SHARE", "10"),
+    ("HELIOGRAPH_TEST_HOOKS__SENDER_SIZE", "1MiB"),
+    ("HELIOGRAPH_TEST_HOOKS__MAILBOX_MESSAGES", "100"),
+    ("HELIOGRAPH_TEST_HOOKS__SENDER_SHARE", "10"),
 ];
 
 /// Three nodes, and the API keys of two legitimate devices that registered before the attacks.

@@ -36,9 +36,9 @@ impl RotatingNode {
     fn start() -> Self {
         let admin = support::free_port();
         let sections = format!(
-            "[admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"admin-token\"\n\n\
-             [storage]\nkey-rotation-interval = \"{KEY_ROTATION_INTERVAL}\"\n\n\
-             [test-hooks]\nlog-segment-size = \"1MiB\"\n"
+            "log-segment-size = \"1MiB\"\n\
+             [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"admin-token\"\n\n\
+             [storage]\nkey-rotation-interval = \"{KEY_ROTATION_INTERVAL}\"\n"
         );
         let single = SingleNode::start("shards = 2", &sections);
         single.process.wait_for_log("ready");

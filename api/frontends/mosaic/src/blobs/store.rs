@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    ClusterServices,
+    ClusterServices, Relay,
     blobs::{BlobError, BlobService},
     entities::{Entities, EntityId, RowRange, Transaction, TxnError},
     model::Blob,
@@ -14,7 +14,7 @@ use heliograph_mosaic_wire::PublicKey;
 use crate::{
     blobs::rows::{ANONYMOUS_OWNER, BLOB, blob_entity, load_owners, remove_owners},
     blocklist::Blocklist,
-    config::MosaicConfig,
+    config::{MosaicConfig, has_public_blobs},
     error::MosaicError,
     limits::read::ReadLimiter,
     read_access::{AccessControl, ReaderContext},
@@ -34,7 +34,7 @@ pub(crate) struct BlobStore {
     entities: Entities,
     blob_service: Arc<dyn BlobService>,
     timeout: ClusterTimeout,
-    has_public_blobs: bool,
+    relay: Arc<dyn Relay>,
     read_limiter: Arc<ReadLimiter>,
     blocklist: Arc<Blocklist>,
     records: Arc<RecordStore>,
@@ -54,7 +54,7 @@ impl BlobStore {
             entities: cluster.entities.clone(),
             blob_service: Arc::clone(&cluster.blobs),
             timeout: ClusterTimeout(config.cluster_timeout),
-            has_public_blobs: config.has_public_blobs(),
+            relay: Arc::clone(&cluster.relay),
             read_limiter: Arc::clone(read_limiter),
             blocklist: Arc::clone(blocklist),
             records: Arc::clone(records),
@@ -78,7 +78,8 @@ impl BlobStore {
         owners.retain(|owner| !self.blocklist.blocks_user(owner));
         let is_visible = !owners.is_empty()
             && !self.blocklist.blocks_blob(hash)
-            && (self.has_public_blobs || self.can_read_private_blob(reader, hash, &owners).await?);
+            && (has_public_blobs(&self.relay.settings())
+                || self.can_read_private_blob(reader, hash, &owners).await?);
         Ok(blob.filter(|_| is_visible).map(|blob| (entity, blob)))
     }
 

@@ -4,10 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    ClusterServices,
+    ClusterServices, Relay,
     blobs::{BlobError, BlobService},
     entities::{Entities, EntityId, Transaction},
     model::UploadedBlob,
+    settings::UserPolicy,
 };
 use heliograph_mosaic_wire::{PublicKey, ResultCode};
 use heliograph_server::{MemoryBudget, cpu};
@@ -16,7 +17,7 @@ use tokio::task::JoinSet;
 use crate::{
     anonymous_lease::blob_cost,
     blobs::rows::{ANONYMOUS_OWNER, MAX_OWNERS, add_owner, blob_entity, load_owners},
-    config::{MosaicConfig, UserPolicy},
+    config::{MosaicConfig, has_public_blobs},
     connected_client::Client,
     disk_admission::{DataClass, select_account},
     error::{MosaicError, error_to_outcome},
@@ -66,8 +67,7 @@ pub(crate) struct BlobUploader {
     entities: Entities,
     blob_service: Arc<dyn BlobService>,
     timeout: ClusterTimeout,
-    user_policy: UserPolicy,
-    has_public_blobs: bool,
+    relay: Arc<dyn Relay>,
     records: Arc<RecordStore>,
     access: Arc<AccessControl>,
     checks: WriteChecks,
@@ -85,8 +85,7 @@ impl BlobUploader {
             entities: cluster.entities.clone(),
             blob_service: Arc::clone(&cluster.blobs),
             timeout: ClusterTimeout(config.cluster_timeout),
-            user_policy: config.users,
-            has_public_blobs: config.has_public_blobs(),
+            relay: Arc::clone(&cluster.relay),
             records: Arc::clone(records),
             access: Arc::clone(access),
             checks: checks.clone(),
@@ -117,7 +116,8 @@ impl BlobUploader {
             .map_err(to_outcome)?
             .unwrap_or(ANONYMOUS_OWNER);
         if owner == ANONYMOUS_OWNER
-            && (self.user_policy == UserPolicy::Allowlist || !self.has_public_blobs)
+            && (self.relay.settings().mosaic_users == UserPolicy::Allowlist
+                || !has_public_blobs(&self.relay.settings()))
         {
             return Err(ResultCode::REQUIRES_AUTHENTICATION);
         }
@@ -152,7 +152,7 @@ impl BlobUploader {
         // Reject the upload if blobs are private and this blob already has the maximum number of
         // owners. The server could not record the uploader as another owner. The users that the
         // uploader shares the blob with would then be unable to download it.
-        if current_owners.len() >= MAX_OWNERS && !self.has_public_blobs {
+        if current_owners.len() >= MAX_OWNERS && !has_public_blobs(&self.relay.settings()) {
             return Err(ResultCode::UNAUTHORIZED);
         }
         if let Some(webhook) = &self.checks.webhook {

@@ -48,7 +48,6 @@ pub(crate) struct DhtPublisher {
     entities: Entities,
     env: Env,
     timeout: ClusterTimeout,
-    roles: BTreeSet<ServerRole>,
     /// The cluster's public Mosaic URLs, in order of preference.
     urls: Vec<String>,
     publish_limiter: RateLimiter<ClientAddr>,
@@ -71,7 +70,6 @@ impl DhtPublisher {
             entities: cluster.entities.clone(),
             env: cluster.env.clone(),
             timeout: ClusterTimeout(config.cluster_timeout),
-            roles: config.roles.clone(),
             urls: config.urls.clone(),
             publish_limiter: RateLimiter::new(),
             identity: Arc::clone(identity),
@@ -101,7 +99,7 @@ impl DhtPublisher {
         };
         let server = self.identity.public_key()?;
         let roles_match = |servers: &ServerUsage| {
-            servers.server != server || servers.roles.is_subset(&self.roles)
+            servers.server != server || servers.roles.is_subset(&self.users.roles())
         };
         if !servers.iter().all(roles_match) {
             return Ok(ResultCode::UNAUTHORIZED);

@@ -1,10 +1,11 @@
 //! Lets operators approve or decline replies from authors who are not users of this server. Used
-//! with [`InboxPolicy::Moderated`](crate::InboxPolicy::Moderated).
+//! with [`InboxPolicy::Moderated`].
 
 use std::{sync::Arc, time::Duration};
 
 use axum::extract::State;
 use heliograph_cluster_api::entities::{EntityId, RowRange};
+use heliograph_cluster_api::{Relay, settings::InboxPolicy};
 use heliograph_mosaic_wire::api::{
     ModerationAction, MosaicOutcome, UnapprovedRecord, UnapprovedRecords,
 };
@@ -58,9 +59,11 @@ impl ApprovalQueue {
     }
 
     /// Periodically updates the metric that counts the records awaiting a moderator's approval.
-    pub(crate) async fn run_unapproved_gauge(self: Arc<Self>) {
+    pub(crate) async fn run_unapproved_gauge(self: Arc<Self>, relay: Arc<dyn Relay>) {
         loop {
-            if let Ok(pending) = self.scan_unapproved(METRICS_PAGE_DELAY).await {
+            if relay.settings().mosaic_inbox == InboxPolicy::Moderated
+                && let Ok(pending) = self.scan_unapproved(METRICS_PAGE_DELAY).await
+            {
                 gauge!(UNAPPROVED_RECORDS).set(pending.len() as f64);
             }
             tokio::time::sleep(METRICS_INTERVAL).await;
@@ -124,7 +127,7 @@ impl ApprovalQueue {
 
 /// List the Mosaic replies that await approval
 ///
-/// Replies need approval only if `mosaic.inbox` is `moderated`.
+/// Replies need approval only if `mosaic-inbox` is `moderated`.
 #[utoipa::path(
     get, path = "/admin/v1/mosaic/unapproved", tag = TAG,
     security(("admin_token" = ["operator"])),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::try_join_all;
 use heliograph_cluster_api::{
-    ClusterServices,
+    ClusterServices, Relay,
     entities::{Entities, Transaction},
 };
 use heliograph_mosaic_wire::{InboxRequest, PublicKey, Record, Reference, ResultCode};
@@ -39,7 +39,7 @@ const BYTES_PER_LISTED_SENDER: usize = 1024;
 pub(crate) struct InboxHandler {
     entities: Entities,
     timeout: ClusterTimeout,
-    sender_quota_bytes: u64,
+    relay: Arc<dyn Relay>,
     read_limiter: Arc<ReadLimiter>,
     records: Arc<RecordStore>,
     access: Arc<AccessControl>,
@@ -58,7 +58,7 @@ impl InboxHandler {
         Self {
             entities: cluster.entities.clone(),
             timeout: ClusterTimeout(config.cluster_timeout),
-            sender_quota_bytes: config.storage.sender_bytes,
+            relay: Arc::clone(&cluster.relay),
             read_limiter: Arc::clone(read_limiter),
             records: Arc::clone(records),
             access: Arc::clone(access),
@@ -69,7 +69,10 @@ impl InboxHandler {
     /// Returns the rules for storing a record. Rejects a private message if all of its recipients
     /// have blocked the sender.
     pub(crate) async fn admit(&self, record: &Record) -> Result<InboxRules, ResultCode> {
-        let mut rules = InboxRules { quota_bytes: self.sender_quota_bytes, ..Default::default() };
+        let mut rules = InboxRules {
+            quota_bytes: self.relay.settings().mosaic_sender_size,
+            ..Default::default()
+        };
         if !inbox::is_private_message(record) {
             return Ok(rules);
         }

@@ -1,7 +1,6 @@
 //! Tests for uploading, downloading and removing blobs.
 
 use bytes::Bytes;
-use heliograph_mosaic::MosaicConfig;
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, ServerRole, Tag};
 use heliograph_testkit::{eventually, secs};
@@ -82,11 +81,7 @@ pub(crate) async fn can_download_picture(node: &TestNode, client: Option<u8>) ->
 
 #[tokio::test]
 async fn encryption_server_serves_blob_only_to_owner_and_recipients() {
-    let node = TestNode::start_with(|config| MosaicConfig {
-        roles: [ServerRole::Encryption].into(),
-        ..config
-    })
-    .await;
+    let node = TestNode::start_with_settings(&[("mosaic-roles", "encryption")]).await;
     assert_eq!(upload_picture(&node, None, PICTURE).await, ResultCode::REQUIRES_AUTHENTICATION);
     assert_eq!(upload_picture(&node, Some(1), PICTURE).await, ResultCode::ACCEPTED);
     assert_eq!(upload_picture(&node, Some(3), b"knows the hash").await, ResultCode::INVALID);

@@ -1,7 +1,6 @@
 //! Tests for inbox policies, which control who can read replies from authors who are not users of
 //! the server.
 
-use heliograph_mosaic::{InboxPolicy, MosaicConfig, UserPolicy};
 use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, Record, RecordDraft, ResultCode, Tag,
 };
@@ -10,13 +9,10 @@ use crate::{QUERY_ID, TestNode, draft, get, now, publish, query, submit, user_ke
 
 /// Starts a server whose only user is user 1, and publishes three records that notify user 1. User
 /// 1 writes the first record. User 2, who is not a user of the server, writes the other two.
-async fn start_with_replies(inbox: InboxPolicy) -> (TestNode, Vec<Record>) {
-    let node = TestNode::start_with(|config| MosaicConfig {
-        users: UserPolicy::Allowlist,
-        inbox,
-        ..config
-    })
-    .await;
+async fn start_with_replies(inbox: &str) -> (TestNode, Vec<Record>) {
+    let node =
+        TestNode::start_with_settings(&[("mosaic-users", "allowlist"), ("mosaic-inbox", inbox)])
+            .await;
     node.admin_request(&format!("PUT users/{}", user_key(1).public_key()), "").await;
     let (connection, tags) = (node.connect(None).await, &Tag::notify(&user_key(1).public_key()));
     let mut records = Vec::new();
@@ -47,7 +43,7 @@ async fn visible_records(node: &TestNode, reader: Option<u8>, records: &[Record]
 
 #[tokio::test]
 async fn private_inbox_is_visible_only_to_participants() {
-    let (node, records) = start_with_replies(InboxPolicy::Private).await;
+    let (node, records) = start_with_replies("private").await;
     for (reader, count) in [(None, 1), (Some(3), 1), (Some(1), 3)] {
         assert_eq!(visible_records(&node, reader, &records).await, records[..count], "{reader:?}");
     }
@@ -71,7 +67,7 @@ async fn private_inbox_is_visible_only_to_participants() {
 
 #[tokio::test]
 async fn approval_notifies_subscribers_and_queue_omits_hidden_records() {
-    let (node, records) = start_with_replies(InboxPolicy::Moderated).await;
+    let (node, records) = start_with_replies("moderated").await;
     let (connection, mut streams) = (node.connect(None).await, Vec::new());
     for element in [
         FilterElement::Authors(vec![user_key(2).public_key()]),
@@ -108,7 +104,7 @@ async fn approval_notifies_subscribers_and_queue_omits_hidden_records() {
 
 #[tokio::test]
 async fn approved_record_becomes_public() {
-    let (node, records) = start_with_replies(InboxPolicy::Moderated).await;
+    let (node, records) = start_with_replies("moderated").await;
     assert_eq!(visible_records(&node, None, &records).await, records[..1]);
     assert_eq!(
         visible_records(&node, Some(1), &records).await,
@@ -127,7 +123,7 @@ async fn approved_record_becomes_public() {
 
 #[tokio::test]
 async fn submissions_are_rejected_after_membership_expires() {
-    let (node, records) = start_with_replies(InboxPolicy::Public).await;
+    let (node, records) = start_with_replies("public").await;
     let (author, connection, today) =
         (user_key(1), node.connect(None).await, now().to_unix().as_secs());
     for (until, expected) in
@@ -142,7 +138,7 @@ async fn submissions_are_rejected_after_membership_expires() {
 
 #[tokio::test]
 async fn page_full_of_a_hidden_kind_does_not_make_the_queue_look_empty() {
-    let (node, replies) = start_with_replies(InboxPolicy::Moderated).await;
+    let (node, replies) = start_with_replies("moderated").await;
     let (spammer, tags) = (user_key(3), &Tag::notify(&user_key(1).public_key()));
     let spam = |time| RecordDraft { kind: Kind(0x1c), tags, ..draft(&spammer, time, b"spam") };
     let spam: Vec<_> = (10..110).map(|time| spam(time).sign(&spammer).unwrap()).collect();

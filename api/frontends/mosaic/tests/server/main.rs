@@ -67,6 +67,14 @@ impl TestNode {
         Self::start_with_entities(configure, |entities| entities).await
     }
 
+    /// Starts a node and changes cluster settings, as `cluster set` does.
+    pub(crate) async fn start_with_settings(texts: &[(&str, &str)]) -> Self {
+        let (node, values) =
+            (Self::start().await, heliograph_cluster_api::SettingValues::parse(texts).unwrap());
+        node.server.relay.update_settings(|settings| *settings = (&values).into());
+        node
+    }
+
     /// Starts a node whose frontend uses the entities that `wrap` returns.
     pub(crate) async fn start_with_entities(
         configure: impl FnOnce(MosaicConfig) -> MosaicConfig,

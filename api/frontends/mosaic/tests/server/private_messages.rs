@@ -1,6 +1,5 @@
 //! Tests for deleting private messages, blocking their senders, and limiting what they can use.
 
-use heliograph_mosaic::{MosaicConfig, StorageLimits};
 use heliograph_mosaic_client::{MosaicClientError, MosaicConnection};
 use heliograph_mosaic_wire::{
     FilterElement, InboxRequest, Kind, PublicKey, Record, RecordDraft, Reference, ResultCode, Tag,
@@ -169,8 +168,7 @@ async fn only_the_user_lists_the_blocked_senders() {
 
 #[tokio::test]
 async fn sender_quota_applies_per_recipient_and_is_freed_by_removal() {
-    let storage = StorageLimits { sender_bytes: 50_000, ..StorageLimits::default() };
-    let node = TestNode::start_with(|config| MosaicConfig { storage, ..config }).await;
+    let node = TestNode::start_with_settings(&[("mosaic-sender-size", "50000B")]).await;
     let connection = node.connect(None).await;
     let [first, second, third, fourth] = [1, 2, 3, 4].map(|time| message(1, &[2, 3], time, 20_000));
     let over_quota = ResultCode::TEMPORARILY_BANNED_KEY;

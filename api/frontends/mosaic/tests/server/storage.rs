@@ -7,7 +7,7 @@ use std::{
 };
 
 use heliograph_cluster_api::{admin::AlarmKind, model::CHUNK_BYTES, storage::StorageOwner};
-use heliograph_mosaic::{InProcessServer, MosaicConfig, StorageLimits};
+use heliograph_mosaic::{InProcessServer, MosaicConfig};
 use heliograph_mosaic_client::MessageStream;
 use heliograph_mosaic_wire::{FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode, Tag};
 use heliograph_testkit::{eventually, secs};
@@ -30,12 +30,8 @@ fn blob_submission(fill: u8, bytes: usize) -> MosaicMessage {
 }
 
 /// Sends a submission from `OTHER_NETWORK`, without authentication.
-async fn submit_remotely(
-    node: &TestNode,
-    storage: StorageLimits,
-    message: &MosaicMessage,
-) -> ResultCode {
-    let config = MosaicConfig { storage, ..MosaicConfig::new(node.address) };
+async fn submit_remotely(node: &TestNode, message: &MosaicMessage) -> ResultCode {
+    let config = MosaicConfig::new(node.address);
     let server = InProcessServer::open(&config, node.server.cluster.clone()).await;
     let (client, stream) = tokio::io::duplex(1 << 20);
     tokio::spawn(server.serve(Box::new(stream), OTHER_NETWORK.into()));
@@ -100,8 +96,7 @@ async fn count(node: &TestNode, request: &str) -> u64 {
 
 #[tokio::test]
 async fn anonymous_quota_applies_only_to_anonymous_data() {
-    let storage = StorageLimits { anonymous_bytes: 200_000, ..StorageLimits::default() };
-    let node = TestNode::start_with(|config| MosaicConfig { storage, ..config }).await;
+    let node = TestNode::start_with_settings(&[("mosaic-anonymous-size", "200000B")]).await;
     node.admin_request(&format!("PUT users/{}", user_key(9).public_key()), "").await;
     assert_eq!(upload(&node, None, 1, 50_000).await, OK);
     assert_eq!(store(&node, None, 1, AUTHOR_ONLY, 45_000).await, OK);
@@ -129,7 +124,7 @@ async fn anonymous_quota_applies_only_to_anonymous_data() {
     assert_eq!(upload(&node, None, 2, 99_000).await, OK, "pruning should free the whole share");
     assert_eq!(upload(&node, None, 4, 10_000).await, rejected);
     assert_eq!(
-        submit_remotely(&node, storage, &blob_submission(4, 10_000)).await,
+        submit_remotely(&node, &blob_submission(4, 10_000)).await,
         OK,
         "another network should have its own share"
     );
@@ -317,7 +312,7 @@ async fn prune_by_network_counts_large_author_once_and_keeps_protected_data() {
 
 #[tokio::test]
 async fn prune_by_network_keeps_data_that_attacker_copied() {
-    let (node, limits) = (TestNode::start().await, StorageLimits::default());
+    let node = TestNode::start().await;
     let attacker = node.connect(None).await;
     for (seed, is_attacker_first) in [(1, true), (2, false)] {
         let author = user_key(seed);
@@ -327,9 +322,8 @@ async fn prune_by_network_keeps_data_that_attacker_copied() {
                 submit(&attacker, &record).await;
                 upload(&node, None, seed, 100).await;
             } else {
-                submit_remotely(&node, limits, &MosaicMessage::Submission(record.bytes().clone()))
-                    .await;
-                submit_remotely(&node, limits, &blob_submission(seed, 100)).await;
+                submit_remotely(&node, &MosaicMessage::Submission(record.bytes().clone())).await;
+                submit_remotely(&node, &blob_submission(seed, 100)).await;
             }
         }
     }

@@ -1,6 +1,5 @@
 //! Tests that an accepted record can be found by each of its tags.
 
-use heliograph_mosaic::{MosaicConfig, UserPolicy};
 use heliograph_mosaic_wire::{
     FilterElement, Kind, MosaicMessage, Record, RecordDraft, ResultCode, Tag,
 };
@@ -26,9 +25,7 @@ async fn find_by_tags(node: &TestNode, reader: u8, tags: &[u8]) -> Vec<Record> {
 async fn private_message_reaches_all_twelve_recipients() {
     // Send a private message to 12 recipients, of which only the last is a user of this server. All
     // 12 recipients must be able to find the message.
-    let node =
-        TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Allowlist, ..config })
-            .await;
+    let node = TestNode::start_with_settings(&[("mosaic-users", "allowlist")]).await;
     node.admin_request(&format!("PUT users/{}", user_key(111).public_key()), "").await;
     let message = RecordDraft {
         kind: DIRECT_MESSAGE,

@@ -1,15 +1,12 @@
 //! Tests for the user policy and the server roles.
 
-use heliograph_mosaic::{MosaicConfig, UserPolicy};
 use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, ServerRole, Tag};
 
 use crate::{TestNode, draft, submit, user_key, with_timeout};
 
 #[tokio::test]
 async fn server_accepts_only_records_by_or_for_its_users() {
-    let node =
-        TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Allowlist, ..config })
-            .await;
+    let node = TestNode::start_with_settings(&[("mosaic-users", "allowlist")]).await;
     let (member, outsider) = (user_key(1), user_key(2));
     let path = format!("users/{}", member.public_key());
     node.admin_request(&format!("PUT {path}"), "").await;
@@ -58,8 +55,7 @@ async fn server_accepts_only_records_by_or_for_its_users() {
 
 #[tokio::test]
 async fn server_accepts_only_records_for_configured_roles() {
-    let roles = [ServerRole::Encryption].into();
-    let node = TestNode::start_with(|config| MosaicConfig { roles, ..config }).await;
+    let node = TestNode::start_with_settings(&[("mosaic-roles", "encryption")]).await;
     let (author, connection) = (user_key(1), node.connect(None).await);
     let tags = Tag::notify(&user_key(2).public_key());
     for (kind, expected) in

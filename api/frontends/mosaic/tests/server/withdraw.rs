@@ -1,6 +1,5 @@
 //! Tests for withdrawing records and blobs.
 
-use heliograph_mosaic::{MosaicConfig, UserPolicy};
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{
     FilterElement, Kind, PublicKey, Record, RecordDraft, Reference, ResultCode, SecretKey, Tag,
@@ -208,9 +207,7 @@ async fn late_replaceable_record_extends_its_tombstone_to_older_versions() {
 
 #[tokio::test]
 async fn early_tombstones_need_a_known_author_disk_space_and_rate_limit() {
-    let node =
-        TestNode::start_with(|config| MosaicConfig { users: UserPolicy::Allowlist, ..config })
-            .await;
+    let node = TestNode::start_with_settings(&[("mosaic-users", "allowlist")]).await;
     let (connection, author) = (node.connect(None).await, user_key(1));
     node.admin_request(&format!("PUT users/{}", author.public_key()), "").await;
     let unseen = [version(UNIQUE, 1).id()];

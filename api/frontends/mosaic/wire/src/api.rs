@@ -178,7 +178,7 @@ pub struct MosaicUserPage {
     pub next: Option<String>,
 }
 
-/// The users whose records a Mosaic server stores, as set by `mosaic.users`.
+/// The users whose records a Mosaic server stores, as set by `mosaic-users`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub enum ServedUsers {
     /// All users.

@@ -94,9 +94,7 @@ fn signing_input(kind: BootstrapKind, seq: i64, text: &str) -> Vec<u8> {
 
 /// A service that a Mosaic server provides for its users. Each role stores a different group of
 /// records.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ServerRole {
     /// The server stores the records that its users publish.
