@@ -151,6 +151,11 @@ fn spawn_tasks(context: &FrontendContext, services: &Services, key_ready: Cancel
     tasks.spawn_restarting("mosaic-unapproved-gauge", state, |(approvals, relay)| {
         approvals.run_unapproved_gauge(relay)
     });
+    let blocklist = Arc::clone(&services.blocklist);
+    context.watch_entity("mosaic-blocklist", moderation_entity(), move || {
+        let blocklist = Arc::clone(&blocklist);
+        async move { blocklist.reload().await }
+    });
 }
 
 /// Returns the handlers for Mosaic's entity kinds. Every node needs them, even if the Mosaic

@@ -8,10 +8,11 @@ use heliograph_transport::{Lane, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use super::metadata_client::RPC_TIMEOUT;
 use crate::{
     process::Process,
     replication::membership::Membership,
-    rpc::{Call, Encoded, RPC_TIMEOUT, Request},
+    rpc::{Call, Encoded, Request},
 };
 
 /// Requests the boot id of a node's process, and the hashes of its shared values by key.

@@ -105,11 +105,8 @@ impl Client<'_> {
 #[ignore = "slow"]
 fn cluster_meets_outbox_inbox_and_encryption_role_requirements() {
     let dir = tempfile::tempdir().unwrap();
-    let mut dev = DevCluster::start_with_env(
-        dir.path(),
-        3,
-        &[("HELIOGRAPH_TEST_HOOKS__MOSAIC_USERS", "allowlist")],
-    );
+    let allowlist = &[("HELIOGRAPH_TEST_HOOKS__MOSAIC_USERS", "allowlist")];
+    let mut dev = DevCluster::start_with_env(dir.path(), 3, allowlist);
     let nodes = dev.wait_until_ready();
     let (server, addresses) = server_key_and_addresses(dir.path());
     let [user, outsider, other] = [1, 2, 3].map(|seed| SecretKey::new(&[seed; 32]));

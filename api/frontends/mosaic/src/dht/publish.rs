@@ -1,7 +1,7 @@
 //! Publishes two kinds of entries in the BitTorrent DHT: the URLs of this cluster, and the list of
 //! servers that each of its users has chosen.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::{
@@ -9,8 +9,7 @@ use heliograph_cluster_api::{
     entities::{Entities, Transaction},
 };
 use heliograph_mosaic_wire::{
-    Bootstrap, BootstrapKind, PublicKey, Record, ResultCode, ServerRole, ServerUsage,
-    format_server_urls,
+    Bootstrap, BootstrapKind, PublicKey, Record, ResultCode, ServerUsage, format_server_urls,
 };
 use heliograph_server::{ClientAddr, Rate, RateLimiter};
 use tokio::time::{Instant, sleep};

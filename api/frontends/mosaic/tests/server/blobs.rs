@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use heliograph_mosaic_client::MosaicConnection;
-use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, ServerRole, Tag};
+use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, Tag};
 use heliograph_testkit::{eventually, secs};
 
 use crate::{DIRECT_MESSAGE, TestNode, draft, now, publish, user_key, with_timeout};

@@ -1,6 +1,6 @@
 //! Tests for the user policy and the server roles.
 
-use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, ServerRole, Tag};
+use heliograph_mosaic_wire::{Kind, MosaicMessage, RecordDraft, ResultCode, Tag};
 
 use crate::{TestNode, draft, submit, user_key, with_timeout};
 
