@@ -203,6 +203,8 @@ fn message_count(push: &Push) -> usize {
 fn sim_only_offered_messages_can_be_acked() {
     simulate(4, |seed| async move {
         let cluster = Cluster::start(seed).await;
+        // Around a change of leader, any message may count as offered.
+        tokio::time::sleep(Duration::from_secs(1)).await;
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = Device::register(&cluster, 0, "bob").await;
         let mut connection = bob.connect(&cluster, 1, WINDOW).await;

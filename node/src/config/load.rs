@@ -114,8 +114,8 @@ fn find_cluster_setting(values: &Json) -> Option<(String, String)> {
         let setting = Definition::find(&format!("{section}-{name}")).or(Definition::find(name));
         let setting = setting.ok().filter(|_| Key::find(&key).is_none())?.name();
         let problem = format!(
-            "`{key}` is a setting that the cluster stores for all nodes; remove it here, and run \
-             `heliograph cluster set {setting} VALUE`"
+            "`{key}` is a setting that the cluster stores for all nodes; remove it here, and set \
+             `{setting}` with `heliograph cluster set`"
         );
         Some((key, problem))
     })

@@ -214,7 +214,7 @@ fn cluster_setting_in_file_or_environment_is_rejected_with_its_command() {
     ] {
         for result in load_from_both_sources(key, &"x".into()) {
             let error = result.unwrap_err();
-            assert!(error.contains(&format!("`heliograph cluster set {name} VALUE`")), "{error}");
+            assert!(error.contains(&format!("set `{name}` with")), "{error}");
         }
     }
 }

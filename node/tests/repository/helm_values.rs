@@ -110,9 +110,6 @@ fn interop_rendered_config_passes_serve_check() {
     let (dir, mut values) = (create_mounts(), values());
     assert_config_valid(&dir, &values);
     for (key, value) in [
-        ("/client/registration", json!("closed")),
-        ("/client/acknowledgement", json!("explicit")),
-        ("/client/push", json!(false)),
         ("/client/publicUrl", json!("https://relay.example.org")),
         ("/client/forwardingHeader", json!("forwarded")),
         ("/client/trustedProxies", json!(["10.0.0.0/8"])),

@@ -86,7 +86,7 @@ pub(super) fn update_alarms(checker: &IntegrityChecker) {
             "The replica diverged, and a copy of it was saved. Run `heliograph cluster salvage \
              {node}` to recover the undelivered messages in the copy. That command recovers \
              nothing else, such as group messages, files, key revocations and bans. `heliograph \
-             backup --diverged-node {node}` saves all data in the copy."
+             backup` with `--diverged-node {node}` saves all data in the copy."
         );
         details.insert(copy.group.0, detail);
     }

@@ -255,8 +255,8 @@ impl Salvager {
             warning = format!(
                 "this permanently deletes the saved copies on node {node}. Their rows: {rows}. The \
                  cluster may lack any of these rows, because a salvage recovers only the messages \
-                 in mailboxes. To keep all of them, first run `heliograph backup --diverged-node \
-                 {node}`"
+                 in mailboxes. To keep all of them, first run `heliograph backup` with \
+                 `--diverged-node {node}`"
             );
             let pending = copies.iter().filter(|(_, copy)| is_pending(copy));
             if let messages @ 1.. = pending.map(|(_, copy)| copy.messages).sum::<u64>() {

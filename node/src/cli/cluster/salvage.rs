@@ -36,9 +36,9 @@ fn format_report(node: u16, action: SalvageAction, report: &SalvageReport) -> St
             let mut text = format!(
                 "Salvaged {} ({already_present} already present, {expired} \
                  expired, {rejected} rejected).\nOnly messages in mailboxes are salvaged, not \
-                 group messages, files or other data. `heliograph backup --diverged-node {node}` \
-                 saves all of it. Repeat any key revocation, ban or setting change from the \
-                 affected period, and ask users to do the same.",
+                 group messages, files or other data. `heliograph backup` with `--diverged-node \
+                 {node}` saves all of it. Repeat any key revocation, ban or setting change from \
+                 the affected period, and ask users to do the same.",
                 plural(salvaged, "message")
             );
             if rejected == 0 {
