@@ -26,6 +26,9 @@ const ENV_PREFIX: &str = "HELIOGRAPH_";
 /// ignored, because Kubernetes sets `HELIOGRAPH_SERVICE_HOST` for a service named `heliograph`.
 const ENV_SEPARATOR: &str = "__";
 
+/// The sections in which an operator is likely to try a cluster setting.
+const SETTING_SECTIONS: [&str; 6] = ["calls", "client", "cluster", "limits", "mosaic", "settings"];
+
 /// Error returned when the configuration cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -105,7 +108,8 @@ pub(crate) fn load(
 
 /// Returns the key and the error message if `values` contain a cluster setting.
 fn find_cluster_setting(values: &Json) -> Option<(String, String)> {
-    let sections = values.as_object()?.iter().filter(|(name, _)| *name != test_hooks::SECTION);
+    let sections =
+        values.as_object()?.iter().filter(|(name, _)| SETTING_SECTIONS.contains(&name.as_str()));
     let mut entries = sections.flat_map(|(section, table)| {
         table.as_object().into_iter().flatten().map(move |(name, _)| (section, name))
     });

@@ -13,9 +13,11 @@ use super::{
 };
 
 /// The keys, and the sections whose keys, the nodes compare.
-const SHARED: [&str; 20] = [
+const SHARED: [&str; 21] = [
+    "acme.directory",
     "acme.names",
     "admin.oidc",
+    "admin.token-file",
     "calls.turn-secret-file",
     "client.registration-signature-texts",
     "cluster.replace-after",
@@ -28,8 +30,7 @@ const SHARED: [&str; 20] = [
     "mesh.max-hops",
     "mesh.plans",
     "mesh.spam-filter",
-    "mosaic.admission.on-failure",
-    "mosaic.admission.secret-file",
+    "mosaic.admission",
     "mosaic.urls",
     "operator",
     "traces.sample-ratio",

@@ -15,7 +15,7 @@ pub(crate) const START_TIME: &str = "heliograph_node_start_time_seconds";
 /// Gauge of each certificate's expiry time, in Unix seconds.
 pub(crate) const CERTIFICATE_EXPIRY_TIME: &str = "heliograph_node_certificate_expiry_time_seconds";
 
-/// Gauge of configured values that differ from those the cluster uses, by configuration key.
+/// Gauge of configured values that differ from the cluster or another node, by configuration key.
 pub(crate) const CONFIG_DRIFT: &str = "heliograph_node_config_drift";
 
 /// Gauge of the storage key rotation interval, in seconds.
@@ -36,7 +36,7 @@ const METRICS: MetricSet = MetricSet {
     gauges: &[
         (BUILD_INFO, "Always 1, labeled with the version of the running binary."),
         (START_TIME, "Start time of the process, in Unix seconds."),
-        (CONFIG_DRIFT, "Configured values that differ from those the cluster uses, by key."),
+        (CONFIG_DRIFT, "Configured values that differ from the cluster or another node, by key."),
         (
             KEY_ROTATION_INTERVAL,
             "Configured rotation interval of the storage encryption key, in seconds.",

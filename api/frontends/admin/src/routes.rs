@@ -81,15 +81,17 @@ impl AdminFrontend {
 /// Returns this crate's entity handlers. Every node must register them, even if the admin port is
 /// disabled.
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
-    [CLUSTER_CA, AUDIT, LAST_BACKUP, CREDENTIALS]
-        .map(|kind| {
-            Arc::new(NoopHandler(
-                kind,
-                "admin tokens and audit log",
-                OnDeletion::Keep("No client owns these rows"),
-            )) as Arc<dyn EntityHandler>
-        })
-        .into()
+    [
+        (CLUSTER_CA, "cluster CA keys"),
+        (AUDIT, "audit log entries"),
+        (LAST_BACKUP, "backup records"),
+        (CREDENTIALS, "admin tokens and sessions"),
+    ]
+    .map(|(kind, name)| {
+        Arc::new(NoopHandler(kind, name, OnDeletion::Keep("No client owns these rows")))
+            as Arc<dyn EntityHandler>
+    })
+    .into()
 }
 
 impl Frontend for AdminFrontend {

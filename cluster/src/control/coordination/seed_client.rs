@@ -28,7 +28,7 @@ use crate::{
     replication::{membership::Membership, replicas::Replicas},
     rpc::{
         call_as_guest,
-        join::{Applicant, DiskContent, JoinResponse, WaitReason},
+        join::{Applicant, DiskContent, GetPresence, JoinResponse, WaitReason},
     },
 };
 
@@ -37,6 +37,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of intervals for which a member must be out of touch before it asks the seeds. An election
 /// or an ordinary restart takes less time.
 const MEMBER_POLL_INTERVALS: u32 = 3;
+/// Interval between two searches for a disconnected member. An ordinary restart takes less time.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of seeds to try in one round. With random choices, a node finds one of 3 members
 /// among 30 addresses within a few rounds.
 const MAX_SEEDS_PER_ROUND: usize = 4;
@@ -79,7 +81,12 @@ impl SeedClient {
     }
 
     /// Contacts the seeds whenever this node is out of touch with the cluster. Never returns.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(self) {
+        let (process, membership) = (Arc::clone(&self.process), Arc::clone(&self.membership));
+        tokio::join!(self.rejoin(), find_silent_members(&process, &membership));
+    }
+
+    async fn rejoin(mut self) {
         let mut out_of_touch = 0_u32;
         loop {
             sleep(POLL_INTERVAL.mul_f64(self.rng.random_range(0.5..1.5))).await;
@@ -309,6 +316,35 @@ impl SeedClient {
     /// disk, it would create a second cluster.
     fn would_bootstrap_when_empty(&self) -> bool {
         matches!(&self.process.config.members[..], [only] if only.id == self.membership.local_id())
+    }
+}
+
+/// Looks for disconnected members at the seed addresses, because their stored addresses may be wrong.
+/// Never returns.
+async fn find_silent_members(process: &Process, membership: &Membership) {
+    let (network, mut rng) = (&*membership.network, SmallRng::seed_from_u64(process.boot_id));
+    loop {
+        sleep(SEARCH_INTERVAL).await;
+        let peers = membership.peers();
+        if peers.iter().all(|(node, _)| network.is_connected(*node)) {
+            continue;
+        }
+        let mut seeds = Vec::from_iter(resolve_seeds(network, &process.config.seeds).await);
+        let is_known = |seed: &String| {
+            peers.iter().any(|(node, at)| at == seed && network.is_connected(*node))
+        };
+        seeds.retain(|seed| !is_known(seed) && Some(seed) != process.config.address.as_ref());
+        seeds.shuffle(&mut rng);
+        let probe = async |seed: &String| {
+            let response =
+                call_as_guest(network, seed, &GetPresence, Instant::now() + SEARCH_INTERVAL);
+            if let Ok((node, _)) = response.await
+                && !network.is_connected(node)
+            {
+                membership.add_address_hint(node, seed);
+            }
+        };
+        join_all(seeds.iter().take(MAX_SEEDS_PER_ROUND).map(probe)).await;
     }
 }
 

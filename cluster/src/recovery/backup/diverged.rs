@@ -29,17 +29,17 @@ pub struct DivergedCopy {
 }
 
 impl DivergedCopy {
-    /// Decodes a node's list of copies, and returns the newest copy of each group. Returns `None` if
-    /// the list is malformed.
-    pub fn decode_list(bytes: &[u8]) -> Option<BTreeMap<GroupId, Self>> {
-        let mut copies: Vec<(GroupId, CopyHeader)> = rmp_serde::from_slice(bytes).ok()?;
-        copies.sort_by_key(|(_, header)| header.incarnation);
-        let describe = |(id, header): (GroupId, CopyHeader)| {
+    /// Decodes a node's list of copies. A group has several if it has diverged several times. Returns
+    /// `None` if the list is malformed.
+    pub fn decode_list(bytes: &[u8]) -> Option<BTreeMap<GroupId, Vec<Self>>> {
+        let mut copies = BTreeMap::<_, Vec<_>>::new();
+        for (id, header) in rmp_serde::from_slice::<Vec<(GroupId, CopyHeader)>>(bytes).ok()? {
             let (term, index) = header.last_entry.unwrap_or((1, 0));
-            let position = LogPosition { term, index };
-            (header.group, Self { id: id.0, pages: header.pages, position })
-        };
-        Some(copies.into_iter().map(describe).collect())
+            let copy =
+                Self { id: id.0, pages: header.pages, position: LogPosition { term, index } };
+            copies.entry(header.group).or_default().push(copy);
+        }
+        Some(copies)
     }
 
     /// Decodes one page into its keys and values, in ascending order. Returns `None` if the page is

@@ -200,12 +200,18 @@ impl Membership {
         }
     }
 
-    /// Forgets the peers and addresses that this node learned while it was out of touch with the
-    /// cluster. The current topology lists every member.
+    /// Forgets the peers that this node learned of while it was out of touch with the cluster, and
+    /// the further addresses of those that are connected. The current topology lists every member.
     pub(crate) fn clear_discovered_peers(&self) {
-        let peers = std::mem::take(&mut *self.discovered_peers.lock());
-        let hints = std::mem::take(&mut *self.address_hints.lock());
-        if !peers.is_empty() || !hints.is_empty() {
+        let mut is_changed = !std::mem::take(&mut *self.discovered_peers.lock()).is_empty();
+        let topology = self.topology();
+        self.address_hints.lock().retain(|node, _| {
+            let is_member = topology.as_ref().is_some_and(|it| it.member(*node).is_some());
+            let is_needed = is_member && !self.network.is_connected(*node);
+            is_changed |= !is_needed;
+            is_needed
+        });
+        if is_changed {
             self.connect_peers();
         }
     }

@@ -72,6 +72,11 @@ impl PeerTable {
         self.status(node) == Some(PeerStatus::LowSpace)
     }
 
+    /// Returns `true` if `node` last reported that it is ready for clients.
+    pub(crate) fn is_ready(&self, node: NodeId) -> bool {
+        matches!(self.status(node), Some(PeerStatus::Ready | PeerStatus::LowSpace))
+    }
+
     fn status(&self, node: NodeId) -> Option<PeerStatus> {
         self.0.lock().peers.get(&node).map(|(info, _)| info.status)
     }

@@ -249,7 +249,9 @@ impl Readiness {
         let current = reports.into_iter().filter(|(leader, _)| is_live(*leader));
         let lagging = current.flat_map(|(_, nodes)| nodes).collect();
         let members: Vec<_> = topology.members.iter().map(|member| member.id).collect();
-        is_unready_for_lag(local, &members, &lagging, is_live)
+        let peers = &self.membership.peer_table;
+        let is_serving = |node| node == local || (is_live(node) && peers.is_ready(node));
+        is_unready_for_lag(local, &members, &lagging, is_serving)
     }
 
     /// Waits until all local replicas have caught up with their leaders after startup, and then
@@ -273,9 +275,10 @@ fn is_unready_for_lag(
     node: NodeId,
     members: &[NodeId],
     lagging: &BTreeSet<NodeId>,
-    is_live: impl Fn(NodeId) -> bool,
+    is_serving: impl Fn(NodeId) -> bool,
 ) -> bool {
-    let is_out = |other: &&NodeId| !is_live(**other) || (**other < node && lagging.contains(other));
+    let is_out =
+        |other: &&NodeId| !is_serving(**other) || (**other < node && lagging.contains(other));
     lagging.contains(&node)
         && members.iter().filter(is_out).count() < members.len().saturating_sub(1) / 2
 }
@@ -284,11 +287,12 @@ fn is_unready_for_lag(
 mod tests {
     use super::*;
 
-    fn unready(members: u16, lagging: &[u16], dead: &[u16]) -> Vec<u16> {
+    fn unready(members: u16, lagging: &[u16], not_serving: &[u16]) -> Vec<u16> {
         let members: Vec<_> = (1..=members).map(NodeId).collect();
         let lagging = lagging.iter().copied().map(NodeId).collect();
-        let is_live = |node: NodeId| !dead.contains(&node.0);
-        let is_unready = |node: &&NodeId| is_unready_for_lag(**node, &members, &lagging, is_live);
+        let is_serving = |node: NodeId| !not_serving.contains(&node.0);
+        let is_unready =
+            |node: &&NodeId| is_unready_for_lag(**node, &members, &lagging, is_serving);
         members.iter().filter(is_unready).map(|node| node.0).collect()
     }
 

@@ -59,6 +59,9 @@ pub(super) struct CreateArgs {
     /// See docs/runbooks/HeliographReplicaDiverged.md.
     #[arg(long, value_name = "NODE", conflicts_with = "into")]
     pub(crate) diverged_node: Option<u16>,
+    /// Number of the copy to back up, if the node has diverged several times
+    #[arg(long, value_name = "NUMBER", requires = "diverged_node")]
+    pub(crate) copy: Option<usize>,
     /// Public key (`age1...`) to encrypt the backup to; repeat the flag or use commas for several
     /// keys
     ///

@@ -164,7 +164,7 @@ async fn write_backup(
 ) -> Result<Manifest, ExitError> {
     let client_ca = client_ca::find(args, cluster_id)?;
     let diverged = match args.diverged_node {
-        Some(node) => Some(DivergedNode::list(client, node).await?),
+        Some(node) => Some(DivergedNode::list(client, node, args.copy).await?),
         None => None,
     };
     let mut attempts = 1;
@@ -261,7 +261,15 @@ async fn download_group(
         Some((node, copy)) => node.read_blob_chunk(client, copy, (blob, chunk)).await,
         None => client.read_blob_chunk(&BlobChunkRef { group, blob, chunk }).await,
     };
+    let expected = referenced.len() as u64;
     let blobs = download_blobs(&read, &backup.blobs, group, name, referenced).await?;
+    // A saved copy never changes, so a blob that it lacks was not deleted in the meantime.
+    if copy.is_some() && blobs < expected {
+        let missing = plural(expected - blobs, "blob");
+        console::print_stderr(format_args!(
+            "the copy of {name} lacks {missing} (files or large messages), and so does the backup"
+        ));
+    }
     Ok(Some(ManifestGroup { name: name.to_owned(), snapshot, blake3, stats, blobs }))
 }
 

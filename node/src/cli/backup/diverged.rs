@@ -22,17 +22,18 @@ pub(super) struct DivergedNode {
 }
 
 impl DivergedNode {
-    /// Lists the copies of `node`. Fails if it has none.
-    pub(super) async fn list(client: &ClusterClient, node: u16) -> Result<Self, ExitError> {
+    /// Lists the copies of `node`. Fails if it has none, or if a group has several and `number`
+    /// does not select one.
+    pub(super) async fn list(
+        client: &ClusterClient,
+        node: u16,
+        number: Option<usize>,
+    ) -> Result<Self, ExitError> {
         let list = client.read_diverged(node, &DivergedPart::List).await?;
         let copies = DivergedCopy::decode_list(&list).context(MALFORMED)?;
-        if copies.is_empty() {
-            let error = anyhow!(
-                "node {node} has no saved copy of a diverged replica. Use the node that raised the \
-                 alarm `replica-diverged`"
-            );
-            return Err(ExitError::new(ExitReason::Cluster, error));
-        }
+        let copies = select(copies, number).map_err(|problem| {
+            ExitError::new(ExitReason::Cluster, anyhow!("node {node} {problem}"))
+        })?;
         Ok(Self { node, copies })
     }
 
@@ -98,5 +99,36 @@ impl DivergedNode {
             self.node
         );
         Err(ExitError::new(ExitReason::Cluster, error))
+    }
+}
+
+/// Selects each group's copy with this number, or its last copy if it has fewer.
+fn select<T: Copy>(
+    copies: BTreeMap<GroupId, Vec<T>>,
+    number: Option<usize>,
+) -> Result<BTreeMap<GroupId, T>, String> {
+    let count = copies.values().map(Vec::len).max().ok_or(
+        "has no saved copy of a diverged replica. Use the node that raised the alarm `replica-diverged`",
+    )?;
+    let number = number.or((count == 1).then_some(1)).filter(|it| (1..=count).contains(it));
+    let number = number.ok_or(format!(
+        "has up to {count} copies of one group. Write one backup for each, with --copy from 1 to {count}"
+    ))?;
+    Ok(copies.into_iter().map(|(group, all)| (group, all[number.min(all.len()) - 1])).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_copy_is_left_out_silently() {
+        let copies = BTreeMap::from([(GroupId(1), vec!['a', 'b']), (GroupId(2), vec!['c'])]);
+        let selected =
+            |number| select(copies.clone(), number).map(|it| String::from_iter(it.values()));
+        assert!(
+            selected(None).is_err() && selected(Some(0)).is_err() && selected(Some(3)).is_err()
+        );
+        assert_eq!((selected(Some(1)), selected(Some(2))), (Ok("ac".into()), Ok("bc".into())));
     }
 }
