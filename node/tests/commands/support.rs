@@ -160,8 +160,7 @@ impl DevCluster {
             .args(["dev", "--nodes", &nodes.to_string(), "--http-port", &port.to_string()])
             .arg("--data-dir")
             .arg(dir)
-            // The web app displays the operator's name.
-            .env("HELIOGRAPH_OPERATOR__NAME", "Sun & Sons")
+            .envs([DEV_OPERATOR])
             .envs(settings.iter().copied())
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
@@ -314,6 +313,9 @@ impl BackupKey {
     }
 }
 
+/// The operator's name on a [`DevCluster`], which the web app displays. A node that joins needs it too.
+pub(crate) const DEV_OPERATOR: (&str, &str) = ("HELIOGRAPH_OPERATOR__NAME", "Sun & Sons");
+
 /// Node configuration that removes the limits for newly registered devices and for each client IP
 /// address. Tests would otherwise reach these limits: all test devices are new, all connect from
 /// loopback, and a developer's disk may be nearly full.
@@ -322,14 +324,18 @@ pub(crate) const LIMITS_CONFIG: &str = "[test-hooks]\nnetwork-disk-share = 100\n
 /// Writes the configuration of a single-node cluster and returns its path.
 ///
 /// The node stores its data in `DIR/data`. `cluster` holds extra keys for the `[cluster]` section,
-/// and `sections` holds additional TOML sections. Keys before its first section are test hooks.
+/// and `sections` holds additional TOML sections.
 pub(crate) fn configure_single_node(dir: &Path, cluster: &str, sections: &str) -> String {
     let tls = dir.join("tls");
     let cluster_toml = std::fs::read_to_string(tls.join("cluster.toml")).unwrap();
+    let sections = match sections.contains("[test-hooks]\n") {
+        true => sections.replace("[test-hooks]\n", LIMITS_CONFIG),
+        false => format!("{LIMITS_CONFIG}{sections}"),
+    };
     let config = format!(
         "{}\n[node]\nid = 1\ndata-dir = \"../data\"\n\n\
          [peer]\nlisten = \"127.0.0.1:{}\"\ncertificate-file = \"node-1.crt\"\n\
-         private-key-file = \"node-1.key\"\nca-file = \"cluster-ca.crt\"\n\n{LIMITS_CONFIG}{sections}",
+         private-key-file = \"node-1.key\"\nca-file = \"cluster-ca.crt\"\n\n{sections}",
         cluster_toml.replace("[cluster]", &format!("[cluster]\n{cluster}")),
         free_port()
     );

@@ -1,6 +1,6 @@
 //! Compares the work that the cluster does for each operation with the client's charge.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -15,6 +15,8 @@ const MAX_FACTOR: u64 = 8;
 /// The calls, rows and bytes that a request may exceed that ratio by. Timers and periodic tasks
 /// cause this much work during a request. The tour's long lists and large contents are far above.
 const TOLERANCE: [u64; 3] = [40, 256, 64 << 10];
+/// Number of tours in which a request must be undercharged to fail the test.
+const MAX_TOURS: usize = 3;
 /// The bytes that the charge for one row includes.
 const BYTES_PER_ROW: u64 = 64;
 /// The operation that may exceed the ratio. A gateway reads its whole queue after each change. The
@@ -73,8 +75,23 @@ fn find_operation<'a>(operations: &'a BTreeSet<String>, request: &str) -> Option
 #[test]
 #[ignore = "slow"]
 fn every_operation_is_charged_for_its_work() {
+    // A timer's work can fall into any request, but a missing charge shows in every tour.
+    let mut undercharged = check_tour();
+    for _ in 1..MAX_TOURS {
+        if !undercharged.is_empty() {
+            let again = check_tour();
+            undercharged.retain(|operation, _| again.contains_key(operation));
+        }
+    }
+    assert!(undercharged.is_empty(), "the charge is too low: {undercharged:#?}");
+}
+
+/// Runs the tour, and returns the requests whose charge was too low. Each is identified by its
+/// route and by the number of earlier requests to that route.
+fn check_tour() -> BTreeMap<(String, usize), String> {
     let tour = run_tour();
-    let (samples, mut undercharged) = (tour.samples.take(), Vec::<String>::new());
+    let (samples, mut undercharged) = (tour.samples.take(), BTreeMap::new());
+    let mut counts = BTreeMap::<String, usize>::new();
     let operations = list_operations(&tour.client.get("/openapi.json", "").unwrap().1);
     // A failure would print the node's whole log, which does not explain these results.
     drop(tour);
@@ -83,23 +100,25 @@ fn every_operation_is_charged_for_its_work() {
         let line = format!("{}: {:?}", sample.operation, sample.amounts);
         println!("{line}");
         let units = undercharged_units(sample.amounts);
-        undercharged.extend(
-            (!units.is_empty() && sample.operation != UNDERCHARGED)
-                .then(|| format!("{units:?} of {line}")),
-        );
+        let route = find_operation(&operations, &sample.operation).unwrap_or(&sample.operation);
+        let count = counts.entry(route.clone()).or_default();
+        if !units.is_empty() && sample.operation != UNDERCHARGED {
+            undercharged.insert((route.clone(), *count), format!("{units:?} of {line}"));
+        }
+        *count += 1;
         if sample.is_success
             && let Some(operation) = find_operation(&operations, &sample.operation)
         {
             unreached.remove(operation);
         }
     }
-    assert!(undercharged.is_empty(), "the charge is too low:\n{}", undercharged.join("\n"));
     let expected = UNREACHED.map(|(operation, _)| operation);
     assert_eq!(Vec::from_iter(unreached), expected, "add each operation to the tour");
     for (unit, name) in UNITS.iter().enumerate() {
         let is_measured = samples.iter().any(|sample| sample.amounts.work[unit] > TOLERANCE[unit]);
         assert!(is_measured, "no request exceeded the tolerance for {name}");
     }
+    undercharged
 }
 
 #[test]

@@ -22,17 +22,18 @@ struct AdminNode {
 }
 
 impl AdminNode {
-    /// Starts the node. `client_config` holds extra keys for the `[client]` section.
-    fn start(client_config: &str) -> Self {
+    /// Starts the node. `settings` holds the initial cluster settings.
+    fn start(settings: &str) -> Self {
         let dir = tempfile::tempdir().unwrap();
         support::init_tls(dir.path());
         let (http, admin) = (support::free_port(), support::free_port());
         let token = dir.path().join("token");
         fs::write(&token, "0123456789abcdef".repeat(2)).unwrap();
         let sections = format!(
-            "[client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n{client_config}\n\
+            "[client]\nlisten = \"127.0.0.1:{http}\"\ntls = \"off\"\n\
              public-url = \"http://127.0.0.1:{http}\"\n\n\
-             [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"../token\"\n"
+             [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"../token\"\n\
+             [test-hooks]\n{settings}\n"
         );
         let config = support::configure_single_node(dir.path(), "", &sections);
         let admin = format!("http://127.0.0.1:{admin}");

@@ -152,7 +152,7 @@ fn messages_survive_node_join_replacement_and_removal() {
     let token = operator.write_join_token(&["join", "4", "--address", &peer, "--zone", "b"]);
     let with_token = |settings: &[(&'static str, &str)]| -> Vec<(String, String)> {
         let token = ("HELIOGRAPH_NODE__JOIN_TOKEN_FILE", token.to_str().unwrap());
-        let all = settings.iter().chain([&token]);
+        let all = settings.iter().chain([&token, &support::DEV_OPERATOR]);
         all.map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     };
     let joining = with_token(&fourth_env);

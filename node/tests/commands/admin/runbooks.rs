@@ -265,7 +265,8 @@ fn replica_moves_finish_after_target_disk_repair() {
         eventually_blocking(TIMEOUT, || serde_json::from_slice(&run(&replace).stdout));
     let token = dir.path().join("join-token");
     fs::write(&token, replaced["token"].as_str().unwrap()).unwrap();
-    let settings = [("HELIOGRAPH_NODE__JOIN_TOKEN_FILE", token.to_str().unwrap())];
+    let settings =
+        [("HELIOGRAPH_NODE__JOIN_TOKEN_FILE", token.to_str().unwrap()), support::DEV_OPERATOR];
     let log = dir.path().join("log-3");
     let clients = [0, 1, 2].map(|index| HttpClient::new(&nodes[index].url));
     let moving = |clients: &[HttpClient]| -> f64 {

@@ -36,7 +36,7 @@ fn interop_status_issues_working_turn_credentials_to_devices_only() {
     let _turn = start_turn_server(config.to_str().unwrap(), turn);
     support::init_tls(dir.path());
     let sections = format!(
-        "stun-urls = [\"stun:127.0.0.1:{turn}\"]\nturn-urls = [\"turn:127.0.0.1:{turn}\"]\n\
+        "[test-hooks]\nstun-urls = [\"stun:127.0.0.1:{turn}\"]\nturn-urls = [\"turn:127.0.0.1:{turn}\"]\n\
          [calls]\nturn-secret-file = \"../turn-secret\"\n"
     );
     let node = SingleNode::start_in(dir, "", &sections);

@@ -36,7 +36,7 @@ impl RotatingNode {
     fn start() -> Self {
         let admin = support::free_port();
         let sections = format!(
-            "log-segment-size = \"1MiB\"\n\
+            "[test-hooks]\nlog-segment-size = \"1MiB\"\n\
              [admin]\nlisten = \"127.0.0.1:{admin}\"\ntoken-file = \"admin-token\"\n\n\
              [storage]\nkey-rotation-interval = \"{KEY_ROTATION_INTERVAL}\"\n"
         );
