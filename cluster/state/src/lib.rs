@@ -43,6 +43,7 @@
 //!     origin: MessageOrigin::EstablishedDevice,
 //!     receipt: None,
 //!     payer: None,
+//!     notice: None,
 //! });
 //! let batch = CommandBatch { time_ms: 1_000, commands: vec![enqueue.clone(), enqueue] };
 //! let outcomes = shard.apply(&mut rows, &batch)?.outcomes;

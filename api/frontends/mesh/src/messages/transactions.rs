@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError, time_until};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use heliograph_server::Gcra;
 use serde::{Deserialize, Serialize};
@@ -364,6 +364,7 @@ pub(crate) fn list_changes(
 ) -> Result<Vec<(String, MessageRow)>, TxnError> {
     let start = change_key(after_seq.saturating_add(1));
     let entries = txn.scan::<MessageIdRow>(start, "c0", limit)?;
+    txn.prefetch(entries.iter().map(|(_, MessageIdRow(id))| RowRange::single(message_key(id))))?;
     let mut messages = Vec::with_capacity(entries.len());
     for (_, MessageIdRow(id)) in entries {
         if let Some(row) = txn.get::<MessageRow>(message_key(&id))? {
