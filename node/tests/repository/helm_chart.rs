@@ -253,7 +253,10 @@ fn interop_chart_rejects_invalid_values() {
     for (values, expected) in [
         (json!({ "nodes": 2 }), "increase nodes or decrease replicas"),
         (json!({ "nodes": 4, "replicas": 4 }), "must be 1, 3 or 5"),
-        (json!({ "settings": turn, "membership": "automatic" }), "requires calls.turnSecretName"),
+        (
+            json!({ "settings": turn, "membership": "automatic", "admin": { "secretName": "admin" } }),
+            "requires calls.turnSecretName",
+        ),
         (
             json!({ "mesh": { "billing": { "url": "https://a.example" } } }),
             "mesh.billing.secretName",
