@@ -953,8 +953,21 @@ impl Verdict {
 
     /// Makes the failed checks inconclusive because of `cause`, except those about safety.
     pub(crate) fn excuse(&mut self, cause: &'static str) {
+        self.excuse_if(cause, |check| !check.is_about_safety());
+    }
+
+    /// Also excuses missing messages, because a terminated run has not read the mailboxes to the end.
+    pub(crate) fn excuse_termination(&mut self) {
+        let is_undelivered =
+            |it: &Anomaly| matches!(it, Anomaly::Lost { .. } | Anomaly::NotDrained { .. });
+        self.excuse_if("the run was terminated", |check| {
+            !check.is_about_safety() || check.anomalies.iter().all(is_undelivered)
+        });
+    }
+
+    fn excuse_if(&mut self, cause: &'static str, is_excused: impl Fn(&CheckResult) -> bool) {
         let failed = self.checks.iter_mut().filter(|check| check.anomaly_count > 0);
-        for check in failed.filter(|check| !check.is_about_safety()) {
+        for check in failed.filter(|check| is_excused(check)) {
             let anomalies = std::mem::take(&mut check.anomaly_count);
             (check.anomalies, check.first_anomaly_at) = (Vec::new(), None);
             check.add_coverage_gap(CoverageGap::Disturbed { anomalies, cause });

@@ -165,7 +165,7 @@ pub async fn run(
     let saved = save_logs(&cluster, profile, run_dir, &recorder);
     let mut last = RunResult::new(&recorder, &profile.expectation(), abort_reason.or(saved.err()));
     if is_terminated {
-        last.verdict.excuse("the run was terminated");
+        last.verdict.excuse_termination();
     }
     verdict.merge(last.verdict);
     Ok(RunResult { verdict, ..last })
