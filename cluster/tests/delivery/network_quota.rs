@@ -288,6 +288,6 @@ fn sim_acknowledged_messages_count_while_they_are_deduplicated() {
             sent += 1;
             assert!(sent < 1_000, "the deduplication entries take more than 5% of the disk");
         }
-        assert!(sent > 50, "only {sent} messages were accepted");
+        assert!(sent > 95, "only {sent} messages were accepted");
     });
 }
