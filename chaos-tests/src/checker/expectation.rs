@@ -1,6 +1,6 @@
 //! The limits that a run must meet and the faults that it must cover.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 /// The default allowance for a node's memory growth as its caches fill, in bytes.
 pub const DEFAULT_MEMORY_SLACK: u64 = 96 << 20;
@@ -15,7 +15,7 @@ pub struct RequiredFault {
 }
 
 /// The limits on Raft elections and leadership transfers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeadershipLimits {
     /// The maximum increase of a group's term after one fault or recovery action.
     pub max_term_changes: u64,
@@ -23,6 +23,8 @@ pub struct LeadershipLimits {
     pub settle_after_fault: Duration,
     /// The time after a recovery action, or after the start, from which no term may change.
     pub settle_after_recovery: Duration,
+    /// The position of each node's zone among the leader zones, if it is one of them.
+    pub zone_ranks: BTreeMap<u16, usize>,
 }
 
 /// The limits of a soak test that depend on its workload.

@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde::{Deserialize, Deserializer};
 
 use crate::{
-    address::zone_names,
+    address::{zone_names, zone_of},
     checker::{DEFAULT_MEMORY_SLACK, Expectation, LeadershipLimits, RequiredFault, SoakLimits},
     cluster::PeerNetwork,
     faults::{Attack, CorruptionKind, Distances, Guide, Impairment, UnsyncedWrites},
@@ -634,6 +634,12 @@ impl Profile {
                 max_term_changes: limits.max_term_changes,
                 settle_after_fault: limits.settle_after_fault,
                 settle_after_recovery: limits.settle_after_recovery,
+                zone_ranks: (1..=self.nodes)
+                    .filter_map(|node| {
+                        let zone = zone_of(node, self.zones);
+                        Some((node, self.leader_zones.iter().position(|it| *it == zone)?))
+                    })
+                    .collect(),
             }),
         }
     }

@@ -3,6 +3,9 @@
 //!
 //! The cluster counts as settled some time after each fault and each recovery action. It must
 //! therefore also settle while a fault lasts, such as a cut link between two regions.
+//!
+//! Leaders return to a preferred zone after a wait that doubles with each failure of that zone, up
+//! to 5 minutes. Such a return may therefore come at any time, but it counts toward the limit.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,7 +23,8 @@ use crate::{
 /// cluster. Its `repeat_count` is the number of term changes that faults excuse.
 pub fn check(history: &History, limits: &LeadershipLimits) -> CheckResult {
     let mut result = CheckResult::new("leadership");
-    let mut latest_terms: BTreeMap<u32, u64> = BTreeMap::new();
+    // The latest term of each group, and the rank of its leader's zone.
+    let mut latest_terms: BTreeMap<u32, (u64, usize)> = BTreeMap::new();
     // The term changes of each group since the latest fault or recovery action began.
     let mut changes: BTreeMap<u32, u64> = BTreeMap::new();
     let mut after = "the start".to_owned();
@@ -40,15 +44,22 @@ pub fn check(history: &History, limits: &LeadershipLimits) -> CheckResult {
                 };
                 (settled_at, is_injecting) = (settled_at.max(*at + settle_time), false);
             }
-            (Operation::Leadership { groups, .. }, _) => {
-                let is_settled = !is_injecting && *at >= settled_at;
-                let limit = if is_settled { 0 } else { limits.max_term_changes };
+            (Operation::Leadership { node, groups, .. }, _) => {
+                let rank = limits.zone_ranks.get(node).copied().unwrap_or(usize::MAX);
                 for &(group, term) in groups {
-                    result.checked_count += u64::from(is_settled);
-                    let latest = latest_terms.entry(group).or_insert(term);
+                    let latest = latest_terms.entry(group).or_insert((term, rank));
                     // An old leader may still report an earlier term.
-                    let increase = term.saturating_sub(*latest);
-                    *latest += increase;
+                    let increase = term.saturating_sub(latest.0);
+                    if increase > 0 {
+                        if rank < latest.1 {
+                            // The zone's nodes then balance their leaderships.
+                            settled_at = settled_at.max(*at + limits.settle_after_fault);
+                        }
+                        *latest = (term, rank);
+                    }
+                    let is_settled = !is_injecting && *at >= settled_at;
+                    let limit = if is_settled { 0 } else { limits.max_term_changes };
+                    result.checked_count += u64::from(is_settled);
                     let total = changes.entry(group).or_default();
                     *total += increase;
                     if increase > 0 && *total > limit {
@@ -79,6 +90,7 @@ mod tests {
         max_term_changes: 2,
         settle_after_fault: Duration::from_secs(10),
         settle_after_recovery: Duration::from_secs(30),
+        zone_ranks: BTreeMap::new(),
     };
 
     /// Appends observations of group 7 as `(seconds to wait, term)`.
@@ -134,6 +146,20 @@ mod tests {
     fn election_in_settled_cluster_fails_even_while_link_is_cut() {
         assert_eq!(flaps(&history(&[(11, 2)], &[])), [(1, true)]);
         assert_eq!(flaps(&history(&[], &[(31, 2)])), [(1, true)]);
+    }
+
+    #[test]
+    fn late_return_to_preferred_zone_passes_but_leaving_it_fails() {
+        let limits = LeadershipLimits { zone_ranks: [(1, 0), (2, 1)].into(), ..LIMITS };
+        for (leaders, passes) in [(&[2, 1][..], true), (&[1, 2], false), (&[2, 1, 1], false)] {
+            let mut builder = HistoryBuilder::default();
+            for (&node, term) in leaders.iter().zip(1..) {
+                let (requested_at, groups) = (Duration::ZERO, vec![(7, term)]);
+                let leadership = Operation::Leadership { node, requested_at, groups };
+                builder.wait(Duration::from_secs(240)).push(Phase::Ok, leadership);
+            }
+            assert_eq!(check(&builder.build(), &limits).passed(), passes, "{leaders:?}");
+        }
     }
 
     #[test]
