@@ -63,12 +63,3 @@ groups:
           summary: A new phone needs an operator's approval to take over its old device id
           runbook: docs/runbooks/HeliographTakeoverRequestsPending.md
           action: Run `heliograph devices takeovers`, and approve the requests that you can verify.
-      # The second ACME attempt comes after 2 minutes and may succeed.
-      - alert: HeliographCertificateMissing
-        expr: heliograph_cluster_alarms{kind="certificate-missing"} > 0
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: A node has no valid client certificate, so clients cannot connect to it
-          runbook: docs/runbooks/HeliographCertificateMissing.md
-          action: Run `heliograph cluster status` and search the logs for `failed to obtain ACME certificate`.

@@ -2,16 +2,21 @@
 #
 # Severities: `critical` should page an operator, `warning` can wait until the morning, and `info`
 # is not urgent. One Prometheus may monitor several clusters. Each cluster must be a `job` whose
-# name contains `heliograph`, as it is with this chart.
+# name contains `heliograph`. The chart sets such a name, whatever the release is called.
+#
+# The chart records `heliograph:expected_nodes` and `heliograph:expected_backups` from its values.
+# docs/guides/monitoring.md shows how to record them without the chart. The chart also restricts
+# each rule to the release's job, so every rule must keep the labels `namespace` and `job`.
 groups:
   - name: heliograph-cluster
     rules:
       # `min` ignores a single partitioned node. The second term covers the case that all nodes are
-      # down.
+      # down, and the third that all pods are gone, which leaves no scrape target.
       - alert: HeliographShardsWithoutLeader
         expr: >-
           min by (namespace, job) (heliograph_cluster_shards_without_leader) > 0
           or max by (namespace, job) (up{job=~".*heliograph.*"}) == 0
+          or (max by (namespace, job) (heliograph:expected_nodes) unless on (namespace, job) up)
         for: 3m
         labels: {severity: critical}
         annotations:
@@ -20,21 +25,14 @@ groups:
           action: >-
             Run `heliograph cluster status`, and restart the missing nodes with their original
             disks.
-      # A node that is cut off raises the alarm while the others still have a quorum. The alert
-      # therefore requires the alarm on every node that Prometheus reaches.
-      - alert: HeliographQuorumLost
-        expr: min by (namespace, job) (heliograph_cluster_alarms{kind="quorum-lost"}) > 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: A Raft group has lost the majority of its voters and accepts nothing
-          runbook: docs/runbooks/HeliographQuorumLost.md
-          action: Run `heliograph cluster status` and bring back the nodes that it names.
-      # An unscheduled pod has no scrape target, so the second term uses the other nodes' report.
+      # An unscheduled pod has no scrape target, so the second term uses the other nodes' report,
+      # and the third counts the targets.
       - alert: HeliographNodeDown
         expr: >-
           up{job=~".*heliograph.*"} == 0
           or on (namespace, job) max by (namespace, job) (heliograph_cluster_lost_nodes) > 0
+          or on (namespace, job) (max by (namespace, job) (heliograph:expected_nodes)
+          unless count by (namespace, job) (up) >= max by (namespace, job) (heliograph:expected_nodes))
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -53,33 +51,6 @@ groups:
           action: >-
             Read the reason from the node's `/readyz`. If the node is drained, run `heliograph
             cluster undrain`.
-      # The delay leaves time to run the commands that belong to a change of the configuration.
-      - alert: HeliographConfigDrift
-        expr: heliograph_cluster_alarms{kind="config-drift"} > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: A value in a node's configuration is not in effect in the cluster
-          runbook: docs/runbooks/HeliographConfigDrift.md
-          action: Run `heliograph doctor` on the node. It lists each value with its fix.
-      # A node with an empty disk is blocked until `cluster.replace-after` has passed.
-      - alert: HeliographNodeBlocked
-        expr: max by (namespace, job) (heliograph_cluster_alarms{kind="node-blocked"}) > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: A node cannot join the cluster until an operator acts
-          runbook: docs/runbooks/HeliographNodeBlocked.md
-          action: Run `heliograph cluster status`. The alarm names the node, the cause and the fix.
-      # The delay leaves time for a rolling upgrade to reach the node.
-      - alert: HeliographHandlerMissing
-        expr: heliograph_cluster_alarms{kind="handler-missing"} > 0
-        for: 15m
-        labels: {severity: warning}
-        annotations:
-          summary: A node leads a shard with data that its build cannot process, so some internal messages wait
-          runbook: docs/runbooks/HeliographHandlerMissing.md
-          action: Install the same release, with the same Cargo features, on all nodes.
       # A large change can take hours, so the alert fires only while no replica starts to move.
       - alert: HeliographDesiredStateNotReached
         expr: >-
@@ -155,16 +126,7 @@ groups:
           summary: A node is not applying changes to the cluster metadata
           runbook: docs/runbooks/HeliographMetadataLag.md
           action: Wait until all other nodes are ready, then restart this node.
-      # Critical, because the cluster follows a wrong clock after 24 hours and then deletes data.
-      - alert: HeliographClockJump
-        expr: max by (namespace, job) (heliograph_cluster_alarms{kind="clock-jump"}) > 0
-        for: 1m
-        labels: {severity: critical}
-        annotations:
-          summary: The wall clock differs from the confirmed date by more than 1 hour
-          runbook: docs/runbooks/HeliographClockJump.md
-          action: Check the nodes' clocks. Correct them within 24 hours, or run `heliograph cluster clock confirm` or `heliograph cluster clock reset`.
-      # Low disk space has its own alert.
+      # Low disk space has its own alarm.
       - alert: HeliographDeadLetters
         expr: sum by (namespace, job, reason) (heliograph_cluster_pending_issues{reason!="disk-space"}) > 0
         for: 5m
@@ -174,12 +136,17 @@ groups:
           runbook: docs/runbooks/HeliographDeadLetters.md
           action: Run `heliograph cluster dead-letters list` to list them, then retry or drop them.
       # Only backups with `--into` set this metric, because a one-off backup implies no schedule.
+      # The second term covers a schedule that has never succeeded. It takes the schedule's age from
+      # Prometheus, so a restart of the nodes does not delay the alert.
       - alert: HeliographBackupMissing
-        expr: max by (namespace, job) (heliograph_admin_last_backup_time_seconds) > 0 < time() - 2 * 86400
+        expr: >-
+          max by (namespace, job) (heliograph_admin_last_backup_time_seconds) > 0 < time() - 2 * 86400
+          or (max by (namespace, job) (heliograph:expected_backups and heliograph:expected_backups offset 2d)
+          unless on (namespace, job) max_over_time(heliograph_admin_last_backup_time_seconds[2d]) > 0)
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: The last backup is more than 2 days old
+          summary: No scheduled backup has succeeded for 2 days
           runbook: docs/runbooks/HeliographBackupMissing.md
           action: Create a backup now, and find out why the scheduled backups failed.
       # Client certificates are excluded, because ACME certificates are short-lived and often have

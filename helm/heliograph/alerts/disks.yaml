@@ -13,24 +13,6 @@ groups:
           action: >-
             Check `dmesg`, the free space and whether the volume is writable. The node recovers
             automatically once the disk works.
-      # A disk that stalls repeatedly may be working at each scrape, so the alert looks back.
-      - alert: HeliographDiskStalled
-        expr: max_over_time(heliograph_cluster_alarms{kind="disk-stalled"}[15m]) > 0
-        labels: {severity: warning}
-        annotations:
-          summary: A node's disk stopped completing syncs, and other nodes took over its work
-          runbook: docs/runbooks/HeliographDiskStalled.md
-          action: Check the volume and the kernel log. Do not stop any other node meanwhile.
-      # All nodes store about the same amount. If one is low on space, the others soon will be, and
-      # the cluster then rejects all messages.
-      - alert: HeliographDiskSpaceLow
-        expr: max_over_time(heliograph_cluster_alarms{kind="disk-space"}[3m]) > 0
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: A node rejects files or messages, because it is low on disk space or inodes
-          runbook: docs/runbooks/HeliographDiskSpaceLow.md
-          action: Enlarge the volume or free some space. The node recovers automatically.
       # The 1-day window averages out the daily cycle, and the 1-hour window detects a disk that is
       # filling quickly. The last term ends the alert for a node that has stopped or was replaced.
       - alert: HeliographDiskFillingUp
@@ -60,25 +42,6 @@ groups:
           summary: A node found corrupt data on its disk and repairs it from other replicas
           runbook: docs/runbooks/HeliographDiskCorruption.md
           action: Replace the disk soon, because corruption tends to recur.
-      # Re-seeding can finish between two scrapes, so the counter keeps the alert active for an hour.
-      - alert: HeliographDiskRollback
-        expr: >-
-          heliograph_cluster_alarms{kind="disk-rollback"} > 0
-          or ignoring (kind) increase(heliograph_cluster_disk_rollbacks_total[1h]) > 0
-          or ignoring (kind) (heliograph_cluster_disk_rollbacks_total > 0
-          unless heliograph_cluster_disk_rollbacks_total offset 1h)
-        labels: {severity: warning}
-        annotations:
-          summary: A node started from an older copy of its data directory
-          runbook: docs/runbooks/HeliographDiskRollback.md
-          action: Keep all other nodes running until it is re-seeded, and do not restore any of them.
-      - alert: HeliographReplicaDiverged
-        expr: heliograph_cluster_alarms{kind="replica-diverged"} > 0
-        labels: {severity: critical}
-        annotations:
-          summary: A replica diverged from the majority, and accepted messages may be missing
-          runbook: docs/runbooks/HeliographReplicaDiverged.md
-          action: Keep that node's disk, and run `heliograph cluster salvage` for the node.
       # A sync takes about 1 ms on a fast disk and 30 ms on a slow one. Every message waits for a
       # sync.
       - alert: HeliographDiskSlow
@@ -91,33 +54,6 @@ groups:
           action: >-
             Find out what else uses the disk. Meanwhile, `heliograph cluster drain` moves leadership
             to other nodes.
-      # A new replica can take hours to fetch its blobs, so the alert fires only if the number is
-      # not falling.
-      - alert: HeliographBlobsMissing
-        expr: >-
-          (min_over_time(heliograph_cluster_missing_blobs[1h]) > 0 and delta(heliograph_cluster_missing_blobs[1h]) >= 0)
-          or (heliograph_cluster_alarms{kind="blobs-missing"} > 0
-          unless ignoring (kind) rate(heliograph_cluster_fetched_blobs_total[15m]) > 0)
-        for: 30m
-        labels: {severity: warning}
-        annotations:
-          summary: A node is missing files or large messages and cannot fetch them from other replicas
-          runbook: docs/runbooks/HeliographBlobsMissing.md
-          action: >-
-            Run `heliograph cluster status`, and restart the missing nodes with their original
-            disks.
-      # A recipient can acknowledge a lost message before the alarm is scraped, so reads count too.
-      - alert: HeliographBlobsLost
-        expr: >-
-          heliograph_cluster_alarms{kind="blobs-lost"} > 0
-          or ignoring (kind) increase(heliograph_cluster_lost_blob_reads_total[1h]) > 0
-        labels: {severity: critical}
-        annotations:
-          summary: Every copy of a large message or file is lost
-          runbook: docs/runbooks/HeliographBlobsLost.md
-          action: >-
-            Copy the files back from a backup, or run
-            `heliograph cluster accept-blob-loss`.
       # The threshold is twice the `storage.key-rotation-interval` that each node reports.
       - alert: HeliographKeyRotationOverdue
         expr: heliograph_storage_oldest_key_age_seconds > 2 * heliograph_node_key_rotation_interval_seconds

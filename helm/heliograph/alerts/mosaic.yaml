@@ -12,11 +12,3 @@ groups:
           summary: More than 5% of Mosaic submissions fail with a server error
           runbook: docs/runbooks/HeliographMosaicSubmissionsFailing.md
           action: Run `heliograph cluster status`. Clients retry failed submissions.
-      - alert: HeliographMosaicStorageFull
-        expr: heliograph_cluster_alarms{kind="mosaic-storage-full"} > 0
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: Mosaic has used its share of the disk and rejects new data
-          runbook: docs/runbooks/HeliographMosaicStorageFull.md
-          action: "Add disk space, or free some with `heliograph mosaic usage` and `heliograph mosaic prune`."

@@ -10,6 +10,17 @@ use std::{
     process::Command,
 };
 
+use heliograph_cluster_api::admin::AlarmKind;
+use serde_json::{Value, json};
+
+use crate::{
+    helm_chart::{BACKUP_PUBLIC_KEY, CHART_DIR, combined_output, run},
+    helm_customization::{find, render_objects},
+};
+
+const CRITICAL_ALARM_ALERT: &str = "HeliographAlarmCritical";
+const WARNING_ALARM_ALERT: &str = "HeliographAlarmWarning";
+const PROMTOOL_CASES: &str = include_str!("alerts.yaml");
 const METRICS_REFERENCE: &str = include_str!("../../../docs/reference/metrics.md");
 const RUNBOOK_INDEX: &str = include_str!("../../../docs/runbooks/README.md");
 const BOOK_CONTENTS: &str = include_str!("../../../docs/SUMMARY.md");
@@ -57,25 +68,88 @@ fn alerts_and_dashboards_use_only_documented_metrics() {
     }
 }
 
-#[test]
-fn every_alert_links_to_its_runbook() {
-    let rules = read_chart_files("alerts");
-    let alerts = words_after(&rules, "- alert: ");
-    let runbooks = read_pages("runbooks");
-    assert_eq!(BTreeSet::from_iter(alerts.clone()), runbooks.keys().map(String::as_str).collect());
-    assert_eq!(alerts.len(), runbooks.len(), "an alert name is duplicated");
-    let links = words_after(&rules, "runbook: ");
-    let expected = alerts.iter().map(|name| format!("docs/runbooks/{name}.md"));
-    assert_eq!(links, expected.collect::<Vec<_>>());
+/// Returns the name and the text of each alert rule, without comments.
+fn read_alerts() -> BTreeMap<String, String> {
+    let text = without_comments(&read_chart_files("alerts"));
+    let mut alerts = BTreeMap::new();
+    for rule in text.split("- alert: ").skip(1) {
+        let (name, rule) = rule.split_once('\n').unwrap();
+        assert!(alerts.insert(name.to_owned(), rule.to_owned()).is_none(), "{name} is duplicated");
+    }
+    assert!(alerts.len() > 30, "{alerts:?}");
+    alerts
+}
 
-    for (alert, severity) in alerts.iter().zip(words_after(&rules, "{severity: ")) {
-        let severity = severity.trim_end_matches('}');
-        let is_stated = runbooks[*alert].contains(&format!("Severity: {severity}."));
-        assert!(is_stated, "the runbook for {alert} should state the severity {severity}");
-        let row = format!("| [{alert}]({alert}.md) | {severity} |");
+fn without_comments(yaml: &str) -> String {
+    yaml.split_inclusive('\n').filter(|line| !line.trim_start().starts_with('#')).collect()
+}
+
+/// Returns the alarm kinds that the critical alert names.
+fn critical_kinds() -> BTreeSet<&'static str> {
+    let alerts = read_alerts();
+    let words: Vec<&str> = alerts[CRITICAL_ALARM_ALERT].split(['"', '|']).collect();
+    AlarmKind::NAMES.iter().copied().filter(|kind| words.contains(kind)).collect()
+}
+
+#[test]
+fn every_alert_and_alarm_links_to_its_runbook() {
+    let (alerts, critical) = (read_alerts(), critical_kinds());
+    let mut severities = BTreeMap::new();
+    for (alert, rule) in &alerts {
+        let is_alarm = [CRITICAL_ALARM_ALERT, WARNING_ALARM_ALERT].contains(&alert.as_str());
+        let page = if is_alarm { "{{ $labels.kind }}" } else { alert.as_str() };
+        let link = format!("runbook: docs/runbooks/{page}.md\n");
+        assert!(rule.contains(&link), "{alert} should have the annotation {link}");
+        if !is_alarm {
+            severities.insert(page, words_after(rule, "{severity: ")[0].trim_end_matches('}'));
+        }
+    }
+    for &kind in AlarmKind::NAMES {
+        severities.insert(kind, if critical.contains(kind) { "critical" } else { "warning" });
+    }
+
+    let runbooks = read_pages("runbooks");
+    let pages: Vec<&str> = runbooks.keys().map(String::as_str).collect();
+    assert_eq!(pages, severities.keys().copied().collect::<Vec<_>>());
+    for (page, severity) in severities {
+        let is_stated = runbooks[page].contains(&format!("Severity: {severity}."));
+        assert!(is_stated, "the runbook {page} should state the severity {severity}");
+        let row = format!("| [{page}]({page}.md) |");
         assert!(RUNBOOK_INDEX.contains(&row), "the runbook index should have the row {row}");
-        let is_listed = BOOK_CONTENTS.contains(&format!("(runbooks/{alert}.md)"));
-        assert!(is_listed, "docs/SUMMARY.md should list {alert}");
+        let is_listed = BOOK_CONTENTS.contains(&format!("(runbooks/{page}.md)"));
+        assert!(is_listed, "docs/SUMMARY.md should list {page}");
+    }
+}
+
+#[test]
+fn warning_alert_excludes_exactly_the_critical_alarms() {
+    let matcher = format!("kind!~\"{}\"", Vec::from_iter(critical_kinds()).join("|"));
+    let has_matcher = read_alerts()[WARNING_ALARM_ALERT].contains(&matcher);
+    assert!(has_matcher, "{WARNING_ALARM_ALERT} should have the matcher {matcher}");
+}
+
+/// The chart restricts each rule to its release's job, so a rule without that label never fires.
+#[test]
+fn every_aggregation_in_alerts_keeps_namespace_and_job() {
+    for (alert, rule) in read_alerts() {
+        let (expression, _) = rule.split_once("labels:").unwrap();
+        for operator in ["sum", "min", "max", "avg", "count"] {
+            let mut aggregations = expression.split(operator).skip(1).map(str::trim_start);
+            let drops_labels = aggregations.any(|rest| {
+                rest.starts_with('(')
+                    || (rest.starts_with("by ") && !rest.starts_with("by (namespace, job"))
+            });
+            assert!(!drops_labels, "{alert} should use `{operator} by (namespace, job)`");
+        }
+    }
+}
+
+#[test]
+fn every_alert_fires_in_a_promtool_test() {
+    let cases = without_comments(PROMTOOL_CASES);
+    for alert in read_alerts().keys() {
+        let sample = format!("{{labels: '{{alertname=\"{alert}\"");
+        assert!(cases.contains(&sample), "alerts.yaml should have a case in which {alert} fires");
     }
 }
 
@@ -163,13 +237,79 @@ fn commands_in_alerts_runbooks_and_guides_exist() {
     }
 }
 
+fn assert_promtool_tests_pass(file: &Path) {
+    let output = Command::new("promtool").args(["test", "rules"]).arg(file).output();
+    let output = output.expect("promtool should be installed (Debian package `prometheus`)");
+    assert!(output.status.success(), "{}", combined_output(&output));
+}
+
 #[test]
 #[ignore = "requires promtool"]
 fn interop_alert_rules_pass_promtool_tests() {
-    let output = Command::new("promtool")
-        .args(["test", "rules", "tests/repository/alerts.yaml"])
-        .current_dir(env!("CARGO_MANIFEST_DIR"))
-        .output()
-        .expect("promtool should be installed (Debian package `prometheus`)");
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let package = Path::new(env!("CARGO_MANIFEST_DIR"));
+    assert_promtool_tests_pass(&package.join("tests/repository/alerts.yaml"));
+}
+
+/// Renders a release with monitoring, whose object names do not contain `heliograph`.
+fn render_release(namespace: &str, backup: &Value) -> Vec<Value> {
+    let values = json!({
+        "fullnameOverride": "relay",
+        "nodes": 3,
+        "admin": { "secretName": "admin" },
+        "backup": backup,
+        "serviceMonitor": { "enabled": true },
+        "alerts": { "enabled": true },
+        "dashboards": { "enabled": true },
+    });
+    render_objects(CHART_DIR, &values, &["--namespace", namespace])
+}
+
+#[test]
+#[ignore = "requires helm and promtool"]
+fn interop_each_release_fires_only_its_own_alerts() {
+    let backup = json!({
+        "schedule": "30 2 * * *",
+        "destination": "s3://backups/relay",
+        "secretName": "store",
+        "publicKeys": [BACKUP_PUBLIC_KEY],
+    });
+    let dir = tempfile::tempdir().unwrap();
+    for (namespace, backup) in [("123", json!({})), ("true", backup)] {
+        let objects = render_release(namespace, &backup);
+        let endpoint = &find(&objects, "ServiceMonitor", "relay")["spec"]["endpoints"][0];
+        let job = format!("heliograph/{namespace}/relay");
+        assert_eq!(endpoint["relabelings"][0]["replacement"], job);
+        let rules = find(&objects, "PrometheusRule", "relay")["spec"].to_string();
+        fs::write(dir.path().join(format!("rules-{namespace}.json")), rules).unwrap();
+    }
+    let cases = dir.path().join("cases.yaml");
+    fs::write(&cases, include_str!("alerts_releases.yaml")).unwrap();
+    assert_promtool_tests_pass(&cases);
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn interop_dashboards_of_two_releases_share_no_file_name_uid_or_title() {
+    let objects = ["123", "true"].map(|namespace| render_release(namespace, &json!({}))).concat();
+    let config_maps =
+        objects.iter().filter(|it| it["metadata"]["labels"]["grafana_dashboard"] == "1");
+    let mut names = BTreeSet::new();
+    for (file, text) in config_maps.flat_map(|it| it["data"].as_object().unwrap()) {
+        let dashboard: Value = serde_json::from_str(text.as_str().unwrap()).unwrap();
+        let [uid, title] = ["uid", "title"].map(|key| dashboard[key].as_str().unwrap());
+        assert!(uid.len() <= 40, "Grafana rejects the long uid {uid}");
+        for name in [file.as_str(), uid, title] {
+            assert!(names.insert(name.to_owned()), "two dashboards use {name}");
+        }
+    }
+    assert!(!names.is_empty(), "no dashboard was rendered");
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn interop_alerts_without_service_monitor_are_rejected() {
+    let values = "admin.secretName=admin,alerts.enabled=true";
+    let output = run("helm", &["template", "heliograph", CHART_DIR, "--set", values]);
+    let text = combined_output(&output);
+    assert!(!output.status.success() && text.contains("set serviceMonitor.enabled=true"), "{text}");
 }

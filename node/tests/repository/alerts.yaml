@@ -9,7 +9,10 @@ tests:
   # the blobs of a new replica. The client certificate is valid for one month.
   - interval: 1m
     input_series:
+      - {series: 'heliograph:expected_nodes{job="heliograph"}', values: '3x1500'}
       - {series: 'up{job="heliograph",instance="1"}', values: '1x780 0x2 1x700'}
+      - {series: 'up{job="heliograph",instance="2"}', values: '1x1500'}
+      - {series: 'up{job="heliograph",instance="3"}', values: '1x1500'}
       - {series: 'heliograph_node_build_info{job="heliograph",instance="1"}', values: '1x780 stale _ _ 1x700'}
       - {series: 'heliograph_node_build_info{job="heliograph",instance="2"}', values: '1x1500'}
       - {series: 'heliograph_node_build_info{job="heliograph",instance="3"}', values: '1x1500'}
@@ -50,7 +53,7 @@ tests:
       - {series: 'heliograph_mosaic_submissions_total{job="heliograph",outcome="accepted"}', values: '0+60x1500'}
       - {series: 'heliograph_mosaic_submissions_total{job="heliograph",outcome="failed"}', values: '0+1x1500'}
     promql_expr_test:
-      - {expr: &firing 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 10m, exp_samples: []}
+      - {expr: &firing 'count by (alertname, kind) (ALERTS{alertstate="firing"})', eval_time: 10m, exp_samples: []}
       - {expr: *firing, eval_time: 700m, exp_samples: []}
       - {expr: *firing, eval_time: 785m, exp_samples: []}
       - {expr: *firing, eval_time: 790m, exp_samples: []}
@@ -78,15 +81,57 @@ tests:
         eval_time: 112m
         exp_samples:
           - {labels: '{alertname="HeliographShardsWithoutLeader"}', value: 1}
+  # All pods are deleted, so Prometheus has no targets. Another cluster must not hide the outage.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph:expected_nodes{namespace="a",job="relay"}', values: '1x50'}
+      - {series: 'heliograph:expected_nodes{namespace="b",job="relay"}', values: '1x50'}
+      - {series: 'up{namespace="a",job="relay",instance="1"}', values: '1x20 stale'}
+      - {series: 'up{namespace="b",job="relay",instance="1"}', values: '1x50'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="HeliographShardsWithoutLeader"}', value: 1}]}
+  # One pod is recreated within 3 minutes. Later, the pod cannot be scheduled.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph:expected_nodes{job="heliograph"}', values: '2x60'}
+      - {series: 'up{job="heliograph",instance="1"}', values: '1x60'}
+      - {series: 'up{job="heliograph",instance="2"}', values: '1x8 stale _ _ 1x20 stale'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 20m, exp_samples: []}
+      - {expr: *firing, eval_time: 50m, exp_samples: [{labels: '{alertname="HeliographNodeDown"}', value: 1}]}
 
+  # A newer release has an alarm kind that no rule names. Each node fires its own alert.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_alarms{instance="1",kind="not-invented-yet"}', values: '0x10 1x30'}
+      - {series: 'heliograph_cluster_alarms{instance="2",kind="not-invented-yet"}', values: '0x10 1x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: []}
+      - {expr: *firing, eval_time: 35m, exp_samples: [{labels: '{alertname="HeliographAlarmWarning",kind="not-invented-yet"}', value: 2}]}
+  # A new cluster finds the backups of another cluster. All nodes together fire one alert.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_alarms{instance="1",kind="foreign-backups"}', values: '0x10 1x30'}
+      - {series: 'heliograph_cluster_alarms{instance="2",kind="foreign-backups"}', values: '0x10 1x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 10m, exp_samples: []}
+      - {expr: *firing, eval_time: 35m, exp_samples: [{labels: '{alertname="HeliographAlarmCritical",kind="foreign-backups"}', value: 1}]}
+  # A disk is almost full, so its alarm is inactive at every evaluation but active in between.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_alarms{kind="disk-space"}', values: '0 0 0 0 1 0 0 0 0 1 0 0 0 0 1 0x15'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="HeliographAlarmCritical",kind="disk-space"}', value: 1}]}
+      - {expr: *firing, eval_time: 25m, exp_samples: []}
   # Node 3 is cut off for 20 minutes. Later it is the only node left.
   - interval: 1m
     input_series:
       - {series: 'heliograph_cluster_alarms{instance="1",kind="quorum-lost"}', values: '0x100 stale'}
       - {series: 'heliograph_cluster_alarms{instance="3",kind="quorum-lost"}', values: '0x50 1x20 0x30 1x30'}
     promql_expr_test:
-      - {expr: *firing, eval_time: 65m, exp_samples: []}
-      - {expr: *firing, eval_time: 115m, exp_samples: [{labels: '{alertname="HeliographQuorumLost"}', value: 1}]}
+      - {expr: *firing, eval_time: 70m, exp_samples: []}
+      - {expr: *firing, eval_time: 115m, exp_samples: [{labels: '{alertname="HeliographAlarmCritical",kind="quorum-lost"}', value: 1}]}
   # A rolling restart keeps zone a at risk for two hours, with one restart every 13 minutes. Later,
   # zone c fails, and the metadata leader changes during that outage. The second cluster has one zone.
   - interval: 1m
@@ -109,8 +154,8 @@ tests:
       - {series: 'heliograph_cluster_alarms{instance="1",kind="disk-stalled"}', values: '0x20 1 1 0x40'}
     promql_expr_test:
       - {expr: *firing, eval_time: 20m, exp_samples: []}
-      - {expr: *firing, eval_time: 25m, exp_samples: [{labels: '{alertname="HeliographDiskStalled"}', value: 1}]}
-      - {expr: *firing, eval_time: 45m, exp_samples: []}
+      - {expr: *firing, eval_time: 40m, exp_samples: [{labels: '{alertname="HeliographAlarmWarning",kind="disk-stalled"}', value: 1}]}
+      - {expr: *firing, eval_time: 55m, exp_samples: []}
 
   # The controller moves to another node during the test.
   - interval: 5m
@@ -131,6 +176,21 @@ tests:
     promql_expr_test:
       - {expr: *firing, eval_time: 48h, exp_samples: []}
       - {expr: *firing, eval_time: 51h, exp_samples: [{labels: '{alertname="HeliographBackupMissing"}', value: 1}]}
+  # A schedule is set at time 0, and no backup ever succeeds. After 40 hours, the only pod is
+  # replaced. In a second cluster, the first backup succeeds after 23 hours, and all pods are
+  # deleted after 40 hours. A third cluster gets its schedule after 24 hours.
+  - interval: 5m
+    input_series:
+      - {series: 'heliograph:expected_backups{job="failing"}', values: '1x600'}
+      - {series: 'heliograph_admin_last_backup_time_seconds{job="failing",instance="1"}', values: '0x480 stale'}
+      - {series: 'heliograph_admin_last_backup_time_seconds{job="failing",instance="2"}', values: '_x482 0x118'}
+      - {series: 'heliograph:expected_backups{job="working"}', values: '1x600'}
+      - {series: 'heliograph_admin_last_backup_time_seconds{job="working"}', values: '0x276 82800x203 stale'}
+      - {series: 'heliograph:expected_backups{job="recent"}', values: '_x288 1x312'}
+      - {series: 'heliograph_admin_last_backup_time_seconds{job="recent"}', values: '0x600'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 48h, exp_samples: []}
+      - {expr: *firing, eval_time: 49h, exp_samples: [{labels: '{alertname="HeliographBackupMissing"}', value: 1}]}
 
   # The node certificate expires in 30 days and 30 minutes. The client certificate expires in 7 days
   # and 3 hours.
@@ -284,7 +344,7 @@ tests:
       - expr: *firing
         eval_time: 30m
         exp_samples:
-          - {labels: '{alertname="HeliographDiskSpaceLow"}', value: 1}
+          - {labels: '{alertname="HeliographAlarmCritical",kind="disk-space"}', value: 1}
           - {labels: '{alertname="HeliographDeadLetters"}', value: 1}
 
   # The disk fails for one minute, and the node restarts.
@@ -310,7 +370,7 @@ tests:
       - {series: 'heliograph_cluster_missing_blobs', values: '0x10 3x200'}
     promql_expr_test:
       - {expr: *firing, eval_time: 60m, exp_samples: []}
-      - {expr: *firing, eval_time: 120m, exp_samples: [{labels: '{alertname="HeliographBlobsMissing"}', value: 1}]}
+      - {expr: *firing, eval_time: 120m, exp_samples: [{labels: '{alertname="HeliographAlarmWarning",kind="blobs-missing"}', value: 1}]}
 
   # A node gets its certificate at the second attempt. Later, the certificate expires.
   - interval: 1m
@@ -318,28 +378,29 @@ tests:
       - {series: 'heliograph_cluster_alarms{kind="certificate-missing"}', values: '0x8 1x3 0x20 1x30'}
     promql_expr_test:
       - {expr: *firing, eval_time: 15m, exp_samples: []}
-      - {expr: *firing, eval_time: 50m, exp_samples: [{labels: '{alertname="HeliographCertificateMissing"}', value: 1}]}
+      - {expr: *firing, eval_time: 50m, exp_samples: [{labels: '{alertname="HeliographAlarmCritical",kind="certificate-missing"}', value: 1}]}
   # One configuration drift is fixed within minutes, and another one stays.
   - interval: 1m
     input_series:
       - {series: 'heliograph_cluster_alarms{kind="config-drift"}', values: '1x10 0x20 1x30'}
     promql_expr_test:
       - {expr: *firing, eval_time: 10m, exp_samples: []}
-      - {expr: *firing, eval_time: 55m, exp_samples: [{labels: '{alertname="HeliographConfigDrift"}', value: 1}]}
-  # A node is blocked briefly, and later for a long time.
+      - {expr: *firing, eval_time: 55m, exp_samples: [{labels: '{alertname="HeliographAlarmWarning",kind="config-drift"}', value: 1}]}
+  # A node is blocked briefly, and later for a long time. Another node then takes over the alarm.
   - interval: 1m
     input_series:
-      - {series: 'heliograph_cluster_alarms{kind="node-blocked"}', values: '1x10 0x20 1x30'}
+      - {series: 'heliograph_cluster_alarms{instance="1",kind="node-blocked"}', values: '1x10 0x20 1x15 0x15'}
+      - {series: 'heliograph_cluster_alarms{instance="2",kind="node-blocked"}', values: '0x47 1x15'}
     promql_expr_test:
       - {expr: *firing, eval_time: 10m, exp_samples: []}
-      - {expr: *firing, eval_time: 55m, exp_samples: [{labels: '{alertname="HeliographNodeBlocked"}', value: 1}]}
+      - {expr: *firing, eval_time: 55m, exp_samples: [{labels: '{alertname="HeliographAlarmWarning",kind="node-blocked"}', value: 1}]}
   # A handler is missing during an upgrade, and later for a long time.
   - interval: 1m
     input_series:
       - {series: 'heliograph_cluster_alarms{kind="handler-missing"}', values: '1x10 0x20 1x30'}
     promql_expr_test:
       - {expr: *firing, eval_time: 10m, exp_samples: []}
-      - {expr: *firing, eval_time: 55m, exp_samples: [{labels: '{alertname="HeliographHandlerMissing"}', value: 1}]}
+      - {expr: *firing, eval_time: 55m, exp_samples: [{labels: '{alertname="HeliographAlarmWarning",kind="handler-missing"}', value: 1}]}
   # A scale-down makes progress for an hour and then stalls.
   - interval: 1m
     input_series:
@@ -355,16 +416,16 @@ tests:
       - {series: 'heliograph_cluster_fetched_blobs_total', values: '0+10x60 600x60'}
     promql_expr_test:
       - {expr: *firing, eval_time: 60m, exp_samples: []}
-      - {expr: *firing, eval_time: 115m, exp_samples: [{labels: '{alertname="HeliographBlobsMissing"}', value: 1}]}
+      - {expr: *firing, eval_time: 115m, exp_samples: [{labels: '{alertname="HeliographAlarmWarning",kind="blobs-missing"}', value: 1}]}
   # A lost blob raises the alarm. Later, only a read reveals another one.
   - interval: 1m
     input_series:
       - {series: 'heliograph_cluster_alarms{kind="blobs-lost"}', values: '0x10 1x10 0x40'}
       - {series: 'heliograph_cluster_lost_blob_reads_total', values: '0x40 1x20'}
     promql_expr_test:
-      - {expr: *firing, eval_time: 15m, exp_samples: [{labels: '{alertname="HeliographBlobsLost"}', value: 1}]}
+      - {expr: *firing, eval_time: 20m, exp_samples: [{labels: '{alertname="HeliographAlarmCritical",kind="blobs-lost"}', value: 1}]}
       - {expr: *firing, eval_time: 30m, exp_samples: []}
-      - {expr: *firing, eval_time: 50m, exp_samples: [{labels: '{alertname="HeliographBlobsLost"}', value: 1}]}
+      - {expr: *firing, eval_time: 50m, exp_samples: [{labels: '{alertname="HeliographAlarmCritical",kind="blobs-lost"}', value: 1}]}
   # One error every two minutes is 20% of a low request rate, but must not fire the alert.
   - interval: 1m
     input_series:
@@ -437,7 +498,7 @@ tests:
       - {series: 'heliograph_cluster_alarms{kind="mosaic-storage-full"}', values: '0x10 1x30 0x20'}
     promql_expr_test:
       - {expr: *firing, eval_time: 13m, exp_samples: []}
-      - {expr: *firing, eval_time: 20m, exp_samples: [{labels: '{alertname="HeliographMosaicStorageFull"}', value: 1}]}
+      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="HeliographAlarmWarning",kind="mosaic-storage-full"}', value: 1}]}
       - {expr: *firing, eval_time: 50m, exp_samples: []}
 
   # A gateway disconnects. A cluster that never had a gateway does not fire the alert.
@@ -474,11 +535,18 @@ tests:
       - {series: 'heliograph_cluster_alarms{instance="3",kind="disk-rollback"}', values: '0x139 1x30'}
     promql_expr_test:
       - {expr: *firing, eval_time: 15m, exp_samples: []}
-      - {expr: *firing, eval_time: 30m, exp_samples: [{labels: '{alertname="HeliographDiskRollback"}', value: 1}]}
+      - {expr: *firing, eval_time: 35m, exp_samples: [{labels: '{alertname="HeliographAlarmWarning",kind="disk-rollback"}', value: 1}]}
       - {expr: *firing, eval_time: 95m, exp_samples: []}
-      - {expr: *firing, eval_time: 110m, exp_samples: [{labels: '{alertname="HeliographReplicaDiverged"}', value: 1}]}
+      - {expr: *firing, eval_time: 110m, exp_samples: [{labels: '{alertname="HeliographAlarmCritical",kind="replica-diverged"}', value: 1}]}
       - {expr: *firing, eval_time: 130m, exp_samples: []}
-      - {expr: *firing, eval_time: 160m, exp_samples: [{labels: '{alertname="HeliographDiskRollback"}', value: 1}]}
+      - {expr: *firing, eval_time: 160m, exp_samples: [{labels: '{alertname="HeliographAlarmWarning",kind="disk-rollback"}', value: 1}]}
+  # A node detects a rollback before its first scrape. Another node has the alarm for one minute.
+  - interval: 1m
+    input_series:
+      - {series: 'heliograph_cluster_disk_rollbacks_total{instance="1"}', values: '_x10 1x30'}
+      - {series: 'heliograph_cluster_alarms{instance="2",kind="disk-rollback"}', values: '0x10 1 0x30'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 35m, exp_samples: [{labels: '{alertname="HeliographAlarmWarning",kind="disk-rollback"}', value: 2}]}
   # The clocks jump after 20 minutes and return after 60. The leader changes in between.
   - interval: 1m
     input_series:
@@ -486,7 +554,7 @@ tests:
       - {series: 'heliograph_cluster_alarms{kind="clock-jump",instance="2"}', values: '0x39 4x20 0x30'}
     promql_expr_test:
       - {expr: *firing, eval_time: 15m, exp_samples: []}
-      - {expr: *firing, eval_time: 40m, exp_samples: [{labels: '{alertname="HeliographClockJump"}', value: 1}]}
+      - {expr: *firing, eval_time: 40m, exp_samples: [{labels: '{alertname="HeliographAlarmCritical",kind="clock-jump"}', value: 1}]}
       - {expr: *firing, eval_time: 75m, exp_samples: []}
   # Full mailboxes do not fire the alert. Later, the cluster is overloaded.
   - interval: 1m

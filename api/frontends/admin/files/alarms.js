@@ -7,7 +7,15 @@ const MAX_REPORTS = 3;
 // A node with a newer release can raise an alarm that has no definition here.
 const UNKNOWN = { summary: "This alarm is from a newer release.", runbook: "runbooks/README" };
 // The alarms with which clients cannot use some data or some node.
-const CRITICAL = ["quorum-lost", "replica-diverged", "blobs-lost", "certificate-missing", "clock-jump", "disk-space"];
+const CRITICAL = [
+  "quorum-lost",
+  "replica-diverged",
+  "blobs-lost",
+  "certificate-missing",
+  "clock-jump",
+  "disk-space",
+  "foreign-backups",
+];
 // The alarms that also make their node unready, or its replicas unhealthy or corrupt.
 const IMPAIRING = ["disk-stalled", "disk-rollback", "replica-diverged", "blobs-missing", "certificate-missing"];
 

@@ -58,7 +58,7 @@ export function leaderless(status, { electionSeconds }) {
   ];
   if (isIsolated(status)) steps.unshift(partitionHint(status));
   const label = `${formatNodes(ids(down))} ${are(down)} down`;
-  const runbook = "runbooks/HeliographQuorumLost";
+  const runbook = "runbooks/quorum-lost";
   return { severity: "critical", label, text: text + hint, steps, runbook, replaces: "quorum-lost" };
 }
 

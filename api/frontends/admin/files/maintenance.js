@@ -51,7 +51,7 @@ export function full({ nodes, alarms = [] }, { stuck }) {
   const label = `${formatNodes(ids(fullNodes))} ${fullNodes.length === 1 ? "is" : "are"} low on disk space`;
   const text = "A node that is low on disk space accepts no new messages and leads no groups.";
   const steps = [{ instruction: `Free some space or enlarge the disk on ${hosts(fullNodes)}:`, command: "df -h" }];
-  return { severity: "warning", label, text, steps, runbook: "runbooks/HeliographDiskSpaceLow" };
+  return { severity: "warning", label, text, steps, runbook: "runbooks/disk-space" };
 }
 
 // Reports nodes that are running but not ready.

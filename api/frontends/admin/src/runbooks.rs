@@ -1,6 +1,6 @@
-//! The runbooks that the console shows, and the alert rules that assign a runbook to each alarm.
+//! The runbooks that the console shows, and the summary of each alarm.
 //!
-//! Both are embedded in the binary, so they match its release and need no internet access.
+//! The runbooks are embedded in the binary, so they match its release and need no internet access.
 
 use heliograph_cluster_api::admin::AlarmKind;
 use serde_json::{Value, json};
@@ -20,34 +20,25 @@ const PAGES: &[(&str, &str)] = pages! {
     "guides": ["backup" "certificates" "lost-node" "lost-quorum"]
     "runbooks": [
         "README" "HeliographAcceptErrors" "HeliographBacklogGrowing" "HeliographBackupMissing"
-        "HeliographBlobsLost" "HeliographBlobsMissing" "HeliographCertificateExpiring"
-        "HeliographCertificateExpiryImminent" "HeliographCertificateMissing"
-        "HeliographClientMemoryFull" "HeliographClockJump" "HeliographConfigDrift"
-        "HeliographConnectionsRejected" "HeliographDeadLetters" "HeliographDedupWindowShort"
-        "HeliographDependencyFailing" "HeliographDesiredStateNotReached" "HeliographDiskCorruption"
-        "HeliographDiskFailed" "HeliographDiskFillingUp" "HeliographDiskRollback"
-        "HeliographDiskSlow" "HeliographDiskSpaceLow" "HeliographDiskStalled"
-        "HeliographFrequentElections" "HeliographHandlerMissing" "HeliographHighRequestErrorRate"
-        "HeliographKeyRotationOverdue" "HeliographMeshAirtimeExhausted"
-        "HeliographMeshIrregularOrders" "HeliographMeshNoGateway" "HeliographMeshQueueDelayed"
-        "HeliographMessagesExpiring" "HeliographMessagesRejected" "HeliographMetadataLag"
-        "HeliographMosaicStorageFull" "HeliographMosaicSubmissionsFailing" "HeliographNodeBlocked"
-        "HeliographNodeDown" "HeliographNodeNotReady" "HeliographNodeRestartLoop" "HeliographPanics"
-        "HeliographPeersDisconnected" "HeliographQuorumLost" "HeliographRebalanceStalled"
-        "HeliographReplicaDiverged" "HeliographReplicaLagging" "HeliographSendLatencyHigh"
-        "HeliographShardsUnderReplicated" "HeliographShardsWithoutLeader"
-        "HeliographTakeoverRequestsPending" "HeliographUserEndpointsFailing"
-        "HeliographZoneLossNotSurvivable"
+        "HeliographCertificateExpiring" "HeliographCertificateExpiryImminent"
+        "HeliographClientMemoryFull" "HeliographConnectionsRejected" "HeliographDeadLetters"
+        "HeliographDedupWindowShort" "HeliographDependencyFailing"
+        "HeliographDesiredStateNotReached" "HeliographDiskCorruption" "HeliographDiskFailed"
+        "HeliographDiskFillingUp" "HeliographDiskSlow" "HeliographFrequentElections"
+        "HeliographHighRequestErrorRate" "HeliographKeyRotationOverdue"
+        "HeliographMeshAirtimeExhausted" "HeliographMeshIrregularOrders" "HeliographMeshNoGateway"
+        "HeliographMeshQueueDelayed" "HeliographMessagesExpiring" "HeliographMessagesRejected"
+        "HeliographMetadataLag" "HeliographMosaicSubmissionsFailing" "HeliographNodeDown"
+        "HeliographNodeNotReady" "HeliographNodeRestartLoop" "HeliographPanics"
+        "HeliographPeersDisconnected" "HeliographRebalanceStalled" "HeliographReplicaLagging"
+        "HeliographSendLatencyHigh" "HeliographShardsUnderReplicated"
+        "HeliographShardsWithoutLeader" "HeliographTakeoverRequestsPending"
+        "HeliographUserEndpointsFailing" "HeliographZoneLossNotSurvivable"
+        "blobs-lost" "blobs-missing" "certificate-missing" "clock-jump" "config-drift"
+        "disk-rollback" "disk-space" "disk-stalled" "foreign-backups" "handler-missing"
+        "mosaic-storage-full" "node-blocked" "quorum-lost" "replica-diverged"
     ]
 };
-
-/// The files of Prometheus rules that have an alert for an alarm.
-const ALERT_RULES: &str = concat!(
-    include_str!("../../../../helm/heliograph/alerts/clients.yaml"),
-    include_str!("../../../../helm/heliograph/alerts/cluster.yaml"),
-    include_str!("../../../../helm/heliograph/alerts/disks.yaml"),
-    include_str!("../../../../helm/heliograph/alerts/mosaic.yaml"),
-);
 
 /// Returns an object with the Markdown of each embedded page, by path.
 pub(crate) fn pages() -> Value {
@@ -59,13 +50,14 @@ pub(crate) fn alarm_definitions() -> Value {
     AlarmKind::NAMES.iter().filter_map(|&kind| Some((kind, alarm_definition(kind)?))).collect()
 }
 
-/// Reads an alarm's definition from the alert rule that queries the alarm's metric.
+/// Reads an alarm's definition from the runbook that is named after the alarm. The summary is the
+/// runbook's first sentence.
 fn alarm_definition(kind: &str) -> Option<Value> {
-    let selector = format!("_alarms{{kind=\"{kind}\"}}");
-    let rule = ALERT_RULES.split("- alert: ").find(|rule| rule.contains(&selector))?;
-    let annotation = |key| rule.lines().find_map(|line| line.trim().strip_prefix(key));
-    let runbook = annotation("runbook: docs/")?.strip_suffix(".md")?;
-    Some(json!({ "summary": format!("{}.", annotation("summary: ")?), "runbook": runbook }))
+    let runbook = format!("runbooks/{kind}");
+    let (_, page) = PAGES.iter().find(|(path, _)| *path == runbook)?;
+    let (_title, text) = page.split_once("\n\n")?;
+    let summary = text.split_inclusive('.').next()?.replace('\n', " ");
+    Some(json!({ "summary": summary, "runbook": runbook }))
 }
 
 #[cfg(test)]
@@ -76,16 +68,14 @@ mod tests {
 
     #[test]
     fn every_alarm_has_one_sentence_and_an_embedded_runbook() {
-        let (definitions, pages) = (alarm_definitions(), pages());
+        let definitions = alarm_definitions();
         for kind in AlarmKind::NAMES {
             let definition = definitions.get(kind);
-            let definition = definition.unwrap_or_else(|| panic!("{kind} has no alert rule"));
+            let definition = definition.unwrap_or_else(|| panic!("{kind} has no runbook"));
             let summary = definition["summary"].as_str().unwrap();
-            let is_sentence = summary.starts_with(char::is_uppercase)
-                && summary.find('.') == Some(summary.len() - 1);
-            assert!(is_sentence, "the summary of {kind} should be one sentence: {summary}");
-            let runbook = definition["runbook"].as_str().unwrap();
-            assert!(pages.get(runbook).is_some(), "{runbook} should be embedded for {kind}");
+            let is_plain = summary.starts_with(char::is_uppercase)
+                && !summary.contains(['`', '*', '[', '#', '|']);
+            assert!(is_plain, "the runbook {kind} should start with a plain sentence: {summary}");
         }
     }
 
