@@ -81,9 +81,9 @@ pub use endpoint::{Endpoint, EndpointError};
 pub use error::{ApiError, ClientError};
 pub use files::FileUpload;
 pub use heliograph_admin_wire::{
-    AuditCategory, AuditEntry, AuditQuery, AuditResult, Caller, ChangeResponse, Completion,
-    CountOutcome, CreatedToken, ReplaceSecretsRequest, Role, SecretInfo, SecretList, TokenInfo,
-    TokenRequest,
+    AuditCategory, AuditEntry, AuditQuery, AuditResult, BackupReport, Caller, ChangeResponse,
+    Completion, CountOutcome, CreatedToken, ReplaceSecretsRequest, Role, SecretInfo, SecretList,
+    TokenInfo, TokenRequest,
 };
 pub use inbox::{Authenticated, Content, Inbox, Incoming, Unreadable};
 pub use mailbox_cursor::MailboxCursor;

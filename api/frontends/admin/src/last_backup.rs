@@ -1,13 +1,15 @@
-//! Records the time of the last backup, as reported by the backup client.
+//! Records what the backup client reports, because the nodes have no access to the backups.
 //!
-//! Every node exports the time as a metric, so an alert can fire when backups stop.
+//! Every node exports the time of the last backup as a metric, so an alert can fire when backups
+//! stop. Every node also raises an alarm if the client has found the backups of an earlier cluster.
 
 use std::time::Duration;
 
 use axum::extract::State;
-use heliograph_admin_wire::{ChangeResponse, CompletedBackup, LastBackup};
-use heliograph_cluster_api::entities::{
-    Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError,
+use heliograph_admin_wire::{BackupReport, ChangeResponse, CompletedBackup, LastBackup};
+use heliograph_cluster_api::{
+    admin::AlarmKind,
+    entities::{Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError},
 };
 use heliograph_server::{AuditDetails, FrontendContext, Json, Problem, codes};
 use serde::{Deserialize, Serialize};
@@ -18,13 +20,17 @@ use crate::{deadline::deadline, error::ClusterProblems, metrics::LAST_BACKUP_TIM
 pub(crate) const LAST_BACKUP: EntityKind = EntityKind(42);
 /// Delay before retrying a read when the cluster is unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum length of a stored location, which is that of an S3 key.
+const MAX_LOCATION_CHARS: usize = 1024;
 
-/// The stored record of the most recent periodic backup that completed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+/// The stored reports of the backup client.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct BackupRow {
-    /// Start time of the backup, in milliseconds since the Unix epoch.
-    started_ms: u64,
+    /// Start time of the last recurring backup, in milliseconds since the Unix epoch.
+    started_ms: Option<u64>,
+    /// The location of an earlier cluster's newest backup.
+    foreign_backup: Option<String>,
 }
 impl Row for BackupRow {
     const POLICY: RowPolicy = RowPolicy::Operator;
@@ -34,17 +40,17 @@ fn entity_id() -> EntityId {
     EntityId::new(LAST_BACKUP, "last").expect("the constant is a valid entity key")
 }
 
-fn last_backup(txn: &mut Transaction<'_>) -> Result<Option<BackupRow>, TxnError> {
-    txn.get("")
+fn last_backup(txn: &mut Transaction<'_>) -> Result<BackupRow, TxnError> {
+    Ok(txn.get("")?.unwrap_or_default())
 }
 
-/// Report a completed backup.
+/// Report a completed backup, or a check of its location.
 ///
 /// `heliograph backup` sends this request automatically.
 #[utoipa::path(
     post, path = "/admin/v1/backup", operation_id = "recordBackup", tag = "backup",
     security(("admin_token" = ["backup"])),
-    request_body = CompletedBackup,
+    request_body = BackupReport,
     responses(
         (status = 200, description = "The change was accepted", body = ChangeResponse),
         codes::BAD_JSON, ClusterProblems,
@@ -53,11 +59,16 @@ fn last_backup(txn: &mut Transaction<'_>) -> Result<Option<BackupRow>, TxnError>
 pub(crate) async fn record(
     State(entities): State<Entities>,
     audit: AuditDetails,
-    Json(CompletedBackup { started_ms }): Json<CompletedBackup>,
+    Json(mut report): Json<BackupReport>,
 ) -> Result<Json<ChangeResponse>, Problem> {
-    audit.new_value(CompletedBackup { started_ms });
+    // The location appears in logs and terminals.
+    report.foreign_backup = report.foreign_backup.map(|location| {
+        location.chars().filter(|char| !char.is_control()).take(MAX_LOCATION_CHARS).collect()
+    });
+    audit.new_value(report.clone());
     let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-        txn.put("", &BackupRow { started_ms });
+        let started_ms = report.started_ms.or(last_backup(txn)?.started_ms);
+        txn.put("", &BackupRow { started_ms, foreign_backup: report.foreign_backup.clone() });
         Ok(())
     };
     entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), put).await?;
@@ -72,26 +83,31 @@ pub(crate) async fn record(
 )]
 pub(crate) async fn read(State(entities): State<Entities>) -> Result<Json<LastBackup>, Problem> {
     let row = entities.read(&entity_id(), deadline(), last_backup).await?;
-    Ok(Json(LastBackup {
-        last: row.map(|BackupRow { started_ms }| CompletedBackup { started_ms }),
-    }))
+    Ok(Json(LastBackup { last: row.started_ms.map(|started_ms| CompletedBackup { started_ms }) }))
 }
 
-/// Spawns a task that updates the metric for the time of the last backup whenever the time stored
-/// in the cluster changes.
-pub(crate) fn spawn_metric_updater(context: &FrontendContext) {
-    let entities = context.cluster.entities.clone();
-    context.watch_entity("last-backup-gauge", entity_id(), move || {
-        let entities = entities.clone();
+/// Spawns a task that keeps this node's metric and alarm equal to the stored reports.
+pub(crate) fn spawn_watcher(context: &FrontendContext) {
+    let (entities, alarms) = (context.cluster.entities.clone(), context.cluster.alarms.clone());
+    context.watch_entity("backup-reports", entity_id(), move || {
+        let (entities, alarms) = (entities.clone(), alarms.clone());
         async move {
-            let last_backup = loop {
+            let row = loop {
                 match entities.read(&entity_id(), deadline(), last_backup).await {
-                    Ok(last_backup) => break last_backup,
+                    Ok(row) => break row,
                     Err(_) => sleep(RETRY_INTERVAL).await,
                 }
             };
-            let started_secs = last_backup.map_or(0.0, |backup| backup.started_ms as f64 / 1e3);
-            metrics::gauge!(LAST_BACKUP_TIME).set(started_secs);
+            metrics::gauge!(LAST_BACKUP_TIME).set(row.started_ms.unwrap_or(0) as f64 / 1e3);
+            let Some(location) = row.foreign_backup else {
+                return alarms.clear(AlarmKind::ForeignBackups, None);
+            };
+            let detail = format!(
+                "This cluster was created empty, but an earlier cluster has left backups: \
+                 {location}. If that cluster was lost, restore the backup that has its data, as \
+                 described in docs/guides/backup.md. Otherwise, use another backup location."
+            );
+            alarms.raise(AlarmKind::ForeignBackups, None, detail);
         }
     });
 }

@@ -107,7 +107,7 @@ impl Frontend for AdminFrontend {
         console::register(builder);
         let (admin, entities) = (&context.cluster.admin, &context.cluster.entities);
         self.register_access(context, builder);
-        last_backup::spawn_metric_updater(context);
+        last_backup::spawn_watcher(context);
         builder
             .routes(Port::Admin)
             .add("admin_authority", entities, routes!(ca::status, ca::store, ca::remove))

@@ -45,6 +45,9 @@ pub enum AlarmKind {
     /// The leader of a shard has no code for some of the shard's entity messages, for example
     /// because the node was built without a protocol. The messages wait.
     HandlerMissing,
+    /// The backup location holds the backups of an earlier cluster, and this cluster was not
+    /// restored from a backup. It may be an empty replacement of a lost cluster.
+    ForeignBackups,
     /// An alarm kind that was added in a newer release, so this release does not know it.
     #[serde(other)]
     Unknown,
@@ -66,6 +69,7 @@ impl AlarmKind {
         "node-blocked",
         "disk-space",
         "handler-missing",
+        "foreign-backups",
     ];
 
     /// Returns the name that status, logs and the metric's `kind` label use.

@@ -276,6 +276,9 @@ pub struct ApplyReport {
 pub struct DesiredStatus {
     /// The desired state that the cluster has stored.
     pub state: DesiredState,
+    /// The scope that owns the cluster-wide values, if several scopes share the cluster.
+    #[serde(default)]
+    pub owner: Option<String>,
     /// Whether the nodes, the replica count and the zones are as desired.
     pub converged: bool,
     /// Each desired value beside the actual value. A setting differs only if an operator has

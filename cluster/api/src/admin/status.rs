@@ -17,6 +17,13 @@ use crate::SettingValues;
 pub struct ClusterStatus {
     /// The cluster id, as 32 hexadecimal digits.
     pub cluster_id: String,
+    /// A random id that the cluster got when it was formed or restored, as 32 hexadecimal digits.
+    /// It distinguishes clusters with the same configuration. Null until a node has been admitted.
+    #[serde(default)]
+    pub instance_id: Option<String>,
+    /// Whether the cluster was created from a backup.
+    #[serde(default)]
+    pub restored: bool,
     /// A counter that increases with every change to the cluster metadata or the shard map.
     pub topology_version: u64,
     /// The node that produced this report of the cluster's status.
@@ -302,6 +309,23 @@ impl RaftGroupStatus {
             .iter()
             .copied()
             .filter(|node| self.unhealthy.iter().all(|other| other.node != *node))
+    }
+
+    /// Returns `true` if a majority of the voters would still be healthy after node `id` stops.
+    /// Those of `nodes` that are drained for a restart do not count, because they may stop at any
+    /// moment.
+    pub fn has_majority_without(&self, id: NodeNumber, nodes: &[NodeStatus]) -> bool {
+        let is_restarting =
+            |id| nodes.iter().any(|node| node.id == id && node.state == NodeState::Restarting);
+        let others = self.healthy().filter(|node| *node != id && !is_restarting(*node));
+        others.count() > self.voters.len() / 2
+    }
+
+    /// Returns `true` if node `id` is one of at most 2 voters. Such a group always loses its
+    /// majority when the node stops.
+    pub fn always_needs(&self, id: NodeNumber) -> bool {
+        self.voters.len().max(self.configured_voters) <= 2
+            && self.voters.iter().any(|replica| replica.node == id)
     }
 }
 

@@ -110,6 +110,7 @@ pub(super) fn desired_status(
     }
     Some(DesiredStatus {
         state: topology.extensions.desired.clone(),
+        owner: topology.extensions.scopes.owner().map(str::to_owned),
         converged: convergence.is_converged(),
         comparisons: convergence.comparisons,
         joining: convergence.joining,

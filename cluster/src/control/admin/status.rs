@@ -69,6 +69,8 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
     let reasons = health_reasons(&responses, &nodes, &groups, &moves, &alarms, &zones, &links);
     ClusterStatus {
         cluster_id: hex::encode(inputs.cluster_id),
+        instance_id: inputs.topology.instance_id().map(hex::encode),
+        restored: inputs.topology.extensions.restore.is_some(),
         topology_version: inputs.topology.version,
         reported_by: inputs.local_node.0,
         health: cluster_health(&groups, &reasons),

@@ -122,6 +122,11 @@ impl Scopes {
         check_ranges(self.ranges.values().chain(&self.removed).copied())
     }
 
+    /// Returns the name of the scope that owns the cluster-wide values.
+    pub fn owner(&self) -> Option<&str> {
+        self.owner.as_ref().map(|(name, _)| name.as_str())
+    }
+
     /// Compares each value of this record with its value in `actual`.
     pub fn compare(&self, actual: &Self) -> Vec<Comparison> {
         let (desired, actual) = (self.texts(), actual.texts());

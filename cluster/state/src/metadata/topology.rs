@@ -101,6 +101,13 @@ impl Topology {
         !self.shards.iter().chain([&self.metadata]).all(Placement::is_settled)
     }
 
+    /// Returns the random id that distinguishes this cluster from every other cluster, including
+    /// the one that it was restored from. It is a hash, because a node proves its identity with its
+    /// storage id.
+    pub fn instance_id(&self) -> Option<[u8; 16]> {
+        blake3::hash(&self.extensions.first_storage_id?).as_bytes().first_chunk().copied()
+    }
+
     /// Returns `true` while the other nodes copy the data from a restored node. New data would have
     /// fewer replicas than the operator has configured.
     pub fn is_copying_restore(&self) -> bool {

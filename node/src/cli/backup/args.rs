@@ -1,6 +1,6 @@
 //! Command-line arguments of `heliograph backup` and `heliograph restore`.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 
@@ -31,6 +31,8 @@ pub(crate) struct BackupArgs {
 pub(super) enum BackupCommand {
     /// Generate a key pair for backups, and print the public key
     Keygen(KeygenArgs),
+    /// Raise an alarm if a new cluster's backup location holds the backups of an earlier cluster
+    Check(CheckArgs),
     /// Check that a backup can be restored, without a cluster
     Verify(VerifyBackupArgs),
     /// Put a backup's client CA into a new cluster's certificates, so that clients keep their trust
@@ -53,10 +55,15 @@ pub(super) struct CreateArgs {
     /// cluster are deleted
     #[arg(long, value_name = "COUNT", requires = "into", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) keep: Option<u16>,
+    /// Succeed without a backup if another region owns the cluster-wide values
+    ///
+    /// With this option, every region can run the same schedule.
+    #[arg(long, value_name = "REGION")]
+    pub(crate) only_if_owner: Option<String>,
     /// Back up this node's saved copies of diverged replicas in place of the cluster's current
     /// replicas
     ///
-    /// See docs/runbooks/HeliographReplicaDiverged.md.
+    /// See docs/runbooks/replica-diverged.md.
     #[arg(long, value_name = "NODE", conflicts_with = "into")]
     pub(crate) diverged_node: Option<u16>,
     /// Number of the copy to back up, if the node has diverged several times
@@ -86,6 +93,24 @@ pub(super) struct CreateArgs {
     /// Options for connecting to the admin API.
     #[command(flatten)]
     pub(crate) admin: AdminArgs,
+}
+
+/// Arguments of `backup check`.
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Waits until the cluster and the location are available. Every backup with --into also makes \
+    this check."
+)]
+pub(super) struct CheckArgs {
+    /// Directory or `s3://BUCKET/FOLDER` in which the cluster's backups are created
+    #[arg(long, value_name = "LOCATION")]
+    pub(super) into: PathBuf,
+    /// Maximum time to wait for the cluster and the location
+    #[arg(long, default_value = "1m", value_parser = humantime::parse_duration)]
+    pub(super) timeout: Duration,
+    /// Options for connecting to the admin API.
+    #[command(flatten)]
+    pub(super) admin: AdminArgs,
 }
 
 /// Arguments of `backup keygen`.

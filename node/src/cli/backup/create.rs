@@ -5,13 +5,16 @@ use std::{env, path::Path, time::Duration};
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use heliograph_client::BackupReport;
 use heliograph_cluster::{
     backup::{
         BACKUP_FORMAT, BackupStats, Manifest, ManifestGroup, ReferencedBlob, ShardRowCounter,
     },
     group_name,
 };
-use heliograph_cluster_api::admin::{BackupSnapshot, BlobChunkRef, PendingSnapshot};
+use heliograph_cluster_api::admin::{
+    AlarmKind, BackupSnapshot, BlobChunkRef, ClusterStatus, PendingSnapshot,
+};
 use heliograph_storage::{
     BlobStore as _, FileBlobStore, FileSnapshots, GroupId, SnapshotStore as _,
 };
@@ -19,7 +22,7 @@ use indicatif::HumanBytes;
 
 use super::{
     args::CreateArgs,
-    client_ca,
+    check, client_ca,
     directory::{self, BackupWriter},
     diverged::DivergedNode,
     retention::{self, BackupRepository},
@@ -70,21 +73,28 @@ enum BackupError {
 /// Runs `heliograph backup`.
 pub(super) fn run(args: &CreateArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
-    let (manifest, location) = block_on(async {
-        let cluster_id = client.status().await?.cluster_id;
-        let Some(into) = &args.into else {
-            let to = args.to.as_deref().context("either --to or --into is required")?;
-            if S3Location::is_s3_url(to) {
-                return Err(ExitError::new(ExitReason::Configuration, BackupError::S3RequiresInto));
-            }
-            let backup = BackupWriter::create(to, &cluster_id)?;
-            let manifest = write_backup(args, &backup, &cluster_id, &client).await?;
-            return Ok((manifest, to.display().to_string()));
+    block_on(async {
+        let status = client.status().await?;
+        let owner = status.desired.as_ref().and_then(|desired| desired.owner.as_ref());
+        if let Some((owner, region)) = owner.zip(args.only_if_owner.as_ref())
+            && owner != region
+        {
+            let text = format!("no backup was taken, because the region {owner} is the owner");
+            console::print_done(args.admin.output, &text);
+            return Ok(());
+        }
+        let (manifest, location) = match &args.into {
+            Some(into) => create_in_repository(args, into, &status, &client).await?,
+            None => create_in_directory(args, &status, &client).await?,
         };
-        create_in_repository(args, into, &cluster_id, &client).await
-    })?;
+        print_summary(args, &manifest, &location);
+        Ok(())
+    })
+}
+
+fn print_summary(args: &CreateArgs, manifest: &Manifest, location: &str) {
     match args.admin.output {
-        OutputFormat::Json => print_json(&manifest),
+        OutputFormat::Json => print_json(manifest),
         OutputFormat::Text => {
             let total = manifest.total;
             outln!(
@@ -99,7 +109,20 @@ pub(super) fn run(args: &CreateArgs) -> Result<(), ExitError> {
             outln!("\n{}", manifest.notice);
         }
     }
-    Ok(())
+}
+
+/// Creates a backup in the directory given by `--to`. Returns its manifest and its location.
+async fn create_in_directory(
+    args: &CreateArgs,
+    status: &ClusterStatus,
+    client: &ClusterClient,
+) -> Result<(Manifest, String), ExitError> {
+    let to = args.to.as_deref().context("either --to or --into is required")?;
+    if S3Location::is_s3_url(to) {
+        return Err(ExitError::new(ExitReason::Configuration, BackupError::S3RequiresInto));
+    }
+    let backup = BackupWriter::create(to, check::instance_id(status)?)?;
+    Ok((write_backup(args, &backup, &status.cluster_id, client).await?, to.display().to_string()))
 }
 
 /// Creates a backup, named after the current time, in the location given by `--into`. Then deletes
@@ -107,16 +130,31 @@ pub(super) fn run(args: &CreateArgs) -> Result<(), ExitError> {
 async fn create_in_repository(
     args: &CreateArgs,
     into: &Path,
-    cluster_id: &str,
+    status: &ClusterStatus,
     client: &ClusterClient,
 ) -> Result<(Manifest, String), ExitError> {
     let (repository, name) = (BackupRepository::open(into)?, retention::new_backup_name());
+    let (cluster_id, instance_id) = (&status.cluster_id, check::instance_id(status)?);
+    // Report this now, because the backup may fail.
+    let mut report = check::inspect(&repository, status).await.unwrap_or_else(|failure| {
+        // An unreadable backup must neither prevent this backup nor end the alarm.
+        warn("cannot look for the backups of an earlier cluster", Err(failure));
+        let has_alarm = status.alarms.iter().any(|alarm| alarm.kind == AlarmKind::ForeignBackups);
+        BackupReport {
+            started_ms: None,
+            foreign_backup: has_alarm.then(|| into.display().to_string()),
+        }
+    });
+    if report.foreign_backup.is_some() {
+        let problem = "cannot tell the cluster about the backups of an earlier cluster";
+        warn(problem, client.record_backup(&report).await);
+    }
     // Do this first, because the new backup may need the space.
-    warn("a failed backup could not be deleted", repository.remove_failed(cluster_id).await);
+    warn("a failed backup could not be deleted", repository.remove_failed(instance_id).await);
     let (manifest, location) = match &repository {
         BackupRepository::Directory(dir) => {
             let dir = dir.join(&name);
-            let backup = BackupWriter::create(&dir, cluster_id)?;
+            let backup = BackupWriter::create(&dir, instance_id)?;
             (write_backup(args, &backup, cluster_id, client).await?, dir.display().to_string())
         }
         BackupRepository::S3(bucket) => {
@@ -124,7 +162,7 @@ async fn create_in_repository(
             retention::remove_staged(&scratch, STAGING_PREFIX);
             let staging = directory::create_scratch_dir(Some(&scratch), STAGING_PREFIX)?;
             // The writer's lock protects the directory until the upload has finished.
-            let backup = BackupWriter::create(staging.path(), cluster_id)?;
+            let backup = BackupWriter::create(staging.path(), instance_id)?;
             let manifest = write_backup(args, &backup, cluster_id, client).await?;
             let bucket = bucket.join(&name);
             if let Err(failure) = bucket.upload(staging.path()).await {
@@ -135,16 +173,17 @@ async fn create_in_repository(
             (manifest, bucket.to_string())
         }
     };
+    report.started_ms = Some(manifest.started_ms);
     // The backup succeeded, so the following errors are only warnings. Retrying the command would
     // create a redundant backup.
     warn(
         "the backup is complete, but the cluster did not record it and may report an overdue backup",
-        client.record_backup(manifest.started_ms).await,
+        client.record_backup(&report).await,
     );
     if let Some(keep) = args.keep {
         warn(
             "the backup is complete, but an older backup could not be deleted",
-            repository.prune(keep.into(), &name, cluster_id).await,
+            repository.prune(keep.into(), &name, instance_id).await,
         );
     }
     Ok((manifest, location))

@@ -1,7 +1,7 @@
 //! The on-disk layout of a backup.
 //!
-//! - `cluster-id`: names the cluster. It is written first and deleted last, so that it identifies
-//!   the remains of a failed backup. The process that writes the backup holds a lock on it.
+//! - `instance-id`: the cluster's random id. It is written first and deleted last, so that it
+//!   identifies the remains of a failed backup. The process that writes the backup locks it.
 //! - `groups/`: one snapshot file per Raft group.
 //! - `blobs/`: data that is too large for a row, encrypted with keys that are stored in the rows.
 //! - `keys.age`: the keys of the snapshots, encrypted to the operator's public keys.
@@ -27,7 +27,7 @@ use crate::{
 };
 
 pub(super) const MANIFEST_FILE: &str = "manifest.json";
-pub(super) const OWNER_FILE: &str = "cluster-id";
+pub(super) const OWNER_FILE: &str = "instance-id";
 pub(super) const KEYS_FILE: &str = "keys.age";
 pub(super) const GROUPS_DIR: &str = "groups";
 pub(super) const BLOBS_DIR: &str = "blobs";
@@ -62,10 +62,10 @@ impl Drop for LockedDir {
 }
 
 impl BackupWriter {
-    /// Starts a backup of the cluster `cluster_id` in `dir`, with owner-only permissions and a new
+    /// Starts a backup of the cluster `instance_id` in `dir`, with owner-only permissions and a new
     /// storage key. The directory may hold a failed backup, which is deleted.
-    pub(super) fn create(dir: &Path, cluster_id: &str) -> Result<Self, ExitError> {
-        let dir = lock_empty_dir(dir, cluster_id)
+    pub(super) fn create(dir: &Path, instance_id: &str) -> Result<Self, ExitError> {
+        let dir = lock_empty_dir(dir, instance_id)
             .with_context(|| format!("cannot use {}", dir.display()))
             .or_exit(ExitReason::Configuration)?;
         let keys = MemoryKeyDisk::new();
@@ -100,7 +100,7 @@ impl BackupWriter {
     }
 }
 
-fn lock_empty_dir(dir: &Path, cluster_id: &str) -> anyhow::Result<LockedDir> {
+fn lock_empty_dir(dir: &Path, instance_id: &str) -> anyhow::Result<LockedDir> {
     if !dir.join(MANIFEST_FILE).exists()
         && let Some((_lock, _)) = lock_owner_file(dir)
         // The writer may have finished since the first check.
@@ -115,7 +115,7 @@ fn lock_empty_dir(dir: &Path, cluster_id: &str) -> anyhow::Result<LockedDir> {
     );
     let mut file = File::create_new(dir.join(OWNER_FILE))?;
     file.lock()?;
-    file.write_all(cluster_id.as_bytes())?;
+    file.write_all(instance_id.as_bytes())?;
     file.sync_all()?;
     Ok(LockedDir { path: dir.to_owned(), _lock: file })
 }
@@ -126,9 +126,9 @@ pub(super) fn lock_owner_file(dir: &Path) -> Option<(File, String)> {
     // NFS grants an exclusive lock only on a file that is open for writing.
     let mut file = File::options().read(true).write(true).open(dir.join(OWNER_FILE)).ok()?;
     file.try_lock().ok()?;
-    let mut cluster_id = String::new();
-    file.read_to_string(&mut cluster_id).ok()?;
-    Some((file, cluster_id))
+    let mut instance_id = String::new();
+    file.read_to_string(&mut instance_id).ok()?;
+    Some((file, instance_id))
 }
 
 /// Deletes the backup in `dir`. Keeps files that do not belong to a backup.

@@ -7,11 +7,13 @@
 //! - [`retention`]: timestamped backups, and deletion of the oldest and the failed ones.
 //! - [`source`]: opens an existing backup.
 //! - [`client_ca`]: backs up and restores the CA that clients trust.
+//! - [`check`]: looks for the backups of an earlier cluster.
 //! - [`create`]: backs up a running cluster through the admin API.
 //! - [`verify`]: checks that a backup can be restored.
 //! - [`restore`]: restores one node of a new cluster from a backup, offline.
 
 mod args;
+mod check;
 mod client_ca;
 mod create;
 mod directory;
@@ -35,6 +37,7 @@ pub(crate) fn run(args: &BackupArgs) -> Result<(), ExitError> {
     match &args.command {
         None => create::run(&args.create),
         Some(BackupCommand::Keygen(args)) => keys::generate(&args.private_key_file),
+        Some(BackupCommand::Check(args)) => check::run(args),
         Some(BackupCommand::Verify(args)) => verify::run(args),
         Some(BackupCommand::RestoreCa(args)) => client_ca::restore(args),
     }

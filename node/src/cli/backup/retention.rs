@@ -1,5 +1,8 @@
 //! Manages a directory or S3 location that holds several backups: names each backup after its
 //! creation time, and deletes old and failed backups.
+//!
+//! **Invariant:** a cluster deletes only its own backups. A `cluster` in this module is the random
+//! instance id, because a lost cluster and its empty replacement can have the same configured id.
 
 use std::{
     fs, io,
@@ -141,13 +144,43 @@ impl BackupRepository {
         result
     }
 
+    /// Returns the location of each earlier cluster's newest backup, oldest first. Several clusters
+    /// are listed, because the newest one may have been empty itself.
+    ///
+    /// Returns nothing if another cluster has taken a backup since the first one of `cluster`. The
+    /// other cluster is then a neighbor that still runs.
+    pub(super) async fn find_predecessors(&self, cluster: &str) -> Result<Vec<String>, ExitError> {
+        let (mut newest, mut has_own) = (Vec::new(), false);
+        for (name, _) in self.list().await?.into_iter().filter(|(_, is_complete)| *is_complete) {
+            let owner = self.owner(&name).await?;
+            if owner == cluster.as_bytes() {
+                has_own = true;
+            } else if has_own {
+                return Ok(Vec::new());
+            } else {
+                newest.retain(|(other, _)| *other != owner);
+                newest.push((owner, name));
+            }
+        }
+        let locations = newest.into_iter().map(|(_, name)| match self {
+            Self::Directory(dir) => dir.join(name).display().to_string(),
+            Self::S3(bucket) => bucket.join(&name).to_string(),
+        });
+        Ok(locations.collect())
+    }
+
     /// Returns `true` if the backup `name` was taken from `cluster`.
     async fn owns(&self, cluster: &str, name: &str) -> Result<bool, ExitError> {
+        Ok(self.owner(name).await? == cluster.as_bytes())
+    }
+
+    /// Returns the cluster that the backup `name` was taken from, or nothing if it is unknown.
+    async fn owner(&self, name: &str) -> Result<Vec<u8>, ExitError> {
         let owner = match self {
             Self::Directory(dir) => fs::read(dir.join(name).join(OWNER_FILE)).ok(),
             Self::S3(bucket) => bucket.join(name).read(OWNER_FILE).await?,
         };
-        Ok(owner.is_some_and(|owner| owner == cluster.as_bytes()))
+        Ok(owner.unwrap_or_default())
     }
 }
 
@@ -232,6 +265,23 @@ mod tests {
         let repository = BackupRepository::open(dir.path()).unwrap();
         repository.remove_failed("a").await.unwrap();
         assert_eq!(names(&repository).await, [1, 3, 5].map(day));
+    }
+
+    #[tokio::test]
+    async fn predecessor_is_a_cluster_whose_backups_all_precede_the_own_backups() {
+        for (owners, expected) in
+            [("", &[][..]), ("bb", &[2]), ("bbaa", &[2]), ("bbcca", &[2, 4]), ("baba", &[])]
+        {
+            let dir = tempfile::tempdir().unwrap();
+            for (owner, number) in owners.chars().zip(1..) {
+                create_backup(dir.path(), &day(number), &owner.to_string(), true);
+            }
+            create_backup(dir.path(), &day(9), "b", false);
+            let found = BackupRepository::open(dir.path()).unwrap().find_predecessors("a").await;
+            let expected =
+                expected.iter().map(|it| dir.path().join(day(*it)).display().to_string());
+            assert_eq!(found.unwrap(), Vec::from_iter(expected), "{owners}");
+        }
     }
 
     #[test]

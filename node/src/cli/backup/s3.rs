@@ -137,7 +137,7 @@ impl S3Location {
     }
 
     /// Deletes all objects under this location. The manifest and the keys are deleted first, so that
-    /// a partly deleted backup is neither complete nor readable. `cluster-id` is deleted last, so
+    /// a partly deleted backup is neither complete nor readable. `instance-id` is deleted last, so
     /// that a later run can finish the deletion.
     pub(super) async fn remove(&self) -> Result<(), ExitError> {
         let mut objects = self.list_objects().await?;
@@ -157,7 +157,7 @@ impl S3Location {
         map_store_error(&self.url, self.store.list(Some(&self.prefix)).try_collect().await)
     }
 
-    /// Uploads the backup in `dir` to this S3 location. `cluster-id` is uploaded first, and
+    /// Uploads the backup in `dir` to this S3 location. `instance-id` is uploaded first, and
     /// `manifest.json` last, because it marks the backup as complete.
     pub(super) async fn upload(&self, dir: &Path) -> Result<(), ExitError> {
         let files = fs_util::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;

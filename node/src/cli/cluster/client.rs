@@ -6,9 +6,9 @@ use std::{fs, future::Future, path::Path, time::Duration};
 use anyhow::Context as _;
 use bytes::Bytes;
 use heliograph_client::{
-    AdminClient, AdminDeviceInfo, AuditEntry, AuditQuery, BanOutcome, Caller, ChangeResponse,
-    ClientConfig, ClientError, CreatedInvitation, CreatedToken, DeviceList, ImportOutcome,
-    Invitation, NetworkBanOutcome, NetworkBanRequest, NetworkList, NodeChange,
+    AdminClient, AdminDeviceInfo, AuditEntry, AuditQuery, BackupReport, BanOutcome, Caller,
+    ChangeResponse, ClientConfig, ClientError, CreatedInvitation, CreatedToken, DeviceList,
+    ImportOutcome, Invitation, NetworkBanOutcome, NetworkBanRequest, NetworkList, NodeChange,
     ReplaceSecretsRequest, SecretList, TakeoverRequest, TokenInfo, TokenRequest,
 };
 use heliograph_cluster_api::{
@@ -263,10 +263,9 @@ impl ClusterClient {
         self.call(can_retry_idempotent, async |client| client.has_ca().await).await
     }
 
-    /// Tells the cluster that a backup has completed, so that the cluster can report when the next
-    /// backup is overdue.
-    pub(crate) async fn record_backup(&self, started_ms: u64) -> Result<(), ExitError> {
-        self.call(can_retry_idempotent, async |client| client.record_backup(started_ms).await).await
+    /// Tells the cluster about a completed backup, or about the content of the backup location.
+    pub(crate) async fn record_backup(&self, report: &BackupReport) -> Result<(), ExitError> {
+        self.call(can_retry_idempotent, async |client| client.record_backup(report).await).await
     }
 
     /// Returns one page of the audit log.

@@ -506,3 +506,65 @@ fn backups_of_past_releases_are_restored_and_served() {
     }
     assert!(restored > 0);
 }
+
+#[test]
+#[ignore = "slow"]
+fn new_cluster_keeps_foreign_backups_and_raises_alarm() {
+    let temp = tempfile::tempdir().unwrap();
+    let (dir, folder) = (temp.path().join("cluster"), temp.path().join("backups"));
+    let key = BackupKey::generate(temp.path());
+    let run = |args: &[&str]| {
+        heliograph(&[args, &["--data-dir", dir.to_str().unwrap(), "--output", "json"]].concat())
+    };
+    let into = ["--into", folder.to_str().unwrap()];
+    let options = ["--keep", "1", "--public-key", &key.public];
+    let back_up = || parse_json(&run(&[&["backup"], &into[..], &options].concat()));
+    let check = |into: &[&str]| parse_json(&run(&[&["backup", "check"], into].concat()));
+    let expect_alarm = |expected: Option<&str>| {
+        eventually_blocking(secs(30), || {
+            let status: Value =
+                serde_json::from_slice(&run(&["cluster", "status"]).stdout).unwrap_or_default();
+            let is_expected = match (status["alarms"][0]["detail"].as_str(), expected) {
+                (Some(detail), Some(backup)) => detail.contains(backup),
+                (_, expected) => expected.is_none() && status["health"] == "healthy",
+            };
+            if is_expected { Ok(()) } else { Err(status) }
+        });
+    };
+    let list = || {
+        let entries = fs::read_dir(&folder).unwrap();
+        BTreeSet::from_iter(entries.map(|it| it.unwrap().path().to_str().unwrap().to_owned()))
+    };
+    let mut dev = DevCluster::start(&dir, 1);
+    let node = dev.wait_until_ready().remove(0);
+    let lost_id = back_up()["cluster_id"].clone();
+    expect_alarm(None);
+    let lost_backup = list().pop_first().unwrap();
+    dev.interrupt();
+    dev.wait_for_exit();
+
+    // The same configuration starts on an empty disk.
+    fs::remove_dir_all(&node.data_dir).unwrap();
+    let mut dev = DevCluster::start(&dir, 1);
+    dev.wait_until_ready();
+    check(&into);
+    expect_alarm(Some(&lost_backup));
+    for _ in 0..2 {
+        assert_eq!(back_up()["cluster_id"], lost_id);
+        assert_eq!((list().len(), list().first()), (2, Some(&lost_backup)));
+        expect_alarm(Some(&lost_backup));
+    }
+    check(&["--into", temp.path().join("other").to_str().unwrap()]);
+    expect_alarm(None);
+    dev.interrupt();
+    dev.wait_for_exit();
+
+    // A restored cluster raises no alarm, and does not delete the earlier backups either.
+    fs::remove_dir_all(&dir).unwrap();
+    let (mut dev, _) = restore_cluster(&dir, 1, Path::new(&lost_backup), &key);
+    dev.wait_until_ready();
+    check(&into);
+    back_up();
+    expect_alarm(None);
+    assert_eq!(list().len(), 3);
+}

@@ -42,8 +42,8 @@ fn backup_verify_detects_every_missing_or_changed_file_without_a_cluster() {
     assert!(utf8(&rejected.stderr).contains("was not encrypted to a key in"), "{rejected:?}");
 
     let mut files = read_all_files(&backup);
-    // A restore does not need `cluster-id`.
-    files.remove(&backup.join("cluster-id")).unwrap();
+    // A restore does not need `instance-id`.
+    files.remove(&backup.join("instance-id")).unwrap();
     assert!(files.keys().any(|path| path.starts_with(backup.join("blobs"))));
     for (path, content) in &files {
         let mut changed = content.clone();

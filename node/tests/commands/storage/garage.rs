@@ -121,7 +121,9 @@ fn interop_failed_uploads_are_removed_and_do_not_block_the_next_backup() {
             &["--public-key", &key.public, "--output", "json"],
         ])
     };
-    let cluster_id = parse_json(&back_up())["cluster_id"].as_str().unwrap().to_owned();
+    parse_json(&back_up());
+    let status = ["cluster", "status", "--data-dir", cluster.to_str().unwrap(), "--output", "json"];
+    let status = parse_json(&garage.heliograph(&[&status]));
     let first = garage.backups();
     assert_eq!(first.len(), 1);
 
@@ -135,8 +137,8 @@ fn interop_failed_uploads_are_removed_and_do_not_block_the_next_backup() {
 
     // Killed processes of this cluster and of another cluster have left incomplete backups.
     let [killed, foreign] = ["2020-01-01T00-00-00.000Z", "2020-01-02T00-00-00.000Z"];
-    for (name, owner) in [(killed, &*cluster_id), (foreign, "other")] {
-        garage.request(&format!("/relay/{name}/cluster-id"), &["-X", "PUT", "--data", owner]);
+    for (name, owner) in [(killed, status["instance_id"].as_str().unwrap()), (foreign, "other")] {
+        garage.request(&format!("/relay/{name}/instance-id"), &["-X", "PUT", "--data", owner]);
     }
     let manifest = parse_json(&back_up());
     let sizes = manifest["groups"].as_array().unwrap().iter().map(|it| &it["copy"]["bytes"]);

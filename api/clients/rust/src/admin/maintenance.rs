@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use heliograph_admin_wire::{
-    AuditEntries, AuditEntry, AuditQuery, CaRequest, CaStatus, CompletedBackup,
+    AuditEntries, AuditEntry, AuditQuery, BackupReport, CaRequest, CaStatus,
 };
 use http::Method;
 
@@ -44,14 +44,12 @@ impl AdminClient {
         parse(&response).map(|CaStatus { is_stored }| is_stored)
     }
 
-    /// Tells the cluster that a backup has completed. From then on, the cluster reports when the
-    /// next backup is overdue.
+    /// Tells the cluster about a completed backup, or about the content of the backup location.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.
-    pub async fn record_backup(&self, started_ms: u64) -> Result<(), ClientError> {
-        let request = CompletedBackup { started_ms };
-        self.call_json(Method::POST, "/admin/v1/backup", &request, Duration::ZERO).await.map(drop)
+    pub async fn record_backup(&self, report: &BackupReport) -> Result<(), ClientError> {
+        self.call_json(Method::POST, "/admin/v1/backup", report, Duration::ZERO).await.map(drop)
     }
 
     /// Returns the newest audit log entries that match `query`, newest first.

@@ -175,6 +175,21 @@ pub struct CompletedBackup {
     pub started_ms: u64,
 }
 
+/// The result of a recurring backup, or of a check of its location.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BackupReport {
+    /// Start time of the backup that has completed, in milliseconds since the Unix epoch. Null if
+    /// the client has only checked the location.
+    #[serde(default, rename = "begun_ms")]
+    #[schema(examples(1_798_761_600_000_u64))]
+    pub started_ms: Option<u64>,
+    /// The location of an earlier cluster's backup, which raises the alarm `foreign-backups`. Null
+    /// clears the alarm.
+    #[serde(default)]
+    pub foreign_backup: Option<String>,
+}
+
 /// The most recent backup that was reported to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LastBackup {
