@@ -637,4 +637,10 @@ pub(crate) struct ShutdownSection {
     #[serde(with = "humantime_serde")]
     #[schemars(with = "DurationText", extend("x-minimum" = "0s", "x-maximum" = "10m"))]
     pub(crate) delay: Duration,
+    /// Maximum time for which the node keeps running after `shutdown.delay`, while a Raft group
+    /// needs it for a majority. Nodes that wait stop one after another. Keep the sum of all three
+    /// times below the time after which the node is killed.
+    #[serde(with = "humantime_serde")]
+    #[schemars(with = "DurationText", extend("x-minimum" = "0s", "x-maximum" = "1h"))]
+    pub(crate) max_wait: Duration,
 }

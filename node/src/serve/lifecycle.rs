@@ -18,7 +18,7 @@ use super::{
     certificate_renewal, components,
     disk_recovery::{self, DiskProbe},
     host::LocalHost,
-    join_status,
+    join_status, safe_stop,
     self_issued::{self, IssuerWatch},
     startup_events::{self, Observer},
     systemd,
@@ -162,11 +162,12 @@ async fn finish(
 ) -> Result<ExitAction, ExitError> {
     match cause {
         StopCause::ShutdownRequested => {
-            let ShutdownSection { timeout, delay } = config.shutdown;
+            let ShutdownSection { timeout, delay, max_wait } = config.shutdown;
             tracing::info!(?delay, ?timeout, "shutting down");
             systemd::notify_stopping();
             let stop = async {
                 tokio::time::sleep(delay).await;
+                safe_stop::wait(&*running.node.admin(), config.node.id, max_wait).await;
                 running.stop(config).await;
             };
             let Some(()) = unless_interrupted(signals, stop).await else {

@@ -15,6 +15,7 @@
 //! - [`parent_watch`]: shuts down when the parent process exits.
 //! - [`resource_limits`]: fits client limits to the available file descriptors and memory.
 //! - [`runtime`]: the settings of the Tokio runtime.
+//! - [`safe_stop`]: postpones a shutdown while the cluster needs the node.
 //! - [`self_issued`]: the certificates that the node issues to itself.
 //! - [`startup_events`]: reports the steps of startup that an operator waits for.
 //! - [`storage_keys`]: opens the keys that encrypt the data on disk.
@@ -35,6 +36,7 @@ mod lifecycle;
 mod parent_watch;
 mod resource_limits;
 mod runtime;
+mod safe_stop;
 mod self_issued;
 #[cfg(test)]
 mod self_issued_tests;
