@@ -14,10 +14,7 @@ use anyhow::{Context as _, Result, ensure};
 /// The environment variable that is set in the process inside the namespace.
 const NAMESPACE_ENV_VAR: &str = "HELIOGRAPH_CHAOS_NAMESPACE";
 /// Arguments of `unshare` that create a network namespace without root privileges.
-const NET_UNSHARE_ARGS: &[&str] = &["--user", "--map-root-user", "--net", "--kill-child"];
-/// Arguments of `unshare` that create mount and network namespaces. They need real root privileges,
-/// but let child processes run as other users.
-const MOUNT_UNSHARE_ARGS: &[&str] = &["--mount", "--net", "--kill-child"];
+const UNSHARE_ARGS: &[&str] = &["--user", "--map-root-user", "--net", "--kill-child"];
 
 /// Returns `true` if this process runs inside the private namespace.
 pub fn is_inside() -> bool {
@@ -30,25 +27,6 @@ pub fn is_inside() -> bool {
 /// # Errors
 /// Returns an error if the namespace cannot be set up. The run can continue, but skips partitions.
 pub fn enter() -> Result<()> {
-    enter_with_args(NET_UNSHARE_ARGS)
-}
-
-/// Re-executes the program in a private mount namespace and a private network namespace.
-///
-/// Like [`enter`], this function replaces the current process. It returns `Ok` only when the
-/// process is already inside the namespaces.
-///
-/// # Errors
-/// Returns an error if the process is not root or the namespaces cannot be set up.
-pub fn enter_with_mounts() -> Result<()> {
-    ensure!(
-        rustix::process::geteuid().is_root(),
-        "creating a mount namespace requires root privileges: run this command as root"
-    );
-    enter_with_args(MOUNT_UNSHARE_ARGS)
-}
-
-fn enter_with_args(unshare_args: &[&str]) -> Result<()> {
     if is_inside() {
         let status = Command::new("ip").args(["link", "set", "lo", "up"]).status();
         let status = status.context("cannot run `ip`: install the Debian package iproute2")?;
@@ -56,7 +34,7 @@ fn enter_with_args(unshare_args: &[&str]) -> Result<()> {
         return Ok(());
     }
     let mut probe = Command::new("unshare");
-    probe.args(unshare_args).args(["ip", "link", "set", "lo", "up"]);
+    probe.args(UNSHARE_ARGS).args(["ip", "link", "set", "lo", "up"]);
     let probe = probe.stdin(Stdio::null()).output();
     let probe = probe.context("cannot run `unshare`: install the Debian package util-linux")?;
     let stderr = String::from_utf8_lossy(&probe.stderr).trim().to_owned();
@@ -65,7 +43,7 @@ fn enter_with_args(unshare_args: &[&str]) -> Result<()> {
         std::env::current_exe().context("cannot find the path of the current executable")?;
     let mut reexec = Command::new("unshare");
     reexec
-        .args(unshare_args)
+        .args(UNSHARE_ARGS)
         .arg(current_exe)
         .args(std::env::args_os().skip(1))
         .env(NAMESPACE_ENV_VAR, "1");

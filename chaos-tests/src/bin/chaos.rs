@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result};
 use clap::{Args, Parser, Subcommand};
 use heliograph_chaos_tests::{
     checker::{TestOutcome, check},
-    cluster::{heliograph_binary, pods, run_directory},
+    cluster::{heliograph_binary, run_directory},
     external::{CleanupArgs, ExternalArgs},
     history::History,
     namespace,
@@ -73,35 +73,6 @@ enum Command {
         only: Option<String>,
         #[command(flatten)]
         common: CommonArgs,
-    },
-    /// Test the Helm chart under traffic: install, upgrade, kill pods, scale up and scale down.
-    /// Requires root and helm
-    Chart {
-        /// Kubeconfig of a test control plane that manages the pods, such as the one that
-        /// .ci/kubernetes starts. Never use a production cluster
-        #[arg(long, value_name = "FILE")]
-        kubeconfig: Option<PathBuf>,
-        /// Node binary to test [default: the heliograph binary next to this program, built if
-        /// needed]
-        #[arg(long, value_name = "FILE")]
-        bin: Option<PathBuf>,
-        /// Directory in which to create the run's output directory
-        #[arg(long, value_name = "DIR")]
-        out: Option<PathBuf>,
-    },
-    /// Run the pods of a test control plane until interrupted, in place of its kubelets.
-    /// .ci/kubernetes starts this command
-    #[command(hide = true)]
-    Kubelet {
-        /// Kubeconfig of the test control plane. Never use a production cluster
-        #[arg(long, value_name = "FILE")]
-        kubeconfig: PathBuf,
-        /// Directory for the pods' volumes and logs
-        #[arg(long, value_name = "DIR")]
-        dir: PathBuf,
-        /// An image tag, and the node binary that the image contains. Repeat for each image
-        #[arg(long, value_name = "TAG=FILE", required = true)]
-        image: Vec<String>,
     },
     /// List the built-in profiles, or print one as TOML
     Profiles {
@@ -180,15 +151,6 @@ fn execute(cli: Cli) -> Result<TestOutcome> {
             build_runtime()?
                 .block_on(run_profile(&config, &args.common, ""))
                 .map(|report| report.verdict)
-        }
-        Command::Chart { kubeconfig, bin, out } => {
-            namespace::enter_with_mounts()?;
-            let binary = bin.map_or_else(heliograph_binary, Ok)?;
-            build_runtime()?.block_on(run_chart(&binary, kubeconfig.as_deref(), out.as_deref()))
-        }
-        Command::Kubelet { kubeconfig, dir, image } => {
-            namespace::enter_with_mounts()?;
-            match build_runtime()?.block_on(pods::hosts::run(&kubeconfig, &dir, &image))? {}
         }
         Command::InjectedBugs { bin, only, common } => {
             enter_namespace(&common);
@@ -307,27 +269,6 @@ fn handle_signals(stop: StopRequests) -> Result<impl Future<Output = ()>> {
         }
         stop.abort.cancel();
     })
-}
-
-async fn run_chart(
-    binary: &Path,
-    kubeconfig: Option<&Path>,
-    out: Option<&Path>,
-) -> Result<TestOutcome> {
-    let run_dir = create_run_dir("chart", out)?;
-    let mut display = ProgressDisplay::new();
-    // On Ctrl-C, dropping the run's future also stops its pods.
-    let result = tokio::select! {
-        result = run::run_helm_chart(binary, &run_dir, kubeconfig, &mut display) => result,
-        _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
-    };
-    display.bar.finish_and_clear();
-    let command = if kubeconfig.is_some() { ".ci/kubernetes chaos" } else { "chaos chart" };
-    let facts = vec![
-        ("Profile", "Common operations on the Helm chart's pods, under traffic.".to_owned()),
-        ("To repeat", format!("`sudo {command} --bin {}`", binary.display())),
-    ];
-    Ok(write_report("chart".to_owned(), facts, result?, &run_dir)?.verdict)
 }
 
 /// Writes the history and the report to the run's directory, and prints a summary.

@@ -13,7 +13,6 @@ mod membership;
 mod metrics;
 mod operator;
 mod options;
-pub mod pods;
 mod ports;
 mod process;
 mod regions;
@@ -35,7 +34,7 @@ pub use crate::{
     address::{node_ip, proxy_ip},
     binary::{heliograph_binary, run_directory},
 };
-pub(crate) use layout::{Discovery, LIMIT_OVERRIDES, run_checked};
+pub(crate) use layout::{Discovery, run_checked};
 pub(crate) use operator::CommandOutput;
 pub(crate) use options::READY_TIMEOUT;
 pub(crate) use status::admin_client;

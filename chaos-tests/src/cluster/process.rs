@@ -82,11 +82,6 @@ impl Process {
         self.pid
     }
 
-    /// Returns the id of the process's first child, if it has one.
-    pub(super) fn first_child(&self) -> Option<u32> {
-        child_pids(self.pid).first().copied()
-    }
-
     /// Returns a handle for sending signals to the process.
     pub(super) fn handle(&self) -> Result<ProcessHandle> {
         Ok(ProcessHandle { pidfd: self.pidfd.try_clone()? })
@@ -168,11 +163,6 @@ fn poll_exit(pidfd: &OwnedFd, timeout: Duration) -> Result<bool> {
 fn open_pidfd(pid: u32) -> Result<OwnedFd> {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw).context("invalid process id")?;
     pidfd_open(pid, PidfdFlags::NONBLOCK).context("no such process")
-}
-
-/// Sends a signal to a process by id. Used for descendants of our child processes.
-pub(super) fn signal(pid: u32, signal: Signal) -> Result<()> {
-    pidfd_send_signal(&open_pidfd(pid)?, signal).context("cannot send a signal to the process")
 }
 
 fn child_pids(pid: u32) -> Vec<u32> {

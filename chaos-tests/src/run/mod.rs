@@ -7,9 +7,7 @@
 //! * `sampler` measures each node over time, and `soak` runs a long test in rounds.
 //! * `starvation` detects that the machine is too busy for the test.
 //! * `runner` combines the cluster, workload, nemesis and checkers.
-//! * [`run_helm_chart`] tests the Helm chart's pods, with operator actions instead of faults.
 
-mod helm;
 mod mistakes;
 mod observer;
 pub mod profile;
@@ -20,7 +18,6 @@ mod soak;
 mod starvation;
 
 pub use self::{
-    helm::run_helm_chart,
     profile::Profile,
     runner::{ProgressListener, RunConfig, RunResult, StopCondition, StopRequests, run},
 };

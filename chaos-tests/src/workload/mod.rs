@@ -1,6 +1,6 @@
 //! Simulated clients that record their operations.
 //!
-//! One driver sends and receives the messages of `chaos run`, `chaos chart`, `chaos external` and
+//! One driver sends and receives the messages of `chaos run`, `chaos external` and
 //! `load`:
 //!
 //! * `driver` starts and stops the senders and recipients, and drains their mailboxes.
