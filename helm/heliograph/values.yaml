@@ -1,5 +1,4 @@
-# Every install and upgrade applies these values to the cluster. With manual membership, values marked
-# "Initial" take effect only when the cluster is first formed. See docs/guides/kubernetes.md.
+# Every install and upgrade applies these values to the cluster. See docs/guides/kubernetes.md.
 #
 # docs/reference/chart-values.md is generated from the comments in this file.
 
@@ -30,17 +29,13 @@ imagePullSecrets: []
 # themselves, and surplus nodes are decommissioned before their pods stop. See
 # docs/guides/kubernetes.md.
 nodes: 3
-# Ids of nodes to decommission although `nodes` includes them, for example [2]. With manual
-# membership: the nodes that you removed with `heliograph cluster remove` before you lowered `nodes`.
+# Ids of nodes to decommission although `nodes` includes them, for example [2].
 removedNodes: []
-# Initial. Number of nodes that store each mailbox: 1 (for evaluation), 3 or 5.
+# Number of nodes that store each mailbox: 1 (for evaluation), 3 or 5.
 replicas: 3
 # Confirms that `replicas` may be lowered to 1, which deletes all other copies of the data. Copy the
 # plan id from the log of the Job that rejected the change. The id is valid only once.
 confirmSingleReplica: ""
-# Number of shards that a new cluster starts with. Leave this unset, because shards split
-# automatically as the cluster grows.
-shards: null
 # Availability zones to spread replicas across. Example entry:
 # { name: eu-west-1a, storageClass: disks-1a }. The storage class must create volumes only in that
 # zone. The chart assigns nodes to the zones round-robin. A node cannot change its zone.
@@ -55,16 +50,16 @@ leaderZones: []
 # { registration: invite, message-size: 32KiB }. A change restarts no pod. A setting that you delete
 # here returns to the value that it had before you added it.
 settings: {}
-
-# Who adds and removes nodes: the chart (automatic), or you (manual). The default is automatic, but
-# it is manual if clusterId is set without multiRegion. See docs/guides/kubernetes-manual.md.
-membership: ""
+# The nodes' configuration file, with the keys of docs/reference/configuration.md. Example:
+# { client: { public-url: "https://relay.example.org" } }. A node validates it at startup, so a
+# mistake stops the update at the first pod. The chart sets the ids, addresses and certificates.
+config: {}
+# Secrets to mount into the nodes' pods, for example [turn]. The keys of `config` that end in `-file`
+# can name their files, such as /secrets/turn/KEY.
+secrets: []
 # The cluster id, as 32 hexadecimal digits. By default, it is derived from the namespace and the
-# release's name. It cannot be changed later. If you set it, also set `membership`.
+# release's name. It cannot be changed later.
 clusterId: ""
-# Secret with join tokens, for manual membership only. Each key is a node id, and its value is that
-# node's token. Create the Secret when you need the first token.
-joinSecretName: heliograph-join
 
 # Joins the releases in several Kubernetes clusters into one Heliograph cluster. Give all releases the
 # same values, except for `region`. See docs/guides/regions.md.
@@ -77,7 +72,7 @@ multiRegion:
   # reach a node on UDP and TCP port 7400, with `{id}` in place of the node's id.
   regions: {}
   # The region whose release applies `replicas`, `leaderZones` and the cluster settings, and takes
-  # the backups. The other releases ignore those values.
+  # the backups. The other releases ignore those values, and skip their backups.
   owner: ""
   # Increase this number whenever you change the owner. The cluster rejects the values of an
   # earlier owner.
@@ -99,11 +94,11 @@ multiRegion:
     # { external-dns.alpha.kubernetes.io/hostname: "{address}" }.
     annotations: {}
 
-# ValidatingAdmissionPolicies that keep the nodes' pods running if the StatefulSet is scaled down,
-# edited or created again.
+# ValidatingAdmissionPolicies that hold back a rolling update while a pod is not ready. They also keep
+# the pods running if the StatefulSet is scaled or created again.
 admissionPolicy:
   # Creates the policies, which requires permission to create cluster-wide objects. By default, they
-  # are created on Kubernetes 1.30 or later, unless membership is manual.
+  # are created on Kubernetes 1.30 or later.
   enabled: null
 
 # Recovery after a majority of the volumes was lost. See docs/guides/lost-quorum.md.
@@ -118,7 +113,7 @@ quorumRecovery:
 # The certificate authorities (CAs) with which nodes issue their own certificates.
 tls:
   # Secret with cluster-ca.crt, cluster-ca.key, client-ca.crt and client-ca.key from
-  # `heliograph init-tls`. For manual membership, see docs/guides/kubernetes-manual.md.
+  # `heliograph init-tls`.
   secretName: heliograph-tls
   # Lets cert-manager create and renew the CA, instead of `heliograph init-tls`.
   certManager:
@@ -130,31 +125,12 @@ tls:
     # Lifetime of the CA certificate.
     duration: 43800h
 
-# Settings for clients and their connections.
+# The certificate for clients.
 client:
-  # Public URL of the cluster, for example https://relay.example.org.
-  publicUrl: ""
   # Secret of type kubernetes.io/tls, for example from cert-manager. If set, all pods serve this
   # certificate to clients instead of the certificates from `init-tls`. Nodes reload it within
   # minutes of a renewal.
   tlsSecretName: ""
-  # Networks of the reverse proxies whose forwarding headers are trusted, for example [10.0.0.0/8].
-  # Per-address limits then apply to the client address that the proxy reports.
-  trustedProxies: []
-  # The header in which those proxies report the client's address: x-forwarded-for or forwarded.
-  forwardingHeader: x-forwarded-for
-  # Maximum number of concurrent client connections per node.
-  maxConnections: 50000
-
-# The PROXY protocol, with which a layer-4 load balancer reports the clients' addresses. See
-# docs/guides/proxies.md.
-proxyProtocol:
-  # Networks of the load balancers that send the header. An empty list disables the protocol.
-  trustedNetworks: []
-  # The ports that are behind the load balancers. You can also add admin.
-  listeners: ["client", "acme", "mesh", "mosaic"]
-  # Whether the trusted networks may also connect without the header.
-  optional: false
 
 # Private certificate authorities (CAs) and a proxy for outgoing requests, including backups and
 # restores. See docs/guides/certificates.md and
@@ -171,54 +147,6 @@ outbound:
   # Domains, IP addresses and networks that are called without the proxy, separated by commas.
   noProxy: .svc,.cluster.local
 
-# Obtains and renews the nodes' HTTPS certificate from an ACME certificate authority (CA), such as
-# Let's Encrypt.
-acme:
-  # DNS names for the certificate, for example [relay.example.org]. Port 443 of each name must reach
-  # the nodes with TLS passthrough. By setting a name, you accept the CA's terms of service.
-  names: []
-  # Contact email address for the CA.
-  contact: ""
-  # URL of the ACME directory. Defaults to Let's Encrypt.
-  directory: ""
-  # Use HTTP-01 challenges, and add port 80 to the Service. Enable this if a proxy terminates TLS on
-  # port 443.
-  http: false
-
-# Information about the operator, shown in the web app.
-operator:
-  # Name shown in the web app instead of "Heliograph".
-  name: ""
-  # An email address, or the URL of a contact page.
-  contact: ""
-  # Terms of service, as a URL or as plain text.
-  terms: ""
-  # URL template for map tiles, for example https://tiles.example.org/{z}/{x}/{y}.png. If set, the
-  # Meshtastic page shows a map. The tile server sees the IP address of everyone who opens the map.
-  mapTiles: ""
-  # Attribution shown next to the map, as required by the tile server's terms.
-  mapAttribution: ""
-
-# Settings for the web app.
-web:
-  # Serve the messenger at /app. Invitation links open the messenger. If it is disabled, they open
-  # the home page, and users need another client.
-  messenger: true
-
-# Push notifications, which wake sleeping devices.
-push:
-  # Contact email address for push services. Defaults to client.publicUrl.
-  contact: ""
-  # Private networks in which nodes may contact push services, for example [10.0.0.0/8]. Public
-  # addresses are always allowed.
-  allowedPrivateNetworks: []
-
-# STUN and TURN servers that let calls traverse NAT.
-calls:
-  # Secret with the TURN servers' shared secret, under the key `turn-secret`. Required if
-  # settings.turn-urls is set.
-  turnSecretName: ""
-
 # The Meshtastic frontend, which lets web users send messages to radios. See
 # docs/guides/meshtastic.md.
 mesh:
@@ -233,65 +161,11 @@ mesh:
     port: 8883
     # Annotations of the Service.
     annotations: {}
-  # The channels that the cluster serves. Defaults to LongFast with Meshtastic's default key.
-  # Example: [{ name: MediumFast }, { name: Hikers, secretName: hikers, webAccess: read }]. The
-  # Secret holds the channel's key in Base64 under `channel-key`. Further fields are id, modemPreset
-  # and postAirtime; see docs/reference/configuration.md.
-  channels: []
-  # Networks from which gateways may connect without a password, for example [10.0.0.0/8].
-  trustedNetworks: []
-  # Private networks in which nodes may contact webhooks, push services and identity providers.
-  # Public addresses are always allowed.
-  allowedPrivateNetworks: []
-  # Maximum number of times that radios may forward a web user's message.
-  maxHops: 7
-  # Words that web users may not use in their names or in unencrypted messages.
-  blockedWords: []
-  # Whether to also reject a built-in list of spam phrases, link shorteners and insults.
-  spamFilter: true
-  # Subscription plans for web users. The first plan is the default. Each plan can limit the monthly
-  # messages to radios (`messages`) and from radios (`answers`). Example:
-  # [{ name: free, messages: 5, answers: 5 }, { name: basic, messages: 50, price: "4.99" }]. For all
-  # fields, see docs/reference/configuration.md.
-  plans: []
-  # Identity providers whose JSON Web Tokens web users can sign in with. Example entry:
-  # { issuer: https://id.example.org, audience: heliograph, jwksUrl: https://id.example.org/jwks }.
-  # For HS256 tokens, set secretName instead of jwksUrl. That Secret must hold the signing key under
-  # `secret`.
-  issuers: []
-  # Payments for plans.
-  billing:
-    # URL of the BTCPay server that handles payments for plans, for example https://pay.example.org.
-    url: ""
-    # The BTCPay store id.
-    store: ""
-    # Currency of the prices in mesh.plans.
-    currency: USD
-    # Secret with BTCPay's `api-key` and `webhook-secret`. Required if mesh.billing.url is set.
-    secretName: ""
 
 # The Mosaic frontend, which stores and serves signed records. See docs/reference/mosaic.md.
 mosaic:
   # Enables the Mosaic frontend and its Service.
   enabled: false
-  # Public Mosaic URLs of the cluster, for example [mosaic://relay.example.org:1320].
-  urls: []
-  # Hosts to contact first to join the BitTorrent distributed hash table (DHT). Mosaic clients find
-  # servers through the DHT. An empty list disables the DHT.
-  dhtBootstrapNodes: []
-  # A node begins to reject new Mosaic data when this percentage of its disk is full.
-  diskShare: 60
-  # A service of yours that accepts or rejects each new record and blob.
-  admission:
-    # URL of the admission webhook, for example http://spam-filter:8000/admit. Empty disables it.
-    url: ""
-    # Secret whose key `webhook-secret` holds the output of `openssl rand -base64 32`. Required if
-    # mosaic.admission.url is set.
-    secretName: ""
-    # Maximum time to wait for the webhook's response.
-    timeout: 2s
-    # The decision while the webhook fails: reject (fail closed) or accept (fail open).
-    onFailure: reject
   # The Service for Mosaic clients, over QUIC and TCP.
   service:
     # Type of the Service.
@@ -303,52 +177,20 @@ mosaic:
 
 # The admin API, used by the web console and by commands such as `heliograph cluster status`.
 admin:
-  # Secret whose key `token` holds the admin token, at least 32 characters long. Required with
-  # automatic membership. Otherwise, the admin API is disabled if this is empty.
+  # Secret whose key `token` holds the admin token, at least 32 characters long. Required.
   secretName: ""
   # The Service for the admin API.
   service:
     # Creates the Service, which uses HTTPS. Without it, use `kubectl exec` or
-    # `kubectl port-forward`. With manual membership, the API then listens only on loopback.
+    # `kubectl port-forward`.
     enabled: false
     # Port of the Service.
     port: 7401
-  # Networks of the proxies in front of the admin API. The audit log then shows the client address
-  # that such a proxy reports. If this is empty, only loopback addresses are trusted.
-  trustedProxies: []
-  # The header in which those proxies report the client's address: x-forwarded-for or forwarded.
-  forwardingHeader: x-forwarded-for
-  # Single sign-on to the console with OpenID Connect. See docs/guides/access.md.
-  oidc:
-    # Issuer URL of the identity provider. Single sign-on is disabled if this is empty.
-    issuer: ""
-    # Client id that the identity provider assigned to the console.
-    clientId: ""
-    # Secret whose key `client-secret` holds the client secret. Leave this empty for a public client.
-    secretName: ""
-    # URL at which browsers reach the console, or http://127.0.0.1:7401 with `kubectl port-forward`.
-    # Register this URL, followed by /oidc/callback, as the client's redirect URI.
-    consoleUrl: ""
-    # Scopes to request in addition to `openid`. Dex and Okta also need `groups`.
-    scopes: ["email", "profile"]
-    # Claim that names the user in the audit log.
-    nameClaim: email
-    # Claim whose values select the user's role.
-    roleClaim: groups
-    # Values of the role claim that grant the role admin.
-    admins: []
-    # Values of the role claim that grant the role operator.
-    operators: []
-    # Values of the role claim that grant the role viewer. All other users cannot sign in.
-    viewers: []
-    # Time after which a user must sign in again.
-    sessionLifetime: 8h
 
 # Scheduled backups of the running cluster. See docs/guides/backup.md.
 backup:
   # Cron schedule of the backups, usually in UTC, for example "30 2 * * *". An empty value disables
-  # backups. With manual membership, backups need admin.service.enabled, and the Secret
-  # client.tlsSecretName needs a `ca.crt` and a certificate that covers the pods' DNS names.
+  # backups.
   schedule: ""
   # Object store location for the backups, for example s3://bucket/folder.
   destination: ""
@@ -369,8 +211,7 @@ backup:
 # A Job that checks for loss, duplicates, reordering and downtime while you inject faults. See
 # docs/guides/chaos.md.
 chaos:
-  # Installs the Job's template as a suspended CronJob. With manual membership, it requires
-  # admin.service.enabled.
+  # Installs the Job's template as a suspended CronJob.
   enabled: false
   # Time for which the test sends messages.
   duration: 10m
@@ -384,10 +225,10 @@ chaos:
   # Whether a public certificate authority signed the certificate of chaos.urls.
   publicCa: false
 
-# Restores a backup into a new cluster during `helm install`. See docs/guides/backup.md.
+# Restores a backup into a new cluster. See docs/guides/backup.md.
 restore:
   # Location of the backup: s3://bucket/folder/time, or a directory on the volume restore.claimName.
-  # Node 1 restores it if its volume is empty. Clear restore.from with the next upgrade.
+  # Node 1 restores it if its volume is empty. Clear restore.from when all pods are ready.
   from: ""
   # Secret whose key `private-key` holds the private key of the backup in restore.from.
   privateKeySecretName: ""
@@ -411,20 +252,6 @@ objectStore:
   # URL of the security token service (STS) that accepts the token. Defaults to that of AWS.
   stsEndpoint: ""
 
-# Logging of the nodes.
-log:
-  # Log filter: error, warn, info, debug or trace, optionally per module.
-  level: info,openraft=error,openraft::raft::raft_inner=off,openraft::raft::api::management=off,openraft::core::heartbeat=off
-  # Format of the log lines.
-  format: json
-
-# OpenTelemetry tracing of individual messages. See docs/guides/monitoring.md.
-traces:
-  # URL of an OTLP/HTTP collector. Tracing is disabled if this is empty.
-  collectorUrl: ""
-  # Fraction of messages to trace, from 0 to 1.
-  sampleRatio: 0.01
-
 # The Service for HTTPS and WebSocket clients.
 service:
   # Type of the Service.
@@ -434,7 +261,7 @@ service:
   # Annotations of the Service.
   annotations: {}
 
-# An Ingress for the host in client.publicUrl. The controller must connect to the nodes over HTTPS.
+# An Ingress for the host in config.client.public-url. The controller must connect to the nodes over HTTPS.
 ingress:
   # Creates the Ingress.
   enabled: false
@@ -510,8 +337,10 @@ resources:
 # Seconds for which a terminating pod keeps serving clients. Set this to the time that your load
 # balancer needs to stop sending traffic to the pod.
 shutdownDelaySeconds: 5
-# Seconds that a node may take to shut down, after shutdownDelaySeconds has passed. Kubernetes kills
-# the pod 10 seconds after this timeout.
+# Seconds for which a terminating pod then keeps running, at most, while the cluster needs it for a
+# majority. See docs/guides/kubernetes.md.
+shutdownWaitSeconds: 120
+# Seconds that a node may then take to shut down. Kubernetes kills the pod 10 seconds later.
 shutdownTimeoutSeconds: 20
 
 # With required, each pod must run on a different host. With preferred, pods may share a host. Pods
@@ -525,8 +354,7 @@ tolerations: []
 priorityClassName: ""
 # Additional annotations of the pods.
 podAnnotations: {}
-# Additional environment variables for the nodes. They can set any configuration key, for example
-# { name: HELIOGRAPH_CLUSTER__REPLACE_AFTER, value: 30m }. For limits, use `settings` instead.
+# Additional environment variables for the nodes.
 extraEnv: []
 
 # Labels for all objects and pods.
@@ -566,6 +394,8 @@ overrides:
   backupServiceAccount: {}
   # The backup CronJob.
   backupCronJob: {}
+  # The Job that looks for an earlier cluster's backups.
+  checkJob: {}
   # The template of the chaos test Job.
   chaosCronJob: {}
   # The Job that applies the values.
@@ -607,8 +437,8 @@ serviceMonitor:
 
 # Prometheus alert rules. Each alert has a runbook, listed in docs/runbooks/README.md.
 alerts:
-  # Creates a PrometheusRule, which requires the Prometheus Operator. Without the operator, load the
-  # rule files in `alerts/` into Prometheus.
+  # Creates a PrometheusRule, which requires serviceMonitor.enabled. Without the Prometheus Operator,
+  # load the rule files in `alerts/` into Prometheus.
   enabled: false
   # Additional labels of the PrometheusRule.
   labels: {}

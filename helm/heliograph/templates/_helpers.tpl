@@ -1,17 +1,35 @@
 {{- /* In a parent chart, .Chart.Name is the alias, which may not be a valid Kubernetes name. */ -}}
 {{- define "heliograph.name" -}}
-{{- .Values.nameOverride | default .Chart.Name | lower | replace "_" "-" | trunc 50 | trimSuffix "-" -}}
+{{- .Values.nameOverride | default .Chart.Name | lower | replace "_" "-" | trunc 50 | trimAll "-" -}}
 {{- end -}}
 
+{{- /*
+The prefix of all object names. A Service's name must start with a letter and have no dot, and the
+backup CronJob's name may have 52 characters. If the release's name does not fit, a hash keeps the
+prefix unique.
+*/ -}}
 {{- define "heliograph.fullname" -}}
 {{- $name := include "heliograph.name" . -}}
 {{- $default := ternary .Release.Name (printf "%s-%s" .Release.Name $name) (contains $name .Release.Name) -}}
-{{- .Values.fullnameOverride | default $default | trunc 50 | trimSuffix "-" -}}
+{{- $full := .Values.fullnameOverride | default $default -}}
+{{- if regexMatch "^[a-z]([-a-z0-9]{0,43}[a-z0-9])?$" $full -}}
+{{- $full -}}
+{{- else -}}
+{{- regexReplaceAll "^([0-9])" $full "h$1" | replace "." "-" | trunc 36 }}-{{ sha256sum $full | trunc 8 -}}
+{{- end -}}
+{{- end -}}
+
+{{- /* An object's name and labels. Takes a list of the root context and the suffix of the name. */ -}}
+{{- define "heliograph.metadata" -}}
+metadata:
+  name: {{ print (include "heliograph.fullname" (first .)) (last .) | quote }}
+  labels:
+    {{- include "heliograph.labels" (first .) | nindent 4 }}
 {{- end -}}
 
 {{- define "heliograph.selectorLabels" -}}
-app.kubernetes.io/name: {{ include "heliograph.name" . }}
-app.kubernetes.io/instance: {{ .Release.Name }}
+app.kubernetes.io/name: {{ include "heliograph.name" . | quote }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- end -}}
 
 {{- define "heliograph.labels" -}}
@@ -19,10 +37,6 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 | trimAll "-_." }}
-{{- end -}}
-
-{{- define "heliograph.serviceAccountName" -}}
-{{- .Values.serviceAccount.name | default (include "heliograph.fullname" .) -}}
 {{- end -}}
 
 {{- define "heliograph.image" -}}
@@ -56,11 +70,6 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | 
 {{- index $zones (mod (sub (index . 1) 1) (len $zones)) | toJson -}}
 {{- end -}}
 
-{{- /* The host name in client.publicUrl. */ -}}
-{{- define "heliograph.publicHost" -}}
-{{- (urlParse .Values.client.publicUrl).hostname -}}
-{{- end -}}
-
 {{- /*
 The apiVersion of a route: v1, unless the cluster supports only v1alpha2. Takes a list of the root
 context and the route's kind.
@@ -75,8 +84,8 @@ context and the route's kind.
 
 {{- /* The `parentRefs` entry that attaches a route to the Gateway. */ -}}
 {{- define "heliograph.gatewayParentRef" -}}
-- name: {{ .Values.gateway.name }}
+- name: {{ .Values.gateway.name | quote }}
   {{- with .Values.gateway.namespace }}
-  namespace: {{ . }}
+  namespace: {{ quote . }}
   {{- end }}
 {{- end -}}

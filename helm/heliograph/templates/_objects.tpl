@@ -111,3 +111,10 @@ map and the patch. docs/guides/kubernetes.md describes the rules.
 {{- define "heliograph.isDeletion" -}}
 {{- if and (kindIs "map" .) (eq (get . "$patch") "delete") }}true{{ end -}}
 {{- end -}}
+
+{{- /* The annotations with which Helm, Argo CD and Flux never delete an object. */ -}}
+{{- define "heliograph.keepAnnotations" -}}
+helm.sh/resource-policy: keep
+argocd.argoproj.io/sync-options: Prune=false,Delete=false
+kustomize.toolkit.fluxcd.io/prune: disabled
+{{- end -}}

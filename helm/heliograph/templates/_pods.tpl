@@ -50,7 +50,7 @@ root context and the pod's purpose, such as "backup".
 */ -}}
 {{- define "heliograph.jobLabels" -}}
 app.kubernetes.io/name: {{ include "heliograph.name" (index . 0) }}-{{ index . 1 }}
-app.kubernetes.io/instance: {{ (index . 0).Release.Name }}
+app.kubernetes.io/instance: {{ (index . 0).Release.Name | quote }}
 {{- end -}}
 
 {{- /* The `env` entries of a container that uses the object store. */ -}}

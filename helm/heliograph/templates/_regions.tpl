@@ -70,18 +70,11 @@ removed-ranges = {{ toJson (.removedNodeIds | default list) }}
 {{- define "heliograph.validateRegions" -}}
 {{- $values := .Values.multiRegion | default dict -}}
 {{- $first := include "heliograph.firstNode" . | int -}}
-{{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "heliograph.fullname" .) -}}
-{{- if and $live (ne (dig "spec" "ordinals" "start" 1 $live | int) $first) -}}
-{{- fail (printf "the release's node ids start at %d and cannot change: restore multiRegion, or give this region a range that starts at that id" (dig "spec" "ordinals" "start" 1 $live | int)) -}}
-{{- end -}}
 {{- if not $values.region -}}
 {{- if or $values.regions $values.owner $values.removedNodeIds ($values.podServices).enabled -}}
 {{- fail "multiRegion.region is empty, so this release would create a cluster of its own: set it to the release's entry in multiRegion.regions" -}}
 {{- end -}}
 {{- else -}}
-{{- if not (include "heliograph.isAutomatic" .) -}}
-{{- fail "multiRegion requires automatic membership: see docs/guides/kubernetes-manual.md" -}}
-{{- end -}}
 {{- if not .Values.clusterId -}}
 {{- fail "multiRegion requires the same clusterId in all releases: copy it from `heliograph cluster status`, or create one for a new cluster with `openssl rand -hex 16`" -}}
 {{- end -}}

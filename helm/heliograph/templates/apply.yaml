@@ -2,15 +2,11 @@
 
 {{- /* The Job that applies the values, and its permissions. ADR 29 explains the design. */ -}}
 {{- define "heliograph.apply" -}}
-{{- if include "heliograph.isAutomatic" . -}}
 {{- $name := include "heliograph.fullname" . -}}
 {{- $job := include "heliograph.jobName" (list . "apply") -}}
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: {{ $name }}-apply
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "-apply") }}
 automountServiceAccountToken: false
 ---
 # Each revision has its own Role. A tool that keeps old Jobs also keeps their Roles, so a later Job
@@ -18,10 +14,10 @@ automountServiceAccountToken: false
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  {{- include "heliograph.jobMetadata" (list . "apply") | nindent 2 }}
+  {{- include "heliograph.revisionMetadata" (list . "apply") | nindent 2 }}
 rules:
-  - { apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get] }
-  - { apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [{{ $name }}], verbs: [patch] }
+  - { apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name | quote }}], verbs: [get] }
+  - { apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [{{ $name | quote }}], verbs: [patch] }
   - apiGroups: [""]
     resources: [persistentvolumeclaims]
     resourceNames:
@@ -40,13 +36,13 @@ rules:
   - { apiGroups: [batch], resources: [jobs], verbs: [list] }
   - apiGroups: [batch]
     resources: [jobs]
-    resourceNames: [{{ $job }}, {{ include "heliograph.jobName" (list . "recover") }}]
+    resourceNames: [{{ $job }}, {{ include "heliograph.jobName" (list . "recover") }}, {{ include "heliograph.jobName" (list . "check") }}]
     verbs: [delete]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  {{- include "heliograph.jobMetadata" (list . "apply") | nindent 2 }}
+  {{- include "heliograph.revisionMetadata" (list . "apply") | nindent 2 }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $job }} }
 subjects:
   - { kind: ServiceAccount, name: {{ $name }}-apply, namespace: {{ .Release.Namespace | quote }} }
@@ -68,7 +64,7 @@ spec:
       containers:
         {{- include "heliograph.applyContainer" . | nindent 8 }}
       volumes:
-        {{- include "heliograph.applyVolumes" . | nindent 8 }}
+        {{- include "heliograph.adminVolumes" (list . "") | nindent 8 }}
 {{- with (.Values.quorumRecovery).survivors }}
 ---
 apiVersion: batch/v1
@@ -99,53 +95,37 @@ spec:
             - { name: data-{{ int . }}, mountPath: /nodes/{{ int . }} }
             {{- end }}
       volumes:
-        {{- include "heliograph.applyVolumes" $ | nindent 8 }}
+        {{- include "heliograph.adminVolumes" (list $ "") | nindent 8 }}
         {{- with include "heliograph.wrappingKeyVolume" $ }}{{ nindent 8 . }}{{ end }}
         {{- range . }}
         - name: data-{{ int . }}
           persistentVolumeClaim: { claimName: data-{{ $name }}-{{ int . }} }
         {{- end }}
 {{- end }}
-{{- with include "heliograph.statefulSetReplicas" . }}
----
-# This revision's manifest contains `replicas`, which a rollback would apply at once.
-apiVersion: batch/v1
-kind: Job
-metadata:
-  name: {{ $name }}-rollback
-  labels:
-    {{- include "heliograph.labels" $ | nindent 4 }}
-  annotations:
-    helm.sh/hook: pre-rollback
-    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
-spec:
-  backoffLimit: 0
-  template:
-    {{- include "heliograph.applyPod" $ | nindent 4 }}
-      containers:
-        - name: check
-          {{- include "heliograph.container" $ | nindent 10 }}
-          args: ["kubernetes", "check-rollback", "--namespace", {{ $.Release.Namespace | quote }}, "--statefulset", {{ $name | quote }}, "--pods", {{ . | quote }}]
-          resources:
-            requests: { cpu: 10m, memory: 32Mi }
-            limits: { memory: 128Mi }
-{{- end }}
-{{- end }}
 {{- end }}
 
-{{- /* Takes a list of the root context and the Job's purpose. A Job's name has at most 63 bytes. */ -}}
+{{- /* Takes a list of the root context and the Job's purpose. */ -}}
 {{- define "heliograph.jobName" -}}
-{{ include "heliograph.fullname" (index . 0) | trunc 46 | trimSuffix "-" }}-{{ index . 1 }}-{{ include "heliograph.revision" (index . 0) }}
+{{ include "heliograph.fullname" (index . 0) }}-{{ index . 1 }}-{{ include "heliograph.revision" (index . 0) }}
 {{- end -}}
 
 {{- /* The metadata of an object that belongs to one revision. Takes the same list. */ -}}
-{{- define "heliograph.jobMetadata" -}}
+{{- define "heliograph.revisionMetadata" -}}
 name: {{ include "heliograph.jobName" . }}
 labels:
   {{- include "heliograph.labels" (index . 0) | nindent 2 }}
   app.kubernetes.io/component: {{ index . 1 }}
-  heliograph/statefulset: {{ include "heliograph.fullname" (index . 0) }}
+  heliograph/statefulset: {{ include "heliograph.fullname" (index . 0) | quote }}
   heliograph/revision: {{ include "heliograph.revision" (index . 0) | quote }}
+{{- end -}}
+
+{{- /* The metadata of a Job. Takes the same list. */ -}}
+{{- define "heliograph.jobMetadata" -}}
+{{ include "heliograph.revisionMetadata" . }}
+# A Job is immutable. If a patch outside the values changes it, these tools create it again.
+annotations:
+  argocd.argoproj.io/sync-options: Force=true,Replace=true
+  kustomize.toolkit.fluxcd.io/force: enabled
 {{- end -}}
 
 {{- /* The pod template of these Jobs. `spec` comes last, so that the caller can add containers. */ -}}
@@ -158,7 +138,7 @@ spec:
   serviceAccountName: {{ include "heliograph.fullname" . }}-apply
   automountServiceAccountToken: true
   {{- with .Values.priorityClassName }}
-  priorityClassName: {{ . }}
+  priorityClassName: {{ quote . }}
   {{- end }}
   {{- include "heliograph.podSpec" . | nindent 2 }}
 {{- end -}}
@@ -176,12 +156,4 @@ spec:
   volumeMounts:
     - { name: admin, mountPath: /admin, readOnly: true }
     - { name: tls, mountPath: /tls, readOnly: true }
-{{- end -}}
-
-{{- define "heliograph.applyVolumes" -}}
-- name: admin
-  secret: { secretName: {{ .Values.admin.secretName | quote }}, defaultMode: 0440 }
-- name: tls
-  secret:
-    {{- include "heliograph.adminCaSecret" . | nindent 4 }}
 {{- end -}}

@@ -2,29 +2,25 @@
 
 {{- define "heliograph.backup" -}}
 {{- with .Values.backup }}
-{{- /* A backup contains the whole cluster, so only one release takes it. */}}
-{{- if and .schedule (include "heliograph.isOwner" $) }}
-{{- $name := include "heliograph.fullname" $ }}
-{{- /* Clients trust the CA in tls.secretName only if no other certificate is configured. */}}
-{{- $hasClientCa := and (include "heliograph.isAutomatic" $) (not (or ($.Values.tls.certManager).enabled $.Values.client.tlsSecretName $.Values.acme.names)) }}
+{{- if .schedule }}
 {{- if not .serviceAccountName }}
 # A separate identity, so that the nodes get no access to the backups.
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: {{ $name }}-backup
-  labels:
-    {{- include "heliograph.labels" $ | nindent 4 }}
+{{ include "heliograph.metadata" (list $ "-backup") }}
 automountServiceAccountToken: false
 ---
 {{- end }}
-# Backs up the running cluster on a schedule with `heliograph backup`.
+{{- $args := list "backup" "--into" .destination "--keep" (int .keep | toString) "--public-key" (join "," .publicKeys) "--scratch" "/scratch" }}
+{{- /* Every region has the CronJob, and the cluster knows its owner. A rollback can make the values outdated. */}}
+{{- with include "heliograph.region" $ }}{{ $args = concat $args (list "--only-if-owner" .) }}{{ end }}
+{{- /* Clients trust the CA in tls.secretName only if no other certificate is configured. */}}
+{{- if not (or ($.Values.tls.certManager).enabled $.Values.client.tlsSecretName (include "heliograph.usesAcme" $)) }}
+{{- $args = concat $args (list "--client-ca-dir" "/client-ca") }}
+{{- end }}
 apiVersion: batch/v1
 kind: CronJob
-metadata:
-  name: {{ $name }}-backup
-  labels:
-    {{- include "heliograph.labels" $ | nindent 4 }}
+{{ include "heliograph.metadata" (list $ "-backup") }}
 spec:
   schedule: {{ .schedule | quote }}
   # Concurrent backups would only slow each other down.
@@ -35,63 +31,78 @@ spec:
       # A backup that hangs must not block later backups.
       activeDeadlineSeconds: 21600
       template:
-        metadata:
-          labels:
-            {{- include "heliograph.jobLabels" (list $ "backup") | nindent 12 }}
-        spec:
-          restartPolicy: Never
-          automountServiceAccountToken: false
-          serviceAccountName: {{ .serviceAccountName | default (print $name "-backup") }}
-          {{- include "heliograph.podSpec" $ | nindent 10 }}
-          containers:
-            - name: backup
-              {{- include "heliograph.container" $ | nindent 14 }}
-              args: ["backup", "--into", {{ .destination | quote }}, "--keep", {{ int .keep | quote }}, "--public-key", {{ join "," .publicKeys | quote }}, "--scratch", "/scratch"{{ if $hasClientCa }}, "--client-ca-dir", "/client-ca"{{ end }}]
-              env:
-                - name: HELIOGRAPH_ADMIN_URL
-                  value: {{ include "heliograph.adminUrls" $ }}
-                - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /admin/token }
-                - { name: HELIOGRAPH_ADMIN_CA_FILE, value: /tls/ca.crt }
-                {{- with include "heliograph.outboundCaEnv" $ }}{{ nindent 16 . }}{{ end }}
-                {{- with include "heliograph.outboundProxyEnv" $ }}{{ nindent 16 . }}{{ end }}
-                {{- with include "heliograph.objectStoreEnv" $ | trim }}{{ nindent 16 . }}{{ end }}
-              {{- with .secretName }}
-              envFrom:
-                # The object store's AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
-                - secretRef: { name: {{ . | quote }} }
-              {{- end }}
-              resources:
-                requests: { cpu: 50m, memory: 128Mi }
-                limits: { memory: 512Mi }
-              volumeMounts:
-                {{- if $hasClientCa }}
-                - { name: client-ca, mountPath: /client-ca, readOnly: true }
-                {{- end }}
-                - { name: scratch, mountPath: /scratch }
-                - { name: admin, mountPath: /admin, readOnly: true }
-                - { name: tls, mountPath: /tls, readOnly: true }
-                {{- with include "heliograph.outboundCaMount" $ }}{{ nindent 16 . }}{{ end }}
-                {{- with include "heliograph.objectStoreMount" $ }}{{ nindent 16 . }}{{ end }}
-          volumes:
-            {{- with include "heliograph.outboundCaVolume" $ }}{{ nindent 12 . }}{{ end }}
-            {{- with include "heliograph.objectStoreVolume" $ }}{{ nindent 12 . }}{{ end }}
-            {{- if $hasClientCa }}
-            - name: client-ca
-              secret:
-                secretName: {{ $.Values.tls.secretName | quote }}
-                items: [{ key: client-ca.crt, path: client-ca.crt }, { key: client-ca.key, path: client-ca.key }]
-                defaultMode: 0440
-            {{- end }}
-            - name: scratch
-              emptyDir: {}
-            - name: admin
-              secret: { secretName: {{ .tokenSecretName | default $.Values.admin.secretName | quote }}, defaultMode: 0440 }
-            - name: tls
-              secret:
-                {{- include "heliograph.adminCaSecret" $ | nindent 16 }}
+        {{- include "heliograph.backupPod" (list $ $args .tokenSecretName) | nindent 8 }}
+{{- if not ($.Values.quorumRecovery).survivors }}
+---
+# Raises an alarm at once if this cluster is the empty replacement of a lost one. It uses the admin
+# token, because such a cluster knows no named token.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  {{- include "heliograph.jobMetadata" (list $ "check") | nindent 2 }}
+spec:
+  backoffLimit: 2
+  template:
+    {{- include "heliograph.backupPod" (list $ (list "backup" "check" "--into" .destination "--timeout" "24h") "") | nindent 4 }}
 {{- end }}
 {{- end }}
 {{- end }}
+{{- end }}
+
+{{- /* A pod that uses the backups. Takes a list of the root context, the arguments and the token's Secret. */ -}}
+{{- define "heliograph.backupPod" -}}
+{{- $args := index . 1 -}}
+{{- $token := index . 2 -}}
+{{- with first . -}}
+metadata:
+  labels:
+    {{- include "heliograph.jobLabels" (list . "backup") | nindent 4 }}
+spec:
+  restartPolicy: Never
+  automountServiceAccountToken: false
+  serviceAccountName: {{ .Values.backup.serviceAccountName | default (print (include "heliograph.fullname" .) "-backup") | quote }}
+  {{- include "heliograph.podSpec" . | nindent 2 }}
+  containers:
+    - name: backup
+      {{- include "heliograph.container" . | nindent 6 }}
+      args: {{ toJson $args }}
+      env:
+        - { name: HELIOGRAPH_ADMIN_URL, value: {{ include "heliograph.adminUrls" . }} }
+        - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /admin/token }
+        - { name: HELIOGRAPH_ADMIN_CA_FILE, value: /tls/ca.crt }
+        {{- with include "heliograph.outboundCaEnv" . }}{{ nindent 8 . }}{{ end }}
+        {{- with include "heliograph.outboundProxyEnv" . }}{{ nindent 8 . }}{{ end }}
+        {{- with include "heliograph.objectStoreEnv" . | trim }}{{ nindent 8 . }}{{ end }}
+      {{- with .Values.backup.secretName }}
+      envFrom:
+        - secretRef: { name: {{ . | quote }} }
+      {{- end }}
+      resources:
+        requests: { cpu: 50m, memory: 128Mi }
+        limits: { memory: 512Mi }
+      volumeMounts:
+        {{- if has "/client-ca" $args }}
+        - { name: client-ca, mountPath: /client-ca, readOnly: true }
+        {{- end }}
+        - { name: scratch, mountPath: /scratch }
+        - { name: admin, mountPath: /admin, readOnly: true }
+        - { name: tls, mountPath: /tls, readOnly: true }
+        {{- with include "heliograph.outboundCaMount" . }}{{ nindent 8 . }}{{ end }}
+        {{- with include "heliograph.objectStoreMount" . }}{{ nindent 8 . }}{{ end }}
+  volumes:
+    {{- with include "heliograph.outboundCaVolume" . }}{{ nindent 4 . }}{{ end }}
+    {{- with include "heliograph.objectStoreVolume" . }}{{ nindent 4 . }}{{ end }}
+    {{- if has "/client-ca" $args }}
+    - name: client-ca
+      secret:
+        secretName: {{ .Values.tls.secretName | quote }}
+        items: [{ key: client-ca.crt, path: client-ca.crt }, { key: client-ca.key, path: client-ca.key }]
+        defaultMode: 0440
+    {{- end }}
+    - { name: scratch, emptyDir: {} }
+    {{- include "heliograph.adminVolumes" (list . $token) | nindent 4 }}
+{{- end -}}
+{{- end -}}
 
 {{- /* The admin API URLs of all nodes. The backup needs only one of them to respond. */ -}}
 {{- define "heliograph.adminUrls" -}}

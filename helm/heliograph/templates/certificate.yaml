@@ -6,10 +6,7 @@
 {{- if not .Values.tls.certManager.issuerRef }}
 apiVersion: cert-manager.io/v1
 kind: Issuer
-metadata:
-  name: {{ $name }}
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "") }}
 spec:
   selfSigned: {}
 ---
@@ -17,10 +14,7 @@ spec:
 # The CA with which each node issues its own certificates. Nodes trust only this CA, not its issuer.
 apiVersion: cert-manager.io/v1
 kind: Certificate
-metadata:
-  name: {{ $name }}
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "") }}
 spec:
   isCA: true
   commonName: {{ printf "%s.%s" $name .Release.Namespace | trunc 64 | quote }}

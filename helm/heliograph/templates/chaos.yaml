@@ -3,21 +3,15 @@
 {{- define "heliograph.chaos" -}}
 {{- with .Values.chaos }}
 {{- if .enabled }}
-{{- if not (include "heliograph.isAdminExposed" $) }}
-{{- fail "chaos.enabled requires admin.service.enabled: the test records cluster events and deletes its devices through the admin API" }}
-{{- end }}
 {{- $name := include "heliograph.fullname" $ }}
-{{- /* With automatic membership, the admin API never uses the certificate in client.tlsSecretName. */}}
-{{- $clientSecret := and (not .publicCa) (include "heliograph.isAutomatic" $) $.Values.client.tlsSecretName }}
+{{- /* The admin API never uses the certificate in client.tlsSecretName. */}}
+{{- $clientSecret := and (not .publicCa) $.Values.client.tlsSecretName }}
 {{- $service := printf "https://%s.%s.svc.%s:%d" $name $.Release.Namespace $.Values.clusterDomain (int $.Values.service.port) }}
 # The template of a chaos test. Start a test with `kubectl create job NAME --from=cronjob/{{ $name }}-chaos`.
 # Such a Job is not part of the release, so it keeps running during the upgrade that it tests.
 apiVersion: batch/v1
 kind: CronJob
-metadata:
-  name: {{ $name }}-chaos
-  labels:
-    {{- include "heliograph.labels" $ | nindent 4 }}
+{{ include "heliograph.metadata" (list $ "-chaos") }}
 spec:
   # The field is required, but a suspended CronJob starts nothing by itself.
   schedule: "@yearly"
@@ -75,11 +69,7 @@ spec:
             {{- end }}
             - name: scratch
               emptyDir: {}
-            - name: admin
-              secret: { secretName: {{ $.Values.admin.secretName | quote }}, defaultMode: 0440 }
-            - name: tls
-              secret:
-                {{- include "heliograph.adminCaSecret" $ | nindent 16 }}
+            {{- include "heliograph.adminVolumes" (list $ "") | nindent 12 }}
 {{- end }}
 {{- end }}
 {{- end }}

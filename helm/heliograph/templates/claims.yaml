@@ -10,8 +10,9 @@
 {{- $zone := include "heliograph.nodeZone" (list $ $node) | fromJson }}
 {{- $size := $.Values.persistence.size }}
 {{- with lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $name }}
-{{- /* Keep the size of an existing claim, because it may have been expanded. */ -}}
-{{- $size = .spec.resources.requests.storage }}
+{{- /* A claim cannot shrink, and grows only once it is bound. A rollback applies this size again. */ -}}
+{{- $live := .spec.resources.requests.storage }}
+{{- if or (ne (toString (.status).phase) "Bound") (gt (include "heliograph.bytes" $live | float64) (include "heliograph.bytes" $size | float64)) }}{{ $size = $live }}{{ end }}
 {{- if ne (toString .spec.storageClassName) $zone.storageClass }}
 {{- fail (printf "zones assigns node %d to %s, but its claim %s does not use the storage class %s: a node cannot change its zone, so restore the previous zones (if the volume is older than the zones, list the node in nodeZones)" $node $zone.name $name $zone.storageClass) }}
 {{- end }}
@@ -24,8 +25,7 @@ metadata:
   labels:
     {{- include "heliograph.selectorLabels" $ | nindent 4 }}
   annotations:
-    helm.sh/resource-policy: keep
-    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    {{- include "heliograph.keepAnnotations" $ | nindent 4 }}
 spec:
   accessModes: ["ReadWriteOnce"]
   storageClassName: {{ $zone.storageClass | quote }}
@@ -36,3 +36,9 @@ spec:
 {{- end }}
 {{- end }}
 {{- end }}
+
+{{- /* The number of bytes in a Kubernetes quantity, such as 50Gi. */ -}}
+{{- define "heliograph.bytes" -}}
+{{- $units := dict "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 0x400 "Mi" 0x100000 "Gi" 0x40000000 "Ti" 0x10000000000 -}}
+{{- mulf (regexFind "^[0-9.]+" (toString .)) (get $units (regexFind "[A-Za-z]*$" (toString .)) | default 1) -}}
+{{- end -}}

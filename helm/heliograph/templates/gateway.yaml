@@ -7,34 +7,28 @@
 {{- $kind := .Values.gateway.kind -}}
 apiVersion: {{ include "heliograph.routeApiVersion" (list . $kind) }}
 kind: {{ $kind }}
-metadata:
-  name: {{ $name }}
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "") }}
 spec:
   parentRefs:
     {{- include "heliograph.gatewayParentRef" . | nindent 4 }}
   hostnames: [{{ $host | quote }}]
   rules:
     - backendRefs:
-        - { name: {{ $name }}, port: {{ int .Values.service.port }} }
+        - { name: {{ $name | quote }}, port: {{ int .Values.service.port }} }
 {{- if eq $kind "HTTPRoute" }}
 ---
 # Nodes accept only HTTPS.
 apiVersion: gateway.networking.k8s.io/v1
 kind: BackendTLSPolicy
-metadata:
-  name: {{ $name }}
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "") }}
 spec:
   targetRefs:
-    - { group: "", kind: Service, name: {{ $name }}, sectionName: https }
+    - { group: "", kind: Service, name: {{ $name | quote }}, sectionName: https }
   validation:
     {{- if .Values.gateway.caConfigMapName }}
     hostname: {{ $name }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
     caCertificateRefs:
-      - { group: "", kind: ConfigMap, name: {{ .Values.gateway.caConfigMapName }} }
+      - { group: "", kind: ConfigMap, name: {{ .Values.gateway.caConfigMapName | quote }} }
     {{- else }}
     hostname: {{ $host }}
     wellKnownCACertificates: System
@@ -53,10 +47,7 @@ spec:
 ---
 apiVersion: {{ include "heliograph.routeApiVersion" (list $ (index . 0)) }}
 kind: {{ index . 0 }}
-metadata:
-  name: {{ $name }}-{{ index . 1 }}
-  labels:
-    {{- include "heliograph.labels" $ | nindent 4 }}
+{{ include "heliograph.metadata" (list $ (print "-" (index . 1))) }}
 spec:
   parentRefs:
     {{- include "heliograph.gatewayParentRef" $ | nindent 4 }}

@@ -2,42 +2,29 @@
 
 {{- /* The pod that restores the StatefulSet's `replicas` between two Jobs. See ADR 29. */ -}}
 {{- define "heliograph.guard" -}}
-{{- if include "heliograph.isAutomatic" . -}}
 {{- $name := include "heliograph.fullname" . -}}
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: {{ $name }}-guard
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "-guard") }}
 automountServiceAccountToken: false
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata:
-  name: {{ $name }}-guard
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "-guard") }}
 rules:
-  - { apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name }}], verbs: [get] }
-  - { apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [{{ $name }}], verbs: [patch] }
+  - { apiGroups: [apps], resources: [statefulsets], resourceNames: [{{ $name | quote }}], verbs: [get] }
+  - { apiGroups: [apps], resources: [statefulsets/scale], resourceNames: [{{ $name | quote }}], verbs: [patch] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
-metadata:
-  name: {{ $name }}-guard
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "-guard") }}
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}-guard }
 subjects:
   - { kind: ServiceAccount, name: {{ $name }}-guard, namespace: {{ .Release.Namespace | quote }} }
 ---
 apiVersion: apps/v1
 kind: Deployment
-metadata:
-  name: {{ $name }}-guard
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "-guard") }}
 spec:
   replicas: 1
   selector:
@@ -51,7 +38,7 @@ spec:
       serviceAccountName: {{ $name }}-guard
       automountServiceAccountToken: true
       {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
+      priorityClassName: {{ quote . }}
       {{- end }}
       {{- include "heliograph.podSpec" . | nindent 6 }}
       containers:
@@ -61,5 +48,4 @@ spec:
           resources:
             requests: { cpu: 10m, memory: 32Mi }
             limits: { memory: 128Mi }
-{{- end }}
 {{- end }}

@@ -5,22 +5,19 @@
 {{- $host := include "heliograph.publicHost" . -}}
 apiVersion: networking.k8s.io/v1
 kind: Ingress
-metadata:
-  name: {{ include "heliograph.fullname" . }}
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "") }}
   {{- with .Values.ingress.annotations }}
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}
 spec:
   {{- with .Values.ingress.className }}
-  ingressClassName: {{ . }}
+  ingressClassName: {{ quote . }}
   {{- end }}
   {{- with .Values.ingress.tlsSecretName }}
   tls:
     - hosts: [{{ $host | quote }}]
-      secretName: {{ . }}
+      secretName: {{ quote . }}
   {{- end }}
   rules:
     - host: {{ $host | quote }}
@@ -30,7 +27,7 @@ spec:
             pathType: Prefix
             backend:
               service:
-                name: {{ include "heliograph.fullname" . }}
+                name: {{ include "heliograph.fullname" . | quote }}
                 port: { name: https }
 {{- end }}
 {{- end }}

@@ -4,10 +4,7 @@
 {{- if .Values.networkPolicy.enabled -}}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata:
-  name: {{ include "heliograph.fullname" . }}
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "") }}
 spec:
   podSelector:
     matchLabels:
@@ -28,8 +25,8 @@ spec:
     # Client ports accept connections from any address.
     - ports:
         - { port: 8443, protocol: TCP }
-        {{- if and .Values.acme.names .Values.acme.http }}
-        - { port: 8080, protocol: TCP }
+        {{- with include "heliograph.acmePort" . }}
+        - { port: {{ . }}, protocol: TCP }
         {{- end }}
         {{- if .Values.mesh.enabled }}
         - { port: 8883, protocol: TCP }
@@ -43,29 +40,17 @@ spec:
         {{- include "heliograph.namespacePeer" .Values.networkPolicy.healthNamespace | nindent 8 }}
       ports:
         - { port: 7402, protocol: TCP }
-    {{- if include "heliograph.isAdminExposed" . }}
     - from:
         {{- if .Values.admin.service.enabled }}
         {{- include "heliograph.namespacePeer" .Values.networkPolicy.adminNamespace | nindent 8 }}
         {{- end }}
-        {{- if include "heliograph.isAutomatic" . }}
+        {{- range list "apply" "backup" "chaos" }}
         - podSelector:
             matchLabels:
-              {{- include "heliograph.jobLabels" (list . "apply") | nindent 14 }}
-        {{- end }}
-        {{- if .Values.backup.schedule }}
-        - podSelector:
-            matchLabels:
-              {{- include "heliograph.jobLabels" (list . "backup") | nindent 14 }}
-        {{- end }}
-        {{- if (.Values.chaos).enabled }}
-        - podSelector:
-            matchLabels:
-              {{- include "heliograph.jobLabels" (list . "chaos") | nindent 14 }}
+              {{- include "heliograph.jobLabels" (list $ .) | nindent 14 }}
         {{- end }}
       ports:
         - { port: 7401, protocol: TCP }
-    {{- end }}
 {{- end }}
 {{- end }}
 

@@ -3,10 +3,7 @@
 {{- define "heliograph.podDisruptionBudget" -}}
 apiVersion: policy/v1
 kind: PodDisruptionBudget
-metadata:
-  name: {{ include "heliograph.fullname" . }}
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "") }}
 spec:
   # Always 1, because in a cluster of any size two nodes may form a shard's quorum.
   maxUnavailable: 1

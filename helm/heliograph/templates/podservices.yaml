@@ -11,15 +11,11 @@
 ---
 apiVersion: v1
 kind: Service
-metadata:
-  name: {{ $name }}-node-{{ $id }}
-  labels:
-    {{- include "heliograph.labels" $ | nindent 4 }}
+{{ include "heliograph.metadata" (list $ (print "-node-" $id)) }}
     heliograph/service: pod
   annotations:
     # After `nodes` is lowered, a node must stay reachable until it is decommissioned.
-    helm.sh/resource-policy: keep
-    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+    {{- include "heliograph.keepAnnotations" $ | nindent 4 }}
     {{- range $key, $value := $values.annotations }}
     {{ quote $key }}: {{ $value | replace "{id}" $id | replace "{address}" (include "heliograph.peerHost" (list $ $id)) | quote }}
     {{- end }}

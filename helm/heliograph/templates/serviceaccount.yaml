@@ -4,10 +4,7 @@
 {{- if not .Values.serviceAccount.name -}}
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: {{ include "heliograph.fullname" . }}
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "") }}
 automountServiceAccountToken: false
 {{- end }}
 {{- end }}

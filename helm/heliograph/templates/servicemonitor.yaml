@@ -4,10 +4,7 @@
 {{- if .Values.serviceMonitor.enabled -}}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
-metadata:
-  name: {{ include "heliograph.fullname" . }}
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
+{{ include "heliograph.metadata" (list . "") }}
     {{- with .Values.serviceMonitor.labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
@@ -19,6 +16,13 @@ spec:
   endpoints:
     - port: health
       path: /metrics
-      interval: {{ .Values.serviceMonitor.interval }}
+      interval: {{ .Values.serviceMonitor.interval | quote }}
+      relabelings:
+        - { action: replace, targetLabel: job, replacement: {{ include "heliograph.prometheusJob" . | quote }} }
 {{- end }}
 {{- end }}
+
+{{- /* The `job` label of this release's metrics. The alerts and dashboards select a release by it. */ -}}
+{{- define "heliograph.prometheusJob" -}}
+heliograph/{{ .Release.Namespace }}/{{ include "heliograph.fullname" . }}
+{{- end -}}

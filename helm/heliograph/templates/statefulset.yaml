@@ -2,32 +2,27 @@
 
 {{- define "heliograph.statefulSet" -}}
 {{- $name := include "heliograph.fullname" . -}}
-{{- $isAutomatic := include "heliograph.isAutomatic" . -}}
+{{- include "heliograph.validateValues" . -}}
 apiVersion: apps/v1
 kind: StatefulSet
-metadata:
-  name: {{ $name }}
-  labels:
-    {{- include "heliograph.labels" . | nindent 4 }}
-  {{- if $isAutomatic }}
+{{ include "heliograph.metadata" (list . "") }}
   annotations:
     {{- include "heliograph.planAnnotations" . | nindent 4 }}
-  {{- end }}
+    {{- with .Values.restore.from }}
+    heliograph/restore-from: {{ quote . }}
+    {{- end }}
 spec:
-  {{- with include "heliograph.statefulSetReplicas" . }}
-  replicas: {{ . }}
-  {{- end }}
+  # The Job sets `replicas`, because a node must be decommissioned before its pod stops.
   # A pod's ordinal is its node id.
   ordinals:
     start: {{ include "heliograph.firstNode" . }}
   serviceName: {{ $name }}-peers
   # A new cluster forms only when all initial members are running.
   podManagementPolicy: Parallel
-  updateStrategy:
-    # Kubernetes' own rolling update would restart a healthy pod while another pod is down. The Job
-    # restarts each pod when the cluster can spare it. With manual membership, the operator evicts
-    # the pods, and the PodDisruptionBudget rejects an unsafe eviction.
-    type: OnDelete
+  # The admission policy and the nodes' shutdown delay each restart until it is safe.
+  updateStrategy: { type: RollingUpdate, rollingUpdate: { partition: 0 } }
+  # The controller retries a rejected deletion with a long backoff, but also when this time has passed.
+  minReadySeconds: 3
   # A volume may hold the only copy of some data, so only an operator deletes it.
   persistentVolumeClaimRetentionPolicy:
     whenDeleted: Retain
@@ -40,16 +35,18 @@ spec:
       labels:
         {{- include "heliograph.labels" . | nindent 8 }}
       annotations:
-        checksum/config: {{ include "heliograph.config" . | sha256sum }}
+        # Unlike a ConfigMap, this file never changes for a pod of an earlier revision.
+        heliograph/config: |
+          {{- include "heliograph.config" . | trim | nindent 10 }}
         {{- with .Values.podAnnotations }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
     spec:
-      serviceAccountName: {{ include "heliograph.serviceAccountName" . }}
+      serviceAccountName: {{ .Values.serviceAccount.name | default $name | quote }}
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: {{ add (int .Values.shutdownTimeoutSeconds) (int .Values.shutdownDelaySeconds) 10 }}
+      terminationGracePeriodSeconds: {{ add (int .Values.shutdownTimeoutSeconds) (int .Values.shutdownDelaySeconds) (int .Values.shutdownWaitSeconds) 10 }}
       {{- with .Values.priorityClassName }}
-      priorityClassName: {{ . }}
+      priorityClassName: {{ quote . }}
       {{- end }}
       {{- include "heliograph.podSpec" . | nindent 6 }}
       affinity:
@@ -84,7 +81,7 @@ spec:
           args: ["restore", "--only-on-node", "1", "--from", {{ $from | quote }}, "--private-key-file", "/restore/key/private-key", "--scratch", "/restore/scratch", "--config", "/etc/heliograph/heliograph.toml"]
           {{- with .Values.restore.secretName }}
           envFrom:
-            - secretRef: { name: {{ . | quote }} }
+            - secretRef: { name: {{ . | quote }}, optional: true }
           {{- end }}
           {{- include "heliograph.nodeContainer" (merge (dict "usesObjectStore" true) (pick . "Values" "Chart" "Release" "Capabilities")) | nindent 10 }}
             {{- with include "heliograph.objectStoreMount" . }}{{ nindent 12 . }}{{ end }}
@@ -102,11 +99,9 @@ spec:
             - { name: health, containerPort: 7402, protocol: TCP }
             - { name: peers-quic, containerPort: 7400, protocol: UDP }
             - { name: peers-tripwire, containerPort: 7400, protocol: TCP }
-            {{- if include "heliograph.isAdminExposed" . }}
             - { name: admin, containerPort: 7401, protocol: TCP }
-            {{- end }}
-            {{- if and .Values.acme.names .Values.acme.http }}
-            - { name: http, containerPort: 8080, protocol: TCP }
+            {{- with include "heliograph.acmePort" . }}
+            - { name: http, containerPort: {{ . }}, protocol: TCP }
             {{- end }}
             {{- if .Values.mesh.enabled }}
             - { name: mqtt, containerPort: 8883, protocol: TCP }
@@ -126,7 +121,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            {{- if .Values.acme.names }}
+            {{- if include "heliograph.usesAcme" . }}
             # ACME challenges arrive through the Service, which routes only to ready pods.
             httpGet: { path: "/readyz?exclude=certificate", port: health }
             {{- else }}
@@ -140,85 +135,22 @@ spec:
         {{- with include "heliograph.outboundCaVolume" . }}{{ nindent 8 . }}{{ end }}
         {{- with include "heliograph.wrappingKeyVolume" . }}{{ nindent 8 . }}{{ end }}
         - name: config
-          configMap:
-            name: {{ $name }}
+          downwardAPI:
+            items: [{ path: heliograph.toml, fieldRef: { fieldPath: "metadata.annotations['heliograph/config']" } }]
         - name: tls
           secret:
-            secretName: {{ .Values.tls.secretName }}
+            secretName: {{ .Values.tls.secretName | quote }}
             defaultMode: 0440
-            {{- if $isAutomatic }}
             items:
               {{- range list "cluster-ca.crt" "cluster-ca.key" "client-ca.crt" "client-ca.key" }}
               - { key: {{ include "heliograph.tlsKey" (list $ .) }}, path: {{ . }} }
               {{- end }}
-            {{- end }}
-        {{- with and (not $isAutomatic) .Values.joinSecretName }}
-        - name: join
-          secret:
-            secretName: {{ . }}
-            defaultMode: 0440
-            # The Secret needs to exist only while a node joins.
-            optional: true
-        {{- end }}
+        - { name: admin, secret: { secretName: {{ .Values.admin.secretName | quote }}, defaultMode: 0440 } }
         {{- with .Values.client.tlsSecretName }}
-        - name: client
-          secret:
-            secretName: {{ . }}
-            defaultMode: 0440
+        - { name: client, secret: { secretName: {{ quote . }}, defaultMode: 0440 } }
         {{- end }}
-        {{- with .Values.calls.turnSecretName }}
-        - name: calls
-          secret:
-            secretName: {{ . }}
-            defaultMode: 0440
-        {{- end }}
-        {{- with .Values.mosaic.admission.secretName }}
-        - name: mosaic
-          secret:
-            secretName: {{ . }}
-            defaultMode: 0440
-        {{- end }}
-        {{- with (.Values.admin.oidc).secretName }}
-        - name: oidc
-          secret:
-            secretName: {{ . }}
-            defaultMode: 0440
-        {{- end }}
-        {{- with .Values.admin.secretName }}
-        - name: admin
-          secret:
-            secretName: {{ . }}
-            defaultMode: 0440
-        {{- end }}
-        {{- if .Values.mesh.enabled }}
-        - name: mesh
-          projected:
-            defaultMode: 0440
-            sources:
-              {{- /* Channels can share a Secret, but a path must appear only once. */}}
-              {{- $channelSecrets := list }}
-              {{- range .Values.mesh.channels }}
-              {{- $channelSecrets = append $channelSecrets .secretName }}
-              {{- end }}
-              {{- range $channelSecrets | compact | uniq }}
-              - secret:
-                  name: {{ . }}
-                  items: [{ key: channel-key, path: channels/{{ . }} }]
-              {{- end }}
-              {{- with .Values.mesh.billing.secretName }}
-              - secret:
-                  name: {{ . }}
-                  items:
-                    - { key: api-key, path: btcpay/api-key }
-                    - { key: webhook-secret, path: btcpay/webhook-secret }
-              {{- end }}
-              {{- range .Values.mesh.issuers }}
-              {{- with .secretName }}
-              - secret:
-                  name: {{ . }}
-                  items: [{ key: secret, path: issuers/{{ . }} }]
-              {{- end }}
-              {{- end }}
+        {{- range $index, $secret := .Values.secrets }}
+        - { name: secret-{{ $index }}, secret: { secretName: {{ quote $secret }}, defaultMode: 0440 } }
         {{- end }}
         {{- if .Values.restore.from }}
         - name: restore-key
@@ -243,11 +175,11 @@ spec:
       spec:
         accessModes: ["ReadWriteOnce"]
         {{- with .Values.persistence.storageClass }}
-        storageClassName: {{ . }}
+        storageClassName: {{ quote . }}
         {{- end }}
         resources:
           requests:
-            storage: {{ include "heliograph.claimTemplateSize" . }}
+            storage: {{ include "heliograph.claimTemplateSize" . | quote }}
 {{- end }}
 
 {{- /*
@@ -256,14 +188,12 @@ that the caller can append mounts. `usesObjectStore` in the context adds the sto
 */ -}}
 {{- define "heliograph.nodeContainer" -}}
 {{- $name := include "heliograph.fullname" . -}}
-{{- $isAutomatic := include "heliograph.isAutomatic" . -}}
 {{ include "heliograph.container" . }}
 env:
   - name: HELIOGRAPH_NODE__ID
     valueFrom:
       fieldRef:
         fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-  {{- if $isAutomatic }}
   - name: HELIOGRAPH_NODE__ADDRESS
     value: {{ include "heliograph.peerHost" (list . "$(HELIOGRAPH_NODE__ID)") }}:7400
   {{- if include "heliograph.region" . }}
@@ -271,23 +201,11 @@ env:
   - name: HELIOGRAPH_CLIENT__CERTIFICATE_NAMES
     value: {{ append (include "heliograph.certificateNames" . | fromJsonArray) (printf "%s-$(HELIOGRAPH_NODE__ID).%s" $name (include "heliograph.peerDomain" .)) | toJson | squote }}
   {{- end }}
-  - { name: HELIOGRAPH_ADMIN_CA_FILE, value: /etc/heliograph/tls/client-ca.crt }
-  {{- end }}
-  {{- if and .Values.joinSecretName (not $isAutomatic) }}
-  # Only a node with an empty disk reads the join token.
-  - { name: HELIOGRAPH_NODE__JOIN_TOKEN_FILE, value: /etc/heliograph/join/$(HELIOGRAPH_NODE__ID) }
-  {{- end }}
-  {{- if .Values.admin.secretName }}
-  # Defaults for CLI commands in the pod. An exposed admin API uses HTTPS, so its URL must contain a
-  # name that the certificate is valid for.
-  {{- if include "heliograph.isAdminExposed" . }}
+  # Defaults for CLI commands in the pod. The URL has a name that the certificate is valid for.
   - name: HELIOGRAPH_ADMIN_URL
     value: https://{{ $name }}-$(HELIOGRAPH_NODE__ID).{{ include "heliograph.peerDomain" . }}:7401
-  {{- else }}
-  - { name: HELIOGRAPH_ADMIN_URL, value: "http://127.0.0.1:7401" }
-  {{- end }}
+  - { name: HELIOGRAPH_ADMIN_CA_FILE, value: /etc/heliograph/tls/client-ca.crt }
   - { name: HELIOGRAPH_ADMIN_TOKEN_FILE, value: /etc/heliograph/admin/token }
-  {{- end }}
   {{- with include "heliograph.outboundCaEnv" . }}{{ nindent 2 . }}{{ end }}
   {{- with include "heliograph.outboundProxyEnv" . }}{{ nindent 2 . }}{{ end }}
   {{- with include "heliograph.wrappingKeyEnv" . }}{{ nindent 2 . }}{{ end }}
@@ -303,43 +221,13 @@ volumeMounts:
   {{- with include "heliograph.outboundCaMount" . }}{{ nindent 2 . }}{{ end }}
   {{- with include "heliograph.wrappingKeyMount" . }}{{ nindent 2 . }}{{ end }}
   - { name: data, mountPath: /var/lib/heliograph }
-  {{- if $isAutomatic }}
-  - { name: config, mountPath: /etc/heliograph/heliograph.toml, subPath: automatic.toml, readOnly: true }
+  - { name: config, mountPath: /etc/heliograph/heliograph.toml, subPath: heliograph.toml, readOnly: true }
   - { name: tls, mountPath: /etc/heliograph/tls, readOnly: true }
-  {{- else }}
-  - { name: config, mountPath: /etc/heliograph/heliograph.toml, subPath: config.toml, readOnly: true }
-  # Each pod mounts only its own files from the Secret. Kubernetes does not update subPath mounts, so
-  # after `init-tls --renew`, update the Secret and restart the pods. SIGHUP is not enough.
-  - { name: tls, mountPath: /etc/heliograph/tls/cluster-ca.crt, subPath: cluster-ca.crt, readOnly: true }
-  - { name: tls, mountPath: /etc/heliograph/tls/node.crt, subPathExpr: node-$(HELIOGRAPH_NODE__ID).crt, readOnly: true }
-  - { name: tls, mountPath: /etc/heliograph/tls/node.key, subPathExpr: node-$(HELIOGRAPH_NODE__ID).key, readOnly: true }
-  {{- end }}
+  - { name: admin, mountPath: /etc/heliograph/admin, readOnly: true }
   {{- if .Values.client.tlsSecretName }}
   - { name: client, mountPath: /etc/heliograph/client, readOnly: true }
-  {{- else if not (or $isAutomatic .Values.acme.names) }}
-  - { name: tls, mountPath: /etc/heliograph/client/tls.crt, subPathExpr: node-$(HELIOGRAPH_NODE__ID)-https.crt, readOnly: true }
-  - { name: tls, mountPath: /etc/heliograph/client/tls.key, subPathExpr: node-$(HELIOGRAPH_NODE__ID)-https.key, readOnly: true }
   {{- end }}
-  {{- if and .Values.admin.service.enabled (not (or $isAutomatic .Values.client.tlsSecretName)) }}
-  # CLI commands in the pod use this CA to verify the node's certificate.
-  - { name: tls, mountPath: /etc/heliograph/client/ca.crt, subPath: client-ca.crt, readOnly: true }
-  {{- end }}
-  {{- if and .Values.joinSecretName (not $isAutomatic) }}
-  - { name: join, mountPath: /etc/heliograph/join, readOnly: true }
-  {{- end }}
-  {{- if .Values.calls.turnSecretName }}
-  - { name: calls, mountPath: /etc/heliograph/calls, readOnly: true }
-  {{- end }}
-  {{- if (.Values.admin.oidc).secretName }}
-  - { name: oidc, mountPath: /etc/heliograph/oidc, readOnly: true }
-  {{- end }}
-  {{- if .Values.mosaic.admission.secretName }}
-  - { name: mosaic, mountPath: /etc/heliograph/mosaic, readOnly: true }
-  {{- end }}
-  {{- if .Values.mesh.enabled }}
-  - { name: mesh, mountPath: /etc/heliograph/mesh, readOnly: true }
-  {{- end }}
-  {{- if .Values.admin.secretName }}
-  - { name: admin, mountPath: /etc/heliograph/admin, readOnly: true }
+  {{- range $index, $secret := .Values.secrets }}
+  - { name: secret-{{ $index }}, mountPath: /secrets/{{ $secret }}, readOnly: true }
   {{- end }}
 {{- end }}

@@ -109,6 +109,7 @@ const EXAMPLES: &[&str] = &[
     "backup keygen --private-key-file backup.key",
     "backup --to backup-1 --public-key {public-key}",
     "backup --into s3://backups/relay --keep 14 --public-key {public-key}",
+    "backup check --into s3://backups/relay",
     "backup verify --from backup-1 --private-key-file backup.key",
     "backup restore-ca --from backup-1 --private-key-file backup.key --dir tls-new",
     "restore --from backup-1 --private-key-file backup.key --config node-1.toml",
@@ -171,7 +172,6 @@ const EXAMPLES: &[&str] = &[
     "completions bash > /etc/bash_completion.d/heliograph",
     "kubernetes apply --namespace relay --statefulset heliograph --revision 5f0c6e1d",
     "kubernetes guard --namespace relay --statefulset heliograph",
-    "kubernetes check-rollback --namespace relay --statefulset heliograph --pods 3",
     "manual man",
     "state-digest /var/lib/heliograph",
 ];

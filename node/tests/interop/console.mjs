@@ -278,7 +278,7 @@ async function killNodes(page) {
   await page.getByText("No messages are accepted or delivered. 1 problem needs your attention.").waitFor();
   await checkAppearance(page, "quorum-lost");
   await page.getByRole("link", { name: "Runbook", exact: true }).click();
-  await page.getByRole("heading", { name: "HeliographQuorumLost" }).waitFor();
+  await page.getByRole("heading", { name: "quorum-lost" }).waitFor();
 }
 
 async function checkInBrowser() {

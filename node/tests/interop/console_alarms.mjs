@@ -17,7 +17,7 @@ export async function checkRealAlarm(page, admin, definitions) {
   await checkAppearance(page, "alarm");
 
   await finding.getByRole("link", { name: "Runbook" }).click();
-  await page.getByRole("heading", { name: "HeliographConfigDrift" }).waitFor();
+  await page.getByRole("heading", { name: "config-drift" }).waitFor();
   await checkAppearance(page, "runbook");
   await page.goBack();
   await admin("settings", { "turn-urls": [] });

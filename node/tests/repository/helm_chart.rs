@@ -54,14 +54,13 @@ pub(crate) fn combined_output(output: &Output) -> String {
     [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes)).concat()
 }
 
-/// Renders the chart with `values` and a cluster id. Returns the manifests or Helm's error.
+/// Renders the chart with `values` and the required value. Returns the manifests or Helm's error.
 pub(crate) fn render_chart(values: &Value) -> Result<String, String> {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("values.yaml");
     // Helm accepts JSON as a values file, because JSON is valid YAML.
     fs::write(&file, values.to_string()).unwrap();
-    let id = format!("clusterId={}", "ab".repeat(16));
-    let values = ["--set", &id, "--values", file.to_str().unwrap()];
+    let values = ["--set", "admin.secretName=admin", "--values", file.to_str().unwrap()];
     let output = run("helm", &[&["template", "heliograph", CHART_DIR], &values[..]].concat());
     if output.status.success() {
         // Unlike `helm template`, `helm lint` also checks the post-install notes.
@@ -72,33 +71,17 @@ pub(crate) fn render_chart(values: &Value) -> Result<String, String> {
     Err(combined_output(&output))
 }
 
-/// Returns chart values that enable all features that can be combined.
+/// Returns chart values that enable all features that can be combined, except the admission policy,
+/// which needs a newer Kubernetes version than the rest of the chart.
 pub(crate) fn all_features_values() -> Value {
     json!({
-        "client": { "publicUrl": "https://relay.example.org", "trustedProxies": ["10.0.0.0/8"] },
-        "calls": { "turnSecretName": "turn" },
-        "mesh": {
-            "enabled": true,
-            "channels": [{ "name": "LongFast", "secretName": "club" }],
-            "issuers": [{ "issuer": "school", "audience": "a", "secretName": "school" }],
-            "billing": { "url": "https://pay.example.org", "secretName": "btcpay" },
+        "config": {
+            "client": { "public-url": "https://relay.example.org", "trusted-proxies": ["10.0.0.0/8"] },
         },
-        "mosaic": {
-            "enabled": true,
-            "admission": { "url": "http://spam-filter:8000", "secretName": "spam-filter" },
-        },
-        "admin": {
-            "secretName": "admin",
-            "service": { "enabled": true },
-            "trustedProxies": ["10.0.0.0/8"],
-            "oidc": {
-                "issuer": "https://login.example.org",
-                "clientId": "heliograph",
-                "secretName": "oidc",
-                "consoleUrl": "https://console.example.org",
-                "admins": ["sre"],
-            },
-        },
+        "secrets": ["turn", "oidc"],
+        "mesh": { "enabled": true },
+        "mosaic": { "enabled": true },
+        "admin": { "secretName": "admin", "service": { "enabled": true } },
         "backup": {
             "tokenSecretName": "backup-token",
             "schedule": "30 2 * * *",
@@ -108,16 +91,14 @@ pub(crate) fn all_features_values() -> Value {
         },
         "chaos": { "enabled": true },
         "restore": { "from": "s3://a/b/c", "secretName": "store", "privateKeySecretName": "k" },
-        "persistence": { "wrappingKeySecretName": "wrapping-key" },
+        "admissionPolicy": { "enabled": false },
         "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
         "service": { "type": "LoadBalancer", "port": 443, "annotations": { "a": "b" } },
         "ingress": { "enabled": true, "className": "outside", "tlsSecretName": "relay" },
         "gateway": { "enabled": true, "name": "outside", "namespace": "gateways" },
         "networkPolicy": { "enabled": true, "healthNamespace": { "name": "monitoring" } },
-        "proxyProtocol": { "trustedNetworks": ["10.0.0.0/8"], "optional": true },
         "outbound": { "caConfigMapName": "company", "caKey": "bundle.pem" },
-        "joinSecretName": "join",
-        "persistence": { "storageClass": "local" },
+        "persistence": { "storageClass": "local", "wrappingKeySecretName": "wrapping-key" },
         "hostAntiAffinity": "preferred",
         "nodeSelector": { "disk": "fast" },
         "tolerations": [{ "key": "relay", "operator": "Exists" }],
@@ -131,11 +112,9 @@ pub(crate) fn all_features_values() -> Value {
     })
 }
 
-/// Returns chart values that enable all features of automatic membership, except the admission
-/// policy, which needs a newer Kubernetes version than the rest of the chart.
-pub(crate) fn automatic_values() -> Value {
+/// Returns chart values that enable the features that [`all_features_values`] leaves out.
+pub(crate) fn recovery_values() -> Value {
     json!({
-        "membership": "automatic",
         "admin": { "secretName": "admin" },
         "admissionPolicy": { "enabled": false },
         "nodeZones": { "1": "east" },
@@ -171,19 +150,6 @@ pub(crate) fn region_values(region: &str) -> Value {
     })
 }
 
-/// Returns `values` with `key` set to another source of the client certificate, and with
-/// conflicting features disabled.
-fn with_certificate(mut values: Value, key: &str, value: Value) -> Value {
-    values[key] = value;
-    values["admin"]["service"] = json!({ "enabled": false });
-    values["backup"] = json!({});
-    values["chaos"] = json!({});
-    values["gateway"]["kind"] = json!("TLSRoute");
-    // Skip the dashboards, which are large and do not depend on the certificate.
-    values["dashboards"] = json!({ "enabled": false });
-    values
-}
-
 /// Asserts that all pods and containers meet the "restricted" Pod Security Standard, and that
 /// volumes outlive their pods.
 fn assert_restricted_and_retained(rendered: &str) {
@@ -207,17 +173,14 @@ fn assert_restricted_and_retained(rendered: &str) {
 #[test]
 #[ignore = "requires helm and kubernetes-validate"]
 fn interop_rendered_manifests_pass_kubernetes_validation() {
-    let acme = json!({ "names": ["relay.example.org"], "http": true });
-    let mut client = all_features_values()["client"].clone();
-    client["tlsSecretName"] = json!("relay");
-    let all_values = [
-        json!({}),
-        all_features_values(),
-        automatic_values(),
-        region_values("west"),
-        with_certificate(all_features_values(), "acme", acme),
-        with_certificate(all_features_values(), "client", client),
-    ];
+    let mut acme = all_features_values();
+    acme["config"]["acme"] = json!({ "names": ["relay.example.org"], "http-listen": "[::]:8080" });
+    acme["gateway"]["kind"] = json!("TLSRoute");
+    // Skip the dashboards, which are large and do not depend on the certificate.
+    acme["dashboards"] = json!({ "enabled": false });
+    let minimal = json!({ "admissionPolicy": { "enabled": false } });
+    let all_values =
+        [minimal, all_features_values(), recovery_values(), region_values("west"), acme];
     let dir = tempfile::tempdir().unwrap();
     let mut files = Vec::new();
     for (index, values) in all_values.iter().enumerate() {
@@ -245,52 +208,32 @@ fn interop_rendered_manifests_pass_kubernetes_validation() {
 #[test]
 #[ignore = "requires helm"]
 fn interop_chart_rejects_invalid_values() {
-    let proxied = json!({ "publicUrl": "https://relay.example.org" });
+    let proxied = json!({ "client": { "public-url": "https://relay.example.org" } });
     let turn = json!({ "turn-urls": ["turn:turn.example.org:3478"] });
-    let with_tls_secret = json!({ "tlsSecretName": "relay" });
-    let names = json!({ "names": ["relay.example.org"] });
-    let exposed_admin = json!({ "secretName": "admin", "service": { "enabled": true } });
+    let acme = json!({ "acme": { "names": ["relay.example.org"] } });
     for (values, expected) in [
         (json!({ "nodes": 2 }), "increase nodes or decrease replicas"),
         (json!({ "nodes": 4, "replicas": 4 }), "must be 1, 3 or 5"),
-        (
-            json!({ "settings": turn, "membership": "automatic", "admin": { "secretName": "admin" } }),
-            "requires calls.turnSecretName",
-        ),
-        (
-            json!({ "mesh": { "billing": { "url": "https://a.example" } } }),
-            "mesh.billing.secretName",
-        ),
-        (json!({ "client": with_tls_secret, "acme": names }), "set only one of them"),
-        (json!({ "admin": { "service": { "enabled": true } } }), "requires admin.secretName"),
-        (json!({ "admin": exposed_admin, "acme": names }), "set admin.service.enabled to false"),
-        (json!({ "admin": { "oidc": { "issuer": "https://a" } } }), "admin.oidc.clientId"),
+        (json!({ "clusterId": "ab" }), "clusterId"),
+        (json!({ "settings": turn }), "requires config.calls.turn-secret-file"),
+        (json!({ "client": { "tlsSecretName": "a" }, "config": acme }), "set only one of them"),
+        (json!({ "config": { "peer": { "listen": "[::]:1" } } }), "config.peer.listen is set by"),
+        (json!({ "config": { "mesh": { "listen": "[::]:1" } } }), "config.mesh.listen is set by"),
         (json!({ "backup": { "schedule": "@daily" } }), "backup.publicKeys"),
-        (json!({ "chaos": { "enabled": true } }), "requires admin.service.enabled"),
         (json!({ "ingress": { "enabled": true } }), "set it to the URL that clients use"),
-        (json!({ "ingress": { "enabled": true }, "client": proxied }), "client.trustedProxies"),
-        (json!({ "gateway": { "enabled": true }, "client": proxied }), "requires gateway.name"),
+        (json!({ "ingress": { "enabled": true }, "config": proxied }), "client.trusted-proxies"),
+        (json!({ "gateway": { "enabled": true }, "config": proxied }), "requires gateway.name"),
         (json!({ "restore": { "from": "s3://a/b" } }), "requires restore.privateKeySecretName"),
         (json!({ "restore": { "from": "a", "privateKeySecretName": "k" } }), "restore.claimName"),
         (json!({ "zones": [{ "name": "east" }] }), "storageClass is required"),
-        (json!({ "membership": "automatic" }), "admin.secretName is required"),
-        (json!({ "settings": { "files": false } }), "settings requires automatic membership"),
         (json!({ "colour": "red" }), "colour is not allowed"),
         (json!({ "admin": { "service": { "colour": "red" } } }), "colour is not allowed"),
     ] {
         let error = render_chart(&values).expect_err(&values.to_string());
         assert!(error.contains(expected), "{values}: {error}");
     }
-    for id in ["", "ab", "the id of the cluster, as it is read"] {
-        let id = format!("clusterId={id}");
-        let output =
-            run("helm", &["template", CHART_DIR, "--set=membership=manual", "--set-literal", &id]);
-        assert!(
-            combined_output(&output).contains("copy the id from the cluster.toml"),
-            "{}",
-            combined_output(&output)
-        );
-    }
+    let output = combined_output(&run("helm", &["template", CHART_DIR]));
+    assert!(output.contains("admin.secretName is required"), "{output}");
 }
 
 #[test]
@@ -298,9 +241,7 @@ fn interop_chart_rejects_invalid_values() {
 fn interop_volume_claim_matches_configured_node_zone() {
     let rendered = render_chart(&json!({ "zones": all_features_values()["zones"] })).unwrap();
     for (node, zone, class) in [(1, "east", "e"), (2, "west", "w"), (3, "east", "e")] {
-        let member =
-            rendered.lines().find(|line| line.contains(&format!("{{ id = {node},"))).unwrap();
-        assert!(member.contains(&format!("zone = \"{zone}\"")), "{member}");
+        assert!(rendered.contains(&format!("{node} = \"{zone}\"")), "{node}");
         let name = format!("name: data-heliograph-{node}\n");
         let claim = rendered.split("\n---\n").find(|part| part.contains(&name)).unwrap();
         assert!(claim.contains(&format!("storageClassName: \"{class}\"")), "{claim}");
@@ -308,24 +249,16 @@ fn interop_volume_claim_matches_configured_node_zone() {
     }
 }
 
-#[test]
-#[ignore = "requires helm"]
-fn interop_chart_rejects_restore_on_upgrade() {
-    let id = "ab".repeat(16);
-    let values = format!("clusterId={id},restore.from=s3://a/b,restore.privateKeySecretName=k");
-    let output = run("helm", &["template", CHART_DIR, "--is-upgrade", "--set", &values]);
-    assert!(
-        combined_output(&output).contains("can only be used with `helm install`"),
-        "{}",
-        combined_output(&output)
-    );
-}
-
 /// Starts a fake Kubernetes API server that reports `stateful_set` as `relay/heliograph`. Returns
 /// its URL.
 pub(crate) fn start_fake_api_server(mut stateful_set: Value) -> String {
     stateful_set["apiVersion"] = json!("apps/v1");
     stateful_set["kind"] = json!("StatefulSet");
+    stateful_set["spec"]["ordinals"] = json!({ "start": 1 });
+    let metadata = &mut stateful_set["metadata"];
+    metadata["name"] = json!("heliograph");
+    metadata["labels"] = json!({ "app.kubernetes.io/instance": "heliograph" });
+    metadata["annotations"]["heliograph/plan"] = json!(r#"{ "chart": "heliograph" }"#);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("http://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
@@ -339,6 +272,9 @@ pub(crate) fn start_fake_api_server(mut stateful_set: Value) -> String {
                 Some("/apis/apps/v1/namespaces/relay/statefulsets/heliograph") => {
                     stateful_set.clone()
                 }
+                Some("/apis/apps/v1/namespaces/relay/statefulsets") => json!({
+                    "apiVersion": "apps/v1", "kind": "StatefulSetList", "items": [stateful_set],
+                }),
                 _ => json!({}),
             };
             write!(stream, "HTTP/1.0 200 OK\r\ncontent-type: application/json\r\n\r\n{body}")
@@ -350,19 +286,27 @@ pub(crate) fn start_fake_api_server(mut stateful_set: Value) -> String {
 
 #[test]
 #[ignore = "requires helm"]
-fn interop_chart_rejects_scale_down_without_removed_nodes() {
-    let kubernetes = start_fake_api_server(json!({ "spec": { "replicas": 5 } }));
-    let server_args =
-        ["--dry-run=server", "--kubeconfig=/dev/null", "--kube-apiserver", &kubernetes];
-    for (values, error) in [
-        ("nodes=5", None),
-        ("nodes=6", None),
-        ("nodes=4", Some("cluster remove 5")),
-        ("nodes=3,removedNodes={5}", Some("cluster remove 4")),
-        ("nodes=3,removedNodes={4,5}", None),
-        ("nodes=5,removedNodes={5}", Some("delete it from removedNodes")),
+fn interop_chart_rejects_upgrades_that_would_create_an_empty_cluster() {
+    let restoring =
+        json!({ "metadata": { "annotations": { "heliograph/restore-from": "s3://typo" } } });
+    let mut restored = restoring.clone();
+    restored["status"] = json!({ "readyReplicas": 3 });
+    for (live, values, error) in [
+        (&restoring, "restore.from=s3://a/b,restore.privateKeySecretName=k", None),
+        (&restoring, "restore.from=", Some("could create an empty cluster")),
+        (&restored, "restore.from=", None),
+        (&restored, "fullnameOverride=other", Some("another name")),
+        (&restored, "nameOverride=other", Some("another name")),
     ] {
-        let values = format!("clusterId={},{values}", "ab".repeat(16));
+        let kubernetes = start_fake_api_server(live.clone());
+        let server_args = [
+            "--is-upgrade",
+            "--dry-run=server",
+            "--kubeconfig=/dev/null",
+            "--kube-apiserver",
+            &kubernetes,
+        ];
+        let values = format!("admin.secretName=admin,{values}");
         let command = ["template", "heliograph", CHART_DIR, "-n", "relay", "--set", &values];
         let output = run("helm", &[&command[..], &server_args].concat());
         let printed = combined_output(&output);
@@ -380,11 +324,9 @@ fn interop_chart_container_commands_are_accepted_by_cli() {
     let commands = rendered.lines().filter_map(|line| line.trim().strip_prefix("args: "));
     let commands = commands.map(|line| serde_json::from_str::<Vec<String>>(line).unwrap());
     let commands: Vec<_> = commands.filter(|command| command[0] != "serve").collect();
-    assert_eq!(
-        commands.len(),
-        6,
-        "expected one restore, one backup, one send per node, and one receive"
-    );
+    // `helm_membership` checks the commands that need Kubernetes.
+    let commands = Vec::from_iter(commands.into_iter().filter(|it| it[0] != "kubernetes"));
+    assert_eq!(commands.len(), 7, "expected restore, backup, check, three sends and receive");
     for command in commands {
         let heliograph = heliograph_command().args(&command).output().unwrap();
         // The arguments must parse. Each command then fails only because the pod's files or
@@ -405,16 +347,9 @@ fn interop_chart_container_commands_are_accepted_by_cli() {
 #[test]
 #[ignore = "requires helm"]
 fn interop_readiness_probe_excludes_certificate_with_acme() {
-    let acme = json!({ "acme": { "names": ["relay.example.org"] } });
+    let acme = json!({ "config": { "acme": { "names": ["relay.example.org"] } } });
     for (values, is_excluded) in [(acme, true), (json!({}), false)] {
         let rendered = render_chart(&values);
         assert_eq!(rendered.unwrap().contains("/readyz?exclude=certificate"), is_excluded);
     }
-}
-
-#[test]
-fn notes_do_not_claim_values_are_applied() {
-    let notes = fs::read_to_string(Path::new(CHART_DIR).join("templates/NOTES.txt")).unwrap();
-    assert!(!notes.contains("each mailbox on"), "{notes}");
-    assert!(notes.contains("existing cluster") && notes.contains("heliograph doctor"), "{notes}");
 }

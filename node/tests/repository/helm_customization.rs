@@ -1,11 +1,11 @@
 //! Tests the chart values that `docs/guides/kubernetes.md` describes.
 
-use std::{fs, os::unix::fs::symlink};
+use std::{collections::BTreeSet, fs, os::unix::fs::symlink};
 
 use serde_json::{Value, json};
 
 use crate::helm_chart::{
-    BACKUP_PUBLIC_KEY, CHART_DIR, all_features_values, automatic_values, combined_output,
+    BACKUP_PUBLIC_KEY, CHART_DIR, all_features_values, combined_output, recovery_values,
     region_values, run,
 };
 
@@ -14,10 +14,14 @@ json.dump([it for it in yaml.load_all(open(sys.argv[1]), yaml.CSafeLoader) if it
 
 /// Renders the chart in `chart_dir` as the release `heliograph`, and returns its objects.
 pub(crate) fn render_objects(chart_dir: &str, values: &Value, flags: &[&str]) -> Vec<Value> {
+    render_release("heliograph", chart_dir, values, flags)
+}
+
+fn render_release(release: &str, chart_dir: &str, values: &Value, flags: &[&str]) -> Vec<Value> {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().to_str().unwrap();
     fs::write(path, values.to_string()).unwrap();
-    let output = run("helm", &[&["template", "heliograph", chart_dir, "-f", path], flags].concat());
+    let output = run("helm", &[&["template", release, chart_dir, "-f", path], flags].concat());
     assert!(output.status.success(), "{}", combined_output(&output));
     fs::write(path, output.stdout).unwrap();
     let output = run("python3", &["-c", YAML_TO_JSON, path]);
@@ -28,7 +32,6 @@ pub(crate) fn render_objects(chart_dir: &str, values: &Value, flags: &[&str]) ->
 /// Renders the chart with all features. The top-level keys of `changes` replace their values.
 fn render(changes: &Value, flags: &[&str]) -> Vec<Value> {
     let mut values = all_features_values();
-    values["clusterId"] = json!("ab".repeat(16));
     values["dashboards"] = json!({});
     values.as_object_mut().unwrap().extend(changes.as_object().unwrap().clone());
     render_objects(CHART_DIR, &values, flags)
@@ -37,6 +40,12 @@ fn render(changes: &Value, flags: &[&str]) -> Vec<Value> {
 pub(crate) fn find<'a>(objects: &'a [Value], kind: &str, name: &str) -> &'a Value {
     let found = objects.iter().find(|it| it["kind"] == kind && it["metadata"]["name"] == name);
     found.unwrap_or_else(|| panic!("the chart has no {kind} named {name}"))
+}
+
+/// Returns the nodes' configuration file.
+pub(crate) fn node_config(objects: &[Value]) -> String {
+    let pod = &find(objects, "StatefulSet", "heliograph")["spec"]["template"];
+    pod["metadata"]["annotations"]["heliograph/config"].as_str().unwrap().to_owned()
 }
 
 pub(crate) fn items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -53,7 +62,7 @@ fn pods(objects: &[Value]) -> Vec<&Value> {
     let paths = ["", "/spec/template", "/spec/jobTemplate/spec/template"];
     let candidates = objects.iter().flat_map(|it| paths.map(|path| it.pointer(path))).flatten();
     let pods: Vec<_> = candidates.filter(|pod| pod["spec"]["containers"].is_array()).collect();
-    assert!(pods.len() >= 3, "expected the pods of the nodes, the backup and the test");
+    assert!(pods.len() >= 3, "expected the pods of the nodes, the Job and the guard");
     pods
 }
 
@@ -91,7 +100,7 @@ fn interop_overrides_merge_append_replace_and_delete() {
     list[0]["startupProbe"]["failureThreshold"] = json!(360);
     list[0]["ports"].as_array_mut().unwrap().retain(|port| port["name"] != "mqtt");
     list[0]["volumeMounts"].as_array_mut().unwrap().push(container["volumeMounts"][0].clone());
-    assert_eq!(find(&after, "StatefulSet", "heliograph"), &expected);
+    assert_eq!(find(&after, "StatefulSet", "heliograph")["spec"], expected["spec"]);
     let peers = find(&after, "Service", "heliograph-peers");
     assert_eq!(peers["spec"]["publishNotReadyAddresses"], false);
     assert_eq!(find(&after, "Service", "heliograph"), find(&before, "Service", "heliograph"));
@@ -106,7 +115,7 @@ fn interop_every_override_reaches_an_object() {
     let overrides: Value =
         keys.clone().map(|key| (key, json!({ "patched": { key: 1 } }))).collect();
     let mut objects = render(&json!({ "overrides": overrides }), &[]);
-    for mut values in [automatic_values(), region_values("west")] {
+    for mut values in [recovery_values(), region_values("west")] {
         values["overrides"] = overrides.clone();
         objects.extend(render_objects(CHART_DIR, &values, &[]));
     }
@@ -213,7 +222,7 @@ fn interop_only_backup_and_restore_get_the_web_identity_token() {
         }
     }
     users.sort_unstable();
-    assert_eq!(users, ["backup", "restore"]);
+    assert_eq!(users, ["backup", "backup", "restore"]);
 }
 
 #[test]
@@ -252,8 +261,8 @@ fn interop_nodes_backup_and_restore_use_the_proxy() {
     }
 }
 
-/// Renders the chart with automatic membership and `changes`.
-fn render_automatic(changes: &Value) -> Vec<Value> {
+/// Renders the chart with backups and `changes`.
+fn render_with_backups(changes: &Value) -> Vec<Value> {
     let mut values = json!({
         "admin": { "secretName": "admin" },
         "backup": { "schedule": "@daily", "destination": "s3://a", "publicKeys": [BACKUP_PUBLIC_KEY] },
@@ -271,7 +280,7 @@ fn interop_exactly_the_containers_with_a_data_volume_get_the_wrapping_key() {
         ("restore", json!({ "from": "s3://a/b/c", "privateKeySecretName": "key" })),
         ("quorumRecovery", json!({ "survivors": [3] })),
     ] {
-        let objects = render_automatic(&json!({ "persistence": persistence, name: value }));
+        let objects = render_with_backups(&json!({ "persistence": persistence, name: value }));
         for pod in pods(&objects) {
             for container in containers(pod) {
                 let mounts = &container["volumeMounts"];
@@ -298,11 +307,11 @@ fn interop_exactly_the_containers_with_a_data_volume_get_the_wrapping_key() {
 fn interop_backup_job_gets_the_client_ca_only_if_clients_trust_it() {
     for (values, is_included) in [
         (json!({}), true),
-        (json!({ "acme": { "names": ["relay.example.org"] } }), false),
+        (json!({ "config": { "acme": { "names": ["relay.example.org"] } } }), false),
         (json!({ "client": { "tlsSecretName": "public" } }), false),
         (json!({ "tls": { "certManager": { "enabled": true } } }), false),
     ] {
-        let job = find(&render_automatic(&values), "CronJob", "heliograph-backup").to_string();
+        let job = find(&render_with_backups(&values), "CronJob", "heliograph-backup").to_string();
         for text in ["--client-ca-dir", "client-ca.key"] {
             assert_eq!(job.contains(text), is_included, "{text} with {values}");
         }
@@ -326,8 +335,8 @@ fn interop_chart_works_as_dependency_with_aliases() {
     symlink(CHART_DIR, parent.path().join("charts/heliograph")).unwrap();
     let values = json!({
         "global": { "imageRegistry": "mirror.example", "unrelated": 1 },
-        "relayEU": { "enabled": true, "clusterId": "ab".repeat(16) },
-        "other": { "clusterId": "cd".repeat(16), "fullnameOverride": "second" },
+        "relayEU": { "enabled": true, "admin": { "secretName": "a" } },
+        "other": { "admin": { "secretName": "a" }, "fullnameOverride": "second" },
         "unused": { "enabled": false },
     });
     let objects = render_objects(parent.path().to_str().unwrap(), &values, &[]);
@@ -338,4 +347,53 @@ fn interop_chart_works_as_dependency_with_aliases() {
         let image = spec["template"]["spec"]["containers"][0]["image"].as_str().unwrap();
         assert!(image.starts_with("mirror.example/heliograph:"), "{image}");
     }
+}
+
+/// Asserts that YAML has not turned a name or a label into a number, a Boolean or null.
+fn assert_names_are_strings(value: &Value) {
+    for (key, child) in value.as_object().into_iter().flatten() {
+        let is_name =
+            key.to_lowercase().ends_with("name") || key == "namespace" || key.contains('/');
+        assert!(!is_name || child.is_string(), "{key} is {child} in {value}");
+        assert_names_are_strings(child);
+    }
+    items(value).for_each(assert_names_are_strings);
+}
+
+#[test]
+#[ignore = "requires helm"]
+fn interop_every_name_that_helm_accepts_gives_valid_objects() {
+    let long = "a".repeat(52);
+    let (first, second) = (format!("{long}b"), format!("{long}c"));
+    let mut prefixes = Vec::new();
+    for (release, name) in [
+        ("123", ""),
+        ("1e3", ""),
+        ("a.b", ""),
+        ("a-b", ""),
+        ("true", "true"),
+        ("null", "null"),
+        (&first, ""),
+        (&second, ""),
+    ] {
+        let mut values = all_features_values();
+        values["nameOverride"] = json!(name);
+        values["admissionPolicy"] = json!({ "enabled": true });
+        values["dashboards"] = json!({});
+        let objects = render_release(release, CHART_DIR, &values, &["--namespace=123"]);
+        for object in &objects {
+            assert_names_are_strings(object);
+            let name = object["metadata"]["name"].as_str().unwrap();
+            let max_length = match object["kind"].as_str().unwrap() {
+                "CronJob" | "StatefulSet" => 52,
+                "Service" | "Job" | "Pod" => 63,
+                _ => continue,
+            };
+            let is_label =
+                name.starts_with(|it: char| it.is_ascii_lowercase()) && !name.contains('.');
+            assert!(is_label && name.len() <= max_length, "{name}");
+            prefixes.extend((object["kind"] == "StatefulSet").then(|| name.to_owned()));
+        }
+    }
+    assert_eq!(BTreeSet::from_iter(&prefixes).len(), prefixes.len(), "{prefixes:?}");
 }

@@ -1,12 +1,10 @@
-//! Tests what the chart renders for automatic membership. `.ci/kubernetes` tests how it behaves.
-
-use std::fs;
+//! Tests what the chart renders for its Job and its updates. `.ci/kubernetes` tests how it behaves.
 
 use serde_json::{Value, json};
 
 use crate::{
     helm_chart::{
-        CHART_DIR, automatic_values, combined_output, heliograph_command, start_fake_api_server,
+        CHART_DIR, combined_output, heliograph_command, recovery_values, start_fake_api_server,
     },
     helm_customization::{find, items, named, render_objects},
 };
@@ -63,7 +61,7 @@ fn interop_size_and_settings_change_the_job_but_not_the_pods() {
     assert_eq!(stateful_set(&before)["spec"], stateful_set(&after)["spec"]);
     assert!(stateful_set(&after)["spec"].get("replicas").is_none());
     assert_ne!(jobs(&before)[0]["metadata"]["name"], jobs(&after)[0]["metadata"]["name"]);
-    assert!(jobs(&after)[0]["metadata"]["annotations"].is_null(), "the Job must not be a hook");
+    assert!(!jobs(&after)[0].to_string().contains("hook"), "the Job must not be a hook");
     assert_eq!(render(&json!({}), &[]), before, "the same values must give the same objects");
 }
 
@@ -105,42 +103,30 @@ fn interop_values_without_settings_undo_the_settings_of_other_revisions() {
 
 #[test]
 #[ignore = "requires helm"]
-fn interop_kubernetes_stops_no_pod_by_itself_unless_policies_are_unavailable() {
+fn interop_policies_are_created_only_if_kubernetes_supports_them() {
     let disabled = json!({ "admissionPolicy": { "enabled": false } });
-    for (values, version, policies) in
-        [(json!({}), "1.30.1-eks-1", 2), (json!({}), "1.29.9", 0), (disabled, "1.30.1", 0)]
-    {
+    for (values, version, has_policies) in [
+        (json!({}), "1.30.1-eks-1", true),
+        (json!({}), "1.29.9", false),
+        (disabled, "1.30.1", false),
+    ] {
         let objects = render(&values, &["--kube-version", version]);
         for kind in ["ValidatingAdmissionPolicy", "ValidatingAdmissionPolicyBinding"] {
-            assert_eq!(objects.iter().filter(|it| it["kind"] == kind).count(), policies);
+            assert_eq!(objects.iter().any(|it| it["kind"] == kind), has_policies);
         }
-        assert_eq!(stateful_set(&objects)["spec"]["updateStrategy"]["type"], "OnDelete");
         find(&objects, "Deployment", "heliograph-guard");
     }
-    let manual = render(&json!({ "clusterId": "0123456789abcdef0123456789abcdef" }), &[]);
-    assert_eq!(stateful_set(&manual)["spec"]["updateStrategy"]["type"], "OnDelete");
 }
 
 #[test]
 #[ignore = "requires helm"]
-fn interop_upgrade_never_lowers_replicas_or_changes_the_claim_template() {
+fn interop_upgrade_keeps_the_claim_template() {
     let resources = json!({ "requests": { "storage": "7Gi" } });
     let claim = json!({ "metadata": { "name": "data" }, "spec": { "resources": resources } });
-    let manual = json!({ "spec": { "replicas": 5, "volumeClaimTemplates": [claim] } });
-    let mut automatic = manual.clone();
-    automatic["metadata"] = json!({ "annotations": { "heliograph/replicas-owner": "job" } });
-    for (live, nodes, replicas) in
-        [(&manual, 3, json!(5)), (&manual, 6, json!(6)), (&automatic, 3, Value::Null)]
-    {
-        let values =
-            json!({ "membership": "automatic", "clusterId": "ab".repeat(16), "nodes": nodes });
-        let objects = render_upgrade(&values, live.clone());
-        let spec = &stateful_set(&objects)["spec"];
-        assert_eq!(spec["replicas"], replicas);
-        assert_eq!(spec["volumeClaimTemplates"][0]["spec"]["resources"], resources);
-        let has_hook = objects.iter().any(|it| it["metadata"]["name"] == "heliograph-rollback");
-        assert_eq!(has_hook, !replicas.is_null());
-    }
+    let objects =
+        render_upgrade(&json!({}), json!({ "spec": { "volumeClaimTemplates": [claim] } }));
+    let spec = &stateful_set(&objects)["spec"];
+    assert_eq!(spec["volumeClaimTemplates"][0]["spec"]["resources"], resources);
 }
 
 #[test]
@@ -159,47 +145,15 @@ fn interop_job_may_change_only_named_objects_and_no_pod_template() {
 #[test]
 #[ignore = "requires helm"]
 fn interop_job_commands_are_accepted_by_cli() {
-    let mut values = automatic_values();
-    values["clusterId"] = json!("ab".repeat(16));
-    let objects = render_upgrade(&values, json!({ "spec": { "replicas": 3 } }));
-    for (name, expected_error) in [
-        ("apply", "in a pod"),
-        ("guard", "in a pod"),
-        ("check", "in a pod"),
-        ("recover", "/nodes/1"),
-    ] {
+    let objects = render(&recovery_values(), &[]);
+    for (name, expected_error) in
+        [("apply", "in a pod"), ("guard", "in a pod"), ("recover", "/nodes/1")]
+    {
         let containers = objects.iter().map(|object| &object["spec"]["template"]["spec"]);
         let mut args = containers.map(|pod| &named(&pod["containers"], name)["args"]);
         let args = items(args.find(|args| args.is_array()).unwrap()).filter_map(Value::as_str);
         let mut command = heliograph_command();
         let output = command.args(args).output().unwrap();
         assert!(combined_output(&output).contains(expected_error), "{}", combined_output(&output));
-    }
-}
-
-#[test]
-#[ignore = "requires helm"]
-fn interop_rendered_config_passes_serve_check() {
-    let dir = tempfile::tempdir().unwrap();
-    let heliograph = |args: &[&str]| {
-        let mut command = heliograph_command();
-        command.env("HELIOGRAPH_NODE__ID", "4").env("HELIOGRAPH_NODE__ADDRESS", "a.example:7400");
-        let output = command.args(args).current_dir(&dir).output().unwrap();
-        assert!(output.status.success(), "{}", combined_output(&output));
-    };
-    heliograph(&["init-tls", "--dir", "tls", "--seed", "a.example"]);
-    fs::create_dir(dir.path().join("admin")).unwrap();
-    fs::copy(dir.path().join("tls/admin-token"), dir.path().join("admin/token")).unwrap();
-    let acme = json!({
-        "acme": { "names": ["relay.example.org"] },
-        "client": { "publicUrl": "https://relay.example.org" },
-        "tls": { "certManager": { "enabled": true } },
-    });
-    for values in [json!({}), acme] {
-        let objects = render(&values, &[]);
-        let config = find(&objects, "ConfigMap", "heliograph")["data"]["automatic.toml"].as_str();
-        let config = config.unwrap().replace("/etc/heliograph/", "").replace("/var/lib/", "");
-        fs::write(dir.path().join("node.toml"), config).unwrap();
-        heliograph(&["serve", "--check", "--config", "node.toml"]);
     }
 }

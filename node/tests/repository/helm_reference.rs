@@ -15,11 +15,6 @@ UPDATE_EXPECT=1 cargo test -p heliograph-node --test repository helm_reference -
 
 This page is for operators who [run Heliograph on Kubernetes](../guides/kubernetes.md). It lists
 every value of the Helm chart, with its type and its default.
-
-Every install and upgrade applies the values to the cluster. The exception is
-[manual membership](../guides/kubernetes-manual.md), with which a value that is marked **Initial**
-takes effect only when the cluster is first created. If you change such a value later, the cluster
-raises the [`config-drift` alarm](../guides/configuration.md#configuration-drift).
 ";
 
 /// One key of `values.yaml`.
@@ -70,7 +65,6 @@ fn describe(entry: &Entry, separator: &str) -> String {
     let link = |word: &str| match word.strip_prefix("docs/").and_then(|path| path.split_once(".md"))
     {
         Some((page, punctuation)) => format!("[{page}](../{page}.md){punctuation}"),
-        None if word == "Initial." => "**Initial.**".to_owned(),
         None => word.to_owned(),
     };
     let line = |line: &&str| line.split(' ').map(link).collect::<Vec<_>>().join(" ");

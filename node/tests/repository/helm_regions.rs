@@ -8,7 +8,7 @@ use crate::{
         BACKUP_PUBLIC_KEY, CHART_DIR, combined_output, region_values, render_chart, run,
         start_fake_api_server,
     },
-    helm_customization::{find, items, named, render_objects},
+    helm_customization::{find, items, named, node_config, render_objects},
 };
 
 /// Returns the values of `region`, with each dotted key in `changes` replaced.
@@ -30,7 +30,7 @@ fn annotation<'a>(objects: &'a [Value], name: &str) -> &'a str {
 
 #[test]
 #[ignore = "requires helm"]
-fn interop_only_the_owner_applies_cluster_wide_values_and_takes_backups() {
+fn interop_only_the_owner_applies_cluster_wide_values_but_all_regions_can_take_backups() {
     let shared = json!({
         "leaderZones": ["west"],
         "settings.files": false,
@@ -58,7 +58,8 @@ fn interop_only_the_owner_applies_cluster_wide_values_and_takes_backups() {
         assert_eq!(toml::from_str::<Value>(state).unwrap(), expected);
         let plan: Value = serde_json::from_str(annotation(&objects, "heliograph/plan")).unwrap();
         assert_eq!((&plan["pods"], &plan["range"]), (&json!(2), &ranges[region]));
-        assert_eq!(objects.iter().any(|object| object["kind"] == "CronJob"), region == "west");
+        let backup = find(&objects, "CronJob", "heliograph-backup").to_string();
+        assert!(backup.contains(&format!(r#""--only-if-owner","{region}""#)), "{backup}");
     }
 }
 
@@ -77,8 +78,7 @@ fn interop_takeover_and_scaling_restart_no_pod() {
 #[ignore = "requires helm"]
 fn interop_other_regions_reach_each_pod_at_its_address() {
     let objects = render("west", &json!({}));
-    let config = find(&objects, "ConfigMap", "heliograph")["data"]["automatic.toml"].as_str();
-    let config: Value = toml::from_str(config.unwrap()).unwrap();
+    let config: Value = toml::from_str(&node_config(&objects)).unwrap();
     let local = "heliograph-peers.relay.svc.cluster.local";
     let seeds = [local, "n1.east.example", "n201.north.example"].map(|it| format!("{it}:7400"));
     assert_eq!(config["cluster"]["seeds"], json!(seeds));
@@ -118,7 +118,7 @@ fn interop_objects_name_the_nodes_of_their_own_range() {
         assert!(rules.iter().any(|rule| rule["resourceNames"] == names), "{names}");
     }
     let policy = find(&objects, "ValidatingAdmissionPolicy", "heliograph.relay.pods");
-    assert!(policy.to_string().contains("> 102 ||"), "{policy}");
+    assert!(policy.to_string().contains("params.spec.replicas >= 2"), "{policy}");
 }
 
 #[test]
@@ -135,7 +135,6 @@ fn interop_chart_rejects_values_that_would_not_form_one_cluster() {
         (json!({ "multiRegion.removedNodeIds": ["1-99"] }), "delete a removed region"),
         (json!({ "leaderZones": ["eats"] }), "leaderZones contains eats"),
         (json!({ "multiRegion.networks": [] }), "would block the other regions"),
-        (json!({ "membership": "manual" }), "requires automatic membership"),
         (json!({ "removedNodes": [101, 102] }), "without nodes"),
         (json!({ "quorumRecovery.survivors": [1] }), "starting at id 101"),
         (json!({ "tls.certManager.enabled": true }), "another CA"),
@@ -149,9 +148,7 @@ fn interop_chart_rejects_values_that_would_not_form_one_cluster() {
 #[test]
 #[ignore = "requires helm"]
 fn interop_existing_release_keeps_its_first_node_id_and_needs_its_cluster_id() {
-    let annotations = json!({ "heliograph/replicas-owner": "job" });
-    let live = json!({ "metadata": { "annotations": annotations }, "spec": { "replicas": 3 } });
-    let server = format!("--kube-apiserver={}", start_fake_api_server(live));
+    let server = format!("--kube-apiserver={}", start_fake_api_server(json!({})));
     for (values, error) in [
         (region_values("east"), None),
         (region_values("west"), Some("node ids start at 1")),

@@ -12,7 +12,6 @@ mod helm_customization;
 mod helm_membership;
 mod helm_reference;
 mod helm_regions;
-mod helm_template;
 mod helm_values;
 mod ignored_tests;
 mod layers;

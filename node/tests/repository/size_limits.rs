@@ -15,11 +15,11 @@ const MAX_PACKAGES: usize = 480;
 /// Words in the Markdown files that are not generated.
 const MAX_HAND_WRITTEN_WORDS: usize = 97_000;
 /// Commands of the `heliograph` binary, including those that only group other commands.
-const MAX_COMMANDS: usize = 135;
+const MAX_COMMANDS: usize = 136;
 /// Keys of the configuration file, including the cluster settings.
 const MAX_CONFIGURATION_KEYS: usize = 160;
 /// Values of the Helm chart.
-const MAX_CHART_VALUES: usize = 222;
+const MAX_CHART_VALUES: usize = 155;
 
 /// A generated page has this text in one of its first lines.
 const GENERATED_MARKER: &str = "<!-- Generated from";

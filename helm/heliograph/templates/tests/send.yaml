@@ -5,7 +5,7 @@
 The test connects to each pod by name and registers a device. It is omitted if the certificate does
 not cover the pod names, or if registration is restricted.
 */ -}}
-{{- if not (or .Values.client.tlsSecretName .Values.acme.names (has (.Values.settings).registration (list "invite" "closed"))) -}}
+{{- if not (or .Values.client.tlsSecretName (include "heliograph.usesAcme" .) (has (.Values.settings).registration (list "invite" "closed"))) -}}
 {{- $name := include "heliograph.fullname" . -}}
 {{- $nodes := include "heliograph.nodeIds" . | splitList "," -}}
 # `helm test` sends a message through each node, and receives all of them through one node.
@@ -39,7 +39,7 @@ spec:
       emptyDir: {}
     - name: tls
       secret:
-        secretName: {{ .Values.tls.secretName }}
+        secretName: {{ .Values.tls.secretName | quote }}
         defaultMode: 0440
         items: [{ key: {{ include "heliograph.tlsKey" (list . "client-ca.crt") }}, path: client-ca.crt }]
         # If the Secret is missing, the command fails with an error instead of the pod waiting forever.
@@ -55,7 +55,7 @@ id. Each run registers a new device, because the key is deleted with the pod.
 {{- $root := index . 0 -}}
 {{- $url := printf "https://%s-%d.%s:8443" (include "heliograph.fullname" $root) (int (index . 1)) (include "heliograph.peerDomain" $root) -}}
 "--url", {{ $url | quote }}, "--ca-file", "/tls/client-ca.crt", "--device", "test-$(POD)", "--key-file", "/keys/device"
-{{- with $root.Values.client.publicUrl }}, "--gateway-name", {{ include "heliograph.publicHost" $root | quote }}{{ end }}
+{{- with include "heliograph.publicHost" $root }}, "--gateway-name", {{ quote . }}{{ end }}
 {{- end -}}
 
 {{- define "heliograph.testContainer" -}}

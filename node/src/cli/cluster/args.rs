@@ -425,7 +425,7 @@ impl FromStr for DeadLetterSelector {
 #[command(
     after_help = "A blob holds the content of a large message or a file. If a blob is lost, the \
         recipient gets a notification about the loss instead of the content. See \
-        docs/runbooks/HeliographBlobsLost.md."
+        docs/runbooks/blobs-lost.md."
 )]
 pub(super) struct AcceptBlobLossArgs {
     /// Accept the loss with this id, which the command prints if you omit the flag; the id is valid
@@ -442,7 +442,7 @@ pub(super) struct AcceptBlobLossArgs {
 #[command(after_help = "The majority can lose messages if a node's disk is restored from an old \
     snapshot. A node that still has those messages saves a copy of its replica. This command \
     recovers the messages from that copy, and is safe to repeat. See \
-    docs/runbooks/HeliographReplicaDiverged.md.")]
+    docs/runbooks/replica-diverged.md.")]
 pub(super) struct SalvageArgs {
     /// Id of the node that raised the `replica-diverged` alarm
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]

@@ -29,7 +29,7 @@ mod render;
 mod salvage;
 mod secrets;
 mod wait;
-pub(crate) mod wait_condition;
+mod wait_condition;
 
 use anyhow::Context as _;
 use heliograph_client::{ChangeResponse, Completion, CountOutcome, NodeChange};

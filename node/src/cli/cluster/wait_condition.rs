@@ -48,11 +48,10 @@ impl WaitCondition {
                 let is_led_by_other =
                     |group: &RaftGroupStatus| group.leader.is_some_and(|leader| leader != id);
                 let stays_available = |group: &RaftGroupStatus| {
-                    is_led_by_other(group) && has_majority_without(status, group, id)
+                    is_led_by_other(group) && group.has_majority_without(id, &status.nodes)
                 };
-                let is_blocking = |group: &&RaftGroupStatus| {
-                    !stays_available(group) && !always_needs_node(group, id)
-                };
+                let is_blocking =
+                    |group: &&RaftGroupStatus| !stays_available(group) && !group.always_needs(id);
                 let blocking = status.groups.iter().filter(is_blocking).count();
                 (u64::from(is_still_active) + blocking as u64, "groups")
             }
@@ -92,7 +91,7 @@ impl WaitCondition {
         match self {
             Self::SafeToStop(id) => {
                 let unavailable =
-                    status.groups.iter().filter(|group| always_needs_node(group, id)).count();
+                    status.groups.iter().filter(|group| group.always_needs(id)).count();
                 match unavailable {
                     0 => format!("node {id} leads no groups and can be stopped safely"),
                     _ => format!(
@@ -199,29 +198,11 @@ fn is_restarting(status: &ClusterStatus, id: NodeNumber) -> bool {
     status.nodes.iter().any(|node| node.id == id && node.state == NodeState::Restarting)
 }
 
-/// Returns `true` if a majority of the Raft group's voters would still be healthy after node `id`
-/// stops.
-pub(crate) fn has_majority_without(
-    status: &ClusterStatus,
-    group: &RaftGroupStatus,
-    id: NodeNumber,
-) -> bool {
-    let others = group.healthy().filter(|node| *node != id && !is_restarting(status, *node));
-    others.count() > group.voters.len() / 2
-}
-
-/// Returns `true` if node `id` is a voter in a Raft group with at most 2 voters. Such a group
-/// always loses its majority when the node stops.
-pub(crate) fn always_needs_node(group: &RaftGroupStatus, id: NodeNumber) -> bool {
-    group.voters.len().max(group.configured_voters) <= 2
-        && group.voters.iter().any(|replica| replica.node == id)
-}
-
 /// Returns a message that names a Raft group that would lose its majority if node `id` stopped.
 /// Returns `None` if the node only has to transfer its leaderships before it can stop.
 fn stop_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
     let is_at_risk = |group: &&RaftGroupStatus| {
-        !has_majority_without(status, group, id) && !always_needs_node(group, id)
+        !group.has_majority_without(id, &status.nodes) && !group.always_needs(id)
     };
     let group = status.groups.iter().find(is_at_risk)?;
     let mut others = group.voters.iter().map(|voter| voter.node).filter(|node| *node != id);

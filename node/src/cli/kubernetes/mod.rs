@@ -2,8 +2,6 @@
 //!
 //! - [`plan`]: the state that the chart's values ask for.
 //! - [`rollout`]: the steps that lead to that state.
-//! - [`update`]: the rules for restarting pods.
-//! - [`turns`]: the additional rules for releases that share a cluster.
 //! - [`api`]: the client for the Kubernetes API.
 
 mod api;
@@ -13,14 +11,12 @@ mod region_tests;
 mod rollout;
 #[cfg(test)]
 mod tests;
-mod turns;
-mod update;
 
 use std::{env, process::Stdio, time::Duration};
 
 use anyhow::{Context as _, anyhow, ensure};
 use clap::{Args, Subcommand};
-use heliograph_cluster_api::admin::{ClusterStatus, NodeNumber};
+use heliograph_cluster_api::admin::ClusterStatus;
 use tokio::{io::AsyncWriteExt as _, process::Command, time::timeout};
 
 use self::{
@@ -53,14 +49,6 @@ pub(crate) enum KubernetesCommand {
         #[command(flatten)]
         target: Target,
     },
-    /// Fail if a rollback would stop the pods of nodes that were not decommissioned
-    CheckRollback {
-        #[command(flatten)]
-        target: Target,
-        /// Number of pods that the rollback would set
-        #[arg(long, value_name = "COUNT")]
-        pods: u64,
-    },
 }
 
 /// The StatefulSet of a Helm release.
@@ -90,9 +78,7 @@ pub(crate) fn run(command: &KubernetesCommand) -> Result<(), ExitError> {
 }
 
 async fn execute(command: &KubernetesCommand) -> Result<(), ExitError> {
-    let (KubernetesCommand::Apply { target, .. }
-    | KubernetesCommand::Guard { target }
-    | KubernetesCommand::CheckRollback { target, .. }) = command;
+    let (KubernetesCommand::Apply { target, .. } | KubernetesCommand::Guard { target }) = command;
     let namespace = &ApiServer::in_cluster(&target.namespace).or_exit(ExitReason::Configuration)?;
     let name = target.statefulset.as_str();
     let result = match command {
@@ -104,9 +90,6 @@ async fn execute(command: &KubernetesCommand) -> Result<(), ExitError> {
             })
         }
         KubernetesCommand::Guard { .. } => match rollout::guard(namespace, name).await {},
-        KubernetesCommand::CheckRollback { pods, .. } => {
-            rollout::check_rollback(namespace, name, *pods).await
-        }
     };
     result.or_exit(ExitReason::Remote)
 }
@@ -123,20 +106,6 @@ impl Cluster for ClusterCommands {
         command.args(["cluster", "status", "--output", "json", "--url", urls]).kill_on_drop(true);
         let output = command.output().await.context("cannot start a process")?;
         Ok(serde_json::from_slice(&output.stdout).ok())
-    }
-
-    async fn set_drained(
-        &self,
-        urls: &str,
-        node: NodeNumber,
-        is_drained: bool,
-    ) -> anyhow::Result<()> {
-        let verb = if is_drained { "drain" } else { "undrain" };
-        let mut command = Command::new(env::current_exe()?);
-        command.args(["cluster", verb, &node.to_string(), "--url", urls]).kill_on_drop(true);
-        let status = command.status().await.context("cannot start a process")?;
-        ensure!(status.success(), "`cluster {verb} {node}` failed");
-        Ok(())
     }
 
     async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()> {

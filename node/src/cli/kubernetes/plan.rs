@@ -1,6 +1,6 @@
 //! The plan that the chart stores in the annotations of its StatefulSet.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use anyhow::Context as _;
 use heliograph_cluster_api::admin::{NodeNumber, NodeRange};
@@ -66,6 +66,8 @@ pub(super) struct StatefulSet {
     pub(super) replicas: u64,
     /// The number of pods that exist, or `None` until Kubernetes has seen the latest change.
     pub(super) existing_pods: Option<u64>,
+    /// Whether a pod may still have an earlier pod template.
+    pub(super) is_updating: bool,
     /// The hash of the pod template, or `None` until Kubernetes has seen the latest change.
     pub(super) template_hash: Option<String>,
     /// The label selector of the pods, encoded for a URL.
@@ -77,9 +79,8 @@ impl StatefulSet {
     pub(super) fn parse(object: &Value) -> anyhow::Result<Self> {
         let (metadata, status) = (&object["metadata"], &object["status"]);
         let annotation = |name| {
-            metadata["annotations"][name].as_str().with_context(|| {
-                format!("the StatefulSet has no annotation {name}: set `membership: automatic`")
-            })
+            let text = metadata["annotations"][name].as_str();
+            text.with_context(|| format!("the StatefulSet has no annotation {name}"))
         };
         let mut plan: Plan = serde_json::from_str(annotation(PLAN_ANNOTATION)?)
             .with_context(|| format!("the annotation {PLAN_ANNOTATION} is invalid"))?;
@@ -89,8 +90,9 @@ impl StatefulSet {
         let labels = labels.filter_map(|(key, value)| Some(format!("{key}%3D{}", value.as_str()?)));
         Ok(Self {
             plan,
-            replicas: replicas(object)?,
+            replicas: object["spec"]["replicas"].as_u64().context("`spec.replicas` is missing")?,
             existing_pods: status["replicas"].as_u64().filter(|_| is_current),
+            is_updating: !is_current || status["updatedReplicas"] != status["replicas"],
             template_hash: status["updateRevision"].as_str().filter(|_| is_current).map(Into::into),
             selector: Vec::from_iter(labels).join(","),
             resource_version: metadata["resourceVersion"].clone(),
@@ -98,9 +100,29 @@ impl StatefulSet {
     }
 }
 
-/// Returns the number of pods that a StatefulSet is told to run.
-pub(super) fn replicas(stateful_set: &Value) -> anyhow::Result<u64> {
-    stateful_set["spec"]["replicas"].as_u64().context("the StatefulSet has no `spec.replicas`")
+/// Whether a pod is or has been ready.
+pub(super) enum Readiness {
+    Ready,
+    WasReady,
+    /// The pod's condition `Ready` has not changed since the kubelet accepted the pod.
+    NeverReady,
+}
+
+impl Readiness {
+    pub(super) fn of(pod: &Value) -> Self {
+        /// The kubelet reads the clock twice, and rounds both times down to seconds.
+        const TOLERANCE: Duration = Duration::from_secs(1);
+        let mut conditions = pod["status"]["conditions"].as_array().into_iter().flatten();
+        let Some(ready) = conditions.find(|condition| condition["type"] == "Ready") else {
+            return Self::NeverReady;
+        };
+        let time = |value: &Value| humantime::parse_rfc3339(value.as_str()?).ok();
+        match time(&ready["lastTransitionTime"]).zip(time(&pod["status"]["startTime"])) {
+            _ if ready["status"] == "True" => Self::Ready,
+            Some((changed, started)) if changed <= started + TOLERANCE => Self::NeverReady,
+            _ => Self::WasReady,
+        }
+    }
 }
 
 /// Converts a Kubernetes quantity, such as `50Gi` or `1.5T`, to a number of bytes.

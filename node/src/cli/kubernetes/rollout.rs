@@ -6,21 +6,21 @@
 //! **Invariant:** the number of pods is lowered only after the cluster has removed the nodes that
 //! the current plan does not want. The only exception is a quorum recovery, which stops all pods
 //! of a cluster that is unavailable.
+//!
+//! Kubernetes performs rolling updates. A Job never deletes a pod that has been ready.
 
 use std::{collections::BTreeSet, convert::Infallible, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use futures_util::future::{try_join, try_join_all};
+use futures_util::future::try_join_all;
 use heliograph_cluster_api::admin::{ClusterHealth, ClusterStatus, NodeNumber, NodeState};
 use http::Method;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::{
     api::Namespace,
-    plan::{self, Plan, StatefulSet, parse_quantity},
-    turns::{self, Turn, Turns},
-    update::{self, Pod, Progress},
+    plan::{Plan, Readiness, StatefulSet, parse_quantity},
 };
 use crate::cli::console::{outln, plural};
 
@@ -60,14 +60,6 @@ pub(super) trait Cluster {
 
     /// Returns the status from the first of the comma-separated `urls` that reports one.
     async fn status(&self, urls: &str) -> anyhow::Result<Option<ClusterStatus>>;
-
-    /// Drains `node` until it restarts, or ends that drain.
-    async fn set_drained(
-        &self,
-        urls: &str,
-        node: NodeNumber,
-        is_drained: bool,
-    ) -> anyhow::Result<()>;
 }
 
 /// One run of the chart's Job.
@@ -103,14 +95,7 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
         if plan.pods == 0 {
             self.check_recovery_is_needed(plan).await?;
             self.scale(plan, |_| 0).await?;
-            let nodes = plan.nodes()?;
             while self.read().await?.existing_pods != Some(0) {
-                // The admission policy keeps Kubernetes from deleting the pods of listed nodes.
-                for pod in self.read_pods(plan).await?.unwrap_or_default() {
-                    if !pod.is_terminating && Some(&pod.node) <= nodes.last() {
-                        self.delete(&pod).await?;
-                    }
-                }
                 sleep(POLL_INTERVAL).await;
             }
             outln!("done: all nodes are stopped");
@@ -122,23 +107,17 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
             outln!("warning: {error:#}");
         }
         let pods = self.scale(plan, |current| current.max(plan.pods)).await?;
+        self.replace_stuck_pods().await?;
         let nodes = plan.nodes()?;
-        // Each may depend on the other: a new pod is ready only after its node has joined, and the
-        // cluster may have no quorum until its pods are updated.
-        let change_members = async {
-            loop {
-                let is_updating = self.read_pods(plan).await?.is_none_or(|all| {
-                    all.iter().any(|pod| pod.is_outdated && nodes.contains(&pod.node))
-                });
-                match self.change_members(plan, &nodes, pods).await {
-                    // Outdated nodes may reject a new admin token or an unknown setting.
-                    Err(error) if is_updating => outln!("retrying during the update: {error:#}"),
-                    result => return result,
-                }
-                sleep(RETRY_INTERVAL).await;
+        loop {
+            let is_updating = self.read().await?.is_updating;
+            match self.change_members(plan, &nodes, pods).await {
+                // Outdated nodes may reject a new admin token or an unknown setting.
+                Err(error) if is_updating => outln!("retrying during the update: {error:#}"),
+                result => break result?,
             }
-        };
-        try_join(change_members, self.update_pods(plan, &nodes)).await?;
+            sleep(RETRY_INTERVAL).await;
+        }
         self.grow_volumes(plan).await
     }
 
@@ -200,98 +179,46 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
         }
     }
 
-    /// Restarts the outdated pods of `nodes`, and waits until all their pods are ready.
-    async fn update_pods(&self, plan: &Plan, nodes: &BTreeSet<NodeNumber>) -> anyhow::Result<()> {
-        let (mut printed, mut turns) = (None, plan.range.map(|_| Turns::default()));
-        let mut may_have_abandoned_drains = turns.is_some();
-        loop {
-            if let Some(pods) = self.read_pods(plan).await? {
-                if std::mem::take(&mut may_have_abandoned_drains) {
-                    self.end_abandoned_drains(plan, &pods).await?;
-                }
-                let progress = Progress::new(nodes, &pods);
-                if progress.is_complete() {
-                    return Ok(());
-                }
-                let mut reason = Some(progress.describe_unready());
-                for pod in progress.candidates {
-                    // Ask the node itself first. Another node may be unable to reach it.
-                    let mut urls = Vec::from_iter(plan.admin_urls.split(','));
-                    let position = nodes.range(..pod.node).count().min(urls.len());
-                    urls.rotate_left(position);
-                    let urls = urls.join(",");
-                    let status = self.cluster.status(&urls).await?;
-                    let turn = match &mut turns {
-                        Some(turns) => turns.decide(pod, &pods, status),
-                        // Without a status, readiness alone decides. The update may be the step
-                        // that exposes the admin API, or that gives the nodes the Job's token.
-                        None => status
-                            .and_then(|status| update::blocker(pod, &pods, status))
-                            .map_or(Turn::Restart, Turn::Wait),
-                    };
-                    reason = match turn {
-                        Turn::Restart => self.restart(plan, pod, &pods).await.map(|()| None)?,
-                        Turn::Drain => self.set_drained(&urls, pod.node, true).await,
-                        Turn::Undrain(reason) => {
-                            self.set_drained(&urls, pod.node, false).await.or(Some(reason))
-                        }
-                        Turn::Wait(reason) => Some(reason),
-                    };
-                    if reason.is_none() {
-                        break;
-                    }
-                }
-                if let Some(text) = reason.as_ref().filter(|_| reason != printed) {
-                    outln!("waiting: {text}");
-                }
-                printed = reason;
+    /// Deletes the pods of earlier templates that have never been ready.
+    ///
+    /// A rolling update replaces one pod and waits until it is ready, which needs a quorum. After an
+    /// installation with a wrong value, it would never reach the other pods. Deleting such a pod has
+    /// the same effect as if Kubernetes had created it only now.
+    async fn replace_stuck_pods(&self) -> anyhow::Result<()> {
+        let (hash, selector) = loop {
+            let StatefulSet { template_hash, selector, .. } = self.read().await?;
+            match template_hash {
+                Some(hash) => break (hash, selector),
+                None => sleep(POLL_INTERVAL).await,
             }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Returns the reason for a failure, after which the caller decides again.
-    async fn set_drained(&self, urls: &str, node: NodeNumber, is_drained: bool) -> Option<String> {
-        let result = self.cluster.set_drained(urls, node, is_drained).await;
-        result.err().map(|error| format!("{error:#}"))
-    }
-
-    /// Undrains the nodes that a Job drained for a restart which the values no longer need.
-    async fn end_abandoned_drains(&self, plan: &Plan, pods: &[Pod]) -> anyhow::Result<()> {
-        let Some(status) = self.cluster.status(&plan.admin_urls).await? else { return Ok(()) };
-        for pod in pods.iter().filter(|pod| !pod.is_outdated && !pod.is_terminating) {
-            if turns::is_drained(&status, pod.node) {
-                self.cluster.set_drained(&plan.admin_urls, pod.node, false).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Deletes `pod`, unless the pods have changed since the decision was made from `pods`.
-    async fn restart(&self, plan: &Plan, pod: &Pod, pods: &[Pod]) -> anyhow::Result<()> {
-        if self.read_pods(plan).await?.as_deref() == Some(pods) {
-            outln!("restarting node {} with the current pod template", pod.node);
-            self.delete(pod).await?;
-        }
-        Ok(())
-    }
-
-    async fn delete(&self, pod: &Pod) -> anyhow::Result<()> {
-        let resource = format!("pods/{}-{}", self.name, pod.node);
-        let options = json!({ "preconditions": { "uid": pod.uid } });
-        self.namespace.call(Method::DELETE, &resource, Some(options)).await.map(drop)
-    }
-
-    /// Returns `None` until Kubernetes has seen the current pod template. Fails if `plan` is no
-    /// longer the current plan.
-    async fn read_pods(&self, plan: &Plan) -> anyhow::Result<Option<Vec<Pod>>> {
-        let current = self.read().await?;
-        ensure!(current.plan == *plan, "the values changed while the Job was running");
-        let Some(hash) = current.template_hash else { return Ok(None) };
-        let resource = format!("pods?labelSelector={}", current.selector);
+        };
+        let resource = format!("pods?labelSelector={selector}");
         let list = self.namespace.call(Method::GET, &resource, None).await?.unwrap_or_default();
-        let objects = list["items"].as_array().into_iter().flatten();
-        Ok(Some(objects.filter_map(|object| Pod::parse(object, &hash)).collect()))
+        for pod in list["items"].as_array().into_iter().flatten() {
+            let metadata = &pod["metadata"];
+            let name = metadata["name"].as_str().unwrap_or_default();
+            if metadata["labels"]["controller-revision-hash"] == hash {
+                continue;
+            }
+            match Readiness::of(pod) {
+                Readiness::Ready => continue,
+                // The template may be the pod's repair, or a mistake that would prolong an outage.
+                Readiness::WasReady => {
+                    outln!("{name} is not ready: if the new values are its repair, delete the pod");
+                    continue;
+                }
+                Readiness::NeverReady => {}
+            }
+            outln!("replacing {name}, which has earlier values and has never been ready");
+            let options = json!({ "preconditions": { "uid": metadata["uid"] } });
+            // The Job may not delete the pod of a surplus node, which stops later anyway.
+            let resource = format!("pods/{name}");
+            if let Err(error) = self.namespace.call(Method::DELETE, &resource, Some(options)).await
+            {
+                outln!("warning: {error:#}");
+            }
+        }
+        Ok(())
     }
 
     /// Returns `true` if any node reports that every group has a leader.
@@ -431,23 +358,6 @@ pub(super) async fn guard(namespace: &impl Namespace, name: &str) -> Infallible 
     }
 }
 
-/// Fails if the StatefulSet `name` has more than `replicas` pods.
-pub(super) async fn check_rollback(
-    namespace: &impl Namespace,
-    name: &str,
-    replicas: u64,
-) -> anyhow::Result<()> {
-    let current = plan::replicas(&get_stateful_set(namespace, name).await?)?;
-    ensure!(
-        current <= replicas,
-        "the rollback would go from {current} to {} without decommissioning any node: unlock the \
-         release with `helm rollback` to the revision that `helm history` lists as deployed, and \
-         then run `helm upgrade` with the earlier values",
-        plural(replicas, "pod")
-    );
-    Ok(())
-}
-
 /// Sets the number of pods to `target` of the current number, and returns the new number. Fails
 /// if `plan` is no longer the current plan.
 async fn scale(
@@ -478,10 +388,6 @@ async fn scale(
 }
 
 async fn read(namespace: &impl Namespace, name: &str) -> anyhow::Result<StatefulSet> {
-    StatefulSet::parse(&get_stateful_set(namespace, name).await?)
-}
-
-async fn get_stateful_set(namespace: &impl Namespace, name: &str) -> anyhow::Result<Value> {
     let object = namespace.call(Method::GET, &format!("statefulsets/{name}"), None).await?;
-    object.with_context(|| format!("the StatefulSet {name} does not exist"))
+    StatefulSet::parse(&object.with_context(|| format!("the StatefulSet {name} does not exist"))?)
 }

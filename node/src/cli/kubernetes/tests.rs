@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     api::Namespace,
     plan::{PLAN_ANNOTATION, Plan, STATE_ANNOTATION, parse_quantity},
-    rollout::{Cluster, ClusterStep, Rollout, check_rollback, guard},
+    rollout::{Cluster, ClusterStep, Rollout, guard},
 };
 
 /// The time after which a Job counts as waiting forever. The tests' clock is paused.
@@ -40,14 +40,10 @@ struct Release {
     upgrade: Option<(&'static str, u64)>,
     /// The nodes whose pods have an earlier template.
     outdated: Vec<u64>,
-    /// The nodes whose pods are not ready.
-    unready: Vec<u64>,
-    /// The nodes whose pods are being deleted, but still respond.
-    terminating: Vec<u64>,
-    /// The nodes that do not respond.
-    down: Vec<u64>,
-    /// Whether a pod with the current template fails to start.
-    has_broken_template: bool,
+    /// The nodes whose pods have been ready, but are not ready now.
+    crashed: Vec<u64>,
+    /// The nodes whose pods have never been ready.
+    stuck: Vec<u64>,
     /// Whether the cluster rejects the Job's admin token until all pods are updated.
     has_new_token: bool,
     /// The number of members, if they do not all have a pod. They are removed only if they run.
@@ -65,13 +61,6 @@ impl Fake {
         let rollout = Rollout { namespace: fake, cluster: fake, name: "hg", revision };
         let result = timeout(JOB_TIMEOUT, rollout.run()).await;
         (result.unwrap_or_else(|elapsed| Err(elapsed.into())), fake.0.take().events)
-    }
-
-    /// Returns whether the Job completes, and the nodes that it restarts.
-    async fn run_update(release: Release) -> (bool, Vec<u64>) {
-        let (result, events) = Self::run_job(release).await;
-        let nodes = events.iter().filter_map(|event| event.strip_prefix("restart ")?.parse().ok());
-        (result.is_ok(), nodes.collect())
     }
 }
 
@@ -91,25 +80,16 @@ impl Release {
 
     fn pod(&self, node: u64) -> Value {
         let hash = if self.outdated.contains(&node) { "old" } else { "new" };
-        let ready = if self.unready.contains(&node) { "False" } else { "True" };
-        let labels = json!({
-            "apps.kubernetes.io/pod-index": node.to_string(), "controller-revision-hash": hash,
+        let is_ready = !self.crashed.contains(&node) && !self.stuck.contains(&node);
+        let seconds = if self.stuck.contains(&node) { 1 } else { 9 };
+        let ready = json!({
+            "type": "Ready", "status": if is_ready { "True" } else { "False" },
+            "lastTransitionTime": format!("2027-01-01T00:00:0{seconds}Z"),
         });
-        let deleted = self.terminating.contains(&node).then_some("now");
         json!({
-            "metadata": { "labels": labels, "deletionTimestamp": deleted },
-            "status": { "conditions": [{ "type": "Ready", "status": ready }] },
+            "metadata": { "name": format!("hg-{node}"), "labels": { "controller-revision-hash": hash } },
+            "status": { "conditions": [ready], "startTime": "2027-01-01T00:00:00Z" },
         })
-    }
-
-    fn restart(&mut self, node: u64) {
-        for list in [&mut self.outdated, &mut self.unready, &mut self.down] {
-            list.retain(|other| *other != node);
-        }
-        if self.has_broken_template {
-            self.unready.push(node);
-            self.down.push(node);
-        }
     }
 
     fn begin(&mut self, event: &str) -> anyhow::Result<()> {
@@ -138,7 +118,10 @@ impl Release {
                     "annotations": { PLAN_ANNOTATION: plan.to_string(), STATE_ANNOTATION: state },
                 },
                 "spec": { "replicas": self.replicas, "selector": { "matchLabels": { "a": "b" } } },
-                "status": { "replicas": self.replicas, "updateRevision": "new" },
+                "status": {
+                    "replicas": self.replicas, "updateRevision": "new",
+                    "updatedReplicas": self.replicas - self.outdated.len() as u64,
+                },
             })),
             "pods?labelSelector=a%3Db" => {
                 Some(json!({ "items": Vec::from_iter((1..=self.replicas).map(|it| self.pod(it))) }))
@@ -174,8 +157,7 @@ impl Namespace for Fake {
             release.replicas = replicas;
             event
         } else if let Some(node) = resource.strip_prefix("pods/hg-") {
-            release.restart(node.parse()?);
-            format!("restart {node}")
+            format!("replace {node}")
         } else if let Some(job) = resource.strip_prefix("jobs/") {
             release.jobs.retain(|other| *other != job);
             format!("delete {job}")
@@ -196,7 +178,7 @@ impl Cluster for Fake {
         release.available_after = release.available_after.map(|checks| checks.saturating_sub(1));
         let health = if release.available_after == Some(0) { "degraded" } else { "unavailable" };
         let members = 1..=release.members.unwrap_or(release.replicas);
-        let live = Vec::from_iter((1..=release.replicas).filter(|id| !release.down.contains(id)));
+        let live = Vec::from_iter(1..=release.replicas);
         let nodes = Vec::from_iter(members.clone().map(|id| {
             json!({ "id": id, "address": "", "zone": "", "state": "active", "liveness": "live",
                 "ready": true, "leads": 0, "holds": 1 })
@@ -208,10 +190,6 @@ impl Cluster for Fake {
             "health": health, "nodes": nodes, "groups": [group], "moves": [] });
         Ok(Some(serde_json::from_value(status)?)
             .filter(|_| !live.is_empty() && !release.rejects_token()))
-    }
-
-    async fn set_drained(&self, _: &str, node: u16, _: bool) -> anyhow::Result<()> {
-        panic!("the only release of a cluster drained node {node}")
     }
 
     async fn run(&self, step: ClusterStep, plan: &Plan) -> anyhow::Result<()> {
@@ -318,56 +296,24 @@ async fn installation_on_the_volumes_of_more_nodes_starts_and_removes_them() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn update_restarts_each_outdated_pod_once() {
-    assert_eq!(Fake::run_update(Release::with_new_template()).await, (true, vec![3, 2, 1]));
-    let single = Release { outdated: vec![1], ..Release::new(1, 1) };
-    assert_eq!(Fake::run_update(single).await, (true, vec![1]));
+async fn job_replaces_only_outdated_pods_that_have_never_been_ready() {
+    let (outdated, crashed, stuck) = (vec![1, 2, 3], vec![1], vec![2, 4]);
+    let release = Release { outdated, crashed, stuck, ..Release::new(4, 4) };
+    let (result, events) = Fake::run_job(release).await;
+    result.unwrap();
+    assert_eq!(events, ["replace 2", "Init 4", "RemoveNodes 4", "Converge 4"]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn update_completes_if_outdated_nodes_reject_the_job() {
-    let release = Release { has_new_token: true, ..Release::with_new_template() };
-    assert_eq!(Fake::run_update(release).await, (true, vec![3, 2, 1]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn template_that_does_not_start_stops_only_one_pod() {
-    // Five voters could spare a second pod.
-    let outdated = vec![1, 2, 3, 4, 5];
-    let release = Release { has_broken_template: true, outdated, ..Release::new(5, 5) };
-    assert_eq!(Fake::run_update(release).await, (false, vec![5]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn update_stops_no_second_pod_while_one_is_down() {
-    let down = || Release { unready: vec![1], down: vec![1], ..Release::with_new_template() };
-    assert_eq!(Fake::run_update(down()).await, (true, vec![1, 3, 2]));
-    let broken = Release { has_broken_template: true, ..down() };
-    assert_eq!(Fake::run_update(broken).await, (false, vec![1]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn update_keeps_a_pod_that_a_majority_needs() {
-    let base = Release::with_new_template;
-    for release in [
-        // Kubernetes has not noticed yet that the host of node 1 has failed.
-        Release { down: vec![1], ..base() },
-        Release { terminating: vec![1], ..base() },
-        // Node 3 is not ready, but it votes.
-        Release { terminating: vec![1], unready: vec![3], ..base() },
-        Release { down: vec![1], unready: vec![1, 3], outdated: vec![2, 3], ..base() },
-    ] {
-        assert_eq!(Fake::run_update(release).await, (false, vec![]));
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn update_repairs_pods_while_the_cluster_has_no_quorum() {
-    for down in [vec![1, 2, 3], vec![1, 2]] {
-        let (unready, hanging) = (vec![1, 2, 3], Some("Init 3"));
-        let release = Release { down, unready, hanging, ..Release::with_new_template() };
-        assert_eq!(Fake::run_update(release).await.1, [3, 2, 1]);
-    }
+async fn job_waits_for_the_update_if_outdated_nodes_reject_its_token() {
+    let fake = &Fake(RefCell::new(Release { has_new_token: true, ..Release::with_new_template() }));
+    let rollout = Rollout { namespace: fake, cluster: fake, name: "hg", revision: "for-3" };
+    let update = async {
+        sleep(JOB_TIMEOUT / 2).await;
+        fake.0.borrow_mut().outdated.clear();
+    };
+    let (result, ()) = tokio::join!(timeout(JOB_TIMEOUT, rollout.run()), update);
+    result.unwrap().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
@@ -383,14 +329,6 @@ async fn guard_only_adds_pods() {
         let (result, ()) = tokio::join!(timeout(JOB_TIMEOUT, guard(&fake, "hg")), recreate);
         assert!(result.is_err());
         assert_eq!(fake.0.take().events, expected);
-    }
-}
-
-#[tokio::test]
-async fn rollback_to_fewer_pods_is_rejected() {
-    let fake = Fake(RefCell::new(Release::new(5, 5)));
-    for (pods, is_allowed) in [(4, false), (5, true), (6, true)] {
-        assert_eq!(check_rollback(&fake, "hg", pods).await.is_ok(), is_allowed, "{pods}");
     }
 }
 
