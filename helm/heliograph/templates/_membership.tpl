@@ -60,7 +60,9 @@ confirm-single-replica = {{ toJson . }}
 
 [settings]
 {{- range $name, $value := .Values.settings }}
+{{- if not (kindIs "invalid" $value) }}
 {{ $name }} = {{ toJson $value }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end -}}
