@@ -1,14 +1,13 @@
 //! The XEdDSA signatures with which firmware 2.8 signs its broadcasts.
-//!
-//! An XEdDSA signature is an Ed25519 signature that is made with an X25519 key. See
-//! <https://signal.org/docs/specifications/xeddsa/>.
 
-use curve25519_dalek::{EdwardsPoint, MontgomeryPoint, Scalar, scalar::clamp_integer};
-use ed25519_dalek::{Signature, VerifyingKey};
-use sha2::{Digest as _, Sha512};
+use heliograph_xeddsa::{sign, verify};
+use prost::Message as _;
 
 use crate::{Data, NodeNum, PUBLIC_KEY_BYTES, SecretKey};
 
+/// Maximum size of an encoded [`Data`] that leaves room for a signature. A LoRa packet has 255
+/// bytes, of which the header takes 16 and the field with the signature takes 66.
+const MAX_SIGNABLE_BYTES: usize = 255 - 16 - 66;
 /// The first byte that firmware 2.8.1 signs.
 const LAYOUT_VERSION: u8 = 1;
 
@@ -17,17 +16,17 @@ impl Data {
     #[must_use]
     pub fn signed(self, key: &SecretKey, from: NodeNum, id: u32) -> Self {
         let [message, _] = self.signed_bytes(from, id);
-        Self { signature: sign(key, &message).into(), ..self }
+        Self { signature: sign(key.as_bytes(), &message).into(), ..self }
     }
 
     /// Returns `true` if the holder of `key` signed this payload for the broadcast `id` of `from`.
     pub fn is_signed_by(&self, key: &[u8; PUBLIC_KEY_BYTES], from: NodeNum, id: u32) -> bool {
-        let Ok(signature) = Signature::from_slice(&self.signature) else { return false };
-        let Some(key) = MontgomeryPoint(*key).to_edwards(0).map(VerifyingKey::from) else {
-            return false;
-        };
-        let messages = self.signed_bytes(from, id);
-        messages.iter().any(|message| key.verify_strict(message, &signature).is_ok())
+        self.signed_bytes(from, id).iter().any(|message| verify(key, message, &self.signature))
+    }
+
+    /// Returns `true` if this payload is unsigned, and too long for the firmware to sign it.
+    pub fn is_too_long_to_sign(&self) -> bool {
+        self.signature.is_empty() && self.encoded_len() > MAX_SIGNABLE_BYTES
     }
 
     /// Returns the bytes that firmware 2.8.1 signs, and the bytes that firmware 2.8.0 signs.
@@ -42,22 +41,6 @@ impl Data {
             [[from, id, port].map(u32::to_le_bytes).as_flattened(), &self.payload[..]].concat(),
         ]
     }
-}
-
-/// Signs `message` with a nonce that is derived from the key and the message, as in Ed25519.
-fn sign(key: &SecretKey, message: &[u8]) -> Vec<u8> {
-    let hash = |parts: &[&[u8]]| {
-        let hasher = parts.iter().fold(Sha512::new(), |hasher, part| hasher.chain_update(part));
-        Scalar::from_bytes_mod_order_wide(&hasher.finalize().into())
-    };
-    let to_point = |scalar: &Scalar| EdwardsPoint::mul_base(scalar).compress().to_bytes();
-    let secret = Scalar::from_bytes_mod_order(clamp_integer(*key.as_bytes()));
-    // An X25519 public key has no sign bit, so XEdDSA uses the key pair whose sign bit is 0.
-    let secret = if to_point(&secret)[31] >> 7 == 0 { secret } else { -secret };
-    let nonce = hash(&[secret.as_bytes(), message]);
-    let commitment = to_point(&nonce);
-    let response = nonce + hash(&[&commitment, &to_point(&secret), message]) * secret;
-    [commitment, response.to_bytes()].concat()
 }
 
 #[cfg(test)]
@@ -86,7 +69,8 @@ mod tests {
             "07000000 05000000 01000000 6869",
             "01 07000000 05000000 ffffffff 01000000 00000000 00000000 00000000 01000000 02 6869",
         ] {
-            let signature = sign(&key, &hex::decode(message.replace(' ', "")).unwrap()).into();
+            let signature =
+                sign(key.as_bytes(), &hex::decode(message.replace(' ', "")).unwrap()).into();
             let data = Data { signature, bitfield: Some(1), ..Data::text("hi") };
             assert!(data.is_signed_by(&key.public_key(), NodeNum(7), 5), "{message}");
         }
