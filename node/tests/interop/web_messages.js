@@ -265,6 +265,30 @@ async function testDeliveryStates(browser) {
   await page.close();
 }
 
+// Checks that the page reports a stranger's noise, which keeps a real text locked. The feed is mocked.
+async function testLockedText(browser) {
+  const page = await openMessagingPage(browser, 360, "block");
+  const text = { message_id: "real", node_id: "!0000002a", direction: "in", state: "RECEIVED", states: [] };
+  const noise = { ...text, message_id: "noise", sealed: { packet_id: 1, payload: "A".repeat(40) } };
+  const pages = [[noise, { ...text, is_locked: true }], [{ ...text, text: "Come and get me" }]];
+  await page.route("**/messages/changes?*", (route) => {
+    const after = Number(new URL(route.request().url()).searchParams.get("after"));
+    const messages = pages[after]?.map((message) => ({ ...message, at: Date.now() }));
+    if (messages) route.fulfill({ json: { messages, after: after + 1, epoch: 0 } });
+  });
+  await page.route(`**/nodes/${text.node_id}`, (route) => route.fulfill({ json: { node_id: text.node_id } }));
+  const report = new Promise((resolve) => page.route("**/messages/noise?reason=undecryptable", resolve));
+  await signUp(page, "Cleo");
+  await page.getByRole("link", { name: text.node_id }).click();
+  const chat = page.locator("#chat .message-list");
+  await chat.getByText("Locked:").waitFor();
+  await takeScreenshots(page, "locked");
+  await (await report).fulfill({ json: {} });
+  await chat.getByText("Come and get me").waitFor();
+  assert.equal(await chat.getByText("Locked:").count(), 0);
+  await page.close();
+}
+
 // Checks that the page replaces a push subscription that the browser has dropped or changed:
 // https://github.com/binwiederhier/ntfy/issues/1533. The browser's push service is mocked.
 async function testPushRenewal(browser) {
@@ -424,6 +448,7 @@ async function main() {
   await desktop.getByRole("button", { name: "Delete account" }).click();
   await desktop.getByRole("button", { name: "Create account" }).waitFor();
   await testDeliveryStates(browser);
+  await testLockedText(browser);
   await testPushRenewal(browser);
   await testReturnFromBackground(browser);
   await testConnectionStatus(browser);

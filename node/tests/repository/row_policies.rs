@@ -16,7 +16,7 @@ const UNOWNED: [&str; 18] = [
     "api/frontends/mesh HeartbeatRow",
     "api/frontends/mesh InvoiceScanRow",
     "api/frontends/mesh Lease",
-    "api/frontends/mesh RefundCount",
+    "api/frontends/mesh Totals",
     "api/frontends/mesh WebhookChangeRow",
     "api/frontends/mesh WebhookCountersRow",
     "api/frontends/mosa SenderEntry",

@@ -163,7 +163,7 @@ fn inbound_json(packet: &Packet) -> Option<Vec<u8>> {
     let inbound = InboundText {
         message_id: format!("{:08x}{:08x}", packet.from, packet.id),
         source_node_id: packet.sender(),
-        gateway_node_id: packet.recipient(),
+        gateway_node_id: Some(packet.recipient()),
         text: data.to_text_lossy()?,
         hop_count: packet.hops(),
         rssi: is_over_air.then_some(packet.rx_rssi),

@@ -6,7 +6,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _, future::try_join_all, stre
 use heliograph_cluster_api::{
     Env,
     entities::{
-        ChangeError, Entities, EntityId, EntityKind, RowRange, Transaction, TxnError, index,
+        ChangeError, Entities, EntityError, EntityId, EntityKind, RowRange, Transaction, TxnError,
+        index,
     },
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -18,6 +19,12 @@ const MAX_CONCURRENT_READS: usize = 16;
 
 /// Error from a failed cluster request.
 pub(crate) type ClusterError = ChangeError<TxnError>;
+
+/// Returns `true` if the request may succeed later.
+pub(crate) fn is_temporary(error: &ClusterError) -> bool {
+    let ChangeError::Failed(error) = error else { return false };
+    error.is_retryable() || *error == EntityError::NetworkQuotaExceeded
+}
 
 /// The cluster's entities, clock and source of randomness.
 pub(crate) struct ClusterClient {

@@ -18,7 +18,7 @@ use crate::{
     metrics,
     mqtt::{self, SessionRegistry, websocket},
     nodes,
-    plans::{self, PlanCatalog},
+    plans::PlanCatalog,
     posts,
     push::PushNotifier,
     router::HttpServices,
@@ -147,6 +147,6 @@ pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
         Arc::new(gateways::GatewayListHandler),
         Arc::new(posts::ChannelHandler),
         Arc::new(webhooks::WebhookListHandler),
-        Arc::new(plans::refunds::RefundsHandler),
+        Arc::new(crate::totals::TotalsHandler),
     ]
 }

@@ -51,8 +51,8 @@
 //! - `packets`: decoding and construction of Meshtastic packets.
 //! - `model`: the stored rows and entity messages that the domains share.
 //! - `channel_catalog`: the channels that the cluster serves.
-//! - `cluster`, `lease`, `network_count`, `request`, `word_filter`, `codes`, `metrics`: small
-//!   shared helpers.
+//! - `cluster`, `lease`, `network_count`, `totals`, `request`, `word_filter`, `codes`, `metrics`:
+//!   small shared helpers.
 
 mod accounts;
 mod auth;
@@ -89,6 +89,7 @@ mod simulated_week;
 mod simulation_tests;
 #[cfg(test)]
 mod test_world;
+mod totals;
 mod weather;
 mod webhooks;
 mod word_filter;

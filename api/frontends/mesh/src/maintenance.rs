@@ -15,9 +15,12 @@ use crate::{
     cluster::{ClusterClient, ClusterError},
     gateways::transactions,
     lease,
-    metrics::{OLDEST_QUEUED_SECONDS, ORDERS_NEEDING_REVIEW, QUEUED_MESSAGES, REFUNDED_MESSAGES},
+    metrics::{
+        EVICTED_TEXTS, OLDEST_QUEUED_SECONDS, ORDERS_NEEDING_REVIEW, QUEUED_MESSAGES,
+        REFUNDED_MESSAGES,
+    },
     model::gateway::{GATEWAY_KIND, gateway_list_entity},
-    plans::refunds,
+    totals::{Totals, totals_entity},
 };
 
 /// Time between two runs of the task that updates the mesh metrics and checks open orders for
@@ -91,9 +94,10 @@ impl Maintenance {
         gauge!(QUEUED_MESSAGES).set(stats.messages as f64);
         gauge!(OLDEST_QUEUED_SECONDS).set(stats.oldest_secs as f64);
         if holds_lease {
-            let refunds_entity = refunds::refunds_entity();
-            let count = self.cluster.read(&refunds_entity, refunds::total).await?;
-            counter!(REFUNDED_MESSAGES).absolute(count);
+            let totals = self.cluster.read(&totals_entity(), Totals::load).await?;
+            counter!(REFUNDED_MESSAGES).absolute(totals.refunded);
+            counter!(EVICTED_TEXTS, "reason" => "full").absolute(totals.evicted);
+            counter!(EVICTED_TEXTS, "reason" => "expired").absolute(totals.expired);
         }
         // Poll the billing server for open orders last, so that the metrics above are updated even
         // if that server is down.

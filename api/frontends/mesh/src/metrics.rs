@@ -26,6 +26,10 @@ pub(crate) const OLDEST_QUEUED_SECONDS: &str = "heliograph_mesh_oldest_queued_me
 
 /// Messages refunded to monthly quotas.
 pub(crate) const REFUNDED_MESSAGES: &str = "heliograph_mesh_refunds_total";
+/// Texts from radios that accounts have given up, by `reason`.
+pub(crate) const EVICTED_TEXTS: &str = "heliograph_mesh_evicted_texts_total";
+/// Texts from radios that this cluster node did not store, by `reason`.
+pub(crate) const UNSTORED_TEXTS: &str = "heliograph_mesh_unstored_texts_total";
 /// Metric for the number of plan orders whose payment was late or had the wrong amount. An operator
 /// must review these orders.
 pub(crate) const ORDERS_NEEDING_REVIEW: &str = "heliograph_mesh_irregular_orders";
@@ -38,6 +42,12 @@ pub(crate) const METRICS: MetricSet = MetricSet {
         (PACKETS_TRANSMITTED, "Packets that gateways accepted for transmission, by kind"),
         (PACKETS_RECEIVED, "Packets received from gateways, by kind"),
         (FAILED_LOGINS, "Rejected MQTT logins, by reason"),
+        (
+            EVICTED_TEXTS,
+            "Texts from radios that a full account evicted, or that expired unopened. Only one \
+             node reports the total for the cluster",
+        ),
+        (UNSTORED_TEXTS, "Texts from radios that this node did not store, by reason"),
         (
             REFUNDED_MESSAGES,
             "Messages that were refunded to the monthly quotas of accounts. Only one node \
@@ -76,6 +86,8 @@ pub(crate) const METRICS: MetricSet = MetricSet {
             "kind",
             &["message", "text", "name", "outcome", "position", "weather", "other", "invalid"],
         ),
+        (EVICTED_TEXTS, "reason", &["full", "expired"]),
+        (UNSTORED_TEXTS, "reason", &["refused", "no-recipient", "unavailable", "failed"]),
         (FAILED_LOGINS, "reason", &["bad-credentials", "rate-limited"]),
         (
             MISCONFIGURED_GATEWAYS,

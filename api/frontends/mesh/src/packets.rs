@@ -1,15 +1,15 @@
 //! Decodes packets received from gateways and builds packets for gateways to transmit.
 //!
 //! Decoding uses only the channel keys, so end-to-end encrypted payloads stay opaque. It is
-//! also the only place that decides on a packet's [`Audience`].
+//! also the only place that decides on a packet's [`Audience`], and that verifies signatures.
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use heliograph_mesh_wire::{
     Channel, DEFAULT_HOPS, Data, Envelope, MAX_HOPS, NodeNum, PKI_CHANNEL, Packet, PacketBuilder,
-    Position, SharedContact, User, is_weak_key, limits::MAX_LONG_NAME_BYTES, packet_priority,
-    plaintext,
+    PortNum, Position, SharedContact, User, is_weak_key, limits::MAX_LONG_NAME_BYTES,
+    packet_priority, plaintext,
 };
 
 use crate::{
@@ -87,17 +87,29 @@ pub(crate) struct Uplink {
     pub(crate) audience: Audience,
     /// The sender's names, if the packet is a node info for a private channel or for one node.
     pub(crate) private_name: Option<PrivateName>,
+    /// The key with which the sender signed the packet, if the signature is valid.
+    pub(crate) signed_key: Option<[u8; 32]>,
     /// The decoded payload.
     pub(crate) payload: UplinkPayload,
 }
 
 impl Uplink {
-    /// Decodes an MQTT message (an envelope) in which `gateway` reports a mesh packet. Returns
-    /// `None` if the envelope is invalid, or if the packet had already passed through MQTT before.
+    /// Returns the sender of the packet in `envelope`, if the packet can have a signature.
+    pub(crate) fn possible_signer(envelope: &Bytes) -> Option<u32> {
+        let envelope = Envelope::parse(envelope).ok()?;
+        envelope.packet.filter(|_| envelope.channel_id != PKI_CHANNEL).map(|packet| packet.from)
+    }
+
+    /// Decodes an MQTT message (an envelope) in which `gateway` reports a mesh packet.
+    /// `signing_key` is the sender's key, if the sender is known to sign.
+    ///
+    /// Returns `None` if the envelope is invalid, if the packet lacks a required signature, or if
+    /// the gateway did not hear the packet from its sender.
     pub(crate) fn decode(
         envelope: &Bytes,
         gateway: u32,
         channels: &ChannelCatalog,
+        signing_key: Option<[u8; 32]>,
     ) -> Option<Self> {
         let envelope = Envelope::parse(envelope).ok()?;
         let packet = envelope.packet?;
@@ -111,26 +123,41 @@ impl Uplink {
             snr: packet.rx_snr,
         };
         let decrypted = channels.decrypt(&envelope.channel_id, &packet);
+        let data = decrypted.as_ref().map(|(_, data)| data);
+        let user = data.and_then(Data::as_user);
+        let announced_key = user.as_ref().and_then(|user| user.public_key[..].try_into().ok());
+        let signed_key = signing_key.or(announced_key).filter(|key| {
+            data.is_some_and(|data| data.is_signed_by(key, packet.sender(), packet.id))
+        });
+        let is_unproved = signing_key.is_some() && signed_key.is_none();
+        if data.is_some_and(|data| {
+            data.port() == PortNum::StoreForward || is_unproved && needs_signature(&packet, data)
+        }) {
+            return None;
+        }
+        // The firmware does not sign a node info for one node, so it must not change a signer.
+        let is_ignored = is_unproved && user.is_some();
+        let user = user.filter(|_| !is_ignored);
         // Connecting a gateway to the Internet counts as its owner's consent to being listed.
         // The radio of an upgraded gateway has another number than the gateway.
         let has_consent = packet.from == gateway
             || envelope.gateway_id.parse() == Ok(packet.sender())
-            || decrypted.as_ref().is_some_and(|(_, data)| data.allows_mqtt());
+            || data.is_some_and(Data::allows_mqtt);
         let audience =
             audience(&packet, decrypted.as_ref().map(|(served, _)| *served), has_consent);
         let payload = match &decrypted {
+            _ if is_ignored => UplinkPayload::Other,
             Some((served, data)) => decode_post(&packet, served, data)
                 .unwrap_or_else(|| decode_channel_packet(&packet, audience, data)),
             None if envelope.channel_id == PKI_CHANNEL => decode_pki_packet(&packet),
             None => UplinkPayload::Other,
         };
-        let data = decrypted.as_ref().map(|(_, data)| data);
         let wants_response = data.is_some_and(|data| data.want_response);
-        let traits = data.and_then(Data::as_user).map_or_else(RadioTraits::default, |user| {
-            RadioTraits { is_unmessagable: user.is_unattended(), is_licensed: user.is_licensed }
+        let traits = user.as_ref().map_or_else(RadioTraits::default, |user| RadioTraits {
+            is_unmessagable: user.is_unattended(),
+            is_licensed: user.is_licensed,
         });
-        let private_name = data
-            .and_then(Data::as_user)
+        let private_name = user
             .filter(|_| !audience.is_public_broadcast())
             .map(|user| to_node_user(&user, has_consent))
             .map(|user| PrivateName::new(audience, user.long_name, user.short_name));
@@ -149,9 +176,19 @@ impl Uplink {
             channel,
             audience,
             private_name,
+            signed_key,
             payload,
         })
     }
+}
+
+/// Returns `true` if a radio that signs would have signed this packet.
+///
+/// The firmware signs each broadcast that has room for the signature, and drops the others from a
+/// radio that it knows to sign. Only a text is ever too long, so padding exempts no other payload.
+fn needs_signature(packet: &Packet, data: &Data) -> bool {
+    let may_be_long = data.is_text() || data.port() == PortNum::Other;
+    packet.recipient() == NodeNum::BROADCAST && !(may_be_long && data.is_too_long_to_sign())
 }
 
 /// Returns the audience of a packet. `served` is the channel whose key decrypted the packet.
@@ -406,7 +443,7 @@ mod tests {
             let data = Data { bitfield, ..Data::user(&user, false) };
             let outgoing = PacketBuilder::new(NodeNum(7), NodeNum::BROADCAST, 5);
             let envelope = outgoing.channel_envelope(&channel, &data, NodeNum(gateway)).to_bytes();
-            match Uplink::decode(&envelope, gateway, &ChannelCatalog::factory_default())
+            match Uplink::decode(&envelope, gateway, &ChannelCatalog::factory_default(), None)
                 .unwrap()
                 .payload
             {
@@ -435,7 +472,8 @@ mod tests {
         let mut envelope = outgoing.pki_envelope(vec![1; 20].into(), NodeNum(9));
         let packet = envelope.packet.as_mut().unwrap();
         (packet.hop_start, packet.hop_limit, packet.rx_rssi, packet.rx_snr) = (5, 3, -71, 6.25);
-        let uplink = Uplink::decode(&envelope.to_bytes(), 9, &ChannelCatalog::factory_default());
+        let uplink =
+            Uplink::decode(&envelope.to_bytes(), 9, &ChannelCatalog::factory_default(), None);
         assert_eq!(uplink.unwrap().rx, RxMetadata { gateway: 9, hops: 2, rssi: -71, snr: 6.25 });
     }
 

@@ -105,7 +105,11 @@ impl HttpServices {
                 word_filter,
                 max_hops: config.max_hops,
             }),
-            feed: Arc::new(FeedService { cluster: cluster.clone(), drain: drain.clone() }),
+            feed: Arc::new(FeedService {
+                cluster: cluster.clone(),
+                plans: plans.clone(),
+                drain: drain.clone(),
+            }),
             webhooks: Arc::new(WebhookService {
                 cluster: cluster.clone(),
                 plans: plans.clone(),

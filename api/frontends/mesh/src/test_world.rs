@@ -13,8 +13,8 @@ use crate::{
     accounts::AccountHandler,
     gateways::{GatewayHandler, GatewayListHandler},
     nodes::NodeHandler,
-    plans::refunds::RefundsHandler,
     posts::ChannelHandler,
+    totals::TotalsHandler,
     webhooks::WebhookListHandler,
 };
 
@@ -86,7 +86,7 @@ impl TestWorld {
             &NodeHandler,
             &GatewayHandler,
             &GatewayListHandler,
-            &RefundsHandler,
+            &TotalsHandler,
             &ChannelHandler,
             &WebhookListHandler,
         ];

@@ -2,12 +2,12 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use heliograph_mesh_wire::stream::MqttProxyMessage;
+use heliograph_mesh_wire::{plaintext::INBOUND_TOPIC, stream::MqttProxyMessage};
 use tokio::time::Instant;
 
 /// Time that an unacknowledged message stays only in memory before it is written to disk. A power
 /// failure therefore loses at most the messages of this period. Normally nothing is written,
-/// because a healthy relay acknowledges within 1 second.
+/// because a healthy relay acknowledges within 1 second. Texts to the radio are written at once.
 const FLUSH_DELAY: Duration = Duration::from_secs(5);
 /// Delay before retrying a failed write to the backlog file.
 const RETRY_BACKOFF: Duration = Duration::from_secs(60);
@@ -30,6 +30,13 @@ struct Entry {
     message: MqttProxyMessage,
     queued_at: Instant,
     is_acked: bool,
+}
+
+impl Entry {
+    /// Returns `true` for a text that the radio has acknowledged, so that no other copy exists.
+    fn is_only_copy(&self) -> bool {
+        !self.is_acked && self.message.topic == INBOUND_TOPIC
+    }
 }
 
 /// A bounded queue of messages that tracks which ones are sent, acknowledged and on disk.
@@ -101,17 +108,21 @@ impl BacklogQueue {
 
     pub(super) fn push(&mut self, message: MqttProxyMessage, now: Instant) {
         if self.entries.len() >= self.capacity {
+            // Drop the oldest packet that is not such a text, and move the older texts to the end.
+            let texts = self.entries.iter().position(|entry| !entry.is_only_copy()).unwrap_or(0);
+            let kept = Vec::from_iter((0..texts).filter_map(|_| self.pop()));
             self.pop();
+            self.entries.extend(kept);
             self.dropped += 1;
         }
         self.entries.push_back(Entry { message, queued_at: now, is_acked: false });
     }
 
-    fn pop(&mut self) {
-        self.entries.pop_front();
+    fn pop(&mut self) -> Option<Entry> {
         self.first_seq += 1;
         self.sent = self.sent.saturating_sub(1);
         self.persisted = self.persisted.saturating_sub(1);
+        self.entries.pop_front()
     }
 
     pub(super) fn next_unsent(&mut self) -> Option<(u64, MqttProxyMessage)> {
@@ -138,7 +149,9 @@ impl BacklogQueue {
 
     /// Returns the time at which the oldest unsaved entry must be written to the file.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let due = self.entries.get(self.persisted)?.queued_at + FLUSH_DELAY;
+        let oldest = self.entries.get(self.persisted)?.queued_at;
+        let has_text = self.entries.range(self.persisted..).any(Entry::is_only_copy);
+        let due = if has_text { oldest } else { oldest + FLUSH_DELAY };
         Some(self.retry_at.map_or(due, |retry_at| due.max(retry_at)))
     }
 
@@ -244,6 +257,16 @@ mod tests {
         // any other message.
         queue.ack(0);
         assert_eq!((queue.len(), drain_unsent(&mut queue)), (3, vec![2, 3, 4]));
+    }
+
+    #[test]
+    fn text_is_written_at_once_and_outlasts_other_packets() {
+        let (mut queue, now) = queue(3);
+        let text = MqttProxyMessage { topic: INBOUND_TOPIC.into(), ..message(0) };
+        queue.push(text.clone(), now);
+        assert_eq!(queue.due_op(now), Some(SpoolOp::Write(vec![(0, text.clone())])));
+        (1..10).for_each(|seq| queue.push(message(seq), now));
+        assert!(std::iter::from_fn(|| queue.next_unsent()).any(|(_, message)| message == text));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use heliograph_cluster_api::entities::{
 };
 
 use crate::{
-    messages::{self, deletion},
+    messages::{self, deletion, inbox},
     model::{
         account::{ACCOUNT_KIND, AccountMessage},
         suspension,
@@ -59,7 +59,7 @@ fn handle_message(
         AccountMessage::PacketIdAdded(id, packet_id) => {
             messages::transactions::on_packet_id_added(txn, &id, packet_id)
         }
-        AccountMessage::ExpireMessage(id) => deletion::remove_message(txn, &id),
+        AccountMessage::ExpireMessage(id) => inbox::expire(txn, &id),
         AccountMessage::ExpireRow(key) => {
             txn.delete(key);
             Ok(())
@@ -76,9 +76,8 @@ fn handle_message(
         AccountMessage::DisableWebhook(id) => webhooks::transactions::disable(txn, id),
         AccountMessage::WithdrawTraffic => suspension::withdraw_traffic(txn),
         AccountMessage::ResumePlan => grants::resume_if_expired(txn),
-        AccountMessage::ExpireInboundRate(gateway) => {
-            txn.delete(format!("i/{gateway:08x}"));
-            Ok(())
+        AccountMessage::UnlockTexts(radio, before_seq) => {
+            inbox::unlock_conversation(txn, radio, before_seq)
         }
         AccountMessage::PlanShared(owner, grant) => {
             plans::quota::set_shared_grant(txn, owner, grant)

@@ -10,10 +10,11 @@ use crate::{
         account::{AccountMessage, AccountRow, UsedChallengeRow, VirtualNode},
         blocklist::BLOCKED_NODES,
         node::{NodeMessage, node_entity},
+        node_set::ALLOWED_NODES,
         origin::ORIGIN_KEY,
         radio_keys::AcceptedKeysRow,
     },
-    plans::{self, grants::PLAN_EXPIRY_TIMER, quota::ALLOWED_NODES},
+    plans::{self, grants::PLAN_EXPIRY_TIMER},
     posts, push, webhooks,
 };
 

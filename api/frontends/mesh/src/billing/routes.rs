@@ -22,7 +22,10 @@ use crate::{
     auth::VerifiedToken,
     cluster::ClusterClient,
     codes,
-    model::account::{AccountRow, account_entity},
+    model::{
+        account::{AccountRow, account_entity},
+        node_set::ALLOWED_NODES,
+    },
     network_count,
     plans::{self, PlanCatalog, quota::MAX_GRANT_MONTHS},
     radio_numbers::{self, RadioNumbers},
@@ -168,7 +171,7 @@ pub(crate) async fn get_subscription(
     let read = |txn: &mut Transaction<'_>| {
         Ok::<_, TxnError>((
             txn.get::<AccountRow>("")?.unwrap_or_default(),
-            plans::quota::ALLOWED_NODES.list(txn)?,
+            ALLOWED_NODES.list(txn)?,
             webhooks::transactions::count_disabled(txn)?,
             txn.now()?,
         ))

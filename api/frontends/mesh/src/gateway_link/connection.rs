@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use heliograph_cluster_api::entities::{EntityError, EntityWatch, Transaction};
+use heliograph_cluster_api::entities::{EntityWatch, Transaction};
 use metrics::{counter, gauge, histogram};
 use parking_lot::Mutex;
 use tokio::{
@@ -18,17 +18,20 @@ use tokio::{
 use super::{
     channels::GatewayChannels,
     downlink::{DownlinkKind, DownlinkScheduler, SchedulerAction},
-    key_proof,
     node_info_exchange::{NodeInfoRequest, NodeInfoResponse},
     uplink::UplinkHandler,
 };
 use crate::{
-    cluster::{ClusterClient, ClusterError},
+    cluster::{ClusterClient, ClusterError, is_temporary},
     gateways::transactions::{self, TransmitSchedule},
-    metrics::{CONNECTED_GATEWAYS, PACKETS_RECEIVED, PACKETS_TRANSMITTED, QUEUE_WAIT_SECONDS},
+    metrics::{
+        CONNECTED_GATEWAYS, PACKETS_RECEIVED, PACKETS_TRANSMITTED, QUEUE_WAIT_SECONDS,
+        UNSTORED_TEXTS,
+    },
     model::{
         gateway::{PasswordHash, gateway_entity},
         node::node_entity,
+        radio_keys::RadioKeysRow,
     },
     mqtt::{Downlink, GatewayPublish, PublishError, TopicFilters},
     nodes::acknowledged_text,
@@ -36,9 +39,11 @@ use crate::{
     service_node::ServiceNode,
 };
 
-/// Delay before trying again after the gateway's queued messages could not be read from the
-/// cluster.
+/// Delay before repeating a failed request to the cluster.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Time for which storing a text is retried. A radio publishes each packet only once, even if the
+/// sender repeats it. The time covers a leader election, and is below a radio's keep-alive of 15 s.
+const STORE_RETRY_TIME: Duration = Duration::from_secs(10);
 
 /// State of a gateway that is connected over MQTT.
 pub(super) struct ConnectedGateway {
@@ -85,39 +90,25 @@ impl ConnectedGateway {
         published: GatewayPublish,
     ) -> BoxFuture<'_, Result<(), PublishError>> {
         Box::pin(async move {
-            let is_envelope = matches!(published, GatewayPublish::Envelope(_));
-            let result = match published {
-                _ if self.is_revoked() => Ok(()),
-                GatewayPublish::Envelope(envelope) => self.on_envelope(&envelope).await,
-                GatewayPublish::FirmwareJson => Ok(()),
-                GatewayPublish::Text(text) => {
-                    counter!(PACKETS_RECEIVED, "kind" => "text").increment(1);
-                    self.uplink.on_text(text).await
+            let retry_until = Instant::now() + STORE_RETRY_TIME;
+            while !self.is_revoked() {
+                let Err(error) = self.store(&published).await else { return Ok(()) };
+                tracing::debug!(%error, "failed to store packet from gateway");
+                if self.is_replaceable(&published) {
+                    return Ok(());
                 }
-                GatewayPublish::KnownNode(entry) => {
-                    counter!(PACKETS_RECEIVED, "kind" => "name").increment(1);
-                    let is_public = self.channels.primary().channel.is_public();
-                    self.uplink.on_known_node(&entry, is_public).await
+                if !is_temporary(&error) {
+                    // Sending the packet again would only block the packets behind it.
+                    counter!(UNSTORED_TEXTS, "reason" => "failed").increment(1);
+                    return Ok(());
                 }
-                GatewayPublish::TextStatus(status) => {
-                    counter!(PACKETS_RECEIVED, "kind" => "outcome").increment(1);
-                    self.uplink.on_text_status(&status).await
+                if Instant::now() >= retry_until {
+                    counter!(UNSTORED_TEXTS, "reason" => "unavailable").increment(1);
+                    break;
                 }
-            };
-            let Err(error) = result else { return Ok(()) };
-            tracing::debug!(%error, "failed to store packet from gateway");
-            // Dropping an envelope is safe, because radios resend unacknowledged messages. A
-            // plaintext message is already acknowledged by the gateway's radio, so the gateway has
-            // the only copy.
-            let is_temporary = matches!(
-                error,
-                ClusterError::Failed(
-                    EntityError::Overloaded
-                        | EntityError::Unavailable
-                        | EntityError::NetworkQuotaExceeded
-                )
-            );
-            if is_temporary && !is_envelope { Err(PublishError::NotStored) } else { Ok(()) }
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+            Err(PublishError::NotStored)
         })
     }
 
@@ -280,8 +271,39 @@ impl ConnectedGateway {
         }
     }
 
+    async fn store(&self, published: &GatewayPublish) -> Result<(), ClusterError> {
+        let kind = match published {
+            GatewayPublish::Envelope(envelope) => return self.on_envelope(envelope).await,
+            GatewayPublish::FirmwareJson => return Ok(()),
+            GatewayPublish::Text(text) => self.uplink.on_text(text.clone()).await.map(|()| "text"),
+            GatewayPublish::KnownNode(entry) => {
+                let is_public = self.channels.primary().channel.is_public();
+                self.uplink.on_known_node(entry, is_public).await.map(|()| "name")
+            }
+            GatewayPublish::TextStatus(status) => {
+                self.uplink.on_text_status(status).await.map(|()| "outcome")
+            }
+        };
+        counter!(PACKETS_RECEIVED, "kind" => kind?).increment(1);
+        Ok(())
+    }
+
+    /// Returns `true` for a packet that a later packet replaces, such as a position. Losing it is
+    /// better than delaying the texts behind it.
+    fn is_replaceable(&self, published: &GatewayPublish) -> bool {
+        let GatewayPublish::Envelope(envelope) = published else { return false };
+        let uplink = Uplink::decode(envelope, self.number, self.channels.catalog(), None);
+        let payload = uplink.map(|uplink| uplink.payload);
+        !matches!(payload, Some(UplinkPayload::Encrypted(_) | UplinkPayload::Post(_)))
+    }
+
     async fn on_envelope(&self, envelope: &Bytes) -> Result<(), ClusterError> {
-        let Some(uplink) = Uplink::decode(envelope, self.number, self.channels.catalog()) else {
+        let signing_key = match Uplink::possible_signer(envelope).map(node_entity) {
+            Some(sender) => self.cluster.read(&sender, RadioKeysRow::load).await?.signing_key,
+            None => None,
+        };
+        let channels = self.channels.catalog();
+        let Some(uplink) = Uplink::decode(envelope, self.number, channels, signing_key) else {
             return Ok(());
         };
         self.channels.learn(&uplink);
@@ -294,7 +316,6 @@ impl ConnectedGateway {
             UplinkPayload::Weather(_) => "weather",
             UplinkPayload::Other => "other",
         };
-        counter!(PACKETS_RECEIVED, "kind" => kind).increment(1);
         let (from, to, packet_id) = (uplink.from, uplink.to, uplink.packet_id);
         let request = NodeInfoRequest::from_uplink(&uplink);
         let response_hops = uplink.response_hops;
@@ -302,7 +323,6 @@ impl ConnectedGateway {
             UplinkPayload::RoutingStatus(request_id, _) => Some(request_id),
             _ => None,
         };
-        let is_node_info = matches!(uplink.payload, UplinkPayload::NodeInfo(_));
         if let Some(ack_id) = self.uplink.on_uplink(uplink).await? {
             let text_hops = self.text_hop_limit(from, to, acknowledged_id).await?;
             let channel = &self.channels.for_radio(from).channel;
@@ -311,9 +331,7 @@ impl ConnectedGateway {
             self.scheduler.lock().enqueue_ack(ack);
             self.wakeup.notify_one();
         }
-        if is_node_info {
-            key_proof::record(&self.cluster, self.channels.catalog(), envelope).await?;
-        }
+        counter!(PACKETS_RECEIVED, "kind" => kind).increment(1);
         let has_airtime =
             || self.scheduler.lock().has_airtime(&self.channels, self.cluster.now_ms());
         if let Some(request) = request.filter(|_| has_airtime())
@@ -342,7 +360,7 @@ impl ConnectedGateway {
     }
 
     /// Returns `true` if an operator revoked the password used at login. A revoked gateway receives
-    /// nothing, and its publishes are ignored.
+    /// nothing, and its publishes are not acknowledged.
     fn is_revoked(&self) -> bool {
         self.password_hash.is_some() && self.scheduler.lock().password_hash() != self.password_hash
     }

@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeMap,
-    convert::Infallible,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -19,9 +18,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, Notify};
 
 use super::{
-    key_proof,
     observed_link::ObservedLink,
     opener::{Access, GatewayOpener},
+    unadmitted::{Candidate, Unadmitted},
 };
 use crate::{
     cluster::ClusterError,
@@ -31,10 +30,12 @@ use crate::{
     },
     model::{
         gateway::{PasswordHash, gateway_entity},
-        link_report::LinkReport,
         node::{NodeRow, node_entity},
+        renumbering::Reservation,
     },
     mqtt::{Downlink, GatewayLink, GatewayPublish, LoginError, Origin, PublishError, TopicFilters},
+    nodes::key_changes,
+    packets::Uplink,
 };
 
 /// Delay before trying again after the login could not be read from the cluster.
@@ -48,7 +49,10 @@ pub(super) struct LoginLink {
     /// Hash of the password used at login. `None` on trusted networks.
     password_hash: Option<PasswordHash>,
     is_revoked: AtomicBool,
+    /// Whether the admitted gateways have been read from the cluster.
+    is_loaded: AtomicBool,
     admitted: Mutex<Admitted>,
+    unadmitted: Mutex<Unadmitted>,
     /// The new node number of each gateway whose radio was upgraded, by the id of the gateway.
     new_numbers: Mutex<BTreeMap<u32, u32>>,
     /// Signals a change of the admitted gateways.
@@ -79,7 +83,9 @@ impl LoginLink {
             own: Arc::new(opener.open(number, Access::Own { password_hash, is_broker }).await?),
             password_hash,
             is_revoked: AtomicBool::new(false),
+            is_loaded: AtomicBool::new(false),
             admitted: Mutex::default(),
+            unadmitted: Mutex::default(),
             new_numbers: Mutex::default(),
             changed: Notify::new(),
         };
@@ -104,7 +110,9 @@ impl LoginLink {
             self.changed.notify_one();
         }
         admitted.retain(|number| self.find(*number).is_none());
-        join_all(admitted.into_iter().map(|number| self.admit(number))).await.into_iter().collect()
+        let results = join_all(admitted.into_iter().map(|number| self.admit(number))).await;
+        self.is_loaded.fetch_or(results.iter().all(Result::is_ok), Ordering::Relaxed);
+        results.into_iter().collect()
     }
 
     async fn admit(&self, number: u32) -> Result<(), LoginError> {
@@ -115,10 +123,7 @@ impl LoginLink {
             return Ok(());
         }
         let gateway = self.opener.open(number, Access::Shared(self.own.number)).await?;
-        self.own.observer.observe(|observations| {
-            observations.base.unadmitted.retain(|other| *other != number);
-            true
-        });
+        self.update_unadmitted(|list| list.remove(number));
         let mut admitted = self.admitted.lock();
         gateway.on_filters_changed(admitted.filters.without_text());
         admitted.gateways.push(Arc::new(gateway));
@@ -147,8 +152,13 @@ impl LoginLink {
             return Ok(Some(gateway));
         }
         let cluster = &self.opener.cluster;
-        if let GatewayPublish::Envelope(envelope) = published {
-            key_proof::record(cluster, &self.own.channels, envelope).await?;
+        if let GatewayPublish::Envelope(envelope) = published
+            && let Some(Uplink { from, signed_key: Some(key), .. }) =
+                Uplink::decode(envelope, radio, &self.own.channels, None)
+            && let Some(Reservation { is_proved: false, .. }) =
+                cluster.read(&node_entity(from), Reservation::load).await?
+        {
+            cluster.transact(&node_entity(from), |txn| key_changes::record_proof(txn, key)).await?;
         }
         // A client in a trusted network can use any node number, so it needs no proof.
         let former = former_id::find(cluster, radio).await?;
@@ -157,35 +167,33 @@ impl LoginLink {
             return Ok(None);
         };
         self.new_numbers.lock().insert(gateway.number, radio);
-        self.own.observer.observe(|observations| {
-            observations.base.unadmitted.retain(|other| *other != radio);
-            true
-        });
+        self.update_unadmitted(|list| list.remove(radio));
         Ok(Some(gateway))
     }
 
     /// Names a gateway that is not admitted in the diagnosis of the login.
-    async fn report_unadmitted(&self, number: u32) {
-        let mut is_new = false;
-        self.own.observer.observe(|observations| {
-            let named = &observations.base.unadmitted;
-            is_new = named.len() < LinkReport::MAX_UNADMITTED && !named.contains(&number);
-            false
-        });
-        if !is_new {
+    async fn report_unadmitted(&self, Origin { gateway, root }: Origin) {
+        let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
+        let Ok(node) = self.opener.cluster.read(&node_entity(gateway.0), read).await else {
             return;
-        }
+        };
+        let NodeRow { account, heard_by, .. } = node.unwrap_or_default();
         // The relay's own packets name a web user as their gateway, and a loop between brokers can
         // bring them back.
-        let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
-        let node = self.opener.cluster.read(&node_entity(number), read).await;
-        let is_radio = node.is_ok_and(|node| node.is_none_or(|node| node.account.is_none()));
-        if is_radio && self.find(number).is_none() {
-            self.own.observer.observe(|observations| {
-                observations.base.unadmitted.push(number);
-                true
-            });
+        if account.is_none() && self.find(gateway.0).is_none() {
+            let is_in_range = heard_by.iter().any(|it| self.find(it.rx.gateway).is_some());
+            let candidate = Candidate { number: gateway.0, root, is_in_range };
+            self.update_unadmitted(|list| list.insert(candidate));
         }
+    }
+
+    fn update_unadmitted(&self, update: impl FnOnce(&mut Unadmitted)) {
+        let mut list = self.unadmitted.lock();
+        update(&mut list);
+        self.own.observer.observe(|observations| {
+            let before = std::mem::replace(&mut observations.base.unadmitted, list.numbers());
+            before != observations.base.unadmitted
+        });
     }
 
     /// Charges a packet of `sender` to the other gateways with the same root. The broker gives the
@@ -215,11 +223,14 @@ impl GatewayLink for LoginLink {
     ) -> BoxFuture<'_, Result<(), PublishError>> {
         Box::pin(async move {
             if self.is_revoked.load(Ordering::Relaxed) {
-                return Ok(());
+                return Err(PublishError::NotStored);
             }
             let gateway = self.find_publisher(origin.gateway.0, &published).await;
             let Some(gateway) = gateway.map_err(|_| PublishError::NotStored)? else {
-                self.report_unadmitted(origin.gateway.0).await;
+                if !self.is_loaded.load(Ordering::Relaxed) {
+                    return Err(PublishError::NotStored);
+                }
+                self.report_unadmitted(origin).await;
                 return Err(PublishError::NotAdmitted);
             };
             if let Some(root) = origin.root {
@@ -229,10 +240,10 @@ impl GatewayLink for LoginLink {
         })
     }
 
-    fn follow_login(&self) -> BoxFuture<'_, Infallible> {
+    fn follow_login(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             let mut watch = self.watch.lock().await;
-            loop {
+            while !self.is_revoked.load(Ordering::Relaxed) {
                 watch.changed().await;
                 // The boxes keep the future of an idle connection small.
                 while Box::pin(self.reload()).await.is_err() {

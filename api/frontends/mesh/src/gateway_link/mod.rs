@@ -3,12 +3,11 @@
 //!
 //! - `login`: authenticates the gateway. `login_limiter` limits the rate of failed logins.
 //! - `login_link`: passes the traffic of one connection to the gateways that its login carries.
-//!   `opener` creates the state of each gateway.
+//!   `opener` creates the state of each gateway. `unadmitted` lists the other gateways.
 //! - `topic_root`: finds the topic root to which a gateway listens.
 //! - `connection`: holds the state of a connected gateway.
 //! - `channels`: chooses the channel for packets to each radio.
 //! - `uplink`: processes the packets that the gateway receives from other radios.
-//! - `key_proof`: accepts the signature with which an upgraded radio proves its key.
 //! - `known_nodes`: stores the radios that a bridge reports from its radio's node database.
 //! - `node_info_exchange`: responds to radios that lack a web user's key.
 //! - `downlink`: schedules the packets that the gateway transmits to other radios.
@@ -19,7 +18,6 @@ mod channels;
 mod connection;
 mod downlink;
 mod failed_logins;
-mod key_proof;
 mod known_nodes;
 mod login;
 mod login_limiter;
@@ -31,6 +29,7 @@ mod opener;
 mod reporter;
 mod subscribers;
 mod topic_root;
+mod unadmitted;
 mod uplink;
 
 pub(crate) use login::GatewayAuthenticator;

@@ -7,8 +7,9 @@ use crate::{
     model::{
         account::{AccountRow, account_entity},
         node::{RadioLink, node_entity},
+        node_set::ALLOWED_NODES,
     },
-    plans::{PlanCatalog, quota::ALLOWED_NODES, shared_allowlist::shared_nodes},
+    plans::{PlanCatalog, shared_allowlist::linked_by_groups},
     radio_numbers::RadioNumbers,
 };
 
@@ -37,7 +38,7 @@ pub(super) async fn resolve(
     else {
         return Ok(None);
     };
-    if !is_listed && !numbers.is_among(&shared_nodes(cluster, plans, &link.account).await?) {
+    if !is_listed && !numbers.is_among(&linked_by_groups(cluster, plans, &link.account).await?) {
         return Ok(None);
     }
     let check = |txn: &mut Transaction<'_>| {

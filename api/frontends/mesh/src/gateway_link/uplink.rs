@@ -12,20 +12,23 @@ use std::{
 use heliograph_cache::Cache;
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::{DEFAULT_HOPS, MAX_HOPS, plaintext, stream::KnownNode};
+use metrics::counter;
 use tokio::time::Instant;
 
 use super::subscribers;
 use crate::{
     accounts,
-    cluster::{ClusterClient, ClusterError},
+    cluster::{ClusterClient, ClusterError, is_temporary},
     gateways::transactions,
-    messages::{self, transactions::InboundMessage},
+    messages::inbox::{self, InboundMessage, ReceiveOutcome},
+    metrics::UNSTORED_TEXTS,
     model::{
         account::{DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
         audience::Audience,
         gateway::gateway_entity,
         message::{PacketContent, Reply, RxMetadata},
         node::{NodeRow, NodeUser, RadioLink, ReplyTarget, node_entity},
+        node_set::ALLOWED_NODES,
         radio_keys::RadioTraits,
         suspension,
         weather::WeatherRow,
@@ -36,7 +39,7 @@ use crate::{
         radio_keys,
     },
     packets::{Uplink, UplinkPayload},
-    plans::PlanCatalog,
+    plans::{PlanCatalog, shared_allowlist::linked_by_groups},
     posts::reception::store_post,
     push::PushNotifier,
     radio_numbers::RadioNumbers,
@@ -189,6 +192,9 @@ impl UplinkHandler {
             if let (Some(name), UplinkPayload::NodeInfo(user)) = (private_name, payload) {
                 disclosure::record_private_name(txn, user.key, name)?;
             }
+            if let (Some(key), UplinkPayload::NodeInfo(_)) = (uplink.signed_key, payload) {
+                key_changes::record_signature(txn, key)?;
+            }
             Ok::<_, TxnError>(radio)
         };
         self.cluster.transact(&node_entity(from), record).await
@@ -304,9 +310,13 @@ impl UplinkHandler {
     ) -> Result<Option<u32>, ClusterError> {
         let entities = &self.cluster.entities;
         let radio = RadioNumbers::find(&self.cluster, &owner, inbound.from).await?;
-        let store = |txn: &mut Transaction<'_>| match radio.is_blocked(txn)? {
-            true => Ok(messages::transactions::ReceiveOutcome::default()),
-            false => messages::transactions::receive(txn, &self.plans, to, inbound),
+        let shared = linked_by_groups(&self.cluster, &self.plans, &owner).await?;
+        let store = |txn: &mut Transaction<'_>| {
+            if radio.is_blocked(txn)? {
+                return Ok(ReceiveOutcome::default());
+            }
+            let is_linked = radio.is_among(&shared) || radio.is_in(txn, &ALLOWED_NODES)?;
+            inbox::receive(txn, &self.plans, (to, is_linked), inbound)
         };
         let (entity, idempotency_key) = (account_entity(&owner), entities.new_idempotency_key());
         let received =
@@ -321,6 +331,8 @@ impl UplinkHandler {
                 key_changes::record_correspondent(txn, to, (inbound.rx, supports_text))
             };
             self.cluster.transact(&node_entity(inbound.from), record).await?;
+        } else {
+            counter!(UNSTORED_TEXTS, "reason" => "refused").increment(1);
         }
         Ok(received.ack_id)
     }
@@ -341,6 +353,11 @@ impl UplinkHandler {
         let entities = &self.cluster.entities;
         let reports_status = self.reports_status.load(Ordering::Relaxed);
         let lookup = |txn: &mut Transaction<'_>| {
+            if let Some(reply) = reply {
+                // A reply that names a message proves that the message has arrived.
+                let origin = PacketOrigin::Gateway(self.number);
+                nodes::radio_delivery::on_routing_status(txn, origin, reply.to, 0)?;
+            }
             if !reports_status {
                 nodes::radio_delivery::apply_implicit_ack(txn, self.number)?;
             }
@@ -376,6 +393,7 @@ impl UplinkHandler {
             channel: None,
             audience: Audience::PlaintextGateway,
             private_name: None,
+            signed_key: None,
             payload,
         })
         .await?;
@@ -393,48 +411,61 @@ impl UplinkHandler {
         response_hops: u8,
     ) -> Result<(), ClusterError> {
         let InboundMessage { from, content, reply, .. } = inbound;
-        let has_reply_target = reply_target.is_some();
-        let partner =
-            reply_target.and_then(|(target, is_deliverable)| is_deliverable.then_some(target));
+        let deliverable = |(target, is_deliverable): (_, bool)| is_deliverable.then_some(target);
+        let (has_reply_target, partner) =
+            (reply_target.is_some(), reply_target.and_then(deliverable));
         let read = |txn: &mut Transaction<'_>| {
             let selected = links::select(txn, reply.map(|reply| reply.to), partner.as_ref())?;
-            Ok::<_, TxnError>((links::has_links(txn)?, selected))
+            let last_author = nodes::find_last_author(txn, self.number)?;
+            Ok::<_, TxnError>((links::has_links(txn)?, selected, last_author))
         };
-        let (has_links, selected) = self.cluster.read(&node_entity(*from), read).await?;
+        let (has_links, selected, last_author) =
+            self.cluster.read(&node_entity(*from), read).await?;
         // If the radio has no contact with web users, its text is meant for the gateway's owner.
-        let is_for_relay = has_reply_target || has_links || ServiceNode::is_link_command(content);
-        if !is_for_relay
-            || self.service_node.on_plaintext_command(*from, content, response_hops).await?
+        let is_for_relay = has_reply_target
+            || has_links
+            || last_author.is_some()
+            || ServiceNode::is_link_command(content);
+        if is_for_relay
+            && self.service_node.on_plaintext_command(*from, content, response_hops).await?
         {
             return Ok(());
         }
+        // An unacknowledged message must not attract a text that is meant for another user.
+        let is_unclaimed = selected.is_empty() && reply.is_none();
+        let partner = partner.or(last_author.and_then(deliverable).filter(|_| is_unclaimed));
         // Try every recipient, so that one unavailable account cannot delay the others.
-        let mut result = Ok(());
+        let mut results = Vec::new();
         if let Some(ReplyTarget { account, number, .. }) = partner {
-            result = self.deliver_to_account(account, number, inbound).await.map(drop);
+            results.push(self.deliver_to_account(account, number, inbound).await.map(|_| true));
         }
         for link in &selected {
-            result = result.and(self.deliver_to_link(link, inbound, response_hops).await);
+            results.push(self.deliver_to_link(link, inbound, response_hops).await);
         }
-        result
+        if results.iter().all(|result| matches!(result, Ok(false))) {
+            counter!(UNSTORED_TEXTS, "reason" => "no-recipient").increment(1);
+        }
+        // A temporary error takes precedence, because the gateway then sends the text again.
+        results.into_iter().filter_map(Result::err).max_by_key(is_temporary).map_or(Ok(()), Err)
     }
 
-    /// Delivers a plaintext message to an account that has linked the radio.
+    /// Delivers a plaintext message to an account that has linked the radio. Returns `false` if the
+    /// link is not in effect.
     async fn deliver_to_link(
         &self,
         link: &RadioLink,
         inbound: &InboundMessage,
         response_hops: u8,
-    ) -> Result<(), ClusterError> {
+    ) -> Result<bool, ClusterError> {
         let subscriber = subscribers::resolve(&self.cluster, &self.plans, inbound.from, link);
-        let Some(subscriber) = subscriber.await? else { return Ok(()) };
+        let Some(subscriber) = subscriber.await? else { return Ok(false) };
         let ack_id =
             self.deliver_to_account(link.account.clone(), subscriber.number, inbound).await?;
         if ack_id.is_some() && subscriber.needs_notice {
             let user = (link.account.as_str(), subscriber.number);
             self.service_node.send_link_notice(inbound.from, user, response_hops).await?;
         }
-        Ok(())
+        Ok(true)
     }
 
     /// Handles the gateway's report on whether a plaintext message reached the target radio.

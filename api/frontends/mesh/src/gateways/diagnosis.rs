@@ -215,7 +215,7 @@ fn advice(diagnosis: GatewayDiagnosis, report: &LinkReport, channels: &ChannelCa
             let served: BTreeSet<_> = channels.0.iter().map(|it| it.channel.name()).collect();
             return format!(
                 "The gateway uses the channel {name:?}, but the cluster serves only {}. Add the \
-                 channel to `mesh.channels` on every node, or change the channel on the radio.",
+                 channel to `mesh.channels` on every node, or add one of these to the radio.",
                 Vec::from_iter(served.iter().map(|name| format!("{name:?}"))).join(", ")
             );
         }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     model::{
-        message::{MAX_MESSAGES, MessageIdRow, MessageRow, get_message},
+        message::{MessageIdRow, MessageRow, get_message},
         node_set::parse_hex_number,
     },
     radio_numbers::RadioNumbers,
@@ -76,7 +76,7 @@ pub(super) type ConversationSummary = (u32, (String, MessageRow));
 
 /// Returns summaries of the account's most recent conversations with radios, newest first.
 pub(super) fn list_recent(txn: &mut Transaction<'_>) -> Result<Vec<ConversationSummary>, TxnError> {
-    let mut conversations = txn.scan::<ConversationRow>("p/", "p0", MAX_MESSAGES as usize)?;
+    let mut conversations = txn.scan::<ConversationRow>("p/", "p0", usize::MAX)?;
     conversations.sort_by_key(|(_, conversation)| std::cmp::Reverse(conversation.last_seq));
     let mut summaries = Vec::new();
     for (key, conversation) in conversations.into_iter().take(MAX_LISTED_CONVERSATIONS) {

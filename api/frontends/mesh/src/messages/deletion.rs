@@ -12,9 +12,9 @@ use crate::model::{
     message::{MessageIdRow, MessageRow, change_key, message_key},
 };
 
-/// Maximum number of messages that one transaction deletes. Deleting a message takes 5 operations
+/// Maximum number of messages that one transaction deletes. Deleting a message takes 6 operations
 /// in the transaction, and the deletion of an account needs room for its other rows.
-const DELETE_BATCH_SIZE: usize = 140;
+const DELETE_BATCH_SIZE: usize = 115;
 
 /// Result of a request to delete a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,7 +38,7 @@ pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
         txn.scan::<MessageIdRow>("c/", change_key(until_seq.saturating_add(1)), DELETE_BATCH_SIZE)?;
     for (key, MessageIdRow(id)) in &batch {
         if let Some(row) = txn.get::<MessageRow>(message_key(id))? {
-            conversations::remove_message(txn, &row)?;
+            remove_from_indexes(txn, &row)?;
         }
         txn.delete(key);
         txn.delete(message_key(id));
@@ -46,9 +46,7 @@ pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
     }
     if batch.len() == DELETE_BATCH_SIZE {
         schedule_sweep(txn, Duration::ZERO, until_seq);
-    } else if let Some(account) =
-        txn.get::<AccountRow>("")?.filter(|account| account.node.is_none())
-    {
+    } else if let Some(account) = txn.get::<AccountRow>("")?.filter(is_unused) {
         match account.usage.period_end_ms().saturating_sub(txn.now()?) {
             // The account is deleted, and its row was kept only to remember the quota usage. Delete
             // the row now, because the billing period has ended and the user has not set up the
@@ -60,19 +58,32 @@ pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
     Ok(())
 }
 
+/// Returns `true` if a deleted account has got neither a new node nor a plan since.
+fn is_unused(account: &AccountRow) -> bool {
+    account.node.is_none() && account.grant.is_none() && account.shared_grants.is_empty()
+}
+
+fn remove_from_indexes(txn: &mut Transaction<'_>, row: &MessageRow) -> Result<(), TxnError> {
+    if let Some(class) = row.inbox_class {
+        txn.delete(class.key(row.created_seq));
+    }
+    conversations::remove_message(txn, row)
+}
+
 /// Sets the timer that runs [`sweep_messages`] after `delay`.
 pub(crate) fn schedule_sweep(txn: &mut Transaction<'_>, delay: Duration, until_seq: u64) {
     txn.set_timer("sweep", delay, &AccountMessage::SweepMessages(until_seq));
 }
 
-/// Removes a message from the account, and from the indexes of changes and conversations.
-pub(crate) fn remove_message(txn: &mut Transaction<'_>, id: &str) -> Result<(), TxnError> {
+/// Removes a message from the account and from its indexes.
+pub(super) fn remove_message(txn: &mut Transaction<'_>, id: &str) -> Result<(), TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let Some(row) = txn.get::<MessageRow>(message_key(id))? else { return Ok(()) };
-    conversations::remove_message(txn, &row)?;
+    remove_from_indexes(txn, &row)?;
     txn.delete(change_key(row.change_seq));
     txn.delete(message_key(id));
     account.message_count = account.message_count.saturating_sub(1);
+    account.inbound_count = account.inbound_count.saturating_sub(row.rx.is_some().into());
     txn.put("", &account);
     Ok(())
 }

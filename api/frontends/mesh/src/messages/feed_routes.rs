@@ -23,7 +23,7 @@ use http::HeaderMap;
 use utoipa::IntoParams;
 
 use super::{
-    conversations, deletion, transactions,
+    conversations, deletion, inbox, transactions,
     views::{inbound_message, radio_message},
 };
 use crate::{
@@ -31,6 +31,7 @@ use crate::{
     cluster::ClusterClient,
     codes,
     model::{account::account_entity, message::MessageRow},
+    plans::PlanCatalog,
     push,
     radio_numbers::RadioNumbers,
     request::{NodePath, invalid_field},
@@ -84,8 +85,10 @@ fn parse_query_numbers<const N: usize>(
 }
 
 /// Serves an account's change feed, inbox and conversations.
+#[derive(Clone)]
 pub(crate) struct FeedService {
     pub(crate) cluster: Arc<ClusterClient>,
+    pub(crate) plans: Arc<PlanCatalog>,
     pub(crate) drain: Arc<DrainController>,
 }
 
@@ -96,18 +99,17 @@ impl FeedService {
         watch: EntityWatch,
         after: u64,
     ) -> impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static {
-        let (cluster, drain) = (Arc::clone(&self.cluster), Arc::clone(&self.drain));
-        let lifetime = drain.long_poll(MAX_STREAM_DURATION);
+        let (service, lifetime) = (self.clone(), self.drain.long_poll(MAX_STREAM_DURATION));
         stream::unfold((watch, after, lifetime), move |(mut watch, after, lifetime)| {
-            let (cluster, drain, token) = (Arc::clone(&cluster), Arc::clone(&drain), token.clone());
+            let (service, token) = (service.clone(), token.clone());
             async move {
                 if lifetime.is_finished() {
                     return None;
                 }
-                let poll = &drain.long_poll(SSE_KEEP_ALIVE_INTERVAL);
+                let poll = &service.drain.long_poll(SSE_KEEP_ALIVE_INTERVAL);
                 // End the stream on error. The client reconnects and may reach a healthy node.
                 let (messages, _) =
-                    wait_for_changes(&cluster, &token, &mut watch, after, poll).await.ok()?;
+                    wait_for_changes(&service, &token, &mut watch, after, poll).await.ok()?;
                 let last = messages.last().map_or(after, |(_, row)| row.change_seq);
                 let event = |entry: &(String, MessageRow)| {
                     let data = serde_json::to_string(&radio_message(entry))
@@ -141,7 +143,7 @@ pub(crate) async fn list_changes(
     let poll = &service.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
     let mut watch = service.cluster.entities.watch(&account_entity(&token.account))?;
     let (messages, Epoch(epoch)) =
-        wait_for_changes(&service.cluster, &token, &mut watch, after, poll).await?;
+        wait_for_changes(&service, &token, &mut watch, after, poll).await?;
     let last = messages.last().map_or(after, |(_, row)| row.change_seq);
     let messages = messages.iter().map(radio_message).collect();
     Ok(Json(RadioMessageChanges { messages, after: last, epoch }))
@@ -168,7 +170,7 @@ pub(crate) async fn list_inbox(
     // iteration moves `after` forward and an account has a limited number of messages.
     loop {
         let (changed, Epoch(epoch)) =
-            wait_for_changes(&service.cluster, &token, &mut watch, after, poll).await?;
+            wait_for_changes(&service, &token, &mut watch, after, poll).await?;
         after = changed.last().map_or(after, |(_, last)| last.change_seq);
         let messages: Vec<_> = changed.iter().filter_map(inbound_message).collect();
         if changed.is_empty() || !messages.is_empty() {
@@ -217,8 +219,9 @@ pub(crate) async fn list_conversations(
     State(service): State<Arc<FeedService>>,
     Extension(token): Extension<VerifiedToken>,
 ) -> Result<Json<ConversationList>, Problem> {
+    let account = (token.account.as_str(), &*service.plans);
     let conversations =
-        service.cluster.read(&account_entity(&token.account), conversations::list_recent).await?;
+        inbox::read_opened(&service.cluster, account, conversations::list_recent).await?;
     let numbers: Vec<_> = conversations.iter().map(|(_, (_, last))| last.node).collect();
     let radios = RadioNumbers::find_all(&service.cluster, &token.account, &numbers).await?;
     let mut merged = Vec::<(u32, Conversation)>::new();
@@ -261,7 +264,8 @@ pub(crate) async fn get_conversation(
     let read = |txn: &mut Transaction<'_>| {
         conversations::list_messages_of_radio(txn, radio, before, PAGE_SIZE)
     };
-    let messages = service.cluster.read(&account_entity(&token.account), read).await?;
+    let messages =
+        inbox::read_opened(&service.cluster, (&token.account, &service.plans), read).await?;
     // If the page is full, older messages may exist. In that case, return the `before` value
     // that fetches the next page.
     let oldest = messages.last().filter(|_| messages.len() == PAGE_SIZE);
@@ -299,7 +303,7 @@ pub(crate) async fn delete_conversation(
 /// Waits for messages changed after sequence number `after`. Returns an empty page if the long
 /// poll ends first. Also returns the epoch in which the page was read.
 async fn wait_for_changes(
-    cluster: &ClusterClient,
+    FeedService { cluster, plans, .. }: &FeedService,
     token: &VerifiedToken,
     watch: &mut EntityWatch,
     after: u64,
@@ -315,7 +319,7 @@ async fn wait_for_changes(
             let messages = transactions::list_changes(txn, after, PAGE_SIZE)?;
             Ok(Some((messages, epoch, push::is_retrying(txn)?)))
         };
-        let page = cluster.read(&account_entity(&token.account), read).await?;
+        let page = inbox::read_opened(cluster, (&token.account, plans), read).await?;
         if token.is_outdated(&cluster.entities.secrets()?) {
             return Err(codes::SESSION_INVALID.into());
         }

@@ -7,6 +7,7 @@ pub(crate) mod accepted_keys;
 mod conversations;
 pub(crate) mod deletion;
 pub(crate) mod feed_routes;
+pub(crate) mod inbox;
 mod replies;
 pub(crate) mod routes;
 pub(crate) mod transactions;

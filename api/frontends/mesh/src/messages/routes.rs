@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use axum::{Extension, extract::State};
+use axum::{
+    Extension,
+    extract::{RawQuery, State},
+};
 use heliograph_cluster_api::{entities::Transaction, model::Priority};
 use heliograph_mesh_wire::{
     DEFAULT_HOPS, MAX_HOPS, MAX_PAYLOAD_BYTES,
@@ -18,6 +21,7 @@ use tokio::time::Instant;
 use super::{
     accepted_keys,
     deletion::{self, DeleteOutcome},
+    inbox,
     replies::parse_reply,
     transactions::{self, SendError, ValidatedSend},
     views::{message_status, radio_message},
@@ -29,9 +33,10 @@ use crate::{
     model::{
         account::account_entity,
         message::{self, MAX_MESSAGES, MessageRow, PacketContent},
+        node_set::ALLOWED_NODES,
         send_options::SendOptions,
     },
-    plans::{PlanCatalog, QuotaError, quota::ALLOWED_NODES, shared_allowlist::shared_nodes},
+    plans::{PlanCatalog, QuotaError, shared_allowlist::shared_nodes},
     radio_numbers::RadioNumbers,
     request::{BodyProblems, decode_base64, invalid_field, parse_node_id},
     word_filter::WordFilter,
@@ -181,13 +186,6 @@ impl MessageService {
             Ok(())
         }
     }
-
-    async fn find_message(&self, account_name: &str, id: &str) -> Result<MessageRow, Problem> {
-        if id.len() > MAX_MESSAGE_ID_BYTES {
-            return Err(message_not_found());
-        }
-        self.read_message(account_name, id).await?.ok_or_else(message_not_found)
-    }
 }
 
 /// Sends a message to a radio.
@@ -309,26 +307,38 @@ pub(crate) async fn get_message(
     Extension(token): Extension<VerifiedToken>,
     Path(id): Path<String>,
 ) -> Result<Json<RadioMessage>, Problem> {
-    let row = service.find_message(&token.account, &id).await?;
-    Ok(Json(radio_message(&(id, row))))
+    let read = |txn: &mut Transaction<'_>| message::get_message(txn, &id);
+    let row = inbox::read_opened(&service.cluster, (&token.account, &service.plans), read).await?;
+    Ok(Json(radio_message(&(id, row.ok_or_else(message_not_found)?))))
 }
 
 /// Deletes a message, unless its delivery is still in progress.
 #[utoipa::path(
     delete, path = "/api/v1/mesh/messages/{message_id}", tag = "Mesh",
     operation_id = "delete_radio_message",
-    params(("message_id", description = "The id of the message")),
+    params(
+        ("message_id", description = "The id of the message"),
+        ("reason" = Option<String>, Query, nullable = false, pattern = "^undecryptable$",
+            description = "`undecryptable` also refunds an encrypted message from a radio"),
+    ),
     responses(
         (status = 200, description = "The message was deleted", body = DeletedRadioMessage),
-        codes::NOT_FOUND, codes::MESSAGE_PENDING,
+        codes::NOT_FOUND, codes::MESSAGE_PENDING, codes::VALIDATION_FAILED,
     ),
 )]
 pub(crate) async fn delete_message(
     State(service): State<Arc<MessageService>>,
     Extension(token): Extension<VerifiedToken>,
+    RawQuery(query): RawQuery,
     Path(id): Path<String>,
 ) -> Result<Json<DeletedRadioMessage>, Problem> {
-    let delete = |txn: &mut Transaction<'_>| deletion::delete_message(txn, &id);
+    let mut query = form_urlencoded::parse(query.as_deref().unwrap_or_default().as_bytes());
+    let delete = match query.find(|(name, _)| name == "reason") {
+        None => deletion::delete_message,
+        Some((_, reason)) if reason == "undecryptable" => inbox::discard,
+        Some(_) => return Err(invalid_field("reason", "unknown_value", "must be undecryptable")),
+    };
+    let delete = |txn: &mut Transaction<'_>| delete(txn, &id);
     match service.cluster.transact(&account_entity(&token.account), delete).await? {
         DeleteOutcome::Deleted => Ok(Json(DeletedRadioMessage { message_id: id })),
         DeleteOutcome::StillQueued => Err(codes::MESSAGE_PENDING.into()),
@@ -355,7 +365,7 @@ pub(crate) async fn admin_get_message(
     Path((account, id)): Path<(String, String)>,
 ) -> Result<Json<MessageStatus>, Problem> {
     let account_name = service.accounts.resolve_account_or_subject(&account).await?;
-    let row = service.find_message(&account_name, &id).await?;
+    let row = service.read_message(&account_name, &id).await?.ok_or_else(message_not_found)?;
     Ok(Json(message_status(&id, &row)))
 }
 

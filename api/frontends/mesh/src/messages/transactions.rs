@@ -1,8 +1,8 @@
-//! State transitions of an account's messages: sending, receiving and status updates.
+//! State transitions of an account's messages: sending and status updates.
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use heliograph_server::Gcra;
 use serde::{Deserialize, Serialize};
@@ -13,15 +13,15 @@ use crate::{
         account::{AccountMessage, AccountRow, VirtualNode},
         blocklist::is_blocked,
         message::{
-            InboundRateRow, MAX_MESSAGES, MessageIdRow, MessageRow, PacketContent, Reply,
-            RxMetadata, change_key, message_key,
+            MAX_MESSAGES, MessageIdRow, MessageRow, PacketContent, Reply, change_key, message_key,
         },
         node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
         send_options::SendOptions,
         suspension::{self, Destination},
     },
     packets::prefix_sender_name,
-    plans::{self, Plan, PlanCatalog, QuotaError, refunds},
+    plans::{self, Plan, PlanCatalog, QuotaError},
+    totals,
 };
 
 /// Sustained send rate of an account: one message per interval.
@@ -31,19 +31,6 @@ pub(crate) const SEND_BURST: u64 = 5;
 pub(crate) const SEND_RATE: Gcra = Gcra::new(1, SEND_INTERVAL, SEND_BURST);
 /// Retention time of a message.
 const MESSAGE_TTL: Duration = Duration::from_secs(90 * 24 * 60 * 60);
-/// Number of stored messages at which an account stops accepting messages from radios. The value is
-/// below the account's total capacity, so that radios cannot fill the account and prevent the user
-/// from sending.
-const MAX_MESSAGES_FOR_INBOUND: u32 = 8_000;
-
-/// Rate limit for messages from radios to one account. On average, each gateway may deliver one
-/// message per this interval. `INBOUND_BURST_TOLERANCE` allows short bursts above that rate.
-const INBOUND_INTERVAL: Duration = Duration::from_secs(30);
-const INBOUND_BURST_TOLERANCE: u64 = 30;
-const INBOUND_RATE: Gcra = Gcra::new(1, INBOUND_INTERVAL, INBOUND_BURST_TOLERANCE + 1);
-/// Minimum time between two push notifications to an account's browser. Messages that arrive sooner
-/// cause no further notification.
-const MIN_PUSH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum length of a plaintext message, including the sender's name.
 pub(crate) const MAX_TEXT_BYTES: usize = 200;
@@ -233,128 +220,6 @@ fn request_delivery(
     Ok(radio_key)
 }
 
-/// A message from a radio, as received by a gateway.
-#[derive(Clone, Debug)]
-pub(crate) struct InboundMessage {
-    /// Node number of the sending radio.
-    pub(crate) from: u32,
-    /// The sending radio's pinned public key.
-    pub(crate) key: Option<[u8; 32]>,
-    /// The other keys that were announced for the radio.
-    pub(crate) other_keys: Vec<[u8; 32]>,
-    /// The packet id and payload of the message.
-    pub(crate) content: PacketContent,
-    /// The receiving gateway, hop count and signal quality.
-    pub(crate) rx: RxMetadata,
-    /// The message that this plaintext message replies or reacts to.
-    pub(crate) reply: Option<Reply>,
-}
-
-/// Result of storing a message from a radio.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ReceiveOutcome {
-    /// Packet id to use for the acknowledgment to the radio. `None` if the radio's message was
-    /// rejected for one of these reasons:
-    ///
-    /// - The account no longer uses the node number that the message was sent to.
-    /// - The account has blocked the radio, or is suspended.
-    /// - A storage limit, rate limit or quota is reached.
-    pub(crate) ack_id: Option<u32>,
-    /// Whether to notify the account's browser of the new message with a push notification.
-    pub(crate) should_push: bool,
-}
-
-/// Stores a message that a radio sent to this account. `to` is the mesh node number that the radio
-/// addressed. A duplicate is acknowledged again, but stored only once.
-pub(crate) fn receive(
-    txn: &mut Transaction<'_>,
-    plans: &PlanCatalog,
-    to: u32,
-    inbound: &InboundMessage,
-) -> Result<ReceiveOutcome, TxnError> {
-    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
-    let is_owner = account.node.as_ref().is_some_and(|node| node.number == to);
-    if !is_owner || is_blocked(txn, inbound.from)? || suspension::is_suspended(txn)? {
-        return Ok(ReceiveOutcome::default());
-    }
-    let mut id = format!("{:08x}{:08x}", inbound.from, inbound.content.packet_id);
-    let ack_id = Some(account.next_packet_id(txn.epoch()?));
-    let mut existing = txn.get::<MessageRow>(message_key(&id))?;
-    if existing.as_ref().is_some_and(|existing| existing.content != inbound.content) {
-        // A stored message has the same sender and packet id but a different payload, so one of the
-        // two is forged. Store both, because only the browser can find out which one decrypts
-        // correctly.
-        let hash = blake3::hash(&inbound.content.payload).to_hex();
-        id = format!("{id}-{}", &hash[..8]);
-        existing = txn.get::<MessageRow>(message_key(&id))?;
-    }
-    if existing.is_some() {
-        // This message is already stored, so the radio probably did not receive the acknowledgment.
-        // Acknowledge the message again without storing a second copy.
-        txn.put("", &account);
-        return Ok(ReceiveOutcome { ack_id, should_push: false });
-    }
-    let now = txn.now()?;
-    if account.message_count >= MAX_MESSAGES_FOR_INBOUND
-        || !check_inbound_rate(txn, inbound.rx.gateway, now)?
-    {
-        return Ok(ReceiveOutcome::default());
-    }
-    if let Some(plan) = plans.for_account(&account, now)
-        && !plans::quota::charge_inbound(&mut account, plan, now)
-    {
-        return Ok(ReceiveOutcome::default());
-    }
-    let should_push = time_until(
-        account.last_push_ms + MIN_PUSH_INTERVAL.as_millis() as u64,
-        now,
-        MIN_PUSH_INTERVAL,
-    ) == 0;
-    if should_push {
-        account.last_push_ms = now;
-    }
-    let row = inbound_row(txn, inbound)?;
-    insert_message(txn, &mut account, &id, row)?;
-    txn.put("", &account);
-    Ok(ReceiveOutcome { ack_id, should_push })
-}
-
-/// Returns the row for a message from a radio, with all keys that the radio may have used.
-fn inbound_row(
-    txn: &mut Transaction<'_>,
-    inbound: &InboundMessage,
-) -> Result<MessageRow, TxnError> {
-    let accepted = accepted_keys::accepted_key(txn, inbound.from)?;
-    let radio_key = accepted.filter(|_| inbound.content.is_encrypted).or(inbound.key);
-    let announced = inbound.other_keys.iter().copied().chain(inbound.key);
-    Ok(MessageRow {
-        history: vec![(MessageState::Received, txn.wall_clock()?)],
-        radio_key,
-        other_radio_keys: announced.filter(|key| Some(*key) != radio_key).collect(),
-        rx: Some(inbound.rx),
-        reply: inbound.reply,
-        ..MessageRow::new(inbound.from, inbound.content.clone())
-    })
-}
-
-/// Applies the rate limit for messages that `gateway` delivers to this account. Returns `true` if
-/// one more message is allowed. The limit is high enough for a person who types messages, but stops
-/// a flood of forged messages.
-fn check_inbound_rate(txn: &mut Transaction<'_>, gateway: u32, now: u64) -> Result<bool, TxnError> {
-    let key = format!("i/{gateway:08x}");
-    let due_ms = txn.get::<InboundRateRow>(&key)?.map_or(0, |InboundRateRow(due_ms)| due_ms);
-    let Ok(due_ms) = INBOUND_RATE.acquire_stored(due_ms, now) else {
-        return Ok(false);
-    };
-    txn.put(&key, &InboundRateRow(due_ms));
-    txn.set_timer(
-        &key,
-        Duration::from_millis(due_ms - now),
-        &AccountMessage::ExpireInboundRate(gateway),
-    );
-    Ok(true)
-}
-
 /// Returns the account's messages whose latest change has a sequence number greater than
 /// `after_seq`, in the order in which they changed.
 pub(crate) fn list_changes(
@@ -380,7 +245,7 @@ pub(crate) fn last_change_seq(txn: &mut Transaction<'_>) -> Result<u64, TxnError
 }
 
 /// Stores a new message, indexes it and sets its expiry timer.
-fn insert_message(
+pub(super) fn insert_message(
     txn: &mut Transaction<'_>,
     account: &mut AccountRow,
     id: &str,
@@ -389,13 +254,16 @@ fn insert_message(
     account.message_count += 1;
     row.created_seq = txn.epoch()?.next_seq(account.last_change_seq);
     conversations::add_message(txn, id, &row)?;
+    if let Some(class) = row.inbox_class {
+        txn.put(class.key(row.created_seq), &MessageIdRow(id.to_owned()));
+    }
     txn.set_timer(message_key(id), MESSAGE_TTL, &AccountMessage::ExpireMessage(id.to_owned()));
     record_change(txn, account, id, row)
 }
 
 /// Stores a new or changed message and gives it the account's next sequence number, so that clients
 /// that poll for changes see it.
-fn record_change(
+pub(super) fn record_change(
     txn: &mut Transaction<'_>,
     account: &mut AccountRow,
     id: &str,
@@ -487,7 +355,7 @@ fn update_message(
     let was_charged = row.charged_period.is_some();
     update(&mut account, &mut row, txn.wall_clock()?);
     if was_charged && row.charged_period.is_none() {
-        refunds::record(txn, 1);
+        totals::record_refund(txn, 1);
     }
     record_change(txn, &mut account, id, row)?;
     txn.put("", &account);

@@ -24,6 +24,7 @@ pub(crate) fn message_status(id: &str, row: &MessageRow) -> MessageStatus {
         is_delayed: row.is_delayed,
         is_waiting_for_radio: row.is_waiting_for_radio,
         is_refunded: row.is_refunded,
+        is_locked: row.is_locked,
         states: states.collect(),
         at: row.history.first().map_or(0, |(_, at)| *at),
         seq: row.change_seq,
@@ -35,16 +36,17 @@ pub(crate) fn message_status(id: &str, row: &MessageRow) -> MessageStatus {
     }
 }
 
-/// Returns a message for its owner, including the content.
+/// Returns a message for its owner, including the content unless it is locked.
 pub(super) fn radio_message((id, row): &(String, MessageRow)) -> RadioMessage {
-    let text = row.content.as_text();
+    let is_open = !row.is_locked;
+    let (text, reply) = (row.content.as_text().filter(|_| is_open), row.reply.filter(|_| is_open));
     RadioMessage {
         status: message_status(id, row),
         text: text.map(str::to_owned),
         packet_ids: [&[row.content.packet_id], &row.spare_packet_ids[..]].concat(),
-        reply_to: row.reply.map(|reply| reply.to),
-        is_reaction: row.reply.is_some_and(|reply| reply.is_reaction),
-        encrypted: text.is_none().then(|| EncryptedPacket {
+        reply_to: reply.map(|reply| reply.to),
+        is_reaction: reply.is_some_and(|reply| reply.is_reaction),
+        encrypted: (is_open && text.is_none()).then(|| EncryptedPacket {
             packet_id: row.content.packet_id,
             payload: STANDARD.encode(&row.content.payload),
         }),

@@ -35,6 +35,8 @@ pub(crate) struct AccountRow {
     pub(crate) last_change_seq: u64,
     /// Number of stored messages.
     pub(crate) message_count: u32,
+    /// Number of stored messages from radios.
+    pub(crate) inbound_count: u32,
     /// The mesh node numbers that the account has tried to reserve, one for each attempt.
     pub(crate) node_attempts: Vec<u32>,
     /// The plan that the account bought or was granted, if any.
@@ -133,10 +135,9 @@ pub(crate) enum AccountMessage {
     /// Resumes the account's most recently paused plan if the current plan has expired. A timer
     /// sends this message at the end of the current plan.
     ResumePlan,
-    /// Deletes the rate limiter state that the account keeps for the gateway with this node number.
-    /// A timer sends this message after the gateway has delivered nothing to the account for a
-    /// while.
-    ExpireInboundRate(u32),
+    /// Unlocks the next batch of messages from a radio that the account has linked. Holds the
+    /// radio's node number, and the sequence number before which the messages were created.
+    UnlockTexts(u32, u64),
     /// Another account started or stopped sharing its plan with this account. Holds the name of the
     /// other account and the plan, which is `None` if sharing stopped.
     PlanShared(String, Option<PlanGrant>),

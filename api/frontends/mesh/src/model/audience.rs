@@ -75,11 +75,6 @@ impl PrivateNames {
         let name = self.0.iter().find(|name| name.audience == audience)?;
         Some((name.long_name.clone(), name.short_name.clone()))
     }
-
-    /// Returns `true` if the radio has announced itself on a private channel.
-    pub(crate) fn has_channel(&self) -> bool {
-        self.0.iter().any(|name| matches!(name.audience, Audience::Channel(_)))
-    }
 }
 
 #[cfg(test)]

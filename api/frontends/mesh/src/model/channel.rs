@@ -29,8 +29,6 @@ pub(crate) struct ChannelRow {
     /// The web users' posts of the last hour, oldest first. Each item holds the time in
     /// milliseconds since the Unix epoch, the author's node number and the airtime in milliseconds.
     pub(crate) recent_posts: Vec<(u64, u32, u64)>,
-    /// State of the rate limiter for posts from radios.
-    pub(crate) inbound_due_ms: u64,
 }
 impl Row for ChannelRow {
     const POLICY: RowPolicy = RowPolicy::Client;

@@ -39,7 +39,7 @@ pub(crate) struct QuotaUsage {
     pub(crate) extra_months: u32,
     /// Number of messages sent to radios.
     pub(crate) sent: u32,
-    /// Number of messages that the account received from radios in this billing period.
+    /// Number of messages that the account has opened from radios in this billing period.
     pub(crate) received: u32,
     /// Number of radios that the account added to its allowlist in this billing period. The plan
     /// limits this number as well as the size of the allowlist. Otherwise a user could reach any

@@ -55,7 +55,7 @@ pub(crate) struct LinkReport {
     /// Approximate time of the gateway's last packet through a broker, in milliseconds since the
     /// Unix epoch.
     pub(crate) published_at_ms: Option<u64>,
-    /// The first gateways that published on this gateway's login without being admitted.
+    /// Some of the gateways that published on this gateway's login without being admitted.
     pub(crate) unadmitted: Vec<u32>,
 }
 impl Row for LinkReport {

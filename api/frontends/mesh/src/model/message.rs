@@ -2,7 +2,8 @@
 //! account.
 //!
 //! The row `m/{hash of id}` holds a message. The row `c/{sequence number}` holds the id of the
-//! message whose latest change has that sequence number.
+//! message whose latest change has that sequence number. The row `i/{class}{sequence number}` holds
+//! the id of a message from a radio; see [`InboxClass`].
 
 use std::fmt;
 
@@ -10,8 +11,11 @@ use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of messages stored per account.
+/// Number of stored messages at which an account can no longer send.
 pub(crate) const MAX_MESSAGES: u32 = 10_000;
+/// Maximum number of messages from radios per account. It is below [`MAX_MESSAGES`], so that radios
+/// cannot prevent the user from sending.
+pub(crate) const MAX_INBOUND_MESSAGES: u32 = 8_000;
 
 /// The id and payload of one mesh packet.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,6 +132,12 @@ pub(crate) struct MessageRow {
     /// Packet ids of the further copies of a message. The radio's reply refers to the
     /// copy that reached the radio.
     pub(crate) spare_packet_ids: Vec<u32>,
+    /// The class of a message from a radio.
+    pub(crate) inbox_class: Option<InboxClass>,
+    /// Whether the content is withheld until the message is charged to the account's quota.
+    pub(crate) is_locked: bool,
+    /// Ids of the later messages from the radio with the same packet id, which cost nothing extra.
+    pub(crate) copies: Vec<String>,
 }
 impl Row for MessageRow {
     const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
@@ -154,6 +164,9 @@ impl MessageRow {
             other_radio_keys: Vec::new(),
             reply: None,
             spare_packet_ids: Vec::new(),
+            inbox_class: None,
+            is_locked: false,
+            copies: Vec::new(),
         }
     }
 
@@ -163,19 +176,43 @@ impl MessageRow {
     }
 }
 
-/// State of the rate limiter for messages that one gateway delivers to an account. Stored under
-/// `i/{gateway number}`.
-///
-/// The value is the time at which a full burst is allowed again, in milliseconds since the Unix
-/// epoch. The generic cell rate algorithm (GCRA) calls this the theoretical arrival time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct InboundRateRow(pub(crate) u64);
-impl Row for InboundRateRow {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
+/// The value of a message from a radio to its account, from highest to lowest. The account opens
+/// its messages in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum InboxClass {
+    /// An unopened message from a radio that the account has linked.
+    Linked,
+    /// An unopened message from a radio that the account has written to.
+    Contact,
+    /// An unopened message from any other radio.
+    Stranger,
+    /// A message that the account has had the chance to read.
+    Opened,
+    /// An opened message from a stranger.
+    OpenedStranger,
 }
 
-/// A row that holds only the id of a message. The indexes of changes and of conversations consist
-/// of such rows.
+impl InboxClass {
+    /// The order in which a full account gives up messages. Strangers come before opened messages,
+    /// so that a flood does not erase the history.
+    pub(crate) const EVICTION_ORDER: [Self; 5] =
+        [Self::Stranger, Self::OpenedStranger, Self::Opened, Self::Contact, Self::Linked];
+
+    /// Returns the class that a message of this class gets when it is opened.
+    pub(crate) fn opened(self) -> Self {
+        match self {
+            Self::Stranger | Self::OpenedStranger => Self::OpenedStranger,
+            Self::Linked | Self::Contact | Self::Opened => Self::Opened,
+        }
+    }
+
+    /// Returns the key of the index row for the message of this class with this `created_seq`.
+    pub(crate) fn key(self, created_seq: u64) -> String {
+        format!("i/{}{created_seq:016x}", self as u8)
+    }
+}
+
+/// A row that holds only the id of a message. The account's indexes consist of such rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MessageIdRow(pub(crate) String);
 impl Row for MessageIdRow {

@@ -42,6 +42,12 @@ pub(crate) struct NodeRow {
     /// The web user who receives this radio's plaintext replies. It is the sender of the last
     /// plaintext message that was delivered to the radio.
     pub(crate) reply_target: Option<ReplyTarget>,
+    /// The sender of the last plaintext message that was transmitted to the radio, even if the
+    /// radio's acknowledgment is missing.
+    pub(crate) last_author: Option<ReplyTarget>,
+    /// The last transmission for an account other than that of `last_author`, in milliseconds since
+    /// the Unix epoch.
+    pub(crate) other_author_ms: Option<u64>,
 }
 impl Row for NodeRow {
     const POLICY: RowPolicy = RowPolicy::Client;

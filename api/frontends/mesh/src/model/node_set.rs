@@ -16,6 +16,9 @@ impl Row for MemberRow {
 /// in the set has one row, whose key is the prefix followed by the number.
 pub(crate) struct NodeSet(pub(crate) &'static str);
 
+/// An account's allowlist of radios, for plans that require one.
+pub(crate) const ALLOWED_NODES: NodeSet = NodeSet("n/");
+
 impl NodeSet {
     /// Returns `true` if the set contains `number`.
     pub(crate) fn contains(

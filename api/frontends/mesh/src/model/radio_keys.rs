@@ -28,6 +28,9 @@ pub(crate) struct RadioKeysRow {
     pub(crate) correspondents: Vec<u32>,
     /// The key that an operator last removed, which gateways may still have in their databases.
     pub(crate) forgotten_key: Option<[u8; 32]>,
+    /// The pinned key, if the radio has signed a node info with it. Its packets then need that
+    /// signature.
+    pub(crate) signing_key: Option<[u8; 32]>,
 }
 impl Row for RadioKeysRow {
     const POLICY: RowPolicy = RowPolicy::Client;

@@ -139,9 +139,10 @@ impl MqttCodec {
     }
 
     /// Returns `true` if the client forwards for a broker. Radios and their proxies put the node id
-    /// into the client id.
-    pub(super) fn is_broker(&self, connect: &Connect) -> bool {
-        matches!(self, Self::V3(_, true)) || find_node_id(&connect.client_id).is_none()
+    /// into the client id, except for a phone that does not know the node id yet.
+    pub(super) fn is_broker(&self, Connect { client_id, .. }: &Connect) -> bool {
+        let is_radio = find_node_id(client_id).is_some() || client_id.contains("MqttProxy");
+        matches!(self, Self::V3(_, true)) || !is_radio
     }
 
     /// Checks the next packet. Returns `false` if more input is needed.

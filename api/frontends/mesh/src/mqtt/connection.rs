@@ -192,7 +192,9 @@ fn drive_session<'a>(
     let mut next_downlink: Option<BoxFuture<'a, Downlink>> = None;
     let mut follow_login = link.follow_login();
     poll_fn(move |cx| {
-        let Poll::Pending = follow_login.poll_unpin(cx);
+        if follow_login.poll_unpin(cx).is_ready() {
+            return Poll::Ready(Ok(CloseReason::ByServer(DisconnectReasonCode::NotAuthorized)));
+        }
         for _ in 0..STEPS_PER_POLL {
             let now = Instant::now();
             match session.next_event(&mut socket.write_buf, now) {

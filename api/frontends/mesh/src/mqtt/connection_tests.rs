@@ -1,7 +1,6 @@
 //! Tests of complete MQTT connections over an in-memory pipe, with a fake backend.
 
 use std::{
-    convert::Infallible,
     future::pending,
     sync::Arc,
     task::{Context, Waker},
@@ -71,7 +70,7 @@ impl GatewayLink for FakeLink {
         })
     }
 
-    fn follow_login(&self) -> BoxFuture<'_, Infallible> {
+    fn follow_login(&self) -> BoxFuture<'_, ()> {
         Box::pin(pending())
     }
 

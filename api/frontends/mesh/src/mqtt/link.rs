@@ -1,7 +1,7 @@
 //! The traits and types through which the MQTT server passes logins and messages to the rest of the
 //! mesh frontend.
 
-use std::{convert::Infallible, fmt, net::IpAddr, sync::Arc};
+use std::{fmt, net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -102,9 +102,9 @@ pub(crate) trait GatewayLink: Send + Sync + 'static {
         published: GatewayPublish,
     ) -> BoxFuture<'_, Result<(), PublishError>>;
 
-    /// Applies the operator's changes to the login, such as a revoked password. The connection
-    /// polls this future for as long as it is open, with or without subscriptions.
-    fn follow_login(&self) -> BoxFuture<'_, Infallible>;
+    /// Applies the operator's changes to the login, and completes when its password is revoked. The
+    /// connection polls this future for as long as it is open, with or without subscriptions.
+    fn follow_login(&self) -> BoxFuture<'_, ()>;
 
     /// Called when the gateway's MQTT subscriptions change. `filters` contains all current
     /// subscriptions.

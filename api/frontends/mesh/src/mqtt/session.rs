@@ -292,7 +292,10 @@ impl MqttSession {
             Some(Topic::Ignored) => return (PublishAckReason::Success, None),
             Some(Topic::FirmwareJson(_)) => Some((true, GatewayPublish::FirmwareJson)),
             Some(Topic::Text) => serde_json::from_slice(payload).ok().map(|text: InboundText| {
-                (text.gateway_node_id == self.gateway, GatewayPublish::Text(text))
+                (
+                    text.gateway_node_id.is_none_or(|id| id == self.gateway),
+                    GatewayPublish::Text(text),
+                )
             }),
             Some(Topic::TextStatus) => {
                 serde_json::from_slice(payload).ok().map(|status: TextStatus| {

@@ -66,14 +66,10 @@ pub(crate) fn names_for(node: &NodeRow, audience: Audience) -> (String, String) 
     }
 }
 
-/// Returns `true` if the radio has announced `key` on a private channel. A user who knows such a
-/// key has it from the radio's owner or from a member of the channel.
-pub(super) fn is_known_only_to_members(
-    txn: &mut Transaction<'_>,
-    key: [u8; 32],
-) -> Result<bool, TxnError> {
-    let node: NodeRow = txn.get("")?.unwrap_or_default();
-    Ok(node.private_names.has_channel() && node.user.is_some_and(|user| user.key == Some(key)))
+/// Returns `true` if `key` is the radio's pinned key. A user who knows the key of an unlisted radio
+/// has it from the radio's owner, or has heard the radio.
+pub(super) fn is_correct_key(txn: &mut Transaction<'_>, key: [u8; 32]) -> Result<bool, TxnError> {
+    Ok(txn.get::<NodeRow>("")?.and_then(|node| node.user?.key) == Some(key))
 }
 
 /// Returns `true` if the sender of `request` may know that the radio exists. `accepted` is the key

@@ -64,6 +64,16 @@ pub(crate) fn record_proof(txn: &mut Transaction<'_>, key: [u8; 32]) -> Result<(
     Ok(())
 }
 
+/// Records a node info that is signed with `key`. If that is the pinned key, the radio is known to
+/// sign from now on.
+pub(crate) fn record_signature(txn: &mut Transaction<'_>, key: [u8; 32]) -> Result<(), TxnError> {
+    let row = RadioKeysRow::load(txn)?;
+    if row.signing_key.is_none() && pinned_key(txn)? == Some(key) {
+        txn.put(RadioKeysRow::KEY, &RadioKeysRow { signing_key: Some(key), ..row });
+    }
+    record_proof(txn, key)
+}
+
 /// Records that the radio has written to the web user with node number `user`, so that the user can
 /// reply. Registers the radio without a name if no gateway has passed on its node info.
 pub(crate) fn record_correspondent(
@@ -102,7 +112,8 @@ pub(crate) fn replace_pinned_key(
         })?;
         let mut row = RadioKeysRow::load(txn)?;
         row.keys.retain(|entry| Some(entry.key) != forgotten);
-        (row.traits, row.forgotten_key) = (RadioTraits::default(), forgotten);
+        (row.traits, row.forgotten_key, row.signing_key) =
+            (RadioTraits::default(), forgotten, None);
         txn.put(RadioKeysRow::KEY, &row);
         renumbering::release(txn, key)?;
     }

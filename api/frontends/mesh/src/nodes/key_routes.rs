@@ -30,7 +30,7 @@ use crate::{
 /// not be in `announced_keys`. The account's waiting messages for the previous key fail with the
 /// reason `key_changed` and are refunded.
 ///
-/// For a radio on a private channel, the radio's correct key makes the account a contact.
+/// For a radio that is not listed, the radio's correct key makes the account a contact.
 #[utoipa::path(
     put, path = "/api/v1/mesh/nodes/{node_id}/key", tag = "Mesh", operation_id = "accept_radio_key",
     params(NodePath),
@@ -48,8 +48,8 @@ pub(crate) async fn accept_key(
 ) -> Result<Json<RadioDetails>, Problem> {
     let key = parse_node_key("public_key", &request.public_key)?;
     // Accepting a key must not reveal a radio that the account may not look up.
-    let is_member = |txn: &mut Transaction<'_>| disclosure::is_known_only_to_members(txn, key);
-    if !cluster.read(&node_entity(number), is_member).await? {
+    let is_correct = |txn: &mut Transaction<'_>| disclosure::is_correct_key(txn, key);
+    if !cluster.read(&node_entity(number), is_correct).await? {
         read_radio(&cluster, &token.account, number).await?;
     }
     let accept = |txn: &mut Transaction<'_>| accepted_keys::accept_key(txn, number, key);

@@ -545,6 +545,12 @@ fn on_transmitted(
     if delivery.transmitted_at_ms.replace(txn.now()?).is_none() {
         notify_state(txn, &delivery, MessageState::Transmitted, None);
     }
+    let request = &delivery.request;
+    if !request.is_encrypted() && request.account != SERVICE_ACCOUNT {
+        let (account, number) = (request.account.clone(), request.sender.number);
+        let author = ReplyTarget { account, number, gateway, at_ms: txn.now()? };
+        super::reply_target::set_last_author(txn, author)?;
+    }
     let ack_timeout =
         if delivery.request.is_encrypted() { ACK_TIMEOUT } else { PLAINTEXT_ACK_TIMEOUT };
     txn.set_timer(format!("t/{delivery_id}"), ack_timeout, &NodeMessage::Timeout(delivery_id));

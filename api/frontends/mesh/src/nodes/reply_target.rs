@@ -89,11 +89,47 @@ pub(crate) fn find_reply_target(
         Some(author) => Some(author),
         None => txn.get::<NodeRow>("")?.and_then(|node| node.reply_target),
     };
+    check_target(txn, gateway, target)
+}
+
+/// Records that a plaintext message of `author` was transmitted to the radio.
+pub(super) fn set_last_author(
+    txn: &mut Transaction<'_>,
+    author: ReplyTarget,
+) -> Result<(), TxnError> {
+    let mut node: NodeRow = txn.get("")?.unwrap_or_default();
+    let other = node.last_author.take().filter(|last| last.account != author.account);
+    node.other_author_ms = other.map(|other| other.at_ms).or(node.other_author_ms);
+    txn.put("", &NodeRow { last_author: Some(author), ..node });
+    Ok(())
+}
+
+/// Like [`find_reply_target`], for the user whose plaintext message was last transmitted to the
+/// radio. That message may have arrived although its acknowledgment was lost. A reply is not
+/// deliverable if it may be meant for another recent author.
+pub(crate) fn find_last_author(
+    txn: &mut Transaction<'_>,
+    gateway: u32,
+) -> Result<Option<(ReplyTarget, bool)>, TxnError> {
+    let NodeRow { last_author, other_author_ms, .. } = txn.get("")?.unwrap_or_default();
+    let now = txn.now()?;
+    let is_ambiguous = other_author_ms.is_some_and(|at_ms| is_recent(at_ms, now));
+    let target = check_target(txn, gateway, last_author)?;
+    Ok(target.map(|(target, is_deliverable)| (target, is_deliverable && !is_ambiguous)))
+}
+
+fn is_recent(at_ms: u64, now_ms: u64) -> bool {
+    time_until(at_ms + REPLY_WINDOW.as_millis() as u64, now_ms, REPLY_WINDOW) > 0
+}
+
+fn check_target(
+    txn: &mut Transaction<'_>,
+    gateway: u32,
+    target: Option<ReplyTarget>,
+) -> Result<Option<(ReplyTarget, bool)>, TxnError> {
     let Some(target) = target.filter(|target| target.gateway == gateway) else {
         return Ok(None);
     };
-    let is_recent =
-        time_until(target.at_ms + REPLY_WINDOW.as_millis() as u64, txn.now()?, REPLY_WINDOW) > 0;
-    let is_deliverable = is_recent && !is_blocked(txn, target.number)?;
+    let is_deliverable = is_recent(target.at_ms, txn.now()?) && !is_blocked(txn, target.number)?;
     Ok(Some((target, is_deliverable)))
 }

@@ -15,7 +15,8 @@ pub struct Plan {
     /// Maximum messages to radios per month. Unlimited if not set.
     #[serde(default)]
     pub messages: Option<u32>,
-    /// Maximum messages from radios per month. Unlimited if not set.
+    /// Maximum messages from radios that an account can open per month. Further messages are stored
+    /// but locked. Messages from linked radios are free. Unlimited if not set.
     #[serde(default)]
     pub answers: Option<u32>,
     /// Maximum number of radios that an account on this plan can choose as recipients, up to 200.

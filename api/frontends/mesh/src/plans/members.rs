@@ -8,6 +8,7 @@ use super::catalog::PlanCatalog;
 use crate::model::{
     account::{AccountMessage, AccountRow, account_entity},
     grant::PlanGrant,
+    node_set::ALLOWED_NODES,
 };
 
 /// Start and end of the key range that lists the accounts with which an owner shares a plan. The
@@ -50,6 +51,10 @@ pub(crate) fn add(
     if has_capacity {
         txn.put(member_key(name), &MemberRow(label.to_owned()));
         notify_member(txn, name, Some(grant));
+        for radio in ALLOWED_NODES.list(txn)? {
+            let unlock = AccountMessage::UnlockTexts(radio, u64::MAX);
+            txn.send_to_entity(&account_entity(name), &unlock);
+        }
     }
     Ok(has_capacity)
 }

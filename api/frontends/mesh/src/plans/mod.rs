@@ -6,7 +6,6 @@ mod catalog;
 pub(crate) mod grants;
 pub(crate) mod members;
 pub(crate) mod quota;
-pub(crate) mod refunds;
 pub(crate) mod routes;
 pub(crate) mod shared_allowlist;
 

@@ -8,19 +8,17 @@ use std::time::Duration;
 use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    catalog::{Plan, PlanCatalog},
-    refunds,
-};
-use crate::model::{
-    account::AccountRow,
-    grant::{BILLING_MONTH, PlanGrant, QuotaUsage},
-    node::{NodeMessage, node_entity},
-    node_set::NodeSet,
+use super::catalog::{Plan, PlanCatalog};
+use crate::{
+    model::{
+        account::{AccountMessage, AccountRow, account_entity},
+        grant::{BILLING_MONTH, PlanGrant, QuotaUsage},
+        node::{NodeMessage, node_entity},
+        node_set::ALLOWED_NODES,
+    },
+    totals,
 };
 
-/// The account's allowlist of radios, for plans that require one.
-pub(crate) const ALLOWED_NODES: NodeSet = NodeSet("n/");
 /// Maximum size of an allowlist, whatever the plan says. Deleting an account ends all of its links
 /// in one transaction.
 const MAX_ALLOWED_NODES: u32 = 200;
@@ -85,22 +83,34 @@ pub(crate) fn charge_outbound(
 /// belong to the account's current plan or to a suspended plan. Does nothing if a newer billing
 /// period has already replaced it.
 pub(crate) fn refund_to_period(account: &mut AccountRow, period_start_ms: u64) {
-    let suspended = account.suspended_grants.iter_mut().map(|suspended| &mut suspended.usage);
-    let mut periods = std::iter::once(&mut account.usage).chain(suspended);
-    if let Some(usage) = periods.find(|usage| usage.period_start_ms == period_start_ms) {
+    if let Some(usage) = find_period(account, period_start_ms) {
         usage.sent = usage.sent.saturating_sub(1);
     }
 }
 
-/// Charges one inbound message to the account's quota. Returns `false` if the quota is exhausted.
-pub(crate) fn charge_inbound(account: &mut AccountRow, plan: &Plan, now_ms: u64) -> bool {
+/// Like [`refund_to_period`], for a message from a radio.
+pub(crate) fn refund_inbound(account: &mut AccountRow, period_start_ms: u64) {
+    if let Some(usage) = find_period(account, period_start_ms) {
+        usage.received = usage.received.saturating_sub(1);
+    }
+}
+
+fn find_period(account: &mut AccountRow, period_start_ms: u64) -> Option<&mut QuotaUsage> {
+    let suspended = account.suspended_grants.iter_mut().map(|suspended| &mut suspended.usage);
+    let mut periods = std::iter::once(&mut account.usage).chain(suspended);
+    periods.find(|usage| usage.period_start_ms == period_start_ms)
+}
+
+/// Charges one message from a radio to the account's quota. Returns the start time of the billing
+/// period that was charged, or `None` if the quota is exhausted.
+pub(crate) fn charge_inbound(account: &mut AccountRow, plan: &Plan, now_ms: u64) -> Option<u64> {
     let mut usage = current_usage(account, now_ms);
     if plan.answers.is_some_and(|limit| usage.received >= usage.scaled_limit(limit)) {
-        return false;
+        return None;
     }
     usage.received += 1;
     account.usage = usage;
-    true
+    Some(usage.period_start_ms)
 }
 
 /// Adds a radio to the account's allowlist. Returns `false` if the plan's limit is reached.
@@ -126,6 +136,11 @@ pub(crate) fn allow_node(
         account.usage = usage;
         txn.put("", &account);
         txn.send_to_entity(&node_entity(node), &linked);
+        let members = super::members::list(txn)?;
+        let members = members.iter().map(|(name, _)| account_entity(name));
+        for account in members.chain([txn.entity().clone()]) {
+            txn.send_to_entity(&account, &AccountMessage::UnlockTexts(node, u64::MAX));
+        }
     }
     Ok(has_capacity)
 }
@@ -169,7 +184,7 @@ pub(crate) fn refund_messages(txn: &mut Transaction<'_>, messages: u32) -> Resul
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let before = account.usage.sent;
     account.usage.sent = before.saturating_sub(messages);
-    refunds::record(txn, before - account.usage.sent);
+    totals::record_refund(txn, before - account.usage.sent);
     txn.put("", &account);
     Ok(())
 }
@@ -180,7 +195,6 @@ mod tests {
 
     use super::*;
     use crate::{
-        model::account::account_entity,
         plans::{grants::grant_plan, members},
         test_world::TestWorld,
     };

@@ -22,7 +22,7 @@ use crate::{
     auth::{AccountResolver, VerifiedToken},
     cluster::ClusterClient,
     codes,
-    model::{account::account_entity, grant::PlanGrant},
+    model::{account::account_entity, grant::PlanGrant, node_set::ALLOWED_NODES},
     radio_numbers::RadioNumbers,
     request::{BodyProblems, NodePath, invalid_field, parse_node_id},
 };
@@ -68,7 +68,7 @@ pub(crate) async fn add_allowed_node(
     let radio = RadioNumbers::find(&service.cluster, &token.account, node).await?;
     let add = |txn: &mut Transaction<'_>| {
         // A radio that is listed under its other number takes no second place in the plan.
-        let listed = quota::ALLOWED_NODES.list(txn)?;
+        let listed = ALLOWED_NODES.list(txn)?;
         let number = radio.all().find(|number| listed.contains(number)).unwrap_or(node);
         quota::allow_node(txn, &service.plans, number)
     };

@@ -5,10 +5,13 @@
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
-use super::{PlanCatalog, quota::ALLOWED_NODES};
+use super::PlanCatalog;
 use crate::{
     cluster::{ClusterClient, ClusterError},
-    model::account::{AccountRow, account_entity},
+    model::{
+        account::{AccountRow, account_entity},
+        node_set::ALLOWED_NODES,
+    },
 };
 
 /// Returns the radios that `account` may send to because it uses another account's plan.
@@ -17,13 +20,33 @@ pub(crate) async fn shared_nodes(
     plans: &PlanCatalog,
     account: &str,
 ) -> Result<Vec<u32>, ClusterError> {
-    if !plans.0.iter().any(|plan| plan.nodes.is_some() && plan.members.is_some()) {
+    if !has_shared_allowlists(plans) {
         return Ok(Vec::new());
     }
     match cluster.read(&account_entity(account), |txn| find_owner(txn, plans)).await? {
         Some(owner) => cluster.read(&account_entity(&owner), |txn| ALLOWED_NODES.list(txn)).await,
         None => Ok(Vec::new()),
     }
+}
+
+/// Returns the radios that are linked to `account` through its groups. Like the account's own links,
+/// these outlast the plan.
+pub(crate) async fn linked_by_groups(
+    cluster: &ClusterClient,
+    plans: &PlanCatalog,
+    account: &str,
+) -> Result<Vec<u32>, ClusterError> {
+    if !has_shared_allowlists(plans) {
+        return Ok(Vec::new());
+    }
+    let row = cluster.read(&account_entity(account), |txn| txn.get::<AccountRow>("")).await?;
+    let grants = row.unwrap_or_default().shared_grants;
+    let owners = grants.iter().map(|(owner, _)| account_entity(owner)).collect();
+    Ok(cluster.read_each(owners, |txn| ALLOWED_NODES.list(txn)).await?.concat())
+}
+
+fn has_shared_allowlists(plans: &PlanCatalog) -> bool {
+    plans.0.iter().any(|plan| plan.nodes.is_some() && plan.members.is_some())
 }
 
 /// Returns the account that shares the plan in use, if that plan has an allowlist.

@@ -15,7 +15,8 @@ use crate::{
         suspension::{self, Destination},
     },
     packets::{prefix_sender_name, web_display_name},
-    plans::{PlanCatalog, quota, refunds},
+    plans::{PlanCatalog, quota},
+    totals,
 };
 
 /// Key of the account's [`RecentPostsRow`].
@@ -104,7 +105,7 @@ pub(super) fn submit(
 pub(crate) fn refund(txn: &mut Transaction<'_>, period_start_ms: u64) -> Result<(), TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     quota::refund_to_period(&mut account, period_start_ms);
-    refunds::record(txn, 1);
+    totals::record_refund(txn, 1);
     txn.put("", &account);
     Ok(())
 }

@@ -123,7 +123,7 @@ fn one_author_cannot_use_whole_budget() {
 }
 
 #[test]
-fn posts_from_radios_are_rate_limited_and_bounded() {
+fn posts_from_radios_are_bounded_only_by_their_number() {
     let (mut mesh, text) = (Mesh::new(MINUTE), PostText("hi".into()));
     let mut receive = |packet_ids, pause| {
         for packet_id in packet_ids {
@@ -133,6 +133,6 @@ fn posts_from_radios_are_rate_limited_and_bounded() {
         let (posts, _) = mesh.on_channel(|txn| timeline::list_changes(txn, 0));
         (posts[0].id.1, posts.len())
     };
-    assert_eq!(receive(0..100, Duration::ZERO), (0, 61));
+    assert_eq!(receive(0..100, Duration::ZERO), (0, 100));
     assert_eq!(receive(100..700, MINUTE), (200, 500));
 }

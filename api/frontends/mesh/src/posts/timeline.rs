@@ -11,7 +11,6 @@ use heliograph_cluster_api::entities::{
     time_until,
 };
 use heliograph_mesh_wire::{NodeNum, api::MessageState};
-use heliograph_server::Gcra;
 use serde::{Deserialize, Serialize};
 
 use crate::model::{
@@ -43,9 +42,6 @@ const MAX_POSTS_PER_AUTHOR: usize = 10;
 /// Maximum number of posts by all web users within [`BUDGET_WINDOW`], whatever the budget. Each
 /// post changes twice, so that one hour of posts stays within [`MAX_POSTS`].
 const MAX_WEB_POSTS: usize = 200;
-/// Rate limit for posts from radios: one every 2 s, with 60 more in a burst. Real channels are
-/// slower, because each post takes airtime.
-const INBOUND_RATE: Gcra = Gcra::new(1, Duration::from_secs(2), 61);
 
 /// The reason why a channel cannot take a web user's post now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,11 +94,7 @@ pub(super) fn receive(
     if find(txn, id)?.is_some() {
         return Ok(());
     }
-    let mut channel: ChannelRow = txn.get("")?.unwrap_or_default();
-    let Ok(due_ms) = INBOUND_RATE.acquire_stored(channel.inbound_due_ms, txn.now()?) else {
-        return Ok(());
-    };
-    channel.inbound_due_ms = due_ms;
+    let channel: ChannelRow = txn.get("")?.unwrap_or_default();
     let post = PostRow {
         id,
         name: name.to_owned(),
@@ -307,7 +299,6 @@ mod tests {
     use crate::{channel_catalog::ChannelNumber, model::channel::channel_entity};
 
     fn hear(channel: &mut TestEntity, packet_id: u32) {
-        channel.now_ms += 2000;
         let (id, text) = (PostId(7, packet_id), PostText("Hello".into()));
         channel.transact(|txn| receive(txn, id, "Bob", &text, None)).unwrap();
     }

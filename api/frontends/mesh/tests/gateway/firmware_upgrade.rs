@@ -148,6 +148,44 @@ async fn linked_radio_follows_proof_but_not_announcements() {
 }
 
 #[tokio::test]
+async fn unsigned_packets_do_not_override_radio_that_signs() {
+    let mut site = Site::start(Vec::new()).await;
+    site.upgrade().await;
+    let (new, key) = (site.new, radio_key(OLD));
+    let before = get(&site.alice, &format!("nodes/{new}")).await["long_name"].take();
+    for public_key in [&key.public_key()[..], &[]] {
+        let user = User { is_licensed: true, ..User::new(new, "Mallory", "M", public_key) };
+        let forged = Data::user(&user, false);
+        // An unknown field makes the packet too long for a signature.
+        let padding = [&[0xfa, 0x01, 120][..], &[0; 120]].concat();
+        let padded =
+            Data { payload: [&forged.payload[..], &padding].concat().into(), ..forged.clone() };
+        for data in [&forged, &padded, &forged.clone().signed(&radio_key(STRANGER), new, PACKET_ID)]
+        {
+            site.publish(new, data).await;
+            let packet = PacketBuilder::new(new, site.alice.number, PACKET_ID);
+            let envelope = packet.channel_envelope(&channel(), data, site.gateway.number);
+            site.gateway.publish_envelope(&envelope).await;
+        }
+    }
+    assert_eq!(site.rejection(new).await, Value::Null);
+    assert_eq!(get(&site.alice, &format!("nodes/{new}")).await["long_name"], before);
+
+    // The firmware signs a text only if the signature fits into the packet.
+    let long = "a".repeat(200);
+    site.gateway.hear(new, &channel(), &Data::text("forged")).await;
+    site.gateway.hear(new, &channel(), &Data::text(&long)).await;
+    site.publish(new, &Data::text("signed").signed(&key, new, PACKET_ID)).await;
+    let posts = get(&site.alice, "channels/LongFast/posts").await["posts"].take();
+    let texts = Vec::from_iter(posts.as_array().unwrap().iter().map(|post| &post["text"]));
+    assert_eq!(texts, [&long, "signed"]);
+
+    let user = User { is_licensed: true, ..User::new(new, "Bob", "B", &[]) };
+    site.publish(new, &Data::user(&user, false).signed(&key, new, PACKET_ID)).await;
+    assert_eq!(site.rejection(new).await, "radio_licensed");
+}
+
+#[tokio::test]
 async fn block_applies_to_new_number_before_and_after_proof() {
     let mut site = Site::start(Vec::new()).await;
     site.change("POST", "blocks", Some(OLD)).await;
@@ -157,7 +195,8 @@ async fn block_applies_to_new_number_before_and_after_proof() {
 
     site.upgrade().await;
     site.write_to_alice(site.new, 2).await;
-    site.gateway.hear(site.new, &channel(), &Data::text("to all")).await;
+    let post = Data::text("to all").signed(&radio_key(OLD), site.new, PACKET_ID);
+    site.publish(site.new, &post).await;
     assert_eq!(site.rejection(site.new).await, "blocked");
     assert_eq!(site.ids("inbox", "messages").await, json!([]));
     assert_eq!(site.ids("channels/LongFast/posts", "posts").await, json!([]));

@@ -222,7 +222,7 @@ async fn unlisted_radio_can_be_answered_only_by_user_it_wrote_to() {
     let bob = TestSender::register(site.node.client_addr, 2).await;
     let path = format!("nodes/{}", site.number);
     assert_eq!(bob.user.request("GET", &path, Value::Null).await.0, 404);
-    let key = json!({ "public_key": site.radio_key().await });
+    let key = json!({ "public_key": STANDARD.encode(bob.key.public_key()) });
     assert_eq!(bob.user.request("PUT", &format!("{path}/key"), key).await.0, 404);
     let list = bob.user.request("GET", "nodes", Value::Null).await.1.to_string();
     assert!(!list.contains(&site.number.to_string()), "{list}");

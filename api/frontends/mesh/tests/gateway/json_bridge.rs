@@ -50,9 +50,14 @@ impl JsonBridge {
     }
 
     pub(crate) async fn publish_inbound(&mut self, inbound: &Value) {
-        let topic = "kosmo/mesh/inbound";
-        let body = [&[0, 18], topic.as_bytes(), &[0, 9], inbound.to_string().as_bytes()].concat();
-        let length = [(body.len() % 128) as u8 | 0x80, u8::try_from(body.len() / 128).unwrap()];
+        self.publish("kosmo/mesh/inbound", inbound).await;
+    }
+
+    pub(crate) async fn publish(&mut self, topic: &str, document: &Value) {
+        let (length, document) = (u8::try_from(topic.len()).unwrap(), document.to_string());
+        let body = [&[0, length], topic.as_bytes(), &[0, 9], document.as_bytes()].concat();
+        let [high, low] = [body.len() / 128, body.len() % 128].map(|n| u8::try_from(n).unwrap());
+        let length = if high == 0 { vec![low] } else { vec![low | 0x80, high] };
         self.0.write_all(&[&[0x32], &length[..], &body].concat()).await.unwrap();
         loop {
             match self.read_packet().await {

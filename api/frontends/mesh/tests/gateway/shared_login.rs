@@ -1,7 +1,7 @@
 //! Tests of the gateways that one MQTT login may speak for, and of the address that radios get.
 
 use heliograph_mesh::MeshConfig;
-use heliograph_mesh_wire::{Channel, NodeNum};
+use heliograph_mesh_wire::{Channel, Data, NodeNum, PacketBuilder};
 use heliograph_testkit::eventually;
 use serde_json::{Value, json};
 
@@ -83,8 +83,8 @@ async fn revoked_password_stops_all_gateways_of_connection_without_subscriptions
     site.wait_until_accepted(SECOND, true).await;
     site.node.wait_for_health(SECOND, "is_connected", json!(true)).await;
     assert_eq!(site.node.admin_delete(&format!("gateways/{LOGIN}")).await.0, 200);
-    site.wait_until_accepted(LOGIN, false).await;
-    site.wait_until_accepted(SECOND, false).await;
+    // An open connection would acknowledge texts that the relay does not store.
+    site.client.wait_for_close().await;
     site.node.wait_for_health(SECOND, "diagnosis", json!("disconnected")).await;
 }
 
@@ -96,11 +96,38 @@ async fn diagnosis_names_limited_number_of_unadmitted_gateways_but_no_web_user()
     for gateway in [alice.number, strangers[0]].iter().chain(&strangers) {
         site.publish_as(*gateway).await;
     }
-    let health = site.node.wait_for_health(LOGIN, "unadmitted", json!(strangers[..16])).await;
+    let newest = Vec::from_iter(strangers.iter().rev().take(16));
+    let health = site.node.wait_for_health(LOGIN, "unadmitted", json!(newest)).await;
     assert_eq!(health["diagnosis"], "not_admitted");
     let advice = health["advice"].as_str().unwrap();
-    assert!(advice.contains("!00000073 and possibly others"), "{advice}");
-    assert!(advice.contains("add '!00000064' --login '!a1b2c3d4'"), "{advice}");
+    assert!(advice.contains("!0000007c and possibly others"), "{advice}");
+    assert!(advice.contains("add '!0000008b' --login '!a1b2c3d4'"), "{advice}");
+}
+
+#[tokio::test]
+async fn gateways_of_public_server_do_not_hide_own_unadmitted_gateways() {
+    let mut site = Site::new().await;
+    let (channel, remote) = (Channel::new("LongFast", &[1]).unwrap(), NodeNum(0xa1b2_c3d6));
+    for stranger in 100..200 {
+        site.publish_as(NodeNum(stranger)).await;
+        if stranger == 150 {
+            // One gateway is in range of the admitted gateway, and the other has its own root.
+            site.client.number = LOGIN;
+            site.client.hear_node_info(SECOND, &channel).await;
+            site.publish_as(SECOND).await;
+            let packet = PacketBuilder::new(remote, NodeNum::BROADCAST, 1);
+            let envelope = packet.channel_envelope(&channel, &Data::text("hi"), remote);
+            let topic = format!("msh/farm/2/e/LongFast/{remote}");
+            site.client.publish(&topic, &envelope.to_bytes()).await;
+        }
+    }
+    eventually("the list has both gateways", TEST_TIMEOUT, async || {
+        let health = site.node.admin_get(&format!("gateways/{LOGIN}")).await["health"].take();
+        let list = health["unadmitted"].as_array().cloned().unwrap_or_default();
+        let is_complete = [SECOND, remote, NodeNum(199)].iter().all(|id| list.contains(&json!(id)));
+        if is_complete && list[0] == json!(SECOND) { Ok(()) } else { Err(health) }
+    })
+    .await;
 }
 
 #[tokio::test]

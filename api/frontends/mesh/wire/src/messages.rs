@@ -147,6 +147,12 @@ pub enum PortNum {
     Routing = 5,
     /// An administrative command for a node. Heliograph never accepts or forwards these.
     Admin = 6,
+    /// A text that a sensor sends when it detects something.
+    DetectionSensor = 10,
+    /// An urgent text.
+    Alert = 11,
+    /// An old text that a store-and-forward server repeats under the number of its author.
+    StoreForward = 65,
     /// Battery, air quality or weather measurements.
     Telemetry = 67,
     /// A node's report for a public map.
@@ -403,7 +409,12 @@ impl Data {
             .payload
             .utf8_chunks()
             .flat_map(|chunk| [chunk.valid(), if chunk.invalid().is_empty() { "" } else { "?" }]);
-        (self.port() == PortNum::Text).then(|| parts.collect())
+        self.is_text().then(|| parts.collect())
+    }
+
+    /// Returns `true` if radios show this payload as a text.
+    pub fn is_text(&self) -> bool {
+        matches!(self.port(), PortNum::Text | PortNum::DetectionSensor | PortNum::Alert)
     }
 
     /// Returns the text if this is a valid UTF-8 text message. For a text from a real radio, use

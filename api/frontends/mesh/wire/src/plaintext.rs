@@ -4,7 +4,7 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de::IgnoredAny};
 
 use crate::{DEFAULT_HOPS, NodeNum};
 
@@ -64,7 +64,25 @@ fn default_hops() -> u32 {
     DEFAULT_HOPS
 }
 
+/// Deserializes a value, or returns the default if the value is invalid.
+fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Parsed<T> {
+        Valid(T),
+        Invalid(IgnoredAny),
+    }
+    Ok(match Parsed::deserialize(deserializer)? {
+        Parsed::Valid(value) => value,
+        Parsed::Invalid(_) => T::default(),
+    })
+}
+
 /// A text that a mesh node sent to the gateway radio.
+///
+/// The bridge has the only copy of the text, so an optional field that is invalid counts as absent.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub struct InboundText {
     /// The sender's node number followed by the packet id, as 8 hexadecimal digits each. Stays the
@@ -72,31 +90,32 @@ pub struct InboundText {
     pub message_id: String,
     /// Node number of the sender.
     pub source_node_id: NodeNum,
-    /// The gateway radio that received the text.
-    pub gateway_node_id: NodeNum,
+    /// The gateway radio that received the text. Some bridges send a label instead of a node id.
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
+    pub gateway_node_id: Option<NodeNum>,
     /// Content of the text message.
     pub text: String,
     /// Number of hops that the packet traveled, if known.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub hop_count: Option<u32>,
     /// Received signal strength, in dBm.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub rssi: Option<i32>,
     /// Signal-to-noise ratio, in dB.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub snr: Option<f32>,
     /// Time at which the bridge received the text, in RFC 3339 format.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "or_default")]
     pub received_at: String,
     /// Id of the mesh packet that carried the text. Without it, the radio cannot match a reply to
     /// this text.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub packet_id: Option<u32>,
     /// Id of the mesh packet that this text replies or reacts to.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "Option::is_none")]
     pub reply_to: Option<u32>,
     /// Whether the text is an emoji reaction to the packet `reply_to`.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(default, deserialize_with = "or_default", skip_serializing_if = "std::ops::Not::not")]
     pub is_reaction: bool,
 }
 

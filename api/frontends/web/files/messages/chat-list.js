@@ -36,15 +36,20 @@ export function initChatList(mailbox) {
     const radios = new Map([...found, ...mailbox.nodes].map((radio) => [radio.node_id, radio]));
     // The list of radios can be older than the news of a radio's new id.
     for (const oldId of Object.keys(mailbox.renumbered)) radios.delete(oldId);
+    const addUnlisted = (node_id) =>
+      radios.has(node_id) || radios.set(node_id, { node_id, long_name: node_id, short_name: node_id.slice(-4) });
     const [lastMessages, unread] = [new Map(), new Set()];
     for (const message of mailbox.messages.values()) {
       const { node_id, at } = message;
       // Keep a chat in the list even if the relay no longer lists its radio.
-      if (!radios.has(node_id)) radios.set(node_id, { node_id, long_name: node_id, short_name: node_id.slice(-4) });
+      addUnlisted(node_id);
       if (!(lastMessages.get(node_id)?.at > at)) lastMessages.set(node_id, message);
       if (mailbox.isUnread(message)) unread.add(node_id);
     }
     const query = searchInput.value.trim().toLowerCase();
+    // A user can link an unlisted radio by its id, and then enter its key.
+    const { plan, nodes = [], shared_nodes = [] } = mailbox.plan ?? {};
+    [...nodes, ...shared_nodes, ...(query.match(/^![0-9a-f]{8}$/) ?? [])].forEach(addUnlisted);
     const matchesQuery = ({ long_name, short_name, node_id }) =>
       [long_name, short_name, node_id].some((name) => name.toLowerCase().includes(query));
     const lastMessageTime = ({ node_id }) => lastMessages.get(node_id)?.at ?? 0;
@@ -52,7 +57,7 @@ export function initChatList(mailbox) {
     matches.sort((a, b) => lastMessageTime(b) - lastMessageTime(a) || (b.last_heard ?? 0) - (a.last_heard ?? 0));
     const toRow = (radio) => renderRow(radio, lastMessages.get(radio.node_id), unread.has(radio.node_id));
     replaceChatRows(list, matches.slice(0, MAX_VISIBLE_RADIOS).map(toRow));
-    searchInput.hidden = radios.size < MIN_RADIOS_FOR_SEARCH;
+    searchInput.hidden = radios.size < MIN_RADIOS_FOR_SEARCH && !plan?.nodes;
     $("#no-radios").hidden = radios.size > 0;
     $("#no-chat-selected").hidden = !radios.size || location.hash !== "";
     document.title = unread.size ? `(${unread.size}) ${title}` : title;

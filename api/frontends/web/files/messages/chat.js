@@ -4,7 +4,7 @@ import { focusChat, followMessages, formatTime, submitOnEnter } from "../chat-vi
 import { $, runAction, createElement } from "../dom.js";
 import { translate } from "../i18n.js";
 import { PENDING_STATES } from "./mailbox.js";
-import { Thread, initReplies } from "./replies.js";
+import { Thread, displayText, initReplies } from "./replies.js";
 import { chooseKey } from "./radio-keys.js";
 import { renderStatus, reasonMessage, formatLastHeard, statusLabel, formatDistanceAndBearing } from "./format.js";
 
@@ -25,7 +25,7 @@ function renderMessage(mailbox, message, thread, replies) {
   const isOutgoing = direction === "out";
   const item = createElement("li", "", isOutgoing ? "outgoing" : "");
   const [details, note, history] = [createElement("details"), createElement("small"), createElement("p")];
-  details.append(createElement("summary", text ?? translate("unreadable"), "bubble"), history);
+  details.append(createElement("summary", displayText(message), "bubble"), history);
   $("summary", details).prepend(thread.renderQuote(message) ?? "");
   const steps = states.map((step) => `${formatTime(step.at)} ${statusLabel(step.state)}`);
   if (hops > 0) steps.push(translate("hops", { count: hops }));
@@ -81,7 +81,7 @@ function renderMessage(mailbox, message, thread, replies) {
 // change.
 function updateMessageItem(existing, item) {
   const [details, ...notes] = item.children;
-  // The text changes only if its quote changes, or the key of an unreadable message becomes known.
+  // The text changes only if its quote changes, or a locked or unreadable message becomes readable.
   const [oldText, newText] = [$("summary", existing), $("summary", details)];
   if (oldText.textContent !== newText.textContent) oldText.replaceWith(newText);
   $("p", existing).replaceWith($("p", details));

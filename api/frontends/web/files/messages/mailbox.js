@@ -23,6 +23,11 @@ const MAX_NAME_BYTES = 32;
 const ORDER_TRACKING_MS = 3 * 86_400_000;
 // Number of unlisted radios that one refresh checks for a new node id, with one request each.
 const MAX_ID_CHECKS = 5;
+// Time in which a radio's key usually follows its first message. The firmware sends its key at most
+// every 10 minutes.
+const KEY_WAIT_MS = 10 * 60_000;
+// Number of undecryptable messages that are reported before each poll, with one request each.
+const MAX_REPORTS = 10;
 
 // The state of a message that the relay has not accepted yet.
 export const UNSENT = "WRITTEN";
@@ -179,6 +184,8 @@ export class Mailbox extends EventTarget {
       await this.refresh();
       this.isReady = true;
     }
+    // The next poll repeats a report that fails.
+    await this.reportUndecryptable().catch(() => {});
     // After an error, poll without waiting so that the offline notice clears immediately. The first
     // poll does not wait either, so that it returns the epoch in which the page was loaded.
     const wait = this.lastError || !("epoch" in this) ? 0 : LONG_POLL_SECONDS;
@@ -190,6 +197,22 @@ export class Mailbox extends EventTarget {
     const decrypted = await Promise.all(messages.map((message) => this.decryptMessage(message)));
     await this.saveMessages(decrypted, { after });
     this.after = after;
+  }
+
+  // Gets a refund for the messages that no known key decrypts, so that a stranger's noise cannot keep
+  // real messages locked. The relay deletes them. The browser keeps them, in case their key arrives.
+  // If the user is deleting the messages `deleted`, reports those without waiting for a key.
+  async reportUndecryptable(deleted) {
+    const received = (deleted ?? [...this.messages.values()]).filter(({ direction }) => direction === "in");
+    const before = deleted || received.some(({ is_locked }) => is_locked) ? Infinity : Date.now() - KEY_WAIT_MS;
+    const isDue = ({ sealed, radioKey, isReported, at }) => sealed && !radioKey && !isReported && at < before;
+    for (const { message_id } of received.filter(isDue).slice(0, MAX_REPORTS)) {
+      const path = `messages/${encodeURIComponent(message_id)}?reason=undecryptable`;
+      await this.relay.request("DELETE", path).catch((error) => error.status === 404 || Promise.reject(error));
+      // The user may have deleted the message in the meantime.
+      const message = this.messages.get(message_id);
+      if (message) await this.saveMessages([{ ...message, isReported: true }]);
+    }
   }
 
   // Reloads the list of radios, the plan, the block list and whether the account is suspended.
@@ -314,11 +337,13 @@ export class Mailbox extends EventTarget {
   // Deletes a chat in this browser and on the relay. Pending messages remain, because they may
   // still be refunded.
   async deleteChat(nodeId) {
+    await this.reportUndecryptable(this.chatMessages(nodeId));
     await this.relay.request("DELETE", `messages/conversations/${nodeId}`);
     await this.removeLocally(this.chatMessages(nodeId).filter(({ state }) => !PENDING_STATES.includes(state)));
   }
 
   async delete(message) {
+    await this.reportUndecryptable([message]);
     try {
       await this.relay.request("DELETE", `messages/${encodeURIComponent(message.message_id)}`);
     } catch (error) {
@@ -422,11 +447,11 @@ export class Mailbox extends EventTarget {
     await store.put({ clear: this.clear });
   }
 
-  // Returns the message with its decrypted text. The text is missing if the payload is not text or
-  // fails authentication. `isClear` marks an unencrypted message, and `isOfNewKey` marks a message
-  // whose key differs from the pinned key.
+  // Returns the message with its decrypted text. The text is missing if the message is locked, is
+  // not text or fails authentication. `isClear` marks an unencrypted message, and `isOfNewKey` marks
+  // a message whose key differs from the pinned key.
   async decryptMessage(message) {
-    if (!message.sealed) return { ...message, isClear: true };
+    if (!message.sealed) return { ...message, isClear: !message.is_locked };
     const cached = this.messages.get(message.message_id);
     if (cached?.text !== undefined) {
       return {

@@ -12,6 +12,8 @@ const CBC_MAC_FLAGS = 0x19;
 const CTR_FLAGS = 0x01;
 // Field numbers of the protobuf message `Data`, and the port number for text messages.
 const [PORTNUM_FIELD, PAYLOAD_FIELD, BITFIELD_FIELD, TEXT_MESSAGE_PORT] = [1, 2, 9, 1];
+// Radios also show the payloads of detection sensors and alerts as texts.
+const TEXT_PORTS = [TEXT_MESSAGE_PORT, 10, 11];
 const [REPLY_ID_FIELD, EMOJI_FIELD] = [7, 8];
 
 // Derives the key for both directions from a private key and a radio's 32-byte public key.
@@ -129,7 +131,7 @@ function decodeFields(data) {
 // Returns the text of a `Data` message, or undefined for other content such as a position.
 export function decodeText(data) {
   const fields = decodeFields(data);
-  return fields[PORTNUM_FIELD] === TEXT_MESSAGE_PORT ? new TextDecoder().decode(fields[PAYLOAD_FIELD]) : undefined;
+  return TEXT_PORTS.includes(fields[PORTNUM_FIELD]) ? new TextDecoder().decode(fields[PAYLOAD_FIELD]) : undefined;
 }
 
 // Returns the packet id that a `Data` message replies or reacts to, and whether it is a reaction.

@@ -13,10 +13,12 @@ const packetIds = ({ packet_ids }) => packet_ids ?? [];
 const ONE_EMOJI = /^(\p{RGI_Emoji}|\p{Extended_Pictographic}\uFE0F?)$/v;
 const isReaction = ({ is_reaction, text }) => Boolean(is_reaction) && ONE_EMOJI.test(text);
 
+// Returns a message's text, or the reason why it is missing.
+export const displayText = ({ text, is_locked }) => text ?? (is_locked ? translate("locked") : translate("unreadable"));
+
 // Returns the text that stands for a message in the list of chats.
 export function previewText(message) {
-  const { text } = message;
-  return isReaction(message) ? translate("reacted", { emoji: text }) : (text ?? translate("unreadable"));
+  return isReaction(message) ? translate("reacted", { emoji: message.text }) : displayText(message);
 }
 
 // The links between the messages of one chat.

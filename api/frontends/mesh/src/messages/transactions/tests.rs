@@ -4,14 +4,16 @@ use super::*;
 use crate::{
     accounts::lifecycle::{delete_account, set_node},
     gateways,
-    messages::deletion,
+    messages::{
+        deletion,
+        inbox::{InboundMessage, ReceiveOutcome, receive},
+    },
     model::{
         account::account_entity,
         audience::Audience,
         blocklist::{ALL_WEB_USERS, BLOCKED_NODES, BlockChange, MAX_BLOCKED_NODES},
         gateway::{GatewayMessage, TransmitJob, gateway_entity},
-        grant::BILLING_MONTH,
-        message::get_message,
+        message::{RxMetadata, get_message},
         node::{DeliveryId, NodeUser},
     },
     nodes::{
@@ -321,70 +323,21 @@ fn reply_ids_are_stored() {
         rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },
         reply: Reply::new(Some(6), true),
     };
-    let receive = |txn: &mut Transaction<'_>| receive(txn, &mesh.1, WEB_USER, &inbound);
+    let receive = |txn: &mut Transaction<'_>| receive(txn, &mesh.1, (WEB_USER, false), &inbound);
     mesh.0.transact(&account_entity("alice"), receive).unwrap();
     assert_eq!(mesh.message("55b552b400000001").reply, inbound.reply);
 }
 
 #[test]
-fn duplicate_inbound_message_is_stored_once() {
-    let mut mesh = Fixture::new(&[9]);
-    let inbound = |gateway| InboundMessage {
-        from: RADIO,
-        other_keys: Vec::new(),
-        key: Some([2; 32]),
-        content: PacketContent::encrypted(77, vec![1; 20]),
-        rx: RxMetadata { gateway, hops: 2, rssi: -100, snr: 1.0 },
-        reply: None,
-    };
-    let mut receive = |to, inbound| {
-        mesh.0
-            .transact(&account_entity("alice"), |txn| {
-                receive(txn, &PlanCatalog::default(), to, &inbound)
-            })
-            .unwrap()
-    };
-    let first = receive(WEB_USER, inbound(9));
-    // The same message arrives through a second gateway. It is acknowledged again, and this
-    // acknowledgment has its own packet id.
-    let second = receive(WEB_USER, inbound(8));
-    assert!(first.ack_id.is_some() && second.ack_id.is_some() && first.ack_id != second.ack_id);
-    assert_eq!((first.should_push, second.should_push), (true, false));
-    assert_eq!(receive(WEB_USER + 1, inbound(9)), ReceiveOutcome::default());
-    let all = mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 9)).unwrap();
-    assert_eq!(all.len(), 1);
-    assert_eq!((all[0].1.state(), all[0].1.rx.unwrap().gateway), (MessageState::Received, 9));
-}
-
-#[test]
-fn inbound_messages_over_monthly_quota_are_not_acknowledged() {
-    let mut mesh = Fixture::new(&[9]);
-    let free = PlanCatalog(vec![plans::Plan { answers: Some(5), ..plans::Plan::default() }]);
-    let is_acknowledged = |mesh: &mut Fixture, packet| {
-        let rx = RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 };
-        let content = PacketContent::encrypted(packet, vec![1; 20]);
-        let inbound = InboundMessage {
-            from: RADIO,
-            other_keys: Vec::new(),
-            key: None,
-            content,
-            rx,
-            reply: None,
-        };
-        let received = mesh
-            .0
-            .transact(&account_entity("alice"), |txn| receive(txn, &free, WEB_USER, &inbound));
-        received.unwrap().ack_id.is_some()
-    };
-    for month in 0..2 {
-        // The quota is 5 messages from radios per month, so packet 6 is rejected. Repeated packets
-        // do not use the quota, and are acknowledged even when the quota is exhausted.
-        let acks = [1, 1, 2, 3, 4, 5, 6, 5].map(|id| is_acknowledged(&mut mesh, 10 * month + id));
-        assert_eq!(acks, [true, true, true, true, true, true, false, true], "month {month}");
-        mesh.0.advance(BILLING_MONTH);
-    }
-    let all = mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 99)).unwrap();
-    assert_eq!(all.len(), 10);
+fn deletion_of_account_does_not_take_plan_that_is_bought_afterward() {
+    let (mut mesh, alice) = (Fixture::new(&[9]), account_entity("alice"));
+    mesh.1 = PlanCatalog(vec![plans::Plan::default()]);
+    mesh.send("a", &[5]).unwrap();
+    mesh.0.transact(&alice, delete_account).unwrap();
+    mesh.0.transact(&alice, |txn| plans::grants::grant_plan(txn, "plus", 12)).unwrap();
+    mesh.0.advance(Duration::from_secs(90 * 24 * 3600));
+    let account = mesh.0.transact(&alice, |txn| txn.get::<AccountRow>("")).unwrap();
+    assert!(account.is_some_and(|account| account.grant.is_some()));
 }
 
 #[test]
@@ -469,8 +422,9 @@ fn block_by_either_side_stops_messages() {
         rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },
         reply: None,
     };
-    let receive =
-        |txn: &mut Transaction<'_>| receive(txn, &PlanCatalog::default(), WEB_USER, &inbound);
+    let receive = |txn: &mut Transaction<'_>| {
+        receive(txn, &PlanCatalog::default(), (WEB_USER, false), &inbound)
+    };
     assert_eq!(mesh.0.transact(&alice, receive).unwrap(), ReceiveOutcome::default());
 }
 
@@ -634,31 +588,6 @@ fn same_packet_id_to_two_radios_creates_two_jobs() {
         })
         .unwrap();
     assert_eq!(mesh.jobs(9).len(), 2);
-}
-
-#[test]
-fn forged_inbound_messages_are_stored_separately_and_rate_limited() {
-    let mut mesh = Fixture::new(&[9]);
-    let mut receive = |payload: u8, packet| {
-        let inbound = InboundMessage {
-            from: RADIO,
-            other_keys: Vec::new(),
-            key: None,
-            content: PacketContent::encrypted(packet, vec![payload; 20]),
-            rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },
-            reply: None,
-        };
-        let receive =
-            |txn: &mut Transaction<'_>| receive(txn, &PlanCatalog::default(), WEB_USER, &inbound);
-        mesh.0.transact(&account_entity("alice"), receive).unwrap().ack_id.is_some()
-    };
-    assert!(receive(1, 77) && receive(2, 77) && receive(2, 77));
-    // Send 100 more messages through the same gateway. The rate limit for messages from radios
-    // accepts only 29 of them.
-    let accepted = (100..200).filter(|packet| receive(1, *packet)).count();
-    assert_eq!(accepted, 29);
-    let all = mesh.0.transact(&account_entity("alice"), |txn| list_changes(txn, 0, 99)).unwrap();
-    assert_eq!(all.len(), 31);
 }
 
 /// Returns the content of a plaintext message.

@@ -140,6 +140,10 @@ pub struct MessageStatus {
     /// if it is delivered later.
     #[serde(default)]
     pub is_refunded: bool,
+    /// Whether this message from a radio is withheld, because the plan's monthly quota does not
+    /// cover it. It has no content until the quota allows it, and then it changes again.
+    #[serde(default)]
+    pub is_locked: bool,
     /// Every state that the message has had, oldest first.
     pub states: Vec<StateChange>,
     /// When the message was accepted, in Unix milliseconds.

@@ -68,7 +68,7 @@ impl Fixture {
     }
 
     fn refund_count(&mut self) -> u64 {
-        self.0.transact(&refunds::refunds_entity(), refunds::total).unwrap()
+        self.0.transact(&totals::totals_entity(), totals::Totals::load).unwrap().refunded
     }
 }
 
