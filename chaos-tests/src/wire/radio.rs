@@ -59,11 +59,19 @@ impl RadioClient {
     pub(crate) async fn upload(&mut self, from: NodeNum, data: &Data) -> Result<(), WireError> {
         let channel = Channel::new("LongFast", &[1]).expect("the default channel is valid");
         let packet = PacketBuilder::new(from, NodeNum::BROADCAST, rand::random_range(1..u32::MAX));
-        let mut body = Vec::new();
         // The radio does not subscribe to this topic, so the relay sends no echo.
-        write_string(&format!("msh/2/e/LongFast/{}", self.number), &mut body);
-        body.extend([0, 1]);
-        body.extend_from_slice(&packet.channel_envelope(&channel, data, self.number).to_bytes());
+        let topic = format!("msh/2/e/LongFast/{}", self.number);
+        self.publish(&topic, &packet.channel_envelope(&channel, data, self.number).to_bytes()).await
+    }
+
+    /// Publishes a message, and waits for the relay's confirmation.
+    ///
+    /// # Errors
+    /// Returns an error if the connection closes, or if the next packet is not the PUBACK.
+    pub async fn publish(&mut self, topic: &str, payload: &[u8]) -> Result<(), WireError> {
+        let mut body = Vec::new();
+        write_string(topic, &mut body);
+        body.extend([&[0, 1], payload].concat());
         self.request(0x32, &body, [0x40, 2, 0, 1]).await
     }
 

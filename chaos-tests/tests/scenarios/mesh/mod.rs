@@ -3,12 +3,14 @@
 //! Web users send messages to radios and buy plans. Meanwhile nodes are killed, gateways
 //! disconnect, and the billing server goes down, loses responses and repeats webhooks. Radios
 //! restart, forget nodes, change keys and roam. At the end, every message must have reached its
-//! radio or been refunded, and message quotas and paid months must balance exactly.
+//! radio or been refunded, and message quotas and paid months must balance exactly. No text from a
+//! radio may be lost; see [`inbound`].
 //!
 //! Set `HELIOGRAPH_CHAOS_SEED` to repeat a run's random choices, and `HELIOGRAPH_CHAOS_ROUNDS` to
 //! run longer.
 
 mod fake_btcpay;
+mod inbound;
 mod invariants;
 mod radio_faults;
 mod site;
@@ -23,7 +25,7 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use futures_util::future::try_join_all;
 use heliograph_chaos_tests::cluster::{ClusterOptions, LocalCluster};
-use heliograph_mesh_sim::RadioAction;
+use heliograph_mesh_sim::{NodeNum, RadioAction};
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
     sync::Barrier,
@@ -33,6 +35,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::{
     fake_btcpay::FakeBtcPay,
+    inbound::Recipient,
     invariants::RadioLog,
     radio_faults::disturb_radios,
     site::{GATEWAY, HANDHELD, HIKER, LinkState, Site},
@@ -64,6 +67,9 @@ struct Round {
     sites: Vec<Site>,
     log: Arc<Mutex<RadioLog>>,
     users: Vec<(User, Vec<Order>, Vec<SentMessage>)>,
+    recipient: Recipient,
+    /// The sender and packet id of each text to `recipient` that the relay has confirmed.
+    confirmed: Vec<(NodeNum, u32)>,
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -73,15 +79,21 @@ async fn nightly_mesh_messages_and_payments_stay_consistent_under_faults() -> Re
     let billing = FakeBtcPay::start(run.rng.random()).await?;
     let mut options = ClusterOptions { mqtt_enabled: true, ..ClusterOptions::three_nodes("mesh") };
     let plans = format!(
-        "[{{name=\"free\",messages=0}},{{name=\"{PLAN}\",messages={MONTHLY_QUOTA},price=\"1.00\"}}]"
+        "[{{name=\"free\",messages=0,answers=5,nodes=1}},\
+         {{name=\"{PLAN}\",messages={MONTHLY_QUOTA},price=\"1.00\"}}]"
     );
     options.settings.push(("HELIOGRAPH_MESH__PLANS".into(), plans));
     options.settings.push(("HELIOGRAPH_CLUSTER__SHARDS".into(), "6".into()));
     billing.configure(&mut options);
     let mut cluster = LocalCluster::start(options).await?;
+    let mut evicted = 0;
     for round in 0..run.rounds {
         let observed = run_round(&mut cluster, &billing, &mut run.rng, round).await;
-        let checked = async { check_round(&observed?, &billing).await };
+        let checked = async {
+            let round = observed?;
+            round.recipient.check(&round.confirmed, &cluster, &mut evicted).await?;
+            check_round(&round, &billing).await
+        };
         if let Err(error) = checked.await {
             cluster.keep_logs();
             return Err(error);
@@ -107,6 +119,7 @@ async fn run_round(
         nodes.rotate_left(site % mqtt.len());
         sites.push(Site::start(nodes, rng.random(), Arc::clone(&log)).await?);
     }
+    let recipient = Recipient::start(rng.random(), &nodes, mqtt).await?;
     let (stop, started) = (CancellationToken::new(), Instant::now());
     let mut fork_rng = || SmallRng::seed_from_u64(rng.random());
     let barrier = Barrier::new(USERS);
@@ -122,8 +135,9 @@ async fn run_round(
         stop.cancel();
         results
     };
-    let (users, kills, disturbed, (), ()) = tokio::join!(
+    let (users, confirmed, kills, disturbed, (), ()) = tokio::join!(
         workload,
+        recipient.receive_texts(&stop, round == 0),
         kill_nodes(cluster, fork_rng(), &stop),
         // Spare the first site, whose radio must keep the relay's key to send `STOP`.
         disturb_radios(&sites[1..], fork_rng(), &stop),
@@ -133,7 +147,7 @@ async fn run_round(
     let (users, kills, ()) = (users?, kills?, disturbed?);
     eprintln!("nodes were killed {kills} times in {:?}", started.elapsed());
     ensure!(kills > 0, "no node was killed");
-    Ok(Round { sites, log, users })
+    Ok(Round { sites, log, users, recipient, confirmed: confirmed? })
 }
 
 /// Simulates one user of the web app. The user buys a subscription plan, sends messages to radios,
