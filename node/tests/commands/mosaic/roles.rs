@@ -92,6 +92,24 @@ impl Client<'_> {
         found
     }
 
+    /// Submits `record`, and then queries it by its tags on the same connection.
+    async fn finds_at_once(&self, record: &Record) -> bool {
+        let connection = MosaicConnection::connect(self.0, self.1, self.2).await.unwrap();
+        let submission = MosaicMessage::Submission(record.bytes().clone());
+        let result = connection.request(&submission).await.unwrap().recv().await.unwrap();
+        assert!(matches!(result, MosaicMessage::SubmissionResult(ResultCode::ACCEPTED, _)));
+        let tags: Vec<u8> = record.tags().flat_map(|tag| tag.bytes().to_vec()).collect();
+        let filter = Filter::new(&[FilterElement::IncludedTags(tags.into())]).unwrap();
+        let query = MosaicMessage::Query(QUERY_ID, 0, filter);
+        let mut stream = connection.request(&query).await.unwrap();
+        while let MosaicMessage::Record(_, bytes) = stream.recv().await.unwrap() {
+            if bytes == record.bytes() {
+                return true;
+            }
+        }
+        false
+    }
+
     async fn always_finds(&self, record: &Record) -> bool {
         self.lookup_all(record).await.iter().all(|records: &Vec<_>| records.contains(&record.id()))
     }
@@ -117,20 +135,11 @@ fn cluster_meets_outbox_inbox_and_encryption_role_requirements() {
     assert!(added.status.success(), "{}", utf8(&added.stderr));
 
     let notify = Tag::notify(&user.public_key());
-    let record = |author: &SecretKey, kind, tags| {
+    let record = |key: &SecretKey, kind, tags| {
         let (nonce, timestamp) = ([1; 8], Timestamp(1));
-        let (author_key, payload) = (author.public_key(), &b"x"[..]);
-        let is_from_author = false;
-        let draft = RecordDraft {
-            kind,
-            nonce,
-            author: author_key,
-            timestamp,
-            is_from_author,
-            tags,
-            payload,
-        };
-        draft.sign(author).unwrap()
+        let (author, payload, is_from_author) = (key.public_key(), &b"x"[..], false);
+        let draft = RecordDraft { kind, nonce, author, timestamp, is_from_author, tags, payload };
+        draft.sign(key).unwrap()
     };
     let public = record(&user, Kind::MICROBLOG_ROOT, &[][..]);
     let reply = record(&outsider, Kind::REPLY_COMMENT, &notify);
@@ -147,11 +156,12 @@ fn cluster_meets_outbox_inbox_and_encryption_role_requirements() {
         ] {
             assert_eq!(first.submit(record).await, ResultCode::ACCEPTED, "{requirement}");
         }
-        // Tags are indexed asynchronously, so wait until queries by tag find the records.
-        let user_at_first = Client(addresses[0], server, Some(&user));
-        while !user_at_first.always_finds(&reply).await
-            || !user_at_first.always_finds(&private).await
-        {}
+        // A client must read its own writes, although tags are indexed on other shards.
+        for seed in 10..30 {
+            let kind = [Kind::REPLY_COMMENT, Kind(0b0100)][usize::from(seed % 2)];
+            let record = record(&SecretKey::new(&[seed; 32]), kind, &notify);
+            assert!(Client(addresses[0], server, Some(&user)).finds_at_once(&record).await);
+        }
         support::kill(nodes[0].pid);
         for &address in &addresses[1..] {
             let (anonymous, recipient) =

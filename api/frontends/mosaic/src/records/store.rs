@@ -1,9 +1,9 @@
 //! Reads and writes records across the shards of the cluster.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream::FuturesUnordered};
+use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream::FuturesUnordered};
 use heliograph_cluster_api::{
     ClusterServices,
     blobs::{BlobError, BlobService},
@@ -46,6 +46,11 @@ const MAX_FINISH_ATTEMPTS: usize = 3;
 const MAX_VERSIONS: usize = 100;
 /// Maximum number of recently received records that a query lists. Their positions take 400 KB.
 const MAX_RECEIVED_POSITIONS: usize = 8_192;
+/// Pauses between the checks whether a list has a new record. A list normally has it after one commit
+/// of a few milliseconds. The pauses end after 1 s, so that an unavailable shard only delays clients.
+const LISTING_PAUSES_MS: [u64; 9] = [2, 3, 5, 10, 20, 60, 150, 250, 500];
+/// Maximum time to wait for the lists, including slow reads.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A record loaded from storage, with the time at which it was received and who may read it.
 pub(crate) struct StoredRecord {
@@ -136,7 +141,30 @@ impl RecordStore {
                 Box::pin(self.set_audience(record, *audience)).await?;
             }
         }
+        // A list gets one author's records in order, so only the last record needs a check.
+        let mut last_records = BTreeMap::new();
+        for ((record, options), _) in
+            records.iter().zip(&results).filter(|(_, result)| **result == StoreResult::New)
+        {
+            let lists = transactions::future_lists(record, options).into_iter();
+            last_records.extend(lists.map(|list| (list, RecordPosition::from_id(&record.id()))));
+        }
+        let waits = last_records.into_iter().map(|(list, at)| self.wait_until_listed(list, at));
+        // The records are stored, so the lists will have them even if this wait ends first.
+        let _ = tokio::time::timeout(LISTING_TIMEOUT, join_all(waits)).await;
         Ok(results)
+    }
+
+    /// Waits until a tag's list or an inbox has a record, so that the submitter's next query finds it.
+    async fn wait_until_listed(&self, list: EntityId, position: RecordPosition) {
+        let (entities, key) = (self.entities.for_large_entities(), record_key(&position));
+        for pause_ms in LISTING_PAUSES_MS {
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+            let read = |txn: &mut Transaction<'_>| txn.get::<RecordRow>(&key);
+            if !matches!(entities.read(&list, self.timeout.deadline(), read).await, Ok(None)) {
+                return;
+            }
+        }
     }
 
     /// Returns `true` if the author or an authorized subkey signed the record.

@@ -318,7 +318,7 @@ pub(crate) fn store(
         quota_bytes: if recipients.is_some() { inbox::quota_cost(record) } else { 0 },
         recipients,
     };
-    row.lists = choose_lists(record, &row, blob.is_some());
+    row.lists = choose_lists(record, row.audience, row.recipients.as_deref(), blob.is_some());
     inbox::add_usage(txn, row.recipients.as_deref().unwrap_or_default(), row.quota_bytes.into())?;
     publish_arrival(txn, record, &row);
     if is_ephemeral {
@@ -341,13 +341,18 @@ pub(crate) fn store(
     Ok(StoreResult::New)
 }
 
-/// Returns the value of [`RecordRow::lists`] for a record with this row.
-fn choose_lists(record: &Record, row: &RecordRow, is_large: bool) -> Option<Vec<EntityId>> {
-    if is_public(record.kind(), row.audience) {
+/// Returns the value of [`RecordRow::lists`] for a record.
+fn choose_lists(
+    record: &Record,
+    audience: Audience,
+    recipients: Option<&[RecipientKey]>,
+    is_large: bool,
+) -> Option<Vec<EntityId>> {
+    if is_public(record.kind(), audience) {
         // The row of a large record does not contain the tags, which its removal needs.
         return is_large.then(|| tag_entities(record).into_iter().collect());
     }
-    let readers: BTreeSet<_> = match &row.recipients {
+    let readers: BTreeSet<_> = match recipients {
         Some(recipients) => recipients.iter().map(|key| PublicKey(key.0)).collect(),
         None if is_public_kind(record.kind()) => {
             inbox::notified(record).into_iter().chain([record.author()]).collect()
@@ -356,6 +361,14 @@ fn choose_lists(record: &Record, row: &RecordRow, is_large: bool) -> Option<Vec<
         None => record.tags().next().map(|_| record.author()).into_iter().collect(),
     };
     Some(readers.iter().map(inbox_entity).collect())
+}
+
+/// Returns the tag and inbox entities that will list a new record, so that queries can find it.
+pub(super) fn future_lists(record: &Record, options: &StoreOptions) -> Vec<EntityId> {
+    let recipients = options.inbox.recipients(record);
+    let lists = choose_lists(record, options.audience, recipients.as_deref(), true);
+    let is_stored = record.kind().duplicate_handling() != DuplicateHandling::Ephemeral;
+    lists.filter(|_| is_stored).unwrap_or_default()
 }
 
 /// Returns the tag and inbox entities that list the record.
@@ -438,7 +451,8 @@ pub(crate) fn set_audience(
     if audience == Audience::ByKind {
         remove_from_lists(txn, &position, kind.0)?;
         unlist(txn, record, &row);
-        row.lists = choose_lists(record, &row, row.inline_bytes() == 0);
+        row.lists =
+            choose_lists(record, audience, row.recipients.as_deref(), row.inline_bytes() == 0);
         row.seq = record_arrival(txn, ArrivalRow { position, kind: kind.0, is_ephemeral: false })?;
         txn.put(position.to_key(&kind_prefix(kind)), &MarkerRow(true));
         index_keys(&position, kind, &row).for_each(|key| txn.index(key));
