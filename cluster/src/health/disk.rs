@@ -69,7 +69,7 @@ impl DiskHealth {
         })
     }
 
-    /// Returns the bytes that clients can still fill and the size of the disk, or zeros if unknown.
+    /// Returns the bytes that clients can still fill and the node's capacity, or zeros if unknown.
     pub(crate) fn space(&self) -> (u64, u64) {
         self.space.usage()
     }

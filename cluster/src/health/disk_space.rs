@@ -172,14 +172,22 @@ impl DiskSpace {
         accounts.is_low = is_low;
     }
 
-    /// Returns the bytes that clients can still fill and the size of the disk, or zeros if unknown.
-    /// If a smaller share of the inodes is left, the first value is that share of the disk.
+    /// Returns the bytes that clients can still fill and the node's capacity, or zeros if unknown.
+    /// If a smaller share of the inodes is left, the first value is that share of the capacity.
+    ///
+    /// The capacity is the size of the node's files plus the free space. The files of other programs
+    /// therefore only make it smaller, and do not count as usage.
     pub(crate) fn usage(&self) -> (u64, u64) {
         let accounts = self.0.lock();
         let Some(disk) = accounts.disk else { return (0, 0) };
+        let foreign_bytes =
+            disk.foreign_bytes.min(disk.total_bytes.saturating_sub(disk.free_bytes));
+        let capacity = disk.total_bytes - foreign_bytes;
         let inodes = accounts.free_inodes().saturating_sub(accounts.min_free_inodes());
-        let bytes_per_inode = disk.total_bytes.checked_div(disk.total_inodes).unwrap_or(1);
-        (accounts.available_bytes().min(inodes.saturating_mul(bytes_per_inode)), disk.total_bytes)
+        let inode_share = (u128::from(inodes) * u128::from(capacity))
+            .checked_div(disk.total_inodes.saturating_sub(disk.foreign_inodes).into());
+        let inode_bytes = inode_share.and_then(|bytes| u64::try_from(bytes).ok());
+        (accounts.available_bytes().min(inode_bytes.unwrap_or(u64::MAX)), capacity)
     }
 
     /// Returns `true` if the last measurement left no bytes or no inodes for clients.
@@ -306,7 +314,13 @@ mod tests {
 
     fn disk(free_mib: u64, free_inodes: u64) -> DiskUsage {
         let (free_bytes, total_bytes) = (free_mib * MIB, 256 * MIB);
-        DiskUsage { free_bytes, total_bytes, free_inodes, total_inodes: 4096, log_bytes: 0 }
+        DiskUsage {
+            free_bytes,
+            total_bytes,
+            free_inodes,
+            total_inodes: 4096,
+            ..DiskUsage::default()
+        }
     }
 
     fn measured(disk: DiskUsage, replicas: &[ReplicaSize]) -> Arc<DiskSpace> {

@@ -33,12 +33,13 @@ const REBALANCE_WAIT: Duration = Duration::from_secs(20);
 pub(crate) struct FakeDiskSpace {
     free_bytes: AtomicU64,
     total_bytes: AtomicU64,
+    foreign_bytes: AtomicU64,
 }
 
 impl Default for FakeDiskSpace {
     fn default() -> Self {
         let free_bytes = AtomicU64::new(Self::DEFAULT_FREE_BYTES);
-        Self { free_bytes, total_bytes: AtomicU64::new(0) }
+        Self { free_bytes, total_bytes: AtomicU64::new(0), foreign_bytes: AtomicU64::new(0) }
     }
 }
 
@@ -73,7 +74,8 @@ impl NodeHost for FakeDiskSpace {
     fn disk_usage(&self) -> Option<DiskUsage> {
         let free_bytes = self.free_bytes.load(Ordering::Relaxed);
         let total_bytes = self.total_bytes.load(Ordering::Relaxed);
-        Some(DiskUsage { free_bytes, total_bytes, ..DiskUsage::default() })
+        let foreign_bytes = self.foreign_bytes.load(Ordering::Relaxed);
+        Some(DiskUsage { free_bytes, total_bytes, foreign_bytes, ..DiskUsage::default() })
     }
 }
 
@@ -263,6 +265,20 @@ fn sim_size_limit_on_nearly_full_disk_raises_alarm() {
         assert_eq!(check_file(100 << 20).await, Err(RelayError::NoSpace));
         eventually("the alarm is raised", REBALANCE_WAIT, async || has_alarm(&cluster, 0)).await;
         eventually("the alarm ends", 2 * REBALANCE_WAIT, async || !has_alarm(&cluster, 0)).await;
+    });
+}
+
+#[test]
+fn sim_files_of_other_programs_do_not_count_as_usage() {
+    simulate(60, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        for space in &cluster.disk_space {
+            space.set_total(40 << 30);
+            space.foreign_bytes.store(36 << 30, Ordering::Relaxed);
+        }
+        tokio::time::sleep(REBALANCE_WAIT).await;
+        // The node keeps 1 of the 4 free GiB in reserve.
+        assert_eq!(cluster.relay(0).disk_used_percent() / 5 * 5, 25);
     });
 }
 

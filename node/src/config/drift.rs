@@ -63,8 +63,8 @@ pub(crate) struct EffectiveConfig {
     /// The ids of nodes that are still listed in `cluster.members`, but that an operator has
     /// removed from the cluster. The node does not warn about them.
     removed: BTreeSet<u16>,
-    /// Whether the cluster setting `turn-urls` is set.
-    has_turn_servers: bool,
+    /// The cluster setting `turn-urls`.
+    pub(crate) turn_urls: Vec<String>,
     /// The configuration keys that the desired state overrides.
     pub(crate) overridden: BTreeSet<String>,
     /// The nodes whose zone the desired state sets.
@@ -89,7 +89,7 @@ impl EffectiveConfig {
             shards: topology.shards.len(),
             removed: configured.filter(|id| was_member(id) && !members.contains_key(id)).collect(),
             members,
-            has_turn_servers: !topology.settings.current().turn_urls.is_empty(),
+            turn_urls: topology.settings.current().turn_urls.clone(),
             overridden: overridden_keys(topology),
             zoned: topology.extensions.desired.zones.iter().flatten().map(|(id, _)| *id).collect(),
             differences: differences(topology),
@@ -116,7 +116,7 @@ impl EffectiveConfig {
     /// Lists the values in `config` that differ from the values that the cluster actually uses.
     pub(crate) fn drift(&self, config: &Config) -> Vec<Drift> {
         let drift = self.immutable_drift(config).into_iter().chain(self.member_drift(config));
-        let lacks_secret = self.has_turn_servers && config.calls.turn_secret_file.is_none();
+        let lacks_secret = !self.turn_urls.is_empty() && config.calls.turn_secret_file.is_none();
         let drift = drift.chain(lacks_secret.then(|| Drift {
             key: "calls.turn-secret-file".into(),
             problem: "The cluster setting `turn-urls` has no effect without a secret.".into(),

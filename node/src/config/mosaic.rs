@@ -27,7 +27,7 @@ pub(crate) struct MosaicSection {
     /// (DHT), such as `router.bittorrent.com:6881`. If the list is empty, the DHT is not used.
     pub(crate) dht_bootstrap_nodes: Vec<String>,
     /// Disk usage, in percent, at which the node starts to reject new Mosaic data and raises an
-    /// alarm.
+    /// alarm. Usage is the share of the node's own files in those files plus the free space.
     #[default(MosaicConfig::DEFAULT_DISK_PERCENT)]
     #[schemars(range(max = 100))]
     pub(crate) disk_share: u8,

@@ -18,7 +18,8 @@ pub(crate) use heliograph_acme::{AcmeFrontend, CertificateState, OrderFailure};
 use heliograph_admin::{self as admin, AdminFrontend, AdminToken, AuditOutput, OidcConfig};
 pub(crate) use heliograph_admin::{ClusterCa, METRICS};
 use heliograph_cluster_api::entities::{EntityHandler, HandlerRegistry};
-use heliograph_mosa::{self as mosa, MosaFrontend, TurnSecret};
+pub(crate) use heliograph_mosa::TurnSecret;
+use heliograph_mosa::{self as mosa, MosaFrontend};
 use heliograph_server::{Frontend, HealthFrontend, Security};
 use heliograph_web::{MlsModule, WebConfig, WebFrontend};
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -186,7 +187,7 @@ fn build_web_app(config: &Config) -> Result<WebFrontend, ExitError> {
 
 /// Loads the secret that the nodes share with the TURN servers, which relay audio and video calls.
 /// Returns `None` if no secret is configured.
-fn load_turn_secret(config: &Config) -> Result<Option<TurnSecret>, ExitError> {
+pub(crate) fn load_turn_secret(config: &Config) -> Result<Option<TurnSecret>, ExitError> {
     let Some(path) = &config.calls.turn_secret_file else { return Ok(None) };
     let text = read_config_file("calls.turn-secret-file", path)?;
     Ok(Some(TurnSecret::from_text(&text)))

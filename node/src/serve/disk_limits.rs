@@ -46,7 +46,7 @@ impl DiskLimits {
     }
 }
 
-/// Returns the bytes and inodes of the file system that holds `dir`, without the size of the log.
+/// Returns the bytes and inodes of the file system that holds `dir`, but no sizes of files.
 pub(crate) fn measure_disk(dir: &Path) -> io::Result<DiskUsage> {
     let stats = rustix::fs::statvfs(dir)?;
     // Exclude the blocks that the file system reserves for root from both the free size and the
@@ -57,7 +57,7 @@ pub(crate) fn measure_disk(dir: &Path) -> io::Result<DiskUsage> {
         total_bytes: (used + stats.f_bavail) * stats.f_frsize,
         free_inodes: stats.f_favail,
         total_inodes: stats.f_files,
-        log_bytes: 0,
+        ..DiskUsage::default()
     })
 }
 

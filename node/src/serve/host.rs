@@ -2,24 +2,48 @@
 //! usage and certificate expiry.
 
 use std::{
+    io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        mpsc::{self, RecvTimeoutError},
+    },
+    time::Duration,
 };
 
 use heliograph_cluster_api::admin::{CertificateExpiry, DiskUsage, NodeHost};
+use parking_lot::Mutex;
 
 use super::{certificate_reload::CertificateMonitor, disk_limits::measure_disk};
+
+/// Minimum pause between two measurements of the data directory. A disk that another program fills
+/// counts as filled by the node for this long.
+const MIN_SCAN_PAUSE: Duration = Duration::from_secs(10);
+/// Further pause for each file. Reading a file's size takes a few microseconds, so the measurement
+/// uses under 1% of a core even with millions of blobs.
+const SCAN_PAUSE_PER_FILE: Duration = Duration::from_millis(1);
 
 /// Provides this node's software version, disk usage and certificate expiry for the cluster status.
 #[derive(Debug)]
 pub(super) struct LocalHost {
     data_dir: PathBuf,
     certificates: Arc<CertificateMonitor>,
+    /// The bytes and inodes that the files outside the data directory took at the last measurement.
+    foreign: Arc<Mutex<(u64, u64)>>,
+    /// Ends the measurements when it is dropped.
+    _stop: mpsc::Sender<()>,
 }
 
 impl LocalHost {
     pub(super) fn new(data_dir: &Path, certificates: Arc<CertificateMonitor>) -> Self {
-        Self { data_dir: data_dir.to_owned(), certificates }
+        let (dir, foreign) = (data_dir.to_owned(), Arc::<Mutex<_>>::default());
+        let (result, (stop, stopped)) = (Arc::clone(&foreign), mpsc::channel());
+        let thread = std::thread::Builder::new().name("disk-scan".into());
+        if let Err(error) = thread.spawn(move || measure_foreign_files(&dir, &result, &stopped)) {
+            tracing::warn!(%error, "cannot measure the data directory, so all files count as its own");
+        }
+        Self { data_dir: data_dir.to_owned(), certificates, foreign, _stop: stop }
     }
 }
 
@@ -30,7 +54,13 @@ impl NodeHost for LocalHost {
 
     fn disk_usage(&self) -> Option<DiskUsage> {
         let log_bytes = dir_size(&self.data_dir.join("log")).unwrap_or(0);
-        Some(DiskUsage { log_bytes, ..measure_disk(&self.data_dir).ok()? })
+        let (foreign_bytes, foreign_inodes) = *self.foreign.lock();
+        Some(DiskUsage {
+            log_bytes,
+            foreign_bytes,
+            foreign_inodes,
+            ..measure_disk(&self.data_dir).ok()?
+        })
     }
 
     fn certificates(&self) -> Vec<CertificateExpiry> {
@@ -42,9 +72,34 @@ impl NodeHost for LocalHost {
     }
 }
 
+/// Updates `result` with the bytes and inodes that are in use outside `dir`, periodically.
+fn measure_foreign_files(dir: &Path, result: &Mutex<(u64, u64)>, stop: &mpsc::Receiver<()>) {
+    let mut pause = Duration::ZERO;
+    while stop.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+        // Measure the disk first, so that a file that the node writes meanwhile is not foreign.
+        let (disk, (bytes, inodes)) = (measure_disk(dir).unwrap_or_default(), tree_size(dir));
+        *result.lock() = (
+            disk.total_bytes.saturating_sub(disk.free_bytes + bytes),
+            disk.total_inodes.saturating_sub(disk.free_inodes + inodes),
+        );
+        pause = MIN_SCAN_PAUSE + SCAN_PAUSE_PER_FILE.mul_f64(inodes as f64);
+    }
+}
+
+/// Returns the bytes and inodes that the files below `dir` take. Skips files that have disappeared.
+fn tree_size(dir: &Path) -> (u64, u64) {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.fold((0, 0), |(bytes, inodes), entry| {
+        let Ok(metadata) = entry.metadata() else { return (bytes, inodes) };
+        let below = if metadata.is_dir() { tree_size(&entry.path()) } else { (0, 0) };
+        // `blocks` counts units of 512 bytes.
+        (bytes + metadata.blocks() * 512 + below.0, inodes + 1 + below.1)
+    })
+}
+
 /// Returns the total size of the files in `dir`. For the Raft log, this equals the disk space used,
 /// because the space for log files is allocated in advance.
-fn dir_size(dir: &Path) -> std::io::Result<u64> {
+fn dir_size(dir: &Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir)? {
         // Count a file as 0 bytes if its size cannot be read, because it may have been deleted
@@ -64,7 +119,12 @@ mod tests {
         std::fs::create_dir(dir.path().join("log")).unwrap();
         std::fs::write(dir.path().join("log/1"), [0; 100]).unwrap();
         std::fs::write(dir.path().join("log/2"), [0; 23]).unwrap();
-        let disk = LocalHost::new(dir.path(), Arc::default()).disk_usage().unwrap();
+        let host = LocalHost::new(dir.path(), Arc::default());
+        // The disk also holds this test's binary.
+        let disk = heliograph_testkit::eventually_blocking(MIN_SCAN_PAUSE, || {
+            host.disk_usage().filter(|disk| disk.foreign_bytes > 0).ok_or("not measured")
+        });
+        assert_eq!(tree_size(dir.path()).1, 3);
         assert_eq!(disk.log_bytes, 123);
         assert!(disk.free_bytes > 0 && disk.total_bytes > disk.free_bytes);
         assert_eq!(LocalHost::new(Path::new("/nowhere/at/all"), Arc::default()).disk_usage(), None);

@@ -226,8 +226,10 @@ fn gateway_connects_with_printed_credentials_until_removed() {
     let words = support::run_shell(&format!("printf '%s\\n' {line}"));
     let setting = |name| words.lines().skip_while(|word| *word != name).nth(1).expect(name);
     assert_eq!(setting("mqtt.address"), format!("relay.example.org:{mqtt}"));
-    let others = ["mqtt.tls_enabled", "lora.ignore_mqtt", "name"].map(setting);
-    assert_eq!(others, ["true", "false", "Ann's hut"]);
+    assert_eq!(["mqtt.tls_enabled", "lora.ignore_mqtt"].map(setting), ["true", "false"]);
+    // Any of the radio's channels may be private, so only the operator can choose the index.
+    assert!(!line.contains("--ch-") && !output.contains("--ch-set name"), "{output}");
+    assert!(output.contains("--ch-index INDEX") && output.contains("Ann's hut"), "{output}");
 
     let status =
         |flags: &[&str]| run_mesh(&[&["gateway", "status", RADIO], flags].concat(), &target);

@@ -344,6 +344,15 @@ pub(crate) fn configure_single_node(dir: &Path, cluster: &str, sections: &str) -
     path.to_str().unwrap().to_owned()
 }
 
+/// Returns a delegation token for a relay on this machine. `secret` is the device's Ed25519 key.
+pub(crate) fn sign_delegation(secret: &[u8; 32], device: &str, gateway: &str) -> String {
+    use heliograph_client::{Client, ClientConfig, DeviceKey};
+    let client = Client::new("http://localhost", &ClientConfig::default()).unwrap();
+    let [device, gateway] =
+        [device, gateway].map(|id| heliograph_cluster_api::model::DeviceId::new(id).unwrap());
+    client.sign_delegation((&device, &DeviceKey::from_secret(secret)), &gateway, secs(3600))
+}
+
 /// A blocking HTTP client for one port of a node.
 pub(crate) struct HttpClient {
     address: SocketAddr,

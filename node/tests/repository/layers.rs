@@ -32,6 +32,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-tasks", &[]),
     // Any crate may use this crate for its bounded tables.
     ("heliograph-cache", &[]),
+    // Any crate may use this crate to sign with an X25519 key.
+    ("heliograph-xeddsa", &[]),
     ("heliograph-platform", &[]),
     ("heliograph-transport", &[]),
     ("heliograph-storage", &["heliograph-platform"]),
@@ -273,7 +275,12 @@ fn violations(graph: &DependencyGraph) -> Vec<String> {
         };
         for dependency in dependencies {
             // A crate depends on itself to enable its feature `test-util` in its own tests.
-            let shared = ["heliograph-workspace-hack", "heliograph-tasks", "heliograph-cache"];
+            let shared = [
+                "heliograph-workspace-hack",
+                "heliograph-tasks",
+                "heliograph-cache",
+                "heliograph-xeddsa",
+            ];
             if dependency == package || shared.contains(&&**dependency) {
                 continue;
             }

@@ -36,7 +36,7 @@ impl TurnSecret {
 
     /// Derives the TURN password for a username that starts with its expiry time in Unix seconds.
     /// The scheme is draft-uberti-behave-turn-rest-00, which coturn calls `use-auth-secret`.
-    fn password(&self, username: &str) -> String {
+    pub fn password(&self, username: &str) -> String {
         let mut password = Vec::new();
         base64::encode_into(hmac::sign(&self.0, username.as_bytes()).as_ref(), &mut password);
         String::from_utf8(password).expect("Base64 is ASCII")

@@ -255,10 +255,10 @@ impl StorageAdmission {
             match rejected.iter().find(|(class, _)| used >= self.disk_limit(*class)) {
                 Some((_, rejected)) => {
                     let detail = format!(
-                        "The disk is {used}% full and `mosaic.disk-share` is {}%, so Mosaic \
-                         rejects {rejected}. Add disk space, or list stored data with \
-                         `heliograph mosaic usage` and delete some with `heliograph mosaic \
-                         prune`.",
+                        "The node has used {used}% of the disk space that is available to it and \
+                         `mosaic.disk-share` is {}%, so Mosaic rejects {rejected}. Add disk \
+                         space, or list stored data with `heliograph mosaic usage` and delete \
+                         some with `heliograph mosaic prune`.",
                         self.disk_percent
                     );
                     alarms.raise(AlarmKind::MosaicStorageFull, None, detail);

@@ -387,6 +387,10 @@ pub struct DiskUsage {
     pub free_inodes: u64,
     /// Total number of inodes. 0 if the file system has no such limit.
     pub total_inodes: u64,
+    /// Space that the files outside the data directory take, in bytes.
+    pub foreign_bytes: u64,
+    /// Number of inodes that the files outside the data directory take.
+    pub foreign_inodes: u64,
 }
 
 /// The readiness message of a node that has no TLS certificate to present to clients yet. A node

@@ -21,7 +21,8 @@ pub trait NodeInfo: Send + Sync + 'static {
     /// for every request.
     fn connectivity(&self) -> Connectivity;
 
-    /// Returns how full this node's disk is, in percent.
+    /// Returns how much of its disk space this node has used, in percent. The files of other
+    /// programs count neither as used nor as available.
     ///
     /// Frontends that store data permanently use this to leave space for messages. The result is 0
     /// if the usage is unknown, or if the operator has turned off limits based on disk usage.

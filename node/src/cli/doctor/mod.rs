@@ -9,6 +9,7 @@ mod dependencies;
 mod finding;
 mod network;
 mod system;
+mod turn;
 
 use std::{fs, path::PathBuf};
 
@@ -86,6 +87,8 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
             check_certificates(&config).into_iter().for_each(&mut report);
             system::run_checks(&config).into_iter().for_each(&mut report);
             network::run_checks(&config, &mut report);
+            let effective = EffectiveConfig::load(&config.node.data_dir).unwrap_or_default();
+            turn::run_checks(&config, &effective.turn_urls).into_iter().for_each(&mut report);
             dependencies::run_checks(&config, args.backups.as_deref()).into_iter().for_each(report);
         }
         Err(failure) => {

@@ -8,6 +8,7 @@ mod requests;
 mod suspension;
 
 use std::{
+    collections::BTreeSet,
     io::{self, IsTerminal as _},
     time::Duration,
 };
@@ -149,24 +150,37 @@ fn print_radio_settings(access: &GatewayCredentials, connection: GatewayConnecti
         outln!("  {name:<width$}  {value}");
     }
     outln!("\nOr connect the radio by USB and run:\n");
-    let flags = settings.iter().map(|(name, value)| match name.strip_prefix("channel ") {
-        Some(name) => format!(" --ch-set {name} {}", shell_quote(value)),
-        None => format!(" --set {name} {}", shell_quote(value)),
-    });
-    outln!("  meshtastic --ch-index 0{}", flags.collect::<String>());
-    outln!();
-    let mut channels: Vec<_> = access.channels.iter().map(|it| it.name.as_str()).collect();
-    channels.sort_unstable();
-    channels.dedup();
-    let channel_note = format!(
-        "The channel settings apply to the radio's primary channel. The cluster serves {}. For \
-         another channel name or key, first set `mesh.channels` on the nodes.",
-        if channels.is_empty() { access.channel.clone() } else { channels.join(", ") }
-    );
-    for note in [Some(&*channel_note), connection_note(access, connection)].into_iter().flatten() {
+    let flags =
+        settings.iter().map(|(name, value)| format!(" --set {name} {}", shell_quote(value)));
+    outln!("  meshtastic{}\n", flags.collect::<String>());
+    print_channel_steps(access);
+    if let Some(note) = connection_note(access, connection) {
         print_wrapped("", note);
         outln!();
     }
+}
+
+/// Prints how to connect a channel. Any of the radio's channels may be private, so no command
+/// renames a channel or assumes its index.
+fn print_channel_steps(access: &GatewayCredentials) {
+    const ENABLE: &str = "--ch-set uplink_enabled true --ch-set downlink_enabled true";
+    let names: BTreeSet<_> = access.channels.iter().map(|it| it.name.as_str()).collect();
+    let step = format!(
+        "Then turn on uplink and downlink for a channel that the cluster serves: {}. List the \
+         radio's channels, and replace INDEX with the index of the channel with the same name and \
+         key. A channel without a name has the name of the modem preset, such as LongFast, and the \
+         public key is shown as psk=default.",
+        Vec::from_iter(names).join(", ")
+    );
+    print_wrapped("", &step);
+    outln!("\n  meshtastic --info\n  meshtastic --ch-index INDEX {ENABLE}\n");
+    print_wrapped(
+        "",
+        "If the radio has no such channel, add the radio's channel to `mesh.channels` on the nodes, \
+         or add a channel to the radio. KEY is `default` for Meshtastic's public key, or `base64:` \
+         followed by the channel's key. The radio keeps the frequency of its primary channel.",
+    );
+    outln!("\n  meshtastic --ch-add {} --ch-set psk KEY {ENABLE}\n", shell_quote(&access.channel));
 }
 
 /// Returns the conditions under which the printed settings work, and the alternatives.
@@ -204,7 +218,7 @@ fn radio_settings(
     connection: GatewayConnection,
 ) -> Vec<(&'static str, String)> {
     let (on, tls) = ("true".to_owned(), access.tls && connection != GatewayConnection::NoTls);
-    let mut settings = vec![
+    vec![
         ("mqtt.address", format!("{}:{}", access.host, access.port)),
         ("mqtt.username", access.node_id.to_string()),
         ("mqtt.password", access.password.clone()),
@@ -213,19 +227,12 @@ fn radio_settings(
         ("mqtt.enabled", on.clone()),
         // This radio setting allows Meshtastic acknowledgments to be forwarded over MQTT, so that
         // they reach the relay.
-        ("lora.config_ok_to_mqtt", on.clone()),
+        ("lora.config_ok_to_mqtt", on),
         // By default, radios in European regions drop all packets that arrive over MQTT.
         ("lora.ignore_mqtt", "false".to_owned()),
         // While this setting is on, a radio never connects by itself.
         ("mqtt.proxy_to_client_enabled", (connection == GatewayConnection::Phone).to_string()),
-    ];
-    // A radio accepts only packets whose channel name matches its own exactly. If the cluster has
-    // several names, the radio keeps the name that it has.
-    if access.channels.iter().all(|channel| channel.name == access.channel) {
-        settings.push(("channel name", access.channel.clone()));
-    }
-    settings.extend([("channel uplink_enabled", on.clone()), ("channel downlink_enabled", on)]);
-    settings
+    ]
 }
 
 async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {

@@ -14,8 +14,9 @@ use crate::{
 };
 
 /// Starts coturn with the configuration file `config`.
-fn start_turn_server(config: &str, port: u16) -> TestProcess {
+fn start_turn_server(config: &str, port: u16, flags: &[&str]) -> TestProcess {
     let mut command = Command::new("turnserver");
+    command.args(flags);
     command.args(["-c", config, "-L", "127.0.0.1", "-p", &port.to_string()]);
     // Allow loopback peers, because both ends of the test call are on this machine.
     command.args(["--allow-loopback-peers", "--allowed-peer-ip", "127.0.0.1"]);
@@ -33,7 +34,7 @@ fn interop_status_issues_working_turn_credentials_to_devices_only() {
     let config = dir.path().join("turnserver.conf");
     fs::write(&config, documented_config.replace("CHANGE-THIS-SECRET", SECRET)).unwrap();
     fs::write(dir.path().join("turn-secret"), format!("{SECRET}\n")).unwrap();
-    let _turn = start_turn_server(config.to_str().unwrap(), turn);
+    let server = start_turn_server(config.to_str().unwrap(), turn, &[]);
     support::init_tls(dir.path());
     let sections = format!(
         "[test-hooks]\nstun-urls = [\"stun:127.0.0.1:{turn}\"]\nturn-urls = [\"turn:127.0.0.1:{turn}\"]\n\
@@ -65,4 +66,24 @@ fn interop_status_issues_working_turn_credentials_to_devices_only() {
         other => Err(other),
     });
     assert!(!call("another").0);
+
+    let node_config = node.dir.path().join("tls/heliograph.toml");
+    let expect_finding = |severity: &str, text: &str| {
+        eventually_blocking(secs(60), || {
+            let output =
+                support::heliograph(&["doctor", "--config", node_config.to_str().unwrap()]);
+            let output = utf8(&output.stdout);
+            let line = output.lines().find(|line| line.contains(" turn ")).unwrap_or_default();
+            if line.starts_with(severity) && line.contains(text) { Ok(()) } else { Err(output) }
+        });
+    };
+    // Without `external-ip`, a server behind NAT announces an address that no phone can reach.
+    expect_finding("warning", "private address 127.0.0.1");
+    drop(server);
+    expect_finding("warning", "does not respond");
+    let public = ["--external-ip", "1.2.3.4/127.0.0.1"];
+    let _server = start_turn_server(config.to_str().unwrap(), turn, &public);
+    expect_finding("ok", "1.2.3.4");
+    fs::write(node.dir.path().join("turn-secret"), "another secret").unwrap();
+    expect_finding("warning", "rejects the secret");
 }

@@ -15,6 +15,7 @@ use metrics::counter;
 use parking_lot::RwLock;
 use socket2::{SockRef, Socket, TcpKeepalive};
 use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
     sync::{Mutex, Notify, OwnedSemaphorePermit, Semaphore},
     time::{Instant, sleep, timeout},
@@ -51,6 +52,9 @@ const ACCEPT_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
 pub(crate) const MAX_OVERFLOW_CONNECTIONS: usize = 32;
 /// Maximum lifetime of a connection that is over the connection limit.
 const OVERFLOW_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum number of bytes that are read from a client that sends plain HTTP to a TLS port. It covers
+/// any request without a file.
+const MAX_DISCARDED_BYTES: u64 = 256 * 1024;
 /// Idle time before the first TCP keepalive probe. A dead peer is detected within 60 + 4 × 15 s.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
@@ -281,12 +285,27 @@ impl TlsPolicy {
         if self.allow_plaintext && !is_tls {
             return Ok(Stream::Left(tcp.into()));
         }
+        if !is_tls && shared.handler.is_some() {
+            Box::pin(timeout(OVERFLOW_TIMEOUT, explain_tls(tcp))).await??;
+            return Err(io::Error::other("the client does not use TLS"));
+        }
         let time_left = time_limit.saturating_sub(started_at.elapsed());
         let turn = shared.shutdown.run_until_cancelled(timeout(time_limit, cpu::turn())).await;
         turn.and_then(Result::ok)
             .ok_or_else(|| io::Error::other("node is overloaded or stopping"))?;
         Ok(Stream::Right(Box::new(timeout(time_left, tls.accept(tcp.into())).await??)))
     }
+}
+
+/// Tells a client that has sent plain HTTP to use HTTPS.
+async fn explain_tls(mut tcp: TcpStream) -> io::Result<()> {
+    const TEXT: &str = "This port requires TLS. Use https:// or wss:// in the URL.\n";
+    let head = "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-type: text/plain";
+    tcp.write_all(format!("{head}\r\ncontent-length: {}\r\n\r\n{TEXT}", TEXT.len()).as_bytes())
+        .await?;
+    tcp.shutdown().await?;
+    // Closing with unread input would reset the connection before the client has the response.
+    tokio::io::copy(&mut tcp.take(MAX_DISCARDED_BYTES), &mut tokio::io::sink()).await.map(drop)
 }
 
 /// Returns `true` if the client's first byte starts a TLS handshake record (RFC 8446, section 5.1).

@@ -116,6 +116,15 @@ async fn early_rejection_of_large_upload_reaches_the_client() {
 }
 
 #[tokio::test]
+async fn plain_http_on_tls_port_gets_explanation() {
+    let node = TestNode::start();
+    let response =
+        Request::new("POST", "/").body("x".repeat(20_000)).send(node.server.address).await;
+    assert_eq!(response.status, 400);
+    assert!(String::from_utf8_lossy(&response.body).contains("https://"));
+}
+
+#[tokio::test]
 async fn rejected_upload_that_never_ends_is_closed() {
     let server = start_plaintext(ListenerLimits::default());
     let mut stream = connect(&server).await;
