@@ -22,7 +22,7 @@ pub enum SecretName {
     /// Authenticates sign-in challenges, X25519 proofs, release codes, resume tickets and the
     /// receipts of roster records.
     Challenges,
-    /// Keys the stored hashes of API keys and delegation tokens.
+    /// Keys the stored hashes of API keys.
     ApiKeys,
     /// Keys the stored hashes of recovery codes.
     RecoveryCodes,

@@ -61,12 +61,13 @@ fn add_relay_requests(table: &mut Endpoints<Components>) {
 
     table.add::<Routed<machine::Register>>(leader);
     table.add::<Routed<machine::RotateKey>>(leader);
-    table.add::<Routed<machine::Delegate>>(leader);
     table.add::<Routed<machine::ReleaseDevice>>(leader);
     table.add::<Routed<machine::SetRecoveryCode>>(leader);
     table.add::<Routed<registration::Recover>>(leader);
     table.add::<Routed<credentials::Authenticate>>(leader);
     table.add::<Routed<credentials::RevokeKeys>>(leader);
+    table.add::<Routed<credentials::CheckDelegation>>(leader);
+    table.add::<Routed<credentials::RevokeDelegations>>(leader);
     table.add::<key_invalidation::InvalidateKeys>(|node| Some(&node.relay.leader.notifier));
 
     table.add::<Routed<machine::UpdateContacts>>(leader);

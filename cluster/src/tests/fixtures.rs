@@ -120,7 +120,8 @@ fn batches() -> Vec<CommandBatch> {
     senders.extend([
         Command::Ban(Ban { mailbox, device, is_banned: true, deletes_device: false }.into()),
         Command::RotateKey(samples::rotate().into()),
-        Command::Delegate(samples::delegate().into()),
+        Command::UseDelegation { mailbox, delegation_id: 4, issued_ms: 5 },
+        Command::RevokeDelegations { mailbox, until_ms: 5 },
         Command::Cancel {
             mailbox,
             position: (Priority::High, 7),

@@ -31,7 +31,7 @@ use crate::{
         splits::forker::{ForkProgress, GetForkProgress},
     },
     machine::{
-        self, Ban, ContactsChange, Delegate, Enqueue, EntityAddress, EntityChange, LedgerAccount,
+        self, Ban, ContactsChange, Enqueue, EntityAddress, EntityChange, LedgerAccount,
         MessageOrigin, QuotaQuery, RecoveryCommand, RecoveryProofHash, Register, RegistrationRules,
         ReleaseDevice, RemovalReason, SendOrder, SetRecoveryCode, UpdateContacts, UsageTotals,
         typed::{EnqueueResult, NewKeyStatus},
@@ -128,10 +128,6 @@ fn message() -> Arc<Message> {
         content: Bytes::from_static(&[0xc0, 0x01]),
         blob: None,
     })
-}
-
-pub(crate) fn delegate() -> Delegate {
-    Delegate { mailbox: mailbox(), issuer: 1, key_id: 2, key_hash: [3; 32] }
 }
 
 pub(crate) fn rotate() -> machine::RotateKey {
@@ -290,7 +286,10 @@ fn keys(calls: &mut Calls) {
     let (mailbox, device, code) = (mailbox(), device("d"), [1; 32]);
     calls.routed(register(), Ok(NewKeyStatus::Stored));
     calls.routed(rotate(), Ok(NewKeyStatus::IdTaken));
-    calls.routed(delegate(), Err(RelayError::DeviceTaken));
+    let (public_key, issued_ms) = ([3; 32], 5);
+    let delegation = CheckDelegation { mailbox, public_key, issued_ms };
+    calls.routed(delegation, Some((4, SenderRecord::default())));
+    calls.routed(RevokeDelegations { mailbox, until_ms: 5 }, ());
     calls
         .routed(SetRecoveryCode { mailbox, code, proof: RecoveryProofHash::Code([2; 32]) }, Ok(()));
     calls.routed(Recover { code, register: register() }, Ok(NewKeyStatus::Stored));

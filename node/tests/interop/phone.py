@@ -18,10 +18,14 @@ import uuid
 
 import requests
 import websockets
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 gateway, ca_file, other = sys.argv[1].rstrip("/"), sys.argv[2], sys.argv[3].rstrip("/")
 # Number of video signaling frames to send.
 FRAMES = 50
+# All devices of this script share one signing key.
+SIGNING_KEY = Ed25519PrivateKey.generate()
+PUBLIC_KEY = SIGNING_KEY.public_key().public_bytes_raw()
 
 
 def call(method, path, key=None, body=None, at=gateway):
@@ -39,12 +43,16 @@ def call(method, path, key=None, body=None, at=gateway):
 
 def register(name):
     device = f"{name}-{uuid.uuid4().hex[:8]}"
-    public_key = base64.b64encode(os.urandom(32)).decode()
+    public_key = base64.b64encode(PUBLIC_KEY).decode()
     return device, call("POST", "/api/v1/auth/register", body={"device_id": device, "public_key": public_key})["api_key"]
 
 
-def delegate(key):
-    return call("POST", "/api/v1/auth/delegations", key, {"ttl_seconds": 3600})["token"]
+def delegate(phone, uplink):
+    issued = int(time.time() * 1000)
+    expires, relay = issued + 3_600_000, urllib.parse.urlsplit(gateway).hostname
+    signature = SIGNING_KEY.sign(f"heliograph delegation 1\n{relay}\n{phone}\n{uplink}\n{issued}\n{expires}".encode())
+    key, signature = (base64.urlsafe_b64encode(part).decode().rstrip("=") for part in (PUBLIC_KEY, signature))
+    return f"hgd1.{issued}.{expires}.{key}.{signature}.{phone}"
 
 
 async def receive_frame(socket, kind):
@@ -58,16 +66,17 @@ async def receive_frame(socket, kind):
 async def connect_uplink(node, tls):
     url = call("GET", "/api/v1/gateway/status", at=node)["capabilities"]["websocket_url"]
     socket = await websockets.connect(url, ssl=tls)
-    await socket.send(json.dumps({"type": "auth", "token": register("uplink")[1]}))
+    uplink, key = register("uplink")
+    await socket.send(json.dumps({"type": "auth", "token": key}))
     await receive_frame(socket, "auth_success")
     phones = dict(register("phone") for _ in range(2))
-    for key in phones.values():
-        await socket.send(json.dumps({"type": "attach", "token": delegate(key)}))
+    for phone in phones:
+        await socket.send(json.dumps({"type": "attach", "token": delegate(phone, uplink)}))
         await receive_frame(socket, "attached")
     return socket, phones
 
 
-async def check_roaming(tls, uplinks_key, home, phone, key):
+async def check_roaming(tls, home, phone, key):
     """A device attached to two connections receives on the newer one, and on the older one once that fails."""
 
     def send(name):
@@ -81,9 +90,10 @@ async def check_roaming(tls, uplinks_key, home, phone, key):
     await wait_for_message(home, "before")
     url = call("GET", "/api/v1/gateway/status", at=other)["capabilities"]["websocket_url"]
     away = await websockets.connect(url, ssl=tls)
-    await away.send(json.dumps({"type": "auth", "token": uplinks_key}))
+    uplink, away_key = register("uplink")
+    await away.send(json.dumps({"type": "auth", "token": away_key}))
     await receive_frame(away, "auth_success")
-    await away.send(json.dumps({"type": "attach", "token": delegate(key)}))
+    await away.send(json.dumps({"type": "attach", "token": delegate(phone, uplink)}))
     # Unacknowledged messages are delivered again on the new connection.
     await wait_for_message(away, "before")
     send("away")
@@ -97,7 +107,7 @@ async def check_roaming(tls, uplinks_key, home, phone, key):
     call("POST", "/api/v1/messages/acknowledge", key, {"message_ids": ["back"]})
 
 
-async def check_attached_devices(tls, third_key):
+async def check_attached_devices(tls):
     both = [await connect_uplink(node, tls) for node in (gateway, other)]
     for (local, local_devices), (remote, remote_devices) in (both, both[::-1]):
         for sender, recipient in zip(local_devices, remote_devices):
@@ -112,7 +122,7 @@ async def check_attached_devices(tls, third_key):
     for number in range(FRAMES):
         await local.send(json.dumps({"type": "video_signal", **ends, "number": number}))
     assert [(await receive_frame(remote, "video_signal"))["number"] for _ in range(FRAMES)] == [*range(FRAMES)]
-    await check_roaming(tls, third_key, local, *[*local_devices.items()][0])
+    await check_roaming(tls, local, *[*local_devices.items()][0])
     for socket, phones in both:
         await socket.close()
         for phone, key in phones.items():
@@ -174,7 +184,7 @@ async def main():
     headers = {"Authorization": f"Bearer {bobs_key}"}
     got = [requests.get(one["url"], headers=headers, verify=ca_file, timeout=20).content for one in files]
     assert sorted(got) == sorted([photo, video]), [len(data) for data in got]
-    await check_attached_devices(tls, alices_key)
+    await check_attached_devices(tls)
     print("passed")
 
 

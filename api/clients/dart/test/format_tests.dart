@@ -166,6 +166,12 @@ void formatTests() {
     final device = await _device(vector['device_id']);
     expect(await device.sign(vector.text('text')), vector.hex('signature'));
   });
+  _each('delegations', (vector) async {
+    final device = await _device(vector['device_id']);
+    final (relay, gateway) = (vector.text('relay'), vector.text('gateway'));
+    final (issued, expires) = (vector.number('issued_ms'), vector.number('expires_ms'));
+    expect(await device.signDelegation(relay, gateway, issued, expires), vector['token']);
+  });
   _each('gateway_names', (vector) async {
     final host = Uri.decodeFull(Uri.parse('http://${vector['host']}').host);
     expect(isRelayName(vector.text('name'), host), vector['accepted']);

@@ -143,6 +143,12 @@ def test_signature_matches_vector(vector: Any) -> None:
     assert signature.hex() == vector["signature"]
 
 
+@vectors("delegations")
+def test_delegation_token_matches_vector(vector: Any) -> None:
+    fields = [vector[name] for name in ("relay", "gateway", "issued_ms", "expires_ms")]
+    assert DEVICES[vector["device_id"]].sign_delegation(*fields) == vector["token"]
+
+
 @vectors("gateway_names")
 def test_relay_name_is_checked(vector: Any) -> None:
     assert is_expected_name(vector["name"], vector["host"]) == vector["accepted"]

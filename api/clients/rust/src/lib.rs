@@ -110,7 +110,6 @@ pub use heliograph_mosa_wire::{
         InvitationList, KeptGroup, NetworkBanOutcome, NetworkBanRequest, NetworkInfo, NetworkList,
         RejectedImport, TakeoverList, TakeoverRequest,
     },
-    auth::Delegation,
     devices::PushKeys,
     files::UploadStatus,
     messages::{DeliveryReport, FileNotification, OutgoingMessage, ReceivedMessage, SendReceipt},

@@ -9,10 +9,8 @@ use heliograph_cluster_api::{
     model::DeviceId,
 };
 use heliograph_mosa_wire::{
-    auth::{
-        Challenge, Delegation, NewDelegation, OwnershipProof, Registered, RegistrationRequest,
-        RevokeRequest,
-    },
+    auth::{Challenge, OwnershipProof, Registered, RegistrationRequest, RevokeRequest},
+    delegation::Delegation,
     devices::{SetContact, SetPolicy},
     key_packages::Opaque,
     messages::{Acknowledged, Acknowledgement},
@@ -303,8 +301,7 @@ impl Client {
     /// server. It could then use the signature to register the device on that other server.
     pub(crate) fn verify_gateway_name(&self, text: &str) -> Result<(), ClientError> {
         let name = text.lines().next().unwrap_or_default();
-        let expected =
-            self.gateway_name.as_deref().or(self.endpoint.uri.host()).unwrap_or_default();
+        let expected = self.expected_name();
         // A gateway without a public URL generates a name for itself, and any server could claim
         // such a name. Accept a generated name only from a gateway on this machine, such as
         // `heliograph dev`.
@@ -327,23 +324,54 @@ impl Client {
         Ok(())
     }
 
-    /// Issues a token with which a gateway can send, receive and acknowledge messages for this
-    /// device. The token expires after `ttl`, which is at most 30 days.
-    ///
-    /// # Errors
-    /// Returns a [`ClientError`] if the request fails or is rejected. Each retry issues a new token.
-    pub async fn delegate(&self, ttl: Duration) -> Result<Delegation, ClientError> {
-        let request = NewDelegation { ttl_seconds: ttl.as_secs() };
-        self.send_json(Method::POST, "/api/v1/auth/delegations", &request).await
+    /// Returns a token with which `gateway` can send, receive and acknowledge messages for `device`
+    /// until `ttl` has passed. Makes no request, so it works without Internet access.
+    pub fn sign_delegation(
+        &self,
+        (device, key): (&DeviceId, &DeviceKey),
+        gateway: &DeviceId,
+        ttl: Duration,
+    ) -> String {
+        let (delegation, text) = self.new_delegation(device, gateway, ttl);
+        delegation.to_token(&key.public_key(), &key.sign(text.as_bytes()))
     }
 
-    /// Revokes a delegation token, and detaches this device from the gateway that uses the token.
+    /// Like [`Client::sign_delegation`], for a device that has registered its X25519 key.
+    pub fn sign_delegation_with_encryption_key(
+        &self,
+        key: &DeviceEncryptionKey,
+        gateway: &DeviceId,
+        ttl: Duration,
+    ) -> String {
+        let contact = key.contact();
+        let (delegation, text) = self.new_delegation(&contact.device, gateway, ttl);
+        delegation.to_token(&contact.key, &key.sign(text.as_bytes()))
+    }
+
+    /// Returns a delegation that starts now, and the text to sign for it.
+    fn new_delegation(
+        &self,
+        device: &DeviceId,
+        gateway: &DeviceId,
+        ttl: Duration,
+    ) -> (Delegation, String) {
+        let issued_ms = self.clock.wall_ms();
+        let expires_ms = u64::try_from(u128::from(issued_ms) + ttl.as_millis()).unwrap_or(u64::MAX);
+        let delegation = Delegation { device: device.clone(), issued_ms, expires_ms };
+        let text = delegation.text(self.expected_name(), gateway);
+        (delegation, text)
+    }
+
+    fn expected_name(&self) -> &str {
+        self.gateway_name.as_deref().or(self.endpoint.uri.host()).unwrap_or_default()
+    }
+
+    /// Revokes all delegation tokens that this device has signed, and detaches it from its gateways.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. Safe to retry.
-    pub async fn revoke_delegation(&self, delegation_id: &str) -> Result<(), ClientError> {
-        let id = utf8_percent_encode(delegation_id, NON_ALPHANUMERIC);
-        let path = format!("/api/v1/auth/delegations/{id}");
+    pub async fn revoke_delegations(&self) -> Result<(), ClientError> {
+        let path = format!("/api/v1/auth/delegations?until={}", self.clock.wall_ms());
         self.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await?;
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::{io, sync::LazyLock};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::model::{DeviceId, MessageId};
+use heliograph_mosa_wire::delegation::Delegation;
 use serde_json::Value;
 
 use crate::{
@@ -156,6 +157,16 @@ fn challenges_are_signed_and_decrypted() {
     for vector in vectors("signatures") {
         let key = signing_key(text(vector, "device_id")).unwrap();
         assert_eq!(bytes(vector, "signature"), key.sign(text(vector, "text").as_bytes()));
+    }
+    for vector in vectors("delegations") {
+        let [device, gateway] = ["device_id", "gateway"].map(|it| text(vector, it));
+        let [issued_ms, expires_ms] =
+            ["issued_ms", "expires_ms"].map(|it| vector[it].as_u64().unwrap());
+        let (key, device) = (signing_key(device).unwrap(), DeviceId::new(device).unwrap());
+        let delegation = Delegation { device, issued_ms, expires_ms };
+        let signed = delegation.text(text(vector, "relay"), &DeviceId::new(gateway).unwrap());
+        let token = delegation.to_token(&key.public_key(), &key.sign(signed.as_bytes()));
+        assert_eq!(vector["token"], token);
     }
     for vector in vectors("encrypted_challenges") {
         let key = encryption_key(text(vector, "device_id")).unwrap();

@@ -65,6 +65,11 @@ export declare class Client {
      */
     static connect(urls: string | readonly string[], deviceId: string, store: KeyStore, { phrase, mlsModule, ...options }?: ClientOptions): Promise<Client>;
     /**
+     * Returns a token with which the device `gateway` can send and receive for `deviceId` during the
+     * next `ttlSeconds`. Makes no request, so it works offline. `url` is the relay's public URL.
+     */
+    static signDelegation(url: string, deviceId: string, store: KeyStore, gateway: string, ttlSeconds: number): Promise<string>;
+    /**
      * Saves another device's contact link in the store, and returns that device's id.
      *
      * Throws `contact_conflict` if the store has a different key for the device.
@@ -167,6 +172,8 @@ export declare class Client {
     createRecoveryCode({ currentCode }?: {
         currentCode?: string;
     }): Promise<string>;
+    /** Revokes all tokens from `signDelegation`, and detaches this device from its gateways. */
+    revokeDelegations(): Promise<void>;
     /** Ends the message stream and closes the groups. Requests in progress fail with `closed`. */
     close(): Promise<void>;
 }

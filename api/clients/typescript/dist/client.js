@@ -7,7 +7,7 @@ import { GroupDriver, signDeviceRecord } from "./group-driver.js";
 import { GroupFeed, NOTICE_TYPES } from "./group-feed.js";
 import { Groups, streamGroupFile } from "./groups.js";
 import { KEY_BYTES } from "./hpke.js";
-import { deriveIdentity, encryptEnvelope } from "./identity.js";
+import { deriveIdentity, encryptEnvelope, signDelegation } from "./identity.js";
 import { Inbox } from "./messages.js";
 import { Outbox, isFinalRejection, unsent } from "./outbox.js";
 import { Reader, openEnvelope } from "./reader.js";
@@ -78,6 +78,21 @@ export class Client {
         await relay.signIn();
         const [publicKey, signingKey] = [identity.encryption.publicKey, identity.signing.publicKey];
         return new Client(identity, { deviceId, publicKey, signingKey, relayUrl }, store, relay, options);
+    }
+    /**
+     * Returns a token with which the device `gateway` can send and receive for `deviceId` during the
+     * next `ttlSeconds`. Makes no request, so it works offline. `url` is the relay's public URL.
+     */
+    static async signDelegation(url, deviceId, store, gateway, ttlSeconds) {
+        checkId("device id", deviceId);
+        checkId("gateway id", gateway);
+        const [relay, now] = [new URL(parseUrls(url)[0]).hostname, Date.now()];
+        const expires = now + 1000 * ttlSeconds;
+        if (!(expires > now && Number.isSafeInteger(expires))) {
+            throw new HeliographError("invalid_argument", "ttlSeconds must be a positive whole number.");
+        }
+        const secret = await store.loadOrCreateSecret(randomBytes(KEY_BYTES));
+        return signDelegation(await deriveIdentity(deviceId, secret), relay, gateway, [now, expires]);
     }
     /**
      * Saves another device's contact link in the store, and returns that device's id.
@@ -382,6 +397,11 @@ export class Client {
         else
             await this.#relay.json(request);
         return code;
+    }
+    /** Revokes all tokens from `signDelegation`, and detaches this device from its gateways. */
+    async revokeDelegations() {
+        const path = `/api/v1/auth/delegations?until=${Date.now()}`;
+        await this.#relay.json({ method: "DELETE", path });
     }
     /** Ends the message stream and closes the groups. Requests in progress fail with `closed`. */
     async close() {

@@ -15,6 +15,8 @@ export interface Identity {
 }
 export declare function deriveIdentity(deviceId: string, secret: Bytes): Promise<Identity>;
 export declare function sign({ signing }: Identity, text: string): Promise<Bytes>;
+/** Returns a delegation token. `relay` is a host name, and the times are in Unix milliseconds. */
+export declare function signDelegation(own: Identity, relay: string, gateway: string, times: [issued: number, expires: number]): Promise<string>;
 export declare const decryptionFailed: (cause?: unknown) => HeliographError;
 /** Sets up encryption for a contact. Throws `invalid_contact` if its key is unusable. */
 export declare const senderContext: (own: Identity, to: Contact, info: Bytes, ephemeralIkm: Bytes) => Promise<{

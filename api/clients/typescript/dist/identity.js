@@ -1,5 +1,5 @@
 // A device's keys and the envelope of an encrypted message (docs/reference/encryption.md).
-import { concat, randomBytes, readUint64, startsWith, uint64, utf8 } from "./bytes.js";
+import { concat, randomBytes, readUint64, startsWith, toBase64Url, uint64, utf8, } from "./bytes.js";
 import { checkId } from "./contact.js";
 import { HeliographError } from "./errors.js";
 import * as hpke from "./hpke.js";
@@ -27,6 +27,13 @@ export async function deriveIdentity(deviceId, secret) {
 }
 export async function sign({ signing }, text) {
     return new Uint8Array(await crypto.subtle.sign("Ed25519", signing.privateKey, utf8(text)));
+}
+/** Returns a delegation token. `relay` is a host name, and the times are in Unix milliseconds. */
+export async function signDelegation(own, relay, gateway, times) {
+    const name = relay.replace(/[[\]]/g, "").toLowerCase();
+    const text = ["heliograph delegation 1", name, own.deviceId, gateway, ...times].join("\n");
+    const proof = [own.signing.publicKey, await sign(own, text)].map(toBase64Url);
+    return ["hgd1", ...times, ...proof, own.deviceId].join(".");
 }
 export const decryptionFailed = (cause) => new HeliographError("decryption_failed", "The data was modified, or the claimed sender did not encrypt it for this device. If either " +
     "device has a new key, exchange contact links again.", { cause });

@@ -15,7 +15,7 @@ import { GroupFeed, NOTICE_TYPES } from "./group-feed.js";
 import type { GroupStore } from "./group-store.js";
 import { Groups, type OpenGroupsOptions, streamGroupFile } from "./groups.js";
 import { KEY_BYTES } from "./hpke.js";
-import { type Identity, deriveIdentity, encryptEnvelope } from "./identity.js";
+import { type Identity, deriveIdentity, encryptEnvelope, signDelegation } from "./identity.js";
 import { type Downloadable, Inbox, type Message } from "./messages.js";
 import { Outbox, type Unsent, isFinalRejection, unsent } from "./outbox.js";
 import { Reader, type ReaderContext, openEnvelope } from "./reader.js";
@@ -156,6 +156,28 @@ export class Client {
       relay,
       options,
     );
+  }
+
+  /**
+   * Returns a token with which the device `gateway` can send and receive for `deviceId` during the
+   * next `ttlSeconds`. Makes no request, so it works offline. `url` is the relay's public URL.
+   */
+  static async signDelegation(
+    url: string,
+    deviceId: string,
+    store: KeyStore,
+    gateway: string,
+    ttlSeconds: number,
+  ): Promise<string> {
+    checkId("device id", deviceId);
+    checkId("gateway id", gateway);
+    const [relay, now] = [new URL(parseUrls(url)[0]!).hostname, Date.now()];
+    const expires = now + 1000 * ttlSeconds;
+    if (!(expires > now && Number.isSafeInteger(expires))) {
+      throw new HeliographError("invalid_argument", "ttlSeconds must be a positive whole number.");
+    }
+    const secret = await store.loadOrCreateSecret(randomBytes(KEY_BYTES));
+    return signDelegation(await deriveIdentity(deviceId, secret), relay, gateway, [now, expires]);
   }
 
   /**
@@ -479,6 +501,12 @@ export class Client {
     if (currentCode === undefined) await this.#relay.jsonWithProof(request);
     else await this.#relay.json(request);
     return code;
+  }
+
+  /** Revokes all tokens from `signDelegation`, and detaches this device from its gateways. */
+  async revokeDelegations(): Promise<void> {
+    const path = `/api/v1/auth/delegations?until=${Date.now()}`;
+    await this.#relay.json({ method: "DELETE", path });
   }
 
   /** Ends the message stream and closes the groups. Requests in progress fail with `closed`. */

@@ -1,6 +1,15 @@
 // A device's keys and the envelope of an encrypted message (docs/reference/encryption.md).
 
-import { type Bytes, concat, randomBytes, readUint64, startsWith, uint64, utf8 } from "./bytes.js";
+import {
+  type Bytes,
+  concat,
+  randomBytes,
+  readUint64,
+  startsWith,
+  toBase64Url,
+  uint64,
+  utf8,
+} from "./bytes.js";
 import { type Contact, checkId } from "./contact.js";
 import { HeliographError } from "./errors.js";
 import * as hpke from "./hpke.js";
@@ -46,6 +55,19 @@ export async function deriveIdentity(deviceId: string, secret: Bytes): Promise<I
 
 export async function sign({ signing }: Identity, text: string): Promise<Bytes> {
   return new Uint8Array(await crypto.subtle.sign("Ed25519", signing.privateKey, utf8(text)));
+}
+
+/** Returns a delegation token. `relay` is a host name, and the times are in Unix milliseconds. */
+export async function signDelegation(
+  own: Identity,
+  relay: string,
+  gateway: string,
+  times: [issued: number, expires: number],
+): Promise<string> {
+  const name = relay.replace(/[[\]]/g, "").toLowerCase();
+  const text = ["heliograph delegation 1", name, own.deviceId, gateway, ...times].join("\n");
+  const proof = [own.signing.publicKey, await sign(own, text)].map(toBase64Url);
+  return ["hgd1", ...times, ...proof, own.deviceId].join(".");
 }
 
 export const decryptionFailed = (cause?: unknown) =>

@@ -116,6 +116,17 @@ test("recovery code is set with a proof and is sent on registration", options, a
   assert.deepEqual([requests.at(-1)[1].recovery_code, requests.at(-1)[1].invite], [second, "i"]);
 });
 
+test("delegation is signed offline with the registered key, and is revoked", options, async (t) => {
+  const [{ url, requests }, store] = [await startRelay(t), new MemoryStore()];
+  const token = await Client.signDelegation(url, "a", store, "gateway", 60);
+  const [, issued, expires, key] = token.split(".");
+  assert.deepEqual([expires - issued, requests], [60_000, []]);
+  const client = await Client.connect(url, "a", store);
+  assert.ok(client.contact.includes(key));
+  await client.revokeDelegations();
+  assert.match(requests.at(-1)[0], /^DELETE auth\/delegations/);
+});
+
 test("saved contacts are listed in order", options, async (t) => {
   const { url } = await startRelay(t);
   const others = ["d", "c", "b"].map((id) => Client.connect(url, id, new MemoryStore()));

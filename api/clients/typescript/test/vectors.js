@@ -3,7 +3,7 @@
 import { concat, fromBase64, sha256, toBase64, uint64 } from "../dist/bytes.js";
 import { formatContact, parseContact } from "../dist/contact.js";
 import * as files from "../dist/files.js";
-import { deriveIdentity, encryptEnvelope, sign } from "../dist/identity.js";
+import { deriveIdentity, encryptEnvelope, sign, signDelegation } from "../dist/identity.js";
 import { openEnvelope } from "../dist/reader.js";
 import { checkGatewayName } from "../dist/relay.js";
 import { addStamp, checkStamp, stampOf } from "../dist/replay.js";
@@ -117,6 +117,10 @@ export async function vectorChecks(vectors) {
     },
     async signatures(v) {
       equal(hex(await sign(own[v.device_id], v.text)), v.signature);
+    },
+    async delegations(v) {
+      const times = [v.issued_ms, v.expires_ms];
+      equal(await signDelegation(own[v.device_id], v.relay, v.gateway, times), v.token);
     },
     async gateway_names(v) {
       const code = await errorCode(() => checkGatewayName(v.name, v.host));

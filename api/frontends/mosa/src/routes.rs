@@ -147,8 +147,7 @@ fn add_auth_routes(routes: &mut Routes<'_>, services: &Services) {
         .add("challenge", &services.challenges, routes!(challenge::get_challenge))
         .add("rotate", &keys, routes!(api_keys::rotate_key))
         .add("revoke", &keys, revoke)
-        .add("delegation", &keys, routes!(api_keys::create_delegation))
-        .add("delegation", &keys, routes!(api_keys::revoke_delegation))
+        .add("delegation", &keys, routes!(api_keys::revoke_delegations))
         .add("recovery", &recovery, routes!(recovery_codes::set_recovery_code));
 }
 

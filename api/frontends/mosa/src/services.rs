@@ -9,6 +9,7 @@ use crate::{
     auth::{
         challenge::ChallengeService,
         code_attempts::CodeAttemptLimiter,
+        delegation::DelegationVerifier,
         invitations::InvitationService,
         key_proof::KeyVerifier,
         recovery_codes::RecoveryService,
@@ -71,6 +72,7 @@ impl Services {
         let verifier = Arc::new(KeyVerifier::new(config, &challenges));
         let key_packages = Arc::new(KeyPackageService::new(cluster, config));
         let users = Arc::new(UserService::new(cluster, config));
+        let delegations = DelegationVerifier::new(cluster, &challenges, &users);
         let cleanup = Arc::new(DeviceCleanup::new(cluster, &key_packages, &users));
         let recovery =
             Arc::new(RecoveryService::new(cluster, config, &verifier, &attempts, &cleanup));
@@ -106,7 +108,13 @@ impl Services {
             uploads: UploadService::new(cluster, &auth, &contacts, store).into(),
             sse: SseService::new(cluster, config, &urls, drain).into(),
             sockets: SocketService::new(
-                cluster, config, &auth, &bandwidth, &urls, &builder, &groups,
+                cluster,
+                config,
+                (&auth, delegations),
+                &bandwidth,
+                &urls,
+                &builder,
+                &groups,
             )
             .into(),
             device_admin: DeviceAdminService::new(cluster, config, &sent, &users, &groups).into(),

@@ -12,6 +12,10 @@ use crate::{
     storage::{NetworkId, StorageOwner},
 };
 
+/// Maximum difference between a phone's clock and the relay's clock that delegations allow for, in
+/// milliseconds. A phone without Internet access drifts by a few minutes per year.
+pub const MAX_DELEGATION_SKEW_MS: u64 = 5 * 60 * 1000;
+
 /// Registers devices, and issues, verifies and revokes their credentials.
 pub trait Auth: Send + Sync + 'static {
     /// Registers a device, or issues a new API key to an existing device.
@@ -108,7 +112,7 @@ pub trait Auth: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<Principal, RelayError>>;
 
     /// Issues a replacement for the principal's API key. The old key stays valid until the new key
-    /// is first used.
+    /// is first used. The device's delegations are revoked at once.
     fn rotate_key(
         &self,
         principal: &Principal,
@@ -116,6 +120,7 @@ pub trait Auth: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>>;
 
     /// Revokes the principal's API key, or all of the device's keys for [`RevokeScope::AllKeys`].
+    /// Also revokes the device's delegations.
     ///
     /// Returns when no node accepts the keys any more. Open connections are closed with
     /// [`crate::CloseReason::KeyRevoked`].
@@ -126,34 +131,29 @@ pub trait Auth: Send + Sync + 'static {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 
-    /// Issues a token with which a gateway can send and receive for the principal's device.
+    /// Returns the principal with which a gateway acts for `device`. The caller has verified that
+    /// `public_key` signed a delegation, which was issued at `issued_ms` in Unix milliseconds.
     ///
-    /// The token is valid until `expires_ms`, in milliseconds since the Unix epoch, or until the
-    /// principal's API key is revoked. If the device already has [`DelegationToken::MAX_PER_DEVICE`]
-    /// tokens, the oldest token is revoked. Returns the new token's id and the token.
-    fn delegate(
-        &self,
-        principal: &Principal,
-        expires_ms: u64,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<(u64, DelegationToken), RelayError>>;
-
-    /// Returns the device that issued a delegation token, and the time until the token expires.
-    /// No other method accepts such a token.
+    /// The principal is valid only for [`crate::Messaging::connect`]. Like the first use of an API
+    /// key, the call ends the time in which anyone can register the device without a signature.
     ///
-    /// The caller must drop the principal and its session when that time has passed.
-    fn authenticate_delegate(
-        &self,
-        token: &DelegationToken,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<(Principal, Duration), RelayError>>;
-
-    /// Revokes a delegation token of the device, with the guarantees of [`Auth::revoke_keys`].
-    /// Does nothing if the device has no credential with this id.
-    fn revoke_delegation(
+    /// # Errors
+    /// Returns [`RelayError::Unauthenticated`] if the device has another key, is banned, or has
+    /// revoked its delegations since `issued_ms`.
+    fn authenticate_delegation(
         &self,
         device: &DeviceId,
-        id: u64,
+        public_key: [u8; 32],
+        issued_ms: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Principal, RelayError>>;
+
+    /// Revokes the delegations that the device issued until `until_ms`, in Unix milliseconds. Closes
+    /// the connections of all its gateways, with the guarantees of [`Auth::revoke_keys`].
+    fn revoke_delegations(
+        &self,
+        device: &DeviceId,
+        until_ms: u64,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 }
@@ -181,34 +181,6 @@ impl ApiKey {
 impl std::fmt::Debug for ApiKey {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("ApiKey(…)")
-    }
-}
-
-/// A credential that a device gives to a gateway in place of its API key. Never logged.
-///
-/// The format is that of an [`ApiKey`], but with the prefix `hgd1_`, and with the expiry time
-/// (big-endian `u64`) after the secret.
-#[derive(Clone, PartialEq, Eq)]
-pub struct DelegationToken(String);
-
-impl DelegationToken {
-    /// Maximum number of tokens per device: a current token and its replacement for two gateways.
-    pub const MAX_PER_DEVICE: usize = 4;
-
-    /// Returns the secret token text to give to the gateway.
-    pub fn expose(&self) -> &str {
-        &self.0
-    }
-
-    /// Wraps `text` without validating it.
-    pub fn from_text(text: &str) -> Self {
-        Self(text.to_owned())
-    }
-}
-
-impl std::fmt::Debug for DelegationToken {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("DelegationToken(…)")
     }
 }
 

@@ -1,11 +1,11 @@
-//! Format, hashing and caching of API keys and delegation tokens.
+//! Format, hashing and caching of API keys.
 //!
 //! A node caches a key only under a lease from the leader of the key's shard. This limits how long
 //! a revoked key can remain usable.
 
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use heliograph_cache::TableSpec;
-use heliograph_cluster_api::{ApiKey, DelegationToken, Env};
+use heliograph_cluster_api::{ApiKey, Env};
 use subtle::ConstantTimeEq;
 
 use super::{cache::DeviceCache, credentials::KeyRecord};
@@ -16,8 +16,6 @@ use crate::{
 
 /// Prefix of every API key.
 const PREFIX: &str = "hg1_";
-/// Prefix of every delegation token.
-const TOKEN_PREFIX: &str = "hgd1_";
 /// Length of an API key after Base64 decoding: the device's hash slot (2 bytes), the key id (8
 /// bytes) and the secret (32 bytes).
 const KEY_BYTES: usize = 42;
@@ -25,46 +23,33 @@ const KEY_BYTES: usize = 42;
 /// one request to the shard's leader, so the cache need not hold the keys of idle devices.
 const KEY_CACHE: TableSpec = TableSpec { name: "api_keys", memory_divisor: 256, entry_bytes: 288 };
 
-/// The decoded fields of an API key or a delegation token.
+/// The decoded fields of an API key.
 pub(crate) struct KeyParts {
     pub(crate) slot: Slot,
     pub(crate) key_id: u64,
     secret: [u8; 32],
-    /// The expiry time of a delegation token, in Unix milliseconds. `None` for an API key.
-    pub(crate) expires_ms: Option<u64>,
 }
 
 impl KeyParts {
-    /// Generates a random credential for a device whose id hashes to `slot`.
-    pub(crate) fn generate(slot: Slot, expires_ms: Option<u64>, env: &Env) -> Self {
+    /// Generates a random API key for a device whose id hashes to `slot`.
+    pub(crate) fn generate(slot: Slot, env: &Env) -> Self {
         let mut secret = [0; 32];
         env.entropy.fill(&mut secret);
-        Self { slot, key_id: env.random_u64(), secret, expires_ms }
+        Self { slot, key_id: env.random_u64(), secret }
     }
 
     /// Parses an API key. Returns `None` if the key is malformed.
     pub(crate) fn parse(key: &ApiKey) -> Option<Self> {
-        Self::decode(key.expose().strip_prefix(PREFIX)?).filter(|key| key.expires_ms.is_none())
-    }
-
-    /// Parses a delegation token. Returns `None` if the token is malformed.
-    pub(crate) fn parse_token(token: &DelegationToken) -> Option<Self> {
-        let text = token.expose().strip_prefix(TOKEN_PREFIX)?;
-        Self::decode(text).filter(|token| token.expires_ms.is_some())
-    }
-
-    fn decode(text: &str) -> Option<Self> {
-        let mut bytes = [0; KEY_BYTES + size_of::<u64>()];
+        let (text, mut bytes) = (key.expose().strip_prefix(PREFIX)?, [0; KEY_BYTES]);
         // Decoding fails if the text is too long for the buffer.
-        let length = URL_SAFE_NO_PAD.decode_slice(text, &mut bytes).ok()?;
-        let expires_ms = match bytes.get(KEY_BYTES..length)? {
-            [] => None,
-            expiry => Some(u64::from_be_bytes(expiry.try_into().ok()?)),
-        };
+        URL_SAFE_NO_PAD
+            .decode_slice(text, &mut bytes)
+            .ok()
+            .filter(|length| *length == KEY_BYTES)?;
         let slot = u16::from_be_bytes([bytes[0], bytes[1]]);
         let key_id = u64::from_be_bytes(bytes[2..10].try_into().ok()?);
         let secret = bytes[10..KEY_BYTES].try_into().ok()?;
-        (slot < SLOT_COUNT).then_some(Self { slot: Slot(slot), key_id, secret, expires_ms })
+        (slot < SLOT_COUNT).then_some(Self { slot: Slot(slot), key_id, secret })
     }
 
     /// Encodes the API key as the text that is given to the device.
@@ -72,26 +57,18 @@ impl KeyParts {
         ApiKey::from_text(&format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(self.to_bytes())))
     }
 
-    /// Encodes the delegation token as the text that is given to the device.
-    pub(crate) fn to_token(&self) -> DelegationToken {
-        let text = URL_SAFE_NO_PAD.encode(self.to_bytes());
-        DelegationToken::from_text(&format!("{TOKEN_PREFIX}{text}"))
-    }
-
     fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(KEY_BYTES);
         bytes.extend_from_slice(&self.slot.0.to_be_bytes());
         bytes.extend_from_slice(&self.key_id.to_be_bytes());
         bytes.extend_from_slice(&self.secret);
-        bytes.extend(self.expires_ms.into_iter().flat_map(u64::to_be_bytes));
         bytes
     }
 
     /// Returns the hash of this API key that the shard stores. It is the BLAKE3 hash of the key's
     /// fields, keyed with the cluster secret `api-keys`.
     ///
-    /// The key id acts as a salt, so equal secrets have different hashes. The hash covers a
-    /// token's expiry time, so a gateway can neither extend the token nor turn it into an API key.
+    /// The key id acts as a salt, so equal secrets have different hashes.
     pub(crate) fn hash(&self, secret_key: &[u8; 32]) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_keyed(secret_key);
         hasher.update(b"heliograph api key v1");
@@ -129,12 +106,7 @@ mod tests {
     use crate::model::{DeviceId, MailboxKey};
 
     fn parts(slot: u16) -> KeyParts {
-        KeyParts {
-            slot: Slot(slot),
-            key_id: 0x0102_0304_0506_0708,
-            secret: [7; 32],
-            expires_ms: None,
-        }
+        KeyParts { slot: Slot(slot), key_id: 0x0102_0304_0506_0708, secret: [7; 32] }
     }
 
     #[test]
@@ -163,18 +135,6 @@ mod tests {
         ];
         for text in invalid {
             assert!(KeyParts::parse(&ApiKey::from_text(&text)).is_none());
-        }
-    }
-
-    #[test]
-    fn delegation_token_cannot_be_extended_or_turned_into_api_key() {
-        let token = KeyParts { expires_ms: Some(5), ..parts(1) };
-        let (text, hash) = (token.to_token(), token.hash(&[1; 32]));
-        assert_eq!(KeyParts::parse_token(&text).unwrap().hash(&[1; 32]), hash);
-        assert!(KeyParts::parse(&token.to_api_key()).is_none());
-        assert!(KeyParts::parse_token(&parts(1).to_token()).is_none());
-        for expires_ms in [None, Some(6)] {
-            assert_ne!(KeyParts { expires_ms, ..parts(1) }.hash(&[1; 32]), hash);
         }
     }
 

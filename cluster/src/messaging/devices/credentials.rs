@@ -1,4 +1,4 @@
-//! The requests that look up API keys for a node to cache, and that revoke API keys.
+//! The requests that look up API keys for a node to cache, check delegations, and revoke both.
 
 use futures_util::future::try_join_all;
 use heliograph_cluster_api::{AcceptPolicy, storage::NetworkId};
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::admin::{Purge, purge};
 use crate::{
     machine::{
-        ApiKeyRow, Ban, Calendar, Command, queries,
+        ApiKeyRow, Ban, Calendar, Command, DeviceRow, queries,
         typed::{self, TypedCommand},
     },
     messaging::{
@@ -77,15 +77,14 @@ pub(crate) struct SenderRecord {
     pub(crate) proven_key: Option<[u8; 32]>,
 }
 
-impl KeyRecord {
+impl SenderRecord {
     pub(crate) fn into_principal(
         self,
+        device: DeviceId,
         key_id: u64,
         secret_version: u32,
     ) -> heliograph_cluster_api::Principal {
-        let SenderRecord { registered_ms, auto_approves_contacts, network, proven_key } =
-            self.sender;
-        let device = self.device;
+        let Self { registered_ms, auto_approves_contacts, network, proven_key } = self;
         heliograph_cluster_api::Principal {
             device,
             key_id,
@@ -157,16 +156,89 @@ fn read_key(
     let Some(key) = queries::api_key(rows, slot, key_id)? else { return Ok(None) };
     let ApiKeyRow { device, mailbox, hash, replaces, .. } = key;
     let row = queries::device(rows, &mailbox)?;
-    let sender = SenderRecord {
-        proven_key: row.as_ref().and_then(|row| row.proven_key()),
-        registered_ms: row.as_ref().map_or(0, |row| calendar.to_date_ms(row.registered_ms)),
-        auto_approves_contacts: queries::accept_policy(rows, &mailbox)? == AcceptPolicy::Contacted,
-        network: queries::device_owner(rows, &mailbox)?
-            .map(|owner| owner.network)
-            .unwrap_or_default(),
-    };
+    let sender = read_sender(rows, &mailbox, row.as_ref(), calendar)?;
     let is_first_use = replaces.is_some() || row.is_some_and(|row| row.ownership.is_unused());
     Ok(Some(FoundKey { record: KeyRecord { device, mailbox, hash, sender }, is_first_use }))
+}
+
+fn read_sender(
+    rows: &dyn RowsRead,
+    mailbox: &MailboxKey,
+    row: Option<&DeviceRow>,
+    calendar: &Calendar,
+) -> Result<SenderRecord, storage::Error> {
+    Ok(SenderRecord {
+        proven_key: row.and_then(DeviceRow::proven_key),
+        registered_ms: row.map_or(0, |row| calendar.to_date_ms(row.registered_ms)),
+        auto_approves_contacts: queries::accept_policy(rows, mailbox)? == AcceptPolicy::Contacted,
+        network: queries::device_owner(rows, mailbox)?.map(|it| it.network).unwrap_or_default(),
+    })
+}
+
+/// Checks that a delegation has the device's key and is not revoked. The response has the id for the
+/// gateway's session. It is not cached, because the subscription checks that id again.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct CheckDelegation {
+    pub(crate) mailbox: MailboxKey,
+    #[serde(with = "serde_bytes")]
+    pub(crate) public_key: [u8; 32],
+    /// The delegation's time of issue, in milliseconds since the Unix epoch.
+    pub(crate) issued_ms: u64,
+}
+
+impl ShardRequest for CheckDelegation {
+    const NAME: &str = "CheckDelegation";
+    type Response = Option<(u64, SenderRecord)>;
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
+        let Self { mailbox, public_key, issued_ms } = self;
+        let (shard, _) = leader.shards.require_slot_leader(mailbox.slot())?;
+        let calendar = shard.calendar();
+        let read = |rows: &dyn RowsRead| {
+            let row = queries::device(rows, &mailbox)?
+                .filter(|row| row.public_key == public_key && issued_ms > row.not_before_ms);
+            let sender = read_sender(rows, &mailbox, row.as_ref(), &calendar)?;
+            Ok(row.and_then(|row| Some((row.delegation_id()?, sender, row.last_issued_ms))))
+        };
+        let found = shard.read_async(read).await.map_err(storage_error)?;
+        // A split may have moved the device while it was being read from disk.
+        if !shard.owns(mailbox.slot()) {
+            return Err(LeaderError::WrongShard);
+        }
+        if let Some((delegation_id, _, last_issued_ms)) = found
+            && issued_ms > last_issued_ms
+        {
+            let command = Command::UseDelegation { mailbox, delegation_id, issued_ms };
+            propose(&shard, typed::ignore_outcome(command), call.deadline).await?;
+        }
+        Ok(found.map(|(key_id, sender, _)| (key_id, sender)))
+    }
+}
+
+/// Revokes a device's delegations. The leader responds once no node accepts them.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RevokeDelegations {
+    pub(crate) mailbox: MailboxKey,
+    /// The latest time of issue to revoke, in milliseconds since the Unix epoch.
+    pub(crate) until_ms: u64,
+}
+
+impl ShardRequest for RevokeDelegations {
+    const NAME: &str = "RevokeDelegations";
+    type Response = ();
+
+    fn target(&self) -> Target {
+        Target::Slot(self.mailbox.slot())
+    }
+
+    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<()> {
+        let command = typed::revoke_delegations(self.mailbox, self.until_ms);
+        revoke(leader, self.mailbox, command, None, call.deadline).await
+    }
 }
 
 /// Revokes one or all of a device's API keys. The leader responds once no node accepts those keys.
@@ -187,7 +259,8 @@ impl ShardRequest for RevokeKeys {
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<()> {
         let Self { mailbox, key_id } = self;
-        revoke(leader, self, typed::revoke_key(mailbox, key_id), call.deadline).await
+        let command = typed::revoke_key(mailbox, key_id);
+        revoke(leader, mailbox, command, Some(KeyEvent::Revoked(key_id)), call.deadline).await
     }
 }
 
@@ -206,26 +279,30 @@ impl ShardRequest for Ban {
             let (shard, _) = leader.shards.require_slot_leader(self.mailbox.slot())?;
             purge(&shard, &[self.mailbox], Purge::AllWhileBanned, call.deadline).await?;
         }
-        let keys = RevokeKeys { mailbox: self.mailbox, key_id: None };
-        revoke(leader, keys, typed::ban(self), call.deadline).await
+        let (mailbox, event) = (self.mailbox, Some(KeyEvent::Revoked(None)));
+        revoke(leader, mailbox, typed::ban(self), event, call.deadline).await
     }
 }
 
-/// Proposes a command that revokes API keys, and waits until no node accepts them.
+/// Proposes a command that revokes credentials, and waits until no node accepts them. `requested` is
+/// announced even if the command changes nothing, because an earlier attempt may not have finished.
 async fn revoke(
     leader: &Leader,
-    RevokeKeys { mailbox, key_id }: RevokeKeys,
+    mailbox: MailboxKey,
     command: TypedCommand<Vec<u64>>,
+    requested: Option<KeyEvent>,
     deadline: Instant,
 ) -> LeaderResult<()> {
     let (shard, fence) = leader.shards.require_slot_leader(mailbox.slot())?;
     let leader_since = leader.grantor.enter_term(fence);
     let key_ids = propose(&shard, command, deadline).await?;
-    // Revoking one API key also revokes the delegation tokens that the key issued.
-    let tokens = key_ids.into_iter().filter(|id| key_id.is_some_and(|key_id| key_id != *id));
-    let notifications = tokens.map(Some).chain([key_id]).map(|key_id| {
-        leader.key_holders.notify_key_holders(mailbox, KeyEvent::Revoked(key_id), deadline)
-    });
+    let others = key_ids
+        .into_iter()
+        .map(|id| KeyEvent::Revoked(Some(id)))
+        .filter(|event| requested != Some(*event) && requested != Some(KeyEvent::Revoked(None)));
+    let notifications = others
+        .chain(requested)
+        .map(|event| leader.key_holders.notify_key_holders(mailbox, event, deadline));
     try_join_all(notifications).await?;
     wait_for_previous_leases(leader_since, deadline).await
 }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     machine::{
-        Delegate, Register, ReleaseDevice, RotateKey, SetRecoveryCode,
+        Register, ReleaseDevice, RotateKey, SetRecoveryCode,
         typed::{self, NewKeyStatus, Redeemed},
     },
     messaging::{
@@ -53,22 +53,6 @@ impl ShardRequest for RotateKey {
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
         let shard = leader.shards.replica(self.mailbox.slot())?;
         propose(&shard, typed::rotate_key(self), call.deadline).await
-    }
-}
-
-/// Issues a delegation token.
-impl ShardRequest for Delegate {
-    const NAME: &str = "Delegate";
-    const IS_COMMAND: bool = true;
-    type Response = Result<NewKeyStatus, RelayError>;
-
-    fn target(&self) -> Target {
-        Target::Slot(self.mailbox.slot())
-    }
-
-    async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
-        let shard = leader.shards.replica(self.mailbox.slot())?;
-        propose(&shard, typed::delegate(self), call.deadline).await
     }
 }
 

@@ -1,11 +1,8 @@
 //! Device registration, API keys, recovery codes and resume tickets.
 
-use std::time::Duration;
-
 use heliograph_cluster_api::{
-    ApiKey, Auth, DelegationToken, Principal, RecoveryCode, RecoveryProof, Registration,
-    RegistrationProof, RelayError, ResumeHint, ResumeTicket, RevokeScope, Secret, SecretName,
-    Secrets,
+    ApiKey, Auth, Principal, RecoveryCode, RecoveryProof, Registration, RegistrationProof,
+    RelayError, ResumeHint, ResumeTicket, RevokeScope, Secret, SecretName, Secrets,
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
@@ -13,13 +10,15 @@ use tokio::time::Instant;
 use super::ClusterRelay;
 use crate::{
     machine::{
-        Delegate, RecoveryProofHash, Register, RegistrationRules, ReleaseDevice, RotateKey,
-        SetRecoveryCode, typed::NewKeyStatus,
+        RecoveryProofHash, Register, RegistrationRules, ReleaseDevice, RotateKey, SetRecoveryCode,
+        typed::NewKeyStatus,
     },
     messaging::{
         devices::{
             api_keys::{CachedKey, KeyParts},
-            credentials::{Authenticate, KeyRecord, LeasedKey, RevokeKeys},
+            credentials::{
+                Authenticate, CheckDelegation, KeyRecord, LeasedKey, RevokeDelegations, RevokeKeys,
+            },
             registration::Recover,
             tickets::{self, Bearer, TICKET_TTL},
         },
@@ -56,7 +55,7 @@ fn ticket_key(secrets: &Secrets) -> [u8; 32] {
     blake3::keyed_hash(secrets.get(challenges).key(), secrets.get(api_keys).key()).into()
 }
 
-/// Converts the error of a request in which an API key issues another credential. `DeviceTaken`
+/// Converts the error of a request in which an API key issues another key. `DeviceTaken`
 /// then means that the key was revoked after the client authenticated with it.
 fn caller_key_error(error: RelayError) -> RelayError {
     match error {
@@ -75,7 +74,7 @@ impl Auth for ClusterRelay {
             let command = self.build_register_command(request)?;
             let register = |key_id, key_hash| Register { key_id, key_hash, ..command.clone() };
             let secret = self.secret(SecretName::ApiKeys)?;
-            let key = self.issue_key(&command.mailbox, &secret, None, register, deadline).await?;
+            let key = self.issue_key(&command.mailbox, &secret, register, deadline).await?;
             Ok(key.to_api_key())
         })
     }
@@ -125,7 +124,7 @@ impl Auth for ClusterRelay {
                 let register = Register { key_id, key_hash, ..command.clone() };
                 Recover { code, register }
             };
-            Ok(self.issue_key(&mailbox, &secret, None, recover, deadline).await?.to_api_key())
+            Ok(self.issue_key(&mailbox, &secret, recover, deadline).await?.to_api_key())
         })
     }
 
@@ -223,7 +222,11 @@ impl Auth for ClusterRelay {
             if record.device != principal.device {
                 return Err(RelayError::Unauthenticated);
             }
-            Ok(record.into_principal(principal.key_id, principal.secret_version))
+            Ok(record.sender.into_principal(
+                record.device,
+                principal.key_id,
+                principal.secret_version,
+            ))
         })
     }
 
@@ -237,54 +240,37 @@ impl Auth for ClusterRelay {
             let (mailbox, old_key_id) = (self.router.mailbox(&principal.device)?, principal.key_id);
             let rotate = |key_id, key_hash| RotateKey { mailbox, old_key_id, key_id, key_hash };
             let secret = self.secret_of(&principal)?;
-            let key = self.issue_key(&mailbox, &secret, None, rotate, deadline).await;
+            let key = self.issue_key(&mailbox, &secret, rotate, deadline).await;
             Ok(key.map_err(caller_key_error)?.to_api_key())
         })
     }
 
-    fn delegate(
-        &self,
-        principal: &Principal,
-        expires_ms: u64,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<(u64, DelegationToken), RelayError>> {
-        let principal = principal.clone();
-        Box::pin(async move {
-            let (mailbox, issuer) = (self.router.mailbox(&principal.device)?, principal.key_id);
-            let delegate = |key_id, key_hash| Delegate { mailbox, issuer, key_id, key_hash };
-            let secret = self.secret_of(&principal)?;
-            let token =
-                self.issue_key(&mailbox, &secret, Some(expires_ms), delegate, deadline).await;
-            token.map(|token| (token.key_id, token.to_token())).map_err(caller_key_error)
-        })
-    }
-
-    fn authenticate_delegate(
-        &self,
-        token: &DelegationToken,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<(Principal, Duration), RelayError>> {
-        let token = KeyParts::parse_token(token);
-        Box::pin(async move {
-            let token = token.ok_or(RelayError::Unauthenticated)?;
-            let expires_ms = token.expires_ms.ok_or(RelayError::Unauthenticated)?;
-            let principal = self.verify_key(token, deadline).await?;
-            match expires_ms.saturating_sub(self.process.env.clock.wall_ms()) {
-                0 => Err(RelayError::Unauthenticated),
-                remaining_ms => Ok((principal, Duration::from_millis(remaining_ms))),
-            }
-        })
-    }
-
-    fn revoke_delegation(
+    fn authenticate_delegation(
         &self,
         device: &DeviceId,
-        id: u64,
+        public_key: [u8; 32],
+        issued_ms: u64,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Principal, RelayError>> {
+        let device = device.clone();
+        Box::pin(async move {
+            let mailbox = self.router.mailbox(&device)?;
+            let request = CheckDelegation { mailbox, public_key, issued_ms };
+            let found = self.router.call(&request, deadline).await?;
+            let (key_id, sender) = found.ok_or(RelayError::Unauthenticated)?;
+            Ok(sender.into_principal(device, key_id, self.secret(SecretName::ApiKeys)?.version))
+        })
+    }
+
+    fn revoke_delegations(
+        &self,
+        device: &DeviceId,
+        until_ms: u64,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<(), RelayError>> {
         let mailbox = self.router.mailbox(device);
         Box::pin(async move {
-            self.router.call(&RevokeKeys { mailbox: mailbox?, key_id: Some(id) }, deadline).await
+            self.router.call(&RevokeDelegations { mailbox: mailbox?, until_ms }, deadline).await
         })
     }
 
@@ -338,17 +324,16 @@ impl ClusterRelay {
     }
 
     /// Generates an API key and stores it on the device's shard. `request` builds the request from
-    /// the key's id and hash. With `expires_ms`, the key is a delegation token.
+    /// the key's id and hash.
     async fn issue_key<R: ShardRequest<Response = Result<NewKeyStatus, RelayError>>>(
         &self,
         mailbox: &MailboxKey,
         secret: &Secret,
-        expires_ms: Option<u64>,
         request: impl Fn(u64, [u8; 32]) -> R,
         deadline: Instant,
     ) -> Result<KeyParts, RelayError> {
         for _ in 0..MAX_KEY_ID_ATTEMPTS {
-            let key = KeyParts::generate(mailbox.slot(), expires_ms, &self.process.env);
+            let key = KeyParts::generate(mailbox.slot(), &self.process.env);
             let request = request(key.key_id, key.hash(secret.key()));
             match self.router.call(&request, deadline).await?? {
                 NewKeyStatus::Stored => return Ok(key),
@@ -364,7 +349,7 @@ impl ClusterRelay {
         if !key.matches(&record, secret.key()) {
             return Err(RelayError::Unauthenticated);
         }
-        Ok(record.into_principal(key.key_id, secret.version))
+        Ok(record.sender.into_principal(record.device, key.key_id, secret.version))
     }
 
     /// Returns an API key's record from the cache, or fetches it from the shard's leader.

@@ -136,8 +136,13 @@ fn subscribe_one(
             return Ok(SubscribeResult::Rejected);
         }
     }
-    let key = handle.read(|rows| queries::api_key(rows, entry.mailbox.slot(), entry.key_id));
-    if key.map_err(storage_error)?.is_none_or(|key| key.mailbox != entry.mailbox) {
+    let is_authorized = handle.read(|rows| {
+        let key = queries::api_key(rows, entry.mailbox.slot(), entry.key_id)?;
+        Ok(key.is_some_and(|key| key.mailbox == entry.mailbox)
+            || queries::device(rows, &entry.mailbox)?
+                .is_some_and(|device| device.delegation_id() == Some(entry.key_id)))
+    });
+    if !is_authorized.map_err(storage_error)? {
         leader.mailboxes.on_orphaned(from, entry.session_id);
         return Ok(SubscribeResult::Revoked);
     }

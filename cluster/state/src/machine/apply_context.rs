@@ -7,6 +7,9 @@ use super::{Effect, mailbox::cache::MailboxCache};
 pub(crate) struct ApplyContext<'a, R: ?Sized> {
     pub(super) rows: &'a mut R,
     pub(super) mailboxes: MailboxCache,
+    /// The date of the batch, for comparison with the clocks of clients. It is in milliseconds since
+    /// the Unix epoch, and differs from the shard time after a clock jump or a downtime.
+    pub(super) date_ms: u64,
     /// Effects collected so far, or `None` if effects are not being collected.
     pub(super) effects: Option<Vec<Effect>>,
 }

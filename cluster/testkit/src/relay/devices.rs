@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 
 use heliograph_cluster_api::{
-    ApiKey, DelegationToken, Env, RecoveryCode, RecoveryCodes, RecoveryProof, Registration,
+    ApiKey, Env, MAX_DELEGATION_SKEW_MS, RecoveryCode, RecoveryCodes, RecoveryProof, Registration,
     RegistrationProof, RelayError, SetCodeError, model::DeviceId, storage::NetworkId,
 };
 
@@ -14,6 +14,9 @@ const NO_OWNER: [u8; 32] = [0xff; 32];
 pub(super) struct Device {
     public_key: [u8; 32],
     pub(super) registered_ms: u64,
+    /// The time until which delegations are revoked, which is also the key id of their sessions.
+    not_before_ms: u64,
+    last_issued_ms: u64,
     /// Whether the device has signed a registration.
     is_proven: bool,
     /// Whether the device has used an API key.
@@ -29,7 +32,8 @@ impl Device {
     }
 
     fn new(public_key: [u8; 32], is_proven: bool) -> Self {
-        Self { public_key, registered_ms: now_ms(), is_proven, ..Self::default() }
+        let (registered_ms, not_before_ms) = (now_ms(), now_ms() - MAX_DELEGATION_SKEW_MS);
+        Self { public_key, registered_ms, not_before_ms, is_proven, ..Self::default() }
     }
 }
 
@@ -40,21 +44,10 @@ struct Key {
     replaces: Option<u64>,
 }
 
-struct Delegation {
-    token: DelegationToken,
-    device: DeviceId,
-    id: u64,
-    /// The id of the API key that issued the token.
-    issuer: u64,
-    expires_ms: u64,
-}
-
 #[derive(Default)]
 pub(super) struct Devices {
     pub(super) all: BTreeMap<DeviceId, Device>,
     keys: HashMap<String, Key>,
-    /// The delegation tokens of all devices, oldest first.
-    delegations: Vec<Delegation>,
     last_key_id: u64,
     /// Set when a key may have been revoked, until the relay has closed the key's connections.
     pub(super) has_revoked: bool,
@@ -78,39 +71,40 @@ impl Devices {
     }
 
     pub(super) fn key_ids(&self, device: &DeviceId) -> impl Iterator<Item = u64> {
-        let keys = self.keys.values().filter(move |key| key.device == *device);
-        keys.map(|key| key.id).chain(self.delegation_ids(device))
+        self.keys.values().filter(move |key| key.device == *device).map(|key| key.id)
     }
 
-    fn delegation_ids(&self, device: &DeviceId) -> impl Iterator<Item = u64> {
-        self.delegations.iter().filter(move |token| token.device == *device).map(|token| token.id)
-    }
-
-    pub(super) fn delegate(
+    /// Records the use of a delegation, and returns the key id for its session.
+    pub(super) fn use_delegation(
         &mut self,
-        device: &DeviceId,
-        issuer: u64,
-        expires_ms: u64,
-    ) -> (u64, DelegationToken) {
-        let existing: Vec<u64> = self.delegation_ids(device).collect();
-        if existing.len() == DelegationToken::MAX_PER_DEVICE {
-            self.revoke_key(existing[0]);
+        id: &DeviceId,
+        public_key: [u8; 32],
+        issued_ms: u64,
+    ) -> Result<u64, RelayError> {
+        let device = self.all.get_mut(id).filter(|device| {
+            device.public_key == public_key && issued_ms > device.not_before_ms && !device.is_banned
+        });
+        let device = device.ok_or(RelayError::Unauthenticated)?;
+        device.last_issued_ms = device.last_issued_ms.max(issued_ms);
+        if !std::mem::replace(&mut device.is_used, true) && !device.is_proven {
+            let first = self.keys.values().filter(|key| key.device == *id).map(|key| key.id).min();
+            self.keys.retain(|_, key| key.device != *id || Some(key.id) == first);
         }
-        self.last_key_id += 1;
-        let (id, device) = (self.last_key_id, device.clone());
-        let token = DelegationToken::from_text(&format!("hgd1_{id:067}"));
-        self.delegations.push(Delegation { token: token.clone(), device, id, issuer, expires_ms });
-        (id, token)
+        Ok(device.not_before_ms)
     }
 
-    /// Returns the device, the id and the remaining milliseconds of a valid delegation token.
-    pub(super) fn find_delegation(&self, token: &DelegationToken) -> Option<(DeviceId, u64, u64)> {
-        let found = self.delegations.iter().find(|delegation| delegation.token == *token)?;
-        Some((found.device.clone(), found.id, found.expires_ms.checked_sub(now_ms())?))
+    pub(super) fn revoke_delegations(&mut self, id: &DeviceId, until_ms: u64) {
+        self.has_revoked = true;
+        if let Some(device) = self.all.get_mut(id) {
+            device.not_before_ms =
+                until_ms.max(device.not_before_ms + 1).max(device.last_issued_ms);
+        }
     }
 
-    pub(super) fn check_key(&self, device: &DeviceId, key_id: u64) -> Result<(), RelayError> {
-        self.key_ids(device).any(|id| id == key_id).then_some(()).ok_or(RelayError::Unauthenticated)
+    pub(super) fn check_key(&self, id: &DeviceId, key_id: u64) -> Result<(), RelayError> {
+        let is_delegation = self.all.get(id).is_some_and(|device| device.not_before_ms == key_id);
+        let is_valid = is_delegation || self.key_ids(id).any(|id| id == key_id);
+        is_valid.then_some(()).ok_or(RelayError::Unauthenticated)
     }
 
     pub(super) fn issue_key(&mut self, device: &DeviceId, replaces: Option<u64>) -> ApiKey {
@@ -124,18 +118,16 @@ impl Devices {
     pub(super) fn revoke_key(&mut self, key_id: u64) {
         self.has_revoked = true;
         self.keys.retain(|_, key| key.id != key_id);
-        self.delegations.retain(|token| token.id != key_id && token.issuer != key_id);
     }
 
     pub(super) fn revoke_all_keys(&mut self, device: &DeviceId) {
         self.has_revoked = true;
         self.keys.retain(|_, key| key.device != *device);
-        self.delegations.retain(|token| token.device != *device);
     }
 
     /// Creates a device that registered long ago, unless the device exists.
     pub(super) fn add_established(&mut self, id: &DeviceId) {
-        let established = Device { is_proven: true, is_used: true, ..Device::default() };
+        let established = Device { is_used: true, registered_ms: 0, ..Device::new([0; 32], true) };
         self.all.entry(id.clone()).or_insert(established);
     }
 
@@ -203,11 +195,13 @@ impl Devices {
         since_ms: u64,
     ) -> Result<bool, RelayError> {
         let device = self.get(id)?;
+        let last_issued_ms = device.as_ref().map_or(0, |old| old.last_issued_ms);
         if device.is_some_and(|old| old.public_key == public_key && old.registered_ms >= since_ms) {
             return Ok(false);
         }
         self.revoke_all_keys(id);
-        self.all.insert(id.clone(), Device::new(public_key, false));
+        self.all.insert(id.clone(), Device { last_issued_ms, ..Device::new(public_key, false) });
+        self.revoke_delegations(id, now_ms());
         Ok(true)
     }
 
@@ -247,6 +241,7 @@ impl Devices {
         *device =
             Device { recovery_codes, ..Device::new(request.public_key, request.proof.is_signed()) };
         self.revoke_all_keys(&request.device);
+        self.revoke_delegations(&request.device, now_ms());
         Ok(Some(self.issue_key(&request.device, None)))
     }
 
@@ -261,6 +256,7 @@ impl Devices {
             is_banned: true,
             ..Device::default()
         };
+        self.revoke_delegations(id, now_ms());
     }
 
     /// Returns `true` if the device was banned and is now deleted.

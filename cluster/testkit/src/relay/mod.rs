@@ -15,12 +15,11 @@ use std::{
 
 use heliograph_cluster_api::{
     AcceptPolicy, Accepted, AckItem, ApiKey, Auth, BoxFuture, CALL_OFFER_TTL, CloseReason,
-    Connectivity, ContactChange, ContactState, Contacts, DelegationToken, DeliveryWindow,
-    DeviceAdmin, DeviceCursor, DeviceInfo, DevicePage, EphemeralFrame, EphemeralOutcome,
-    FetchOptions, MessageRef, MessageStatus, Messaging, NewMessage, NodeInfo, Principal, Push,
-    PushSink, Quota, QuotaCheck, RecoveryCode, RecoveryProof, Registration, RelayError,
-    RelayHealth, RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage, Session,
-    Settings, SignalKind, WakeReason, WakeUp,
+    Connectivity, ContactChange, ContactState, Contacts, DeliveryWindow, DeviceAdmin, DeviceCursor,
+    DeviceInfo, DevicePage, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef,
+    MessageStatus, Messaging, NewMessage, NodeInfo, Principal, Push, PushSink, Quota, QuotaCheck,
+    RecoveryCode, RecoveryProof, Registration, RelayError, RelayHealth, RelayStatus, ResumeHint,
+    ResumeTicket, RevokeScope, SenderUsage, Session, Settings, SignalKind, WakeReason, WakeUp,
     entities::{MailboxMessage, NoticeRules},
     model::{DeviceId, MAX_CONTENT_BYTES, Message, MessageId, Priority},
     settings::DEFAULT_DEDUP_WINDOW_MS,
@@ -643,35 +642,22 @@ impl Auth for InMemoryRelay {
         })
     }
 
-    fn delegate(
+    fn authenticate_delegation(
         &self,
-        principal: &Principal,
-        expires_ms: u64,
+        device: &DeviceId,
+        public_key: [u8; 32],
+        issued_ms: u64,
         _: Instant,
-    ) -> Reply<'_, (u64, DelegationToken)> {
+    ) -> Reply<'_, Principal> {
         self.call(|state| {
-            state.devices.check_key(&principal.device, principal.key_id)?;
-            Ok(state.devices.delegate(&principal.device, principal.key_id, expires_ms))
+            let key_id = state.devices.use_delegation(device, public_key, issued_ms)?;
+            Ok(state.principal(device.clone(), key_id))
         })
     }
 
-    fn authenticate_delegate(
-        &self,
-        token: &DelegationToken,
-        _: Instant,
-    ) -> Reply<'_, (Principal, Duration)> {
-        self.call(|state| {
-            let found = state.devices.find_delegation(token);
-            let (device, id, remaining_ms) = found.ok_or(RelayError::Unauthenticated)?;
-            Ok((state.principal(device, id), Duration::from_millis(remaining_ms)))
-        })
-    }
-
-    fn revoke_delegation(&self, device: &DeviceId, id: u64, _: Instant) -> Reply<'_, ()> {
-        self.faulty_call(|State { devices, .. }| {
-            if devices.check_key(device, id).is_ok() {
-                devices.revoke_key(id);
-            }
+    fn revoke_delegations(&self, device: &DeviceId, until_ms: u64, _: Instant) -> Reply<'_, ()> {
+        self.faulty_call(|state| {
+            state.devices.revoke_delegations(device, until_ms);
             Ok(())
         })
     }
@@ -711,6 +697,7 @@ impl Auth for InMemoryRelay {
     fn rotate_key(&self, principal: &Principal, _: Instant) -> Reply<'_, ApiKey> {
         self.call(|state| {
             state.devices.check_key(&principal.device, principal.key_id)?;
+            state.devices.revoke_delegations(&principal.device, devices::now_ms());
             Ok(state.devices.issue_key(&principal.device, Some(principal.key_id)))
         })
     }
@@ -718,6 +705,7 @@ impl Auth for InMemoryRelay {
     fn revoke_keys(&self, principal: &Principal, scope: RevokeScope, _: Instant) -> Reply<'_, ()> {
         self.faulty_call(|State { devices, .. }| {
             devices.revoke_key(principal.key_id);
+            devices.revoke_delegations(&principal.device, devices::now_ms());
             if scope == RevokeScope::AllKeys {
                 devices.revoke_all_keys(&principal.device);
             }

@@ -1,8 +1,8 @@
 //! The contract of [`heliograph_cluster_api::Auth`].
 
 use heliograph_cluster_api::{
-    AcceptPolicy, ApiKey, CloseReason, ContactChange, DelegationToken, Env, RecoveryCode,
-    RecoveryProof, Registration, RegistrationProof as Proof,
+    AcceptPolicy, ApiKey, CloseReason, ContactChange, Env, RecoveryCode, RecoveryProof,
+    Registration, RegistrationProof as Proof,
     RelayError::{self, DeviceTaken, InvalidRecoveryCode, Unauthenticated},
     ResumeTicket, RevokeScope,
 };
@@ -22,8 +22,8 @@ contract!(
     recovery_code_transfers_device_once,
     setting_recovery_code_needs_proof_and_is_limited,
     resume_ticket_is_redeemed_once,
-    delegation_token_is_not_an_api_key_and_expires,
-    delegation_is_revoked_by_id_or_with_its_api_key,
+    delegation_needs_key_of_device_and_counts_as_first_use,
+    every_revocation_ends_earlier_delegations,
 );
 
 async fn registered_device_authenticates_and_owns_its_id(services: &Services) {
@@ -93,37 +93,50 @@ async fn revocation_closes_only_connections_of_revoked_keys(services: &Services)
     assert_eq!(open.wait_for_close().await, CloseReason::KeyRevoked);
 }
 
-async fn delegation_token_is_not_an_api_key_and_expires(services: &Services) {
-    let (relay, bob) = (&services.relay, services.sign_up("bob").await);
-    let (_, token) = relay.delegate(&bob, u64::MAX, deadline()).await.unwrap();
-    assert_eq!(relay.authenticate_delegate(&token, deadline()).await.unwrap().0.device, bob.device);
-    let relabeled = token.expose().replacen("hgd1_", "hg1_", 1);
-    for text in [token.expose(), &relabeled, &relabeled[..60]] {
-        assert_eq!(services.authenticate(&ApiKey::from_text(text)).await, Err(Unauthenticated));
+async fn delegation_needs_key_of_device_and_counts_as_first_use(services: &Services) {
+    let own = services.register("bob", OWNER, Proof::None).await.unwrap();
+    let of_gateway = services.register("bob", OWNER, Proof::None).await.unwrap();
+    let attach = async |device, key, issued_ms| {
+        services.relay.authenticate_delegation(&id(device), key, issued_ms, deadline()).await
+    };
+    for (device, key, issued_ms) in
+        [("bob", STRANGER, u64::MAX), ("nobody", OWNER, u64::MAX), ("bob", OWNER, 0)]
+    {
+        assert_eq!(attach(device, key, issued_ms).await, Err(Unauthenticated));
     }
-    let key = relay.rotate_key(&bob, deadline()).await.unwrap();
-    let (_, expired) = relay.delegate(&bob, 1, deadline()).await.unwrap();
-    for token in [DelegationToken::from_text(key.expose()), expired] {
-        assert_eq!(relay.authenticate_delegate(&token, deadline()).await, Err(Unauthenticated));
-    }
+    assert_eq!(attach("bob", OWNER, u64::MAX).await.unwrap().device, id("bob"));
+    assert_eq!(services.authenticate(&of_gateway).await, Err(Unauthenticated));
+    assert_eq!(services.register("bob", OWNER, Proof::None).await, Err(DeviceTaken));
+    services.authenticate(&own).await.unwrap();
 }
 
-async fn delegation_is_revoked_by_id_or_with_its_api_key(services: &Services) {
+async fn every_revocation_ends_earlier_delegations(services: &Services) {
     let relay = &services.relay;
-    for scope in [None, Some(RevokeScope::ThisKey), Some(RevokeScope::AllKeys)] {
-        let bob = services.sign_up("bob").await;
-        let (token_id, token) = relay.delegate(&bob, u64::MAX, deadline()).await.unwrap();
-        relay.revoke_delegation(&id("mallory"), token_id, deadline()).await.unwrap();
-        let (gateway, _) = relay.authenticate_delegate(&token, deadline()).await.unwrap();
+    for name in ["revoke", "rotate", "this-key", "all-keys", "reassign", "ban"] {
+        let bob = services.sign_up(name).await;
+        // The device's clock is a minute ahead.
+        let (device, issued_ms) = (&bob.device, bob.registered_ms + 60_000);
+        let attach =
+            |issued_ms| relay.authenticate_delegation(device, OWNER, issued_ms, deadline());
+        let gateway = attach(issued_ms).await.unwrap();
         let mut connection = services.connect(&gateway);
-        connection.session.clone().send(message("bob", "alice", "m"), deadline()).await.unwrap();
-        match scope {
-            None => relay.revoke_delegation(&bob.device, token_id, deadline()).await.unwrap(),
-            Some(scope) => relay.revoke_keys(&bob, scope, deadline()).await.unwrap(),
-        }
-        assert_eq!(relay.authenticate_delegate(&token, deadline()).await, Err(Unauthenticated));
-        assert_eq!(connection.wait_for_close().await, CloseReason::KeyRevoked);
-        assert_eq!(services.is_valid(&bob).await, scope.is_none());
+        connection.session.clone().send(message(name, "alice", "m"), deadline()).await.unwrap();
+        let result = match name {
+            "revoke" => relay.revoke_delegations(device, 0, deadline()).await,
+            "rotate" => relay.rotate_key(&bob, deadline()).await.map(drop),
+            "this-key" => relay.revoke_keys(&bob, RevokeScope::ThisKey, deadline()).await,
+            "all-keys" => relay.revoke_keys(&bob, RevokeScope::AllKeys, deadline()).await,
+            "reassign" => {
+                relay.reassign_device(device, OWNER, bob.registered_ms + 1, deadline()).await
+            }
+            _ => relay.ban_all(std::slice::from_ref(device), deadline()).await.map(drop),
+        };
+        result.unwrap();
+        assert_eq!(attach(issued_ms).await, Err(Unauthenticated), "{name}");
+        assert_eq!(connection.wait_for_close().await, CloseReason::KeyRevoked, "{name}");
+        // A gateway that authenticated just before the revocation cannot subscribe afterward.
+        assert_eq!(services.connect(&gateway).wait_for_close().await, CloseReason::KeyRevoked);
+        assert_eq!(attach(u64::MAX).await.is_ok(), name != "ban", "{name}");
     }
 }
 

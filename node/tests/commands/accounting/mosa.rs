@@ -36,7 +36,7 @@ pub(super) fn run(tour: &Tour) {
     exercise_files(tour, &alice, &bob);
     exercise_users(tour, &alice, &bob);
     let group = exercise_group(tour, &alice, &bob);
-    exercise_websocket(tour, &alice, &bob, &group);
+    exercise_websocket(tour, &alice, &group);
 }
 
 fn signed(tour: &Tour, device: &str, fields: Value) -> Value {
@@ -68,8 +68,7 @@ fn exercise_credentials(tour: &Tour) {
     let takeover = json!({"device_id": "carol", "public_key": STANDARD.encode(public_key("eve"))});
     tour.fail("", "POST auth/register", 409, takeover);
     let carol = field(&tour.get(&carol, "POST auth/rotate"), "api_key");
-    let delegation = tour.call(&carol, "POST auth/delegations", json!({"ttl_seconds": 600}));
-    tour.get(&carol, &format!("DELETE auth/delegations/{}", field(&delegation, "delegation_id")));
+    tour.get(&carol, "DELETE auth/delegations");
     tour.call(&carol, "POST auth/revoke", json!({}));
 }
 
@@ -250,8 +249,8 @@ fn send_frame(socket: &mut WebSocket<TcpStream>, kind: &str, fields: Value) {
     socket.send(Message::text(merge(json!({"type": kind}), fields).to_string())).unwrap();
 }
 
-fn exercise_websocket(tour: &Tour, alice: &str, bob: &str, group: &Group) {
-    let delegation = tour.call(bob, "POST auth/delegations", json!({"ttl_seconds": 600}));
+fn exercise_websocket(tour: &Tour, alice: &str, group: &Group) {
+    let token = support::sign_delegation(blake3::hash(b"bob").as_bytes(), "bob", "alice");
     let received = Vec::from_iter((1..=1000).map(|seq| json!({"priority": "low", "seq": seq})));
     let ids = json!({"group_id": group.id, "request_id": "request"});
     let call = json!({"recipient_id": "alice", "data": "AAEC"});
@@ -263,7 +262,7 @@ fn exercise_websocket(tour: &Tour, alice: &str, bob: &str, group: &Group) {
         ("group_send", merge(group.messages("frame"), ids.clone()), "group_result"),
         ("group_commit", merge(group.commit("frame"), ids.clone()), "group_result"),
         ("group_read", ids, "group_result"),
-        ("attach", json!({"token": delegation["token"]}), "attached"),
+        ("attach", json!({"token": token}), "attached"),
         ("detach", json!({"device_id": "bob"}), "detached"),
     ];
     let (address, stream) = (tour.client.address(), TcpStream::connect(tour.client.address()));

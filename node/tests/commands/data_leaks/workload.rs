@@ -390,9 +390,14 @@ fn exercise_websockets(
     carol: &TestDevice,
     canaries: &mut Canaries,
 ) {
-    let delegation = carol.post(200, "/api/v1/auth/delegations", &json!({"ttl_seconds": 3600}));
-    let token = delegation["token"].as_str().unwrap();
-    canaries.insert("carol's delegation token", Retention::Never, token);
+    // The phone's id is part of the token, and its public key cannot be a marker.
+    let phone = canaries.add("id of an attached phone", Retention::Device);
+    let public_key =
+        Ed25519KeyPair::from_seed_unchecked(&[5; 32]).unwrap().public_key().as_ref().to_vec();
+    let registration = json!({"device_id": phone, "public_key": STANDARD.encode(public_key)});
+    carol.post(200, "/api/v1/auth/register", &registration);
+    let token = &crate::support::sign_delegation(&[5; 32], &phone, &alice.id);
+    canaries.insert("the phone's delegation token", Retention::Never, token);
     let mut canary = |name, retention| canaries.add(name, retention);
     let (mut caller, mut callee) = (Socket::connect_and_auth(alice), Socket::connect_and_auth(bob));
     let id = canary("id of a frame", Retention::Message);

@@ -56,6 +56,10 @@ extension Account on Client {
   /// Deletes the device's push subscription, if it has one.
   Future<void> unsubscribePush() => _change('DELETE', _pushPath);
 
+  /// Revokes all tokens from [Client.signDelegation], and detaches this device from its gateways.
+  Future<void> revokeDelegations() =>
+      _change('DELETE', '/api/v1/auth/delegations?until=${DateTime.now().millisecondsSinceEpoch}');
+
   /// Returns a new code with which [Client.connect] can move this device id to a new key.
   ///
   /// Show the code to the user once, and do not store it on the device. The previous code stays

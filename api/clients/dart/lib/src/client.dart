@@ -96,6 +96,26 @@ final class Client {
     return Client._(session, store, heartbeat, Signals(identity, onSignal, onConnectionChange));
   }
 
+  /// Returns a token with which the device [gateway] can send and receive for [deviceId].
+  ///
+  /// Makes no request, so it works offline. [url] is the relay's public URL.
+  static Future<String> signDelegation(
+    String url,
+    String deviceId, {
+    required Store store,
+    required CryptoProvider crypto,
+    required String gateway,
+    required Duration ttl,
+  }) async {
+    checkId(deviceId, 'deviceId');
+    checkId(gateway, 'gateway');
+    if (ttl <= Duration.zero) throw ArgumentError('Must be positive', 'ttl');
+    final secret = await _loadSecret(store);
+    final identity = await Identity.derive(crypto, deviceId, secret, publicUrl(url));
+    final nowMs = DateTime.now().millisecondsSinceEpoch;
+    return identity.signDelegation(Uri.parse(url).host, gateway, nowMs, nowMs + ttl.inMilliseconds);
+  }
+
   /// Returns a new id for [sendFile]. Save the id to resume the upload after a restart of the app.
   static String newUploadId() => toHex(randomBytes(16));
 

@@ -77,6 +77,15 @@ final class Identity {
   /// Signs a registration challenge.
   Future<Uint8List> sign(String text) => _crypto.ed25519Sign(_secret, utf8.encode(text));
 
+  /// Returns a delegation token. [relay] is a host name, and the times are in Unix milliseconds.
+  Future<String> signDelegation(String relay, String gateway, int issuedMs, int expiresMs) async {
+    final (device, times) = (contact.deviceId, [issuedMs, expiresMs]);
+    final lines = ['heliograph delegation 1', relay.toLowerCase(), device, gateway, ...times];
+    final proof = [contact.signingKey, await sign(lines.join('\n'))];
+    final encoded = proof.map((bytes) => base64Url.encode(bytes).replaceAll('=', ''));
+    return ['hgd1', ...times, ...encoded, device].join('.');
+  }
+
   /// Returns a keyed hash of [parts] that only this device can compute.
   Future<Uint8List> digest(String purpose, List<List<int>> parts) => _crypto.hmacSha256(
     _digestKey,

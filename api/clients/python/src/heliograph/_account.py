@@ -1,6 +1,7 @@
 """The settings that the relay keeps for a device: senders, push and the recovery code."""
 
 import secrets
+import time
 from collections.abc import Mapping
 from typing import Any, Literal, TypeAlias, cast
 from urllib.parse import quote
@@ -68,6 +69,11 @@ class Account:
         else:
             await self._relay.call("PUT", path, {"new_code": code, "recovery_code": current_code})
         return code
+
+    async def revoke_delegations(self) -> None:
+        """Revokes all tokens from `sign_delegation`, and detaches this device from its gateways."""
+        now_ms = time.time_ns() // 1_000_000
+        await self._relay.call("DELETE", f"/api/v1/auth/delegations?until={now_ms}")
 
     async def ice_servers(self) -> list[dict[str, Any]]:
         """Returns the operator's STUN and TURN servers, in the format of `RTCIceServer`."""

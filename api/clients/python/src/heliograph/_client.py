@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import hashlib
 import math
+import time
 import uuid
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -12,6 +13,7 @@ from os import PathLike
 from pathlib import Path
 from ssl import SSLContext
 from typing import Self
+from urllib.parse import urlsplit
 
 from . import _files, _group_events
 from ._account import Account
@@ -47,6 +49,24 @@ class Client(Account):
         self._heartbeat = heartbeat
         self._streams: weakref.WeakSet[MessageStream] = weakref.WeakSet()
         self._groups = EngineSlot()
+
+    @staticmethod
+    async def sign_delegation(
+        url: str, device_id: str, store: str | PathLike[str], gateway: str, ttl: timedelta
+    ) -> str:
+        """Returns a token with which the device `gateway` can send and receive for `device_id`.
+
+        Makes no request, so it works offline. `url` is the relay's public URL.
+        """
+        [url] = parse_urls(url)
+        _check_id("device_id", device_id)
+        _check_id("gateway", gateway)
+        if ttl <= timedelta():
+            raise ValueError("ttl must be positive")
+        files = await asyncio.to_thread(Store, Path(store), device_id, public_url(url))
+        relay, now_ms = urlsplit(url).hostname or "", time.time_ns() // 1_000_000
+        expires_ms = now_ms + ttl // timedelta(milliseconds=1)
+        return files.identity.sign_delegation(relay, gateway, now_ms, expires_ms)
 
     @classmethod
     async def connect(

@@ -131,6 +131,13 @@ class Identity:
         self.contact = Contact(device_id, *keys, relay_url)
         self._private_key = pair.private_key
 
+    def sign_delegation(self, relay: str, gateway: str, issued_ms: int, expires_ms: int) -> str:
+        """Returns a delegation token. `relay` is a host name."""
+        device, times = self.contact.device_id, [str(issued_ms), str(expires_ms)]
+        text = _join("heliograph delegation 1", relay.strip("[]").lower(), device, gateway, *times)
+        proof = map(_encode_key, [self.contact.signing_key, self.signing_key.sign(text)])
+        return ".".join(["hgd1", *times, *proof, device])
+
     def encrypt(
         self,
         to: Contact,

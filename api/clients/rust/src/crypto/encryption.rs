@@ -94,6 +94,12 @@ impl DeviceEncryptionKey {
         self.contact.clone()
     }
 
+    /// Returns the XEdDSA signature of `message`.
+    pub(crate) fn sign(&self, message: &[u8]) -> Vec<u8> {
+        let secret = zeroize::Zeroizing::new(<[u8; 32]>::from(self.private.to_bytes()));
+        heliograph_xeddsa::sign(&secret, message)
+    }
+
     /// Encrypts `content` for the contact `to`. `now_ms` is the time in Unix milliseconds.
     ///
     /// Every call returns different bytes, so keep the envelope for retries. An

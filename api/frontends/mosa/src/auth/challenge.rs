@@ -291,6 +291,17 @@ impl ChallengeService {
         Ok(format!("{name}\n{}\n{challenge}", device.as_str()))
     }
 
+    /// Returns the names for which a device may sign without a challenge.
+    pub(super) fn relay_names(&self) -> Result<Vec<String>, Problem> {
+        let mut names = vec![self.gateway_name()?];
+        if self.public_url.is_none() {
+            // Clients also accept a generated name from a relay on their own machine.
+            names.extend(self.hosts.iter().cloned());
+            names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+        }
+        Ok(names)
+    }
+
     fn gateway_name(&self) -> Result<String, Problem> {
         // Deriving the gateway's name fails until the node has joined a cluster, so the node issues
         // no challenge before then.

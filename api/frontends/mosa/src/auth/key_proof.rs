@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::model::DeviceId;
-use heliograph_mosa_wire::auth::OwnershipProof;
+use heliograph_mosa_wire::{auth::OwnershipProof, delegation::Delegation};
 use heliograph_server::{FieldError, Problem};
 
 use crate::{
@@ -89,7 +89,8 @@ impl KeyVerifier {
                 .replace("{device_id}", device.as_str())
                 .replace("{public_key}", public_key_text)
                 .replace("{timestamp}", timestamp);
-            public_key.verify(&text, signature)
+            // A gateway must not be able to register with the signature in a delegation token.
+            !text.starts_with(Delegation::CONTEXT) && public_key.verify(&text, signature)
         }))
     }
 }

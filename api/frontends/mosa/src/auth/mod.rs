@@ -1,10 +1,11 @@
 //! Device registration and authentication.
 //!
-//! Covers proof of key ownership, invitations, recovery codes and registration limits.
+//! Covers proof of key ownership, delegation, invitations, recovery codes and registration limits.
 
 pub(crate) mod challenge;
 pub(crate) mod code_attempts;
 pub(crate) mod confusables;
+pub(crate) mod delegation;
 pub(crate) mod invitations;
 pub(crate) mod key_proof;
 pub(crate) mod public_key;

@@ -1,12 +1,13 @@
-//! Handlers that replace and revoke API keys, and that issue and revoke delegation tokens.
+//! Handlers that replace and revoke API keys, and that revoke delegation tokens.
 
-use std::sync::Arc;
-
-use axum::extract::State;
-use heliograph_cluster_api::{Auth, ClusterServices, Env, RevokeScope};
-use heliograph_mosa_wire::auth::{
-    Delegation, DelegationRevoked, NewDelegation, Registered, RevokeRequest, Revoked,
+use std::{
+    num::{IntErrorKind, ParseIntError},
+    sync::Arc,
 };
+
+use axum::extract::{RawQuery, State};
+use heliograph_cluster_api::{Auth, ClusterServices, Env, MAX_DELEGATION_SKEW_MS, RevokeScope};
+use heliograph_mosa_wire::auth::{DelegationsRevoked, Registered, RevokeRequest, Revoked};
 use heliograph_server::{Json, Problem, RequestBody};
 
 use crate::{
@@ -14,16 +15,11 @@ use crate::{
     config::MosaConfig,
     devices::push::PushService,
     request_checks::{
-        Authorized, AuthorizedBody, Authorizer, BodyProblems, HeaderProblems, KeyProblems,
-        LastParam, Timestamp,
+        Authorized, Authorizer, BodyProblems, HeaderProblems, KeyProblems, Timestamp,
     },
     timeout::RequestTimeout,
-    wire::fields::{JsonObject, field_error, missing_field},
+    wire::fields::{JsonObject, field_error},
 };
-
-/// Maximum lifetime of a delegation token (30 days). A phone needs its own connection to get the
-/// next token, and may be without one for weeks.
-const MAX_DELEGATION_SECONDS: u64 = 30 * 24 * 60 * 60;
 
 /// Manages a device's API keys and delegation tokens.
 pub(crate) struct ApiKeyService {
@@ -53,7 +49,7 @@ impl ApiKeyService {
 
 /// Rotate the API key.
 ///
-/// The old key is revoked when the new key is first used.
+/// The old key is revoked when the new key is first used. Delegation tokens are revoked at once.
 #[utoipa::path(
     post, path = "/api/v1/auth/rotate", tag = "MOSA", security(("key" = [])),
     params(Timestamp),
@@ -71,7 +67,7 @@ pub(crate) async fn rotate_key(
     Ok(Json(Registered { success: true, device_id: Some(caller.device), api_key }))
 }
 
-/// Revoke this API key or all API keys of the device.
+/// Revoke this API key or all API keys of the device, and its delegation tokens.
 #[utoipa::path(
     post, path = "/api/v1/auth/revoke", tag = "MOSA", security(("key" = [])),
     params(Timestamp),
@@ -102,71 +98,38 @@ pub(crate) async fn revoke_key(
     Ok(Json(Revoked { success: true, revoked: scope }))
 }
 
-/// Issue a delegation token for a gateway.
+/// Revoke all delegation tokens that the device has issued.
 ///
-/// The token is valid only in the WebSocket frame `attach`. Revoking or replacing this request's
-/// API key revokes the token. A device has at most 4 tokens, and a further token revokes the oldest.
+/// The device is detached from all gateways. Safe to repeat.
 #[utoipa::path(
-    post, path = "/api/v1/auth/delegations", tag = "MOSA", security(("key" = [])),
-    params(Timestamp),
-    request_body = NewDelegation,
-    responses(
-        (status = 200, body = Delegation, description = "The new token"),
-        HeaderProblems, KeyProblems, BodyProblems,
-    ),
-)]
-pub(crate) async fn create_delegation(
-    State(service): State<Arc<ApiKeyService>>,
-    AuthorizedBody(caller, body): AuthorizedBody,
-) -> Result<Json<Delegation>, Problem> {
-    let NewDelegation { ttl_seconds } = parse_delegation(&JsonObject::parse(&body)?)?;
-    let expires_ms = service.env.clock.wall_ms() + ttl_seconds * 1000;
-    let (id, token) =
-        service.relay.delegate(&caller, expires_ms, service.timeout.deadline()).await?;
-    let (delegation_id, token) = (hex::encode(id.to_be_bytes()), token.expose().to_owned());
-    Ok(Json(Delegation { delegation_id, token, expires: expires_ms / 1000 }))
-}
-
-/// Revoke a delegation token.
-///
-/// The device is detached from all connections that use the token. Safe to repeat.
-#[utoipa::path(
-    delete, path = "/api/v1/auth/delegations/{delegation_id}", tag = "MOSA",
-    security(("key" = [])),
+    delete, path = "/api/v1/auth/delegations", tag = "MOSA", security(("key" = [])),
     params(
-        ("delegation_id" = String, Path, pattern = "^[0-9a-fA-F]{16}$",
-            description = "The id of the token"),
+        ("until" = Option<usize>, Query, nullable = false,
+            description = "The device's time in Unix milliseconds, which is kept within 5 minutes \
+                of the relay's time. The default is the relay's time."),
         Timestamp,
     ),
     responses(
-        (status = 200, body = DelegationRevoked, description = "No node accepts the token"),
+        (status = 200, body = DelegationsRevoked, description = "No node accepts the tokens"),
         HeaderProblems, KeyProblems, codes::VALIDATION_FAILED,
     ),
 )]
-pub(crate) async fn revoke_delegation(
+pub(crate) async fn revoke_delegations(
     State(service): State<Arc<ApiKeyService>>,
     Authorized(caller): Authorized,
-    LastParam(text): LastParam,
-) -> Result<Json<DelegationRevoked>, Problem> {
-    let mut id = [0; 8];
-    hex::decode_to_slice(text.unwrap_or_default(), &mut id)
-        .map_err(|_| vec![field_error("delegation_id", "invalid", "must be 16 hex digits")])?;
-    let (id, deadline) = (u64::from_be_bytes(id), service.timeout.deadline());
-    service.relay.revoke_delegation(&caller.device, id, deadline).await?;
-    Ok(Json(DelegationRevoked { success: true }))
-}
-
-fn parse_delegation(object: &JsonObject<'_>) -> Result<NewDelegation, Problem> {
-    let (name, expected) = ("ttl_seconds", "must be a whole number of seconds, up to 30 days");
-    let error = match object.integer(name, expected) {
-        Ok(Some(ttl_seconds @ 1..=MAX_DELEGATION_SECONDS)) => {
-            return Ok(NewDelegation { ttl_seconds });
-        }
-        Ok(Some(_)) => field_error(name, "out_of_range", expected),
-        Ok(None) => missing_field(name),
-        Err(error) => error,
-    };
-    Err(vec![error].into())
+    RawQuery(query): RawQuery,
+) -> Result<Json<DelegationsRevoked>, Problem> {
+    let mut query = form_urlencoded::parse(query.as_deref().unwrap_or_default().as_bytes());
+    let now_ms = service.env.clock.wall_ms();
+    let until = query.find(|(name, _)| name == "until").map_or(Ok(now_ms), |(_, it)| it.parse());
+    let until = until.or_else(|error: ParseIntError| match error.kind() {
+        IntErrorKind::PosOverflow => Ok(u64::MAX),
+        _ => Err(vec![field_error("until", "invalid", "must be Unix milliseconds")]),
+    })?;
+    // With a time far ahead, a stolen API key could disable the device's delegations for good.
+    let until = until.clamp(now_ms - MAX_DELEGATION_SKEW_MS, now_ms + MAX_DELEGATION_SKEW_MS);
+    service.relay.revoke_delegations(&caller.device, until, service.timeout.deadline()).await?;
+    Ok(Json(DelegationsRevoked { success: true }))
 }
 
 pub(crate) fn parse_revocation(object: &JsonObject<'_>) -> Result<RevokeRequest, Problem> {

@@ -6,6 +6,7 @@ use heliograph_cluster_api::{ClusterServices, Env, Relay};
 use heliograph_server::Pacer;
 
 use crate::{
+    auth::delegation::DelegationVerifier,
     bandwidth::DeviceBandwidth,
     config::{MosaConfig, SocketConfig},
     groups::GroupService,
@@ -26,6 +27,7 @@ pub(crate) struct SocketService {
     pub(super) public_urls: Arc<PublicUrlCache>,
     pub(super) message_builder: Arc<MessageBuilder>,
     pub(super) groups: Arc<GroupService>,
+    pub(super) delegations: DelegationVerifier,
     /// Paces logins with an API key, and therefore the subscriptions and deliveries that follow.
     /// Resume tickets need no pacing, because a draining node issues them gradually.
     pub(super) logins: Pacer,
@@ -35,7 +37,7 @@ impl SocketService {
     pub(crate) fn new(
         cluster: &ClusterServices,
         config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
+        (authorizer, delegations): (&Arc<Authorizer>, DelegationVerifier),
         bandwidth: &Arc<DeviceBandwidth>,
         public_urls: &Arc<PublicUrlCache>,
         message_builder: &Arc<MessageBuilder>,
@@ -51,6 +53,7 @@ impl SocketService {
             public_urls: Arc::clone(public_urls),
             message_builder: Arc::clone(message_builder),
             groups: Arc::clone(groups),
+            delegations,
             logins: Pacer::for_current_runtime(),
         }
     }

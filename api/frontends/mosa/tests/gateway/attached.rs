@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::{ApiKey, Auth as _, RevokeScope};
+use heliograph_client::{Client, ClientConfig, DeviceEncryptionKey, DeviceKey};
+use heliograph_cluster_api::{ApiKey, Auth as _, Env, RevokeScope, model::DeviceId};
+use heliograph_mosa_wire::delegation::Delegation;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -10,22 +12,45 @@ use super::{
     socket::message,
     support::{
         TestServer,
-        http::{get, post, request},
+        http::{get, request},
         start_server,
         ws::WsClient,
     },
 };
 
-const DELEGATIONS: &str = "/api/v1/auth/delegations";
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Returns a new delegation token of `device`.
-pub(super) async fn token(server: &TestServer, device: &str) -> Value {
-    delegate(server, &server.relay.device(device), 3600).await["token"].take()
+fn id(name: &str) -> DeviceId {
+    DeviceId::new(name).unwrap()
 }
 
-async fn delegate(server: &TestServer, key: &ApiKey, ttl_seconds: u64) -> Value {
-    let body = json!({ "ttl_seconds": ttl_seconds });
-    post(DELEGATIONS, &body).bearer(key).send(server.address).await.json()
+fn device_key() -> DeviceKey {
+    DeviceKey::from_secret(&[1; 32])
+}
+
+/// Returns a token with which the device `gateway` can attach `device`.
+pub(super) async fn token(server: &TestServer, device: &str) -> Value {
+    token_for(server, device, "gateway").await
+}
+
+/// Reserves `device` for [`device_key`], and returns a token for 10 years.
+pub(super) async fn token_for(server: &TestServer, device: &str, gateway: &str) -> Value {
+    let deadline = Instant::now() + Duration::from_secs(5);
+    let _ = server.relay.reserve_device(&id(device), device_key().public_key(), deadline).await;
+    // A token must be issued after the device's last revocation, which may be in this millisecond.
+    let issued_ms = Env::system().clock.wall_ms() + 1;
+    sign(&device_key(), ["localhost", device, gateway], issued_ms, issued_ms + 3650 * DAY_MS)
+}
+
+fn sign(
+    key: &DeviceKey,
+    [relay, device, gateway]: [&str; 3],
+    issued_ms: u64,
+    expires_ms: u64,
+) -> Value {
+    let delegation = Delegation { device: id(device), issued_ms, expires_ms };
+    let signature = key.sign(delegation.text(relay, &id(gateway)).as_bytes());
+    delegation.to_token(&key.public_key(), &signature).into()
 }
 
 /// Opens a WebSocket as the device `gateway` and attaches `devices` to it.
@@ -106,8 +131,8 @@ async fn frame_from_unattached_device_is_rejected() {
 #[tokio::test]
 async fn attach_without_valid_delegation_token_is_rejected() {
     let server = start_server();
-    let mut uplink = open_uplink(&server, &[]).await;
     let (gateway, anna) = (token(&server, "gateway").await, token(&server, "anna").await);
+    let mut uplink = open_uplink(&server, &[]).await;
     for (frame, code) in [
         (json!({"token": "hg1_none", "device_id": "anna"}), "token_invalid"),
         (json!({"token": server.relay.device("anna").expose()}), "token_invalid"),
@@ -248,18 +273,17 @@ async fn every_route_and_auth_frame_rejects_delegation_token() {
 #[tokio::test]
 async fn expired_or_revoked_token_detaches_only_its_device() {
     let server = start_server();
-    let anna = server.relay.device("anna");
     let mut uplink = open_uplink(&server, &["ben"]).await;
+    token(&server, "anna").await;
+    let anna = server.relay.device("anna");
     for is_revoked in [true, false] {
-        let delegation = delegate(&server, &anna, if is_revoked { 3600 } else { 30 }).await;
-        uplink.send(&json!({"type": "attach", "token": delegation["token"]})).await;
+        let now_ms = Env::system().clock.wall_ms() + u64::from(!is_revoked);
+        let token = sign(&device_key(), ["localhost", "anna", "gateway"], now_ms, now_ms + 29_000);
+        uplink.send(&json!({"type": "attach", "token": token})).await;
         assert_eq!(uplink.next_json().await["type"], "attached");
         if is_revoked {
-            let path = format!("{DELEGATIONS}/{}", delegation["delegation_id"].as_str().unwrap());
-            assert_eq!(
-                request("DELETE", &path).bearer(&anna).send(server.address).await.status,
-                200
-            );
+            let revoke = request("DELETE", "/api/v1/auth/delegations").bearer(&anna);
+            assert_eq!(revoke.send(server.address).await.status, 200);
         } else {
             tokio::time::pause();
             tokio::time::advance(Duration::from_secs(30)).await;
@@ -276,11 +300,60 @@ async fn expired_or_revoked_token_detaches_only_its_device() {
 }
 
 #[tokio::test]
-async fn delegation_lasts_at_most_30_days() {
+async fn token_is_valid_only_for_its_key_relay_gateway_and_time() {
     let server = start_server();
-    let anna = server.relay.device("anna");
-    assert!(delegate(&server, &anna, 30 * 86_400).await["token"].is_string());
-    for ttl_seconds in [0, 30 * 86_400 + 1, u64::MAX] {
-        assert_eq!(delegate(&server, &anna, ttl_seconds).await["code"], "validation_failed");
+    let mut uplink = open_uplink(&server, &["anna", "ben"]).await;
+    let (key, now) = (device_key(), Env::system().clock.wall_ms());
+    let (names, end) = (["localhost", "anna", "gateway"], now + DAY_MS);
+    let valid = sign(&key, names, now, end);
+    let edit = |from: &str, to: &str| json!(valid.as_str().unwrap().replace(from, to));
+    for (token, reason) in [
+        (sign(&DeviceKey::generate(), names, now, end), "not the device's key"),
+        (sign(&key, ["relay.example.org", "anna", "gateway"], now, end), "not signed for"),
+        (sign(&key, ["localhost", "anna", "mallory"], now, end), "not signed for"),
+        (sign(&key, names, now - 9, now - 1), "expired"),
+        (sign(&key, names, now + DAY_MS / 24, end), "clock"),
+        (sign(&key, names, now - DAY_MS, end), "revoked"),
+        (edit(".anna", ".ben"), "not signed for"),
+        (edit(&end.to_string(), &u64::MAX.to_string()), "not signed for"),
+        (edit(&now.to_string(), &(now + 1).to_string()), "not signed for"),
+    ] {
+        uplink.send(&json!({"type": "attach", "token": token})).await;
+        let error = uplink.next_json().await;
+        assert!(error["code"] == "token_invalid" && error.to_string().contains(reason), "{error}");
+    }
+    // Even the latest revocation that a thief can request ends within minutes.
+    let revoke = request("DELETE", &format!("/api/v1/auth/delegations?until={}", u128::MAX));
+    revoke.bearer(&server.relay.device("anna")).send(server.address).await.expect_status(200);
+    let later = now + 6 * 60_000;
+    let deadline = Instant::now() + Duration::from_secs(5);
+    let result =
+        server.relay.authenticate_delegation(&id("anna"), key.public_key(), later, deadline);
+    result.await.unwrap();
+}
+
+#[tokio::test]
+async fn client_signs_tokens_offline_with_either_key_and_revokes_them() {
+    let server = start_server();
+    let mut uplink = open_uplink(&server, &[]).await;
+    let client = Client::new(&format!("http://{}", server.address), &ClientConfig::default());
+    let (client, key) = (client.unwrap(), DeviceKey::generate());
+    let (gateway, x25519) = (id("gateway"), DeviceEncryptionKey::new(id("ben"), &key));
+    let api_keys = [
+        client.register(&id("anna"), &key).await.unwrap(),
+        client.register_with_encryption_key(&x25519).await.unwrap(),
+    ];
+    let tokens = [
+        client.sign_delegation((&id("anna"), &key), &gateway, Duration::MAX),
+        client.sign_delegation_with_encryption_key(&x25519, &gateway, Duration::from_secs(60)),
+    ];
+    for (api_key, token) in api_keys.into_iter().zip(tokens) {
+        let frame = json!({"type": "attach", "token": token});
+        uplink.send(&frame).await;
+        assert_eq!(uplink.next_json().await["type"], "attached");
+        client.with_key(api_key).revoke_delegations().await.unwrap();
+        assert_eq!(uplink.next_json().await["type"], "detached");
+        uplink.send(&frame).await;
+        assert_eq!(uplink.next_json().await["code"], "token_invalid");
     }
 }

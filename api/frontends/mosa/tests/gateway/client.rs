@@ -69,8 +69,6 @@ async fn device_registers_sends_and_receives() {
         0
     );
 
-    let delegation = authenticated.delegate(Duration::from_secs(600)).await.unwrap();
-    authenticated.revoke_delegation(&delegation.delegation_id).await.unwrap();
     authenticated.revoke(RevokeScope::ThisKey).await.unwrap();
     assert_eq!(error_code(authenticated.send(&outgoing).await.unwrap_err()), "token_invalid");
     assert!(matches!(client.send(&outgoing).await, Err(ClientError::MissingApiKey)));

@@ -273,10 +273,10 @@ async fn tls_reload_switches_certificate() {
     server.inner().reload_tls(&Security::Tls(second), &Security::Plaintext).unwrap();
     assert_eq!(tls_status(&server, second_root).await, Some(200));
     assert_eq!(tls_status(&server, first_root).await, None);
-    // Plaintext HTTP on the TLS port gets no response.
+    // Plaintext HTTP on the TLS port gets an error.
     with_timeout(async {
         let mut plain = raw::send(server.address, get("/livez").to_bytes()).await;
-        assert!(read_response(&mut plain).await.is_none());
+        assert_eq!(read_response(&mut plain).await.unwrap().status, 400);
     })
     .await;
 }

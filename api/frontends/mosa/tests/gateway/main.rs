@@ -31,6 +31,7 @@ mod revocation;
 mod settings;
 mod socket;
 mod socket_close;
+mod specification;
 mod sse;
 mod support;
 mod upload_restart;

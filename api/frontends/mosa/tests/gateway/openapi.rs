@@ -200,15 +200,8 @@ async fn openapi_and_reference_list_same_endpoints() {
         for method in methods.as_object().unwrap().keys() {
             described += 1;
             assert!(documented.contains(&(method.clone(), path)), "{method} {path}");
-            let parameters = [
-                "{userId}",
-                "{file_id}",
-                "{message_id}",
-                "{device_id}",
-                "{delegation_id}",
-                "{user}",
-                "{group_id}",
-            ];
+            let parameters =
+                ["{userId}", "{file_id}", "{message_id}", "{device_id}", "{user}", "{group_id}"];
             let path = parameters.iter().fold(path.clone(), |path, name| path.replace(name, "x"));
             let response = request("OPTIONS", &path).send(server.address).await;
             let allow = response.header("allow").unwrap_or_default().to_lowercase();

@@ -52,7 +52,10 @@ async fn server_sends_the_frames_that_the_examples_show() {
         let key = Value::from(server.relay.device(device).expose());
         secrets.insert(format!("{}_API_KEY", device.to_uppercase()), key);
     }
-    secrets.insert("DAVE_TOKEN".to_owned(), super::attached::token(&server, "dave").await);
+    secrets.insert(
+        "DAVE_TOKEN".to_owned(),
+        super::attached::token_for(&server, "dave", "alice").await,
+    );
     approve_contact(&server, "carol", "alice").await;
     server.relay.set_resume_url("wss://node2.example.org/ws");
     let mut connections = HashMap::new();

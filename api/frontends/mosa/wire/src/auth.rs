@@ -128,28 +128,9 @@ pub struct Revoked {
     pub revoked: RevokeScope,
 }
 
-/// A request for a delegation token.
+/// The confirmation that delegation tokens are revoked.
 #[derive(Serialize, ToSchema)]
-pub struct NewDelegation {
-    /// Seconds until the token expires.
-    #[schema(minimum = 1, maximum = 2_592_000, examples(86_400))]
-    pub ttl_seconds: u64,
-}
-
-/// A token with which a gateway can send, receive and acknowledge messages for a device.
-#[derive(Serialize, Deserialize, ToSchema)]
-pub struct Delegation {
-    /// The id with which the device can revoke the token.
-    pub delegation_id: String,
-    /// The `token` of the gateway's `attach` frame. It cannot be retrieved again.
-    pub token: String,
-    /// The time at which the token expires, in Unix seconds.
-    pub expires: u64,
-}
-
-/// The confirmation that a delegation token is no longer valid.
-#[derive(Serialize, ToSchema)]
-pub struct DelegationRevoked {
+pub struct DelegationsRevoked {
     /// Always true.
     pub success: bool,
 }

@@ -10,6 +10,7 @@
 
 pub mod admin;
 pub mod auth;
+pub mod delegation;
 pub mod devices;
 mod encoding;
 pub mod files;

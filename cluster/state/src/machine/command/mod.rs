@@ -135,8 +135,22 @@ pub enum Command {
     Ban(Box<Ban>),
     /// Issues a replacement API key. The old key is revoked when the new key is first used.
     RotateKey(Box<RotateKey>),
-    /// Issues a delegation token, which is revoked together with the API key that issued it.
-    Delegate(Box<Delegate>),
+    /// Records that a gateway uses a delegation. Like [`Command::UseKey`], it can revoke API keys.
+    UseDelegation {
+        /// The device's mailbox.
+        mailbox: MailboxKey,
+        /// The device's delegation id at the time of the check.
+        delegation_id: u64,
+        /// The time of issue, in milliseconds since the Unix epoch.
+        issued_ms: u64,
+    },
+    /// Revokes a device's delegations.
+    RevokeDelegations {
+        /// The device's mailbox.
+        mailbox: MailboxKey,
+        /// The latest time of issue to revoke, in milliseconds since the Unix epoch.
+        until_ms: u64,
+    },
     /// Deletes a pending message at its sender's request. This command is idempotent.
     Cancel {
         /// The recipient's mailbox.
@@ -207,6 +221,8 @@ impl Command {
             | Self::RevokeKey { mailbox, .. }
             | Self::Enqueue(Enqueue { mailbox, .. })
             | Self::Acknowledge { mailbox, .. }
+            | Self::RevokeDelegations { mailbox, .. }
+            | Self::UseDelegation { mailbox, .. }
             | Self::UseKey { mailbox, .. }
             | Self::ReleaseDevice(ReleaseDevice { mailbox, .. })
             | Self::Cancel { mailbox, .. }
@@ -215,7 +231,6 @@ impl Command {
             Self::UpdateContacts(update) => update.mailbox,
             Self::Ban(ban) => ban.mailbox,
             Self::RotateKey(rotate) => rotate.mailbox,
-            Self::Delegate(delegate) => delegate.mailbox,
             Self::Recovery(command) => command.mailbox(),
             Self::Entities(command) => return command.slot(),
             Self::Expire { .. }
@@ -261,12 +276,13 @@ impl Command {
             | Self::RevokeKey { .. }
             | Self::Expire { .. }
             | Self::UseKey { .. }
+            | Self::UseDelegation { .. }
             | Self::Clock(_)
             | Self::ReleaseDevice(_)
             | Self::UpdateContacts(_)
             | Self::Ban(_)
             | Self::RotateKey(_)
-            | Self::Delegate(_)
+            | Self::RevokeDelegations { .. }
             | Self::Cancel { .. }
             | Self::Recovery(_)
             | Self::SetQuotas(_)
@@ -365,20 +381,6 @@ pub struct Ban {
     pub is_banned: bool,
     /// Whether lifting the ban also deletes the device and its contacts.
     pub deletes_device: bool,
-}
-
-/// Arguments of [`Command::Delegate`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Delegate {
-    /// The device's mailbox.
-    pub mailbox: MailboxKey,
-    /// The id of the API key that issues the token.
-    pub issuer: u64,
-    /// The id of the new token.
-    pub key_id: u64,
-    /// The keyed BLAKE3 hash of the token's secret and expiry time.
-    #[serde(with = "serde_bytes")]
-    pub key_hash: [u8; 32],
 }
 
 /// Arguments of [`Command::RotateKey`].

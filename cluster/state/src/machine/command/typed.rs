@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     machine::{
-        Ban, ClockCommand, Command, CommandOutcome as Outcome, Delegate, Enqueue, EntityChange,
+        Ban, ClockCommand, Command, CommandOutcome as Outcome, Enqueue, EntityChange,
         EntityCommand, EntityOutcome, OutboxEpoch, ReceiveScope, RecoveryCommand, Register,
         ReleaseDevice, RotateKey, RoutedMessage, SetRecoveryCode, UpdateContacts,
     },
@@ -29,7 +29,7 @@ pub struct TypedCommand<T> {
     pub to_result: fn(Outcome) -> Option<T>,
 }
 
-/// The result of storing a new API key or delegation token.
+/// The result of storing a new API key.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub enum NewKeyStatus {
     /// The device has the new key.
@@ -139,11 +139,6 @@ pub fn rotate_key(rotate: RotateKey) -> TypedCommand<Result<NewKeyStatus, RelayE
     issue_key(Command::RotateKey(rotate.into()))
 }
 
-/// Builds [`Command::Delegate`].
-pub fn delegate(delegate: Delegate) -> TypedCommand<Result<NewKeyStatus, RelayError>> {
-    issue_key(Command::Delegate(delegate.into()))
-}
-
 fn issue_key(command: Command) -> TypedCommand<Result<NewKeyStatus, RelayError>> {
     typed!(command, {
         Outcome::Registered => Ok(NewKeyStatus::Stored),
@@ -156,6 +151,12 @@ fn issue_key(command: Command) -> TypedCommand<Result<NewKeyStatus, RelayError>>
 /// Builds [`Command::RevokeKey`]. The result lists the ids of the revoked API keys.
 pub fn revoke_key(mailbox: MailboxKey, key_id: Option<u64>) -> TypedCommand<Vec<u64>> {
     typed!(Command::RevokeKey { mailbox, key_id }, { Outcome::KeysRevoked { key_ids } => key_ids })
+}
+
+/// Builds [`Command::RevokeDelegations`]. The result has the id of the gateways' sessions.
+pub fn revoke_delegations(mailbox: MailboxKey, until_ms: u64) -> TypedCommand<Vec<u64>> {
+    let command = Command::RevokeDelegations { mailbox, until_ms };
+    typed!(command, { Outcome::KeysRevoked { key_ids } => key_ids })
 }
 
 /// Builds [`Command::Ban`]. The result lists the ids of the revoked API keys.

@@ -1,13 +1,13 @@
-//! Issues, rotates and revokes the API keys and delegation tokens of a device.
+//! Issues, rotates and revokes the API keys of a device, and revokes its delegations.
 //!
-//! A delegation token is stored like an API key, so revoking all keys also revokes all tokens.
+//! A delegation is signed by the device and has no row. The device's row only has the date until
+//! which all delegations are revoked.
 
-use heliograph_cluster_api::DelegationToken;
 use heliograph_storage::{self as storage, RowsWrite};
 
 use crate::{
     machine::{
-        CommandOutcome, Delegate, Effect, Register, RotateKey, ShardConfig,
+        CommandOutcome, Effect, Register, RotateKey, ShardConfig,
         apply_context::ApplyContext,
         rows::{self, ApiKeyRow, DEVICE_ROW_BYTES, DeviceOwnership, DeviceRow, layout},
     },
@@ -16,13 +16,7 @@ use crate::{
 
 pub(super) fn key_row(register: &Register) -> ApiKeyRow {
     let Register { mailbox, device, key_hash, .. } = register;
-    ApiKeyRow {
-        mailbox: *mailbox,
-        device: device.clone(),
-        hash: *key_hash,
-        replaces: None,
-        issuer: None,
-    }
+    ApiKeyRow { mailbox: *mailbox, device: device.clone(), hash: *key_hash, replaces: None }
 }
 
 /// Adds the registration's API key to the device, and writes the key row and the device row.
@@ -52,22 +46,55 @@ pub(crate) fn use_key<R: RowsWrite + ?Sized>(
     {
         ctx.rows
             .put(&row_key, rows::encode(&ApiKeyRow { replaces: None, ..key }, DEVICE_ROW_BYTES));
-        return revoke(ctx, mailbox, Some(old_key_id));
+        let key_ids = remove_keys(ctx, mailbox, &mut device, &[old_key_id]);
+        rows::write_device(ctx.rows, mailbox, &device);
+        return Ok(CommandOutcome::KeysRevoked { key_ids });
     }
     if !device.ownership.is_unused() || !device.key_ids.contains(&key_id) {
         return Ok(none_revoked);
     }
+    let key_ids = mark_used(ctx, mailbox, &mut device, Some(key_id));
+    rows::write_device(ctx.rows, mailbox, &device);
+    Ok(CommandOutcome::KeysRevoked { key_ids })
+}
+
+/// Records the use of a delegation, so that every later revocation covers it.
+pub(crate) fn use_delegation<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    mailbox: &MailboxKey,
+    (delegation_id, issued_ms): (u64, u64),
+) -> Result<CommandOutcome, storage::Error> {
+    let device = rows::read_device(ctx.rows, mailbox)?;
+    let mut key_ids = Vec::new();
+    if let Some(mut device) = device.filter(|it| it.delegation_id() == Some(delegation_id)) {
+        // The token shows the public key to the gateway, which may have registered with it since.
+        let first_key = device.key_ids.first().copied();
+        key_ids = mark_used(ctx, mailbox, &mut device, first_key);
+        device.last_issued_ms = device.last_issued_ms.max(issued_ms);
+        rows::write_device(ctx.rows, mailbox, &device);
+    }
+    Ok(CommandOutcome::KeysRevoked { key_ids })
+}
+
+/// Marks a device as used. On the first use of a device that has not signed a registration, revokes
+/// all API keys except `kept`, and returns their ids. The caller writes `device`.
+fn mark_used<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    mailbox: &MailboxKey,
+    device: &mut DeviceRow,
+    kept: Option<u64>,
+) -> Vec<u64> {
     let mut others = Vec::new();
     device.ownership = match device.ownership {
         DeviceOwnership::Claimed => {
-            (others, device.key_ids) = device.key_ids.iter().partition(|id| **id != key_id);
+            (others, device.key_ids) = device.key_ids.iter().partition(|id| Some(**id) != kept);
             DeviceOwnership::UsedUnproven
         }
-        _ => DeviceOwnership::Established,
+        DeviceOwnership::Proven => DeviceOwnership::Established,
+        ownership => ownership,
     };
     delete_keys(ctx, mailbox, &others);
-    rows::write_device(ctx.rows, mailbox, &device);
-    Ok(CommandOutcome::KeysRevoked { key_ids: others })
+    others
 }
 
 /// Issues an API key that replaces an existing key. Applying the same command twice has no further
@@ -77,102 +104,29 @@ pub(crate) fn rotate<R: RowsWrite + ?Sized>(
     &RotateKey { mailbox, old_key_id, key_id, key_hash }: &RotateKey,
     config: &ShardConfig,
 ) -> Result<CommandOutcome, storage::Error> {
-    let Some(device) = rows::read_device(ctx.rows, &mailbox)? else {
+    let device = rows::read_device(ctx.rows, &mailbox)?;
+    let Some(mut device) = device.filter(|device| device.key_ids.contains(&old_key_id)) else {
         return Ok(CommandOutcome::DeviceTaken);
     };
     let (id, replaces) = (device.device.clone(), Some(old_key_id));
-    let key = ApiKeyRow { mailbox, device: id, hash: key_hash, replaces, issuer: None };
-    issue_with_key(ctx, device, old_key_id, (key_id, &key), config.max_keys_per_device.max(2))
-}
-
-/// Issues a delegation token. Applying the same command twice has no further effect.
-pub(crate) fn delegate<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
-    &Delegate { mailbox, issuer, key_id, key_hash: hash }: &Delegate,
-) -> Result<CommandOutcome, storage::Error> {
-    let Some(device) = rows::read_device(ctx.rows, &mailbox)? else {
-        return Ok(CommandOutcome::DeviceTaken);
-    };
-    let id = device.device.clone();
-    let token = ApiKeyRow { mailbox, device: id, hash, replaces: None, issuer: Some(issuer) };
-    issue_with_key(ctx, device, issuer, (key_id, &token), DelegationToken::MAX_PER_DEVICE)
-}
-
-/// Stores a credential that the API key `caller` requested. If the device then has more than
-/// `max_of_kind` credentials of the same kind, revokes the oldest, but never `caller`.
-fn issue_with_key<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
-    mut device: DeviceRow,
-    caller: u64,
-    (key_id, key): (u64, &ApiKeyRow),
-    max_of_kind: usize,
-) -> Result<CommandOutcome, storage::Error> {
-    let credentials = Credentials::read(ctx, &key.mailbox, &device)?;
-    if !credentials.api_keys.contains(&caller) {
-        return Ok(CommandOutcome::DeviceTaken);
-    }
-    let row_key = layout::api_key(key.mailbox.slot(), key_id);
+    let key = ApiKeyRow { mailbox, device: id, hash: key_hash, replaces };
+    let row_key = layout::api_key(mailbox.slot(), key_id);
     if let Some(value) = ctx.rows.get(&row_key)? {
-        let is_retry = rows::decode::<ApiKeyRow>(&value)? == *key;
+        let is_retry = rows::decode::<ApiKeyRow>(&value)? == key;
         return Ok(if is_retry { CommandOutcome::Registered } else { CommandOutcome::KeyIdTaken });
     }
-    let mut oldest = match key.issuer {
-        Some(_) => credentials.tokens.iter().map(|(id, _)| *id).collect(),
-        None => credentials.api_keys.clone(),
-    };
-    let excess = (oldest.len() + 1).saturating_sub(max_of_kind);
-    oldest.retain(|id| *id != caller);
-    credentials.revoke(ctx, &mut device, &oldest[..excess]);
+    let excess = (device.key_ids.len() + 1).saturating_sub(config.max_keys_per_device.max(2));
+    let others = device.key_ids.iter().copied().filter(|id| *id != old_key_id);
+    let oldest = Vec::from_iter(others.take(excess));
+    remove_keys(ctx, &mailbox, &mut device, &oldest);
+    end_delegations(ctx, &mailbox, &mut device, ctx.date_ms);
     device.key_ids.push(key_id);
-    ctx.rows.put(&row_key, rows::encode(key, DEVICE_ROW_BYTES));
-    rows::write_device(ctx.rows, &key.mailbox, &device);
+    ctx.rows.put(&row_key, rows::encode(&key, DEVICE_ROW_BYTES));
+    rows::write_device(ctx.rows, &mailbox, &device);
     Ok(CommandOutcome::Registered)
 }
 
-/// The credentials of a device by kind, oldest first.
-pub(super) struct Credentials {
-    mailbox: MailboxKey,
-    pub(super) api_keys: Vec<u64>,
-    /// The id of each delegation token, and the id of the API key that issued it.
-    tokens: Vec<(u64, u64)>,
-}
-
-impl Credentials {
-    pub(super) fn read<R: RowsWrite + ?Sized>(
-        ctx: &ApplyContext<'_, R>,
-        mailbox: &MailboxKey,
-        device: &DeviceRow,
-    ) -> Result<Self, storage::Error> {
-        let (mut api_keys, mut tokens) = (Vec::new(), Vec::new());
-        for &id in &device.key_ids {
-            let value = ctx.rows.get(&layout::api_key(mailbox.slot(), id))?;
-            let key = value.map(|value| rows::decode::<ApiKeyRow>(&value)).transpose()?;
-            match key.and_then(|key| key.issuer) {
-                Some(issuer) => tokens.push((id, issuer)),
-                None => api_keys.push(id),
-            }
-        }
-        Ok(Self { mailbox: *mailbox, api_keys, tokens })
-    }
-
-    /// Revokes the device's credentials in `ids` and the tokens that they issued, and returns the
-    /// ids of both. The caller writes `device`.
-    pub(super) fn revoke<R: RowsWrite + ?Sized>(
-        &self,
-        ctx: &mut ApplyContext<'_, R>,
-        device: &mut DeviceRow,
-        ids: &[u64],
-    ) -> Vec<u64> {
-        let is_revoked = |id: &mut u64| {
-            ids.iter().any(|revoked| revoked == id || self.tokens.contains(&(*id, *revoked)))
-        };
-        let revoked: Vec<u64> = device.key_ids.extract_if(.., is_revoked).collect();
-        delete_keys(ctx, &self.mailbox, &revoked);
-        revoked
-    }
-}
-
-/// Revokes one API key or delegation token. If `key_id` is `None`, revokes all of them.
+/// Revokes one API key and the device's delegations. If `key_id` is `None`, revokes all API keys.
 pub(crate) fn revoke<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     mailbox: &MailboxKey,
@@ -182,11 +136,65 @@ pub(crate) fn revoke<R: RowsWrite + ?Sized>(
         return Ok(CommandOutcome::KeysRevoked { key_ids: Vec::new() });
     };
     let ids = key_id.map_or_else(|| device.key_ids.clone(), |key_id| vec![key_id]);
-    let revoked = Credentials::read(ctx, mailbox, &device)?.revoke(ctx, &mut device, &ids);
-    if !revoked.is_empty() {
+    let mut key_ids = remove_keys(ctx, mailbox, &mut device, &ids);
+    if !key_ids.is_empty() {
+        key_ids.push(end_delegations(ctx, mailbox, &mut device, ctx.date_ms));
         rows::write_device(ctx.rows, mailbox, &device);
     }
-    Ok(CommandOutcome::KeysRevoked { key_ids: revoked })
+    Ok(CommandOutcome::KeysRevoked { key_ids })
+}
+
+/// Revokes the delegations that a device issued until `until_ms`.
+pub(crate) fn revoke_delegations<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    mailbox: &MailboxKey,
+    until_ms: u64,
+) -> Result<CommandOutcome, storage::Error> {
+    let mut key_ids = Vec::new();
+    if let Some(mut device) = rows::read_device(ctx.rows, mailbox)? {
+        key_ids.push(end_delegations(ctx, mailbox, &mut device, until_ms));
+        rows::write_device(ctx.rows, mailbox, &device);
+    }
+    Ok(CommandOutcome::KeysRevoked { key_ids })
+}
+
+/// Revokes all API keys and delegations of a device, and returns their ids. The caller writes
+/// `device`, or a new row with the same `not_before_ms`.
+pub(super) fn revoke_all<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    mailbox: &MailboxKey,
+    device: &mut DeviceRow,
+) -> Vec<u64> {
+    let mut key_ids = std::mem::take(&mut device.key_ids);
+    delete_keys(ctx, mailbox, &key_ids);
+    key_ids.push(end_delegations(ctx, mailbox, device, ctx.date_ms));
+    key_ids
+}
+
+/// Moves the device's `not_before_ms` forward, and returns the id of the sessions that this closes.
+fn end_delegations<R: ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    mailbox: &MailboxKey,
+    device: &mut DeviceRow,
+    until_ms: u64,
+) -> u64 {
+    let id = device.not_before_ms;
+    device.not_before_ms = until_ms.max(id.saturating_add(1)).max(device.last_issued_ms);
+    ctx.emit(|| Effect::KeysRevoked { mailbox: *mailbox, key_ids: vec![id] });
+    id
+}
+
+/// Revokes those of the device's API keys that are in `ids`, and returns their ids. The caller
+/// writes `device`.
+pub(super) fn remove_keys<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    mailbox: &MailboxKey,
+    device: &mut DeviceRow,
+    ids: &[u64],
+) -> Vec<u64> {
+    let revoked: Vec<u64> = device.key_ids.extract_if(.., |id| ids.contains(id)).collect();
+    delete_keys(ctx, mailbox, &revoked);
+    revoked
 }
 
 pub(super) fn delete_keys<R: RowsWrite + ?Sized>(

@@ -69,23 +69,24 @@ fn take_over<R: RowsWrite + ?Sized>(
     ctx: &mut ApplyContext<'_, R>,
     code: &[u8; 32],
     register: &Register,
-    device: DeviceRow,
+    mut device: DeviceRow,
     now_ms: u64,
 ) -> Result<CommandOutcome, storage::Error> {
     if ctx.rows.get(&layout::api_key(register.mailbox.slot(), register.key_id))?.is_some() {
         return Ok(CommandOutcome::KeyIdTaken);
     }
-    let DeviceRow { key_ids, mut recovery, .. } = device;
-    if !recovery.redeem(code, now_ms) {
+    if !device.recovery.redeem(code, now_ms) {
         return Ok(CommandOutcome::RecoveryInvalid);
     }
-    api_keys::delete_keys(ctx, &register.mailbox, &key_ids);
+    let key_ids = api_keys::revoke_all(ctx, &register.mailbox, &mut device);
+    let DeviceRow { recovery, not_before_ms, .. } = device;
     // Disable push notifications, because they would still go to the old phone.
     let mailbox = ctx.mailboxes.get_mut(ctx.rows, &register.mailbox)?;
     if let Some(senders) = &mut mailbox.row.senders {
         senders.push_enabled = false;
     }
-    let mut device = DeviceRow { recovery, ..registration::new_device_row(register, now_ms) };
+    let mut device =
+        DeviceRow { recovery, not_before_ms, ..registration::new_device_row(register, now_ms) };
     api_keys::issue_key(ctx, register, &mut device);
     Ok(CommandOutcome::Recovered { key_ids })
 }
@@ -139,16 +140,20 @@ mod tests {
         queries::device(&shard.merged_rows(), &mailbox(1)).unwrap().unwrap()
     }
 
+    /// Returns the API keys that a recovery has revoked. The last id is that of the delegations.
+    fn revoked_keys(outcome: CommandOutcome) -> Vec<u64> {
+        let CommandOutcome::Recovered { mut key_ids } = outcome else { panic!("{outcome:?}") };
+        key_ids.pop().unwrap();
+        key_ids
+    }
+
     #[test]
     fn recovery_transfers_id_and_messages_and_revokes_old_keys() {
         let mut shard = shard();
         shard.apply_one(Command::Enqueue(message(1, "bob", "m", "hello")));
         assert_eq!(shard.apply_one(recover([2; 32], 8, 2)), CommandOutcome::RecoveryInvalid);
         assert_eq!(shard.apply_one(recover(PAPER_CODE, 8, 1)), CommandOutcome::KeyIdTaken);
-        assert_eq!(
-            shard.apply_one(recover(PAPER_CODE, 8, 2)),
-            CommandOutcome::Recovered { key_ids: vec![1] }
-        );
+        assert_eq!(revoked_keys(shard.apply_one(recover(PAPER_CODE, 8, 2))), [1]);
         assert_eq!(
             shard.apply_one(recover(PAPER_CODE, 8, 2)),
             CommandOutcome::Registered,
@@ -225,10 +230,7 @@ mod tests {
         assert_eq!(shard.apply_one(set_code([2; 32], guessed)), CommandOutcome::RecoveryInvalid);
         shard.apply_one(Command::RevokeKey { mailbox: mailbox(1), key_id: None });
         assert_eq!(shard.apply_one(recover([2; 32], 8, 2)), CommandOutcome::RecoveryInvalid);
-        assert_eq!(
-            shard.apply_one(recover(PAPER_CODE, 8, 2)),
-            CommandOutcome::Recovered { key_ids: vec![] }
-        );
+        assert_eq!(revoked_keys(shard.apply_one(recover(PAPER_CODE, 8, 2))), [0_u64; 0]);
     }
 
     /// A thief has the device's private key and uses it to set a recovery code and take over the
@@ -238,18 +240,12 @@ mod tests {
         let mut shard = shard();
         let thief = RecoveryProofHash::PublicKey([OWNER; 32]);
         assert_eq!(shard.apply_one(set_code([2; 32], thief)), CommandOutcome::RecoverySet);
-        assert_eq!(
-            shard.apply_one(recover([2; 32], 66, 2)),
-            CommandOutcome::Recovered { key_ids: vec![1] }
-        );
+        assert_eq!(revoked_keys(shard.apply_one(recover([2; 32], 66, 2))), [1]);
         // Let 10 days pass in which the thief does not use the new API key. An unused registration
         // normally expires after a week. The owner's recovery code must stay valid anyway.
         shard.advance_to(10 * DAY);
         assert_eq!(shard.apply_one(recover([2; 32], 66, 3)), CommandOutcome::Registered);
-        assert_eq!(
-            shard.apply_one(recover(PAPER_CODE, 8, 4)),
-            CommandOutcome::Recovered { key_ids: vec![2, 3] }
-        );
+        assert_eq!(revoked_keys(shard.apply_one(recover(PAPER_CODE, 8, 4))), [2, 3]);
         for code in [PAPER_CODE, [2; 32]] {
             assert_eq!(shard.apply_one(recover(code, 66, 5)), CommandOutcome::RecoveryInvalid);
         }

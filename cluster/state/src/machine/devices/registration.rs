@@ -1,9 +1,9 @@
 //! Decides who owns a device id: registration, release, reservation and bans.
 
-use heliograph_cluster_api::RecoveryCodes;
+use heliograph_cluster_api::{MAX_DELEGATION_SKEW_MS, RecoveryCodes};
 use heliograph_storage::{self as storage, RowsWrite};
 
-use super::api_keys::{Credentials, delete_keys, issue_key, key_row};
+use super::api_keys::{delete_keys, issue_key, key_row, remove_keys, revoke_all};
 use crate::{
     machine::{
         Ban, CommandOutcome, Register, RegistrationRules, ReleaseDevice, ShardConfig,
@@ -37,10 +37,13 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
         return Ok(CommandOutcome::Banned);
     }
     let mut device = match existing {
-        None => new_device_row(register, now_ms),
-        Some(device) if is_registration_expired(&device, now_ms) => {
-            delete_keys(ctx, &register.mailbox, &device.key_ids);
-            new_device_row(register, now_ms)
+        None => DeviceRow {
+            not_before_ms: first_not_before(ctx, now_ms),
+            ..new_device_row(register, now_ms)
+        },
+        Some(mut device) if is_registration_expired(&device, now_ms) => {
+            revoke_all(ctx, &register.mailbox, &mut device);
+            DeviceRow { not_before_ms: device.not_before_ms, ..new_device_row(register, now_ms) }
         }
         Some(device)
             if device.device != register.device || device.public_key != register.public_key =>
@@ -77,25 +80,25 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
         // registration starts that week again.
         device.registered_ms = now_ms;
     }
-    let credentials = Credentials::read(ctx, &register.mailbox, &device)?;
-    let excess = (credentials.api_keys.len() + 1).saturating_sub(config.max_keys_per_device.max(1));
-    credentials.revoke(ctx, &mut device, &credentials.api_keys[..excess]);
+    let excess = (device.key_ids.len() + 1).saturating_sub(config.max_keys_per_device.max(1));
+    let oldest = device.key_ids[..excess].to_vec();
+    remove_keys(ctx, &register.mailbox, &mut device, &oldest);
     issue_key(ctx, register, &mut device);
     Ok(CommandOutcome::Registered)
+}
+
+/// Returns `not_before_ms` for an id that had no row. The id may belong to a deleted device, whose
+/// delegations stay revoked unless they are from the last `MAX_DELEGATION_SKEW_MS`.
+fn first_not_before<R: ?Sized>(ctx: &ApplyContext<'_, R>, now_ms: u64) -> u64 {
+    // Either time can be far ahead after a clock error, which would lock out all delegations.
+    now_ms.min(ctx.date_ms).saturating_sub(MAX_DELEGATION_SKEW_MS)
 }
 
 /// Builds the row for a newly registered device.
 pub(super) fn new_device_row(register: &Register, now_ms: u64) -> DeviceRow {
     let ownership =
         if register.signed { DeviceOwnership::Proven } else { DeviceOwnership::Claimed };
-    DeviceRow {
-        device: register.device.clone(),
-        public_key: register.public_key,
-        registered_ms: now_ms,
-        key_ids: Vec::new(),
-        ownership,
-        recovery: RecoveryCodes::default(),
-    }
+    DeviceRow { ownership, ..unused_device_row(&register.device, register.public_key, now_ms) }
 }
 
 /// Returns `true` if a device's registration has expired, because it is at least a week old and
@@ -129,10 +132,8 @@ pub(crate) fn release<R: RowsWrite + ?Sized>(
     {
         return Ok(CommandOutcome::KeysRevoked { key_ids: Vec::new() });
     }
-    let key_ids = existing.map(|existing| existing.key_ids).unwrap_or_default();
-    delete_keys(ctx, mailbox, &key_ids);
     contacts::clear_contacts(ctx.rows, &mut ctx.mailboxes, mailbox)?;
-    rows::write_device(ctx.rows, mailbox, &reserved_device_row(device, *public_key, now_ms));
+    let key_ids = replace(ctx, mailbox, existing, unused_device_row(device, *public_key, now_ms));
     Ok(CommandOutcome::KeysRevoked { key_ids })
 }
 
@@ -151,29 +152,38 @@ fn reserve<R: RowsWrite + ?Sized>(
             }
         }
         existing => {
-            delete_keys(
-                ctx,
-                mailbox,
-                &existing.map(|existing| existing.key_ids).unwrap_or_default(),
-            );
-            rows::write_device(
-                ctx.rows,
-                mailbox,
-                &reserved_device_row(device, *public_key, now_ms),
-            );
+            replace(ctx, mailbox, existing, unused_device_row(device, *public_key, now_ms));
             CommandOutcome::Registered
         }
     }
 }
 
-/// Builds the row for a device id that an operator has reserved for a public key. Such a
-/// reservation never expires.
-fn reserved_device_row(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> DeviceRow {
+/// Writes the row of an id's new owner, and returns the ids of the credentials that this revokes.
+fn replace<R: RowsWrite + ?Sized>(
+    ctx: &mut ApplyContext<'_, R>,
+    mailbox: &MailboxKey,
+    existing: Option<DeviceRow>,
+    mut device: DeviceRow,
+) -> Vec<u64> {
+    let mut key_ids = Vec::new();
+    device.not_before_ms = first_not_before(ctx, device.registered_ms);
+    if let Some(mut existing) = existing {
+        key_ids = revoke_all(ctx, mailbox, &mut existing);
+        device.not_before_ms = existing.not_before_ms;
+    }
+    rows::write_device(ctx.rows, mailbox, &device);
+    key_ids
+}
+
+/// Builds the row for a device that has no API key. Such a row is a reservation, and never expires.
+fn unused_device_row(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> DeviceRow {
     DeviceRow {
         device: device.clone(),
         public_key,
         registered_ms: now_ms,
         key_ids: Vec::new(),
+        not_before_ms: 0,
+        last_issued_ms: 0,
         ownership: DeviceOwnership::Claimed,
         recovery: RecoveryCodes::default(),
     }
@@ -218,19 +228,9 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
         }
         return Ok(none_revoked);
     }
-    let existing = existing.unwrap_or_else(|| DeviceRow {
-        device: device.clone(),
-        public_key: [0; 32],
-        registered_ms: now_ms,
-        key_ids: Vec::new(),
-        ownership: DeviceOwnership::Banned,
-        recovery: RecoveryCodes::default(),
-    });
-    let DeviceRow { key_ids, .. } = &existing;
-    delete_keys(ctx, mailbox, key_ids);
-    let key_ids = key_ids.clone();
+    let mut existing = existing.unwrap_or_else(|| unused_device_row(device, [0; 32], now_ms));
+    let key_ids = revoke_all(ctx, mailbox, &mut existing);
     let banned = DeviceRow {
-        key_ids: Vec::new(),
         ownership: DeviceOwnership::Banned,
         recovery: RecoveryCodes::default(),
         ..existing

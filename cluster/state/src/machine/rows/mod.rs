@@ -40,8 +40,14 @@ pub struct DeviceRow {
     ///
     /// Each new registration updates this time, until the device uses one of its API keys.
     pub registered_ms: u64,
-    /// The ids of the device's API keys and delegation tokens, oldest first.
+    /// The ids of the device's API keys, oldest first.
     pub key_ids: Vec<u64>,
+    /// The date until which the device's delegations are revoked, in milliseconds since the Unix
+    /// epoch. Every revocation increases it.
+    pub not_before_ms: u64,
+    /// The latest date of issue of a delegation that a gateway has used. It comes from the device's
+    /// clock, which may be ahead.
+    pub last_issued_ms: u64,
     /// How the current owner has shown that the device id is theirs: by signing a registration, by
     /// using an API key, by both, or not at all.
     pub ownership: DeviceOwnership,
@@ -50,6 +56,12 @@ pub struct DeviceRow {
 }
 
 impl DeviceRow {
+    /// Returns the number that takes the place of a key id in the sessions of the device's gateways.
+    /// It changes with every revocation. Returns `None` if the device is banned.
+    pub fn delegation_id(&self) -> Option<u64> {
+        (self.ownership != DeviceOwnership::Banned).then_some(self.not_before_ms)
+    }
+
     /// Returns the public key, if the device has signed a registration with it.
     pub fn proven_key(&self) -> Option<[u8; 32]> {
         matches!(self.ownership, DeviceOwnership::Established | DeviceOwnership::Proven)
@@ -142,9 +154,6 @@ pub struct ApiKeyRow {
     /// is revoked when this key is first used.
     #[serde(default)]
     pub replaces: Option<u64>,
-    /// If this row is a delegation token, the id of the API key that issued the token.
-    #[serde(default)]
-    pub issuer: Option<u64>,
 }
 
 impl std::fmt::Debug for ApiKeyRow {
@@ -487,10 +496,10 @@ mod tests {
         let (hash, nines) = ("ab".repeat(16), "09".repeat(32));
         let prefix = format!("0aba01{}", &hash[2..]);
         vec![
-            // The expected device row. Its fields are
-            // `[device, public key, registration time, key ids, ownership, recovery]`.
+            // The expected device row. Its fields are `[device, public key, registration time,
+            // key ids, not before, last issued, ownership, recovery]`.
             format!(
-                "{prefix}10 0196aa6465766963652d313731c420{sevens}cd03e891090290",
+                "{prefix}10 0198aa6465766963652d313731c420{sevens}cd03e8910900000290",
                 sevens = "07".repeat(32)
             ),
             // The expected row of the mailbox. Its fields are `[last_seq, count, gaps]` for each
@@ -514,9 +523,8 @@ mod tests {
                  019ac4100000000000000000000000000000010201cd03e8cd03f2c3c2a173a16d\
                  c407636f6e74656e74c0"
             ),
-            // The expected row of the API key. Its fields are `[mailbox, device, hash, replaces,
-            // issuer]`.
-            format!("0aba020000000000000009 0195c410{hash}aa6465766963652d313731c420{nines}c0c0"),
+            // The expected row of the API key. Its fields are `[mailbox, device, hash, replaces]`.
+            format!("0aba020000000000000009 0194c410{hash}aa6465766963652d313731c420{nines}c0"),
             // The expected entries of the index that lists messages by expiry time.
             format!("ffff0100000000000003f2{hash}fe0000000000000001 01"),
             format!("ffff0100000000000003f2{hash}fe0000000000000002 01"),

@@ -219,8 +219,9 @@ impl ShardStateMachine {
         self.time_ms = self.time_ms.max(batch.time_ms);
         self.counts = MessageCounts::default();
         self.dedup.expire(self.time_ms, rows);
-        let mut ctx =
-            ApplyContext { rows, mailboxes: std::mem::take(&mut self.mailboxes), effects };
+        let (mailboxes, date_ms) =
+            (std::mem::take(&mut self.mailboxes), self.calendar().to_date_ms(self.time_ms));
+        let mut ctx = ApplyContext { rows, mailboxes, date_ms, effects };
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         // Fire due timers and delete expired idempotency keys. The more entity commands the batch
         // has, the more keys are deleted, so expired keys do not accumulate. Do this only once per
@@ -237,7 +238,7 @@ impl ShardStateMachine {
             outcomes.push(outcome);
             self.evict_retained(&mut ctx)?;
         }
-        let ApplyContext { rows, mut mailboxes, effects } = ctx;
+        let ApplyContext { rows, mut mailboxes, effects, .. } = ctx;
         mailboxes.enforce_limits(rows);
         self.ledger.enforce_limits(rows);
         self.mailboxes = mailboxes;
@@ -406,7 +407,12 @@ impl ShardStateMachine {
             Command::UpdateContacts(update) => {
                 contacts::change(ctx.rows, &mut ctx.mailboxes, update)
             }
-            Command::Delegate(delegate) => api_keys::delegate(ctx, delegate),
+            Command::UseDelegation { mailbox, delegation_id, issued_ms } => {
+                api_keys::use_delegation(ctx, mailbox, (*delegation_id, *issued_ms))
+            }
+            Command::RevokeDelegations { mailbox, until_ms } => {
+                api_keys::revoke_delegations(ctx, mailbox, *until_ms)
+            }
             Command::RotateKey(rotate) => api_keys::rotate(ctx, rotate, &self.config),
             Command::Ban(ban) => registration::ban(ctx, ban, self.time_ms),
             Command::Recovery(command) => {

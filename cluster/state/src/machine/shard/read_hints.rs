@@ -40,7 +40,9 @@ impl Command {
             Self::UseKey { mailbox, key_id } => device_rows(mailbox, Some(*key_id), visit),
             Self::RevokeKey { mailbox, key_id } => device_rows(mailbox, *key_id, visit),
             Self::RotateKey(rotate) => device_rows(&rotate.mailbox, Some(rotate.key_id), visit),
-            Self::Delegate(token) => device_rows(&token.mailbox, Some(token.key_id), visit),
+            Self::UseDelegation { mailbox, .. } | Self::RevokeDelegations { mailbox, .. } => {
+                device_rows(mailbox, None, visit)
+            }
             Self::ReleaseDevice(release) => device_rows(&release.mailbox, None, visit),
             Self::UpdateContacts(update) => device_rows(&update.mailbox, None, visit),
             Self::Ban(ban) => device_rows(&ban.mailbox, None, visit),

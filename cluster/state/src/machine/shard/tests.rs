@@ -586,24 +586,14 @@ fn first_key_use_establishes_device_ownership() {
 }
 
 #[test]
-fn delegation_tokens_have_their_own_limit_and_are_evicted_with_their_issuer() {
-    let mut shard =
-        TestShard::new(ShardConfig { max_keys_per_device: 2, ..ShardConfig::default() });
+fn revocation_of_delegations_never_moves_back() {
+    let mut shard = TestShard::new(ShardConfig::default());
     shard.apply_one(register_first_use(7, 1, true));
-    let delegate = |issuer, key_id| {
-        let delegate =
-            super::super::Delegate { mailbox: mailbox(1), issuer, key_id, key_hash: [9; 32] };
-        Command::Delegate(delegate.into())
-    };
-    for key_id in [10, 11, 12, 13, 14, 14] {
-        assert_eq!(shard.apply_one(delegate(1, key_id)), CommandOutcome::Registered);
+    for (until_ms, expected) in [(u64::MAX - 9, u64::MAX - 9), (0, u64::MAX - 8)] {
+        shard.apply_one(Command::RevokeDelegations { mailbox: mailbox(1), until_ms });
+        let device = queries::device(&shard.merged_rows(), &mailbox(1)).unwrap().unwrap();
+        assert_eq!((device.not_before_ms, device.key_ids), (expected, vec![1]));
     }
-    assert_eq!(shard.apply_one(delegate(14, 15)), CommandOutcome::DeviceTaken);
-    shard.apply_one(register_first_use(7, 2, true));
-    assert_eq!(key_ids(&shard), [1, 11, 12, 13, 14, 2]);
-    shard.apply_one(delegate(2, 20));
-    shard.apply_one(register_first_use(7, 3, true));
-    assert_eq!(key_ids(&shard), [2, 20, 3]);
 }
 
 #[test]
@@ -699,7 +689,8 @@ fn release_transfers_device_to_new_public_key() {
     let public_key = [8; 32];
     let release = ReleaseDevice { mailbox: mailbox(1), device, public_key, requested_ms: 2000 };
     let release = Command::ReleaseDevice(release);
-    assert_eq!(shard.apply(3000, vec![release.clone()]).outcomes, [keys_revoked(&[1])]);
+    // The second id is that of the delegations.
+    assert_eq!(shard.apply(3000, vec![release.clone()]).outcomes, [keys_revoked(&[1, 0])]);
     // After an operator reassigns a device id, the id stays reserved for the new public key, even
     // if the new owner registers only weeks later.
     shard.advance_to(9 * WEEK_MS);
@@ -847,9 +838,13 @@ fn revoked_keys_are_deleted() {
     let revoke =
         |shard: &mut TestShard, key_id| shard.apply_one(Command::RevokeKey { mailbox, key_id });
     let revoked = |ids: &[u64]| CommandOutcome::KeysRevoked { key_ids: ids.to_vec() };
-    assert_eq!(revoke(&mut shard, Some(2)), revoked(&[2]));
+    let device =
+        |shard: &TestShard| queries::device(&shard.merged_rows(), &mailbox).unwrap().unwrap();
+    let id = device(&shard).not_before_ms;
+    assert_eq!(revoke(&mut shard, Some(2)), revoked(&[2, id]));
     assert_eq!(revoke(&mut shard, Some(2)), revoked(&[]));
-    assert_eq!(revoke(&mut shard, None), revoked(&[1, 3]));
+    let id = device(&shard).not_before_ms;
+    assert_eq!(revoke(&mut shard, None), revoked(&[1, 3, id]));
     assert_eq!(queries::api_key(&shard.merged_rows(), mailbox.slot(), 1).unwrap(), None);
     assert_eq!(
         queries::device(&shard.merged_rows(), &mailbox).unwrap().unwrap().key_ids,

@@ -4,7 +4,7 @@
 use std::{sync::Arc, task::Context};
 
 use heliograph_cluster_api::{
-    AckPolicy, CloseReason, DelegationToken, Principal, RelayError,
+    AckPolicy, CloseReason, Principal,
     model::{DeviceId, Message, Priority},
 };
 use heliograph_mosa_wire::frames::ControlFrame;
@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::{Completion, ConnectionActor, write_message_frame};
 use crate::{
+    auth::delegation::invalid_token,
     codes,
     public_urls::PublicUrls,
     socket::{
@@ -58,18 +59,12 @@ impl ConnectionActor {
             .transpose()
             .map_err(into_errors)?;
         let received = parse_received(object)?;
-        let token = DelegationToken::from_text(&token);
-        let (relay, deadline) = (Arc::clone(&self.service.relay), self.service.timeout.deadline());
+        let (token, gateway) = (token.into_owned(), self.principal.device.clone());
+        let (service, deadline) = (Arc::clone(&self.service), self.service.timeout.deadline());
         let bytes = self.reserve_memory(size_of_val(&received[..]))?;
         self.attached_devices_mut().pending_attaches += 1;
         let future = Box::pin(async move {
-            // A client that stops reading can delay this future, so count from its start.
-            let start = Instant::now();
-            let result = match relay.authenticate_delegate(&token, deadline).await {
-                Ok((principal, expires_in)) => Ok((principal, start + expires_in)),
-                Err(RelayError::Unauthenticated) => Err(invalid_token()),
-                Err(error) => Err(error.into()),
-            };
+            let result = service.delegations.verify(&token, &gateway, deadline).await;
             (Completion::Attach(result, expected_device, received), bytes)
         });
         self.start_request(future, out, cx);
@@ -180,7 +175,7 @@ impl ConnectionActor {
         }
         devices.detach(attached.device());
         let problem = match reason {
-            CloseReason::KeyRevoked => invalid_token(),
+            CloseReason::KeyRevoked => invalid_token("The token has expired or was revoked."),
             _ => codes::OVERLOADED.into(),
         };
         let frame = frames::detached(attached.device().as_str(), Some(&problem));
@@ -208,11 +203,4 @@ impl ConnectionActor {
         }
         write_message_frame(out, message, attached.device(), urls);
     }
-}
-
-fn invalid_token() -> Problem {
-    Problem::from(codes::TOKEN_INVALID).detail(
-        "The token has expired, was revoked or is not a delegation token. The device can issue a \
-         new token with `POST /api/v1/auth/delegations`.",
-    )
 }
