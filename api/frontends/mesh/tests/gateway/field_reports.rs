@@ -20,13 +20,10 @@ use heliograph_testkit::eventually;
 use mqtt_proto::v3::{ConnectReturnCode, Packet as MqttPacket};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    time::{Instant, timeout},
-};
+use tokio::time::{Instant, timeout};
 
 use crate::{
+    mqtt_socket::{MqttSocket, string},
     scripted_gateway::{ScriptedGateway, radio_key},
     support::{
         MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster, fast_forward, free_addr,
@@ -203,22 +200,12 @@ impl EntityBackend for OverloadedBackend {
 }
 
 /// An MQTT 3.1.1 client. Unlike [`ScriptedGateway`], it takes any client id and returns echoes.
-struct MqttClient {
-    socket: TcpStream,
-    input: Vec<u8>,
-}
-
-/// Encodes an MQTT string.
-fn string(text: &str) -> Vec<u8> {
-    [&u16::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat()
-}
+struct MqttClient(MqttSocket);
 
 impl MqttClient {
     /// Logs in with the user name of [`GATEWAY`], and subscribes to `filters`.
     async fn connect(node: &MeshTestNode, client_id: &str, filters: &[&str]) -> Self {
-        let address = node.mqtt_url.strip_prefix("mqtt://").unwrap();
-        let socket = TcpStream::connect(address).await.unwrap();
-        let mut client = Self { socket, input: Vec::new() };
+        let mut client = MqttSocket::connect(node).await;
         let (id, user) = (string(client_id), string(&GATEWAY.to_string()));
         client.write(0x10, &[b"\0\x04MQTT\x04\xc2\0\xf0", &id, &user, &string("")]).await;
         let MqttPacket::Connack(connack) = client.read().await else {
@@ -229,35 +216,16 @@ impl MqttClient {
             client.write(0x82, &[&[0, 1], &string(filter), &[1]]).await;
             while !matches!(client.read().await, MqttPacket::Suback(_)) {}
         }
-        client
+        Self(client)
     }
 
     /// Publishes a message. Returns `true` if the relay echoes the message.
     async fn is_echoed(&mut self, topic: &str, payload: &[u8]) -> bool {
-        self.write(0x32, &[&string(topic), &[0, 2], payload]).await;
-        while !matches!(self.read().await, MqttPacket::Puback(_)) {}
+        self.0.write(0x32, &[&string(topic), &[0, 2], payload]).await;
+        while !matches!(self.0.read().await, MqttPacket::Puback(_)) {}
         // An echo directly follows the PUBACK, so it arrives before the response to this PINGREQ.
-        self.write(0xc0, &[]).await;
-        matches!(self.read().await, MqttPacket::Publish(_))
-    }
-
-    async fn write(&mut self, header: u8, parts: &[&[u8]]) {
-        let body = parts.concat();
-        let [high, low] = [body.len() / 128, body.len() % 128].map(|n| u8::try_from(n).unwrap());
-        let length = if high == 0 { vec![low] } else { vec![low | 0x80, high] };
-        self.socket.write_all(&[&[header], &length[..], &body].concat()).await.unwrap();
-    }
-
-    async fn read(&mut self) -> MqttPacket {
-        let packet = loop {
-            if let Ok(Some(packet)) = MqttPacket::decode(&self.input) {
-                break packet;
-            }
-            let read = fast_forward(self.socket.read_buf(&mut self.input)).await;
-            assert!(read.expect("the node should send a packet").unwrap() > 0, "disconnected");
-        };
-        self.input.drain(..packet.encode_len().unwrap());
-        packet
+        self.0.write(0xc0, &[]).await;
+        matches!(self.0.read().await, MqttPacket::Publish(_))
     }
 }
 

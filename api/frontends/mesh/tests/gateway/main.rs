@@ -23,6 +23,7 @@ mod json_bridge;
 mod links;
 mod messaging;
 mod mosquitto;
+mod mqtt_socket;
 mod paging;
 mod posts;
 mod restore;

@@ -6,27 +6,20 @@ use heliograph_mesh_wire::{
     Channel, Data, Envelope, NodeNum, Packet as MeshPacket, PacketBuilder, SecretKey, User,
 };
 use mqtt_proto::v3::{ConnectReturnCode, Packet};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::time::timeout;
 
-use crate::support::{MeshTestNode, TEST_TIMEOUT, fast_forward};
+use crate::{
+    mqtt_socket::{MqttSocket, string},
+    support::{MeshTestNode, TEST_TIMEOUT},
+};
 
 /// A gateway's MQTT connection.
 pub struct ScriptedGateway {
     pub number: NodeNum,
-    socket: TcpStream,
-    input: Vec<u8>,
+    socket: MqttSocket,
     /// Envelopes that arrived while the gateway waited for another packet, oldest first.
     downlinks: Vec<Envelope>,
     last_packet_id: u32,
-}
-
-/// Encodes an MQTT string.
-fn string(text: &str) -> Vec<u8> {
-    [&u16::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat()
 }
 
 /// Returns the private key of a test radio.
@@ -54,26 +47,29 @@ impl ScriptedGateway {
         user: NodeNum,
         password: &str,
     ) -> Option<Self> {
-        let address = node.mqtt_url.strip_prefix("mqtt://").unwrap();
-        let socket = TcpStream::connect(address).await.unwrap();
-        let mut gateway =
-            Self { number, socket, input: Vec::new(), downlinks: Vec::new(), last_packet_id: 0 };
+        let socket = MqttSocket::connect(node).await;
+        let mut gateway = Self { number, socket, downlinks: Vec::new(), last_packet_id: 0 };
         let [id, user] = [number, user].map(|id| string(&id.to_string()));
-        gateway.write(0x10, &[b"\0\x04MQTT\x04\xc2\0\xf0", &id, &user, &string(password)]).await;
+        gateway
+            .socket
+            .write(0x10, &[b"\0\x04MQTT\x04\xc2\0\xf0", &id, &user, &string(password)])
+            .await;
         let Packet::Connack(connack) = gateway.read().await else { panic!("expected a CONNACK") };
         (connack.code == ConnectReturnCode::Accepted).then_some(gateway)
     }
 
     pub async fn subscribe(&mut self, channels: &[&str]) {
         for channel in channels.iter().chain((!channels.is_empty()).then_some(&"PKI")) {
-            self.write(0x82, &[&[0, 1], &string(&format!("msh/2/e/{channel}/+")), &[1]]).await;
+            self.socket
+                .write(0x82, &[&[0, 1], &string(&format!("msh/2/e/{channel}/+")), &[1]])
+                .await;
             while !matches!(self.read().await, Packet::Suback(_)) {}
         }
     }
 
     /// Publishes a message and waits until the node has processed it.
     pub async fn publish(&mut self, topic: &str, payload: &[u8]) {
-        self.write(0x32, &[&string(topic), &[0, 2], payload]).await;
+        self.socket.write(0x32, &[&string(topic), &[0, 2], payload]).await;
         while !matches!(self.read().await, Packet::Puback(_)) {}
     }
 
@@ -126,32 +122,18 @@ impl ScriptedGateway {
 
     /// Waits until the node closes the connection.
     pub async fn wait_for_close(&mut self) {
-        let read = timeout(TEST_TIMEOUT, self.socket.read_to_end(&mut self.input)).await;
+        let read = timeout(TEST_TIMEOUT, self.socket.read_to_end()).await;
         read.expect("the node should close the connection").unwrap();
-    }
-
-    async fn write(&mut self, header: u8, parts: &[&[u8]]) {
-        let body = parts.concat();
-        let [high, low] = [body.len() / 128, body.len() % 128].map(|n| u8::try_from(n).unwrap());
-        let length = if high == 0 { vec![low] } else { vec![low | 0x80, high] };
-        self.socket.write_all(&[&[header], &length[..], &body].concat()).await.unwrap();
     }
 
     /// Reads one MQTT packet. Acknowledges and keeps the envelopes that the node sends.
     async fn read(&mut self) -> Packet {
-        let packet = loop {
-            if let Ok(Some(packet)) = Packet::decode(&self.input) {
-                break packet;
-            }
-            let read = fast_forward(self.socket.read_buf(&mut self.input)).await;
-            assert!(read.expect("the node should send a packet").unwrap() > 0, "disconnected");
-        };
-        self.input.drain(..packet.encode_len().unwrap());
+        let packet = self.socket.read().await;
         if let Packet::Publish(publish) = &packet
             && let Some(id) = publish.qos_pid.pid()
         {
             self.downlinks.push(Envelope::parse(&publish.payload).unwrap());
-            self.write(0x40, &[&id.value().to_be_bytes()]).await;
+            self.socket.write(0x40, &[&id.value().to_be_bytes()]).await;
         }
         packet
     }
