@@ -68,7 +68,7 @@ fn sim_rejected_pushes_are_redelivered_in_order() {
 
 #[test]
 #[ignore = "slow"]
-fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
+fn sim_offline_device_triggers_one_push_per_message_even_after_leader_crash() {
     simulate(2, |seed| async move {
         let mut cluster = Cluster::start(seed).await;
         let alice = Device::register(&cluster, 0, "alice").await;
@@ -88,11 +88,8 @@ fn sim_offline_device_triggers_one_push_even_after_leader_crash() {
         alice.send(&cluster, 0, &bob, "m1").await.unwrap();
         assert_eq!(next_to_wake(all_relays(&cluster), 5).await.as_deref(), Some("bob"));
         alice.send(&cluster, 0, &bob, "m2").await.unwrap();
-        assert_eq!(
-            next_to_wake(all_relays(&cluster), 60).await,
-            None,
-            "a recently notified device should not be notified again"
-        );
+        assert_eq!(next_to_wake(all_relays(&cluster), 5).await.as_deref(), Some("bob"));
+        assert_eq!(next_to_wake(all_relays(&cluster), 60).await, None);
 
         // After the device has connected and disconnected again, the next message must trigger a
         // new push notification.
@@ -171,13 +168,15 @@ fn sim_postponed_push_is_dropped_if_only_receipts_and_low_priority_remain() {
         let alice = Device::register(&cluster, 0, "alice").await;
         let bob = register_phone(&cluster, "bob").await;
         let wake_ups = WakeUps::collect(&cluster);
-        // The first message wakes Bob, so the notification for the second message is postponed.
-        alice.send(&cluster, 0, &bob, "m1").await.unwrap();
-        alice.send(&cluster, 0, &bob, "m2").await.unwrap();
-        assert_eq!(count_wake_ups(&wake_ups, 40).await, 1);
+        // The rate limit postpones the notification for the last message.
+        let ids = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k"];
+        for id in ids {
+            alice.send(&cluster, 0, &bob, id).await.unwrap();
+        }
+        assert_eq!(count_wake_ups(&wake_ups, 40).await, 10);
         add_quiet_entries(&cluster, &bob, &alice, "quiet").await;
         bob.receive(&cluster, 0, Duration::ZERO).await;
-        assert_eq!(bob.acknowledge(&cluster, 0, &["m1", "m2"]).await, 2);
+        assert_eq!(bob.acknowledge(&cluster, 0, &ids).await, 11);
         advance(secs(10 * 60)).await;
         assert_eq!(count_wake_ups(&wake_ups, 10).await, 0);
     });

@@ -2,7 +2,7 @@
 //!
 //! This crate implements Web Push (RFC 8030), which browsers and iPhones support. UnifiedPush uses
 //! the same protocol for phones without Google services. The push service learns only that a device
-//! has something waiting. The payload is one constant byte, encrypted for the device (RFC 8291),
+//! has something waiting. The payload is one byte, encrypted for the device (RFC 8291),
 //! and the server identifies itself with VAPID (RFC 8292).
 //!
 //! The `web-push-native` crate does the same, but adds 160 dependencies. Two small modules on top
@@ -61,8 +61,6 @@ const MESSAGE_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// Limits for a request to a push service. The response body is not used.
 const REQUEST_LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(10), max_body_bytes: 64 * 1024 };
-/// The constant notification payload, which only signals that something is waiting.
-const PAYLOAD: &[u8] = b"1";
 /// Maximum length of an endpoint URL, in bytes.
 const MAX_ENDPOINT_BYTES: usize = 2048;
 
@@ -221,8 +219,13 @@ impl PushClient {
         now: u64,
     ) -> Result<(), PushError> {
         let uri: Uri = subscription.endpoint.parse().map_err(|_| PushError::Gone)?;
+        // Apple accepts only topics that are valid Base64, so a length of 4n + 1 is not allowed.
+        let (topic, plaintext) = match notification.topic {
+            Topic::Message => ("waiting", b"1"),
+            Topic::Call => ("call", b"2"),
+        };
         let payload = encryption::encrypt(
-            PAYLOAD,
+            plaintext,
             &subscription.key,
             &subscription.secret,
             &SystemRandom::new(),
@@ -232,11 +235,6 @@ impl PushClient {
         let authorization =
             HeaderValue::from_str(&authorization).expect("Base64 is a valid header value");
         let ttl = notification.expires_at.saturating_duration_since(Instant::now());
-        // Apple accepts only topics that are valid Base64, so a length of 4n + 1 is not allowed.
-        let topic = match notification.topic {
-            Topic::Message => "waiting",
-            Topic::Call => "call",
-        };
         let request = Request::builder()
             .method(Method::POST)
             .uri(uri)

@@ -75,8 +75,8 @@ pub trait Messaging: Send + Sync + 'static {
     /// message or a held call offer. It either has no open connection, or has confirmed nothing for
     /// a few seconds.
     ///
-    /// Each wake-up is reported on only one node. Messages do not wake a device again until it
-    /// connects, reads its mailbox, confirms a message or 10 minutes have passed.
+    /// Each wake-up is reported on only one node. Each new message wakes the device again, up to a
+    /// rate limit.
     fn next_device_to_wake(&self) -> BoxFuture<'_, WakeUp>;
 
     /// Returns `true` if a wake-up that this node reported is still worth sending. Returns `false`

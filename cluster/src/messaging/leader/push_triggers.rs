@@ -35,8 +35,8 @@ use crate::{
 /// trip on a mobile network takes up to 2 s if the phone's radio was idle.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Minimum time between two push notifications to a device. A new message can trigger a
-/// notification sooner, but only if the device has read its mailbox since the last notification.
+/// Minimum time before a device is reminded of messages of which it was already notified. This time
+/// never delays the notification for a new message.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// On average, each device gets at most one push notification per this interval. Bursts of up to
@@ -233,17 +233,15 @@ impl TriggerQueue {
     fn trigger(&self, mailbox: MailboxKey, is_new: bool) {
         let (now, mut state) = (Instant::now(), self.state.lock());
         let previous = state.history(&mailbox);
-        let is_recent = previous.is_some_and(|entry| {
-            now < entry.triggered_at + REPEAT_INTERVAL && !(is_new && entry.has_fetched)
-        });
         let rate_limit_at =
             previous.map_or(now, |entry| entry.rate_limit_at.max(now)) + RATE_LIMIT_INTERVAL;
-        if let Some(entry) = previous.filter(|_| is_recent) {
-            if !entry.has_fetched && !is_new {
+        let is_recent = |entry: &TriggerHistory| now < entry.triggered_at + REPEAT_INTERVAL;
+        if let Some(entry) = previous.filter(|entry| !is_new && is_recent(entry)) {
+            if !entry.has_fetched {
                 return;
             }
-            // Either the device connected after its last push notification and still has pending
-            // messages, or that notification may have been lost. Schedule another one for later.
+            // The device connected after its last push notification, and still has pending
+            // messages.
             state.defer(entry.triggered_at + REPEAT_INTERVAL, mailbox);
         } else if state.ready.len() >= MAX_PENDING_TRIGGERS {
             return;
@@ -306,8 +304,7 @@ impl TriggerQueue {
         }
     }
 
-    /// Records that a device has read its mailbox or confirmed a message. The device is awake, and
-    /// a new message may trigger another push notification.
+    /// Records that a device has read its mailbox or confirmed a message, and is therefore awake.
     pub(crate) fn on_mailbox_read(&self, mailbox: &MailboxKey) {
         let mut state = self.state.lock();
         state
@@ -597,16 +594,14 @@ mod tests {
         assert!(matches!(triggers.next(), NextAction::Deferred(_)));
     }
 
-    /// The push service may have lost the first notification.
     #[tokio::test(start_paused = true)]
-    async fn new_message_after_unanswered_push_is_triggered_later() {
+    async fn ignored_notifications_do_not_delay_later_ones() {
         let (triggers, phone) = (TriggerQueue::default(), MailboxKey([1; 16]));
-        triggers.trigger(phone, true);
-        assert!(matches!(triggers.next(), NextAction::Mailbox(_)));
-        triggers.trigger(phone, true);
-        assert!(matches!(triggers.next(), NextAction::Wait(_)));
-        tokio::time::sleep(REPEAT_INTERVAL).await;
-        assert!(matches!(triggers.next(), NextAction::Deferred(_)));
+        for _ in 0..100 {
+            triggers.trigger(phone, true);
+            assert!(matches!(triggers.next(), NextAction::Mailbox(_)));
+            tokio::time::sleep(Duration::from_secs(70)).await;
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -652,16 +647,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn election_allows_another_push_only_in_its_slots() {
+    async fn election_allows_a_reminder_only_in_its_slots() {
         let (triggers, phones) =
             (TriggerQueue::default(), [1, 2].map(|byte| MailboxKey([byte; 16])));
-        let is_pushed = |phone| {
-            triggers.trigger(phone, true);
-            matches!(triggers.next(), NextAction::Mailbox(_))
-        };
-        assert_eq!(phones.map(is_pushed), [true, true]);
+        phones.iter().for_each(|phone| triggers.trigger(*phone, true));
         triggers.on_elected(ShardId(0), &[phones[0].slot()]);
-        assert_eq!(phones.map(is_pushed), [true, false]);
-        assert_eq!(phones.map(is_pushed), [false, false]);
+        phones.iter().for_each(|phone| triggers.trigger(*phone, false));
+        let deferred = &triggers.state.lock().deferred;
+        assert_eq!(Vec::from_iter(deferred.iter().map(|(_, phone)| *phone)), [phones[0]]);
     }
 }

@@ -365,7 +365,7 @@ impl State {
         let mailbox = self.mailbox(device);
         let can_wake = mailbox.is_push_enabled && wakes_device(&message);
         mailbox.pending.push(message);
-        if can_wake && !mailbox.is_woken && sessions.is_empty() {
+        if can_wake && sessions.is_empty() {
             mailbox.is_woken = true;
             let wake_up = WakeUp { device: device.clone(), reason: WakeReason::Message };
             self.devices_to_wake.push_back(wake_up);

@@ -31,7 +31,7 @@ contract!(
     blocked_sender_learns_nothing_and_cannot_cancel,
     acknowledgement_sends_receipt_unless_sender_is_blocked,
     quota_check_applies_recipient_rules,
-    offline_device_is_woken_once_until_it_reads,
+    offline_device_is_woken_by_each_message,
 );
 
 async fn stored_message_keeps_its_fields(services: &Services) {
@@ -223,7 +223,7 @@ async fn quota_check_applies_recipient_rules(services: &Services) {
     assert_eq!(check(Some("bob"), 1000).await, Err(RelayError::NotAccepted));
 }
 
-async fn offline_device_is_woken_once_until_it_reads(services: &Services) {
+async fn offline_device_is_woken_by_each_message(services: &Services) {
     let next_device = async || {
         let waits = services.nodes.iter().map(|node| node.next_device_to_wake());
         let first = timeout(secs(20), futures_util::future::select_all(waits)).await.ok();
@@ -239,8 +239,5 @@ async fn offline_device_is_woken_once_until_it_reads(services: &Services) {
     services.send("alice", "bob", "first").await.unwrap();
     assert_eq!(next_device().await, Some(id("bob")));
     services.send("alice", "bob", "second").await.unwrap();
-    assert_eq!(next_device().await, None);
-    assert_eq!(services.pending("bob").await, ["first", "second", "low"]);
-    services.send("alice", "bob", "third").await.unwrap();
     assert_eq!(next_device().await, Some(id("bob")));
 }

@@ -119,8 +119,6 @@ async fn offline_device_gets_pushes_until_unsubscribed() {
     assert_eq!(body.len(), 16 + 4 + 1 + 65 + 1 + 1 + 16);
     let mut header_lines = head.lines().filter(|line| !line.starts_with("authorization: "));
     assert!(header_lines.all(|line| !line.contains("alice") && !line.contains("bob")), "{head}");
-    // The device gets another notification only after it has read its mailbox.
-    assert_eq!(send_as(&server, "bob", get("/api/v1/messages/receive/bob")).await.status, 200);
     // A 410 response from the push service removes the subscription.
     send(&server, "m2").await;
     service.serve_one("410 Gone").await;
