@@ -157,6 +157,7 @@ impl EntityHandler for AccountHandler {
                     recipient_key: None,
                     sender: DeviceId::new(message.from.key.as_str())?,
                     rules: NoticeRules::Subscribed,
+                    priority: Default::default(),
                     subject,
                     nonce: 0,
                     content: amount.to_string().into(),

@@ -38,6 +38,7 @@ impl Client {
             proof: self.ownership_proof(device, key).await?,
             invite: Some(invite.to_owned()),
             device_record: None,
+            guest_proof: None,
             recovery_code: None,
         });
         let path = "/api/v1/auth/register";

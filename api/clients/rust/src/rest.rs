@@ -256,6 +256,7 @@ impl Client {
             proof,
             invite: None,
             device_record,
+            guest_proof: None,
             recovery_code,
         };
         let (path, body) = ("/api/v1/auth/register", to_json(&request));

@@ -18,6 +18,8 @@ heliograph_server::codes! {
     /// The required invitation is missing, unknown, expired or used up.
     INVITATION_INVALID = 403 "invitation_invalid", "A valid invitation is required to register", "Enter the invitation URL that the operator gave you, or send its token as `invite`. If \
          the invitation has expired, ask the operator for a new one.";
+    /// The user who made a group's link may bring no more guests.
+    GUESTS_FULL = 403 "guest_limit_reached", "The link's creator may bring no more guests", "Ask the operator for an invitation, or to raise the setting `guests-per-user`.";
     /// The operator has disabled the requested feature.
     SWITCHED_OFF = 403 "feature_disabled", "The operator has disabled this feature", "See /api/v1/gateway/status for the features that this gateway offers.";
     /// Too many new devices have registered from the client's IP address.

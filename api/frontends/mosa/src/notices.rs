@@ -4,7 +4,7 @@ use bytes::Bytes;
 pub(crate) use heliograph_cluster_api::entities::NoticeRules;
 use heliograph_cluster_api::{
     entities::{MailboxMessage, Transaction},
-    model::DeviceId,
+    model::{DeviceId, Priority},
 };
 pub(crate) use heliograph_mosa_wire::messages::Notice;
 use heliograph_roster::Key;
@@ -12,7 +12,7 @@ use heliograph_roster::Key;
 use crate::wire::{message::write_json_string, metadata::MessageMetadata};
 
 /// Sends a notice from the device that causes it, as part of a transaction. The notice replaces an
-/// equal one in the recipient's mailbox.
+/// equal one of the same priority in the recipient's mailbox.
 ///
 /// A record can state any device id, and an id can get a new owner. If the recipient has a `key`,
 /// only a registration with that key gets the notice.
@@ -20,7 +20,7 @@ pub(crate) fn send_notice(
     txn: &mut Transaction<'_>,
     (recipient, key): (&DeviceId, Option<Key>),
     (sender, rules): (&DeviceId, NoticeRules),
-    notice: &Notice,
+    (notice, priority): (&Notice, Priority),
 ) {
     let mut fields = Vec::new();
     let kind = match notice {
@@ -33,7 +33,8 @@ pub(crate) fn send_notice(
         Notice::Devices => "devices",
     };
     let extra_fields = String::from_utf8_lossy(&fields);
-    let subject = format!("{kind} {extra_fields}");
+    // A notice of low priority must not replace one for which the device is still to be woken.
+    let subject = format!("{kind} {} {extra_fields}", priority.name());
     let metadata =
         MessageMetadata { extra_fields, notice: Some(kind), ..MessageMetadata::default() };
     let nonce = u128::from_le_bytes(txn.generate_id()) as u64;
@@ -42,6 +43,7 @@ pub(crate) fn send_notice(
         recipient_key: key.map(|key| key.0),
         sender: sender.clone(),
         rules,
+        priority,
         subject,
         nonce,
         content: metadata.prepend_to(Bytes::new()).0,

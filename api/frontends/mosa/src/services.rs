@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_server::FrontendContext;
+use heliograph_tasks::Supervisor;
 
 use crate::{
     admin::{devices::DeviceAdminService, import::ImportService},
@@ -83,25 +84,17 @@ impl Services {
         let builder = Arc::new(MessageBuilder::new(cluster, &upload_matcher));
         let downloads = Arc::new(DownloadService::new(config, store.clone()));
         let groups = Arc::new(GroupService::new(cluster, config, &users, &store, &downloads));
+        let members = (&users, &groups);
+        let registration = RegistrationService::new(
+            cluster, config, &auth, &verifier, &recovery, &takeovers, members,
+        );
 
         watch_entity_lists(context, upload_matcher, takeovers.clone());
-        tasks.spawn_restarting(
-            "mosa-push-dispatcher",
-            (push.clone(), tasks.clone()),
-            |(push, tasks)| push.run(tasks),
-        );
-        tasks.spawn_restarting(
-            "bandwidth-settings",
-            bandwidth.clone(),
-            DeviceBandwidth::watch_settings,
-        );
+        spawn_background_tasks(tasks, &push, &bandwidth);
 
         Self {
             status: StatusService::new(cluster, config, &urls, drain).into(),
-            registration: RegistrationService::new(
-                cluster, config, &auth, &verifier, &recovery, &takeovers, &users,
-            )
-            .into(),
+            registration: Arc::new(registration),
             invitations: InvitationService::new(cluster, config).into(),
             api_keys: ApiKeyService::new(cluster, config, &auth, &push).into(),
             messages: MessageService::new(cluster, config, &urls, &sent, &builder, drain).into(),
@@ -132,6 +125,17 @@ impl Services {
             push,
         }
     }
+}
+
+fn spawn_background_tasks(
+    tasks: &Supervisor,
+    push: &Arc<PushService>,
+    bandwidth: &Arc<DeviceBandwidth>,
+) {
+    let state = (push.clone(), tasks.clone());
+    tasks.spawn_restarting("mosa-push-dispatcher", state, |(push, tasks)| push.run(tasks));
+    let watch = DeviceBandwidth::watch_settings;
+    tasks.spawn_restarting("bandwidth-settings", bandwidth.clone(), watch);
 }
 
 /// Starts watching two replicated lists for changes. The first lists the devices that upload files

@@ -84,6 +84,7 @@ impl StatusService {
             sender_bytes_max: settings.sender_size,
             registrations_per_hour: settings.registrations_per_hour,
             registrations_burst: settings.registrations_burst(),
+            guests_per_user: settings.guests_per_user,
             connections_by_address: settings.connections_per_address,
         }
     }

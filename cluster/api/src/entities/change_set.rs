@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{EntityId, IdempotencyKey, index_rows::IndexUpdate};
 use crate::{
-    model::{DeviceId, UploadedBlob},
+    model::{DeviceId, Priority, UploadedBlob},
     storage::StorageOwner,
 };
 
@@ -94,6 +94,8 @@ pub struct MailboxMessage {
     pub sender: DeviceId,
     /// The rules by which the mailbox accepts the notice.
     pub rules: NoticeRules,
+    /// The priority. A notice of low priority does not wake the recipient.
+    pub priority: Priority,
     /// The topic of the notice. The recipient does not see it.
     pub subject: String,
     /// A number that differs between the notices with one subject. It is part of the message id.

@@ -170,6 +170,16 @@ settings! {
         default: RegistrationPolicy::Open,
         allowed: Allowed::OneOf(&["open", "signed", "invite", "closed"]),
     }
+    /// Number of guests that each invited user may bring while registration requires invitations
+    ///
+    /// A guest registers with the invitation link of a group, and counts against the user who made
+    /// that link. The guests of a guest count against the same user.
+    guests_per_user: u32 {
+        name: "guests-per-user",
+        default: 0,
+        // The list of a user's guests is in a row that each of the user's requests may read.
+        allowed: Allowed::range(Count, 0, 256),
+    }
     /// Allow file uploads
     files: bool {
         name: "files",

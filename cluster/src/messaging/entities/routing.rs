@@ -17,7 +17,7 @@ use crate::{
         Enqueue, EntityAddress, EntityChange, MessageOrigin, NoticeTarget, Payer, RoutedMessage,
     },
     messaging::{mailbox::fingerprint::hash_subject, messages::enqueue::build_enqueue},
-    model::{MAX_INLINE_CONTENT_BYTES, MessageId, Priority, ShardId},
+    model::{MAX_INLINE_CONTENT_BYTES, MessageId, ShardId},
 };
 
 /// Returns the entity's address: its id and its hash slot, which determines the shard that stores
@@ -117,8 +117,8 @@ fn build_notice(
     payer: Option<Payer>,
     topology: &Topology,
 ) -> Result<Enqueue, EntityError> {
-    let MailboxMessage { recipient, recipient_key, sender, rules, subject, nonce, content } =
-        notice;
+    let MailboxMessage { recipient, recipient_key, sender, rules, subject, .. } = notice;
+    let MailboxMessage { priority, nonce, content, .. } = notice;
     if content.len() > MAX_INLINE_CONTENT_BYTES {
         return Err(EntityError::TooLarge);
     }
@@ -131,7 +131,7 @@ fn build_notice(
         auto_approves_contacts: false,
         recipient,
         message_id: subject,
-        priority: Priority::Normal,
+        priority,
         ttl: None,
         content,
         metadata_bytes: 0,

@@ -165,8 +165,8 @@ impl InMemoryRelay {
 
     /// Stores a notice from an entity. As in the cluster, a rejected notice is dropped.
     pub(crate) fn send_from_entity(&self, notice: MailboxMessage) {
-        let MailboxMessage { recipient, recipient_key, sender, rules, subject, nonce, content } =
-            notice;
+        let MailboxMessage { recipient, recipient_key, sender, rules, subject, .. } = notice;
+        let MailboxMessage { priority, nonce, content, .. } = notice;
         let state = &mut *self.state.lock();
         let proven_key = state.devices.all.get(&recipient).and_then(|device| device.proven_key());
         let subject = MessageId::new(&format!("{:x}", device_hash(&subject))).expect("a valid id");
@@ -179,7 +179,7 @@ impl InMemoryRelay {
             return;
         }
         mailbox.pending.retain(|old| old.message_id.without_suffix().as_ref() != Some(&subject));
-        let (priority, accepted_ms) = (Priority::Normal, now_ms());
+        let accepted_ms = now_ms();
         let message = Message {
             seq: mailbox.next_seq(priority),
             priority,

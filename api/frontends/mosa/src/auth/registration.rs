@@ -32,6 +32,7 @@ use crate::{
     },
     codes,
     config::MosaConfig,
+    groups::GroupService,
     request_checks::{Authorizer, BodyProblems, HeaderProblems, LastParam, Timestamp},
     timeout::RequestTimeout,
     users::UserService,
@@ -47,6 +48,13 @@ const MAX_REGISTRATION_BYTES: usize = 16 * 1024;
 /// clock skew.
 const UNUSED_ID_RESERVATION_MS: u64 = (7 * 24 - 1) * 60 * 60 * 1000;
 
+/// The fields with which a request can pass the policy that requires an invitation.
+struct Admission {
+    invite: Option<String>,
+    device_record: Option<Opaque>,
+    guest_proof: Option<Opaque>,
+}
+
 /// Registers devices according to the registration policy.
 pub(crate) struct RegistrationService {
     relay: Arc<dyn Relay>,
@@ -60,6 +68,7 @@ pub(crate) struct RegistrationService {
     recovery: Arc<RecoveryService>,
     takeovers: Arc<TakeoverService>,
     users: Arc<UserService>,
+    groups: Arc<GroupService>,
 }
 
 impl RegistrationService {
@@ -70,7 +79,7 @@ impl RegistrationService {
         key_verifier: &Arc<KeyVerifier>,
         recovery: &Arc<RecoveryService>,
         takeovers: &Arc<TakeoverService>,
-        users: &Arc<UserService>,
+        (users, groups): (&Arc<UserService>, &Arc<GroupService>),
     ) -> Self {
         Self {
             relay: Arc::clone(&cluster.relay),
@@ -84,6 +93,7 @@ impl RegistrationService {
             recovery: Arc::clone(recovery),
             takeovers: Arc::clone(takeovers),
             users: Arc::clone(users),
+            groups: Arc::clone(groups),
         }
     }
 
@@ -177,7 +187,7 @@ impl RegistrationService {
     async fn register_by_invitation(
         &self,
         client: &ClientContext,
-        admission: (Option<String>, Option<Opaque>),
+        admission: Admission,
         registration: Registration,
         check: Option<ConfusableCheck>,
         deadline: Instant,
@@ -185,23 +195,24 @@ impl RegistrationService {
         if let Some(key) = self.sign_in(&registration, deadline).await? {
             return Ok(key);
         }
-        match admission {
+        match (admission.invite, admission.device_record) {
             (Some(token), _) => {
                 let invitation = invitation_for_token(&token);
                 self.register_invited(client, &invitation, registration, check, deadline).await
             }
             (None, Some(Opaque(record))) => {
-                self.register_linked(client, &record, registration, check, deadline).await
+                let proofs = (&record[..], admission.guest_proof);
+                self.register_linked(client, proofs, registration, check, deadline).await
             }
             (None, None) => Err(codes::INVITATION_INVALID.into()),
         }
     }
 
-    /// Registers another device of a user. The user's first device has used an invitation for it.
+    /// Registers another device of a user, or the first device of a guest.
     async fn register_linked(
         &self,
         client: &ClientContext,
-        record: &[u8],
+        (record, guest_proof): (&[u8], Option<Opaque>),
         registration: Registration,
         confusable_check: Option<ConfusableCheck>,
         deadline: Instant,
@@ -216,6 +227,11 @@ impl RegistrationService {
         // Binding the id must not affect its owner.
         if self.is_registered(device, deadline).await? {
             return Err(codes::DEVICE_TAKEN.into());
+        }
+        if !self.users.is_known(&record.user()).await? {
+            let Opaque(proof) = guest_proof.ok_or(codes::INVITATION_INVALID)?;
+            let host = self.groups.link_creator(&proof, &record.key()).await?;
+            self.users.add_guest(host, record.user()).await?;
         }
         self.users.admit(device, &record).await?;
         self.register_device(client, registration, confusable_check, deadline).await
@@ -262,10 +278,10 @@ impl RegistrationService {
     responses(
         (status = 200, body = Registered, description = "The new API key"),
         HeaderProblems, BodyProblems, codes::SIGNATURE_INVALID, codes::REGISTRATION_CLOSED,
-        codes::INVITATION_INVALID, codes::RECOVERY_INVALID, codes::DEVICE_BANNED,
-        codes::DEVICE_TAKEN, codes::INVALID_RECORD, codes::DEVICE_REMOVED, codes::DEVICES_FULL,
-        codes::FORBIDDEN, codes::RATE_LIMITED, codes::REGISTRATIONS_MAX, codes::UNAVAILABLE,
-        codes::STORAGE_FAILED, codes::NO_SPACE, codes::NETWORK_FULL,
+        codes::INVITATION_INVALID, codes::GUESTS_FULL, codes::RECOVERY_INVALID,
+        codes::DEVICE_BANNED, codes::DEVICE_TAKEN, codes::INVALID_RECORD, codes::DEVICE_REMOVED,
+        codes::DEVICES_FULL, codes::FORBIDDEN, codes::RATE_LIMITED, codes::REGISTRATIONS_MAX,
+        codes::UNAVAILABLE, codes::STORAGE_FAILED, codes::NO_SPACE, codes::NETWORK_FULL,
     ),
 )]
 pub(crate) async fn register(
@@ -315,7 +331,9 @@ pub(crate) async fn register(
             service.recovery.recover_device(&client, recovery_code, registration, deadline).await?
         }
         (None, RegistrationPolicy::Invite) => {
-            let admission = (invite.or(request.invite), request.device_record);
+            let RegistrationRequest { device_record, guest_proof, .. } = request;
+            let invite = invite.or(request.invite);
+            let admission = Admission { invite, device_record, guest_proof };
             service
                 .register_by_invitation(
                     &client,
@@ -387,6 +405,7 @@ pub(crate) fn parse_registration(object: &JsonObject<'_>) -> Result<Registration
         // An `invite` of the wrong type counts as absent, because most gateways do not need one.
         invite: Ok::<_, FieldError>(object.text("invite").unwrap_or_default()),
         device_record: opaque::parse_optional(object, "device_record"),
+        guest_proof: opaque::parse_optional(object, "guest_proof"),
         recovery_code: recovery_codes::parse_recovery_code(object, "recovery_code"),
     })?)
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{RowRange, Transaction},
-    model::UploadedBlob,
+    model::{Priority, UploadedBlob},
 };
 use heliograph_mosa_wire::groups::{GroupCommit, GroupCommitted};
 
@@ -88,7 +88,7 @@ pub(super) fn commit(
     // Commits outlive messages, so a device that was offline can read the messages that remain.
     let retention = Retention { ttl: retention.ttl.max(GROUP_TTL), ..retention };
     group.record(txn, &member.user, (Listed::Commits, stored), retention)?;
-    group.notify_members(txn, &[&member.device]);
+    group.notify_members(txn, &[(&member.device, Priority::Low)]);
     group.save(txn, &before);
     Ok(GroupCommitted { position, duplicate: false })
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{Deadline, RowRange, Transaction, TxnError},
-    model::{DeviceId, MessageId},
+    model::{DeviceId, MessageId, Priority},
 };
 use heliograph_roster::{Digest, Key};
 use heliograph_server::Problem;
@@ -97,6 +97,10 @@ pub(super) struct Stored {
     pub(super) id_keys: Vec<Bytes>,
     pub(super) cost: u64,
 }
+
+/// A device that has added to a group, and the priority of the notices for its addition. Only
+/// messages and invitations wake a phone, because a user expects to find them after a notification.
+pub(super) type Addition<'a> = (&'a DeviceId, Priority);
 
 /// The positions that a device may read.
 #[derive(Clone, Copy, Debug)]
@@ -295,12 +299,29 @@ impl Group {
         Ok(())
     }
 
-    /// Tells the members that have accepted the group that `senders` have added to it. A device gets
-    /// no notice if it is the only sender.
-    pub(super) fn notify_members(&self, txn: &mut Transaction<'_>, senders: &[&DeviceId]) {
+    /// Tells the invited user in a group of two users that `sender` has written. In a larger group,
+    /// one message could otherwise wake hundreds of strangers.
+    pub(super) fn notify_invited_peer(
+        &self,
+        txn: &mut Transaction<'_>,
+        sender: &UserDevice,
+        is_new_device: bool,
+    ) {
+        let others = || self.members.0.iter().filter(|member| member.user != sender.user);
+        let peer = others().next().map(|member| member.user);
+        if others().all(|member| Some(member.user) == peer && !member.has_accepted) {
+            let from = (&sender.id, NoticeRules::Unsolicited { is_new_device });
+            others().for_each(|member| notify(txn, member, from, Priority::Normal));
+        }
+    }
+
+    /// Tells the members that have accepted the group that `additions` were made to it. A device
+    /// gets no notice of its own additions.
+    pub(super) fn notify_members(&self, txn: &mut Transaction<'_>, additions: &[Addition<'_>]) {
         for member in self.members.0.iter().filter(|member| member.has_accepted) {
-            if let Some(sender) = senders.iter().rev().find(|sender| ***sender != member.device) {
-                notify(txn, member, (sender, NoticeRules::Subscribed));
+            let of_others = additions.iter().filter(|(sender, _)| **sender != member.device);
+            if let Some(&(sender, priority)) = of_others.max_by_key(|(_, priority)| priority) {
+                notify(txn, member, (sender, NoticeRules::Subscribed), priority);
             }
         }
     }
@@ -311,7 +332,12 @@ pub(super) fn load_device(txn: &mut Transaction<'_>, key: &Key) -> Result<Device
 }
 
 /// Sends a notice about the group to a device.
-pub(super) fn notify(txn: &mut Transaction<'_>, to: &Member, from: (&DeviceId, NoticeRules)) {
+pub(super) fn notify(
+    txn: &mut Transaction<'_>,
+    to: &Member,
+    from: (&DeviceId, NoticeRules),
+    priority: Priority,
+) {
     let notice = Notice::Group { group_id: txn.entity().key.as_str().to_owned() };
-    send_notice(txn, (&to.device, Some(to.key)), from, &notice);
+    send_notice(txn, (&to.device, Some(to.key)), from, (&notice, priority));
 }

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{RowRange, Transaction, TxnError},
+    model::Priority,
     storage::StorageOwner,
 };
 use heliograph_mosa_wire::groups::GroupSend;
@@ -26,6 +27,8 @@ pub(super) struct Operation {
     pub(super) device: UserDevice,
     /// The owner to which new rows are charged.
     pub(super) owner: StorageOwner,
+    /// See [`heliograph_cluster_api::Principal::is_new_device`].
+    pub(super) is_new_device: bool,
     pub(super) action: Action,
 }
 
@@ -89,7 +92,8 @@ pub(super) fn apply(
         }
     }
     let (mut group, mut results, mut senders) = (before.clone(), Vec::new(), Vec::new());
-    for Operation { device, owner, action } in operations {
+    let mut inviter = None;
+    for Operation { device, owner, is_new_device, action } in operations {
         let group = &mut group;
         let result = match action {
             Action::Send(request) => {
@@ -106,12 +110,20 @@ pub(super) fn apply(
         };
         match &result {
             Err(GroupError::Txn(error)) => return Err(*error),
-            Ok(outcome) if outcome.appended > 0 => senders.push(&device.id),
+            Ok(outcome) if outcome.appended > 0 => {
+                let is_silent = matches!(action, Action::Send(GroupSend { silent: true, .. }));
+                let priority = if is_silent { Priority::Low } else { Priority::Normal };
+                senders.push((&device.id, priority));
+                inviter = (!is_silent).then_some((device, *is_new_device)).or(inviter);
+            }
             _ => {}
         }
         results.push(result);
     }
     group.notify_members(txn, &senders);
+    if let Some((sender, is_new_device)) = inviter {
+        group.notify_invited_peer(txn, sender, is_new_device);
+    }
     group.save(txn, &before);
     Ok(results)
 }
@@ -120,7 +132,7 @@ fn send(
     txn: &mut Transaction<'_>,
     group: &mut Group,
     sender: &UserDevice,
-    GroupSend { epoch, roster, last_sent, messages }: &GroupSend,
+    GroupSend { epoch, roster, last_sent, messages, .. }: &GroupSend,
     retention: Retention,
 ) -> Result<Outcome, GroupError> {
     let (mut known, mut cost) = (Vec::new(), 0);

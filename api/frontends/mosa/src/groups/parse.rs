@@ -133,6 +133,7 @@ pub(super) fn parse_send(object: &JsonObject<'_>) -> Result<GroupSend, Problem> 
         epoch: parse_epoch(object),
         roster: signed::parse_field(object, "roster"),
         last_sent: object.integer("last_sent", "must be a whole number"),
+        silent: object.flag("silent"),
         messages: parse_messages(object)
     })?;
     let sizes = || request.messages.iter().map(|message| message.content.len());

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{RowRange, Transaction, TxnError},
-    model::DeviceId,
+    model::{DeviceId, Priority},
 };
 use heliograph_roster::{Change, Key, LinkProof, Record, Roster};
 
@@ -172,6 +172,18 @@ fn check_sender(
     Ok(signer.map(|(member, device)| (member.user, device.key)))
 }
 
+/// Returns the user and the key of the device that created a link, if the link is open and `guest`
+/// knows its secret.
+pub(super) fn link_signer(
+    txn: &mut Transaction<'_>,
+    proof: &LinkProof,
+    guest: &Key,
+) -> Result<Option<(Key, Key)>, GroupError> {
+    let Some(roster) = load_roster(txn)?.1 else { return Ok(None) };
+    let signer = roster.check_link(proof, guest).ok().and_then(|link| roster.device(&link.signer));
+    Ok(signer.map(|(member, device)| (member.user, device.key)))
+}
+
 /// Appends the records that are not stored yet, and returns their number.
 pub(super) fn append(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<u32, GroupError> {
     let Checked { group: before, chunks, roster, known, departures, .. } = check(txn, append)?;
@@ -203,7 +215,7 @@ pub(super) fn append(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<u
     {
         txn.put(rows::device_key(key), &DeviceRow::default());
     }
-    group.notify_members(txn, &[id]);
+    group.notify_members(txn, &[(id, Priority::Low)]);
     group.save(txn, &before);
     Ok(new.len() as u32)
 }
@@ -222,12 +234,14 @@ fn store_roster(txn: &mut Transaction<'_>, roster: &Roster, old: &[(Bytes, Roste
 /// Sends a notice from the caller to a device that was added or removed. Until its user has accepted
 /// the group, its mailbox treats the notice like any other message of the caller.
 fn notify_of_change(txn: &mut Transaction<'_>, member: &Member, append: &Append<'_>) {
-    let rules = match member.has_accepted {
-        true => NoticeRules::Subscribed,
-        false => NoticeRules::Unsolicited { is_new_device: append.is_new_device },
+    let (rules, priority) = match member.has_accepted {
+        true => (NoticeRules::Subscribed, Priority::Low),
+        false => {
+            (NoticeRules::Unsolicited { is_new_device: append.is_new_device }, Priority::Normal)
+        }
     };
     if member.device != append.caller.id {
-        notify(txn, member, (&append.caller.id, rules));
+        notify(txn, member, (&append.caller.id, rules), priority);
     }
 }
 
@@ -280,7 +294,7 @@ fn update_members(
         let start = earlier.map_or(group.head.position + 1, |index| former.remove(index).start);
         let added = Member { device: id, key: device.key, user: member.user, start, has_accepted };
         if !has_accepted {
-            // An invited device gets this one notice, however long the group goes on.
+            // In a group of more than two users, an invited device gets only this notice.
             notify_of_change(txn, &added, append);
         }
         group.members.0.push(added);

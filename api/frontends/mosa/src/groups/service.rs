@@ -29,7 +29,7 @@ use super::{
     parse::GroupRequest,
     read::{self, Page},
     roster::{self, Append},
-    rows::{CommitBody, EntryRow, HEAD_KEY, HeadRow, Object, RecordRow},
+    rows::{CommitBody, EntryRow, HEAD_KEY, HeadRow, Object, RecordRow, group_entity},
 };
 use crate::{
     codes,
@@ -201,13 +201,10 @@ impl GroupService {
                 .acquire_many(&caller.id, CREATION_COST, CREATIONS, Instant::now())
                 .check()?;
         }
-        for (user, device) in &checked.link_signers {
-            self.users.check_device(user, device).await.map_err(|problem| {
-                match [codes::DEVICE_REMOVED, codes::DEVICE_BANNED].contains(&problem.code()) {
-                    true => signed::invalid_record(heliograph_roster::Error::LinkEnded),
-                    false => problem,
-                }
-            })?;
+        for signer in &checked.link_signers {
+            if !self.may_sign_links(signer).await? {
+                return Err(signed::invalid_record(heliograph_roster::Error::LinkEnded));
+            }
         }
         let deadline = self.timeout.deadline();
         let entities = self.entities.charged_to(principal.storage_owner());
@@ -216,6 +213,33 @@ impl GroupService {
             entities.transact(group, entities.new_idempotency_key(), deadline, store).await?;
         metrics::record_group_entries("record", appended);
         Ok(RecordsAppended { receipts })
+    }
+
+    /// Returns the user who has made the link in a registration's `guest_proof`, which is
+    /// `group_id[32] link[32] proof[64]`. Fails unless the device `guest` could join with that
+    /// link.
+    pub(crate) async fn link_creator(&self, proof: &[u8], guest: &Key) -> Result<Key, Problem> {
+        let invalid = || {
+            Problem::from(codes::INVITATION_INVALID)
+                .detail("The group's link is invalid or has ended. Ask an admin for a new link.")
+        };
+        let (id, proof) = proof.split_first_chunk().ok_or_else(invalid)?;
+        let group = group_entity(&Digest(*id).to_string()).ok_or_else(invalid)?;
+        let proof = LinkProof::decode(proof).map_err(|_| invalid())?;
+        match self.read(&group, |txn| roster::link_signer(txn, &proof, guest)).await? {
+            Some(signer) if self.may_sign_links(&signer).await? => Ok(signer.0),
+            _ => Err(invalid()),
+        }
+    }
+
+    /// Returns `false` if the user is banned or has removed the device, which a roster may not
+    /// show.
+    async fn may_sign_links(&self, (user, device): &(Key, Key)) -> Result<bool, Problem> {
+        let refusals = [codes::DEVICE_REMOVED, codes::DEVICE_BANNED];
+        match self.users.check_device(user, device).await {
+            Err(problem) if refusals.contains(&problem.code()) => Ok(false),
+            result => result.map(|()| true),
+        }
     }
 
     pub(super) async fn roster(
@@ -395,6 +419,7 @@ impl GroupService {
         action: Action,
     ) -> Result<Outcome, Problem> {
         let (device, owner) = (self.users.authorize(caller).await?, caller.storage_owner());
-        self.batcher.run(group, Operation { device, owner, action }).await
+        let is_new_device = caller.is_new_device(self.env.clock.wall_ms());
+        self.batcher.run(group, Operation { device, owner, is_new_device, action }).await
     }
 }

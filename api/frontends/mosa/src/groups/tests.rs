@@ -88,7 +88,7 @@ fn caller(name: &str) -> UserDevice {
 }
 
 fn operation(name: &str, action: Action) -> Operation {
-    Operation { device: caller(name), owner: owner(name), action }
+    Operation { device: caller(name), owner: owner(name), is_new_device: false, action }
 }
 
 struct Fixture {
@@ -193,7 +193,13 @@ impl Fixture {
         let message =
             |id: &&str| GroupMessage { id: MessageId::new(id).unwrap(), content: content.clone() };
         let messages = ids.iter().map(message).collect();
-        Action::Send(GroupSend { epoch, roster: self.head(), last_sent: self.last_sent, messages })
+        Action::Send(GroupSend {
+            epoch,
+            roster: self.head(),
+            last_sent: self.last_sent,
+            silent: false,
+            messages,
+        })
     }
 
     fn batch(&mut self, operations: &[Operation]) -> Vec<Result<Outcome, GroupError>> {

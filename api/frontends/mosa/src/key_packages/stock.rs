@@ -12,7 +12,7 @@ use heliograph_cluster_api::{
         Deletion, EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, RowRange,
         Transaction, TxnError,
     },
-    model::DeviceId,
+    model::{DeviceId, Priority},
 };
 use heliograph_mosa_wire::key_packages::{KeyPackageStock, Opaque, PublishKeyPackages};
 use serde::{Deserialize, Serialize};
@@ -195,7 +195,8 @@ fn take_single_use(
     };
     if needs_more && !stock.is_notified {
         // The device is the sender, so that it does not learn who has claimed its packages.
-        send_notice(txn, (target, None), (target, NoticeRules::Subscribed), &Notice::KeyPackages);
+        let notice = (&Notice::KeyPackages, Priority::Normal);
+        send_notice(txn, (target, None), (target, NoticeRules::Subscribed), notice);
         stock.is_notified = true;
     }
     txn.put(STOCK_KEY, &stock);

@@ -3,6 +3,9 @@
 //! **Invariant:** a registration belongs to at most one user, and only by its own request. A record
 //! can state any mailbox id, so bans, removals and notices follow only that binding.
 //!
+//! **Invariant:** while registration requires invitations, each user was invited by the operator,
+//! or counts against the guest allowance of such a user.
+//!
 //! `rows` has the rows and transactions, `service` combines them with the cluster's device
 //! registry, and `routes` has the handlers.
 

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{Deletion, EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction, TxnError},
-    model::DeviceId,
+    model::{DeviceId, Priority},
 };
 use heliograph_roster::{DeviceRecord, Digest, Key, MAX_DEVICE_RECORDS, UserDevices};
 use heliograph_server::Problem;
@@ -34,6 +34,10 @@ struct UserRow {
     is_banned: bool,
     /// The devices that have a [`BackupRow`], with the latest writer first.
     backups: Vec<Key>,
+    /// The invited user against whose allowance this user and its guests count, if it is a guest.
+    sponsor: Option<Key>,
+    /// The users that count against this user's allowance.
+    guests: Vec<Key>,
 }
 impl Row for UserRow {
     const POLICY: RowPolicy = RowPolicy::Client;
@@ -73,6 +77,15 @@ impl Row for Binding {
     const POLICY: RowPolicy = RowPolicy::Client;
 }
 
+/// Whether a new binding may replace the binding of another key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Rebinding {
+    /// The key is registered with the id, so the other binding is obsolete.
+    Allow,
+    /// The other key may be registering now. Without its binding, it could start a second user.
+    Refuse,
+}
+
 /// The reason why a request for a user is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum UserError {
@@ -88,6 +101,10 @@ pub(super) enum UserError {
     Banned,
     #[error("the user has too many device records")]
     Full,
+    #[error("another key has the device id")]
+    IdTaken,
+    #[error("the user may bring no more guests")]
+    GuestsFull,
     #[error(transparent)]
     Txn(#[from] TxnError),
 }
@@ -103,6 +120,8 @@ impl From<UserError> for Problem {
             UserError::Removed => codes::DEVICE_REMOVED.into(),
             UserError::Banned => codes::DEVICE_BANNED.into(),
             UserError::Full => codes::DEVICES_FULL.into(),
+            UserError::IdTaken => codes::DEVICE_TAKEN.into(),
+            UserError::GuestsFull => codes::GUESTS_FULL.into(),
             UserError::Txn(error) => error.into(),
         }
     }
@@ -130,11 +149,16 @@ pub(super) fn read_binding(txn: &mut Transaction<'_>) -> Result<Option<Binding>,
 
 /// Binds a device id to a user. The binding of one key is permanent, so that a user cannot escape
 /// a ban or multiply an invitation through a second user.
-pub(super) fn bind(txn: &mut Transaction<'_>, binding: Binding) -> Result<(), UserError> {
-    match read_binding(txn)?.filter(|old| old.device == binding.device) {
-        None => txn.put(MAIN_KEY, &binding),
-        Some(old) if old != binding => return Err(UserError::OtherUser),
-        Some(_) => {}
+pub(super) fn bind(
+    txn: &mut Transaction<'_>,
+    binding: Binding,
+    rebinding: Rebinding,
+) -> Result<(), UserError> {
+    match read_binding(txn)? {
+        Some(old) if old == binding => {}
+        Some(old) if old.device == binding.device => return Err(UserError::OtherUser),
+        Some(_) if rebinding == Rebinding::Refuse => return Err(UserError::IdTaken),
+        _ => txn.put(MAIN_KEY, &binding),
     }
     Ok(())
 }
@@ -157,7 +181,8 @@ pub(super) fn forget_binding(txn: &mut Transaction<'_>, device: &Key) -> Result<
 
 fn load_user(txn: &mut Transaction<'_>) -> Result<UserRow, TxnError> {
     let digest = UserDevices::default().digest();
-    Ok(txn.get(MAIN_KEY)?.unwrap_or(UserRow { digest, is_banned: false, backups: Vec::new() }))
+    let (is_banned, backups, sponsor, guests) = Default::default();
+    Ok(txn.get(MAIN_KEY)?.unwrap_or(UserRow { digest, is_banned, backups, sponsor, guests }))
 }
 
 fn load_devices(txn: &mut Transaction<'_>) -> Result<Vec<DeviceRow>, TxnError> {
@@ -218,6 +243,36 @@ pub(super) fn is_known(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     Ok(load_devices(txn)?.iter().any(|row| row.is_bound))
 }
 
+pub(super) fn sponsor(txn: &mut Transaction<'_>) -> Result<Option<Key>, TxnError> {
+    Ok(load_user(txn)?.sponsor)
+}
+
+pub(super) fn set_sponsor(txn: &mut Transaction<'_>, sponsor: Key) -> Result<(), UserError> {
+    let user = load_user(txn)?;
+    if user.sponsor.is_none() {
+        txn.put(MAIN_KEY, &UserRow { sponsor: Some(sponsor), ..user });
+    }
+    Ok(())
+}
+
+/// Counts a guest against the user's allowance of `limit` guests. A banned user has no allowance.
+pub(super) fn add_guest(
+    txn: &mut Transaction<'_>,
+    guest: Key,
+    limit: u32,
+) -> Result<(), UserError> {
+    let mut user = load_user(txn)?;
+    if user.guests.contains(&guest) {
+        return Ok(());
+    }
+    if user.is_banned || user.guests.len() >= limit as usize {
+        return Err(UserError::GuestsFull);
+    }
+    user.guests.push(guest);
+    txn.put(MAIN_KEY, &user);
+    Ok(())
+}
+
 /// Merges records into the user's set, and tells the user's other devices if the set has changed.
 /// `bound` is the key of the caller, if the caller has just been bound to this user.
 pub(super) fn put_records(
@@ -255,7 +310,8 @@ pub(super) fn put_records(
         txn.put(MAIN_KEY, &user);
         // Only the user's key can change the set, so a stranger cannot cause these notices.
         for (id, key) in bound_mailboxes(stored).filter(|(id, _)| id != caller) {
-            send_notice(txn, (&id, Some(key)), (caller, NoticeRules::Subscribed), &Notice::Devices);
+            let notice = (&Notice::Devices, Priority::Normal);
+            send_notice(txn, (&id, Some(key)), (caller, NoticeRules::Subscribed), notice);
         }
     }
     Ok(())
@@ -300,7 +356,8 @@ pub(crate) fn delete_owned(
         set.insert(row.record.clone()).map_err(|_| TxnError::Malformed)?;
     }
     user.digest = set.digest();
-    if devices.is_empty() && user.backups.is_empty() && !user.is_banned {
+    let has_history = user.is_banned || !user.guests.is_empty();
+    if devices.is_empty() && user.backups.is_empty() && !has_history {
         txn.delete(MAIN_KEY);
     } else if user != before {
         txn.put(MAIN_KEY, &user);

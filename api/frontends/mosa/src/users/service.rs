@@ -14,7 +14,7 @@ use heliograph_server::Problem;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::rows::{self, Binding, UserError, binding_entity, user_entity};
+use super::rows::{self, Binding, Rebinding, UserError, binding_entity, user_entity};
 use crate::{codes, config::MosaConfig, timeout::RequestTimeout};
 
 /// With 8 GiB of memory, the cache holds about 100,000 devices.
@@ -117,18 +117,29 @@ impl UserService {
         }
     }
 
-    /// Admits a device that registers with its record instead of an invitation. The record must
-    /// match the registration, and its user must have had a device before.
+    /// Returns `true` if a device of the user has registered, even if it was removed since.
+    pub(crate) async fn is_known(&self, user: &Key) -> Result<bool, Problem> {
+        Ok(self.entities.read(&user_entity(user), self.timeout.deadline(), rows::is_known).await?)
+    }
+
+    /// Counts a new user against the guest allowance of `host`, or of the sponsor of `host`.
+    pub(crate) async fn add_guest(&self, host: Key, guest: Key) -> Result<(), Problem> {
+        let (limit, deadline) = (self.relay.settings().guests_per_user, self.timeout.deadline());
+        let sponsor = self.entities.read(&user_entity(&host), deadline, rows::sponsor).await?;
+        let sponsor = sponsor.unwrap_or(host);
+        self.ensure(&user_entity(&sponsor), |txn| rows::add_guest(txn, guest, limit)).await?;
+        self.ensure(&user_entity(&guest), |txn| rows::set_sponsor(txn, sponsor)).await
+    }
+
+    /// Binds a device that registers with its record instead of an invitation. The record must
+    /// match the registration, and its user must be known or a guest.
     pub(crate) async fn admit(
         &self,
         device: &DeviceId,
         record: &DeviceRecord,
     ) -> Result<(), Problem> {
-        let (entity, deadline) = (user_entity(&record.user()), self.timeout.deadline());
-        if !self.entities.read(&entity, deadline, rows::is_known).await? {
-            return Err(codes::INVITATION_INVALID.into());
-        }
-        self.store(record.user(), std::slice::from_ref(record), device, Some(record.key())).await
+        let own = (record.key(), Rebinding::Refuse);
+        self.store(record.user(), std::slice::from_ref(record), device, Some(own)).await
     }
 
     /// Stores records of one user. If one of them adds the caller, it binds the caller to the user.
@@ -143,7 +154,8 @@ impl UserService {
                 && caller.proven_key == Some(record.key().0)
                 && record.id() == caller.device.as_str()
         });
-        self.store(user, records, &caller.device, own.map(DeviceRecord::key)).await?;
+        let own = own.map(|record| (record.key(), Rebinding::Allow));
+        self.store(user, records, &caller.device, own).await?;
         for removal in records.iter().filter(|record| record.is_removal()) {
             self.revoke(removal).await?;
         }
@@ -155,16 +167,19 @@ impl UserService {
         user: Key,
         records: &[DeviceRecord],
         caller: &DeviceId,
-        own_key: Option<Key>,
+        own: Option<(Key, Rebinding)>,
     ) -> Result<(), Problem> {
-        if let Some(device) = own_key {
+        let own_key = own.map(|(key, _)| key);
+        if let Some((device, rebinding)) = own {
             let check = |txn: &mut Transaction<'_>| {
                 rows::check_device(txn, &device)?;
                 rows::check_id(txn, caller, &device)
             };
             self.entities.read(&user_entity(&user), self.timeout.deadline(), check).await?;
-            self.ensure(&binding_entity(caller), |txn| rows::bind(txn, Binding { user, device }))
-                .await?;
+            self.ensure(&binding_entity(caller), |txn| {
+                rows::bind(txn, Binding { user, device }, rebinding)
+            })
+            .await?;
         }
         self.ensure(&user_entity(&user), |txn| rows::put_records(txn, records, caller, own_key))
             .await

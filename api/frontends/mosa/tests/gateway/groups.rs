@@ -353,7 +353,8 @@ async fn removed_user_reads_up_to_its_removal_and_removed_device_reads_nothing()
     let epoch = alice.commit(first, json!({})).await;
     let GroupLog { entries, more, position, roster, .. } = bob.log(0).await;
     assert_eq!((entries.len(), more, position, roster.length), (1, false, first, 8));
-    assert_eq!((bob.roster_end().await, bob.notices().await), (roster, 1));
+    // One notice is the invitation, and the other is of low priority.
+    assert_eq!((bob.roster_end().await, bob.notices().await), (roster, 2));
     assert_fails(&carol.try_log(0).await, 403, "not_a_member");
     let thief = Device::of_mallory(&server, "thief", "bob").await;
     assert_fails(&thief.try_log(0).await, 403, "not_a_member");
@@ -512,7 +513,55 @@ async fn new_notice_replaces_the_old_one_and_survives_policy_block_and_ban() {
     let new = bob.mailbox().await.json()[0].take();
     assert_eq!(new["sender_id"], "carol");
     assert_eq!(acknowledge(&new).await, 1);
+    assert_eq!(bob.mailbox().await.json()[0]["priority"], "low", "only the commit's should remain");
+}
+
+#[tokio::test]
+async fn only_messages_that_are_not_silent_wake_members() {
+    let server = start_server();
+    let ([alice, bob, carol], epoch) = trio(&server).await;
+    let priorities = async || {
+        let mailbox = alice.mailbox().await.json();
+        Vec::from_iter(mailbox.as_array().unwrap().iter().map(|entry| entry["priority"].clone()))
+    };
+    let send_silently = async |epoch: u64, id: &str| {
+        let (roster, messages) =
+            (bob.roster_end().await.head, [json!({ "id": id, "content": "aGk=" })]);
+        let body =
+            json!({ "epoch": epoch, "roster": roster, "silent": true, "messages": messages });
+        bob.call(post(&path("messages"), &body)).await.expect_status(200);
+    };
+    carol.append(&[Change::Leave]).await;
+    let epoch = bob.commit(epoch, json!({})).await;
+    send_silently(epoch, "before").await;
+    assert_eq!(priorities().await, ["low"]);
+    bob.send(epoch, &["text"], 1).await.expect_status(200);
+    send_silently(epoch, "after").await;
+    assert_eq!(priorities().await, ["normal", "low"]);
+}
+
+/// The device may have ignored the push notification of the invitation, or refused its notice.
+#[tokio::test]
+async fn messages_notify_an_invited_device_only_in_a_group_of_two_users() {
+    let server = start_server();
+    let [alice, bob, _] =
+        &join_all(["alice", "bob", "carol"].map(|name| Device::new(&server, name))).await[..]
+    else {
+        unreachable!("there are three names");
+    };
+    bob.change_contacts(block("alice")).await;
+    alice.found().await;
+    alice.invite(&["bob"]).await;
+    alice.send(0, &["blocked"], 1).await.expect_status(200);
     assert_eq!(bob.notices().await, 0);
+    approve_contact(&server, "bob", "alice").await;
+    alice.send(0, &["approved"], 1).await.expect_status(200);
+    assert_eq!(bob.notices().await, 1);
+
+    let before = bob.mailbox().await.json();
+    alice.invite(&["carol"]).await;
+    alice.send(0, &["in a larger group"], 1).await.expect_status(200);
+    assert_eq!(bob.mailbox().await.json(), before);
 }
 
 #[tokio::test]

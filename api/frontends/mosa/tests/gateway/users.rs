@@ -3,12 +3,14 @@
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::future::join_all;
 use heliograph_cluster_api::{Auth as _, RegistrationPolicy, model::DeviceId};
-use heliograph_roster::{Change, DeviceRecord, UserDevices};
+use heliograph_roster::{Change, DeviceRecord, LinkProof, UserDevices};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    groups::{Device, addition, assert_fails, key, path, removal, secret, user, user_secret},
+    groups::{
+        Device, addition, assert_fails, group_id, key, path, removal, secret, user, user_secret,
+    },
     key_packages::start_server_with_conflicts,
     openapi::assert_described,
     registration::{register, signed},
@@ -185,6 +187,75 @@ async fn device_record_replaces_an_invitation_unless_the_user_is_banned() {
     set_banned(&server, "alice", false).await;
     for name in ["alice-2", "alice-3"] {
         link(name, addition(name)).await.unwrap();
+    }
+}
+
+/// Registers a device with the link whose secret has the name `link`. `prover` is the device for
+/// which the proof was made.
+async fn register_guest(server: &TestServer, name: &str, link: &str, prover: &str) -> String {
+    let proof = LinkProof::new(&secret(link), &group_id(), &key(prover));
+    let mut body = signed(server, name, &secret(name)).await;
+    body["device_record"] = STANDARD.encode(addition(name).encode()).into();
+    body["guest_proof"] = STANDARD.encode([&group_id().0[..], &proof.encode()].concat()).into();
+    register(server, &body).await.map_or_else(|code| code, |_| "registered".to_owned())
+}
+
+#[tokio::test]
+async fn open_link_registers_guests_within_the_allowance_of_an_invited_user() {
+    let server = start_server();
+    let alice = Device::new(&server, "alice").await;
+    let create = |link| Change::CreateLink { link: key(link), uses: 32 };
+    let allow = |count| server.relay.update_settings(|settings| settings.guests_per_user = count);
+    let guest = async |name, link| register_guest(&server, name, link, name).await;
+    alice.found().await;
+    alice.append(&[create("open"), create("old"), Change::CancelLink(key("old"))]).await;
+    set_registration_policy(&server, RegistrationPolicy::Invite);
+    assert_eq!(guest("bob", "open").await, "guest_limit_reached", "the default allows no guests");
+
+    allow(2);
+    assert_eq!(guest("bob", "old").await, "invitation_invalid");
+    assert_eq!(guest("bob", "unknown").await, "invitation_invalid");
+    assert_eq!(register_guest(&server, "mallory", "open", "bob").await, "invitation_invalid");
+    for name in ["bob", "bob", "bob-2"] {
+        assert_eq!(guest(name, "open").await, "registered", "one user should count once");
+    }
+
+    // A guest who makes a link has no allowance of its own.
+    let bob = Device::register(&server, "bob", secret("bob")).await;
+    bob.join("open").await.expect_status(200);
+    alice.append(&[Change::SetAdmin { user: user("bob"), is_admin: true }]).await;
+    bob.append(&[create("of-bob")]).await;
+    assert_eq!(guest("carol", "of-bob").await, "registered");
+    assert_eq!(guest("dave", "of-bob").await, "guest_limit_reached");
+
+    allow(10);
+    set_banned(&server, "alice", true).await;
+    assert_eq!(guest("dave", "open").await, "invitation_invalid");
+    assert_eq!(guest("dave", "of-bob").await, "guest_limit_reached");
+    set_banned(&server, "alice", false).await;
+    bob.upload(&[removal("bob")]).await.expect_status(200);
+    assert_eq!(guest("dave", "of-bob").await, "invitation_invalid");
+    set_registration_policy(&server, RegistrationPolicy::Closed);
+    assert_eq!(guest("dave", "open").await, "registration_closed");
+}
+
+/// A key that registers without its binding could start a second user, with a second allowance.
+#[tokio::test]
+async fn concurrent_registrations_of_one_id_leave_no_device_without_a_user() {
+    let server = start_server();
+    Device::new(&server, "alice").await;
+    set_registration_policy(&server, RegistrationPolicy::Invite);
+    for id in (0..20).map(|round| format!("tablet-{}", "x".repeat(round))) {
+        let names = [1, 2].map(|number| format!("{id} {number}"));
+        let bodies = join_all(names.iter().map(async |name| {
+            let mut body = signed(&server, &id, &secret(name)).await;
+            body["device_record"] = STANDARD.encode(record("alice", name, &id).encode()).into();
+            body
+        }));
+        let results = join_all(bodies.await.iter().map(|body| register(&server, body))).await;
+        let winner = &names[results.iter().position(Result::is_ok).unwrap()];
+        let device = Device::register(&server, &id, secret(winner)).await;
+        assert_fails(&device.upload(&[record("mallory", winner, &id)]).await, 403, "forbidden");
     }
 }
 

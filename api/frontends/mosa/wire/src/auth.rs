@@ -56,6 +56,10 @@ pub struct RegistrationRequest {
     /// invitation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub device_record: Option<crate::key_packages::Opaque>,
+    /// The id of a group, and the proof that this device has a link to the group. Together with the
+    /// `device_record` of a new user, it replaces the invitation if the operator allows guests.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub guest_proof: Option<crate::key_packages::Opaque>,
     /// The recovery code of the device id that this phone takes over.
     #[serde(serialize_with = "optional_recovery_code", skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>, format = "recovery-code")]

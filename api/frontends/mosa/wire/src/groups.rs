@@ -121,6 +121,9 @@ pub struct GroupSend {
     /// The position of the sender's latest entry. If it is omitted, the gateway does not check it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_sent: Option<u64>,
+    /// Whether the members get no push notification for these messages.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub silent: bool,
     /// The messages, of at most 256 KiB in total.
     #[schema(min_items = 1, max_items = 64)]
     pub messages: Vec<GroupMessage>,

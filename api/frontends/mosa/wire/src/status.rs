@@ -137,6 +137,10 @@ pub struct GatewayLimits {
     pub registrations_per_hour: u32,
     /// Number of new devices that one IP address may register in a burst.
     pub registrations_burst: u32,
+    /// Number of guests that an invited user may bring with the links of groups.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub guests_per_user: u32,
     /// Maximum number of connections per IP address.
     pub connections_by_address: u32,
 }
