@@ -1,7 +1,7 @@
 //! The state that all groups of a device share: its user, its key packages and the device records
 //! that it knows.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use heliograph_roster::{DeviceRecord, Digest, Key};
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,8 @@ use crate::{
 
 const DEVICE_RECORD: &str = "device";
 const USERS_RECORD: &str = "users";
+/// A mailbox holds this many notices by default. Their ids take about 340 kB.
+const MAX_POSTPONED_INVITATIONS: usize = 10_000;
 
 #[derive(Serialize, Deserialize)]
 struct Record {
@@ -31,6 +33,8 @@ struct Record {
     backup_key: Bytes,
     backup_data: Bytes,
     packages: KeyPackages,
+    /// The groups whose invitations the app has not seen yet, oldest first.
+    postponed: VecDeque<Digest>,
 }
 
 /// A device that belongs to a user.
@@ -57,6 +61,7 @@ impl Device {
             backup_key: backup::public_key(secrets),
             backup_data: Bytes::default(),
             packages: KeyPackages::default(),
+            postponed: VecDeque::new(),
         };
         Ok(Self { is_dirty: true, ..Self::from_parts(key, codec, record, Directory::default()) })
     }
@@ -127,6 +132,24 @@ impl Device {
 
     pub(crate) fn set_backup_data(&mut self, data: Bytes) {
         (self.record.backup_data, self.is_dirty) = (data, true);
+    }
+
+    /// Remembers an invitation for later. A full list forgets its oldest invitation.
+    pub(crate) fn postpone_invitation(&mut self, group: Digest) {
+        self.forget_postponed_invitation(&group);
+        let postponed = &mut self.record.postponed;
+        postponed.push_back(group);
+        postponed.drain(..postponed.len().saturating_sub(MAX_POSTPONED_INVITATIONS));
+    }
+
+    /// Returns the newest postponed invitation, so that an earlier flood does not delay it.
+    pub(crate) fn postponed_invitation(&self) -> Option<Digest> {
+        self.record.postponed.back().copied()
+    }
+
+    pub(crate) fn forget_postponed_invitation(&mut self, group: &Digest) {
+        self.record.postponed.retain(|other| other != group);
+        self.is_dirty = true;
     }
 
     pub(crate) async fn save(&mut self, host: &mut impl Host) -> Result<(), Error> {

@@ -20,6 +20,7 @@ use crate::{
     files::{Download, Upload},
     groups::{Groups, Notice, OpenOptions},
     host::{Host, HostError, Request},
+    identity::{DeviceKey, GroupLink},
     phrase::{device_record, generate_phrase},
 };
 
@@ -43,6 +44,7 @@ struct Reply {
 enum Command {
     Open(OpenOptions),
     DeviceRecord { phrase: String, secret: Bytes, device_id: String },
+    GuestProof { link: String, secret: Bytes, device_id: String },
     GeneratePhrase,
     User,
     Link { phrase: String },
@@ -69,7 +71,7 @@ enum Command {
     Confirm { group_id: Digest, roster: Digest },
     Leave { group_id: Digest },
     Block { group_id: Digest },
-    Send { group_id: Digest, id: String, data: Bytes },
+    Send { group_id: Digest, id: String, data: Bytes, silent: Option<bool> },
     StartUpload { name: String, size: u64 },
     UploadChunk { upload: Upload, data: Bytes },
     SendFile { group_id: Digest, id: String, upload: Upload },
@@ -186,20 +188,28 @@ async fn execute(
     host: SuspendingHost,
     command: Command,
 ) -> Result<Value, Error> {
-    let (groups, command) = match (state.as_mut(), command) {
+    match (state.as_mut(), command) {
         (_, Command::DeviceRecord { phrase, secret, device_id }) => {
-            return Ok(json!(device_record(&phrase, &secret, &device_id)?));
+            Ok(json!(device_record(&phrase, &secret, &device_id)?))
+        }
+        (_, Command::GuestProof { link, secret, device_id }) => {
+            let key = DeviceKey::parse(&secret, &device_id)?;
+            Ok(json!(link.parse::<GroupLink>()?.guest_proof(&key)))
         }
         (None, Command::Open(options)) => {
-            (state.insert(Groups::open(host, options)?), Command::User)
+            run(state.insert(Groups::open(host, options)?), Command::User).await
         }
-        (None, _) => return Err(Error::InvalidArgument("the first command must be `open`")),
-        (Some(groups), command) => (groups, command),
-    };
+        (None, _) => Err(Error::InvalidArgument("the first command must be `open`")),
+        (Some(groups), command) => run(groups, command).await,
+    }
+}
+
+/// Runs a command that needs open groups.
+async fn run(groups: &mut Groups<SuspendingHost>, command: Command) -> Result<Value, Error> {
     let upload_state =
         |upload: &Upload| json!({"upload": upload, "next_length": upload.next_length()});
     Ok(match command {
-        Command::Open(_) | Command::DeviceRecord { .. } => {
+        Command::Open(_) | Command::DeviceRecord { .. } | Command::GuestProof { .. } => {
             return Err(Error::InvalidArgument("the store is already open"));
         }
         Command::GeneratePhrase => json!(generate_phrase()),
@@ -234,7 +244,12 @@ async fn execute(
         Command::Confirm { group_id, roster } => json!(groups.confirm(&group_id, roster).await?),
         Command::Leave { group_id } => json!(groups.leave(&group_id).await?),
         Command::Block { group_id } => json!(groups.block(&group_id).await?),
-        Command::Send { group_id, id, data } => json!(groups.send(&group_id, &id, &data).await?),
+        Command::Send { group_id, id, data, silent: Some(true) } => {
+            json!(groups.send_silently(&group_id, &id, &data).await?)
+        }
+        Command::Send { group_id, id, data, .. } => {
+            json!(groups.send(&group_id, &id, &data).await?)
+        }
         Command::StartUpload { name, size } => upload_state(&Upload::new(&name, size)?),
         Command::UploadChunk { mut upload, data } => {
             groups.upload_chunk(&mut upload, &data).await?;

@@ -23,8 +23,8 @@ use crate::{
     relay::{FORBIDDEN, Relay},
 };
 
-/// Strangers choose how many invitations a device gets. Further invitations are ignored until the
-/// app has decided on some.
+/// Strangers choose how many invitations a device gets. Of further invitations, only the group's id
+/// is kept until the app has decided on some.
 const MAX_INVITATIONS: usize = 100;
 /// A device acknowledges the log after reading this much, once the app has all events. The relay
 /// then keeps little for an online device, and short messages share a request.
@@ -265,24 +265,7 @@ impl<H: Host> Groups<H> {
         match notice {
             Notice::KeyPackages => device.restock(&mut self.host, STOCK).await,
             Notice::Devices => self.sync().await,
-            Notice::Group { group_id } => {
-                let is_new = self.info(group_id).is_err();
-                self.groups.entry(*group_id).or_insert_with(|| Group::new(*group_id));
-                self.run(group_id, Goal::Read).await?;
-                let is_invited = |group: &&Group| group.status == Some(GroupStatus::Invited);
-                let count = self.groups.values().filter(is_invited).count();
-                if let Some(group) = self.groups.get(group_id).filter(is_invited)
-                    && is_new
-                    && count > MAX_INVITATIONS
-                {
-                    group.delete(&mut self.host).await?;
-                    self.groups.remove(group_id);
-                }
-                if is_new {
-                    self.try_upload_backup().await
-                }
-                Ok(())
-            }
+            Notice::Group { group_id } => self.read_announced(group_id).await,
         }
     }
 
@@ -291,6 +274,7 @@ impl<H: Host> Groups<H> {
     /// Call this after every other operation, and again until it returns no events. An event is
     /// returned again after a restart or a [`rewind`](Self::rewind), until it is acknowledged.
     pub async fn take_events(&mut self) -> Result<Vec<Event>, Error> {
+        self.resume_invitations().await?;
         let Some(device) = &mut self.device else { return Ok(Vec::new()) };
         let is_idle = self.groups.values().all(|group| group.waiting_events().len() == 0);
         let mut events = Vec::new();
@@ -402,9 +386,7 @@ impl<H: Host> Groups<H> {
     /// # Errors
     /// Returns [`Error::Roster`] if the link has ended or the group is full.
     pub async fn join(&mut self, link: &str) -> Result<GroupInfo, Error> {
-        const INVALID: Error =
-            Error::InvalidArgument("an invitation link starts with heliograph:group/v1/");
-        let GroupLink { group: id, creation, secret } = GroupLink::parse(link).ok_or(INVALID)?;
+        let GroupLink { group: id, creation, secret } = link.parse()?;
         let proof = LinkProof::new(&secret, &id, &Key::of(&self.key));
         self.groups.entry(id).or_insert_with(|| Group::new(id));
         self.run(&id, Goal::Join(proof, creation)).await?;
@@ -471,10 +453,17 @@ impl<H: Host> Groups<H> {
     /// After a retryable error, the message stays in the store and is sent by the next sync. A call
     /// with the same `id` waits for that message, and never sends a second one.
     pub async fn send(&mut self, group_id: &Digest, id: &str, data: &[u8]) -> Result<(), Error> {
-        if data.len() > MAX_MESSAGE_BYTES {
-            return Err(Error::InvalidArgument("a message may have at most 40 KiB. Send a file."));
-        }
-        self.send_content(group_id, id, Kind::Message, data).await
+        self.send_content(group_id, id, (Kind::Message, data), false).await
+    }
+
+    /// Like [`send`](Self::send), but causes no push notification.
+    pub async fn send_silently(
+        &mut self,
+        group_id: &Digest,
+        id: &str,
+        data: &[u8],
+    ) -> Result<(), Error> {
+        self.send_content(group_id, id, (Kind::Message, data), true).await
     }
 
     /// Encrypts and uploads the next chunk, which must have [`Upload::next_length`] bytes.
@@ -492,7 +481,7 @@ impl<H: Host> Groups<H> {
         // Reading first repairs a roster that the relay has lost.
         self.change(group_id, Goal::Read).await?;
         let file = upload.share(&mut self.host, group_id).await?;
-        self.send_content(group_id, id, Kind::File { file }, &[]).await
+        self.send_content(group_id, id, (Kind::File { file }, &[]), false).await
     }
 
     /// Downloads and decrypts the next chunk. The chunks are authentic only once
@@ -509,6 +498,50 @@ impl<H: Host> Groups<H> {
     fn active_group(&self, group_id: &Digest) -> Result<&Group, Error> {
         let group = self.groups.get(group_id).ok_or(Error::UnknownGroup)?;
         group.check_active().map(|()| group)
+    }
+
+    fn count_invitations(&self) -> usize {
+        self.groups.values().filter(|group| group.status == Some(GroupStatus::Invited)).count()
+    }
+
+    /// Reads a group of which the relay has sent a notice.
+    async fn read_announced(&mut self, group_id: &Digest) -> Result<(), Error> {
+        let is_new = self.info(group_id).is_err();
+        self.groups.entry(*group_id).or_insert_with(|| Group::new(*group_id));
+        self.run(group_id, Goal::Read).await?;
+        if !is_new {
+            return Ok(());
+        }
+        let is_full = self.count_invitations() > MAX_INVITATIONS;
+        if let (Some(device), Some(group)) = (&mut self.device, self.groups.get(group_id))
+            && is_full
+            && group.status == Some(GroupStatus::Invited)
+        {
+            device.postpone_invitation(*group_id);
+            device.save(&mut self.host).await?;
+            group.delete(&mut self.host).await?;
+            self.groups.remove(group_id);
+        }
+        self.try_upload_backup().await;
+        Ok(())
+    }
+
+    /// Reads postponed invitations until one of them is still open.
+    async fn resume_invitations(&mut self) -> Result<(), Error> {
+        let count = self.count_invitations();
+        while count < MAX_INVITATIONS
+            && self.count_invitations() == count
+            && let Some(id) = self.device.as_ref().and_then(Device::postponed_invitation)
+        {
+            match self.read_announced(&id).await {
+                Err(error) if error.is_retryable() => return Err(error),
+                _ => {}
+            }
+            let device = self.device.as_mut().ok_or(Error::NoUser)?;
+            device.forget_postponed_invitation(&id);
+            device.save(&mut self.host).await?;
+        }
+        Ok(())
     }
 
     async fn found(
@@ -604,16 +637,20 @@ impl<H: Host> Groups<H> {
         &mut self,
         group_id: &Digest,
         id: &str,
-        kind: Kind,
-        body: &[u8],
+        (kind, body): (Kind, &[u8]),
+        is_silent: bool,
     ) -> Result<(), Error> {
+        if body.len() > MAX_MESSAGE_BYTES {
+            return Err(Error::InvalidArgument("a message may have at most 40 KiB. Send a file."));
+        }
         if !is_valid_id(id) {
             let reason = "a message id must have 1 to 128 bytes, and no control characters";
             return Err(Error::InvalidArgument(reason));
         }
         let device = self.device.as_mut().ok_or(Error::NoUser)?;
         let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;
-        group.queue(&Header { id: id.to_owned(), sent_at_ms: self.host.now_ms(), kind }, body)?;
+        let header = Header { id: id.to_owned(), sent_at_ms: self.host.now_ms(), kind };
+        group.queue(&header, body, is_silent)?;
         let result = Worker::new(&mut self.host, device, group, Goal::Send).run().await;
         if !group.is_accepted(id) {
             return result.and(group.check_active()).and(Err(Error::ReviewRequired));

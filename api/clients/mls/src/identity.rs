@@ -2,7 +2,7 @@
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ed25519_dalek::{Signer as _, SigningKey};
-use heliograph_roster::{Digest, Key, Roster, is_valid_id};
+use heliograph_roster::{Digest, Key, LinkProof, Roster, is_valid_id};
 use openmls::prelude::{BasicCredential, Credential, CredentialWithKey, SignatureScheme};
 use openmls_traits::signatures::{Signer, SignerError};
 use serde::{Deserialize, Serialize};
@@ -80,8 +80,23 @@ impl GroupLink {
         })
     }
 
+    /// Returns the `guest_proof` with which the device with this key registers.
+    pub(crate) fn guest_proof(&self, device: &DeviceKey) -> Bytes {
+        let proof = LinkProof::new(&self.secret, &self.group, &Key::of(&device.0));
+        [&self.group.0[..], &proof.encode()].concat().into()
+    }
+
     pub(crate) fn to_text(&self) -> String {
         let secret = URL_SAFE_NO_PAD.encode(self.secret.as_bytes());
         format!("{}{}/{}/{secret}", Self::PREFIX, self.group, self.creation)
+    }
+}
+
+impl std::str::FromStr for GroupLink {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        let reason = "an invitation link starts with heliograph:group/v1/";
+        Self::parse(text).ok_or(Error::InvalidArgument(reason))
     }
 }

@@ -47,6 +47,8 @@ pub(crate) struct SendRequest {
     pub(crate) roster: Digest,
     /// The position of this device's latest entry.
     pub(crate) last_sent: u64,
+    /// Whether the members get no push notification.
+    pub(crate) silent: bool,
     pub(crate) messages: Vec<SealedMessage>,
 }
 

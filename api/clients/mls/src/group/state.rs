@@ -72,6 +72,8 @@ pub(super) struct Unsent {
     /// The app's id for the message, or `None` if the app did not write the message.
     pub(super) id: Option<String>,
     pub(super) plaintext: Bytes,
+    /// Whether the message is no reason for a push notification.
+    pub(super) is_silent: bool,
     /// The ciphertext for the current session. Every retry sends the same bytes.
     pub(super) sealed: Option<SealedMessage>,
 }
@@ -288,7 +290,12 @@ impl Group {
     }
 
     /// Queues a message of the app, unless its id was used before.
-    pub(crate) fn queue(&mut self, header: &Header, body: &[u8]) -> Result<(), Error> {
+    pub(crate) fn queue(
+        &mut self,
+        header: &Header,
+        body: &[u8],
+        is_silent: bool,
+    ) -> Result<(), Error> {
         self.check_active()?;
         let is_unsent = self.unsent.iter().any(|message| message.id.as_ref() == Some(&header.id));
         if is_unsent || self.is_accepted(&header.id) {
@@ -301,7 +308,7 @@ impl Group {
             return Err(Error::BacklogFull);
         }
         let (id, plaintext) = (Some(header.id.clone()), header.encode(body));
-        self.unsent.push_back(Unsent { id, plaintext, sealed: None });
+        self.unsent.push_back(Unsent { id, plaintext, is_silent, sealed: None });
         self.is_dirty = true;
         Ok(())
     }
@@ -317,8 +324,9 @@ impl Group {
             let header = Header { id: random_id(), sent_at_ms: now_ms, kind: Kind::Name { name } };
             // The ciphertexts of a session must be sent in the order in which they were made.
             let index = self.unsent.iter().take_while(|message| message.sealed.is_some()).count();
+            let plaintext = header.encode(&[]);
             self.unsent
-                .insert(index, Unsent { id: None, plaintext: header.encode(&[]), sealed: None });
+                .insert(index, Unsent { id: None, plaintext, is_silent: true, sealed: None });
             self.is_dirty = true;
         }
     }

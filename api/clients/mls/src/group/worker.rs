@@ -410,8 +410,10 @@ impl<'a, H: Host> Worker<'a, H> {
             }
             messages.push(sealed.clone());
         }
+        let silent = unsent.iter().take(messages.len()).all(|message| message.is_silent);
         let (roster, Group { epoch, last_sent, .. }) = (chain.head(), &*self.group);
-        let request = SendRequest { epoch: *epoch, roster, last_sent: *last_sent, messages };
+        let request =
+            SendRequest { epoch: *epoch, roster, last_sent: *last_sent, silent, messages };
         self.group.is_dirty = true;
         self.save().await?;
         match Relay(self.host).send(&self.group.id(), &request).await {

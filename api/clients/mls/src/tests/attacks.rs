@@ -352,7 +352,7 @@ fn store_key_is_needed_to_open_the_store() {
 
 #[test]
 #[ignore = "slow"]
-fn invitations_of_strangers_are_bounded() {
+fn invitations_above_the_limit_wait_until_the_app_has_decided_on_others() {
     let relay = SharedRelay::default();
     let [mut bob, mut stranger] = ["bob", "stranger"].map(|id| Device::new(&relay, id));
     bob.accepts = false;
@@ -361,6 +361,13 @@ fn invitations_of_strangers_are_bounded() {
         bob.try_receive().unwrap();
     }
     assert_eq!((bob.events.len(), bob.groups.list().len()), (100, 100));
+    let mut alice = Device::new(&relay, "alice");
+    let group = alice.create(&["bob"]);
+    alice.send(&group, "It is me");
+    assert!(bob.texts().is_empty());
+    let mut bob = bob.copy();
+    bob.accepts = true;
+    assert_eq!((bob.texts(), bob.groups.list().len()), (vec!["It is me".to_owned()], 103));
 }
 
 #[test]
