@@ -16,6 +16,11 @@ export interface ClientOptions extends RelayOptions, ConnectionOptions {
      * invitation. The client does not keep the phrase, so pass it to `Groups.link` too.
      */
     phrase?: string;
+    /**
+     * The invitation link of a group. With it, the `phrase` of a new user also replaces an
+     * invitation, if the operator allows guests. Pass the link to `Groups.join` too.
+     */
+    groupLink?: string;
     /** The result of `loadMls()`, which `phrase` requires. */
     mlsModule?: MlsModule;
 }
@@ -63,7 +68,7 @@ export declare class Client {
      * Throws `device_taken` if `deviceId` is registered with another key, and `device_removed` if the
      * device's user has removed it.
      */
-    static connect(urls: string | readonly string[], deviceId: string, store: KeyStore, { phrase, mlsModule, ...options }?: ClientOptions): Promise<Client>;
+    static connect(urls: string | readonly string[], deviceId: string, store: KeyStore, { phrase, groupLink, mlsModule, ...options }?: ClientOptions): Promise<Client>;
     /**
      * Returns a token with which the device `gateway` can send and receive for `deviceId` during the
      * next `ttlSeconds`. Makes no request, so it works offline. `url` is the relay's public URL.
@@ -135,6 +140,16 @@ export declare class Client {
      * replies. Returns `false` if this device has no open WebSocket.
      */
     sendSignal(to: string, content: string | Uint8Array, options?: SignalOptions): Promise<boolean>;
+    /**
+     * Wakes a device for a call whose signals go through a group. The device must have approved this
+     * device. It gets a push notification, unless either device calls `cancelRing` within 2 s.
+     *
+     * The frame has no content, so the device need not be a contact. Returns `false` if this device
+     * has no open WebSocket.
+     */
+    ring(to: string): boolean;
+    /** Withdraws a `ring` to a device, or confirms a `ring` from it. */
+    cancelRing(to: string): boolean;
     /** Returns the STUN and TURN servers that the relay's operator provides for WebRTC calls. */
     iceServers(): Promise<{
         urls: string | string[];

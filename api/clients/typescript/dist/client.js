@@ -3,7 +3,7 @@ import { Connection } from "./connection.js";
 import { checkId, formatContact, isSameContact, parseContact, publicUrl, } from "./contact.js";
 import { HeliographError, rethrowWithId } from "./errors.js";
 import * as files from "./files.js";
-import { GroupDriver, signDeviceRecord } from "./group-driver.js";
+import { GroupDriver, signAdmission } from "./group-driver.js";
 import { GroupFeed, NOTICE_TYPES } from "./group-feed.js";
 import { Groups, streamGroupFile } from "./groups.js";
 import { KEY_BYTES } from "./hpke.js";
@@ -62,7 +62,7 @@ export class Client {
      * Throws `device_taken` if `deviceId` is registered with another key, and `device_removed` if the
      * device's user has removed it.
      */
-    static async connect(urls, deviceId, store, { phrase, mlsModule, ...options } = {}) {
+    static async connect(urls, deviceId, store, { phrase, groupLink, mlsModule, ...options } = {}) {
         const nodes = parseUrls(urls);
         const relayUrl = publicUrl(nodes[0]);
         checkId("device id", deviceId);
@@ -72,8 +72,8 @@ export class Client {
         }
         const secret = await store.loadOrCreateSecret(randomBytes(KEY_BYTES));
         const identity = await deriveIdentity(deviceId, secret);
-        const deviceRecord = phrase === undefined ? undefined : signDeviceRecord(mlsModule, phrase, identity);
-        const relay = new Relay(nodes, identity, store, { ...options, deviceRecord });
+        const admission = phrase === undefined ? undefined : signAdmission(mlsModule, identity, phrase, groupLink);
+        const relay = new Relay(nodes, identity, store, { ...options, admission });
         await new Outbox(store).expire();
         await relay.signIn();
         const [publicKey, signingKey] = [identity.encryption.publicKey, identity.signing.publicKey];
@@ -334,11 +334,27 @@ export class Client {
             const signal_id = crypto.randomUUID();
             const [contact, bytes] = [await this.#findContact(to), toBytes(content)];
             const envelope = toBase64(await encryptEnvelope(this.#identity, contact, "signal", signal_id, bytes));
-            const frame = { type: "video_signal", recipient_id: to, signal_id, content: envelope };
-            return this.#connection?.send({ ...frame, signal_type: options.type }) ?? false;
+            return this.#sendCallFrame(to, { signal_id, content: envelope, signal_type: options.type });
         });
         this.#outgoingSignals = sent.catch(() => { });
         return sent;
+    }
+    /**
+     * Wakes a device for a call whose signals go through a group. The device must have approved this
+     * device. It gets a push notification, unless either device calls `cancelRing` within 2 s.
+     *
+     * The frame has no content, so the device need not be a contact. Returns `false` if this device
+     * has no open WebSocket.
+     */
+    ring(to) {
+        return this.#sendCallFrame(to, { signal_type: "offer" });
+    }
+    /** Withdraws a `ring` to a device, or confirms a `ring` from it. */
+    cancelRing(to) {
+        return this.#sendCallFrame(to, { signal_type: "hangup" });
+    }
+    #sendCallFrame(to, fields) {
+        return this.#connection?.send({ type: "video_signal", recipient_id: to, ...fields }) ?? false;
     }
     /** Returns the STUN and TURN servers that the relay's operator provides for WebRTC calls. */
     async iceServers() {

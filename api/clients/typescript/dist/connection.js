@@ -8,6 +8,8 @@ import { backoffMs } from "./scope.js";
 const EARLY_PINGS_PER_HEARTBEAT = 3;
 /** With 32 heartbeat intervals, the largest message can arrive over a link of 12 kbit/s. */
 const MAX_REPLY_INTERVALS = 32;
+/** The user of a page that has just resumed is waiting, and a reconnect costs little. */
+const RESUME_PROBE_MS = 3000;
 const [MIN_BACKOFF_MS, MAX_BACKOFF_MS] = [100, 2500];
 /** WebSocket close codes for an API key that is invalid or was revoked. */
 const KEY_REJECTED_CODES = [3000, 4401];
@@ -115,7 +117,11 @@ export class Connection {
         const monitor = monitorNode(this.#relay.nodes, url, heartbeatMs, ping, () => end());
         setTimer(Math.min(REQUEST_TIMEOUT_MS, 2 * heartbeatMs), () => end());
         const remove = this.#scope.onClose(end);
+        // A phone takes the network away from a suspended page without closing its sockets.
+        const onResume = () => document.hidden || (ping() && setTimer(RESUME_PROBE_MS, () => end()));
+        globalThis.document?.addEventListener("visibilitychange", onResume);
         const error = await ended;
+        globalThis.document?.removeEventListener("visibilitychange", onResume);
         remove();
         monitor.stop();
         clearTimeout(timer);

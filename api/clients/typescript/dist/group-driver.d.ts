@@ -43,8 +43,8 @@ export declare class GroupDriver {
     /** Fails all waiting commands and requests, and unlocks the store after the last write. */
     close(): Promise<void>;
 }
-/** Returns the record with which a further device of a user registers, in Base64. */
-export declare function signDeviceRecord(module: MlsModule | undefined, phrase: string, { deviceId, secret }: Identity): string;
+/** Returns the fields with which a device registers without an invitation. */
+export declare function signAdmission(module: MlsModule | undefined, { deviceId, secret }: Identity, phrase: string, link: string | undefined): object;
 export declare const isTransient: <T>(outcome: Outcome<T>) => outcome is Failure & {
     isTransient: true;
 };

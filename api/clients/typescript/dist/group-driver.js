@@ -155,15 +155,21 @@ export class GroupDriver {
         return this.#relay.rawJson(request);
     }
 }
-/** Returns the record with which a further device of a user registers, in Base64. */
-export function signDeviceRecord(module, phrase, { deviceId, secret }) {
-    const command = { op: "device_record", phrase, secret: toBase64(secret), device_id: deviceId };
-    const instance = startModule(module);
-    const output = JSON.parse(instance.call(JSON.stringify({ now_ms: Date.now(), command })));
-    instance.free();
-    if (output.error)
-        throw new HeliographError(output.error.code, output.error.message);
-    return output.result;
+/** Returns the fields with which a device registers without an invitation. */
+export function signAdmission(module, { deviceId, secret }, phrase, link) {
+    const sign = (fields) => {
+        const command = { ...fields, secret: toBase64(secret), device_id: deviceId };
+        const instance = startModule(module);
+        const output = JSON.parse(instance.call(JSON.stringify({ now_ms: 0, command })));
+        instance.free();
+        if (output.error)
+            throw new HeliographError(output.error.code, output.error.message);
+        return output.result;
+    };
+    return {
+        device_record: sign({ op: "device_record", phrase }),
+        guest_proof: link && sign({ op: "guest_proof", link }),
+    };
 }
 function startModule(module) {
     if (typeof module?.Driver !== "function") {

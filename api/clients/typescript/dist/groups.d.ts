@@ -10,11 +10,14 @@ export interface OpenGroupsOptions {
 export interface GroupSendOptions {
     /** The message id. Members get a repeated message only once. The default is random. */
     id?: string;
+    /** Whether the members get no push notification for the message. */
+    silent?: boolean;
 }
 /** Options for {@link Group.sendFile}. */
-export interface GroupSendFileOptions extends GroupSendOptions {
+export interface GroupSendFileOptions extends Pick<GroupSendOptions, "id"> {
     /** The name that the members see. The default is the name of the `File`. */
     name?: string;
+    /** To cancel the upload, throw from this function. */
     onProgress?: OnProgress;
 }
 /** A user in a group. */

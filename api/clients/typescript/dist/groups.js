@@ -87,8 +87,9 @@ export class Group {
      * call this method again with `{ id: error.id }`.
      */
     async send(content, options = {}) {
-        const { id = crypto.randomUUID() } = options;
-        await this.#run("send", { id, data: toBase64(toBytes(content)) }).catch(rethrowWithId(id));
+        const { id = crypto.randomUUID(), silent } = options;
+        const data = toBase64(toBytes(content));
+        await this.#run("send", { id, data, silent }).catch(rethrowWithId(id));
         return id;
     }
     /**

@@ -40,7 +40,7 @@ export declare class Relay {
     apiKey: string;
     constructor(urls: string[], identity: Identity, store: KeyStore, options: RelayOptions & {
         heartbeatMs?: number;
-        deviceRecord?: string;
+        admission?: object;
     });
     /** Loads the saved API key, or registers the device if there is none. */
     signIn(): Promise<void>;

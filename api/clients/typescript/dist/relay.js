@@ -134,7 +134,7 @@ export class Relay {
             device_id: deviceId,
             ...(await this.#prove(url)),
             invite: this.#options.invite,
-            device_record: this.#options.deviceRecord,
+            ...this.#options.admission,
             // A recovery code works once, so a later registration does not send it.
             recovery_code: this.apiKey ? undefined : this.#options.recoveryCode,
         };

@@ -10,7 +10,7 @@ import {
 } from "./contact.js";
 import { HeliographError, rethrowWithId } from "./errors.js";
 import * as files from "./files.js";
-import { GroupDriver, type MlsModule, signDeviceRecord } from "./group-driver.js";
+import { GroupDriver, type MlsModule, signAdmission } from "./group-driver.js";
 import { GroupFeed, NOTICE_TYPES } from "./group-feed.js";
 import type { GroupStore } from "./group-store.js";
 import { Groups, type OpenGroupsOptions, streamGroupFile } from "./groups.js";
@@ -40,6 +40,11 @@ export interface ClientOptions extends RelayOptions, ConnectionOptions {
    * invitation. The client does not keep the phrase, so pass it to `Groups.link` too.
    */
   phrase?: string;
+  /**
+   * The invitation link of a group. With it, the `phrase` of a new user also replaces an
+   * invitation, if the operator allows guests. Pass the link to `Groups.join` too.
+   */
+  groupLink?: string;
   /** The result of `loadMls()`, which `phrase` requires. */
   mlsModule?: MlsModule;
 }
@@ -132,7 +137,7 @@ export class Client {
     urls: string | readonly string[],
     deviceId: string,
     store: KeyStore,
-    { phrase, mlsModule, ...options }: ClientOptions = {},
+    { phrase, groupLink, mlsModule, ...options }: ClientOptions = {},
   ): Promise<Client> {
     const nodes = parseUrls(urls);
     const relayUrl = publicUrl(nodes[0]!);
@@ -143,9 +148,9 @@ export class Client {
     }
     const secret = await store.loadOrCreateSecret(randomBytes(KEY_BYTES));
     const identity = await deriveIdentity(deviceId, secret);
-    const deviceRecord =
-      phrase === undefined ? undefined : signDeviceRecord(mlsModule, phrase, identity);
-    const relay = new Relay(nodes, identity, store, { ...options, deviceRecord });
+    const admission =
+      phrase === undefined ? undefined : signAdmission(mlsModule, identity, phrase, groupLink);
+    const relay = new Relay(nodes, identity, store, { ...options, admission });
     await new Outbox(store).expire();
     await relay.signIn();
     const [publicKey, signingKey] = [identity.encryption.publicKey, identity.signing.publicKey];
@@ -425,11 +430,30 @@ export class Client {
       const envelope = toBase64(
         await encryptEnvelope(this.#identity, contact, "signal", signal_id, bytes),
       );
-      const frame = { type: "video_signal", recipient_id: to, signal_id, content: envelope };
-      return this.#connection?.send({ ...frame, signal_type: options.type }) ?? false;
+      return this.#sendCallFrame(to, { signal_id, content: envelope, signal_type: options.type });
     });
     this.#outgoingSignals = sent.catch(() => {});
     return sent;
+  }
+
+  /**
+   * Wakes a device for a call whose signals go through a group. The device must have approved this
+   * device. It gets a push notification, unless either device calls `cancelRing` within 2 s.
+   *
+   * The frame has no content, so the device need not be a contact. Returns `false` if this device
+   * has no open WebSocket.
+   */
+  ring(to: string): boolean {
+    return this.#sendCallFrame(to, { signal_type: "offer" });
+  }
+
+  /** Withdraws a `ring` to a device, or confirms a `ring` from it. */
+  cancelRing(to: string): boolean {
+    return this.#sendCallFrame(to, { signal_type: "hangup" });
+  }
+
+  #sendCallFrame(to: string, fields: object): boolean {
+    return this.#connection?.send({ type: "video_signal", recipient_id: to, ...fields }) ?? false;
   }
 
   /** Returns the STUN and TURN servers that the relay's operator provides for WebRTC calls. */

@@ -187,18 +187,25 @@ export class GroupDriver {
   }
 }
 
-/** Returns the record with which a further device of a user registers, in Base64. */
-export function signDeviceRecord(
+/** Returns the fields with which a device registers without an invitation. */
+export function signAdmission(
   module: MlsModule | undefined,
-  phrase: string,
   { deviceId, secret }: Identity,
-): string {
-  const command = { op: "device_record", phrase, secret: toBase64(secret), device_id: deviceId };
-  const instance = startModule(module);
-  const output: Output = JSON.parse(instance.call(JSON.stringify({ now_ms: Date.now(), command })));
-  instance.free();
-  if (output.error) throw new HeliographError(output.error.code, output.error.message);
-  return output.result as string;
+  phrase: string,
+  link: string | undefined,
+): object {
+  const sign = (fields: Command) => {
+    const command = { ...fields, secret: toBase64(secret), device_id: deviceId };
+    const instance = startModule(module);
+    const output: Output = JSON.parse(instance.call(JSON.stringify({ now_ms: 0, command })));
+    instance.free();
+    if (output.error) throw new HeliographError(output.error.code, output.error.message);
+    return output.result;
+  };
+  return {
+    device_record: sign({ op: "device_record", phrase }),
+    guest_proof: link && sign({ op: "guest_proof", link }),
+  };
 }
 
 function startModule(module: MlsModule | undefined): InstanceType<MlsModule["Driver"]> {

@@ -15,12 +15,15 @@ export interface OpenGroupsOptions {
 export interface GroupSendOptions {
   /** The message id. Members get a repeated message only once. The default is random. */
   id?: string;
+  /** Whether the members get no push notification for the message. */
+  silent?: boolean;
 }
 
 /** Options for {@link Group.sendFile}. */
-export interface GroupSendFileOptions extends GroupSendOptions {
+export interface GroupSendFileOptions extends Pick<GroupSendOptions, "id"> {
   /** The name that the members see. The default is the name of the `File`. */
   name?: string;
+  /** To cancel the upload, throw from this function. */
   onProgress?: OnProgress;
 }
 
@@ -191,8 +194,9 @@ export class Group {
    * call this method again with `{ id: error.id }`.
    */
   async send(content: string | Uint8Array, options: GroupSendOptions = {}): Promise<string> {
-    const { id = crypto.randomUUID() } = options;
-    await this.#run("send", { id, data: toBase64(toBytes(content)) }).catch(rethrowWithId(id));
+    const { id = crypto.randomUUID(), silent } = options;
+    const data = toBase64(toBytes(content));
+    await this.#run("send", { id, data, silent }).catch(rethrowWithId(id));
     return id;
   }
 

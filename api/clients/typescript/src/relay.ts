@@ -57,14 +57,14 @@ export class Relay {
   apiKey = "";
   #identity: Identity;
   #store: KeyStore;
-  #options: RelayOptions & { deviceRecord?: string };
+  #options: RelayOptions & { admission?: object };
   #registration: Promise<void> | undefined;
 
   constructor(
     urls: string[],
     identity: Identity,
     store: KeyStore,
-    options: RelayOptions & { heartbeatMs?: number; deviceRecord?: string },
+    options: RelayOptions & { heartbeatMs?: number; admission?: object },
   ) {
     this.nodes = new Nodes(urls, this.scope, options.heartbeatMs);
     this.#identity = identity;
@@ -182,7 +182,7 @@ export class Relay {
       device_id: deviceId,
       ...(await this.#prove(url)),
       invite: this.#options.invite,
-      device_record: this.#options.deviceRecord,
+      ...this.#options.admission,
       // A recovery code works once, so a later registration does not send it.
       recovery_code: this.apiKey ? undefined : this.#options.recoveryCode,
     };
