@@ -82,7 +82,7 @@ jobs:
           node=$!
           chroot target/package/image /usr/bin/chaos --version
           target/package/image/usr/bin/chaos external --url http://127.0.0.1:8080 --duration 10s --out "$RUNNER_TEMP/chaos"
-          curl --fail --silent --show-error --output served.wasm http://127.0.0.1:8080/page/mls/wasm/heliograph_mls_bg.wasm
+          curl --fail --silent --show-error --compressed --output served.wasm http://127.0.0.1:8080/page/mls/wasm/heliograph_mls_bg.wasm
           cmp served.wasm target/mls-wasm/heliograph_mls_bg.wasm
           kill "$node"
       - name: Pack the root file system of the image

@@ -11,7 +11,7 @@ fn main() {
     if cfg!(feature = "embed-mls") {
         println!("cargo::rerun-if-env-changed=HELIOGRAPH_MLS_WASM");
         directory = env::var_os("HELIOGRAPH_MLS_WASM").map_or(directory, |path| root.join(path));
-        if !directory.join("heliograph_mls_bg.wasm").is_file() {
+        if !directory.join("heliograph_mls_bg.wasm.gz").is_file() {
             println!(
                 "cargo::error=cannot embed the MLS module: it is not in {}. Run \
                  api/clients/mls/build-wasm, and then build again.",

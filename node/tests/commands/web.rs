@@ -52,7 +52,7 @@ fn wait_until_live(node: &HttpClient) {
 fn fake_module() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("heliograph_mls.js"), "script").unwrap();
-    fs::write(dir.path().join("heliograph_mls_bg.wasm"), "wasm").unwrap();
+    fs::write(dir.path().join("heliograph_mls_bg.wasm.gz"), "wasm").unwrap();
     dir
 }
 
@@ -69,6 +69,11 @@ fn server_has_messenger_but_no_demo() {
     assert!(csp(&node, "/").contains("script-src 'self';"));
     assert!(get(&node, "/app?language=de").text().contains("<html lang=\"de\""));
     assert_eq!(get(&node, "/invited/1f").header("location"), Some("../app#invited=1f"));
+    let home = get(&node, "/").text();
+    let version = home.split("src=\"page/").nth(1).unwrap().split('/').next().unwrap();
+    let script = |version| get(&node, &format!("/page/{version}/main.js"));
+    assert!(script(version).header("cache-control").unwrap().contains("immutable"));
+    assert_eq!(script("0123456789abcdef").status, 404, "another version should not be served");
     let qr_code = |bytes| get(&node, &format!("/page/code.svg?text={}", "a".repeat(bytes))).status;
     assert_eq!([qr_code(384), qr_code(385)], [200, 400]);
 }
@@ -104,11 +109,11 @@ fn development_build_serves_mls_module_if_it_was_built() {
         dev.wait_for_line("Press Ctrl-C");
 
         assert_eq!(dev.output().contains(MODULE_HINT), !is_built, "{}", dev.output());
-        assert_eq!(get(&node, "/worker.js").text().contains(&WASM[1..]), is_built);
+        assert_eq!(get(&node, "/worker.js").text().contains(&WASM["/page".len()..]), is_built);
         let wasm = get(&node, WASM).expect_status(if is_built { 200 } else { 404 });
         if is_built {
             assert_eq!(wasm.header("content-type"), Some("application/wasm"));
-            assert_eq!(wasm.text(), "wasm");
+            assert_eq!((wasm.header("content-encoding"), &*wasm.text()), (Some("gzip"), "wasm"));
             assert_eq!(get(&node, "/page/mls/wasm/heliograph_mls.js").text(), "script");
         }
     }

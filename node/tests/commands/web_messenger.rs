@@ -1,9 +1,9 @@
-//! Tests the web messenger in a browser, on a cluster that is set up as in the guide "Run three
-//! servers".
+//! Tests the web messenger in browsers.
 //!
-//! In the guide, all nodes use one port, and a shared DNS name resolves to all of them. A browser
-//! fails over by trying the next address of that name. Here the shared name is `localhost`, which
-//! Chromium resolves to the addresses of nodes 1 and 2. Node 3 only takes part in the quorum.
+//! The first test uses a cluster that is set up as in the guide "Run three servers". In the guide,
+//! all nodes use one port, and a shared DNS name resolves to all of them. A browser fails over by
+//! trying the next address of that name. Here the shared name is `localhost`, which Chromium
+//! resolves to the addresses of nodes 1 and 2. Node 3 only takes part in the quorum.
 
 use std::{fs, path::Path};
 
@@ -12,15 +12,15 @@ use serde_json::json;
 
 use crate::{
     interop::run_script,
-    support::{self, utf8},
+    support::{self, DevCluster, utf8},
     tls_cluster::{self, TlsNode},
 };
 
 /// The address of each node for clients. Nodes need one address family to reach each other, so
 /// their peer addresses are 127.0.1.1 to 127.0.1.3.
 const HOSTS: [&str; 3] = ["[::1]", "127.0.0.1", "127.0.0.3"];
-/// Enough invitations for three users and three more devices.
-const INVITATIONS: usize = 6;
+/// One invitation for each user. Further devices need none.
+const INVITATIONS: usize = 3;
 
 /// Starts the nodes with the files from `init-tls`. Only the directories, the listen addresses and
 /// the limits for one client address differ.
@@ -75,4 +75,71 @@ fn interop_web_messenger_survives_node_failure() {
     let cluster = json!({ "invitations": invitations, "nodes": described }).to_string();
     let ca_file = dir.path().join("tls/client-ca.crt");
     assert_eq!(run_script("node", "web_messenger.js", &[&cluster], &ca_file), "passed");
+}
+
+/// Runs a part of `web_family.js` on a node that requires invitations and allows guests.
+fn run_family_test(part: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let push_network = ("HELIOGRAPH_PUSH__ALLOWED_PRIVATE_NETWORKS", r#"["127.0.0.0/8"]"#);
+    let mut dev = DevCluster::start_with_env(dir.path(), 1, &[push_network]);
+    dev.wait_until_ready();
+    let admin = |line: &str| {
+        let mut command = support::command_in_home(&dir.path().join("home"));
+        let output = command.args(line.split(' ')).output().unwrap();
+        assert!(output.status.success(), "{line}: {output:?}");
+        utf8(&output.stdout)
+    };
+    admin("cluster set registration invite");
+    admin("cluster set guests-per-user 5");
+    let output = admin("devices invite --devices 300");
+    let link = output.lines().find(|line| line.contains("/invited/")).expect(&output);
+    assert_eq!(run_script("node", "web_family.js", &[part, link], Path::new("")), "passed");
+}
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn interop_guests_join_by_link_and_recover_lost_data() {
+    run_family_test("link");
+}
+
+#[test]
+#[ignore = "requires Firefox and Playwright"]
+fn interop_guests_join_and_recover_in_firefox() {
+    run_family_test("firefox");
+}
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn interop_messages_and_calls_wake_a_closed_app() {
+    run_family_test("calls");
+}
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn interop_first_message_is_kept_after_200_strangers() {
+    run_family_test("strangers");
+}
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn interop_photos_and_deleted_chats_leave_no_trace() {
+    run_family_test("privacy");
+}
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn interop_messenger_copes_with_conditions_on_phones() {
+    run_family_test("phones");
+}
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn interop_chat_has_replies_reactions_voice_and_deletion() {
+    run_family_test("looks");
+}
+
+#[test]
+#[ignore = "requires Chromium and Playwright"]
+fn interop_all_devices_ring_and_survive_losses_and_full_storage() {
+    run_family_test("devices");
 }

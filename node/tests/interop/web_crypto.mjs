@@ -11,7 +11,8 @@ import { pathToFileURL } from "node:url";
 const folder = resolve(process.argv[2], "messages");
 const load = (name) => import(pathToFileURL(resolve(folder, name)));
 const { deriveSharedKey, decodeReply, decodeText, encodeText, decrypt, encrypt } = await load("radio-crypto.js");
-const { generateEntropy, phraseToEntropy, deriveKeyPair, entropyToPhrase } = await load("recovery-phrase.js");
+const { deriveKeyPair } = await load("radio-crypto.js");
+const { generateEntropy, phraseToEntropy, entropyToPhrase } = await load("../recovery-phrase.js");
 const hex = (bytes) => Buffer.from(bytes).toString("hex");
 const unhex = (text) => new Uint8Array(Buffer.from(text, "hex"));
 
@@ -63,7 +64,7 @@ assert.deepEqual(decodeReply(encodeText("👍", reaction)), reaction);
 assert.deepEqual(decodeReply(encodeText("yes", { reply_to: 7 })), { reply_to: 7, is_reaction: false });
 assert.deepEqual(decodeReply(encodeText("👍", { is_reaction: true })), {});
 
-const wordList = readFileSync(resolve(folder, "words.txt"), "utf8").trim().split("\n");
+const wordList = readFileSync(resolve(folder, "../words.txt"), "utf8").trim().split("\n");
 for (const [entropy, words] of [
   ["00000000000000000000000000000000", `${"abandon ".repeat(11)}about`],
   ["7f7f7f7f7f7f7f7f7f7f7f7f7f7f7f7f", "legal winner thank year wave sausage worth useful legal winner thank yellow"],

@@ -5,7 +5,7 @@
 // Usage: node web_home.js NODE_URL. Kills a node. Prints "passed".
 
 const assert = require("node:assert/strict");
-const { assertPresentable, launch, newProfile, run } = require("./browser.js");
+const { assertPresentable, fakePushService, launch, newProfile, run } = require("./browser.js");
 
 const [, , address] = process.argv;
 
@@ -20,16 +20,6 @@ const PUSH_ENDPOINT = "https://push.example.org/device";
 
 const errors = [];
 
-// A headless browser has no push service, so this replaces the subscription that it would return.
-function fakePushService(endpoint) {
-  PushManager.prototype.subscribe = async () => {
-    const { publicKey } = await crypto.subtle.generateKey({ name: "ECDH", namedCurve: "P-256" }, true, ["deriveBits"]);
-    const encode = (bytes) => new Uint8Array(bytes).toBase64({ alphabet: "base64url", omitPadding: true });
-    const keys = { p256dh: encode(await crypto.subtle.exportKey("raw", publicKey)), auth: encode(16) };
-    return { endpoint, toJSON: () => ({ endpoint, keys }) };
-  };
-}
-
 // With a German locale: checks that the messenger is installable, subscribes to push notifications
 // and shows one while it is closed. Then loads the home page offline, and switches to French.
 async function testInstallPushAndOffline(browser) {
@@ -42,6 +32,7 @@ async function testInstallPushAndOffline(browser) {
   });
   await devtools.send("ServiceWorker.enable");
   await page.goto(`${address}/app`);
+  await page.locator("#first-name").fill("Anna");
   await page.locator("#register button").click();
   await page.locator("#open-account").click();
   const subscription = page.waitForResponse((response) => response.request().postData()?.includes(PUSH_ENDPOINT));
@@ -156,6 +147,12 @@ async function testDemo(page) {
   await alice.waitForState("while you were away", "SENT");
   await page.getByRole("button", { name: "Kill node 1" }).click();
   await page.getByText("Node 1 is down").waitFor();
+  // The page checks the relay's health, while the node that served the page is down.
+  await page.route(`${address}/**`, (route) => route.abort());
+  await page.evaluate(() => (document.querySelector("#health").textContent = "Unchanged"));
+  await page.getByText("Unchanged").waitFor({ state: "hidden" });
+  assert.notEqual(await page.locator("#health").getAttribute("data-status"), "unreachable");
+  await page.unroute(`${address}/**`);
   await alicePhone.getByText(/Connected to node [23]/).waitFor();
   assert.equal(await bob.message("while you were away").count(), 0);
   await bobPhone.getByRole("switch").check();
@@ -171,7 +168,7 @@ run(async () => {
   await testInstallPushAndOffline(browser);
   const page = await (await newProfile(browser, errors, { serviceWorkers: "block" })).newPage();
   // The demo must work after `cargo run`, which builds no MLS module.
-  await page.route("**/page/mls/**", (route) => route.abort());
+  await page.route("**/mls/**", (route) => route.abort());
   await testLayout(page);
   await testDemo(page);
   assert.deepEqual(errors, []);

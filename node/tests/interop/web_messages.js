@@ -406,6 +406,7 @@ async function main() {
   await wordItems.last().waitFor();
   const words = await wordItems.allTextContents();
   await phone.getByRole("button", { name: "I’ve written it down" }).click();
+  await phone.locator("#phrase-reminder").waitFor({ state: "hidden" });
 
   // Block service workers, because their requests would bypass the mocks in `testPayment`.
   const desktop = await openMessagingPage(browser, 1200, "block");
@@ -416,6 +417,7 @@ async function main() {
   const chat = desktop.locator("#chat .message-list");
   for (const text of ["Grüße an die Hütte", reply]) await chat.getByText(text, { exact: true }).waitFor();
 
+  await phone.locator("#open-account").click();
   await phone.getByRole("button", { name: "Sign out" }).click();
   await phone.getByRole("button", { name: "Create account" }).waitFor();
 

@@ -3,16 +3,24 @@
 // with a full disk, a second device, impersonation, a stolen device, blocking and a group that ends.
 //
 // Usage: node web_messenger.js '{"invitations": [LINK…], "nodes": [{"url": URL, "pid": PID}…]}'
-// Needs 6 invitations. Prints "passed".
+// Needs 3 invitations. Prints "passed".
 
 const assert = require("node:assert/strict");
 const { readFileSync } = require("node:fs");
 const { join } = require("node:path");
-const { MessengerPage, assertCallWorks, assertPresentable, launch, newProfile, run } = require("./browser.js");
+const {
+  MessengerPage,
+  PHONE,
+  assertCallWorks,
+  assertPresentable,
+  launch,
+  newProfile,
+  run,
+  startChat,
+} = require("./browser.js");
 
 const { invitations, nodes } = JSON.parse(process.argv[2]);
 
-const PHONE = { width: 390, height: 780 };
 const LAPTOP = { width: 1280, height: 720 };
 const PHOTO = readFileSync(join(__dirname, "../../../api/frontends/web/files/icon-512.png"));
 // Large enough for several chunks.
@@ -26,15 +34,15 @@ const errors = [];
 const idsIn = (locator) => locator.locator(".user-id").allTextContents();
 
 class User extends MessengerPage {
-  // Opens an invitation, and creates a user or signs in with `phrase`.
-  static async join(browser, invitation, { phrase, earlierLink, ...options } = {}) {
+  // Opens an invitation and creates the user `name`, or signs in with `phrase`, which needs none.
+  static async join(browser, invitation, { name, phrase, earlierLink, ...options } = {}) {
     const context = await newProfile(browser, errors, { viewport: PHONE, ...options });
     const user = new User(await context.newPage());
     if (earlierLink) {
       await user.root.goto(earlierLink);
       await user.root.getByLabel("This server is for invited users").waitFor();
     }
-    user.response = await user.root.goto(invitation);
+    user.response = await user.root.goto(invitation ?? new URL("/app", invitations[0]).href);
     assert.equal(await user.root.getByText("build-wasm").count(), 0, "Run api/clients/mls/build-wasm first.");
     if (phrase) {
       await user.root.getByText("I already have an account").click();
@@ -42,69 +50,13 @@ class User extends MessengerPage {
       await user.root.getByText("This isn’t your recovery phrase").waitFor();
       await assertPresentable(user.root);
       await user.enterPhrase(phrase, "Sign in");
+      await user.root.locator("#keep-devices").click();
+      assert.equal((await user.storedAccount()).entropy, undefined, "a typed phrase is not stored");
     } else {
-      await user.button("Create account").click();
+      await user.register(name);
     }
-    await user.root.locator("#messenger").waitFor();
     await user.root.waitForURL(({ hash }) => !hash.includes("invited"));
-    if (phrase) assert.ok(!(await user.storedAccount()).includes(phrase), "a typed phrase is not stored");
     return user;
-  }
-
-  async enterPhrase(phrase, button) {
-    await this.root.getByRole("textbox", { name: "recovery phrase" }).fill(phrase);
-    await this.button(button).click();
-  }
-
-  storedAccount() {
-    return this.root.evaluate(async () => {
-      const { Database } = await import("/page/database.js");
-      return JSON.stringify(await new Database("messenger").get("account"));
-    });
-  }
-
-  async shortId() {
-    return `#${JSON.parse(await this.storedAccount()).user.slice(0, 10)}`;
-  }
-
-  // The reminder outlasts a reload, and the phrase is erased when the user has saved it.
-  async savePhrase() {
-    await this.root.reload();
-    await this.root.locator("#phrase-reminder").click();
-    this.phrase = (await this.root.locator("#phrase li").allTextContents()).join(" ");
-    assert.match(this.phrase, /^([a-z]+ ){11}[a-z]+$/);
-    assert.ok((await this.storedAccount()).includes(this.phrase));
-    await assertPresentable(this.root);
-    await this.button("I’ve written it down").click();
-    await this.root.locator("#phrase-reminder").waitFor({ state: "hidden" });
-    assert.ok(!(await this.storedAccount()).includes(this.phrase));
-    await this.root.keyboard.press("Escape");
-  }
-
-  async setName(name) {
-    await this.root.locator("#choose-name").getByLabel("Your name").fill(name);
-    await this.root.keyboard.press("Enter");
-    await this.button(name).waitFor();
-  }
-
-  async link() {
-    await this.showList();
-    await this.button("New chat").click();
-    const dialog = this.root.getByRole("dialog");
-    const qrCode = await dialog.getByAltText("QR code").evaluate((image) => image.decode().then(() => image.src));
-    const link = await dialog.getByRole("textbox", { name: "Your link" }).inputValue();
-    assert.equal(new URL(qrCode).searchParams.get("text"), link.split("&name=")[0]);
-    await this.root.keyboard.press("Escape");
-    return link;
-  }
-
-  // Opens a link in a new tab, as a phone does. That tab takes over from the old one.
-  async openInNewTab(link) {
-    const previous = this.root;
-    this.root = await previous.context().newPage();
-    await this.root.goto(link);
-    await previous.getByText("The messenger is open in another tab").waitFor();
-    await previous.close();
   }
 
   async createGroup(name, member) {
@@ -117,9 +69,7 @@ class User extends MessengerPage {
   }
 
   backedUpUsers() {
-    return this.root.evaluate(async () => {
-      const paths = ["/page/database.js", "/page/app/history.js", "/page/app/backup.js"];
-      const [{ Database }, { History }, { encodeBackup }] = await Promise.all(paths.map((path) => import(path)));
+    return this.withModules(async ({ Database, History, encodeBackup }) => {
       const { chats } = JSON.parse(encodeBackup(await History.load(new Database("messenger"))));
       return chats.flatMap(({ user }) => user ?? []);
     });
@@ -168,22 +118,10 @@ class User extends MessengerPage {
   }
 }
 
-// `guest` opens the link of `host` and writes first, and `host` accepts the request.
-async function startChat(guest, host) {
-  await guest.openInNewTab(await host.link());
-  await guest.button("Accept").click();
-  await guest.title(host.name).waitFor();
-  await guest.send(`Hello from ${guest.name}`);
-  await host.chatRow(guest.name).filter({ hasText: "Wants to chat with you" }).click();
-  await host.message(`Hello from ${guest.name}`).waitFor();
-  assert.deepEqual(await idsIn(host.root.locator("#request")), [await guest.shortId()]);
-  await host.button("Accept").click();
-  await guest.waitForState(`Hello from ${guest.name}`, "DELIVERED");
-}
-
+// The reminder to save the phrase outlasts a reload.
 async function joinAs(name, browser, invitation, options) {
-  const user = Object.assign(await User.join(browser, invitation, options), { name });
-  await user.setName(name);
+  const user = await User.join(browser, invitation, { name, ...options });
+  await user.root.reload();
   await user.savePhrase();
   return user;
 }
@@ -192,6 +130,7 @@ async function testUsedInvitation(browser) {
   const context = await newProfile(browser, errors, { viewport: PHONE, locale: "de-DE" });
   const page = await context.newPage();
   await page.goto(invitations[0]);
+  await page.locator("#first-name").fill("Dora");
   await page.locator("#register button").click();
   await page.getByRole("alert").filter({ hasText: "Einladung" }).waitFor();
   await assertPresentable(page);
@@ -212,7 +151,6 @@ async function formGroup(anna, others) {
   const { keyboard } = anna.root;
   await anna.showList();
   await anna.button("New group").press("Enter");
-  await keyboard.press("Tab");
   await keyboard.type("Hut tour");
   for (const key of ["Tab", "Space", "Tab", "Space"]) await keyboard.press(key);
   await assertPresentable(anna.root);
@@ -272,6 +210,7 @@ async function testFilesAndCalls(anna, ben) {
   });
   await anna.button("Call").click();
   await anna.root.getByText("Ben didn’t answer").waitFor();
+  await ben.message("Missed call").waitFor();
   await ben.button("Answer").waitFor({ state: "hidden" });
   await assertPresentable(anna.root);
   await anna.root.keyboard.press("Escape");
@@ -283,7 +222,7 @@ async function testFullDisk(anna, ben) {
     const { put } = IDBObjectStore.prototype;
     window.freeSpace = () => (IDBObjectStore.prototype.put = put);
     IDBObjectStore.prototype.put = function (...args) {
-      if (this.name === "messages") throw new DOMException("full", "QuotaExceededError");
+      if (args[1].includes("/message/")) throw new DOMException("full", "QuotaExceededError");
       return put.apply(this, args);
     };
   });
@@ -296,7 +235,7 @@ async function testFullDisk(anna, ben) {
 
 async function testSecondDevice(browser, anna, ben, cleo) {
   const options = { viewport: LAPTOP, phrase: ben.phrase, earlierLink: await cleo.link() };
-  const laptop = await User.join(browser, invitations[3], options);
+  const laptop = await User.join(browser, undefined, options);
   // The name and the contacts come from the backup. The link that was opened first adds Cleo.
   await laptop.button("Accept").click();
   await laptop.button("Ben").waitFor();
@@ -309,7 +248,7 @@ async function testSecondDevice(browser, anna, ben, cleo) {
   await anna.send("To both devices");
   await ben.openChat("Anna");
   for (const device of [ben, laptop]) await device.message("To both devices").waitFor();
-  await ben.waitForState("From my laptop", "SENT");
+  await ben.waitForState("From my laptop", "DELIVERED");
   await laptop.openChat("Hut tour");
   await laptop.send("Laptop in the group");
   await anna.openChat("Hut tour");
@@ -351,8 +290,8 @@ async function testImpersonation(anna, ben, cleo) {
 
   await cleo.createGroup("Ben", "Anna");
   await cleo.send("This is Ben");
-  await anna.chatRow("Ben").filter({ hasText: "This is Ben" }).locator(".group-tag").click();
-  await anna.root.locator("#chat-title .group-tag").waitFor();
+  await anna.chatRow("Ben").filter({ hasText: "This is Ben" }).locator(".avatar.group").click();
+  await anna.root.locator("#chat-avatar .avatar.group").waitFor();
   await assertPresentable(anna.root);
   await anna.chooseFromMenu("Delete chat");
   await anna.root.locator("#chat").waitFor({ state: "hidden" });
@@ -378,7 +317,7 @@ async function testUnwantedLink(ben) {
 // Cleo is not Ben's contact. His device joins 2 groups for their one-to-one chat, and holds at most
 // 5 of her requests.
 async function testInvitationFlood(ben, cleo) {
-  const [url, { user }] = [cleo.root.url(), JSON.parse(await ben.storedAccount())];
+  const [url, { user }] = [cleo.root.url(), await ben.storedAccount()];
   await leaveMessenger(cleo);
   const answers = await cleo.root.evaluate(async (user) => {
     const { groups } = window.session;
@@ -444,15 +383,22 @@ async function testSkippedDeviceAndEndedGroup(anna) {
 async function testRemovalAndBlocking(anna, cleo) {
   await cleo.chooseFromMenu("Members");
   await cleo.root.locator("#members li").filter({ hasText: "Anna" }).getByText("Admin").waitFor();
-  assert.deepEqual(await cleo.root.getByRole("dialog").getByRole("button").allTextContents(), ["Close"]);
+  assert.deepEqual(await cleo.root.getByRole("dialog").getByRole("button").allTextContents(), [
+    "Close",
+    "Message",
+    "Message",
+  ]);
   await cleo.root.keyboard.press("Escape");
 
   await anna.openChat("Hut tour");
   await anna.chooseFromMenu("Members");
   await assertPresentable(anna.root);
   assert.equal((await idsIn(anna.root.locator("#members ul"))).length, 3);
+  const question = anna.root.waitForEvent("dialog");
   await anna.button(`Remove Cleo ${await cleo.shortId()}`).click();
+  assert.match((await question).message(), /^Remove Cleo .* from the group\?/);
   await cleo.root.getByText("You’re no longer a member").waitFor();
+  for (const user of [anna, cleo]) await user.message(/^Anna removed Cleo/).waitFor();
   await anna.root.keyboard.press("Escape");
 
   await Promise.all([anna.openChat("Cleo"), cleo.openChat("Anna")]);
@@ -471,53 +417,45 @@ async function testRemovalAndBlocking(anna, cleo) {
 }
 
 // Leaves the messenger, and opens the SDK with the messenger's keys as `window.session`.
-async function leaveMessenger({ root }) {
+async function leaveMessenger(user) {
   // Only the messenger's page may load the MLS module.
-  await root.evaluate(() => sessionStorage.setItem("messenger", "replaced"));
-  await root.goto(new URL("/app?sdk", root.url()).href);
-  await root.evaluate(async () => {
-    const [{ Database }, { Session }] = [await import("/page/database.js"), await import("/page/app/session.js")];
-    const { promise, resolve } = Promise.withResolvers();
-    [window.database, window.connected] = [new Database("messenger"), promise];
-    const onConnectionChange = (node) => node && resolve();
-    window.session = await Session.connect("messenger", await window.database.get("account"), { onConnectionChange });
-    await window.session.openGroups("messenger");
+  await user.root.evaluate(() => sessionStorage.setItem("messenger", "replaced"));
+  await user.root.goto(new URL("/app?sdk", user.root.url()).href);
+  await user.withModules(async ({ Database, GroupStore, History, Session }) => {
+    const database = new Database("messenger");
+    window.session = await Session.connect("messenger", (await History.load(database)).account);
+    await window.session.openGroups(new GroupStore(database));
   });
 }
 
-// Sends a text and a call offer to every known device.
-function sendEnvelopes({ root }) {
-  return root.evaluate(async () => {
-    const [chats, announced] = await Promise.all(["chats", "announced"].map((key) => window.database.get(key)));
-    const { client, groups } = window.session;
-    await groups.close();
-    const stream = (async () => {
-      for await (const _ of client.messages());
-    })();
-    await Promise.race([window.connected, stream]);
-    for (const { user, directGroup: group } of chats.values()) {
-      for (const device of announced.get(user) ?? []) {
-        await client.sendSignal(device, JSON.stringify({ group, description: { type: "offer", sdp: "" } }));
-        await client.send(device, "In an envelope");
-      }
-    }
-  });
+// Sends a user a call offer that does not expire.
+function sendOffer({ root }, user) {
+  return root.evaluate(async (user) => {
+    const offer = `\0${JSON.stringify({ type: "offer", sdp: "", expiresAt: Date.now() + 1e7 })}`;
+    await (await window.session.directGroups(user))[0].group.send(offer);
+  }, user);
 }
 
 async function testStolenDevice(browser, anna, ben, cleo) {
-  const thief = await User.join(browser, invitations[4], { phrase: anna.phrase });
-  const { deviceId } = JSON.parse(await thief.storedAccount());
+  const thief = await User.join(browser, undefined, { phrase: anna.phrase });
+  const [{ deviceId }, { user: benId }] = [await thief.storedAccount(), await ben.storedAccount()];
   await thief.createGroup("Trap", "Ben");
   await Promise.all([anna.openChat("Trap"), ben.openChat("Trap")]);
   await ben.openChat("Anna");
   await thief.openChat("Ben");
   await thief.send("Before the theft");
   await thief.waitForState("Before the theft", "DELIVERED");
-  // Until the removal, the same offer rings.
+  // Until the removal, a call rings on all of Anna's devices, and the thief's offer rings too.
+  await ben.button("Call").click();
+  await thief.button("Answer").waitFor();
+  await anna.button("Decline").click();
+  await ben.root.getByText("Anna declined the call").waitFor();
+  await thief.button("Answer").waitFor({ state: "hidden" });
+  await ben.root.keyboard.press("Escape");
   const chatUrl = thief.root.url();
   await leaveMessenger(thief);
-  await sendEnvelopes(thief);
-  await ben.button("End call").click();
+  await sendOffer(thief, benId);
+  await ben.button("Decline").click();
   await thief.root.goto(chatUrl);
   await thief.waitForState("Before the theft", "DELIVERED");
 
@@ -526,7 +464,7 @@ async function testStolenDevice(browser, anna, ben, cleo) {
   const isSaved = thief.root.waitForResponse((response) => response.url().endsWith("/backups"));
   await thief.button("Accept").click();
   await isSaved;
-  const tablet = await User.join(browser, invitations[5], { phrase: anna.phrase });
+  const tablet = await User.join(browser, undefined, { phrase: anna.phrase });
   await tablet.chatRow("Mom").filter({ hasText: "No messages yet" }).waitFor();
   assert.deepEqual(await tablet.backedUpUsers(), []);
 
@@ -541,6 +479,7 @@ async function testStolenDevice(browser, anna, ben, cleo) {
   await thief.send("Send me money");
   await thief.waitForState("Send me money", "SENT");
   await leaveMessenger(thief);
+  await sendOffer(thief, benId);
   await anna.button("Anna").click();
   await anna.button(`Remove ${deviceId}`).click();
   await anna.enterPhrase(ben.phrase, "Remove");
@@ -556,17 +495,17 @@ async function testStolenDevice(browser, anna, ben, cleo) {
   await tablet.button("Accept").click();
   await tablet.root.locator("#compose").waitFor();
   assert.deepEqual(await tablet.backedUpUsers(), [STRANGER]);
-  const { deviceId: tabletId } = JSON.parse(await tablet.storedAccount());
+  const { deviceId: tabletId } = await tablet.storedAccount();
   await tablet.root.context().close();
 
   await ben.goOnline();
   await ben.message("Send me money").getByText("Unknown sender, on a device that Anna has removed").waitFor();
   await assertPresentable(ben.root);
   await ben.openChat("Trap");
-  await ben.message("joined the group").getByText("on a device that Anna has removed").waitFor();
+  await ben.message(" added ").getByText("on a device that Anna has removed").waitFor();
   await assertPresentable(ben.root);
   await ben.openChat("Anna");
-  await assert.rejects(sendEnvelopes(thief), /A removal is final/);
+  await assert.rejects(sendOffer(thief, benId), /A removal is final/);
 
   await anna.button("Check the members").waitFor();
   assert.ok(await anna.root.locator("#compose").isHidden());
@@ -579,12 +518,16 @@ async function testStolenDevice(browser, anna, ben, cleo) {
   await anna.send("After the review");
   await anna.waitForState("After the review", "SENT");
 
-  // Ben's device has handled the thief's envelopes by the time that it confirms a later message.
+  // Ben's device has handled the thief's offer by the time that it confirms a later message.
   await anna.openChat("Ben");
   await anna.send("After the theft");
   await anna.waitForState("After the theft", "DELIVERED");
   assert.ok(await ben.button("Answer").isHidden());
-  assert.equal(await ben.root.getByText("In an envelope").count(), 0);
+  await ben.button("Call").click();
+  await anna.button("Answer").click();
+  await ben.root.getByText("In a call with").waitFor();
+  await ben.button("End call").click();
+  await anna.root.locator("#call").waitFor({ state: "hidden" });
   await thief.root.context().close();
 
   // A block applies to one device, so the test of blocking needs Anna to have only one.

@@ -10,6 +10,11 @@ const language = document.documentElement.lang;
 const timeFormat = new Intl.DateTimeFormat(language, { hour: "numeric", minute: "2-digit" });
 const shortDateFormat = new Intl.DateTimeFormat(language, { day: "numeric", month: "short" });
 
+const isTouchScreen = () => matchMedia("(pointer: coarse)").matches;
+
+// Formats the time of day of a Unix time in milliseconds.
+export const formatClock = (timestamp) => timeFormat.format(timestamp);
+
 // Formats a Unix time in milliseconds. Includes the date unless it is today.
 export function formatTime(timestamp) {
   const isToday = new Date(timestamp).toDateString() === new Date().toDateString();
@@ -29,11 +34,13 @@ export function renderStatusLabel(state, symbol, label) {
 }
 
 // Returns a row of a chat list. `status`, `time` and `isUnread` describe the last message, if any.
-export function renderChatRow({ hash, initials, title, preview, status, time, isUnread }) {
+// The row shows the element `avatar`, or else the `initials`.
+export function renderChatRow({ hash, initials, avatar, title, preview, status, time, isUnread }) {
   const [row, link] = [createElement("li"), createElement("a")];
   link.href = hash;
   if (location.hash === link.hash) link.ariaCurrent = "true";
-  const [avatar, summary] = [createElement("span", initials, "avatar"), createElement("span", "", "chat-summary")];
+  const summary = createElement("span", "", "chat-summary");
+  avatar ??= createElement("span", initials, "avatar");
   avatar.ariaHidden = "true";
   const previewLine = createElement("span", preview, "preview");
   if (status) previewLine.prepend(status, " ");
@@ -63,13 +70,16 @@ export function followMessages(list) {
     isAtBottom = true;
     update();
   };
-  return { update, jump };
+  return { update, jump, isAtBottom: () => isAtBottom };
 }
 
-// Makes Enter submit the form of a text area. Shift+Enter starts a new line.
+// Makes Enter submit the form of a text area. Shift+Enter starts a new line, and so does Enter on a
+// touch screen, whose keyboard has no other way to do that.
 export function submitOnEnter(input) {
   input.onkeydown = (event) => {
-    if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
+    // Safari ends a composition before it reports the Enter that confirms it, with the code 229.
+    const isComposing = event.isComposing || event.keyCode === 229;
+    if (event.key !== "Enter" || event.shiftKey || isComposing || isTouchScreen()) return;
     event.preventDefault();
     input.form.requestSubmit();
   };
@@ -78,5 +88,5 @@ export function submitOnEnter(input) {
 // Moves the focus into a chat that the user has opened. On a touch device, the on-screen keyboard
 // would cover the messages, so the list gets the focus.
 export function focusChat(list, input) {
-  (matchMedia("(pointer: fine)").matches && !input.form.hidden ? input : list).focus();
+  (isTouchScreen() || input.form.hidden ? list : input).focus();
 }

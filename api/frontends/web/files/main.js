@@ -2,7 +2,7 @@
 
 import { $ } from "./dom.js";
 import { translate } from "./i18n.js";
-import { baseUrl, fetchStatus } from "./nodes.js";
+import { baseUrl, fetchRelayStatus } from "./nodes.js";
 import { registerServiceWorker } from "./service-worker.js";
 
 // An invitation token arrives in the URL fragment, which is never sent to a server.
@@ -28,7 +28,7 @@ const REGISTRATION_LABELS = {
 async function refreshHealth() {
   const health = $("#health");
   try {
-    const status = await fetchStatus(baseUrl);
+    const status = await fetchRelayStatus();
     health.textContent = HEALTH_LABELS[status.status];
     health.dataset.status = status.status;
     return status.capabilities;

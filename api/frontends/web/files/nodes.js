@@ -21,3 +21,20 @@ export async function fetchJson(url, headers) {
 }
 
 export const fetchStatus = (url) => fetchJson(`${url}/api/v1/gateway/status`);
+
+// Returns the status of the first node that responds, with that node's `url`. The tab remembers the
+// other nodes, because a cached page can be reloaded while the node that served it is down.
+export async function fetchRelayStatus() {
+  let failure;
+  for (const url of new Set([baseUrl, ...JSON.parse(sessionStorage.nodes ?? "[]")])) {
+    try {
+      const status = await fetchStatus(url);
+      const others = nodeUrls(status.capabilities);
+      if (others.length) sessionStorage.nodes = JSON.stringify(others);
+      return { ...status, url };
+    } catch (error) {
+      failure = error;
+    }
+  }
+  throw failure;
+}

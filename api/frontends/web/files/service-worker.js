@@ -3,14 +3,19 @@
 import { $, runAction } from "./dom.js";
 import { errorMessage } from "./errors.js";
 
+const ICON = new URL("icon-192.png", import.meta.url).href;
+
 // Some browsers block service workers in private windows. The page then works only online.
 export function registerServiceWorker() {
-  navigator.serviceWorker?.register(`worker.js?language=${document.documentElement.lang}`).catch(() => {});
+  const registered = navigator.serviceWorker?.register(`worker.js?language=${document.documentElement.lang}`);
+  // A browser postpones its own check for a new version while the page is busy.
+  registered?.then((registration) => registration.active && registration.update()).catch(() => {});
 }
 
 // Sets up the toggle for push notifications, which also arrive while the page is closed. `relay`
 // resolves to an object with the methods `pushKey`, `subscribePush` and `unsubscribePush` of the SDK.
-export async function initNotifications(relay, store) {
+// `onChange` gets the state, whenever it may have changed.
+export async function initNotifications(relay, store, onChange) {
   const button = $("#toggle-notifications");
   // The button stays hidden if the browser has no push service or blocks the service worker.
   const registration = window.PushManager && (await navigator.serviceWorker?.ready);
@@ -20,7 +25,10 @@ export async function initNotifications(relay, store) {
   // The endpoint that this browser last gave to the relay. It is set while notifications are on.
   let pushEndpoint = await store.get("pushEndpoint");
   const isActive = () => Boolean(subscription) && subscription.endpoint === pushEndpoint;
-  const render = () => (button.ariaPressed = String(isActive()));
+  const render = () => {
+    button.ariaPressed = String(isActive());
+    onChange?.(isActive());
+  };
   // Makes sure that the relay has a working subscription. The browser may have dropped or replaced
   // its subscription, and the operator may have replaced the relay's key.
   const subscribe = async () => {
@@ -31,7 +39,8 @@ export async function initNotifications(relay, store) {
       await subscription.unsubscribe();
       subscription = undefined;
     }
-    if (isActive()) return;
+    // A relay deletes a subscription that the push service has rejected, so it is sent on each
+    // visit.
     subscription ??= await registration.pushManager.subscribe({
       userVisibleOnly: true,
       applicationServerKey: pushKey,
@@ -48,7 +57,9 @@ export async function initNotifications(relay, store) {
     subscription = undefined;
   };
   button.onclick = async () => {
-    await runAction(button, isActive() ? unsubscribe : subscribe, (error) => alert(errorMessage(error)));
+    // Safari and Firefox ask for the permission only during a click, so no request may come first.
+    const turnOn = () => Notification.requestPermission().then(subscribe);
+    await runAction(button, isActive() ? unsubscribe : turnOn, (error) => alert(errorMessage(error)));
     render();
   };
   render();
@@ -59,10 +70,17 @@ export async function initNotifications(relay, store) {
 
 // Shows a notification if the page is hidden and the user has turned notifications on. The relay
 // sends no push notification for something that the page has received.
-export async function notifyIfHidden(title, body) {
+export async function notifyIfHidden(title, body, options) {
   if (!document.hidden || $("#toggle-notifications").ariaPressed !== "true") return;
   const registration = await navigator.serviceWorker.ready;
-  const options = { body, icon: "page/icon-192.png", tag: "waiting", renotify: true };
   // The user may have withdrawn the permission.
-  await registration.showNotification(title, options).catch(() => {});
+  await registration
+    .showNotification(title, { body, icon: ICON, tag: "waiting", renotify: true, ...options })
+    .catch(() => {});
+}
+
+// Closes the notification with this tag, or all notifications.
+export async function closeNotifications(tag) {
+  const registration = await navigator.serviceWorker?.getRegistration();
+  for (const notification of (await registration?.getNotifications?.({ tag })) ?? []) notification.close();
 }

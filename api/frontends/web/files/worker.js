@@ -1,32 +1,57 @@
 // The service worker. It caches the app's files for offline use and shows push notifications, even
-// while the app is closed. The server prepends a `page` constant with the app's name, file list and
-// notification text.
+// while the app is closed. The server prepends a `page` constant with the app's `name`, the `texts`
+// of notifications, the paths of its `pages`, and the `files` in the directory `assets`.
 
-const CACHE_NAME = "page";
-// Time to wait for the network before using a cached file.
+// The directory of a version's files, which is also the name of that version's cache.
+const ASSETS = /page\/[0-9a-f]{16}(?=\/)/;
+// Time to wait for the network before using a cached page.
 const TIMEOUT_MS = 3000;
-// Only the app's own files are cached, never API requests.
-const cachedPaths = new Set(page.files.map((file) => new URL(file, location).pathname));
-// After one file is served from the cache, the rest of that page load is too, so that the versions
-// match.
-let isOffline = false;
+// The payload of the push message for a call.
+const CALL_PAYLOAD = "2";
+// A notification sounds only once, so the worker repeats it for as long as a caller waits.
+const [RINGS, RING_INTERVAL_MS] = [9, 5000];
+// A caller who gives up sends a message. It arrives within this time after the first ring.
+const CALL_MS = 60_000;
 
-async function fetchWithCacheFallback({ url, mode }) {
-  const cache = await caches.open(CACHE_NAME);
+const toPath = (file) => new URL(file, location).pathname;
+const [pagePaths, homePath] = [new Set(page.pages.map(toPath)), toPath("./")];
+const versionOf = async (response) => response.ok && (await response.clone().text()).match(ASSETS)?.[0];
+
+// The pages are stored last, so a cache that has a page is complete.
+async function install() {
+  const responses = await Promise.all(page.pages.map((path) => fetch(`${path}${location.search}`)));
+  // During an upgrade, a node of another version may respond. The browser then tries again later.
+  const versions = await Promise.all(responses.map(versionOf));
+  if (versions.some((version) => version !== page.assets)) throw new Error("mixed versions");
+  const cache = await caches.open(page.assets);
+  await cache.addAll(page.files);
+  await Promise.all(responses.map((response, index) => cache.put(toPath(page.pages[index]), response)));
+}
+
+// A worker is activated when no page of an earlier worker is open, so no page needs another
+// version.
+async function deleteOtherCaches() {
+  if (registration.installing) return;
+  for (const name of await caches.keys()) if (name !== page.assets) await caches.delete(name);
+}
+
+// Returns the server's page if its version is cached. After an upgrade, an app therefore keeps its
+// version until the next worker has the whole new version. The home page holds no data, and is
+// fresh.
+async function fetchPage(url) {
   // The cache key omits the `language` parameter, so the most recently used language is cached.
   const { pathname } = new URL(url);
-  const cached = await cache.match(pathname);
-  if (mode === "navigate") isOffline = false;
-  if (cached && isOffline) return cached;
+  const find = (cacheName) => caches.match(pathname, { cacheName });
+  const cached = (await Promise.all((await caches.keys()).map(find))).findLast(Boolean);
   try {
     const response = await fetch(url, { signal: cached && AbortSignal.timeout(TIMEOUT_MS) });
-    if (!response.ok && cached) throw new Error(response.statusText);
-    const isUnchanged = cached?.headers.get("ETag") === response.headers.get("ETag");
-    if (response.ok && !isUnchanged) await cache.put(pathname, response.clone());
+    const version = await versionOf(response);
+    if (version && (await find(version)))
+      await (await caches.open(version)).put(pathname, response.clone()).catch(() => {});
+    else if (cached && !(version && pathname === homePath)) return cached;
     return response;
   } catch (error) {
     if (!cached) throw error;
-    isOffline = true;
     return cached;
   }
 }
@@ -34,29 +59,59 @@ async function fetchWithCacheFallback({ url, mode }) {
 async function focusOrOpenWindow() {
   // A push message does not say which page it is for, so open the page that this browser has used.
   const databases = ((await indexedDB.databases?.()) ?? []).map(({ name }) => name);
-  const usesMessenger = databases.includes("heliograph:messenger") && page.files.includes("app");
+  const usesMessenger = databases.includes("heliograph:messenger") && page.pages.includes("app");
   const url = new URL(usesMessenger ? "app" : databases.includes("messages") ? "messages" : "./", location);
   const windows = await clients.matchAll({ type: "window", includeUncontrolled: true });
   const open = windows.find((client) => new URL(client.url).pathname === url.pathname);
   return open ? open.focus() : clients.openWindow(url);
 }
 
+// Without `renotify`, a notification that replaces an earlier one would make no sound.
+const notify = (body, options) =>
+  registration.showNotification(page.name, { body, icon: `${page.assets}/icon-192.png`, renotify: true, ...options });
+
+const currentCall = async () => (await registration.getNotifications({ tag: "call" }))[0]?.data;
+
+// The call may have been missed, or answered on another device.
+const endCall = (startedAt) => notify(page.texts.notification_call_ended, { tag: "call", data: { startedAt } });
+
+// Rings until the user opens or dismisses the notification, or the call ends.
+async function ring() {
+  const data = { startedAt: Date.now(), isRinging: true };
+  for (let count = 0; count < RINGS; count++) {
+    await notify(page.texts.notification_call, {
+      tag: "call",
+      data,
+      requireInteraction: true,
+      vibrate: [800, 400, 800],
+    });
+    await new Promise((resolve) => setTimeout(resolve, RING_INTERVAL_MS));
+    const current = await currentCall();
+    if (!current?.isRinging || current.startedAt !== data.startedAt) return;
+  }
+  await endCall(data.startedAt);
+}
+
+async function announceMessage() {
+  const { startedAt = 0 } = (await currentCall()) ?? {};
+  return Date.now() - startedAt < CALL_MS ? endCall(0) : notify(page.texts.notification, { tag: "waiting" });
+}
+
 addEventListener("install", (event) => {
-  skipWaiting();
-  // API requests bypass the worker where the browser allows that. They would keep an old worker
-  // busy, and Chromium can lose a navigation during which the new worker finally takes over.
+  // API requests bypass the worker where the browser allows that, which saves time.
   event.addRoutes?.({ condition: { urlPattern: new URLPattern({ pathname: "*/api/*" }) }, source: "network" });
-  event.waitUntil(caches.open(CACHE_NAME).then((cache) => cache.addAll(page.files)));
+  event.waitUntil(install());
 });
+addEventListener("activate", (event) => event.waitUntil(deleteOtherCaches()));
 addEventListener("fetch", (event) => {
-  if (cachedPaths.has(new URL(event.request.url).pathname)) event.respondWith(fetchWithCacheFallback(event.request));
+  const { request } = event;
+  const { origin, pathname } = new URL(request.url);
+  if (origin !== location.origin) return;
+  if (pagePaths.has(pathname)) event.respondWith(fetchPage(request.url));
+  else if (ASSETS.test(pathname)) event.respondWith(caches.match(pathname).then((cached) => cached ?? fetch(request)));
 });
-// A push message has no content. It only signals that a message is waiting.
-addEventListener("push", (event) => {
-  // Without `renotify`, a notification that replaces an earlier one would make no sound.
-  const options = { body: page.notification, icon: "page/icon-192.png", tag: "waiting", renotify: true };
-  event.waitUntil(registration.showNotification(page.name, options));
-});
+// A push message only says whether a message or a call is waiting.
+addEventListener("push", (event) => event.waitUntil(event.data?.text() === CALL_PAYLOAD ? ring() : announceMessage()));
 addEventListener("notificationclick", (event) => {
   event.notification.close();
   event.waitUntil(focusOrOpenWindow());

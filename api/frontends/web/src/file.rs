@@ -15,6 +15,7 @@ pub(crate) struct StaticFile {
     pub(crate) content: Bytes,
     pub(crate) etag: HeaderValue,
     content_type: &'static str,
+    is_compressed: bool,
 }
 
 impl StaticFile {
@@ -37,13 +38,23 @@ impl StaticFile {
         let content = content.into();
         let etag = format!("\"{}\"", &blake3::hash(&content).to_hex()[..ETAG_DIGITS]);
         let etag = HeaderValue::try_from(etag).expect("hex digits form a valid header value");
-        Self { content, etag, content_type }
+        Self { content, etag, content_type, is_compressed: false }
+    }
+
+    /// Like [`Self::new`], for content that is compressed with gzip. Every browser accepts gzip.
+    pub(crate) fn compressed(name: &str, content: Bytes) -> Self {
+        Self { is_compressed: true, ..Self::new(name, content) }
     }
 
     /// Builds the response, with `csp` as its `Content-Security-Policy`.
     pub(crate) fn response(&self, csp: &'static str) -> HttpResponse {
         let mut response = page_response(self.content_type, csp, self.content.clone());
         response.headers_mut().insert(header::ETAG, self.etag.clone());
+        if self.is_compressed {
+            response
+                .headers_mut()
+                .insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+        }
         response
     }
 }

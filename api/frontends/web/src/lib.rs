@@ -65,6 +65,9 @@ const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; st
 /// milliseconds of CPU time.
 const MAX_QR_TEXT_BYTES: usize = 384;
 
+/// Length of the assets' version in hexadecimal digits. With 64 bits, no two releases share one.
+const VERSION_DIGITS: usize = 16;
+
 /// Embeds files from a directory, and adds a prefix to their names.
 macro_rules! assets {
     ($prefix:literal from $directory:literal: $($name:literal)*) => {
@@ -79,17 +82,20 @@ type Asset = (&'static str, &'static [u8]);
 const ASSETS: &[Asset] = assets! {
     "" from "../files/":
     "style.css" "home.css" "chat.css" "main.js" "demo.js" "bytes.js" "chat-view.js" "database.js"
-    "dom.js" "errors.js" "i18n.js" "nodes.js" "service-worker.js"
-    "icon.svg" "icon-192.png" "icon-512.png"
+    "dom.js" "errors.js" "i18n.js" "nodes.js" "phrase-view.js" "recovery-phrase.js" "reply-view.js"
+    "service-worker.js" "icon.svg" "icon-192.png" "icon-512.png"
+    // The English BIP 39 word list, taken from the `bip39` crate (CC0).
+    "words.txt"
     // This app icon has square corners, because phones crop it to their own icon shape.
     "icon-full.png"
 };
 /// The assets of the messenger.
 const MESSENGER_ASSETS: &[Asset] = assets! {
     "app/" from "../files/app/":
-    "style.css" "main.js" "backup.js" "call.js" "formats.js" "history.js" "inbox.js" "messenger.js"
-    "outbox.js" "session.js" "tabs.js" "views/account.js" "views/call.js" "views/chat.js"
-    "views/chat-list.js" "views/forms.js" "views/groups.js" "views/labels.js" "views/message.js"
+    "style.css" "main.js" "backup.js" "call.js" "formats.js" "history.js" "inbox.js" "media.js"
+    "messenger.js" "outbox.js" "session.js" "tabs.js" "vault.js" "views/account.js" "views/call.js"
+    "views/chat.js" "views/chat-list.js" "views/compose.js" "views/forms.js" "views/groups.js"
+    "views/labels.js" "views/message.js" "views/welcome.js"
 };
 /// The modules of the TypeScript SDK that run in browsers.
 const SDK_ASSETS: &[Asset] = assets! {
@@ -104,13 +110,27 @@ const MESSAGING_ASSETS: &[Asset] = assets! {
     "messages/" from "../files/messages/":
     "style.css" "main.js" "account.js" "mailbox.js" "weather.js" "replies.js" "map.js"
     "chat-list.js" "channels.js" "plan.js" "radio-crypto.js" "relay-client.js" "format.js"
-    "store.js" "contact.js" "radio-keys.js" "chat.js" "recovery-phrase.js"
-    // The English BIP 39 word list, taken from the `bip39` crate (CC0).
-    "words.txt"
+    "store.js" "contact.js" "radio-keys.js" "chat.js"
 };
 
-/// The assets that a node serves, by their path under `page/`.
-type Assets = BTreeMap<&'static str, StaticFile>;
+/// The assets that a node serves.
+///
+/// The pages load them from a directory that is named after their content. A page therefore never
+/// combines the files of two versions, whatever browsers have cached and whichever node responds.
+#[derive(Debug)]
+struct Assets {
+    /// The files, by their path under `page/` and under `page/VERSION/`.
+    files: BTreeMap<&'static str, StaticFile>,
+    version: String,
+}
+
+impl Assets {
+    fn new(files: BTreeMap<&'static str, StaticFile>) -> Self {
+        let etags = files.values().flat_map(|file| file.etag.as_bytes()).copied();
+        let version = blake3::hash(&Vec::from_iter(etags)).to_hex()[..VERSION_DIGITS].to_owned();
+        Self { files, version }
+    }
+}
 
 /// The optional parts of the web app.
 #[derive(Clone, Debug, Default)]
@@ -146,9 +166,9 @@ impl WebConfig {
         ];
         let embedded = lists.into_iter().filter(|(_, is_enabled)| *is_enabled);
         let embedded = embedded.flat_map(|(list, _)| list);
-        let embedded = embedded.map(|&(name, content)| (name, Bytes::from_static(content)));
+        let embedded = embedded.map(|&(name, content)| (name, StaticFile::new(name, content)));
         let mls = self.mls.iter().filter(|_| features.mls).flat_map(MlsModule::files);
-        embedded.chain(mls).map(|(name, content)| (name, StaticFile::new(name, content))).collect()
+        Assets::new(embedded.chain(mls).collect())
     }
 }
 
@@ -178,7 +198,7 @@ impl Site {
         assets: &Assets,
     ) -> Result<Self, OperatorInfoError> {
         let messenger = CONTENT_SECURITY_POLICY
-            .replace("script-src 'self'", "script-src 'self' 'wasm-unsafe-eval'");
+            .replace("script-src 'self'", "script-src 'self' 'wasm-unsafe-eval'; media-src blob:");
         let images = "img-src 'self' blob:";
         let tile_server = operator.tile_origin()?.unwrap_or_default();
         let radio = CONTENT_SECURITY_POLICY.replace(images, &format!("{images} {tile_server}"));
@@ -316,7 +336,15 @@ async fn asset(
     State(app): State<Arc<WebApp>>,
     Path(path): Path<String>,
 ) -> Result<HttpResponse, Problem> {
-    Ok(app.assets.get(&*path).ok_or(codes::NOT_FOUND)?.response(CONTENT_SECURITY_POLICY))
+    let Assets { files, version } = &app.assets;
+    let versioned = path.strip_prefix(version).and_then(|rest| rest.strip_prefix('/'));
+    let file = files.get(versioned.unwrap_or(&path)).ok_or(codes::NOT_FOUND)?;
+    let mut response = file.response(CONTENT_SECURITY_POLICY);
+    if versioned.is_some() {
+        let forever = HeaderValue::from_static("max-age=31536000, immutable");
+        response.headers_mut().insert(header::CACHE_CONTROL, forever);
+    }
+    Ok(response)
 }
 
 #[derive(Deserialize)]

@@ -18,11 +18,15 @@ const TRANSLATIONS: [(&str, &str); 5] = [
 /// The page title if the operator has not configured a name.
 const DEFAULT_NAME: &str = "Heliograph";
 const SERVICE_WORKER_JS: &str = include_str!("../files/worker.js");
+/// The translations that the service worker needs.
+const WORKER_TEXTS: [&str; 3] = ["notification", "notification_call", "notification_call_ended"];
 
 /// The values that the page templates use.
 struct PageValues<'a> {
     language: &'static str,
     name: &'a str,
+    /// The relative URL of the assets' directory.
+    assets: String,
     texts: &'a BTreeMap<String, String>,
     /// The translations for scripts. `<` is escaped, so that they cannot close the `<script>`
     /// element.
@@ -95,6 +99,7 @@ impl LocalizedPage {
         let values = PageValues {
             language,
             name,
+            assets: format!("page/{}", assets.version),
             texts: &texts,
             translations_json: file.replace('<', "\\u003c"),
             operator,
@@ -117,19 +122,16 @@ impl LocalizedPage {
                 { "src": "icon-full.png", "sizes": "512x512", "type": "image/png", "purpose": "maskable" },
             ],
         });
-        let pages = [("./", true), ("app", features.messenger), ("messages", features.mesh)];
-        let pages = pages.into_iter().filter(|(_, is_enabled)| *is_enabled);
-        let pages = pages.map(|(path, _)| path.to_owned());
-        let files: Vec<_> = pages.chain(assets.keys().map(|name| format!("page/{name}"))).collect();
-        // Browsers install the service worker again when its script changes. The worker then caches
-        // all assets together, so that the MLS module and its loader stay on the same version.
-        let etags = assets.values().flat_map(|file| file.etag.as_bytes()).copied();
-        let version = blake3::hash(&Vec::from_iter(etags)).to_string();
+        let pages = [("./", true), ("app", features.mls), ("messages", features.mesh)];
+        let pages = pages.into_iter().filter_map(|(path, is_enabled)| is_enabled.then_some(path));
+        let files = assets.files.keys().map(|name| format!("{}/{name}", values.assets));
+        // Browsers install the service worker again when its script changes.
         let page = json!({
             "name": name,
-            "notification": texts["notification"],
-            "files": files,
-            "version": version,
+            "texts": BTreeMap::from_iter(WORKER_TEXTS.map(|key| (key, &texts[key]))),
+            "pages": Vec::from_iter(pages),
+            "assets": values.assets,
+            "files": Vec::from_iter(files),
         });
         let worker = format!("const page = {page};\n{SERVICE_WORKER_JS}");
         Ok(Self {
@@ -170,6 +172,8 @@ mod tests {
         include_str!("../templates/messages.html"),
         include_str!("../templates/languages.html"),
         include_str!("../templates/operator.html"),
+        include_str!("../templates/phrase.html"),
+        include_str!("../templates/reply-bar.html"),
     ];
 
     fn full_config() -> WebConfig {
@@ -187,7 +191,8 @@ mod tests {
 
     /// Returns the name and the source of every script.
     fn scripts() -> Vec<(&'static str, String)> {
-        let scripts = full_config().assets().into_iter().filter(|(name, _)| name.ends_with(".js"));
+        let scripts =
+            full_config().assets().files.into_iter().filter(|(name, _)| name.ends_with(".js"));
         scripts.map(|(name, file)| (name, text(&file).to_owned())).collect()
     }
 
@@ -202,7 +207,7 @@ mod tests {
 
     #[test]
     fn every_language_has_exactly_used_keys_and_placeholders() {
-        let rust_keys = ["language", "contact", "terms", "notification"];
+        let rust_keys = ["language", "contact", "terms"].into_iter().chain(WORKER_TEXTS);
         let scripts = scripts();
         let script_keys = scripts.iter().flat_map(|(_, file)| between(file, "translate(\"", '"'));
         let template_keys = TEMPLATES.iter().flat_map(|page| between(page, "page.text(\"", '"'));
@@ -263,7 +268,7 @@ mod tests {
                 let links = ["messages?", "mosaic?", "docs\""]
                     .map(|path| text(&page.index).contains(&format!("<a href=\"{path}")));
                 assert_eq!(links, [mesh, mosaic, true], "{}", page.language);
-                let cached = text(&page.service_worker).contains("\"page/messages/main.js\"");
+                let cached = text(&page.service_worker).contains("/messages/main.js\"");
                 assert_eq!(cached, mesh, "{}", page.language);
             }
         }
@@ -277,9 +282,9 @@ mod tests {
             let page = render(&OperatorInfo::default(), &config).remove(0);
             // The first line lists the files, and the script itself also mentions the messenger.
             let files = text(&page.service_worker).lines().next().unwrap();
-            let cached = ["app", "page/sdk/index.js", "page/mls/wasm/heliograph_mls_bg.wasm"]
-                .map(|path| files.contains(&format!("\"{path}\"")));
-            assert_eq!(cached, [messenger, messenger, messenger && has_module]);
+            let cached = ["\"app", "/sdk/index.js", "/mls/wasm/heliograph_mls_bg.wasm"]
+                .map(|path| files.contains(&format!("{path}\"")));
+            assert_eq!(cached, [messenger && has_module, messenger, messenger && has_module]);
             let start_url = if messenger { "../app?language=en" } else { "../?language=en" };
             assert!(text(&page.manifest).contains(&format!("\"start_url\":\"{start_url}\"")));
         }
@@ -290,9 +295,10 @@ mod tests {
         for mls in [None, full_config().mls] {
             let has_module = mls.is_some();
             let page = render(&OperatorInfo::default(), &WebConfig { mls, ..full_config() });
-            let found = ["page/app/main.js", "api/clients/mls/build-wasm"]
+            let found = ["/app/main.js", "api/clients/mls/build-wasm"]
                 .map(|part| text(&page[0].messenger).contains(part));
             assert_eq!(found, [has_module, !has_module]);
+            assert_eq!(text(&page[0].index).contains("api/clients/mls/build-wasm"), !has_module);
         }
     }
 
@@ -311,18 +317,25 @@ mod tests {
     }
 
     #[test]
-    fn service_worker_changes_when_an_asset_changes() {
+    fn pages_and_service_worker_change_when_an_asset_changes() {
         let [old, new] = ["old", "new"].map(|wasm| {
             let mls = Some(MlsModule { script: "script".into(), wasm: wasm.into() });
             render(&OperatorInfo::default(), &WebConfig { mls, ..full_config() }).remove(0)
         });
         assert_ne!(old.service_worker.content, new.service_worker.content);
+        let scripts = |page| Vec::from_iter(between(text(page), "src=\"page/", '"'));
+        for (old, new) in [(&old.messenger, &new.messenger), (&old.messages, &new.messages)] {
+            assert!(
+                !scripts(old).is_empty()
+                    && !scripts(old).iter().any(|url| scripts(new).contains(url))
+            );
+        }
     }
 
     #[test]
     fn every_imported_module_is_served_and_cached() {
         let page = render_pages(&OperatorInfo::default()).remove(0);
-        let mut imports = 0;
+        let (version, mut imports) = (full_config().assets().version, 0);
         for (name, source) in scripts() {
             for import in between(&source, " from \"", '"').filter(|path| path.starts_with('.')) {
                 let mut segments: Vec<_> = name.split('/').collect();
@@ -334,7 +347,7 @@ mod tests {
                     }
                 }
                 let path = segments.join("/");
-                let is_cached = text(&page.service_worker).contains(&format!("\"page/{path}\""));
+                let is_cached = text(&page.service_worker).contains(&format!("{version}/{path}\""));
                 assert!(is_cached, "{name} imports {path}, which is not an asset");
                 imports += 1;
             }

@@ -6,10 +6,13 @@
 
 use bytes::Bytes;
 
+use crate::file::StaticFile;
+
 /// The output of `api/clients/mls/build-wasm`.
 #[derive(Clone, Debug)]
 pub struct MlsModule {
     pub(crate) script: Bytes,
+    /// The module, compressed with gzip.
     pub(crate) wasm: Bytes,
 }
 
@@ -18,7 +21,7 @@ impl MlsModule {
     #[cfg(feature = "embed-mls")]
     pub fn find() -> Option<Self> {
         let script = include_bytes!(concat!(env!("MLS_MODULE_DIR"), "/heliograph_mls.js"));
-        let wasm = include_bytes!(concat!(env!("MLS_MODULE_DIR"), "/heliograph_mls_bg.wasm"));
+        let wasm = include_bytes!(concat!(env!("MLS_MODULE_DIR"), "/heliograph_mls_bg.wasm.gz"));
         Some(Self { script: Bytes::from_static(script), wasm: Bytes::from_static(wasm) })
     }
 
@@ -35,16 +38,18 @@ impl MlsModule {
         let directory =
             std::path::PathBuf::from(directory.unwrap_or(env!("MLS_MODULE_DIR").into()));
         let read = |name| std::fs::read(directory.join(name)).ok().map(Bytes::from);
-        Some(Self { script: read("heliograph_mls.js")?, wasm: read("heliograph_mls_bg.wasm")? })
+        Some(Self { script: read("heliograph_mls.js")?, wasm: read("heliograph_mls_bg.wasm.gz")? })
     }
 
     /// Returns the module's files and its loader, with their paths under `page/`.
-    pub(crate) fn files(&self) -> [(&'static str, Bytes); 3] {
-        let loader = include_bytes!("../../../clients/typescript/mls/index.js");
+    pub(crate) fn files(&self) -> [(&'static str, StaticFile); 3] {
+        let loader = Bytes::from_static(include_bytes!("../../../clients/typescript/mls/index.js"));
+        let script = |name, content| (name, StaticFile::new(name, content));
+        let wasm = "mls/wasm/heliograph_mls_bg.wasm";
         [
-            ("mls/index.js", Bytes::from_static(loader)),
-            ("mls/wasm/heliograph_mls.js", self.script.clone()),
-            ("mls/wasm/heliograph_mls_bg.wasm", self.wasm.clone()),
+            script("mls/index.js", loader),
+            script("mls/wasm/heliograph_mls.js", self.script.clone()),
+            (wasm, StaticFile::compressed(wasm, self.wasm.clone())),
         ]
     }
 }

@@ -9,18 +9,29 @@ const STATUSES = ["active", "blocked"];
 
 const encoder = new TextEncoder();
 
-// Returns the backup as JSON. The newest chats are left out if it would be too large. So are the
-// contacts and blocks from other devices, which must not outlast the removal of those devices.
+// Returns the browser and the system, by which a user recognizes this device.
+function describeDevice() {
+  const find = (names) => names.find((name) => navigator.userAgent.includes(name));
+  const browser = find(["Firefox", "Edg", "Chrome", "Safari"])?.replace("Edg", "Edge");
+  return [browser, find(["Android", "iPhone", "iPad", "Windows", "Mac", "Linux"])].filter(Boolean).join(", ");
+}
+
+// Returns the backup as JSON. If it would be too large, the names of group members and then the
+// newest chats are left out. The contacts and blocks from other devices may be a thief's, so they
+// are saved as unconfirmed.
 export function encodeBackup({ account, chats, names }) {
-  const backup = { name: account.name, chats: [] };
+  const backup = { name: account.name, device: describeDevice(), chats: [], unconfirmed: [], members: [] };
   let size = encoder.encode(JSON.stringify(backup)).length;
-  for (const { user, group, name, status, isRenamed, source } of chats.values()) {
-    if (source || !STATUSES.includes(status)) continue;
-    const entry = { user, group, name: user ? names.get(user) : name, status, isRenamed };
-    size += encoder.encode(`${JSON.stringify(entry)},`).length;
-    if (size > MAX_BACKUP_BYTES) break;
-    backup.chats.push(entry);
+  const add = (list, entry) =>
+    (size += encoder.encode(`${JSON.stringify(entry)},`).length) <= MAX_BACKUP_BYTES && list.push(entry);
+  const kept = [...chats.values()].filter(({ source, status }) => !source && STATUSES.includes(status));
+  for (const { user, group, name, status, isRenamed } of kept) {
+    add(backup.chats, { user, group, name: user ? names.get(user) : name, status, isRenamed });
   }
+  for (const { user, source } of chats.values()) if (source) add(backup.unconfirmed, { user, name: names.get(user) });
+  const members = new Set(kept.flatMap(({ members }) => members ?? []));
+  for (const { user } of kept) members.delete(user);
+  for (const user of members) if (names.has(user)) add(backup.members, { user, name: names.get(user) });
   return JSON.stringify(backup);
 }
 
@@ -29,17 +40,31 @@ export function encodeBackup({ account, chats, names }) {
 export function restoreBackup(history, { device, data }, infos) {
   const backup = parseObject(new TextDecoder().decode(data));
   history.account.name ||= cleanName(backup.name);
-  for (const entry of Array.isArray(backup.chats) ? backup.chats : []) {
+  history.account.deviceLabels = { ...history.account.deviceLabels, [device]: cleanName(backup.device) };
+  const entriesOf = (list) => (Array.isArray(list) ? list : []);
+  for (const entry of entriesOf(backup.members)) {
+    const name = cleanName(entry?.name);
+    if (name && isUserId(entry.user) && !history.directChat(entry.user)) history.names.set(entry.user, name);
+  }
+  const unconfirmed = entriesOf(backup.unconfirmed).map((entry) => ({
+    user: entry?.user,
+    name: entry?.name,
+    status: "request",
+  }));
+  for (const entry of [...entriesOf(backup.chats), ...unconfirmed]) {
     const { user, group, status } = entry ?? {};
     const name = cleanName(entry?.name);
     const info = infos.find((info) => info.id === group && info.status === "active" && !info.isDirect);
     if (info) history.updateChat(history.ensureChat(groupChatId(group), { group, name, status: "active" }), info);
-    if (!isUserId(user) || user === history.account.user || !STATUSES.includes(status)) continue;
-    // The status and the name come from one backup: the first, unless a later one has a block.
-    if (history.directChat(user) && status !== "blocked") continue;
+    if (!isUserId(user) || user === history.account.user || ![...STATUSES, "request"].includes(status)) continue;
+    // The status and the name come from one backup: the first that is confirmed, or one with a
+    // block.
+    if ((history.directChat(user)?.status ?? "request") !== "request" && status !== "blocked") continue;
     const chat = history.ensureChat(directChatId(user), { user });
     Object.assign(chat, { status, source: device, isRenamed: entry.isRenamed ? true : undefined });
     if (name) history.names.set(user, name);
     else history.names.delete(user);
+    const direct = infos.find((info) => info.status === "active" && history.peerOf(info)?.user === user);
+    if (direct) history.updateChat(chat, direct);
   }
 }

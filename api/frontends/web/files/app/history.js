@@ -1,55 +1,94 @@
-// Everything that the messenger keeps on the device, apart from the keys, which the SDK stores.
+// Everything that the messenger keeps on the device, apart from the SDK's keys. Messages stay on
+// disk until a view asks for them, so no operation depends on the length of the history.
 //
-// - `account`: `{ deviceId, user, name, phrase, invite, relay, pendingLink }`. The recovery `phrase`
-//   is kept only until the user has saved it.
-// - `chats`, by id: `{ id, status, readAt, createdAt, requestedBy, announcedIn, needsReview }`. The
-//   status is `request`, `active`, `blocked`, `left` or `ended`. A one-to-one chat has the other
-//   `user`, the `device` from which that user last wrote, and the `directGroup` that carries the
-//   messages. `isRenamed` marks a contact whose name is not the one that the user accepted.
-//   `source` is the user's other device from which the contact or block came. A group chat has
-//   `group`, `name` and `members`.
+// - `account`: `{ deviceId, user, name, entropy, invite, relay, pendingLink, deviceLabels,
+//   dismissed }`. The `entropy` of the recovery phrase is kept only until the user has saved the
+//   phrase.
 // - `names`: the name of each user
-// - `announced`: for each user, the devices that have sent their contact link in a one-to-one group
 // - `policies`: whether the relay has been told to approve or block each device
-// - `messages`, by `message_id`: `{ chat, sender, isOwn, at, order, state, error }`, and one of
-//   `text`, `file`, `notice` and `control`. The state of an outgoing message is `waiting`, `sent`,
-//   `delivered` or `failed`. A received file has the field `download` until its content is stored.
-//   A message from a removed device has `removedBy`, and its `sender` is `null`.
+// - `chats`, by id. The `status` is `request`, `active`, `blocked`, `left` or `ended`.
+//   - A one-to-one chat has the other `user`, the `directGroup` that carries the messages, the
+//     `devices` that this group lists for the user, and the `authors` among them that have written.
+//     `isRenamed` marks a contact whose name is not the one that the user accepted. `source` is the
+//     user's other device from which the contact or block came.
+//   - A group chat has `group`, `name`, `members`, `isAdmin` and the invitation `link` made here.
+//   - `needsProfile`, `controls` and `confirmedOrder` are the outbox's work besides messages.
+//   - Only this module changes `lastOrder`, `lastIncoming`, `last` and `pending`.
+// - A message is `{ id, chat, order, sender, isOwn, at, replyTo, reactions }`, and one of `text`,
+//   `file`, `call`, `notice` and `isDeleted`. The `state` of an outgoing message is `waiting`,
+//   `sent`, `delivered` or `failed`. A received file has the field `download` until its content is
+//   stored. A message from a removed device has `removedBy`, and its `sender` is `null`.
+//
+// Each chat has a random `slot`, under which it is stored with its messages, and its own key.
 
 import { cleanName } from "./formats.js";
+import { createQueue, Key } from "./vault.js";
 
-const TABLES = ["chats", "names", "announced", "policies"];
-const fileKey = (messageId) => `file/${messageId}`;
+// Number of characters of the latest message that a chat keeps for the list of chats.
+const PREVIEW_LENGTH = 200;
+// Larger files are downloaded only when the user asks for them.
+const MAX_AUTOMATIC_BYTES = 32 * 1024 * 1024;
+// With this many digits, the keys of messages sort like their numbers.
+const ORDER_DIGITS = 12;
+
+const orderKey = ({ slot }, kind, order) => `${slot}/${kind}/${String(order).padStart(ORDER_DIGITS, "0")}`;
+
+const isPending = ({ state, download, error, isRequested, sender, file }) =>
+  state === "waiting" || Boolean(download && !error && (isRequested || (sender && file.size <= MAX_AUTOMATIC_BYTES)));
 
 export const directChatId = (user) => `user/${user}`;
 export const groupChatId = (group) => `group/${group}`;
 
-// Emits `change` after each write, with the ids of the changed messages as its `detail`.
+// Emits `change` after each write. If a message has changed, the `detail` is that message.
 export class History extends EventTarget {
+  chats = new Map();
+  // The messages that wait to be sent or downloaded, by id.
+  pending = new Map();
   #database;
-  #writes = Promise.resolve();
-  #lastOrder = 0;
+  #enqueue = createQueue();
+  // The key of each slot.
+  #keys = new Map();
+  // The JSON that was last written for the account, each table and each slot.
+  #saved = new Map();
 
   static async load(database) {
     const history = new History();
     history.#database = database;
-    history.account = (await database.get("account")) ?? {};
-    for (const table of TABLES) history[table] = (await database.get(table)) ?? new Map();
-    const messages = (await database.getMessages()).sort((a, b) => a.order - b.order);
-    history.messages = new Map(messages.map((message) => [message.message_id, message]));
-    history.#lastOrder = messages.at(-1)?.order ?? 0;
+    history.account = JSON.parse((await (await database.get("account"))?.text()) ?? "{}");
+    for (const table of ["names", "policies"])
+      history[table] = new Map(JSON.parse((await database.get(table)) ?? "[]"));
+    const chats = await Promise.all((await database.getRange("key/")).map((entry) => history.#loadChat(entry)));
+    for (const chat of chats.sort((a, b) => a.createdAt - b.createdAt)) history.chats.set(chat.id, chat);
     return history;
   }
 
-  // Returns the visible messages of a chat, oldest first.
-  messagesOf(chat) {
-    return [...this.messages.values()].filter((message) => message.chat === chat.id && !message.control);
+  async #loadChat({ slot, blob }) {
+    const key = await Key.fromBlob(blob);
+    const chat = await key.decryptJson(await this.#database.get(`${slot}/chat`));
+    this.#keys.set(slot, key);
+    this.#saved.set(slot, JSON.stringify(chat));
+    for (const order of chat.pending) {
+      for (const message of await this.range(chat, order, order)) this.pending.set(message.id, message);
+    }
+    return chat;
   }
 
   // Returns the chat with this id, and creates it with `fields` if there is none.
   ensureChat(id, fields) {
-    if (!this.chats.has(id)) this.chats.set(id, { id, readAt: 0, createdAt: Date.now(), ...fields });
-    return this.chats.get(id);
+    if (this.chats.has(id)) return this.chats.get(id);
+    const counters = { readAt: 0, lastOrder: 0, lastIncoming: 0, confirmedOrder: 0 };
+    const chat = {
+      id,
+      slot: crypto.randomUUID(),
+      createdAt: Date.now(),
+      ...counters,
+      pending: [],
+      controls: [],
+      ...fields,
+    };
+    this.#keys.set(chat.slot, new Key());
+    this.chats.set(id, chat);
+    return chat;
   }
 
   directChat(user) {
@@ -79,19 +118,14 @@ export class History extends EventTarget {
     return peer ? this.directChat(peer.user) : [...this.chats.values()].find((chat) => chat.directGroup === info.id);
   }
 
-  // Returns the other user's devices that have announced themselves, and that a one-to-one group
-  // still lists. Call signals and confirmations are exchanged only with these devices.
-  peerDevices(info) {
-    const peer = info.status === "active" && this.peerOf(info);
-    return peer ? (this.announced.get(peer.user) ?? []).filter((device) => peer.devices.includes(device)) : [];
-  }
-
   // Copies the state of a group into its chat, without saving.
-  updateChat(chat, { id, name, members, status, needsReview }) {
+  updateChat(chat, info) {
+    const { id, name, members, status, needsReview } = info;
     if (status === "active") {
       chat.needsReview = needsReview;
-      if (chat.user) return void (chat.directGroup = id);
+      if (chat.user) return void Object.assign(chat, { directGroup: id, devices: this.peerOf(info)?.devices });
       if (chat.status === "left") Object.assign(chat, { status: "request", announcedIn: undefined });
+      chat.isAdmin = members.some(({ user, isAdmin }) => isAdmin && user === this.account.user);
       Object.assign(chat, { members: members.map(({ user }) => user), name: cleanName(name) || chat.name });
     } else if (chat.directGroup === id) {
       // The next message creates a new group.
@@ -101,56 +135,110 @@ export class History extends EventTarget {
     }
   }
 
-  loadFile({ message_id }) {
-    return this.#database.get(fileKey(message_id));
+  // Returns the messages of a chat whose `order` is from `first` to `last`, oldest first.
+  async range(chat, first, last) {
+    const key = this.#keys.get(chat.slot);
+    if (!key || last < Math.max(first, 1)) return [];
+    const values = await this.#database.getRange(
+      orderKey(chat, "message", Math.max(first, 1)),
+      orderKey(chat, "message", last),
+    );
+    return Promise.all(values.map((value) => key.decryptJson(value)));
   }
 
-  // Writes the account and the tables, which callers change in place.
+  // Returns the message of a chat that has this id, if there is one.
+  async find(chat, id) {
+    const order = this.#keys.has(chat.slot) && (await this.#database.get(await this.#idKey(chat, id)));
+    return order ? (await this.range(chat, order, order))[0] : undefined;
+  }
+
+  async loadFile(chat, { order }) {
+    const blob = await this.#database.get(orderKey(chat, "file", order));
+    return blob && this.#keys.get(chat.slot)?.decryptBlob(blob);
+  }
+
+  // Writes the account, the tables and the chats, which callers change in place.
   save() {
     return this.#enqueue(() => this.#write({}));
   }
 
-  // Adds a message and its file. Returns `false` if the message is already there.
-  add(message, content) {
+  // Adds a message and its file. Returns the stored message, or nothing if it was already there.
+  async add(chat, fields, content) {
+    const file = content && (await this.#keys.get(chat.slot)?.encryptBlob(content));
     return this.#enqueue(async () => {
-      if (this.messages.has(message.message_id)) return false;
-      await this.#write({ changed: [{ at: Date.now(), ...message, order: ++this.#lastOrder }], content });
-      return true;
+      if (!this.#keys.has(chat.slot) || (await this.find(chat, fields.id))) return undefined;
+      const message = { at: Date.now(), ...fields, chat: chat.id, order: chat.lastOrder + 1 };
+      await this.#writeMessage(chat, message, file, { [await this.#idKey(chat, message.id)]: message.order });
+      return message;
     });
   }
 
-  // Merges the result of `change` into a message, unless the message has been deleted.
-  update(messageId, change, content) {
+  // Merges the result of `change` into a message, unless that result is falsy or the message is
+  // missing.
+  async update(chat, id, change, content) {
+    const file = content && (await this.#keys.get(chat.slot)?.encryptBlob(content));
     return this.#enqueue(async () => {
-      const message = this.messages.get(messageId);
-      const fields = message && change(message);
-      if (fields) await this.#write({ changed: [{ ...message, ...fields }], content });
+      const message = await this.find(chat, id);
+      const fields = message && !message.isDeleted && change(message);
+      if (!fields) return;
+      const { order, sender, isOwn, at } = message;
+      const kept = fields.isDeleted ? { id, chat: chat.id, order, sender, isOwn, at } : message;
+      await this.#writeMessage(chat, { ...kept, ...fields }, file, {});
     });
   }
 
-  remove(predicate) {
-    return this.#enqueue(() => {
-      const deleted = [...this.messages.values()].filter(predicate).map(({ message_id }) => message_id);
-      return this.#write({ deleted });
+  // Deletes a chat with its messages and its key.
+  deleteChat(chat) {
+    return this.#enqueue(async () => {
+      await this.#database.put({ [`key/${chat.slot}`]: undefined, [`${chat.slot}/`]: undefined });
+      if (this.chats.get(chat.id) === chat) this.chats.delete(chat.id);
+      this.#keys.delete(chat.slot);
+      this.#saved.delete(chat.slot);
+      for (const [id, message] of this.pending) if (message.chat === chat.id) this.pending.delete(id);
+      this.dispatchEvent(new CustomEvent("change"));
     });
   }
 
-  #enqueue(task) {
-    const done = this.#writes.then(task);
-    this.#writes = done.catch(() => {});
-    return done;
+  async #idKey(chat, id) {
+    return `${chat.slot}/id/${await this.#keys.get(chat.slot).hash(id)}`;
   }
 
-  // A message appears in memory only when it is on disk. Otherwise a failed write would make the
-  // next delivery look like a duplicate, and the message would be acknowledged and lost.
-  async #write({ changed = [], deleted = [], content }) {
-    const values = Object.fromEntries(["account", ...TABLES].map((key) => [key, this[key]]));
-    if (content) values[fileKey(changed[0].message_id)] = content;
-    for (const id of deleted) values[fileKey(id)] = undefined;
-    await this.#database.put(values, changed, deleted);
-    for (const message of changed) this.messages.set(message.message_id, message);
-    for (const id of deleted) this.messages.delete(id);
-    const detail = [...changed.map(({ message_id }) => message_id), ...deleted];
-    this.dispatchEvent(new CustomEvent("change", { detail }));
+  // A message appears in memory only when it is on disk, so that it is never confirmed too early.
+  async #writeMessage(chat, message, file, values) {
+    const { id, order, isOwn, notice, text, isDeleted } = message;
+    values[orderKey(chat, "message", order)] = await this.#keys.get(chat.slot).encryptJson(JSON.stringify(message));
+    if (file || isDeleted) values[orderKey(chat, "file", order)] = file;
+    const others = chat.pending.filter((other) => other !== order);
+    const fields = { pending: isPending(message) ? [...others, order].sort((a, b) => a - b) : others };
+    if (order >= chat.lastOrder) {
+      fields.lastOrder = order;
+      fields.last = { ...message, text: text?.slice(0, PREVIEW_LENGTH).toWellFormed(), download: undefined };
+      if (!isOwn && !notice) fields.lastIncoming = order;
+    }
+    await this.#write(values, { chat, fields, message }, () => {
+      Object.assign(chat, fields);
+      if (isPending(message)) this.pending.set(id, message);
+      else this.pending.delete(id);
+    });
+  }
+
+  // Writes `values` and everything that has changed in place, with `fields` merged into `chat`.
+  async #write(values, { chat: changed, fields, message } = {}, onWritten) {
+    const chats = [...this.chats.values()].map((chat) => [chat.slot, chat === changed ? { ...chat, ...fields } : chat]);
+    const all = [["account", this.account], ["names", [...this.names]], ["policies", [...this.policies]], ...chats];
+    const dirty = all
+      .map(([name, value]) => [name, JSON.stringify(value)])
+      .filter(([name, json]) => json !== this.#saved.get(name));
+    for (const [name, json] of dirty) {
+      const key = this.#keys.get(name);
+      // The account is a blob, so that its earlier versions with the recovery phrase are erased.
+      if (!key) values[name] = name === "account" ? new Blob([json]) : json;
+      else values[`${name}/chat`] = await key.encryptJson(json);
+      if (key && !this.#saved.has(name)) values[`key/${name}`] = { slot: name, blob: key.toBlob() };
+    }
+    if (Object.keys(values).length) await this.#database.put(values);
+    for (const [name, json] of dirty) this.#saved.set(name, json);
+    onWritten?.();
+    this.dispatchEvent(new CustomEvent("change", { detail: message }));
   }
 }

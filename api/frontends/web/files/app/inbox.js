@@ -1,24 +1,29 @@
 // Writes what the SDK receives into the history. An event is acknowledged only after it is on disk,
 // so the SDK delivers it again if the page closes earlier.
+//
+// The limits for strangers never discard a message. The inbox declines or leaves a group instead,
+// which the sender sees.
 
-import { cleanName, decodeControl, deviceOf, isForged } from "./formats.js";
+import { isEmoji } from "../reply-view.js";
+import { cleanFileName, cleanName, cleanText, decodeControl, messageId } from "./formats.js";
 import { directChatId, groupChatId } from "./history.js";
-import { announce, confirmDelivery } from "./outbox.js";
+import { MAX_CONFIRMED } from "./outbox.js";
 
-// The number of unanswered requests from one user, and from all users together. Their groups take
-// places among the 700 groups of the SDK's backup.
-const [MAX_REQUESTS_PER_USER, MAX_REQUESTS] = [5, 50];
+// The number of unanswered requests from one user, and from all users together.
+const [MAX_REQUESTS_PER_USER, MAX_REQUESTS] = [5, 1000];
+// The device stays in the groups of this many requests, because it reads each group at every start.
+// Older requests keep their messages, and an answer creates a new group.
+const MAX_JOINED_REQUESTS = 50;
+// The device leaves a request's group after this many characters. A message counts as at least 100.
+const [MAX_REQUEST_SIZE, MIN_MESSAGE_SIZE] = [100_000, 100];
 // Two devices of a user can each create a group for the same one-to-one chat.
 const MAX_DIRECT_GROUPS = 2;
-// Further messages in a chat are discarded until the user accepts the chat.
-const MAX_REQUEST_MESSAGES = 100;
-// A confirmation can overtake the announcement of its device, so this many envelopes of unknown
-// devices are kept in memory. An envelope has up to 720 KiB.
-const MAX_EARLY_ENVELOPES = 32;
 // A group lists at most this many devices of one user.
 const MAX_USER_DEVICES = 16;
-// Larger files are downloaded only when the user asks for them.
-const MAX_AUTOMATIC_BYTES = 32 * 1024 * 1024;
+// This many of a chat's latest messages are checked when a device of the recipient is gone.
+const MAX_UNCONFIRMED = 500;
+// Two at a time, so that one large file does not delay the photos that follow.
+const MAX_DOWNLOADS = 2;
 // Another download cannot succeed after these errors. Leaving a group ends the access to its files.
 const LOST_FILE_CODES = [
   "decryption_failed",
@@ -29,22 +34,38 @@ const LOST_FILE_CODES = [
   "not_a_member",
   "group_not_found",
 ];
-// The notice for each change of a group's members.
-const MEMBER_NOTICES = { added: "added", joined_by_link: "added", removed: "removed", left: "removed" };
+const MEMBER_CHANGES = ["added", "joined_by_link", "removed", "left"];
+const CALL_SIGNALS = ["offer", "answer", "candidates", "hangup"];
 const DISCARDED_FILE = { download: undefined, error: { code: "file_discarded" } };
 
 // A request with a `source` is a former contact or block, which only the user can confirm.
 const isNewRequest = ({ status, source }) => status === "request" && !source;
+// The limits apply to the chats that have `requestedBy`.
+const isFull = ({ requestedBy, requestSize }) => Boolean(requestedBy) && requestSize >= MAX_REQUEST_SIZE;
+
+// Applies a control message of the user `sender` to the earlier message that it refers to. The
+// messenger also calls this for the control messages that it sends.
+export function applyControl(history, chat, sender, { type, to, emoji, reason }) {
+  const change = (message) => {
+    if (type === "reaction" && (emoji === "" || isEmoji(emoji)) && !message.notice && !message.call) {
+      return { reactions: { ...message.reactions, [sender]: emoji || undefined } };
+    }
+    if (type === "delete") return message.sender === sender && !message.call && { isDeleted: true };
+    if (message.call !== "missed" || message.sender === sender) return undefined;
+    if (type === "answer") return { call: "answered" };
+    return type === "hangup" && reason === "declined" && { call: "declined" };
+  };
+  return typeof to === "string" ? history.update(chat, to, change) : undefined;
+}
 
 export class Inbox {
   #history;
   #session;
   #listener;
-  #earlyEnvelopes = [];
   #downloads = new Set();
 
-  // `listener` has the methods `onMessage(message)`, `onProgress(message, fraction)` and
-  // `onFailure(error)`.
+  // `listener` has the methods `onMessage(message)`, `onSignal(signal)`, `onProgress(message,
+  // fraction)` and `onFailure(error)`.
   constructor(history, session, listener) {
     this.#history = history;
     this.#session = session;
@@ -58,11 +79,11 @@ export class Inbox {
     for await (const event of this.#session.client.messages()) await this.#handle(event);
   }
 
+  // Entries outside of groups are not for the messenger. Left in the mailbox, they would block it.
   async #handle(event) {
     if (event.type === "group_invitation") return this.#answerInvitation(event);
     if (event.type === "group_update") await this.#handleGroupUpdate(event);
     else if (event.group) await this.#handleContent(event);
-    else if (event.type === "message" || event.type === "contact_request") await this.#handleEnvelope(event);
     this.#acknowledge(event.ack);
   }
 
@@ -77,23 +98,56 @@ export class Inbox {
 
   // The inviter's name and messages are readable only after joining. The inbox therefore answers
   // without asking the user, although the answer shows the inviter that the device is online.
-  async #answerInvitation({ group, sender, removedBy, accept, decline }) {
+  async #answerInvitation({ group, sender, removedBy, device, accept, decline, ack }) {
     const user = sender ?? removedBy;
     const status = this.#statusOf(user);
+    if (status === "blocked") {
+      addAuthor(this.#history.directChat(user), device);
+      await this.#history.save();
+    }
     const isWanted = (sender && status === "active") || (status !== "blocked" && (await this.#addRequest(group, user)));
     if (!isWanted) return this.#acknowledge(decline);
-    await this.#session.retry(accept).catch(() => this.#acknowledge(decline));
+    await this.#session.retry(accept).catch(async (error) => {
+      // Only a refusal is final. After another failure, the next session gets the invitation again.
+      if (error.code === "invalid_store" || this.#session.signal.aborted) throw error;
+      this.#acknowledge((await this.#groupInfo(group)).status === "invited" ? decline : ack);
+    });
+    const info = await this.#groupInfo(group);
+    const chat = this.#history.chatOf(info);
+    if (chat && !chat.directGroup) this.#history.updateChat(chat, info);
+    const isJoined = (chat) => chat.requestedBy && chat.status === "request" && (chat.directGroup || chat.members);
+    const joined = [...this.#history.chats.values()].filter(isJoined);
+    for (const old of joined.slice(0, -MAX_JOINED_REQUESTS)) if (old !== chat) await this.#leave(old);
+    await this.#history.save();
   }
 
   // Shows a stranger's invitation as a request. Returns `false` if it exceeds a limit.
   async #addRequest(group, user) {
+    const { chats } = this.#history;
     const info = await this.#groupInfo(group);
     // Another device of the user has answered, or the inviter has withdrawn the invitation.
     if (info.status !== "invited") return info.status === "active";
     if (info.isDirect && (await this.#session.directGroups(user)).length >= MAX_DIRECT_GROUPS) return false;
-    const chat = this.#chatFor(info, { user });
+    const chat = chats.get(info.isDirect ? directChatId(user) : groupChatId(info.id));
+    if (chat) return !isFull(chat);
+    const requests = [...chats.values()].filter(({ requestedBy }) => requestedBy);
+    const ofUser = requests.filter(({ requestedBy }) => requestedBy === user);
+    if (requests.length >= MAX_REQUESTS || ofUser.length >= MAX_REQUESTS_PER_USER) return false;
+    this.#chatFor(info, user);
     await this.#history.save();
-    return Boolean(chat);
+    return true;
+  }
+
+  // Leaves the groups of a request. The messages that were sent before still arrive.
+  async #leave(chat) {
+    const infos = chat.user
+      ? await this.#session.directGroups(chat.user)
+      : [{ group: this.#session.groups.get(chat.group) }];
+    for (const { group } of infos) {
+      await this.#session.retry(() => group.leave()).catch(() => this.#session.signal.throwIfAborted());
+      this.#history.updateChat(chat, await this.#groupInfo(group));
+    }
+    chat.directGroup = undefined;
   }
 
   async #groupInfo(group) {
@@ -107,21 +161,42 @@ export class Inbox {
 
   async #handleGroupUpdate(event) {
     const history = this.#history;
-    const { kind, change, user, removedBy } = event;
+    const { kind, change, user, sender, removedBy, device } = event;
     const info = await this.#groupInfo(event.group);
     const chat = history.chatOf(info);
     if (chat && (chat.directGroup ?? info.id) === info.id) history.updateChat(chat, info);
-    if (removedBy) this.#forgetDevice(event);
-    await history.save();
-    if (kind === "send_failed") await this.#settle(event.id, { state: "failed", error: { code: event.reason } });
-    if (chat?.status !== "active") return this.#leaveIfAbandoned(info);
-    if (["gap", "unreadable", "ended"].includes(kind)) await this.#addNotice(chat, { kind });
-    if (kind === "device_skipped") await this.#addNotice(chat, { kind, user });
-    const notice = MEMBER_NOTICES[change];
-    if (notice && chat.group) await this.#addNotice(chat, { kind: notice, user, removedBy });
+    if (removedBy === history.account.user) history.distrust(device);
     // A new member or device cannot read the profiles that were sent earlier.
-    const hasNewReader = notice === "added" || change === "device_added";
-    if (hasNewReader && user !== history.account.user) await announce(history, chat);
+    const hasNewReader = ["added", "joined_by_link", "device_added"].includes(change) && user !== history.account.user;
+    if (hasNewReader && chat?.status === "active") chat.needsProfile = true;
+    await history.save();
+    if (chat && kind === "send_failed") {
+      const id = messageId(history.account.user, history.account.deviceId, event.id);
+      await this.#settle(chat, id, { state: "failed", error: { code: event.reason } });
+    }
+    if (chat?.user && change === "device_removed")
+      this.#listener.onSignal({ chat, type: "device_removed", sender: user, device });
+    if (chat?.directGroup === info.id && chat.user === user && ["left", "device_removed"].includes(change)) {
+      await this.#failUnconfirmed(chat, change === "device_removed" && device);
+    }
+    if (chat?.status === "active") {
+      if (["gap", "unreadable", "ended"].includes(kind)) await this.#addNotice(chat, { kind });
+      if (kind === "device_skipped") await this.#addNotice(chat, { kind, user });
+    }
+    if (chat?.group && MEMBER_CHANGES.includes(change) && !chat.requestedBy) {
+      await this.#addNotice(chat, { kind: change, user, sender, removedBy });
+    }
+    if (chat?.status !== "active") await this.#leaveIfAbandoned(info);
+  }
+
+  // Marks the messages that no device of the recipient can receive anymore, so that the user can
+  // send them again. Without a `removed` device, the recipient has left.
+  async #failUnconfirmed(chat, removed) {
+    const isLost = ({ state, recipients }) =>
+      state === "sent" && recipients && (!removed || !recipients.some((device) => chat.devices?.includes(device)));
+    const latest = await this.#history.range(chat, chat.lastOrder - MAX_UNCONFIRMED, chat.lastOrder);
+    for (const { id } of latest.filter(isLost))
+      await this.#settle(chat, id, { state: "failed", error: { code: "unconfirmed" } });
   }
 
   // A stranger could otherwise create and leave any number of one-to-one groups.
@@ -132,90 +207,95 @@ export class Inbox {
 
   // A notice that repeats the chat's last one is left out, so that a sender cannot flood the chat.
   async #addNotice(chat, notice) {
-    if (JSON.stringify(this.#history.messagesOf(chat).at(-1)?.notice) === JSON.stringify(notice)) return;
-    await this.#history.add({ message_id: crypto.randomUUID(), chat: chat.id, notice });
+    if (JSON.stringify(chat.last?.notice) === JSON.stringify(notice)) return;
+    await this.#history.add(chat, { id: crypto.randomUUID(), notice });
   }
 
   // Records the final state of an outgoing message.
-  #settle(id, result) {
-    return this.#history.update(id, ({ isOwn, state }) => isOwn && state !== "delivered" && result);
+  #settle(chat, id, result) {
+    return this.#history.update(
+      chat,
+      id,
+      ({ state }) => state && state !== "delivered" && { error: undefined, ...result },
+    );
   }
 
-  // Returns the chat with this id. Creates it as a request, unless too many requests are waiting.
-  #requestChat(id, fields, { user, isTrusted }) {
-    const requests = [...this.#history.chats.values()].filter(({ requestedBy }) => requestedBy);
-    const ofUser = requests.filter(({ requestedBy }) => requestedBy === user);
-    const isFull = requests.length >= MAX_REQUESTS || ofUser.length >= MAX_REQUESTS_PER_USER;
-    if (isFull && !isTrusted) return this.#history.chats.get(id);
-    return this.#history.ensureChat(id, { ...fields, status: "request", requestedBy: user });
-  }
-
-  // Returns the chat that a message belongs in, or nothing if the message must be discarded.
-  #chatFor(info, origin) {
+  // Returns the chat in which a message of `user` belongs, and creates it as a request if
+  // necessary. Only the user's own message to someone who has left can have no chat.
+  #chatFor(info, user) {
     const history = this.#history;
-    if (!info.isDirect) return this.#requestChat(groupChatId(info.id), { group: info.id }, origin);
-    const peer = origin.user === history.account.user ? history.peerOf(info)?.user : origin.user;
-    return peer ? this.#requestChat(directChatId(peer), { user: peer }, origin) : history.chatOf(info);
+    const request = { status: "request", requestedBy: user };
+    if (!info.isDirect) return history.ensureChat(groupChatId(info.id), { group: info.id, ...request });
+    const peer = user === history.account.user ? history.peerOf(info)?.user : user;
+    return peer ? history.ensureChat(directChatId(peer), { user: peer, ...request }) : history.chatOf(info);
   }
 
   // Handles a message or a file of a group. Without a `sender`, it may come from a thief, so it is
   // shown with a warning and has no other effect.
   async #handleContent(event) {
     const history = this.#history;
-    const { id, sender, removedBy, device, sentAt } = event;
+    const { sender, removedBy, device } = event;
     const [user, isOwn] = [sender ?? removedBy, sender === history.account.user];
-    const origin = { device, user, isOwn, isTrusted: isOwn || (sender && this.#statusOf(user) === "active") };
-    const isFile = event.type === "group_file";
-    const control = isFile ? undefined : decodeControl(event.text);
-    if (!sender) this.#forgetDevice(event);
-    if (this.#statusOf(user) === "blocked" || (control && !(sender && control.type === "profile"))) return;
+    const control = event.type === "group_file" ? undefined : decodeControl(event.text);
+    const content = describeContent(event, control);
+    if (removedBy === history.account.user) history.distrust(device);
+    if (this.#statusOf(user) === "blocked" || !(sender || content)) return;
     const info = await this.#groupInfo(event.group);
-    const chat = this.#chatFor(info, origin);
+    // Only a message or a profile starts a chat. Other control messages refer to an existing one.
+    const chat =
+      content || ["profile", "offer"].includes(control.type) ? this.#chatFor(info, user) : history.chatOf(info);
     if (!chat) return;
     if (sender || !chat.directGroup) history.updateChat(chat, info);
     // The user's other device, or a contact in a group, writes only in a chat that it has accepted.
-    // The other device sends its profile unasked, also in a chat that a thief has accepted.
-    if (isNewRequest(chat) && origin.isTrusted && !(isOwn && control)) {
+    // The other device sends control messages unasked, so its profile says whether the user has
+    // decided there.
+    const isAccepted =
+      isOwn && control?.isAccepted === true && (chat.status === "request" || (chat.source && chat.status === "active"));
+    if (isAccepted || (isNewRequest(chat) && (isOwn ? content : sender && this.#statusOf(user) === "active"))) {
+      const isRenamed = chat.status === "request" || chat.isRenamed;
       history.decide(chat, "active");
+      chat.needsProfile ||= !isOwn;
       // This device does not know under which name the user has accepted the contact.
-      if (chat.user) Object.assign(chat, { source: device, isRenamed: true });
-      if (!isOwn) await announce(history, chat);
+      if (chat.user) Object.assign(chat, { source: device, isRenamed });
     }
-    const isFromPeer = sender === chat.user;
-    if (isFromPeer) chat.device = device;
-    if (control && isFromPeer) await this.#saveDevice(origin, control.link);
-    if (control) return this.#handleProfile(origin, control);
-    if (isNewRequest(chat) && history.messagesOf(chat).length >= MAX_REQUEST_MESSAGES) return;
-
-    const message = { message_id: `${user}/${device}/${id}`, chat: chat.id, sender, removedBy, isOwn };
-    message.at = Math.min(sentAt.getTime(), Date.now());
-    Object.assign(message, isFile ? describeFile(event) : { text: event.text });
-    if (isOwn) message.state = "sent";
-    if (isFromPeer) message.confirmation = { device, id };
-    if (!(await history.add(message))) return;
-    if (isFromPeer && chat.status === "active") await confirmDelivery(history, chat, device, [id]);
-    if (!isOwn) this.#listener.onMessage(message);
+    // Leaving a group would also end the chat on the device on which the user has accepted it.
+    if (isOwn) chat.requestedBy = undefined;
+    if (sender === chat.user) addAuthor(chat, device);
+    const origin = { id: messageId(user, device, event.id), sender, removedBy, isOwn };
+    origin.at = Math.min(event.sentAt.getTime(), Date.now());
+    if (content) await this.#addMessage(chat, { ...origin, ...content, state: isOwn ? "sent" : undefined });
+    else await this.#handleControl(chat, { ...origin, device, group: info.id }, control);
+    if (!chat.requestedBy) return;
+    chat.requestSize = (chat.requestSize ?? 0) + Math.max(event.text?.length ?? 0, MIN_MESSAGE_SIZE);
+    if (isFull(chat) && chat.status === "request" && (chat.group || chat.directGroup)) await this.#leave(chat);
+    await history.save();
   }
 
-  // An envelope proves only a device, so it can confirm a delivery but is never shown.
-  async #handleEnvelope(event) {
-    const history = this.#history;
-    if (![...history.announced.values()].some((devices) => devices.includes(event.sender))) {
-      this.#earlyEnvelopes = [...this.#earlyEnvelopes, event].slice(-MAX_EARLY_ENVELOPES);
-      return;
-    }
-    // The announced keys are saved by now, so `accept` fails for an envelope with other keys.
-    const envelope = event.type === "message" ? event : await event.accept().catch(ignoreInvalidContact);
-    const { type, group, ids } = decodeControl(envelope?.text ?? "") ?? {};
-    const info = type === "delivered" && Array.isArray(ids) && (await this.#session.findGroup(group));
-    const chat = info && history.peerDevices(info).includes(event.sender) && history.chatOf(info);
-    if (!chat) return;
-    for (const id of new Set(ids)) {
-      if (history.messages.get(id)?.chat === chat.id) await this.#settle(id, { state: "delivered" });
-    }
+  async #addMessage(chat, fields) {
+    const message = await this.#history.add(chat, fields);
+    if (message && !message.isOwn && !message.call) this.#listener.onMessage(message);
   }
 
-  async #handleProfile({ user, isOwn }, profile) {
+  async #handleControl(chat, { device, group, ...origin }, control) {
+    const { type, ids } = control;
+    if (type === "profile") return this.#handleProfile(origin, control);
+    if (type === "delivered" && origin.sender === chat.user && chat.status === "active" && Array.isArray(ids)) {
+      for (const id of ids.slice(0, MAX_CONFIRMED))
+        if (typeof id === "string") await this.#settle(chat, id, { state: "delivered" });
+    }
+    const isSignal = chat.user && CALL_SIGNALS.includes(type);
+    if (isSignal && type === "offer") {
+      // The SDK repeats an event whose acknowledgment has failed.
+      if (await this.#history.find(chat, origin.id)) return;
+      await this.#addMessage(chat, { ...origin, call: "missed" });
+    }
+    await applyControl(this.#history, chat, origin.sender, control);
+    if (!isSignal || chat.status !== "active") return;
+    const to = type === "offer" ? origin.id : control.to;
+    this.#listener.onSignal({ ...control, to, chat, group, device, sender: origin.sender });
+  }
+
+  async #handleProfile({ sender: user, isOwn }, profile) {
     const [name, previous] = [cleanName(profile.name), this.#history.names.get(user)];
     const isNew = name && name !== previous && !isOwn;
     if (isNew && this.#statusOf(user) === "active") this.#history.directChat(user).isRenamed = true;
@@ -229,66 +309,49 @@ export class Inbox {
     await this.#history.save();
   }
 
-  // Saves the link of a user's device, with which the device can call and confirm deliveries.
-  async #saveDevice({ user, device }, link) {
-    try {
-      // A sender must not choose the key of another device.
-      if (deviceOf(link) !== device || (await isForged(link))) return;
-      await this.#session.client.addContact(link);
-    } catch (error) {
-      return ignoreInvalidContact(error);
-    }
-    const devices = new Set(this.#history.announced.get(user)).add(device);
-    this.#history.announced.set(user, [...devices].slice(-MAX_USER_DEVICES));
-    for (const event of this.#earlyEnvelopes.splice(0)) await this.#handleEnvelope(event);
-  }
-
-  // A removal applies at once, even if another group of the two users still lists the device.
-  #forgetDevice({ removedBy, device }) {
-    if (removedBy === this.#history.account.user) this.#history.distrust(device);
-    const others = this.#history.announced.get(removedBy)?.filter((other) => other !== device);
-    if (others) this.#history.announced.set(removedBy, others);
-  }
-
-  #isWanted(message) {
-    if (!message?.download || message.error) return false;
-    const isActive = this.#history.chats.get(message.chat)?.status === "active";
-    return message.isRequested || (isActive && message.sender && message.file.size <= MAX_AUTOMATIC_BYTES);
-  }
-
   #startDownloads() {
-    const { messages } = this.#history;
-    // Two at a time, so that one large file does not delay the photos that follow.
-    for (const message of messages.values()) {
-      if (this.#downloads.size >= 2) return;
-      if (this.#isWanted(message) && !this.#downloads.has(message.message_id)) {
-        this.#download(message).catch(this.#listener.onFailure);
-      }
+    for (const message of this.#history.pending.values()) {
+      if (this.#downloads.size >= MAX_DOWNLOADS) return;
+      const chat = this.#history.chats.get(message.chat);
+      const isWanted = message.download && (message.isRequested || chat.status === "active");
+      if (isWanted && !this.#downloads.has(message.id)) this.#download(chat, message).catch(this.#listener.onFailure);
     }
   }
 
-  async #download(message) {
-    const { message_id, download } = message;
+  async #download(chat, message) {
+    const { id, download, at } = message;
     const onProgress = (done, total) => this.#listener.onProgress(message, done / total);
-    this.#downloads.add(message_id);
+    this.#downloads.add(id);
     try {
-      const content = await this.#session.retry(() => this.#session.client.downloadFile(download, { onProgress }));
-      await this.#history.update(message_id, () => ({ download: undefined }), content);
+      const source = { ...download, name: "", sentAt: new Date(at) };
+      const content = await this.#session.retry(() => this.#session.client.downloadFile(source, { onProgress }));
+      await this.#history.update(chat, id, () => ({ download: undefined }), content);
     } catch ({ name, code, message: detail }) {
       if (this.#session.signal.aborted) return;
       const result = LOST_FILE_CODES.includes(code) ? DISCARDED_FILE : { error: { name, code, message: detail } };
-      await this.#history.update(message_id, () => result);
+      await this.#history.update(chat, id, () => result);
     }
-    this.#downloads.delete(message_id);
+    this.#downloads.delete(id);
     this.#startDownloads();
   }
 }
 
-function ignoreInvalidContact(error) {
-  if (!["invalid_contact", "contact_conflict"].includes(error.code)) throw error;
+// A roster can list any device id, but the relay checks the id of a device that writes. Only such
+// devices are blocked, so that a blocked user cannot have another user's device blocked.
+function addAuthor(chat, device) {
+  if (!chat.authors?.includes(device)) chat.authors = [...(chat.authors ?? []), device].slice(-MAX_USER_DEVICES);
 }
 
-// Returns the fields of a received file. `download` is what the SDK needs to fetch the content.
-function describeFile({ group, file, name, size, sentAt }) {
-  return { file: { name, size }, download: { group: { id: group.id }, file, name, sentAt } };
+// Returns the fields of a text, a reply or a file, or nothing for another control message.
+// `download` is what the SDK needs to fetch a file.
+function describeContent(event, control) {
+  const { type, group, file, name, size } = event;
+  if (type === "group_file")
+    return { file: { name: cleanFileName(name), size }, download: { group: { id: group.id }, file } };
+  if (!control) return { text: event.text };
+  const { to, text } = control;
+  const isReply = control.type === "reply" && typeof text === "string";
+  return isReply
+    ? { text: cleanText(text), replyTo: typeof to === "string" ? to.slice(0, 512) : undefined }
+    : undefined;
 }

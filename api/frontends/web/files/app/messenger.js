@@ -1,45 +1,72 @@
 // The messenger without its views: the connection to the relay, and the actions of the user.
 
 import { failure } from "../errors.js";
+import { entropyToPhrase, generateEntropy, loadWordList, phraseToEntropy } from "../recovery-phrase.js";
 import { encodeBackup, restoreBackup } from "./backup.js";
-import { cleanName, cleanText, isUserId, parseObject, requireName } from "./formats.js";
+import {
+  cleanFileName,
+  cleanName,
+  encodeControl,
+  fromJoinField,
+  isUserId,
+  messageId,
+  requireName,
+  requireText,
+  toJoinField,
+} from "./formats.js";
 import { directChatId, groupChatId } from "./history.js";
-import { Inbox } from "./inbox.js";
-import { announce, confirmDelivery, Outbox } from "./outbox.js";
-import { createDeviceId, discoverRelay, Session, sleep } from "./session.js";
+import { applyControl, Inbox } from "./inbox.js";
+import { groupOf, Outbox } from "./outbox.js";
+import { discoverRelay, loadMls, Session, sleep } from "./session.js";
 
+// The name of the SDK's key store. The service worker recognizes the messenger by its database.
+const STORE_NAME = "messenger";
 // Pause before the next session after one has failed.
 const RESTART_MS = 5000;
 // The first session downloads the MLS module, which takes this long on a slow mobile network.
 const START_TIMEOUT_MS = 60_000;
-// What the relay does with the devices of a chat, by the chat's status. An approved device can wake
-// this device with a call.
-const POLICIES = { active: "approved", blocked: "blocked" };
-// A call needs a few dozen signals. Further signals are dropped while this many wait for their check.
-const MAX_PENDING_SIGNALS = 256;
+// The most users that one link can admit.
+const LINK_USES = 32;
+
+const toPhrase = async (entropy) => (await entropyToPhrase(Uint8Array.from(entropy), await loadWordList())).join(" ");
+
+// Returns the recovery phrase that the user has typed, in the spelling that the SDK needs.
+export async function readPhrase(text) {
+  const entropy = await phraseToEntropy(text, await loadWordList());
+  if (!entropy) throw failure("invalid_phrase");
+  return toPhrase(entropy);
+}
+
+const deleteKeyStore = () =>
+  new Promise((onsuccess, onerror) =>
+    Object.assign(indexedDB.deleteDatabase(`heliograph:${STORE_NAME}`), { onsuccess, onerror }),
+  );
 
 // Emits these events:
 // - `connection`: `node`, `error` or `session` has changed
 // - `message`: a new message has arrived
 // - `progress`: `{ message, fraction }` of an upload or a download
-// - `signal`: `{ chat, peer, signal }` of a call, where `peer` is `{ group, device }`
+// - `signal`: a control message of a call, with its `chat`, `group`, `sender` and `device`
 export class Messenger extends EventTarget {
   // The URL of the connected node.
   node;
   // The error that ended the last session.
   error;
   session;
-  #storeName;
+  #groupStore;
   #running;
-  // Signals are checked one at a time, which keeps their order.
-  #signals = Promise.resolve();
-  #pendingSignals = 0;
+  // The phrase of the last attempt to sign in.
+  #lastPhrase;
 
-  // `storeName` names the SDK's databases.
-  constructor(history, storeName) {
+  constructor(history, groupStore) {
     super();
     this.history = history;
-    this.#storeName = storeName;
+    this.#groupStore = groupStore;
+  }
+
+  // Returns the time on the relay's clock, on which two devices agree.
+  now() {
+    return Date.now() + this.account.relay.clockOffsetMs;
   }
 
   get account() {
@@ -76,24 +103,50 @@ export class Messenger extends EventTarget {
     });
   }
 
-  // Registers the device, and links it to the user with this recovery phrase. Creates a user if there
-  // is no phrase. A repeated attempt uses the same id, keys and new phrase.
-  async register(invite, phrase) {
+  // Creates a user. On a relay that requires invitations, the device needs an `invite`, or the
+  // `join` field of a group's link. A repeated attempt uses the same device and phrase.
+  async createUser(name, { invite, join }) {
+    const { account } = this;
+    Object.assign(account, { name: requireName(name), invite });
+    if (!account.entropy) await this.#resetDevice();
+    account.entropy ??= [...generateEntropy()];
+    const groupLink = join && fromJoinField(join).link;
+    await this.#register(await toPhrase(account.entropy), groupLink).catch((error) => {
+      throw join && !invite && error.code === "invitation_invalid" ? failure("link_ended") : error;
+    });
+  }
+
+  // Adds this device to the user with this phrase, and restores the user's contacts and groups.
+  async signIn(phrase) {
+    Object.assign(this.account, { name: undefined, invite: undefined, entropy: undefined });
+    if (phrase !== this.#lastPhrase) await this.#resetDevice();
+    this.#lastPhrase = phrase;
+    await this.#register(phrase).catch((error) => {
+      throw error.code === "invitation_invalid" ? failure("phrase_not_found") : error;
+    });
+  }
+
+  // A device belongs to one user for good, so an attempt with another phrase needs a new device.
+  async #resetDevice() {
+    this.#lastPhrase = undefined;
+    await Promise.all([deleteKeyStore(), this.#groupStore.clear()]);
+    this.account.deviceId = `web-${crypto.randomUUID()}`;
+  }
+
+  async #register(phrase, groupLink) {
     const { account, history } = this;
-    const deviceId = await createDeviceId(this.#storeName);
-    Object.assign(account, { deviceId, invite, relay: await discoverRelay() });
+    account.relay = await discoverRelay();
+    // A new phrase must be on disk before its user exists.
     await history.save();
-    const session = await Session.connect(this.#storeName, account);
+    const session = await Session.connect(STORE_NAME, account, { phrase, groupLink, mlsModule: await loadMls() });
     try {
-      await session.openGroups(this.#storeName);
-      const { groups } = session;
-      if (phrase === undefined) account.phrase ??= await groups.generatePhrase();
-      // A new phrase must be on disk before its user exists.
-      await history.save();
-      const backups = await groups.link(phrase ?? account.phrase);
-      const infos = await groups.list();
-      account.user = groups.user;
-      if (phrase !== undefined) account.phrase = undefined;
+      await session.openGroups(this.#groupStore);
+      const backups = await session.groups.link(phrase);
+      const infos = await session.groups.list();
+      // Any valid phrase is a user, but only one that has used the relay has data.
+      if (!account.entropy && !infos.length && !backups.some(({ data }) => data.length))
+        throw failure("phrase_not_found");
+      account.user = session.groups.user;
       for (const backup of backups) restoreBackup(history, backup, infos);
       await history.save();
     } finally {
@@ -103,8 +156,16 @@ export class Messenger extends EventTarget {
 
   // Erases the recovery phrase, after the user has saved it.
   erasePhrase() {
-    this.account.phrase = undefined;
+    this.account.entropy = undefined;
     return this.history.save();
+  }
+
+  // Ends the device's push subscription and deletes its keys.
+  async signOut() {
+    // This fails while the device is offline, which must not keep the user from erasing the data.
+    await this.session?.client.unsubscribePush().catch(() => {});
+    await this.stop();
+    await deleteKeyStore();
   }
 
   // Connects, and stays connected until `stop` is called.
@@ -137,8 +198,7 @@ export class Messenger extends EventTarget {
   }
 
   async #runSession(signal) {
-    const session = await Session.connect(this.#storeName, this.account, {
-      onSignal: (device, bytes) => this.#queueSignal(session, device, bytes),
+    const session = await Session.connect(STORE_NAME, this.account, {
       onConnectionChange: (node) => {
         this.node = node;
         if (node) this.error = undefined;
@@ -148,13 +208,14 @@ export class Messenger extends EventTarget {
     signal.addEventListener("abort", () => session.close(), { signal: session.signal });
     try {
       signal.throwIfAborted();
-      await session.openGroups(this.#storeName);
+      await session.openGroups(this.#groupStore);
       this.session = session;
       this.#emit("connection");
       await new Promise((resolve, onFailure) => {
         const listener = {
           onFailure,
           onMessage: (message) => this.#emit("message", message),
+          onSignal: (signal) => this.#emit("signal", signal),
           onProgress: (message, fraction) => this.#emit("progress", { message, fraction }),
         };
         new Outbox(this.history, session, listener).start();
@@ -177,7 +238,7 @@ export class Messenger extends EventTarget {
   }
 
   // Keeps the relay's list of approved and blocked devices in step with the chats. Blocking
-  // therefore works offline, and covers devices that become known later.
+  // therefore works offline. An approved device can wake this device with a call.
   #applyPolicies(session) {
     const { history } = this;
     const { client } = session;
@@ -197,10 +258,14 @@ export class Messenger extends EventTarget {
       await history.save();
     };
     return this.#followHistory(session, () => {
-      const wanted = new Map();
-      for (const [user, devices] of history.announced) {
-        for (const device of devices) wanted.set(device, POLICIES[history.directChat(user)?.status]);
-      }
+      const policiesOf = (status, field, policy) =>
+        [...history.chats.values()].flatMap(
+          (chat) => (chat.status === status && chat[field]?.map((id) => [id, policy])) || [],
+        );
+      const wanted = new Map([
+        ...policiesOf("active", "devices", "approved"),
+        ...policiesOf("blocked", "authors", "blocked"),
+      ]);
       const isOutdated = (device) => wanted.get(device) !== history.policies.get(device);
       const device = [...wanted.keys(), ...history.policies.keys()].find(isOutdated);
       if (device) return () => apply(device, wanted.get(device));
@@ -229,49 +294,44 @@ export class Messenger extends EventTarget {
     await this.history.save();
   }
 
-  async removeDevice(phrase, device) {
-    await (await this.groups()).removeDevice(phrase, device);
-    this.history.distrust(device);
-    await this.history.save();
-  }
-
-  #queueSignal(session, device, bytes) {
-    if (this.#pendingSignals >= MAX_PENDING_SIGNALS) return;
-    this.#pendingSignals++;
-    const signal = parseObject(new TextDecoder().decode(bytes));
-    // A signal that cannot be checked is dropped, like a signal that the network has lost.
-    this.#signals = this.#signals.then(() => this.#receiveSignal(session, device, signal)).catch(() => {});
-    this.#signals.then(() => this.#pendingSignals--);
-  }
-
-  // Emits a signal if the group that it names has authenticated its device.
-  async #receiveSignal(session, device, signal) {
-    const info = await session.findGroup(signal.group);
-    const chat = info && this.history.peerDevices(info).includes(device) && this.history.chatOf(info);
-    if (!chat || chat.status !== "active") return;
-    if (signal.description?.type === "offer" && !(await this.#currentDevices(info.group)).includes(device)) return;
-    this.#emit("signal", { chat, peer: { group: info.id, device }, signal });
-  }
-
-  // Returns the `{ group, device }` that a call in this chat rings.
-  async findCallee(chat) {
-    const group = chat.directGroup;
-    const devices = group ? await this.#currentDevices(await this.#group(chat)) : [];
-    if (!devices.length) throw failure("no_callee");
-    return { group, device: devices.includes(chat.device) ? chat.device : devices.at(-1) };
-  }
-
-  // Before a key update, the SDK reads the group and unlists the devices that their users have removed.
-  async #currentDevices(group) {
-    return this.history.peerDevices(await group.updateKeys());
-  }
-
-  async rename(name) {
-    this.account.name = requireName(name);
-    for (const chat of [...this.history.chats.values()]) {
-      if (chat.status === "active" && chat.announcedIn) await announce(this.history, chat);
+  // Removes another device of the user. Unless it `wasErased`, a thief may have used the device, so
+  // the user must check the contacts and groups that came from it.
+  async removeDevice(phrase, device, { wasErased } = {}) {
+    const [{ history }, groups] = [this, await this.groups()];
+    const reviews = async () => (await groups.list()).filter(({ needsReview }) => needsReview);
+    const earlier = (await reviews()).map(({ id }) => id);
+    const isTrusted = ({ source, status }) => wasErased && source === device && status !== "request";
+    const trusted = [...history.chats.values()].filter(isTrusted);
+    for (const chat of trusted) chat.source = undefined;
+    await history.save();
+    // The relay deletes the backup of a removed device.
+    await groups.setBackup(new TextEncoder().encode(encodeBackup(history)));
+    await groups.removeDevice(phrase, device);
+    history.distrust(device);
+    // The profile tells the user's other devices to keep these contacts too.
+    for (const chat of trusted) chat.needsProfile = true;
+    for (const { id, group, roster } of wasErased ? await reviews() : []) {
+      if (earlier.includes(id)) continue;
+      const info = await group.confirm(roster);
+      if (history.chatOf(info)) history.updateChat(history.chatOf(info), info);
     }
-    await this.history.save();
+    await history.save();
+  }
+
+  // Returns the current state of the group that carries a chat, and creates the group if necessary.
+  async openGroup(chat) {
+    return (await groupOf(this.history, await this.startedSession(), chat)).info();
+  }
+
+  // Sends a signal of a call. Unlike other control messages, it does not wait for a connection.
+  async sendSignal(group, signal, options) {
+    await (await this.groups()).get(group).send(encodeControl(signal), options);
+  }
+
+  rename(name) {
+    this.account.name = requireName(name);
+    for (const chat of this.history.chats.values()) chat.needsProfile ||= Boolean(chat.announcedIn);
+    return this.history.save();
   }
 
   // Returns the `user` and `name` of a link, or throws. Anyone can change the name in a link, so it
@@ -291,50 +351,75 @@ export class Messenger extends EventTarget {
     return chat;
   }
 
-  sendText(chat, text) {
-    return this.#queue(chat, { message_id: crypto.randomUUID(), text: cleanText(text) });
+  async sendText(chat, text, replyTo) {
+    await this.#queue(chat, { text: requireText(text), replyTo });
   }
 
-  sendFile(chat, file) {
-    return this.#queue(chat, { message_id: crypto.randomUUID(), file: { name: file.name, size: file.size } }, file);
+  async sendFile(chat, file) {
+    await this.#queue(chat, { file: { name: cleanFileName(file.name), size: file.size } }, file);
   }
 
   #queue(chat, fields, content) {
-    const message = { ...fields, chat: chat.id, sender: this.account.user, isOwn: true, state: "waiting" };
-    return this.history.add(message, content);
+    const { user, deviceId } = this.account;
+    const id = messageId(user, deviceId, crypto.randomUUID());
+    return this.history.add(chat, { ...fields, id, sender: user, isOwn: true, state: "waiting" }, content);
   }
 
-  // Sends a failed message again, or downloads a file that is large or has failed.
-  retry({ message_id }) {
-    return this.history.update(message_id, ({ download }) => ({
-      ...(download ? { isRequested: true } : { state: "waiting" }),
-      error: undefined,
-    }));
+  // Downloads a file that is large or has failed.
+  download(chat, { id }) {
+    return this.history.update(chat, id, () => ({ isRequested: true, error: undefined }));
+  }
+
+  // Sends a copy of a failed message, because the SDK ignores an id that it has sent before. The
+  // original is deleted, also for a recipient that has it after all.
+  async resend(chat, message) {
+    const { text, replyTo, file } = message;
+    await this.#queue(chat, { text, replyTo, file }, file && (await this.history.loadFile(chat, message)));
+    await this.deleteMessage(chat, message);
+  }
+
+  // Sets the user's reaction to a message. The same emoji again removes the reaction.
+  react(chat, { id, reactions }, emoji) {
+    return this.#queueControl(chat, {
+      type: "reaction",
+      to: id,
+      emoji: reactions?.[this.account.user] === emoji ? "" : emoji,
+    });
+  }
+
+  // Deletes one of the user's messages for all members, and cancels it if it is still being sent. A
+  // message that this device has not sent disappears without a trace.
+  async deleteMessage(chat, { id, state }) {
+    if (["waiting", "failed"].includes(state))
+      await this.history.update(chat, id, () => ({ isDeleted: true, isHidden: true }));
+    await this.#queueControl(chat, { type: "delete", to: id });
+  }
+
+  async #queueControl(chat, control) {
+    if (chat.group ?? chat.directGroup) chat.controls.push(control);
+    await applyControl(this.history, chat, this.account.user, control);
+    await this.history.save();
   }
 
   async markRead(chat) {
-    const order = this.history.messagesOf(chat).at(-1)?.order ?? 0;
-    if (order <= chat.readAt) return;
-    chat.readAt = order;
+    if (chat.lastIncoming <= chat.readAt) return;
+    chat.readAt = chat.lastIncoming;
     await this.history.save();
   }
 
   // Accepts a request, or unblocks a user.
-  async accept(chat) {
-    const wasRequest = chat.status === "request";
+  accept(chat) {
+    chat.needsProfile = chat.status === "request";
     this.history.decide(chat, "active");
-    if (!wasRequest || !(chat.group ?? chat.directGroup)) return this.history.save();
-    await announce(this.history, chat);
-    const received = this.history.messagesOf(chat).flatMap(({ confirmation }) => confirmation ?? []);
-    for (const [device, confirmations] of Map.groupBy(received, ({ device }) => device)) {
-      const ids = confirmations.map(({ id }) => id);
-      await confirmDelivery(this.history, chat, device, ids);
-    }
+    return this.history.save();
   }
 
   async block(chat) {
     this.history.decide(chat, "blocked");
-    await this.history.remove(({ chat: id, isOwn, state }) => id === chat.id && isOwn && state === "waiting");
+    chat.controls = [];
+    await this.history.save();
+    const waiting = [...this.history.pending.values()].filter((message) => message.chat === chat.id && message.isOwn);
+    for (const { id } of waiting) await this.history.update(chat, id, () => ({ isDeleted: true, isHidden: true }));
   }
 
   // Deletes a chat and its messages from this device. Leaves the chat's group first, and the groups of
@@ -343,21 +428,55 @@ export class Messenger extends EventTarget {
     if (chat.group && chat.status !== "left") await this.leaveGroup(chat);
     const requested = chat.user && chat.requestedBy ? await (await this.startedSession()).directGroups(chat.user) : [];
     for (const { group } of requested) await group.leave();
-    this.history.chats.delete(chat.id);
-    await this.history.remove((message) => message.chat === chat.id);
+    await this.history.deleteChat(chat);
+    await this.#groupStore.replaceKey();
   }
 
   async createGroup(name, users) {
-    const { id } = await (await this.groups()).create(users, { name: requireName(name) });
-    const chat = this.history.ensureChat(groupChatId(id), { group: id });
-    Object.assign(chat, { name: cleanName(name), members: [this.account.user, ...users], status: "active" });
-    await announce(this.history, chat);
+    return this.#startGroupChat(await (await this.groups()).create(users, { name: requireName(name) }), name);
+  }
+
+  // Joins the group of a link. The names in the link are shown until the members send the real
+  // ones.
+  async joinGroup({ join, name, from }) {
+    const group = await (await this.groups()).join(fromJoinField(join).link);
+    const [admin, ...others] = (await group.info()).members.filter(({ isAdmin }) => isAdmin);
+    const { names } = this.history;
+    if (admin && !others.length && !names.has(admin.user) && cleanName(from)) names.set(admin.user, cleanName(from));
+    return this.#startGroupChat(group, name);
+  }
+
+  async #startGroupChat(group, name) {
+    const info = await group.info();
+    const chat = this.history.ensureChat(groupChatId(group.id), { group: group.id });
+    Object.assign(chat, { name: chat.name || cleanName(name), needsProfile: true });
+    this.history.decide(chat, "active");
+    await this.#recordMembers(chat, info);
     return chat;
+  }
+
+  // Returns the `join` field of an open link to a group. Creates the link if this device has none.
+  async invitationLink(chat) {
+    const group = await this.#group(chat);
+    const keys = async () => (await group.info()).links.map(({ key }) => key);
+    const before = await keys();
+    if (before.includes(chat.link?.key)) return chat.link.join;
+    const join = toJoinField(await group.createLink(LINK_USES));
+    chat.link = { join, key: (await keys()).at(-1) };
+    await this.history.save();
+    return join;
+  }
+
+  // Ends all links to a group, including those of other admins.
+  async cancelLinks(chat) {
+    const group = await this.#group(chat);
+    for (let info = await group.info(); info.links.length;) info = await group.cancelLink(info.links[0].key);
+    chat.link = undefined;
+    await this.history.save();
   }
 
   async addMembers(chat, users) {
     await this.#recordMembers(chat, await (await this.#group(chat)).add(users));
-    await announce(this.history, chat);
   }
 
   async removeMember(chat, user) {

@@ -1,9 +1,9 @@
 // One connection of the SDK's client, from its start until the app goes offline or the stream fails.
 
 import { isStorageFull } from "../errors.js";
-import { baseUrl, fetchJson, fetchStatus, nodeUrls } from "../nodes.js";
-import { Client, IndexedDbGroupStore, IndexedDbStore, MemoryStore } from "../sdk/index.js";
-import { deriveDeviceId } from "./formats.js";
+import { baseUrl, fetchJson, fetchRelayStatus, nodeUrls } from "../nodes.js";
+import { Client, IndexedDbStore } from "../sdk/index.js";
+import { createQueue } from "./vault.js";
 
 // Time for which the SDK retries a request. It covers a leader election, and is short enough for a
 // user to wait for the error.
@@ -27,28 +27,32 @@ export function sleep(ms, signal) {
 // Returns what the messenger needs to know about the relay. The result is saved, so that the
 // messenger can start while the node that served it is down.
 export async function discoverRelay() {
-  const { capabilities } = await fetchStatus(baseUrl);
+  const { capabilities, url } = await fetchRelayStatus();
+  const clockOffsetMs = capabilities.server_time * 1000 - Date.now();
   const headers = { "X-MOSA-Timestamp": String(Math.floor(Date.now() / 1000)) };
-  const { text } = await fetchJson(`${baseUrl}/api/v1/auth/challenge?device_id=page`, headers);
+  const { text } = await fetchJson(`${url}/api/v1/auth/challenge?device_id=page`, headers);
   return {
     urls: [...new Set([baseUrl, ...nodeUrls(capabilities)])],
     // The SDK normally rejects a name that differs from the URL's host. The messenger can trust any
     // host name, because the same relay served this page and the device registers nowhere else.
     gatewayName: text.split("\n")[0],
     registration: capabilities.registration,
+    allowsGuests: capabilities.limits.guests_per_user > 0,
+    clockOffsetMs,
     hasFiles: capabilities.files_enabled ?? true,
     hasCalls: capabilities.live_frames_enabled ?? true,
   };
 }
 
-// Creates the device's keys if necessary, and returns the device id that is derived from them.
-export async function createDeviceId(storeName) {
-  const secret = await new IndexedDbStore(storeName).loadOrCreateSecret(crypto.getRandomValues(new Uint8Array(32)));
-  // A client that has an API key sends no request, and its link contains the public keys.
-  const store = new MemoryStore();
-  await store.loadOrCreateSecret(secret);
-  await store.saveApiKey("unregistered", "none");
-  return deriveDeviceId((await Client.connect(baseUrl, "unregistered", store)).contact);
+let mlsModule;
+
+// Loads the MLS module once. The demo has no module, so it is imported only when it is needed.
+export function loadMls() {
+  mlsModule ??= import("../mls/index.js").then(({ loadMls }) => loadMls());
+  return mlsModule.catch((cause) => {
+    mlsModule = undefined;
+    throw Object.assign(new Error(cause.message, { cause }), { code: "unreachable" });
+  });
 }
 
 export class Session {
@@ -56,21 +60,32 @@ export class Session {
   signal = this.#controller.signal;
   // The SDK's groups, after `openGroups`.
   groups;
+  // Runs the tasks that must not overlap, such as two that would each create a group.
+  inTurn = createQueue();
 
-  constructor(client) {
-    this.client = client;
-  }
+  client;
+  #connection = Promise.withResolvers();
 
   // Registers the device if necessary. A registered device connects without a request.
-  static async connect(storeName, { deviceId, invite, relay }, { firstUrl, ...callbacks } = {}) {
-    const urls = [...new Set([firstUrl ?? relay.urls[0], ...relay.urls])];
-    const options = { ...callbacks, invite, gatewayName: relay.gatewayName, retryMs: RETRY_MS };
-    return new Session(await Client.connect(urls, deviceId, new IndexedDbStore(storeName), options));
+  static async connect(storeName, { deviceId, invite, relay }, { firstUrl, ...others } = {}) {
+    const [session, urls] = [new Session(), [...new Set([firstUrl ?? relay.urls[0], ...relay.urls])]];
+    const onConnectionChange = (node) => {
+      if (node) session.#connection.resolve();
+      else session.#connection = Promise.withResolvers();
+      others.onConnectionChange?.(node);
+    };
+    const options = { ...others, onConnectionChange, invite, gatewayName: relay.gatewayName, retryMs: RETRY_MS };
+    session.client = await Client.connect(urls, deviceId, new IndexedDbStore(storeName), options);
+    return session;
   }
 
-  async openGroups(storeName) {
-    const { loadMls } = await import("../mls/index.js");
-    this.groups = await this.client.openGroups(await loadMls(), new IndexedDbGroupStore(storeName));
+  // Resolves when the message stream is connected. Never resolves after the session has ended.
+  connected() {
+    return this.#connection.promise;
+  }
+
+  async openGroups(store) {
+    this.groups = await this.client.openGroups(await loadMls(), store);
   }
 
   // Runs `action` until it succeeds, fails for a lasting reason, or the session ends.
@@ -90,11 +105,6 @@ export class Session {
   async directGroups(user) {
     const hasUser = ({ members }) => members.some((member) => member.user === user);
     return (await this.groups.list()).filter((info) => info.status === "active" && info.isDirect && hasUser(info));
-  }
-
-  // Returns the group with an id that another device has sent, or nothing.
-  async findGroup(id) {
-    return (await this.groups.list()).find((info) => info.id === id);
   }
 
   close() {

@@ -1,25 +1,21 @@
 // The account dialog: display name, recovery phrase, notifications, export, sign-out and deletion.
 
-import { $, runAction, createElement, downloadText } from "../dom.js";
+import { $, downloadText } from "../dom.js";
 import { translate } from "../i18n.js";
+import { initPhraseBackup } from "../phrase-view.js";
 import { initNotifications } from "../service-worker.js";
 import { store } from "./store.js";
-import { loadWordList, entropyToPhrase } from "./recovery-phrase.js";
 
 export function initAccountDialog(mailbox) {
   const { account } = mailbox;
-  const [dialog, recoverySection, nameInput] = [$("#account"), $("#recovery-phrase"), $("#new-name")];
+  const [dialog, nameInput] = [$("#account"), $("#new-name")];
   const render = () => {
     $("#open-account").textContent = nameInput.value = account.name;
     $("#node-id").textContent = translate("node_id", { id: account.nodeId });
-    $("#recovery-reminder").hidden = recoverySection.hidden = !account.entropy;
   };
   const openDialog = () => dialog.showModal();
   $("#open-account").onclick = openDialog;
-  $("#recovery-reminder").onclick = () => {
-    recoverySection.open = true;
-    openDialog();
-  };
+  initPhraseBackup(account.entropy, openDialog, () => mailbox.updateAccount({ entropy: undefined }));
   $("#close-account").onclick = () => dialog.close();
   $("#rename").onsubmit = async (event) => {
     event.preventDefault();
@@ -33,15 +29,6 @@ export function initAccountDialog(mailbox) {
     }
   };
   nameInput.oninput = () => nameInput.setCustomValidity("");
-  recoverySection.ontoggle = async () => {
-    const words = recoverySection.open ? await entropyToPhrase(account.entropy, await loadWordList()) : [];
-    $("ol", recoverySection).replaceChildren(...words.map((word) => createElement("li", word)));
-  };
-  $("#confirm-phrase").onclick = async () => {
-    await mailbox.updateAccount({ entropy: undefined });
-    recoverySection.open = false;
-    render();
-  };
   $("#export").onclick = () => downloadText("messages.json", mailbox.export());
   $("#delete-account").onclick = async () => {
     if (!confirm(translate("delete_account_confirm"))) return;

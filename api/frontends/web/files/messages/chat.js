@@ -3,6 +3,7 @@
 import { focusChat, followMessages, formatTime, submitOnEnter } from "../chat-view.js";
 import { $, runAction, createElement } from "../dom.js";
 import { translate } from "../i18n.js";
+import { renderDeleteButton } from "../reply-view.js";
 import { PENDING_STATES } from "./mailbox.js";
 import { Thread, displayText, initReplies } from "./replies.js";
 import { chooseKey } from "./radio-keys.js";
@@ -33,17 +34,11 @@ function renderMessage(mailbox, message, thread, replies) {
   history.textContent = steps.join("\n");
   history.prepend(replies.renderActions(message) ?? "");
   if (!PENDING_STATES.includes(state)) {
-    const deleteButton = createElement("button", translate("delete_message"), "secondary");
-    deleteButton.onclick = () =>
-      runAction(
-        deleteButton,
-        async () => {
-          const reactions = thread.badges(message).filter(({ state }) => !PENDING_STATES.includes(state));
-          for (const deleted of [...reactions, message]) await mailbox.delete(deleted);
-        },
-        ({ message }) => alert(message),
-      );
-    history.append(deleteButton);
+    const deleteWithReactions = async () => {
+      const reactions = thread.badges(message).filter(({ state }) => !PENDING_STATES.includes(state));
+      for (const deleted of [...reactions, message]) await mailbox.delete(deleted);
+    };
+    history.append(renderDeleteButton(deleteWithReactions));
   }
   note.append(formatTime(at), " ");
   if (isOutgoing) note.append(renderStatus(message));

@@ -3,10 +3,17 @@
 // accounts, messages and orders are stored in IndexedDB and must not change.
 
 import { fromBase64, toBase64 } from "../bytes.js";
-import { deriveSharedKey, decodeReply, decodeText, encodeText, decrypt, encrypt } from "./radio-crypto.js";
+import {
+  deriveKeyPair,
+  deriveSharedKey,
+  decodeReply,
+  decodeText,
+  encodeText,
+  decrypt,
+  encrypt,
+} from "./radio-crypto.js";
 import { RelayClient } from "./relay-client.js";
 import { store } from "./store.js";
-import { deriveKeyPair } from "./recovery-phrase.js";
 
 // Maximum time that the relay holds a long poll open.
 const LONG_POLL_SECONDS = 50;

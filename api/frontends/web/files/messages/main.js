@@ -3,6 +3,7 @@
 import { $ } from "../dom.js";
 import { translate } from "../i18n.js";
 import { baseUrl } from "../nodes.js";
+import { generateEntropy, phraseToEntropy, loadWordList } from "../recovery-phrase.js";
 import { registerServiceWorker } from "../service-worker.js";
 import { initAccountDialog } from "./account.js";
 import { initContactDialog } from "./contact.js";
@@ -13,7 +14,6 @@ import { initChatList } from "./chat-list.js";
 import { initPlanDialog } from "./plan.js";
 import { initChat } from "./chat.js";
 import { initWeatherDialog } from "./weather.js";
-import { generateEntropy, phraseToEntropy, loadWordList } from "./recovery-phrase.js";
 
 function describeError({ name, code, message }) {
   if (name === "NotSupportedError") return translate("browser_unsupported");

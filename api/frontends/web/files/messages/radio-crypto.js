@@ -10,6 +10,11 @@ const EXTRA_NONCE_BYTES = 4;
 // Flag bytes of the first CBC-MAC block and of the counter blocks (RFC 3610, 13-byte nonce).
 const CBC_MAC_FLAGS = 0x19;
 const CTR_FLAGS = 0x01;
+// The PKCS #8 encoding of a private key (RFC 8410) is the prefix, the last byte of the algorithm's
+// OID, the key header, and the 32 key bytes.
+const PKCS8_PREFIX = [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65];
+const PKCS8_KEY_HEADER = [0x04, 0x22, 0x04, 0x20];
+const OID_SUFFIXES = { X25519: 0x6e, Ed25519: 0x70 };
 // Field numbers of the protobuf message `Data`, and the port number for text messages.
 const [PORTNUM_FIELD, PAYLOAD_FIELD, BITFIELD_FIELD, TEXT_MESSAGE_PORT] = [1, 2, 9, 1];
 // Radios also show the payloads of detection sensors and alerts as texts.
@@ -141,4 +146,17 @@ export function decodeReply(data) {
   const reply_to = readFixed32(fields[REPLY_ID_FIELD]);
   if (!reply_to || fields[PORTNUM_FIELD] !== TEXT_MESSAGE_PORT) return {};
   return { reply_to, is_reaction: readFixed32(fields[EMOJI_FIELD]) !== 0 };
+}
+
+// Derives the account's key pair for an algorithm and a purpose from the recovery phrase's entropy.
+// The private key is non-extractable, and the public key is in Base64.
+export async function deriveKeyPair(name, usages, entropy, purpose) {
+  const material = await crypto.subtle.importKey("raw", entropy, "HKDF", false, ["deriveBits"]);
+  const info = new TextEncoder().encode(`heliograph messages 1 ${purpose}`);
+  const algorithm = { name: "HKDF", hash: "SHA-256", salt: new Uint8Array(), info };
+  const secret = new Uint8Array(await crypto.subtle.deriveBits(algorithm, material, 256));
+  const pkcs8 = concat(PKCS8_PREFIX, [OID_SUFFIXES[name]], PKCS8_KEY_HEADER, secret);
+  const importKey = (extractable) => crypto.subtle.importKey("pkcs8", pkcs8, { name }, extractable, usages);
+  const { x } = await crypto.subtle.exportKey("jwk", await importKey(true));
+  return { privateKey: await importKey(false), publicKey: x.replaceAll("-", "+").replaceAll("_", "/") + "=" };
 }

@@ -1,17 +1,13 @@
 // Replies and reactions. Both are messages whose `reply_to` is the packet id of an earlier message.
 
-import { $, createElement } from "../dom.js";
+import { $ } from "../dom.js";
 import { translate } from "../i18n.js";
-
-// The reactions that the page offers. Radios can send any other emoji.
-const REACTIONS = ["👍", "👎", "❤️", "😂", "❓"];
+import { initReplyBar, isEmoji, renderQuote, renderReactions, renderReplyActions } from "../reply-view.js";
 
 const packetIds = ({ packet_ids }) => packet_ids ?? [];
 
-// A radio can mark any text as a reaction. A badge does not name its author, so only one emoji
-// counts as a reaction, and other texts appear as replies.
-const ONE_EMOJI = /^(\p{RGI_Emoji}|\p{Extended_Pictographic}\uFE0F?)$/v;
-const isReaction = ({ is_reaction, text }) => Boolean(is_reaction) && ONE_EMOJI.test(text);
+// A radio can mark any text as a reaction. Texts other than an emoji appear as replies.
+const isReaction = ({ is_reaction, text }) => Boolean(is_reaction) && isEmoji(text);
 
 // Returns a message's text, or the reason why it is missing.
 export const displayText = ({ text, is_locked }) => text ?? (is_locked ? translate("locked") : translate("unreadable"));
@@ -63,83 +59,45 @@ export class Thread {
 
   // Returns the element that quotes the earlier message, or undefined if `message` is no reply.
   renderQuote(message) {
-    if (!message.reply_to) return undefined;
-    const quote = createElement("q", this.targets.get(message.message_id)?.text ?? translate("quote_unavailable"));
-    quote.title = translate("reply_to");
-    return quote;
+    return message.reply_to ? renderQuote(this.targets.get(message.message_id)?.text) : undefined;
   }
 
   // Returns the element with a message's reactions, or undefined if there are none.
   renderBadges(message) {
     const groups = Map.groupBy(this.badges(message), ({ direction, text }) => `${direction} ${text}`);
-    if (!groups.size) return undefined;
-    const row = createElement("div", "", "reactions");
-    for (const group of groups.values()) {
+    const toReaction = (group) => {
       const { direction, state, text } = group.at(-1);
       // On a channel, several radios can react with the same emoji.
       const count = new Set(group.map(({ node_id }) => node_id)).size;
-      const emoji = count > 1 ? `${text} ${count}` : text;
-      const badge = createElement("span", emoji, direction === "out" ? "own" : "");
-      badge.role = "img";
-      badge.dataset.state = state;
-      badge.ariaLabel = direction === "out" ? translate("you_reacted", { emoji }) : translate("reacted", { emoji });
-      row.append(badge);
-    }
-    return row;
+      return { emoji: text, count, isOwn: direction === "out", state };
+    };
+    return renderReactions([...groups.values()].map(toReaction));
   }
 }
 
 // Manages the buttons that reply or react to a message, and the quote above the compose form.
 export function initReplies(mailbox) {
-  const [bar, input, list] = [$("#reply-bar"), $("#message-input"), $("#chat .message-list")];
-  let target;
-
-  const setTarget = (message) => {
-    target = message;
-    bar.hidden = !message;
-    $("q", bar).textContent = message?.text ?? "";
-  };
-  $("button", bar).onclick = () => {
-    setTarget(undefined);
-    input.focus();
-  };
-  input.addEventListener("keydown", ({ key }) => key === "Escape" && setTarget(undefined));
-
+  const [bar, list] = [initReplyBar(), $("#chat .message-list")];
   return {
     // Returns the buttons for a message, or undefined if it takes no replies.
     renderActions(message) {
       const [reply_to] = packetIds(message);
       if (message.direction !== "in" || isReaction(message) || !message.text || !reply_to) return undefined;
-      const row = createElement("span", "", `reply-actions ${message.isClear ? "plaintext" : "encrypted"}`);
-      const addButton = (label, action) => {
-        const button = row.appendChild(createElement("button", label, "secondary"));
-        button.onclick = () => {
-          button.closest("details").open = false;
-          action();
-        };
-      };
-      for (const emoji of REACTIONS) {
-        addButton(emoji, () =>
-          mailbox.enqueue(message.node_id, emoji, message.isClear, { reply_to, is_reaction: true }),
-        );
-      }
-      addButton(translate("reply"), () => {
-        setTarget(message);
-        input.focus();
-      });
+      const row = renderReplyActions(
+        (emoji) => mailbox.enqueue(message.node_id, emoji, message.isClear, { reply_to, is_reaction: true }),
+        () => bar.start({ reply_to }, message.text),
+      );
+      row.classList.add(message.isClear ? "plaintext" : "encrypted");
+      row.onclick = () => row.closest("details")?.removeAttribute("open");
       return row;
     },
     // Sets how the chat sends messages: "encrypted", "plaintext" or "closed". A radio shows encrypted
     // and plaintext messages in different chats, so a reply must be sent like the original.
     setMode(mode) {
-      if (list.dataset.mode !== mode) setTarget(undefined);
+      if (list.dataset.mode !== mode) bar.take();
       list.dataset.mode = mode;
     },
     // Ends the reply that is being written, and returns its fields for `Mailbox.enqueue`.
-    take() {
-      const fields = target && { reply_to: packetIds(target)[0] };
-      setTarget(undefined);
-      return fields;
-    },
+    take: bar.take,
   };
 }

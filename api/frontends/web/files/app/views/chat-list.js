@@ -4,13 +4,13 @@ import { renderChatRow, replaceChatRows } from "../../chat-view.js";
 import { $, createElement } from "../../dom.js";
 import { errorMessage } from "../../errors.js";
 import { translate } from "../../i18n.js";
-import { notifyIfHidden } from "../../service-worker.js";
-import { onSubmit } from "./forms.js";
-import { authorLabel, chatHash, chatTitle, messageText, renderNotice, renderStatus } from "./labels.js";
+import { closeNotifications, notifyIfHidden } from "../../service-worker.js";
+import { throttle } from "./forms.js";
+import { authorLabel, chatHash, chatTitle, messageText, renderAvatar, renderNotice, renderStatus } from "./labels.js";
 
 // A change of node or a start of the app is shorter than this, and is not worth a warning.
 const OFFLINE_DELAY_MS = 3000;
-// Number of characters of a message that a row or a notification shows at most.
+// Number of characters of a message that a row shows at most.
 const PREVIEW_LENGTH = 200;
 
 const STATUS_PREVIEWS = {
@@ -33,18 +33,19 @@ function preview(messenger, chat, message) {
   return text;
 }
 
-function renderRow(messenger, { chat, last, isUnread }) {
-  const title = chatTitle(messenger, chat);
-  const [{ segment: initial }] = new Intl.Segmenter().segment(($("bdi", title) ?? title).textContent);
+const isUnread = ({ lastIncoming, readAt }) => lastIncoming > readAt;
+
+function renderRow(messenger, chat) {
+  const { last } = chat;
   const state = chat.needsReview ? translate("review_members") : statusPreview(messenger, chat, last);
   return renderChatRow({
     hash: chatHash(chat),
-    initials: initial.toUpperCase(),
-    title,
+    avatar: renderAvatar(messenger, chat),
+    title: chatTitle(messenger, chat),
     preview: state ?? (last ? preview(messenger, chat, last) : translate("no_messages")),
-    status: chat.status === "active" && last?.isOwn && renderStatus(messenger, last),
+    status: chat.status === "active" && last?.state && renderStatus(messenger, last),
     time: last?.at,
-    isUnread,
+    isUnread: isUnread(chat),
   });
 }
 
@@ -56,7 +57,8 @@ function announceMessage(messenger, message) {
   const content = statusPreview(messenger, chat, message) ?? preview(messenger, chat, message);
   const body = content.textContent ?? content;
   $("#announcements").textContent = `${title}: ${body}`;
-  notifyIfHidden(title, body);
+  // A browser keeps notifications in its files, where deleting the chat would not erase them.
+  notifyIfHidden(title, translate("notification"));
 }
 
 function initConnectionStatus(messenger) {
@@ -83,30 +85,26 @@ function initConnectionStatus(messenger) {
 export function initChatList(messenger) {
   const { history } = messenger;
   const { title } = document;
+  let rendered;
   const render = () => {
-    const rows = new Map([...history.chats.values()].map((chat) => [chat.id, { chat }]));
-    for (const message of history.messages.values()) {
-      const row = message.control ? undefined : rows.get(message.chat);
-      if (!row) continue;
-      row.last = message;
-      row.isUnread ||= !message.isOwn && !message.notice && message.order > row.chat.readAt;
-    }
-    const activity = ({ chat, last }) => last?.at ?? chat.createdAt;
-    const sorted = [...rows.values()].sort((a, b) => activity(b) - activity(a));
-    const unread = sorted.filter(({ isUnread }) => isUnread).length;
-    const toElement = (row) => renderRow(messenger, row);
-    replaceChatRows($("#chats"), sorted.map(toElement));
-    $("#no-chats").hidden = rows.size > 0;
-    $("#choose-name").hidden = Boolean(history.account.name);
+    const activity = ({ last, createdAt }) => last?.at ?? createdAt;
+    const chats = [...history.chats.values()].sort((a, b) => activity(b) - activity(a));
+    const unread = chats.filter(isUnread).length;
+    const rows = chats.map((chat) => renderRow(messenger, chat));
+    // A row that is replaced during a tap would miss the tap.
+    const markup = rows.map(({ outerHTML }) => outerHTML).join("");
+    if (markup !== rendered) replaceChatRows($("#chats"), rows);
+    rendered = markup;
+    $("#no-chats").hidden = chats.length > 0;
     $("#open-account").textContent = history.account.name || translate("account");
     document.title = unread ? `(${unread}) ${title}` : title;
   };
-  onSubmit($("#choose-name"), async () => {
-    await messenger.rename($("#first-name").value);
-    $("#open-new-chat").focus();
-  });
-  history.addEventListener("change", render);
-  messenger.addEventListener("connection", render);
+  const renderSoon = throttle(render);
+  history.addEventListener("change", renderSoon);
+  messenger.addEventListener("connection", renderSoon);
+  const closeIfVisible = () => document.hidden || closeNotifications().catch(() => {});
+  document.addEventListener("visibilitychange", closeIfVisible);
+  closeIfVisible();
   messenger.addEventListener("message", ({ detail }) => announceMessage(messenger, detail));
   addEventListener("hashchange", render);
   initConnectionStatus(messenger);

@@ -1,11 +1,13 @@
-// The open chat: its messages, the compose form and the chat's menu.
+// The open chat: its header, its messages and its menu.
 
-import { focusChat, followMessages, submitOnEnter } from "../../chat-view.js";
+import { focusChat, followMessages } from "../../chat-view.js";
 import { $ } from "../../dom.js";
 import { translate } from "../../i18n.js";
-import { cleanText, parseLink } from "../formats.js";
-import { onClick, showError } from "./forms.js";
-import { chatHash, chatTitle, userLabel, withLabels } from "./labels.js";
+import { parseLink } from "../formats.js";
+import { initCompose } from "./compose.js";
+import { onClick, showError, throttle } from "./forms.js";
+import { showInvitation, showMembers } from "./groups.js";
+import { chatHash, chatTitle, renderAvatar, userLabel, withLabels } from "./labels.js";
 import { MessageView } from "./message.js";
 
 // Number of messages that a chat shows at first, and that "Show earlier messages" adds.
@@ -29,16 +31,17 @@ function renderHeader(messenger, chat) {
   const isActive = chat.status === "active";
   const canWrite = isActive && !chat.needsReview;
   const title = chatTitle(messenger, chat);
-  // Anyone can choose any name, so a one-to-one chat also shows the user's id.
-  const members = (chat.members ?? []).flatMap((user) => [", ", userLabel(messenger, user)]).slice(1);
+  // The dialog of the members has their ids.
+  const members = (chat.members ?? []).flatMap((user) => [", ", $("bdi", userLabel(messenger, user))]).slice(1);
+  $("#chat-avatar").replaceChildren(renderAvatar(messenger, chat));
   $("#chat-title").replaceChildren(title);
-  $("#chat-details").replaceChildren(...(chat.user ? [chat.user] : members));
+  $("#chat-details").replaceChildren(...members);
+  // Anyone can choose any name, so the menu of a one-to-one chat shows the user's id.
+  $("#peer-id").textContent = chat.user ?? "";
   $("#message-input").ariaLabel = translate("compose_to", { peer: title.textContent });
   $("#chat .message-list").ariaLabel = translate("messages_with", { peer: title.textContent });
-  // Each device accepts calls only from devices whose profile it has.
-  const hasDevice = messenger.history.announced.get(chat.user)?.length;
-  $("#start-call").hidden = !(relay.hasCalls && canWrite && hasDevice && chat.announcedIn);
-  $("#attach").hidden = !relay.hasFiles;
+  $("#start-call").hidden = !(relay.hasCalls && canWrite && chat.user);
+  $("#open-invite").hidden = !(canWrite && chat.isAdmin);
   $("#request").hidden = chat.status !== "request";
   $("#request p").replaceChildren(requestQuestion(messenger, chat));
   $("#restriction").textContent = restriction(chat);
@@ -52,59 +55,104 @@ function renderHeader(messenger, chat) {
   $("#delete-chat").hidden = chat.status === "blocked";
 }
 
-// `actions` has the functions `call(chat)` and `showMembers(chat)`.
-export function initChat(messenger, actions) {
-  const { history } = messenger;
-  const [view, list, form, input] = [$("#chat"), $("#chat .message-list"), $("#compose"), $("#message-input")];
-  const scrolling = followMessages(list);
-  const [views, drafts] = [new Map(), new Map()];
-  let chat;
-  // The `order` of the oldest visible message.
-  let firstVisible;
+// The messages of the open chat, from the `order` `first` to the newest.
+class MessageList {
+  #context;
+  #messages = new Map();
+  #views = new Map();
+  #first = Infinity;
 
-  const renderMessages = () => {
-    const all = chat ? history.messagesOf(chat) : [];
-    const visible = new Map(
-      all.filter(({ order }) => order >= firstVisible).map((message) => [message.message_id, message]),
-    );
-    for (const [id, messageView] of views) if (!visible.has(id) && views.delete(id)) messageView.remove();
-    let previous = $("#earlier");
-    previous.hidden = visible.size === all.length;
-    for (const [id, message] of visible) {
-      const messageView = views.get(id) ?? new MessageView(messenger, chat, message, scrolling.update);
-      if (!views.has(id)) previous.after(messageView.element);
-      views.set(id, messageView);
-      messageView.update(message);
-      previous = messageView.element;
+  // `context` is that of a `MessageView`.
+  constructor(context) {
+    this.#context = context;
+  }
+
+  // Loads the page of messages before the first one.
+  async loadEarlier() {
+    const { messenger, chat } = this.#context;
+    const last = Math.min(this.#first - 1, chat.lastOrder);
+    this.#first = Math.max(1, last - PAGE_SIZE + 1);
+    for (const message of await messenger.history.range(chat, this.#first, last)) {
+      // A change may have arrived meanwhile.
+      if (!this.#messages.has(message.order)) this.#messages.set(message.order, message);
     }
-    scrolling.update();
-  };
-  const showEarlier = () => {
-    const earlier = history.messagesOf(chat).filter(({ order }) => order < firstVisible);
-    firstVisible = earlier.at(-PAGE_SIZE)?.order ?? 0;
+  }
+
+  update(message) {
+    if (message.order >= this.#first) this.#messages.set(message.order, message);
+    if (message.isDeleted) for (const view of this.#views.values()) view.forgetQuote(message.id);
+  }
+
+  showProgress({ order }, fraction) {
+    this.#views.get(order)?.showProgress(fraction);
+  }
+
+  // With `canTrim`, a list that has grown drops its oldest messages.
+  render(canTrim) {
+    const { chat } = this.#context;
+    if (canTrim && this.#messages.size > 3 * PAGE_SIZE) this.#first = chat.lastOrder - PAGE_SIZE + 1;
+    for (const [order, { isHidden }] of this.#messages) {
+      if (order >= this.#first && !isHidden) continue;
+      this.#views.get(order)?.remove();
+      for (const map of [this.#messages, this.#views]) map.delete(order);
+    }
+    let element = $("#earlier");
+    element.hidden = this.#first <= 1;
+    const messages = [...this.#messages.values()].sort((a, b) => a.order - b.order);
+    for (const [index, message] of messages.entries()) {
+      if (!this.#views.has(message.order)) {
+        this.#views.set(message.order, new MessageView(this.#context));
+        element.after(this.#views.get(message.order).element);
+      }
+      const view = this.#views.get(message.order);
+      view.update(message, messages[index - 1], messages[index + 1]);
+      element = view.element;
+    }
+    this.#context.onResize();
+  }
+
+  remove() {
+    for (const view of this.#views.values()) view.remove();
+  }
+}
+
+// `call(chat)` starts a call.
+export function initChat(messenger, call) {
+  const { history } = messenger;
+  const [view, list, input] = [$("#chat"), $("#chat .message-list"), $("#message-input")];
+  const scrolling = followMessages(list);
+  const onError = (error) => showError(view, error);
+  const compose = initCompose(messenger, scrolling.jump, onError);
+  let chat;
+  let messages;
+
+  const open = (other) => {
+    messages?.remove();
+    chat = other;
+    messages = chat && new MessageList({ messenger, chat, reply: compose.reply, onResize: scrolling.update });
+    compose.open(chat);
+    $("#chat [role=alert]").textContent = "";
+    $("#chat-menu").open = false;
+    messages?.loadEarlier().then(render, onError);
+    scrolling.jump();
   };
   const render = () => {
     const current = history.chats.get(parseLink(location.hash).chat);
-    const isOtherChat = current !== chat;
-    if (isOtherChat) {
-      drafts.set(chat?.id, input.value);
-      [chat, firstVisible, input.value] = [current, Infinity, drafts.get(current?.id) ?? ""];
-      $("#chat [role=alert]").textContent = "";
-      $("#chat-menu").open = false;
-      if (chat) showEarlier();
-    }
+    if (current !== chat) open(current);
     view.hidden = !chat;
     $("#no-chat-selected").hidden = Boolean(chat) || !history.chats.size;
-    if (chat) renderHeader(messenger, chat);
-    renderMessages();
-    if (isOtherChat) scrolling.jump();
-    if (chat && !document.hidden) messenger.markRead(chat).catch((error) => showError(view, error));
+    if (!chat) return;
+    renderHeader(messenger, chat);
+    messages.render(scrolling.isAtBottom());
+    if (!document.hidden) messenger.markRead(chat).catch(onError);
   };
+  const renderSoon = throttle(render);
   // The control that starts an action is often hidden afterward, so the focus needs a new place.
   const bind = (selector, action) =>
     onClick($(selector), async () => {
       $("#chat-menu").open = false;
       await action();
+      render();
       if (chat) focusChat(list, input);
       else $("#open-new-chat").focus();
     });
@@ -113,11 +161,6 @@ export function initChat(messenger, actions) {
     location.hash = "";
   };
   const toggleBlock = () => (chat.status === "blocked" ? messenger.accept(chat) : messenger.block(chat));
-  const send = async (queue) => {
-    $("#chat [role=alert]").textContent = "";
-    await queue();
-    scrolling.jump();
-  };
 
   bind("#accept-request", () => messenger.accept(chat));
   bind("#delete-request", () => (!chat.source || confirm(translate("delete_history_confirm"))) && deleteChat());
@@ -125,46 +168,37 @@ export function initChat(messenger, actions) {
   bind("#block", toggleBlock);
   bind("#leave-group", () => confirm(translate("leave_group_confirm")) && messenger.leaveGroup(chat));
   bind("#delete-chat", () => confirm(translate("delete_history_confirm")) && deleteChat());
-  const menu = $("#chat-menu");
-  addEventListener("click", ({ target }) => menu.contains(target) || (menu.open = false));
-  menu.onkeydown = ({ key }) => {
-    if (key !== "Escape") return;
-    menu.open = false;
-    $("summary", menu).focus();
-  };
-  for (const button of [$("#open-members"), $("#review button")]) {
-    button.onclick = () => actions.showMembers(chat).catch((error) => showError(view, error));
+  for (const menu of view.querySelectorAll("details")) {
+    addEventListener("click", ({ target }) => menu.contains(target) || (menu.open = false));
+    menu.onkeydown = ({ key }) => {
+      if (key !== "Escape") return;
+      menu.open = false;
+      $("summary", menu).focus();
+    };
   }
-  $("#start-call").onclick = () => actions.call(chat);
-  $("#earlier button").onclick = () => {
+  for (const button of [$("#open-members"), $("#review button")]) {
+    button.onclick = () => {
+      $("#chat-menu").open = false;
+      showMembers(messenger, chat).catch(onError);
+    };
+  }
+  $("#open-invite").onclick = () => showInvitation(messenger, chat);
+  $("#start-call").onclick = () => call(chat);
+  onClick($("#earlier button"), async () => {
+    await messages.loadEarlier();
     const fromBottom = list.scrollHeight - list.scrollTop;
-    showEarlier();
-    renderMessages();
+    messages?.render(false);
     list.scrollTop = list.scrollHeight - fromBottom;
     list.focus();
-  };
-  submitOnEnter(input);
-  form.onsubmit = (event) => {
-    event.preventDefault();
-    const text = input.value;
-    if (!cleanText(text)) return;
-    input.value = "";
-    input.focus();
-    send(() => messenger.sendText(chat, text)).catch((error) => {
-      input.value ||= text;
-      showError(view, error);
-    });
-  };
-  $("#attach input").onchange = ({ target }) => {
-    for (const file of target.files)
-      send(() => messenger.sendFile(chat, file)).catch((error) => showError(view, error));
-    target.value = "";
-  };
-  history.addEventListener("change", render);
-  messenger.addEventListener("connection", render);
-  messenger.addEventListener("progress", ({ detail }) =>
-    views.get(detail.message.message_id)?.showProgress(detail.fraction),
-  );
+  });
+  history.addEventListener("change", ({ detail: message }) => {
+    if (message && message.chat === chat?.id) messages.update(message);
+    renderSoon();
+  });
+  messenger.addEventListener("connection", renderSoon);
+  messenger.addEventListener("progress", ({ detail: { message, fraction } }) => {
+    if (message.chat === chat?.id) messages.showProgress(message, fraction);
+  });
   document.addEventListener("visibilitychange", render);
   addEventListener("hashchange", () => {
     const previous = chat;

@@ -7,6 +7,8 @@ import { formatLink } from "../formats.js";
 
 // Time for which a button confirms that it has copied a link.
 const CONFIRMATION_MS = 2000;
+// A backlog arrives faster than a phone can draw it. Users do not notice this delay.
+const RENDER_DELAY_MS = 40;
 
 // Returns the element that shows the errors of `element`.
 const errorArea = (element) => $("[role=alert]", element.closest("dialog, section, main"));
@@ -40,15 +42,32 @@ export function openDialog(dialog) {
   if (!dialog.open) dialog.showModal();
 }
 
-// Shows a link as a QR code, as text and behind a copy button. The server draws the QR code, so the
-// code leaves out the user's name.
-export function showLink(container, { name, ...fields }) {
-  const [link, button] = [formatLink({ ...fields, name }), $(".copy-link", container)];
-  $(".qr-code", container).src = `page/code.svg?text=${encodeURIComponent(formatLink(fields))}`;
-  $("input[readonly]", container).value = link;
+// Shows a link as text and behind a button. A phone offers its apps, and other devices copy the
+// link.
+export function showLink(container, fields) {
+  const [url, button] = [formatLink(fields), $(".copy-link", container)];
+  const label = navigator.share ? translate("share_link") : translate("contact_copy");
+  [$("input[readonly]", container).value, button.textContent] = [url, label];
   onClick(button, async () => {
-    await navigator.clipboard.writeText(link);
+    if (navigator.share)
+      return navigator.share({ url }).catch((error) => error.name === "AbortError" || Promise.reject(error));
+    await navigator.clipboard.writeText(url);
     button.textContent = translate("contact_copied");
-    setTimeout(() => (button.textContent = translate("contact_copy")), CONFIRMATION_MS);
+    setTimeout(() => (button.textContent = label), CONFIRMATION_MS);
   });
+}
+
+// Returns a function that calls `render` soon, but only once for a burst of changes.
+export function throttle(render) {
+  let timer;
+  const run = () => {
+    timer = undefined;
+    render();
+  };
+  return () => (timer ??= setTimeout(run, RENDER_DELAY_MS));
+}
+
+// Shows one of the page's `main` elements.
+export function showScreen(id) {
+  for (const screen of document.querySelectorAll("main")) screen.hidden = screen.id !== id;
 }

@@ -1,8 +1,8 @@
-// The dialogs that create a group and change its members.
+// The dialogs that create a group, invite to it and change its members.
 
 import { $, createElement } from "../../dom.js";
 import { translate } from "../../i18n.js";
-import { onClick, onSubmit, openDialog } from "./forms.js";
+import { onClick, onSubmit, openDialog, showError, showLink } from "./forms.js";
 import { chatHash, labelWithId, userLabel } from "./labels.js";
 
 // Fills a form with a checkbox for each contact that is not in `members`.
@@ -15,13 +15,25 @@ function renderChoices(messenger, form, members = []) {
     return label;
   });
   $(".choices", form).replaceChildren(...labels.sort((a, b) => a.textContent.localeCompare(b.textContent)));
-  $(".no-choices", form).hidden = labels.length > 0;
+  $("fieldset", form).hidden = !labels.length;
+  return labels.length;
 }
 
-function chosenUsers(form) {
-  const users = new FormData(form).getAll("user");
-  if (!users.length) throw new Error(translate("choose_members"));
-  return users;
+const chosenUsers = (form) => new FormData(form).getAll("user");
+
+// Shows the link with which guests join a group. The link is a secret, so it gets no QR code from
+// the server.
+export function showInvitation(messenger, chat) {
+  const [dialog, { registration, allowsGuests }] = [$("#invite"), messenger.account.relay];
+  $("#needs-account").hidden = !(registration === "closed" || (registration === "invite" && !allowsGuests));
+  $(".link", dialog).hidden = true;
+  onClick($("#cancel-link"), () => messenger.cancelLinks(chat).then(() => dialog.close()));
+  openDialog(dialog);
+  const show = (join) => {
+    showLink(dialog, { name: chat.name, from: messenger.account.name, join });
+    $(".link", dialog).hidden = false;
+  };
+  messenger.invitationLink(chat).then(show, (error) => showError(dialog, error));
 }
 
 export function initNewGroupDialog(messenger) {
@@ -30,11 +42,14 @@ export function initNewGroupDialog(messenger) {
     form.reset();
     renderChoices(messenger, form);
     openDialog(dialog);
+    $("#group-name").focus();
   };
   onSubmit(form, async () => {
-    const chat = await messenger.createGroup($("#group-name").value, chosenUsers(form));
+    const users = chosenUsers(form);
+    const chat = await messenger.createGroup($("#group-name").value, users);
     dialog.close();
     location.hash = chatHash(chat);
+    if (!users.length) showInvitation(messenger, chat);
   });
 }
 
@@ -48,17 +63,28 @@ export async function showMembers(messenger, chat) {
       const [row, name] = [createElement("li"), labelWithId(messenger, user)];
       const label = row.appendChild(createElement("span", name));
       if (isAdmin) label.append(createElement("b", translate("admin")));
-      if (!canEdit || user === messenger.account.user) return row;
+      if (user === messenger.account.user) return row;
+      const chatButton = row.appendChild(createElement("button", translate("message"), "secondary"));
+      chatButton.ariaLabel = translate("compose_to", { peer: name.textContent });
+      chatButton.hidden = !chat.group || info.needsReview;
+      onClick(chatButton, async () => {
+        location.hash = chatHash(await messenger.startChat({ user }));
+        dialog.close();
+      });
+      if (!canEdit) return row;
       const button = row.appendChild(createElement("button", translate("remove"), "secondary"));
       button.ariaLabel = translate("remove_named", { name: name.textContent });
-      onClick(button, () => messenger.removeMember(chat, user).then(render));
+      const question = () => translate("remove_member_confirm", { name: name.textContent });
+      onClick(button, () => confirm(question()) && messenger.removeMember(chat, user).then(render));
       return row;
     });
     $("ul", dialog).replaceChildren(...rows);
     $("#open-links").textContent = info.links.length ? translate("open_links", { count: info.links.length }) : "";
-    [form.hidden, $("#confirm-members").hidden] = [!canEdit, !info.needsReview];
     const members = info.members.map(({ user }) => user);
-    renderChoices(messenger, form, members);
+    form.hidden = !(renderChoices(messenger, form, members) && canEdit);
+    $("#confirm-members").hidden = !info.needsReview;
+    $("#cancel-links").hidden = !(canEdit && info.links.length);
+    onClick($("#cancel-links"), () => messenger.cancelLinks(chat).then(render));
     // If the members have changed meanwhile, the confirmation fails and the dialog shows the new ones.
     onClick($("#confirm-members"), async () => {
       await messenger.confirmMembers(chat, info).finally(render);
@@ -66,7 +92,10 @@ export async function showMembers(messenger, chat) {
     });
     $(".close", dialog).focus();
   };
-  onSubmit(form, () => messenger.addMembers(chat, chosenUsers(form)).then(render));
+  onSubmit(form, async () => {
+    if (!chosenUsers(form).length) throw new Error(translate("choose_members"));
+    await messenger.addMembers(chat, chosenUsers(form)).then(render);
+  });
   await render();
   openDialog(dialog);
 }

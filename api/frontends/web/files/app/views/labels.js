@@ -15,13 +15,22 @@ const STATUSES = {
 };
 const NOTICES = {
   added: translate("notice_added"),
+  joined_by_link: translate("notice_joined"),
   removed: translate("notice_removed"),
+  left: translate("notice_left"),
   renamed: translate("notice_renamed"),
   ended: translate("notice_ended"),
   device_skipped: translate("notice_device_skipped"),
   gap: translate("notice_gap"),
   unreadable: translate("notice_unreadable"),
 };
+const CALLS = {
+  missed: [translate("call_missed"), translate("call_no_answer")],
+  declined: [translate("call_was_declined"), translate("call_was_declined")],
+  answered: [translate("call_incoming"), translate("call_outgoing")],
+};
+// With this step, the first hues are far apart, however many there are.
+const GOLDEN_ANGLE = 137.5;
 // Matching this many characters of another user's id takes about 2⁶⁰ attempts.
 const SHORT_ID_LENGTH = 10;
 
@@ -44,6 +53,33 @@ function renderLabel(first, second) {
 }
 
 const nameOf = ({ account, history }, user) => (user === account.user ? account.name : history.names.get(user));
+
+// Returns one of the icons in app.html.
+export function renderIcon(name) {
+  const [icon, use] = ["svg", "use"].map((tag) => document.createElementNS("http://www.w3.org/2000/svg", tag));
+  use.setAttribute("href", `#icon-${name}`);
+  icon.append(use);
+  icon.ariaHidden = "true";
+  return icon;
+}
+
+// Gives an element the color of a user. Colors follow the order in which this device has met the
+// users, so a user cannot choose to look like another.
+export function paint(element, { history }, user) {
+  const index = [...history.names.keys()].indexOf(user);
+  element.classList.toggle("person", index >= 0);
+  element.style.setProperty("--hue", (250 + index * GOLDEN_ANGLE) % 360);
+  return element;
+}
+
+// Returns a circle with a person's initial, or a square with the symbol of a group.
+export function renderAvatar(messenger, { user }) {
+  const [initial] = new Intl.Segmenter().segment(visiblePart(nameOf(messenger, user) ?? ""));
+  const avatar = createElement("span", user ? (initial?.segment.toUpperCase() ?? "?") : renderIcon("group"), "avatar");
+  avatar.ariaHidden = "true";
+  avatar.classList.toggle("group", !user);
+  return paint(avatar, messenger, user);
+}
 
 // Returns a user's name and the start of the user's id.
 export function labelWithId(messenger, user, name = nameOf(messenger, user)) {
@@ -69,28 +105,41 @@ export function authorLabel(messenger, { sender, removedBy }) {
   return sender ? name : withLabels(translate("removed_device"), { name });
 }
 
-// A group can have the name of a user, so its title has a tag.
+// A group can have the name of a user. Its avatar tells the two apart, and so does a tag for screen
+// readers and notifications.
 export function chatTitle(messenger, chat) {
   if (chat.user) return userLabel(messenger, chat.user);
-  const tag = createElement("span", translate("unnamed_group"), "group-tag");
+  const tag = createElement("span", translate("unnamed_group"), chat.name ? "visually-hidden" : "");
   return renderLabel(tag, chat.name && createElement("bdi", chat.name));
 }
 
 // A user chooses both the old and the new name, so the notice of a new name always has the id.
 export function renderNotice(messenger, notice) {
-  const { kind, user, previous, name, removedBy } = notice;
+  const { kind, user, previous, name, sender, removedBy } = notice;
+  const author = (sender ?? removedBy) && authorLabel(messenger, notice);
   const labels = previous
     ? { previous: labelWithId(messenger, user, previous), name: labelWithId(messenger, user, name) }
-    : { name: user && userLabel(messenger, user) };
+    : { name: user && userLabel(messenger, user), author };
   const text = withLabels(NOTICES[kind], labels);
-  if (removedBy) text.append(" ", createElement("small", authorLabel(messenger, notice), "removed-device"));
+  if (removedBy && !NOTICES[kind].includes("{author}"))
+    text.append(" ", createElement("small", author, "removed-device"));
   return text;
 }
 
-// Returns the text of a message, or the name of a file.
-export const messageText = ({ text, file }) => (file ? file.name || translate("unnamed_file") : text);
+// Returns the text of a message, or a description of another kind of message.
+export function messageText({ text, file, call, isOwn, isDeleted }) {
+  if (isDeleted) return translate("message_deleted");
+  if (call) return CALLS[call][Number(isOwn)];
+  if (!file) return text;
+  if (/^voice\.(weba|m4a|oga)$/.test(file.name)) return translate("voice_message");
+  return file.name === "photo.jpg" ? translate("photo") : file.name || translate("unnamed_file");
+}
 
 export function renderStatus({ node }, { state }) {
   const key = state === "waiting" && node ? "SENDING" : state.toUpperCase();
   return renderStatusLabel(key, ...STATUSES[key]);
 }
+
+// Formats a time in milliseconds as minutes and seconds.
+export const formatDuration = (ms) =>
+  `${Math.floor(ms / 60_000)}:${String(Math.floor(ms / 1000) % 60).padStart(2, "0")}`;

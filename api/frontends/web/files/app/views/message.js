@@ -1,21 +1,30 @@
-// The list item of one message, file or notice.
+// The list item of one message, file, call or notice.
 
-import { formatTime } from "../../chat-view.js";
-import { $, createElement } from "../../dom.js";
+import { formatClock } from "../../chat-view.js";
+import { $, createElement, runAction } from "../../dom.js";
 import { errorMessage } from "../../errors.js";
 import { translate } from "../../i18n.js";
-import { authorLabel, messageText, renderNotice, renderStatus } from "./labels.js";
+import { renderDeleteButton, renderQuote, renderReactions, renderReplyActions } from "../../reply-view.js";
+import { findAddresses } from "../formats.js";
+import { mediaType } from "../media.js";
+import { authorLabel, messageText, paint, renderIcon, renderNotice, renderStatus } from "./labels.js";
 
-// An encrypted file has a name but no media type, so images are recognized by their extension. SVG
-// is left out because it can contain scripts, which would run with this page's origin.
-const IMAGE_TYPES = new Map([
-  ...["avif", "bmp", "gif", "jpeg", "png", "webp"].map((extension) => [extension, `image/${extension}`]),
-  ["jpg", "image/jpeg"],
-]);
 const SIZE_UNITS = ["byte", "kilobyte", "megabyte", "gigabyte"];
+// The messages of one sender are joined if they are at most this far apart.
+const MAX_JOINED_MS = 5 * 60_000;
+const DAY_MS = 24 * 60 * 60_000;
 
 const language = document.documentElement.lang;
 const percentFormat = new Intl.NumberFormat(language, { style: "percent" });
+const relativeFormat = new Intl.RelativeTimeFormat(language, { numeric: "auto" });
+const dateFormat = new Intl.DateTimeFormat(language, { dateStyle: "full" });
+
+const startOfDay = (time) => new Date(time).setHours(0, 0, 0, 0);
+
+function formatDay(time) {
+  const days = Math.round((startOfDay(time) - startOfDay(Date.now())) / DAY_MS);
+  return days >= -1 ? relativeFormat.format(days, "day") : dateFormat.format(time);
+}
 
 function formatSize(bytes) {
   const power = Math.min(Math.floor(Math.log10(bytes || 1) / 3), SIZE_UNITS.length - 1);
@@ -28,92 +37,190 @@ function formatSize(bytes) {
   return new Intl.NumberFormat(language, options).format(bytes / 1000 ** power);
 }
 
-// Returns the parts of a text, with a link for each web address. Final punctuation is not included.
+// Returns the parts of a text, with a link for each web address.
 function renderText(text) {
-  const toLink = (href) => Object.assign(createElement("a", href), { href, target: "_blank", rel: "noreferrer" });
-  return text.split(/(https?:\/\/[!-~]*[\w/=-])/).map((part, index) => (index % 2 ? toLink(part) : part));
+  let end = 0;
+  const parts = findAddresses(text).flatMap(({ index, address }) => {
+    const link = Object.assign(createElement("a", address), { href: address, target: "_blank", rel: "noreferrer" });
+    // The address in the title has the ASCII form of its host, which shows look-alike letters.
+    link.title = link.href;
+    const before = text.slice(end, index);
+    end = index + address.length;
+    return [before, link];
+  });
+  return [...parts, text.slice(end)];
 }
 
-// Shows a message. Call `update` when the message has changed, and `remove` to release its file.
+const isJoined = (first, second) =>
+  Boolean(first?.sender) &&
+  first.sender === second?.sender &&
+  Math.abs(second.at - first.at) <= MAX_JOINED_MS &&
+  startOfDay(first.at) === startOfDay(second.at);
+
+// Replaces the content of an element only if it differs, which keeps the user's selection.
+const show = (element, label) => element.textContent === label.textContent || element.replaceChildren(label);
+
+// Shows a message. Call `update` when the list has changed, and `remove` to release the message's
+// file.
 export class MessageView {
   element = createElement("li");
-  #messenger;
-  #onResize;
-  #author = createElement("b");
-  #bubble = createElement("p", "", "bubble");
-  #footer = createElement("div");
-  #rendered;
-  #hasFile = false;
+  #context;
+  #day = createElement("li", "", "day");
+  #author = createElement("small", createElement("b"));
+  #bubble = Object.assign(createElement("p", "", "bubble"), { dir: "auto" });
+  #menuButton = createElement("button", "⋯", "message-menu");
+  #footer = createElement("div", "", "message-footer");
+  #actions;
+  #message;
+  #rendered = {};
   #fileUrl;
 
-  constructor(messenger, chat, message, onResize) {
-    this.#messenger = messenger;
-    this.#onResize = onResize;
-    this.element.className = message.notice ? "notice" : message.isOwn ? "outgoing" : "";
-    this.#bubble.dir = "auto";
-    if (message.notice) return;
-    // The side of a bubble shows its sender in a one-to-one chat, but not to a screen reader.
-    const author = createElement("small", "", chat.group && !message.isOwn ? "author" : "visually-hidden");
-    if (message.removedBy) author.className = "removed-device";
-    author.append(this.#author);
-    this.#bubble.append(...(message.file ? [messageText(message)] : renderText(message.text)));
-    if (message.file) this.#bubble.append(` (${formatSize(message.file.size)})`);
-    this.element.append(author, this.#bubble, this.#footer);
+  // `context` has the `messenger`, the `chat`, and the functions `reply(message)` and `onResize()`.
+  constructor(context) {
+    this.#context = context;
+    Object.assign(this.#menuButton, { ariaLabel: translate("message_options"), ariaExpanded: "false" });
+    this.#menuButton.onclick = () => this.#toggleActions();
+    this.#bubble.onclick = ({ target }) =>
+      target.closest("a, audio") || !getSelection().isCollapsed || this.#toggleActions();
   }
 
-  update(message) {
-    const messenger = this.#messenger;
-    const show = (element, label) => element.textContent === label.textContent || element.replaceChildren(label);
+  // `previous` and `next` are the neighbors in the list.
+  update(message, previous, next) {
+    const [{ messenger, chat }, { classList }, old] = [this.#context, this.element, this.#message];
+    this.#message = message;
+    if (previous && startOfDay(previous.at) === startOfDay(message.at)) this.#day.remove();
+    else if (this.element.previousSibling !== this.#day) this.element.before(this.#day);
+    if (this.#day.isConnected) show(this.#day, new Text(formatDay(message.at)));
+    classList.toggle("notice", Boolean(message.notice));
     if (message.notice) return void show(this.element, renderNotice(messenger, message.notice));
-    show(this.#author, authorLabel(messenger, message));
+    if (!old) this.element.append(this.#author, this.#bubble, this.#menuButton, this.#footer);
+    classList.toggle("outgoing", message.isOwn);
+    classList.toggle("follows", isJoined(previous, message));
+    classList.toggle("continues", isJoined(message, next));
+    // The side of a bubble shows its sender in a one-to-one chat, but not to a screen reader.
+    const isNamed = chat.group && !message.isOwn && !isJoined(previous, message);
+    this.#author.className = message.removedBy ? "removed-device" : isNamed ? "author" : "visually-hidden";
+    show(paint(this.#author.firstChild, messenger, message.sender), authorLabel(messenger, message));
+    this.#menuButton.hidden = chat.status !== "active" || Boolean(message.call || message.isDeleted);
+    const content = [message.isDeleted, message.call, Boolean(message.download)].join();
+    if (content !== this.#rendered.content) this.#renderContent(message);
     // Rendering the footer again would take the keyboard focus from its button.
     const isWaitingOffline = message.state === "waiting" && !messenger.node;
-    if (this.#rendered?.message === message && this.#rendered.isWaitingOffline === isWaitingOffline) return;
-    this.#rendered = { message, isWaitingOffline };
-    this.#renderFooter(message);
-    if (message.file && !message.download && !this.#hasFile) this.#showFile(message);
+    if (message !== old || isWaitingOffline !== this.#rendered.isWaitingOffline) this.#renderFooter(message);
+    this.#rendered = { content, isWaitingOffline };
+  }
+
+  forgetQuote(deletedId) {
+    if (this.#message?.replyTo === deletedId) $("q", this.#bubble)?.replaceWith(renderQuote());
   }
 
   showProgress(fraction) {
     $(".progress", this.#footer).textContent = ` ${percentFormat.format(fraction || 0)}`;
-    $("button", this.#footer)?.remove();
+    $(".download", this.#footer)?.remove();
   }
 
   remove() {
     this.element.remove();
+    this.#day.remove();
     URL.revokeObjectURL(this.#fileUrl);
   }
 
+  #toggleActions() {
+    const [{ messenger, chat, reply, onResize }, message, wasOpen] = [this.#context, this.#message, this.#actions];
+    if (!wasOpen) $(".message-menu[aria-expanded=true]", this.element.parentElement)?.click();
+    if (wasOpen?.contains(document.activeElement)) this.#menuButton.focus();
+    this.#actions = this.#actions?.remove();
+    this.#menuButton.ariaExpanded = String(!wasOpen && !this.#menuButton.hidden);
+    if (wasOpen || this.#menuButton.hidden) return;
+    this.#actions = renderReplyActions(
+      (emoji) => messenger.react(chat, this.#message, emoji),
+      () => reply(message),
+    );
+    const askToDelete = () =>
+      confirm(translate("delete_message_confirm")) && messenger.deleteMessage(chat, this.#message);
+    if (message.isOwn) this.#actions.append(renderDeleteButton(askToDelete));
+    this.#actions.onclick = () => this.#toggleActions();
+    this.element.append(this.#actions);
+    onResize();
+    this.#actions.scrollIntoView({ block: "nearest" });
+  }
+
+  #renderContent(message) {
+    const { text, file, call, replyTo, download, isDeleted, isOwn } = message;
+    URL.revokeObjectURL(this.#fileUrl);
+    this.#bubble.classList.toggle("deleted", Boolean(isDeleted));
+    this.#bubble.classList.toggle("missed", call === "missed" && !isOwn);
+    this.#bubble.replaceChildren(
+      ...(text === undefined ? [createElement("bdi", messageText(message))] : renderText(text)),
+    );
+    if (call) this.#bubble.prepend(renderIcon("call"));
+    if (file) this.#bubble.append(` (${formatSize(file.size)})`);
+    // A message whose quote or file cannot be read stays as it is.
+    if (replyTo) this.#showQuote(replyTo).catch(() => {});
+    if (file && !download) this.#showFile(message).catch(() => {});
+  }
+
   #renderFooter(message) {
-    const { at, isOwn, state, error, download } = message;
-    const note = createElement("small", `${formatTime(at)} `);
-    note.append(isOwn ? renderStatus(this.#messenger, message) : "", createElement("span", "", "progress"));
-    this.#footer.replaceChildren(note, error ? createElement("small", errorMessage(error), "error") : "");
-    if (!download && state !== "failed") return;
-    const button = createElement("button", download ? translate("download") : translate("resend"), "secondary");
-    button.onclick = () => {
-      this.element.parentElement.focus();
-      this.#messenger.retry(message);
+    const [{ messenger, chat }, { at, state, error, download, file }] = [this.#context, message];
+    const note = createElement("small", `${formatClock(at)} `, "time");
+    note.append(state ? renderStatus(messenger, message) : "", createElement("span", "", "progress"));
+    const byEmoji = Map.groupBy(
+      Object.entries(message.reactions ?? {}).filter(([, emoji]) => emoji),
+      ([, emoji]) => emoji,
+    );
+    const reactions = [...byEmoji].map(([emoji, entries]) => {
+      return { emoji, count: entries.length, isOwn: entries.some(([user]) => user === messenger.account.user) };
+    });
+    const errorNote = createElement("small", error && errorMessage(error), "error");
+    errorNote.hidden = !error;
+    this.#footer.replaceChildren(renderReactions(reactions) ?? "", note, errorNote);
+    const addButton = (label, action, className = "") => {
+      const button = this.#footer.appendChild(createElement("button", label, `secondary ${className}`));
+      button.onclick = () => {
+        this.element.parentElement.focus();
+        runAction(button, action, (error) => alert(errorMessage(error)));
+      };
     };
-    this.#footer.append(button);
+    if (download) addButton(translate("download"), () => messenger.download(chat, message), "download");
+    else if (state === "failed") addButton(translate("resend"), () => messenger.resend(chat, message));
+    else if (state === "waiting" && file) addButton(translate("cancel"), () => messenger.deleteMessage(chat, message));
+  }
+
+  // The quote is this device's copy of the earlier message, so a sender cannot make one up.
+  async #showQuote(id) {
+    const { messenger, chat, onResize } = this.#context;
+    const target = await messenger.history.find(chat, id);
+    const quote = renderQuote(target && !target.isDeleted ? messageText(target) : undefined);
+    if (target?.sender)
+      quote.prepend(paint(createElement("b", authorLabel(messenger, target)), messenger, target.sender));
+    if (!this.#message.isDeleted) this.#bubble.prepend(quote);
+    onResize();
   }
 
   async #showFile(message) {
-    this.#hasFile = true;
-    const content = await this.#messenger.history.loadFile(message);
-    if (!content || !this.element.isConnected) return;
-    const name = messageText(message);
-    const type = IMAGE_TYPES.get(name.split(".").pop().toLowerCase());
-    this.#fileUrl = URL.createObjectURL(new Blob([content], { type: type ?? "application/octet-stream" }));
-    const label = this.#bubble.textContent;
-    const link = Object.assign(createElement("a", label), { href: this.#fileUrl, download: name });
-    this.#bubble.replaceChildren(link);
-    if (!type) return;
-    const image = Object.assign(createElement("img"), { alt: name, src: this.#fileUrl });
-    // A file that is not a valid image stays a link.
-    image.onload = () => {
-      link.replaceChildren(image);
-      this.#onResize();
+    const { messenger, chat, onResize } = this.#context;
+    const content = await messenger.history.loadFile(chat, message);
+    if (!content || !this.element.isConnected || this.#message.isDeleted) return;
+    const [{ name }, type] = [message.file, mediaType(message.file.name)];
+    const src = (this.#fileUrl = URL.createObjectURL(
+      new Blob([content], { type: type || "application/octet-stream" }),
+    ));
+    const link = Object.assign(createElement("a"), { href: src, download: name || messageText(message) });
+    link.append(...this.#bubble.childNodes);
+    this.#bubble.append(link);
+    // A file that is not a valid image or recording stays a link.
+    const replace = (element, media) => () => {
+      element.replaceChildren(media);
+      onResize();
     };
+    if (type.startsWith("image/")) {
+      const image = Object.assign(createElement("img"), { alt: messageText(message), src });
+      image.onload = replace(link, image);
+    } else if (type) {
+      const audio = Object.assign(createElement("audio"), { ariaLabel: messageText(message), controls: true, src });
+      audio.onloadedmetadata = replace(this.#bubble, audio);
+      // Safari on a phone loads nothing until the user presses the button.
+      audio.onsuspend = () => audio.error || audio.isConnected || replace(this.#bubble, audio)();
+    }
   }
 }

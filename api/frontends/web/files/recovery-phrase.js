@@ -1,18 +1,13 @@
 // The recovery phrase: 128 random bits encoded as 12 BIP 39 words. All of an account's keys are
 // derived from these bits, so the phrase gives full access to the account on any device.
 
-import { concat } from "../bytes.js";
+import { concat } from "./bytes.js";
 
 const ENTROPY_BYTES = 16;
 const WORD_COUNT = 12;
 const BITS_PER_WORD = 11n;
 // The first 4 letters identify a BIP 39 word.
 const UNIQUE_PREFIX_LENGTH = 4;
-// The PKCS #8 encoding of a private key (RFC 8410) is the prefix, the last byte of the algorithm's
-// OID, the key header, and the 32 key bytes.
-const PKCS8_PREFIX = [0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65];
-const PKCS8_KEY_HEADER = [0x04, 0x22, 0x04, 0x20];
-const OID_SUFFIXES = { X25519: 0x6e, Ed25519: 0x70 };
 
 // Loads the 2,048 words of the BIP 39 list.
 export async function loadWordList() {
@@ -47,17 +42,4 @@ export async function phraseToEntropy(text, wordList) {
   const byte = (_, index) => Number((number >> BigInt(4 + 8 * (ENTROPY_BYTES - 1 - index))) & 255n);
   const entropy = Uint8Array.from({ length: ENTROPY_BYTES }, byte);
   return (await withChecksum(entropy)) === number ? entropy : undefined;
-}
-
-// Derives the account's key pair for an algorithm and a purpose. The private key is
-// non-extractable, and the public key is in Base64.
-export async function deriveKeyPair(name, usages, entropy, purpose) {
-  const material = await crypto.subtle.importKey("raw", entropy, "HKDF", false, ["deriveBits"]);
-  const info = new TextEncoder().encode(`heliograph messages 1 ${purpose}`);
-  const algorithm = { name: "HKDF", hash: "SHA-256", salt: new Uint8Array(), info };
-  const secret = new Uint8Array(await crypto.subtle.deriveBits(algorithm, material, 256));
-  const pkcs8 = concat(PKCS8_PREFIX, [OID_SUFFIXES[name]], PKCS8_KEY_HEADER, secret);
-  const importKey = (extractable) => crypto.subtle.importKey("pkcs8", pkcs8, { name }, extractable, usages);
-  const { x } = await crypto.subtle.exportKey("jwk", await importKey(true));
-  return { privateKey: await importKey(false), publicKey: x.replaceAll("-", "+").replaceAll("_", "/") + "=" };
 }
