@@ -156,7 +156,8 @@ async function startPhones(nodes) {
 }
 
 export function startDemo(capabilities) {
-  const nodes = nodeUrls(capabilities);
+  // Each node lists itself first, but the ports of a development cluster follow the nodes' numbers.
+  const nodes = nodeUrls(capabilities).sort((a, b) => new URL(a).port - new URL(b).port);
   $("#nodes").append(...nodes.map((url, index) => renderNode(url, index + 1)));
   startPhones(nodes).catch(showError);
 }
