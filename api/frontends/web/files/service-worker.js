@@ -39,8 +39,7 @@ export async function initNotifications(relay, store, onChange) {
       await subscription.unsubscribe();
       subscription = undefined;
     }
-    // A relay deletes a subscription that the push service has rejected, so it is sent on each
-    // visit.
+    if (isActive()) return;
     subscription ??= await registration.pushManager.subscribe({
       userVisibleOnly: true,
       applicationServerKey: pushKey,
