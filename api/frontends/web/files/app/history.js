@@ -166,9 +166,10 @@ export class History extends EventTarget {
   async add(chat, fields, content) {
     const file = content && (await this.#keys.get(chat.slot)?.encryptBlob(content));
     return this.#enqueue(async () => {
-      if (!this.#keys.has(chat.slot) || (await this.find(chat, fields.id))) return undefined;
+      const idKey = this.#keys.has(chat.slot) && (await this.#idKey(chat, fields.id));
+      if (!idKey || (await this.#database.get(idKey))) return undefined;
       const message = { at: Date.now(), ...fields, chat: chat.id, order: chat.lastOrder + 1 };
-      await this.#writeMessage(chat, message, file, { [await this.#idKey(chat, message.id)]: message.order });
+      await this.#writeMessage(chat, message, file, { [idKey]: message.order });
       return message;
     });
   }
