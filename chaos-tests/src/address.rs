@@ -6,8 +6,8 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-/// The maximum number of nodes in a new cluster. Larger clusters are not tested.
-pub(crate) const MAX_INITIAL_NODES: u16 = 5;
+/// The maximum number of nodes in a new cluster, which the scale-out benchmark uses.
+pub(crate) const MAX_INITIAL_NODES: u16 = 12;
 /// The maximum number of nodes at any time, which lets one node join before another leaves.
 pub(crate) const MAX_NODES: u16 = MAX_INITIAL_NODES + 1;
 

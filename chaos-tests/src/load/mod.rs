@@ -19,6 +19,7 @@
 
 pub mod benchmarks;
 pub mod cost;
+mod cpu_quota;
 pub mod idle_clients;
 mod key_file;
 pub mod leadership;

@@ -21,6 +21,11 @@ use crate::{
 const IN_FLIGHT: u32 = 64 * DEFAULT_SENDERS;
 /// The longest backoff before a device reconnects. It is about the relay's usual `Retry-After`.
 const BACKOFF: Duration = Duration::from_millis(1_300);
+/// The number of devices that start to connect between two runs of the generator's other tasks.
+///
+/// All devices share one thread, which runs its tasks in FIFO order. If they started together, no
+/// device could log in before that thread had computed the TLS handshakes of all devices.
+const CONNECTS_PER_POLL: usize = 32;
 
 /// A backlog of undelivered messages, which go to its mailboxes in turn.
 #[derive(Debug)]
@@ -92,10 +97,11 @@ impl Prefill {
         };
         let started = Instant::now();
         let completed = || {
-            if waiting.peek().is_some() {
+            if waiting.peek().is_some() && concurrency < *mailboxes {
                 receiving.retain(has_more);
             }
-            for device in waiting.by_ref().take(concurrency as usize - receiving.len()) {
+            let room = concurrency as usize - receiving.len();
+            for device in waiting.by_ref().take(room.min(CONNECTS_PER_POLL)) {
                 driver.add_recipient(Recipient {
                     device: device.clone(),
                     mode: ReceiveMode::FrameAck,

@@ -20,6 +20,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct PhaseReport {
     /// The number of completed items, such as messages.
     pub completed: u64,
+    /// The time from the start of the phase until its first item completed, in seconds.
+    pub first_seconds: f64,
     /// The time from the start of the phase until its last item completed, in seconds.
     pub seconds: f64,
     /// Items completed per second.
@@ -45,6 +47,9 @@ pub(super) async fn watch(
         let (count, now) = (completed(), started.elapsed().as_secs_f64());
         let stall = now - report.seconds;
         if count > report.completed {
+            if report.completed == 0 {
+                report.first_seconds = now;
+            }
             report.longest_stall_seconds = report.longest_stall_seconds.max(stall);
             (report.completed, report.seconds, report.per_second) =
                 (count, now, count as f64 / now);

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context as _, Result};
 use tokio::time::Instant;
 
-use super::{leadership::LeadershipSnapshot, process_stats::ProcessStats};
+use super::{cpu_quota::CpuQuota, leadership::LeadershipSnapshot, process_stats::ProcessStats};
 use crate::{
     cluster::{
         ClientProtocol, ClusterOptions, LocalCluster, ManifestNode, PeerNetwork, ProcessUsage,
@@ -86,6 +86,8 @@ pub struct TargetCluster {
     manifest: Option<PathBuf>,
     /// The cluster, if the benchmark started it. Held so that it runs until the benchmark ends.
     cluster: Option<LocalCluster>,
+    /// The cgroups of the nodes. They must be dropped after `cluster`.
+    cpu_quotas: Vec<CpuQuota>,
 }
 
 /// The resource usage of the load generator and of all nodes at the start of a measurement. It is
@@ -107,7 +109,7 @@ impl TargetCluster {
         let nodes = read_manifest(&path)?
             .context("cannot find cluster.json: is `heliograph dev` running in that directory?")?;
         let endpoints = nodes.iter().map(|node| ClientEndpoint::plain(node.http)).collect();
-        Ok(Self { nodes, endpoints, manifest: Some(path), cluster: None })
+        Ok(Self { nodes, endpoints, manifest: Some(path), cluster: None, cpu_quotas: Vec::new() })
     }
 
     /// Starts a new cluster and waits until it is healthy and balanced.
@@ -130,7 +132,19 @@ impl TargetCluster {
             endpoints: cluster.endpoints(),
             manifest: None,
             cluster: Some(cluster),
+            cpu_quotas: Vec::new(),
         })
+    }
+
+    /// Limits each node to the given number of CPU cores.
+    ///
+    /// # Errors
+    /// Returns an error if this process may not create cgroups.
+    pub fn limit_cpu(&mut self, cores: f64) -> Result<()> {
+        for node in &self.nodes {
+            self.cpu_quotas.push(CpuQuota::new(node.pid, cores)?);
+        }
+        Ok(())
     }
 
     /// Kills the node with the highest id. Later measurements leave that node out.

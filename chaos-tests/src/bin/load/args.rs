@@ -70,6 +70,9 @@ pub(crate) enum Command {
         /// Number of idle connections to hold open during the run
         #[arg(long, default_value_t = 0)]
         idle_connections: u32,
+        /// CPU cores that each node may use, such as 0.13. Needs root [default: no limit]
+        #[arg(long, value_name = "CORES", conflicts_with = "cluster")]
+        cpu_quota: Option<f64>,
     },
     /// Measure latency at a fixed send rate (open loop)
     Open {

@@ -58,9 +58,10 @@ async fn run(cli: Cli) -> Result<String> {
 
 /// Runs a benchmark that works on either a new cluster or an already running one.
 async fn run_on_target(cli: Cli) -> Result<String> {
-    let target = open_target(&cli).await?;
+    let mut target = open_target(&cli).await?;
     match cli.command {
-        Command::Closed { closed, idle_connections } => {
+        Command::Closed { closed, idle_connections, cpu_quota } => {
+            cpu_quota.map_or(Ok(()), |cores| target.limit_cpu(cores))?;
             let _idle_clients = match idle_connections {
                 0 => None,
                 count => Some(IdleClients::register_and_connect(&target, count).await?),
