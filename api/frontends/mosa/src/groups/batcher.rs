@@ -1,11 +1,15 @@
-//! Group commit for the operations on one group.
+//! Combines the concurrent requests to one group.
 //!
 //! The transactions of an entity run one after another, and each takes a Raft round trip. A node
 //! therefore has one transaction in flight per group, and puts all operations that arrive in the
 //! meantime into the next transaction. An operation on an idle group starts immediately.
+//!
+//! Reads are combined in the same way, because all online members read each new entry at once. A
+//! request never joins a transaction that has started, so each read is current.
 
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
+    hash::Hash,
     sync::Arc,
 };
 
@@ -25,20 +29,41 @@ use tokio::{sync::oneshot, time::timeout_at};
 use super::{
     group::{GroupError, Retention},
     operations::{Action, Operation, Outcome, apply},
+    read::{Page, read_logs},
 };
-use crate::{codes, metrics, timeout::RequestTimeout};
+use crate::{codes, metrics, timeout::RequestTimeout, users::UserDevice};
 
-/// Maximum number of operations that wait for one group on one node. It allows 4 for each member.
+/// Maximum number of requests that wait for one group on one node. It allows 4 for each member.
 const MAX_WAITING: usize = 1024;
 /// Maximum number of messages, files and acknowledgments in a transaction. Each needs up to 5 rows,
 /// which leaves room for a notice to every member.
 const MAX_BATCH_ITEMS: usize = 140;
 
-struct Waiting {
-    operation: Operation,
-    /// The client that has requested the operation.
+/// A kind of request that can share a transaction.
+pub(super) trait Request: Sized + Send + Sync + 'static {
+    /// Requests with the same key share a queue.
+    type Key: Clone + Eq + Hash + Send + Sync;
+    type Response: Send;
+
+    /// Returns the work for which the request's client is charged.
+    fn work(&self) -> Work;
+
+    /// Returns how many of the first requests fit in one transaction. Any one request fits.
+    fn batch_len<'a>(requests: impl Iterator<Item = &'a Self>) -> usize;
+
+    /// Runs the requests, and replies to each.
+    fn run_batch(
+        batcher: &Batcher<Self>,
+        key: &Self::Key,
+        batch: Vec<Waiting<Self>>,
+    ) -> impl Future<Output = ()> + Send;
+}
+
+pub(super) struct Waiting<R: Request> {
+    request: R,
+    /// The client that has made the request.
     account: Option<Arc<dyn WorkAccount>>,
-    reply: oneshot::Sender<Result<Outcome, Problem>>,
+    reply: oneshot::Sender<Result<R::Response, Problem>>,
 }
 
 /// The results of a batch. They are too large for the response that a transaction stores, and a
@@ -49,19 +74,19 @@ struct Results {
     each: Vec<Result<Outcome, GroupError>>,
 }
 
-/// Runs the operations on each group in batches.
-pub(super) struct Batcher {
+/// Runs the requests to each group in batches.
+pub(super) struct Batcher<R: Request> {
     relay: Arc<dyn Relay>,
     entities: Entities,
     timeout: RequestTimeout,
-    /// The waiting operations of each group that has a running task.
-    queues: Mutex<HashMap<EntityId, VecDeque<Waiting>>>,
+    /// The waiting requests of each key that has a running task.
+    queues: Mutex<HashMap<R::Key, VecDeque<Waiting<R>>>>,
     /// The tasks end by their own deadlines and are never canceled, because requests in flight must
     /// still finish while the server shuts down.
     tasks: Supervisor,
 }
 
-impl Batcher {
+impl<R: Request> Batcher<R> {
     pub(super) fn new(cluster: &ClusterServices, timeout: RequestTimeout) -> Self {
         Self {
             relay: Arc::clone(&cluster.relay),
@@ -78,17 +103,17 @@ impl Batcher {
         Retention { ttl, dedup_window }
     }
 
-    /// Runs an operation in the group's next transaction.
+    /// Runs a request in the next transaction of its key.
     pub(super) async fn run(
         self: &Arc<Self>,
-        group: &EntityId,
-        operation: Operation,
-    ) -> Result<Outcome, Problem> {
-        // The batch may run as another member, which must not make this operation free.
-        work::charge(work_of(&operation));
+        key: &R::Key,
+        request: R,
+    ) -> Result<R::Response, Problem> {
+        // The batch may run as another member, which must not make this request free.
+        work::charge(request.work());
         let (reply, result) = oneshot::channel();
-        let waiting = Waiting { operation, account: work::account(), reply };
-        let is_idle = match self.queues.lock().entry(group.clone()) {
+        let waiting = Waiting { request, account: work::account(), reply };
+        let is_idle = match self.queues.lock().entry(key.clone()) {
             Entry::Occupied(queue) if queue.get().len() >= MAX_WAITING => {
                 return Err(codes::OVERLOADED.into());
             }
@@ -102,7 +127,7 @@ impl Batcher {
             }
         };
         if is_idle {
-            self.tasks.spawn("group-batches", Arc::clone(self).drain(group.clone()));
+            self.tasks.spawn("group-batches", Arc::clone(self).drain(key.clone()));
         }
         match timeout_at(self.timeout.deadline(), result).await {
             Ok(Ok(result)) => result,
@@ -111,38 +136,63 @@ impl Batcher {
         }
     }
 
-    /// Runs the batches of a group until no operation waits.
-    async fn drain(self: Arc<Self>, group: EntityId) {
-        while let Some(batch) = self.next_batch(&group) {
-            // A panic must not end this loop, because the group's queue would then wait forever.
-            heliograph_tasks::catch_panic("group-batch", self.run_batch(&group, batch)).await;
+    /// Runs the batches of a key until no request waits.
+    async fn drain(self: Arc<Self>, key: R::Key) {
+        while let Some(batch) = self.next_batch(&key) {
+            // A panic must not end this loop, because the key's queue would then wait forever.
+            heliograph_tasks::catch_panic("group-batch", R::run_batch(&self, &key, batch)).await;
         }
     }
 
-    /// Takes the next batch, or removes the group's queue if it is empty.
-    fn next_batch(&self, group: &EntityId) -> Option<Vec<Waiting>> {
+    /// Takes the next batch, or removes the key's queue if it is empty.
+    fn next_batch(&self, key: &R::Key) -> Option<Vec<Waiting<R>>> {
         let mut queues = self.queues.lock();
-        let queue = queues.get_mut(group)?;
+        let queue = queues.get_mut(key)?;
         queue.retain(|waiting| !waiting.reply.is_closed());
         if queue.is_empty() {
-            queues.remove(group);
+            queues.remove(key);
             return None;
         }
-        let len = batch_len(queue.iter().map(|waiting| &waiting.operation));
+        let len = R::batch_len(queue.iter().map(|waiting| &waiting.request));
         Some(queue.drain(..len).collect())
     }
+}
 
-    async fn run_batch(&self, group: &EntityId, batch: Vec<Waiting>) {
-        let (retention, mut parts) = (self.retention(), vec![batch]);
+impl Request for Operation {
+    type Key = EntityId;
+    type Response = Outcome;
+
+    fn work(&self) -> Work {
+        match &self.action {
+            Action::Send(GroupSend { messages, .. }) => Work {
+                rows: messages.len(),
+                ..Work::call(messages.iter().map(|message| message.content.len()).sum())
+            },
+            Action::ShareFile(_) | Action::Acknowledge(_) => Work { rows: 1, ..Work::call(0) },
+        }
+    }
+
+    fn batch_len<'a>(operations: impl Iterator<Item = &'a Self>) -> usize {
+        let (mut items, mut bytes) = (0, 0);
+        let fitting = operations.take_while(|operation| {
+            let Work { rows, bytes: size, .. } = operation.work();
+            (items, bytes) = (items + rows, bytes + size);
+            items <= MAX_BATCH_ITEMS && bytes <= MAX_SEND_BYTES
+        });
+        fitting.count()
+    }
+
+    async fn run_batch(batcher: &Batcher<Self>, group: &EntityId, batch: Vec<Waiting<Self>>) {
+        let (retention, mut parts) = (batcher.retention(), vec![batch]);
         while let Some(mut batch) = parts.pop() {
-            let operations: Vec<_> = batch.iter().map(|waiting| &waiting.operation).collect();
+            let operations: Vec<_> = batch.iter().map(|waiting| &waiting.request).collect();
             let body = |txn: &mut Transaction<'_>| {
                 apply(txn, &operations, retention).map(|each| Results { each })
             };
             // One client pays for the batch. If possible, it is one whose calls need not wait.
             let accounts = batch.iter().filter_map(|waiting| waiting.account.as_ref());
             let payer = accounts.min_by_key(|account| account.is_backlogged()).cloned();
-            let result = self.entities.ensure(group, self.timeout.deadline(), body);
+            let result = batcher.entities.ensure(group, batcher.timeout.deadline(), body);
             let result = work::scope(payer, result).await;
             metrics::record_group_batch();
             let results: Vec<_> = match result {
@@ -164,35 +214,52 @@ impl Batcher {
                 }
                 Err(error) => vec![Err(Problem::from(error)); batch.len()],
             };
-            for (waiting, result) in batch.into_iter().zip(results) {
-                // The caller may have timed out.
-                let _ = waiting.reply.send(result);
-            }
+            reply(batch, results);
         }
     }
 }
 
-fn work_of(operation: &Operation) -> Work {
-    match &operation.action {
-        Action::Send(GroupSend { messages, .. }) => Work {
-            rows: messages.len(),
-            ..Work::call(messages.iter().map(|message| message.content.len()).sum())
-        },
-        Action::ShareFile(_) | Action::Acknowledge(_) => Work { rows: 1, ..Work::call(0) },
+/// A read of a group's log.
+pub(super) struct Read(pub(super) UserDevice);
+
+impl Request for Read {
+    /// The group, and the position after which its log is read.
+    type Key = (EntityId, u64);
+    /// `None` if the reader needs other entries than the rest of its batch.
+    type Response = Option<Result<Page, GroupError>>;
+
+    fn work(&self) -> Work {
+        Work { rows: 1, ..Work::call(0) }
+    }
+
+    fn batch_len<'a>(reads: impl Iterator<Item = &'a Self>) -> usize {
+        reads.take(MAX_BATCH_ITEMS).count()
+    }
+
+    async fn run_batch(
+        batcher: &Batcher<Self>,
+        (group, after): &Self::Key,
+        batch: Vec<Waiting<Self>>,
+    ) {
+        let readers: Vec<_> = batch.iter().map(|waiting| &waiting.request.0).collect();
+        let body = |txn: &mut Transaction<'_>| read_logs(txn, &readers, *after);
+        let result = batcher.entities.read(group, batcher.timeout.deadline(), body);
+        // The first reader pays, because it decides which page is read.
+        let results = match work::scope(batch[0].account.clone(), result).await {
+            Ok(pages) => pages.into_iter().map(Ok).collect(),
+            Err(error) => vec![Err(Problem::from(error)); batch.len()],
+        };
+        reply(batch, results);
     }
 }
 
-fn adds_rows(waiting: &Waiting) -> bool {
-    matches!(waiting.operation.action, Action::Send(_) | Action::ShareFile(_))
+fn reply<R: Request>(batch: Vec<Waiting<R>>, results: Vec<Result<R::Response, Problem>>) {
+    for (waiting, result) in batch.into_iter().zip(results) {
+        // The caller may have timed out.
+        let _ = waiting.reply.send(result);
+    }
 }
 
-/// Returns how many of the first operations fit in one transaction. Any one operation fits.
-pub(super) fn batch_len<'a>(operations: impl Iterator<Item = &'a Operation>) -> usize {
-    let (mut items, mut bytes) = (0, 0);
-    let fitting = operations.take_while(|operation| {
-        let Work { rows, bytes: size, .. } = work_of(operation);
-        (items, bytes) = (items + rows, bytes + size);
-        items <= MAX_BATCH_ITEMS && bytes <= MAX_SEND_BYTES
-    });
-    fitting.count()
+fn adds_rows(waiting: &Waiting<Operation>) -> bool {
+    matches!(waiting.request.action, Action::Send(_) | Action::ShareFile(_))
 }

@@ -5,7 +5,7 @@
 //!
 //! - `rows`, `group`: the stored rows, and the state and steps that all transactions share.
 //! - `roster`, `commit`, `operations`, `read`, `expiry`: the transactions.
-//! - `batcher`: combines concurrent operations on one group into one transaction.
+//! - `batcher`: combines concurrent operations or reads of one group into one transaction.
 //! - `service`, `parse`, `routes`: the requests, which REST and WebSocket share.
 
 mod batcher;

@@ -64,18 +64,52 @@ pub(super) fn needs_renewal(txn: &mut Transaction<'_>, group: &Group) -> Result<
     Ok(txn.time_left(group.head.expires)? + RENEWAL_AGE <= GROUP_TTL)
 }
 
-/// Returns the entries after the position `after` that the device may read.
-pub(super) fn read_log(
+/// Returns, for each reader in order, the entries after the position `after` that it may read.
+///
+/// A transaction reads only one page, for the first reader that has access. The result is `None`
+/// for a reader that needs other entries.
+pub(super) fn read_logs(
     txn: &mut Transaction<'_>,
-    reader @ UserDevice { key, .. }: &UserDevice,
+    readers: &[&UserDevice],
     after: u64,
-) -> Result<Page, GroupError> {
+) -> Result<Vec<Option<Result<Page, GroupError>>>, TxnError> {
     let first = after.saturating_add(1);
     let eager = RowRange::new(rows::entry_key(first), "f", EAGER_ENTRIES);
-    let group = Group::load(txn, [eager, RowRange::single(rows::device_key(key))])?
-        .ok_or(GroupError::NotFound)?;
-    let Access { start, end, is_member } = group.access(txn, reader)?;
-    let (entries, more) = scan_entries(txn, first.max(start), end.position)?;
+    let devices = readers.iter().map(|reader| RowRange::single(rows::device_key(&reader.key)));
+    let Some(group) = Group::load(txn, [eager].into_iter().chain(devices))? else {
+        return Ok(vec![Some(Err(GroupError::NotFound)); readers.len()]);
+    };
+    let (mut results, mut scanned) = (Vec::new(), None);
+    for reader in readers {
+        let access = match group.access(txn, reader) {
+            Ok(access) => access,
+            Err(GroupError::Txn(error)) => return Err(error),
+            Err(error) => {
+                results.push(Some(Err(error)));
+                continue;
+            }
+        };
+        let range = (first.max(access.start), access.end.position);
+        let (scanned_range, entries) = match &mut scanned {
+            Some(scanned) => scanned,
+            None => scanned.insert((range, scan_entries(txn, range.0, range.1)?)),
+        };
+        let build = || build_page(txn, &group, (&reader.key, access), entries.clone());
+        match (*scanned_range == range).then(build) {
+            Some(Err(GroupError::Txn(error))) => return Err(error),
+            result => results.push(result),
+        }
+    }
+    Ok(results)
+}
+
+/// Adds the state that a device sees to the result of [`scan_entries`].
+fn build_page(
+    txn: &mut Transaction<'_>,
+    group: &Group,
+    (key, Access { end, is_member, .. }): (&Key, Access),
+    (entries, more): (Vec<EntryRow>, bool),
+) -> Result<Page, GroupError> {
     let roster_head = match is_member {
         true => group.head.roster_head,
         false => {
@@ -85,7 +119,7 @@ pub(super) fn read_log(
         }
     };
     let last_sent = load_device(txn, key)?.last_sent;
-    let needs_renewal = is_member && needs_renewal(txn, &group)?;
+    let needs_renewal = is_member && needs_renewal(txn, group)?;
     // This row may be newer than the head.
     let last_sent = if last_sent <= end.position { last_sent } else { 0 };
     Ok(Page { entries, more, end, roster_head, last_sent, needs_renewal })

@@ -1,6 +1,6 @@
 //! Runs the requests to a group, for both REST and WebSocket.
 
-use std::sync::Arc;
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -8,6 +8,7 @@ use heliograph_cluster_api::{
     blobs::{BlobError, BlobService, Upload},
     entities::{ChangeError, Entities, EntityError, EntityId, Transaction, TxnError},
     model::{DeviceId, MessageId},
+    work,
 };
 use heliograph_mosa_wire::groups::{
     AppendRecords, GroupCommit, GroupCommitted, GroupEntry, GroupEntryType, GroupLog, GroupSend,
@@ -18,10 +19,10 @@ use heliograph_roster::{Digest, Key, LinkProof, Record};
 use heliograph_server::{Problem, Rate, RateLimiter};
 use serde::Serialize;
 use subtle::ConstantTimeEq as _;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{
-    batcher::Batcher,
+    batcher::{Batcher, Read},
     commit::{self, Checked, NewObject},
     expiry,
     group::GroupError,
@@ -37,12 +38,15 @@ use crate::{
     files::{DownloadService, FileStore, group_files},
     metrics,
     timeout::RequestTimeout,
-    users::UserService,
+    users::{UserDevice, UserService},
     wire::signed,
 };
 
 /// Largest object that is stored in a row instead of a blob.
 const MAX_INLINE_BYTES: usize = MAX_MESSAGE_BYTES;
+
+/// Time after which a reader stops relying on a shared read. A busy node completes two within it.
+const MAX_SHARED_READ_WAIT: Duration = Duration::from_millis(100);
 
 /// Seconds of [`CREATIONS`] that one new group takes.
 const CREATION_COST: u32 = 60;
@@ -67,7 +71,8 @@ pub(crate) struct GroupService {
     timeout: RequestTimeout,
     env: Env,
     users: Arc<UserService>,
-    batcher: Arc<Batcher>,
+    batcher: Arc<Batcher<Operation>>,
+    reads: Arc<Batcher<Read>>,
     creations: RateLimiter<DeviceId>,
     files: FileStore,
     pub(super) downloads: Arc<DownloadService>,
@@ -90,6 +95,7 @@ impl GroupService {
             env: cluster.env.clone(),
             users: Arc::clone(users),
             batcher: Arc::new(Batcher::new(cluster, timeout)),
+            reads: Arc::new(Batcher::new(cluster, timeout)),
             creations: RateLimiter::new(),
             files: files.clone(),
             downloads: Arc::clone(downloads),
@@ -295,7 +301,7 @@ impl GroupService {
     ) -> Result<GroupLog, Problem> {
         let device = &self.users.authorize(caller).await?;
         let Page { entries: rows, more, end, roster_head, last_sent, needs_renewal } =
-            self.read(group, |txn| read::read_log(txn, device, after)).await?;
+            self.read_page(group, device, after).await?;
         let mut entries = Vec::with_capacity(rows.len());
         for row in rows {
             entries.push(self.load_entry(group, row, &device.key).await?);
@@ -306,6 +312,36 @@ impl GroupService {
         }
         let roster = RosterEnd { length: end.roster_length, head: roster_head };
         Ok(GroupLog { entries, more, epoch: end.epoch, position: end.position, last_sent, roster })
+    }
+
+    /// Reads a page of the log, if possible in one transaction with other readers.
+    ///
+    /// Any device can join such a transaction, and can be throttled while it pays for it. A reader
+    /// therefore starts its own transaction if the shared one is slow, full or of no use to it.
+    async fn read_page(
+        &self,
+        group: &EntityId,
+        device: &UserDevice,
+        after: u64,
+    ) -> Result<Page, Problem> {
+        let alone = self.read(group, |txn| {
+            let result = read::read_logs(txn, &[device], after)?.pop().flatten();
+            result.expect("the first reader always gets a result")
+        });
+        if work::is_backlogged() {
+            return alone.await;
+        }
+        let key = (group.clone(), after);
+        let mut shared = pin!(self.reads.run(&key, Read(device.clone())));
+        match timeout(MAX_SHARED_READ_WAIT, &mut shared).await {
+            Ok(Ok(Some(result))) => Ok(result?),
+            Ok(_) => alone.await,
+            Err(_) => tokio::select! {
+                biased; // Start no second transaction if the shared one has just finished.
+                Ok(Some(result)) = shared => Ok(result?),
+                result = alone => result,
+            },
+        }
     }
 
     pub(super) async fn acknowledge(

@@ -20,12 +20,12 @@ use heliograph_testkit::TestEntity;
 
 use super::{
     GroupHandler,
-    batcher::batch_len,
+    batcher::Request as _,
     commit::{self, NewObject},
     expiry::take_down,
     group::{GROUP_TTL, GroupError, MAX_GROUP_BYTES, MAX_SENDER_BYTES, Retention},
     operations::{Action, Operation, Outcome, apply},
-    read::{Page, RENEWAL_AGE, read_log},
+    read::{Page, RENEWAL_AGE, read_logs},
     roster::{self, Append, MAX_FORMER_MEMBERS, MAX_FOUNDING_LEAD_MS},
     rows::{
         self, End, FORMER_MEMBERS_KEY, FormerMember, FormerMembersRow, HEAD_KEY, HeadRow,
@@ -232,9 +232,17 @@ impl Fixture {
     }
 
     fn read(&mut self, reader: &str, after: u64) -> Result<Page, GroupError> {
-        let reader = &caller(reader);
-        let read = self.entity.transact(|txn| read_log(txn, reader, after));
-        read.map(|(page, _)| page)
+        self.read_together(&[reader], after).remove(0).unwrap()
+    }
+
+    fn read_together(
+        &mut self,
+        readers: &[&str],
+        after: u64,
+    ) -> Vec<Option<Result<Page, GroupError>>> {
+        let readers: Vec<_> = readers.iter().map(|reader| caller(reader)).collect();
+        let readers: Vec<_> = readers.iter().collect();
+        self.entity.transact(|txn| read_logs(txn, &readers, after)).unwrap().0
     }
 
     fn positions(&mut self, reader: &str) -> Vec<u64> {
@@ -476,7 +484,7 @@ fn largest_transactions_of_a_full_group_are_within_the_limits() {
 
     let send = |name: &&str| operation(name, group.messages(group.epoch, &[name], 1872));
     let operations: Vec<_> = names[31..].iter().map(send).collect();
-    let len = batch_len(operations.iter());
+    let len = Operation::batch_len(operations.iter());
     assert!(group.batch(&operations[..len]).iter().all(Result::is_ok));
     assert_eq!((len, group.notices().len()), (140, 256));
     group.sweep_until_empty();
@@ -527,6 +535,34 @@ fn device_that_is_added_again_keeps_its_start() {
     assert_eq!(group.positions("bob"), [added]);
     group.append("alice", invitation("bob")).unwrap();
     assert_eq!(group.positions("bob"), [added, missed]);
+}
+
+#[test]
+fn reader_in_a_batch_gets_exactly_what_it_would_get_alone() {
+    let mut group = Fixture::new(&["bob", "removed"]);
+    let first = group.send("alice", "1").unwrap();
+    group.append("alice", [Change::Remove(user("removed"))]).unwrap();
+    group.commit("alice").unwrap();
+    group.send("bob", "1").unwrap();
+    group.append("alice", invitation("latecomer")).unwrap();
+    group.commit("alice").unwrap();
+    let last = group.send("alice", "2").unwrap();
+    let names = ["alice", "bob", "removed", "latecomer", "stranger"];
+    let pairs = names.iter().flat_map(|one| names.map(|other| [*one, other]));
+    for readers in pairs {
+        for after in [0, first, last - 1, last] {
+            let results = group.read_together(&readers, after);
+            assert!(results[0].is_some(), "the first reader should be served");
+            for (reader, result) in readers.iter().zip(results) {
+                let alone = group.read(reader, after);
+                assert!(result.is_none_or(|it| it == alone), "{readers:?} after {after}");
+            }
+        }
+    }
+    let online = ["alice", "stranger", "bob", "latecomer"];
+    assert!(group.read_together(&online, last - 1).iter().all(Option::is_some));
+    let mixed = group.read_together(&["alice", "removed", "bob"], 0);
+    assert_eq!(mixed.iter().map(Option::is_some).collect::<Vec<_>>(), [true, false, true]);
 }
 
 #[test]

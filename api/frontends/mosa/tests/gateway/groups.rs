@@ -653,12 +653,13 @@ async fn members_download_a_file_that_was_shared_before_their_removal() {
 }
 
 /// A backend that counts and pauses proposals, and rejects Carol's group messages and all
-/// single-use key packages.
+/// single-use key packages. It never answers the first read of a log after position 7.
 struct Gate {
     inner: Arc<dyn EntityBackend>,
     pause: Arc<RwLock<()>>,
     proposals: Arc<AtomicUsize>,
     rejection: EntityError,
+    has_stalled: std::sync::atomic::AtomicBool,
 }
 
 impl EntityBackend for Gate {
@@ -669,6 +670,10 @@ impl EntityBackend for Gate {
         lock_for: Option<ChangeCause>,
         deadline: Instant,
     ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
+        let eighth = [&b"e"[..], &8_u64.to_be_bytes()].concat();
+        if ranges.iter().any(|range| range.from == eighth) && !self.has_stalled.swap(true, SeqCst) {
+            return Box::pin(std::future::pending());
+        }
         self.inner.read(entity, ranges, lock_for, deadline)
     }
 
@@ -772,10 +777,21 @@ pub(super) fn start_gated(
     config.mosa.request_timeout = Duration::from_secs(60);
     let server = server_builder(config).start_with(|cluster| {
         let (pause, proposals) = (Arc::clone(&pause), Arc::clone(&proposals));
-        let gate = Gate { inner: cluster.entities.backend(), pause, proposals, rejection };
+        let (inner, has_stalled) = (cluster.entities.backend(), false.into());
+        let gate = Gate { inner, pause, proposals, rejection, has_stalled };
         ClusterServices { entities: Entities::new(Arc::new(gate)), ..cluster }
     });
     (server, pause, proposals)
+}
+
+#[tokio::test]
+async fn stalled_shared_read_does_not_block_its_readers() {
+    let (server, ..) = start_gated(EntityError::Overloaded);
+    let ([alice, bob, _], epoch) = trio(&server).await;
+    let started_at = Instant::now();
+    let logs = with_timeout(async { tokio::join!(alice.log(7), bob.log(7)) }).await;
+    assert_eq!([logs.0.epoch, logs.1.epoch], [epoch; 2]);
+    assert!(started_at.elapsed() >= Duration::from_millis(100), "the first read should stall");
 }
 
 #[tokio::test]
