@@ -80,7 +80,7 @@ impl Traffic {
         }
         // Nodes collect acknowledgments for a short time before replicating them. Wait until that
         // time has passed.
-        tokio::time::sleep(Duration::from_millis(50)).await;
+        tokio::time::sleep(Duration::from_millis(130)).await;
     }
 
     async fn wait_until_applied(&self) {

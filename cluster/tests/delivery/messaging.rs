@@ -212,6 +212,9 @@ fn sim_only_offered_messages_can_be_acked() {
         connection.wait_for_messages(1).await;
         let unknown = [AckItem::Seq(Priority::Normal, 2), by_id("second")];
         assert_eq!(connection.session.acknowledge(&unknown), 0);
+        // Wait for the node's report, which keeps the mailbox's actor running. A new actor would
+        // count every stored message as offered.
+        tokio::time::sleep(Duration::from_secs(1)).await;
         drop(connection);
         // Bob has no open connection, so the next message is not sent to him. He must not be able
         // to acknowledge it before he has fetched it.

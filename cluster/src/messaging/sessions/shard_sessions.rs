@@ -15,7 +15,7 @@ use std::{
 };
 
 use heliograph_cluster_api::{CloseReason, DeliveryWindow, Push, PushSink, work::WorkAccount};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 
 use super::{
@@ -39,6 +39,9 @@ const MAX_MESSAGES_PER_SUBSCRIBE: usize = 32_768;
 /// Maximum number of sessions whose written and acknowledged messages are reported to the leader in
 /// one request.
 const MAX_UPDATE_BATCH: usize = 1024;
+/// Number of sessions from which a report is sent early. A larger report would save little, and its
+/// messages would stay in the shard's memory for longer.
+const FULL_UPDATE_BATCH: usize = 64;
 /// Maximum number of concurrent requests per shard that report written and acknowledged messages.
 /// Each request with acknowledgements waits for a Raft commit, so several requests must overlap.
 const MAX_UPDATES_IN_FLIGHT: usize = 8;
@@ -197,6 +200,11 @@ struct State {
 }
 
 impl State {
+    /// Returns `true` if a session must subscribe, or if the next report is full.
+    fn is_urgent(&self) -> bool {
+        !self.detached.is_empty() || self.dirty.len() >= FULL_UPDATE_BATCH
+    }
+
     fn take(&mut self, session_id: u64) -> Option<Arc<SessionEntry>> {
         self.dirty.remove(&session_id);
         self.received.remove(&session_id);
@@ -244,14 +252,22 @@ impl ShardSessions {
         Self { shard, state: Mutex::default(), wake, hurry, fetch_permits }
     }
 
+    /// Wakes the subscriber task after a change of `state`.
+    fn notify(&self, state: MutexGuard<'_, State>) {
+        let is_urgent = state.is_urgent();
+        drop(state);
+        self.wake.notify_one();
+        if is_urgent {
+            self.hurry.notify_one();
+        }
+    }
+
     /// Adds a client session, and schedules a request that subscribes it to its mailbox.
     pub(crate) fn add(&self, session: Arc<SessionEntry>) {
         let mut state = self.state.lock();
         state.detached.insert(session.id);
         state.sessions.insert(session.id, session);
-        drop(state);
-        self.wake.notify_one();
-        self.hurry.notify_one();
+        self.notify(state);
     }
 
     /// Removes a session and schedules a report of its closure to the leader.
@@ -265,14 +281,14 @@ impl ShardSessions {
             // when this node's lease ends.
             state.closed.pop_first();
         }
-        drop(state);
-        self.wake.notify_one();
+        self.notify(state);
     }
 
     /// Marks a session as having written or acknowledged messages to report to the shard's leader.
     pub(crate) fn mark_dirty(&self, session_id: u64) {
-        self.state.lock().dirty.insert(session_id);
-        self.wake.notify_one();
+        let mut state = self.state.lock();
+        state.dirty.insert(session_id);
+        self.notify(state);
     }
 
     /// Records that a session received a delivery from the leader, so that the next lease renewal
@@ -286,8 +302,7 @@ impl ShardSessions {
     pub(crate) fn detach(&self, session_id: u64) {
         let mut state = self.state.lock();
         state.detach(session_id);
-        drop(state);
-        self.wake.notify_one();
+        self.notify(state);
     }
 
     /// Forgets the lease from the shard's leader, and schedules all sessions to subscribe again.
@@ -298,8 +313,7 @@ impl ShardSessions {
         for session_id in session_ids {
             state.detach(session_id);
         }
-        drop(state);
-        self.wake.notify_one();
+        self.notify(state);
     }
 
     /// Returns the lease from the shard's leader that keeps the mailbox subscriptions of these
@@ -344,8 +358,7 @@ impl ShardSessions {
                 state.detach(*session_id);
             }
         }
-        drop(state);
-        self.wake.notify_one();
+        self.notify(state);
     }
 
     pub(super) fn next_subscribe_batch(&self) -> Vec<(Arc<SessionEntry>, SubscribeEntry)> {
@@ -443,8 +456,7 @@ impl ShardSessions {
             }
         }
         state.closed.extend(closed);
-        drop(state);
-        self.wake.notify_one();
+        self.notify(state);
     }
 
     /// Waits until a session may need to subscribe, or may have something to report to the shard's
@@ -456,10 +468,7 @@ impl ShardSessions {
     /// Waits until the next report should no longer be delayed: a session must subscribe, the report
     /// is full, or a session's flow control window is filling up.
     pub(super) async fn hurried(&self) {
-        let can_wait = {
-            let state = self.state.lock();
-            state.detached.is_empty() && state.dirty.len() < MAX_UPDATE_BATCH
-        };
+        let can_wait = !self.state.lock().is_urgent();
         if can_wait {
             self.hurry.notified().await;
         }
@@ -504,8 +513,7 @@ impl ShardSessions {
         let mut state = self.state.lock();
         state.dirty.extend(retry);
         state.updates_in_flight -= 1;
-        drop(state);
-        self.wake.notify_one();
+        self.notify(state);
     }
 }
 

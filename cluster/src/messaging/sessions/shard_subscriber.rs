@@ -28,10 +28,16 @@ use crate::{
     telemetry::metrics,
 };
 
-/// Interval at which a node reports written and acknowledged messages to the shard leaders. A report
-/// costs about as much as a message, so it should cover many. No client waits for it, unless the
-/// client's flow control window is filling up. In that case the report is sent at once.
-const UPDATE_INTERVAL: Duration = Duration::from_millis(20);
+/// Time per shard of the cluster between two reports of written and acknowledged messages to one
+/// leader. A report costs about as much as a message, so a node sends only about 50 per second
+/// in total, until [`MAX_UPDATE_INTERVAL`] is reached.
+///
+/// No client waits for a report, unless the client's flow control window is filling up. In that case
+/// the report is sent at once.
+const UPDATE_INTERVAL_PER_SHARD: Duration = Duration::from_millis(20);
+/// Maximum interval between two reports. It delays receipts, and a device gets the messages of this
+/// time again if its node fails.
+const MAX_UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for which the same subscribe request is retried. After that, a new request is built from
 /// the current state of the sessions.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -47,7 +53,7 @@ pub(super) struct ShardSubscriber {
     pub(super) leases: Arc<LeaseKeeper>,
     pub(super) tasks: Supervisor,
     pub(super) boot_id: u64,
-    /// The instant from which all shards of the node count `UPDATE_INTERVAL`. Their reports are
+    /// The instant from which all shards of the node count the interval. Their reports are
     /// therefore sent together, and share packets and system calls.
     pub(super) epoch: Instant,
 }
@@ -73,9 +79,11 @@ impl ShardSubscriber {
     }
 
     fn next_update_time(&self) -> Instant {
+        let shards = self.router.topology().map_or(1, |topology| topology.shard_count());
+        let interval = MAX_UPDATE_INTERVAL.min(UPDATE_INTERVAL_PER_SHARD * shards.max(1).into());
         let now = Instant::now();
-        let phase = (now - self.epoch).as_nanos() % UPDATE_INTERVAL.as_nanos();
-        now + UPDATE_INTERVAL - Duration::from_nanos(phase as u64)
+        let phase = (now - self.epoch).as_nanos() % interval.as_nanos();
+        now + interval - Duration::from_nanos(phase as u64)
     }
 
     async fn subscribe(&self, entries: Vec<(Arc<SessionEntry>, SubscribeEntry)>) {

@@ -53,7 +53,7 @@ const MAX_ENTRY_COMMANDS: usize = 4096;
 const MAX_ENTRY_BYTES: usize = 1024 * 1024;
 /// Time for which a batch that contains only background commands waits for other commands to share
 /// its Raft entry. These commands are the acknowledgments of connected clients. The client's node
-/// also batches them for up to 20 ms, so the total delay is at most 35 ms.
+/// also batches them for up to 250 ms, so the total delay is at most 265 ms.
 const ACK_LINGER: Duration = Duration::from_millis(15);
 /// Interval at which a leader checks for expired messages.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
