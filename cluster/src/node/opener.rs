@@ -155,6 +155,7 @@ impl ReplicaOpener {
         let network = GroupNetworkFactory {
             network: Arc::clone(&self.membership.network),
             group: id,
+            topology: self.membership.topology.subscribe(),
             log: log.clone(),
             snapshots: Arc::clone(&self.replicas.stores.snapshots),
             snapshot_transfers: Arc::clone(&self.snapshot_transfers),

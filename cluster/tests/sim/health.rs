@@ -303,6 +303,9 @@ fn sim_only_an_isolated_node_gives_up_its_clients() {
         assert_eq!(world.node(leader).relay().connectivity(), Connectivity::CutOff);
         world.fabric.heal();
         world.wait_until_ready().await;
+        // The node is ready as soon as one link is back. The link to the new leader has its own
+        // backoff of up to 2 s, and then needs a heartbeat.
+        sleep(Duration::from_secs(3)).await;
         assert_connected(&world, &[0, 1, 2], Duration::from_secs(2)).await;
         world.crash(others[0]);
         assert_connected(&world, &[leader, others[1]], Duration::from_secs(12)).await;

@@ -25,6 +25,7 @@ mod restore;
 mod rollback;
 mod seeds;
 mod sim_node;
+mod spare_follower;
 mod splits;
 mod world;
 mod zone_outage;

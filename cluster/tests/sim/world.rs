@@ -61,7 +61,7 @@ const SHARDS: u16 = 4;
 /// The number of replicas per shard.
 const REPLICAS: usize = 3;
 /// The number of mailboxes. One client subscribes to or polls each mailbox.
-const MAILBOXES: usize = 5;
+pub(crate) const MAILBOXES: usize = 5;
 const SENDERS: usize = 3;
 /// The number of clients that transfer money between account entities.
 const TRANSFER_CLIENTS: usize = 2;

@@ -30,7 +30,7 @@ const LANDMARK_DISTANCES: [u64; 5] = [0, 16, 64, 256, 1024];
 /// Returns the log ids after `after` at which to probe a distant follower. All of them are applied,
 /// so no later leader can replace them.
 pub(super) async fn landmarks(log: &GroupLog, after: u64) -> Vec<LogId> {
-    let applied = log.history().last().map_or(0, |position| position.index);
+    let applied = log.last_applied().map_or(0, |position| position.index);
     let mut landmarks = Vec::new();
     for index in LANDMARK_DISTANCES.map(|distance| applied.saturating_sub(distance)) {
         if index > after

@@ -107,6 +107,11 @@ impl GroupLog {
         self.record.lock().history.clone()
     }
 
+    /// Returns the position of the last applied entry.
+    pub(super) fn last_applied(&self) -> Option<LogPosition> {
+        self.record.lock().history.last()
+    }
+
     /// Adds a log entry to the summary of applied entries. Writes the summary to disk in the
     /// background if a save is due.
     pub(super) fn record_applied(&self, log_id: &LogId, commands: Option<&[u8]>) {

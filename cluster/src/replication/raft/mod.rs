@@ -27,6 +27,7 @@ mod runtime;
 pub(crate) mod samples_tests;
 mod snapshot_receiver;
 mod snapshot_sender;
+mod spare_follower;
 mod split_entry;
 mod state_machine;
 #[cfg(test)]

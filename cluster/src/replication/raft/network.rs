@@ -38,9 +38,13 @@ use super::{
         TransferResponse, VoteRequest, VoteResponse,
     },
     snapshot_sender::{SnapshotSender, SnapshotTransfers},
+    spare_follower,
     types::{CommittedLeaderId, LogId, TypeConfig, Vote, incarnation_of, node_of},
 };
-use crate::metadata::group_ids::METADATA_GROUP;
+use crate::{
+    metadata::{group_ids::METADATA_GROUP, topology::Topology},
+    runtime::watch,
+};
 
 /// The lowest rate at which a follower is assumed to receive one group's entries. The timeout of an
 /// append grows with its size at this rate.
@@ -58,6 +62,7 @@ const DISTANCE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct GroupNetworkFactory {
     pub(crate) network: Arc<dyn Network>,
     pub(crate) group: GroupId,
+    pub(crate) topology: watch::Receiver<Option<Arc<Topology>>>,
     pub(crate) log: GroupLog,
     pub(crate) snapshots: Arc<dyn SnapshotStore>,
     /// Limits the number of snapshots that the node sends at a time.
@@ -256,6 +261,17 @@ impl GroupClient {
         Ok(matches!(response, AppendResponse::Conflict))
     }
 
+    /// Returns `true` if the peer's next request can wait, because it was not needed for `request`.
+    fn is_spare(&self, request: &AppendRequest) -> bool {
+        let GroupNetworkFactory { network, group, topology, log, .. } = &self.factory;
+        let successor =
+            || spare_follower::successor(topology.borrow().as_ref()?, *group, &**network);
+        // Followers of the metadata group act on each entry.
+        *group != METADATA_GROUP
+            && spare_follower::was_unneeded(request, log.last_applied())
+            && successor().is_some_and(|successor| successor != self.target)
+    }
+
     fn shared_lane(&self) -> Lane {
         Lane::Shared(self.factory.group.0)
     }
@@ -292,6 +308,10 @@ impl Follower for AppendClient<'_> {
             client.factory.reverted.insert(client.factory.group, client.replica);
             let reason = "the peer has lost acknowledged entries and will be re-seeded";
             return Err(Unreachable::from_string(reason).into());
+        }
+        if response.is_success() && !self.is_distant() && client.is_spare(request) {
+            // openraft builds the next request when it has this response.
+            tokio::time::sleep(spare_follower::PAUSE).await;
         }
         Ok(response)
     }
@@ -395,12 +415,9 @@ mod tests {
     use openraft::{EntryPayload, entry::RaftEntry as _};
 
     use super::*;
-    use crate::{
-        replication::{
-            catch_up::CatchUpLimiter,
-            raft::types::{Entry, EntryData},
-        },
-        runtime::watch,
+    use crate::replication::{
+        catch_up::CatchUpLimiter,
+        raft::types::{Entry, EntryData},
     };
 
     const TARGET: u64 = 2 << 32;
@@ -486,6 +503,7 @@ mod tests {
         let mut factory = GroupNetworkFactory {
             network,
             group: GroupId(1),
+            topology: watch::Sender::new(None).subscribe(),
             log: GroupLog::new(
                 Arc::new(MemoryLog::new(MemoryLogDisk::new(), Box::new(|| {}))),
                 GroupId(1),
