@@ -32,8 +32,8 @@ use crate::{
 /// leader. A report costs about as much as a message, so a node sends only about 50 per second
 /// in total, until [`MAX_UPDATE_INTERVAL`] is reached.
 ///
-/// No client waits for a report, unless the client's flow control window is filling up. In that case
-/// the report is sent at once.
+/// A report is sent at once if 25% of a client's flow control window is used. Delivery therefore
+/// waits for the interval only if a message needs more than the other 75%.
 const UPDATE_INTERVAL_PER_SHARD: Duration = Duration::from_millis(20);
 /// Maximum interval between two reports. It delays receipts, and a device gets the messages of this
 /// time again if its node fails.

@@ -19,7 +19,7 @@ use crate::metadata::topology::Topology;
 /// wait for up to this long.
 pub(super) const PAUSE: Duration = Duration::from_millis(25);
 /// Number of entries in a request from which the follower may be catching up. It is half of
-/// openraft's limit.
+/// `max_payload_entries` in the node's openraft configuration.
 const CATCH_UP_ENTRIES: usize = 32;
 /// Size of a request from which the follower may be catching up. A larger batch would save nothing.
 const CATCH_UP_BYTES: usize = 64 * 1024;

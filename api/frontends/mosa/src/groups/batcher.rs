@@ -36,7 +36,7 @@ use crate::{codes, metrics, timeout::RequestTimeout, users::UserDevice};
 /// Maximum number of requests that wait for one group on one node. It allows 4 for each member.
 const MAX_WAITING: usize = 1024;
 /// Maximum number of messages, files and acknowledgments in a transaction. Each needs up to 5 rows,
-/// which leaves room for a notice to every member.
+/// which leaves room for a notice to every member. The same number of readers can share a read.
 const MAX_BATCH_ITEMS: usize = 140;
 
 /// A kind of request that can share a transaction.

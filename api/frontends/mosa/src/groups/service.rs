@@ -45,7 +45,8 @@ use crate::{
 /// Largest object that is stored in a row instead of a blob.
 const MAX_INLINE_BYTES: usize = MAX_MESSAGE_BYTES;
 
-/// Time after which a reader stops relying on a shared read. A busy node completes two within it.
+/// Time after which a reader starts its own transaction beside a shared read. It bounds the delay
+/// that another reader can cause. On a LAN, 256 members have all read within about 65 ms.
 const MAX_SHARED_READ_WAIT: Duration = Duration::from_millis(100);
 
 /// Seconds of [`CREATIONS`] that one new group takes.
