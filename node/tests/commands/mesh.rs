@@ -6,8 +6,10 @@
 use std::{
     collections::BTreeMap,
     fs,
-    io::{Read as _, Write as _},
+    io::{BufRead as _, BufReader, Read as _, Write as _},
+    net::TcpListener,
     path::Path,
+    thread,
     time::Duration,
 };
 
@@ -145,6 +147,25 @@ async fn check_reply_and_reaction(user: &MeshUser) {
 fn run_mesh(command: &[&str], target: &[&str]) -> Result<String, String> {
     let output = support::heliograph(&[&["mesh"], command, target].concat());
     if output.status.success() { Ok(utf8(&output.stdout)) } else { Err(utf8(&output.stderr)) }
+}
+
+#[test]
+fn listing_prints_first_page_before_it_gets_the_second() {
+    const PAGE: &str = r#"{"accounts": [{"account": "ann"}], "next": "ann"}"#;
+    let (dir, listener) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let (url, token) = (format!("http://{}", listener.local_addr().unwrap()), dir.path().join("t"));
+    fs::write(&token, "token").unwrap();
+    // The server exits after the first page, so the second request fails.
+    thread::spawn(move || {
+        let (stream, _) = listener.accept().unwrap();
+        BufReader::new(&stream).lines().find(|line| line.as_ref().unwrap().is_empty());
+        let length = PAGE.len();
+        write!(&stream, "HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{PAGE}").unwrap();
+    });
+    let token = token.to_str().unwrap();
+    let output =
+        support::heliograph(&["mesh", "suspensions", "--url", &url, "--token-file", token]);
+    assert!(utf8(&output.stdout).contains("\nann ") && !output.status.success(), "{output:?}");
 }
 
 /// Looks up a message, refunds two messages, grants a plan and suspends the account. `user` must

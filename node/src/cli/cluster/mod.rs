@@ -3,6 +3,7 @@
 //! - [`args`]: command-line arguments.
 //! - [`client`]: the admin client, with failover between nodes.
 //! - [`init`]: creates a cluster from nodes that have seeds.
+//! - [`listing`]: prints paginated lists.
 //! - [`render`]: formats the cluster status as text.
 //! - [`apply`], [`desired_document`]: apply a desired state from a TOML document.
 //! - [`dead_letters`]: lists, retries and drops dead letters.
@@ -24,6 +25,7 @@ mod dead_letters;
 pub(crate) mod desired_document;
 mod endpoints;
 mod init;
+pub(crate) mod listing;
 mod recover_quorum;
 mod render;
 mod salvage;

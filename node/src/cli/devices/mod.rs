@@ -4,14 +4,11 @@ mod args;
 mod import;
 mod usage;
 
-use std::io::IsTerminal as _;
-
-use anyhow::Context as _;
 use heliograph_client::{
     AdminDeviceInfo, Completion, CreatedInvitation, Invitation, InvitationList, TakeoverList,
 };
 use heliograph_cluster_api::{Quota, Size};
-use indicatif::{HumanBytes, ProgressBar};
+use indicatif::HumanBytes;
 use serde::Serialize;
 use serde_json::json;
 
@@ -24,15 +21,15 @@ use self::args::{
 use self::usage::format_kept;
 use crate::{
     cli::{
-        cluster::{AdminArgs, ClusterClient},
+        cluster::{AdminArgs, ClusterClient, listing::Listing},
         console::{
-            OutputFormat, format_duration, format_json, outln, plural, print_done, print_json,
-            print_page, print_result, progress_bar,
+            OutputFormat, format_duration, outln, plural, print_done, print_json, print_result,
+            progress_bar,
         },
         runtime::block_on,
     },
     clock,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::ExitError,
 };
 
 /// Runs `heliograph devices`.
@@ -142,46 +139,17 @@ async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Prints all devices one page at a time, because there may be millions.
 async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
-    let (client, mut cursor, mut count) = (ClusterClient::from_args(&args.admin)?, None, 0);
-    // On a terminal, the rows themselves show the progress.
-    let progress = match std::io::stdout().is_terminal() {
-        true => ProgressBar::hidden(),
-        false => progress_bar("{spinner} {human_pos} devices listed", 0),
+    let client = ClusterClient::from_args(&args.admin)?;
+    let header = format!(
+        "{:<12}  {:<15}  {:>4}  {:>17}  {:>17}  {:>17}  {:<9}  DEVICE",
+        "PSEUDONYM", "REGISTERED", "KEYS", "MAILBOX", "OUTGOING", "FILES", "STATE"
+    );
+    let fetch = async |cursor: Option<&str>| {
+        client.devices(args.show_ids, cursor).await.map(|page| (page.devices, page.next))
     };
-    loop {
-        let page = client.devices(args.show_ids, cursor.as_deref()).await?;
-        if args.admin.output == OutputFormat::Text && count == 0 && !page.devices.is_empty() {
-            outln!(
-                "{:<12}  {:<15}  {:>4}  {:>17}  {:>17}  {:>17}  {:<9}  DEVICE",
-                "PSEUDONYM",
-                "REGISTERED",
-                "KEYS",
-                "MAILBOX",
-                "OUTGOING",
-                "FILES",
-                "STATE"
-            );
-        }
-        let lines = page.devices.iter().map(|device| match args.admin.output {
-            OutputFormat::Text => format_row(device),
-            OutputFormat::Json => format_json(device),
-        });
-        let printed = progress.suspend(|| print_page(lines));
-        let is_open = printed.context("cannot write the list").or_exit(ExitReason::Unexpected)?;
-        progress.inc(page.devices.len() as u64);
-        count += page.devices.len();
-        cursor = page.next;
-        if cursor.is_none() || !is_open {
-            break;
-        }
-    }
-    progress.finish_and_clear();
-    if args.admin.output == OutputFormat::Text && count == 0 {
-        outln!("no registered devices");
-    }
-    Ok(())
+    let listing = Listing { header, format_row, if_empty: "no registered devices" };
+    listing.print(args.admin.output, fetch).await
 }
 
 async fn show_device(args: &DeviceArgs) -> Result<(), ExitError> {

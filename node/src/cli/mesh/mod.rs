@@ -14,7 +14,8 @@ use std::{
 };
 
 use heliograph_mesh_wire::api::{
-    AddGatewayRequest, GatewayCredentials, PruneAccountsRequest, PrunedAccounts,
+    AddGatewayRequest, FailingWebhook, GatewayCredentials, GatewayInfo, OrderInfo,
+    PruneAccountsRequest, PrunedAccounts,
 };
 
 pub(crate) use args::MeshArgs;
@@ -28,7 +29,7 @@ use self::{
 };
 use crate::{
     cli::{
-        cluster::ClusterClient,
+        cluster::{ClusterClient, listing::Listing},
         console::{
             OutputFormat, format_duration, outln, plural, print_done, print_json, print_result,
             shell_quote,
@@ -236,101 +237,85 @@ fn radio_settings(
 }
 
 async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
-    let list = ClusterClient::from_args(&args.admin)?.gateways().await?;
-    if args.admin.output == OutputFormat::Json {
-        print_json(&list);
-        return Ok(());
-    }
-    if list.gateways.is_empty() {
-        outln!("no gateway has connected yet: add one with `heliograph mesh gateway add`");
-        return Ok(());
-    }
-    outln!(
+    let (client, mut advice) = (ClusterClient::from_args(&args.admin)?, Vec::new());
+    let header = format!(
         "{:<9}  {:<15}  {:<15}  {:>7}  {:<12}  {:>6}  {:>11}",
-        "GATEWAY",
-        "STATUS",
-        "LAST LOGIN",
-        "QUEUED",
-        "OLDEST",
-        "RADIOS",
-        "AIRTIME/H"
+        "GATEWAY", "STATUS", "LAST LOGIN", "QUEUED", "OLDEST", "RADIOS", "AIRTIME/H"
     );
-    let now = clock::since_epoch().as_secs();
-    for gateway in &list.gateways {
-        let since = format_duration(now.saturating_sub(gateway.signed_in));
-        let since = if gateway.signed_in == 0 { "never".into() } else { format!("{since} ago") };
-        let status = label(gateway.health.diagnosis);
-        let oldest_wait =
-            gateway.waiting_since.map(|since| format_duration(now.saturating_sub(since)));
-        let oldest_wait = oldest_wait.unwrap_or_else(|| "–".to_owned());
-        let login = gateway.health.login.map(|login| format!("  login {login}"));
-        let note = login.unwrap_or_default() + if gateway.is_paused { "  paused" } else { "" };
-        let (id, waiting, radios) = (&gateway.node_id, gateway.waiting, gateway.neighbors);
-        let airtime = format!("{} s", gateway.airtime_seconds);
-        outln!(
-            "{id:<9}  {status:<15}  {since:<15}  {waiting:>7}  {oldest_wait:<12}  {radios:>6}  \
-             {airtime:>11}{note}"
-        );
-    }
-    for gateway in &list.gateways {
-        if !gateway.health.diagnosis.is_working() || !gateway.health.unadmitted.is_empty() {
-            outln!("\n{}:", gateway.node_id);
-            print_wrapped("  ", &gateway.health.advice);
+    let fetch = async |cursor: Option<&str>| {
+        let (gateways, next) = client.gateways(cursor).await?;
+        for GatewayInfo { node_id, health, .. } in &gateways {
+            if !health.diagnosis.is_working() || !health.unadmitted.is_empty() {
+                advice.push((*node_id, health.advice.clone()));
+            }
+        }
+        Ok((gateways, next))
+    };
+    let if_empty = "no gateway has connected yet: add one with `heliograph mesh gateway add`";
+    Listing { header, format_row: format_gateway, if_empty }
+        .print(args.admin.output, fetch)
+        .await?;
+    if args.admin.output == OutputFormat::Text {
+        for (node_id, text) in advice {
+            outln!("\n{node_id}:");
+            print_wrapped("  ", &text);
         }
     }
     Ok(())
 }
 
-async fn list_orders(args: &ListArgs) -> Result<(), ExitError> {
-    let list = ClusterClient::from_args(&args.admin)?.orders().await?;
-    if args.admin.output == OutputFormat::Json {
-        print_json(&list);
-        return Ok(());
-    }
-    if list.orders.is_empty() {
-        outln!("all orders are settled");
-        return Ok(());
-    }
-    outln!("{:<32}  {:<5}  {:<12}  {:>15}  INVOICE", "ORDER", "STATE", "CREATED", "AMOUNT");
+fn format_gateway(gateway: &GatewayInfo) -> String {
     let now = clock::since_epoch().as_secs();
-    for order in &list.orders {
-        let created = format!("{} ago", format_duration(now.saturating_sub(order.created)));
-        let amount = format!("{} {}", order.summary.amount, order.summary.currency);
-        let invoice = order.invoice_id.as_deref().unwrap_or("–");
-        let note = if order.is_overpaid { "  overpaid" } else { "" };
-        outln!(
-            "{:<32}  {:<5}  {created:<12}  {amount:>15}  {invoice}{note}",
-            order.summary.order_id,
-            order.summary.state
-        );
-    }
-    Ok(())
+    let since = format_duration(now.saturating_sub(gateway.signed_in));
+    let since = if gateway.signed_in == 0 { "never".into() } else { format!("{since} ago") };
+    let status = label(gateway.health.diagnosis);
+    let oldest_wait = gateway.waiting_since.map(|since| format_duration(now.saturating_sub(since)));
+    let oldest_wait = oldest_wait.unwrap_or_else(|| "–".to_owned());
+    let login = gateway.health.login.map(|login| format!("  login {login}"));
+    let note = login.unwrap_or_default() + if gateway.is_paused { "  paused" } else { "" };
+    let (id, waiting, radios) = (&gateway.node_id, gateway.waiting, gateway.neighbors);
+    let airtime = format!("{} s", gateway.airtime_seconds);
+    format!(
+        "{id:<9}  {status:<15}  {since:<15}  {waiting:>7}  {oldest_wait:<12}  {radios:>6}  \
+         {airtime:>11}{note}"
+    )
+}
+
+async fn list_orders(args: &ListArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(&args.admin)?;
+    let header =
+        format!("{:<32}  {:<5}  {:<12}  {:>15}  INVOICE", "ORDER", "STATE", "CREATED", "AMOUNT");
+    let listing = Listing { header, format_row: format_order, if_empty: "all orders are settled" };
+    listing.print(args.admin.output, async |cursor| client.orders(cursor).await).await
+}
+
+fn format_order(order: &OrderInfo) -> String {
+    let now = clock::since_epoch().as_secs();
+    let created = format!("{} ago", format_duration(now.saturating_sub(order.created)));
+    let amount = format!("{} {}", order.summary.amount, order.summary.currency);
+    let invoice = order.invoice_id.as_deref().unwrap_or("–");
+    let note = if order.is_overpaid { "  overpaid" } else { "" };
+    let (id, state) = (&order.summary.order_id, &order.summary.state);
+    format!("{id:<32}  {state:<5}  {created:<12}  {amount:>15}  {invoice}{note}")
 }
 
 async fn list_failing_webhooks(args: &ListArgs) -> Result<(), ExitError> {
-    let list = ClusterClient::from_args(&args.admin)?.failing_webhooks().await?;
-    if args.admin.output == OutputFormat::Json {
-        print_json(&list);
-        return Ok(());
-    }
-    if list.webhooks.is_empty() {
-        outln!("no failing webhooks");
-        return Ok(());
-    }
-    outln!("{:<16}  {:<43}  {:>8}  {:<12}  HOST", "WEBHOOK", "ACCOUNT", "FAILURES", "NEXT RETRY");
+    let client = ClusterClient::from_args(&args.admin)?;
+    let header = format!(
+        "{:<16}  {:<43}  {:>8}  {:<12}  HOST",
+        "WEBHOOK", "ACCOUNT", "FAILURES", "NEXT RETRY"
+    );
+    let listing = Listing { header, format_row: format_webhook, if_empty: "no failing webhooks" };
+    listing.print(args.admin.output, async |cursor| client.failing_webhooks(cursor).await).await
+}
+
+fn format_webhook(webhook: &FailingWebhook) -> String {
     let now = clock::since_epoch().as_secs();
-    for webhook in &list.webhooks {
-        let next =
-            webhook.next.map(|next| format!("in {}", format_duration(next.saturating_sub(now))));
-        let next = next.unwrap_or_else(|| "off".to_owned());
-        let (id, account, host) = (&webhook.webhook_id, &webhook.account, webhook.host.as_deref());
-        outln!(
-            "{id:<16}  {account:<43}  {:>8}  {next:<12}  {}",
-            webhook.failures,
-            host.unwrap_or("–")
-        );
-    }
-    Ok(())
+    let next = webhook.next.map(|next| format!("in {}", format_duration(next.saturating_sub(now))));
+    let next = next.unwrap_or_else(|| "off".to_owned());
+    let (id, account, failures) = (&webhook.webhook_id, &webhook.account, webhook.failures);
+    let host = webhook.host.as_deref().unwrap_or("–");
+    format!("{id:<16}  {account:<43}  {failures:>8}  {next:<12}  {host}")
 }
 
 async fn set_gateway_paused(args: &GatewayArgs, is_paused: bool) -> Result<(), ExitError> {

@@ -1,38 +1,21 @@
 //! The admin API requests of `heliograph mesh`.
 
-use heliograph_client::{AdminClient, ClientError};
+use heliograph_client::AdminClient;
 use heliograph_mesh_wire::api::{
-    AccountStatus, AccountStatusList, AddGatewayRequest, FailingWebhookList, ForgottenRadioKey,
-    GatewayCredentials, GatewayInfo, GatewayList, GrantResponse, MessageStatus, OrderList,
-    PruneAccountsRequest, PrunedAccounts,
+    AccountStatus, AccountStatusList, AddGatewayRequest, FailingWebhook, ForgottenRadioKey,
+    GatewayCredentials, GatewayInfo, GrantResponse, MessageStatus, OrderInfo, PruneAccountsRequest,
+    PrunedAccounts,
 };
 
 use crate::{
-    cli::cluster::client::{ClusterClient, can_retry_idempotent, was_not_executed},
+    cli::cluster::{
+        client::{ClusterClient, can_retry_idempotent, was_not_executed},
+        listing::Page,
+    },
     exit::ExitError,
 };
 
 impl ClusterClient {
-    /// Returns the items of all pages. `page` returns one page's items and the next cursor.
-    async fn collect_mesh_pages<T, F>(
-        &self,
-        page: impl Fn(AdminClient, Option<String>) -> F,
-    ) -> Result<Vec<T>, ExitError>
-    where
-        F: Future<Output = Result<(Vec<T>, Option<String>), ClientError>>,
-    {
-        let (mut items, mut cursor) = (Vec::new(), None);
-        loop {
-            let result = self.try_call_idempotent(|client| page(client, cursor.clone())).await;
-            let (page, next) = result.map_err(|error| self.remote_error(error))?;
-            items.extend(page);
-            if next.is_none() {
-                return Ok(items);
-            }
-            cursor = next;
-        }
-    }
-
     /// Authorizes a radio as a Meshtastic gateway and returns its credentials.
     pub(super) async fn add_gateway(
         &self,
@@ -58,28 +41,32 @@ impl ClusterClient {
             .await
     }
 
-    /// Lists the orders for subscription plans whose payment is incomplete or too high.
-    pub(super) async fn orders(&self) -> Result<OrderList, ExitError> {
-        let page = async |client: AdminClient, cursor: Option<String>| {
-            client.orders(cursor.as_deref()).await.map(|page| (page.orders, page.next))
-        };
-        Ok(OrderList { orders: self.collect_mesh_pages(page).await?, next: None })
+    /// Returns one page of the orders whose payment is incomplete or too high.
+    pub(super) async fn orders(&self, cursor: Option<&str>) -> Result<Page<OrderInfo>, ExitError> {
+        let page =
+            self.call(can_retry_idempotent, async |client| client.orders(cursor).await).await?;
+        Ok((page.orders, page.next))
     }
 
-    /// Lists webhooks whose deliveries are failing.
-    pub(super) async fn failing_webhooks(&self) -> Result<FailingWebhookList, ExitError> {
-        let page = async |client: AdminClient, cursor: Option<String>| {
-            client.failing_webhooks(cursor.as_deref()).await.map(|page| (page.webhooks, page.next))
-        };
-        Ok(FailingWebhookList { webhooks: self.collect_mesh_pages(page).await?, next: None })
+    /// Returns one page of the webhooks whose deliveries are failing.
+    pub(super) async fn failing_webhooks(
+        &self,
+        cursor: Option<&str>,
+    ) -> Result<Page<FailingWebhook>, ExitError> {
+        let page = self
+            .call(can_retry_idempotent, async |client| client.failing_webhooks(cursor).await)
+            .await?;
+        Ok((page.webhooks, page.next))
     }
 
-    /// Lists the Meshtastic gateways.
-    pub(super) async fn gateways(&self) -> Result<GatewayList, ExitError> {
-        let page = async |client: AdminClient, cursor: Option<String>| {
-            client.gateways(cursor.as_deref()).await.map(|page| (page.gateways, page.next))
-        };
-        Ok(GatewayList { gateways: self.collect_mesh_pages(page).await?, next: None })
+    /// Returns one page of the Meshtastic gateways.
+    pub(super) async fn gateways(
+        &self,
+        cursor: Option<&str>,
+    ) -> Result<Page<GatewayInfo>, ExitError> {
+        let page =
+            self.call(can_retry_idempotent, async |client| client.gateways(cursor).await).await?;
+        Ok((page.gateways, page.next))
     }
 
     /// Returns the status and diagnosis of a Meshtastic gateway radio.
@@ -113,12 +100,15 @@ impl ClusterClient {
         self.call(can_retry_idempotent, set).await
     }
 
-    /// Lists the suspended accounts.
-    pub(super) async fn suspensions(&self) -> Result<AccountStatusList, ExitError> {
-        let page = async |client: AdminClient, cursor: Option<String>| {
-            client.suspensions(cursor.as_deref()).await.map(|page| (page.accounts, page.next))
-        };
-        Ok(AccountStatusList { accounts: self.collect_mesh_pages(page).await?, next: None })
+    /// Returns one page of the suspended accounts.
+    pub(super) async fn suspensions(
+        &self,
+        cursor: Option<&str>,
+    ) -> Result<Page<AccountStatus>, ExitError> {
+        let page = self
+            .call(can_retry_idempotent, async |client| client.suspensions(cursor).await)
+            .await?;
+        Ok((page.accounts, page.next))
     }
 
     /// Lists the accounts behind a node id.
@@ -141,7 +131,7 @@ impl ClusterClient {
         request: &PruneAccountsRequest,
     ) -> Result<PrunedAccounts, ExitError> {
         let prune = async |client: AdminClient| client.prune_mesh_accounts(request).await;
-        self.try_call_idempotent(prune).await.map_err(|error| self.remote_error(error))
+        self.call(can_retry_idempotent, prune).await
     }
 
     /// Forgets the key that is pinned for a Meshtastic radio, and pins `replacement` if it is set.

@@ -1,12 +1,12 @@
 //! The `heliograph mesh` commands that find and suspend the accounts of web users.
 
-use heliograph_mesh_wire::api::AccountStatusList;
+use heliograph_mesh_wire::api::AccountStatus;
 
 use super::args::{AccountsArgs, ListArgs, SuspendArgs};
 use crate::{
     cli::{
-        cluster::ClusterClient,
-        console::{OutputFormat, format_duration, outln, print_json, print_result, sanitize},
+        cluster::{ClusterClient, listing::Listing},
+        console::{format_duration, print_result, sanitize},
     },
     clock,
     exit::ExitError,
@@ -27,35 +27,31 @@ pub(super) async fn set_suspended(args: &SuspendArgs, is_suspended: bool) -> Res
 }
 
 pub(super) async fn list(args: &ListArgs) -> Result<(), ExitError> {
-    let list = ClusterClient::from_args(&args.admin)?.suspensions().await?;
-    print_accounts(args.admin.output, &list, "no account is suspended");
-    Ok(())
+    let client = ClusterClient::from_args(&args.admin)?;
+    let listing = account_listing("no account is suspended");
+    listing.print(args.admin.output, async |cursor| client.suspensions(cursor).await).await
 }
 
 pub(super) async fn find_accounts(args: &AccountsArgs) -> Result<(), ExitError> {
-    let list = ClusterClient::from_args(&args.admin)?.node_accounts(&args.node).await?;
+    let client = ClusterClient::from_args(&args.admin)?;
     let if_empty = "no account owns this node id or has recently sent it an unencrypted message";
-    print_accounts(args.admin.output, &list, if_empty);
-    Ok(())
+    let fetch =
+        async |_: Option<&str>| Ok((client.node_accounts(&args.node).await?.accounts, None));
+    account_listing(if_empty).print(args.admin.output, fetch).await
 }
 
-fn print_accounts(output: OutputFormat, list: &AccountStatusList, if_empty: &str) {
-    if output == OutputFormat::Json {
-        return print_json(list);
-    }
-    if list.accounts.is_empty() {
-        outln!("{if_empty}");
-        return;
-    }
-    outln!("{:<43}  {:<9}  {:<15}  NAME", "ACCOUNT", "NODE", "SUSPENDED");
+fn account_listing(if_empty: &'static str) -> Listing<AccountStatus> {
+    let header = format!("{:<43}  {:<9}  {:<15}  NAME", "ACCOUNT", "NODE", "SUSPENDED");
+    Listing { header, format_row: format_account, if_empty }
+}
+
+fn format_account(status: &AccountStatus) -> String {
     let now = clock::since_epoch().as_secs();
-    for status in &list.accounts {
-        let node = status.node_id.map_or_else(|| "–".to_owned(), |id| id.to_string());
-        let since = status.suspended_since.map_or_else(
-            || "no".to_owned(),
-            |since| format!("{} ago", format_duration(now.saturating_sub(since))),
-        );
-        let name = sanitize(status.name.as_deref().unwrap_or("–"));
-        outln!("{:<43}  {node:<9}  {since:<15}  {name}", status.account);
-    }
+    let node = status.node_id.map_or_else(|| "–".to_owned(), |id| id.to_string());
+    let since = status.suspended_since.map_or_else(
+        || "no".to_owned(),
+        |since| format!("{} ago", format_duration(now.saturating_sub(since))),
+    );
+    let name = sanitize(status.name.as_deref().unwrap_or("–"));
+    format!("{:<43}  {node:<9}  {since:<15}  {name}", status.account)
 }

@@ -1,0 +1,61 @@
+//! Prints the admin API's paginated lists.
+
+use std::io::IsTerminal as _;
+
+use anyhow::Context as _;
+use indicatif::ProgressBar;
+use serde::Serialize;
+
+use crate::{
+    cli::console::{OutputFormat, format_json, outln, print_page, progress_bar},
+    exit::{ExitError, ExitReason, OrExit as _},
+};
+
+/// The items of one page, and the cursor of the next page if there is one.
+pub(crate) type Page<T> = (Vec<T>, Option<String>);
+
+/// The text format of a list.
+pub(crate) struct Listing<T> {
+    pub(crate) header: String,
+    pub(crate) format_row: fn(&T) -> String,
+    /// The line that replaces the table if the list is empty.
+    pub(crate) if_empty: &'static str,
+}
+
+impl<T: Serialize> Listing<T> {
+    /// Prints each page as soon as it arrives, because a list may have millions of items. The JSON
+    /// format has one item per line.
+    pub(crate) async fn print(
+        self,
+        output: OutputFormat,
+        mut fetch: impl AsyncFnMut(Option<&str>) -> Result<Page<T>, ExitError>,
+    ) -> Result<(), ExitError> {
+        let (mut header, format_item): (_, fn(&T) -> String) = match output {
+            OutputFormat::Text => (Some(self.header), self.format_row),
+            OutputFormat::Json => (None, |item| format_json(item)),
+        };
+        // On a terminal, the rows themselves show the progress.
+        let progress = match std::io::stdout().is_terminal() {
+            true => ProgressBar::hidden(),
+            false => progress_bar("{spinner} {human_pos} listed", 0),
+        };
+        let mut cursor = None;
+        loop {
+            let (items, next) = fetch(cursor.as_deref()).await?;
+            let header = header.take_if(|_| !items.is_empty());
+            let lines = header.into_iter().chain(items.iter().map(format_item));
+            let printed = progress.suspend(|| print_page(lines)).context("cannot write the list");
+            let is_open = printed.or_exit(ExitReason::Unexpected)?;
+            progress.inc(items.len() as u64);
+            cursor = next;
+            if cursor.is_none() || !is_open {
+                break;
+            }
+        }
+        progress.finish_and_clear();
+        if header.is_some() {
+            outln!("{}", self.if_empty);
+        }
+        Ok(())
+    }
+}
