@@ -54,9 +54,8 @@ dist:
 
 # Run a load test against a release build, for example: just load closed --in-flight 128
 load *ARGS:
-    api/clients/mls/build-wasm
-    cargo build --profile dist --locked -p heliograph-node --no-default-features --features dist
-    cargo run --profile dist --locked -p heliograph-chaos-tests --no-default-features --features jemalloc --bin load -- {{ARGS}}
+    .ci/build-release
+    target/dist/load {{ARGS}}
 
 # Run the checks that take hours. They must pass before a release.
 night:

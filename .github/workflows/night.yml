@@ -21,7 +21,7 @@ jobs:
   build:
     name: Build the release binaries
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 240
     container: rust:1-bookworm
     outputs:
       steps: ${{ steps.list.outputs.steps }}

@@ -67,7 +67,7 @@ jobs:
           # The other SDK packages do not depend on the architecture.
           - { arch: arm64, runner: ubuntu-24.04-arm, sdks: python_mls }
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 120
+    timeout-minutes: 240
     # The binaries need the C library of this Debian release or a newer one.
     container: rust:1-bookworm
     steps:

@@ -7,7 +7,7 @@ runs:
     - shell: bash
       run: |
         git config --global --add safe.directory "$GITHUB_WORKSPACE"
-        rustup component add clippy rustfmt
+        rustup component add clippy llvm-tools rustfmt
         rustup target add wasm32-unknown-unknown
     - uses: actions/setup-node@v5
       with:

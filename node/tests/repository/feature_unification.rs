@@ -80,7 +80,7 @@ fn released_programs_have_no_test_doubles() {
     for name in ["tokio ", "heliograph-storage ", "heliograph-transport "] {
         assert!(development.contains(name), "{name}should be shared with the tests: {development}");
     }
-    // `.ci/dist` builds these packages together, which unifies their features.
+    // `.ci/build-release` builds these packages together, which unifies their features.
     let release = "--no-default-features -p heliograph-node -p heliograph-chaos-tests \
         -p heliograph-group --features heliograph-node/dist";
     assert_eq!(doubles(&Vec::from_iter(release.split(' '))), [""; 0]);
