@@ -38,12 +38,10 @@ pub(crate) fn parse_frame(object: &JsonObject<'_>) -> Result<(EntityId, GroupReq
     let request = match object.string("type").ok().flatten().as_deref() {
         Some("group_send") => GroupRequest::Send(parse_send(object)?),
         Some("group_commit") => GroupRequest::Commit(parse_commit(object)?),
-        _ => GroupRequest::Read(
-            object
-                .integer("after", "must be a whole number")
-                .map_err(|error| vec![error])?
-                .unwrap_or_default(),
-        ),
+        _ => {
+            let after = object.integer("after", "must be a whole number");
+            GroupRequest::Read(after.map_err(|error| vec![error])?.unwrap_or_default())
+        }
     };
     Ok((group, request))
 }
@@ -55,10 +53,8 @@ pub(crate) fn parse_group_id(id: Option<&str>) -> Result<EntityId, Problem> {
 }
 
 fn query_value<'a>(query: &'a str, name: &str) -> Option<std::borrow::Cow<'a, str>> {
-    form_urlencoded::parse(query.as_bytes())
-        .filter(|(key, _)| key == name)
-        .last()
-        .map(|(_, value)| value)
+    let values = form_urlencoded::parse(query.as_bytes()).filter(|(key, _)| key == name);
+    values.last().map(|(_, value)| value)
 }
 
 /// Parses a query parameter that is a whole number, and defaults to 0.
@@ -80,41 +76,49 @@ pub(super) fn parse_link(query: &str) -> Result<Option<LinkProof>, Problem> {
 }
 
 pub(super) fn parse_append(object: &JsonObject<'_>) -> Result<AppendRecords, Problem> {
-    let index = object.integer::<u32>("index", "must be a whole number");
     Ok(validated!(AppendRecords {
-        index: index.and_then(|index| index
-            .map(|index| index as usize)
-            .ok_or_else(|| missing_field("index"))),
+        index: object.number::<u32>("index").map(|index| index as usize),
         records: parse_records(object),
     })?)
 }
 
-fn parse_records(object: &JsonObject<'_>) -> Result<Vec<RosterRecord>, FieldErrors> {
-    let (name, expected) = ("records", "must be an array of {record, receipt}");
+/// Parses a required array of 1 to `max_items` objects. `expected` is the error detail for a value
+/// of the wrong type.
+fn parse_objects<T>(
+    object: &JsonObject<'_>,
+    name: &'static str,
+    expected: &'static str,
+    max_items: usize,
+    mut parse: impl FnMut(&JsonObject<'_>) -> Result<T, FieldErrors>,
+) -> Result<Vec<T>, FieldErrors> {
     let items = object.optional::<Vec<&RawValue>>(name, expected)?.unwrap_or_default();
     if items.is_empty() {
         return Err(missing_field(name).into());
     }
-    if items.len() > MAX_REQUEST_RECORDS {
-        return Err(field_error(name, "too_many", "must contain at most 64 records").into());
+    if items.len() > max_items {
+        let detail = format!("must contain at most {max_items} {name}");
+        return Err(field_error(name, "too_many", detail).into());
     }
-    let parse = |item: &RawValue| {
-        let item: JsonObject<'_> = serde_json::from_str(item.get())
-            .map_err(|_| field_error(name, "wrong_type", expected))?;
+    let wrong_type = |_| field_error(name, "wrong_type", expected);
+    items.iter().map(|item| parse(&serde_json::from_str(item.get()).map_err(wrong_type)?)).collect()
+}
+
+fn parse_records(object: &JsonObject<'_>) -> Result<Vec<RosterRecord>, FieldErrors> {
+    let expected = "must be an array of {record, receipt}";
+    parse_objects(object, "records", expected, MAX_REQUEST_RECORDS, |item| {
         validated!(RosterRecord {
-            record: opaque::parse_optional(&item, "record")
+            record: opaque::parse_optional(item, "record")
                 .and_then(|record| record.ok_or_else(|| missing_field("record"))),
-            receipt: opaque::parse_optional(&item, "receipt"),
+            receipt: opaque::parse_optional(item, "receipt"),
         })
-    };
-    items.into_iter().map(parse).collect()
+    })
 }
 
 pub(super) fn parse_commit(object: &JsonObject<'_>) -> Result<GroupCommit, Problem> {
     let optional = |name| object.has(name).then(|| parse_bytes(object, name)).transpose();
     let request = validated!(GroupCommit {
         id: object.message_id("id"),
-        epoch: parse_epoch(object),
+        epoch: object.number("epoch"),
         roster: signed::parse_field(object, "roster"),
         last_sent: object.integer("last_sent", "must be a whole number"),
         commit: parse_bytes(object, "commit"),
@@ -130,7 +134,7 @@ pub(super) fn parse_commit(object: &JsonObject<'_>) -> Result<GroupCommit, Probl
 
 pub(super) fn parse_send(object: &JsonObject<'_>) -> Result<GroupSend, Problem> {
     let request = validated!(GroupSend {
-        epoch: parse_epoch(object),
+        epoch: object.number("epoch"),
         roster: signed::parse_field(object, "roster"),
         last_sent: object.integer("last_sent", "must be a whole number"),
         silent: object.flag("silent"),
@@ -146,32 +150,17 @@ pub(super) fn parse_send(object: &JsonObject<'_>) -> Result<GroupSend, Problem> 
 }
 
 fn parse_messages(object: &JsonObject<'_>) -> Result<Vec<GroupMessage>, FieldErrors> {
-    let (name, expected) = ("messages", "must be an array of {id, content}");
-    let items = object.optional::<Vec<&RawValue>>(name, expected)?.unwrap_or_default();
-    if items.is_empty() {
-        return Err(missing_field(name).into());
-    }
-    if items.len() > MAX_SEND_MESSAGES {
-        return Err(field_error(name, "too_many", "must contain at most 64 messages").into());
-    }
-    let (mut messages, mut ids) = (Vec::new(), BTreeSet::new());
-    for item in items {
-        let item: JsonObject<'_> = serde_json::from_str(item.get())
-            .map_err(|_| field_error(name, "wrong_type", expected))?;
+    let (expected, mut ids) = ("must be an array of {id, content}", BTreeSet::new());
+    parse_objects(object, "messages", expected, MAX_SEND_MESSAGES, |item| {
         let message = validated!(GroupMessage {
             id: item.message_id("id"),
-            content: parse_bytes(&item, "content"),
+            content: parse_bytes(item, "content"),
         })?;
-        if !ids.insert(message.id.clone()) {
-            return Err(field_error(name, "invalid", "must not contain an id twice").into());
+        match ids.insert(message.id.clone()) {
+            true => Ok(message),
+            false => Err(field_error("messages", "invalid", "must not contain an id twice").into()),
         }
-        messages.push(message);
-    }
-    Ok(messages)
-}
-
-fn parse_epoch(object: &JsonObject<'_>) -> Result<u64, FieldError> {
-    object.integer("epoch", "must be a whole number")?.ok_or_else(|| missing_field("epoch"))
+    })
 }
 
 fn parse_devices(object: &JsonObject<'_>, name: &'static str) -> Result<Vec<Key>, FieldError> {

@@ -124,6 +124,11 @@ impl<'a> JsonObject<'a> {
         })
     }
 
+    /// Parses a required integer field.
+    pub(crate) fn number<T: TryFrom<u64>>(&self, name: &'static str) -> Result<T, FieldError> {
+        self.integer(name, "must be a whole number")?.ok_or_else(|| missing_field(name))
+    }
+
     /// Parses an optional string field. A number counts as the string of its digits.
     pub(crate) fn string(&self, name: &'static str) -> Result<Option<Cow<'a, str>>, FieldError> {
         self.converted(name, "must be a string", loose::text)

@@ -2,7 +2,6 @@
 
 use std::{io::Write as _, time::Duration};
 
-use bytes::Bytes;
 use heliograph_cluster_api::{
     AckItem, Settings,
     model::{DeviceId, Message, MessageId, Priority},
@@ -22,6 +21,7 @@ use crate::{
         },
         interoperable::{MAX_DEPTH, is_interoperable},
         metadata,
+        opaque::parse_bytes,
     },
 };
 
@@ -41,7 +41,7 @@ impl MessageRequest {
     /// Parses a send request and validates every field against the cluster settings. Generates a
     /// message id if the request has none.
     pub(crate) fn parse(object: &JsonObject<'_>, settings: &Settings) -> Result<Self, Problem> {
-        let content = parse_content(object);
+        let content = parse_bytes(object, "content");
         if content.as_ref().is_ok_and(|content| content.len() > settings.message_size) {
             return Err(content_too_large(settings));
         }
@@ -123,15 +123,6 @@ fn collect_extra_fields(object: &JsonObject<'_>) -> Result<String, Problem> {
     Ok(String::from_utf8(extra_fields).expect("JSON is valid UTF-8"))
 }
 
-fn parse_content(object: &JsonObject<'_>) -> Result<Bytes, FieldError> {
-    match object.base64("content")? {
-        content if content.is_empty() => {
-            Err(field_error("content", "invalid", "must not be empty"))
-        }
-        content => Ok(content.into()),
-    }
-}
-
 /// Parses the optional `ttl_seconds` field, which must not exceed `max_ttl`.
 pub(crate) fn parse_ttl(
     object: &JsonObject<'_>,
@@ -156,13 +147,9 @@ pub(crate) fn parse_acknowledgement(object: &JsonObject<'_>) -> Result<Vec<AckIt
     if !["message_ids", "message_id", "seqs"].into_iter().any(|name| object.has(name)) {
         errors.push(missing_field("message_ids"));
     }
-    let expected = "must be an array of strings";
-    if let Some(ids) = errors.check(object.strings("message_ids", expected)) {
-        for id in ids.iter().take(MAX_ACK_ITEMS + 1) {
-            items.extend(
-                errors.check(parse_delivered_message_id("message_ids", id)).map(AckItem::Id),
-            );
-        }
+    let ids = errors.check(object.strings("message_ids", "must be an array of strings"));
+    for id in ids.iter().flatten().take(MAX_ACK_ITEMS + 1) {
+        items.extend(errors.check(parse_delivered_message_id("message_ids", id)).map(AckItem::Id));
     }
     if let Some(Some(id)) = errors.check(object.string("message_id")) {
         items.extend(errors.check(parse_delivered_message_id("message_id", &id)).map(AckItem::Id));

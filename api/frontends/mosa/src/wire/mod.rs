@@ -1,7 +1,7 @@
 //! Parsing and serialization of the MOSA wire format: headers, JSON fields, messages and Base64.
 
 pub(crate) mod base64;
-pub(crate) mod complexity;
+mod complexity;
 pub(crate) mod fields;
 pub(crate) mod headers;
 mod interoperable;
