@@ -4,10 +4,9 @@
 
 use std::{fmt, time::Duration};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_mosa_wire::status::IceServer;
 use ring::hmac;
-
-use crate::wire::base64;
 
 /// Lifetime of the TURN credentials issued to a device.
 const TURN_CREDENTIAL_TTL: Duration = Duration::from_secs(24 * 60 * 60);
@@ -37,9 +36,7 @@ impl TurnSecret {
     /// Derives the TURN password for a username that starts with its expiry time in Unix seconds.
     /// The scheme is draft-uberti-behave-turn-rest-00, which coturn calls `use-auth-secret`.
     pub fn password(&self, username: &str) -> String {
-        let mut password = Vec::new();
-        base64::encode_into(hmac::sign(&self.0, username.as_bytes()).as_ref(), &mut password);
-        String::from_utf8(password).expect("Base64 is ASCII")
+        STANDARD.encode(hmac::sign(&self.0, username.as_bytes()))
     }
 }
 
@@ -62,11 +59,8 @@ impl IceServers<'_> {
     pub(crate) fn list(&self, pseudonym: Option<&str>, now_ms: u64) -> Vec<IceServer> {
         let mut servers = Vec::new();
         if !self.stun_urls.is_empty() {
-            servers.push(IceServer {
-                urls: self.stun_urls.clone(),
-                username: None,
-                credential: None,
-            });
+            let urls = self.stun_urls.clone();
+            servers.push(IceServer { urls, username: None, credential: None });
         }
         if self.has_turn()
             && let (Some(pseudonym), Some(secret)) = (pseudonym, self.turn_secret)

@@ -77,10 +77,7 @@ impl RecipientCipher {
     /// the one for which this cipher was created.
     fn key_range(&self) -> [String; 2] {
         let prefix = blake3::keyed_hash(&self.0, b"").to_hex();
-        [
-            format!("{}{}/", MESSAGE_RANGE[0], &prefix[..32]),
-            format!("{}{}0", MESSAGE_RANGE[0], &prefix[..32]),
-        ]
+        ['/', '0'].map(|end| format!("{}{}{end}", MESSAGE_RANGE[0], &prefix[..32]))
     }
 
     fn key(&self) -> LessSafeKey {
@@ -95,13 +92,9 @@ impl RecipientCipher {
         let hash = blake3::keyed_hash(&self.0, recipient.as_str().as_bytes());
         let nonce = *hash.as_bytes().first_chunk().expect("a BLAKE3 hash is longer than a nonce");
         let mut ciphertext = recipient.as_str().as_bytes().to_vec();
-        self.key()
-            .seal_in_place_append_tag(
-                Nonce::assume_unique_for_key(nonce),
-                Aad::empty(),
-                &mut ciphertext,
-            )
-            .expect("a device id is far below the cipher's size limit");
+        let unique = Nonce::assume_unique_for_key(nonce);
+        let sealed = self.key().seal_in_place_append_tag(unique, Aad::empty(), &mut ciphertext);
+        sealed.expect("a device id is far below the cipher's size limit");
         let row_key = format!("{}{}", self.key_range()[0], &hash.to_hex()[..32]);
         (row_key, SentMessageRow { nonce, ciphertext, recorded_at })
     }
@@ -140,12 +133,7 @@ pub(super) fn register_file(
     let row_key = format!("{}{file}", FILE_RANGE[0]);
     let is_new = txn.get::<RecordedAt>(&row_key)?.is_none();
     if is_new {
-        evict_oldest_if_full::<RecordedAt>(
-            txn,
-            FILE_RANGE,
-            MAX_TRACKED_PER_SENDER,
-            |recorded_at| *recorded_at,
-        )?;
+        evict_oldest_if_full::<RecordedAt>(txn, FILE_RANGE, |recorded_at| *recorded_at)?;
         let now = RecordedAt(txn.now()?);
         txn.put(row_key, &now);
         txn.set_timer("", IDLE_TTL, &IdleTimeout);
@@ -172,12 +160,7 @@ pub(super) fn record_messages(
     for (index, (file, recipient)) in messages.iter().enumerate() {
         let (row_key, message) = RecipientCipher::new(file).encrypt(recipient, recorded_at);
         if txn.get::<SentMessageRow>(&row_key)?.is_none() {
-            evict_oldest_if_full::<SentMessageRow>(
-                txn,
-                MESSAGE_RANGE,
-                MAX_TRACKED_PER_SENDER,
-                |row| row.recorded_at,
-            )?;
+            evict_oldest_if_full::<SentMessageRow>(txn, MESSAGE_RANGE, |row| row.recorded_at)?;
             txn.put(row_key, &message);
         }
         if txn.get::<RecordedAt>(format!("{}{file}", FILE_RANGE[0]))?.is_some() {
@@ -188,16 +171,15 @@ pub(super) fn record_messages(
     Ok(matched)
 }
 
-/// Deletes the oldest row between the keys `from` and `to` if there are at least `capacity` rows
-/// between them.
+/// Deletes the oldest row between the keys `from` and `to` if there are at least
+/// [`MAX_TRACKED_PER_SENDER`] rows between them.
 fn evict_oldest_if_full<T: Row>(
     txn: &mut Transaction<'_>,
     [from, to]: [&str; 2],
-    capacity: usize,
     recorded_at: impl Fn(&T) -> RecordedAt,
 ) -> Result<(), TxnError> {
     let entries = txn.scan::<T>(from, to, usize::MAX)?;
-    if entries.len() >= capacity
+    if entries.len() >= MAX_TRACKED_PER_SENDER
         && let Some((oldest, _)) = entries.iter().min_by_key(|(_, entry)| recorded_at(entry).0)
     {
         txn.delete(oldest);

@@ -149,11 +149,8 @@ fn send(
     // The sender knows the entries that it repeats, even if it never got their positions.
     let last_sent =
         last_sent.map(|last_sent| known.iter().flatten().copied().fold(last_sent, u64::max));
-    let sender = &group.require_current(
-        txn,
-        sender,
-        Expected { epoch: *epoch, roster: *roster, last_sent },
-    )?;
+    let expected = Expected { epoch: *epoch, roster: *roster, last_sent };
+    let sender = &group.require_current(txn, sender, expected)?;
     group.check_quota(txn, &sender.user, cost)?;
     let (mut outcome, mut stored) = (Outcome::default(), Stored::default());
     for (message, known) in messages.iter().zip(known) {

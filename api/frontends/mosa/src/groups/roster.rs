@@ -78,21 +78,15 @@ fn load_roster(txn: &mut Transaction<'_>) -> Result<(Chunks, Option<Roster>), Tx
 /// Applies the records to a copy of the roster, without writing anything.
 pub(super) fn check(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<Checked, GroupError> {
     let Append { caller, index, records, .. } = *append;
-    let group =
-        match Group::load(txn, [rows::roster_range(), RowRange::single(FORMER_MEMBERS_KEY)])? {
-            Some(group) => group,
-            None if txn.get::<DeletedRow>(DELETED_KEY)?.is_some() => {
-                return Err(GroupError::Expired);
-            }
-            None if index == 0 => Group::new(),
-            None => return Err(GroupError::NotFound),
-        };
-    let known = group
-        .head
-        .roster_length
-        .checked_sub(index)
-        .ok_or(GroupError::StaleRoster)?
-        .min(records.len());
+    let ranges = [rows::roster_range(), RowRange::single(FORMER_MEMBERS_KEY)];
+    let group = match Group::load(txn, ranges)? {
+        Some(group) => group,
+        None if txn.get::<DeletedRow>(DELETED_KEY)?.is_some() => return Err(GroupError::Expired),
+        None if index == 0 => Group::new(),
+        None => return Err(GroupError::NotFound),
+    };
+    let overlap = group.head.roster_length.checked_sub(index).ok_or(GroupError::StaleRoster)?;
+    let known = overlap.min(records.len());
     // Every record of the request gets a receipt, so the skipped records must be the stored ones.
     // If they form a chain, the digest of the last one covers the others.
     if let Some(last) = known.checked_sub(1) {
@@ -190,10 +184,8 @@ pub(super) fn append(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<u
     let new = &append.records[known..];
     let Some(roster) = roster.filter(|_| !new.is_empty()) else { return Ok(0) };
     for (index, (record, _)) in (append.index + known..).zip(new) {
-        txn.put(
-            rows::record_key(index),
-            &RecordRow { digest: record.digest(), record: record.encode().into() },
-        );
+        let row = RecordRow { digest: record.digest(), record: record.encode().into() };
+        txn.put(rows::record_key(index), &row);
     }
     store_roster(txn, &roster, &chunks);
     let mut group = before.clone();

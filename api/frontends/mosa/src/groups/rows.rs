@@ -25,7 +25,7 @@ pub(super) const DEVICE_RANGE: [&str; 2] = ["l", "m"];
 pub(super) const SWEEP_TIMER: &str = "sweep";
 
 /// The small row that every append changes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct HeadRow {
     /// Position of the latest commit.
     pub(super) epoch: u64,

@@ -180,12 +180,8 @@ impl FairQueue {
             let is_same_device = |(owner, _): &&(Option<Arc<AttachedDevice>>, Bytes)| {
                 owner.as_ref().map(Arc::as_ptr) == attached.map(Arc::as_ptr)
             };
-            let device_bytes = self
-                .ephemeral
-                .iter()
-                .filter(is_same_device)
-                .map(|(_, frame)| frame.len())
-                .sum::<usize>();
+            let device_frames = self.ephemeral.iter().filter(is_same_device);
+            let device_bytes: usize = device_frames.map(|(_, frame)| frame.len()).sum();
             let share =
                 if attached.is_some() { MAX_EPHEMERAL_BYTES / 2 } else { MAX_EPHEMERAL_BYTES };
             let fits = self.ephemeral.len() < MAX_EPHEMERAL_FRAMES
@@ -322,23 +318,15 @@ impl SendQueue {
     /// Removes and returns the attached devices whose mailbox subscriptions the cluster has closed.
     /// They are reported at once, without waiting for queued messages to be written.
     pub(super) fn take_closed(&self) -> Vec<(Arc<AttachedDevice>, CloseReason)> {
-        let mut state = self.state.lock();
-        state
-            .pending
-            .as_mut()
-            .map(|pending| std::mem::take(&mut pending.closed))
-            .unwrap_or_default()
+        let pending = &mut self.state.lock().pending;
+        pending.as_mut().map(|pending| std::mem::take(&mut pending.closed)).unwrap_or_default()
     }
 
     /// Returns the devices on this shared connection whose message delivery was paused because the
     /// send queue was full. Also clears the list of those devices.
     pub(super) fn take_stalled(&self) -> Vec<StalledDevice> {
-        let mut state = self.state.lock();
-        state
-            .pending
-            .as_mut()
-            .map(|pending| std::mem::take(&mut pending.stalled))
-            .unwrap_or_default()
+        let pending = &mut self.state.lock().pending;
+        pending.as_mut().map(|pending| std::mem::take(&mut pending.stalled)).unwrap_or_default()
     }
 
     /// Closes the queue, drops its items and rejects all further pushes.

@@ -86,13 +86,9 @@ pub(crate) fn undo_redemption(
     device: &DeviceId,
     public_key: &[u8; 32],
 ) -> Result<(), TxnError> {
-    let (invitation, redemption) =
-        (txn.get::<InvitationRow>("")?, txn.get::<RedemptionRow>(redemption_key(device))?);
-    if let (
-        Some(mut invitation),
-        Some(RedemptionRow { public_key: stored_key, is_repeated: false }),
-    ) = (invitation, redemption)
-        && stored_key == *public_key
+    let first_use = RedemptionRow { public_key: *public_key, is_repeated: false };
+    if let Some(mut invitation) = txn.get::<InvitationRow>("")?
+        && txn.get(redemption_key(device))? == Some(first_use)
     {
         invitation.devices -= 1;
         txn.delete(redemption_key(device));

@@ -1,6 +1,6 @@
 //! The replicated list of pending requests to take over a device id.
 
-use std::time::Duration;
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::{
     entities::{
@@ -11,7 +11,7 @@ use heliograph_cluster_api::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::entity_list::{eviction_candidate, scan_list};
+use crate::entity_list::scan_list;
 
 /// Entity kind of the single entity that lists all takeover requests.
 const TAKEOVER_LIST_KIND: EntityKind = EntityKind(5);
@@ -64,18 +64,26 @@ pub(super) fn add_request(
     let mut others = list_requests(txn)?;
     others.retain(|(other, _)| other != code);
     if others.len() >= MAX_REQUESTS
-        && let Some(evicted) =
-            eviction_candidate(&others, |request| (&request.device, request.requested_ms))
+        && let Some(evicted) = eviction_candidate(&others)
     {
         remove_request(txn, evicted);
     }
     let requested_ms = txn.now()?;
-    txn.put(
-        code,
-        &TakeoverRequest { device: device.clone(), public_key: *public_key, requested_ms },
-    );
+    let request = TakeoverRequest { device: device.clone(), public_key: *public_key, requested_ms };
+    txn.put(code, &request);
     txn.set_timer(code, REQUEST_TTL, &RequestExpired(code.to_owned()));
     Ok(())
+}
+
+/// Returns the code of the oldest request for the device id that has the most requests. Many
+/// requests for one id therefore cannot evict the requests for other ids.
+fn eviction_candidate(requests: &[(String, TakeoverRequest)]) -> Option<&str> {
+    let mut counts: BTreeMap<&DeviceId, usize> = BTreeMap::new();
+    for (_, request) in requests {
+        *counts.entry(&request.device).or_default() += 1;
+    }
+    let rank = |request: &TakeoverRequest| (counts[&request.device], Reverse(request.requested_ms));
+    requests.iter().max_by_key(|(_, request)| rank(request)).map(|(code, _)| code.as_str())
 }
 
 /// Returns all pending requests to take over a device id, ordered by the numeric code that
