@@ -2,22 +2,28 @@
 
 use std::time::Duration;
 
+use heliograph_cluster_api::DeliveryWindow;
 use heliograph_server::Subnet;
 use heliograph_websocket as websocket;
+use smart_default::SmartDefault;
 
 use crate::ice_servers::TurnSecret;
 
 /// Configuration of the MOSA frontend.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, SmartDefault)]
 pub struct MosaConfig {
     /// Templates for the text that a client may sign when it registers without a challenge. The
     /// placeholders are `{device_id}`, `{public_key}` and `{timestamp}`.
     pub signature_texts: Vec<String>,
     /// Maximum time to wait for the cluster to complete a request.
+    // The timeout is long enough for two leader elections of 2 to 4 s each. Most clients give up by
+    // then.
+    #[default(Duration::from_secs(10))]
     pub request_timeout: Duration,
     /// Public `https://` URL of the cluster, shared by all nodes.
     pub public_url: Option<String>,
     /// Base URL of invitation links, without a trailing slash.
+    #[default("http://localhost")]
     pub invitation_base_url: String,
     /// Host names in this node's TLS certificate. They are used only if no public URL is
     /// configured. When a client connects through one of these names, the node includes that host
@@ -34,24 +40,6 @@ pub struct MosaConfig {
     pub socket: SocketConfig,
 }
 
-impl Default for MosaConfig {
-    fn default() -> Self {
-        Self {
-            signature_texts: Vec::new(),
-            // The timeout is long enough for two leader elections of 2 to 4 s each. Most clients
-            // give up by then.
-            request_timeout: Duration::from_secs(10),
-            public_url: None,
-            invitation_base_url: "http://localhost".to_owned(),
-            hosts: Vec::new(),
-            websocket_url: None,
-            turn_secret: None,
-            push: PushConfig::default(),
-            socket: SocketConfig::default(),
-        }
-    }
-}
-
 /// Configuration of push notifications, which wake offline devices.
 #[derive(Debug, Clone, Default)]
 pub struct PushConfig {
@@ -63,11 +51,12 @@ pub struct PushConfig {
 }
 
 /// Configuration of the devices' WebSocket connections.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, SmartDefault)]
 pub struct SocketConfig {
     /// Protocol-level WebSocket settings, common to all frontends.
     pub websocket: websocket::WebSocketConfig,
     /// Maximum time to wait for a client's `auth` frame.
+    #[default(Duration::from_secs(10))]
     pub auth_timeout: Duration,
     /// Grace period that starts when a WebSocket connection is authenticated. During this period,
     /// the client app may not be listening for messages yet.
@@ -75,34 +64,30 @@ pub struct SocketConfig {
     /// A WebSocket Pong therefore acknowledges only the messages that the cluster accepted after
     /// the grace period. Earlier messages stay in the mailbox, where the app can still fetch them
     /// over REST.
+    // Allow 10 s for a client app to start listening for messages after it connects. A running app
+    // needs milliseconds, and an app that has just been launched needs a few seconds.
+    #[default(Duration::from_secs(10))]
     pub pong_grace: Duration,
     /// Maximum number of messages and ephemeral frames that one connection may have in flight. At
     /// the limit, the node stops reading from the socket.
+    #[default(256)]
     pub max_in_flight: usize,
     /// Maximum number of messages that the cluster has handed to a connection, but that the
     /// connection has not yet reported as written to the socket.
     ///
     /// On a busy node, these reports arrive about 10 ms late, so the limit must be high. With a
     /// limit of only 256, a mailbox could fill faster than it was read.
+    #[default(1024)]
     pub window_messages: u32,
     /// Maximum bytes of message content that the cluster may hand to a connection before the
     /// connection reports them as written to the socket.
+    #[default(1024 * 1024)]
     pub window_bytes: u32,
 }
 
-impl Default for SocketConfig {
-    fn default() -> Self {
-        Self {
-            websocket: websocket::WebSocketConfig::default(),
-            auth_timeout: Duration::from_secs(10),
-            // Allow 10 s for a client app to start listening for messages after it connects. A
-            // running app needs milliseconds, and an app that has just been launched needs a few
-            // seconds.
-            pong_grace: Duration::from_secs(10),
-            max_in_flight: 256,
-            window_messages: 1024,
-            window_bytes: 1024 * 1024,
-        }
+impl SocketConfig {
+    pub(crate) fn delivery_window(&self) -> DeliveryWindow {
+        DeliveryWindow { messages: self.window_messages, bytes: self.window_bytes }
     }
 }
 
@@ -125,12 +110,11 @@ impl MosaConfig {
     /// Returns a [`MosaConfigError`] for the first invalid URL.
     pub fn validate(&self) -> Result<(), MosaConfigError> {
         let is_valid_url = |url: &Option<String>, schemes: [&str; 2]| {
-            let has_scheme = |url: &String| {
-                let uri = url.parse::<http::Uri>().ok();
-                let uri = uri.filter(|uri| uri.host().is_some() && uri.query().is_none());
-                uri.and_then(|uri| uri.scheme_str().map(|scheme| schemes.contains(&scheme)))
+            let is_valid = |uri: http::Uri| {
+                let has_scheme = uri.scheme_str().is_some_and(|scheme| schemes.contains(&scheme));
+                has_scheme && uri.host().is_some() && uri.query().is_none()
             };
-            url.as_ref().is_none_or(|url| has_scheme(url) == Some(true))
+            url.as_ref().is_none_or(|url| url.parse().is_ok_and(is_valid))
         };
         if !is_valid_url(&self.public_url, ["http", "https"]) {
             return Err(MosaConfigError::PublicUrl);

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    AcceptPolicy, ClusterServices, ContactState, Principal, Relay,
-    entities::{Entities, EntityId},
-    model::DeviceId,
+    AcceptPolicy, ContactState, Principal, entities::EntityId, model::DeviceId,
 };
 use heliograph_mosa_wire::key_packages::{
     ClaimError, ClaimKeyPackages, ClaimResult, ClaimedKeyPackages, Opaque,
@@ -19,13 +17,12 @@ use tokio::time::Instant;
 
 use crate::{
     codes,
-    config::MosaConfig,
+    gateway::Gateway,
     groups,
-    key_packages::{Claimed, KeyPackageService, Relation},
+    key_packages::{self, Claimed, Relation},
     metrics::KEY_PACKAGE_CLAIMS,
     request_checks::{AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, Timestamp},
-    timeout::RequestTimeout,
-    users::UserService,
+    users,
     wire::{
         fields::{self, JsonObject, field_error, missing_field, validated},
         opaque::MAX_OPAQUE_BYTES,
@@ -38,82 +35,56 @@ const MAX_CLAIMED_DEVICES: usize = 256;
 /// takes 8 rounds, which fit in the request timeout even between regions.
 const CLAIM_CONCURRENCY: usize = 32;
 
-/// Claims key packages on behalf of devices.
-pub(crate) struct ClaimService {
-    relay: Arc<dyn Relay>,
-    entities: Entities,
-    timeout: RequestTimeout,
-    packages: Arc<KeyPackageService>,
-    users: Arc<UserService>,
+/// Returns the devices whose users have accepted the group, if it lists `claimer`.
+async fn fellow_members(
+    gateway: &Gateway,
+    claimer: &Principal,
+    group: Option<EntityId>,
+    deadline: Instant,
+) -> Result<Vec<(DeviceId, Key)>, Problem> {
+    let Some(group) = group else { return Ok(Vec::new()) };
+    match users::authorize(gateway, claimer).await {
+        Ok(device) => {
+            Ok(groups::fellow_members(&gateway.large_entities, &group, &device, deadline).await?)
+        }
+        Err(problem) if problem.code() == codes::NO_USER => Ok(Vec::new()),
+        Err(problem) => Err(problem),
+    }
 }
 
-impl ClaimService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        packages: &Arc<KeyPackageService>,
-        users: &Arc<UserService>,
-    ) -> Self {
-        Self {
-            relay: cluster.relay.clone(),
-            entities: cluster.entities.clone(),
-            timeout: RequestTimeout(config.request_timeout),
-            packages: Arc::clone(packages),
-            users: Arc::clone(users),
+async fn claim(
+    gateway: &Gateway,
+    claimer: &DeviceId,
+    device: DeviceId,
+    member_keys: Vec<[u8; 32]>,
+    deadline: Instant,
+) -> Result<ClaimResult, Problem> {
+    let is_member = !member_keys.is_empty()
+        && (gateway.relay.device(&device, deadline).await?)
+            .and_then(|info| info.proven_key)
+            .is_some_and(|key| member_keys.contains(&key));
+    let relation = match gateway.relay.contact(&device, claimer, deadline).await? {
+        (_, Some(ContactState::Approved)) => Relation::Approved,
+        _ if is_member => Relation::Member,
+        (AcceptPolicy::Everyone, None) => Relation::Stranger,
+        _ => {
+            counter!(KEY_PACKAGE_CLAIMS, "result" => "not_accepted").increment(1);
+            return Ok(ClaimResult::Refused { device, error: ClaimError::NotAccepted });
         }
-    }
-
-    /// Returns the devices whose users have accepted the group, if it lists `claimer`.
-    async fn fellow_members(
-        &self,
-        claimer: &Principal,
-        group: Option<EntityId>,
-        deadline: Instant,
-    ) -> Result<Vec<(DeviceId, Key)>, Problem> {
-        let Some(group) = group else { return Ok(Vec::new()) };
-        match self.users.authorize(claimer).await {
-            Ok(device) => {
-                Ok(groups::fellow_members(&self.entities, &group, &device, deadline).await?)
-            }
-            Err(problem) if problem.code() == codes::NO_USER => Ok(Vec::new()),
-            Err(problem) => Err(problem),
+    };
+    let claimed = key_packages::claim(gateway, claimer, &device, relation, deadline).await?;
+    let (label, package) = match claimed {
+        Some(Claimed::SingleUse(package)) => ("single_use", Some((package, false))),
+        Some(Claimed::LastResort(package)) => ("last_resort", Some((package, true))),
+        None => ("no_key_package", None),
+    };
+    counter!(KEY_PACKAGE_CLAIMS, "result" => label).increment(1);
+    Ok(match package {
+        Some((package, last_resort)) => {
+            ClaimResult::Claimed { device, key_package: Opaque(package), last_resort }
         }
-    }
-
-    async fn claim(
-        &self,
-        claimer: &DeviceId,
-        device: DeviceId,
-        member_keys: Vec<[u8; 32]>,
-        deadline: Instant,
-    ) -> Result<ClaimResult, Problem> {
-        let is_member = !member_keys.is_empty()
-            && (self.relay.device(&device, deadline).await?)
-                .and_then(|info| info.proven_key)
-                .is_some_and(|key| member_keys.contains(&key));
-        let relation = match self.relay.contact(&device, claimer, deadline).await? {
-            (_, Some(ContactState::Approved)) => Relation::Approved,
-            _ if is_member => Relation::Member,
-            (AcceptPolicy::Everyone, None) => Relation::Stranger,
-            _ => {
-                counter!(KEY_PACKAGE_CLAIMS, "result" => "not_accepted").increment(1);
-                return Ok(ClaimResult::Refused { device, error: ClaimError::NotAccepted });
-            }
-        };
-        let claimed = self.packages.claim(claimer, &device, relation, deadline).await?;
-        let (label, package) = match claimed {
-            Some(Claimed::SingleUse(package)) => ("single_use", Some((package, false))),
-            Some(Claimed::LastResort(package)) => ("last_resort", Some((package, true))),
-            None => ("no_key_package", None),
-        };
-        counter!(KEY_PACKAGE_CLAIMS, "result" => label).increment(1);
-        Ok(match package {
-            Some((package, last_resort)) => {
-                ClaimResult::Claimed { device, key_package: Opaque(package), last_resort }
-            }
-            None => ClaimResult::Refused { device, error: ClaimError::NoKeyPackage },
-        })
-    }
+        None => ClaimResult::Refused { device, error: ClaimError::NoKeyPackage },
+    })
 }
 
 /// Claim one MLS key package of each device.
@@ -130,7 +101,7 @@ impl ClaimService {
     ),
 )]
 pub(crate) async fn claim_key_packages(
-    State(service): State<Arc<ClaimService>>,
+    State(gateway): State<Arc<Gateway>>,
     client: ClientContext,
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<ClaimedKeyPackages>, Problem> {
@@ -141,11 +112,11 @@ pub(crate) async fn claim_key_packages(
     })?;
     let group = group_id.as_deref().map(|id| groups::parse_group_id(Some(id))).transpose()?;
     let _memory = client.reserve_memory(devices.len() * MAX_OPAQUE_BYTES)?;
-    let (claimer, deadline) = (&caller.device, service.timeout.deadline());
-    let members = service.fellow_members(&caller, group, deadline).await?;
+    let (claimer, deadline) = (&caller.device, gateway.deadline());
+    let members = fellow_members(&gateway, &caller, group, deadline).await?;
     let claims = devices.into_iter().map(|device| {
         let keys = members.iter().filter(|(id, _)| *id == device).map(|(_, key)| key.0).collect();
-        service.claim(claimer, device, keys, deadline)
+        claim(&gateway, claimer, device, keys, deadline)
     });
     let claims: Vec<_> = claims.collect();
     let key_packages = stream::iter(claims).buffered(CLAIM_CONCURRENCY).try_collect().await?;

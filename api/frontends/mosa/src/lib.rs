@@ -1,6 +1,6 @@
 //! MOSA frontend: a gateway for phones, over REST and WebSocket.
 //!
-//! - `routes`, `services`: the route table, and the construction of the services behind it.
+//! - `routes`, `gateway`: the route table, and the state that all handlers share.
 //! - `request_checks`, `bandwidth`: API key checks, and per-device request and bandwidth limits.
 //! - `auth`: registration, challenges, invitations and account recovery.
 //! - `messages`, `files`: REST endpoints for messages and for file transfers.
@@ -14,7 +14,7 @@
 //! - `status`, `ice_servers`, `public_urls`: the status endpoint and the URLs that it lists.
 //! - `wire`: parsing and serialization of headers, JSON and message metadata.
 //! - `config`, [`codes`], `metrics`: configuration, error codes and metric names.
-//! - `entity_list`, `timeout`: helpers for replicated lists and for request deadlines.
+//! - `entity_list`: replicated lists.
 //!
 //! MOSA is a published protocol. Heliograph's extensions to it are described in
 //! `docs/reference/mosa-http.md`.
@@ -47,6 +47,7 @@ mod entity_list;
 mod files;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod gateway;
 mod groups;
 mod ice_servers;
 mod key_package_claims;
@@ -57,10 +58,8 @@ mod notices;
 mod public_urls;
 mod request_checks;
 mod routes;
-mod services;
 mod socket;
 mod status;
-mod timeout;
 mod users;
 mod wire;
 

@@ -5,19 +5,17 @@ use std::{convert::Infallible, sync::Arc};
 
 use axum::extract::{FromRef, FromRequest, FromRequestParts, RawPathParams, Request};
 use bytes::Bytes;
-use heliograph_cluster_api::{ClusterServices, Env, Principal, Relay, model::DeviceId, storage};
+use heliograph_cluster_api::{Principal, model::DeviceId, storage};
 use heliograph_server::{
-    ClientContext, FieldError, Problem, RateLimitStatus, RateLimiter, RequestBody, bearer_token,
+    ClientContext, FieldError, Problem, RateLimitStatus, RequestBody, bearer_token,
     check_content_length, cpu, has_body, problems,
 };
 use http::{HeaderMap, Method, request::Parts};
 use tokio::time::Instant;
 
 use crate::{
-    bandwidth::DeviceBandwidth,
     codes,
-    config::MosaConfig,
-    timeout::RequestTimeout,
+    gateway::Gateway,
     wire::{
         fields::{self, field_error},
         headers,
@@ -37,7 +35,7 @@ problems!(pub(crate) BodyProblems:
     codes::UNSUPPORTED_MEDIA_TYPE,
 );
 
-/// The OpenAPI description of the header that [`Authorizer::check_headers`] requires.
+/// The OpenAPI description of the header that [`Gateway::check_headers`] requires.
 #[derive(utoipa::IntoParams)]
 #[into_params(names("X-MOSA-Timestamp"), parameter_in = Header)]
 pub(crate) struct Timestamp(
@@ -47,30 +45,7 @@ pub(crate) struct Timestamp(
     u64,
 );
 
-/// Authenticates requests and enforces the per-device request rate.
-pub(crate) struct Authorizer {
-    relay: Arc<dyn Relay>,
-    env: Env,
-    timeout: RequestTimeout,
-    request_limiter: RateLimiter<DeviceId>,
-    bandwidth: Arc<DeviceBandwidth>,
-}
-
-impl Authorizer {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        bandwidth: &Arc<DeviceBandwidth>,
-    ) -> Self {
-        Self {
-            relay: Arc::clone(&cluster.relay),
-            env: cluster.env.clone(),
-            timeout: RequestTimeout(config.request_timeout),
-            request_limiter: RateLimiter::new(),
-            bandwidth: Arc::clone(bandwidth),
-        }
-    }
-
+impl Gateway {
     /// Validates the `Accept`, `Content-Type` and timestamp headers, and checks that the body is at
     /// most `max_bytes` long. Returns the timestamp as the client sent it.
     pub(crate) fn check_headers<'a>(
@@ -86,7 +61,7 @@ impl Authorizer {
         }
         headers::check_timestamp(
             request_headers,
-            self.env.clock.wall_ms(),
+            self.now_ms(),
             self.relay.settings().timestamp_skew,
         )
     }
@@ -102,7 +77,7 @@ impl Authorizer {
     ) -> Result<(Principal, Bytes), Problem> {
         let key = bearer_token(body.headers())?;
         let body = body.bytes(max_bytes).await?;
-        Ok((self.relay.authenticate(&key, self.timeout.deadline()).await?, body))
+        Ok((self.relay.authenticate(&key, self.deadline()).await?, body))
     }
 
     /// Validates only the API key, and counts the request against the device's rate limit.
@@ -111,8 +86,7 @@ impl Authorizer {
         headers: &HeaderMap,
         client: &ClientContext,
     ) -> Result<Principal, Problem> {
-        let principal =
-            self.relay.authenticate(&bearer_token(headers)?, self.timeout.deadline()).await?;
+        let principal = self.relay.authenticate(&bearer_token(headers)?, self.deadline()).await?;
         cpu::identify(&principal.device);
         let rate_limit = self.consume_rate_limit(&principal.device);
         rate_limit.write_headers(&mut client.response_headers());
@@ -124,17 +98,18 @@ impl Authorizer {
 
     /// Counts one request against the device's rate limit.
     pub(crate) fn consume_rate_limit(&self, device: &DeviceId) -> RateLimitStatus {
-        self.request_limiter.acquire(device, self.relay.settings().as_ref().into(), Instant::now())
+        self.requests.acquire(device, self.relay.settings().as_ref().into(), Instant::now())
     }
 }
 
-/// The state of a route that uses the extractors below. Its handler extracts `State<Arc<T>>`.
+/// The state of a route that uses the extractors below. Its handler extracts `State<Arc<T>>`, or
+/// the whole state if it needs both the gateway and `T`.
 #[derive(Clone)]
-pub(crate) struct Protected<S>(Arc<Authorizer>, S);
+pub(crate) struct Protected<S>(pub(crate) Arc<Gateway>, pub(crate) S);
 
 impl<T> Protected<Arc<T>> {
-    pub(crate) fn new(authorizer: &Arc<Authorizer>, service: &Arc<T>) -> Self {
-        Self(Arc::clone(authorizer), Arc::clone(service))
+    pub(crate) fn new(gateway: &Arc<Gateway>, service: &Arc<T>) -> Self {
+        Self(Arc::clone(gateway), Arc::clone(service))
     }
 }
 

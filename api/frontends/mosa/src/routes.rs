@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::entities::{EntityHandler, NoopHandler, OnDeletion};
-use heliograph_server::{Frontend, FrontendContext, Port, Routes, ServerBuilder};
+use heliograph_server::{Frontend, FrontendContext, Pacer, Port, Routes, ServerBuilder};
 use utoipa::{
     OpenApi,
     openapi::{
@@ -19,13 +19,18 @@ use crate::{
         challenge, confusables, invitations, recovery_codes, registration, registration_limit,
         takeover_requests,
     },
+    bandwidth::DeviceBandwidth,
     config::{MosaConfig, MosaConfigError},
-    devices::{api_keys, contacts, push},
-    files::{self, download, upload},
-    groups, key_package_claims, key_packages, messages, metrics,
+    devices::{
+        api_keys, contacts,
+        push::{self, PushService},
+    },
+    files::{self, FileStore, UploadMatcher, download, upload},
+    gateway::Gateway,
+    groups::{self, GroupService},
+    key_package_claims, key_packages, messages, metrics,
     request_checks::Protected,
-    services::Services,
-    socket::{self, sse},
+    socket::{self, SocketService, sse},
     status, users,
 };
 
@@ -97,26 +102,53 @@ impl Frontend for MosaFrontend {
 
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
         builder.register_metrics(metrics::METRICS);
-        let services = Services::start(&self.0, context);
-        let (sockets, websocket) = (&services.sockets, &self.0.socket.websocket);
+        let websocket = self.0.socket.websocket.clone();
+        let store = FileStore::new(&context.cluster, self.0.request_timeout);
+        let gateway = Arc::new(Gateway::new(self.0, context));
+        let matcher = Arc::new(UploadMatcher::new(store.clone()));
+        let groups = Arc::new(GroupService::new(&gateway, store.clone()));
+        let push = Arc::new(PushService::new(&gateway));
+        let sockets = SocketService {
+            gateway: gateway.clone(),
+            upload_matcher: matcher.clone(),
+            groups: groups.clone(),
+            logins: Pacer::for_current_runtime(),
+        };
+        start_tasks(context, gateway.clone(), matcher.clone(), push.clone());
 
         let mut clients = builder.routes(Port::Client);
         // Invited users enter their whole invitation URL as the gateway address, so every route also
         // exists under that prefix.
-        clients.describe(client_api()).alias("/invited/{invite}").websocket(
-            "/ws",
-            JSON_SUBPROTOCOL,
-            websocket.clone(),
-            sockets,
-            socket::accept,
-        );
-        add_auth_routes(&mut clients, &services);
-        add_message_routes(&mut clients, &services);
-        add_group_routes(&mut clients, &services);
-        add_device_routes(&mut clients, &services);
-        add_key_package_routes(&mut clients, &services);
-        add_admin_routes(&mut builder.routes(Port::Admin), &services);
+        clients.describe(client_api()).alias("/invited/{invite}");
+        clients.websocket("/ws", JSON_SUBPROTOCOL, websocket, &Arc::new(sockets), socket::accept);
+        let state = Protected::new(&gateway, &gateway);
+        add_auth_routes(&mut clients, &state);
+        add_message_routes(&mut clients, &state, &matcher, &Arc::new(store));
+        add_group_routes(&mut clients, &Protected::new(&gateway, &groups));
+        add_device_routes(&mut clients, &state, &Protected::new(&gateway, &push));
+        add_admin_routes(&mut builder.routes(Port::Admin), &gateway);
     }
+}
+
+/// Starts the background tasks, which run until the server stops.
+fn start_tasks(
+    context: &FrontendContext,
+    gateway: Arc<Gateway>,
+    matcher: Arc<UploadMatcher>,
+    push: Arc<PushService>,
+) {
+    let (tasks, bandwidth) = (&context.tasks, gateway.bandwidth.clone());
+    context.watch_entity("upload-senders", files::sender_list_entity(), move || {
+        let matcher = Arc::clone(&matcher);
+        async move { matcher.refresh_senders().await }
+    });
+    context.watch_entity("takeover-gauge", takeover_requests::list_entity(), move || {
+        let gateway = Arc::clone(&gateway);
+        async move { takeover_requests::update_takeover_gauge(&gateway).await }
+    });
+    let state = (push, tasks.clone());
+    tasks.spawn_restarting("mosa-push-dispatcher", state, |(push, tasks)| push.run(tasks));
+    tasks.spawn_restarting("bandwidth-settings", bandwidth, DeviceBandwidth::watch_settings);
 }
 
 fn client_api() -> utoipa::openapi::OpenApi {
@@ -131,9 +163,7 @@ fn client_api() -> utoipa::openapi::OpenApi {
 }
 
 /// Adds the status route and the routes under `/auth`.
-fn add_auth_routes(routes: &mut Routes<'_>, services: &Services) {
-    let keys = Protected::new(&services.authorizer, &services.api_keys);
-    let recovery = Protected::new(&services.authorizer, &services.recovery);
+fn add_auth_routes(routes: &mut Routes<'_>, state: &Protected<Arc<Gateway>>) {
     // `Option<T>` as a `request_body` would also allow `null`, which the handler rejects.
     let mut revoke = routes!(api_keys::revoke_key);
     for operation in revoke.1.paths.values_mut().filter_map(|path| path.post.as_mut()) {
@@ -142,109 +172,87 @@ fn add_auth_routes(routes: &mut Routes<'_>, services: &Services) {
         }
     }
     routes
-        .add("status", &services.status, routes!(status::get_status))
-        .add("register", &services.registration, routes!(registration::register))
-        .add("challenge", &services.challenges, routes!(challenge::get_challenge))
-        .add("rotate", &keys, routes!(api_keys::rotate_key))
-        .add("revoke", &keys, revoke)
-        .add("delegation", &keys, routes!(api_keys::revoke_delegations))
-        .add("recovery", &recovery, routes!(recovery_codes::set_recovery_code));
+        .add("status", state, routes!(status::get_status))
+        .add("register", state, routes!(registration::register))
+        .add("challenge", state, routes!(challenge::get_challenge))
+        .add("rotate", state, routes!(api_keys::rotate_key))
+        .add("revoke", state, revoke)
+        .add("delegation", state, routes!(api_keys::revoke_delegations))
+        .add("recovery", state, routes!(recovery_codes::set_recovery_code));
 }
 
 /// Adds the routes for groups.
-fn add_group_routes(routes: &mut Routes<'_>, services: &Services) {
-    let state = Protected::new(&services.authorizer, &services.groups);
+fn add_group_routes(routes: &mut Routes<'_>, state: &Protected<Arc<GroupService>>) {
+    use groups::routes as handlers;
+
     routes
-        .add("group_commit", &state, routes!(groups::routes::commit_to_group))
-        .add("group_send", &state, routes!(groups::routes::send_to_group))
-        .add("group_ack", &state, routes!(groups::routes::acknowledge_group_log))
-        .add("group_read", &state, routes!(groups::routes::read_group_log))
-        .add(
-            "group_roster",
-            &state,
-            routes!(groups::routes::read_roster, groups::routes::append_to_roster),
-        )
-        .add("group_share", &state, routes!(groups::routes::share_group_file))
-        .add("group_file", &state, routes!(groups::routes::fetch_group_file));
+        .add("group_commit", state, routes!(handlers::commit_to_group))
+        .add("group_send", state, routes!(handlers::send_to_group))
+        .add("group_ack", state, routes!(handlers::acknowledge_group_log))
+        .add("group_read", state, routes!(handlers::read_group_log))
+        .add("group_roster", state, routes!(handlers::read_roster, handlers::append_to_roster))
+        .add("group_share", state, routes!(handlers::share_group_file))
+        .add("group_file", state, routes!(handlers::fetch_group_file));
 }
 
 /// Adds the routes for messages and files.
-fn add_message_routes(routes: &mut Routes<'_>, services: &Services) {
-    let state = Protected::new(&services.authorizer, &services.messages);
-    let streams = Protected::new(&services.authorizer, &services.sse);
-    let downloads = Protected::new(&services.authorizer, &services.downloads);
+fn add_message_routes(
+    routes: &mut Routes<'_>,
+    state: &Protected<Arc<Gateway>>,
+    matcher: &Arc<UploadMatcher>,
+    store: &Arc<FileStore>,
+) {
+    let (sends, files) = (Protected::new(&state.0, matcher), Protected::new(&state.0, store));
     routes
-        .add("send", &state, routes!(messages::routes::send_message))
-        .add("receive", &state, routes!(messages::routes::receive_messages))
-        .add("stream", &streams, routes!(sse::stream_messages))
-        .add("acknowledge", &state, routes!(messages::routes::acknowledge_messages))
-        .add("message", &state, routes!(messages::routes::get_message_status))
-        .add("message", &state, routes!(messages::routes::cancel_message))
-        .add("file_send", &services.uploads, routes!(upload::send_file))
-        .add("file_chunk", &services.uploads, routes!(upload::send_chunk))
-        .add("file", &downloads, routes!(download::fetch_file));
+        .add("send", &sends, routes!(messages::routes::send_message))
+        .add("receive", state, routes!(messages::routes::receive_messages))
+        .add("stream", state, routes!(sse::stream_messages))
+        .add("acknowledge", state, routes!(messages::routes::acknowledge_messages))
+        .add("message", state, routes!(messages::routes::get_message_status))
+        .add("message", state, routes!(messages::routes::cancel_message))
+        .add("file_send", &files, routes!(upload::send_file))
+        .add("file_chunk", &files, routes!(upload::send_chunk))
+        .add("file", &files, routes!(download::fetch_file));
 }
 
-/// Adds the routes for contacts and push subscriptions.
-fn add_device_routes(routes: &mut Routes<'_>, services: &Services) {
-    let contacts = Protected::new(&services.authorizer, &services.contacts);
-    let push = Protected::new(&services.authorizer, &services.push);
-    routes
-        .add(
-            "contacts",
-            &contacts,
-            routes!(contacts::get_policy, contacts::set_policy, contacts::forget_policy),
-        )
-        .add(
-            "contacts",
-            &contacts,
-            routes!(contacts::get_contact, contacts::set_contact, contacts::forget_contact),
-        )
-        .add("push", &push, routes!(push::get_push_key, push::set_push, push::end_push));
-}
-
-/// Adds the routes for key packages and for users.
-fn add_key_package_routes(routes: &mut Routes<'_>, services: &Services) {
+/// Adds the routes for contacts, push subscriptions, key packages and users.
+fn add_device_routes(
+    routes: &mut Routes<'_>,
+    state: &Protected<Arc<Gateway>>,
+    push: &Protected<Arc<PushService>>,
+) {
     use key_packages::routes as packages;
 
-    let stock = Protected::new(&services.authorizer, &services.key_packages);
-    let claims = Protected::new(&services.authorizer, &services.claims);
-    let state = Protected::new(&services.authorizer, &services.users);
+    let policy = routes!(contacts::get_policy, contacts::set_policy, contacts::forget_policy);
+    let contact = routes!(contacts::get_contact, contacts::set_contact, contacts::forget_contact);
+    let stock = routes!(packages::publish_key_packages, packages::count_key_packages);
     routes
-        .add(
-            "key_packages",
-            &stock,
-            routes!(packages::publish_key_packages, packages::count_key_packages),
-        )
-        .add("key_package_claim", &claims, routes!(key_package_claims::claim_key_packages))
-        .add("user_devices", &state, routes!(users::routes::put_device_records))
-        .add("user_lookup", &state, routes!(users::routes::look_up_users))
-        .add(
-            "user_backups",
-            &state,
-            routes!(users::routes::put_backup, users::routes::get_backups),
-        );
+        .add("contacts", state, policy)
+        .add("contacts", state, contact)
+        .add("push", push, routes!(push::get_push_key, push::set_push, push::end_push))
+        .add("key_packages", state, stock)
+        .add("key_package_claim", state, routes!(key_package_claims::claim_key_packages))
+        .add("user_devices", state, routes!(users::routes::put_device_records))
+        .add("user_lookup", state, routes!(users::routes::look_up_users))
+        .add("user_backups", state, routes!(users::routes::put_backup, users::routes::get_backups));
 }
 
 /// Adds the routes for operators.
-fn add_admin_routes(routes: &mut Routes<'_>, services: &Services) {
-    let Services { invitations: invites, device_admin, imports, takeovers, .. } = services;
+fn add_admin_routes(routes: &mut Routes<'_>, state: &Arc<Gateway>) {
+    use admin::devices;
+
     routes
         .describe(AdminApi::openapi())
-        .add("admin_invitations", invites, routes!(invitations::routes::list_invitations))
-        .add("admin_invitations", invites, routes!(invitations::routes::create_invitation))
-        .add("admin_invitation", invites, routes!(invitations::routes::revoke_invitation))
-        .add("admin_devices", device_admin, routes!(admin::devices::list_devices))
-        .add(
-            "admin_device",
-            device_admin,
-            routes!(admin::devices::get_device, admin::devices::delete_device),
-        )
-        .add("admin_ban", device_admin, routes!(admin::devices::ban_device))
-        .add("admin_delete_group", &services.groups, routes!(groups::routes::delete_group))
-        .add("admin_networks", device_admin, routes!(admin::devices::list_networks))
-        .add("admin_ban_network", device_admin, routes!(admin::devices::ban_network))
-        .add("admin_import", imports, routes!(admin::import::import_devices))
-        .add("admin_waiting", takeovers, routes!(takeover_requests::routes::list_takeover_requests))
-        .add("admin_release", takeovers, routes!(takeover_requests::routes::approve_takeover));
+        .add("admin_invitations", state, routes!(invitations::routes::list_invitations))
+        .add("admin_invitations", state, routes!(invitations::routes::create_invitation))
+        .add("admin_invitation", state, routes!(invitations::routes::revoke_invitation))
+        .add("admin_devices", state, routes!(devices::list_devices))
+        .add("admin_device", state, routes!(devices::get_device, devices::delete_device))
+        .add("admin_ban", state, routes!(devices::ban_device))
+        .add("admin_delete_group", state, routes!(groups::routes::delete_group))
+        .add("admin_networks", state, routes!(devices::list_networks))
+        .add("admin_ban_network", state, routes!(devices::ban_network))
+        .add("admin_import", state, routes!(admin::import::import_devices))
+        .add("admin_waiting", state, routes!(takeover_requests::routes::list_takeover_requests))
+        .add("admin_release", state, routes!(takeover_requests::routes::approve_takeover));
 }

@@ -4,22 +4,19 @@ use std::{sync::Arc, time::Duration};
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    ClusterServices, Env, Relay, Settings,
-    entities::Entities,
+    RelayHealth, Settings,
     model::{MAX_DEVICE_ID_BYTES, MAX_MESSAGE_ID_BYTES},
 };
 use heliograph_mosa_wire::status::{GatewayCapabilities, GatewayLimits, GatewayStatus};
-use heliograph_server::{ClientContext, DrainController, Json, Problem, bearer_token};
+use heliograph_server::{ClientContext, Json, Problem, bearer_token};
 use http::HeaderMap;
 use tokio::time::Instant;
 
 use crate::{
-    JSON_SUBPROTOCOL, codes,
-    config::{MosaConfig, SocketConfig},
-    files,
-    ice_servers::{IceServers, TurnSecret},
+    JSON_SUBPROTOCOL, codes, files,
+    gateway::Gateway,
+    ice_servers::IceServers,
     messages::routes::{MAX_RECEIVE_LIMIT, MAX_RECEIVE_WAIT},
-    public_urls::PublicUrlCache,
     wire::{headers, message::MAX_ACK_ITEMS},
 };
 
@@ -29,75 +26,45 @@ const API_VERSION: &str = "1.0";
 /// while the cluster is unavailable.
 const AUTH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reports the gateway's health, capabilities and limits.
-pub(crate) struct StatusService {
-    relay: Arc<dyn Relay>,
-    entities: Entities,
-    env: Env,
-    turn_secret: Option<TurnSecret>,
-    socket: SocketConfig,
-    public_urls: Arc<PublicUrlCache>,
-    drain: Arc<DrainController>,
+/// Returns the `limits` object of the status response.
+fn limits(gateway: &Gateway, settings: &Settings, max_body_bytes: usize) -> GatewayLimits {
+    GatewayLimits {
+        body_bytes_max: max_body_bytes,
+        content_bytes_max: settings.message_size,
+        frame_bytes_max: gateway.config.socket.websocket.max_message_bytes,
+        mailbox_messages_max: settings.mailbox_messages,
+        mailbox_bytes_max: settings.mailbox_size,
+        device_id_bytes_max: MAX_DEVICE_ID_BYTES,
+        message_id_bytes_max: MAX_MESSAGE_ID_BYTES,
+        receive_limit_max: MAX_RECEIVE_LIMIT,
+        receive_wait_seconds_max: MAX_RECEIVE_WAIT.as_secs(),
+        acknowledge_items_max: MAX_ACK_ITEMS,
+        upload_bytes_max: files::MAX_UPLOAD_BYTES,
+        file_bytes_max: files::MAX_FILE_BYTES,
+        file_chunks_max: files::MAX_CHUNKS,
+        files_bytes_max: settings.sender_files_size,
+        in_flight_max: gateway.config.socket.max_in_flight,
+        requests_per_second: settings.requests_per_second,
+        requests_burst: settings.requests_burst(),
+        device_bytes_per_second: settings.device_bandwidth,
+        link_bytes_per_second: settings.connection_bandwidth,
+        sender_messages_max: settings.sender_messages,
+        sender_bytes_max: settings.sender_size,
+        registrations_per_hour: settings.registrations_per_hour,
+        registrations_burst: settings.registrations_burst(),
+        guests_per_user: settings.guests_per_user,
+        connections_by_address: settings.connections_per_address,
+    }
 }
 
-impl StatusService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        public_urls: &Arc<PublicUrlCache>,
-        drain: &Arc<DrainController>,
-    ) -> Self {
-        Self {
-            relay: Arc::clone(&cluster.relay),
-            entities: cluster.entities.clone(),
-            env: cluster.env.clone(),
-            turn_secret: config.turn_secret.clone(),
-            socket: config.socket.clone(),
-            public_urls: Arc::clone(public_urls),
-            drain: Arc::clone(drain),
-        }
-    }
-
-    /// Returns the `limits` object of the status response.
-    fn limits(&self, settings: &Settings, max_body_bytes: usize) -> GatewayLimits {
-        GatewayLimits {
-            body_bytes_max: max_body_bytes,
-            content_bytes_max: settings.message_size,
-            frame_bytes_max: self.socket.websocket.max_message_bytes,
-            mailbox_messages_max: settings.mailbox_messages,
-            mailbox_bytes_max: settings.mailbox_size,
-            device_id_bytes_max: MAX_DEVICE_ID_BYTES,
-            message_id_bytes_max: MAX_MESSAGE_ID_BYTES,
-            receive_limit_max: MAX_RECEIVE_LIMIT,
-            receive_wait_seconds_max: MAX_RECEIVE_WAIT.as_secs(),
-            acknowledge_items_max: MAX_ACK_ITEMS,
-            upload_bytes_max: files::MAX_UPLOAD_BYTES,
-            file_bytes_max: files::MAX_FILE_BYTES,
-            file_chunks_max: files::MAX_CHUNKS,
-            files_bytes_max: settings.sender_files_size,
-            in_flight_max: self.socket.max_in_flight,
-            requests_per_second: settings.requests_per_second,
-            requests_burst: settings.requests_burst(),
-            device_bytes_per_second: settings.device_bandwidth,
-            link_bytes_per_second: settings.connection_bandwidth,
-            sender_messages_max: settings.sender_messages,
-            sender_bytes_max: settings.sender_size,
-            registrations_per_hour: settings.registrations_per_hour,
-            registrations_burst: settings.registrations_burst(),
-            guests_per_user: settings.guests_per_user,
-            connections_by_address: settings.connections_per_address,
-        }
-    }
-
-    /// Returns a pseudonym that hides the caller's device id from TURN servers, or `None` if the
-    /// caller is not authenticated.
-    async fn turn_pseudonym(&self, headers: &HeaderMap) -> Option<String> {
-        let deadline = Instant::now() + AUTH_TIMEOUT;
-        let principal =
-            self.relay.authenticate(&bearer_token(headers).ok()?, deadline).await.ok()?;
-        let secret = self.entities.secret(heliograph_cluster_api::SecretName::Pseudonyms).ok()?;
-        Some(hex::encode(&secret.mac(principal.device.as_str(), "calls")[..8]))
-    }
+/// Returns a pseudonym that hides the caller's device id from TURN servers, or `None` if the
+/// caller is not authenticated.
+async fn turn_pseudonym(gateway: &Gateway, headers: &HeaderMap) -> Option<String> {
+    let deadline = Instant::now() + AUTH_TIMEOUT;
+    let principal =
+        gateway.relay.authenticate(&bearer_token(headers).ok()?, deadline).await.ok()?;
+    let secret = gateway.entities.secret(heliograph_cluster_api::SecretName::Pseudonyms).ok()?;
+    Some(hex::encode(&secret.mac(principal.device.as_str(), "calls")[..8]))
 }
 
 /// Get the gateway's features, limits and health.
@@ -111,29 +78,25 @@ impl StatusService {
     ),
 )]
 pub(crate) async fn get_status(
-    State(service): State<Arc<StatusService>>,
+    State(gateway): State<Arc<Gateway>>,
     client: ClientContext,
     headers: HeaderMap,
 ) -> Result<Json<GatewayStatus>, Problem> {
     headers::check_accept(&headers)?;
-    let (status, settings) = (service.relay.status(), service.relay.settings());
-    let health = if service.drain.is_draining() {
-        heliograph_cluster_api::RelayHealth::Draining
-    } else {
-        status.health
-    };
-    let now_ms = service.env.clock.wall_ms();
-    let urls = service.public_urls.get(client.origin());
+    let (status, settings) = (gateway.relay.status(), gateway.relay.settings());
+    let health = if gateway.drain.is_draining() { RelayHealth::Draining } else { status.health };
+    let now_ms = gateway.now_ms();
+    let urls = gateway.public_urls(client.origin());
     let (stun_urls, turn_urls) = (settings.stun_urls.clone(), settings.turn_urls.clone());
-    let turn_secret = service.turn_secret.as_ref();
+    let turn_secret = gateway.config.turn_secret.as_ref();
     let ice_servers = IceServers { stun_urls, turn_urls, turn_secret };
     let pseudonym =
-        if ice_servers.has_turn() { service.turn_pseudonym(&headers).await } else { None };
+        if ice_servers.has_turn() { turn_pseudonym(&gateway, &headers).await } else { None };
     let capabilities = GatewayCapabilities {
         websocket_enabled: true,
         websocket_url: urls.websocket.clone(),
         websocket_subprotocols: vec![JSON_SUBPROTOCOL.into()],
-        nodes: service.relay.websocket_urls(),
+        nodes: gateway.relay.websocket_urls(),
         ice_servers: ice_servers.list(pseudonym.as_deref(), now_ms),
         push_enabled: settings.push,
         files_enabled: settings.files,
@@ -143,10 +106,10 @@ pub(crate) async fn get_status(
         server_time: now_ms / 1000,
         timestamp_skew_seconds: settings.timestamp_skew.as_secs(),
         shards_without_leader: status.shards_without_leader,
-        dedup_window_seconds: service.relay.dedup_window().as_secs(),
+        dedup_window_seconds: gateway.relay.dedup_window().as_secs(),
         ttl_default_seconds: settings.default_ttl.as_secs(),
         ttl_max_seconds: settings.max_ttl.as_secs(),
-        limits: service.limits(&settings, client.max_body_bytes()),
+        limits: limits(&gateway, &settings, client.max_body_bytes()),
     };
     Ok(Json(GatewayStatus { status: health, version: API_VERSION.into(), capabilities }))
 }

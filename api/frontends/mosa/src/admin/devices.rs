@@ -5,8 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use axum::extract::{RawQuery, State};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    ClusterServices, DeletedData, DeviceCursor, DeviceInfo, Relay, SenderUsage, model::DeviceId,
-    storage::NetworkId,
+    DeletedData, DeviceCursor, DeviceInfo, SenderUsage, model::DeviceId, storage::NetworkId,
 };
 use heliograph_mosa_wire::admin::{
     AdminDeviceInfo, BanOutcome, BanRequest, DeviceList, KeptGroup, NetworkBanOutcome,
@@ -16,13 +15,11 @@ use heliograph_server::{AuditDetails, Json, Problem};
 use tokio::time::Instant;
 
 use crate::{
-    codes,
-    config::MosaConfig,
-    files::SentFiles,
-    groups::{GROUP_KIND, GroupService},
+    codes, files,
+    gateway::Gateway,
+    groups::{self, GROUP_KIND},
     request_checks::LastParam,
-    timeout::RequestTimeout,
-    users::UserService,
+    users,
     wire::fields::{field_error, parse_admin_device},
 };
 
@@ -43,111 +40,94 @@ const MAX_CONCURRENT_DEVICES: usize = 16;
 /// Maximum number of groups in a response. A repeated request lists the next ones.
 const MAX_LISTED_GROUPS: usize = 1_000;
 
-/// Lists, inspects, bans and deletes devices.
-pub(crate) struct DeviceAdminService {
-    relay: Arc<dyn Relay>,
-    timeout: RequestTimeout,
-    sent_files: Arc<SentFiles>,
-    users: Arc<UserService>,
-    groups: Arc<GroupService>,
-    cluster: ClusterServices,
+async fn require_device(gateway: &Gateway, device: &DeviceId) -> Result<DeviceInfo, Problem> {
+    let not_found = || {
+        let detail = "No device with this id is registered. Run `heliograph devices list \
+             --show-ids` to see device ids next to their pseudonyms.";
+        Problem::from(codes::NOT_FOUND).detail(detail)
+    };
+    gateway.relay.device(device, gateway.deadline()).await?.ok_or_else(not_found)
 }
 
-impl DeviceAdminService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        sent_files: &Arc<SentFiles>,
-        users: &Arc<UserService>,
-        groups: &Arc<GroupService>,
-    ) -> Self {
-        Self {
-            relay: Arc::clone(&cluster.relay),
-            timeout: RequestTimeout(config.request_timeout),
-            sent_files: Arc::clone(sent_files),
-            users: Arc::clone(users),
-            groups: Arc::clone(groups),
-            cluster: cluster.clone(),
-        }
-    }
+/// Bans devices, their users and the other devices of those users, and deletes their data.
+async fn ban(
+    gateway: &Gateway,
+    devices: &[DeviceId],
+    deadline: Instant,
+) -> Result<BanOutcome, Problem> {
+    let others = for_each(devices, |device| users::set_banned(gateway, device, true)).await?;
+    let all: BTreeSet<_> = others.into_iter().flatten().chain(devices.iter().cloned()).collect();
+    let all = Vec::from_iter(all);
+    let files = for_each(&all, |device| files::file_count(gateway, device)).await?;
+    let deleted = gateway.cluster.ban_devices::<Problem>(&all, deadline).await?;
+    outcome(gateway, deleted, files.iter().sum()).await
+}
 
-    async fn require_device(&self, device: &DeviceId) -> Result<DeviceInfo, Problem> {
-        let not_found = || {
-            let detail = "No device with this id is registered. Run `heliograph devices list --show-ids` to \
-                 see device ids next to their pseudonyms.";
-            Problem::from(codes::NOT_FOUND).detail(detail)
-        };
-        self.relay.device(device, self.timeout.deadline()).await?.ok_or_else(not_found)
-    }
+async fn outcome(
+    gateway: &Gateway,
+    deleted: DeletedData,
+    files: u64,
+) -> Result<BanOutcome, Problem> {
+    let DeletedData { messages, mut kept } = deleted;
+    kept.retain(|(entity, _)| entity.kind == GROUP_KIND);
+    kept.truncate(MAX_LISTED_GROUPS);
+    let exists = for_each(&kept, |(group, _)| groups::exists(gateway, group)).await?;
+    let groups = kept.iter().zip(exists).filter(|(_, exists)| *exists);
+    let groups = groups.map(|((group, disk_bytes), _)| KeptGroup {
+        id: group.key.as_str().into(),
+        disk_bytes: *disk_bytes,
+    });
+    tracing::info!(messages, files, "data of banned or deleted devices dropped");
+    Ok(BanOutcome { outcome: "done".into(), messages, files, groups: groups.collect() })
+}
 
-    /// Bans devices, their users and the other devices of those users, and deletes their data.
-    async fn ban(&self, devices: &[DeviceId], deadline: Instant) -> Result<BanOutcome, Problem> {
-        let others = for_each(devices, |device| self.users.set_banned(device, true)).await?;
-        let all: BTreeSet<_> =
-            others.into_iter().flatten().chain(devices.iter().cloned()).collect();
-        let all = Vec::from_iter(all);
-        let files = for_each(&all, |device| self.sent_files.file_count(device)).await?;
-        let deleted = self.cluster.ban_devices::<Problem>(&all, deadline).await?;
-        self.outcome(deleted, files.iter().sum()).await
-    }
+async fn describe_devices(
+    gateway: &Gateway,
+    infos: &[DeviceInfo],
+    include_ids: bool,
+) -> Result<Vec<AdminDeviceInfo>, Problem> {
+    let devices: Vec<_> = infos.iter().map(|info| info.device.clone()).collect();
+    let usage = gateway.relay.sender_usage(&devices, gateway.deadline()).await?;
+    for_each(infos.iter().zip(usage), |(info, usage)| {
+        describe_device(gateway, info, usage, include_ids)
+    })
+    .await
+}
 
-    async fn outcome(&self, deleted: DeletedData, files: u64) -> Result<BanOutcome, Problem> {
-        let DeletedData { messages, mut kept } = deleted;
-        kept.retain(|(entity, _)| entity.kind == GROUP_KIND);
-        kept.truncate(MAX_LISTED_GROUPS);
-        let exists = for_each(&kept, |(group, _)| self.groups.exists(group)).await?;
-        let groups = kept.iter().zip(exists).filter(|(_, exists)| *exists);
-        let groups = groups.map(|((group, disk_bytes), _)| KeptGroup {
-            id: group.key.as_str().into(),
-            disk_bytes: *disk_bytes,
-        });
-        tracing::info!(messages, files, "data of banned or deleted devices dropped");
-        Ok(BanOutcome { outcome: "done".into(), messages, files, groups: groups.collect() })
-    }
-
-    async fn describe_devices(
-        &self,
-        infos: &[DeviceInfo],
-        include_ids: bool,
-    ) -> Result<Vec<AdminDeviceInfo>, Problem> {
-        let devices: Vec<_> = infos.iter().map(|info| info.device.clone()).collect();
-        let usage = self.relay.sender_usage(&devices, self.timeout.deadline()).await?;
-        for_each(infos.iter().zip(usage), |(info, usage)| {
-            self.describe_device(info, usage, include_ids)
-        })
-        .await
-    }
-
-    async fn describe_device(
-        &self,
-        info: &DeviceInfo,
-        usage: SenderUsage,
-        include_id: bool,
-    ) -> Result<AdminDeviceInfo, Problem> {
-        let files = self.sent_files.file_count(&info.device).await?;
-        Ok(AdminDeviceInfo {
-            device: include_id.then(|| info.device.as_str().to_owned()),
-            pseudonym: info.pseudonym.clone(),
-            registered: info.registered_ms / 1000,
-            api_keys: info.api_keys,
-            unused: info.is_unused,
-            banned: info.is_banned,
-            connected: info.is_connected,
-            waiting_messages: info.messages,
-            waiting_bytes: info.bytes,
-            stored_messages: usage.messages,
-            stored_bytes: usage.bytes,
-            files,
-            file_bytes: usage.file_bytes,
-            disk_bytes: usage.disk_bytes,
-            network: info.network.map(|network| network.to_string()),
-            quota: self.relay.quota(&info.device),
-        })
-    }
+async fn describe_device(
+    gateway: &Gateway,
+    info: &DeviceInfo,
+    usage: SenderUsage,
+    include_id: bool,
+) -> Result<AdminDeviceInfo, Problem> {
+    let files = files::file_count(gateway, &info.device).await?;
+    Ok(AdminDeviceInfo {
+        device: include_id.then(|| info.device.as_str().to_owned()),
+        pseudonym: info.pseudonym.clone(),
+        registered: info.registered_ms / 1000,
+        api_keys: info.api_keys,
+        unused: info.is_unused,
+        banned: info.is_banned,
+        connected: info.is_connected,
+        waiting_messages: info.messages,
+        waiting_bytes: info.bytes,
+        stored_messages: usage.messages,
+        stored_bytes: usage.bytes,
+        files,
+        file_bytes: usage.file_bytes,
+        disk_bytes: usage.disk_bytes,
+        network: info.network.map(|network| network.to_string()),
+        quota: gateway.relay.quota(&info.device),
+    })
 }
 
 /// Runs `request` for several items at a time, and returns the results in order.
-fn for_each<I: IntoIterator, T, F: Future<Output = Result<T, Problem>>, R: FnMut(I::Item) -> F>(
+pub(super) fn for_each<
+    I: IntoIterator,
+    T,
+    F: Future<Output = Result<T, Problem>>,
+    R: FnMut(I::Item) -> F,
+>(
     items: I,
     request: R,
 ) -> impl Future<Output = Result<Vec<T>, Problem>> + use<I, T, F, R> {
@@ -169,7 +149,7 @@ fn for_each<I: IntoIterator, T, F: Future<Output = Result<T, Problem>>, R: FnMut
     ),
 )]
 pub(crate) async fn list_devices(
-    State(service): State<Arc<DeviceAdminService>>,
+    State(gateway): State<Arc<Gateway>>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<DeviceList>, Problem> {
     let query = query.unwrap_or_default();
@@ -181,8 +161,8 @@ pub(crate) async fn list_devices(
             _ => {}
         }
     }
-    let page = service.relay.list_devices(cursor, service.timeout.deadline()).await?;
-    let devices = service.describe_devices(&page.devices, include_ids).await?;
+    let page = gateway.relay.list_devices(cursor, gateway.deadline()).await?;
+    let devices = describe_devices(&gateway, &page.devices, include_ids).await?;
     let next = page.next.map(|next| hex::encode(next.0));
     Ok(Json(DeviceList { devices, next }))
 }
@@ -198,11 +178,11 @@ pub(crate) async fn list_devices(
     ),
 )]
 pub(crate) async fn get_device(
-    State(service): State<Arc<DeviceAdminService>>,
+    State(gateway): State<Arc<Gateway>>,
     device: LastParam,
 ) -> Result<Json<AdminDeviceInfo>, Problem> {
-    let info = service.require_device(&device.device_id("device")?).await?;
-    Ok(Json(service.describe_devices(&[info], true).await?.remove(0)))
+    let info = require_device(&gateway, &device.device_id("device")?).await?;
+    Ok(Json(describe_devices(&gateway, &[info], true).await?.remove(0)))
 }
 
 /// Ban or unban a device.
@@ -219,20 +199,20 @@ pub(crate) async fn get_device(
     ),
 )]
 pub(crate) async fn ban_device(
-    State(service): State<Arc<DeviceAdminService>>,
+    State(gateway): State<Arc<Gateway>>,
     audit: AuditDetails,
     Json(request): Json<BanRequest>,
 ) -> Result<Json<BanOutcome>, Problem> {
     let (device, banned) = (parse_admin_device(&request.device)?, request.banned);
     audit.identity(device.as_str());
     let state = |is_banned| if is_banned { "banned" } else { "allowed" };
-    audit.change(state(service.require_device(&device).await?.is_banned), state(banned));
+    audit.change(state(require_device(&gateway, &device).await?.is_banned), state(banned));
     let deadline = Instant::now() + BAN_TIMEOUT;
     if banned {
-        return service.ban(&[device], deadline).await.map(Json);
+        return ban(&gateway, &[device], deadline).await.map(Json);
     }
-    for device in service.users.set_banned(&device, false).await?.iter().chain([&device]) {
-        service.relay.unban(device, deadline).await?;
+    for device in users::set_banned(&gateway, &device, false).await?.iter().chain([&device]) {
+        gateway.relay.unban(device, deadline).await?;
     }
     tracing::info!("device ban lifted");
     Ok(Json(BanOutcome { outcome: "done".into(), messages: 0, files: 0, groups: Vec::new() }))
@@ -253,16 +233,16 @@ pub(crate) async fn ban_device(
     ),
 )]
 pub(crate) async fn delete_device(
-    State(service): State<Arc<DeviceAdminService>>,
+    State(gateway): State<Arc<Gateway>>,
     device: LastParam,
 ) -> Result<Json<BanOutcome>, Problem> {
     let device = device.device_id("device")?;
-    service.require_device(&device).await?;
+    require_device(&gateway, &device).await?;
     let deadline = Instant::now() + BAN_TIMEOUT;
-    let files = service.sent_files.file_count(&device).await?;
-    service.users.unbind(&device, None).await?;
-    let deleted = service.cluster.delete_device::<Problem>(&device, deadline).await?;
-    service.outcome(deleted, files).await.map(Json)
+    let files = files::file_count(&gateway, &device).await?;
+    users::unbind(&gateway, &device, None).await?;
+    let deleted = gateway.cluster.delete_device::<Problem>(&device, deadline).await?;
+    outcome(&gateway, deleted, files).await.map(Json)
 }
 
 /// List the networks that use the most storage.
@@ -272,9 +252,9 @@ pub(crate) async fn delete_device(
     responses((status = 200, body = NetworkList, description = "The networks"), codes::UNAVAILABLE),
 )]
 pub(crate) async fn list_networks(
-    State(service): State<Arc<DeviceAdminService>>,
+    State(gateway): State<Arc<Gateway>>,
 ) -> Result<Json<NetworkList>, Problem> {
-    let usage = service.relay.storage_usage(service.timeout.deadline()).await?;
+    let usage = gateway.relay.storage_usage(gateway.deadline()).await?;
     let networks = usage.networks.iter().map(|usage| NetworkInfo {
         network: usage.network.to_string(),
         disk_bytes: usage.disk_bytes,
@@ -296,7 +276,7 @@ pub(crate) async fn list_networks(
     ),
 )]
 pub(crate) async fn ban_network(
-    State(service): State<Arc<DeviceAdminService>>,
+    State(gateway): State<Arc<Gateway>>,
     audit: AuditDetails,
     Json(request): Json<NetworkBanRequest>,
 ) -> Result<Json<NetworkBanOutcome>, Problem> {
@@ -311,7 +291,7 @@ pub(crate) async fn ban_network(
         && devices.len() < NETWORK_BAN_BATCH_SIZE
         && started.elapsed() < NETWORK_SEARCH_TIME
     {
-        let page = service.relay.list_devices(cursor, deadline).await?;
+        let page = gateway.relay.list_devices(cursor, deadline).await?;
         let matching = page.devices.into_iter().filter(|info| {
             info.network.is_some_and(|own| network.contains(own))
                 && info.registered_ms / 1000 >= request.registered_since
@@ -319,7 +299,7 @@ pub(crate) async fn ban_network(
         devices.extend(matching.map(|info| info.device));
         next = page.next;
     }
-    let BanOutcome { messages, files, groups, .. } = service.ban(&devices, deadline).await?;
+    let BanOutcome { messages, files, groups, .. } = ban(&gateway, &devices, deadline).await?;
     let (devices, next) = (devices.len() as u64, next.map(|next| hex::encode(next.0)));
     Ok(Json(NetworkBanOutcome { devices, messages, files, groups, next }))
 }

@@ -22,10 +22,10 @@ use std::{sync::Arc, time::Duration};
 use ::base64::{Engine as _, engine::general_purpose::STANDARD};
 use axum::extract::{RawQuery, State};
 use heliograph_cluster_api::{
-    ClusterServices, Env, SecretName,
+    SecretName,
     entities::{
-        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion,
-        Row, RowPolicy, Transaction, TxnError,
+        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion, Row,
+        RowPolicy, Transaction, TxnError,
     },
     model::DeviceId,
 };
@@ -43,9 +43,8 @@ use tokio::time::Instant;
 use crate::{
     auth::public_key::{self, PublicKey},
     codes,
-    config::MosaConfig,
-    request_checks::{Authorizer, HeaderProblems, Timestamp},
-    timeout::RequestTimeout,
+    gateway::Gateway,
+    request_checks::{HeaderProblems, Timestamp},
     wire::fields,
 };
 
@@ -121,89 +120,42 @@ fn parse_query_key(text: &str) -> Result<PublicKey, Problem> {
     key.ok_or_else(invalid)
 }
 
-/// Issues and verifies single-use challenges.
-pub(crate) struct ChallengeService {
-    entities: Entities,
-    env: Env,
-    timeout: RequestTimeout,
-    public_url: Option<String>,
-    hosts: Vec<String>,
-    authorizer: Arc<Authorizer>,
+/// Issues and verifies the challenges of one device.
+pub(crate) struct Challenges<'a> {
+    pub(crate) gateway: &'a Gateway,
+    pub(crate) device: &'a DeviceId,
 }
 
-impl ChallengeService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
-    ) -> Self {
-        Self {
-            entities: cluster.entities.clone(),
-            env: cluster.env.clone(),
-            timeout: RequestTimeout(config.request_timeout),
-            public_url: config.public_url.clone(),
-            hosts: config.hosts.clone(),
-            authorizer: Arc::clone(authorizer),
-        }
-    }
-
+impl Challenges<'_> {
     /// Returns the text to sign for a challenge, or `None` if the challenge has expired or was not
     /// issued by this cluster.
-    pub(crate) fn validate_challenge(
-        &self,
-        device: &DeviceId,
-        challenge: &str,
-    ) -> Result<Option<String>, Problem> {
+    pub(crate) fn validate_challenge(&self, challenge: &str) -> Result<Option<String>, Problem> {
         let (Some(nonce), Some(issued_ms)) = (challenge.get(..32), challenge.get(..16)) else {
             return Ok(None);
         };
         let issued_ms = u64::from_str_radix(issued_ms, 16).unwrap_or_default();
         let is_unexpired =
-            self.env.clock.wall_ms().abs_diff(issued_ms) <= CHALLENGE_TTL.as_millis() as u64;
+            self.gateway.now_ms().abs_diff(issued_ms) <= CHALLENGE_TTL.as_millis() as u64;
         let host = challenge.get(HOST_OFFSET..).unwrap_or_default();
-        if !is_unexpired || self.build_challenge(device, nonce, host)? != challenge {
+        if !is_unexpired || self.build_challenge(nonce, host)? != challenge {
             return Ok(None);
         }
-        self.text_to_sign(device, challenge).map(Some)
-    }
-
-    /// Marks a challenge as used so that it cannot be replayed.
-    ///
-    /// # Errors
-    /// Returns a 401 problem if the challenge was already used.
-    pub(crate) async fn consume_challenge(&self, challenge: &str) -> Result<(), Problem> {
-        let challenge = challenge.get(..HOST_OFFSET).unwrap_or(challenge);
-        let entity = EntityId::new(USED_CHALLENGE_KIND, challenge)
-            .expect("hex digits are a valid entity key");
-        match self
-            .entities
-            .transact(
-                &entity,
-                self.entities.new_idempotency_key(),
-                self.timeout.deadline(),
-                mark_used,
-            )
-            .await?
-        {
-            true => Ok(()),
-            false => Err(codes::SIGNATURE_INVALID.into()),
-        }
+        self.text_to_sign(challenge).map(Some)
     }
 
     /// Encrypts a challenge to `key` and returns the encapsulated key and the ciphertext in Base64.
     /// Returns `None` if `key` is not a usable X25519 key.
     fn encrypt_challenge(
         &self,
-        device: &DeviceId,
         key: &[u8; 32],
         challenge: &str,
     ) -> Result<Option<String>, Problem> {
         let Ok(recipient) = <X25519HkdfSha256 as Kem>::PublicKey::from_bytes(key) else {
             return Ok(None);
         };
-        let plaintext = self.challenge_plaintext(device, key, challenge)?;
+        let plaintext = self.challenge_plaintext(key, challenge)?;
         let mut seed = [0; 32];
-        self.env.entropy.fill(&mut seed);
+        self.gateway.env.entropy.fill(&mut seed);
         let encrypted = single_shot_seal_with_rng::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
             &OpModeS::Base,
             &recipient,
@@ -226,94 +178,96 @@ impl ChallengeService {
     /// used.
     pub(crate) async fn verify_decrypted_challenge(
         &self,
-        device: &DeviceId,
         key: &[u8; 32],
         decrypted: &str,
     ) -> Result<(), Problem> {
         let challenge = decrypted.lines().nth(CHALLENGE_LINE).unwrap_or_default();
-        self.validate_challenge(device, challenge)?.ok_or(codes::SIGNATURE_INVALID)?;
-        let expected = self.challenge_plaintext(device, key, challenge)?;
+        self.validate_challenge(challenge)?.ok_or(codes::SIGNATURE_INVALID)?;
+        let expected = self.challenge_plaintext(key, challenge)?;
         // Comparing BLAKE3 hashes takes constant time, which prevents timing attacks.
         if blake3::hash(decrypted.trim_end().as_bytes()) != blake3::hash(expected.as_bytes()) {
             return Err(codes::SIGNATURE_INVALID.into());
         }
-        self.consume_challenge(challenge).await?;
+        consume_challenge(self.gateway, challenge).await?;
         // The secret may have been replaced during the write. The old secret then proves nothing.
-        self.validate_challenge(device, challenge)?.ok_or(codes::SIGNATURE_INVALID)?;
+        self.validate_challenge(challenge)?.ok_or(codes::SIGNATURE_INVALID)?;
         Ok(())
     }
 
-    fn challenge_plaintext(
-        &self,
-        device: &DeviceId,
-        key: &[u8; 32],
-        challenge: &str,
-    ) -> Result<String, Problem> {
+    fn challenge_plaintext(&self, key: &[u8; 32], challenge: &str) -> Result<String, Problem> {
         let name = format!("opened\n{challenge}\n{}", hex::encode(key));
-        let secret = hex::encode(self.mac(device, &name)?);
-        Ok(format!("{}\n{secret}", self.text_to_sign(device, challenge)?))
-    }
-
-    /// Returns the host name that the client requested, if it is one of this node's configured
-    /// names. Always returns `None` if a public URL is configured.
-    ///
-    /// Without this check, a malicious gateway could obtain an authentication challenge that
-    /// contains the malicious gateway's host name.
-    fn verified_host(&self, client: &ClientContext) -> Option<String> {
-        let authority: Authority = client.origin().host.parse().ok()?;
-        let hostname = authority.host().trim_matches(['[', ']']);
-        let is_configured =
-            self.hosts.iter().any(|configured| configured.eq_ignore_ascii_case(hostname));
-        (is_configured && self.public_url.is_none()).then(|| authority.host().to_owned())
+        let secret = hex::encode(self.mac(&name)?);
+        Ok(format!("{}\n{secret}", self.text_to_sign(challenge)?))
     }
 
     /// Builds a challenge string from the nonce, a message authentication code (MAC) and the host.
     /// The MAC makes the nonce and the host valid only for this device.
-    fn build_challenge(
-        &self,
-        device: &DeviceId,
-        nonce: &str,
-        host: &str,
-    ) -> Result<String, Problem> {
-        let mac = self.mac(device, &format!("challenge\n{nonce}{host}"))?;
+    fn build_challenge(&self, nonce: &str, host: &str) -> Result<String, Problem> {
+        let mac = self.mac(&format!("challenge\n{nonce}{host}"))?;
         Ok(format!("{nonce}{}{host}", hex::encode(mac)))
     }
 
-    fn mac(&self, device: &DeviceId, text: &str) -> Result<[u8; 16], Problem> {
-        Ok(self.entities.secret(SecretName::Challenges)?.mac(device.as_str(), text))
+    fn mac(&self, text: &str) -> Result<[u8; 16], Problem> {
+        Ok(self.gateway.entities.secret(SecretName::Challenges)?.mac(self.device.as_str(), text))
     }
 
-    fn text_to_sign(&self, device: &DeviceId, challenge: &str) -> Result<String, Problem> {
+    fn text_to_sign(&self, challenge: &str) -> Result<String, Problem> {
         let name = match challenge.get(HOST_OFFSET..).map(hex::decode) {
             Some(Ok(host)) if !host.is_empty() => String::from_utf8_lossy(&host).into_owned(),
-            _ => self.gateway_name()?,
+            _ => gateway_name(self.gateway)?,
         };
-        Ok(format!("{name}\n{}\n{challenge}", device.as_str()))
+        Ok(format!("{name}\n{}\n{challenge}", self.device.as_str()))
     }
+}
 
-    /// Returns the names for which a device may sign without a challenge.
-    pub(super) fn relay_names(&self) -> Result<Vec<String>, Problem> {
-        let mut names = vec![self.gateway_name()?];
-        if self.public_url.is_none() {
-            // Clients also accept a generated name from a relay on their own machine.
-            names.extend(self.hosts.iter().cloned());
-            names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
-        }
-        Ok(names)
+/// Marks a challenge as used so that it cannot be replayed.
+///
+/// # Errors
+/// Returns a 401 problem if the challenge was already used.
+pub(crate) async fn consume_challenge(gateway: &Gateway, challenge: &str) -> Result<(), Problem> {
+    let challenge = challenge.get(..HOST_OFFSET).unwrap_or(challenge);
+    let entity =
+        EntityId::new(USED_CHALLENGE_KIND, challenge).expect("hex digits are a valid entity key");
+    match gateway.transact(&entity, gateway.deadline(), mark_used).await? {
+        true => Ok(()),
+        false => Err(codes::SIGNATURE_INVALID.into()),
     }
+}
 
-    fn gateway_name(&self) -> Result<String, Problem> {
-        // Deriving the gateway's name fails until the node has joined a cluster, so the node issues
-        // no challenge before then.
-        let name = self.entities.derive_idempotency_key("gateway", "name")?.0;
-        let public_uri = self.public_url.as_ref().and_then(|url| url.parse::<Uri>().ok());
-        Ok(match public_uri.as_ref().and_then(Uri::host) {
-            Some(host) => host.to_owned(),
-            // No public URL is configured, so give the gateway a name that is unique to this
-            // cluster. Clients that know the name can distinguish this gateway from others.
-            None => format!("heliograph-{}", hex::encode(&name[..8])),
-        })
+/// Returns the host name that the client requested, if it is one of this node's configured
+/// names. Always returns `None` if a public URL is configured.
+///
+/// Without this check, a malicious gateway could obtain an authentication challenge that
+/// contains the malicious gateway's host name.
+fn verified_host(gateway: &Gateway, client: &ClientContext) -> Option<String> {
+    let authority: Authority = client.origin().host.parse().ok()?;
+    let hostname = authority.host().trim_matches(['[', ']']);
+    let is_configured = gateway.config.hosts.iter().any(|host| host.eq_ignore_ascii_case(hostname));
+    (is_configured && gateway.config.public_url.is_none()).then(|| authority.host().to_owned())
+}
+
+/// Returns the names for which a device may sign without a challenge.
+pub(super) fn relay_names(gateway: &Gateway) -> Result<Vec<String>, Problem> {
+    let mut names = vec![gateway_name(gateway)?];
+    if gateway.config.public_url.is_none() {
+        // Clients also accept a generated name from a relay on their own machine.
+        names.extend(gateway.config.hosts.iter().cloned());
+        names.extend(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
     }
+    Ok(names)
+}
+
+fn gateway_name(gateway: &Gateway) -> Result<String, Problem> {
+    // Deriving the gateway's name fails until the node has joined a cluster, so the node issues
+    // no challenge before then.
+    let name = gateway.entities.derive_idempotency_key("gateway", "name")?.0;
+    let public_uri = gateway.config.public_url.as_ref().and_then(|url| url.parse::<Uri>().ok());
+    Ok(match public_uri.as_ref().and_then(Uri::host) {
+        Some(host) => host.to_owned(),
+        // No public URL is configured, so give the gateway a name that is unique to this
+        // cluster. Clients that know the name can distinguish this gateway from others.
+        None => format!("heliograph-{}", hex::encode(&name[..8])),
+    })
 }
 
 /// Get a challenge with which a device proves that it owns its key.
@@ -332,12 +286,12 @@ impl ChallengeService {
     ),
 )]
 pub(crate) async fn get_challenge(
-    State(service): State<Arc<ChallengeService>>,
+    State(gateway): State<Arc<Gateway>>,
     client: ClientContext,
     headers: HeaderMap,
     RawQuery(query): RawQuery,
 ) -> Result<Json<Challenge>, Problem> {
-    service.authorizer.check_headers(&Method::GET, &headers, 0)?;
+    gateway.check_headers(&Method::GET, &headers, 0)?;
     let query = query.as_deref().unwrap_or_default().as_bytes();
     let query_param = |param: &str| form_urlencoded::parse(query).find(|(name, _)| name == param);
     let device =
@@ -345,19 +299,20 @@ pub(crate) async fn get_challenge(
     let device = fields::parse_device_id("device_id", &device).map_err(|error| vec![error])?;
     let key = query_param("public_key").map(|(_, text)| parse_query_key(&text)).transpose()?;
     // A node that has just started may not have joined the cluster yet.
-    let deadline = service.timeout.deadline();
-    while service.gateway_name().is_err() && Instant::now() < deadline {
+    let deadline = gateway.deadline();
+    while gateway_name(&gateway).is_err() && Instant::now() < deadline {
         tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
     }
     let mut nonce = [0; 8];
-    service.env.entropy.fill(&mut nonce);
-    let nonce = format!("{:016x}{}", service.env.clock.wall_ms(), hex::encode(nonce));
-    let host = service.verified_host(&client).map(hex::encode).unwrap_or_default();
-    let challenge = service.build_challenge(&device, &nonce, &host)?;
+    gateway.env.entropy.fill(&mut nonce);
+    let nonce = format!("{:016x}{}", gateway.now_ms(), hex::encode(nonce));
+    let host = verified_host(&gateway, &client).map(hex::encode).unwrap_or_default();
+    let challenges = Challenges { gateway: &gateway, device: &device };
+    let challenge = challenges.build_challenge(&nonce, &host)?;
     let encrypted = match key {
-        Some(PublicKey::Raw(key)) => service.encrypt_challenge(&device, &key, &challenge)?,
+        Some(PublicKey::Raw(key)) => challenges.encrypt_challenge(&key, &challenge)?,
         _ => None,
     };
-    let text = service.text_to_sign(&device, &challenge)?;
+    let text = challenges.text_to_sign(&challenge)?;
     Ok(Json(Challenge { challenge, text, expires_in: CHALLENGE_TTL.as_secs(), encrypted }))
 }

@@ -4,12 +4,11 @@
 //! are rejected. Each id is reduced to normalized forms called skeletons. An entity per skeleton
 //! records the device that owns it.
 
-use std::{collections::BTreeSet, iter::once, sync::Arc};
+use std::{collections::BTreeSet, iter::once};
 
 use futures_util::future::{join3, try_join_all};
 use heliograph_cluster_api::{
-    ClusterServices, DeviceAdmin,
-    entities::{Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError, time_until},
+    entities::{EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError, time_until},
     model::DeviceId,
     storage::StorageOwner,
 };
@@ -19,7 +18,7 @@ use tokio::time::Instant;
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_security::skeleton;
 
-use crate::wire::fields::field_error;
+use crate::{gateway::Gateway, wire::fields::field_error};
 
 /// Kind of the stored entities that record which device owns a skeleton. A skeleton is a normalized
 /// form of a device id, which look-alike ids share. The entity key is the skeleton.
@@ -192,82 +191,67 @@ fn skeleton_entities(device: &DeviceId) -> Vec<EntityId> {
         .collect()
 }
 
-/// Cluster-wide index of normalized device ids (skeletons), used to detect ids that look alike.
-pub(crate) struct ConfusableIds {
-    relay: Arc<dyn DeviceAdmin>,
-    entities: Entities,
-}
-
-impl ConfusableIds {
-    pub(crate) fn new(cluster: &ClusterServices) -> Self {
-        Self { relay: cluster.relay.clone(), entities: cluster.entities.clone() }
+/// Rejects a new device id that looks like another device's id.
+///
+/// This function only reads, so a rejected registration stores nothing. Once the device is
+/// allowed to register, pass the result to [`reserve_skeletons`].
+pub(crate) async fn check_confusable(
+    gateway: &Gateway,
+    device: &DeviceId,
+    deadline: Instant,
+) -> Result<Option<ConfusableCheck>, Problem> {
+    // An import registers a device before it reserves the skeletons, so also look up the ids
+    // that this one spells.
+    let spellings = spellings(device).into_iter().filter_map(|it| DeviceId::new(&it).ok());
+    let spellings: Vec<_> = spellings.filter(|plain| plain != device).collect();
+    let skeletons = skeleton_entities(device);
+    let read_owner = |txn: &mut Transaction<'_>| txn.get::<Owner>("");
+    // The lookups run concurrently, because each may be a round trip to another region.
+    let (existing, spelled, owners) = join3(
+        gateway.relay.device(device, deadline),
+        try_join_all(spellings.iter().map(|plain| gateway.relay.device(plain, deadline))),
+        try_join_all(skeletons.iter().map(|it| gateway.entities.read(it, deadline, read_owner))),
+    )
+    .await;
+    if existing?.is_some() {
+        return Ok(None);
     }
-
-    /// Rejects a new device id that looks like another device's id.
-    ///
-    /// This function only reads, so a rejected registration stores nothing. Once the device is
-    /// allowed to register, pass the result to [`Self::reserve_skeletons`].
-    pub(crate) async fn check_confusable(
-        &self,
-        device: &DeviceId,
-        deadline: Instant,
-    ) -> Result<Option<ConfusableCheck>, Problem> {
-        // An import registers a device before it reserves the skeletons, so also look up the ids
-        // that this one spells.
-        let spellings = spellings(device).into_iter().filter_map(|it| DeviceId::new(&it).ok());
-        let spellings: Vec<_> = spellings.filter(|plain| plain != device).collect();
-        let skeletons = skeleton_entities(device);
-        let read_owner = |txn: &mut Transaction<'_>| txn.get::<Owner>("");
-        // The lookups run concurrently, because each may be a round trip to another region.
-        let (existing, spelled, owners) = join3(
-            self.relay.device(device, deadline),
-            try_join_all(spellings.iter().map(|plain| self.relay.device(plain, deadline))),
-            try_join_all(skeletons.iter().map(|it| self.entities.read(it, deadline, read_owner))),
-        )
-        .await;
-        if existing?.is_some() {
-            return Ok(None);
-        }
-        if spelled?.iter().any(Option::is_some) {
+    if spelled?.iter().any(Option::is_some) {
+        return Err(confusable_id_error());
+    }
+    let mut stale_owners = Vec::new();
+    for Owner(other) in owners?.into_iter().flatten().filter(|owner| owner.0 != *device) {
+        if gateway.relay.device(&other, deadline).await?.is_some() {
             return Err(confusable_id_error());
         }
-        let mut stale_owners = Vec::new();
-        for Owner(other) in owners?.into_iter().flatten().filter(|owner| owner.0 != *device) {
-            if self.relay.device(&other, deadline).await?.is_some() {
-                return Err(confusable_id_error());
-            }
-            stale_owners.push(other);
-        }
-        Ok(Some(ConfusableCheck { stale_owners, require_all: true }))
+        stale_owners.push(other);
     }
+    Ok(Some(ConfusableCheck { stale_owners, require_all: true }))
+}
 
-    /// Reserves the normalized forms (skeletons) of the device's id, so that look-alike ids are
-    /// rejected from now on. The rows are charged to `owner`, so that they are deleted with it.
-    ///
-    /// Returns `true` if the device may register. If several devices with look-alike ids register
-    /// concurrently, only one of them succeeds.
-    pub(crate) async fn reserve_skeletons(
-        &self,
-        (device, owner): (&DeviceId, Option<StorageOwner>),
-        ConfusableCheck { stale_owners, require_all }: ConfusableCheck,
-        deadline: Instant,
-    ) -> Result<bool, Problem> {
-        for entity in skeleton_entities(device) {
-            let op = |txn: &mut Transaction<'_>| {
-                let now_ms = txn.now()?;
-                owner.into_iter().for_each(|owner| txn.charge_to(owner));
-                reserve(txn, device, &stale_owners, now_ms)
-            };
-            let is_owner = self
-                .entities
-                .transact(&entity, self.entities.new_idempotency_key(), deadline, op)
-                .await?;
-            if !is_owner && require_all {
-                return Ok(false);
-            }
+/// Reserves the normalized forms (skeletons) of the device's id, so that look-alike ids are
+/// rejected from now on. The rows are charged to `owner`, so that they are deleted with it.
+///
+/// Returns `true` if the device may register. If several devices with look-alike ids register
+/// concurrently, only one of them succeeds.
+pub(crate) async fn reserve_skeletons(
+    gateway: &Gateway,
+    (device, owner): (&DeviceId, Option<StorageOwner>),
+    ConfusableCheck { stale_owners, require_all }: ConfusableCheck,
+    deadline: Instant,
+) -> Result<bool, Problem> {
+    for entity in skeleton_entities(device) {
+        let op = |txn: &mut Transaction<'_>| {
+            let now_ms = txn.now()?;
+            owner.into_iter().for_each(|owner| txn.charge_to(owner));
+            reserve(txn, device, &stale_owners, now_ms)
+        };
+        let is_owner = gateway.transact(&entity, deadline, op).await?;
+        if !is_owner && require_all {
+            return Ok(false);
         }
-        Ok(true)
     }
+    Ok(true)
 }
 
 #[cfg(test)]

@@ -6,79 +6,58 @@
 //! - It has not expired.
 //! - It was issued after the device's last revocation.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
-use heliograph_cluster_api::{
-    Auth, ClusterServices, Env, MAX_DELEGATION_SKEW_MS, Principal, RelayError, model::DeviceId,
-};
+use heliograph_cluster_api::{MAX_DELEGATION_SKEW_MS, Principal, RelayError, model::DeviceId};
 use heliograph_mosa_wire::delegation::Delegation;
 use heliograph_roster::Key;
 use heliograph_server::Problem;
 use tokio::time::Instant;
 
-use super::{challenge::ChallengeService, public_key::PublicKey};
-use crate::{codes, users::UserService};
+use super::{challenge, public_key::PublicKey};
+use crate::{codes, gateway::Gateway, users};
 
 /// Time after which a gateway must attach a device again, whatever the token's expiry. It keeps the
 /// deadline within the range of a timer.
 const MAX_ATTACHMENT_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 
-/// Verifies delegation tokens.
-pub(crate) struct DelegationVerifier {
-    relay: Arc<dyn Auth>,
-    env: Env,
-    challenges: Arc<ChallengeService>,
-    users: Arc<UserService>,
-}
-
-impl DelegationVerifier {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        challenges: &Arc<ChallengeService>,
-        users: &Arc<UserService>,
-    ) -> Self {
-        let (challenges, users) = (Arc::clone(challenges), Arc::clone(users));
-        Self { relay: cluster.relay.clone(), env: cluster.env.clone(), challenges, users }
+/// Returns the device for which `uplink` may act, and the time at which that right ends.
+pub(crate) async fn verify(
+    gateway: &Gateway,
+    token: &str,
+    uplink: &DeviceId,
+    deadline: Instant,
+) -> Result<(Principal, Instant), Problem> {
+    let malformed = || invalid_token("The token is not a delegation token.");
+    let (delegation, key, signature) = Delegation::from_token(token).ok_or_else(malformed)?;
+    let key = PublicKey::parse(&hex::encode(key)).ok_or_else(malformed)?;
+    let (now, now_ms) = (Instant::now(), gateway.now_ms());
+    if delegation.expires_ms <= now_ms {
+        return Err(invalid_token("The token has expired."));
     }
-
-    /// Returns the device for which `gateway` may act, and the time at which that right ends.
-    pub(crate) async fn verify(
-        &self,
-        token: &str,
-        gateway: &DeviceId,
-        deadline: Instant,
-    ) -> Result<(Principal, Instant), Problem> {
-        let malformed = || invalid_token("The token is not a delegation token.");
-        let (delegation, key, signature) = Delegation::from_token(token).ok_or_else(malformed)?;
-        let key = PublicKey::parse(&hex::encode(key)).ok_or_else(malformed)?;
-        let (now, now_ms) = (Instant::now(), self.env.clock.wall_ms());
-        if delegation.expires_ms <= now_ms {
-            return Err(invalid_token("The token has expired."));
+    if delegation.issued_ms > now_ms + MAX_DELEGATION_SKEW_MS {
+        return Err(invalid_token("The device's clock was over 5 minutes ahead."));
+    }
+    let is_signed_for = |relay: &String| {
+        let text = delegation.text(relay, uplink);
+        key.verify(&text, &signature)
+            || matches!(&key, PublicKey::Raw(key)
+                if heliograph_xeddsa::verify(key, text.as_bytes(), &signature))
+    };
+    if !challenge::relay_names(gateway)?.iter().any(is_signed_for) {
+        return Err(invalid_token("The token is not signed for this relay and this gateway."));
+    }
+    let Delegation { device, issued_ms, expires_ms } = delegation;
+    users::check_registration(gateway, &device, Key(key.id())).await?;
+    match gateway.relay.authenticate_delegation(&device, key.id(), issued_ms, deadline).await {
+        Ok(principal) => {
+            let lifetime = Duration::from_millis((expires_ms - now_ms).min(MAX_ATTACHMENT_MS));
+            Ok((principal, now + lifetime))
         }
-        if delegation.issued_ms > now_ms + MAX_DELEGATION_SKEW_MS {
-            return Err(invalid_token("The device's clock was over 5 minutes ahead."));
+        Err(RelayError::Unauthenticated) => {
+            Err(invalid_token("The token was revoked, or its key is not the device's key."))
         }
-        let is_signed_for = |relay: &String| {
-            let text = delegation.text(relay, gateway);
-            key.verify(&text, &signature)
-                || matches!(&key, PublicKey::Raw(key)
-                    if heliograph_xeddsa::verify(key, text.as_bytes(), &signature))
-        };
-        if !self.challenges.relay_names()?.iter().any(is_signed_for) {
-            return Err(invalid_token("The token is not signed for this relay and this gateway."));
-        }
-        let Delegation { device, issued_ms, expires_ms } = delegation;
-        self.users.check_registration(&device, Key(key.id())).await?;
-        match self.relay.authenticate_delegation(&device, key.id(), issued_ms, deadline).await {
-            Ok(principal) => {
-                let lifetime = Duration::from_millis((expires_ms - now_ms).min(MAX_ATTACHMENT_MS));
-                Ok((principal, now + lifetime))
-            }
-            Err(RelayError::Unauthenticated) => {
-                Err(invalid_token("The token was revoked, or its key is not the device's key."))
-            }
-            Err(error) => Err(error.into()),
-        }
+        Err(error) => Err(error.into()),
     }
 }
 

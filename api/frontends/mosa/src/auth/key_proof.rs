@@ -1,98 +1,79 @@
 //! Proof that a client owns a public key: a signature or a decrypted challenge.
 
-use std::sync::Arc;
-
 use heliograph_cluster_api::model::DeviceId;
 use heliograph_mosa_wire::{auth::OwnershipProof, delegation::Delegation};
 use heliograph_server::{FieldError, Problem};
 
 use crate::{
     auth::{
-        challenge::ChallengeService,
+        challenge::{self, Challenges},
         public_key::{self, PublicKey},
     },
     codes,
-    config::MosaConfig,
+    gateway::Gateway,
     wire::fields::{FieldErrors, JsonObject, field_error, missing_field, validated},
 };
 
-/// Verifies that a client owns the public key that it presents.
-pub(crate) struct KeyVerifier {
-    signature_texts: Vec<String>,
-    challenges: Arc<ChallengeService>,
+/// Verifies a signed or decrypted challenge, and returns the id of the public key that it
+/// proves.
+pub(crate) async fn verify_key_ownership(
+    gateway: &Gateway,
+    device: &DeviceId,
+    public_key: &str,
+    proof: &OwnershipProof,
+) -> Result<[u8; 32], Problem> {
+    let key_id = parse_public_key(public_key)?.id();
+    let absent =
+        [("signature", proof.signature.is_none()), ("challenge", proof.challenge.is_none())];
+    let missing = absent.into_iter().filter(|(_, is_absent)| *is_absent);
+    let missing: Vec<_> = missing.map(|(name, _)| missing_field(name)).collect();
+    if proof.decrypted.is_none() && !missing.is_empty() {
+        return Err(missing.into());
+    }
+    match verify_signature(gateway, device, public_key, proof, "").await? {
+        true => Ok(key_id),
+        false => Err(codes::SIGNATURE_INVALID.into()),
+    }
 }
 
-impl KeyVerifier {
-    pub(crate) fn new(config: &MosaConfig, challenges: &Arc<ChallengeService>) -> Self {
-        Self { signature_texts: config.signature_texts.clone(), challenges: Arc::clone(challenges) }
+/// Returns `true` if `proof` shows that the client owns the public key. If the proof uses a
+/// single-use challenge, this function marks the challenge as used.
+pub(super) async fn verify_signature(
+    gateway: &Gateway,
+    device: &DeviceId,
+    public_key_text: &str,
+    OwnershipProof { signature, challenge, decrypted }: &OwnershipProof,
+    timestamp: &str,
+) -> Result<bool, Problem> {
+    let public_key = parse_public_key(public_key_text)?;
+    let challenges = Challenges { gateway, device };
+    if let (Some(decrypted), PublicKey::Raw(key)) = (decrypted, &public_key) {
+        challenges.verify_decrypted_challenge(key, decrypted).await?;
+        return Ok(true);
     }
-
-    /// Verifies a signed or decrypted challenge, and returns the id of the public key that it
-    /// proves.
-    pub(crate) async fn verify_key_ownership(
-        &self,
-        device: &DeviceId,
-        public_key: &str,
-        proof: &OwnershipProof,
-    ) -> Result<[u8; 32], Problem> {
-        let key_id = parse_public_key(public_key)?.id();
-        let present =
-            [("signature", proof.signature.is_some()), ("challenge", proof.challenge.is_some())];
-        let missing: Vec<_> = present
-            .into_iter()
-            .filter(|(_, present)| !present)
-            .map(|(name, _)| missing_field(name))
-            .collect();
-        if proof.decrypted.is_none() && !missing.is_empty() {
-            return Err(missing.into());
+    let Some(signature) = signature else { return Ok(false) };
+    if let Some(challenge) = challenge {
+        // The server told this client exactly which text to sign when it issued the challenge.
+        // An invalid signature is therefore an error, and the request is not treated as merely
+        // unsigned.
+        let text = challenges.validate_challenge(challenge)?.ok_or(codes::SIGNATURE_INVALID)?;
+        if !public_key.verify(&text, signature) {
+            return Err(codes::SIGNATURE_INVALID.into());
         }
-        match self.verify_signature(device, public_key, proof, "").await? {
-            true => Ok(key_id),
-            false => Err(codes::SIGNATURE_INVALID.into()),
-        }
+        challenge::consume_challenge(gateway, challenge).await?;
+        return Ok(true);
     }
-
-    /// Returns `true` if `proof` shows that the client owns the public key. If the proof uses a
-    /// single-use challenge, this function marks the challenge as used.
-    pub(super) async fn verify_signature(
-        &self,
-        device: &DeviceId,
-        public_key_text: &str,
-        OwnershipProof { signature, challenge, decrypted }: &OwnershipProof,
-        timestamp: &str,
-    ) -> Result<bool, Problem> {
-        let public_key = parse_public_key(public_key_text)?;
-        if let (Some(decrypted), PublicKey::Raw(key)) = (decrypted, &public_key) {
-            self.challenges.verify_decrypted_challenge(device, key, decrypted).await?;
-            return Ok(true);
-        }
-        let Some(signature) = signature else { return Ok(false) };
-        if let Some(challenge) = challenge {
-            // The server told this client exactly which text to sign when it issued the challenge.
-            // An invalid signature is therefore an error, and the request is not treated as merely
-            // unsigned.
-            let text = self
-                .challenges
-                .validate_challenge(device, challenge)?
-                .ok_or(codes::SIGNATURE_INVALID)?;
-            if !public_key.verify(&text, signature) {
-                return Err(codes::SIGNATURE_INVALID.into());
-            }
-            self.challenges.consume_challenge(challenge).await?;
-            return Ok(true);
-        }
-        // Without a challenge, some clients sign a text whose format is not documented. Verify the
-        // signature against each configured text template. If no template matches, treat the
-        // request as unsigned.
-        Ok(self.signature_texts.iter().any(|text| {
-            let text = text
-                .replace("{device_id}", device.as_str())
-                .replace("{public_key}", public_key_text)
-                .replace("{timestamp}", timestamp);
-            // A gateway must not be able to register with the signature in a delegation token.
-            !text.starts_with(Delegation::CONTEXT) && public_key.verify(&text, signature)
-        }))
-    }
+    // Without a challenge, some clients sign a text whose format is not documented. Verify the
+    // signature against each configured text template. If no template matches, treat the
+    // request as unsigned.
+    Ok(gateway.config.signature_texts.iter().any(|text| {
+        let text = text
+            .replace("{device_id}", device.as_str())
+            .replace("{public_key}", public_key_text)
+            .replace("{timestamp}", timestamp);
+        // A gateway must not be able to register with the signature in a delegation token.
+        !text.starts_with(Delegation::CONTEXT) && public_key.verify(&text, signature)
+    }))
 }
 
 /// Parses the fields of a request that prove ownership of a key.

@@ -3,7 +3,6 @@
 //! Covers proof of key ownership, delegation, invitations, recovery codes and registration limits.
 
 pub(crate) mod challenge;
-pub(crate) mod code_attempts;
 pub(crate) mod confusables;
 pub(crate) mod delegation;
 pub(crate) mod invitations;

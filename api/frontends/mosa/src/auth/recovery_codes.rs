@@ -6,24 +6,34 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    ApiKey, Auth, ClusterServices, RecoveryCode, RecoveryProof, Registration, RelayError,
+    ApiKey, RecoveryCode, RecoveryProof, Registration, RelayError, model::DeviceId,
 };
 use heliograph_mosa_wire::{auth::NewRecoveryCode, devices::DeviceChanged};
-use heliograph_server::{ClientContext, FieldError, Json, Problem};
+use heliograph_server::{ClientContext, FieldError, Json, Problem, Rate};
 use tokio::time::Instant;
 
 use crate::{
-    auth::{
-        code_attempts::CodeAttemptLimiter,
-        key_proof::{KeyVerifier, parse_proof},
-    },
+    auth::key_proof::{self, parse_proof},
     codes,
-    config::MosaConfig,
-    device_cleanup::DeviceCleanup,
+    device_cleanup::after_takeover,
+    gateway::Gateway,
     request_checks::{AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, Timestamp},
-    timeout::RequestTimeout,
+    users,
     wire::fields::{JsonObject, field_error, missing_field, validated},
 };
+
+/// Rate limit on attempts to enter a recovery code, per device and client IP address.
+///
+/// A 128-bit code cannot be guessed, so the limit only bounds the cost of failed attempts. Each IP
+/// address has its own limit, so that an attacker cannot lock out the device's real owner.
+const CODE_ATTEMPT_RATE: Rate = Rate { per_second: 1, burst: 10 };
+
+/// Counts one attempt to enter a recovery code. Fails if the client's IP address has made too
+/// many attempts for this device.
+fn check_attempt(gateway: &Gateway, client: &ClientContext, id: &DeviceId) -> Result<(), Problem> {
+    let key = (id.clone(), client.addr());
+    gateway.code_attempts.acquire(&key, CODE_ATTEMPT_RATE, Instant::now()).check()
+}
 
 /// Parses an optional recovery code from the JSON field `name`.
 pub(crate) fn parse_recovery_code(
@@ -35,48 +45,21 @@ pub(crate) fn parse_recovery_code(
     RecoveryCode::from_text(&text).map(Some).ok_or_else(|| field_error(name, "invalid", detail))
 }
 
-/// Sets recovery codes and recovers devices with them.
-pub(crate) struct RecoveryService {
-    relay: Arc<dyn Auth>,
-    timeout: RequestTimeout,
-    key_verifier: Arc<KeyVerifier>,
-    code_attempts: Arc<CodeAttemptLimiter>,
-    cleanup: Arc<DeviceCleanup>,
-}
-
-impl RecoveryService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        key_verifier: &Arc<KeyVerifier>,
-        code_attempts: &Arc<CodeAttemptLimiter>,
-        cleanup: &Arc<DeviceCleanup>,
-    ) -> Self {
-        Self {
-            relay: cluster.relay.clone(),
-            timeout: RequestTimeout(config.request_timeout),
-            key_verifier: Arc::clone(key_verifier),
-            code_attempts: Arc::clone(code_attempts),
-            cleanup: Arc::clone(cleanup),
-        }
-    }
-
-    /// Registers a new phone under an existing device id, using that device's recovery code as
-    /// proof.
-    pub(crate) async fn recover_device(
-        &self,
-        client: &ClientContext,
-        code: &RecoveryCode,
-        registration: Registration,
-        deadline: Instant,
-    ) -> Result<ApiKey, Problem> {
-        self.code_attempts.check(client, &registration.device)?;
-        let device = registration.device.clone();
-        self.cleanup.users.check_recoverable(&device).await?;
-        let key = self.relay.recover_device(registration, code, deadline).await?;
-        self.cleanup.after_takeover(&device, deadline).await?;
-        Ok(key)
-    }
+/// Registers a new phone under an existing device id, using that device's recovery code as
+/// proof.
+pub(crate) async fn recover_device(
+    gateway: &Gateway,
+    client: &ClientContext,
+    code: &RecoveryCode,
+    registration: Registration,
+    deadline: Instant,
+) -> Result<ApiKey, Problem> {
+    check_attempt(gateway, client, &registration.device)?;
+    let device = registration.device.clone();
+    users::check_recoverable(gateway, &device).await?;
+    let key = gateway.relay.recover_device(registration, code, deadline).await?;
+    after_takeover(gateway, &device, deadline).await?;
+    Ok(key)
 }
 
 /// Set the recovery code with which another phone can take over the device id.
@@ -95,7 +78,7 @@ impl RecoveryService {
     ),
 )]
 pub(crate) async fn set_recovery_code(
-    State(service): State<Arc<RecoveryService>>,
+    State(gateway): State<Arc<Gateway>>,
     client: ClientContext,
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<DeviceChanged>, Problem> {
@@ -108,21 +91,21 @@ pub(crate) async fn set_recovery_code(
         proof: parse_proof(&object),
     })?;
     let device = caller.device;
-    service.cleanup.users.check_recoverable(&device).await?;
+    users::check_recoverable(&gateway, &device).await?;
     let proof = match request.recovery_code {
         Some(current_code) => {
-            service.code_attempts.check(&client, &device)?;
+            check_attempt(&gateway, &client, &device)?;
             RecoveryProof::Code(current_code)
         }
         None => {
             let public_key = request.public_key.ok_or_else(|| vec![missing_field("public_key")])?;
             let verified =
-                service.key_verifier.verify_key_ownership(&device, &public_key, &request.proof);
+                key_proof::verify_key_ownership(&gateway, &device, &public_key, &request.proof);
             RecoveryProof::PublicKey(verified.await?)
         }
     };
-    let deadline = service.timeout.deadline();
-    match service.relay.set_recovery_code(&device, &request.new_code, &proof, deadline).await {
+    let deadline = gateway.deadline();
+    match gateway.relay.set_recovery_code(&device, &request.new_code, &proof, deadline).await {
         // The challenge was signed with a key other than the device's registered key.
         Err(RelayError::DeviceTaken) => Err(codes::SIGNATURE_INVALID.into()),
         Err(error) => Err(error.into()),

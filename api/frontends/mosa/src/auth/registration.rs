@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    ApiKey, ClusterServices, DeviceInfo, Env, Registration, RegistrationPolicy, RegistrationProof,
-    Relay, RelayError,
-    entities::{Entities, EntityId, Transaction},
+    ApiKey, DeviceInfo, Registration, RegistrationPolicy, RegistrationProof, RelayError,
+    entities::{EntityId, Transaction},
     model::DeviceId,
     storage::StorageOwner,
 };
@@ -23,21 +22,23 @@ use unicode_security::{GeneralSecurityProfile as _, general_security_profile::Id
 
 use crate::{
     auth::{
-        confusables::{self, ConfusableCheck, ConfusableIds},
+        confusables::{self, ConfusableCheck},
         invitations::{invitation_for_token, redeem, undo_redemption},
-        key_proof::{KeyVerifier, parse_proof, parse_public_key, public_key_text},
-        recovery_codes::{self, RecoveryService},
-        registration_limit::RegistrationLimiter,
-        takeover_requests::TakeoverService,
+        key_proof::{parse_proof, parse_public_key, public_key_text, verify_signature},
+        recovery_codes,
+        registration_limit::{check_request_rate, count_new_device},
+        takeover_requests::reject_taken_id,
     },
     codes,
-    config::MosaConfig,
-    groups::GroupService,
-    request_checks::{Authorizer, BodyProblems, HeaderProblems, LastParam, Timestamp},
-    timeout::RequestTimeout,
-    users::UserService,
-    wire::fields::{JsonObject, POLICY_PATH_SEGMENT, field_error, missing_field, validated},
-    wire::{opaque, signed::invalid_record},
+    gateway::Gateway,
+    groups,
+    request_checks::{BodyProblems, HeaderProblems, LastParam, Timestamp},
+    users,
+    wire::{
+        fields::{JsonObject, POLICY_PATH_SEGMENT, field_error, missing_field, validated},
+        opaque,
+        signed::invalid_record,
+    },
 };
 
 /// Maximum size of a registration body, kept small because the request is unauthenticated. A
@@ -48,219 +49,135 @@ const MAX_REGISTRATION_BYTES: usize = 16 * 1024;
 /// clock skew.
 const UNUSED_ID_RESERVATION_MS: u64 = (7 * 24 - 1) * 60 * 60 * 1000;
 
-/// The fields with which a request can pass the policy that requires an invitation.
-struct Admission {
-    invite: Option<String>,
-    device_record: Option<Opaque>,
-    guest_proof: Option<Opaque>,
+/// Returns how the request proves ownership of the device: by signature, by API key, both or
+/// neither.
+async fn registration_proof(
+    gateway: &Gateway,
+    api_key: Option<ApiKey>,
+    RegistrationRequest { device_id, public_key, proof, .. }: &RegistrationRequest,
+    timestamp: &str,
+    deadline: Instant,
+) -> Result<RegistrationProof, Problem> {
+    // Look up the API key before verifying the signature. Verification uses up the single-use
+    // challenge, which would be wasted if the lookup failed afterward.
+    let has_api_key = match api_key {
+        None => false,
+        Some(key) => match gateway.relay.authenticate(&key, deadline).await {
+            Err(RelayError::Unauthenticated) => false,
+            principal => principal?.device == *device_id,
+        },
+    };
+    let is_signed = verify_signature(gateway, device_id, public_key, proof, timestamp).await?;
+    Ok(match (is_signed, has_api_key) {
+        (true, true) => RegistrationProof::Both,
+        (true, false) => RegistrationProof::Signature,
+        (false, true) => RegistrationProof::ApiKey,
+        (false, false) => RegistrationProof::None,
+    })
 }
 
-/// Registers devices according to the registration policy.
-pub(crate) struct RegistrationService {
-    relay: Arc<dyn Relay>,
-    entities: Entities,
-    env: Env,
-    timeout: RequestTimeout,
-    confusables: ConfusableIds,
-    limiter: RegistrationLimiter,
-    authorizer: Arc<Authorizer>,
-    key_verifier: Arc<KeyVerifier>,
-    recovery: Arc<RecoveryService>,
-    takeovers: Arc<TakeoverService>,
-    users: Arc<UserService>,
-    groups: Arc<GroupService>,
+/// Returns `true` if the device id has an owner.
+async fn is_registered(
+    gateway: &Gateway,
+    device: &DeviceId,
+    deadline: Instant,
+) -> Result<bool, Problem> {
+    let info = gateway.relay.device(device, deadline).await?;
+    Ok(info.is_some_and(|info| is_id_reserved(&info, gateway.now_ms())))
 }
 
-impl RegistrationService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
-        key_verifier: &Arc<KeyVerifier>,
-        recovery: &Arc<RecoveryService>,
-        takeovers: &Arc<TakeoverService>,
-        (users, groups): (&Arc<UserService>, &Arc<GroupService>),
-    ) -> Self {
-        Self {
-            relay: Arc::clone(&cluster.relay),
-            entities: cluster.entities.clone(),
-            env: cluster.env.clone(),
-            timeout: RequestTimeout(config.request_timeout),
-            confusables: ConfusableIds::new(cluster),
-            limiter: RegistrationLimiter::new(cluster),
-            authorizer: Arc::clone(authorizer),
-            key_verifier: Arc::clone(key_verifier),
-            recovery: Arc::clone(recovery),
-            takeovers: Arc::clone(takeovers),
-            users: Arc::clone(users),
-            groups: Arc::clone(groups),
-        }
-    }
+/// A registration whose proof has been verified, and that has no recovery code.
+struct Attempt<'a> {
+    gateway: &'a Gateway,
+    client: &'a ClientContext,
+    registration: Registration,
+    /// `None` unless the device id is new.
+    confusable_check: Option<ConfusableCheck>,
+    deadline: Instant,
+}
 
-    /// Returns how the request proves ownership of the device: by signature, by API key, both or
-    /// neither.
-    async fn registration_proof(
-        &self,
-        api_key: Option<ApiKey>,
-        request: &RegistrationRequest,
-        timestamp: &str,
-        deadline: Instant,
-    ) -> Result<RegistrationProof, Problem> {
-        // Look up the API key before verifying the signature. Verification uses up the single-use
-        // challenge, which would be wasted if the lookup failed afterward.
-        let RegistrationRequest { device_id, public_key, proof, .. } = request;
-        let has_api_key = self.has_valid_api_key(api_key, device_id, deadline).await?;
-        let is_signed =
-            self.key_verifier.verify_signature(device_id, public_key, proof, timestamp).await?;
-        Ok(match (is_signed, has_api_key) {
-            (true, true) => RegistrationProof::Both,
-            (true, false) => RegistrationProof::Signature,
-            (false, true) => RegistrationProof::ApiKey,
-            (false, false) => RegistrationProof::None,
-        })
-    }
-
-    async fn has_valid_api_key(
-        &self,
-        api_key: Option<ApiKey>,
-        device: &DeviceId,
-        deadline: Instant,
-    ) -> Result<bool, Problem> {
-        let Some(key) = api_key else { return Ok(false) };
-        match self.relay.authenticate(&key, deadline).await {
-            Ok(principal) => Ok(principal.device == *device),
-            Err(RelayError::Unauthenticated) => Ok(false),
-            Err(error) => Err(error.into()),
-        }
-    }
-
-    async fn register_device(
-        &self,
-        client: &ClientContext,
-        registration: Registration,
-        confusable_check: Option<ConfusableCheck>,
-        deadline: Instant,
-    ) -> Result<ApiKey, Problem> {
-        let owner = StorageOwner::device(registration.network, &registration.device);
-        if let Some(confusable_check) = confusable_check
-            && !self
-                .confusables
-                .reserve_skeletons((&registration.device, Some(owner)), confusable_check, deadline)
-                .await?
+impl Attempt<'_> {
+    async fn register(self) -> Result<ApiKey, Problem> {
+        let Self { gateway, client, registration, confusable_check, deadline } = self;
+        let device = &registration.device;
+        let owner = Some(StorageOwner::device(registration.network, device));
+        if let Some(check) = confusable_check
+            && !confusables::reserve_skeletons(gateway, (device, owner), check, deadline).await?
         {
             return Err(confusables::confusable_id_error());
         }
-        let attempt = registration.clone();
-        match self.relay.register(registration, deadline).await {
+        match gateway.relay.register(registration.clone(), deadline).await {
             Err(RelayError::DeviceTaken) => {
-                Err(self.takeovers.reject_taken_id(client, &attempt, deadline).await)
+                Err(reject_taken_id(gateway, client, &registration, deadline).await)
             }
             registered => Ok(registered?),
         }
     }
 
-    /// Returns `true` if the device id has an owner.
-    async fn is_registered(&self, device: &DeviceId, deadline: Instant) -> Result<bool, Problem> {
-        let info = self.relay.device(device, deadline).await?;
-        Ok(info.is_some_and(|info| is_id_reserved(&info, self.env.clock.wall_ms())))
-    }
-
     /// Issues a new API key if the request proves that it comes from a registered device. Such a
     /// request needs no invitation.
-    async fn sign_in(
-        &self,
-        registration: &Registration,
-        deadline: Instant,
-    ) -> Result<Option<ApiKey>, Problem> {
-        if registration.proof == RegistrationProof::None
-            || !self.is_registered(&registration.device, deadline).await?
+    async fn sign_in(&self) -> Result<Option<ApiKey>, Problem> {
+        if self.registration.proof == RegistrationProof::None
+            || !is_registered(self.gateway, &self.registration.device, self.deadline).await?
         {
             return Ok(None);
         }
-        match self.relay.register(registration.clone(), deadline).await {
+        match self.gateway.relay.register(self.registration.clone(), self.deadline).await {
             Err(RelayError::DeviceTaken) => Ok(None),
             registered => Ok(Some(registered?)),
         }
     }
 
     /// Registers a device under the policy that requires an invitation or a device record.
-    async fn register_by_invitation(
-        &self,
-        client: &ClientContext,
-        admission: Admission,
-        registration: Registration,
-        check: Option<ConfusableCheck>,
-        deadline: Instant,
-    ) -> Result<ApiKey, Problem> {
-        if let Some(key) = self.sign_in(&registration, deadline).await? {
+    async fn register_by_invitation(self, request: RegistrationRequest) -> Result<ApiKey, Problem> {
+        if let Some(key) = self.sign_in().await? {
             return Ok(key);
         }
-        match (admission.invite, admission.device_record) {
-            (Some(token), _) => {
-                let invitation = invitation_for_token(&token);
-                self.register_invited(client, &invitation, registration, check, deadline).await
-            }
-            (None, Some(Opaque(record))) => {
-                let proofs = (&record[..], admission.guest_proof);
-                self.register_linked(client, proofs, registration, check, deadline).await
-            }
+        match (request.invite, request.device_record) {
+            (Some(token), _) => self.register_invited(&invitation_for_token(&token)).await,
+            (None, Some(record)) => self.register_linked(&record.0, request.guest_proof).await,
             (None, None) => Err(codes::INVITATION_INVALID.into()),
         }
     }
 
     /// Registers another device of a user, or the first device of a guest.
     async fn register_linked(
-        &self,
-        client: &ClientContext,
-        (record, guest_proof): (&[u8], Option<Opaque>),
-        registration: Registration,
-        confusable_check: Option<ConfusableCheck>,
-        deadline: Instant,
+        self,
+        record: &[u8],
+        guest_proof: Option<Opaque>,
     ) -> Result<ApiKey, Problem> {
         let record = DeviceRecord::decode(record).map_err(invalid_record)?;
-        let Registration { device, public_key, proof, .. } = &registration;
+        let Registration { device, public_key, proof, .. } = &self.registration;
         // Records are public, so only a signature shows that the record's device is registering.
         let is_own = record.key().0 == *public_key && record.id() == device.as_str();
         if !is_own || !proof.is_signed() || record.is_removal() {
             return Err(codes::INVITATION_INVALID.into());
         }
         // Binding the id must not affect its owner.
-        if self.is_registered(device, deadline).await? {
+        if is_registered(self.gateway, device, self.deadline).await? {
             return Err(codes::DEVICE_TAKEN.into());
         }
-        if !self.users.is_known(&record.user()).await? {
+        if !users::is_known(self.gateway, &record.user()).await? {
             let Opaque(proof) = guest_proof.ok_or(codes::INVITATION_INVALID)?;
-            let host = self.groups.link_creator(&proof, &record.key()).await?;
-            self.users.add_guest(host, record.user()).await?;
+            let host = groups::link_creator(self.gateway, &proof, &record.key()).await?;
+            users::add_guest(self.gateway, host, record.user()).await?;
         }
-        self.users.admit(device, &record).await?;
-        self.register_device(client, registration, confusable_check, deadline).await
+        users::admit(self.gateway, device, &record).await?;
+        self.register().await
     }
 
-    async fn register_invited(
-        &self,
-        client: &ClientContext,
-        invitation: &EntityId,
-        registration: Registration,
-        confusable_check: Option<ConfusableCheck>,
-        deadline: Instant,
-    ) -> Result<ApiKey, Problem> {
-        let (device, key) = (registration.device.clone(), registration.public_key);
-        let op = |txn: &mut Transaction<'_>| redeem(txn, &device, &key);
-        self.entities
-            .transact(invitation, self.entities.new_idempotency_key(), deadline, op)
-            .await?;
-        let registered =
-            self.register_device(client, registration, confusable_check, deadline).await;
+    async fn register_invited(self, invitation: &EntityId) -> Result<ApiKey, Problem> {
+        let (device, key) = (self.registration.device.clone(), self.registration.public_key);
+        let gateway = self.gateway;
+        gateway.transact(invitation, self.deadline, |txn| redeem(txn, &device, &key)).await?;
+        let registered = self.register().await;
         let id_taken_codes = [codes::DEVICE_TAKEN, confusables::confusable_id_error().code()];
         if registered.as_ref().is_err_and(|problem| id_taken_codes.contains(&problem.code())) {
-            let op = |txn: &mut Transaction<'_>| undo_redemption(txn, &device, &key);
-            let (idempotency_key, deadline) =
-                (self.entities.new_idempotency_key(), self.timeout.deadline());
+            let undo = |txn: &mut Transaction<'_>| undo_redemption(txn, &device, &key);
             // Ignore an error from undoing the use of the invitation, because the client must get
             // the registration error anyway. After such an error, this device still counts toward
             // the invitation's device limit.
-            let _ = self.entities.transact(invitation, idempotency_key, deadline, op).await;
+            let _ = gateway.transact(invitation, gateway.deadline(), undo).await;
         }
         registered
     }
@@ -285,33 +202,31 @@ impl RegistrationService {
     ),
 )]
 pub(crate) async fn register(
-    State(service): State<Arc<RegistrationService>>,
+    State(gateway): State<Arc<Gateway>>,
     client: ClientContext,
     LastParam(invite): LastParam,
     body: RequestBody,
 ) -> Result<Json<Registered>, Problem> {
-    let headers = body.headers();
-    let timestamp = service
-        .authorizer
-        .check_headers(&Method::POST, headers, MAX_REGISTRATION_BYTES)?
-        .to_owned();
+    let (gateway, client, headers) = (&*gateway, &client, body.headers());
+    let timestamp =
+        gateway.check_headers(&Method::POST, headers, MAX_REGISTRATION_BYTES)?.to_owned();
     let api_key = bearer_token(headers).ok();
     let invite = invite.or_else(|| Some(headers.get("x-mosa-invite")?.to_str().ok()?.to_owned()));
-    let settings = service.relay.settings();
-    service.limiter.check_request_rate(&client)?;
+    let settings = gateway.relay.settings();
+    check_request_rate(gateway, client)?;
     let body = body.bytes(MAX_REGISTRATION_BYTES).await?;
-    let request = parse_registration(&JsonObject::parse(&body)?)?;
-    let deadline = service.timeout.deadline();
+    let mut request = parse_registration(&JsonObject::parse(&body)?)?;
+    let deadline = gateway.deadline();
     // When registration is closed, reject new device ids. Skip this check if the request has a
     // recovery code, because only an already registered device can have such a code.
     if settings.registration == RegistrationPolicy::Closed
         && request.recovery_code.is_none()
-        && !service.is_registered(&request.device_id, deadline).await?
+        && !is_registered(gateway, &request.device_id, deadline).await?
     {
         return Err(codes::REGISTRATION_CLOSED.into());
     }
-    let secrets_version = service.entities.secrets()?.version();
-    let proof = service.registration_proof(api_key, &request, &timestamp, deadline).await?;
+    let secrets_version = gateway.entities.secrets()?.version();
+    let proof = registration_proof(gateway, api_key, &request, &timestamp, deadline).await?;
     if proof == RegistrationProof::None && settings.registration == RegistrationPolicy::Signed {
         return Err(match request.proof.signature {
             Some(_) => codes::SIGNATURE_INVALID.into(),
@@ -319,41 +234,31 @@ pub(crate) async fn register(
         });
     }
     let confusable_check = match &request.recovery_code {
-        None => service.confusables.check_confusable(&request.device_id, deadline).await?,
+        None => confusables::check_confusable(gateway, &request.device_id, deadline).await?,
         Some(_) => None,
     };
-    let (device, public_key) = (request.device_id, parse_public_key(&request.public_key)?.id());
-    service.users.check_registration(&device, Key(public_key)).await?;
-    let network = service.entities.network_id(client.addr().network())?;
+    let (device, public_key) =
+        (request.device_id.clone(), parse_public_key(&request.public_key)?.id());
+    users::check_registration(gateway, &device, Key(public_key)).await?;
+    let network = gateway.entities.network_id(client.addr().network())?;
     let registration = Registration { device: device.clone(), public_key, proof, network };
-    let key = match (&request.recovery_code, settings.registration) {
-        (Some(recovery_code), _) => {
-            service.recovery.recover_device(&client, recovery_code, registration, deadline).await?
-        }
-        (None, RegistrationPolicy::Invite) => {
-            let RegistrationRequest { device_record, guest_proof, .. } = request;
-            let invite = invite.or(request.invite);
-            let admission = Admission { invite, device_record, guest_proof };
-            service
-                .register_by_invitation(
-                    &client,
-                    admission,
-                    registration,
-                    confusable_check,
-                    deadline,
-                )
-                .await?
-        }
-        _ => {
+    let key = if let Some(code) = &request.recovery_code {
+        recovery_codes::recover_device(gateway, client, code, registration, deadline).await?
+    } else {
+        let attempt = Attempt { gateway, client, registration, confusable_check, deadline };
+        if settings.registration == RegistrationPolicy::Invite {
+            request.invite = invite.or(request.invite);
+            attempt.register_by_invitation(request).await?
+        } else {
             // Only a new device id is checked for look-alikes.
-            if confusable_check.is_some() {
-                service.limiter.count_new_device(&client, &settings, deadline).await?;
+            if attempt.confusable_check.is_some() {
+                count_new_device(gateway, client, &settings, deadline).await?;
             }
-            service.register_device(&client, registration, confusable_check, deadline).await?
+            attempt.register().await?
         }
     };
     // A proof that relied on a replaced secret must not yield a key that is valid under the new one.
-    if service.entities.secrets()?.version() != secrets_version {
+    if gateway.entities.secrets()?.version() != secrets_version {
         return Err(RelayError::Unavailable.into());
     }
     let api_key = key.expose().to_owned();
@@ -383,11 +288,8 @@ fn validate_device_id(device: DeviceId) -> Result<DeviceId, FieldError> {
                 )
     };
     if id == POLICY_PATH_SEGMENT {
-        return Err(field_error(
-            "device_id",
-            "invalid",
-            "is a reserved word: choose a different id",
-        ));
+        let detail = "is a reserved word: choose a different id";
+        return Err(field_error("device_id", "invalid", detail));
     }
     if matches!(id, "." | "..") || id.trim() != id || id.chars().any(is_invisible) || !is_nfc(id) {
         let detail = "must be in Unicode NFC form, without invisible characters or leading or trailing \

@@ -4,20 +4,20 @@
 //! The counts of new devices are replicated. The second limit therefore applies across nodes and
 //! survives restarts.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use heliograph_cluster_api::{
-    ClusterServices, Relay, Settings,
+    Settings,
     entities::{
-        Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion,
+        ChangeError, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion,
         Row, RowPolicy, Transaction, TxnError,
     },
 };
-use heliograph_server::{ClientAddr, ClientContext, Gcra, LimitPolicy, Problem, Rate, RateLimiter};
+use heliograph_server::{ClientContext, Gcra, LimitPolicy, Problem, Rate};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::codes;
+use crate::{codes, gateway::Gateway};
 
 /// Kind of the stored entities that each count the registrations from one IP address. The entity
 /// key is a keyed hash of the address, so it does not reveal the address.
@@ -45,17 +45,13 @@ struct RegistrationRate {
 }
 
 /// Error returned when a registration cannot be counted against the rate limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 enum LimitError {
     /// The rate limit is exceeded. Contains the seconds until a retry is allowed, and the limit.
+    #[error("the address has registered too many devices")]
     Exceeded(u32, RegistrationRate),
-    Txn(TxnError),
-}
-
-impl From<TxnError> for LimitError {
-    fn from(error: TxnError) -> Self {
-        Self::Txn(error)
-    }
+    #[error(transparent)]
+    Txn(#[from] TxnError),
 }
 
 impl From<LimitError> for Problem {
@@ -131,84 +127,47 @@ impl EntityHandler for RegistrationLimitHandler {
     }
 }
 
-/// Limits registration requests and new devices per IP address.
-pub(crate) struct RegistrationLimiter {
-    relay: Arc<dyn Relay>,
-    entities: Entities,
-    request_limiter: RateLimiter<ClientAddr>,
+/// Counts one registration request toward the rate limit of the client's IP address, and fails
+/// if the limit is exceeded.
+pub(crate) fn check_request_rate(gateway: &Gateway, client: &ClientContext) -> Result<(), Problem> {
+    if gateway.relay.settings().registrations_per_hour == 0 {
+        return Ok(());
+    }
+    let rate = client.addr().scale_rate(REGISTRATION_REQUEST_RATE);
+    let rate_limit = gateway.registrations.acquire(&client.addr(), rate, Instant::now());
+    rate_limit.check().inspect_err(|_| client.record_rejection())
 }
 
-impl RegistrationLimiter {
-    pub(crate) fn new(cluster: &ClusterServices) -> Self {
-        Self {
-            relay: Arc::clone(&cluster.relay),
-            entities: cluster.entities.clone(),
-            request_limiter: RateLimiter::new(),
-        }
+/// Counts a new device against its IP address's registration limit, and fails if the limit is
+/// exceeded.
+pub(crate) async fn count_new_device(
+    gateway: &Gateway,
+    client: &ClientContext,
+    settings: &Settings,
+    deadline: Instant,
+) -> Result<(), Problem> {
+    if settings.registrations_per_hour == 0 {
+        return Ok(());
     }
-
-    /// Counts one registration request toward the rate limit of the client's IP address, and fails
-    /// if the limit is exceeded.
-    pub(crate) fn check_request_rate(&self, client: &ClientContext) -> Result<(), Problem> {
-        if self.relay.settings().registrations_per_hour == 0 {
-            return Ok(());
-        }
-        let client_addr = client.addr();
-        let rate_limit = self.request_limiter.acquire(
-            &client_addr,
-            client_addr.scale_rate(REGISTRATION_REQUEST_RATE),
-            Instant::now(),
-        );
-        rate_limit.check().inspect_err(|_| client.record_rejection())
-    }
-
-    /// Counts a new device against its IP address's registration limit, and fails if the limit is
-    /// exceeded.
-    pub(crate) async fn count_new_device(
-        &self,
-        client: &ClientContext,
-        settings: &Settings,
-        deadline: Instant,
-    ) -> Result<(), Problem> {
-        if settings.registrations_per_hour == 0 {
-            return Ok(());
-        }
-        let client_addr = client.addr();
-        let rate = RegistrationRate {
-            per_hour: client_addr.scale_limit(settings.registrations_per_hour),
-            burst: client_addr.scale_limit(settings.registrations_burst()),
+    let client_addr = client.addr();
+    let rate = RegistrationRate {
+        per_hour: client_addr.scale_limit(settings.registrations_per_hour),
+        burst: client_addr.scale_limit(settings.registrations_burst()),
+    };
+    let name = gateway.entities.derive_idempotency_key(&client_addr.limit_key(), "arrivals")?;
+    let entity = EntityId::new(REGISTRATION_LIMIT_KIND, &hex::encode(name.0));
+    let entity = entity.expect("a hex digest fits in an entity key");
+    // Check the rate limit with a read before counting the registration, so that rejected
+    // requests do not write to the Raft log.
+    let result =
+        match gateway.entities.read(&entity, deadline, |txn| next_reset_time(txn, rate)).await {
+            Ok(_) => gateway.transact(&entity, deadline, |txn| consume(txn, rate)).await,
+            Err(error) => Err(error),
         };
-        self.record_registration(&self.registration_limit_entity(&client_addr)?, rate, deadline)
-            .await
-            .inspect_err(|problem| {
-                if problem.code() == codes::REGISTRATIONS_MAX {
-                    client.record_rejection();
-                }
-            })
+    if let Err(ChangeError::Rejected(LimitError::Exceeded(..))) = result {
+        client.record_rejection();
     }
-
-    async fn record_registration(
-        &self,
-        entity: &EntityId,
-        rate: RegistrationRate,
-        deadline: Instant,
-    ) -> Result<(), Problem> {
-        // Check the rate limit with a read before counting the registration, so that rejected
-        // requests do not write to the Raft log.
-        let check_op = |txn: &mut Transaction<'_>| next_reset_time(txn, rate).map(drop);
-        self.entities.read(entity, deadline, check_op).await?;
-        let consume_op = |txn: &mut Transaction<'_>| consume(txn, rate);
-        Ok(self
-            .entities
-            .transact(entity, self.entities.new_idempotency_key(), deadline, consume_op)
-            .await?)
-    }
-
-    fn registration_limit_entity(&self, client_addr: &ClientAddr) -> Result<EntityId, Problem> {
-        let name = self.entities.derive_idempotency_key(&client_addr.limit_key(), "arrivals")?;
-        Ok(EntityId::new(REGISTRATION_LIMIT_KIND, &hex::encode(name.0))
-            .expect("a hex digest fits in an entity key"))
-    }
+    Ok(result?)
 }
 
 #[cfg(test)]

@@ -6,46 +6,17 @@ use std::{
 };
 
 use axum::extract::{RawQuery, State};
-use heliograph_cluster_api::{Auth, ClusterServices, Env, MAX_DELEGATION_SKEW_MS, RevokeScope};
+use heliograph_cluster_api::{MAX_DELEGATION_SKEW_MS, RevokeScope};
 use heliograph_mosa_wire::auth::{DelegationsRevoked, Registered, RevokeRequest, Revoked};
 use heliograph_server::{Json, Problem, RequestBody};
 
 use crate::{
     codes,
-    config::MosaConfig,
-    devices::push::PushService,
-    request_checks::{
-        Authorized, Authorizer, BodyProblems, HeaderProblems, KeyProblems, Timestamp,
-    },
-    timeout::RequestTimeout,
+    devices::push::disable_push,
+    gateway::Gateway,
+    request_checks::{Authorized, BodyProblems, HeaderProblems, KeyProblems, Timestamp},
     wire::fields::{JsonObject, field_error},
 };
-
-/// Manages a device's API keys and delegation tokens.
-pub(crate) struct ApiKeyService {
-    relay: Arc<dyn Auth>,
-    env: Env,
-    timeout: RequestTimeout,
-    authorizer: Arc<Authorizer>,
-    push: Arc<PushService>,
-}
-
-impl ApiKeyService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        authorizer: &Arc<Authorizer>,
-        push: &Arc<PushService>,
-    ) -> Self {
-        Self {
-            relay: cluster.relay.clone(),
-            env: cluster.env.clone(),
-            timeout: RequestTimeout(config.request_timeout),
-            authorizer: Arc::clone(authorizer),
-            push: Arc::clone(push),
-        }
-    }
-}
 
 /// Rotate the API key.
 ///
@@ -59,10 +30,10 @@ impl ApiKeyService {
     ),
 )]
 pub(crate) async fn rotate_key(
-    State(service): State<Arc<ApiKeyService>>,
+    State(gateway): State<Arc<Gateway>>,
     Authorized(caller): Authorized,
 ) -> Result<Json<Registered>, Problem> {
-    let key = service.relay.rotate_key(&caller, service.timeout.deadline()).await?;
+    let key = gateway.relay.rotate_key(&caller, gateway.deadline()).await?;
     let api_key = key.expose().to_owned();
     Ok(Json(Registered { success: true, device_id: Some(caller.device), api_key }))
 }
@@ -78,7 +49,7 @@ pub(crate) async fn rotate_key(
     ),
 )]
 pub(crate) async fn revoke_key(
-    State(service): State<Arc<ApiKeyService>>,
+    State(gateway): State<Arc<Gateway>>,
     Authorized(caller): Authorized,
     body: RequestBody,
 ) -> Result<Json<Revoked>, Problem> {
@@ -86,14 +57,14 @@ pub(crate) async fn revoke_key(
         (caller, RevokeScope::AllKeys)
     } else {
         let max_bytes = body.max_bytes();
-        let (caller, body) = service.authorizer.read_body(body, max_bytes).await?;
+        let (caller, body) = gateway.read_body(body, max_bytes).await?;
         (caller, parse_revocation(&JsonObject::parse(&body)?)?.scope)
     };
-    service.relay.revoke_keys(&principal, scope, service.timeout.deadline()).await?;
+    gateway.relay.revoke_keys(&principal, scope, gateway.deadline()).await?;
     if scope == RevokeScope::AllKeys {
         // A thief with a stolen API key may have set their own push endpoint. Removing it is
         // best effort, since the keys are already revoked.
-        let _ = service.push.disable_push(&principal.device).await;
+        let _ = disable_push(&gateway, &principal.device).await;
     }
     Ok(Json(Revoked { success: true, revoked: scope }))
 }
@@ -115,12 +86,12 @@ pub(crate) async fn revoke_key(
     ),
 )]
 pub(crate) async fn revoke_delegations(
-    State(service): State<Arc<ApiKeyService>>,
+    State(gateway): State<Arc<Gateway>>,
     Authorized(caller): Authorized,
     RawQuery(query): RawQuery,
 ) -> Result<Json<DelegationsRevoked>, Problem> {
     let mut query = form_urlencoded::parse(query.as_deref().unwrap_or_default().as_bytes());
-    let now_ms = service.env.clock.wall_ms();
+    let now_ms = gateway.now_ms();
     let until = query.find(|(name, _)| name == "until").map_or(Ok(now_ms), |(_, it)| it.parse());
     let until = until.or_else(|error: ParseIntError| match error.kind() {
         IntErrorKind::PosOverflow => Ok(u64::MAX),
@@ -128,7 +99,7 @@ pub(crate) async fn revoke_delegations(
     })?;
     // With a time far ahead, a stolen API key could disable the device's delegations for good.
     let until = until.clamp(now_ms - MAX_DELEGATION_SKEW_MS, now_ms + MAX_DELEGATION_SKEW_MS);
-    service.relay.revoke_delegations(&caller.device, until, service.timeout.deadline()).await?;
+    gateway.relay.revoke_delegations(&caller.device, until, gateway.deadline()).await?;
     Ok(Json(DelegationsRevoked { success: true }))
 }
 

@@ -8,8 +8,7 @@ use axum::{
 };
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    AcceptPolicy, ClusterServices, ContactChange, ContactState, Contacts, Principal,
-    model::DeviceId,
+    AcceptPolicy, ContactChange, ContactState, Principal, model::DeviceId,
 };
 use heliograph_mosa_wire::devices::{
     Contact, ContactChanged, DeviceChanged, PolicyChanged, SetContact, SetPolicy,
@@ -18,11 +17,10 @@ use heliograph_server::{FieldError, Json, Problem};
 
 use crate::{
     codes,
-    config::MosaConfig,
+    gateway::Gateway,
     request_checks::{
         Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, LastParam, Timestamp,
     },
-    timeout::RequestTimeout,
     wire::fields::{self, JsonObject, POLICY_PATH_SEGMENT, field_error, validated},
 };
 
@@ -31,83 +29,65 @@ const MAX_WRITTEN_TO: usize = 1_000;
 /// Maximum number of contacts that are approved concurrently.
 const APPROVAL_CONCURRENCY: usize = 16;
 
-/// Reads and changes a device's contacts and accept policy.
-pub(crate) struct ContactService {
-    relay: Arc<dyn Contacts>,
-    timeout: RequestTimeout,
+async fn read_contact(
+    gateway: &Gateway,
+    owner: &Principal,
+    device_id: DeviceId,
+) -> Result<Contact, Problem> {
+    let (accept, state) =
+        gateway.relay.contact(&owner.device, &device_id, gateway.deadline()).await?;
+    Ok(Contact { device_id, state, accept })
 }
 
-impl ContactService {
-    pub(crate) fn new(cluster: &ClusterServices, config: &MosaConfig) -> Self {
-        Self { relay: cluster.relay.clone(), timeout: RequestTimeout(config.request_timeout) }
-    }
+async fn set_state(
+    gateway: &Gateway,
+    owner: &Principal,
+    device_id: DeviceId,
+    object: &JsonObject<'_>,
+) -> Result<ContactChanged, Problem> {
+    let SetContact { state } =
+        validated!(SetContact { state: object.choice("state", "must be approved or blocked") })?;
+    update_contacts(gateway, owner, ContactChange::Set(device_id.clone(), Some(state))).await?;
+    Ok(ContactChanged { success: true, device_id, state })
+}
 
-    async fn contact(&self, owner: &Principal, device_id: DeviceId) -> Result<Contact, Problem> {
-        let (accept, state) =
-            self.relay.contact(&owner.device, &device_id, self.timeout.deadline()).await?;
-        Ok(Contact { device_id, state, accept })
-    }
+/// Applies a contact change unless the caller's API key has been revoked. The key is checked
+/// again because a client can hold a request open for a long time.
+pub(crate) async fn update_contacts(
+    gateway: &Gateway,
+    owner: &Principal,
+    change: ContactChange,
+) -> Result<(), Problem> {
+    let Principal { device, key_id, .. } = owner;
+    Ok(gateway.relay.update_contacts(device, change, Some(*key_id), gateway.deadline()).await?)
+}
 
-    async fn set_state(
-        &self,
-        owner: &Principal,
-        device_id: DeviceId,
-        object: &JsonObject<'_>,
-    ) -> Result<ContactChanged, Problem> {
-        let SetContact { state } = validated!(SetContact {
-            state: object.choice("state", "must be approved or blocked"),
-        })?;
-        self.update_contacts(owner, ContactChange::Set(device_id.clone(), Some(state))).await?;
-        Ok(ContactChanged { success: true, device_id, state })
+/// Approves a contact that is not yet approved or blocked.
+async fn approve_contact(
+    gateway: &Gateway,
+    owner: &Principal,
+    contact: DeviceId,
+) -> Result<(), Problem> {
+    if gateway.relay.contact(&owner.device, &contact, gateway.deadline()).await?.1.is_none() {
+        let change = ContactChange::Set(contact, Some(ContactState::Approved));
+        update_contacts(gateway, owner, change).await?;
     }
+    Ok(())
+}
 
-    /// Applies a contact change unless the caller's API key has been revoked. The key is checked
-    /// again because a client can hold a request open for a long time.
-    pub(crate) async fn update_contacts(
-        &self,
-        owner: &Principal,
-        change: ContactChange,
-    ) -> Result<(), Problem> {
-        let Principal { device, key_id, .. } = owner;
-        Ok(self
-            .relay
-            .update_contacts(device, change, Some(*key_id), self.timeout.deadline())
-            .await?)
+/// Adds a file's recipient to the sender's approved contacts, if the sender has automatic
+/// approval enabled. Only file uploads need this call. For ordinary messages, the cluster
+/// approves the recipient itself.
+pub(crate) async fn auto_approve_recipient(
+    gateway: &Gateway,
+    sender: &Principal,
+    recipient: Option<&DeviceId>,
+) -> Result<(), Problem> {
+    if let Some(recipient) = recipient.filter(|_| sender.auto_approves_contacts) {
+        let change = ContactChange::AutoApprove(recipient.clone());
+        update_contacts(gateway, sender, change).await?;
     }
-
-    /// Approves each of the given contacts that is not yet approved or blocked.
-    async fn approve_contacts(
-        &self,
-        owner: &Principal,
-        contacts: Vec<DeviceId>,
-    ) -> Result<(), Problem> {
-        let approvals = contacts.into_iter().map(|contact| self.approve_contact(owner, contact));
-        let approvals: Vec<_> = approvals.collect();
-        stream::iter(approvals).buffer_unordered(APPROVAL_CONCURRENCY).try_collect().await
-    }
-
-    async fn approve_contact(&self, owner: &Principal, contact: DeviceId) -> Result<(), Problem> {
-        if self.relay.contact(&owner.device, &contact, self.timeout.deadline()).await?.1.is_none() {
-            let change = ContactChange::Set(contact, Some(ContactState::Approved));
-            self.update_contacts(owner, change).await?;
-        }
-        Ok(())
-    }
-
-    /// Adds a file's recipient to the sender's approved contacts, if the sender has automatic
-    /// approval enabled. Only file uploads need this call. For ordinary messages, the cluster
-    /// approves the recipient itself.
-    pub(crate) async fn auto_approve_recipient(
-        &self,
-        sender: &Principal,
-        recipient: Option<&DeviceId>,
-    ) -> Result<(), Problem> {
-        if let Some(recipient) = recipient.filter(|_| sender.auto_approves_contacts) {
-            let change = ContactChange::AutoApprove(recipient.clone());
-            self.update_contacts(sender, change).await?;
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Get the policy that decides which senders are accepted.
@@ -120,10 +100,10 @@ impl ContactService {
     ),
 )]
 pub(crate) async fn get_policy(
-    State(service): State<Arc<ContactService>>,
+    State(gateway): State<Arc<Gateway>>,
     Authorized(caller): Authorized,
 ) -> Result<Json<Contact>, Problem> {
-    service.contact(&caller, device_named_policy()).await.map(Json)
+    read_contact(&gateway, &caller, device_named_policy()).await.map(Json)
 }
 
 /// Set the default policy for senders that have no contact entry.
@@ -137,12 +117,12 @@ pub(crate) async fn get_policy(
     ),
 )]
 pub(crate) async fn set_policy(
-    State(service): State<Arc<ContactService>>,
+    State(gateway): State<Arc<Gateway>>,
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Response, Problem> {
     let object = JsonObject::parse(&body)?;
     if object.has("state") {
-        let changed = service.set_state(&caller, device_named_policy(), &object).await?;
+        let changed = set_state(&gateway, &caller, device_named_policy(), &object).await?;
         return Ok(Json(changed).into_response());
     }
     let SetPolicy { accept, written_to } = validated!(SetPolicy {
@@ -151,8 +131,10 @@ pub(crate) async fn set_policy(
     })?;
     // First approve the caller's existing contacts, then change which senders the caller accepts.
     // In the opposite order, messages from those contacts could be rejected between the two steps.
-    service.approve_contacts(&caller, written_to).await?;
-    service.update_contacts(&caller, ContactChange::SetPolicy(accept)).await?;
+    let approvals = written_to.into_iter().map(|id| approve_contact(&gateway, &caller, id));
+    let approvals: Vec<_> = approvals.collect();
+    stream::iter(approvals).buffer_unordered(APPROVAL_CONCURRENCY).try_collect::<()>().await?;
+    update_contacts(&gateway, &caller, ContactChange::SetPolicy(accept)).await?;
     Ok(Json(PolicyChanged { success: true, accept }).into_response())
 }
 
@@ -166,12 +148,12 @@ pub(crate) async fn set_policy(
     ),
 )]
 pub(crate) async fn forget_policy(
-    State(service): State<Arc<ContactService>>,
+    State(gateway): State<Arc<Gateway>>,
     Authorized(caller): Authorized,
 ) -> Result<Json<PolicyChanged>, Problem> {
     let accept = AcceptPolicy::default();
-    service.update_contacts(&caller, ContactChange::SetPolicy(accept)).await?;
-    service.update_contacts(&caller, ContactChange::Set(device_named_policy(), None)).await?;
+    update_contacts(&gateway, &caller, ContactChange::SetPolicy(accept)).await?;
+    update_contacts(&gateway, &caller, ContactChange::Set(device_named_policy(), None)).await?;
     Ok(Json(PolicyChanged { success: true, accept }))
 }
 
@@ -185,11 +167,11 @@ pub(crate) async fn forget_policy(
     ),
 )]
 pub(crate) async fn get_contact(
-    State(service): State<Arc<ContactService>>,
+    State(gateway): State<Arc<Gateway>>,
     Authorized(caller): Authorized,
     contact: LastParam,
 ) -> Result<Json<Contact>, Problem> {
-    service.contact(&caller, contact.device_id("device_id")?).await.map(Json)
+    read_contact(&gateway, &caller, contact.device_id("device_id")?).await.map(Json)
 }
 
 /// Approve or block another device as a sender.
@@ -203,12 +185,12 @@ pub(crate) async fn get_contact(
     ),
 )]
 pub(crate) async fn set_contact(
-    State(service): State<Arc<ContactService>>,
+    State(gateway): State<Arc<Gateway>>,
     contact: LastParam,
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<ContactChanged>, Problem> {
     let contact = contact.device_id("device_id")?;
-    service.set_state(&caller, contact, &JsonObject::parse(&body)?).await.map(Json)
+    set_state(&gateway, &caller, contact, &JsonObject::parse(&body)?).await.map(Json)
 }
 
 /// Delete the contact entry for another device.
@@ -221,12 +203,12 @@ pub(crate) async fn set_contact(
     ),
 )]
 pub(crate) async fn forget_contact(
-    State(service): State<Arc<ContactService>>,
+    State(gateway): State<Arc<Gateway>>,
     Authorized(caller): Authorized,
     contact: LastParam,
 ) -> Result<Json<DeviceChanged>, Problem> {
     let device_id = contact.device_id("device_id")?;
-    service.update_contacts(&caller, ContactChange::Set(device_id.clone(), None)).await?;
+    update_contacts(&gateway, &caller, ContactChange::Set(device_id.clone(), None)).await?;
     Ok(Json(DeviceChanged { success: true, device_id }))
 }
 

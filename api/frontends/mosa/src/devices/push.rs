@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    ClusterServices, ContactChange, Relay, WakeReason, WakeUp,
-    entities::{Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError},
+    ContactChange, WakeReason, WakeUp,
+    entities::{EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError},
     model::DeviceId,
 };
 use heliograph_mosa_wire::devices::{
@@ -23,12 +23,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     codes,
-    config::{MosaConfig, PushConfig},
-    devices::contacts::ContactService,
+    config::PushConfig,
+    devices::contacts::update_contacts,
+    gateway::Gateway,
     request_checks::{
         Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, Timestamp,
     },
-    timeout::RequestTimeout,
     wire::fields::{FieldErrors, JsonObject, field_error, validated},
 };
 
@@ -46,90 +46,31 @@ fn subscription_entity(device: &DeviceId) -> EntityId {
     EntityId::for_device(PUSH_SUBSCRIPTION_KIND, device)
 }
 
-/// Stores push subscriptions and sends push notifications.
+/// Sends push notifications.
 pub(crate) struct PushService {
-    relay: Arc<dyn Relay>,
-    entities: Entities,
-    timeout: RequestTimeout,
+    gateway: Arc<Gateway>,
     sender: PushSender,
     vapid_key: VapidKeyCache,
-    contacts: Arc<ContactService>,
 }
 
 impl PushService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        contacts: &Arc<ContactService>,
-    ) -> Self {
-        Self {
-            relay: Arc::clone(&cluster.relay),
-            entities: cluster.entities.clone(),
-            timeout: RequestTimeout(config.request_timeout),
-            sender: PushSender::new(
-                push_client(&config.push),
-                cluster.env.clone(),
-                config.push.contact.clone(),
-            ),
-            vapid_key: VapidKeyCache::default(),
-            contacts: Arc::clone(contacts),
-        }
+    pub(crate) fn new(gateway: &Arc<Gateway>) -> Self {
+        let PushConfig { contact, networks } = gateway.config.push.clone();
+        // The client may reach the public Internet and the configured private networks.
+        let policy =
+            EgressPolicy::new(move |ip| networks.iter().any(|network| network.contains(ip)));
+        let sender = PushSender::new(PushClient::new(policy), gateway.env.clone(), contact);
+        Self { gateway: Arc::clone(gateway), sender, vapid_key: VapidKeyCache::default() }
     }
 
     async fn vapid_key(&self) -> Result<Arc<VapidKey>, Problem> {
-        Ok(self.vapid_key.current(&self.entities, self.timeout.deadline()).await?)
-    }
-
-    fn require_push_enabled(&self) -> Result<(), Problem> {
-        match self.relay.settings().push {
-            true => Ok(()),
-            false => Err(Problem::from(codes::SWITCHED_OFF).detail(
-                "Push notifications are disabled on this gateway. Poll for messages instead.",
-            )),
-        }
-    }
-
-    async fn subscription(&self, device: &DeviceId) -> Result<Option<PushSubscription>, Problem> {
-        let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>("");
-        let stored =
-            self.entities.read(&subscription_entity(device), self.timeout.deadline(), read).await?;
-        Ok(stored.map(|SubscriptionRow(subscription)| subscription))
-    }
-
-    async fn set_enabled(&self, device: &DeviceId, is_enabled: bool) -> Result<(), Problem> {
-        let change = ContactChange::SetPushEnabled(is_enabled);
-        Ok(self.relay.update_contacts(device, change, None, self.timeout.deadline()).await?)
-    }
-
-    /// Deletes the device's subscription. If `only` is set, keeps any other subscription. Returns
-    /// `false` if a subscription was kept.
-    async fn delete(
-        &self,
-        device: &DeviceId,
-        only: Option<&PushSubscription>,
-    ) -> Result<bool, Problem> {
-        let delete = |txn: &mut Transaction<'_>| -> Result<bool, TxnError> {
-            if let Some(only) = only
-                && txn.get::<SubscriptionRow>("")?.is_some_and(|stored| stored.0 != *only)
-            {
-                return Ok(false);
-            }
-            txn.delete("");
-            Ok(true)
-        };
-        let (entity, key) = (subscription_entity(device), self.entities.new_idempotency_key());
-        Ok(self.entities.transact(&entity, key, self.timeout.deadline(), delete).await?)
-    }
-
-    pub(crate) async fn disable_push(&self, device: &DeviceId) -> Result<(), Problem> {
-        self.set_enabled(device, false).await?;
-        self.delete(device, None).await.map(drop)
+        Ok(self.vapid_key.current(&self.gateway.entities, self.gateway.deadline()).await?)
     }
 
     /// Sends a push notification to each device that this node is asked to wake. Never returns.
     pub(crate) async fn run(self: Arc<Self>, tasks: Supervisor) {
         loop {
-            let wake_up = self.relay.next_device_to_wake().await;
+            let wake_up = self.gateway.relay.next_device_to_wake().await;
             let notification = match wake_up.reason {
                 WakeReason::Message => Notification::message(),
                 WakeReason::Call { expires_at } => Notification::call(expires_at),
@@ -141,6 +82,57 @@ impl PushService {
             });
         }
     }
+}
+
+fn require_push_enabled(gateway: &Gateway) -> Result<(), Problem> {
+    match gateway.relay.settings().push {
+        true => Ok(()),
+        false => Err(Problem::from(codes::SWITCHED_OFF)
+            .detail("Push notifications are disabled on this gateway. Poll for messages instead.")),
+    }
+}
+
+async fn read_subscription(
+    gateway: &Gateway,
+    device: &DeviceId,
+) -> Result<Option<PushSubscription>, Problem> {
+    let read = |txn: &mut Transaction<'_>| txn.get::<SubscriptionRow>("");
+    let stored =
+        gateway.entities.read(&subscription_entity(device), gateway.deadline(), read).await?;
+    Ok(stored.map(|SubscriptionRow(subscription)| subscription))
+}
+
+async fn set_enabled(
+    gateway: &Gateway,
+    device: &DeviceId,
+    is_enabled: bool,
+) -> Result<(), Problem> {
+    let change = ContactChange::SetPushEnabled(is_enabled);
+    Ok(gateway.relay.update_contacts(device, change, None, gateway.deadline()).await?)
+}
+
+/// Deletes the device's subscription. If `only` is set, keeps any other subscription. Returns
+/// `false` if a subscription was kept.
+async fn delete(
+    gateway: &Gateway,
+    device: &DeviceId,
+    only: Option<&PushSubscription>,
+) -> Result<bool, Problem> {
+    let delete = |txn: &mut Transaction<'_>| -> Result<bool, TxnError> {
+        if let Some(only) = only
+            && txn.get::<SubscriptionRow>("")?.is_some_and(|stored| stored.0 != *only)
+        {
+            return Ok(false);
+        }
+        txn.delete("");
+        Ok(true)
+    };
+    Ok(gateway.transact(&subscription_entity(device), gateway.deadline(), delete).await?)
+}
+
+pub(crate) async fn disable_push(gateway: &Gateway, device: &DeviceId) -> Result<(), Problem> {
+    set_enabled(gateway, device, false).await?;
+    delete(gateway, device, None).await.map(drop)
 }
 
 /// A device that this node is asked to wake.
@@ -157,23 +149,23 @@ impl Recipient for SleepingDevice {
     }
 
     async fn subscription(&self) -> Result<Option<PushSubscription>, Problem> {
-        let relay = &self.service.relay;
+        let relay = &self.service.gateway.relay;
         if !relay.settings().push || !relay.is_wake_up_needed(&self.wake_up) {
             return Ok(None);
         }
-        self.service.subscription(&self.wake_up.device).await
+        read_subscription(&self.service.gateway, &self.wake_up.device).await
     }
 
     async fn remove(&self, gone: &PushSubscription) -> Result<(), Problem> {
-        let (service, device) = (&self.service, &self.wake_up.device);
-        if !service.delete(device, Some(gone)).await? {
+        let (gateway, device) = (&self.service.gateway, &self.wake_up.device);
+        if !delete(gateway, device, Some(gone)).await? {
             return Ok(());
         }
-        let disabled = service.set_enabled(device, false).await;
+        let disabled = set_enabled(gateway, device, false).await;
         // The mailbox's flag is stored apart from the subscription. If the device has subscribed
         // again in the meantime, the line above may have overwritten the flag that the device set.
-        if !matches!(service.subscription(device).await, Ok(None)) {
-            service.set_enabled(device, true).await?;
+        if !matches!(read_subscription(gateway, device).await, Ok(None)) {
+            set_enabled(gateway, device, true).await?;
         }
         disabled
     }
@@ -192,14 +184,14 @@ pub(crate) async fn get_push_key(
     State(service): State<Arc<PushService>>,
     Authorized(caller): Authorized,
 ) -> Result<Json<DevicePushStatus>, Problem> {
-    let device = caller.device;
-    service.require_push_enabled()?;
+    let (gateway, device) = (&service.gateway, caller.device);
+    require_push_enabled(gateway)?;
     let push_key = service.vapid_key().await?.public_key();
-    let mut stored = service.subscription(&device).await?;
+    let mut stored = read_subscription(gateway, &device).await?;
     if stored.is_some() {
         // The stored push subscription may belong to a previous owner of this device id. Such a
         // subscription is no longer used, so do not return it.
-        let info = service.relay.device(&device, service.timeout.deadline()).await?;
+        let info = gateway.relay.device(&device, gateway.deadline()).await?;
         stored = stored.filter(|_| info.is_some_and(|info| info.is_push_enabled));
     }
     let endpoint = stored.as_ref().map(|subscription| subscription.endpoint().to_owned());
@@ -220,23 +212,19 @@ pub(crate) async fn set_push(
     State(service): State<Arc<PushService>>,
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<PushChanged>, Problem> {
-    service.require_push_enabled()?;
+    let gateway = &service.gateway;
+    require_push_enabled(gateway)?;
     let subscription = parse_subscription(&JsonObject::parse(&body)?)?;
     if !service.sender.is_allowed(&subscription) {
         let detail = "must be an https:// URL on the public Internet";
-        return Err(validation_problem(field_error("endpoint", "invalid", detail)));
+        return Err(vec![field_error("endpoint", "invalid", detail)].into());
     }
-    let store_op = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+    let store = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
         txn.put("", &SubscriptionRow(subscription.clone()));
         Ok(())
     };
-    let (idempotency_key, deadline) =
-        (service.entities.new_idempotency_key(), service.timeout.deadline());
-    service
-        .entities
-        .transact(&subscription_entity(&caller.device), idempotency_key, deadline, store_op)
-        .await?;
-    service.contacts.update_contacts(&caller, ContactChange::SetPushEnabled(true)).await?;
+    gateway.transact(&subscription_entity(&caller.device), gateway.deadline(), store).await?;
+    update_contacts(gateway, &caller, ContactChange::SetPushEnabled(true)).await?;
     Ok(Json(PushChanged { success: true }))
 }
 
@@ -253,7 +241,7 @@ pub(crate) async fn end_push(
     State(service): State<Arc<PushService>>,
     Authorized(caller): Authorized,
 ) -> Result<Json<PushChanged>, Problem> {
-    service.disable_push(&caller.device).await?;
+    disable_push(&service.gateway, &caller.device).await?;
     Ok(Json(PushChanged { success: true }))
 }
 
@@ -270,7 +258,7 @@ pub(crate) fn parse_subscription(object: &JsonObject<'_>) -> Result<PushSubscrip
             InvalidSubscription::Key => "p256dh",
             InvalidSubscription::Secret => "auth",
         };
-        validation_problem(field_error(name, "invalid", error.to_string()))
+        vec![field_error(name, "invalid", error.to_string())].into()
     })
 }
 
@@ -281,16 +269,4 @@ fn parse_keys(object: &JsonObject<'_>) -> Result<PushKeys, FieldErrors> {
         p256dh: keys.required_string("p256dh").map(String::from),
         auth: keys.required_string("auth").map(String::from),
     })
-}
-
-fn validation_problem(error: heliograph_server::FieldError) -> Problem {
-    vec![error].into()
-}
-
-/// Creates a push client that may reach the public Internet and the configured private networks.
-fn push_client(config: &PushConfig) -> PushClient {
-    let networks = config.networks.clone();
-    let egress_policy =
-        EgressPolicy::new(move |address| networks.iter().any(|network| network.contains(address)));
-    PushClient::new(egress_policy)
 }

@@ -22,6 +22,7 @@ use heliograph_cluster_api::{
 };
 use heliograph_server::{LimitPolicy, MemoryReservation, Problem, cpu};
 use heliograph_tasks::Supervisor;
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
 
 use super::{
@@ -96,37 +97,19 @@ pub(crate) struct FileStore {
     pub(crate) env: Env,
     /// Timeout for each request to the cluster.
     pub(crate) step_timeout: Duration,
-    pub(crate) blob_list_cache: Arc<BlobListCache>,
-    pub(crate) lost_chunks: Arc<LostChunks>,
+    /// Cache that maps each recently downloaded file to the blobs that hold its data. The key is
+    /// [`rows::FileRow::etag`]. Caching helps because a complete file never changes, and clients
+    /// often download it in many range requests.
+    blob_lists: Arc<Cache<String, Arc<[Blob]>>>,
+    /// File chunks that recently failed to download because all copies are lost. Each entry holds a
+    /// blob id and a chunk index.
+    ///
+    /// Once an HTTP response has started, the server can only abort it and cannot send an error
+    /// status. When the client retries, the server finds the chunk here and returns an error.
+    pub(super) lost_chunks: Arc<Cache<([u8; 16], u32), ()>>,
     /// Work that outlives its request. It ends by its own deadlines and is never canceled, because
     /// requests in flight must still finish while the server shuts down.
     pub(crate) tasks: Supervisor,
-}
-
-/// Cache that maps each recently downloaded file to the blobs that hold its data. The key is
-/// [`rows::FileRow::etag`]. Caching helps because a complete file never changes, and clients often
-/// download it in many range requests.
-pub(crate) struct BlobListCache(Cache<String, Arc<[Blob]>>);
-
-impl Default for BlobListCache {
-    fn default() -> Self {
-        Self(Cache::weighted(BLOB_LISTS, |_, blobs| {
-            BLOB_LISTS.entry_bytes - size_of::<Blob>() + size_of_val::<[Blob]>(blobs)
-        }))
-    }
-}
-
-/// File chunks that recently failed to download because all copies are lost. Each entry holds a
-/// blob id and a chunk index.
-///
-/// Once an HTTP response has started, the server can only abort it and cannot send an error status.
-/// When the client retries, the server finds the chunk in this list and returns an error status.
-pub(crate) struct LostChunks(pub(super) Cache<([u8; 16], u32), ()>);
-
-impl Default for LostChunks {
-    fn default() -> Self {
-        Self(Cache::with_capacity("file_lost_chunks", MAX_LOST_CHUNKS))
-    }
 }
 
 impl FileStore {
@@ -137,14 +120,25 @@ impl FileStore {
             relay: Arc::clone(&cluster.relay),
             env: cluster.env.clone(),
             step_timeout,
-            blob_list_cache: Arc::default(),
-            lost_chunks: Arc::default(),
+            blob_lists: Arc::new(Cache::weighted(BLOB_LISTS, |_, blobs| {
+                BLOB_LISTS.entry_bytes - size_of::<Blob>() + size_of_val::<[Blob]>(blobs)
+            })),
+            lost_chunks: Arc::new(Cache::with_capacity("file_lost_chunks", MAX_LOST_CHUNKS)),
             tasks: Supervisor::default(),
         }
     }
 
     pub(crate) fn deadline(&self) -> Instant {
         Instant::now() + self.step_timeout
+    }
+
+    /// Runs a transaction under a new idempotency key.
+    pub(super) fn transact<T: Serialize + DeserializeOwned, E>(
+        &self,
+        entity: &EntityId,
+        body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
+    ) -> impl Future<Output = Result<T, ChangeError<E>>> {
+        self.entities.transact(entity, self.entities.new_idempotency_key(), self.deadline(), body)
     }
 
     /// Returns a client that fetches only the rows that a transaction reads. The transactions that
@@ -181,7 +175,7 @@ impl FileStore {
         if let (Some((file, _)), Some(blobs)) = (&found, blobs)
             && blobs.iter().map(|blob| blob.bytes).sum::<u64>() == file.bytes
         {
-            self.blob_list_cache.0.insert(file.etag(entity), blobs.into());
+            self.blob_lists.insert(file.etag(entity), blobs.into());
         }
         Ok(found)
     }
@@ -193,7 +187,7 @@ impl FileStore {
         file: &rows::FileRow,
     ) -> Result<Arc<[Blob]>, Problem> {
         let etag = file.etag(entity);
-        if let Some(cached) = self.blob_list_cache.0.get(&etag) {
+        if let Some(cached) = self.blob_lists.get(&etag) {
             return Ok(cached);
         }
         let found: Arc<[Blob]> =
@@ -203,7 +197,7 @@ impl FileStore {
             // file expired after the caller read the file's metadata.
             return Err(codes::NOT_FOUND.into());
         }
-        self.blob_list_cache.0.insert(etag, Arc::clone(&found));
+        self.blob_lists.insert(etag, Arc::clone(&found));
         Ok(found)
     }
 
@@ -294,15 +288,12 @@ impl FileStore {
             match self.large_entities().read(file, self.deadline(), dry_run).await {
                 Err(ChangeError::Rejected(FileError::NewAttempt)) => {}
                 Err(ChangeError::Rejected(FileError::OutOfOrder { is_zero_based })) => {
-                    return Err(self
-                        .missing_chunks_problem(file, incoming.total_chunks, is_zero_based)
-                        .await);
+                    let total = incoming.total_chunks;
+                    return Err(self.missing_chunks_problem(file, total, is_zero_based).await);
                 }
                 result => return Ok(result?),
             }
-            let op = |txn: &mut Transaction<'_>| discard_attempt(txn, incoming);
-            let idempotency_key = self.entities.new_idempotency_key();
-            self.entities.transact(file, idempotency_key, self.deadline(), op).await?;
+            self.transact(file, |txn| discard_attempt(txn, incoming)).await?;
         }
         Err(codes::UNAVAILABLE.into())
     }
@@ -328,11 +319,8 @@ impl FileStore {
         let quota_override = self.relay.quota(sender).sender_files_size;
         let max_bytes = quota_override.unwrap_or_else(|| self.relay.settings().sender_files_size);
         if max_bytes > 0 && stored_bytes + bytes > max_bytes || files >= MAX_FILES_PER_SENDER {
-            let limit = LimitPolicy {
-                name: "files",
-                quota: MAX_FILES_PER_SENDER as u32,
-                window_secs: None,
-            };
+            let quota = MAX_FILES_PER_SENDER as u32;
+            let limit = LimitPolicy { name: "files", quota, window_secs: None };
             return Err(Problem::from(codes::FILES_FULL).limit_exceeded(limit));
         }
         Ok(())
@@ -391,21 +379,14 @@ impl FileStore {
     /// If one recipient cannot be notified, the function still notifies the others. It then returns
     /// one error, preferably an error that can be retried.
     pub(super) async fn notify_recipients(&self, file: &EntityId) -> Result<(), Problem> {
-        let Some(pending) =
-            self.entities.read(file, self.deadline(), pending_notifications).await?
+        let pending = self.entities.read(file, self.deadline(), pending_notifications).await?;
+        let Some(PendingNotifications { file: row, ttl, extra_fields, recipients }) = pending
         else {
             return Ok(());
         };
-        let PendingNotifications {
-            sender,
-            message_id,
-            priority,
-            ttl,
-            extra_fields,
-            recipients,
-            receipt_for,
-            bytes,
-        } = pending;
+        let rows::FileRow { sender, message_id, priority, bytes, .. } = row;
+        // A delivery receipt refers to the upload id that the sender chose.
+        let receipt_for = row.wants_receipt.then(|| MessageId::new(&row.upload_id).ok()).flatten();
         let metadata = MessageMetadata {
             extra_fields: extra_fields.into(),
             file_id: Some(file.key.as_str().into()),
@@ -444,33 +425,17 @@ impl FileStore {
             };
             if let Err(error) = self.relay.send(message, self.deadline()).await {
                 if error == RelayError::NotAccepted {
-                    let op =
-                        |txn: &mut Transaction<'_>| remove_rejecting_recipient(txn, &recipient);
-                    let (idempotency_key, deadline) =
-                        (self.entities.new_idempotency_key(), self.deadline());
-                    self.entities.transact(file, idempotency_key, deadline, op).await?;
+                    self.transact(file, |txn| remove_rejecting_recipient(txn, &recipient)).await?;
                 }
                 result = prefer_retryable(result, error.into());
                 continue;
             }
-            self.record_announcement(file, &recipient, &message_id).await?;
+            // An unused registration has no fixed time yet.
+            let info = self.relay.device(&recipient, self.deadline()).await?;
+            let owner = (&recipient, info.filter(|it| !it.is_unused).map(|it| it.registered_ms));
+            self.transact(file, |txn| mark_notified(txn, owner, &message_id)).await?;
         }
         result
-    }
-
-    async fn record_announcement(
-        &self,
-        file: &EntityId,
-        recipient: &DeviceId,
-        message_id: &MessageId,
-    ) -> Result<(), Problem> {
-        // An unused registration has no fixed time yet.
-        let info = self.relay.device(recipient, self.deadline()).await?;
-        let registered_ms = info.filter(|info| !info.is_unused).map(|info| info.registered_ms);
-        let op =
-            |txn: &mut Transaction<'_>| mark_notified(txn, (recipient, registered_ms), message_id);
-        let key = self.entities.new_idempotency_key();
-        Ok(self.entities.transact(file, key, self.deadline(), op).await?)
     }
 
     /// Finds the recipients of a file that was uploaded without any. If the sender has sent
@@ -485,10 +450,7 @@ impl FileStore {
         let (is_new, mut recipients) =
             self.entities.read(&entity, self.deadline(), register_op).await?;
         if is_new {
-            let op = |txn: &mut Transaction<'_>| register_op(txn).map(drop);
-            self.entities
-                .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), op)
-                .await?;
+            self.transact(&entity, |txn| register_op(txn).map(drop)).await?;
             // Look for messages with the file's id again, because such a message may have been
             // recorded between the first read and the transaction above. Any later message is
             // matched with the file when that message is recorded.
@@ -508,15 +470,11 @@ impl FileStore {
         sender: &DeviceId,
         messages: &MatchCandidates,
     ) -> Result<BTreeMap<EntityId, Vec<DeviceId>>, Problem> {
-        let candidates: Vec<_> = messages
-            .iter()
-            .map(|(file, recipient)| (hex::encode(file), recipient.clone()))
-            .collect();
+        let candidates = messages.iter().map(|(file, to)| (hex::encode(file), to.clone()));
+        let candidates: Vec<_> = candidates.collect();
         let op = |txn: &mut Transaction<'_>| record_messages(txn, &candidates);
-        let (idempotency_key, deadline) = (self.entities.new_idempotency_key(), self.deadline());
-        let entities = self.charged_to(self.registration(sender).await?.0, sender).entities;
-        let matched =
-            entities.transact(&uploads_entity(sender), idempotency_key, deadline, op).await?;
+        let store = self.charged_to(self.registration(sender).await?.0, sender);
+        let matched = store.transact(&uploads_entity(sender), op).await?;
         let mut files: BTreeMap<_, Vec<DeviceId>> = BTreeMap::new();
         for (file, recipient) in matched.iter().filter_map(|index| candidates.get(*index)) {
             let file = rows::file_entity(file).expect("the id is a hex-encoded `FileId`");
@@ -558,10 +516,7 @@ impl FileStore {
             }
         }
         if !accepted.is_empty() {
-            let op = |txn: &mut Transaction<'_>| add_recipients(txn, &accepted);
-            self.entities
-                .transact(file, self.entities.new_idempotency_key(), self.deadline(), op)
-                .await?;
+            self.transact(file, |txn| add_recipients(txn, &accepted)).await?;
         }
         match self.notify_recipients(file).await {
             Ok(()) => result,
@@ -652,16 +607,7 @@ mod tests {
                 Arc::clone(&relay),
                 HandlerRegistry::new(handlers).unwrap(),
             );
-            let store = FileStore {
-                entities: cluster.entities,
-                blobs: blobs.clone(),
-                relay: relay.clone(),
-                env: cluster.env,
-                step_timeout: HOUR,
-                blob_list_cache: Arc::default(),
-                lost_chunks: Arc::default(),
-                tasks: Supervisor::default(),
-            };
+            let store = FileStore { blobs: blobs.clone(), ..FileStore::new(&cluster, HOUR) };
             Self { store, blobs, relay }
         }
 
@@ -885,9 +831,9 @@ mod tests {
         }
     }
 
-    #[test]
-    fn full_download_caches_admit_new_entries() {
-        let (BlobListCache(lists), LostChunks(lost)) = Default::default();
+    #[tokio::test]
+    async fn full_download_caches_admit_new_entries() {
+        let FileStore { blob_lists: lists, lost_chunks: lost, .. } = Fixture::new().store;
         let blobs =
             |count| Arc::<[Blob]>::from(vec![Blob { id: [0; 16], key: [0; 32], bytes: 1 }; count]);
         for number in 0..4 * lists.capacity() as u32 {

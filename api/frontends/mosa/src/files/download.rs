@@ -17,7 +17,7 @@ use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::{
     Principal,
     blobs::BlobError,
-    entities::{EntityId, Transaction},
+    entities::EntityId,
     model::{Blob, CHUNK_BYTES, DeviceId},
 };
 use heliograph_mosa_wire::files::FileContent;
@@ -29,68 +29,40 @@ use tokio::time::Instant;
 use super::{chunk_store::FileStore, lifecycle::record_download, rows};
 use crate::{
     codes,
-    config::MosaConfig,
     request_checks::{Authenticated, KeyProblems, LastParam},
-    timeout::RequestTimeout,
 };
 
 /// Timeout for reading one chunk. It covers two leader elections and a node restart.
 const CHUNK_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Serves file downloads.
-pub(crate) struct DownloadService {
-    timeout: RequestTimeout,
-    file_store: FileStore,
-}
-
-impl DownloadService {
-    pub(crate) fn new(config: &MosaConfig, file_store: FileStore) -> Self {
-        Self { timeout: RequestTimeout(config.request_timeout), file_store }
-    }
-
-    /// Responds with a file of a group. The caller must have checked the device's membership.
-    pub(crate) async fn serve_group_file(
-        &self,
-        principal: Principal,
-        file_id: &str,
-        method: &Method,
-        request_headers: &HeaderMap,
-    ) -> Result<HttpResponse, Problem> {
-        let entity = rows::file_entity(file_id).ok_or_else(file_not_found)?;
-        let found = self.file_store.find_download(&entity, (&rows::group_recipient(), 0)).await?;
-        let (file, _) = found.ok_or_else(file_not_found)?;
-        respond(self, principal, (entity, (file, false)), method, request_headers).await
-    }
-
-    /// Reads the first chunk of a download before the HTTP response starts, so that the server can
-    /// still return an error status if the file is lost. Returns `None` if the range is empty or
-    /// the chunk is temporarily unavailable.
-    async fn read_first_part(
-        &self,
-        entity: &EntityId,
-        blobs: &Arc<[Blob]>,
-        range: &Range<u64>,
-    ) -> Result<Option<Bytes>, Problem> {
-        let read = async |part: Option<(Blob, Range<u64>, u64)>| {
-            let Some((blob, part, _)) = part else { return Ok(None) };
-            match self.file_store.blobs.read(entity, &blob, part, self.timeout.deadline()).await {
-                Err(BlobError::Lost) => Err(Problem::from(codes::FILE_LOST)),
-                read => Ok(read.ok()),
-            }
-        };
-        let all_parts = || split_range(Arc::clone(blobs), range.clone());
-        let lost_chunks = &self.file_store.lost_chunks.0;
-        if !lost_chunks.is_empty() {
-            // An earlier download may have found that a chunk in this range is lost. Read that
-            // chunk now, so that the request fails with an error status before the response starts.
-            // If an operator has restored the chunk, the read succeeds and the download continues.
-            let was_lost = all_parts()
-                .find(|(blob, part, _)| lost_chunks.get(&chunk_id(blob, part)).is_some());
-            read(was_lost).await?;
+/// Reads the first chunk of a download before the HTTP response starts, so that the server can
+/// still return an error status if the file is lost. Returns `None` if the range is empty or
+/// the chunk is temporarily unavailable.
+async fn read_first_part(
+    store: &FileStore,
+    entity: &EntityId,
+    blobs: &Arc<[Blob]>,
+    range: &Range<u64>,
+) -> Result<Option<Bytes>, Problem> {
+    let read = async |part: Option<(Blob, Range<u64>, u64)>| {
+        let Some((blob, part, _)) = part else { return Ok(None) };
+        match store.blobs.read(entity, &blob, part, store.deadline()).await {
+            Err(BlobError::Lost) => Err(Problem::from(codes::FILE_LOST)),
+            read => Ok(read.ok()),
         }
-        let first = all_parts().next();
-        read(first).await
+    };
+    let all_parts = || split_range(Arc::clone(blobs), range.clone());
+    let lost_chunks = &store.lost_chunks;
+    if !lost_chunks.is_empty() {
+        // An earlier download may have found that a chunk in this range is lost. Read that
+        // chunk now, so that the request fails with an error status before the response starts.
+        // If an operator has restored the chunk, the read succeeds and the download continues.
+        let was_lost =
+            all_parts().find(|(blob, part, _)| lost_chunks.get(&chunk_id(blob, part)).is_some());
+        read(was_lost).await?;
     }
+    let first = all_parts().next();
+    read(first).await
 }
 
 /// Download a file or a byte range, as its recipient or sender.
@@ -112,17 +84,13 @@ impl DownloadService {
     ),
 )]
 pub(crate) async fn fetch_file(
-    State(service): State<Arc<DownloadService>>,
+    State(store): State<Arc<FileStore>>,
     Authenticated(principal): Authenticated,
     LastParam(file_id): LastParam,
     method: Method,
-    request_headers: HeaderMap,
+    headers: HeaderMap,
 ) -> Result<HttpResponse, Problem> {
-    let device = (&principal.device, principal.registered_ms);
-    let entity = file_id.as_deref().and_then(rows::file_entity).ok_or_else(file_not_found)?;
-    let found = service.file_store.find_download(&entity, device).await?;
-    let found = found.ok_or_else(file_not_found)?;
-    respond(&service, principal, (entity, found), &method, &request_headers).await
+    serve_file(&store, principal, &file_id.unwrap_or_default(), false, &method, &headers).await
 }
 
 pub(crate) fn file_not_found() -> Problem {
@@ -131,14 +99,23 @@ pub(crate) fn file_not_found() -> Problem {
     )
 }
 
-/// Responds with a file that `principal` may download. `is_pending` records the download.
-async fn respond(
-    service: &DownloadService,
+/// Responds with a file if `principal` may download it. For a file of a group, the caller must have
+/// checked the device's membership, and the download is not recorded.
+pub(crate) async fn serve_file(
+    store: &FileStore,
     principal: Principal,
-    (entity, (file, is_pending)): (EntityId, (rows::FileRow, bool)),
+    file_id: &str,
+    is_group_file: bool,
     method: &Method,
     request_headers: &HeaderMap,
 ) -> Result<HttpResponse, Problem> {
+    let entity = rows::file_entity(file_id).ok_or_else(file_not_found)?;
+    let reader = match is_group_file {
+        true => (&rows::group_recipient(), 0),
+        false => (&principal.device, principal.registered_ms),
+    };
+    let (file, is_pending) =
+        store.find_download(&entity, reader).await?.ok_or_else(file_not_found)?;
     // A complete file is immutable, so it can have a strong ETag.
     let etag = HeaderValue::from_str(&format!("\"{}\"", file.etag(&entity)));
     let etag = etag.expect("hex digits form a valid header value");
@@ -149,21 +126,19 @@ async fn respond(
         Some(Ok(range)) => (StatusCode::PARTIAL_CONTENT, range),
         None => (StatusCode::OK, 0..file.bytes),
         Some(Err(RangeNotSatisfiable)) => {
-            let content_range = HeaderValue::from_str(&format!("bytes */{}", file.bytes));
-            let content_range = content_range.expect("a byte range is a valid header value");
-            return Err(
-                Problem::from(codes::RANGE_NOT_THERE).header(header::CONTENT_RANGE, content_range)
-            );
+            let range = HeaderValue::from_str(&format!("bytes */{}", file.bytes));
+            let range = range.expect("a byte range is a valid header value");
+            return Err(Problem::from(codes::RANGE_NOT_THERE).header(header::CONTENT_RANGE, range));
         }
     };
     let blobs = match method == Method::HEAD {
         true => Arc::default(),
-        false => service.file_store.file_blobs(&entity, &file).await?,
+        false => store.file_blobs(&entity, &file).await?,
     };
-    let mut first = service.read_first_part(&entity, &blobs, &range).await?;
+    let mut first = read_first_part(store, &entity, &blobs, &range).await?;
     let download = Arc::new(Download {
-        store: service.file_store.clone(),
-        recipient: is_pending.then(|| principal.device.clone()),
+        store: store.clone(),
+        recipient: (is_pending && !is_group_file).then(|| principal.device.clone()),
         principal,
         start: range.start,
         entity,
@@ -297,29 +272,24 @@ impl Download {
         let deadline = Instant::now() + CHUNK_READ_TIMEOUT;
         // Verify the API key before each chunk. A slow download can continue for hours after its
         // key was revoked.
-        self.store
-            .relay
-            .verify_principal(&self.principal, deadline)
-            .await
-            .map_err(|_| BodyError)?;
-        if let Some(chunk) = already_read {
-            self.end.store(end, Ordering::Relaxed);
-            return Ok(chunk);
-        }
-        loop {
-            match self.store.blobs.read(&self.entity, &blob, part.clone(), deadline).await {
-                Ok(chunk) => {
-                    self.end.store(end, Ordering::Relaxed);
-                    return Ok(chunk);
+        let store = &self.store;
+        store.relay.verify_principal(&self.principal, deadline).await.map_err(|_| BodyError)?;
+        let chunk = match already_read {
+            Some(chunk) => chunk,
+            None => loop {
+                match store.blobs.read(&self.entity, &blob, part.clone(), deadline).await {
+                    Ok(chunk) => break chunk,
+                    Err(BlobError::Unavailable) if Instant::now() < deadline => {}
+                    Err(BlobError::Lost) => {
+                        store.lost_chunks.insert(chunk_id(&blob, &part), ());
+                        return Err(BodyError);
+                    }
+                    Err(_) => return Err(BodyError),
                 }
-                Err(BlobError::Unavailable) if Instant::now() < deadline => {}
-                Err(BlobError::Lost) => {
-                    self.store.lost_chunks.0.insert(chunk_id(&blob, &part), ());
-                    return Err(BodyError);
-                }
-                Err(_) => return Err(BodyError),
-            }
-        }
+            },
+        };
+        self.end.store(end, Ordering::Relaxed);
+        Ok(chunk)
     }
 }
 
@@ -333,11 +303,8 @@ impl Drop for Download {
         let Some(recipient) = self.recipient.take().filter(|_| !part.is_empty()) else { return };
         let (store, entity) = (self.store.clone(), self.entity.clone());
         let record_progress = async move {
-            let op = |txn: &mut Transaction<'_>| record_download(txn, &recipient, &part);
-            let (idempotency_key, deadline) =
-                (store.entities.new_idempotency_key(), store.deadline());
             // If recording the download fails, the file is kept until its normal expiry.
-            let _ = store.entities.transact(&entity, idempotency_key, deadline, op).await;
+            let _ = store.transact(&entity, |txn| record_download(txn, &recipient, &part)).await;
         };
         if tokio::runtime::Handle::try_current().is_ok() {
             self.store.tasks.spawn("record-download", cpu::inherit(record_progress));

@@ -8,7 +8,7 @@ use heliograph_cluster_api::{
         Deletion, EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, RowRange,
         Transaction, TxnError,
     },
-    model::{Blob, DeviceId, MessageId, Priority, UploadedBlob},
+    model::{Blob, DeviceId, MessageId, UploadedBlob},
 };
 use serde::{Deserialize, Serialize};
 
@@ -190,17 +190,7 @@ fn add_recipient(txn: &mut Transaction<'_>, recipient: &DeviceId) -> Result<bool
     if list_recipients(txn)?.len() >= MAX_RECIPIENTS {
         return Err(FileError::TooManyRecipients);
     }
-    let device = recipient.clone();
-    txn.put(
-        row_key,
-        &RecipientRow {
-            device,
-            is_notified: false,
-            registered_ms: None,
-            has_downloaded: false,
-            downloaded_ranges: Vec::new(),
-        },
-    );
+    txn.put(row_key, &RecipientRow::new(recipient.clone()));
     Ok(true)
 }
 
@@ -238,7 +228,7 @@ pub(super) fn find_new_recipients(
     txn: &mut Transaction<'_>,
     recipients: &[DeviceId],
 ) -> Result<Option<UnaddressedFile>, TxnError> {
-    let Some(file) = txn.get::<FileRow>("")?.filter(|file| !file.is_deleting) else {
+    let Some(file) = live_file(txn)? else {
         return Ok(None);
     };
     let mut new_recipients = recipients.to_vec();
@@ -257,7 +247,7 @@ pub(super) fn add_recipients(
     txn: &mut Transaction<'_>,
     recipients: &[(DeviceId, Duration)],
 ) -> Result<(), FileError> {
-    let Some(file) = txn.get::<FileRow>("")?.filter(|file| !file.is_deleting) else {
+    let Some(file) = live_file(txn)? else {
         return Ok(());
     };
     let mut longest_ttl = None;
@@ -282,13 +272,8 @@ pub(super) fn keep_for_group(txn: &mut Transaction<'_>, ttl: Duration) -> Result
     let Some(mut file) = txn.get::<FileRow>("")?.filter(FileRow::is_complete) else {
         return Ok(false);
     };
-    let recipient = RecipientRow {
-        device: rows::group_recipient(),
-        is_notified: true,
-        registered_ms: None,
-        has_downloaded: false,
-        downloaded_ranges: Vec::new(),
-    };
+    let recipient =
+        RecipientRow { is_notified: true, ..RecipientRow::new(rows::group_recipient()) };
     txn.put(recipient_key(&recipient.device), &recipient);
     // The upload's own time to live counts only if the file has other recipients.
     let earliest_ms = if file.is_unaddressed { 0 } else { file.expires_ms };
@@ -307,7 +292,7 @@ pub(super) fn remove_rejecting_recipient(
     recipient: &DeviceId,
 ) -> Result<(), TxnError> {
     txn.delete(recipient_key(recipient));
-    let Some(file) = txn.get::<FileRow>("")?.filter(|file| !file.is_deleting) else {
+    let Some(file) = live_file(txn)? else {
         return Ok(());
     };
     if list_recipients(txn)?.is_empty() {
@@ -316,6 +301,11 @@ pub(super) fn remove_rejecting_recipient(
         txn.put("", &FileRow { is_unaddressed: true, ..file });
     }
     Ok(())
+}
+
+/// Returns the file, unless it is being deleted.
+fn live_file(txn: &mut Transaction<'_>) -> Result<Option<FileRow>, TxnError> {
+    Ok(txn.get::<FileRow>("")?.filter(|file| !file.is_deleting))
 }
 
 fn list_recipients(txn: &mut Transaction<'_>) -> Result<Vec<RecipientRow>, TxnError> {
@@ -332,17 +322,11 @@ fn remaining_ttl(txn: &mut Transaction<'_>, file: &FileRow) -> Result<Duration, 
 /// Data needed to announce a fully uploaded file to the recipients that have not been notified yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct PendingNotifications {
-    pub(super) sender: DeviceId,
-    pub(super) message_id: MessageId,
-    pub(super) priority: Priority,
+    pub(super) file: FileRow,
     pub(super) ttl: Duration,
     /// File details for the notification, encoded as the members of a JSON object.
     pub(super) extra_fields: String,
     pub(super) recipients: Vec<DeviceId>,
-    /// The id that a delivery receipt for this file refers to, which is the upload id chosen by the
-    /// sender. `None` if the sender requested no receipt.
-    pub(super) receipt_for: Option<MessageId>,
-    pub(super) bytes: u64,
 }
 
 /// Returns the notifications that have not been sent yet, or `None` if the file is incomplete.
@@ -355,11 +339,7 @@ pub(super) fn pending_notifications(
         recipients: recipients.map(|row| row.device).collect(),
         ttl: remaining_ttl(txn, &file)?.max(Duration::from_secs(1)),
         extra_fields: file_fields_json(&file),
-        bytes: file.bytes,
-        receipt_for: file.wants_receipt.then(|| MessageId::new(&file.upload_id).ok()).flatten(),
-        sender: file.sender,
-        message_id: file.message_id,
-        priority: file.priority,
+        file,
     }))
 }
 
@@ -391,10 +371,8 @@ pub(super) fn mark_notified(
     if txn.get::<FileRow>("")?.is_some_and(|file| file.message_id == *message_id)
         && let Some(found) = txn.get::<RecipientRow>(recipient_key(recipient))?
     {
-        txn.put(
-            recipient_key(recipient),
-            &RecipientRow { is_notified: true, registered_ms, ..found },
-        );
+        let notified = RecipientRow { is_notified: true, registered_ms, ..found };
+        txn.put(recipient_key(recipient), &notified);
     }
     Ok(())
 }
@@ -411,11 +389,8 @@ pub(super) fn missing_chunks(
         return Ok(found.last().copied().into_iter().collect());
     }
     let first = u32::from(!is_zero_based);
-    let expected = first..first + total_chunks;
-    Ok(expected
-        .filter(|index| found.binary_search(index).is_err())
-        .take(MAX_REPORTED_MISSING)
-        .collect())
+    let missing = (first..first + total_chunks).filter(|index| found.binary_search(index).is_err());
+    Ok(missing.take(MAX_REPORTED_MISSING).collect())
 }
 
 /// Returns the file if it is fully uploaded and `device` may download it. The returned `bool` is
@@ -492,7 +467,7 @@ pub(super) fn cancel_for_recipient(
     txn: &mut Transaction<'_>,
     &Cancellation { sender, recipient, sent_at, dedup_window }: &Cancellation<'_>,
 ) -> Result<bool, TxnError> {
-    let file = txn.get::<FileRow>("")?.filter(|file| !file.is_deleting && file.sender == *sender);
+    let file = live_file(txn)?.filter(|file| file.sender == *sender);
     let Some(mut file) = file else { return Ok(false) };
     let mut remaining_recipients = list_recipients(txn)?;
     let has_no_recipients = remaining_recipients.is_empty();
@@ -615,7 +590,10 @@ impl EntityHandler for FileHandler {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{ChangeSet, EntityId};
+    use heliograph_cluster_api::{
+        entities::{ChangeSet, EntityId},
+        model::Priority,
+    };
     use heliograph_testkit::TestEntity;
 
     use super::*;
@@ -679,7 +657,7 @@ mod tests {
             return Vec::new();
         };
         let notify = |recipient: &DeviceId| {
-            file.transact(|txn| mark_notified(txn, (recipient, None), &pending.message_id))
+            file.transact(|txn| mark_notified(txn, (recipient, None), &pending.file.message_id))
                 .unwrap();
             (recipient.as_str().to_owned(), pending.extra_fields.clone())
         };

@@ -20,12 +20,11 @@ mod upload_matcher;
 mod usage;
 
 pub(crate) use chunk_store::FileStore;
-pub(crate) use download::DownloadService;
 pub(crate) use lifecycle::{FileHandler, MAX_FILE_BYTES};
 pub(crate) use sender_list::{SenderListHandler, sender_list_entity};
-pub(crate) use sent_files::SentFiles;
+pub(crate) use sent_files::{cancel_file, file_count, file_status};
 pub(crate) use unaddressed::SenderUploadsHandler;
 pub(crate) use unregistered_quota::UnregisteredQuota;
-pub(crate) use upload::{MAX_CHUNKS, MAX_UPLOAD_BYTES, UploadService};
-pub(crate) use upload_matcher::UploadMatcher;
+pub(crate) use upload::{MAX_CHUNKS, MAX_UPLOAD_BYTES};
+pub(crate) use upload_matcher::{UploadMatcher, chunked_file_id};
 pub(crate) use usage::FileUsageHandler;

@@ -162,6 +162,13 @@ impl Row for RecipientRow {
     const POLICY: RowPolicy = RowPolicy::Client;
 }
 
+impl RecipientRow {
+    pub(super) fn new(device: DeviceId) -> Self {
+        let (is_notified, registered_ms, has_downloaded, downloaded_ranges) = Default::default();
+        Self { device, is_notified, registered_ms, has_downloaded, downloaded_ranges }
+    }
+}
+
 /// Entity message that triggers the deletion of an expired file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileExpired;

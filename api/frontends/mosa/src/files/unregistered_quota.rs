@@ -176,11 +176,7 @@ impl FileStore {
             let retention = ttl.min(self.relay.check_quota(total, self.deadline()).await?);
             let op =
                 |txn: &mut Transaction<'_>| try_charge(txn, (file, charge), &others, retention);
-            if self
-                .entities
-                .transact(&entity, self.entities.new_idempotency_key(), self.deadline(), op)
-                .await?
-            {
+            if self.transact(&entity, op).await? {
                 return Ok(());
             }
         }

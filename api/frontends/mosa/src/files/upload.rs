@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    ClusterServices, Env, NodeInfo, Principal, Settings,
+    Principal, Settings,
     entities::{Entities, EntityId},
     model::{DeviceId, MessageId},
 };
@@ -28,11 +28,12 @@ use super::{
 };
 use crate::{
     codes::{self, SendProblems},
-    devices::contacts::ContactService,
+    devices::contacts::auto_approve_recipient,
     files::FileStore,
-    request_checks::{Authorizer, BodyProblems, HeaderProblems, KeyProblems, Timestamp},
+    gateway::Gateway,
+    request_checks::{BodyProblems, HeaderProblems, KeyProblems, Protected, Timestamp},
     wire::{
-        fields::{FieldErrors, JsonObject, field_error, missing_field, validated},
+        fields::{FieldErrors, JsonObject, field_error, validated},
         message::{parse_ttl, send_receipt},
     },
 };
@@ -49,58 +50,84 @@ pub(crate) const MAX_CHUNKS: u32 = 32 * 1024;
 /// Maximum length of a file name, media type or announcement, in bytes.
 const MAX_TEXT_FIELD_BYTES: usize = 1024;
 
-/// Accepts file uploads.
-pub(crate) struct UploadService {
-    relay: Arc<dyn NodeInfo>,
-    entities: Entities,
-    env: Env,
-    authorizer: Arc<Authorizer>,
-    contacts: Arc<ContactService>,
-    file_store: FileStore,
+/// An authorized and parsed upload request. A whole file counts as one chunk.
+struct Upload {
+    sender: Principal,
+    sent_at: RequestTime,
+    settings: Arc<Settings>,
+    /// The request body. It is kept until memory is reserved for the decoded data.
+    body: Bytes,
+    chunk: Chunk,
+    hash: [u8; 16],
 }
 
-impl UploadService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        authorizer: &Arc<Authorizer>,
-        contacts: &Arc<ContactService>,
-        file_store: FileStore,
-    ) -> Self {
-        Self {
-            relay: cluster.relay.clone(),
-            entities: cluster.entities.clone(),
-            env: cluster.env.clone(),
-            authorizer: Arc::clone(authorizer),
-            contacts: Arc::clone(contacts),
-            file_store,
-        }
-    }
-
-    /// Authorizes a file upload, and returns the caller and a body of at most
-    /// [`MAX_UPLOAD_BODY_BYTES`].
-    async fn authorize_upload(
-        &self,
+impl Upload {
+    /// Authorizes an upload, and parses a body of at most [`MAX_UPLOAD_BODY_BYTES`].
+    async fn read(
+        gateway: &Gateway,
         client: &ClientContext,
         body: RequestBody,
-    ) -> Result<(Principal, Bytes), Problem> {
-        self.authorizer.check_headers(&Method::POST, body.headers(), MAX_UPLOAD_BODY_BYTES)?;
-        self.authorizer.authenticate(body.headers(), client).await?;
-        if !self.relay.settings().files {
+        parse: fn(&JsonObject<'_>, &Settings) -> Result<Chunk, Problem>,
+    ) -> Result<Self, Problem> {
+        let sent_at = RequestTime::new(body.headers(), gateway.now_ms());
+        gateway.check_headers(&Method::POST, body.headers(), MAX_UPLOAD_BODY_BYTES)?;
+        gateway.authenticate(body.headers(), client).await?;
+        if !gateway.relay.settings().files {
             let detail = "File transfers are disabled on this gateway. Send messages instead.";
             return Err(Problem::from(codes::SWITCHED_OFF).detail(detail));
         }
-        self.authorizer.read_body(body, MAX_UPLOAD_BODY_BYTES).await
+        let (sender, body) = gateway.read_body(body, MAX_UPLOAD_BODY_BYTES).await?;
+        let settings = gateway.relay.settings();
+        let limits = Arc::clone(&settings);
+        // For the largest body, parsing and hashing take several milliseconds.
+        let parsed = cpu::parse(body.clone(), move |body| {
+            let chunk = parse(&JsonObject::parse(body)?, &limits)?;
+            Ok::<_, Problem>((hash_chunk(&chunk.chunk_data), chunk))
+        });
+        let (hash, chunk) = parsed.await?;
+        Ok(Self { sender, sent_at, settings, body, chunk, hash })
     }
 
-    async fn store_chunk(
-        &self,
+    /// Stores the chunk in the file `id`. Returns the id in hex, and the file's progress.
+    async fn store(
+        self,
+        gateway: &Gateway,
+        store: &FileStore,
         client: &ClientContext,
-        id: &str,
-        chunk: IncomingChunk,
-        data: Vec<u8>,
-    ) -> Result<UploadProgress, Problem> {
+        id: Option<FileId>,
+    ) -> Result<(String, UploadProgress), Problem> {
+        let Self { sender, sent_at, settings, body, chunk, hash } = self;
+        let Chunk { recipient_id: recipient, metadata, chunk_data: data, .. } = chunk;
+        auto_approve_recipient(gateway, &sender, recipient.as_ref()).await?;
+        let id = hex::encode(id.ok_or(codes::UNAVAILABLE)?);
+        let incoming = IncomingChunk {
+            is_new_device: sender.is_new_device(gateway.now_ms()),
+            network: sender.network,
+            sender: sender.device,
+            // Use the file id as the id of the message that announces the file. The upload id
+            // cannot be used for this, because the sender may send a separate message with the
+            // upload id.
+            message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
+            upload_id: metadata.message_id.as_str().to_owned(),
+            total_chunks: chunk.total_chunks,
+            index: chunk.chunk_index,
+            bytes: data.len() as u64,
+            hash,
+            sent_at,
+            attributes: FileAttributes {
+                recipient,
+                name: metadata.file_name,
+                mime: metadata.mime_type,
+                announcement: metadata.announcement,
+                priority: metadata.priority,
+                ttl: metadata.ttl.unwrap_or(settings.default_ttl),
+                wants_receipt: metadata.receipt,
+            },
+        };
+        drop(body);
         let reservation = client.reserve_memory(data.len())?;
-        self.file_store.accept_chunk(expect_file_entity(id), chunk, data, reservation).await
+        let progress = store.accept_chunk(expect_file_entity(&id), incoming, data, reservation);
+        Ok((id, progress.await?))
     }
 }
 
@@ -118,37 +145,17 @@ impl UploadService {
     ),
 )]
 pub(crate) async fn send_file(
-    State(service): State<Arc<UploadService>>,
+    State(Protected(gateway, store)): State<Protected<Arc<FileStore>>>,
     client: ClientContext,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<SentFile>), Problem> {
-    let sent_at = RequestTime::new(body.headers(), service.env.clock.wall_ms());
-    let (principal, body) = service.authorize_upload(&client, body).await?;
-    let settings = service.relay.settings();
-    let (file, hash) = parse_upload(&body, &settings, parse_file, |file| &file.file_data).await?;
-    let OutgoingFile { recipient_id: recipient, metadata, file_data: data } = file;
-    service.contacts.auto_approve_recipient(&principal, Some(&recipient)).await?;
-    let is_new_device = principal.is_new_device(service.env.clock.wall_ms());
-    let sender = principal.device;
-    let message_id = metadata.message_id.clone();
-    let id = single_upload_file_id(&service.entities, &sender, &recipient, &message_id);
-    let id = hex::encode(id.ok_or(codes::UNAVAILABLE)?);
-    let chunk = IncomingChunk {
-        sender,
-        is_new_device,
-        network: principal.network,
-        message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
-        upload_id: message_id.as_str().to_owned(),
-        total_chunks: 1,
-        index: 0,
-        bytes: data.len() as u64,
-        hash,
-        sent_at,
-        attributes: attributes(metadata, Some(recipient), &settings),
-    };
-    drop(body);
-    let progress = service.store_chunk(&client, &id, chunk, data).await?;
-    let receipt = send_receipt(service.env.clock.wall_ms(), progress.is_duplicate);
+    let upload = Upload::read(&gateway, &client, body, parse_file).await?;
+    let message_id = upload.chunk.metadata.message_id.clone();
+    let id = upload.chunk.recipient_id.as_ref().and_then(|recipient| {
+        single_upload_file_id(&gateway.entities, &upload.sender.device, recipient, &message_id)
+    });
+    let (id, progress) = upload.store(&gateway, &store, &client, id).await?;
+    let receipt = send_receipt(gateway.now_ms(), progress.is_duplicate);
     Ok((StatusCode::ACCEPTED, Json(SentFile { sent: Sent::new(message_id, receipt), file_id: id })))
 }
 
@@ -171,48 +178,18 @@ pub(crate) async fn send_file(
     ),
 )]
 pub(crate) async fn send_chunk(
-    State(service): State<Arc<UploadService>>,
+    State(Protected(gateway, store)): State<Protected<Arc<FileStore>>>,
     client: ClientContext,
     body: RequestBody,
 ) -> Result<Json<UploadStatus>, Problem> {
-    let sent_at = RequestTime::new(body.headers(), service.env.clock.wall_ms());
-    let (principal, body) = service.authorize_upload(&client, body).await?;
-    let settings = service.relay.settings();
-    let (chunk, hash) =
-        parse_upload(&body, &settings, parse_chunk, |chunk| &chunk.chunk_data).await?;
-    let Chunk { total_chunks, chunk_index, recipient_id, is_last, metadata, chunk_data: data } =
-        chunk;
-    service.contacts.auto_approve_recipient(&principal, recipient_id.as_ref()).await?;
-    let is_new_device = principal.is_new_device(service.env.clock.wall_ms());
-    let sender = principal.device;
-    let upload_id = metadata.message_id.as_str().to_owned();
-    let id = chunked_file_id(&service.entities, &sender, &metadata.message_id);
-    let id = hex::encode(id.ok_or(codes::UNAVAILABLE)?);
-    let chunk = IncomingChunk {
-        sender,
-        is_new_device,
-        network: principal.network,
-        // Use the file id as the id of the message that announces the file. The upload id
-        // cannot be used for this, because the sender may send a separate message with the
-        // upload id.
-        message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
-        upload_id,
-        total_chunks,
-        index: chunk_index,
-        bytes: data.len() as u64,
-        hash,
-        sent_at,
-        attributes: attributes(metadata, recipient_id, &settings),
-    };
-    drop(body);
-    let progress = service.store_chunk(&client, &id, chunk, data).await?;
+    let upload = Upload::read(&gateway, &client, body, parse_chunk).await?;
+    let Chunk { total_chunks, chunk_index, is_last, ref metadata, .. } = upload.chunk;
+    let id = chunked_file_id(&gateway.entities, &upload.sender.device, &metadata.message_id);
+    let (id, progress) = upload.store(&gateway, &store, &client, id).await?;
     // A file with all of its chunks is incomplete only if the last chunk must be sent again.
     if (is_last || progress.received_chunks == total_chunks) && !progress.is_complete {
         let (file, is_zero_based) = (expect_file_entity(&id), chunk_index != total_chunks);
-        return Err(service
-            .file_store
-            .missing_chunks_problem(&file, total_chunks, is_zero_based)
-            .await);
+        return Err(store.missing_chunks_problem(&file, total_chunks, is_zero_based).await);
     }
     Ok(Json(UploadStatus {
         success: true,
@@ -240,29 +217,16 @@ pub(super) fn single_upload_file_id(
     entities.derive_idempotency_key(sender.as_str(), &name).ok().map(|id| id.0)
 }
 
-/// Parses an upload and hashes its `data`. For the largest body, this takes several milliseconds.
-async fn parse_upload<T: Send + 'static>(
-    body: &Bytes,
-    settings: &Arc<Settings>,
-    parse: fn(&JsonObject<'_>, &Settings) -> Result<T, Problem>,
-    data: fn(&T) -> &[u8],
-) -> Result<(T, [u8; 16]), Problem> {
-    let settings = Arc::clone(settings);
-    cpu::parse(body.clone(), move |body| {
-        let upload = parse(&JsonObject::parse(body)?, &settings)?;
-        let hash = hash_chunk(data(&upload));
-        Ok((upload, hash))
-    })
-    .await
-}
-
-fn parse_file(object: &JsonObject<'_>, settings: &Settings) -> Result<OutgoingFile, Problem> {
-    let file = validated!(OutgoingFile {
-        recipient_id: object.device_id("recipient_id"),
-        metadata: parse_metadata(object, settings),
-        file_data: object.base64("file_data"),
-    })?;
-    check_size(&file.file_data).map(|()| file)
+fn parse_file(object: &JsonObject<'_>, settings: &Settings) -> Result<Chunk, Problem> {
+    let OutgoingFile { recipient_id, metadata, file_data: chunk_data } =
+        validated!(OutgoingFile {
+            recipient_id: object.device_id("recipient_id"),
+            metadata: parse_metadata(object, settings),
+            file_data: object.base64("file_data"),
+        })?;
+    check_size(&chunk_data)?;
+    let recipient_id = Some(recipient_id);
+    Ok(Chunk { total_chunks: 1, chunk_index: 0, recipient_id, is_last: true, metadata, chunk_data })
 }
 
 pub(crate) fn parse_chunk(object: &JsonObject<'_>, settings: &Settings) -> Result<Chunk, Problem> {
@@ -305,33 +269,14 @@ fn check_size(data: &[u8]) -> Result<(), Problem> {
     Ok(())
 }
 
-fn attributes(
-    metadata: UploadMetadata,
-    recipient: Option<DeviceId>,
-    settings: &Settings,
-) -> FileAttributes {
-    FileAttributes {
-        recipient,
-        name: metadata.file_name,
-        mime: metadata.mime_type,
-        announcement: metadata.announcement,
-        priority: metadata.priority,
-        ttl: metadata.ttl.unwrap_or(settings.default_ttl),
-        wants_receipt: metadata.receipt,
-    }
-}
-
 fn parse_short_text(
     object: &JsonObject<'_>,
     name: &'static str,
 ) -> Result<Option<String>, FieldError> {
     let text = object.string(name)?;
     if text.as_ref().is_some_and(|text| text.len() > MAX_TEXT_FIELD_BYTES) {
-        return Err(field_error(
-            name,
-            "too_long",
-            format!("must be at most {MAX_TEXT_FIELD_BYTES} bytes"),
-        ));
+        let detail = format!("must be at most {MAX_TEXT_FIELD_BYTES} bytes");
+        return Err(field_error(name, "too_long", detail));
     }
     Ok(text.map(Into::into))
 }
@@ -342,13 +287,10 @@ fn parse_in_range(
     min: u32,
     max: u32,
 ) -> Result<u32, FieldError> {
-    let number = object.integer(name, "must be a whole number")?;
-    let number = number.ok_or_else(|| missing_field(name))?;
-    let detail = || format!("must be between {min} and {max}");
-    (min..=max)
-        .contains(&number)
-        .then_some(number)
-        .ok_or_else(|| field_error(name, "out_of_range", detail()))
+    match object.number(name)? {
+        number if (min..=max).contains(&number) => Ok(number),
+        _ => Err(field_error(name, "out_of_range", format!("must be between {min} and {max}"))),
+    }
 }
 
 fn hash_chunk(data: &[u8]) -> [u8; 16] {

@@ -39,7 +39,7 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .without_max_times();
 
 /// Derives the id of a chunked file from its sender and upload id. All nodes derive the same id.
-pub(super) fn chunked_file_id(
+pub(crate) fn chunked_file_id(
     entities: &Entities,
     sender: &DeviceId,
     upload_id: &MessageId,

@@ -14,8 +14,7 @@ use std::{
 };
 
 use heliograph_cluster_api::{
-    ClusterServices, Relay,
-    entities::{ChangeError, Entities, EntityError, EntityId, Transaction},
+    entities::{ChangeError, EntityError, EntityId, Transaction},
     work::{self, Work, WorkAccount},
 };
 use heliograph_mosa_wire::groups::GroupSend;
@@ -31,7 +30,7 @@ use super::{
     operations::{Action, Operation, Outcome, apply},
     read::{Page, read_logs},
 };
-use crate::{codes, metrics, timeout::RequestTimeout, users::UserDevice};
+use crate::{codes, gateway::Gateway, metrics, users::UserDevice};
 
 /// Maximum number of requests that wait for one group on one node. It allows 4 for each member.
 const MAX_WAITING: usize = 1024;
@@ -53,7 +52,7 @@ pub(super) trait Request: Sized + Send + Sync + 'static {
 
     /// Runs the requests, and replies to each.
     fn run_batch(
-        batcher: &Batcher<Self>,
+        gateway: &Gateway,
         key: &Self::Key,
         batch: Vec<Waiting<Self>>,
     ) -> impl Future<Output = ()> + Send;
@@ -76,9 +75,7 @@ struct Results {
 
 /// Runs the requests to each group in batches.
 pub(super) struct Batcher<R: Request> {
-    relay: Arc<dyn Relay>,
-    entities: Entities,
-    timeout: RequestTimeout,
+    gateway: Arc<Gateway>,
     /// The waiting requests of each key that has a running task.
     queues: Mutex<HashMap<R::Key, VecDeque<Waiting<R>>>>,
     /// The tasks end by their own deadlines and are never canceled, because requests in flight must
@@ -87,20 +84,9 @@ pub(super) struct Batcher<R: Request> {
 }
 
 impl<R: Request> Batcher<R> {
-    pub(super) fn new(cluster: &ClusterServices, timeout: RequestTimeout) -> Self {
-        Self {
-            relay: Arc::clone(&cluster.relay),
-            entities: cluster.entities.for_large_entities(),
-            timeout,
-            queues: Mutex::default(),
-            tasks: Supervisor::default(),
-        }
-    }
-
-    /// Returns the retention of new entries under the current settings.
-    pub(super) fn retention(&self) -> Retention {
-        let (ttl, dedup_window) = (self.relay.settings().default_ttl, self.relay.dedup_window());
-        Retention { ttl, dedup_window }
+    pub(super) fn new(gateway: &Arc<Gateway>) -> Arc<Self> {
+        let gateway = Arc::clone(gateway);
+        Arc::new(Self { gateway, queues: Mutex::default(), tasks: Supervisor::default() })
     }
 
     /// Runs a request in the next transaction of its key.
@@ -129,7 +115,7 @@ impl<R: Request> Batcher<R> {
         if is_idle {
             self.tasks.spawn("group-batches", Arc::clone(self).drain(key.clone()));
         }
-        match timeout_at(self.timeout.deadline(), result).await {
+        match timeout_at(self.gateway.deadline(), result).await {
             Ok(Ok(result)) => result,
             Ok(Err(_)) => Err(codes::INTERNAL.into()),
             Err(_) => Err(codes::UNAVAILABLE.into()),
@@ -140,7 +126,8 @@ impl<R: Request> Batcher<R> {
     async fn drain(self: Arc<Self>, key: R::Key) {
         while let Some(batch) = self.next_batch(&key) {
             // A panic must not end this loop, because the key's queue would then wait forever.
-            heliograph_tasks::catch_panic("group-batch", R::run_batch(&self, &key, batch)).await;
+            heliograph_tasks::catch_panic("group-batch", R::run_batch(&self.gateway, &key, batch))
+                .await;
         }
     }
 
@@ -182,8 +169,8 @@ impl Request for Operation {
         fitting.count()
     }
 
-    async fn run_batch(batcher: &Batcher<Self>, group: &EntityId, batch: Vec<Waiting<Self>>) {
-        let (retention, mut parts) = (batcher.retention(), vec![batch]);
+    async fn run_batch(gateway: &Gateway, group: &EntityId, batch: Vec<Waiting<Self>>) {
+        let (retention, mut parts) = (Retention::current(&*gateway.relay), vec![batch]);
         while let Some(mut batch) = parts.pop() {
             let operations: Vec<_> = batch.iter().map(|waiting| &waiting.request).collect();
             let body = |txn: &mut Transaction<'_>| {
@@ -192,7 +179,7 @@ impl Request for Operation {
             // One client pays for the batch. If possible, it is one whose calls need not wait.
             let accounts = batch.iter().filter_map(|waiting| waiting.account.as_ref());
             let payer = accounts.min_by_key(|account| account.is_backlogged()).cloned();
-            let result = batcher.entities.ensure(group, batcher.timeout.deadline(), body);
+            let result = gateway.large_entities.ensure(group, gateway.deadline(), body);
             let result = work::scope(payer, result).await;
             metrics::record_group_batch();
             let results: Vec<_> = match result {
@@ -236,14 +223,11 @@ impl Request for Read {
         reads.take(MAX_BATCH_ITEMS).count()
     }
 
-    async fn run_batch(
-        batcher: &Batcher<Self>,
-        (group, after): &Self::Key,
-        batch: Vec<Waiting<Self>>,
-    ) {
+    async fn run_batch(gateway: &Gateway, key: &Self::Key, batch: Vec<Waiting<Self>>) {
+        let (group, after) = key;
         let readers: Vec<_> = batch.iter().map(|waiting| &waiting.request.0).collect();
         let body = |txn: &mut Transaction<'_>| read_logs(txn, &readers, *after);
-        let result = batcher.entities.read(group, batcher.timeout.deadline(), body);
+        let result = gateway.large_entities.read(group, gateway.deadline(), body);
         // The first reader pays, because it decides which page is read.
         let results = match work::scope(batch[0].account.clone(), result).await {
             Ok(pages) => pages.into_iter().map(Ok).collect(),

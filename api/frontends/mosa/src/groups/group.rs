@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{Deadline, RowRange, Transaction, TxnError},
+    Relay,
+    entities::{RowRange, Transaction, TxnError},
     model::{DeviceId, MessageId, Priority},
 };
 use heliograph_roster::{Digest, Key};
@@ -90,6 +91,13 @@ pub(super) struct Retention {
     pub(super) dedup_window: Duration,
 }
 
+impl Retention {
+    /// Returns the retention of new entries under the current settings.
+    pub(super) fn current(relay: &dyn Relay) -> Self {
+        Self { ttl: relay.settings().default_ttl, dedup_window: relay.dedup_window() }
+    }
+}
+
 /// The rows that one request has added to the log.
 #[derive(Debug, Default)]
 pub(super) struct Stored {
@@ -147,17 +155,7 @@ impl Group {
 
     /// Returns a group without members and entries.
     pub(super) fn new() -> Self {
-        let head = HeadRow {
-            epoch: 0,
-            position: 0,
-            roster_length: 0,
-            roster_head: Digest::default(),
-            expires: Deadline::default(),
-            sweep_ms: u64::MAX,
-            stored_bytes: 0,
-            next_expiry: 0,
-            first_unacknowledged: Bytes::new(),
-        };
+        let head = HeadRow { sweep_ms: u64::MAX, ..HeadRow::default() };
         Self { head, members: MembersRow::default() }
     }
 

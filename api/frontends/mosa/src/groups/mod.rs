@@ -26,4 +26,4 @@ pub(crate) use expiry::GroupHandler;
 pub(crate) use parse::{GroupRequest, parse_frame, parse_group_id};
 pub(crate) use read::fellow_members;
 pub(crate) use rows::GROUP_KIND;
-pub(crate) use service::GroupService;
+pub(crate) use service::{GroupService, exists, link_creator};

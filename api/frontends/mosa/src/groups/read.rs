@@ -53,8 +53,7 @@ pub(crate) async fn fellow_members(
     deadline: Instant,
 ) -> Result<Vec<(DeviceId, Key)>, ChangeError<TxnError>> {
     let read = |txn: &mut Transaction<'_>| txn.get::<MembersRow>(MEMBERS_KEY);
-    let MembersRow(members) =
-        entities.for_large_entities().read(group, deadline, read).await?.unwrap_or_default();
+    let MembersRow(members) = entities.read(group, deadline, read).await?.unwrap_or_default();
     let is_listed = members.iter().any(|member| member.is(caller));
     let fellows = members.into_iter().filter(|member| is_listed && member.has_accepted);
     Ok(fellows.map(|member| (member.device, member.key)).collect())

@@ -15,19 +15,24 @@ use heliograph_server::{HttpResponse, Json, Problem, problems};
 use http::{HeaderMap, Method, StatusCode, request::Parts};
 
 use super::{
+    expiry::take_down,
+    operations::Action,
     parse::{
         parse_append, parse_commit, parse_group_id, parse_link, parse_query_number, parse_send,
     },
-    service::GroupService,
+    read::has_file,
+    service::{GroupService, commit, read_group, roster_page},
 };
 use crate::{
     codes,
-    files::download::file_not_found,
+    files::download::{file_not_found, serve_file},
+    gateway::Gateway,
     request_checks::{
         Authenticated, Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems,
         LastParam, Timestamp,
     },
-    wire::fields::{JsonObject, missing_field, validated},
+    users,
+    wire::fields::{JsonObject, validated},
 };
 
 problems!(pub(crate) GroupProblems: codes::GROUP_NOT_FOUND, codes::NOT_A_MEMBER, codes::NO_USER, codes::DEVICE_REMOVED);
@@ -75,7 +80,7 @@ pub(crate) async fn commit_to_group(
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<GroupCommitted>, Problem> {
     let (group, request) = (group?, parse_commit(&JsonObject::parse(&body)?)?);
-    service.commit(&caller, &group, &request).await.map(Json)
+    commit(&service.gateway, &caller, &group, &request).await.map(Json)
 }
 
 /// Append messages to a group's log.
@@ -140,11 +145,9 @@ pub(crate) async fn acknowledge_group_log(
     GroupParam(group): GroupParam,
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<GroupAcknowledged>, Problem> {
-    let position = JsonObject::parse(&body)?.integer("position", "must be a whole number");
-    let GroupAck { position } = validated!(GroupAck {
-        position: position.and_then(|position| position.ok_or_else(|| missing_field("position"))),
-    })?;
-    service.acknowledge(&caller, &group?, position).await?;
+    let object = JsonObject::parse(&body)?;
+    let GroupAck { position } = validated!(GroupAck { position: object.number("position") })?;
+    service.run(&caller, &group?, Action::Acknowledge(position)).await?;
     Ok(Json(GroupAcknowledged { success: true }))
 }
 
@@ -161,10 +164,11 @@ pub(crate) async fn acknowledge_group_log(
     ),
 )]
 pub(crate) async fn delete_group(
-    State(service): State<Arc<GroupService>>,
+    State(gateway): State<Arc<Gateway>>,
     GroupParam(group): GroupParam,
 ) -> Result<StatusCode, Problem> {
-    service.take_down(&group?).await?;
+    let key = gateway.entities.new_idempotency_key();
+    gateway.large_entities.transact(&group?, key, gateway.deadline(), take_down).await?;
     tracing::info!("group deleted");
     Ok(StatusCode::NO_CONTENT)
 }
@@ -214,7 +218,7 @@ pub(crate) async fn read_roster(
 ) -> Result<Json<RosterPage>, Problem> {
     let (group, query) = (group?, query.unwrap_or_default());
     let from = usize::try_from(parse_query_number(&query, "from")?).unwrap_or(usize::MAX);
-    service.roster(&caller, &group, from, parse_link(&query)?).await.map(Json)
+    roster_page(&service.gateway, &caller, &group, from, parse_link(&query)?).await.map(Json)
 }
 
 /// Share a completely uploaded file with a group.
@@ -264,9 +268,10 @@ pub(crate) async fn fetch_group_file(
     method: Method,
     headers: HeaderMap,
 ) -> Result<HttpResponse, Problem> {
-    let file_id = file_id.unwrap_or_default();
-    if !service.has_file(&caller, &group?, &file_id).await? {
+    let (gateway, group, file_id) = (&service.gateway, group?, file_id.unwrap_or_default());
+    let device = users::authorize(gateway, &caller).await?;
+    if !read_group(gateway, &group, |txn| has_file(txn, &device, &file_id, false)).await? {
         return Err(file_not_found());
     }
-    service.downloads.serve_group_file(caller, &file_id, &method, &headers).await
+    serve_file(&service.files, caller, &file_id, true, &method, &headers).await
 }

@@ -13,6 +13,6 @@ mod tests;
 
 pub(crate) use self::{
     allowance::Relation,
-    routes::KeyPackageService,
+    routes::{claim, erase},
     stock::{Claimed, KeyPackageHandler},
 };

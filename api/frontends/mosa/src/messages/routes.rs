@@ -7,28 +7,26 @@ use axum::{
     response::Response,
 };
 use heliograph_cluster_api::{
-    ClusterServices, FetchOptions, MessageRef, MessageStatus, Relay, RelayError,
+    FetchOptions, MessageRef, MessageStatus, RelayError,
     model::{DeviceId, Message, Priority},
 };
 use heliograph_mosa_wire::messages::{
     self, Acknowledged, Acknowledgement, DeliveryStatus, OutgoingMessage, Sent,
 };
-use heliograph_server::{
-    ClientContext, DrainController, FieldError, Json, LimitPolicy, Problem, bytes_response,
-};
+use heliograph_server::{ClientContext, FieldError, Json, LimitPolicy, Problem, bytes_response};
 use http::{HeaderMap, HeaderValue, StatusCode, header};
 use tokio::time::Instant;
 
 use crate::{
     codes::{self, SendProblems},
-    config::MosaConfig,
-    files::SentFiles,
-    messages::{builder::MessageBuilder, cursor::Cursor},
-    public_urls::{PublicUrlCache, PublicUrls},
+    files::{self, UploadMatcher},
+    gateway::Gateway,
+    messages::{builder::build_message, cursor::Cursor},
+    public_urls::PublicUrls,
     request_checks::{
-        Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, LastParam, Timestamp,
+        Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, LastParam,
+        Protected, Timestamp,
     },
-    timeout::RequestTimeout,
     wire::{
         fields::{
             self, FieldErrors, JsonObject, field_error, missing_field, parse_priority, validated,
@@ -52,79 +50,48 @@ const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
 /// mailbox, so it would miss messages inserted before that position.
 const PRIORITY_RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Sends, receives, acknowledges and cancels messages over REST.
-pub(crate) struct MessageService {
-    relay: Arc<dyn Relay>,
-    timeout: RequestTimeout,
-    public_urls: Arc<PublicUrlCache>,
-    sent_files: Arc<SentFiles>,
-    message_builder: Arc<MessageBuilder>,
-    drain: Arc<DrainController>,
+/// Converts a send error into an API problem that identifies the exceeded quota, if any.
+fn send_error_to_problem(gateway: &Gateway, error: RelayError) -> Problem {
+    let settings = gateway.relay.settings();
+    let (name, quota) = match error {
+        RelayError::MailboxFull => ("mailbox", settings.mailbox_messages),
+        RelayError::SenderQuotaExceeded => ("sender", settings.sender_messages),
+        _ => return error.into(),
+    };
+    Problem::from(error).limit_exceeded(LimitPolicy { name, quota, window_secs: None })
 }
 
-impl MessageService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        public_urls: &Arc<PublicUrlCache>,
-        sent_files: &Arc<SentFiles>,
-        message_builder: &Arc<MessageBuilder>,
-        drain: &Arc<DrainController>,
-    ) -> Self {
-        Self {
-            relay: Arc::clone(&cluster.relay),
-            timeout: RequestTimeout(config.request_timeout),
-            public_urls: Arc::clone(public_urls),
-            sent_files: Arc::clone(sent_files),
-            message_builder: Arc::clone(message_builder),
-            drain: Arc::clone(drain),
+/// Fetches the pending messages that are newer than the client's cursor.
+async fn fetch_after_cursor(
+    gateway: &Gateway,
+    device: &DeviceId,
+    mut options: FetchOptions,
+    cursor: Option<Cursor>,
+    deadline: Instant,
+) -> Result<Vec<Message>, RelayError> {
+    let Some(mut cursor) = cursor else {
+        return gateway.relay.receive(device, options, deadline).await;
+    };
+    let wait_until = Instant::now() + options.wait;
+    loop {
+        let remaining = wait_until.saturating_duration_since(Instant::now());
+        options.wait = if options.after.is_some() {
+            remaining.min(PRIORITY_RECHECK_INTERVAL)
+        } else {
+            remaining
+        };
+        let mut messages = gateway.relay.receive(device, options, deadline).await?;
+        options.after = messages.last().map(|last| cursor.position(last.priority));
+        messages
+            .retain(|message| cursor.advance(message.priority, message.seq, message.accepted_ms));
+        if !messages.is_empty() || options.after.is_none() && options.wait == remaining {
+            return Ok(messages);
         }
-    }
-
-    /// Converts a send error into an API problem that identifies the exceeded quota, if any.
-    fn send_error_to_problem(&self, error: RelayError) -> Problem {
-        let settings = self.relay.settings();
-        let (name, quota) = match error {
-            RelayError::MailboxFull => ("mailbox", settings.mailbox_messages),
-            RelayError::SenderQuotaExceeded => ("sender", settings.sender_messages),
-            _ => return error.into(),
-        };
-        Problem::from(error).limit_exceeded(LimitPolicy { name, quota, window_secs: None })
-    }
-
-    /// Fetches the pending messages that are newer than the client's cursor.
-    async fn fetch_after_cursor(
-        &self,
-        device: &DeviceId,
-        mut options: FetchOptions,
-        cursor: Option<Cursor>,
-        deadline: Instant,
-    ) -> Result<Vec<Message>, RelayError> {
-        let Some(mut cursor) = cursor else {
-            return self.relay.receive(device, options, deadline).await;
-        };
-        let wait_until = Instant::now() + options.wait;
-        loop {
-            let remaining = wait_until.saturating_duration_since(Instant::now());
-            options.wait = if options.after.is_some() {
-                remaining.min(PRIORITY_RECHECK_INTERVAL)
-            } else {
-                remaining
-            };
-            let mut messages = self.relay.receive(device, options, deadline).await?;
-            options.after = messages.last().map(|last| cursor.position(last.priority));
-            messages.retain(|message| {
-                cursor.advance(message.priority, message.seq, message.accepted_ms)
-            });
-            if !messages.is_empty() || options.after.is_none() && options.wait == remaining {
-                return Ok(messages);
-            }
-            if options.after.is_none() {
-                // The next read starts again at the front of the mailbox, only to check whether a
-                // message with a higher priority has arrived. Such a message would come first, so
-                // read just one message.
-                options.limit = 1;
-            }
+        if options.after.is_none() {
+            // The next read starts again at the front of the mailbox, only to check whether a
+            // message with a higher priority has arrived. Such a message would come first, so
+            // read just one message.
+            options.limit = 1;
         }
     }
 }
@@ -142,18 +109,18 @@ impl MessageService {
     ),
 )]
 pub(crate) async fn send_message(
-    State(service): State<Arc<MessageService>>,
+    State(Protected(gateway, upload_matcher)): State<Protected<Arc<UploadMatcher>>>,
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<(StatusCode, Json<Sent>), Problem> {
     let object = JsonObject::parse(&body)?;
-    let request = MessageRequest::parse(&object, &service.relay.settings())?;
+    let request = MessageRequest::parse(&object, &gateway.relay.settings())?;
     if !object.has("message_id") {
         return Err(vec![missing_field("message_id")].into());
     }
     let message_id = request.message.message_id.clone();
-    let message = service.message_builder.build(&caller, request);
-    let result = service.relay.send(message, service.timeout.deadline()).await;
-    let accepted = result.map_err(|error| service.send_error_to_problem(error))?;
+    let message = build_message(&gateway, &upload_matcher, &caller, request);
+    let result = gateway.relay.send(message, gateway.deadline()).await;
+    let accepted = result.map_err(|error| send_error_to_problem(&gateway, error))?;
     let receipt = send_receipt(accepted.accepted_ms, accepted.duplicate);
     Ok((StatusCode::ACCEPTED, Json(Sent::new(message_id, receipt))))
 }
@@ -182,7 +149,7 @@ pub(crate) async fn send_message(
     ),
 )]
 pub(crate) async fn receive_messages(
-    State(service): State<Arc<MessageService>>,
+    State(gateway): State<Arc<Gateway>>,
     Authorized(caller): Authorized,
     client: ClientContext,
     user: LastParam,
@@ -193,15 +160,15 @@ pub(crate) async fn receive_messages(
         return Err(codes::FORBIDDEN.into());
     }
     let (mut options, cursor) = parse_receive_query(&query.unwrap_or_default())?;
-    let poll = service.drain.long_poll(options.wait);
+    let poll = gateway.drain.long_poll(options.wait);
     options.wait = poll.wait;
     let is_long_poll = !options.wait.is_zero();
-    let deadline = Instant::now() + options.wait + service.timeout.0;
+    let deadline = Instant::now() + options.wait + gateway.config.request_timeout;
     let messages = tokio::select! {
         // Check the branches in order, so that fetched messages are returned even if the long
         // poll is cancelled at the same moment.
         biased;
-        messages = service.fetch_after_cursor(&device, options, cursor, deadline) => messages?,
+        messages = fetch_after_cursor(&gateway, &device, options, cursor, deadline) => messages?,
         result = poll.cancelled(), if is_long_poll => result.map(|()| Vec::new())?,
         () = client.eviction_requested(), if is_long_poll => {
             let close = HeaderValue::from_static("close");
@@ -209,13 +176,12 @@ pub(crate) async fn receive_messages(
             Vec::new()
         }
     };
-    service.relay.count_delivered(messages.len());
+    gateway.relay.count_delivered(messages.len());
     if is_long_poll && !messages.is_empty() {
         // The API key may have been revoked during the long poll.
-        service.relay.verify_principal(&caller, service.timeout.deadline()).await?;
+        gateway.relay.verify_principal(&caller, gateway.deadline()).await?;
     }
-    let body =
-        write_messages(&messages, cursor, &device, &service.public_urls.get(client.origin()));
+    let body = write_messages(&messages, cursor, &device, &gateway.public_urls(client.origin()));
     Ok(bytes_response(StatusCode::OK, heliograph_server::JSON_CONTENT_TYPE, body))
 }
 
@@ -230,14 +196,14 @@ pub(crate) async fn receive_messages(
     ),
 )]
 pub(crate) async fn acknowledge_messages(
-    State(service): State<Arc<MessageService>>,
+    State(gateway): State<Arc<Gateway>>,
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<Acknowledged>, Problem> {
     let items = parse_acknowledgement(&JsonObject::parse(&body)?)?;
     let acknowledged = if items.is_empty() {
         0
     } else {
-        service.relay.acknowledge(&caller.device, items, service.timeout.deadline()).await?
+        gateway.relay.acknowledge(&caller.device, items, gateway.deadline()).await?
     };
     Ok(Json(Acknowledged { success: true, acknowledged }))
 }
@@ -257,17 +223,16 @@ pub(crate) async fn acknowledge_messages(
     ),
 )]
 pub(crate) async fn get_message_status(
-    State(service): State<Arc<MessageService>>,
+    State(gateway): State<Arc<Gateway>>,
     Authorized(caller): Authorized,
     id: LastParam,
     RawQuery(query): RawQuery,
 ) -> Result<Json<DeliveryStatus>, Problem> {
     let message = parse_message_ref(caller.device, &id, query.as_deref())?;
-    let status =
-        match service.relay.message_status(message.clone(), service.timeout.deadline()).await? {
-            None => service.sent_files.file_status(&message).await?,
-            status => status,
-        };
+    let status = match gateway.relay.message_status(message.clone(), gateway.deadline()).await? {
+        None => files::file_status(&gateway, &message).await?,
+        status => status,
+    };
     delivery_status(message, status)
 }
 
@@ -289,15 +254,15 @@ pub(crate) async fn get_message_status(
     ),
 )]
 pub(crate) async fn cancel_message(
-    State(service): State<Arc<MessageService>>,
+    State(gateway): State<Arc<Gateway>>,
     Authorized(caller): Authorized,
     id: LastParam,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Result<Json<DeliveryStatus>, Problem> {
     let message = parse_message_ref(caller.device, &id, query.as_deref())?;
-    let status = service.relay.cancel(message.clone(), service.timeout.deadline()).await?;
-    let file_status = service.sent_files.cancel_file(&message, &headers).await?;
+    let status = gateway.relay.cancel(message.clone(), gateway.deadline()).await?;
+    let file_status = files::cancel_file(&gateway, &message, &headers).await?;
     delivery_status(message, status.or(file_status))
 }
 
@@ -387,14 +352,9 @@ fn parse_receive_query(query: &str) -> Result<(FetchOptions, Option<Cursor>), Pr
 }
 
 fn parse_in_range(name: &'static str, text: &str, min: u64, max: u64) -> Result<u64, FieldError> {
-    match whole_number(text) {
-        Some(number) if (min..=max).contains(&number) => Ok(number),
-        _ => Err(field_error(
-            name,
-            "out_of_range",
-            format!("must be a whole number between {min} and {max}"),
-        )),
-    }
+    let detail = || format!("must be a whole number between {min} and {max}");
+    let number = whole_number(text).filter(|number| (min..=max).contains(number));
+    number.ok_or_else(|| field_error(name, "out_of_range", detail()))
 }
 
 fn parse_after(text: &str) -> Result<(Priority, u64), FieldError> {

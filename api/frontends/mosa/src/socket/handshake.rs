@@ -46,6 +46,7 @@ struct PendingAuth {
 }
 
 /// Optional settings in a client's `auth` frame.
+#[derive(Default)]
 struct AuthOptions {
     ack_mode: AckPolicy,
     /// Messages that the device already received on an earlier connection.
@@ -63,8 +64,8 @@ pub(super) struct DeviceProtocol {
 
 impl DeviceProtocol {
     pub(super) fn new(service: &Arc<SocketService>, upgrade: UpgradeRequest<'_>) -> Self {
-        let deadline = Instant::now() + service.config.auth_timeout;
-        let urls = service.public_urls.get(&upgrade.origin);
+        let deadline = Instant::now() + service.gateway.config.socket.auth_timeout;
+        let urls = service.gateway.public_urls(&upgrade.origin);
         let (service, budget) = (Arc::clone(service), upgrade.budget);
         Self { service, budget, urls, state: ConnectionState::AwaitingAuth { deadline } }
     }
@@ -76,55 +77,42 @@ impl DeviceProtocol {
     }
 
     /// Handles the first frame of a connection, which must be an `auth` frame.
-    fn authenticate(&mut self, object: &JsonObject<'_>, out: &mut SendBuffer) {
-        let kind = object.string("type").ok().flatten();
-        if kind.as_deref() != Some("auth") {
-            self.reject(&codes::AUTH_REQUIRED.into(), CloseCode::Unauthenticated, out);
-            return;
+    fn authenticate(
+        &mut self,
+        object: &JsonObject<'_>,
+        out: &mut SendBuffer,
+    ) -> Result<(), Problem> {
+        let text = |name| object.string(name).ok().flatten();
+        if text("type").as_deref() != Some("auth") {
+            return Err(codes::AUTH_REQUIRED.into());
         }
-        let options = match self.parse_auth_options(object) {
-            Ok(options) => options,
-            Err(problem) => {
-                self.reject(&problem, CloseCode::Unauthenticated, out);
-                return;
-            }
+        let relay = &self.service.gateway.relay;
+        let ack_mode = match text("ack").as_deref() {
+            Some("explicit") => AckPolicy::Explicit,
+            _ => relay.settings().acknowledgement,
         };
+        let options = AuthOptions { ack_mode, received: parse_received(object)? };
         // Try the resume ticket first, which is a short-lived token for reconnecting. If the ticket
         // is missing or invalid, authenticate with the API key.
-        let ticket = object.string("ticket").ok().flatten();
-        let resumed = ticket
-            .map(|ticket| self.service.relay.redeem_ticket(&ResumeTicket::from_text(&ticket)));
-        if let Some(Ok(principal)) = resumed {
-            self.on_authenticated((principal, AuthMethod::Ticket), &options, out);
-            return;
-        }
-        let token = match object.encoded("token") {
-            Ok(token) => token,
-            Err(error) => {
-                let problem = resumed.and_then(Result::err).map_or(vec![error].into(), Into::into);
-                self.reject(&problem, CloseCode::Unauthenticated, out);
-                return;
-            }
-        };
+        let token =
+            match text("ticket").map(|it| relay.redeem_ticket(&ResumeTicket::from_text(&it))) {
+                Some(Ok(principal)) => {
+                    self.on_authenticated((principal, AuthMethod::Ticket), &options, out);
+                    return Ok(());
+                }
+                Some(Err(rejection)) => object.encoded("token").map_err(|_| rejection)?,
+                None => object.encoded("token").map_err(|error| vec![error])?,
+            };
         let key = ApiKey::from_text(&token);
         let service = Arc::clone(&self.service);
         let future = Box::pin(async move {
             // The request timeout starts after the wait, so that a long queue still makes progress.
-            let login =
-                async { service.relay.authenticate(&key, service.timeout.deadline()).await };
+            let gateway = &service.gateway;
+            let login = async { gateway.relay.authenticate(&key, gateway.deadline()).await };
             service.logins.run(login).await.unwrap_or(Err(RelayError::Overloaded))
         });
         self.state = ConnectionState::Authenticating(Box::new(PendingAuth { future, options }));
-    }
-
-    fn parse_auth_options(&self, object: &JsonObject<'_>) -> Result<AuthOptions, Problem> {
-        let explicit = object.string("ack").ok().flatten().as_deref() == Some("explicit");
-        let ack_mode = if explicit {
-            AckPolicy::Explicit
-        } else {
-            self.service.relay.settings().acknowledgement
-        };
-        Ok(AuthOptions { ack_mode, received: parse_received(object)? })
+        Ok(())
     }
 
     fn on_authenticated(
@@ -137,7 +125,7 @@ impl DeviceProtocol {
         let frame = ControlFrame::AuthSuccess {
             device_id: Some(identity.0.device.clone()),
             ack: options.ack_mode,
-            server_time: self.service.env.clock.wall_ms() / 1000,
+            server_time: self.service.gateway.now_ms() / 1000,
             resumed: identity.1 == AuthMethod::Ticket,
         };
         out.push_text(&frame.to_json());
@@ -150,15 +138,9 @@ impl DeviceProtocol {
     fn poll_auth(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
         let ConnectionState::Authenticating(pending) = &mut self.state else { return };
         let Poll::Ready(result) = pending.future.as_mut().poll(cx) else { return };
-        let ConnectionState::Authenticating(pending) =
-            std::mem::replace(&mut self.state, ConnectionState::Rejected)
-        else {
-            return;
-        };
+        let options = std::mem::take(&mut pending.options);
         match result {
-            Ok(principal) => {
-                self.on_authenticated((principal, AuthMethod::ApiKey), &pending.options, out)
-            }
+            Ok(principal) => self.on_authenticated((principal, AuthMethod::ApiKey), &options, out),
             Err(error) => {
                 let code = match error {
                     RelayError::Unauthenticated => CloseCode::Unauthenticated,
@@ -178,7 +160,9 @@ impl Protocol for DeviceProtocol {
         };
         match &mut self.state {
             ConnectionState::AwaitingAuth { .. } => {
-                self.authenticate(&object, out);
+                if let Err(problem) = self.authenticate(&object, out) {
+                    self.reject(&problem, CloseCode::Unauthenticated, out);
+                }
                 Flow::Pause
             }
             ConnectionState::Authenticated(connection) => {
@@ -210,11 +194,8 @@ impl Protocol for DeviceProtocol {
     }
 
     fn read_allowance(&self) -> Result<usize, Instant> {
-        if let ConnectionState::Authenticated(connection) = &self.state {
-            connection.available_bandwidth(TrafficDirection::Inbound)
-        } else {
-            Ok(usize::MAX)
-        }
+        let ConnectionState::Authenticated(connection) = &self.state else { return Ok(usize::MAX) };
+        connection.available_bandwidth(TrafficDirection::Inbound)
     }
 
     fn on_bytes_read(&mut self, bytes: usize) {
@@ -224,11 +205,8 @@ impl Protocol for DeviceProtocol {
     }
 
     fn write_allowance(&self) -> Result<usize, Instant> {
-        if let ConnectionState::Authenticated(connection) = &self.state {
-            connection.available_bandwidth(TrafficDirection::Outbound)
-        } else {
-            Ok(usize::MAX)
-        }
+        let ConnectionState::Authenticated(connection) = &self.state else { return Ok(usize::MAX) };
+        connection.available_bandwidth(TrafficDirection::Outbound)
     }
 
     fn on_bytes_written(&mut self, bytes: usize) {

@@ -15,7 +15,7 @@ use heliograph_server::{Problem, UpgradeRequest};
 use heliograph_websocket::Protocol;
 
 use self::handshake::DeviceProtocol;
-pub(crate) use self::{shared::SocketService, sse::SseService};
+pub(crate) use self::shared::SocketService;
 
 /// Accepts a WebSocket connection. The client authenticates in its first frame.
 pub(crate) fn accept(

@@ -13,12 +13,11 @@ use axum::extract::State;
 use bytes::Bytes;
 use futures_util::{Stream, future::BoxFuture};
 use heliograph_cluster_api::{
-    ClusterServices, DeliveryWindow, Messaging, Principal, Session,
+    Principal, Session,
     model::{Message, Priority},
 };
 use heliograph_server::{
-    BodyError, ClientContext, DrainController, HttpResponse, MemoryBudget, metrics::GaugeGuard,
-    sse_response,
+    BodyError, ClientContext, HttpResponse, metrics::GaugeGuard, sse_response,
 };
 use http::HeaderMap;
 use tokio::time::{Interval, interval};
@@ -28,40 +27,16 @@ use super::{
     send_queue::{ConnectionMessage, SendQueue},
 };
 use crate::{
-    config::{MosaConfig, SocketConfig},
+    gateway::Gateway,
     messages::cursor::Cursor,
     metrics::{self, CONNECTED_DEVICES},
-    public_urls::{PublicUrlCache, PublicUrls},
+    public_urls::PublicUrls,
     request_checks::{Authenticated, KeyProblems},
     wire::message::write_message,
 };
 
 /// Interval between keepalive comments. Proxies commonly close a response that is idle for 60 s.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
-
-/// Opens event streams for authenticated devices.
-pub(crate) struct SseService {
-    relay: Arc<dyn Messaging>,
-    socket: SocketConfig,
-    public_urls: Arc<PublicUrlCache>,
-    drain: Arc<DrainController>,
-}
-
-impl SseService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        public_urls: &Arc<PublicUrlCache>,
-        drain: &Arc<DrainController>,
-    ) -> Self {
-        Self {
-            relay: cluster.relay.clone(),
-            socket: config.socket.clone(),
-            public_urls: Arc::clone(public_urls),
-            drain: Arc::clone(drain),
-        }
-    }
-}
 
 /// Stream messages as Server-Sent Events, for networks that block WebSocket.
 ///
@@ -78,15 +53,27 @@ impl SseService {
     ),
 )]
 pub(crate) async fn stream_messages(
-    State(service): State<Arc<SseService>>,
+    State(gateway): State<Arc<Gateway>>,
     Authenticated(caller): Authenticated,
     client: ClientContext,
     headers: HeaderMap,
 ) -> HttpResponse {
     let last_event_id = headers.get("last-event-id").and_then(|id| id.to_str().ok());
-    let cursor = last_event_id.and_then(Cursor::parse).unwrap_or_default();
-    let urls = service.public_urls.get(client.origin());
-    sse_response(EventStream::new(&service, client.budget(), caller, cursor, urls))
+    let send_queue = Arc::new(SendQueue::new(client.budget().reservation()));
+    let window = gateway.config.socket.delivery_window();
+    let session = gateway.relay.connect(&caller, &[], window, send_queue.handle(None));
+    let poll = gateway.drain.long_poll(Duration::MAX);
+    sse_response(EventStream {
+        principal: caller,
+        urls: gateway.public_urls(client.origin()),
+        session,
+        send_queue,
+        cursor: last_event_id.and_then(Cursor::parse).unwrap_or_default(),
+        last_yielded: None,
+        keepalive: interval(KEEPALIVE_INTERVAL),
+        draining: Box::pin(async move { drop(poll.finished().await) }),
+        _connected_gauge: GaugeGuard::new(CONNECTED_DEVICES),
+    })
 }
 
 struct EventStream {
@@ -104,32 +91,6 @@ struct EventStream {
 }
 
 impl EventStream {
-    fn new(
-        service: &SseService,
-        budget: &MemoryBudget,
-        principal: Principal,
-        cursor: Cursor,
-        urls: Arc<PublicUrls>,
-    ) -> Self {
-        let send_queue = Arc::new(SendQueue::new(budget.reservation()));
-        let socket = &service.socket;
-        let window =
-            DeliveryWindow { messages: socket.window_messages, bytes: socket.window_bytes };
-        let session = service.relay.connect(&principal, &[], window, send_queue.handle(None));
-        let poll = service.drain.long_poll(Duration::MAX);
-        Self {
-            principal,
-            urls,
-            session,
-            send_queue,
-            cursor,
-            last_yielded: None,
-            keepalive: interval(KEEPALIVE_INTERVAL),
-            draining: Box::pin(async move { drop(poll.finished().await) }),
-            _connected_gauge: GaugeGuard::new(CONNECTED_DEVICES),
-        }
-    }
-
     fn message_event(&mut self, message: &Message) -> Option<Bytes> {
         let position = message.position();
         if !self.cursor.advance(position.0, position.1, message.accepted_ms) {

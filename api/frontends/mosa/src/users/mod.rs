@@ -15,5 +15,8 @@ mod service;
 
 pub(crate) use self::{
     rows::{BINDING_KIND, USER_KIND, delete_owned},
-    service::{UserDevice, UserService},
+    service::{
+        UserDevice, add_guest, admit, authorize, check_device, check_recoverable,
+        check_registration, is_known, set_banned, unbind,
+    },
 };

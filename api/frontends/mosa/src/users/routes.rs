@@ -14,9 +14,13 @@ use heliograph_mosa_wire::{
 use heliograph_roster::{DeviceRecord, Key, MAX_DEVICE_RECORDS};
 use heliograph_server::{ClientContext, FieldError, Json, Problem, problems};
 
-use super::service::UserService;
+use super::{
+    rows,
+    service::{self, read_user},
+};
 use crate::{
     codes,
+    gateway::Gateway,
     request_checks::{
         Authorized, AuthorizedBody, BodyProblems, HeaderProblems, KeyProblems, LastParam, Timestamp,
     },
@@ -61,7 +65,7 @@ fn parse_user(param: &LastParam) -> Result<Key, Problem> {
     ),
 )]
 pub(crate) async fn put_device_records(
-    State(service): State<Arc<UserService>>,
+    State(gateway): State<Arc<Gateway>>,
     user: LastParam,
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<UserChanged>, Problem> {
@@ -71,18 +75,13 @@ pub(crate) async fn put_device_records(
         1..=MAX_DEVICE_RECORDS => Ok(records),
         _ => Err(field_error("records", "too_many", "must contain at most 256 records")),
     });
-    let records = records.map_err(|error| vec![error])?;
-    let records = signed::verify_all(
-        records.into_iter().map(|record| record.0).collect(),
-        DeviceRecord::decode,
-    )
-    .await?;
+    let records = records.map_err(|error| vec![error])?.into_iter().map(|record| record.0);
+    let records = signed::verify_all(records.collect(), DeviceRecord::decode).await?;
     if records.iter().any(|record| record.user() != user) {
-        return Err(
-            Problem::from(codes::INVALID_RECORD).detail("A record belongs to another user.")
-        );
+        let detail = "A record belongs to another user.";
+        return Err(Problem::from(codes::INVALID_RECORD).detail(detail));
     }
-    service.put_records(&caller, user, &records).await?;
+    service::put_records(&gateway, &caller, user, &records).await?;
     Ok(Json(UserChanged { success: true }))
 }
 
@@ -100,14 +99,15 @@ pub(crate) async fn put_device_records(
     ),
 )]
 pub(crate) async fn look_up_users(
-    State(service): State<Arc<UserService>>,
+    State(gateway): State<Arc<Gateway>>,
     client: ClientContext,
     AuthorizedBody(_caller, body): AuthorizedBody,
 ) -> Result<Json<FoundUsers>, Problem> {
     let users = parse_known_users(&JsonObject::parse(&body)?).map_err(|error| vec![error])?;
     let _memory = client.reserve_memory(users.len() * USER_RECORDS_BYTES)?;
-    let deadline = service.timeout.deadline();
-    let lookups = users.iter().map(|known| service.look_up(&known.user, known.digest, deadline));
+    let lookups = users
+        .iter()
+        .map(|known| read_user(&gateway, &known.user, |txn| rows::look_up(txn, known.digest)));
     let found = users.iter().zip(try_join_all(lookups).await?).filter_map(|(known, records)| {
         let records = records?.iter().map(|record| Opaque(record.encode().into())).collect();
         Some(UserRecords { user: known.user, records })
@@ -135,18 +135,19 @@ fn parse_known_users(object: &JsonObject<'_>) -> Result<Vec<KnownUser>, FieldErr
     ),
 )]
 pub(crate) async fn put_backup(
-    State(service): State<Arc<UserService>>,
+    State(gateway): State<Arc<Gateway>>,
     user: LastParam,
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<UserChanged>, Problem> {
     let (user, object) = (parse_user(&user)?, JsonObject::parse(&body)?);
     let backup = opaque::parse_bytes(&object, "backup").map_err(|error| vec![error])?;
     if backup.len() > MAX_BACKUP_BYTES {
-        return Err(
-            Problem::from(codes::CONTENT_TOO_LARGE).detail("A backup may have at most 48 KiB.")
-        );
+        let detail = "A backup may have at most 48 KiB.";
+        return Err(Problem::from(codes::CONTENT_TOO_LARGE).detail(detail));
     }
-    service.put_backup(&caller, &user, &backup).await?;
+    let device = service::require_device_of(&gateway, &caller, &user).await?;
+    let entity = rows::user_entity(&user);
+    service::ensure(&gateway, &entity, |txn| rows::put_backup(txn, device, &backup)).await?;
     Ok(Json(UserChanged { success: true }))
 }
 
@@ -160,11 +161,13 @@ pub(crate) async fn put_backup(
     ),
 )]
 pub(crate) async fn get_backups(
-    State(service): State<Arc<UserService>>,
+    State(gateway): State<Arc<Gateway>>,
     Authorized(caller): Authorized,
     user: LastParam,
 ) -> Result<Json<Backups>, Problem> {
-    let backups = service.backups(&caller, &parse_user(&user)?).await?;
+    let user = parse_user(&user)?;
+    let device = service::require_device_of(&gateway, &caller, &user).await?;
+    let backups = read_user(&gateway, &user, |txn| rows::read_backups(txn, &device)).await?;
     let backups = backups.into_iter().map(|(device, backup)| DeviceBackup { device, backup });
     Ok(Json(Backups { backups: backups.collect() }))
 }

@@ -12,4 +12,4 @@ pub(crate) mod routes;
 mod rows;
 
 pub(crate) use lifecycle::{InvitationHandler, InvitationListHandler, redeem, undo_redemption};
-pub(crate) use routes::{InvitationService, invitation_for_token};
+pub(crate) use routes::invitation_for_token;

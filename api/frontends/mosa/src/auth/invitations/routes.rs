@@ -3,10 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::extract::State;
-use heliograph_cluster_api::{
-    ClusterServices, Env,
-    entities::{Entities, EntityId},
-};
+use heliograph_cluster_api::entities::{EntityId, Transaction};
 use heliograph_mosa_wire::admin::{
     CreatedInvitation, Done, Invitation, InvitationList, NewInvitation,
 };
@@ -16,7 +13,7 @@ use super::{
     lifecycle,
     rows::{INVITATION_KIND, InvitationRow, list_entity},
 };
-use crate::{codes, config::MosaConfig, timeout::RequestTimeout, wire::fields::field_error};
+use crate::{codes, gateway::Gateway, wire::fields::field_error};
 
 /// Length of an invitation token in bytes. The token is short enough to type, and 80 bits cannot be
 /// guessed at a node's request rate.
@@ -45,25 +42,6 @@ pub(crate) fn invitation_for_token(token: &str) -> EntityId {
     invitation_entity(&invitation_id(token)).expect("`invitation_id` returns a valid id")
 }
 
-/// Creates, lists and revokes invitations.
-pub(crate) struct InvitationService {
-    entities: Entities,
-    env: Env,
-    timeout: RequestTimeout,
-    base_url: String,
-}
-
-impl InvitationService {
-    pub(crate) fn new(cluster: &ClusterServices, config: &MosaConfig) -> Self {
-        Self {
-            entities: cluster.entities.clone(),
-            env: cluster.env.clone(),
-            timeout: RequestTimeout(config.request_timeout),
-            base_url: config.invitation_base_url.clone(),
-        }
-    }
-}
-
 /// Create an invitation.
 ///
 /// The token appears only in this response.
@@ -76,46 +54,35 @@ impl InvitationService {
     ),
 )]
 pub(crate) async fn create_invitation(
-    State(service): State<Arc<InvitationService>>,
+    State(gateway): State<Arc<Gateway>>,
     audit: AuditDetails,
     Json(request): Json<NewInvitation>,
 ) -> Result<Json<CreatedInvitation>, Problem> {
     let NewInvitation { devices, seconds, note } = request;
     audit.new_value(serde_json::json!({ "devices": devices, "seconds": seconds }));
-    let out_of_range =
-        |name, detail: String| Problem::from(vec![field_error(name, "out_of_range", detail)]);
+    let out_of_range = |name, detail| Err(vec![field_error(name, "out_of_range", detail)].into());
     if !(1..=MAX_DEVICES).contains(&devices) {
-        return Err(out_of_range("devices", format!("must be between 1 and {MAX_DEVICES}")));
+        return out_of_range("devices", format!("must be between 1 and {MAX_DEVICES}"));
     }
     let ttl = Duration::from_secs(seconds);
     if ttl.is_zero() || ttl > MAX_TTL {
-        return Err(out_of_range(
-            "seconds",
-            format!("must be between 1 and {} seconds", MAX_TTL.as_secs()),
-        ));
+        let detail = format!("must be between 1 and {} seconds", MAX_TTL.as_secs());
+        return out_of_range("seconds", detail);
     }
     if note.chars().count() > MAX_NOTE_CHARS || note.chars().any(char::is_control) {
-        return Err(out_of_range(
-            "note",
-            format!("must be a single line of at most {MAX_NOTE_CHARS} characters"),
-        ));
+        let detail = format!("must be a single line of at most {MAX_NOTE_CHARS} characters");
+        return out_of_range("note", detail);
     }
     let mut token = [0; TOKEN_BYTES];
-    service.env.entropy.fill(&mut token);
+    gateway.env.entropy.fill(&mut token);
     let token = hex::encode(token);
     let entity = invitation_for_token(&token);
-    let invitation = service
-        .entities
-        .transact(
-            &entity,
-            service.entities.new_idempotency_key(),
-            service.timeout.deadline(),
-            |txn| lifecycle::create(txn, devices, ttl, &note),
-        )
-        .await?;
+    let create = |txn: &mut Transaction<'_>| lifecycle::create(txn, devices, ttl, &note);
+    let invitation = gateway.transact(&entity, gateway.deadline(), create).await?;
     tracing::info!(devices, "invitation created");
     let invitation = describe(invitation_id(&token), invitation);
-    Ok(Json(CreatedInvitation { token, gateway: service.base_url.clone(), invitation }))
+    let base_url = gateway.config.invitation_base_url.clone();
+    Ok(Json(CreatedInvitation { token, gateway: base_url, invitation }))
 }
 
 /// List invitations.
@@ -130,12 +97,10 @@ pub(crate) async fn create_invitation(
     ),
 )]
 pub(crate) async fn list_invitations(
-    State(service): State<Arc<InvitationService>>,
+    State(gateway): State<Arc<Gateway>>,
 ) -> Result<Json<InvitationList>, Problem> {
-    let entries = service
-        .entities
-        .read(&list_entity(), service.timeout.deadline(), lifecycle::list_all)
-        .await?;
+    let entries =
+        gateway.entities.read(&list_entity(), gateway.deadline(), lifecycle::list_all).await?;
     let invitations = entries.into_iter().map(|(id, row)| describe(id, row)).collect();
     Ok(Json(InvitationList { invitations }))
 }
@@ -153,7 +118,7 @@ pub(crate) async fn list_invitations(
     ),
 )]
 pub(crate) async fn revoke_invitation(
-    State(service): State<Arc<InvitationService>>,
+    State(gateway): State<Arc<Gateway>>,
     Path(id): Path<String>,
 ) -> Result<Json<Done>, Problem> {
     let not_found = || {
@@ -161,12 +126,7 @@ pub(crate) async fn revoke_invitation(
             .detail("Invitation not found. It may have expired or been revoked.")
     };
     let entity = invitation_entity(&id).ok_or_else(not_found)?;
-    let idempotency_key = service.entities.new_idempotency_key();
-    let existed = service
-        .entities
-        .transact(&entity, idempotency_key, service.timeout.deadline(), lifecycle::revoke)
-        .await?;
-    match existed {
+    match gateway.transact(&entity, gateway.deadline(), lifecycle::revoke).await? {
         true => Ok(Json(Done { outcome: "done" })),
         false => Err(not_found()),
     }

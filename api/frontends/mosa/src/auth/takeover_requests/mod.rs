@@ -7,4 +7,4 @@ mod pending_list;
 pub(crate) mod routes;
 
 pub(crate) use pending_list::{TakeoverListHandler, list_entity};
-pub(crate) use routes::TakeoverService;
+pub(crate) use routes::{reject_taken_id, update_takeover_gauge};

@@ -3,107 +3,74 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use heliograph_cluster_api::{
-    Auth, ClusterServices, Registration,
-    entities::{Entities, Transaction},
-};
+use heliograph_cluster_api::{Registration, entities::Transaction};
 use heliograph_mosa_wire::admin::{self, Done, TakeoverApproval, TakeoverList};
-use heliograph_server::{
-    AuditDetails, ClientAddr, ClientContext, Json, Problem, Rate, RateLimiter,
-};
+use heliograph_server::{AuditDetails, ClientContext, Json, Problem, Rate};
 use metrics::gauge;
 use tokio::time::Instant;
 
-use super::pending_list::{self, TakeoverRequest, add_request, list_entity, remove_for_device};
+use super::pending_list::{
+    TakeoverRequest, add_request, list_entity, list_requests, remove_for_device,
+};
 use crate::{
-    codes, config::MosaConfig, device_cleanup::DeviceCleanup, metrics::TAKEOVER_REQUESTS,
-    timeout::RequestTimeout, wire::fields::parse_admin_device,
+    codes, device_cleanup::after_takeover, gateway::Gateway, metrics::TAKEOVER_REQUESTS,
+    wire::fields::parse_admin_device,
 };
 
 /// Rate limit for takeover requests per IP address, so that one client cannot flood the list and
 /// evict legitimate requests.
 const TAKEOVER_REQUEST_RATE: Rate = Rate { per_second: 1, burst: 20 };
 
-/// Records, lists and approves requests to take over a device id.
-pub(crate) struct TakeoverService {
-    relay: Arc<dyn Auth>,
-    entities: Entities,
-    timeout: RequestTimeout,
-    takeover_limiter: RateLimiter<ClientAddr>,
-    cleanup: Arc<DeviceCleanup>,
+/// Handles a registration whose device id already belongs to another key. Records a request to
+/// take over the id, and returns the error for the client.
+///
+/// If the request was recorded, the error includes a release code. The user gives that code to
+/// the operator, who can then approve the request.
+pub(crate) async fn reject_taken_id(
+    gateway: &Gateway,
+    client: &ClientContext,
+    registration: &Registration,
+    deadline: Instant,
+) -> Problem {
+    let problem = Problem::from(codes::DEVICE_TAKEN);
+    let Ok(code) = release_code(gateway, registration) else { return problem };
+    let rate_limit =
+        gateway.takeovers.acquire(&client.addr(), TAKEOVER_REQUEST_RATE, Instant::now());
+    if rate_limit.check().is_err() {
+        return problem;
+    }
+    let op = |txn: &mut Transaction<'_>| {
+        add_request(txn, &code, &registration.device, &registration.public_key)
+    };
+    if gateway.transact(&list_entity(), deadline, op).await.is_err() {
+        return problem;
+    }
+    let code = format!("{}-{}", &code[..4], &code[4..]);
+    let detail = format!(
+        "This device id belongs to another key or is already in use. If the id is yours, \
+         give the operator the code {code} and register again after they release it. \
+         Otherwise, choose a different id."
+    );
+    problem.detail(detail).extension("release_code", code)
 }
 
-impl TakeoverService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaConfig,
-        cleanup: &Arc<DeviceCleanup>,
-    ) -> Self {
-        Self {
-            relay: cluster.relay.clone(),
-            entities: cluster.entities.clone(),
-            timeout: RequestTimeout(config.request_timeout),
-            takeover_limiter: RateLimiter::new(),
-            cleanup: Arc::clone(cleanup),
-        }
-    }
+/// Derives an 8-digit release code, short enough to read aloud. It depends on a cluster secret,
+/// so clients cannot compute another phone's code.
+fn release_code(gateway: &Gateway, registration: &Registration) -> Result<String, Problem> {
+    let name = format!("release\n{}", hex::encode(registration.public_key));
+    let secret = gateway.entities.secret(heliograph_cluster_api::SecretName::Challenges)?;
+    let digest = u128::from_be_bytes(secret.mac(registration.device.as_str(), &name));
+    Ok(format!("{:08}", digest % 100_000_000))
+}
 
-    /// Handles a registration whose device id already belongs to another key. Records a request to
-    /// take over the id, and returns the error for the client.
-    ///
-    /// If the request was recorded, the error includes a release code. The user gives that code to
-    /// the operator, who can then approve the request.
-    pub(crate) async fn reject_taken_id(
-        &self,
-        client: &ClientContext,
-        registration: &Registration,
-        deadline: Instant,
-    ) -> Problem {
-        let problem = Problem::from(codes::DEVICE_TAKEN);
-        let Ok(code) = self.release_code(registration) else { return problem };
-        let rate_limit =
-            self.takeover_limiter.acquire(&client.addr(), TAKEOVER_REQUEST_RATE, Instant::now());
-        if rate_limit.check().is_err() {
-            return problem;
-        }
-        let op = |txn: &mut Transaction<'_>| {
-            add_request(txn, &code, &registration.device, &registration.public_key)
-        };
-        if self
-            .entities
-            .transact(&list_entity(), self.entities.new_idempotency_key(), deadline, op)
-            .await
-            .is_err()
-        {
-            return problem;
-        }
-        let code = format!("{}-{}", &code[..4], &code[4..]);
-        let detail = format!(
-            "This device id belongs to another key or is already in use. If the id is yours, \
-             give the operator the code {code} and register again after they release it. \
-             Otherwise, choose a different id."
-        );
-        problem.detail(detail).extension("release_code", code)
-    }
+async fn read_requests(gateway: &Gateway) -> Result<Vec<(String, TakeoverRequest)>, Problem> {
+    Ok(gateway.entities.read(&list_entity(), gateway.deadline(), list_requests).await?)
+}
 
-    /// Derives an 8-digit release code, short enough to read aloud. It depends on a cluster secret,
-    /// so clients cannot compute another phone's code.
-    fn release_code(&self, registration: &Registration) -> Result<String, Problem> {
-        let name = format!("release\n{}", hex::encode(registration.public_key));
-        let secret = self.entities.secret(heliograph_cluster_api::SecretName::Challenges)?;
-        let digest = u128::from_be_bytes(secret.mac(registration.device.as_str(), &name));
-        Ok(format!("{:08}", digest % 100_000_000))
-    }
-
-    /// Updates the gauge of pending takeover requests.
-    pub(crate) async fn update_takeover_gauge(&self) {
-        if let Ok(requests) = self
-            .entities
-            .read(&list_entity(), self.timeout.deadline(), pending_list::list_requests)
-            .await
-        {
-            gauge!(TAKEOVER_REQUESTS).set(u32::try_from(requests.len()).unwrap_or(u32::MAX));
-        }
+/// Updates the gauge of pending takeover requests.
+pub(crate) async fn update_takeover_gauge(gateway: &Gateway) {
+    if let Ok(requests) = read_requests(gateway).await {
+        gauge!(TAKEOVER_REQUESTS).set(u32::try_from(requests.len()).unwrap_or(u32::MAX));
     }
 }
 
@@ -119,7 +86,7 @@ impl TakeoverService {
     ),
 )]
 pub(crate) async fn approve_takeover(
-    State(service): State<Arc<TakeoverService>>,
+    State(gateway): State<Arc<Gateway>>,
     audit: AuditDetails,
     Json(approval): Json<TakeoverApproval>,
 ) -> Result<Json<Done>, Problem> {
@@ -127,8 +94,7 @@ pub(crate) async fn approve_takeover(
     audit.identity(device.as_str());
     let code: String = approval.code.chars().filter(char::is_ascii_digit).collect();
     let find = |txn: &mut Transaction<'_>| txn.get::<TakeoverRequest>(&code);
-    let Some(request) =
-        service.entities.read(&list_entity(), service.timeout.deadline(), find).await?
+    let Some(request) = gateway.entities.read(&list_entity(), gateway.deadline(), find).await?
     else {
         let detail = "No pending request has this release code. Ask the user to register the phone \
                  again.";
@@ -138,26 +104,11 @@ pub(crate) async fn approve_takeover(
         let detail = "This release code belongs to a request for a different device id.";
         return Err(Problem::from(codes::CONFLICT).detail(detail));
     }
-    service
-        .relay
-        .reassign_device(
-            &device,
-            request.public_key,
-            request.requested_ms,
-            service.timeout.deadline(),
-        )
-        .await?;
-    service.cleanup.after_takeover(&device, service.timeout.deadline()).await?;
-    let code = |txn: &mut Transaction<'_>| remove_for_device(txn, &device);
-    service
-        .entities
-        .transact(
-            &list_entity(),
-            service.entities.new_idempotency_key(),
-            service.timeout.deadline(),
-            code,
-        )
-        .await?;
+    let TakeoverRequest { public_key, requested_ms, .. } = request;
+    gateway.relay.reassign_device(&device, public_key, requested_ms, gateway.deadline()).await?;
+    after_takeover(&gateway, &device, gateway.deadline()).await?;
+    let remove = |txn: &mut Transaction<'_>| remove_for_device(txn, &device);
+    gateway.transact(&list_entity(), gateway.deadline(), remove).await?;
     tracing::info!("operator approved the takeover of a device id by a new key");
     Ok(Json(Done { outcome: "done" }))
 }
@@ -172,12 +123,9 @@ pub(crate) async fn approve_takeover(
     ),
 )]
 pub(crate) async fn list_takeover_requests(
-    State(service): State<Arc<TakeoverService>>,
+    State(gateway): State<Arc<Gateway>>,
 ) -> Result<Json<TakeoverList>, Problem> {
-    let requests = service
-        .entities
-        .read(&list_entity(), service.timeout.deadline(), pending_list::list_requests)
-        .await?;
+    let requests = read_requests(&gateway).await?;
     let waiting = requests.iter().map(|(code, request)| admin::TakeoverRequest {
         code: format!("{}-{}", &code[..4], &code[4..]),
         device: request.device.as_str().to_owned(),

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::{Completion, ConnectionActor, write_message_frame};
 use crate::{
-    auth::delegation::invalid_token,
+    auth::delegation::{self, invalid_token},
     codes,
     public_urls::PublicUrls,
     socket::{
@@ -51,20 +51,17 @@ impl ConnectionActor {
         cx: &mut Context<'_>,
     ) -> Result<(), Problem> {
         self.check_rate_limit(None)?;
-        let into_errors = |error| vec![error];
-        let token = object.encoded("token").map_err(into_errors)?;
-        let expected_device = object.string("device_id").map_err(into_errors)?;
-        let expected_device = expected_device
-            .map(|_| object.device_id("device_id"))
-            .transpose()
-            .map_err(into_errors)?;
+        let token = object.encoded("token").map_err(|error| vec![error])?;
+        let expected_device = object.has("device_id").then(|| object.device_id("device_id"));
+        let expected_device = expected_device.transpose().map_err(|error| vec![error])?;
         let received = parse_received(object)?;
-        let (token, gateway) = (token.into_owned(), self.principal.device.clone());
-        let (service, deadline) = (Arc::clone(&self.service), self.service.timeout.deadline());
+        let (token, uplink) = (token.into_owned(), self.principal.device.clone());
+        let (gateway, deadline) =
+            (Arc::clone(&self.service.gateway), self.service.gateway.deadline());
         let bytes = self.reserve_memory(size_of_val(&received[..]))?;
         self.attached_devices_mut().pending_attaches += 1;
         let future = Box::pin(async move {
-            let result = service.delegations.verify(&token, &gateway, deadline).await;
+            let result = delegation::verify(&gateway, &token, &uplink, deadline).await;
             (Completion::Attach(result, expected_device, received), bytes)
         });
         self.start_request(future, out, cx);
@@ -92,7 +89,8 @@ impl ConnectionActor {
         if principal.device == self.principal.device {
             return Err(codes::ALREADY_AUTHENTICATED.into());
         }
-        let (relay, send_queue) = (Arc::clone(&self.service.relay), Arc::clone(&self.send_queue));
+        let (relay, send_queue) =
+            (Arc::clone(&self.service.gateway.relay), Arc::clone(&self.send_queue));
         let device = principal.device.clone();
         let devices = self.attached_devices_mut();
         if !devices.can_attach(&principal.device) {

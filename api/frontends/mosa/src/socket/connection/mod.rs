@@ -18,8 +18,8 @@ use std::{
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use heliograph_cluster_api::{
-    Accepted, AckItem, AckPolicy, CloseReason, DeliveryWindow, EphemeralFrame, EphemeralOutcome,
-    Principal, RelayError, Session, SignalKind,
+    Accepted, AckItem, AckPolicy, CloseReason, EphemeralFrame, EphemeralOutcome, Principal,
+    RelayError, Session, SignalKind,
     model::{DeviceId, Message, MessageId, Priority},
     work,
 };
@@ -43,6 +43,7 @@ use super::{
 use crate::{
     codes,
     groups::{self, GroupRequest},
+    messages::builder::build_message,
     metrics::{self, CONNECTED_DEVICES},
     public_urls::PublicUrls,
     socket::shared::SocketService,
@@ -150,20 +151,6 @@ struct KeyCheck {
     implicit_acks: Vec<AckItem>,
 }
 
-impl KeyCheck {
-    fn for_ticket(
-        service: &SocketService,
-        principal: &Principal,
-        implicit_acks: Vec<AckItem>,
-    ) -> Box<Self> {
-        let (relay, deadline) = (Arc::clone(&service.relay), service.timeout.deadline());
-        let principal = principal.clone();
-        let future =
-            Box::pin(async move { relay.verify_principal(&principal, deadline).await.map(drop) });
-        Box::new(Self { future, implicit_acks })
-    }
-}
-
 /// The actor of an authenticated WebSocket connection.
 pub(super) struct ConnectionActor {
     service: Arc<SocketService>,
@@ -209,10 +196,9 @@ impl ConnectionActor {
     ) -> Self {
         let send_queue = Arc::new(SendQueue::new(budget.reservation()));
         let reservation = budget.reservation();
-        let socket = &service.config;
-        let window =
-            DeliveryWindow { messages: socket.window_messages, bytes: socket.window_bytes };
-        let session = service.relay.connect(&principal, received, window, send_queue.handle(None));
+        let gateway = &service.gateway;
+        let window = gateway.config.socket.delivery_window();
+        let session = gateway.relay.connect(&principal, received, window, send_queue.handle(None));
         let implicit_acks: Vec<AckItem> = match ack_mode {
             // This client does not send explicit acknowledgements. So acknowledge the messages that
             // the client reports as received on an earlier connection.
@@ -226,10 +212,16 @@ impl ConnectionActor {
                 session.acknowledge(&implicit_acks);
                 None
             }
-            AuthMethod::Ticket => Some(KeyCheck::for_ticket(&service, &principal, implicit_acks)),
+            AuthMethod::Ticket => {
+                let (relay, principal, deadline) =
+                    (Arc::clone(&gateway.relay), principal.clone(), gateway.deadline());
+                let check =
+                    async move { relay.verify_principal(&principal, deadline).await.map(drop) };
+                Some(Box::new(KeyCheck { future: Box::pin(check), implicit_acks }))
+            }
         };
         Self {
-            request_window: socket.max_in_flight,
+            request_window: gateway.config.socket.max_in_flight,
             service,
             principal,
             session,
@@ -258,10 +250,8 @@ impl ConnectionActor {
         let in_flight = self.in_flight.as_ref().map_or(0, |requests| requests.len());
         let is_under_pressure = in_flight > 0
             && (self.reservation.budget().is_under_pressure() || work::is_backlogged());
-        let has_deferred = self
-            .attached_devices
-            .as_ref()
-            .is_some_and(|attached_devices| attached_devices.has_deferred());
+        let has_deferred =
+            self.attached_devices.as_ref().is_some_and(|devices| devices.has_deferred());
         let can_process = self.key_check.is_none()
             && !has_deferred
             && matches!(self.drain_phase, DrainPhase::NotDraining | DrainPhase::Quiescing(_));
@@ -305,7 +295,7 @@ impl ConnectionActor {
 
     fn finish_drain(&mut self, out: &mut SendBuffer) {
         self.drain_phase = DrainPhase::Closed;
-        if let Some(hint) = self.service.relay.resume_hint(&self.principal) {
+        if let Some(hint) = self.service.gateway.relay.resume_hint(&self.principal) {
             let (ticket, expires_in) = (hint.ticket.expose().to_owned(), hint.expires_in.as_secs());
             let frame = ControlFrame::Resume(Resume { url: hint.url, ticket, expires_in });
             out.push_text(&frame.to_json());
@@ -381,7 +371,7 @@ impl ConnectionActor {
     fn check_rate_limit(&self, attached_sender: Option<&Attachment>) -> Result<(), Problem> {
         let device = attached_sender
             .map_or(&self.principal.device, |attached_sender| attached_sender.attached.device());
-        self.service.authorizer.consume_rate_limit(device).check()
+        self.service.gateway.consume_rate_limit(device).check()
     }
 
     fn on_message(
@@ -392,18 +382,19 @@ impl ConnectionActor {
     ) -> Result<(), Problem> {
         let attached_sender = self.attached_sender(object)?;
         self.check_rate_limit(attached_sender.as_ref())?;
-        let request = MessageRequest::parse(object, &self.service.relay.settings())?;
+        let request = MessageRequest::parse(object, &self.service.gateway.relay.settings())?;
         let id = request.message.message_id.clone();
         let principal = attached_sender
             .as_ref()
             .map_or(&self.principal, |attached_sender| &attached_sender.attached.principal);
-        let message = self.service.message_builder.build(principal, request);
+        let SocketService { gateway, upload_matcher, .. } = &*self.service;
+        let message = build_message(gateway, upload_matcher, principal, request);
         let (sender, session) = match attached_sender {
             Some(Attachment { attached, session }) => (Some(attached.device().clone()), session),
             None => (None, Arc::clone(&self.session)),
         };
         let throttled = self.throttle_send(sender.as_ref())?;
-        let deadline = self.service.timeout.deadline();
+        let deadline = self.service.gateway.deadline();
         let bytes = self.reserve_memory(message.content.len())?;
         let future: RequestFuture = match throttled {
             Some(throttled) => {
@@ -431,7 +422,7 @@ impl ConnectionActor {
         let recipient = object.device_id("recipient_id").map_err(|error| vec![error])?;
         let attached_sender =
             attached_sender.map(|attached_sender| attached_sender.attached.device().clone());
-        if !self.service.relay.settings().ephemeral_frames {
+        if !self.service.gateway.relay.settings().ephemeral_frames {
             // The operator has disabled real-time frames. A voice or video call sends about 50 of
             // them per second, so report the error only once per second.
             return match self.should_notify_unavailable(&(attached_sender, recipient)) {
@@ -442,7 +433,7 @@ impl ConnectionActor {
         let sender = attached_sender.as_ref().unwrap_or(&self.principal.device);
         let mut payload = frames::ephemeral(object, sender);
         if signal == Some(SignalKind::Offer) {
-            payload = signals::with_expiry(&payload, self.service.env.clock.wall_ms());
+            payload = signals::with_expiry(&payload, self.service.gateway.now_ms());
         }
         let frame = EphemeralFrame {
             sender: sender.clone(),
@@ -452,7 +443,7 @@ impl ConnectionActor {
         if frame.payload.len() > MAX_EPHEMERAL_FRAME_BYTES {
             return Err(codes::CONTENT_TOO_LARGE.into());
         }
-        let relay = Arc::clone(&self.service.relay);
+        let relay = Arc::clone(&self.service.gateway.relay);
         let now = Instant::now();
         let bytes = self.reserve_memory(frame.payload.len())?;
         let future = Box::pin(async move {
@@ -530,7 +521,7 @@ impl ConnectionActor {
     fn on_completed(&mut self, (completion, bytes): (Completion, usize), out: &mut SendBuffer) {
         self.reservation.shrink(bytes);
         if let Completion::Sent(..) = completion {
-            self.request_window = self.service.config.max_in_flight;
+            self.request_window = self.service.gateway.config.socket.max_in_flight;
         }
         match completion {
             Completion::Sent(message_id, device_id, Ok(accepted)) => {
@@ -557,29 +548,17 @@ impl ConnectionActor {
                     out.push_text(&frames::error(&problem, context));
                 }
             }
-            Completion::Ephemeral(
-                _,
-                _,
-                Ok(
-                    EphemeralOutcome::Forwarded
-                    | EphemeralOutcome::Held
-                    | EphemeralOutcome::Undisclosed,
-                ),
-            ) => {}
-            Completion::Ephemeral(
-                sender,
-                recipient,
-                Ok(EphemeralOutcome::Unavailable) | Err(_),
-            ) => {
-                self.notify_unavailable((sender, recipient), out);
+            Completion::Ephemeral(sender, recipient, outcome) => {
+                use EphemeralOutcome::{Forwarded, Held, Undisclosed};
+                let pair = (sender, recipient);
+                if !matches!(outcome, Ok(Forwarded | Held | Undisclosed))
+                    && self.should_notify_unavailable(&pair)
+                {
+                    let frame =
+                        ControlFrame::Unavailable { recipient_id: pair.1, device_id: pair.0 };
+                    out.push_text(&frame.to_json());
+                }
             }
-        }
-    }
-
-    fn notify_unavailable(&mut self, pair: Pair, out: &mut SendBuffer) {
-        if self.should_notify_unavailable(&pair) {
-            let frame = ControlFrame::Unavailable { recipient_id: pair.1, device_id: pair.0 };
-            out.push_text(&frame.to_json());
         }
     }
 
@@ -691,10 +670,10 @@ impl ConnectionActor {
     /// The grace period is measured with the monotonic clock. The result is therefore always
     /// `false` during the grace period, even if the wall clock is wrong.
     fn is_pong_final(&self, message: &Message) -> bool {
-        let grace = self.service.config.pong_grace;
+        let grace = self.service.gateway.config.socket.pong_grace;
         let since_grace = self.authenticated_at.elapsed().checked_sub(grace);
         let age = Duration::from_millis(
-            self.service.env.clock.wall_ms().saturating_sub(message.accepted_ms),
+            self.service.gateway.now_ms().saturating_sub(message.accepted_ms),
         );
         since_grace.is_some_and(|since_grace| age <= since_grace)
     }
@@ -763,7 +742,8 @@ impl ConnectionActor {
     /// A banned client gets a different WebSocket close code, so that it does not retry with a new
     /// key.
     fn check_revocation_reason(&mut self) {
-        let (relay, deadline) = (Arc::clone(&self.service.relay), self.service.timeout.deadline());
+        let (relay, deadline) =
+            (Arc::clone(&self.service.gateway.relay), self.service.gateway.deadline());
         let device = self.principal.device.clone();
         let future = Box::pin(async move {
             match relay.device(&device, deadline).await {
@@ -777,8 +757,8 @@ impl ConnectionActor {
     fn poll_key_check(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
         let Some(key_check) = &mut self.key_check else { return };
         let Poll::Ready(result) = key_check.future.as_mut().poll(cx) else { return };
-        let implicit_acks =
-            self.key_check.take().map(|key_check| key_check.implicit_acks).unwrap_or_default();
+        let implicit_acks = std::mem::take(&mut key_check.implicit_acks);
+        self.key_check = None;
         match result {
             Ok(()) => drop(self.session.acknowledge(&implicit_acks)),
             Err(RelayError::Unauthenticated) => out.close(CloseCode::KeyRevoked),
@@ -794,7 +774,7 @@ impl ConnectionActor {
         self.send_queue.close();
         Some(Box::pin(async move {
             // Ignore the results and a timeout, because the client can no longer get a reply.
-            let _ = timeout_at(self.service.timeout.deadline(), in_flight.count()).await;
+            let _ = timeout_at(self.service.gateway.deadline(), in_flight.count()).await;
             // The requests' memory stays reserved until here.
             drop(self);
         }))
@@ -803,9 +783,7 @@ impl ConnectionActor {
     fn poll_in_flight(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
         while let Some(in_flight) = &mut self.in_flight {
             match in_flight.poll_next_unpin(cx) {
-                Poll::Ready(Some(completion)) => {
-                    self.on_completed(completion, out);
-                }
+                Poll::Ready(Some(completion)) => self.on_completed(completion, out),
                 Poll::Ready(None) => self.in_flight = None,
                 Poll::Pending => break,
             }

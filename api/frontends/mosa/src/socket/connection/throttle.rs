@@ -15,11 +15,7 @@ use heliograph_server::{Problem, TrafficDirection};
 use tokio::time::Instant;
 
 use super::ConnectionActor;
-use crate::{
-    bandwidth::device_rate,
-    codes,
-    socket::{attached::SendLock, shared::SocketService},
-};
+use crate::{bandwidth::device_rate, codes, gateway::Gateway, socket::attached::SendLock};
 
 /// Maximum number of messages per device that may wait for bandwidth on a shared connection.
 /// Further messages from the device are rejected.
@@ -31,7 +27,7 @@ const MAX_THROTTLED_MESSAGES: usize = 16;
 /// The data needed to delay a message until its sender's bandwidth limit allows it, and then to
 /// send it.
 pub(super) struct ThrottledSend {
-    pub(super) service: Arc<SocketService>,
+    pub(super) gateway: Arc<Gateway>,
     pub(super) send_lock: SendLock,
     pub(super) rate: u64,
 }
@@ -42,10 +38,11 @@ impl ConnectionActor {
         &self,
         direction: TrafficDirection,
     ) -> Result<usize, Instant> {
-        if !self.service.bandwidth.is_enabled() {
+        let gateway = &self.service.gateway;
+        if !gateway.bandwidth.is_enabled() {
             return Ok(usize::MAX);
         }
-        let (settings, now) = (self.service.relay.settings(), Instant::now());
+        let (settings, now) = (gateway.relay.settings(), Instant::now());
         let link_allowance =
             self.link_buckets[direction as usize].available(settings.connection_bandwidth, now)?;
         let device_allowance = match &self.attached_devices {
@@ -54,8 +51,8 @@ impl ConnectionActor {
             Some(_) => usize::MAX,
             None => {
                 let device = &self.principal.device;
-                let rate = device_rate(&*self.service.relay, device, &settings);
-                self.service.bandwidth.limiter.available(device, direction, rate, now)?
+                let rate = device_rate(&*gateway.relay, device, &settings);
+                gateway.bandwidth.limiter.available(device, direction, rate, now)?
             }
         };
         Ok(link_allowance.min(device_allowance))
@@ -64,15 +61,16 @@ impl ConnectionActor {
     /// Counts bytes read from or written to the socket toward the bandwidth limits of the
     /// connection and its device.
     pub(crate) fn consume_bandwidth(&mut self, direction: TrafficDirection, bytes: usize) {
-        if !self.service.bandwidth.is_enabled() {
+        let gateway = &self.service.gateway;
+        if !gateway.bandwidth.is_enabled() {
             return;
         }
-        let (settings, now) = (self.service.relay.settings(), Instant::now());
+        let (settings, now) = (gateway.relay.settings(), Instant::now());
         self.link_buckets[direction as usize].consume(bytes, settings.connection_bandwidth, now);
         if self.attached_devices.is_none() {
             let device = &self.principal.device;
-            let rate = device_rate(&*self.service.relay, device, &settings);
-            self.service.bandwidth.limiter.consume(device, direction, bytes, rate, now);
+            let rate = device_rate(&*gateway.relay, device, &settings);
+            gateway.bandwidth.limiter.consume(device, direction, bytes, rate, now);
         }
     }
 
@@ -88,12 +86,12 @@ impl ConnectionActor {
     ) -> Result<Option<ThrottledSend>, Problem> {
         let Some(attached_devices) = &mut self.attached_devices else { return Ok(None) };
         let send_lock = attached_devices.send_lock(sender);
-        let mut rate = 0;
-        if self.service.bandwidth.is_enabled() {
-            let (settings, now) = (self.service.relay.settings(), Instant::now());
+        let (gateway, mut rate) = (&self.service.gateway, 0);
+        if gateway.bandwidth.is_enabled() {
+            let (settings, now) = (gateway.relay.settings(), Instant::now());
             let active_senders = attached_devices.record_sender(sender, now);
             let device = sender.unwrap_or(&self.principal.device);
-            rate = device_rate(&*self.service.relay, device, &settings);
+            rate = device_rate(&*gateway.relay, device, &settings);
             if self.link_buckets[TrafficDirection::Inbound as usize]
                 .is_low(settings.connection_bandwidth, now)
             {
@@ -109,11 +107,7 @@ impl ConnectionActor {
             return Err(codes::RATE_LIMITED.into());
         }
         let is_throttled = rate > 0 || waiting > 0;
-        Ok(is_throttled.then(|| ThrottledSend {
-            service: Arc::clone(&self.service),
-            send_lock,
-            rate,
-        }))
+        Ok(is_throttled.then(|| ThrottledSend { gateway: Arc::clone(gateway), send_lock, rate }))
     }
 }
 
@@ -126,25 +120,20 @@ impl ThrottledSend {
         message: NewMessage,
     ) -> BoxFuture<'static, Result<Accepted, RelayError>> {
         Box::pin(async move {
-            let Self { service, send_lock, rate } = self;
-            let (limiter, device) = (&service.bandwidth.limiter, message.sender.clone());
+            let Self { gateway, send_lock, rate } = self;
+            let (limiter, device) = (&gateway.bandwidth.limiter, message.sender.clone());
             let guard = send_lock.lock().await;
             while let Err(until) =
                 limiter.available(&device, TrafficDirection::Inbound, rate, Instant::now())
             {
                 tokio::time::sleep_until(until).await;
             }
-            limiter.consume(
-                &device,
-                TrafficDirection::Inbound,
-                message.content.len(),
-                rate,
-                Instant::now(),
-            );
+            let bytes = message.content.len();
+            limiter.consume(&device, TrafficDirection::Inbound, bytes, rate, Instant::now());
             // Poll the send future once before releasing the lock. The cluster orders messages by
             // the time at which their futures are first polled, so this keeps the device's messages
             // in order.
-            let mut sending = session.send(message, service.timeout.deadline());
+            let mut sending = session.send(message, gateway.deadline());
             let first_poll = poll_fn(|cx| Poll::Ready(sending.as_mut().poll(cx))).await;
             drop(guard);
             match first_poll {
