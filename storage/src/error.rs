@@ -1,7 +1,7 @@
 //! The storage error type and I/O error helpers.
 
 use std::{
-    fs::File,
+    fs::{self, DirEntry, File},
     io,
     path::{Path, PathBuf},
     sync::Arc,
@@ -151,4 +151,15 @@ pub(crate) fn io_error(operation: &'static str, path: &Path, source: io::Error) 
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), Error> {
     let result = File::open(dir).and_then(|dir| dir.sync_all());
     result.map_err(|source| io_error("fsync", dir, source))
+}
+
+/// Returns the entries of a directory.
+pub(crate) fn list_dir(dir: &Path) -> Result<impl Iterator<Item = Result<DirEntry, Error>>, Error> {
+    let list_error = move |error| io_error("list", dir, error);
+    Ok(fs::read_dir(dir).map_err(list_error)?.map(move |entry| entry.map_err(list_error)))
+}
+
+/// Returns [`Error::TooLarge`] if `bytes` exceeds `max_bytes`.
+pub(crate) fn check_size(bytes: usize, max_bytes: usize) -> Result<(), Error> {
+    if bytes > max_bytes { Err(Error::TooLarge { bytes, max_bytes }) } else { Ok(()) }
 }

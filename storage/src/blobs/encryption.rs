@@ -3,11 +3,11 @@
 //! The nonce is derived from the chunk's data and index. Every node therefore encrypts the same
 //! chunk to the same bytes, and different chunks get different nonces.
 
-use std::fmt;
-
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::aead::{Aad, NONCE_LEN, Nonce};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize;
+
+use crate::encryption::aes_256_gcm;
 
 /// Length of a blob key in bytes.
 pub const BLOB_KEY_BYTES: usize = 32;
@@ -18,20 +18,14 @@ pub(super) const ENCRYPTION_OVERHEAD_BYTES: usize = NONCE_LEN + 16;
 const NONCE_CONTEXT: &str = "heliograph 2026 nonces of blobs";
 
 /// A random encryption key that is used for only one blob.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("BlobKey")]
 pub struct BlobKey(#[serde(with = "serde_bytes")] [u8; BLOB_KEY_BYTES]);
 
 impl BlobKey {
     /// Creates a blob key from random bytes.
     pub fn new(random: [u8; BLOB_KEY_BYTES]) -> Self {
         Self(random)
-    }
-
-    fn cipher(&self) -> LessSafeKey {
-        LessSafeKey::new(
-            UnboundKey::new(&AES_256_GCM, &self.0)
-                .expect("the key has the length that AES-256 requires"),
-        )
     }
 
     /// Encrypts the chunk at `index` and returns the nonce, ciphertext and tag.
@@ -46,7 +40,8 @@ impl BlobKey {
         encrypted.extend_from_slice(chunk);
         let nonce = Nonce::assume_unique_for_key(nonce);
         let body = &mut encrypted[NONCE_LEN..];
-        let tag = self.cipher().seal_in_place_separate_tag(nonce, Aad::from(index_bytes), body);
+        let tag =
+            aes_256_gcm(&self.0).seal_in_place_separate_tag(nonce, Aad::from(index_bytes), body);
         encrypted
             .extend_from_slice(tag.expect("chunks are far below AES-GCM's 64 GiB limit").as_ref());
         encrypted
@@ -57,7 +52,7 @@ impl BlobKey {
         let (nonce, body) = encrypted.split_first_chunk::<NONCE_LEN>()?;
         let (nonce, mut body) = (Nonce::assume_unique_for_key(*nonce), body.to_vec());
         let aad = Aad::from(index.to_be_bytes());
-        let length = self.cipher().open_in_place(nonce, aad, &mut body).ok()?.len();
+        let length = aes_256_gcm(&self.0).open_in_place(nonce, aad, &mut body).ok()?.len();
         body.truncate(length);
         Some(body)
     }
@@ -66,12 +61,6 @@ impl BlobKey {
 impl Drop for BlobKey {
     fn drop(&mut self) {
         self.0.zeroize();
-    }
-}
-
-impl fmt::Debug for BlobKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("BlobKey")
     }
 }
 

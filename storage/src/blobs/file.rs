@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     Error, GroupId, StoreHealth,
-    error::{io_error, sync_dir},
+    error::{check_size, io_error, list_dir, sync_dir},
 };
 
 /// Directory for chunk files that are still being written.
@@ -180,9 +180,7 @@ impl BlobStore for FileBlobStore {
         index: u32,
         chunk: &[u8],
     ) -> Result<Checksum, Error> {
-        if chunk.len() > MAX_BLOB_CHUNK_BYTES {
-            return Err(Error::TooLarge { bytes: chunk.len(), max_bytes: MAX_BLOB_CHUNK_BYTES });
-        }
+        check_size(chunk.len(), MAX_BLOB_CHUNK_BYTES)?;
         if self.failure.lock().is_some() {
             return Err(Error::FailSafe);
         }
@@ -328,11 +326,6 @@ fn groups(dir: &Path) -> Result<BTreeSet<GroupId>, Error> {
         groups.extend(name.to_str().and_then(|name| name.parse().ok()).map(GroupId));
     }
     Ok(groups)
-}
-
-fn list_dir(dir: &Path) -> Result<impl Iterator<Item = Result<fs::DirEntry, Error>> + '_, Error> {
-    let list_error = move |error| io_error("list", dir, error);
-    Ok(fs::read_dir(dir).map_err(list_error)?.map(move |entry| entry.map_err(list_error)))
 }
 
 /// Parses the blob id and chunk index from a chunk file name.

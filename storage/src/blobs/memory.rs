@@ -16,7 +16,7 @@ use super::{
     chunk::{self, HEADER_BYTES},
     store::{BlobId, BlobStore, Checksum, MAX_BLOB_CHUNK_BYTES},
 };
-use crate::{Error, GroupId, StoreHealth};
+use crate::{Error, GroupId, StoreHealth, error::check_size};
 
 /// Identifies a chunk by group, blob id and index.
 type ChunkKey = (GroupId, BlobId, u32);
@@ -87,9 +87,7 @@ impl BlobStore for MemoryBlobStore {
         index: u32,
         chunk: &[u8],
     ) -> Result<Checksum, Error> {
-        if chunk.len() > MAX_BLOB_CHUNK_BYTES {
-            return Err(Error::TooLarge { bytes: chunk.len(), max_bytes: MAX_BLOB_CHUNK_BYTES });
-        }
+        check_size(chunk.len(), MAX_BLOB_CHUNK_BYTES)?;
         if self.is_crashed() {
             return Err(Error::Closed);
         }

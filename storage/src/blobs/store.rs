@@ -1,7 +1,5 @@
 //! The `BlobStore` trait and the types that identify and verify blobs.
 
-use std::fmt;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -11,14 +9,11 @@ use crate::{Error, GroupId, StoreHealth};
 pub const MAX_BLOB_CHUNK_BYTES: usize = 1024 * 1024 + super::encryption::ENCRYPTION_OVERHEAD_BYTES;
 
 /// Identifier of a blob, chosen by the writer and unique within its group.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Debug,
+)]
+#[debug("blob {:032x}", u128::from_be_bytes(self.0))]
 pub struct BlobId(#[serde(with = "serde_bytes")] pub [u8; 16]);
-
-impl fmt::Debug for BlobId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "blob {:032x}", u128::from_be_bytes(self.0))
-    }
-}
 
 /// BLAKE3 hash of a chunk's blob id, index and data.
 pub type Checksum = [u8; 32];

@@ -41,15 +41,8 @@ pub(super) struct StorageKey {
 
 impl StorageKey {
     pub(super) fn new(id: u32, secret: &Secret) -> StorageKey {
-        let key = UnboundKey::new(&AES_256_GCM, &secret[..])
-            .expect("the key has the length that AES-256 requires");
-        let cipher = LessSafeKey::new(key);
-        StorageKey {
-            id,
-            cipher,
-            counter: AtomicU64::new(0),
-            active_encryptors: AtomicUsize::new(0),
-        }
+        let (counter, active_encryptors) = Default::default();
+        StorageKey { id, cipher: aes_256_gcm(secret), counter, active_encryptors }
     }
 
     pub(super) fn id(&self) -> u32 {
@@ -110,6 +103,12 @@ impl StorageKey {
     pub(super) fn is_in_use(&self) -> bool {
         self.active_encryptors.load(Ordering::Acquire) > 0
     }
+}
+
+/// Returns the AES-256-GCM cipher for `key`.
+pub(crate) fn aes_256_gcm(key: &[u8; KEY_BYTES]) -> LessSafeKey {
+    let key = UnboundKey::new(&AES_256_GCM, key);
+    LessSafeKey::new(key.expect("the key has the length that AES-256 requires"))
 }
 
 fn nonce(counter: [u8; COUNTER_BYTES]) -> Nonce {

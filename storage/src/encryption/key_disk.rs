@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     Error,
-    error::{io_error, sync_dir},
+    error::{io_error, list_dir, sync_dir},
     file_lock::lock,
 };
 
@@ -92,10 +92,9 @@ impl KeyDir {
 
 impl KeyDisk for KeyDir {
     fn list(&self) -> Result<Vec<RawKeyFile>, Error> {
-        let list_error = |source| io_error("list", &self.dir, source);
         let mut keys = Vec::new();
-        for entry in fs::read_dir(&self.dir).map_err(list_error)? {
-            let entry = entry.map_err(list_error)?;
+        for entry in list_dir(&self.dir)? {
+            let entry = entry?;
             let (path, name) = (entry.path(), entry.file_name());
             let Some(name) = name.to_str() else { continue };
             if name.ends_with(TEMP_SUFFIX) {
@@ -158,7 +157,8 @@ fn read_key_file(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
 
 /// Key files in memory, for backups, offline inspection and tests. The files remain after their
 /// [`Keyring`](super::Keyring) is dropped, so the caller can read them or open them again.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("MemoryKeyDisk")]
 pub struct MemoryKeyDisk {
     inner: Arc<Mutex<MemoryKeys>>,
 }
@@ -225,12 +225,6 @@ impl MemoryKeyDisk {
     /// Ends a simulated power loss so that writes succeed again.
     pub fn power_on(&self) {
         self.inner.lock().writes_until_power_loss = None;
-    }
-}
-
-impl std::fmt::Debug for MemoryKeyDisk {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("MemoryKeyDisk")
     }
 }
 

@@ -9,6 +9,7 @@
 //! The checksum covers all preceding bytes. A wrapped key is encrypted with AES-256-GCM, and the
 //! header is the associated data.
 
+use bytes::Buf as _;
 use zeroize::Zeroizing;
 
 use super::{
@@ -102,12 +103,13 @@ impl KeyFile {
             (Some(&WRAPPED_MAGIC), WRAPPED_FILE_BYTES) => true,
             _ => return Err(KeyFileError::Invalid),
         };
-        let (content, crc) = bytes.split_at(bytes.len() - CRC_BYTES);
-        if crc32c::crc32c(content) != u32_at(crc, 0) {
+        let (content, mut crc) = bytes.split_at(bytes.len() - CRC_BYTES);
+        if crc32c::crc32c(content) != crc.get_u32_le() {
             return Err(KeyFileError::Invalid);
         }
         let (header, key) = content.split_at(KEY_OFFSET);
-        match u32_at(header, 8) {
+        let mut fields = &header[MAGIC.len()..];
+        match fields.get_u32_le() {
             VERSION => {}
             version => return Err(KeyFileError::UnsupportedVersion(version)),
         }
@@ -120,15 +122,10 @@ impl KeyFile {
             secret.copy_from_slice(key);
             (secret, !wrapping.is_empty())
         };
-        let epoch_start_ms =
-            u64::from_le_bytes(header[24..32].try_into().expect("the slice is 8 bytes long"));
-        let (id, epoch) = (u32_at(header, 12), u32_at(header, 16));
+        let (id, epoch, _zero) = (fields.get_u32_le(), fields.get_u32_le(), fields.get_u32_le());
+        let epoch_start_ms = fields.get_u64_le();
         Ok((KeyFile { id, epoch, epoch_start_ms, secret }, needs_wrapping))
     }
-}
-
-fn u32_at(bytes: &[u8], offset: usize) -> u32 {
-    u32::from_le_bytes(bytes[offset..offset + 4].try_into().expect("the slice is 4 bytes long"))
 }
 
 #[cfg(test)]

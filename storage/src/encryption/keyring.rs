@@ -37,7 +37,8 @@ pub type KeyEntropy = Box<dyn Fn(&mut [u8]) + Send + Sync>;
 /// Each open and each rotation generates a key with a higher id, which encrypts all new data. A
 /// rotation also starts a new *key epoch*. [`Keyring::retire_step`] then re-encrypts live data from
 /// earlier epochs and destroys their keys.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Keyring({:?})", self.status())]
 pub struct Keyring {
     /// The keys and their storage, shared by all clones of the keyring. `None` if encryption is
     /// disabled.
@@ -423,12 +424,6 @@ fn generate_key(
     let file = KeyFile { id: key_id, epoch: epoch.number, epoch_start_ms: epoch.start_ms, secret };
     disk.create(key_id, &file.encode(wrapping, entropy))?;
     Ok(Arc::new(StorageKey::new(key_id, &file.secret)))
-}
-
-impl std::fmt::Debug for Keyring {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Keyring").field(&self.status()).finish()
-    }
 }
 
 /// Encrypts with one key, and prevents that key from being destroyed until dropped or paused.

@@ -29,7 +29,7 @@ mod keyring_tests;
 mod reencrypt;
 mod wrapping;
 
-pub(crate) use cipher::{CIPHERTEXT_OFFSET, ENCRYPTION_OVERHEAD_BYTES};
+pub(crate) use cipher::{CIPHERTEXT_OFFSET, ENCRYPTION_OVERHEAD_BYTES, aes_256_gcm};
 pub use key_disk::MemoryKeyDisk;
 pub(crate) use keyring::{Encryptor, KeyView};
 pub use keyring::{KeyEntropy, KeyStatus, Keyring, RetirementProgress};

@@ -1,9 +1,9 @@
 //! Wrapping keys, which encrypt the key files so that a stolen disk is unreadable.
 
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, Tag, UnboundKey};
+use ring::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce, Tag};
 use zeroize::Zeroizing;
 
-use super::cipher::{KEY_BYTES, Secret};
+use super::cipher::{KEY_BYTES, Secret, aes_256_gcm};
 
 /// Length of a wrapped storage key in bytes: the nonce, the ciphertext and the tag.
 pub(super) const WRAPPED_KEY_BYTES: usize = NONCE_LEN + KEY_BYTES + TAG_BYTES;
@@ -16,16 +16,15 @@ const DERIVATION_CONTEXT: &str = "heliograph 2026-12 storage key wrapping";
 /// key files unencrypted.
 ///
 /// The first key wraps. The other keys only unwrap, so that the operator can replace a key.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("WrappingKeys({})", self.0.len())]
 pub struct WrappingKeys(Vec<LessSafeKey>);
 
 impl WrappingKeys {
     /// Creates the wrapping keys from 32 random bytes each.
     pub fn new<'a>(keys: impl IntoIterator<Item = &'a [u8; KEY_BYTES]>) -> Self {
         let cipher = |key: &[u8; KEY_BYTES]| {
-            let key = Zeroizing::new(blake3::derive_key(DERIVATION_CONTEXT, key));
-            let key = UnboundKey::new(&AES_256_GCM, &key[..]);
-            LessSafeKey::new(key.expect("the key has the length that AES-256 requires"))
+            aes_256_gcm(&Zeroizing::new(blake3::derive_key(DERIVATION_CONTEXT, key)))
         };
         Self(keys.into_iter().map(cipher).collect())
     }
@@ -63,11 +62,5 @@ impl WrappingKeys {
             cipher.open_in_place_separate_tag(nonce, aad, tag, &mut secret[..], 0..).ok()?;
             Some((secret, position))
         })
-    }
-}
-
-impl std::fmt::Debug for WrappingKeys {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("WrappingKeys").field(&self.0.len()).finish()
     }
 }

@@ -39,7 +39,6 @@ mod writer;
 mod written_group;
 
 use std::{
-    collections::{BTreeSet, VecDeque},
     future::{Future, ready},
     ops::Range,
     pin::Pin,
@@ -62,7 +61,7 @@ use self::{
     reader::Reader,
     scrub::LogScrubber,
     segment_index::builder::IndexBuilder,
-    shared::{Inner, OnCorruption, Phase, Shared, WriteOp, WriterState, record_bytes},
+    shared::{Inner, OnCorruption, Phase, Shared, WriteOp, record_bytes},
     visible_group::VisibleGroup,
     writer::Writer,
 };
@@ -137,16 +136,7 @@ impl SegmentLog {
                 written: opened.groups,
                 usage: opened.usage,
                 segments: opened.segments,
-                queue: VecDeque::new(),
-                queue_bytes: 0,
-                last_write_id: 0,
-                phase: Phase::Open,
-                failure: None,
-                writer_state: WriterState::Busy,
-                corrupt_segments: BTreeSet::new(),
-                needs_roll: false,
-                reencrypt_below: 0,
-                writer_thread: None,
+                ..Inner::default()
             }),
             work_available: Condvar::new(),
             queue_not_full: Condvar::new(),

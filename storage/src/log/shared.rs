@@ -64,8 +64,9 @@ pub(super) enum OnCorruption {
 }
 
 /// Lifecycle state of the log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Phase {
+    #[default]
     Open,
     /// The log rejects new calls and is finishing queued writes.
     Closing,
@@ -73,8 +74,9 @@ pub(super) enum Phase {
 }
 
 /// State of the writer thread, which lets callers avoid unnecessary wake-ups.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum WriterState {
+    #[default]
     Busy,
     /// The writer thread has no work and sleeps until a write is queued.
     Idle,
@@ -84,6 +86,7 @@ pub(super) enum WriterState {
 }
 
 /// The log's mutable state, protected by one lock.
+#[derive(Default)]
 pub(super) struct Inner {
     pub(super) visible: BTreeMap<GroupId, VisibleGroup>,
     pub(super) written: BTreeMap<GroupId, WrittenGroup>,
@@ -208,13 +211,11 @@ impl Shared {
         if inner.phase != Phase::Open {
             return Err(Error::Closed);
         }
-        match inner.corruption(group) {
-            None => {
-                let plan = inner.plan(group, range, max_bytes)?;
-                Ok(ReadPlan { keys: self.config.keys.view(), ..plan })
-            }
-            Some(corruption) => Err(corruption),
+        if let Some(corruption) = inner.corruption(group) {
+            return Err(corruption);
         }
+        let plan = inner.plan(group, range, max_bytes)?;
+        Ok(ReadPlan { keys: self.config.keys.view(), ..plan })
     }
 
     fn wait_for_queue_capacity(&self) -> MutexGuard<'_, Inner> {

@@ -61,12 +61,6 @@ pub(super) struct Writer {
     probed_at: Option<Instant>,
 }
 
-enum WriterAction {
-    Writes(Vec<QueuedWrite>),
-    Maintenance,
-    Close,
-}
-
 /// The log compaction work for one batch of writes: entries to copy out of old segments, and
 /// segments to delete. The writer thread does this work together with the normal writes.
 #[derive(Default)]
@@ -113,33 +107,28 @@ impl Writer {
         let shared = self.shared.clone();
         let _guard = FailOnPanic(shared.clone());
         shared.inner.lock().writer_thread = Some(std::thread::current().id());
-        loop {
-            let (writes, closing) = match self.next_action() {
-                WriterAction::Writes(writes) => (writes, false),
-                WriterAction::Maintenance => (Vec::new(), false),
-                WriterAction::Close => (Vec::new(), true),
-            };
-            let result = if closing { self.close() } else { self.step(writes) };
-            if let Err((error, writes)) = result {
-                enter_fail_safe(&shared, &error, writes);
-                return;
+        while let Some(mut writes) = self.next_batch() {
+            if let Err(error) = self.step(&mut writes) {
+                return enter_fail_safe(&shared, &error, writes);
             }
-            if closing {
-                shared.inner.lock().phase = Phase::Closed;
-                return;
-            }
+        }
+        match self.close() {
+            Ok(()) => shared.inner.lock().phase = Phase::Closed,
+            Err(error) => enter_fail_safe(&shared, &error, Vec::new()),
         }
     }
 
-    fn next_action(&mut self) -> WriterAction {
+    /// Waits for work. Returns the next writes, which are empty if only maintenance is due, or
+    /// `None` if the log is closing.
+    fn next_batch(&mut self) -> Option<Vec<QueuedWrite>> {
         let shared = self.shared.clone();
         let mut inner = shared.inner.lock();
         while inner.queue.is_empty() {
             if inner.phase != Phase::Open {
-                return WriterAction::Close;
+                return None;
             }
             if self.needs_maintenance(&inner) {
-                return WriterAction::Maintenance;
+                return Some(Vec::new());
             }
             inner.writer_state = WriterState::Idle;
             shared.work_available.wait(&mut inner);
@@ -168,7 +157,7 @@ impl Writer {
         metrics::log_queue(inner.queue.len(), inner.queue_bytes);
         drop(inner);
         shared.queue_not_full.notify_all();
-        WriterAction::Writes(writes)
+        Some(writes)
     }
 
     /// Returns the earliest time at which a busy log may sync again. Returns `None` if the log is
@@ -187,30 +176,24 @@ impl Writer {
             || inner.next_segment_to_reencrypt().is_some()
     }
 
-    fn step(&mut self, writes: Vec<QueuedWrite>) -> Result<(), (Error, Vec<QueuedWrite>)> {
+    fn step(&mut self, writes: &mut Vec<QueuedWrite>) -> Result<(), Error> {
         // The encryptor prevents its storage key from being destroyed. Hold it until the log has
         // recorded that the new entries use this key.
         let encryptor = self.shared.config.keys.encryptor();
-        let result = self.maintenance().and_then(|maintenance| {
-            let offsets = self.write(&maintenance, &writes, &encryptor)?;
-            if writes.iter().any(|write| matches!(write.op, WriteOp::Probe)) {
-                self.probe()?;
-            }
-            Ok((maintenance, offsets))
-        });
-        let (maintenance, (relocation_offsets, write_offsets)) = match result {
-            Ok(result) => result,
-            Err(error) => return Err((error, writes)),
-        };
+        let maintenance = self.maintenance()?;
+        let (relocation_offsets, write_offsets) = self.write(&maintenance, writes, &encryptor)?;
+        if writes.iter().any(|write| matches!(write.op, WriteOp::Probe)) {
+            self.probe()?;
+        }
         let idle =
-            self.apply(&maintenance, &relocation_offsets, &writes, &write_offsets, &encryptor);
+            self.apply(&maintenance, &relocation_offsets, writes, &write_offsets, &encryptor);
         drop(encryptor);
-        for write in writes {
+        for write in writes.drain(..) {
             (write.done)(Ok(()));
         }
-        self.update_watermark().map_err(|error| (error, Vec::new()))?;
-        self.remove_segments(&maintenance.dead_segments).map_err(|error| (error, Vec::new()))?;
-        if idle { self.write_sync_mark().map_err(|error| (error, Vec::new())) } else { Ok(()) }
+        self.update_watermark()?;
+        self.remove_segments(&maintenance.dead_segments)?;
+        if idle { self.write_sync_mark() } else { Ok(()) }
     }
 
     /// Checks that the disk works by rewriting and syncing the watermark file. Does nothing if
@@ -516,14 +499,14 @@ impl Writer {
         Ok(())
     }
 
-    fn close(&mut self) -> Result<(), (Error, Vec<QueuedWrite>)> {
-        self.write_sync_mark().map_err(|error| (error, Vec::new()))?;
+    fn close(&mut self) -> Result<(), Error> {
+        self.write_sync_mark()?;
         let path = segment_path(&self.shared.config.dir, self.active.sequence);
         let sync_result = self.active.file.sync_data();
-        sync_result.map_err(|source| (io_error("fdatasync", &path, source), Vec::new()))?;
+        sync_result.map_err(|source| io_error("fdatasync", &path, source))?;
         self.active.synced = self.active.end;
-        let result = self.update_watermark().and_then(|()| self.shared.watermark.sync());
-        result.map_err(|error| (error, Vec::new()))
+        self.update_watermark()?;
+        self.shared.watermark.sync()
     }
 }
 

@@ -207,26 +207,18 @@ impl WrittenGroup {
         let end = last.map_or(self.first_index, |last| last.index.saturating_add(1));
         let retained_count =
             usize::try_from(end.saturating_sub(self.first_index)).unwrap_or(usize::MAX);
-        while self.locations.len() > retained_count {
-            usage.remove(
-                &self
-                    .locations
-                    .pop_back()
-                    .expect("the loop condition checked that an entry exists"),
-            );
+        for location in self.locations.drain(retained_count.min(self.locations.len())..) {
+            usage.remove(&location);
         }
         self.last = last.or(self.purged);
     }
 
     /// Removes all entries up to and including `up_to`.
     pub(super) fn purge(&mut self, up_to: LogPosition, usage: &mut SegmentUsage) {
-        while !self.locations.is_empty() && self.first_index <= up_to.index {
-            usage.remove(
-                &self
-                    .locations
-                    .pop_front()
-                    .expect("the loop condition checked that an entry exists"),
-            );
+        while self.first_index <= up_to.index
+            && let Some(location) = self.locations.pop_front()
+        {
+            usage.remove(&location);
             self.first_index += 1;
         }
         self.purged = Some(up_to);

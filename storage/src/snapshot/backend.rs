@@ -38,7 +38,12 @@ pub(super) struct ListedFile {
 }
 
 /// A directory of snapshots.
-pub(super) trait SnapshotBackend: Send + Sync {
+pub(super) trait SnapshotBackend: Send + Sync + 'static {
+    /// Returns `true` if the store must start no threads, and has no disk that can fail.
+    fn is_simulated(&self) -> bool {
+        false
+    }
+
     /// Lists the published snapshot files.
     fn list(&self) -> Result<Vec<ListedFile>, Error>;
 

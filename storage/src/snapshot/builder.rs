@@ -12,6 +12,8 @@ use super::{
 use crate::{Error, GroupId};
 
 /// An unfinished snapshot. Dropping it deletes the file. All methods block.
+#[derive(derive_more::Debug)]
+#[debug("SnapshotBuilder {{ group: {group:?}, .. }}")]
 pub struct SnapshotBuilder {
     engine: Arc<SnapshotEngine>,
     writer: RowWriter,
@@ -38,11 +40,5 @@ impl SnapshotBuilder {
     pub fn finish(self) -> Result<SnapshotInfo, Error> {
         let finished = self.writer.finish()?.finish()?;
         self.engine.publish(finished, self.group, self.applied, Pinning::Unpinned)
-    }
-}
-
-impl std::fmt::Debug for SnapshotBuilder {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("SnapshotBuilder").field("group", &self.group).finish_non_exhaustive()
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! These integers are big-endian.
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 
 use super::checksum::{CRC_BYTES, PAYLOAD_BYTES, block_crc};
 use crate::encryption::{CIPHERTEXT_OFFSET, ENCRYPTION_OVERHEAD_BYTES, Encryptor, KeyView, NO_KEY};
@@ -70,19 +70,13 @@ impl EncryptionHeader {
         if bytes[..8] != MAGIC {
             return Ok(None);
         }
-        let u32_at = |offset: usize| {
-            u32::from_be_bytes(
-                bytes[offset..offset + 4].try_into().expect("the slice is 4 bytes long"),
-            )
-        };
+        let u32_at = |offset: usize| (&bytes[offset..]).get_u32();
         if crc32c::crc32c(&bytes[..28]) != u32_at(28) {
             return Err(HeaderError::Corrupt);
         }
         match u32_at(8) {
             VERSION => {
-                let file_id = u64::from_be_bytes(
-                    bytes[16..24].try_into().expect("the slice is 8 bytes long"),
-                );
+                let file_id = (&bytes[16..]).get_u64();
                 Ok(Some(EncryptionHeader { key_id: u32_at(12), file_id }))
             }
             version => Err(HeaderError::UnknownVersion(version)),

@@ -15,13 +15,15 @@ use super::{
     backend::{ListedFile, SnapshotBackend},
     block::{BlockReader, BlockWriter, FinishedFile},
     checksum::BLOCK_BYTES,
+    receiver::BlockReceiver,
     rows::{RowReader, RowWriter},
-    store::{MAX_SNAPSHOT_CHUNK_BYTES, SnapshotInfo},
+    store::{MAX_SNAPSHOT_CHUNK_BYTES, SnapshotInfo, SnapshotReceiver, SnapshotStore},
 };
 use crate::{
-    Error, GroupId, GroupState, Keyring, PendingCheckpoint, ScrubStep,
+    Error, GroupId, GroupState, Keyring, PendingCheckpoint, ScrubStep, StoreHealth,
     encryption::{EncryptedStore, ReencryptProgress},
     error::io_error,
+    low_priority::run_low_priority,
     metrics,
     state::{Digest, RowSource as _},
 };
@@ -37,8 +39,130 @@ const MAX_IDLE_REPLACEMENTS: u32 = 4;
 /// values, this is at most 16 MiB.
 const SCAN_BATCH_ROWS: usize = 256;
 
+/// The name of an unpublished snapshot file in error messages.
+pub(super) const TEMP_NAME: &str = "new snapshot";
+
+/// A snapshot store whose files are in the backend `B`.
+pub struct Snapshots<B> {
+    pub(super) engine: Arc<SnapshotEngine>,
+    pub(super) backend: Arc<B>,
+    /// The first I/O error that occurred while writing a snapshot. After such an error, the
+    /// snapshot store reports its health as failed.
+    first_error: Mutex<Option<Error>>,
+}
+
+impl<B> Snapshots<B> {
+    pub(super) fn new(backend: B, keys: Keyring) -> Result<Self, Error>
+    where
+        B: SnapshotBackend,
+    {
+        let backend = Arc::new(backend);
+        let engine = SnapshotEngine::open(backend.clone(), keys)?;
+        Ok(Self { engine, backend, first_error: Mutex::new(None) })
+    }
+
+    /// Writes a snapshot on a low-priority thread. Decrypting and re-encrypting all rows takes
+    /// seconds of CPU time, which would otherwise delay client requests.
+    fn run_write<T: Send>(
+        &self,
+        write: impl FnOnce() -> Result<T, Error> + Send,
+    ) -> Result<T, Error> {
+        if self.engine.backend.is_simulated() {
+            return write();
+        }
+        run_low_priority("snapshot", write).inspect_err(|error| self.record_io_error(error))
+    }
+
+    fn record_io_error(&self, error: &Error) {
+        // A snapshot that did not fit is deleted, and the previous snapshot stays valid.
+        if matches!(error, Error::Io { .. }) && !error.is_out_of_space() {
+            tracing::error!(%error, "failed to write snapshot, marking the disk as failed");
+            self.first_error.lock().get_or_insert(error.clone());
+        }
+    }
+}
+
+impl<B: SnapshotBackend> SnapshotStore for Snapshots<B> {
+    fn current(&self, group: GroupId) -> Option<SnapshotInfo> {
+        self.engine.groups.lock().get(&group).map(|files| files.current.info.clone())
+    }
+
+    fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error> {
+        self.run_write(|| self.engine.write(state, frozen))
+    }
+
+    fn copy(&self, info: &SnapshotInfo, to: GroupId) -> Result<SnapshotInfo, Error> {
+        self.run_write(|| self.engine.copy(info, to))
+    }
+
+    fn read_chunk(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<Bytes, Error> {
+        let snapshot = self.engine.find(info)?;
+        snapshot.idle_replacements.store(0, Ordering::Relaxed);
+        let chunk = snapshot.reader.read_chunk(offset, len.min(MAX_SNAPSHOT_CHUNK_BYTES))?;
+        let is_at_end = offset.saturating_add(chunk.len() as u64) >= info.bytes;
+        self.engine.set_pinned(&snapshot, !is_at_end);
+        Ok(chunk)
+    }
+
+    fn receive(
+        &self,
+        group: GroupId,
+        applied: Bytes,
+        bytes: u64,
+    ) -> Result<Box<dyn SnapshotReceiver>, Error> {
+        BlockReceiver::start(&self.engine, group, applied, bytes)
+            .inspect_err(|error| self.record_io_error(error))
+    }
+
+    fn install(&self, state: &GroupState, info: &SnapshotInfo) -> Result<(), Error> {
+        let snapshot = self.engine.find(info)?;
+        open_checked(&snapshot.reader, info.group, &info.applied)?.verify()?;
+        let mut rows = open_checked(&snapshot.reader, info.group, &info.applied)?;
+        state.replace_rows(&mut rows, info.applied.clone())?;
+        self.engine.set_pinned(&snapshot, false);
+        metrics::snapshot_installed();
+        Ok(())
+    }
+
+    fn verify(&self, info: &SnapshotInfo) -> Result<(), Error> {
+        let snapshot = self.engine.find(info)?;
+        open_checked(&snapshot.reader, info.group, &info.applied)?.verify()
+    }
+
+    fn scrub(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<ScrubStep, Error> {
+        let reader = &self.engine.find(info)?.reader;
+        reader.evict_cache(offset, len as u64);
+        let bytes = reader.read_chunk(offset, len.min(MAX_SNAPSHOT_CHUNK_BYTES))?.len() as u64;
+        let is_last = offset.saturating_add(bytes) >= info.bytes;
+        Ok(ScrubStep { bytes, is_last, ..ScrubStep::default() })
+    }
+
+    fn for_each_row(
+        &self,
+        info: &SnapshotInfo,
+        visit: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> Result<(), Error> {
+        let snapshot = self.engine.find(info)?;
+        let mut rows = open_checked(&snapshot.reader, info.group, &info.applied)?;
+        while let Some((key, value)) = rows.next_row()? {
+            visit(&key, &value);
+        }
+        Ok(())
+    }
+
+    fn remove(&self, group: GroupId) {
+        if let Some(files) = self.engine.groups.lock().remove(&group) {
+            self.backend.remove(&file_name(&files.current.info));
+        }
+    }
+
+    fn health(&self) -> StoreHealth {
+        self.first_error.lock().clone().map_or(StoreHealth::Healthy, StoreHealth::FailSafe)
+    }
+}
+
 pub(super) struct SnapshotEngine {
-    backend: Box<dyn SnapshotBackend>,
+    backend: Arc<dyn SnapshotBackend>,
     keys: Keyring,
     groups: Mutex<BTreeMap<GroupId, GroupSnapshots>>,
     next_temp_id: AtomicU64,
@@ -64,6 +188,12 @@ struct Snapshot {
     idle_replacements: AtomicU32,
 }
 
+impl Snapshot {
+    fn new(info: SnapshotInfo, reader: BlockReader, is_pinned: bool, idle: u32) -> Self {
+        Self { info, reader, is_pinned: is_pinned.into(), idle_replacements: idle.into() }
+    }
+}
+
 /// Selects whether a snapshot stays readable after a newer snapshot of the same Raft group is
 /// stored.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -77,10 +207,7 @@ pub(super) enum Pinning {
 impl SnapshotEngine {
     /// Opens each Raft group's newest snapshot and deletes its older ones. A snapshot file whose
     /// first or last block is corrupt is quarantined instead of being used.
-    pub(super) fn open(
-        backend: Box<dyn SnapshotBackend>,
-        keys: Keyring,
-    ) -> Result<Arc<Self>, Error> {
+    fn open(backend: Arc<dyn SnapshotBackend>, keys: Keyring) -> Result<Arc<Self>, Error> {
         let groups = Mutex::new(BTreeMap::new());
         let engine = Arc::new(Self { backend, keys, groups, next_temp_id: AtomicU64::new(0) });
         let mut snapshots: Vec<Snapshot> = Vec::new();
@@ -95,12 +222,7 @@ impl SnapshotEngine {
                 Ok((rows, reader)) => {
                     let applied = rows.applied().clone();
                     let info = SnapshotInfo { group, id, applied, bytes: reader.bytes() };
-                    snapshots.push(Snapshot {
-                        info,
-                        reader,
-                        is_pinned: false.into(),
-                        idle_replacements: 0.into(),
-                    });
+                    snapshots.push(Snapshot::new(info, reader, false, 0));
                 }
                 Err(error @ Error::Corruption { .. }) => {
                     tracing::error!(%error, "snapshot is corrupt, quarantining it");
@@ -126,15 +248,7 @@ impl SnapshotEngine {
         &self.keys
     }
 
-    pub(super) fn current(&self, group: GroupId) -> Option<SnapshotInfo> {
-        self.groups.lock().get(&group).map(|files| files.current.info.clone())
-    }
-
-    pub(super) fn write(
-        &self,
-        state: &GroupState,
-        frozen: PendingCheckpoint,
-    ) -> Result<SnapshotInfo, Error> {
+    fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error> {
         let group = state.group();
         let pinned = state.commit_and_pin(frozen)?;
         let applied = pinned.applied().cloned().unwrap_or_default();
@@ -164,7 +278,7 @@ impl SnapshotEngine {
         Ok(info)
     }
 
-    pub(super) fn copy(&self, info: &SnapshotInfo, to: GroupId) -> Result<SnapshotInfo, Error> {
+    fn copy(&self, info: &SnapshotInfo, to: GroupId) -> Result<SnapshotInfo, Error> {
         let mut rows = open_checked(&self.find(info)?.reader, info.group, &info.applied)?;
         let mut writer = RowWriter::new(self.create_writer()?, to, &info.applied)?;
         while let Some((key, value)) = rows.next_row()? {
@@ -175,79 +289,21 @@ impl SnapshotEngine {
         self.publish(finished, to, info.applied.clone(), Pinning::Unpinned)
     }
 
-    pub(super) fn read_chunk(
-        &self,
-        info: &SnapshotInfo,
-        offset: u64,
-        len: usize,
-    ) -> Result<Bytes, Error> {
-        let snapshot = self.find(info)?;
-        snapshot.idle_replacements.store(0, Ordering::Relaxed);
-        let chunk = snapshot.reader.read_chunk(offset, len.min(MAX_SNAPSHOT_CHUNK_BYTES))?;
-        let is_at_end = offset.saturating_add(chunk.len() as u64) >= info.bytes;
-        self.set_pinned(&snapshot, !is_at_end);
-        Ok(chunk)
-    }
-
-    pub(super) fn install(&self, state: &GroupState, info: &SnapshotInfo) -> Result<(), Error> {
-        let snapshot = self.find(info)?;
-        open_checked(&snapshot.reader, info.group, &info.applied)?.verify()?;
-        let mut rows = open_checked(&snapshot.reader, info.group, &info.applied)?;
-        state.replace_rows(&mut rows, info.applied.clone())?;
-        self.set_pinned(&snapshot, false);
-        metrics::snapshot_installed();
-        Ok(())
-    }
-
-    pub(super) fn verify(&self, info: &SnapshotInfo) -> Result<(), Error> {
-        let snapshot = self.find(info)?;
-        open_checked(&snapshot.reader, info.group, &info.applied)?.verify()
-    }
-
-    /// Verifies about `len` bytes of blocks starting at `offset`, bypassing the page cache.
-    pub(super) fn scrub(
-        &self,
-        info: &SnapshotInfo,
-        offset: u64,
-        len: usize,
-    ) -> Result<ScrubStep, Error> {
-        let reader = &self.find(info)?.reader;
-        reader.evict_cache(offset, len as u64);
-        let bytes = reader.read_chunk(offset, len.min(MAX_SNAPSHOT_CHUNK_BYTES))?.len() as u64;
-        let is_last = offset.saturating_add(bytes) >= info.bytes;
-        Ok(ScrubStep { bytes, is_last, ..ScrubStep::default() })
-    }
-
-    /// Verifies the snapshot and calls `visit` for each row in ascending key order.
-    pub(super) fn for_each_row(
-        &self,
-        info: &SnapshotInfo,
-        visit: &mut dyn FnMut(&[u8], &[u8]),
-    ) -> Result<(), Error> {
-        let snapshot = self.find(info)?;
-        let mut rows = open_checked(&snapshot.reader, info.group, &info.applied)?;
-        while let Some((key, value)) = rows.next_row()? {
-            visit(&key, &value);
-        }
-        Ok(())
-    }
-
-    pub(super) fn remove(&self, group: GroupId) {
-        if let Some(files) = self.groups.lock().remove(&group) {
-            self.backend.remove(&file_name(&files.current.info));
-        }
-    }
-
     /// Creates a temporary snapshot file that is encrypted with the current key.
     pub(super) fn create_writer(&self) -> Result<BlockWriter, Error> {
         let temp_id = self.next_temp_id.fetch_add(1, Ordering::Relaxed);
-        let path = self.backend.path("new snapshot");
+        let path = self.backend.path(TEMP_NAME);
         BlockWriter::new(self.backend.create(temp_id)?, path, self.keys.encryptor())
     }
 
-    /// Opens a reader for a finished file that has not been published yet.
-    pub(super) fn open_reader(&self, finished: &FinishedFile) -> Result<BlockReader, Error> {
-        let path = self.backend.path("new snapshot");
+    /// Opens a reader for a finished file that has not been published yet. Errors call the file
+    /// `name`.
+    pub(super) fn open_reader(
+        &self,
+        finished: &FinishedFile,
+        name: &str,
+    ) -> Result<BlockReader, Error> {
+        let path = self.backend.path(name);
         let file = finished.file.reader().map_err(|error| io_error("open", &path, error))?;
         BlockReader::open(file, path, &self.keys)
     }
@@ -286,15 +342,12 @@ impl SnapshotEngine {
         let mut groups = self.groups.lock();
         let id = groups.get(&group).map_or(1, |files| files.current.info.id + 1);
         let name = name(group, id);
-        let path = self.backend.path(&name);
-        let file = finished.file.reader().map_err(|error| io_error("open", &path, error))?;
-        let reader = BlockReader::open(file, path, &self.keys)?;
+        let reader = self.open_reader(&finished, &name)?;
         let info = SnapshotInfo { group, id, applied, bytes: reader.bytes() };
         finished.file.publish(&name)?;
-        let is_pinned = AtomicBool::new(pinning == Pinning::UntilInstalled);
-        let idle_replacements = AtomicU32::new(0);
-        let current =
-            Arc::new(Snapshot { info: info.clone(), reader, is_pinned, idle_replacements });
+        let is_pinned = pinning == Pinning::UntilInstalled;
+        let current = Arc::new(Snapshot::new(info.clone(), reader, is_pinned, 0));
+        let mut previous = None;
         if let Some(old) = groups.remove(&group) {
             self.backend.remove(&file_name(&old.current.info));
             let still_in_use = old.previous.filter(|previous| {
@@ -304,11 +357,9 @@ impl SnapshotEngine {
             // Keep at most one old snapshot open for the peers that are downloading it. If peers
             // are downloading two different old snapshots, close the older one. Its download must
             // then start again.
-            let previous = is_current_pinned.then_some(old.current).or(still_in_use);
-            groups.insert(group, GroupSnapshots { current, previous });
-        } else {
-            groups.insert(group, GroupSnapshots { current, previous: None });
+            previous = is_current_pinned.then_some(old.current).or(still_in_use);
         }
+        groups.insert(group, GroupSnapshots { current, previous });
         // Drop the encryptor, which allows the snapshot's storage key to be destroyed. This is safe
         // now that the snapshot is in `groups`, because all snapshots in that map are re-encrypted
         // before their key is destroyed.
@@ -335,18 +386,12 @@ impl SnapshotEngine {
             return Ok(());
         };
         let name = file_name(&snapshot.info);
-        let path = self.backend.path(&name);
-        let file = finished.file.reader().map_err(|error| io_error("open", &path, error))?;
-        let reader = BlockReader::open(file, path, &self.keys)?;
+        let reader = self.open_reader(&finished, &name)?;
         finished.file.publish(&name)?;
-        let is_pinned = AtomicBool::new(snapshot.is_pinned.load(Ordering::Acquire));
-        let idle_replacements = AtomicU32::new(snapshot.idle_replacements.load(Ordering::Relaxed));
-        files.current = Arc::new(Snapshot {
-            info: snapshot.info.clone(),
-            reader,
-            is_pinned,
-            idle_replacements,
-        });
+        let is_pinned = snapshot.is_pinned.load(Ordering::Acquire);
+        let idle_replacements = snapshot.idle_replacements.load(Ordering::Relaxed);
+        files.current =
+            Arc::new(Snapshot::new(snapshot.info.clone(), reader, is_pinned, idle_replacements));
         drop(finished.encryptor);
         Ok(())
     }

@@ -10,28 +10,19 @@ use std::{
 };
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 
 use super::{
     backend::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
     builder::SnapshotBuilder,
-    engine::SnapshotEngine,
-    receiver::BlockReceiver,
-    store::{SnapshotInfo, SnapshotReceiver, SnapshotStore},
+    engine::Snapshots,
 };
 use crate::{
-    Error, GroupId, GroupState, Keyring, PendingCheckpoint, ScrubStep, StoreHealth,
-    error::{io_error, sync_dir},
-    low_priority::run_low_priority,
+    Error, GroupId, Keyring,
+    error::{io_error, list_dir, sync_dir},
 };
 
 /// A snapshot store that keeps its files in one directory.
-pub struct FileSnapshots {
-    engine: Arc<SnapshotEngine>,
-    /// The first I/O error that occurred while writing a snapshot. After such an error, the
-    /// snapshot store reports its health as failed.
-    first_error: Mutex<Option<Error>>,
-}
+pub type FileSnapshots = Snapshots<FileBackend>;
 
 impl FileSnapshots {
     /// Opens an unencrypted store in `dir`, creating the directory if needed. Deletes partial files
@@ -43,106 +34,32 @@ impl FileSnapshots {
     /// Opens the store like [`FileSnapshots::open`], but encrypts new snapshots with `keys`.
     pub fn open_encrypted(dir: &Path, keys: Keyring) -> Result<Self, Error> {
         fs::create_dir_all(dir).map_err(|error| io_error("create", dir, error))?;
-        Self::open_backend(FileBackend { dir: dir.to_path_buf(), is_read_only: false }, keys)
+        Self::new(FileBackend { dir: dir.to_path_buf(), is_read_only: false }, keys)
     }
 
     /// Opens an existing store, such as a backup, for reading. Opening leaves partial, old and
     /// corrupt files in place.
     pub fn open_read_only(dir: &Path, keys: Keyring) -> Result<Self, Error> {
-        Self::open_backend(FileBackend { dir: dir.to_path_buf(), is_read_only: true }, keys)
+        Self::new(FileBackend { dir: dir.to_path_buf(), is_read_only: true }, keys)
     }
 
     /// Starts a snapshot of `group` at the log position `applied`, whose rows the caller supplies.
     pub fn build(&self, group: GroupId, applied: Bytes) -> Result<SnapshotBuilder, Error> {
         SnapshotBuilder::new(&self.engine, group, applied)
     }
-
-    fn open_backend(backend: FileBackend, keys: Keyring) -> Result<Self, Error> {
-        let engine = SnapshotEngine::open(Box::new(backend), keys)?;
-        Ok(Self { engine, first_error: Mutex::new(None) })
-    }
-
-    fn record_io_error(&self, error: &Error) {
-        // A snapshot that did not fit is deleted, and the previous snapshot stays valid.
-        if matches!(error, Error::Io { .. }) && !error.is_out_of_space() {
-            tracing::error!(%error, "failed to write snapshot, marking the disk as failed");
-            self.first_error.lock().get_or_insert(error.clone());
-        }
-    }
 }
 
-impl SnapshotStore for FileSnapshots {
-    fn current(&self, group: GroupId) -> Option<SnapshotInfo> {
-        self.engine.current(group)
-    }
-
-    fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error> {
-        // Write the snapshot on a low-priority thread. Decrypting and re-encrypting all rows takes
-        // seconds of CPU time, which would otherwise delay client requests.
-        let result = run_low_priority("snapshot", || self.engine.write(state, frozen));
-        result.inspect_err(|error| self.record_io_error(error))
-    }
-
-    fn copy(&self, info: &SnapshotInfo, to: GroupId) -> Result<SnapshotInfo, Error> {
-        let result = run_low_priority("snapshot", || self.engine.copy(info, to));
-        result.inspect_err(|error| self.record_io_error(error))
-    }
-
-    fn read_chunk(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<Bytes, Error> {
-        self.engine.read_chunk(info, offset, len)
-    }
-
-    fn receive(
-        &self,
-        group: GroupId,
-        applied: Bytes,
-        bytes: u64,
-    ) -> Result<Box<dyn SnapshotReceiver>, Error> {
-        BlockReceiver::start(&self.engine, group, applied, bytes)
-            .inspect_err(|error| self.record_io_error(error))
-    }
-
-    fn install(&self, state: &GroupState, info: &SnapshotInfo) -> Result<(), Error> {
-        self.engine.install(state, info)
-    }
-
-    fn verify(&self, info: &SnapshotInfo) -> Result<(), Error> {
-        self.engine.verify(info)
-    }
-
-    fn for_each_row(
-        &self,
-        info: &SnapshotInfo,
-        visit: &mut dyn FnMut(&[u8], &[u8]),
-    ) -> Result<(), Error> {
-        self.engine.for_each_row(info, visit)
-    }
-
-    fn scrub(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<ScrubStep, Error> {
-        self.engine.scrub(info, offset, len)
-    }
-
-    fn remove(&self, group: GroupId) {
-        self.engine.remove(group);
-    }
-
-    fn health(&self) -> StoreHealth {
-        self.first_error.lock().clone().map_or(StoreHealth::Healthy, StoreHealth::FailSafe)
-    }
-}
-
-struct FileBackend {
+/// The directory of a [`FileSnapshots`].
+pub struct FileBackend {
     dir: PathBuf,
     is_read_only: bool,
 }
 
 impl SnapshotBackend for FileBackend {
     fn list(&self) -> Result<Vec<ListedFile>, Error> {
-        let entries =
-            fs::read_dir(&self.dir).map_err(|error| io_error("list", &self.dir, error))?;
         let mut files = Vec::new();
-        for entry in entries {
-            let entry = entry.map_err(|error| io_error("list", &self.dir, error))?;
+        for entry in list_dir(&self.dir)? {
+            let entry = entry?;
             let path = entry.path();
             let Ok(name) = entry.file_name().into_string() else {
                 continue;
@@ -151,7 +68,7 @@ impl SnapshotBackend for FileBackend {
                 fs::remove_file(&path).map_err(|error| io_error("remove", &path, error))?;
             } else if name.ends_with(".snapshot") {
                 let file = open(&path).map_err(|error| io_error("open", &path, error))?;
-                file.sync().map_err(|error| io_error("fsync", &path, error))?;
+                file.file.sync_all().map_err(|error| io_error("fsync", &path, error))?;
                 files.push(ListedFile { name, file: Arc::new(file) });
             }
         }
@@ -243,12 +160,6 @@ pub(super) struct OpenFile {
     bytes: u64,
 }
 
-impl OpenFile {
-    fn sync(&self) -> io::Result<()> {
-        self.file.sync_all()
-    }
-}
-
 impl ReadAt for OpenFile {
     fn bytes(&self) -> u64 {
         self.bytes
@@ -272,7 +183,7 @@ pub(super) fn open(path: &Path) -> io::Result<OpenFile> {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
-    use crate::{MemoryStateDisk, MemoryStore};
+    use crate::{GroupState, MemoryStateDisk, MemoryStore, SnapshotStore, StoreHealth};
 
     #[test]
     fn snapshot_that_does_not_fit_leaves_store_healthy() {

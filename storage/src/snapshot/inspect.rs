@@ -1,7 +1,6 @@
 //! Read-only inspection of a stopped node's snapshot files.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -14,7 +13,10 @@ use super::{
     engine::{check_first_and_last_block, parse_file_name},
     file::open,
 };
-use crate::{Error, GroupId, Keyring, error::io_error};
+use crate::{
+    Error, GroupId, Keyring,
+    error::{io_error, list_dir},
+};
 
 /// Result of inspecting one snapshot file.
 #[derive(Debug)]
@@ -43,8 +45,8 @@ pub fn inspect_snapshots(
     progress: &mut dyn FnMut(u64),
 ) -> Result<Vec<SnapshotReport>, Error> {
     let mut reports = Vec::new();
-    for entry in fs::read_dir(dir).map_err(|error| io_error("list", dir, error))? {
-        let entry = entry.map_err(|error| io_error("list", dir, error))?;
+    for entry in list_dir(dir)? {
+        let entry = entry?;
         let name = entry.file_name();
         let Some((group, id)) = name.to_str().and_then(parse_file_name) else { continue };
         let path = entry.path();

@@ -16,11 +16,9 @@ use parking_lot::Mutex;
 
 use super::{
     backend::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
-    engine::SnapshotEngine,
-    receiver::BlockReceiver,
-    store::{SnapshotInfo, SnapshotReceiver, SnapshotStore},
+    engine::Snapshots,
 };
-use crate::{Error, GroupId, GroupState, Keyring, PendingCheckpoint, ScrubStep};
+use crate::{Error, Keyring};
 
 /// Simulated disk that outlives a [`MemorySnapshots`]. Tests can inspect, corrupt and reopen it.
 #[derive(Clone, Debug, Default)]
@@ -51,10 +49,7 @@ impl MemorySnapshotDisk {
 }
 
 /// In-memory fake of `FileSnapshots`.
-pub struct MemorySnapshots {
-    engine: Arc<SnapshotEngine>,
-    is_crashed: Arc<AtomicBool>,
-}
+pub type MemorySnapshots = Snapshots<MemoryBackend>;
 
 impl MemorySnapshots {
     /// Opens an unencrypted store backed by `disk`.
@@ -64,75 +59,27 @@ impl MemorySnapshots {
 
     /// Opens the store like [`MemorySnapshots::open`], but encrypts new snapshots with `keys`.
     pub fn open_encrypted(disk: &MemorySnapshotDisk, keys: Keyring) -> Result<Self, Error> {
-        let is_crashed = Arc::new(AtomicBool::new(false));
-        let backend = MemoryBackend { disk: disk.clone(), is_crashed: is_crashed.clone() };
-        Ok(Self { engine: SnapshotEngine::open(Box::new(backend), keys)?, is_crashed })
+        Self::new(MemoryBackend { disk: disk.clone(), is_crashed: Arc::default() }, keys)
     }
 
     /// Simulates a crash. Later writes fail with [`Error::Closed`]. Completed snapshot files remain
     /// on the simulated disk.
     pub fn crash(&self) {
-        self.is_crashed.store(true, Ordering::SeqCst);
+        self.backend.is_crashed.store(true, Ordering::SeqCst);
     }
 }
 
-impl SnapshotStore for MemorySnapshots {
-    fn current(&self, group: GroupId) -> Option<SnapshotInfo> {
-        self.engine.current(group)
-    }
-
-    fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error> {
-        self.engine.write(state, frozen)
-    }
-
-    fn copy(&self, info: &SnapshotInfo, to: GroupId) -> Result<SnapshotInfo, Error> {
-        self.engine.copy(info, to)
-    }
-
-    fn read_chunk(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<Bytes, Error> {
-        self.engine.read_chunk(info, offset, len)
-    }
-
-    fn receive(
-        &self,
-        group: GroupId,
-        applied: Bytes,
-        bytes: u64,
-    ) -> Result<Box<dyn SnapshotReceiver>, Error> {
-        BlockReceiver::start(&self.engine, group, applied, bytes)
-    }
-
-    fn install(&self, state: &GroupState, info: &SnapshotInfo) -> Result<(), Error> {
-        self.engine.install(state, info)
-    }
-
-    fn verify(&self, info: &SnapshotInfo) -> Result<(), Error> {
-        self.engine.verify(info)
-    }
-
-    fn for_each_row(
-        &self,
-        info: &SnapshotInfo,
-        visit: &mut dyn FnMut(&[u8], &[u8]),
-    ) -> Result<(), Error> {
-        self.engine.for_each_row(info, visit)
-    }
-
-    fn scrub(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<ScrubStep, Error> {
-        self.engine.scrub(info, offset, len)
-    }
-
-    fn remove(&self, group: GroupId) {
-        self.engine.remove(group);
-    }
-}
-
-struct MemoryBackend {
+/// The simulated directory of a [`MemorySnapshots`].
+pub struct MemoryBackend {
     disk: MemorySnapshotDisk,
     is_crashed: Arc<AtomicBool>,
 }
 
 impl SnapshotBackend for MemoryBackend {
+    fn is_simulated(&self) -> bool {
+        true
+    }
+
     fn list(&self) -> Result<Vec<ListedFile>, Error> {
         let files = self.disk.files.lock();
         let to_entry = |(name, content): (&String, &Bytes)| ListedFile {

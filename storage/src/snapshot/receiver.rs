@@ -7,11 +7,11 @@ use bytes::Bytes;
 use super::{
     block::BlockWriter,
     checksum::{BLOCK_BYTES, CRC_BYTES, has_valid_crc},
-    engine::{Pinning, SnapshotEngine, open_checked},
+    engine::{Pinning, SnapshotEngine, TEMP_NAME, open_checked},
     rows::MAX_APPLIED_BYTES,
     store::{SnapshotInfo, SnapshotReceiver},
 };
-use crate::{Error, GroupId};
+use crate::{Error, GroupId, error::check_size};
 
 /// Receives a snapshot from a peer, verifies each block and writes it to a temporary file.
 pub(super) struct BlockReceiver {
@@ -40,29 +40,23 @@ impl BlockReceiver {
         applied: Bytes,
         bytes: u64,
     ) -> Result<Box<dyn SnapshotReceiver>, Error> {
-        if applied.len() > MAX_APPLIED_BYTES {
-            return Err(Error::TooLarge { bytes: applied.len(), max_bytes: MAX_APPLIED_BYTES });
-        }
-        let engine = Arc::clone(engine);
+        check_size(applied.len(), MAX_APPLIED_BYTES)?;
         let mut writer = engine.create_writer()?;
         // Allow the snapshot file's storage key to be destroyed during the transfer. Otherwise a
         // peer that never finishes the transfer would prevent the destruction of an old key
         // forever.
         writer.pause();
-        let block = Vec::with_capacity(BLOCK_BYTES);
-        let (offset, block_index, is_corrupt) = (0, 0, false);
-        let receiver = BlockReceiver {
-            engine,
+        Ok(Box::new(BlockReceiver {
+            engine: Arc::clone(engine),
             group,
             applied,
             bytes,
-            offset,
+            offset: 0,
             writer,
-            block,
-            block_index,
-            is_corrupt,
-        };
-        Ok(Box::new(receiver))
+            block: Vec::with_capacity(BLOCK_BYTES),
+            block_index: 0,
+            is_corrupt: false,
+        }))
     }
 
     fn write_bytes(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
@@ -121,7 +115,7 @@ impl SnapshotReceiver for BlockReceiver {
             return Err(Error::SnapshotSuperseded);
         }
         let finished = self.writer.finish()?;
-        let reader = self.engine.open_reader(&finished)?;
+        let reader = self.engine.open_reader(&finished, TEMP_NAME)?;
         open_checked(&reader, self.group, &self.applied)?.verify()?;
         self.engine.publish(finished, self.group, self.applied, Pinning::UntilInstalled)
     }

@@ -12,6 +12,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::block::{BlockReader, BlockWriter};
 use crate::{
     Error, GroupId, MAX_VALUE_BYTES,
+    error::check_size,
     state::{MAX_KEY_BYTES, RowSource},
 };
 
@@ -41,9 +42,7 @@ impl RowWriter {
         group: GroupId,
         applied: &[u8],
     ) -> Result<Self, Error> {
-        if applied.len() > MAX_APPLIED_BYTES {
-            return Err(Error::TooLarge { bytes: applied.len(), max_bytes: MAX_APPLIED_BYTES });
-        }
+        check_size(applied.len(), MAX_APPLIED_BYTES)?;
         let mut header = BytesMut::new();
         header.put_slice(&MAGIC);
         header.put_u32(VERSION);

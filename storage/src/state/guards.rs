@@ -1,14 +1,15 @@
 //! Lock guards for reading and writing a group's rows.
 
-use std::{cell::RefCell, collections::btree_map::Range, fmt, iter::Peekable, sync::Arc};
+use std::{cell::RefCell, collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
+use itertools::{EitherOrBoth, Itertools as _};
 use parking_lot::{RwLockReadGuard, RwLockWriteGuard};
 
 use super::{
     keys::{MAX_KEY_BYTES, PREFIX_BYTES, successor},
     memtable::{
-        Memtable, MemtableEntry, RowKey,
+        Memtable, MemtableEntry,
         set::{MemtableSet, PendingCheckpoint},
     },
     store::{ReadMode, StateStore},
@@ -19,6 +20,8 @@ use crate::{Error, MAX_VALUE_BYTES, RowsRead, RowsWrite};
 const MAX_SCAN_BATCH_ROWS: usize = 256;
 
 /// A read that failed with [`Error::WouldBlock`]. After it has run, its data is in the caches.
+#[derive(derive_more::Debug)]
+#[debug("DiskRead {{ .. }}")]
 pub struct DiskRead {
     store: Arc<dyn StateStore>,
     range: (Bytes, Bytes),
@@ -30,12 +33,6 @@ impl DiskRead {
     /// repeated read to report.
     pub fn run(self) {
         drop(self.store.scan_with((&self.range.0, &self.range.1), self.limit, ReadMode::Blocking));
-    }
-}
-
-impl fmt::Debug for DiskRead {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("DiskRead").finish_non_exhaustive()
     }
 }
 
@@ -254,10 +251,14 @@ fn scan(
     if from >= to || limit == 0 {
         return Ok(rows);
     }
-    let mut changes = MemtableIter::new(memtables, from, to).peekable();
+    let frozen = memtables.frozen.as_ref().map(|frozen| frozen.memtable.range(from, to));
+    let active = memtables.active.range(from, to);
+    // If both memtables have a change for a key, the change in the active memtable wins.
+    let changes = active.merge_join_by(frozen.unwrap_or_default(), |a, b| a.0.cmp(b.0));
+    let mut changes = changes.map(EitherOrBoth::into_left).peekable();
     let mut stored = StoreCursor::new(store, memtables, from, to, limit);
     while rows.len() < limit {
-        let stored_key = stored.peek()?.map(|(key, _)| key.clone());
+        let stored_key = stored.peek_key()?;
         let use_memtable = match (changes.peek(), &stored_key) {
             (None, None) => break,
             (Some((memtable_key, _)), Some(stored_key)) => memtable_key[..] <= stored_key[..],
@@ -276,50 +277,13 @@ fn scan(
     Ok(rows)
 }
 
-/// Iterates over the row changes of the writable memtable and the older, read-only memtable, in
-/// ascending key order. If both change the same key, only the newer change is returned.
-struct MemtableIter<'a> {
-    active: Peekable<Range<'a, RowKey, MemtableEntry>>,
-    frozen: Option<Peekable<Range<'a, RowKey, MemtableEntry>>>,
-}
-
-impl<'a> MemtableIter<'a> {
-    fn new(memtables: &'a MemtableSet, from: &[u8], to: &[u8]) -> Self {
-        let range = |memtable: &'a Memtable| memtable.range(from, to).peekable();
-        let frozen = memtables.frozen.as_ref().map(|frozen| range(&frozen.memtable));
-        Self { active: range(&memtables.active), frozen }
-    }
-}
-
-impl<'a> Iterator for MemtableIter<'a> {
-    type Item = (&'a RowKey, &'a MemtableEntry);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        let Some(frozen) = &mut self.frozen else {
-            return self.active.next();
-        };
-        match (self.active.peek(), frozen.peek()) {
-            (Some((active_key, _)), Some((frozen_key, _))) if active_key == frozen_key => {
-                frozen.next();
-                self.active.next()
-            }
-            (Some((active_key, _)), Some((frozen_key, _))) if active_key > frozen_key => {
-                frozen.next()
-            }
-            (None, _) => frozen.next(),
-            _ => self.active.next(),
-        }
-    }
-}
-
 /// A cursor over the store's rows in a key range, which fetches them in batches.
 struct StoreCursor<'a> {
     store: &'a StoreReader<'a>,
     from: Bytes,
     to: Bytes,
     batch_rows: usize,
-    batch: std::vec::IntoIter<(Bytes, Bytes)>,
-    next: Option<(Bytes, Bytes)>,
+    batch: VecDeque<(Bytes, Bytes)>,
     is_exhausted: bool,
 }
 
@@ -336,27 +300,22 @@ impl<'a> StoreCursor<'a> {
             from: memtables.generation.key(from),
             to: memtables.generation.key(to),
             batch_rows: limit.min(MAX_SCAN_BATCH_ROWS),
-            batch: Vec::new().into_iter(),
-            next: None,
+            batch: VecDeque::new(),
             is_exhausted: false,
         }
     }
 
-    /// Returns the next row without consuming it. The key has no generation prefix.
-    fn peek(&mut self) -> Result<Option<&(Bytes, Bytes)>, Error> {
-        if self.next.is_none() {
-            if self.batch.len() == 0 && !self.is_exhausted {
-                self.fetch_batch()?;
-            }
-            let row = self.batch.next();
-            self.next = row.map(|(key, value)| (key.slice(PREFIX_BYTES..), value));
+    /// Returns the key of the next row without consuming it. The key has no generation prefix.
+    fn peek_key(&mut self) -> Result<Option<Bytes>, Error> {
+        if self.batch.is_empty() && !self.is_exhausted {
+            self.fetch_batch()?;
         }
-        Ok(self.next.as_ref())
+        Ok(self.batch.front().map(|(key, _)| key.slice(PREFIX_BYTES..)))
     }
 
-    /// Removes and returns the row that the last call to `peek` showed.
+    /// Removes and returns the row that the last call to `peek_key` showed.
     fn pop(&mut self) -> Option<(Bytes, Bytes)> {
-        self.next.take()
+        self.batch.pop_front().map(|(key, value)| (key.slice(PREFIX_BYTES..), value))
     }
 
     fn fetch_batch(&mut self) -> Result<(), Error> {
@@ -368,7 +327,7 @@ impl<'a> StoreCursor<'a> {
         // Another batch is needed only if a memtable has deleted some of these rows, and it may
         // have deleted many more.
         self.batch_rows = (2 * self.batch_rows).min(MAX_SCAN_BATCH_ROWS);
-        self.batch = rows.into_iter();
+        self.batch = rows.into();
         Ok(())
     }
 }

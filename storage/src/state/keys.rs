@@ -111,10 +111,7 @@ pub(crate) struct StoreKeyRange {
 
 /// Returns the smallest key that is greater than `key`.
 pub(super) fn successor(key: &[u8]) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.extend_from_slice(&[0]);
-    next.freeze()
+    [key, &[0]].concat().into()
 }
 
 /// Returns the exclusive end of the range of store keys that start with the prefix `generation`.
@@ -150,10 +147,7 @@ impl GroupMetaRow {
     }
 
     pub(crate) fn key(group: GroupId) -> Bytes {
-        let mut key = BytesMut::with_capacity(2 * PREFIX_BYTES);
-        key.put_u32(0);
-        key.put_u32(group.0);
-        key.freeze()
+        [[0; PREFIX_BYTES], group.0.to_be_bytes()].concat().into()
     }
 
     /// Returns the group id if `key` is the key of a group metadata row.

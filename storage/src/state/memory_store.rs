@@ -56,7 +56,7 @@ pub struct MemoryStore {
     faults: Mutex<FaultState>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct FaultState {
     is_crashed: bool,
     first_error: Option<Error>,
@@ -69,9 +69,7 @@ struct FaultState {
 impl MemoryStore {
     /// Opens a store backed by `disk`.
     pub fn open(disk: &MemoryStateDisk) -> Self {
-        let faults =
-            FaultState { is_crashed: false, first_error: None, crash_in: None, fail_in: None };
-        Self { disk: disk.clone(), faults: Mutex::new(faults) }
+        Self { disk: disk.clone(), faults: Mutex::default() }
     }
 
     /// Simulates a crash. Later calls fail with [`Error::Closed`], and committed rows remain on the
@@ -150,10 +148,7 @@ impl StateStore for MemoryStore {
     }
 
     fn health(&self) -> StoreHealth {
-        match &self.faults.lock().first_error {
-            Some(error) => StoreHealth::FailSafe(error.clone()),
-            None => StoreHealth::Healthy,
-        }
+        self.faults.lock().first_error.clone().map_or(StoreHealth::Healthy, StoreHealth::FailSafe)
     }
 }
 

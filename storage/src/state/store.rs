@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::keys::MAX_KEY_BYTES;
-use crate::{Error, StoreHealth, rows::MAX_VALUE_BYTES};
+use crate::{Error, StoreHealth, error::check_size, rows::MAX_VALUE_BYTES};
 
 /// Maximum total size of the keys and values in a batch. Each checkpoint is one batch, but
 /// memtables are limited to tens of MiB, so only a bug can reach this.
@@ -95,11 +95,4 @@ pub(super) fn check_batch(batch: &[(Bytes, Option<Bytes>)]) -> Result<(), Error>
         bytes += key.len() + value_bytes;
     }
     check_size(bytes, MAX_BATCH_BYTES)
-}
-
-fn check_size(bytes: usize, max_bytes: usize) -> Result<(), Error> {
-    if bytes > max_bytes {
-        return Err(Error::TooLarge { bytes, max_bytes });
-    }
-    Ok(())
 }

@@ -120,62 +120,30 @@ pub(super) enum HeaderError {
 }
 
 /// The type of a log record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
+#[repr(u8)]
 pub(super) enum RecordKind {
     /// New entries appended to a group's log.
-    Entries,
+    Entries = 1,
     /// Existing entries that compaction moved from an older segment.
-    Relocated,
+    Relocated = 2,
     /// The group's vote.
-    Vote,
+    Vote = 3,
     /// Removes all of a Raft group's log entries after a given position.
-    Truncate,
+    Truncate = 4,
     /// Removes a Raft group's log entries up to and including a given position.
-    Purge,
+    Purge = 5,
     /// Deletes a Raft group's entries and vote from the log.
-    Drop,
+    Drop = 6,
     /// A summary of the log state of all Raft groups, such as their votes and last entries. Each
     /// segment starts with this record.
-    State,
+    State = 7,
     /// A record that names the log's first segment by its sequence number. All earlier segments are
     /// no longer part of the log and can be deleted.
-    Head,
+    Head = 8,
     /// A log record without a body. Its only purpose is the `synced_offset` in its header, which
     /// tells recovery that all earlier records were synced.
-    SyncMark,
-}
-
-impl RecordKind {
-    /// Returns the byte that represents this record type on disk.
-    pub(super) fn to_byte(self) -> u8 {
-        match self {
-            RecordKind::Entries => 1,
-            RecordKind::Relocated => 2,
-            RecordKind::Vote => 3,
-            RecordKind::Truncate => 4,
-            RecordKind::Purge => 5,
-            RecordKind::Drop => 6,
-            RecordKind::State => 7,
-            RecordKind::Head => 8,
-            RecordKind::SyncMark => 9,
-        }
-    }
-
-    /// Parses a record type byte. Returns `None` for unknown values.
-    pub(super) fn from_byte(byte: u8) -> Option<RecordKind> {
-        Some(match byte {
-            1 => RecordKind::Entries,
-            2 => RecordKind::Relocated,
-            3 => RecordKind::Vote,
-            4 => RecordKind::Truncate,
-            5 => RecordKind::Purge,
-            6 => RecordKind::Drop,
-            7 => RecordKind::State,
-            8 => RecordKind::Head,
-            9 => RecordKind::SyncMark,
-            _ => return None,
-        })
-    }
+    SyncMark = 9,
 }
 
 /// The fields of a record header, excluding its length and checksums.
@@ -243,7 +211,7 @@ impl CrcChain {
         let frame = &mut out[start..start + RECORD_HEADER_BYTES];
         frame[..4].copy_from_slice(&(RECORD_MAGIC ^ self.seed).to_le_bytes());
         frame[4..8].copy_from_slice(&body_len.to_le_bytes());
-        frame[8] = header.kind.to_byte();
+        frame[8] = header.kind as u8;
         frame[12..16].copy_from_slice(&header.group.0.to_le_bytes());
         frame[16..24].copy_from_slice(&header.record_number.to_le_bytes());
         frame[24..28].copy_from_slice(&header.key_id.to_le_bytes());
@@ -276,7 +244,7 @@ pub(super) fn decode_record(bytes: &[u8], offset: usize, seed: u32) -> Option<Re
     }
     Some(Record {
         header: RecordHeader {
-            kind: RecordKind::from_byte(rest[8])?,
+            kind: RecordKind::from_repr(rest[8])?,
             group: GroupId(u32_at(rest, 12)),
             record_number: u64_at(rest, 16),
             key_id: u32_at(rest, 24),

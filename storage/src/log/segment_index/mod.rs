@@ -90,7 +90,7 @@ impl IndexEncoder {
         let out = &mut self.out;
         let start = out.len();
         out.extend_from_slice(&offset.to_le_bytes());
-        out.extend_from_slice(&[header.kind.to_byte(), 0, 0, 0]);
+        out.extend_from_slice(&[header.kind as u8, 0, 0, 0]);
         out.extend_from_slice(&header.group.0.to_le_bytes());
         out.extend_from_slice(&header.record_number.to_le_bytes());
         out.extend_from_slice(&header.key_id.to_le_bytes());
@@ -222,7 +222,7 @@ fn split_record(bytes: &[u8]) -> Option<(IndexRecord<'_>, &[u8])> {
     let data = usize::try_from(u32_at(prefix, 24)).ok()?;
     let (data, rest) = rest.split_at_checked(data)?;
     let header = RecordHeader {
-        kind: RecordKind::from_byte(prefix[4])?,
+        kind: RecordKind::from_repr(prefix[4])?,
         group: GroupId(u32_at(prefix, 8)),
         record_number: u64_at(prefix, 12),
         key_id: u32_at(prefix, 20),

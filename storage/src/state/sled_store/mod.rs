@@ -405,10 +405,7 @@ impl StateStore for SledStore {
     }
 
     fn health(&self) -> StoreHealth {
-        match &*self.first_error.lock() {
-            Some(error) => StoreHealth::FailSafe(error.clone()),
-            None => StoreHealth::Healthy,
-        }
+        self.first_error.lock().clone().map_or(StoreHealth::Healthy, StoreHealth::FailSafe)
     }
 }
 

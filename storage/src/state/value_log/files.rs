@@ -17,7 +17,7 @@ use parking_lot::RwLock;
 use super::format::{FILE_HEADER_BYTES, ValuePointer, ValueRecord};
 use crate::{
     Error,
-    error::io_error,
+    error::{io_error, list_dir},
     file_cache::{FileCache, LazyFile},
     metrics,
 };
@@ -50,9 +50,8 @@ impl ValueLog {
     /// Opens all value files in `dir`.
     pub(crate) fn open(dir: &Path) -> Result<Self, Error> {
         let (mut files, open) = (BTreeMap::new(), Arc::default());
-        let entries = fs::read_dir(dir).map_err(|error| io_error("list", dir, error))?;
-        for entry in entries {
-            let path = entry.map_err(|error| io_error("list", dir, error))?.path();
+        for entry in list_dir(dir)? {
+            let path = entry?.path();
             let Some(file_id) = parse_file_id(&path) else { continue };
             let file = ValueFile::new(&open, &path);
             let bytes = file.file.get().and_then(|file| Ok(file.metadata()?.len()));

@@ -1,17 +1,16 @@
 //! Appends values to value files. One commit uses a writer at a time.
 
-use std::{
-    fs::{File, OpenOptions},
-    io,
-    path::Path,
-    sync::Arc,
-};
+use std::{fs::OpenOptions, io, path::Path, sync::Arc};
 
 use super::{
     ValueLog, ValuePointer,
     format::{put_file_header, put_record},
 };
-use crate::{Error, error::io_error, state::disk_file::DiskFile};
+use crate::{
+    Error,
+    error::{io_error, sync_dir},
+    state::disk_file::DiskFile,
+};
 
 /// Size of each write to a value file, large enough to make system call overhead negligible.
 const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
@@ -77,9 +76,7 @@ impl ValueLogWriter {
         let file_id = self.files.next_file_id();
         let path = self.files.path(file_id);
         let file = (self.create_file)(&path).map_err(|error| io_error("create", &path, error))?;
-        let dir = self.files.dir();
-        let result = File::open(dir).and_then(|dir| dir.sync_all());
-        result.map_err(|error| io_error("fsync", dir, error))?;
+        sync_dir(self.files.dir())?;
         self.files.add(file_id);
         let mut buffer = Vec::new();
         put_file_header(file_id, &mut buffer);
