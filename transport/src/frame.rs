@@ -42,37 +42,17 @@ pub(crate) const REJECT_BUSY: u8 = 1;
 pub(crate) const REJECT_FAILED: u8 = 2;
 
 /// The type of a frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
+#[repr(u8)]
 pub(crate) enum FrameKind {
     /// A request that expects a response or rejection with the same request id.
-    Request,
+    Request = 0,
     /// The response to a request.
-    Response,
+    Response = 1,
     /// Reports that a request will get no response. The payload is one reason byte.
-    Rejection,
+    Rejection = 2,
     /// A one-way message that gets no response.
-    Notification,
-}
-
-impl FrameKind {
-    fn to_wire(self) -> u8 {
-        match self {
-            Self::Request => 0,
-            Self::Response => 1,
-            Self::Rejection => 2,
-            Self::Notification => 3,
-        }
-    }
-
-    fn from_wire(byte: u8) -> Option<Self> {
-        match byte {
-            0 => Some(Self::Request),
-            1 => Some(Self::Response),
-            2 => Some(Self::Rejection),
-            3 => Some(Self::Notification),
-            _ => None,
-        }
-    }
+    Notification = 3,
 }
 
 /// The fields of a frame that precede its payload.
@@ -98,7 +78,7 @@ impl FrameHeader {
         let mut header = [0; HEADER_BYTES];
         header[..4].copy_from_slice(&length.to_be_bytes());
         header[4] = FRAME_VERSION;
-        header[5] = self.kind.to_wire();
+        header[5] = self.kind as u8;
         header[6..14].copy_from_slice(&self.id.to_be_bytes());
         header[14..].copy_from_slice(&self.deadline_ms.to_be_bytes());
         header
@@ -155,17 +135,9 @@ impl FrameDecoder {
                 partial.payload.extend_from_slice(&input[..len]);
                 input.advance(len);
                 partial.remaining -= len;
-                if partial.remaining > 0 {
-                    return Ok(None);
-                }
-                let partial = self
-                    .partial
-                    .take()
-                    .expect("the enclosing `if let` has checked that a partial frame exists");
-                return Ok(Some(Frame {
-                    header: partial.header,
-                    payload: partial.payload.freeze(),
-                }));
+                let complete = self.partial.take_if(|partial| partial.remaining == 0);
+                let Some(PartialFrame { header, payload, .. }) = complete else { return Ok(None) };
+                return Ok(Some(Frame { header, payload: payload.freeze() }));
             }
             let len = (HEADER_BYTES - self.header_filled).min(input.len());
             self.header[self.header_filled..self.header_filled + len]
@@ -208,7 +180,7 @@ fn decode_header(header: &[u8; HEADER_BYTES]) -> Result<PartialFrame, FrameError
     if fields.get_u8() != FRAME_VERSION {
         return Err(FrameError::UnknownVersion);
     }
-    let kind = FrameKind::from_wire(fields.get_u8()).ok_or(FrameError::UnknownKind)?;
+    let kind = FrameKind::from_repr(fields.get_u8()).ok_or(FrameError::UnknownKind)?;
     let header = FrameHeader { kind, id: fields.get_u64(), deadline_ms: fields.get_u32() };
     Ok(PartialFrame { header, remaining, payload: BytesMut::with_capacity(remaining) })
 }

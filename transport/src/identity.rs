@@ -64,6 +64,8 @@ pub enum IdentityError {
 }
 
 /// A node's certificate and private key, and the CA certificates that it trusts.
+#[derive(derive_more::Debug)]
+#[debug("Identity {{ .. }}")]
 pub struct Identity {
     /// The node's certificate, followed by any intermediate certificates.
     pub chain: Vec<CertificateDer<'static>>,
@@ -98,12 +100,6 @@ impl Identity {
             return Err(IdentityError::NodeMismatch { expected: node, found });
         }
         Ok(())
-    }
-}
-
-impl std::fmt::Debug for Identity {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Identity").finish_non_exhaustive()
     }
 }
 

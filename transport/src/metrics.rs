@@ -115,13 +115,8 @@ pub(crate) struct Metrics {
     lane_queue_frames: [Gauge; 3],
     sent_bytes: [Counter; 3],
     received_bytes: [Counter; 3],
-    ok: Counter,
-    not_connected: Counter,
-    overloaded: Counter,
-    too_large: Counter,
-    lost: Counter,
-    deadline: Counter,
-    rejected: Counter,
+    /// The counter of each outcome, in the order of `OUTCOMES`.
+    calls: [Counter; OUTCOMES.len()],
     pub(crate) notifications_dropped: Counter,
     pub(crate) served_calls: Gauge,
     pub(crate) handler_panics: Counter,
@@ -137,20 +132,13 @@ impl Metrics {
     /// Looks up the handle of each transport metric in the metrics recorder that is currently
     /// installed.
     pub(crate) fn new() -> Self {
-        let outcome = |outcome: &'static str| metrics::counter!(CALLS, "outcome" => outcome);
         let connects = |kind: &'static str| metrics::counter!(CONNECTS, "connection" => kind);
         Self {
             call_duration: LANES.map(|lane| metrics::histogram!(CALL_DURATION, "lane" => lane)),
             lane_queue_frames: LANES.map(|lane| metrics::gauge!(LANE_QUEUE_FRAMES, "lane" => lane)),
             sent_bytes: LANES.map(|lane| metrics::counter!(SENT_BYTES, "lane" => lane)),
             received_bytes: LANES.map(|lane| metrics::counter!(RECEIVED_BYTES, "lane" => lane)),
-            ok: outcome("ok"),
-            not_connected: outcome("not_connected"),
-            overloaded: outcome("overloaded"),
-            too_large: outcome("too_large"),
-            lost: outcome("lost"),
-            deadline: outcome("deadline"),
-            rejected: outcome("rejected"),
+            calls: OUTCOMES.map(|outcome| metrics::counter!(CALLS, "outcome" => outcome)),
             notifications_dropped: metrics::counter!(NOTIFICATIONS_DROPPED),
             served_calls: metrics::gauge!(SERVED_CALLS),
             handler_panics: metrics::counter!(HANDLER_PANICS),
@@ -170,17 +158,18 @@ impl Metrics {
 
     /// Counts a call's outcome, and records its duration if it succeeded.
     pub(crate) fn record_call<T>(&self, lane: Lane, seconds: f64, result: &Result<T, CallError>) {
+        let [ok, not_connected, overloaded, too_large, lost, deadline, rejected] = &self.calls;
         match result {
             Ok(_) => {
-                self.ok.increment(1);
+                ok.increment(1);
                 self.call_duration[lane_index(lane)].record(seconds);
             }
-            Err(CallError::NotConnected(_)) => self.not_connected.increment(1),
-            Err(CallError::Overloaded(_)) => self.overloaded.increment(1),
-            Err(CallError::TooLarge { .. }) => self.too_large.increment(1),
-            Err(CallError::ConnectionLost(_)) => self.lost.increment(1),
-            Err(CallError::DeadlineExceeded(_)) => self.deadline.increment(1),
-            Err(CallError::Rejected(_)) => self.rejected.increment(1),
+            Err(CallError::NotConnected(_)) => not_connected.increment(1),
+            Err(CallError::Overloaded(_)) => overloaded.increment(1),
+            Err(CallError::TooLarge { .. }) => too_large.increment(1),
+            Err(CallError::ConnectionLost(_)) => lost.increment(1),
+            Err(CallError::DeadlineExceeded(_)) => deadline.increment(1),
+            Err(CallError::Rejected(_)) => rejected.increment(1),
         }
     }
 

@@ -29,15 +29,12 @@ pub const MAX_GUEST_BYTES: usize = 512 * 1024;
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// A node's id. The operator assigns it, and the cluster CA certifies it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Debug,
+)]
 #[serde(transparent)]
+#[debug("n{}", self.0)]
 pub struct NodeId(pub u16);
-
-impl fmt::Debug for NodeId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "n{}", self.0)
-    }
-}
 
 impl fmt::Display for NodeId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -148,6 +145,15 @@ impl CallError {
             Self::NotConnected(_) | Self::Overloaded(_) | Self::TooLarge { .. } | Self::Rejected(_)
         )
     }
+}
+
+/// The peer's reply to a call.
+#[derive(Debug)]
+pub(crate) enum Reply {
+    Response(Bytes),
+    Declined,
+    Busy,
+    Failed,
 }
 
 /// The reason that [`Network::call_as_guest`] got no response. The node may have processed the

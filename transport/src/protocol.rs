@@ -1,6 +1,6 @@
 //! Protocol version negotiation and capabilities. The wire format is in `quic::hello`.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 /// The oldest version of the node-to-node protocol that this release supports.
 pub const MIN_PROTOCOL: u16 = 2;
@@ -12,7 +12,8 @@ pub const MAX_PROTOCOL: u16 = 2;
 pub(crate) const MAX_BUILD_BYTES: usize = 32;
 
 /// An inclusive range of supported protocol versions.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{min} to {max}")]
 pub struct ProtocolRange {
     /// The oldest supported version.
     pub min: u16,
@@ -28,12 +29,6 @@ impl ProtocolRange {
     pub fn negotiate(self, other: Self) -> Option<u16> {
         let newest = self.max.min(other.max);
         (newest >= self.min.max(other.min)).then_some(newest)
-    }
-}
-
-impl fmt::Display for ProtocolRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} to {}", self.min, self.max)
     }
 }
 

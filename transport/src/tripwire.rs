@@ -12,7 +12,7 @@
 //! The dialer sends `HGTW`, the version byte 1 and the 32-byte token, and the peer responds with
 //! `K`. The goodbye byte is `B`.
 
-use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use heliograph_tasks::Supervisor;
 use parking_lot::Mutex;
@@ -55,7 +55,8 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// A secret that authenticates a tripwire (the TCP connection for crash detection) and links it to
 /// a QUIC connection. It is never logged.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Token(…)")]
 pub(crate) struct Token([u8; Self::BYTES]);
 
 impl Token {
@@ -86,12 +87,6 @@ impl PartialEq for Token {
 }
 
 impl Eq for Token {}
-
-impl fmt::Debug for Token {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Token(…)")
-    }
-}
 
 /// The reason that a tripwire (the TCP connection for crash detection) closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

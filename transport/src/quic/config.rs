@@ -3,6 +3,7 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use rustls::server::VerifierBuilderError;
+use smart_default::SmartDefault;
 
 use crate::{
     identity::{Identity, IdentityError},
@@ -35,34 +36,27 @@ pub const MAX_CALLS_PER_PEER: usize = 32_768;
 const UDP_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// Timeouts and resource limits of a QUIC network.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, SmartDefault)]
 pub struct QuicLimits {
     /// A connection closes if no packets arrive for this long. Keep-alive packets are sent at 20%
     /// of this interval.
+    #[default(IDLE_TIMEOUT)]
     pub idle_timeout: Duration,
     /// Maximum frames in the send queue of one lane (a QUIC stream to a peer). Further calls fail
     /// with [`crate::CallError::Overloaded`].
+    #[default(MAX_LANE_FRAMES)]
     pub max_lane_frames: usize,
     /// Maximum bytes in the send queue of one lane (a QUIC stream to a peer). Further calls fail
     /// with [`crate::CallError::Overloaded`]. The bulk lanes also have room for the largest
     /// [`crate::TransferWindow`].
+    #[default(MAX_LANE_BYTES)]
     pub max_lane_bytes: usize,
     /// Maximum concurrent calls served for one peer. Further calls are rejected as overloaded.
+    #[default(MAX_CALLS_PER_PEER)]
     pub max_calls_per_peer: usize,
     /// Requested size of the UDP socket's receive and send buffers, in bytes.
+    #[default(UDP_BUFFER_BYTES)]
     pub udp_buffer_bytes: usize,
-}
-
-impl Default for QuicLimits {
-    fn default() -> Self {
-        Self {
-            idle_timeout: IDLE_TIMEOUT,
-            max_lane_frames: MAX_LANE_FRAMES,
-            max_lane_bytes: MAX_LANE_BYTES,
-            max_calls_per_peer: MAX_CALLS_PER_PEER,
-            udp_buffer_bytes: UDP_BUFFER_BYTES,
-        }
-    }
 }
 
 /// Configuration of a QUIC network.
@@ -112,4 +106,11 @@ pub enum BindError {
         /// The underlying I/O error.
         source: io::Error,
     },
+}
+
+impl BindError {
+    /// Returns a function that converts an I/O error of the given socket operation.
+    pub(super) fn socket(operation: &'static str) -> impl FnOnce(io::Error) -> Self {
+        move |source| Self::Socket { operation, source }
+    }
 }

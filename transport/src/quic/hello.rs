@@ -35,14 +35,15 @@ const CAPABILITIES_BYTES: usize = 2 + 2 + 8 + 8 + 1;
 const MAX_BODY_BYTES: usize = 256;
 
 /// The type of connection between two nodes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
+#[repr(u8)]
 pub(crate) enum LinkKind {
     /// The main connection to a peer. It carries all traffic except large transfers, on the
     /// `Lane::Urgent` and `Lane::Shared` streams.
-    Control,
+    Control = 0,
     /// The separate connection to a peer for large transfers such as snapshots. It carries
     /// `Lane::Bulk`.
-    Bulk,
+    Bulk = 1,
 }
 
 impl LinkKind {
@@ -87,10 +88,7 @@ impl Hello {
         bytes.extend_from_slice(&self.cluster_id);
         bytes.extend_from_slice(&self.node.0.to_be_bytes());
         bytes.extend_from_slice(&self.incarnation.to_be_bytes());
-        bytes.push(match self.kind {
-            LinkKind::Control => 0,
-            LinkKind::Bulk => 1,
-        });
+        bytes.push(self.kind as u8);
         match &self.tripwire {
             Some((port, token)) => {
                 bytes.extend_from_slice(&port.to_be_bytes());
@@ -111,8 +109,7 @@ impl Hello {
     /// Parses and validates the length field.
     pub(super) fn body_bytes(prefix: [u8; PREFIX_BYTES]) -> Result<usize, HelloError> {
         match usize::from(u16::from_be_bytes(prefix)) {
-            0 => Err(HelloError::Malformed),
-            bytes if bytes <= MAX_BODY_BYTES => Ok(bytes),
+            bytes @ 1..=MAX_BODY_BYTES => Ok(bytes),
             _ => Err(HelloError::Malformed),
         }
     }
@@ -131,11 +128,7 @@ impl Hello {
         body.copy_to_slice(&mut cluster_id);
         let node = NodeId(body.get_u16());
         let incarnation = body.get_u32();
-        let kind = match body.get_u8() {
-            0 => LinkKind::Control,
-            1 => LinkKind::Bulk,
-            _ => return Err(HelloError::Malformed),
-        };
+        let kind = LinkKind::from_repr(body.get_u8()).ok_or(HelloError::Malformed)?;
         let port = body.get_u16();
         let mut token = [0; Token::BYTES];
         body.copy_to_slice(&mut token);

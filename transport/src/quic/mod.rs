@@ -53,7 +53,6 @@ pub use self::probe::{ProbeError, probe};
 use self::{
     handshake::HandshakeError,
     hello::{Hello, LinkKind},
-    link::LaneLimits,
     peer::{Peer, PeerCommand},
 };
 use crate::{
@@ -141,10 +140,7 @@ impl QuicNetwork {
             udp,
             Arc::new(quinn::TokioRuntime),
         )
-        .map_err(|source| BindError::Socket {
-            operation: "cannot create the QUIC endpoint",
-            source,
-        })?;
+        .map_err(BindError::socket("cannot create the QUIC endpoint"))?;
         let shutdown = CancellationToken::new();
         let shared = Arc::new(Shared {
             node: config.node,
@@ -327,13 +323,6 @@ impl Network for QuicNetwork {
 impl Shared {
     fn peer(&self, node: NodeId) -> Option<Arc<Peer>> {
         self.peers.read().get(&node).cloned()
-    }
-
-    fn lane_limits(&self) -> LaneLimits {
-        LaneLimits {
-            max_frames: self.limits.max_lane_frames,
-            max_bytes: self.limits.max_lane_bytes,
-        }
     }
 
     fn hello(&self, kind: LinkKind, tripwire: Option<(u16, Token)>) -> Hello {

@@ -87,7 +87,7 @@ impl PeerActor {
             kind,
             connection,
             info,
-            shared.lane_limits(),
+            &shared.limits,
             Arc::clone(&shared.metrics),
         ));
         let replaced = self.close_link(kind, CloseCode::Replaced);

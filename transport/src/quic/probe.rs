@@ -58,8 +58,8 @@ pub async fn probe(
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
         SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0)),
     };
-    let endpoint = Endpoint::client(local)
-        .map_err(|source| BindError::Socket { operation: "cannot bind the UDP socket", source })?;
+    let endpoint =
+        Endpoint::client(local).map_err(BindError::socket("cannot bind the UDP socket"))?;
     let connecting = endpoint.connect_with(client, address, &node_dns_name(peer, cluster_id))?;
     // In TLS 1.3, the client finishes its handshake before it knows whether the server has accepted
     // the client's certificate. To find out, open a stream and send nothing on it. If the peer then

@@ -21,23 +21,17 @@ pub(super) fn bind(
 ) -> Result<(UdpSocket, tripwire::Listener, SocketAddr), BindError> {
     let mut attempts = 1;
     loop {
-        let udp = bind_udp(listen, limits).map_err(|source| BindError::Socket {
-            operation: "cannot bind the UDP socket",
-            source,
-        })?;
-        let local_addr = udp.local_addr().map_err(|source| BindError::Socket {
-            operation: "cannot read the UDP socket's port number",
-            source,
-        })?;
+        let udp =
+            bind_udp(listen, limits).map_err(BindError::socket("cannot bind the UDP socket"))?;
+        let local_addr = udp
+            .local_addr()
+            .map_err(BindError::socket("cannot read the UDP socket's port number"))?;
         match tripwire::Listener::bind(local_addr) {
             Ok(tripwires) => return Ok((udp, tripwires, local_addr)),
             Err(source) => {
                 let is_in_use = source.kind() == io::ErrorKind::AddrInUse;
                 if listen.port() != 0 || !is_in_use || attempts == MAX_BIND_ATTEMPTS {
-                    return Err(BindError::Socket {
-                        operation: "cannot bind the TCP socket",
-                        source,
-                    });
+                    return Err(BindError::socket("cannot bind the TCP socket")(source));
                 }
                 attempts += 1;
             }

@@ -138,14 +138,13 @@ impl State {
     pub(super) fn close(&mut self, local: NodeId, peer: NodeId, cause: CloseCause) -> bool {
         let Some(conn) = self.connections.remove(&(local, peer)) else { return false };
         let connection = conn.connection;
-        let at = if self.is_blocked(local, peer) {
+        if self.is_blocked(local, peer) {
             let event = Event::IdleTimeout { local: peer, peer: local, connection };
             self.schedule(Instant::now() + self.config.idle_timeout, event);
-            return true;
         } else {
-            Instant::now() + self.sample_delay(local, peer)
-        };
-        self.schedule(at, Event::Closed { local: peer, peer: local, connection, cause });
+            let at = Instant::now() + self.sample_delay(local, peer);
+            self.schedule(at, Event::Closed { local: peer, peer: local, connection, cause });
+        }
         true
     }
 

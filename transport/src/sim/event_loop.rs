@@ -2,13 +2,13 @@
 //! calls the nodes' handlers.
 
 use std::{
-    future::poll_fn,
     pin::pin,
     sync::{Arc, Weak},
     task::Poll,
 };
 
 use bytes::Bytes;
+use futures_util::future::select;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep_until, timeout_at},
@@ -16,9 +16,9 @@ use tokio::{
 
 use super::{
     Inner,
-    state::{Action, InboundCall, Reply},
+    state::{Action, InboundCall},
 };
-use crate::network::{BoxFuture, MAX_FRAME_BYTES};
+use crate::network::{BoxFuture, MAX_FRAME_BYTES, Reply};
 
 /// Runs until every [`super::SimFabric`] and [`super::SimNetwork`] has been dropped.
 pub(super) async fn run(inner: Weak<Inner>, wake: Arc<Notify>) {
@@ -30,14 +30,7 @@ pub(super) async fn run(inner: Weak<Inner>, wake: Arc<Notify>) {
         match due {
             // Sleep until the next scheduled event is due, or until the simulation state changes.
             Some(due) => {
-                let mut changed = pin!(wake.notified());
-                let mut clock = pin!(sleep_until(due));
-                poll_fn(|context| {
-                    let ready = changed.as_mut().poll(context).is_ready()
-                        || clock.as_mut().poll(context).is_ready();
-                    if ready { Poll::Ready(()) } else { Poll::Pending }
-                })
-                .await;
+                select(pin!(wake.notified()), pin!(sleep_until(due))).await;
             }
             None => wake.notified().await,
         }

@@ -27,6 +27,7 @@ mod traffic;
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
+use smart_default::SmartDefault;
 use tokio::sync::Notify;
 
 pub use self::network::SimNetwork;
@@ -34,47 +35,41 @@ use self::state::State;
 use crate::{network::NodeId, protocol::Capabilities};
 
 /// Latency, packet loss and limits of the simulated network.
-#[derive(Clone, Debug)]
+///
+/// The default models a slightly unreliable LAN: delays of 0.1 to 2 ms, occasional spikes and 0.1%
+/// packet loss.
+#[derive(Clone, Debug, SmartDefault)]
 pub struct SimConfig {
     /// Minimum one-way delay.
+    #[default(Duration::from_micros(100))]
     pub min_delay: Duration,
     /// Maximum normal one-way delay. Delays are uniformly distributed between the minimum and this
     /// value.
+    #[default(Duration::from_millis(2))]
     pub max_delay: Duration,
     /// Probability, from 0 to 1, that a packet gets an unusually long delay (a latency spike).
+    #[default(0.01)]
     pub spike_probability: f64,
     /// Maximum delay of a packet during a latency spike.
+    #[default(Duration::from_millis(40))]
     pub max_spike_delay: Duration,
     /// Probability, from 0 to 1, that a packet is lost. A lost packet is retransmitted with
     /// exponential backoff, and delays the later frames on the same stream.
+    #[default(0.001)]
     pub loss_probability: f64,
     /// Delay before the first retransmission of a lost packet.
+    #[default(Duration::from_millis(20))]
     pub retransmit_timeout: Duration,
     /// Time without packets after which a connection closes.
+    #[default(crate::quic::config::IDLE_TIMEOUT)]
     pub idle_timeout: Duration,
     /// Maximum frames in flight on one lane (a simulated stream to a peer). Further calls fail with
     /// [`crate::CallError::Overloaded`].
+    #[default(crate::quic::config::MAX_LANE_FRAMES)]
     pub max_lane_frames: usize,
     /// Maximum concurrent calls that a node serves for one peer.
+    #[default(crate::quic::MAX_CALLS_PER_PEER)]
     pub max_calls_per_peer: usize,
-}
-
-impl Default for SimConfig {
-    /// Models a slightly unreliable LAN: delays of 0.1 to 2 ms, occasional spikes and 0.1% packet
-    /// loss.
-    fn default() -> Self {
-        Self {
-            min_delay: Duration::from_micros(100),
-            max_delay: Duration::from_millis(2),
-            spike_probability: 0.01,
-            max_spike_delay: Duration::from_millis(40),
-            loss_probability: 0.001,
-            retransmit_timeout: Duration::from_millis(20),
-            idle_timeout: crate::quic::config::IDLE_TIMEOUT,
-            max_lane_frames: crate::quic::config::MAX_LANE_FRAMES,
-            max_calls_per_peer: crate::quic::MAX_CALLS_PER_PEER,
-        }
-    }
 }
 
 /// The delay and packet loss between two zones, in addition to those of [`SimConfig`].

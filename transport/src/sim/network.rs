@@ -7,12 +7,12 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{
     Inner, guest,
-    state::{Packet, Reply, SendError},
+    state::{Packet, SendError},
 };
 use crate::{
     network::{
         BoxFuture, CallError, GuestCallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId,
-        NotifyError, RoundTripTime,
+        NotifyError, Reply, RoundTripTime,
     },
     protocol::PeerInfo,
 };

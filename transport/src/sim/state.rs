@@ -13,26 +13,19 @@ use std::{
 
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
+use smart_default::SmartDefault;
 use tokio::{sync::oneshot, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{Distance, SimConfig};
 use crate::{
     backoff::Backoff,
-    network::{Handler, Lane, NodeId, PeerEvent, RoundTripTime},
+    network::{Handler, Lane, NodeId, PeerEvent, Reply, RoundTripTime},
     protocol::{Capabilities, PeerInfo},
 };
 
 /// Maximum retransmissions of one packet. This bounds the delay at any loss probability.
 const MAX_RETRANSMISSIONS: u32 = 6;
-
-/// The peer's reply to a simulated call.
-pub(crate) enum Reply {
-    Response(Bytes),
-    Declined,
-    Busy,
-    Failed,
-}
 
 /// A request, reply or notification that travels between two simulated nodes.
 pub(crate) enum Packet {
@@ -133,12 +126,14 @@ pub(super) enum CloseCause {
     Connection,
 }
 
+#[derive(SmartDefault)]
 pub(crate) struct State {
     pub(crate) config: SimConfig,
     pub(crate) actions: VecDeque<Action>,
     /// Handlers of stopped processes. They are kept here so that they can be dropped after the lock
     /// on the simulation state is released.
     pub(crate) dead_handlers: Vec<Arc<dyn Handler>>,
+    #[default(StdRng::seed_from_u64(0))]
     pub(super) rng: StdRng,
     pub(super) nodes: BTreeMap<NodeId, Node>,
     /// The node that listens at each address, for guest calls.
@@ -159,33 +154,15 @@ pub(crate) struct State {
     /// Counter from which the simulation takes unique ids for started processes, connections, calls
     /// and events.
     counter: u64,
+    #[default(Instant::now())]
     start: Instant,
+    /// `DefaultHasher` starts with fixed keys, so the hash is reproducible.
     pub(super) trace_hash: std::hash::DefaultHasher,
 }
 
 impl State {
     pub(crate) fn new(seed: u64, config: SimConfig) -> Self {
-        Self {
-            config,
-            actions: VecDeque::new(),
-            dead_handlers: Vec::new(),
-            rng: StdRng::seed_from_u64(seed),
-            nodes: BTreeMap::new(),
-            addresses: BTreeMap::new(),
-            zones: BTreeMap::new(),
-            distances: BTreeMap::new(),
-            connections: BTreeMap::new(),
-            streams: BTreeMap::new(),
-            blocked: BTreeMap::new(),
-            isolated: BTreeSet::new(),
-            dialing: BTreeMap::new(),
-            backoffs: BTreeMap::new(),
-            events: BTreeMap::new(),
-            counter: 0,
-            start: Instant::now(),
-            // `DefaultHasher::new` uses fixed keys, so the hash is reproducible.
-            trace_hash: std::hash::DefaultHasher::new(),
-        }
+        Self { config, rng: StdRng::seed_from_u64(seed), ..Self::default() }
     }
 
     pub(crate) fn trace_hash(&self) -> u64 {
@@ -371,10 +348,7 @@ impl State {
     /// connected.
     pub(crate) fn peer_info(&self, id: NodeId, generation: u64, peer: NodeId) -> Option<PeerInfo> {
         let conn = self.connections.get(&(id, peer))?;
-        self.nodes
-            .get(&id)
-            .is_some_and(|node| node.generation == generation)
-            .then(|| conn.info.clone())
+        self.is_connected(id, generation, peer).then(|| conn.info.clone())
     }
 
     /// Negotiates the protocol between two nodes. Returns `None` if one is down or they have no

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use tokio::{sync::oneshot, time::Instant};
 
 use super::state::{
-    Action, Event, InFlight, InboundCall, Packet, Process, Reply, SendError, State, StreamKey,
+    Action, Event, InFlight, InboundCall, Packet, Process, SendError, State, StreamKey,
 };
-use crate::network::{Lane, NodeId};
+use crate::network::{Lane, NodeId, Reply};
 
 impl State {
     pub(crate) fn is_connected(&self, id: NodeId, generation: u64, peer: NodeId) -> bool {

@@ -20,16 +20,18 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{CloseCode, hello::LinkKind};
+use super::{CloseCode, QuicLimits, hello::LinkKind};
 use crate::{
     frame::{FrameHeader, FrameKind},
     metrics::Metrics,
-    network::{BoxFuture, CallError, Lane, NodeId, NotifyError, RoundTripTime, SHARED_LANES},
+    network::{
+        BoxFuture, CallError, Lane, NodeId, NotifyError, Reply, RoundTripTime, SHARED_LANES,
+    },
     protocol::PeerInfo,
     transfer_window::MAX_TRANSFER_WINDOW_BYTES,
     tripwire::{Token, TokenRegistration, Tripwire},
 };
-use pending_calls::{PendingCalls, Reply};
+use pending_calls::PendingCalls;
 use reader::InboundContext;
 use writer::{LaneQueue, PushError};
 
@@ -117,13 +119,6 @@ pub(super) struct Link {
     metrics: Arc<Metrics>,
 }
 
-/// Size limits for the send queue of one lane (a QUIC stream to a peer).
-#[derive(Clone, Copy)]
-pub(super) struct LaneLimits {
-    pub(super) max_frames: usize,
-    pub(super) max_bytes: usize,
-}
-
 impl Link {
     pub(super) fn new(
         id: u64,
@@ -131,16 +126,16 @@ impl Link {
         kind: LinkKind,
         connection: Connection,
         info: PeerInfo,
-        limits: LaneLimits,
+        limits: &QuicLimits,
         metrics: Arc<Metrics>,
     ) -> Self {
         // A transfer can queue its whole window at once, which must leave room for other calls.
         let max_bytes = match kind {
-            LinkKind::Control => limits.max_bytes,
-            LinkKind::Bulk => limits.max_bytes + MAX_TRANSFER_WINDOW_BYTES,
+            LinkKind::Control => limits.max_lane_bytes,
+            LinkKind::Bulk => limits.max_lane_bytes + MAX_TRANSFER_WINDOW_BYTES,
         };
         let lanes = (0..lane_count(kind))
-            .map(|index| LaneQueue::new(lane_at(kind, index), limits.max_frames, max_bytes))
+            .map(|index| LaneQueue::new(lane_at(kind, index), limits.max_lane_frames, max_bytes))
             .collect();
         Self {
             id,

@@ -2,18 +2,10 @@
 
 use std::collections::HashMap;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// The peer's reply to a call.
-#[derive(Debug)]
-pub(crate) enum Reply {
-    Response(Bytes),
-    Declined,
-    Busy,
-    Failed,
-}
+use crate::network::Reply;
 
 /// Table of calls in flight. Its size is bounded by the number of waiting callers.
 #[derive(Default)]

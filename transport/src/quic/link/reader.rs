@@ -19,7 +19,7 @@ use tokio::{
     time::{Duration, Instant, timeout_at},
 };
 
-use super::{Link, pending_calls::Reply};
+use super::Link;
 use crate::{
     close_code::CloseCode,
     frame::{
@@ -27,7 +27,7 @@ use crate::{
         REJECT_FAILED,
     },
     metrics::Metrics,
-    network::{BoxFuture, Handler, Lane},
+    network::{BoxFuture, Handler, Lane, Reply},
 };
 
 /// Maximum number of data chunks to take from a QUIC stream in one read. The value is 32 because
