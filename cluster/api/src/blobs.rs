@@ -6,7 +6,7 @@
 //! [`Transaction::put_blob`](crate::entities::Transaction::put_blob). The blob then exists as long
 //! as that row.
 
-use std::{fmt, ops::Range};
+use std::ops::Range;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -20,7 +20,8 @@ use crate::{
 
 /// A blob upload in progress. The data is deleted unless it is attached to a row within one day of
 /// the start.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("Upload")]
 pub struct Upload {
     /// The blob's id.
     #[serde(with = "serde_bytes")]
@@ -28,12 +29,6 @@ pub struct Upload {
     /// The key with which the blob is encrypted.
     #[serde(with = "serde_bytes")]
     pub key: [u8; 32],
-}
-
-impl fmt::Debug for Upload {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Upload")
-    }
 }
 
 /// An error from writing or reading a blob.

@@ -1,6 +1,6 @@
 //! Injectable sources of wall-clock time and randomness.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 /// A source of wall-clock time. Correctness never depends on its accuracy.
 pub trait Clock: Send + Sync + 'static {
@@ -15,18 +15,13 @@ pub trait Entropy: Send + Sync + 'static {
 }
 
 /// A node's wall clock and source of randomness. Clones share both.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Env")]
 pub struct Env {
     /// The wall clock.
     pub clock: Arc<dyn Clock>,
     /// The source of randomness.
     pub entropy: Arc<dyn Entropy>,
-}
-
-impl fmt::Debug for Env {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Env")
-    }
 }
 
 impl Env {

@@ -1,6 +1,6 @@
 //! Single-use tokens that authorize a node to join the cluster.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};
@@ -14,19 +14,14 @@ const SECRET_BYTES: usize = 32;
 /// A single-use token that lets a node join the cluster, or rejoin with an empty disk.
 ///
 /// The metadata group stores only the token's hash. The token is never logged.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("JoinToken(…)")]
 pub struct JoinToken(String);
 
 /// The text is not a valid join token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid join token: expected 48 characters starting with {PREFIX}")]
 pub struct ParseJoinTokenError;
-
-impl fmt::Debug for JoinToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("JoinToken(…)")
-    }
-}
 
 impl JoinToken {
     /// Generates a random token.

@@ -1,7 +1,5 @@
 //! Recovery codes, which let a new phone take over a device id without an operator's help.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::Env;
@@ -25,7 +23,8 @@ const REPLACED_CODE_GRACE_PERIOD_MS: u64 = 14 * 24 * 60 * 60 * 1000;
 const MAX_CODES: usize = 5;
 
 /// A recovery code of at least 32 random hexadecimal digits. Never logged.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("RecoveryCode(…)")]
 pub struct RecoveryCode(String);
 
 impl RecoveryCode {
@@ -66,12 +65,6 @@ impl RecoveryCode {
             .map(|start| &self.0[start..self.0.len().min(start + 4)])
             .collect();
         groups.join("-")
-    }
-}
-
-impl fmt::Debug for RecoveryCode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RecoveryCode(…)")
     }
 }
 

@@ -11,13 +11,17 @@ use std::{fmt, str::FromStr, sync::Arc};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use strum::{IntoStaticStr, VariantArray};
 use utoipa::ToSchema;
 
 use crate::Entropy;
 
 /// The name of a cluster secret.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, IntoStaticStr, VariantArray,
+)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum SecretName {
     /// Authenticates sign-in challenges, X25519 proofs, release codes, resume tickets and the
     /// receipts of roster records.
@@ -44,33 +48,12 @@ pub enum SecretName {
 
 impl SecretName {
     /// All secrets, in the order of their declaration.
-    pub const ALL: [Self; 10] = [
-        Self::Challenges,
-        Self::ApiKeys,
-        Self::RecoveryCodes,
-        Self::Pseudonyms,
-        Self::MeshTokens,
-        Self::MeshWebhooks,
-        Self::MeshServiceNode,
-        Self::Mosaic,
-        Self::Vapid,
-        Self::Acme,
-    ];
+    pub const ALL: [Self; Self::VARIANTS.len()] =
+        *Self::VARIANTS.first_chunk().expect("the lengths are equal");
 
     /// Returns the name that the command line and the admin API use.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Challenges => "challenges",
-            Self::ApiKeys => "api-keys",
-            Self::RecoveryCodes => "recovery-codes",
-            Self::Pseudonyms => "pseudonyms",
-            Self::MeshTokens => "mesh-tokens",
-            Self::MeshWebhooks => "mesh-webhooks",
-            Self::MeshServiceNode => "mesh-service-node",
-            Self::Mosaic => "mosaic",
-            Self::Vapid => "vapid",
-            Self::Acme => "acme",
-        }
+        self.into()
     }
 
     /// Returns what clients notice when the secret is replaced.
@@ -110,7 +93,8 @@ impl FromStr for SecretName {
 }
 
 /// One version of a cluster secret. The key is never logged.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("Secret {{ version: {version}, .. }}")]
 pub struct Secret {
     /// The number of the replacement that created this key, or 1 for the cluster's first key.
     pub version: u32,
@@ -138,12 +122,6 @@ impl Secret {
         let mut mac = [0; 16];
         hasher.finalize_xof().fill(&mut mac);
         mac
-    }
-}
-
-impl fmt::Debug for Secret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Secret").field("version", &self.version).finish_non_exhaustive()
     }
 }
 
@@ -227,17 +205,13 @@ impl Secrets {
 
 /// A value that is derived from a secret. The cache returns the value only for that same secret, so
 /// it needs no notification when the secret is replaced.
+#[derive(derive_more::Debug)]
+#[debug("SecretCache")]
 pub struct SecretCache<T>(Mutex<Option<(Secret, Arc<T>)>>);
 
 impl<T> Default for SecretCache<T> {
     fn default() -> Self {
         Self(Mutex::new(None))
-    }
-}
-
-impl<T> fmt::Debug for SecretCache<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretCache")
     }
 }
 

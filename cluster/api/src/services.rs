@@ -1,6 +1,6 @@
 //! The handle that bundles all cluster services.
 
-use std::{cmp::Reverse, collections::BTreeMap, fmt, sync::Arc};
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -32,7 +32,8 @@ pub struct DeletedData {
 }
 
 /// A handle to all cluster services that frontends use. Clones share the same services.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ClusterServices")]
 pub struct ClusterServices {
     /// Devices, mailboxes and message delivery.
     pub relay: Arc<dyn Relay>,
@@ -114,11 +115,5 @@ impl ClusterServices {
         let mut kept = Vec::from_iter(kept);
         kept.sort_by_key(|(_, bytes)| Reverse(*bytes));
         Ok(kept)
-    }
-}
-
-impl fmt::Debug for ClusterServices {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ClusterServices")
     }
 }

@@ -21,13 +21,15 @@ pub struct Span {
 }
 
 /// A stage in the processing of a message.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr)]
 #[non_exhaustive]
+#[strum(serialize_all = "kebab-case")]
 pub enum TraceStage {
     /// The time between receiving the sender's request and responding to it. Measured on the node
     /// that received the request.
     Accept,
     /// The time to respond to a repeated send request, whose message was already accepted earlier.
+    #[strum(serialize = "repeat")]
     Duplicate,
     /// The time until the message is committed and added to the mailbox. Measured on the leader of
     /// the recipient's shard.
@@ -45,14 +47,7 @@ pub enum TraceStage {
 impl TraceStage {
     /// Returns the span name that exported traces use.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Accept => "accept",
-            Self::Duplicate => "repeat",
-            Self::Store => "store",
-            Self::Disk => "disk",
-            Self::Deliver => "deliver",
-            Self::Acknowledge => "acknowledge",
-        }
+        self.into()
     }
 }
 

@@ -5,17 +5,32 @@
 //! is then not `healthy`. Alarms are kept in memory. A component whose condition survives a restart
 //! raises the alarm again at startup.
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use strum::{Display, VariantNames};
 use utoipa::ToSchema;
 
 use super::NodeNumber;
 
 /// The condition that an alarm reports.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    ToSchema,
+    Display,
+    VariantNames,
+)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum AlarmKind {
     /// The node started from an older copy of its data directory.
     DiskRollback,
@@ -55,26 +70,11 @@ pub enum AlarmKind {
 
 impl AlarmKind {
     /// The names of all alarm kinds that this release knows, in the order of the enum's variants.
-    pub const NAMES: &[&str] = &[
-        "disk-rollback",
-        "replica-diverged",
-        "disk-stalled",
-        "quorum-lost",
-        "blobs-missing",
-        "blobs-lost",
-        "clock-jump",
-        "certificate-missing",
-        "config-drift",
-        "mosaic-storage-full",
-        "node-blocked",
-        "disk-space",
-        "handler-missing",
-        "foreign-backups",
-    ];
+    pub const NAMES: &[&str] = Self::VARIANTS.split_at(Self::Unknown as usize).0;
 
     /// Returns the name that status, logs and the metric's `kind` label use.
     pub fn name(self) -> &'static str {
-        Self::NAMES.get(self as usize).unwrap_or(&"unknown")
+        Self::VARIANTS[self as usize]
     }
 
     /// Returns `true` if this alarm means that the affected replica may not hold a complete,
@@ -87,12 +87,6 @@ impl AlarmKind {
     /// condition normally ends by itself or is not urgent.
     fn is_warning(self) -> bool {
         matches!(self, Self::DiskRollback | Self::BlobsMissing | Self::ConfigDrift)
-    }
-}
-
-impl fmt::Display for AlarmKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.name())
     }
 }
 

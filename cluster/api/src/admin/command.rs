@@ -1,13 +1,15 @@
 //! Commands with which operators change the cluster.
 
 use serde::{Deserialize, Serialize};
+use strum::IntoStaticStr;
 use utoipa::ToSchema;
 
 use super::{DesiredState, NodeNumber};
 use crate::{JoinToken, Quota, SecretName, SettingValues, model::DeviceId};
 
 /// A change to the cluster, requested by an operator.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum AdminCommand {
     /// Allows a new node to join and creates its single-use join token.
     Invite {
@@ -51,6 +53,7 @@ pub enum AdminCommand {
         version: u32,
     },
     /// Sets a quota for one device, which replaces the cluster's default limits for that device.
+    #[strum(serialize = "grant")]
     SetQuota {
         /// The device that the quota applies to.
         device: DeviceId,
@@ -93,8 +96,9 @@ pub enum DrainUntil {
 }
 
 /// An operator's statement that the wall clock is correct after a jump.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, IntoStaticStr)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum ClockAction {
     /// Advances the date of each shard that is behind the wall clock. Data whose retention period
     /// ended during the skipped time expires.
@@ -107,10 +111,7 @@ pub enum ClockAction {
 impl ClockAction {
     /// Returns the name that the command line and the admin API use.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Confirm => "confirm",
-            Self::Reset => "reset",
-        }
+        self.into()
     }
 }
 
@@ -146,18 +147,6 @@ impl AdminCommand {
 
     /// Returns the command's name for use in logs.
     pub fn name(&self) -> &'static str {
-        match self {
-            Self::Init { .. } => "init",
-            Self::Invite { .. } => "invite",
-            Self::Replace { .. } => "replace",
-            Self::Drain { .. } => "drain",
-            Self::Undrain { .. } => "undrain",
-            Self::Remove { .. } => "remove",
-            Self::Set { .. } => "set",
-            Self::ReplaceSecrets { .. } => "replace-secrets",
-            Self::SetQuota { .. } => "grant",
-            Self::Split { .. } => "split",
-            Self::FinishUpgrade => "finish-upgrade",
-        }
+        self.into()
     }
 }

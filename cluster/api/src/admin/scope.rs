@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt,
     str::FromStr,
 };
 
@@ -21,8 +20,11 @@ pub const MAX_GENERATION_STEP: u32 = 1000;
 const MAX_NAME_BYTES: usize = 64;
 
 /// A range of node ids that includes both ends, written as `101-199`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, derive_more::Display,
+)]
 #[serde(try_from = "String", into = "String")]
+#[display("{first}-{last}")]
 pub struct NodeRange {
     first: NodeNumber,
     last: NodeNumber,
@@ -68,12 +70,6 @@ impl TryFrom<String> for NodeRange {
 impl From<NodeRange> for String {
     fn from(range: NodeRange) -> Self {
         range.to_string()
-    }
-}
-
-impl fmt::Display for NodeRange {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}-{}", self.first, self.last)
     }
 }
 

@@ -5,6 +5,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use strum::Display;
 use utoipa::ToSchema;
 
 use super::{
@@ -101,8 +102,11 @@ pub struct UpgradeStatus {
 }
 
 /// The overall health of the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema, Display,
+)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum ClusterHealth {
     /// Every group has a leader and its configured number of voters, and all voters are healthy.
     Healthy,
@@ -111,16 +115,6 @@ pub enum ClusterHealth {
     Degraded,
     /// At least one group has no leader, so its mailboxes cannot accept messages.
     Unavailable,
-}
-
-impl fmt::Display for ClusterHealth {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Healthy => "healthy",
-            Self::Degraded => "degraded",
-            Self::Unavailable => "unavailable",
-        })
-    }
 }
 
 /// The status of a registered node.
@@ -175,8 +169,9 @@ pub struct CertificateExpiry {
 }
 
 /// The purpose of a certificate, which also determines how it is renewed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, Display)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum CertificateKind {
     /// The certificate that authenticates the node to its peers.
     Peer,
@@ -189,20 +184,10 @@ pub enum CertificateKind {
     Acme,
 }
 
-impl fmt::Display for CertificateKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Peer => "peer",
-            Self::Ca => "ca",
-            Self::Client => "client",
-            Self::Acme => "acme",
-        })
-    }
-}
-
 /// A node's lifecycle state in the cluster metadata.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, Display)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum NodeState {
     /// The node is invited but has not joined yet.
     Invited,
@@ -217,21 +202,10 @@ pub enum NodeState {
     Restarting,
 }
 
-impl fmt::Display for NodeState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Invited => "invited",
-            Self::Active => "active",
-            Self::Draining => "draining",
-            Self::Leaving => "leaving",
-            Self::Restarting => "restarting",
-        })
-    }
-}
-
 /// The reachability of a node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, Display)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Liveness {
     /// The node responded to this status request.
     Live,
@@ -241,16 +215,6 @@ pub enum Liveness {
     /// The reporting node has received nothing from this node for some time, or has never received
     /// anything from it.
     Gone,
-}
-
-impl fmt::Display for Liveness {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Live => "live",
-            Self::Suspected => "suspected",
-            Self::Gone => "gone",
-        })
-    }
 }
 
 /// The status of a Raft group.

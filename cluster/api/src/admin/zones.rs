@@ -1,8 +1,7 @@
 //! The status of zones and of the network between them.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
+use strum::Display;
 use utoipa::ToSchema;
 
 use super::NodeNumber;
@@ -32,8 +31,9 @@ pub struct ZoneStatus {
 }
 
 /// Whether the cluster would survive the loss of a zone.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, Display)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum Survival {
     /// In every Raft group, a majority of the voters is healthy, connected and in other zones.
     Yes,
@@ -42,16 +42,6 @@ pub enum Survival {
     /// The result depends on nodes that have no zone, or on nodes that may be running although the
     /// reporting node cannot reach them.
     Unknown,
-}
-
-impl fmt::Display for Survival {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Yes => "yes",
-            Self::No => "no",
-            Self::Unknown => "unknown",
-        })
-    }
 }
 
 /// The network between two zones, in both directions.

@@ -40,17 +40,12 @@ impl<E> From<TxnError> for ChangeError<E> {
 }
 
 /// A client for reading and changing the cluster's entities. Clones share the same backend.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Entities")]
 pub struct Entities {
     backend: Arc<dyn EntityBackend>,
     is_large: bool,
     owner: Option<StorageOwner>,
-}
-
-impl std::fmt::Debug for Entities {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Entities")
-    }
 }
 
 impl Entities {

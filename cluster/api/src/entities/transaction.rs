@@ -19,7 +19,6 @@ use bytes::Bytes;
 use super::{
     ChangeCause, ChangeSet, Deadline, EntityId, Epoch, IdempotencyKey, Increment, MailboxMessage,
     OutboxMessage, Row, RowPolicy, TimerUpdate, TxnError,
-    index_rows::IndexUpdate,
     message_owner::with_owner,
     read_set::{EntityView, ReadSet, RowRange},
     row,
@@ -42,15 +41,11 @@ pub struct Transaction<'a> {
     has_read: bool,
     writes: BTreeMap<Bytes, Option<Bytes>>,
     blobs: BTreeMap<Bytes, UploadedBlob>,
-    increments: Vec<Increment>,
+    /// The parts of the change that need no conversion in [`Self::into_change`].
+    change: ChangeSet,
     timers: BTreeMap<Bytes, Option<(u64, Bytes)>>,
-    outbox: Vec<OutboxMessage>,
-    index: IndexUpdate,
-    owner: Option<StorageOwner>,
     /// The owner of the writes during a call to [`Transaction::on_behalf_of`].
     acting_for: Option<StorageOwner>,
-    row_owners: BTreeMap<Bytes, StorageOwner>,
-    forgotten_requests: Vec<IdempotencyKey>,
     /// Whether an operator has requested the transaction.
     is_operator: bool,
     /// Whether the transaction handles a message or a timer.
@@ -78,7 +73,7 @@ impl Transaction<'_> {
 
     /// Charges all writes of this transaction to `owner`. See [`crate::storage`].
     pub fn charge_to(&mut self, owner: StorageOwner) {
-        self.owner = Some(owner);
+        self.change.owner = Some(owner);
     }
 
     /// Runs `body`, and charges the rows that it writes to `owner` instead of the transaction's
@@ -94,7 +89,7 @@ impl Transaction<'_> {
 
     /// Returns the owner that this transaction's writes are charged to, if the client is known.
     pub fn owner(&self) -> Option<StorageOwner> {
-        self.owner
+        self.change.owner
     }
 
     /// Returns the row at `key`.
@@ -132,11 +127,8 @@ impl Transaction<'_> {
         to: impl AsRef<[u8]>,
         limit: usize,
     ) -> Result<Vec<Bytes>, TxnError> {
-        Ok(self
-            .scan_raw(from.as_ref(), to.as_ref(), limit)?
-            .into_iter()
-            .map(|(key, _)| key)
-            .collect())
+        let rows = self.scan_raw(from.as_ref(), to.as_ref(), limit)?;
+        Ok(rows.into_iter().map(|(key, _)| key).collect())
     }
 
     /// Returns the rows of several ranges, range by range. The ranges are fetched together.
@@ -169,18 +161,18 @@ impl Transaction<'_> {
     /// Adds this entity, under `key`, to the [index](super::index) of all entities of the same
     /// kind. The key may have at most 254 bytes, and no other entity may use the same key.
     pub fn index(&mut self, key: impl Into<Bytes>) {
-        self.index.keys.push((key.into(), true));
+        self.change.index.keys.push((key.into(), true));
     }
 
     /// Removes `key` from the index of the entity's kind.
     pub fn unindex(&mut self, key: impl Into<Bytes>) {
-        self.index.keys.push((key.into(), false));
+        self.change.index.keys.push((key.into(), false));
     }
 
     /// Appends a payload to the event log (feed) of the secondary index for this entity's kind. The
     /// payload may have at most 254 bytes.
     pub fn publish(&mut self, payload: impl Into<Bytes>) {
-        self.index.feed_payloads.push(payload.into());
+        self.change.index.feed_payloads.push(payload.into());
     }
 
     /// Writes the row at `key`.
@@ -221,12 +213,8 @@ impl Transaction<'_> {
     pub fn increment(&mut self, key: impl AsRef<[u8]>, delta: i64, bounds: RangeInclusive<i64>) {
         self.record_policy(key.as_ref(), (type_name::<i64>(), i64::POLICY));
         let (min, max) = bounds.into_inner();
-        self.increments.push(Increment {
-            key: Bytes::copy_from_slice(key.as_ref()),
-            delta,
-            min,
-            max,
-        });
+        let key = Bytes::copy_from_slice(key.as_ref());
+        self.change.increments.push(Increment { key, delta, min, max });
     }
 
     /// Returns the shard's *confirmed date*, in milliseconds since the Unix epoch. This is the wall
@@ -313,12 +301,12 @@ impl Transaction<'_> {
     /// once. Messages from one entity to another arrive in order.
     pub fn send_to_entity<T: Row>(&mut self, to: &EntityId, message: &T) {
         let message = self.encode(message);
-        self.outbox.push(OutboxMessage::Entity(to.clone(), message));
+        self.change.outbox.push(OutboxMessage::Entity(to.clone(), message));
     }
 
     /// Sends a notice to a device's mailbox.
     pub fn send_to_mailbox(&mut self, message: MailboxMessage) {
-        self.outbox.push(OutboxMessage::Mailbox(message));
+        self.change.outbox.push(OutboxMessage::Mailbox(message));
     }
 
     /// Schedules a message to this entity after `delay`. Replaces any timer with the same name.
@@ -348,7 +336,7 @@ impl Transaction<'_> {
     }
 
     pub(super) fn forget_requests(&mut self, keys: Vec<IdempotencyKey>) {
-        self.forgotten_requests = keys;
+        self.change.forgotten_requests = keys;
     }
 
     /// Encodes a value, or aborts the transaction if the value needs a disabled feature.
@@ -374,28 +362,28 @@ impl Transaction<'_> {
         let needs_timer = creates(RowPolicy::ClientWithTimer);
         let needs_owner = needs_timer || creates(RowPolicy::Client);
         // A handler may copy an operator's row after a client has changed it.
-        let is_client_request = self.owner.is_some() && !self.is_handler;
+        let is_client_request = self.change.owner.is_some() && !self.is_handler;
         if is_client_request && creates(RowPolicy::Operator)
             || needs_timer && self.timers.values().all(Option::is_none)
         {
             self.abort(TxnError::PolicyViolation);
         }
-        match self.owner {
+        match self.change.owner {
             Some(owner) => self.pass_owner_to_handlers(owner),
             None if needs_owner && !self.is_operator => {
-                self.owner = Some(StorageOwner::UNATTRIBUTED)
+                self.change.owner = Some(StorageOwner::UNATTRIBUTED)
             }
             None => {}
         }
         // Nothing would ever refund the cluster's own rows to the client that caused the message.
-        if self.is_handler && !self.writes_owned_rows && self.outbox.is_empty() {
-            self.owner = None;
+        if self.is_handler && !self.writes_owned_rows && self.change.outbox.is_empty() {
+            self.change.owner = None;
         }
     }
 
     /// Makes `owner` pay for the rows that this transaction's messages and timers cause.
     fn pass_owner_to_handlers(&mut self, owner: StorageOwner) {
-        let messages = self.outbox.iter_mut().filter_map(|message| match message {
+        let messages = self.change.outbox.iter_mut().filter_map(|message| match message {
             OutboxMessage::Entity(_, body) => Some(body),
             OutboxMessage::Mailbox(_) => None,
         });
@@ -405,11 +393,11 @@ impl Transaction<'_> {
     }
 
     fn write(&mut self, key: &[u8], value: Option<Bytes>) {
-        self.increments.retain(|increment| increment.key != key);
+        self.change.increments.retain(|increment| increment.key != key);
         let key = Bytes::copy_from_slice(key);
         match self.acting_for.filter(|_| value.is_some()) {
-            Some(owner) => self.row_owners.insert(key.clone(), owner),
-            None => self.row_owners.remove(&key),
+            Some(owner) => self.change.row_owners.insert(key.clone(), owner),
+            None => self.change.row_owners.remove(&key),
         };
         self.writes.insert(key, value);
     }
@@ -445,7 +433,7 @@ impl Transaction<'_> {
         let keys = self.read_set.range(from, covered_until).map(|(key, _)| key);
         let writes = (from < covered_until).then(|| self.writes.range::<[u8], _>(range));
         let keys = keys.chain(writes.into_iter().flatten().map(|(key, _)| key));
-        let increments = self.increments.iter().map(|increment| &increment.key);
+        let increments = self.change.increments.iter().map(|increment| &increment.key);
         let keys =
             keys.chain(increments.filter(|key| from <= &key[..] && &key[..] < covered_until));
         let keys: std::collections::BTreeSet<Bytes> = keys.cloned().collect();
@@ -463,11 +451,8 @@ impl Transaction<'_> {
             // If the entity has few rows, ignore `limit` and fetch all remaining rows of the key
             // range. The transaction usually reads those rows next.
             let fetch_limit = if self.read_set.is_large { limit - rows.len() } else { usize::MAX };
-            return Err(self.request_fetch(vec![RowRange::new(
-                covered_until.to_vec(),
-                to.to_vec(),
-                fetch_limit,
-            )]));
+            let range = RowRange::new(covered_until.to_vec(), to.to_vec(), fetch_limit);
+            return Err(self.request_fetch(vec![range]));
         }
         Ok(rows)
     }
@@ -479,7 +464,7 @@ impl Transaction<'_> {
         key: &[u8],
         value: Option<Bytes>,
     ) -> Result<Option<Bytes>, TxnError> {
-        let mut added = self.increments.iter().filter(|sum| sum.key == key).peekable();
+        let mut added = self.change.increments.iter().filter(|sum| sum.key == key).peekable();
         if added.peek().is_none() {
             return Ok(value);
         }
@@ -505,21 +490,13 @@ impl Transaction<'_> {
     }
 
     fn into_change(self) -> ChangeSet {
+        let timers = self.timers.into_iter();
         ChangeSet {
             read_version: self.has_read.then(|| self.read_set.version()),
             rows: self.writes.into_iter().collect(),
             blobs: self.blobs.into_iter().collect(),
-            increments: self.increments,
-            timers: self
-                .timers
-                .into_iter()
-                .map(|(name, schedule)| TimerUpdate { name, schedule })
-                .collect(),
-            outbox: self.outbox,
-            index: self.index,
-            owner: self.owner,
-            row_owners: self.row_owners,
-            forgotten_requests: self.forgotten_requests,
+            timers: timers.map(|(name, schedule)| TimerUpdate { name, schedule }).collect(),
+            ..self.change
         }
     }
 }
@@ -617,14 +594,9 @@ fn run_checked(
             has_read: false,
             writes: BTreeMap::new(),
             blobs: BTreeMap::new(),
-            increments: Vec::new(),
+            change: ChangeSet { owner, ..ChangeSet::default() },
             timers: BTreeMap::new(),
-            outbox: Vec::new(),
-            index: IndexUpdate::default(),
-            owner,
             acting_for: None,
-            row_owners: BTreeMap::new(),
-            forgotten_requests: Vec::new(),
             is_operator,
             is_handler: false,
             writes_owned_rows: false,

@@ -1,18 +1,12 @@
 //! Change notifications for entities.
 
-use std::fmt;
-
 use futures_util::{StreamExt, stream::BoxStream};
 
 /// A subscription to an entity's changes, created by [`super::Entities::watch`]. Dropping it
 /// unsubscribes.
+#[derive(derive_more::Debug)]
+#[debug("EntityWatch")]
 pub struct EntityWatch(BoxStream<'static, ()>);
-
-impl fmt::Debug for EntityWatch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("EntityWatch")
-    }
-}
 
 impl EntityWatch {
     /// Creates a watch from an endless stream of change notifications.

@@ -1,7 +1,7 @@
 //! References to blobs. A blob stores data that is too large for the Raft log, such as a file or a
 //! large message.
 
-use std::{fmt, ops::Range, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -10,7 +10,8 @@ pub const CHUNK_BYTES: usize = 1024 * 1024;
 
 /// A reference to a blob, as stored in a row. It includes the encryption key, so it grants read
 /// access.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("Blob {{ bytes: {bytes}, .. }}")]
 pub struct Blob {
     /// The blob's id, unique within its shard. The first 8 bytes are the upload's deadline in shard
     /// time (big-endian `u64`). The other 8 bytes are random.
@@ -74,12 +75,6 @@ pub struct UploadedBlob {
 /// Returns the number of chunks in a blob of length `bytes`.
 pub fn chunk_count(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(CHUNK_BYTES as u64)).unwrap_or(u32::MAX)
-}
-
-impl fmt::Debug for Blob {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Blob").field("bytes", &self.bytes).finish_non_exhaustive()
-    }
 }
 
 #[cfg(test)]

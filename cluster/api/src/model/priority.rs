@@ -12,14 +12,14 @@ pub const PRIORITY_COUNT: usize = 4;
 #[serde(try_from = "u8", into = "u8")]
 pub enum Priority {
     /// Priority level 0, the lowest.
-    Low,
+    Low = 0,
     /// Priority level 1, the default.
     #[default]
-    Normal,
+    Normal = 1,
     /// Priority level 2.
-    High,
+    High = 2,
     /// Priority level 3, the highest.
-    Urgent,
+    Urgent = 3,
 }
 
 impl Priority {
@@ -44,24 +44,13 @@ impl Priority {
 
 impl From<Priority> for u8 {
     fn from(priority: Priority) -> Self {
-        match priority {
-            Priority::Low => 0,
-            Priority::Normal => 1,
-            Priority::High => 2,
-            Priority::Urgent => 3,
-        }
+        priority as Self
     }
 }
 
 impl TryFrom<u8> for Priority {
     type Error = &'static str;
     fn try_from(level: u8) -> Result<Self, Self::Error> {
-        match level {
-            0 => Ok(Self::Low),
-            1 => Ok(Self::Normal),
-            2 => Ok(Self::High),
-            3 => Ok(Self::Urgent),
-            _ => Err("priority must be 0 to 3"),
-        }
+        Self::ALL.into_iter().find(|it| it.level() == level).ok_or("priority must be 0 to 3")
     }
 }

@@ -163,7 +163,8 @@ pub trait Auth: Send + Sync + 'static {
 /// The format is `hg1_` followed by 56 characters of unpadded base64url. These characters encode
 /// the device's hash slot (big-endian `u16`), the key id (big-endian `u64`) and a 32-byte secret.
 /// The hash slot determines which shard stores the key.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("ApiKey(…)")]
 pub struct ApiKey(String);
 
 impl ApiKey {
@@ -178,15 +179,10 @@ impl ApiKey {
     }
 }
 
-impl std::fmt::Debug for ApiKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ApiKey(…)")
-    }
-}
-
 /// A single-use ticket that replaces the API key when a client resumes its connection on a specific
 /// node. Never logged.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("ResumeTicket(…)")]
 pub struct ResumeTicket(String);
 
 impl ResumeTicket {
@@ -198,12 +194,6 @@ impl ResumeTicket {
     /// Wraps `text` without validating it. An invalid ticket is rejected when it is redeemed.
     pub fn from_text(text: &str) -> Self {
         Self(text.to_owned())
-    }
-}
-
-impl std::fmt::Debug for ResumeTicket {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("ResumeTicket(…)")
     }
 }
 
