@@ -63,6 +63,9 @@ pub(super) fn needs_renewal(txn: &mut Transaction<'_>, group: &Group) -> Result<
     Ok(txn.time_left(group.head.expires)? + RENEWAL_AGE <= GROUP_TTL)
 }
 
+/// One reader's page or error. `None` if the reader needs another transaction.
+pub(super) type ReaderResult = Option<Result<Page, GroupError>>;
+
 /// Returns, for each reader in order, the entries after the position `after` that it may read.
 ///
 /// A transaction reads only one page, for the first reader that has access. The result is `None`
@@ -71,7 +74,7 @@ pub(super) fn read_logs(
     txn: &mut Transaction<'_>,
     readers: &[&UserDevice],
     after: u64,
-) -> Result<Vec<Option<Result<Page, GroupError>>>, TxnError> {
+) -> Result<Vec<ReaderResult>, TxnError> {
     let first = after.saturating_add(1);
     let eager = RowRange::new(rows::entry_key(first), "f", EAGER_ENTRIES);
     let devices = readers.iter().map(|reader| RowRange::single(rows::device_key(&reader.key)));
