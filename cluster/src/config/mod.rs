@@ -13,6 +13,7 @@ use heliograph_cluster_api::{
     entities::HandlerRegistry,
 };
 use heliograph_transport::NodeId;
+use smart_default::SmartDefault;
 
 use self::raft_timers::{HEARTBEAT_LEAD_TIME, MIN_HEARTBEAT_INTERVAL};
 use crate::{
@@ -49,14 +50,24 @@ impl InitialMember {
 
 /// Thresholds for writing checkpoints and Raft snapshots. A checkpoint writes a group's applied
 /// changes from memory to the state store.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, SmartDefault)]
 pub struct CheckpointConfig {
     /// Maximum time between checkpoints of a Raft group that has changes.
+    ///
+    /// With the default, a node replays at most 30 s of log entries after a crash.
+    #[default(Duration::from_secs(30))]
     pub max_age: Duration,
     /// Memtable size in bytes above which a Raft group is checkpointed immediately.
+    ///
+    /// A checkpoint of the default size, 8 MiB, takes less than a second.
+    #[default(8 * 1024 * 1024)]
     pub max_memtable_bytes: usize,
     /// Size in bytes of the changes that all groups together may keep in memory. Checkpoints are
     /// written early above half of this size, and log entries are applied more slowly above it.
+    ///
+    /// While a checkpoint writes the changes, they need about three times their size in memory. The
+    /// default suits a node with 1 GiB or more.
+    #[default(128 * 1024 * 1024)]
     pub max_unflushed_bytes: usize,
     /// Total size of new log entries, in bytes, that triggers a snapshot. The total covers the
     /// entries that all groups have appended since their last snapshots.
@@ -66,83 +77,57 @@ pub struct CheckpointConfig {
     ///
     /// This value also limits how much of the log is kept after a snapshot, for followers that lag
     /// slightly. Each group keeps at most this value divided by the number of groups.
+    ///
+    /// The default is large so that snapshots are rare, because each snapshot rewrites a group's
+    /// whole state.
+    #[default(256 * 1024 * 1024)]
     pub snapshot_log_bytes: u64,
     /// Number of log entries since a group's last snapshot that triggers a new one, regardless of
     /// their size.
+    ///
+    /// Each log entry needs about 50 bytes of memory, so the default needs about 10 MiB per group.
+    #[default(200_000)]
     pub snapshot_entries: u64,
     /// Maximum time between snapshots of a Raft group that has changes.
+    #[default(Duration::from_secs(60 * 60))]
     pub max_snapshot_age: Duration,
 }
 
-impl Default for CheckpointConfig {
-    fn default() -> Self {
-        Self {
-            // With a checkpoint every 30 s, a node replays at most 30 s of log entries after a
-            // crash.
-            max_age: Duration::from_secs(30),
-            // A checkpoint of 8 MiB takes less than a second.
-            max_memtable_bytes: 8 * 1024 * 1024,
-            // While a checkpoint writes the changes, they need about three times their size in
-            // memory. That suits a node with 1 GiB or more.
-            max_unflushed_bytes: 128 * 1024 * 1024,
-            // This threshold is large so that snapshots are rare, because each snapshot rewrites a
-            // group's whole state.
-            snapshot_log_bytes: 256 * 1024 * 1024,
-            // Limit the number of entries between snapshots, because each log entry needs about 50
-            // bytes of memory. 200,000 entries need about 10 MiB per group.
-            snapshot_entries: 200_000,
-            max_snapshot_age: Duration::from_secs(60 * 60),
-        }
-    }
-}
-
 /// Settings for the scrubber, which periodically reads all stored data to detect corruption early.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, SmartDefault)]
 pub struct ScrubConfig {
     /// Time between the starts of two scrub passes.
+    #[default(Duration::from_secs(24 * 60 * 60))]
     pub interval: Duration,
     /// Maximum read rate of the scrubber, in bytes per second.
+    ///
+    /// At the default of 4 MiB/s, the scrubber verifies 340 GiB per day and uses about 1% of a
+    /// disk's bandwidth.
+    #[default(4 * 1024 * 1024)]
     pub bytes_per_second: u64,
 }
 
-impl Default for ScrubConfig {
-    fn default() -> Self {
-        Self {
-            interval: Duration::from_secs(24 * 60 * 60),
-            // At 4 MiB/s, the scrubber verifies 340 GiB per day and uses about 1% of a disk's
-            // bandwidth.
-            bytes_per_second: 4 * 1024 * 1024,
-        }
-    }
-}
-
 /// Raft timeouts and limits.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, SmartDefault)]
 pub struct RaftConfig {
     /// Interval between heartbeats from an idle leader. Must be at least 500 ms and should be a
     /// multiple of 250 ms.
+    #[default(Duration::from_millis(500))]
     pub heartbeat_interval: Duration,
     /// Lower bound of the Raft election timeout. This timeout is a fallback, because the failure
     /// detector normally starts an election sooner.
+    #[default(Duration::from_secs(2))]
     pub election_timeout_min: Duration,
     /// Upper bound of the Raft election timeout.
+    #[default(Duration::from_secs(4))]
     pub election_timeout_max: Duration,
     /// Maximum number of snapshots that this node sends to one peer concurrently. Further transfers
     /// are queued. Transfers under `catch-up-bandwidth` share one such limit for all peers.
+    ///
+    /// One transfer can already use the whole network bandwidth. The default allows two, so that
+    /// the link stays in use while the peer installs a snapshot.
+    #[default(2)]
     pub max_concurrent_snapshots: usize,
-}
-
-impl Default for RaftConfig {
-    fn default() -> Self {
-        Self {
-            heartbeat_interval: Duration::from_millis(500),
-            election_timeout_min: Duration::from_secs(2),
-            election_timeout_max: Duration::from_secs(4),
-            // One snapshot transfer can already use the whole network bandwidth. Allow two, so that
-            // the link stays in use while the peer installs a snapshot.
-            max_concurrent_snapshots: 2,
-        }
-    }
 }
 
 /// Default storage key rotation interval. Each rotation re-encrypts all pending messages.
