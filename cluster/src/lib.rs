@@ -65,8 +65,10 @@
 //!
 //! The other modules form layers. From the top, they are `node`, `control`, `recovery`, `messaging`
 //! and `replication`. Each layer imports only the layers below it, and the base that all of them
-//! share: `config`, `health`, `process`, `rpc`, `runtime` and `telemetry`.
+//! share: `component`, `config`, `health`, `process`, `rpc`, `runtime` and `telemetry`.
 
+#[macro_use]
+mod component;
 mod config;
 mod control;
 #[cfg(any(test, fuzzing))]

@@ -8,7 +8,7 @@ use std::sync::{
 use crate::{health::disk_space::DiskSpace, runtime::watch};
 
 /// Failure, stall and free space status of this node's disk.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct DiskHealth {
     /// The reason for the disk failure, if the disk has failed.
     failed: watch::Sender<Option<Arc<str>>>,
@@ -16,12 +16,6 @@ pub(crate) struct DiskHealth {
     stalled: Arc<AtomicBool>,
     /// Decides which writes fit. Shared with the Raft groups.
     pub(crate) space: Arc<DiskSpace>,
-}
-
-impl Default for DiskHealth {
-    fn default() -> Self {
-        Self { failed: watch::Sender::new(None), stalled: Arc::default(), space: Arc::default() }
-    }
 }
 
 impl DiskHealth {

@@ -14,34 +14,25 @@ use heliograph_storage::GroupId;
 use heliograph_tasks::report_failure;
 use ractor::{Actor, ActorProcessingErr, ActorRef, SupervisionEvent};
 
-use super::{
-    components::Components,
-    opener::{OpenError, ReplicaOpener},
-};
+use super::{components::Components, opener::OpenError};
 use crate::{
     control::{
-        coordination::{
-            bootstrap::{self, Bootstrap},
-            disk_fail_safe::FailSafe,
-            election::Elections,
-        },
-        splits::{ForkSlot, Forker, StateOpener as _},
+        coordination::bootstrap::{self},
+        splits::{ForkSlot, StateOpener as _},
     },
-    health::NodeHealth,
     metadata::{
         group_ids::{METADATA_GROUP, group_of, shard_of},
         topology::Topology,
     },
     model::ShardId,
     node::local_replica::{LocalReplicaState, ReplicaAction},
-    process::{NodeFailure, Process},
-    recovery::integrity::{self, IntegrityChecker},
+    process::NodeFailure,
+    recovery::integrity::{self},
     replication::{
-        membership::Membership,
-        raft::{GroupLog, RaftGroup, RaftRole, ShardObserver, raft_id},
-        replicas::{QuarantineReason, ReplicaRequest, Replicas},
+        raft::{GroupLog, RaftGroup, RaftRole, ShardObserver as _, raft_id},
+        replicas::{QuarantineReason, ReplicaRequest},
         shard::{
-            actor::{RaftShard, ShardActor, ShardArguments, ShardMessage},
+            actor::{RaftShard, ShardActor, ShardMessage, ShardState},
             handle::ShardHandle,
             inbox::ShardInbox,
             rounds::ProposalRounds,
@@ -64,17 +55,7 @@ const MAX_CONCURRENT_OPENS: usize = 4;
 pub(super) struct NodeActor;
 
 pub(super) struct NodeState {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    opener: Arc<ReplicaOpener>,
-    forker: Arc<Forker>,
-    checker: Arc<IntegrityChecker>,
-    bootstrap: Arc<Bootstrap>,
-    elections: Arc<Elections>,
-    fail_safe: Arc<FailSafe>,
-    observer: Arc<dyn ShardObserver>,
+    node: Arc<Components>,
     shards: BTreeMap<ShardId, ActorRef<ShardMessage>>,
     rounds: Arc<ProposalRounds>,
 }
@@ -92,21 +73,7 @@ impl Actor for NodeActor {
         send_ticks(&myself, TICK_INTERVAL, || ReplicaRequest::Tick);
         let rounds = Arc::<ProposalRounds>::default();
         node.process.tasks.spawn_permanent("proposal-rounds", Arc::clone(&rounds).run());
-        Ok(NodeState {
-            process: Arc::clone(&node.process),
-            membership: Arc::clone(&node.membership),
-            replicas: Arc::clone(&node.replicas),
-            health: Arc::clone(&node.health),
-            opener: Arc::clone(&node.opener),
-            forker: Arc::clone(&node.forker),
-            checker: Arc::clone(&node.checker),
-            bootstrap: Arc::clone(&node.bootstrap),
-            elections: Arc::clone(&node.elections),
-            fail_safe: Arc::clone(&node.fail_safe),
-            observer: node.relay.clone(),
-            shards: BTreeMap::new(),
-            rounds,
-        })
+        Ok(NodeState { node, shards: BTreeMap::new(), rounds })
     }
 
     async fn handle(
@@ -115,7 +82,7 @@ impl Actor for NodeActor {
         message: ReplicaRequest,
         state: &mut NodeState,
     ) -> Result<(), ActorProcessingErr> {
-        if state.process.stopping.is_cancelled() {
+        if state.node.process.stopping.is_cancelled() {
             return Ok(());
         }
         let result = match message {
@@ -133,9 +100,9 @@ impl Actor for NodeActor {
                 state.start_metadata_replica(&myself, incarnation).await
             }
             ReplicaRequest::Reseed(group, incarnation) => {
-                let running = state.replicas.group(group).map(|group| group.incarnation());
+                let running = state.node.replicas.group(group).map(|group| group.incarnation());
                 if running == Some(incarnation) {
-                    let corruption = state.replicas.stores.log.corruption(group);
+                    let corruption = state.node.replicas.stores.log.corruption(group);
                     let reason =
                         corruption.map(|corruption| corruption.to_string()).unwrap_or_default();
                     state.stop_replica(&myself, group).await;
@@ -144,7 +111,7 @@ impl Actor for NodeActor {
                 Ok(())
             }
             ReplicaRequest::Quarantine(group, incarnation, reason) => {
-                let running = state.replicas.group(group).map(|group| group.incarnation());
+                let running = state.node.replicas.group(group).map(|group| group.incarnation());
                 if running == Some(incarnation) {
                     state.stop_replica(&myself, group).await;
                     state.quarantine(group, incarnation, reason);
@@ -153,7 +120,7 @@ impl Actor for NodeActor {
             }
         };
         if let Err(failure) = result {
-            state.process.fail(failure);
+            state.node.process.fail(failure);
         }
         Ok(())
     }
@@ -170,7 +137,7 @@ impl Actor for NodeActor {
             SupervisionEvent::ActorTerminated(..) => report_failure(NAME, "ended unexpectedly"),
             _ => return Ok(()),
         }
-        state.process.fail(NodeFailure::TaskFailed(NAME));
+        state.node.process.fail(NodeFailure::TaskFailed(NAME));
         Ok(())
     }
 }
@@ -183,10 +150,13 @@ impl NodeState {
     ) -> Result<(), NodeFailure> {
         // Check this before reading the topology, because the metadata may catch up in between. A
         // stale topology that counts as current would start empty replicas under old Raft ids.
-        let is_current =
-            self.replicas.group(METADATA_GROUP).is_some_and(|metadata| metadata.is_up_to_date());
-        let Some(topology) = self.membership.topology() else { return Ok(()) };
-        if !topology.member(self.membership.local_id()).is_some_and(|member| member.admitted) {
+        let is_current = self
+            .node
+            .replicas
+            .group(METADATA_GROUP)
+            .is_some_and(|metadata| metadata.is_up_to_date());
+        let Some(topology) = self.node.membership.topology() else { return Ok(()) };
+        if !topology.member(self.node.membership.local_id()).is_some_and(|member| member.admitted) {
             // Run no replicas until the cluster has admitted this node and recorded the id of its
             // data directory. Without that id, the cluster could not detect that the node has lost
             // its disk and its Raft votes.
@@ -194,7 +164,7 @@ impl NodeState {
         }
         if is_current {
             for (group, incarnation) in
-                integrity::forgotten_replicas(&self.checker, &topology).await
+                integrity::forgotten_replicas(&self.node.checker, &topology).await
             {
                 self.retire_forgotten(myself, &topology, group, incarnation).await;
             }
@@ -203,7 +173,7 @@ impl NodeState {
         let groups = topology.shards().map(|shard| (group_of(shard), Some(shard)));
         for (group, shard) in std::iter::once((METADATA_GROUP, None)).chain(groups) {
             // Skip a group whose replica a split is creating at this moment.
-            let Some(mut slot) = self.forker.try_lock(group) else { continue };
+            let Some(mut slot) = self.node.forker.try_lock(group) else { continue };
             let local_replica = self.local_replica(&topology, group, is_current);
             match (local_replica.next_action(), shard) {
                 (ReplicaAction::Wait, _) => {}
@@ -236,7 +206,7 @@ impl NodeState {
         group: GroupId,
         incarnation: u32,
     ) {
-        let Some(mut slot) = self.forker.try_lock(group) else { return };
+        let Some(mut slot) = self.node.forker.try_lock(group) else { return };
         slot.take_complete();
         let local_replica = self.local_replica(topology, group, true);
         if local_replica.is_corrupt {
@@ -246,11 +216,11 @@ impl NodeState {
             return;
         }
         let has_diverged = match topology.placement_of(group) {
-            Some(_) => integrity::has_diverged(&self.checker, group).await,
+            Some(_) => integrity::has_diverged(&self.node.checker, group).await,
             None => Some(true),
         };
         let is_active =
-            self.replicas.group(group).is_some_and(|it| integrity::is_in_active_group(&it));
+            self.node.replicas.group(group).is_some_and(|it| integrity::is_in_active_group(&it));
         let reason = match has_diverged {
             Some(true) => QuarantineReason::Divergence,
             Some(false) if !is_active => QuarantineReason::Rollback,
@@ -269,13 +239,14 @@ impl NodeState {
         shard: ShardId,
         slot: &mut ForkSlot,
     ) -> bool {
-        if self.forker.will_fork(topology, shard) || self.checker.gate.may_have_forgotten_replicas()
+        if self.node.forker.will_fork(topology, shard)
+            || self.node.checker.gate.may_have_forgotten_replicas()
         {
             return false;
         }
         slot.take_complete();
         let group = group_of(shard);
-        !GroupLog::holds_incomplete_fork(self.replicas.stores.log.as_ref(), group)
+        !GroupLog::holds_incomplete_fork(self.node.replicas.stores.log.as_ref(), group)
             || self.drop_data(group).await
     }
 
@@ -287,7 +258,7 @@ impl NodeState {
         topology: &Topology,
         starts: Vec<(ShardId, u32, ForkSlot)>,
     ) -> Result<(), NodeFailure> {
-        let (opener, forker) = (&Arc::clone(&self.opener), &Arc::downgrade(&self.forker));
+        let (opener, forker) = (&Arc::clone(&self.node.opener), &Arc::downgrade(&self.node.forker));
         let mut opening = stream::iter(starts)
             .map(|(shard, incarnation, mut slot)| async move {
                 let fork = slot.take_complete();
@@ -305,8 +276,8 @@ impl NodeState {
                 Ok(group) => {
                     self.run_shard(myself, topology, shard, Arc::clone(&group)).await?;
                     if is_fork {
-                        let campaign = Arc::clone(&self.elections).campaign_after_split(group);
-                        self.process.tasks.spawn("election", campaign);
+                        let campaign = Arc::clone(&self.node.elections).campaign_after_split(group);
+                        self.node.process.tasks.spawn("election", campaign);
                     }
                 }
                 Err(OpenError::Corrupt(reason)) => {
@@ -324,15 +295,15 @@ impl NodeState {
         group: GroupId,
         is_metadata_current: bool,
     ) -> LocalReplicaState {
-        let corrupt = self.replicas.corrupt.lock().get(&group).copied();
-        let stored = GroupLog::stored_incarnation(self.replicas.stores.log.as_ref(), group);
+        let corrupt = self.node.replicas.corrupt.lock().get(&group).copied();
+        let stored = GroupLog::stored_incarnation(self.node.replicas.stores.log.as_ref(), group);
         let placement = topology.placement_of(group);
         LocalReplicaState {
             desired: placement
-                .and_then(|placement| placement.replica_of(self.membership.local_id())),
+                .and_then(|placement| placement.replica_of(self.node.membership.local_id())),
             placement_version: placement.map_or(0, |placement| placement.version),
             is_metadata_current,
-            running: self.replicas.group(group).map(|group| group.incarnation()),
+            running: self.node.replicas.group(group).map(|group| group.incarnation()),
             stored: corrupt.or(stored.ok().flatten()),
             is_corrupt: corrupt.is_some(),
         }
@@ -343,8 +314,8 @@ impl NodeState {
         myself: &ActorRef<ReplicaRequest>,
         incarnation: u32,
     ) -> Result<(), NodeFailure> {
-        let corrupt = self.replicas.corrupt.lock().get(&METADATA_GROUP).copied();
-        let running = self.replicas.group(METADATA_GROUP).map(|group| group.incarnation());
+        let corrupt = self.node.replicas.corrupt.lock().get(&METADATA_GROUP).copied();
+        let running = self.node.replicas.group(METADATA_GROUP).map(|group| group.incarnation());
         let stored = running.or(corrupt);
         if stored.is_some_and(|stored| stored >= incarnation) {
             return Ok(());
@@ -360,7 +331,7 @@ impl NodeState {
 
     /// Opens the local replica of the metadata group from the data on disk.
     async fn open_metadata_replica(&self, incarnation: u32) -> Result<(), NodeFailure> {
-        let metadata = match self.opener.start_metadata(incarnation).await {
+        let metadata = match self.node.opener.start_metadata(incarnation).await {
             Ok(metadata) => metadata,
             Err(OpenError::Corrupt(reason)) => {
                 self.reseed(METADATA_GROUP, incarnation, &reason);
@@ -368,21 +339,21 @@ impl NodeState {
             }
             Err(OpenError::Fatal(failure)) => return Err(failure),
         };
-        self.watch_group(Arc::clone(&metadata), None);
+        self.watch_group(Arc::clone(&metadata));
         if !metadata.log.is_uninitialized() {
-            let campaign = Arc::clone(&self.elections).campaign_after_start(metadata);
-            self.process.tasks.spawn("election", campaign);
+            let campaign = Arc::clone(&self.node.elections).campaign_after_start(metadata);
+            self.node.process.tasks.spawn("election", campaign);
         }
         Ok(())
     }
 
     /// Stops the local replica of `group` if it is running.
     async fn stop_replica(&mut self, myself: &ActorRef<ReplicaRequest>, group: GroupId) {
-        let Some(running) = self.replicas.groups.write().remove(&group) else { return };
+        let Some(running) = self.node.replicas.groups.write().remove(&group) else { return };
         tracing::info!(group = group.0, incarnation = running.incarnation(), "stopping replica");
         let shard = shard_of(group);
         if let Some(shard) = shard {
-            self.replicas.shards.remove(shard);
+            self.node.replicas.shards.remove(shard);
         }
         running.stop().await;
         if let Some(actor) = shard.and_then(|shard| self.shards.remove(&shard)) {
@@ -399,7 +370,7 @@ impl NodeState {
     async fn drop_unless_diverged(&mut self, group: GroupId, local_replica: &LocalReplicaState) {
         let has_diverged = match local_replica.is_corrupt {
             true => Some(false),
-            false => integrity::has_diverged(&self.checker, group).await,
+            false => integrity::has_diverged(&self.node.checker, group).await,
         };
         match (has_diverged, local_replica.stored) {
             (None, _) => {}
@@ -419,31 +390,31 @@ impl NodeState {
             "replica quarantined because it was rolled back or has diverged, re-seeding from \
              the leader"
         );
-        let (checker, bootstrap) = (Arc::clone(&self.checker), Arc::clone(&self.bootstrap));
+        let node = Arc::clone(&self.node);
         if reason == QuarantineReason::Divergence {
-            self.checker.copying.lock().insert(group);
+            self.node.checker.copying.lock().insert(group);
             // The replica may have seen later terms than the majority has reached.
             if let Some(shard) = shard_of(group) {
-                self.membership.leaders.forget(shard);
+                self.node.membership.leaders.forget(shard);
             }
         }
-        self.replicas.corrupt.lock().insert(group, incarnation);
-        self.process.tasks.spawn_critical("quarantine", async move {
+        self.node.replicas.corrupt.lock().insert(group, incarnation);
+        self.node.process.tasks.spawn_critical("quarantine", async move {
             if reason == QuarantineReason::Divergence {
-                integrity::save_copy(&checker, group, incarnation).await;
+                integrity::save_copy(&node.checker, group, incarnation).await;
             }
-            bootstrap.request_reseed(group, incarnation).await;
+            node.bootstrap.request_reseed(group, incarnation).await;
         });
     }
 
     /// Deletes a stopped replica's data. Returns `true` on success.
     async fn drop_data(&mut self, group: GroupId) -> bool {
-        if self.checker.copying.lock().contains(&group) {
+        if self.node.checker.copying.lock().contains(&group) {
             return false;
         }
-        match self.replicas.drop_group(group).await {
+        match self.node.replicas.drop_group(group).await {
             Ok(()) => {
-                self.replicas.corrupt.lock().remove(&group);
+                self.node.replicas.corrupt.lock().remove(&group);
                 tracing::info!(group = group.0, "deleted local replica data");
                 true
             }
@@ -459,11 +430,11 @@ impl NodeState {
     fn reseed(&self, group: GroupId, incarnation: u32, reason: &str) {
         tracing::error!(group = group.0, reason, "replica is corrupt, requesting re-seed");
 
-        if self.replicas.corrupt.lock().insert(group, incarnation).is_none() {
+        if self.node.replicas.corrupt.lock().insert(group, incarnation).is_none() {
             ::metrics::counter!(metrics::CORRUPT_REPLICAS_TOTAL).increment(1);
-            let bootstrap = Arc::clone(&self.bootstrap);
+            let bootstrap = Arc::clone(&self.node.bootstrap);
             let request = async move { bootstrap.request_reseed(group, incarnation).await };
-            self.process.tasks.spawn_critical("request-reseed", request);
+            self.node.process.tasks.spawn_critical("request-reseed", request);
         }
     }
 
@@ -476,35 +447,25 @@ impl NodeState {
         shard: ShardId,
         group: Arc<RaftGroup>,
     ) -> Result<(), NodeFailure> {
-        let time = Arc::new(ShardTime::new(
-            &self.process,
-            &self.membership,
-            &self.health,
-            Arc::clone(&group),
-        ));
+        let Components { process, membership, health, .. } = &*self.node;
+        let time = ShardTime::new(process, membership, health, &group);
         let inbox = Arc::new(ShardInbox::new(Arc::clone(&self.rounds)));
-        let arguments = ShardArguments {
-            shard,
-            group: Arc::clone(&group),
-            time: Arc::clone(&time),
-            inbox: Arc::clone(&inbox),
-            rounds: Arc::clone(&self.rounds),
-            tasks: self.process.tasks.clone(),
-        };
-        let spawned = Actor::spawn_linked(None, ShardActor, arguments, myself.get_cell()).await;
+        let state =
+            ShardState::unshared(&shard, &group, &time, &inbox, &self.rounds, &process.tasks);
+        let spawned = Actor::spawn_linked(None, ShardActor, state, myself.get_cell()).await;
         let (actor, _) = spawned.map_err(|error| NodeFailure::GroupUnusable {
             group: group.id.0,
             reason: error.to_string().into(),
         })?;
         self.shards.insert(shard, actor.clone());
-        let node = (Arc::clone(&self.health), Arc::clone(&self.membership));
-        let tracer = self.process.config.tracer.clone();
+        let node = (Arc::clone(health), Arc::clone(membership));
+        let tracer = process.config.tracer.clone();
         let backend = RaftShard::new(shard, node, tracer, Arc::clone(&group), time, inbox, actor);
-        self.replicas.shards.insert(ShardHandle::new(Arc::new(backend)));
-        self.watch_group(Arc::clone(&group), Some((shard, Arc::clone(&self.observer))));
+        self.node.replicas.shards.insert(ShardHandle::new(Arc::new(backend)));
+        self.watch_group(Arc::clone(&group));
         if let Some(placement) = topology.placement(shard)
             && placement.version == 0
-            && placement.target.first().map(|first| first.node) == Some(self.membership.local_id())
+            && placement.target.first().map(|first| first.node) == Some(membership.local_id())
             && group.log.is_uninitialized()
         {
             // Initialize the Raft group only if its replicas have never moved since the cluster was
@@ -515,8 +476,8 @@ impl NodeState {
             bootstrap::initialize(&group, voters.collect::<BTreeSet<_>>()).await;
         }
         if !group.log.is_uninitialized() {
-            let campaign = Arc::clone(&self.elections).campaign_after_start(group);
-            self.process.tasks.spawn("election", campaign);
+            let campaign = Arc::clone(&self.node.elections).campaign_after_start(group);
+            self.node.process.tasks.spawn("election", campaign);
         }
         Ok(())
     }
@@ -524,10 +485,10 @@ impl NodeState {
     /// Spawns a task that logs the leadership changes of `group` until its Raft instance stops. For
     /// a shard, the task also updates this node's table of shard leaders and notifies the
     /// `ShardObserver`.
-    fn watch_group(&self, group: Arc<RaftGroup>, shard: Option<(ShardId, Arc<dyn ShardObserver>)>) {
-        let (process, membership) = (Arc::clone(&self.process), Arc::clone(&self.membership));
-        let (replicas, fail_safe) = (Arc::clone(&self.replicas), Arc::clone(&self.fail_safe));
-        self.process.tasks.spawn_critical("leadership-watch", async move {
+    fn watch_group(&self, group: Arc<RaftGroup>) {
+        let node = Arc::clone(&self.node);
+        self.node.process.tasks.spawn_critical("leadership-watch", async move {
+            let Components { process, membership, replicas, fail_safe, relay, .. } = &*node;
             let logged_leader = parking_lot::Mutex::new(None);
             group
                 .watch_leadership(|leadership| {
@@ -542,14 +503,14 @@ impl NodeState {
                         }
                     }
                     tracing::debug!(group = group.id.0, ?leadership, "leadership changed");
-                    let Some((shard, observer)) = &shard else { return };
+                    let Some(shard) = shard_of(group.id) else { return };
                     if let Some(leader) = leadership.leader {
-                        membership.leaders.update(*shard, leadership.term, leader);
+                        membership.leaders.update(shard, leadership.term, leader);
                     }
                     if leadership.role == RaftRole::Leader {
                         membership.has_new_leadership.store(true, Ordering::Relaxed);
                     }
-                    observer.on_leadership_change(*shard, leadership);
+                    relay.leader.on_leadership_change(shard, leadership);
                 })
                 .await;
             if group.is_stopped() {

@@ -70,8 +70,8 @@ impl Components {
     /// Creates all components of a node and starts its message relay. No Raft replica is opened
     /// yet.
     pub(super) fn new(process: Arc<Process>, stores: Stores, network: Arc<dyn Network>) -> Self {
-        let membership = Membership::new(&process, network);
-        let (replicas, health) = (Replicas::new(stores), NodeHealth::new());
+        let membership = Membership::new(&process, &network);
+        let (replicas, health) = (Replicas::new(&stores), NodeHealth::new());
         let readiness = Readiness::new(&process, &membership, &replicas, &health);
 
         let metadata = MetadataClient::new(&membership, &replicas);
@@ -91,15 +91,15 @@ impl Components {
         let barrier = Arc::default();
         let relay =
             ClusterRelay::start(&process, &membership, &replicas, &health, &readiness, &blobs);
-        let ClusterRelay { router, large_content, .. } = &*relay;
+        let ClusterRelay { leader, router, large_content, .. } = &*relay;
         let entities = entities::start(router, &process, &membership, &health, &barrier);
-        let checker = Arc::new(IntegrityChecker::load(&process, &membership, &replicas, &health));
+        let checker = IntegrityChecker::new(&process, &membership, &replicas, &health);
         let salvager =
             Salvager::new(&membership, &replicas, &checker, &shard_time, router, large_content);
 
         let (controller, reverted) = (Arc::default(), Arc::default());
         let opener =
-            ReplicaOpener::new(&process, &membership, &replicas, &checker, &reverted, &relay);
+            ReplicaOpener::new(&process, &membership, &replicas, &checker, &reverted, leader);
         let reporter =
             NodeReporter::new(&process, &membership, &replicas, &health, &readiness, &controller);
         let handler = AdminHandler::new(
@@ -122,7 +122,7 @@ impl Components {
             voter_check: VoterCheck::new(&membership, &client),
             bootstrap: Bootstrap::new(&process, &membership, &replicas, &metadata),
             fail_safe: FailSafe::new(&process, &replicas, &health, &heartbeats),
-            forker: Forker::new(&process, &membership, &replicas, &health, opener.clone()),
+            forker: Forker::new(&process, &membership, &replicas, &health, &(opener.clone() as _)),
             opener,
             blob_repairer: repairer,
             process,

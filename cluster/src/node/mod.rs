@@ -43,7 +43,7 @@ use crate::{
         splits::SplitCoordinator,
     },
     metadata::{features, group_ids::METADATA_GROUP, topology::Topology},
-    node::{actor::NodeActor, heartbeat_loop::HeartbeatLoop, rpc_handler::RpcHandler},
+    node::{actor::NodeActor, rpc_handler::RpcHandler},
     process::{NodeFailure, Process, pending_restore::PendingRestore, storage_id},
     recovery::integrity,
     replication::{
@@ -101,37 +101,30 @@ impl Node {
     ) -> BoxFuture<'static, Result<Self, StartError>> {
         // Box the future to reduce build times. An `async fn` is compiled where it is awaited, so
         // Raft and the actors would be recompiled for every binary that starts a node.
-        Box::pin(Self::start_inner(config, stores, network, env))
-    }
-
-    async fn start_inner(
-        config: Config,
-        stores: Stores,
-        network: Arc<dyn Network>,
-        env: Env,
-    ) -> Result<Self, StartError> {
-        config.validate()?;
-        let storage_id = storage_id::load_or_create(&stores, &env)
-            .await
-            .map_err(|error| NodeFailure::DiskUnusable { reason: error.to_string().into() })?;
-        let node =
-            Arc::new(Components::new(Process::new(config, env, storage_id), stores, network));
-        let actor = spawn_actor(&node).await?;
-        if let Some(restore) = PendingRestore::load(node.replicas.stores.log.as_ref()) {
-            node.membership.set_pending_restore(restore);
-        } else if let Some(incarnation) = stored_metadata_incarnation(&node.replicas) {
-            let (started_tx, started_rx) = oneshot::channel();
-            actor
-                .cast(ReplicaRequest::OpenMetadata(incarnation, started_tx))
-                .map_err(|_| ACTOR_DIED)?;
-            started_rx.await.unwrap_or(Err(ACTOR_DIED))?;
-        }
-        let membership = &node.membership;
-        membership.network.serve(Arc::new(RpcHandler::new(Arc::clone(&node))));
-        membership.connect_peers();
-        spawn_startup_tasks(&node, &actor);
-        spawn_loops(&node);
-        Ok(Self { components: node, actor })
+        Box::pin(async move {
+            config.validate()?;
+            let storage_id = storage_id::load_or_create(&stores, &env)
+                .await
+                .map_err(|error| NodeFailure::DiskUnusable { reason: error.to_string().into() })?;
+            let node =
+                Arc::new(Components::new(Process::new(config, env, storage_id), stores, network));
+            let actor = spawn_actor(&node).await?;
+            if let Some(restore) = PendingRestore::load(node.replicas.stores.log.as_ref()) {
+                node.membership.set_pending_restore(restore);
+            } else if let Some(incarnation) = stored_metadata_incarnation(&node.replicas) {
+                let (started_tx, started_rx) = oneshot::channel();
+                actor
+                    .cast(ReplicaRequest::OpenMetadata(incarnation, started_tx))
+                    .map_err(|_| ACTOR_DIED)?;
+                started_rx.await.unwrap_or(Err(ACTOR_DIED))?;
+            }
+            let membership = &node.membership;
+            membership.network.serve(Arc::new(RpcHandler::new(Arc::clone(&node))));
+            membership.connect_peers();
+            spawn_startup_tasks(&node, &actor);
+            spawn_loops(&node);
+            Ok(Self { components: node, actor })
+        })
     }
 
     /// Returns the messaging API for frontends.
@@ -351,23 +344,20 @@ fn spawn_loops(node: &Arc<Components>) {
     let Components { process, membership, replicas, health, metadata, fail_safe, .. } = &**node;
     let Components { heartbeats, elections, voter_check, checker, .. } = &**node;
     let tasks = &process.tasks;
-    let heartbeat =
-        HeartbeatLoop::new(tasks, membership, replicas, health, heartbeats, elections, fail_safe);
-    tasks.spawn_permanent("heartbeat", heartbeat.run());
+    tasks.spawn_permanent("heartbeat", heartbeat_loop::run(Arc::clone(node)));
     // The failure detector has its own task, so that slow work between heartbeats cannot delay it.
     tasks.spawn_permanent("failure-detector", Arc::clone(heartbeats).run_failure_detector());
-    tasks.spawn_permanent("checkpointer", Checkpointer::new(process, replicas, health).run());
-    let controller = Controller::new(process, membership, replicas, &node.controller, voter_check);
+    tasks.spawn_permanent("checkpointer", Checkpointer::unshared(process, replicas, health).run());
+    let controller =
+        Controller::unshared(process, membership, replicas, &node.controller, voter_check);
     tasks.spawn_permanent("controller", controller.run());
-    tasks.spawn_permanent(
-        "key-rotation",
-        KeyRotator::new(process, membership, replicas, health).run(),
-    );
+    let rotator = KeyRotator::unshared(process, membership, replicas, &health.disk.space);
+    tasks.spawn_permanent("key-rotation", rotator.run());
     let executor = StepExecutor::new(metadata, voter_check, &node.blob_server, elections);
     let reconciler =
-        Reconciler::new(membership, replicas, &node.reverted, metadata, &executor, tasks);
+        Reconciler::unshared(membership, replicas, &node.reverted, metadata, &executor, tasks);
     tasks.spawn_permanent("reconciler", reconciler.run());
-    let splits = SplitCoordinator::new(
+    let splits = SplitCoordinator::unshared(
         process,
         membership,
         replicas,
@@ -377,7 +367,7 @@ fn spawn_loops(node: &Arc<Components>) {
     );
     tasks.spawn_permanent("split-coordinator", splits.run());
     tasks.spawn_permanent("forker", Arc::clone(&node.forker).run());
-    let scrubber = Scrubber::new(process, replicas, health, &node.local_blobs, fail_safe);
+    let scrubber = Scrubber::unshared(process, replicas, health, &node.local_blobs, fail_safe);
     tasks.spawn_permanent("scrubber", scrubber.run());
     tasks.spawn_permanent(
         "space-monitor",
@@ -387,7 +377,10 @@ fn spawn_loops(node: &Arc<Components>) {
     tasks.spawn_permanent("integrity-monitor", integrity::run_monitor(Arc::clone(checker)));
     tasks.spawn_permanent("admission-alarm", Arc::clone(&node.admission).run_alarm());
     if !process.config.seeds.is_empty() {
-        tasks.spawn_permanent("seed-client", SeedClient::new(process, membership, replicas).run());
+        tasks.spawn_permanent(
+            "seed-client",
+            SeedClient::unshared(process, membership, replicas).run(),
+        );
         let state = (Arc::clone(process), Arc::clone(membership));
         tasks.spawn_restarting("announcer", state, |(process, membership)| {
             announcer::run(process, membership)

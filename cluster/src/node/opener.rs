@@ -3,13 +3,11 @@
 use std::{io, sync::Arc};
 
 use heliograph_storage::{GroupId, GroupState};
-use heliograph_tasks::Supervisor;
 use heliograph_transport::BoxFuture;
 
 use crate::{
     control::splits::StateOpener,
-    health::NodeHealth,
-    messaging::relay::ClusterRelay,
+    messaging::leader::Leader,
     metadata::group_ids::{METADATA_GROUP, group_of},
     model::ShardId,
     process::{NodeFailure, Process},
@@ -18,12 +16,11 @@ use crate::{
         membership::Membership,
         raft::{
             GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, ReplicaIntegrity, ReplicaState,
-            RevertedReplicas, ShardObserver, SnapshotTransfers, WriteStall, raft_id,
+            RevertedReplicas, SnapshotTransfers, WriteStall, raft_id,
         },
         replicas::Replicas,
     },
     runtime::spawn_blocking,
-    telemetry::traces::Tracer,
 };
 
 /// The reason why a local replica could not be opened.
@@ -37,51 +34,29 @@ pub(crate) enum OpenError {
     Fatal(#[from] NodeFailure),
 }
 
-/// Opens replicas and connects them to the state that all Raft groups share.
-pub(crate) struct ReplicaOpener {
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    checker: Arc<IntegrityChecker>,
-    reverted: Arc<RevertedReplicas>,
-    observer: Arc<dyn ShardObserver>,
-    tracer: Option<Tracer>,
-    raft_config: Arc<openraft::Config>,
-    /// Limits the number of snapshots that are sent to peers concurrently.
-    snapshot_transfers: Arc<SnapshotTransfers>,
-    /// Throttles the application of entries when checkpoints fall behind.
-    write_stall: Arc<WriteStall>,
-    tasks: Supervisor,
+component! {
+    /// Opens replicas and connects them to the state that all Raft groups share.
+    pub(crate) struct ReplicaOpener {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        checker: Arc<IntegrityChecker>,
+        reverted: Arc<RevertedReplicas>,
+        leader: Arc<Leader>,
+    } state {
+        raft_config: Arc<openraft::Config> = process.config.raft_config(),
+        /// Limits the number of snapshots that are sent to peers concurrently.
+        snapshot_transfers: Arc<SnapshotTransfers> = SnapshotTransfers::new(
+            &membership.catch_up,
+            process.config.raft.max_concurrent_snapshots,
+        ),
+        /// Throttles the application of entries when checkpoints fall behind.
+        write_stall: Arc<WriteStall> =
+            Arc::new(WriteStall::new(process.config.checkpoint.max_unflushed_bytes)),
+    }
 }
 
 impl ReplicaOpener {
-    pub(crate) fn new(
-        process: &Process,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        checker: &Arc<IntegrityChecker>,
-        reverted: &Arc<RevertedReplicas>,
-        relay: &Arc<ClusterRelay>,
-    ) -> Arc<Self> {
-        let config = &process.config;
-        Arc::new(Self {
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(&checker.health),
-            checker: Arc::clone(checker),
-            reverted: Arc::clone(reverted),
-            observer: relay.clone(),
-            tracer: config.tracer.clone(),
-            raft_config: config.raft_config(),
-            snapshot_transfers: SnapshotTransfers::new(
-                &membership.catch_up,
-                config.raft.max_concurrent_snapshots,
-            ),
-            write_stall: Arc::new(WriteStall::new(config.checkpoint.max_unflushed_bytes)),
-            tasks: process.tasks.clone(),
-        })
-    }
-
     /// Opens the stored state of the metadata group, which may be empty, and starts its Raft
     /// instance.
     pub(crate) async fn start_metadata(
@@ -97,7 +72,7 @@ impl ReplicaOpener {
     pub(crate) async fn start_group(
         &self,
         id: GroupId,
-        state: Result<Arc<ReplicaState>, io::Error>,
+        state: io::Result<Arc<ReplicaState>>,
     ) -> Result<Arc<RaftGroup>, OpenError> {
         let opened = async { self.start_raft(id, state?).await }.await;
         let group = opened.map_err(|error| self.classify_open_error(&error))?;
@@ -115,13 +90,13 @@ impl ReplicaOpener {
         id: GroupId,
         kind: GroupKind,
         incarnation: u32,
-    ) -> Result<Arc<ReplicaState>, io::Error> {
+    ) -> io::Result<Arc<ReplicaState>> {
         if let Some(corruption) = self.replicas.stores.log.corruption(id) {
             return Err(io::Error::other(corruption));
         }
         let snapshots = Arc::clone(&self.replicas.stores.snapshots);
         let log = GroupLog::new(Arc::clone(&self.replicas.stores.log), id, incarnation);
-        let log = log.with_tracer(self.tracer.as_ref());
+        let log = log.with_tracer(self.process.config.tracer.as_ref());
         let rows = Arc::clone(&self.replicas.stores.state);
         // Open the group's state on a blocking thread, because that reads rows from disk. It can
         // take a second, or much longer if a snapshot is installed.
@@ -130,7 +105,7 @@ impl ReplicaOpener {
         let write_stall = Arc::clone(&self.write_stall);
         let replica_state =
             ReplicaState::open(kind, state, id, snapshots, log, write_stall).await?;
-        let replica_state = replica_state.with_disk_space(&self.health.disk.space);
+        let replica_state = replica_state.with_disk_space(&self.checker.health.disk.space);
         let integrity = replica_state.integrity();
         if let ReplicaIntegrity::Corrupt(reason) = integrity {
             return Err(io::Error::other(reason));
@@ -149,7 +124,7 @@ impl ReplicaOpener {
         &self,
         id: GroupId,
         replica_state: Arc<ReplicaState>,
-    ) -> Result<Arc<RaftGroup>, io::Error> {
+    ) -> io::Result<Arc<RaftGroup>> {
         let log = replica_state.log().clone();
         let incarnation = log.incarnation();
         let network = GroupNetworkFactory {
@@ -163,12 +138,12 @@ impl ReplicaOpener {
             follower_acks: Arc::default(),
             lease: Arc::default(),
             reverted: Arc::clone(&self.reverted),
-            disk_stalled: self.health.disk.stall_flag(),
+            disk_stalled: self.checker.health.disk.stall_flag(),
             gate: self.checker.replica_gate(id, incarnation),
         };
         let raft_id = raft_id(self.membership.local_id(), incarnation);
         let config = Arc::clone(&self.raft_config);
-        let tasks = self.tasks.clone();
+        let tasks = self.process.tasks.clone();
         RaftGroup::start(id, raft_id, config, network, log, replica_state, tasks).await
     }
 
@@ -188,11 +163,11 @@ impl StateOpener for ReplicaOpener {
         &self,
         shard: ShardId,
         incarnation: u32,
-    ) -> BoxFuture<'_, Result<Arc<ReplicaState>, io::Error>> {
+    ) -> BoxFuture<'_, io::Result<Arc<ReplicaState>>> {
         Box::pin(async move {
             let topology = self.membership.topology();
             let topology = topology.ok_or_else(|| io::Error::other("the metadata is missing"))?;
-            let (limits, observer) = (topology.settings.shard_config, Arc::clone(&self.observer));
+            let (limits, observer) = (topology.settings.shard_config, self.leader.clone());
             let kind = GroupKind::Shard { shard, limits, observer };
             self.open_state(group_of(shard), kind, incarnation).await
         })

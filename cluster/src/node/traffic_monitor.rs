@@ -156,7 +156,7 @@ fn voter_progress(
     let placement = topology.placement_of(group.id);
     let is_available = |id: &u64| {
         let node = node_of(*id);
-        let is_live = node == membership.local_id() || membership.detector.lock().is_live(node);
+        let is_live = membership.is_live(node);
         is_live && placement.is_none_or(|placement| !placement.reseeding.contains(&node))
     };
     let voters: Vec<u64> = group.raft.voter_ids().filter(is_available).collect();

@@ -18,31 +18,21 @@ use tokio::time::Instant;
 
 use crate::{metadata::topology::Topology, runtime::watch, telemetry::metrics};
 
-/// Hands out the permits for all catch-up transfers of a node.
-pub(crate) struct CatchUpLimiter {
-    network: Arc<dyn Network>,
-    topology: watch::Receiver<Option<Arc<Topology>>>,
-    /// The window of each peer that has had a transfer.
-    windows: Mutex<BTreeMap<NodeId, Arc<TransferWindow>>>,
-    /// Makes chunks wait for the rate limit in the order of their arrival.
-    turn: tokio::sync::Mutex<()>,
-    bucket: Mutex<Bucket>,
+component! {
+    /// Hands out the permits for all catch-up transfers of a node.
+    pub(crate) struct CatchUpLimiter {
+        network: Arc<dyn Network>,
+        topology: watch::Receiver<Option<Arc<Topology>>>,
+    } state {
+        /// The window of each peer that has had a transfer.
+        windows: Mutex<BTreeMap<NodeId, Arc<TransferWindow>>>,
+        /// Makes chunks wait for the rate limit in the order of their arrival.
+        turn: tokio::sync::Mutex<()>,
+        bucket: Mutex<Bucket>,
+    }
 }
 
 impl CatchUpLimiter {
-    pub(crate) fn new(
-        network: &Arc<dyn Network>,
-        topology: watch::Receiver<Option<Arc<Topology>>>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            network: Arc::clone(network),
-            topology,
-            windows: Mutex::default(),
-            turn: tokio::sync::Mutex::default(),
-            bucket: Mutex::default(),
-        })
-    }
-
     /// Waits until a chunk of `bytes` bytes may be sent to `peer` or requested from it.
     pub(crate) async fn acquire(&self, peer: NodeId, bytes: usize) -> ChunkPermit<'_> {
         let window = Arc::clone(self.windows.lock().entry(peer).or_default());

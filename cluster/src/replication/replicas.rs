@@ -61,29 +61,22 @@ pub(crate) enum QuarantineReason {
     Divergence,
 }
 
-/// The local replicas and their stores.
-pub(crate) struct Replicas {
-    pub(crate) stores: Stores,
-    pub(crate) groups: RwLock<BTreeMap<GroupId, Arc<RaftGroup>>>,
-    pub(crate) shards: Arc<LocalShards>,
-    /// The corrupt local replicas that are waiting to be re-seeded. Maps each group to its
-    /// replica's incarnation (generation number).
-    pub(crate) corrupt: Mutex<BTreeMap<GroupId, u32>>,
-    /// The actor that starts and stops local replicas.
-    pub(crate) node_actor: OnceLock<ActorRef<ReplicaRequest>>,
+component! {
+    /// The local replicas and their stores.
+    pub(crate) struct Replicas {
+        pub(crate) stores: Stores,
+    } state {
+        pub(crate) groups: RwLock<BTreeMap<GroupId, Arc<RaftGroup>>>,
+        pub(crate) shards: Arc<LocalShards>,
+        /// The corrupt local replicas that are waiting to be re-seeded. Maps each group to its
+        /// replica's incarnation (generation number).
+        pub(crate) corrupt: Mutex<BTreeMap<GroupId, u32>>,
+        /// The actor that starts and stops local replicas.
+        pub(crate) node_actor: OnceLock<ActorRef<ReplicaRequest>>,
+    }
 }
 
 impl Replicas {
-    pub(crate) fn new(stores: Stores) -> Arc<Self> {
-        Arc::new(Self {
-            stores,
-            groups: RwLock::default(),
-            shards: Arc::default(),
-            corrupt: Mutex::default(),
-            node_actor: OnceLock::new(),
-        })
-    }
-
     /// Returns `true` if the log store has a log of any shard, even one that is not running.
     pub(crate) fn has_shard_logs(&self) -> bool {
         self.stores.log.groups().iter().any(|id| *id != METADATA_GROUP && !is_reserved(*id))
@@ -137,6 +130,11 @@ impl Replicas {
     /// healthy replicas would remain.
     pub(crate) fn reseed(&self, replica: &RaftGroup) {
         self.request(ReplicaRequest::Reseed(replica.id, replica.incarnation()));
+    }
+
+    /// Stops a replica that was rolled back or has diverged, and requests a re-seed.
+    pub(crate) fn quarantine(&self, replica: &RaftGroup, reason: QuarantineReason) {
+        self.request(ReplicaRequest::Quarantine(replica.id, replica.incarnation(), reason));
     }
 
     /// Sends a request to the node actor.

@@ -447,7 +447,8 @@ impl World {
             // The shard may briefly have too many replicas, so retry in that case. After a replica
             // moves to another node, the old node needs time to delete its copy.
             let replicas = self.replicas(shard);
-            let applied: Vec<u64> = replicas.iter().map(ShardHandle::applied_index).collect();
+            let applied: Vec<u64> =
+                replicas.iter().map(|replica| replica.applied_index()).collect();
             let expected = usize::from(self.topology().settings.replicas);
             if replicas.len() == expected && applied.iter().all(|index| *index == applied[0]) {
                 let digests: Vec<_> =

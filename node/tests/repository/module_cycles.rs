@@ -23,7 +23,7 @@ const CLUSTER_LAYERS: &[&[&str]] = &[
     &["recovery"],
     &["messaging"],
     &["replication"],
-    &["config", "health", "process", "rpc", "runtime", "telemetry"],
+    &["component", "config", "health", "process", "rpc", "runtime", "telemetry"],
 ];
 
 /// A path as a list of segments. The path of the crate root is empty.

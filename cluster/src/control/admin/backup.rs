@@ -126,14 +126,8 @@ async fn call_leaders<R: Request<Handler = AdminHandler> + Clone>(
     deadline: Instant,
 ) -> Result<Vec<R::Response>, AdminError> {
     let deadline = deadline.min(Instant::now() + LEADER_TIMEOUT);
-    let calls = groups.iter().map(|group| {
-        let request = request(*group);
-        async move {
-            let response = client.call_leader(*group, Lane::Urgent, request, deadline).await;
-            response.ok_or(AdminError::GroupWithoutLeader(group.0))
-        }
-    });
-    join_all(calls).await.into_iter().collect()
+    let call = |&group| client.call_leader(group, Lane::Urgent, request(group), deadline);
+    join_all(groups.iter().map(call)).await.into_iter().collect()
 }
 
 /// Waits until a started backup snapshot has been written, on whichever node writes it.

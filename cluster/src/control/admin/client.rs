@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use heliograph_cluster_api::admin::AdminError;
 use heliograph_storage::GroupId;
 use heliograph_transport::{Lane, NodeId};
 use serde::{Deserialize, Serialize};
@@ -38,26 +39,16 @@ impl Request for GetReport {
     }
 }
 
-/// Sends admin requests to any node, including this one.
-pub(crate) struct AdminClient {
-    pub(super) membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    handler: Arc<AdminHandler>,
+component! {
+    /// Sends admin requests to any node, including this one.
+    pub(crate) struct AdminClient {
+        pub(super) membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        handler: Arc<AdminHandler>,
+    }
 }
 
 impl AdminClient {
-    pub(crate) fn new(
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        handler: &Arc<AdminHandler>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            handler: Arc::clone(handler),
-        })
-    }
-
     /// Sends a request to `node`, which may be this node. Returns `None` if there is no response.
     pub(super) async fn call_node<R: Request<Handler = AdminHandler>>(
         &self,
@@ -71,24 +62,24 @@ impl AdminClient {
             .ok()
     }
 
-    /// Sends a request to the leader of `group`, retrying until a leader responds. Returns `None`
-    /// if the deadline passes. The request must be idempotent.
+    /// Sends a request to the leader of `group`, retrying until a leader responds. Fails if the
+    /// deadline passes. The request must be idempotent.
     pub(super) async fn call_leader<R: Request<Handler = AdminHandler> + Clone>(
         &self,
         group: GroupId,
         lane: Lane,
         request: R,
         deadline: Instant,
-    ) -> Option<R::Response> {
+    ) -> Result<R::Response, AdminError> {
         loop {
             if let Some(leader) = self.leader_of(group)
                 && let Some(response) =
                     self.call_node(leader, lane, request.clone(), deadline).await
             {
-                return Some(response);
+                return Ok(response);
             }
             if Instant::now() + LEADER_RETRY_BACKOFF >= deadline {
-                return None;
+                return Err(AdminError::GroupWithoutLeader(group.0));
             }
             tokio::time::sleep(LEADER_RETRY_BACKOFF).await;
         }

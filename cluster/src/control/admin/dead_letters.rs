@@ -55,7 +55,7 @@ impl Request for ListPendingIssues {
     type Response = NodePendingIssues;
 
     async fn handle(self, admin: &AdminHandler, _: Call) -> Option<Self::Response> {
-        let is_low_on_space = admin.reporter.is_low_on_space();
+        let is_low_on_space = admin.reporter.health.disk.is_low_on_space();
         let mut report = NodePendingIssues { is_low_on_space, ..NodePendingIssues::default() };
         for shard in admin.replicas.shards.all().iter().filter(|shard| shard.fence().is_some()) {
             match read_dead_letters(shard, MAX_REPORTED_MESSAGES - report.dead_letters.len()) {
@@ -97,10 +97,8 @@ pub(super) async fn pending_issues(
     let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
     let deadline = deadline.min(Instant::now() + REPORT_TIMEOUT);
     let calls = topology.members.iter().map(|member| async move {
-        Some((
-            member.id,
-            client.call_node(member.id, Lane::Urgent, ListPendingIssues, deadline).await?,
-        ))
+        let report = client.call_node(member.id, Lane::Urgent, ListPendingIssues, deadline).await;
+        Some((member.id, report?))
     });
     Ok(merge_reports(topology.shards(), join_all(calls).await.into_iter().flatten()))
 }
@@ -180,11 +178,10 @@ pub(super) async fn resolve(
 ) -> Result<u64, AdminError> {
     let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
     let is_selected = |shard: &ShardId| message.is_none_or(|message| message.shard == shard.0);
-    let calls = topology.shards().filter(is_selected).map(|shard| async move {
-        let number = message.map(|message| message.number);
-        let (group, request) = (group_of(shard), ResolveDeadLetters { shard, number, action });
-        let count = client.call_leader(group, Lane::Urgent, request, deadline).await;
-        count.ok_or(AdminError::GroupWithoutLeader(group.0))
+    let number = message.map(|message| message.number);
+    let calls = topology.shards().filter(is_selected).map(|shard| {
+        let request = ResolveDeadLetters { shard, number, action };
+        client.call_leader(group_of(shard), Lane::Urgent, request, deadline)
     });
     let counts = join_all(calls).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     match (message, counts.iter().sum()) {

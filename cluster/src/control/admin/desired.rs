@@ -66,7 +66,7 @@ fn check_removed_nodes(
         is_removed(changed, member.id)
             && !is_removed(topology, member.id)
             && !matches!(member.state, MemberState::Draining | MemberState::Leaving)
-            && (member.id == membership.local_id() || membership.detector.lock().is_live(member.id))
+            && (membership.is_live(member.id))
     };
     match topology.members.iter().find(is_affected) {
         Some(member) => {
@@ -159,17 +159,12 @@ fn remaining_moves(topology: &Topology, convergence: &Convergence) -> Vec<String
         let (nodes, hosted) = (name_nodes(&convergence.leaving), count(hosted, "replica"));
         lines.push(format!("{nodes} must leave ({hosted} left to move)"));
     }
-    if convergence.resizing_groups > 0 {
-        let groups = count(convergence.resizing_groups, "group");
-        lines.push(format!("{groups} must reach the desired number of replicas"));
-    }
-    if convergence.unspread_groups > 0 {
-        let groups = count(convergence.unspread_groups, "group");
-        lines.push(format!("{groups} must be spread over the zones"));
-    }
-    if convergence.unordered_groups > 0 {
-        let groups = count(convergence.unordered_groups, "group");
-        lines.push(format!("{groups} must follow the leader zones"));
+    for (groups, goal) in [
+        (convergence.resizing_groups, "reach the desired number of replicas"),
+        (convergence.unspread_groups, "be spread over the zones"),
+        (convergence.unordered_groups, "follow the leader zones"),
+    ] {
+        lines.extend((groups > 0).then(|| format!("{} must {goal}", count(groups, "group"))));
     }
     lines
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::{
-    Env, JoinToken, SecretReplacement, WrongSecretVersion,
+    JoinToken, SecretReplacement, WrongSecretVersion,
     admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil, ScopeError, is_zone_name},
 };
 use heliograph_transport::NodeId;
@@ -34,17 +34,6 @@ const SECRETS_CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks for those confirmations, which is shorter than that of heartbeats.
 const SECRETS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Values that this node must fetch from other nodes before it can turn an operator's command into
-/// a command for the metadata group.
-#[derive(Clone, Copy, Debug, Default)]
-struct CommandInputs {
-    /// The random id of the current process of the node to be drained. A drain that lasts until a
-    /// restart ends when this id changes.
-    boot_id: u64,
-    /// The features that all members support. Used to finish an upgrade.
-    features: u64,
-}
-
 /// Validates `command`, proposes it to the metadata group and returns the outcome.
 pub(super) async fn execute_command(
     process: &Process,
@@ -55,38 +44,30 @@ pub(super) async fn execute_command(
 ) -> Result<AdminOutcome, AdminError> {
     validate_command(&command)?;
     let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
-    if let AdminCommand::Set { settings } = &command {
-        topology.settings.validate_changes(settings).map_err(AdminError::Setting)?;
-    }
-    if let AdminCommand::SetQuota { quota, .. } = &command {
-        quota.validate().map_err(AdminError::Setting)?;
-    }
-    let mut inputs = CommandInputs::default();
     let is_leaving = |node| {
         topology.member(NodeId(node)).is_some_and(|member| member.state == MemberState::Leaving)
     };
     match command {
+        AdminCommand::Set { ref settings } => {
+            topology.settings.validate_changes(settings).map_err(AdminError::Setting)?;
+        }
+        AdminCommand::SetQuota { ref quota, .. } => {
+            quota.validate().map_err(AdminError::Setting)?
+        }
         // A node that is being removed from the cluster already leads no groups, so there is
         // nothing to drain. A drain request, for example during an upgrade, must not cancel the
         // removal.
         AdminCommand::Drain { node, .. } if is_leaving(node) => return Ok(AdminOutcome::Done),
-        AdminCommand::Drain { node, until: DrainUntil::Restart } => {
-            inputs.boot_id =
-                fetch_boot_id(process, client, &topology, NodeId(node), deadline).await?;
-        }
         AdminCommand::Replace { node } => {
             check_replacement(client, &topology, NodeId(node), deadline).await?;
         }
         AdminCommand::Remove { node } if !is_leaving(node) => {
             check_removal(client, &topology, NodeId(node), deadline).await?;
         }
-        AdminCommand::FinishUpgrade => {
-            let observations = client.observe_members(&topology, deadline).await;
-            inputs.features = feature_activation::features_to_activate(&topology, &observations)?;
-        }
         _ => {}
     }
-    let (proposal, outcome) = to_metadata_command(command.clone(), &topology, inputs, &process.env);
+    let (proposal, outcome) =
+        to_metadata_command(process, client, &topology, command.clone(), deadline).await?;
     propose(metadata, &proposal, deadline).await?;
     Ok(match command {
         AdminCommand::ReplaceSecrets { version, .. } => {
@@ -283,15 +264,16 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
 }
 
 /// Returns the metadata command for an admin command, and the outcome to report if it succeeds.
-fn to_metadata_command(
-    command: AdminCommand,
+async fn to_metadata_command(
+    process: &Process,
+    client: &AdminClient,
     topology: &Topology,
-    CommandInputs { boot_id, features }: CommandInputs,
-    env: &Env,
-) -> (MetadataCommand, AdminOutcome) {
-    let entropy = env.entropy.as_ref();
+    command: AdminCommand,
+    deadline: Instant,
+) -> Result<(MetadataCommand, AdminOutcome), AdminError> {
+    let (env, entropy) = (&process.env, process.env.entropy.as_ref());
     let state = |node, state| MetadataCommand::SetState { node: NodeId(node), state };
-    match command {
+    Ok(match command {
         AdminCommand::Invite { node, address, zone } => {
             let token = JoinToken::new(entropy);
             let hash = Some(token.hash());
@@ -305,12 +287,12 @@ fn to_metadata_command(
                 MetadataCommand::Replace { node: NodeId(node), token_hash: Some(token.hash()) };
             (command, AdminOutcome::Token(token))
         }
-        AdminCommand::Drain { node, until } => {
-            let drain_state = match until {
-                DrainUntil::Restart => MemberState::Restarting { boot_id },
-                DrainUntil::Undrain => MemberState::Draining,
-            };
-            (state(node, drain_state), AdminOutcome::Done)
+        AdminCommand::Drain { node, until: DrainUntil::Restart } => {
+            let boot_id = fetch_boot_id(process, client, topology, NodeId(node), deadline).await?;
+            (state(node, MemberState::Restarting { boot_id }), AdminOutcome::Done)
+        }
+        AdminCommand::Drain { node, until: DrainUntil::Undrain } => {
+            (state(node, MemberState::Draining), AdminOutcome::Done)
         }
         AdminCommand::Set { settings } => (MetadataCommand::Set { settings }, AdminOutcome::Done),
         AdminCommand::ReplaceSecrets { names, version } => {
@@ -322,14 +304,14 @@ fn to_metadata_command(
             (MetadataCommand::SetQuota { mailbox, quota }, AdminOutcome::Done)
         }
         AdminCommand::FinishUpgrade => {
+            let observations = client.observe_members(topology, deadline).await;
+            let features = feature_activation::features_to_activate(topology, &observations)?;
             (MetadataCommand::ActivateFeatures { features }, AdminOutcome::Done)
         }
         AdminCommand::Split { shard } => {
             let (parent, child) = (ShardId(shard), ShardId(topology.shard_count()));
-            (
-                MetadataCommand::Split { parent, child, step: SplitStep::Begin },
-                AdminOutcome::Started,
-            )
+            let command = MetadataCommand::Split { parent, child, step: SplitStep::Begin };
+            (command, AdminOutcome::Started)
         }
         AdminCommand::Init { .. } => unreachable!("the admin service handles this command"),
         AdminCommand::Undrain { node } => (state(node, MemberState::Active), AdminOutcome::Done),
@@ -337,7 +319,7 @@ fn to_metadata_command(
             (MetadataCommand::Remove { node: NodeId(node) }, AdminOutcome::Done)
         }
         AdminCommand::Remove { node } => (state(node, MemberState::Leaving), AdminOutcome::Started),
-    }
+    })
 }
 
 /// Returns `true` if the node can be deleted from the member list at once. The node must have no

@@ -31,46 +31,27 @@ const MAX_CONCURRENT_WRITES: usize = 2;
 /// operator.
 pub(super) type WriteResult = watch::Receiver<Option<Result<BackupSnapshot, String>>>;
 
-/// The state on which this node carries out admin requests.
-pub(crate) struct AdminHandler {
-    pub(super) process: Arc<Process>,
-    pub(super) membership: Arc<Membership>,
-    pub(super) replicas: Arc<Replicas>,
-    pub(super) reporter: Arc<NodeReporter>,
-    pub(super) repairer: Arc<BlobRepairer>,
-    pub(super) controller: Arc<ControllerHandle>,
-    pub(super) barrier: Arc<BackupBarrier>,
-    /// The backup snapshots that this node has started, each with its group's applied position.
-    pub(super) snapshots: Mutex<BTreeMap<GroupId, (String, WriteResult)>>,
-    /// Limits the number of backup snapshots that are written at the same time. Snapshots that are
-    /// sent to peers use a separate semaphore, so a backup snapshot never waits for a slow network
-    /// link.
-    pub(super) write_permits: Arc<Semaphore>,
+component! {
+    /// The state on which this node carries out admin requests.
+    pub(crate) struct AdminHandler {
+        pub(super) process: Arc<Process>,
+        pub(super) membership: Arc<Membership>,
+        pub(super) replicas: Arc<Replicas>,
+        pub(super) reporter: Arc<NodeReporter>,
+        pub(super) barrier: Arc<BackupBarrier>,
+        pub(super) repairer: Arc<BlobRepairer>,
+        pub(super) controller: Arc<ControllerHandle>,
+    } state {
+        /// The backup snapshots that this node has started, each with its group's applied position.
+        pub(super) snapshots: Mutex<BTreeMap<GroupId, (String, WriteResult)>>,
+        /// Limits the number of backup snapshots that are written at the same time. Snapshots that
+        /// are sent to peers use a separate semaphore, so a backup snapshot never waits for a slow
+        /// network link.
+        pub(super) write_permits: Arc<Semaphore> = Arc::new(Semaphore::new(MAX_CONCURRENT_WRITES)),
+    }
 }
 
 impl AdminHandler {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        reporter: &Arc<NodeReporter>,
-        barrier: &Arc<BackupBarrier>,
-        repairer: &Arc<BlobRepairer>,
-        controller: &Arc<ControllerHandle>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            reporter: Arc::clone(reporter),
-            repairer: Arc::clone(repairer),
-            controller: Arc::clone(controller),
-            barrier: Arc::clone(barrier),
-            snapshots: Mutex::default(),
-            write_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_WRITES)),
-        })
-    }
-
     /// Returns a Raft group if this node leads it under a valid lease.
     pub(super) fn led_group(&self, group: GroupId) -> Option<Arc<RaftGroup>> {
         self.replicas.group(group).filter(|group| group.leased_term().is_some())

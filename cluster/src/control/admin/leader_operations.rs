@@ -1,7 +1,7 @@
 //! Admin operations that only a Raft leader can carry out. Each operation is sent either to the
 //! leader of the metadata group or to the leaders of all shards.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use futures_util::future::join_all;
 use heliograph_cluster_api::admin::{AdminError, ClockAction, check_plan, plan_id};
@@ -40,7 +40,7 @@ impl Request for Rebalance {
 
     async fn handle(self, admin: &AdminHandler, _: Call) -> Option<()> {
         admin.led_group(METADATA_GROUP)?;
-        admin.controller.rebalance();
+        admin.controller.is_rebalance_requested.store(true, Ordering::Relaxed);
         Some(())
     }
 }
@@ -48,10 +48,8 @@ impl Request for Rebalance {
 /// Asks the leader of the metadata group to start spreading the replicas evenly over the nodes now.
 pub(super) async fn rebalance(client: &AdminClient, deadline: Instant) -> Result<(), AdminError> {
     client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
-    client
-        .call_leader(METADATA_GROUP, Lane::Urgent, Rebalance, deadline)
-        .await
-        .ok_or(AdminError::NoLeader)
+    let response = client.call_leader(METADATA_GROUP, Lane::Urgent, Rebalance, deadline).await;
+    response.map_err(|_| AdminError::NoLeader)
 }
 
 /// Resolves a jump of the wall clock, by confirming or resetting the date by which a shard expires
@@ -92,8 +90,7 @@ pub(super) async fn adjust_clock(
     let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
     let requests = topology.shards().map(|shard| async move {
         let (group, request) = (group_of(shard), AdjustClock { shard, action });
-        let response = client.call_leader(group, Lane::Urgent, request, deadline).await;
-        let is_adjusted = response.ok_or(AdminError::GroupWithoutLeader(group.0))?;
+        let is_adjusted = client.call_leader(group, Lane::Urgent, request, deadline).await?;
         is_adjusted.map(u64::from).ok_or(AdminError::ClocksDisagree)
     });
     join_all(requests).await.into_iter().sum()
@@ -161,7 +158,7 @@ pub(super) async fn accept_blob_loss(
     let requests = topology.shards().map(|shard| async move {
         let (group, request) = (group_of(shard), ListLostBlobs { shard });
         let blobs = client.call_leader(group, Lane::Bulk, request, list_deadline).await;
-        blobs.map(|blobs| (shard.0, blobs)).ok_or(AdminError::GroupWithoutLeader(group.0))
+        blobs.map(|blobs| (shard.0, blobs))
     });
     let mut lost = join_all(requests).await.into_iter().collect::<Result<Vec<_>, _>>()?;
     lost.retain(|(_, blobs)| !blobs.is_empty());
@@ -187,8 +184,7 @@ async fn write_off(
     let (group, mut total) = (group_of(shard), 0);
     for batch in blobs.chunks(MAX_WRITE_OFF_BATCH_SIZE) {
         let request = AcceptBlobLoss { shard, blobs: batch.to_vec() };
-        let response = client.call_leader(group, Lane::Urgent, request, deadline).await;
-        let count = response.ok_or(AdminError::GroupWithoutLeader(group.0))?;
+        let count = client.call_leader(group, Lane::Urgent, request, deadline).await?;
         total += count.ok_or(AdminError::BlobUnavailable(group.0))?;
     }
     Ok(total)

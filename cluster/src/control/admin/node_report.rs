@@ -39,35 +39,19 @@ pub(crate) struct NodeObservation {
     pub(crate) silence: Option<Duration>,
 }
 
-/// Builds the reports of this node.
-pub(crate) struct NodeReporter {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    readiness: Arc<Readiness>,
-    controller: Arc<ControllerHandle>,
+component! {
+    /// Builds the reports of this node.
+    pub(crate) struct NodeReporter {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        pub(super) health: Arc<NodeHealth>,
+        readiness: Arc<Readiness>,
+        controller: Arc<ControllerHandle>,
+    }
 }
 
 impl NodeReporter {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        health: &Arc<NodeHealth>,
-        readiness: &Arc<Readiness>,
-        controller: &Arc<ControllerHandle>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
-            readiness: Arc::clone(readiness),
-            controller: Arc::clone(controller),
-        })
-    }
-
     /// Collects the state of this node and its replicas into a report.
     pub(crate) async fn build_node_report(&self) -> NodeReport {
         let host = &self.process.config.host;
@@ -83,7 +67,8 @@ impl NodeReporter {
         let groups = groups.iter().map(|group| group_report(group, &self.replicas)).collect();
         let low_disk = self.health.disk.is_low_on_space().then_some(LOW_DISK_REASON);
         let not_ready_reason = self.readiness.not_ready_reason().or(low_disk).map(str::to_owned);
-        let progress = self.controller.progress();
+        let progress = *self.controller.progress.lock();
+        let zone_waits = self.controller.zone_waits.lock().clone();
         let corrupt_groups = self.replicas.corrupt.lock().keys().map(|group| group.0).collect();
         let (boot_id, features) = (self.process.boot_id, self.process.config.features);
         NodeReport {
@@ -96,7 +81,7 @@ impl NodeReporter {
             traffic: Some(self.process.traffic.report()),
             groups,
             progress,
-            zone_waits: self.controller.zone_waits(),
+            zone_waits,
             corrupt_groups,
             alarms: self.health.alarms.list(self.membership.local_id().0),
             disk_failed: !self.replicas.is_storage_healthy(),
@@ -141,11 +126,6 @@ impl NodeReporter {
                 && detector.silent_for(*node, now).unwrap_or(default) > timeout
         };
         topology.members.iter().map(|member| member.id).filter(is_silent).collect()
-    }
-
-    /// Returns `true` if this node is low on disk space.
-    pub(super) fn is_low_on_space(&self) -> bool {
-        self.health.disk.is_low_on_space()
     }
 }
 

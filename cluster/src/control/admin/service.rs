@@ -39,6 +39,8 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// transfer, and then collects a report from every node.
 const PEER_STATUS_TIMEOUT: Duration = LEADER_TRANSFER_TIMEOUT.saturating_add(REPORT_TIMEOUT);
 
+type AdminFuture<'a, T> = BoxFuture<'a, Result<T, AdminError>>;
+
 /// Asks a peer to build the status of the whole cluster.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct GetClusterStatus;
@@ -53,38 +55,20 @@ impl Request for GetClusterStatus {
     }
 }
 
-/// The node's implementation of [`ClusterAdmin`].
-pub(crate) struct AdminService {
-    process: Arc<Process>,
-    health: Arc<NodeHealth>,
-    client: Arc<AdminClient>,
-    metadata: Arc<MetadataClient>,
-    blobs: Arc<BlobReader>,
-    salvager: Arc<Salvager>,
-    admission: Arc<Admission>,
+component! {
+    /// The node's implementation of [`ClusterAdmin`].
+    pub(crate) struct AdminService {
+        process: Arc<Process>,
+        health: Arc<NodeHealth>,
+        client: Arc<AdminClient>,
+        admission: Arc<Admission>,
+        metadata: Arc<MetadataClient>,
+        blobs: Arc<BlobReader>,
+        salvager: Arc<Salvager>,
+    }
 }
 
 impl AdminService {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        health: &Arc<NodeHealth>,
-        client: &Arc<AdminClient>,
-        admission: &Arc<Admission>,
-        metadata: &Arc<MetadataClient>,
-        blobs: &Arc<BlobReader>,
-        salvager: &Arc<Salvager>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            process: Arc::clone(process),
-            health: Arc::clone(health),
-            client: Arc::clone(client),
-            metadata: Arc::clone(metadata),
-            blobs: Arc::clone(blobs),
-            salvager: Arc::clone(salvager),
-            admission: Arc::clone(admission),
-        })
-    }
-
     /// Fetches the cluster status from a peer if this node's disk has failed or stalled.
     ///
     /// Without a working disk, this node cannot apply metadata changes. If this node built the
@@ -95,7 +79,7 @@ impl AdminService {
             return None;
         }
         let mut peers = membership.peers().into_iter().map(|(node, _)| node);
-        let peer = peers.find(|node| membership.detector.lock().is_live(*node))?;
+        let peer = peers.find(|node| membership.is_live_peer(*node))?;
         let deadline = deadline.min(Instant::now() + PEER_STATUS_TIMEOUT);
         let request = Encoded::new(&GetClusterStatus);
         let status = request.send(&*membership.network, peer, Lane::Urgent, deadline).await.ok()?;
@@ -135,7 +119,7 @@ fn is_between_leaders(group: &RaftGroupStatus) -> bool {
 }
 
 impl ClusterAdmin for AdminService {
-    fn status(&self, deadline: Instant) -> BoxFuture<'_, Result<ClusterStatus, AdminError>> {
+    fn status(&self, deadline: Instant) -> AdminFuture<'_, ClusterStatus> {
         Box::pin(async move {
             match self.status_from_peer(deadline).await {
                 Some(status) => Ok(status),
@@ -148,11 +132,7 @@ impl ClusterAdmin for AdminService {
         Box::pin(self.admission.next_unaudited())
     }
 
-    fn execute(
-        &self,
-        command: AdminCommand,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<AdminOutcome, AdminError>> {
+    fn execute(&self, command: AdminCommand, deadline: Instant) -> AdminFuture<'_, AdminOutcome> {
         if let AdminCommand::Init { initial } = command {
             return Box::pin(initialize(&self.process, &self.client.membership, initial));
         }
@@ -164,26 +144,19 @@ impl ClusterAdmin for AdminService {
         state: DesiredState,
         dry_run: bool,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<ApplyReport, AdminError>> {
+    ) -> AdminFuture<'_, ApplyReport> {
         Box::pin(desired::apply(&self.client.membership, &self.metadata, state, dry_run, deadline))
     }
 
-    fn rebalance(&self, deadline: Instant) -> BoxFuture<'_, Result<(), AdminError>> {
+    fn rebalance(&self, deadline: Instant) -> AdminFuture<'_, ()> {
         Box::pin(leader_operations::rebalance(&self.client, deadline))
     }
 
-    fn adjust_clock(
-        &self,
-        action: ClockAction,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<u64, AdminError>> {
+    fn adjust_clock(&self, action: ClockAction, deadline: Instant) -> AdminFuture<'_, u64> {
         Box::pin(leader_operations::adjust_clock(&self.client, action, deadline))
     }
 
-    fn pending_issues(
-        &self,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<PendingIssues, AdminError>> {
+    fn pending_issues(&self, deadline: Instant) -> AdminFuture<'_, PendingIssues> {
         Box::pin(dead_letters::pending_issues(&self.client, deadline))
     }
 
@@ -192,7 +165,7 @@ impl ClusterAdmin for AdminService {
         message: Option<DeadLetterId>,
         action: DeadLetterAction,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<u64, AdminError>> {
+    ) -> AdminFuture<'_, u64> {
         Box::pin(dead_letters::resolve(&self.client, message, action, deadline))
     }
 
@@ -200,7 +173,7 @@ impl ClusterAdmin for AdminService {
         &self,
         confirm_plan: Option<String>,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<u64, AdminError>> {
+    ) -> AdminFuture<'_, u64> {
         Box::pin(leader_operations::accept_blob_loss(&self.client, confirm_plan, deadline))
     }
 
@@ -210,7 +183,7 @@ impl ClusterAdmin for AdminService {
         action: SalvageAction,
         confirm_plan: Option<String>,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<SalvageReport, AdminError>> {
+    ) -> AdminFuture<'_, SalvageReport> {
         Box::pin(self.salvager.salvage(node, action, confirm_plan, deadline))
     }
 
@@ -219,14 +192,11 @@ impl ClusterAdmin for AdminService {
         node: NodeNumber,
         part: DivergedPart,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
+    ) -> AdminFuture<'_, Bytes> {
         Box::pin(self.salvager.read(node, part, deadline))
     }
 
-    fn start_backup(
-        &self,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Vec<PendingSnapshot>, AdminError>> {
+    fn start_backup(&self, deadline: Instant) -> AdminFuture<'_, Vec<PendingSnapshot>> {
         Box::pin(backup::start_backup(&self.client, deadline))
     }
 
@@ -234,7 +204,7 @@ impl ClusterAdmin for AdminService {
         &self,
         cut: PendingSnapshot,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<BackupSnapshot, AdminError>> {
+    ) -> AdminFuture<'_, BackupSnapshot> {
         Box::pin(backup::wait_for_snapshot(&self.client, cut, deadline))
     }
 
@@ -243,15 +213,11 @@ impl ClusterAdmin for AdminService {
         snapshot: BackupSnapshot,
         offset: u64,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
+    ) -> AdminFuture<'_, Bytes> {
         Box::pin(backup::read_snapshot_chunk(&self.client, snapshot, offset, deadline))
     }
 
-    fn read_blob_chunk(
-        &self,
-        chunk: BlobChunkRef,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Bytes, AdminError>> {
+    fn read_blob_chunk(&self, chunk: BlobChunkRef, deadline: Instant) -> AdminFuture<'_, Bytes> {
         Box::pin(backup::read_blob_chunk(&self.client, &self.blobs, chunk, deadline))
     }
 }

@@ -62,9 +62,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
     // The cluster metadata lists members in the order in which they joined.
     nodes.sort_by_key(|node| node.id);
     let moves: Vec<_> = groups.iter().filter_map(pending_move).collect();
-    let reports =
-        inputs.observations.values().filter_map(|observation| observation.report.as_ref());
-    let alarms: Vec<_> = reports.flat_map(|report| report.alarms.clone()).collect();
+    let alarms: Vec<_> = responses.values().flat_map(|report| report.alarms.clone()).collect();
     let Zones { zones, links, summary } = zone_status(inputs.topology, &responses, &nodes, &groups);
     let reasons = health_reasons(&responses, &nodes, &groups, &moves, &alarms, &zones, &links);
     ClusterStatus {
@@ -74,7 +72,7 @@ pub(crate) fn build_status(inputs: &StatusInputs<'_>) -> ClusterStatus {
         topology_version: inputs.topology.version,
         reported_by: inputs.local_node.0,
         health: cluster_health(&groups, &reasons),
-        progress: move_progress(inputs, &groups),
+        progress: move_progress(&responses, &groups),
         traffic: total_traffic(responses.values().copied()),
         backlog: groups.iter().filter_map(|group| group.backlog).reduce(Backlog::merge),
         desired: desired_status(inputs.topology, &nodes, &groups, &alarms),
@@ -103,12 +101,8 @@ fn total_traffic<'a>(reports: impl Iterator<Item = &'a NodeReport>) -> Option<Tr
 }
 
 /// Returns the rebalance progress reported by the leader of the metadata group.
-fn move_progress(
-    inputs: &StatusInputs<'_>,
-    groups: &[RaftGroupStatus],
-) -> Option<RebalanceProgress> {
-    let leader = groups.first()?.leader?;
-    inputs.observations.get(&NodeId(leader))?.report.as_ref()?.progress
+fn move_progress(reports: &Reports<'_>, groups: &[RaftGroupStatus]) -> Option<RebalanceProgress> {
+    reports.get(&NodeId(groups.first()?.leader?))?.progress
 }
 
 fn cluster_health(groups: &[RaftGroupStatus], reasons: &[String]) -> ClusterHealth {
@@ -136,14 +130,10 @@ fn group_status(
         replicas.iter().map(status).collect()
     };
     let (target, current) = (replicas(&placement.target), replicas(&placement.voters));
-    let reports: Vec<(NodeId, &GroupReport)> = inputs
-        .observations
-        .iter()
-        .filter_map(|(node, observation)| {
-            let groups = &observation.report.as_ref()?.groups;
-            Some((*node, groups.iter().find(|group| group.group == id)?))
-        })
-        .collect();
+    let reports = responses.iter().filter_map(|(node, report)| {
+        Some((*node, report.groups.iter().find(|group| group.group == id)?))
+    });
+    let reports: Vec<(NodeId, &GroupReport)> = reports.collect();
     let leader =
         reports.iter().filter(|(_, report)| report.is_active_leader).max_by_key(|(_, r)| r.term);
     let learners = leader
@@ -152,13 +142,9 @@ fn group_status(
         replica_lags(report, &report.voters).filter(|lag| lag.replica.node != node.0).collect()
     });
     let is_current = |node: NodeId| current.iter().any(|replica| replica.node == node.0);
-    let is_corrupt = |observation: &NodeObservation| {
-        observation.report.as_ref().is_some_and(|report| report.corrupt_groups.contains(&id))
-    };
-    let corrupt = inputs
-        .observations
+    let corrupt = responses
         .iter()
-        .filter(|(node, observation)| is_current(**node) && is_corrupt(observation));
+        .filter(|(node, report)| is_current(**node) && report.corrupt_groups.contains(&id));
     let unhealthy = voter_health::unhealthy_voters(responses, group, placement).into_iter();
     let unhealthy = unhealthy.map(|(node, problem)| UnhealthyReplica {
         node: node.0,
@@ -178,11 +164,7 @@ fn group_status(
         followers,
         learners,
         commit_index: reports.iter().filter_map(|(_, report)| report.commit_index).max(),
-        live: reports
-            .iter()
-            .filter(|(node, _)| is_current(*node))
-            .map(|(node, _)| node.0)
-            .collect(),
+        live: reports.iter().filter(|it| is_current(it.0)).map(|(node, _)| node.0).collect(),
         corrupt: corrupt.map(|(node, _)| node.0).collect(),
         unhealthy: unhealthy.collect(),
         configured_voters: configured.into(),

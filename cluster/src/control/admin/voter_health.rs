@@ -113,27 +113,22 @@ impl VoterChange<'_> {
     }
 }
 
-/// Checks that a change of voters leaves its group with a healthy majority.
-pub(crate) struct VoterCheck {
-    membership: Arc<Membership>,
-    client: Arc<AdminClient>,
-    /// Groups whose change of voters waits for a healthy majority. The wait is logged once.
-    postponed: Mutex<BTreeSet<GroupId>>,
+component! {
+    /// Checks that a change of voters leaves its group with a healthy majority.
+    pub(crate) struct VoterCheck {
+        membership: Arc<Membership>,
+        client: Arc<AdminClient>,
+    } state {
+        /// Groups whose change of voters waits for a healthy majority. The wait is logged once.
+        postponed: Mutex<BTreeSet<GroupId>>,
+    }
 }
 
 impl VoterCheck {
-    pub(crate) fn new(membership: &Arc<Membership>, client: &Arc<AdminClient>) -> Arc<Self> {
-        Arc::new(Self {
-            membership: Arc::clone(membership),
-            client: Arc::clone(client),
-            postponed: Mutex::default(),
-        })
-    }
-
     /// Returns `true` if `node` is live and may hold a saved copy of a diverged replica. Such a copy
     /// can contain messages that no other node has.
     pub(crate) async fn has_messages_to_salvage(&self, node: NodeId) -> bool {
-        if !self.membership.detector.lock().is_live(node) {
+        if !self.membership.is_live_peer(node) {
             return false;
         }
         let report = self.client.fetch_report(node, Instant::now() + REPORT_TIMEOUT).await;
@@ -145,7 +140,7 @@ impl VoterCheck {
     pub(crate) async fn silent_for_all_peers(&self) -> Option<Vec<NodeId>> {
         let topology = self.membership.topology()?;
         let mut peers = Vec::from_iter(topology.members.iter().map(|member| member.id));
-        peers.retain(|node| self.membership.detector.lock().is_live(*node));
+        peers.retain(|node| self.membership.is_live_peer(*node));
         let deadline = Instant::now() + REPORT_TIMEOUT;
         let reports =
             join_all(peers.iter().map(|node| self.client.fetch_report(*node, deadline))).await;
@@ -165,9 +160,7 @@ impl VoterCheck {
         }
         // Request health reports only from live nodes. Waiting for a node that is known to be down
         // would delay every change that repairs a group.
-        nodes.retain(|node| {
-            *node == self.membership.local_id() || self.membership.detector.lock().is_live(*node)
-        });
+        nodes.retain(|node| self.membership.is_live(*node));
         let deadline = Instant::now() + REPORT_TIMEOUT;
         let responses =
             join_all(nodes.iter().map(|node| self.client.fetch_report(*node, deadline))).await;

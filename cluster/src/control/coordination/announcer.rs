@@ -47,7 +47,7 @@ fn next_announcement(membership: &Membership) -> Option<(String, Announcement)> 
     let own = topology.member(membership.local_id())?;
     // The topology lists the members in the order in which they joined.
     let oldest = topology.members.first().filter(|oldest| oldest.id != own.id)?;
-    if own.state == MemberState::Leaving || membership.detector.lock().is_live(oldest.id) {
+    if own.state == MemberState::Leaving || membership.is_live_peer(oldest.id) {
         return None;
     }
     let first_storage_id = topology.extensions.first_storage_id?;

@@ -83,30 +83,18 @@ impl Request for Probe {
     }
 }
 
-/// Creates a new cluster or joins an existing one. Also requests a re-seed (a new copy from the
-/// leader) for corrupt local replicas.
-pub(crate) struct Bootstrap {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    metadata: Arc<MetadataClient>,
+component! {
+    /// Creates a new cluster or joins an existing one. Also requests a re-seed (a new copy from the
+    /// leader) for corrupt local replicas.
+    pub(crate) struct Bootstrap {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        metadata: Arc<MetadataClient>,
+    }
 }
 
 impl Bootstrap {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        metadata: &Arc<MetadataClient>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            metadata: Arc::clone(metadata),
-        })
-    }
-
     /// Retries until this node is an admitted member of a bootstrapped cluster.
     ///
     /// # Errors
@@ -358,14 +346,6 @@ impl Bootstrap {
         }
     }
 
-    /// Asks the metadata leader which incarnation (generation) of the metadata replica this node
-    /// should run, and starts that replica.
-    async fn rejoin_metadata_group(&self) {
-        if let Err(failure) = self.join().await {
-            self.process.fail(failure);
-        }
-    }
-
     /// Requests a re-seed until the corrupt replica is replaced. A re-seed needs the approval of
     /// the metadata group.
     pub(crate) async fn request_reseed(&self, group: GroupId, incarnation: u32) {
@@ -381,7 +361,8 @@ impl Bootstrap {
             let command = MetadataCommand::Reseed { node, group, incarnation };
             match self.metadata.propose(&command, Instant::now() + PROPOSE_TIMEOUT).await {
                 ProposeResult::Applied(MetadataOutcome::Done) if group == METADATA_GROUP => {
-                    self.rejoin_metadata_group().await;
+                    // The response names the incarnation of the new metadata replica.
+                    self.join().await.unwrap_or_else(|failure| self.process.fail(failure));
                 }
                 ProposeResult::Applied(MetadataOutcome::WouldLoseMajority(_)) => tracing::error!(
                     group = group.0,

@@ -32,29 +32,17 @@ use crate::{
 /// measurement, so a longer interval would limit the throughput of a small disk.
 const MEASUREMENT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Reacts to a failed or full disk.
-pub(crate) struct FailSafe {
-    process: Arc<Process>,
-    replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    heartbeats: Arc<Heartbeats>,
+component! {
+    /// Reacts to a failed or full disk.
+    pub(crate) struct FailSafe {
+        process: Arc<Process>,
+        replicas: Arc<Replicas>,
+        health: Arc<NodeHealth>,
+        heartbeats: Arc<Heartbeats>,
+    }
 }
 
 impl FailSafe {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        replicas: &Arc<Replicas>,
-        health: &Arc<NodeHealth>,
-        heartbeats: &Arc<Heartbeats>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            process: Arc::clone(process),
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
-            heartbeats: Arc::clone(heartbeats),
-        })
-    }
-
     /// Returns `true` if a store has failed. The first failure stops all local replicas.
     pub(crate) fn check_stores(&self) -> bool {
         let Some(reason) = self.replicas.stores.failure() else { return false };
@@ -155,13 +143,11 @@ impl FailSafe {
     fn needs_full_disk(&self, membership: &Membership, group: &RaftGroup) -> bool {
         let (mut voters, mut low, mut usable) = (0, 0, 0);
         for node in group.raft.voter_ids().map(node_of) {
-            let (is_low, is_live) = match node == membership.local_id() {
-                true => (self.health.disk.is_low_on_space(), true),
-                false => (
-                    membership.peer_table.is_low_on_space(node),
-                    membership.detector.lock().is_live(node),
-                ),
+            let is_low = match node == membership.local_id() {
+                true => self.health.disk.is_low_on_space(),
+                false => membership.peer_table.is_low_on_space(node),
             };
+            let is_live = membership.is_live(node);
             voters += 1;
             low += usize::from(is_live && is_low);
             usable += usize::from(is_live && !is_low);

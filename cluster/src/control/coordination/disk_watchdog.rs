@@ -39,26 +39,16 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(1500);
 const STALL_ALARM_DETAIL: &str = "A disk sync has not returned for 5 s. The node leads no groups and does \
     not count toward any majority until the disk responds. Check the volume and the kernel log.";
 
-/// Takes the node out of its Raft groups while its disk is stalled.
-pub(crate) struct DiskWatchdog {
-    replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    heartbeats: Arc<Heartbeats>,
+component! {
+    /// Takes the node out of its Raft groups while its disk is stalled.
+    pub(crate) struct DiskWatchdog {
+        replicas: Arc<Replicas>,
+        health: Arc<NodeHealth>,
+        heartbeats: Arc<Heartbeats>,
+    }
 }
 
 impl DiskWatchdog {
-    pub(crate) fn new(
-        replicas: &Arc<Replicas>,
-        health: &Arc<NodeHealth>,
-        heartbeats: &Arc<Heartbeats>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
-            heartbeats: Arc::clone(heartbeats),
-        })
-    }
-
     /// Watches the disk until the node stops.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {

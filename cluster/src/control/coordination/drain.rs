@@ -176,7 +176,7 @@ impl Elections {
         }
         let membership = &self.membership;
         let is_acceptable = |node: &NodeId| {
-            let is_live = membership.detector.lock().is_live(*node);
+            let is_live = membership.is_live_peer(*node);
             is_live
                 && !membership.peer_table.is_shutting_down(*node)
                 && (membership.is_shutting_down() || membership.is_staying(*node))

@@ -50,32 +50,20 @@ pub(super) struct LeaderTransfer {
     pub(super) started_at: Instant,
 }
 
-/// Campaigns for leaderless groups and transfers leaderships.
-pub(crate) struct Elections {
-    process: Arc<Process>,
-    pub(super) membership: Arc<Membership>,
-    pub(super) replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    /// Leadership transfers that this node has started.
-    pub(super) transfers: Mutex<BTreeMap<GroupId, LeaderTransfer>>,
+component! {
+    /// Campaigns for leaderless groups and transfers leaderships.
+    pub(crate) struct Elections {
+        process: Arc<Process>,
+        pub(super) membership: Arc<Membership>,
+        pub(super) replicas: Arc<Replicas>,
+        health: Arc<NodeHealth>,
+    } state {
+        /// Leadership transfers that this node has started.
+        pub(super) transfers: Mutex<BTreeMap<GroupId, LeaderTransfer>>,
+    }
 }
 
 impl Elections {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        health: &Arc<NodeHealth>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
-            transfers: Mutex::default(),
-        })
-    }
-
     fn delays(&self) -> ElectionDelays {
         ElectionDelays { round_trip: self.membership.round_trip.get() }
     }
@@ -105,7 +93,7 @@ impl Elections {
             let leader = group.current_leadership().leader;
             let has_leader = leader.is_some_and(|leader| leader != dead);
             let is_stopping = group.is_stopped() || self.process.stopping.is_cancelled();
-            if has_leader || is_stopping || self.membership.detector.lock().is_live(dead) {
+            if has_leader || is_stopping || self.membership.is_live_peer(dead) {
                 return;
             }
             ::metrics::counter!(metrics::ELECTIONS_TOTAL).increment(1);
@@ -228,7 +216,7 @@ impl Elections {
             if node == self.membership.local_id() {
                 return Some(rank);
             }
-            if self.membership.detector.lock().is_live(node) {
+            if self.membership.is_live_peer(node) {
                 rank += 1;
             }
         }
@@ -304,7 +292,7 @@ impl Elections {
         let leadership = group.current_leadership();
         if leadership.role != RaftRole::Leader
             || transferee == self.membership.local_id()
-            || !self.membership.detector.lock().is_live(transferee)
+            || !self.membership.is_live_peer(transferee)
         {
             return;
         }
@@ -324,7 +312,7 @@ impl Elections {
         }
         let mut voters = placement.target_nodes();
         voters.extend(group.raft.voter_ids().map(node_of));
-        voters.retain(|node| self.membership.detector.lock().is_live(*node));
+        voters.retain(|node| self.membership.is_live_peer(*node));
         voters.sort_by_key(|node| !self.membership.can_lead(*node));
         if let Some(transferee) = voters.into_iter().find(|node| self.is_caught_up(group, *node)) {
             self.transfer_if_ready(group, transferee).await;
@@ -365,10 +353,8 @@ impl Elections {
                 }
             }
             let voters = group.raft.voter_ids().map(node_of);
-            let mut candidates: Vec<NodeId> = {
-                let detector = self.membership.detector.lock();
-                voters.filter(|node| detector.is_live(*node)).collect()
-            };
+            let mut candidates =
+                Vec::from_iter(voters.filter(|node| self.membership.is_live_peer(*node)));
             // Prefer nodes that are not draining.
             candidates.sort_by_key(|node| self.membership.peer_table.is_draining(*node));
             if candidates.contains(&in_flight.transferee)

@@ -26,35 +26,19 @@ use crate::{
     telemetry::metrics,
 };
 
-/// Sends this node's heartbeats and handles those of its peers.
-pub(crate) struct Heartbeats {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    readiness: Arc<Readiness>,
-    elections: Arc<Elections>,
+component! {
+    /// Sends this node's heartbeats and handles those of its peers.
+    pub(crate) struct Heartbeats {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        health: Arc<NodeHealth>,
+        readiness: Arc<Readiness>,
+        elections: Arc<Elections>,
+    }
 }
 
 impl Heartbeats {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        health: &Arc<NodeHealth>,
-        readiness: &Arc<Readiness>,
-        elections: &Arc<Elections>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
-            readiness: Arc::clone(readiness),
-            elections: Arc::clone(elections),
-        })
-    }
-
     /// Sends a heartbeat to all peers. It lists the shards that this node leads and the nodes that
     /// it suspects of having failed.
     pub(crate) fn send(&self) {

@@ -124,17 +124,15 @@ impl Request for Join {
     }
 }
 
-/// Finds the metadata leader and sends it requests.
-pub(crate) struct MetadataClient {
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
+component! {
+    /// Finds the metadata leader and sends it requests.
+    pub(crate) struct MetadataClient {
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+    }
 }
 
 impl MetadataClient {
-    pub(crate) fn new(membership: &Arc<Membership>, replicas: &Arc<Replicas>) -> Arc<Self> {
-        Arc::new(Self { membership: Arc::clone(membership), replicas: Arc::clone(replicas) })
-    }
-
     /// Sends `command` to the metadata leader. Retries may apply the command more than once.
     pub(crate) async fn propose(
         &self,
@@ -193,7 +191,7 @@ impl MetadataClient {
                 rpc::report_protocol_error(ProposeMetadata::NAME, "unexpected command outcome");
                 Err(MetadataError::Unknown)
             }
-            Err(ProposeError::NotLeader { .. }) => {
+            Err(ProposeError::NotLeader) => {
                 Err(MetadataError::NotLeader(metadata.current_leadership().leader))
             }
             Err(_) => Err(MetadataError::Unknown),

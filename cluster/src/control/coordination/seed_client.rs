@@ -54,32 +54,21 @@ const SETTLE_DELAY: Duration = Duration::from_secs(10);
 /// single node except the metadata leader.
 const ERASE_CONFIRMATIONS: usize = 2;
 
-/// The task that contacts the seeds.
-pub(crate) struct SeedClient {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    rng: SmallRng,
-    /// The address that gave the last decision. It is asked first, but only by a node without a
-    /// topology. A member must not depend on one node, which may be outdated or may lie.
-    preferred: Option<String>,
+component! {
+    /// The task that contacts the seeds.
+    pub(crate) struct SeedClient {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+    } state {
+        rng: SmallRng = SmallRng::seed_from_u64(process.env.random_u64()),
+        /// The address that gave the last decision. It is asked first, but only by a node without a
+        /// topology. A member must not depend on one node, which may be outdated or may lie.
+        preferred: Option<String>,
+    }
 }
 
 impl SeedClient {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-    ) -> Self {
-        Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            rng: SmallRng::seed_from_u64(process.env.random_u64()),
-            preferred: None,
-        }
-    }
-
     /// Contacts the seeds whenever this node is out of touch with the cluster. Never returns.
     pub(crate) async fn run(self) {
         let (process, membership) = (Arc::clone(&self.process), Arc::clone(&self.membership));
@@ -121,7 +110,7 @@ impl SeedClient {
         else {
             return false;
         };
-        let is_live = |node| node == local || membership.detector.lock().is_live(node);
+        let is_live = |node| membership.is_live(node);
         let newest = membership.peer_metadata_versions.lock().values().copied().max();
         topology.member(local).is_some_and(|it| it.admitted && it.state != MemberState::Leaving)
             && !membership.is_refused()

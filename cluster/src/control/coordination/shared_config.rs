@@ -46,7 +46,7 @@ impl ConfigDifferences {
     /// Asks the live peers that have started since the last call. A process never changes its values.
     pub(crate) async fn update(&mut self, process: &Process, membership: &Membership) {
         let mut peers = membership.peer_table.boot_ids();
-        peers.retain(|node, _| membership.detector.lock().is_live(*node));
+        peers.retain(|node, _| membership.is_live_peer(*node));
         self.0.retain(|node, (boot_id, _)| peers.get(node) == Some(boot_id));
         peers.retain(|node, _| !self.0.contains_key(node));
         let own = &process.config.shared_hashes;

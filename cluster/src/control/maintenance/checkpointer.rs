@@ -64,28 +64,19 @@ impl GroupProgress {
     }
 }
 
-/// The task that writes checkpoints (applied changes saved to the state store) and Raft snapshots.
-pub(crate) struct Checkpointer {
-    process: Arc<Process>,
-    replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    progress: BTreeMap<(GroupId, u32), GroupProgress>,
+component! {
+    /// The task that writes checkpoints (applied changes saved to the state store) and Raft
+    /// snapshots.
+    pub(crate) struct Checkpointer {
+        process: Arc<Process>,
+        replicas: Arc<Replicas>,
+        health: Arc<NodeHealth>,
+    } state {
+        progress: BTreeMap<(GroupId, u32), GroupProgress>,
+    }
 }
 
 impl Checkpointer {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        replicas: &Arc<Replicas>,
-        health: &Arc<NodeHealth>,
-    ) -> Self {
-        Self {
-            process: Arc::clone(process),
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
-            progress: BTreeMap::new(),
-        }
-    }
-
     /// Writes checkpoints and snapshots when they are due. Never returns.
     pub(crate) async fn run(mut self) {
         // Count the interval from the start of a tick, so that slow checkpoints run back to back.

@@ -15,10 +15,7 @@ use heliograph_storage::{Error, GroupId, Keyring, RetirementProgress};
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    health::{
-        NodeHealth,
-        disk_space::{DiskSpace, WriteKind},
-    },
+    health::disk_space::{DiskSpace, WriteKind},
     process::Process,
     replication::{membership::Membership, raft::RaftGroup, replicas::Replicas},
     runtime::{spawn_blocking, spawn_blocking_timed},
@@ -53,16 +50,19 @@ const THROTTLE_FACTOR: u32 = 3;
 /// Minimum delay between two steps of retiring old storage keys, so that other tasks can run.
 const MIN_STEP_DELAY: Duration = Duration::from_millis(1);
 
-/// The task that rotates and retires storage keys.
-pub(crate) struct KeyRotator {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    space: Arc<DiskSpace>,
-    keys: Keyring,
-    started_at: Instant,
-    epoch: EpochAge,
-    retirement: Option<KeyRetirement>,
+component! {
+    /// The task that rotates and retires storage keys.
+    pub(crate) struct KeyRotator {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        space: Arc<DiskSpace>,
+    } state {
+        keys: Keyring = replicas.stores.keys.clone(),
+        started_at: Instant = Instant::now(),
+        epoch: EpochAge = EpochAge::at_start(&keys, process.env.clock.wall_ms()),
+        retirement: Option<KeyRetirement>,
+    }
 }
 
 /// The age of the current storage key. The age at process start comes from the wall clock, and the
@@ -72,32 +72,17 @@ struct EpochAge {
     initial_age: Duration,
 }
 
-impl KeyRotator {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        health: &NodeHealth,
-    ) -> Self {
-        let keys = replicas.stores.keys.clone();
-        let (since, now_ms) = (Instant::now(), process.env.clock.wall_ms());
+impl EpochAge {
+    fn at_start(keys: &Keyring, now_ms: u64) -> Self {
         let epoch_start_ms = keys.status().map_or(now_ms, |status| status.epoch_start_ms);
         // If the wall clock was set back, the storage key's age starts at 0. The key is then
         // rotated later than planned, but it is still rotated.
         let initial_age = Duration::from_millis(now_ms.saturating_sub(epoch_start_ms));
-        let epoch = EpochAge { since, initial_age };
-        Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            space: Arc::clone(&health.disk.space),
-            keys,
-            started_at: since,
-            epoch,
-            retirement: None,
-        }
+        Self { since: Instant::now(), initial_age }
     }
+}
 
+impl KeyRotator {
     /// Rotates the storage key whenever it is due. Never returns.
     pub(crate) async fn run(mut self) {
         sleep(MIN_TICK_INTERVAL).await;

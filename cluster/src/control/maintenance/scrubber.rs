@@ -55,42 +55,24 @@ enum ScrubTask {
     Blobs(GroupId, BlobId, u32),
 }
 
-/// The task that reads this node's stored data to detect corruption.
-pub(crate) struct Scrubber {
-    process: Arc<Process>,
-    replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    blobs: Arc<LocalBlobs>,
-    fail_safe: Arc<FailSafe>,
-    /// The parts of the stored data that the scrubber must still verify in its current pass. Empty
-    /// between two passes.
-    tasks: VecDeque<ScrubTask>,
-    next_pass: Instant,
-    last_pass_end: Instant,
+component! {
+    /// The task that reads this node's stored data to detect corruption.
+    pub(crate) struct Scrubber {
+        process: Arc<Process>,
+        replicas: Arc<Replicas>,
+        health: Arc<NodeHealth>,
+        blobs: Arc<LocalBlobs>,
+        fail_safe: Arc<FailSafe>,
+    } state {
+        /// The parts of the stored data that the scrubber must still verify in its current pass.
+        /// Empty between two passes.
+        tasks: VecDeque<ScrubTask>,
+        last_pass_end: Instant = Instant::now(),
+        next_pass: Instant = last_pass_end + process.config.scrub.interval.min(FIRST_PASS_DELAY),
+    }
 }
 
 impl Scrubber {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        replicas: &Arc<Replicas>,
-        health: &Arc<NodeHealth>,
-        blobs: &Arc<LocalBlobs>,
-        fail_safe: &Arc<FailSafe>,
-    ) -> Self {
-        let now = Instant::now();
-        let next_pass = now + process.config.scrub.interval.min(FIRST_PASS_DELAY);
-        Self {
-            process: Arc::clone(process),
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
-            blobs: Arc::clone(blobs),
-            fail_safe: Arc::clone(fail_safe),
-            tasks: VecDeque::new(),
-            next_pass,
-            last_pass_end: now,
-        }
-    }
-
     /// Verifies the stored data in small steps. Never returns.
     pub(crate) async fn run(mut self) {
         sleep(TICK_INTERVAL).await;

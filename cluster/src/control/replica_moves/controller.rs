@@ -9,7 +9,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -52,17 +52,22 @@ const STABILIZATION_DELAY: Duration = Duration::from_secs(10);
 /// timeout, the controller plans again on its next run.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The task that decides which nodes should hold each group's replicas.
-pub(crate) struct Controller {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    controller: Arc<ControllerHandle>,
-    voter_check: Arc<VoterCheck>,
-    /// Start time of the controller. Nodes that never sent a heartbeat count as silent since then.
-    started_at: Instant,
-    zone_outages: ZoneOutages,
-    leader_state: Option<LeaderState>,
+component! {
+    /// The task that decides which nodes should hold each group's replicas.
+    pub(crate) struct Controller {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        controller: Arc<ControllerHandle>,
+        voter_check: Arc<VoterCheck>,
+    } state {
+        /// Start time of the controller. Nodes that never sent a heartbeat count as silent since
+        /// then.
+        started_at: Instant = Instant::now(),
+        zone_outages: ZoneOutages =
+            ZoneOutages::new(process.config.replace_after, process.config.replace_zone_after),
+        leader_state: Option<LeaderState>,
+    }
 }
 
 /// The state that the placement controller keeps only while this node leads the metadata group.
@@ -85,28 +90,6 @@ struct LeaderState {
 }
 
 impl Controller {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        controller: &Arc<ControllerHandle>,
-        voter_check: &Arc<VoterCheck>,
-    ) -> Self {
-        Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            controller: Arc::clone(controller),
-            voter_check: Arc::clone(voter_check),
-            started_at: Instant::now(),
-            zone_outages: ZoneOutages::new(
-                process.config.replace_after,
-                process.config.replace_zone_after,
-            ),
-            leader_state: None,
-        }
-    }
-
     /// Periodically checks whether any replicas should move. Never returns.
     pub(crate) async fn run(mut self) {
         sleep(TICK_INTERVAL).await;
@@ -125,7 +108,7 @@ impl Controller {
         let (Some(metadata), Some(term), Some((liveness, topology))) = (metadata, term, observed)
         else {
             self.leader_state = None;
-            self.controller.publish(None);
+            *self.controller.progress.lock() = None;
             ::metrics::gauge!(metrics::GROUPS_MOVING).set(0.0);
             ::metrics::gauge!(metrics::NODES_LOST).set(0.0);
             desired_state::publish_metrics(None);
@@ -143,7 +126,8 @@ impl Controller {
             self.leader_state = Some(LeaderState::new(term, now));
         }
         let Some(leader_state) = &mut self.leader_state else { return };
-        leader_state.rebalance_requested |= self.controller.take_rebalance_request();
+        leader_state.rebalance_requested |=
+            self.controller.is_rebalance_requested.swap(false, Ordering::Relaxed);
         leader_state.update(&view, now);
         let decommissioner = &mut leader_state.decommissioner;
         if decommissioner.run_once(&metadata, &self.voter_check, &topology, &view).await {
@@ -187,7 +171,7 @@ impl Controller {
         let liveness = liveness.collect();
         drop(detector);
         self.zone_outages.update(topology, &liveness, uptime);
-        self.controller.publish_zone_waits(self.zone_outages.waits());
+        self.controller.zone_waits.lock().clone_from(self.zone_outages.waits());
         liveness
     }
 
@@ -272,7 +256,7 @@ impl LeaderState {
         if progress.is_idle() {
             self.completed = 0;
         }
-        handle.publish(Some(progress));
+        *handle.progress.lock() = Some(progress);
     }
 }
 
@@ -418,19 +402,19 @@ mod tests {
         let now = Instant::now();
         let handle = ControllerHandle::default();
         let mut leader_state = LeaderState::new(1, now);
-        assert_eq!(handle.progress(), None);
+        assert_eq!(*handle.progress.lock(), None);
         leader_state.update(&view(PlacementStatus::Available, &[]), now);
         leader_state.publish(&handle, 1, 3);
-        let progress = handle.progress().unwrap();
+        let progress = handle.progress.lock().unwrap();
         assert_eq!((progress.in_progress, progress.done, progress.remaining), (1, 0, 2));
         leader_state.update(&view(PlacementStatus::Available, &[1]), now);
         leader_state.publish(&handle, 0, 2);
         leader_state.update(&view(PlacementStatus::Available, &[]), now);
         leader_state.publish(&handle, 0, 2);
-        let progress = handle.progress().unwrap();
+        let progress = handle.progress.lock().unwrap();
         assert_eq!((progress.in_progress, progress.done, progress.remaining), (0, 1, 2));
         leader_state.publish(&handle, 0, 0);
-        assert!(handle.progress().unwrap().is_idle());
+        assert!(handle.progress.lock().unwrap().is_idle());
         assert_eq!(leader_state.completed, 0);
     }
 }

@@ -61,44 +61,27 @@ const REPLAY_DIVISOR: u64 = 8;
 /// Maximum time that a new replica waits for a new snapshot. It suffices for the largest shard.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The task that changes the Raft membership of the groups that this node leads.
-pub(crate) struct Reconciler {
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    reverted: Arc<RevertedReplicas>,
-    metadata: Arc<MetadataClient>,
-    executor: Arc<StepExecutor>,
-    /// Groups with a membership change in progress.
-    in_flight: Arc<Mutex<BTreeSet<GroupId>>>,
-    /// Replicas for which a re-seed has been requested, by group and Raft id.
-    reseed_requested: Arc<Mutex<BTreeSet<(GroupId, u64)>>>,
-    /// Groups that write a snapshot for a new replica, with the old snapshot's index and the start.
-    snapshot_requests: BTreeMap<GroupId, (u64, Instant)>,
-    tasks: Supervisor,
+component! {
+    /// The task that changes the Raft membership of the groups that this node leads.
+    pub(crate) struct Reconciler {
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        reverted: Arc<RevertedReplicas>,
+        metadata: Arc<MetadataClient>,
+        executor: Arc<StepExecutor>,
+        tasks: Supervisor,
+    } state {
+        /// Groups with a membership change in progress.
+        in_flight: Arc<Mutex<BTreeSet<GroupId>>>,
+        /// Replicas for which a re-seed has been requested, by group and Raft id.
+        reseed_requested: Arc<Mutex<BTreeSet<(GroupId, u64)>>>,
+        /// Groups that write a snapshot for a new replica, with the old snapshot's index and the
+        /// start.
+        snapshot_requests: BTreeMap<GroupId, (u64, Instant)>,
+    }
 }
 
 impl Reconciler {
-    pub(crate) fn new(
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        reverted: &Arc<RevertedReplicas>,
-        metadata: &Arc<MetadataClient>,
-        executor: &Arc<StepExecutor>,
-        tasks: &Supervisor,
-    ) -> Self {
-        Self {
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            reverted: Arc::clone(reverted),
-            metadata: Arc::clone(metadata),
-            executor: Arc::clone(executor),
-            in_flight: Arc::default(),
-            reseed_requested: Arc::default(),
-            snapshot_requests: BTreeMap::new(),
-            tasks: tasks.clone(),
-        }
-    }
-
     /// Periodically starts the next membership change of each group. Never returns.
     pub(crate) async fn run(mut self) {
         sleep(TICK_INTERVAL).await;
@@ -228,29 +211,17 @@ impl Reconciler {
     }
 }
 
-/// Carries out one step of a membership change, after checking that it is safe.
-pub(crate) struct StepExecutor {
-    metadata: Arc<MetadataClient>,
-    voter_check: Arc<VoterCheck>,
-    blob_server: Arc<BlobServer>,
-    elections: Arc<Elections>,
+component! {
+    /// Carries out one step of a membership change, after checking that it is safe.
+    pub(crate) struct StepExecutor {
+        metadata: Arc<MetadataClient>,
+        voter_check: Arc<VoterCheck>,
+        blob_server: Arc<BlobServer>,
+        elections: Arc<Elections>,
+    }
 }
 
 impl StepExecutor {
-    pub(crate) fn new(
-        metadata: &Arc<MetadataClient>,
-        voter_check: &Arc<VoterCheck>,
-        blob_server: &Arc<BlobServer>,
-        elections: &Arc<Elections>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            metadata: Arc::clone(metadata),
-            voter_check: Arc::clone(voter_check),
-            blob_server: Arc::clone(blob_server),
-            elections: Arc::clone(elections),
-        })
-    }
-
     /// Carries out one step of a Raft membership change. Returns `true` if the next step can be
     /// planned immediately.
     ///

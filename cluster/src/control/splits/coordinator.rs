@@ -57,43 +57,25 @@ const CANCEL_BACKOFF: Duration = Duration::from_secs(30);
 /// Maximum number of rows that one cleanup command deletes. This keeps applying it under 10 ms.
 const CLEANUP_BATCH_ROWS: u32 = 1024;
 
-/// The task that splits the shards that this node leads.
-pub(crate) struct SplitCoordinator {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    metadata: Arc<MetadataClient>,
-    forker: Arc<Forker>,
-    blob_server: Arc<BlobServer>,
-    watches: BTreeMap<ShardId, ShardWatch>,
-    /// The split that this node is coordinating, and the time since which it is in that state.
-    current: Option<(PendingSplit, Instant)>,
-    /// The earliest time for the next automatic split.
-    next_split_at: Instant,
+component! {
+    /// The task that splits the shards that this node leads.
+    pub(crate) struct SplitCoordinator {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        metadata: Arc<MetadataClient>,
+        forker: Arc<Forker>,
+        blob_server: Arc<BlobServer>,
+    } state {
+        watches: BTreeMap<ShardId, ShardWatch>,
+        /// The split that this node is coordinating, and the time since which it is in that state.
+        current: Option<(PendingSplit, Instant)>,
+        /// The earliest time for the next automatic split.
+        next_split_at: Instant = Instant::now(),
+    }
 }
 
 impl SplitCoordinator {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        metadata: &Arc<MetadataClient>,
-        forker: &Arc<Forker>,
-        blob_server: &Arc<BlobServer>,
-    ) -> Self {
-        Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            metadata: Arc::clone(metadata),
-            forker: Arc::clone(forker),
-            blob_server: Arc::clone(blob_server),
-            watches: BTreeMap::new(),
-            current: None,
-            next_split_at: Instant::now(),
-        }
-    }
-
     /// Runs the coordinator. Never returns.
     pub(crate) async fn run(mut self) {
         let mut changes = self.membership.topology.subscribe();

@@ -69,7 +69,7 @@ pub(crate) trait StateOpener: Send + Sync + 'static {
         &self,
         shard: ShardId,
         incarnation: u32,
-    ) -> BoxFuture<'_, Result<Arc<ReplicaState>, io::Error>>;
+    ) -> BoxFuture<'_, io::Result<Arc<ReplicaState>>>;
 }
 
 /// A copy of a parent replica that is not running Raft yet.
@@ -124,37 +124,22 @@ impl Request for GetForkProgress {
     }
 }
 
-/// Prepares and completes the forks of this node's replicas.
-pub(crate) struct Forker {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    opener: Arc<dyn StateOpener>,
-    slots: Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<Option<Fork>>>>>,
-    /// The split whose fork has caught up with its parent.
-    prepared: Mutex<Option<GetForkProgress>>,
+component! {
+    /// Prepares and completes the forks of this node's replicas.
+    pub(crate) struct Forker {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        health: Arc<NodeHealth>,
+        opener: Arc<dyn StateOpener>,
+    } state {
+        slots: Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<Option<Fork>>>>>,
+        /// The split whose fork has caught up with its parent.
+        prepared: Mutex<Option<GetForkProgress>>,
+    }
 }
 
 impl Forker {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        health: &Arc<NodeHealth>,
-        opener: Arc<dyn StateOpener>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
-            opener,
-            slots: Mutex::default(),
-            prepared: Mutex::default(),
-        })
-    }
-
     /// Locks the slot of `group`, or returns `None` while a fork for that group is being written.
     pub(crate) fn try_lock(&self, group: GroupId) -> Option<ForkSlot> {
         self.slot(group).try_lock_owned().ok().map(ForkSlot)
@@ -227,7 +212,7 @@ impl Forker {
 
     /// Creates the fork for `split` if necessary, and makes it catch up with the parent. Returns
     /// `true` if the fork is prepared.
-    async fn prepare(&self, topology: &Topology, split: PendingSplit) -> Result<bool, io::Error> {
+    async fn prepare(&self, topology: &Topology, split: PendingSplit) -> io::Result<bool> {
         let Some(parent) = self.replicas.group(group_of(split.parent)) else { return Ok(false) };
         let parent = &parent.state;
         let mut slot = self.slot(group_of(split.child)).lock_owned().await;
@@ -292,11 +277,7 @@ impl Forker {
 
     /// Copies the parent's current state to the group of `child`. Returns `None` if the parent is
     /// about to be replaced by a received snapshot.
-    async fn copy(
-        &self,
-        parent: &Arc<ReplicaState>,
-        child: ShardId,
-    ) -> Result<Option<Fork>, io::Error> {
+    async fn copy(&self, parent: &Arc<ReplicaState>, child: ShardId) -> io::Result<Option<Fork>> {
         let group = group_of(child);
         self.replicas.drop_group(group).await.map_err(io::Error::other)?;
         let Some((meta, snapshot)) = parent.try_write_snapshot().await? else { return Ok(None) };
@@ -320,7 +301,7 @@ impl Forker {
         &self,
         parent: &Arc<ReplicaState>,
         child: ShardId,
-    ) -> Result<Option<Fork>, io::Error> {
+    ) -> io::Result<Option<Fork>> {
         while !parent.has_uninstalled_snapshot()? {
             // Delete the data of an earlier attempt, whose space this attempt may need.
             self.replicas.drop_group(group_of(child)).await.map_err(io::Error::other)?;
@@ -337,7 +318,7 @@ impl Forker {
     }
 
     /// Links the files of the blobs that the fork references into the fork's group.
-    async fn link_blobs(&self, fork: &mut Fork, parent: &ReplicaState) -> Result<(), io::Error> {
+    async fn link_blobs(&self, fork: &mut Fork, parent: &ReplicaState) -> io::Result<()> {
         // A blob id starts with the deadline by which the blob must be committed.
         let mut from = std::mem::replace(&mut fork.link_from, blob_id(fork.state.time_ms(), 0));
         let (source, target) = (parent.store().group(), fork.state.store().group());
@@ -361,7 +342,7 @@ impl Forker {
         parent: &Arc<ReplicaState>,
         split: &Split,
         index: u64,
-    ) -> Result<(), io::Error> {
+    ) -> io::Result<()> {
         let mut slot = self.slot(group_of(split.child)).lock_owned().await;
         if self.has_replica(split.child) {
             return Ok(());
@@ -418,7 +399,7 @@ impl SplitHook<ReplicaState> for Forker {
         parent: &'a Arc<ReplicaState>,
         split: &'a Split,
         index: u64,
-    ) -> BoxFuture<'a, Result<(), io::Error>> {
+    ) -> BoxFuture<'a, io::Result<()>> {
         Box::pin(async move {
             let stopping = &self.process.stopping;
             match stopping.run_until_cancelled(self.complete(parent, split, index)).await {
@@ -440,7 +421,7 @@ impl Fork {
     }
 
     /// Copies and applies the parent's log entries up to and including `index`.
-    async fn follow(&mut self, parent: &ReplicaState, index: u64) -> Result<(), io::Error> {
+    async fn follow(&mut self, parent: &ReplicaState, index: u64) -> io::Result<()> {
         while self.state.applied().index() < index {
             if self.state.store().memtable_bytes() > MAX_MEMTABLE_BYTES {
                 self.state.checkpoint().await.map_err(io::Error::other)?;

@@ -93,12 +93,15 @@ impl ConfirmCall {
 /// A recipient's mailbox, and a keyed hash of the sender's device id.
 type Pair = (MailboxKey, u64);
 
-/// Sends signals, one at a time for each pair of sender and recipient.
-pub(crate) struct CallSignals {
-    router: Arc<ShardRouter>,
-    tasks: Supervisor,
-    /// A fair lock for each pair that has a signal in flight.
-    locks: Mutex<BTreeMap<Pair, Arc<tokio::sync::Mutex<()>>>>,
+component! {
+    /// Sends signals, one at a time for each pair of sender and recipient.
+    pub(crate) struct CallSignals {
+        router: Arc<ShardRouter>,
+        tasks: Supervisor,
+    } state {
+        /// A fair lock for each pair that has a signal in flight.
+        locks: Mutex<BTreeMap<Pair, Arc<tokio::sync::Mutex<()>>>>,
+    }
 }
 
 /// A signal's use of its pair's lock. The last signal of a pair removes the lock from the table.
@@ -119,10 +122,6 @@ impl Drop for LockUse<'_> {
 }
 
 impl CallSignals {
-    pub(crate) fn new(router: &Arc<ShardRouter>, tasks: &Supervisor) -> Self {
-        Self { router: Arc::clone(router), tasks: tasks.clone(), locks: Mutex::default() }
-    }
-
     /// Implements [`heliograph_cluster_api::Messaging::send_call_signal`].
     pub(crate) async fn send(
         &self,

@@ -242,7 +242,7 @@ async fn remove_approvals(
 }
 
 /// Returns the hash slots that belong to the shard, starting at slot `from`.
-fn slots(leader: &Leader, shard: ShardId, from: Slot) -> Result<Vec<Slot>, LeaderError> {
+fn slots(leader: &Leader, shard: ShardId, from: Slot) -> LeaderResult<Vec<Slot>> {
     let topology = leader.shards.topology().ok_or(LeaderError::NotReady)?;
     let slots = (from.0..SLOT_COUNT).map(Slot);
     Ok(slots.filter(|slot| topology.shard_of(*slot) == shard).collect())
@@ -253,7 +253,7 @@ fn device_info(
     shard: &ShardHandle,
     mailbox: &MailboxKey,
     row: DeviceRow,
-) -> Result<DeviceInfo, LeaderError> {
+) -> LeaderResult<DeviceInfo> {
     let counts = shard.read(|rows| queries::mailbox_counts(rows, mailbox));
     let counts = counts.map_err(storage_error)?;
     let is_push_enabled =
@@ -293,7 +293,7 @@ pub(super) async fn purge(
     mailboxes: &[MailboxKey],
     selection: Purge<'_>,
     deadline: Instant,
-) -> Result<u32, LeaderError> {
+) -> LeaderResult<u32> {
     let (mut cancels, mut purged) = (Vec::new(), 0);
     for &mailbox in mailboxes {
         let mut after = None;
@@ -338,7 +338,7 @@ async fn cancel_all(
     shard: &ShardHandle,
     cancels: Vec<TypedCommand<bool>>,
     deadline: Instant,
-) -> Result<u32, LeaderError> {
+) -> LeaderResult<u32> {
     let results = join_all(cancels.into_iter().map(|cancel| propose(shard, cancel, deadline)));
     // After any error, the other commands may have been applied.
     let counts = results.await.into_iter().map(|is_removed| is_removed.map(u32::from));

@@ -97,12 +97,6 @@ impl SenderRecord {
     }
 }
 
-impl std::fmt::Debug for KeyRecord {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("KeyRecord")
-    }
-}
-
 impl ShardRequest for Authenticate {
     const NAME: &str = "Authenticate";
     type Response = Option<LeasedKey>;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Env, RelayError, Secrets,
+    RelayError, Secrets,
     entities::{
         ChangeCause, CommitOutcome, Deletion, EntityBackend, EntityError, EntityId, EntityKind,
         EntityProposal, EntityView, EntityWatch, HandlerRegistry, IdempotencyKey, OwnedPage,
@@ -24,17 +24,20 @@ use super::{
 use crate::{
     Topology,
     messaging::routing::{ShardRequest, ShardRouter},
+    process::Process,
     replication::membership::Membership,
     telemetry::metrics,
 };
 
-/// The [`EntityBackend`] that forwards entity reads, changes and watches to shard leaders.
-pub(crate) struct ClusterEntityBackend {
-    pub(crate) router: Arc<ShardRouter>,
-    pub(crate) membership: Arc<Membership>,
-    pub(crate) env: Env,
-    pub(crate) handlers: HandlerRegistry,
-    pub(crate) watches: Arc<WatchClient>,
+component! {
+    /// The [`EntityBackend`] that forwards entity reads, changes and watches to shard leaders.
+    pub(crate) struct ClusterEntityBackend {
+        router: Arc<ShardRouter>,
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+    } state {
+        watches: Arc<WatchClient> = WatchClient::new(router, &process.tasks),
+    }
 }
 
 impl ClusterEntityBackend {
@@ -131,7 +134,7 @@ impl EntityBackend for ClusterEntityBackend {
     }
 
     fn handlers(&self) -> &HandlerRegistry {
-        &self.handlers
+        &self.process.config.entity_handlers
     }
 
     fn features(&self) -> u64 {
@@ -144,7 +147,7 @@ impl EntityBackend for ClusterEntityBackend {
 
     fn new_idempotency_key(&self) -> IdempotencyKey {
         let mut key = IdempotencyKey::default();
-        self.env.entropy.fill(&mut key.0);
+        self.process.env.entropy.fill(&mut key.0);
         key
     }
 

@@ -19,7 +19,6 @@ use heliograph_cluster_api::entities::Entities;
 
 use self::{
     backend::ClusterEntityBackend, gauges::report_gauges, outbox_dispatcher::OutboxDispatcher,
-    watch_client::WatchClient,
 };
 use crate::{
     health::NodeHealth,
@@ -32,30 +31,15 @@ use crate::{
 /// messages and update the gauges.
 pub(crate) fn start(
     router: &Arc<ShardRouter>,
-    process: &Process,
+    process: &Arc<Process>,
     membership: &Arc<Membership>,
     health: &Arc<NodeHealth>,
     backup_barrier: &Arc<BackupBarrier>,
 ) -> Entities {
     let (shards, tasks) = (&router.local_leader.shards, &process.tasks);
-    let watches = WatchClient::new(Arc::clone(router), tasks.clone());
-    let backend = ClusterEntityBackend {
-        router: Arc::clone(router),
-        membership: Arc::clone(membership),
-        env: process.env.clone(),
-        handlers: process.config.entity_handlers.clone(),
-        watches,
-    };
-    let entities = Entities::new(Arc::new(backend));
-    let dispatcher = OutboxDispatcher {
-        shards: Arc::clone(shards),
-        signal: Arc::clone(&router.local_leader.dispatch_signal),
-        router: Arc::clone(router),
-        entities: entities.clone(),
-        alarms: health.alarms.clone(),
-        backup_barrier: Arc::clone(backup_barrier),
-    };
-    tasks.spawn_restarting("outbox-dispatcher", Arc::new(dispatcher), OutboxDispatcher::run);
+    let entities = Entities::new(ClusterEntityBackend::new(router, process, membership));
+    let dispatcher = OutboxDispatcher::new(router, &entities, &health.alarms, backup_barrier);
+    tasks.spawn_restarting("outbox-dispatcher", dispatcher, OutboxDispatcher::run);
     let state = (Arc::clone(&shards.replicas), Arc::clone(health));
     tasks
         .spawn_restarting("entity-gauges", state, |(shards, health)| report_gauges(shards, health));

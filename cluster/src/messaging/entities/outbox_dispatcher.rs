@@ -55,15 +55,18 @@ const MAX_ATTEMPTS: u32 = 6;
 /// the same entity.
 const MAX_DEAD_LETTERS: u64 = 10_000;
 
-/// Background task that sends the messages of entities from shard to shard, and passes each message
-/// to the handler of the receiving entity.
-pub(crate) struct OutboxDispatcher {
-    pub(crate) shards: Arc<LedShards>,
-    pub(crate) signal: Arc<DispatchSignal>,
-    pub(crate) router: Arc<ShardRouter>,
-    pub(crate) entities: Entities,
-    pub(crate) alarms: Alarms,
-    pub(crate) backup_barrier: Arc<BackupBarrier>,
+component! {
+    /// Background task that sends the messages of entities from shard to shard, and passes each
+    /// message to the handler of the receiving entity.
+    pub(crate) struct OutboxDispatcher {
+        router: Arc<ShardRouter>,
+        entities: Entities,
+        alarms: Alarms,
+        backup_barrier: Arc<BackupBarrier>,
+    } state {
+        shards: Arc<LedShards> = Arc::clone(&router.local_leader.shards),
+        signal: Arc<DispatchSignal> = Arc::clone(&router.local_leader.dispatch_signal),
+    }
 }
 
 impl OutboxDispatcher {
@@ -84,13 +87,9 @@ impl OutboxDispatcher {
             tracing::trace!(jobs = running.len(), "dispatching entity messages");
             let next_retry = queue.next_retry();
             let retry_timer = async {
-                match next_retry {
-                    Some((until, shard)) => {
-                        tokio::time::sleep_until(until).await;
-                        shard
-                    }
-                    None => std::future::pending().await,
-                }
+                let (until, shard) = next_retry?;
+                tokio::time::sleep_until(until).await;
+                Some(shard)
             };
             tokio::select! {
                 biased; // Handle finished delivery jobs first, so that new jobs can start.
@@ -99,7 +98,7 @@ impl OutboxDispatcher {
                     signal.wake(job.shard());
                 }
                 () = signal.notified() => {}
-                shard = retry_timer => signal.wake(shard),
+                Some(shard) = retry_timer => signal.wake(shard),
             }
         }
     }

@@ -322,7 +322,7 @@ async fn acquire_write_lock(
     entity: &EntityAddress,
     cause: ChangeCause,
     call: Call,
-) -> Result<(), LeaderError> {
+) -> LeaderResult<()> {
     let topology = leader.shards.topology.borrow().clone().ok_or(LeaderError::NotReady)?;
     let replicas = topology.replicas(topology.shard_of(entity.slot));
     let round_trip = leader.notifier.longest_round_trip(replicas.into_iter().chain([call.from]));

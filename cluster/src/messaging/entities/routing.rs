@@ -16,7 +16,10 @@ use crate::{
     machine::{
         Enqueue, EntityAddress, EntityChange, MessageOrigin, NoticeTarget, Payer, RoutedMessage,
     },
-    messaging::{mailbox::fingerprint::hash_subject, messages::enqueue::build_enqueue},
+    messaging::{
+        mailbox::fingerprint::hash_subject,
+        messages::enqueue::{build_enqueue, device_origin},
+    },
     model::{MAX_INLINE_CONTENT_BYTES, MessageId, ShardId},
 };
 
@@ -139,8 +142,7 @@ fn build_notice(
         network: Default::default(),
     };
     let (origin, payer) = match rules {
-        NoticeRules::Unsolicited { is_new_device: true } => (MessageOrigin::NewDevice, payer),
-        NoticeRules::Unsolicited { .. } => (MessageOrigin::EstablishedDevice, payer),
+        NoticeRules::Unsolicited { is_new_device } => (device_origin(is_new_device), payer),
         NoticeRules::Subscribed => (MessageOrigin::Subscription, None),
     };
     let notice = Some(Box::new(NoticeTarget { key: recipient_key }));

@@ -82,18 +82,17 @@ struct WatchState {
     count: usize,
 }
 
-/// Manages this node's entity watches, with one polling task per shard.
-pub(crate) struct WatchClient {
-    router: Arc<ShardRouter>,
-    tasks: Supervisor,
-    state: Mutex<WatchState>,
+component! {
+    /// Manages this node's entity watches, with one polling task per shard.
+    pub(crate) struct WatchClient {
+        router: Arc<ShardRouter>,
+        tasks: Supervisor,
+    } state {
+        state: Mutex<WatchState>,
+    }
 }
 
 impl WatchClient {
-    pub(crate) fn new(router: Arc<ShardRouter>, tasks: Supervisor) -> Arc<Self> {
-        Arc::new(Self { router, tasks, state: Mutex::default() })
-    }
-
     /// Watches an entity until the returned [`EntityWatch`] is dropped.
     pub(super) fn watch(
         self: &Arc<Self>,

@@ -34,32 +34,20 @@ struct State {
     recent: VecDeque<(u64, EphemeralOutcome)>,
 }
 
-/// Handles the signals for the devices whose shards this node leads.
-pub(crate) struct CallForwarder {
-    shards: Arc<LedShards>,
-    leases: Arc<Mutex<GrantedLeases>>,
-    notifier: Arc<Notifier>,
-    push_triggers: Arc<PushTriggers>,
-    /// Signals are sent while this lock is held, so that each connection gets them in order.
-    state: Mutex<State>,
+component! {
+    /// Handles the signals for the devices whose shards this node leads.
+    pub(crate) struct CallForwarder {
+        shards: Arc<LedShards>,
+        leases: Arc<Mutex<GrantedLeases>>,
+        notifier: Arc<Notifier>,
+        push_triggers: Arc<PushTriggers>,
+    } state {
+        /// Signals are sent while this lock is held, so that each connection gets them in order.
+        state: Mutex<State>,
+    }
 }
 
 impl CallForwarder {
-    pub(super) fn new(
-        shards: &Arc<LedShards>,
-        leases: &Arc<Mutex<GrantedLeases>>,
-        notifier: &Arc<Notifier>,
-        push_triggers: &Arc<PushTriggers>,
-    ) -> Self {
-        Self {
-            shards: Arc::clone(shards),
-            leases: Arc::clone(leases),
-            notifier: Arc::clone(notifier),
-            push_triggers: Arc::clone(push_triggers),
-            state: Mutex::default(),
-        }
-    }
-
     /// Forwards or holds a sender's signal. A signal with a known `id` gets its earlier result.
     pub(crate) fn forward(
         &self,

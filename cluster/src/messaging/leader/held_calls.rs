@@ -11,6 +11,7 @@ use std::{
 use bytes::Bytes;
 use heliograph_cache::{TableMetrics, TableSpec};
 use heliograph_cluster_api::CALL_OFFER_TTL;
+use smart_default::SmartDefault;
 use tokio::time::Instant;
 
 use crate::{machine::SubscriptionId, model::MailboxKey};
@@ -54,19 +55,14 @@ struct HeldCall {
 }
 
 /// The held calls of all shards that this node leads.
+#[derive(SmartDefault)]
 pub(super) struct HeldCalls {
     calls: BTreeMap<CallKey, HeldCall>,
     /// The time at which each call expires or may need a push notification.
     timers: BTreeSet<(Instant, CallKey)>,
     bytes: usize,
+    #[default(TableMetrics::new(HELD_CALLS.name, HELD_CALLS.capacity()))]
     metrics: TableMetrics,
-}
-
-impl Default for HeldCalls {
-    fn default() -> Self {
-        let metrics = TableMetrics::new(HELD_CALLS.name, HELD_CALLS.capacity());
-        Self { calls: BTreeMap::new(), timers: BTreeSet::new(), bytes: 0, metrics }
-    }
 }
 
 impl HeldCalls {

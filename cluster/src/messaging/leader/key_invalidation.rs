@@ -11,7 +11,7 @@ use tokio::{sync::Notify, time::Instant};
 
 use super::{
     granted_leases::{GrantedLeases, LEASE_TTL},
-    led_shards::{LeaderError, LedShards},
+    led_shards::{LeaderError, LeaderResult, LedShards},
     notifier::{KeyEvent, Notifier, lane},
 };
 use crate::{
@@ -42,12 +42,6 @@ impl Request for InvalidateKeys {
     }
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum NotifyResult {
-    Confirmed,
-    Unknown,
-}
-
 /// Queue of revoked API keys. The nodes that may have cached these keys have not been notified yet.
 #[derive(Default)]
 pub(super) struct RevokedKeyQueue {
@@ -67,31 +61,21 @@ impl RevokedKeyQueue {
     }
 }
 
-/// Sends a [`KeyEvent`] to the nodes that may have cached an API key, when the key is revoked or
-/// changes.
-pub(crate) struct KeyHolders {
-    shards: Arc<LedShards>,
-    leases: Arc<Mutex<GrantedLeases>>,
-    notifier: Arc<Notifier>,
-    /// Revoked API keys for which a background task must still notify the nodes that may have
-    /// cached them.
-    pub(super) revoked_keys: RevokedKeyQueue,
+component! {
+    /// Sends a [`KeyEvent`] to the nodes that may have cached an API key, when the key is revoked
+    /// or changes.
+    pub(crate) struct KeyHolders {
+        shards: Arc<LedShards>,
+        leases: Arc<Mutex<GrantedLeases>>,
+        notifier: Arc<Notifier>,
+    } state {
+        /// Revoked API keys for which a background task must still notify the nodes that may have
+        /// cached them.
+        pub(super) revoked_keys: RevokedKeyQueue,
+    }
 }
 
 impl KeyHolders {
-    pub(super) fn new(
-        shards: &Arc<LedShards>,
-        leases: &Arc<Mutex<GrantedLeases>>,
-        notifier: &Arc<Notifier>,
-    ) -> Self {
-        Self {
-            shards: Arc::clone(shards),
-            leases: Arc::clone(leases),
-            notifier: Arc::clone(notifier),
-            revoked_keys: RevokedKeyQueue::default(),
-        }
-    }
-
     /// Notifies every node that may have cached a device's API keys.
     ///
     /// # Errors
@@ -102,15 +86,10 @@ impl KeyHolders {
         mailbox: MailboxKey,
         event: KeyEvent,
         deadline: Instant,
-    ) -> Result<(), LeaderError> {
+    ) -> LeaderResult<()> {
         let holders = self.leases.lock().holders();
-        let notifications = holders.into_iter().map(|(node, lease)| async move {
-            self.notify_key_holder((node, lease), mailbox, event, deadline).await
-        });
-        match join_all(notifications).await.contains(&NotifyResult::Unknown) {
-            true => Err(LeaderError::Unknown),
-            false => Ok(()),
-        }
+        let notify = |holder| self.notify_key_holder(holder, mailbox, event, deadline);
+        join_all(holders.into_iter().map(notify)).await.into_iter().collect()
     }
 
     /// For each revoked API key in the queue, notifies the nodes that may have cached the key. Runs
@@ -119,18 +98,13 @@ impl KeyHolders {
         loop {
             let revoked = self.revoked_keys.next_batch().await;
             let deadline = Instant::now() + 2 * LEASE_TTL;
-            let notify = revoked.into_iter().flat_map(|(mailbox, key_id)| {
-                let holders = self.leases.lock().holders();
-                let this = &self;
-                holders.into_iter().map(move |(node, lease)| async move {
-                    let event = KeyEvent::Revoked(Some(key_id));
-                    let notify = this.notify_key_holder((node, lease), mailbox, event, deadline);
-                    if notify.await == NotifyResult::Unknown {
-                        this.revoked_keys.push(mailbox, &[key_id]);
-                    }
-                })
-            });
-            join_all(notify).await;
+            let notify = async |(mailbox, key_id)| {
+                let event = KeyEvent::Revoked(Some(key_id));
+                if self.notify_key_holders(mailbox, event, deadline).await.is_err() {
+                    self.revoked_keys.push(mailbox, &[key_id]);
+                }
+            };
+            join_all(revoked.into_iter().map(notify)).await;
         }
     }
 
@@ -142,25 +116,25 @@ impl KeyHolders {
         mailbox: MailboxKey,
         event: KeyEvent,
         deadline: Instant,
-    ) -> NotifyResult {
-        let Ok(shard) = self.shards.shard_of(mailbox.slot()) else { return NotifyResult::Unknown };
+    ) -> LeaderResult<()> {
+        let shard = self.shards.shard_of(mailbox.slot()).map_err(|_| LeaderError::Unknown)?;
         let (notifier, to) = (&*self.notifier, (node, lane(shard)));
         loop {
             let now = Instant::now();
             // This node's own sessions are always notified, which takes no time.
             if node != notifier.local {
                 if self.leases.lock().expiry(node, lease, now).is_none() {
-                    return NotifyResult::Confirmed;
+                    return Ok(());
                 }
                 if now >= deadline {
-                    return NotifyResult::Unknown;
+                    return Err(LeaderError::Unknown);
                 }
             }
             let attempt_deadline = deadline.min(now + LEASE_TTL);
             let request = InvalidateKeys { mailbox, event };
             if rpc::call(&*notifier.network, notifier, to, request, attempt_deadline).await.is_ok()
             {
-                return NotifyResult::Confirmed;
+                return Ok(());
             }
             tokio::time::sleep_until(deadline.min(Instant::now() + NOTIFY_RETRY_DELAY)).await;
         }

@@ -28,32 +28,20 @@ struct LeaderTerm {
     since: Instant,
 }
 
-/// Updates the [`GrantedLeases`]: creates and renews the leases of other nodes, and ends them when
-/// they expire or when this node's Raft term as leader ends.
-pub(crate) struct LeaseGrantor {
-    leases: Arc<Mutex<GrantedLeases>>,
-    notifier: Arc<Notifier>,
-    mailboxes: Arc<Mailboxes>,
-    env: Env,
-    leader_terms: Mutex<BTreeMap<ShardId, LeaderTerm>>,
+component! {
+    /// Updates the [`GrantedLeases`]: creates and renews the leases of other nodes, and ends them
+    /// when they expire or when this node's Raft term as leader ends.
+    pub(crate) struct LeaseGrantor {
+        leases: Arc<Mutex<GrantedLeases>>,
+        notifier: Arc<Notifier>,
+        mailboxes: Arc<Mailboxes>,
+        env: Env,
+    } state {
+        leader_terms: Mutex<BTreeMap<ShardId, LeaderTerm>>,
+    }
 }
 
 impl LeaseGrantor {
-    pub(super) fn new(
-        leases: &Arc<Mutex<GrantedLeases>>,
-        notifier: &Arc<Notifier>,
-        mailboxes: &Arc<Mailboxes>,
-        env: Env,
-    ) -> Self {
-        Self {
-            leases: Arc::clone(leases),
-            notifier: Arc::clone(notifier),
-            mailboxes: Arc::clone(mailboxes),
-            env,
-            leader_terms: Mutex::default(),
-        }
-    }
-
     /// Returns the time at which this node became the shard's leader in the Raft term of `fence`.
     ///
     /// The first call in each term also cleans up after earlier terms: it removes the shard's

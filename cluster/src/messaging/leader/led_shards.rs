@@ -67,10 +67,7 @@ impl LedShards {
 
     /// Returns the shard that owns the hash slot, and a `Fence` with the shard's current Raft term.
     /// Fails if this node does not hold a valid leader lease for that shard.
-    pub(crate) fn require_slot_leader(
-        &self,
-        slot: Slot,
-    ) -> Result<(ShardHandle, Fence), LeaderError> {
+    pub(crate) fn require_slot_leader(&self, slot: Slot) -> LeaderResult<(ShardHandle, Fence)> {
         let (handle, fence) = self.require_leader(self.shard_of(slot)?)?;
         if handle.owns(slot) { Ok((handle, fence)) } else { Err(LeaderError::WrongShard) }
     }
@@ -91,10 +88,7 @@ impl LedShards {
             || topology.shard_of(Slot(owned.end)) != shard
     }
 
-    pub(crate) fn require_leader(
-        &self,
-        shard: ShardId,
-    ) -> Result<(ShardHandle, Fence), LeaderError> {
+    pub(crate) fn require_leader(&self, shard: ShardId) -> LeaderResult<(ShardHandle, Fence)> {
         let Some(handle) = self.replicas.get(shard) else {
             return Err(LeaderError::NotLeader { leader: self.leaders.leader(shard) });
         };
@@ -110,7 +104,7 @@ impl LedShards {
         if handle.confirm_leadership().await { Ok(()) } else { Err(not_leader(&handle)) }
     }
 
-    pub(crate) fn shard_of(&self, slot: Slot) -> Result<ShardId, LeaderError> {
+    pub(crate) fn shard_of(&self, slot: Slot) -> LeaderResult<ShardId> {
         let topology = self.topology.borrow();
         topology.as_ref().map(|topology| topology.shard_of(slot)).ok_or(LeaderError::NotReady)
     }
@@ -151,9 +145,9 @@ fn require_applied(
     match outcome {
         Ok(CommandOutcome::WrongShard) => Err(LeaderError::WrongShard),
         Ok(outcome) => Ok(outcome),
-        Err(ProposeError::NotLeader { .. }) => Err(not_leader(handle)),
+        Err(ProposeError::NotLeader) => Err(not_leader(handle)),
         Err(ProposeError::Overloaded) => Err(LeaderError::Overloaded),
-        Err(ProposeError::Storage) => Err(LeaderError::Storage),
+
         Err(ProposeError::Unknown) => Err(LeaderError::Unknown),
     }
 }

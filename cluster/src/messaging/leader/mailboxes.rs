@@ -22,7 +22,7 @@ use crate::{
         fingerprint,
         handle::{MailboxHandle, MailboxHost, PassivatedMailbox, TrySendError},
         idle_budget::{IdleBudget, IdlePermit},
-        registry::{MailboxRegistry, MailboxWatcher},
+        registry::MailboxRegistry,
     },
     model::{DeviceId, MailboxKey, MessageId, ShardId},
 };
@@ -55,8 +55,7 @@ impl Mailboxes {
             idle_budget: Arc::default(),
             weak_self: Weak::clone(weak_self),
         });
-        let watcher: Weak<Self> = Arc::downgrade(&mailboxes);
-        mailboxes.registry.start(watcher);
+        mailboxes.registry.start(mailboxes.weak_self.clone());
         mailboxes
     }
 
@@ -64,12 +63,11 @@ impl Mailboxes {
     pub(crate) fn send(&self, mailbox: MailboxKey, event: MailboxEvent) -> Result<(), LeaderError> {
         let (shard, fence) = self.shards.require_slot_leader(mailbox.slot())?;
         let host: Arc<dyn MailboxHost> = self.weak_self.upgrade().ok_or(LeaderError::NotReady)?;
-        self.registry.send(mailbox, &shard, fence, &host, event).map_err(
-            |rejection| match rejection {
-                TrySendError::Full => LeaderError::Overloaded,
-                TrySendError::Closed => LeaderError::NotReady,
-            },
-        )
+        let sent = self.registry.send(mailbox, &shard, fence, &host, event);
+        sent.map_err(|rejection| match rejection {
+            TrySendError::Full => LeaderError::Overloaded,
+            TrySendError::Closed => LeaderError::NotReady,
+        })
     }
 
     /// Removes the mailbox subscription of a client connection that has closed on node `from`.
@@ -167,9 +165,7 @@ impl MailboxHost for Mailboxes {
     fn try_stay_idle(&self) -> Option<IdlePermit> {
         self.idle_budget.try_acquire()
     }
-}
 
-impl MailboxWatcher for Mailboxes {
     fn on_actor_failed(&self, actor: ractor::ActorId) {
         if let Some(handle) = self.registry.get_by_actor(actor) {
             self.stop_mailbox(&handle);

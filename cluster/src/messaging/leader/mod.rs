@@ -11,7 +11,7 @@
 //! - `push_triggers` finds the devices that need a push notification.
 //! - `write_queue`, `watch_registry` and `dispatch_signal` lock, watch and wake entities.
 //!
-//! A leader acts only under a valid leader lease ([`crate::ShardHandle::fence`]), and a majority
+//! A leader acts only under a valid leader lease ([`crate::ShardBackend::fence`]), and a majority
 //! confirms the leadership before each read. When this node
 //! stops leading a shard, it discards the shard's mailbox subscriptions. Other nodes learn of that
 //! from a new Raft term, a lease renewal or a notice. They then resubscribe at the next leader.
@@ -52,8 +52,12 @@ use self::{
     write_queue::WriteQueue,
 };
 use crate::{
-    Fence, Leadership, RaftRole, ShardObserver, health::NodeHealth, machine::Effect,
-    messaging::mailbox::event::MailboxEvent, model::ShardId,
+    Fence, Leadership, RaftRole, ShardObserver,
+    health::NodeHealth,
+    machine::{Effect, MessageCounts},
+    messaging::mailbox::event::MailboxEvent,
+    model::ShardId,
+    telemetry::traffic::TrafficCounters,
 };
 
 /// Interval at which a leader removes the leases that other nodes did not renew. This is 25% of a
@@ -76,22 +80,29 @@ pub(crate) struct Leader {
     pub(crate) write_queue: WriteQueue,
     pub(crate) watch_registry: WatchRegistry,
     pub(crate) dispatch_signal: Arc<DispatchSignal>,
+    traffic: Arc<TrafficCounters>,
 }
 
 impl Leader {
-    pub(crate) fn new(shards: LedShards, notifier: Notifier, env: Env) -> Arc<Self> {
+    pub(crate) fn new(
+        shards: LedShards,
+        notifier: Notifier,
+        env: &Env,
+        traffic: &Arc<TrafficCounters>,
+    ) -> Arc<Self> {
         let (shards, notifier, leases) = (Arc::new(shards), Arc::new(notifier), Arc::default());
-        let push_triggers = Arc::new(PushTriggers::new(&shards, &leases));
+        let push_triggers = PushTriggers::new(&shards, &leases);
         let mailboxes = Mailboxes::start(&shards, &leases, &notifier, &push_triggers);
         Arc::new(Self {
-            grantor: LeaseGrantor::new(&leases, &notifier, &mailboxes, env),
-            key_holders: Arc::new(KeyHolders::new(&shards, &leases, &notifier)),
-            calls: CallForwarder::new(&shards, &leases, &notifier, &push_triggers),
-            quotas: Arc::new(SenderQuotas::new(&shards, &notifier)),
+            grantor: LeaseGrantor::unshared(&leases, &notifier, &mailboxes, env),
+            key_holders: KeyHolders::new(&shards, &leases, &notifier),
+            calls: CallForwarder::unshared(&shards, &leases, &notifier, &push_triggers),
+            quotas: SenderQuotas::new(&shards, &notifier),
             recipients: RecipientCache::default(),
             write_queue: WriteQueue::default(),
             watch_registry: WatchRegistry::default(),
             dispatch_signal: Arc::default(),
+            traffic: Arc::clone(traffic),
             shards,
             notifier,
             leases,
@@ -159,6 +170,10 @@ impl ShardObserver for Leader {
             };
             self.mailboxes.on_applied(&mailbox, event);
         }
+    }
+
+    fn on_messages_counted(&self, counts: MessageCounts) {
+        self.traffic.record_applied(counts);
     }
 
     fn on_split(&self, shard: ShardId, slots: Range<u16>) {

@@ -20,6 +20,7 @@ use std::{
 use heliograph_cache::{LimitTable, TableMetrics, TableSpec};
 use heliograph_cluster_api::{WakeReason, WakeUp};
 use parking_lot::Mutex;
+use smart_default::SmartDefault;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{granted_leases::GrantedLeases, led_shards::LedShards};
@@ -92,17 +93,21 @@ pub(crate) struct TriggerQueue {
     notify: Notify,
 }
 
+#[derive(SmartDefault)]
 struct State {
+    #[default(LimitTable::new(HISTORY.name, HISTORY.capacity()))]
     history: MailboxLimits<TriggerHistory>,
     /// The number of times that this node has become the leader of each slot.
     elections: BTreeMap<Slot, u32>,
     ready: VecDeque<MailboxKey>,
     /// Push notifications that were postponed, ordered by the time at which they are due.
     deferred: BTreeSet<(Instant, MailboxKey)>,
+    #[default(TableMetrics::new(DEFERRED.name, DEFERRED.capacity()))]
     deferred_metrics: TableMetrics,
     /// The next step in each shard's search for devices that need a push notification.
     scans: BTreeMap<ShardId, ScanStep>,
     /// The end of the pause after the last step of any search.
+    #[default(Instant::now())]
     scans_resume_at: Instant,
     /// The connected devices that were given messages and may not have confirmed them yet.
     unconfirmed: MailboxMap<Unconfirmed>,
@@ -111,25 +116,8 @@ struct State {
     /// The devices that must be woken for a call, each with the time at which the offer expires.
     calls: VecDeque<(MailboxKey, Instant)>,
     /// The time at which each device's rate limit for calls is fully reset.
+    #[default(LimitTable::new(CALL_RATE_LIMITS.name, CALL_RATE_LIMITS.capacity()))]
     call_rate_limits: MailboxLimits<Instant>,
-}
-
-impl Default for State {
-    fn default() -> Self {
-        Self {
-            history: LimitTable::new(HISTORY.name, HISTORY.capacity()),
-            elections: BTreeMap::new(),
-            ready: VecDeque::new(),
-            deferred: BTreeSet::new(),
-            deferred_metrics: TableMetrics::new(DEFERRED.name, DEFERRED.capacity()),
-            scans: BTreeMap::new(),
-            scans_resume_at: Instant::now(),
-            unconfirmed: MailboxMap::default(),
-            checks: BTreeSet::new(),
-            calls: VecDeque::new(),
-            call_rate_limits: LimitTable::new(CALL_RATE_LIMITS.name, CALL_RATE_LIMITS.capacity()),
-        }
-    }
 }
 
 impl State {
@@ -384,22 +372,17 @@ enum NextAction {
     Wait(Option<Instant>),
 }
 
-/// Finds the devices that need a push notification.
-pub(crate) struct PushTriggers {
-    shards: Arc<LedShards>,
-    leases: Arc<Mutex<GrantedLeases>>,
-    pub(crate) queue: TriggerQueue,
+component! {
+    /// Finds the devices that need a push notification.
+    pub(crate) struct PushTriggers {
+        shards: Arc<LedShards>,
+        leases: Arc<Mutex<GrantedLeases>>,
+    } state {
+        pub(crate) queue: TriggerQueue,
+    }
 }
 
 impl PushTriggers {
-    pub(super) fn new(shards: &Arc<LedShards>, leases: &Arc<Mutex<GrantedLeases>>) -> Self {
-        Self {
-            shards: Arc::clone(shards),
-            leases: Arc::clone(leases),
-            queue: TriggerQueue::default(),
-        }
-    }
-
     /// Handles a new message for a device that has enabled push notifications. `is_in_use` is
     /// `true` if the mailbox has a connection or was read recently, for example by a long poll.
     pub(super) fn on_enqueued(

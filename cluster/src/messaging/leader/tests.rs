@@ -48,6 +48,7 @@ use crate::{
     replication::shard::handle::{ShardBackend, Urgency},
     rpc::Call,
     runtime::watch,
+    telemetry::traffic::TrafficCounters,
 };
 
 mod rest {
@@ -356,7 +357,8 @@ impl Fixture {
         let topology = watch::Sender::new(Some(Arc::new(topology))).subscribe();
         let shards = LedShards { replicas: shards, leaders: Arc::default(), topology };
         let notifier = Notifier::new(SimFabric::new(1).start_node(LOCAL));
-        let leader = Leader::new(shards, notifier, Env::system());
+        let traffic = Arc::new(TrafficCounters::new());
+        let leader = Leader::new(shards, notifier, &Env::system(), &traffic);
         let notices = Arc::new(RecordingSink::default());
         leader.notifier.set_local_sink(Arc::downgrade(&sink.unwrap_or_else(|| notices.clone())));
         shard.observer.set(Arc::downgrade(&leader)).unwrap();

@@ -41,9 +41,7 @@ pub(crate) fn hash_sender(sender: &DeviceId, key: &[u8; 32]) -> u64 {
 /// Returns the keyed hash of a recipient and a message id, by which shards look up a message.
 pub(crate) fn hash_message_id(recipient: &DeviceId, id: &MessageId, key: &[u8; 32]) -> u128 {
     let hash = digest(key, b"message", [recipient.as_str().as_bytes(), id.as_str().as_bytes()]);
-    let mut bytes = [0; 16];
-    bytes.copy_from_slice(&hash[..16]);
-    u128::from_le_bytes(bytes)
+    u128::from_le_bytes(*hash.first_chunk().expect("a hash has 32 bytes"))
 }
 
 /// Returns the keyed hash of a recipient and the subject of a notice.
@@ -91,9 +89,7 @@ fn digest<const N: usize>(key: &[u8; 32], domain: &[u8], parts: [&[u8]; N]) -> [
 }
 
 fn truncate_to_u64(digest: &[u8; 32]) -> u64 {
-    let mut bytes = [0; 8];
-    bytes.copy_from_slice(&digest[..8]);
-    u64::from_le_bytes(bytes)
+    u64::from_le_bytes(*digest.first_chunk().expect("a hash has 32 bytes"))
 }
 
 #[cfg(test)]

@@ -49,6 +49,9 @@ pub(crate) trait MailboxHost: Send + Sync + 'static {
     fn activate(&self, handle: &Arc<MailboxHandle>, passivated: Box<PassivatedMailbox>);
     /// Returns a permit to keep running without subscribers or long polls, if one is available.
     fn try_stay_idle(&self) -> Option<IdlePermit>;
+
+    /// Called when a mailbox actor fails, which invalidates the mailbox's subscriptions.
+    fn on_actor_failed(&self, actor: ractor::ActorId);
 }
 
 /// Messages for a mailbox actor.
@@ -79,14 +82,6 @@ pub(crate) struct PassivatedMailbox {
     pub(crate) host: Arc<dyn MailboxHost>,
     pub(crate) delivery: PassivatedDelivery,
     pub(crate) subscriptions: Box<[(SubscriptionId, SubscriptionCursor)]>,
-}
-
-impl PassivatedMailbox {
-    /// Starts a new mailbox actor that continues from this saved state.
-    pub(crate) fn activate(self: Box<Self>, handle: &Arc<MailboxHandle>) {
-        let host = Arc::clone(&self.host);
-        host.activate(handle, self);
-    }
 }
 
 /// The reason that a mailbox's inbox rejected an event.
@@ -180,7 +175,7 @@ impl MailboxHandle {
         let passivated = inbox.passivated.take();
         drop(inbox);
         if let Some(passivated) = passivated {
-            passivated.activate(self);
+            Arc::clone(&passivated.host).activate(self, passivated);
         }
         Ok(())
     }

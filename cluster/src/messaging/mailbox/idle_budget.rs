@@ -7,22 +7,18 @@ use std::sync::Arc;
 
 use heliograph_cache::{TableMetrics, TableSpec};
 use parking_lot::Mutex;
+use smart_default::SmartDefault;
 
 /// Memory for idle actors, which is enough for about 400 of them per GiB.
 pub(crate) const IDLE_ACTORS: TableSpec =
     TableSpec { name: "idle_mailbox_actors", memory_divisor: 512, entry_bytes: 5 * 1024 };
 
 /// Counts the idle mailbox actors of a node.
+#[derive(SmartDefault)]
 pub(crate) struct IdleBudget {
     used: Mutex<usize>,
+    #[default(TableMetrics::new(IDLE_ACTORS.name, IDLE_ACTORS.capacity()))]
     metrics: TableMetrics,
-}
-
-impl Default for IdleBudget {
-    fn default() -> Self {
-        let metrics = TableMetrics::new(IDLE_ACTORS.name, IDLE_ACTORS.capacity());
-        Self { used: Mutex::new(0), metrics }
-    }
 }
 
 impl IdleBudget {

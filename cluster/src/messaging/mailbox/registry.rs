@@ -26,12 +26,6 @@ use crate::{
 /// fail as overloaded.
 const MAX_MAILBOXES: usize = 200_000;
 
-/// Receives notifications of mailbox actor failures.
-pub(crate) trait MailboxWatcher: Send + Sync + 'static {
-    /// Called when a mailbox actor fails, which invalidates the mailbox's subscriptions.
-    fn on_actor_failed(&self, actor: ActorId);
-}
-
 /// Maps mailboxes to their actors and starts actors on demand.
 #[derive(Default)]
 pub(crate) struct MailboxRegistry {
@@ -41,9 +35,8 @@ pub(crate) struct MailboxRegistry {
 
 impl MailboxRegistry {
     /// Starts the actor that supervises all mailbox actors.
-    pub(crate) fn start(&self, watcher: Weak<dyn MailboxWatcher>) {
-        let args = SupervisorState { watcher };
-        let spawned = ActorRuntime::spawn_instant(None, MailboxSupervisor, args);
+    pub(crate) fn start(&self, host: Weak<dyn MailboxHost>) {
+        let spawned = ActorRuntime::spawn_instant(None, MailboxSupervisor, host);
         let (supervisor, _) = spawned.expect("spawning an unnamed actor cannot fail");
         // Setting the supervisor cannot fail, because `start` is called only once.
         let _ = self.supervisor.set(supervisor);
@@ -215,34 +208,30 @@ fn spawn_actor(supervisor: &ActorRef<()>, args: MailboxArguments) {
 
 struct MailboxSupervisor;
 
-struct SupervisorState {
-    watcher: Weak<dyn MailboxWatcher>,
-}
-
 impl Actor for MailboxSupervisor {
     type Msg = ();
-    type State = SupervisorState;
-    type Arguments = SupervisorState;
+    type State = Weak<dyn MailboxHost>;
+    type Arguments = Weak<dyn MailboxHost>;
 
     async fn pre_start(
         &self,
         _myself: ActorRef<()>,
-        args: SupervisorState,
-    ) -> Result<SupervisorState, ActorProcessingErr> {
-        Ok(args)
+        host: Self::State,
+    ) -> Result<Self::State, ActorProcessingErr> {
+        Ok(host)
     }
 
     async fn handle_supervisor_evt(
         &self,
         _myself: ActorRef<()>,
         event: SupervisionEvent,
-        state: &mut SupervisorState,
+        host: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
         if let SupervisionEvent::ActorFailed(actor, error) = event
-            && let Some(watcher) = state.watcher.upgrade()
+            && let Some(host) = host.upgrade()
         {
             report_failure("mailbox-actor", error);
-            watcher.on_actor_failed(actor.get_id());
+            host.on_actor_failed(actor.get_id());
         }
         Ok(())
     }

@@ -73,6 +73,11 @@ pub(crate) fn build_enqueue(
     }
 }
 
+/// Returns the origin of a message that a device sends.
+pub(crate) fn device_origin(is_new_device: bool) -> MessageOrigin {
+    if is_new_device { MessageOrigin::NewDevice } else { MessageOrigin::EstablishedDevice }
+}
+
 /// Builds the delivery receipt for a message. The receipt is stored with the message, and is sent
 /// to the message's sender when the message is acknowledged or expires.
 fn build_receipt(

@@ -14,9 +14,9 @@ use heliograph_cluster_api::{
 };
 use tokio::time::Instant;
 
-use super::enqueue::build_enqueue;
+use super::enqueue::{build_enqueue, device_origin};
 use crate::{
-    machine::{Enqueue, MessageOrigin, typed::EnqueueResult},
+    machine::{Enqueue, typed::EnqueueResult},
     messaging::{leader::quotas::SenderQuotas, routing::ShardRouter},
     model::{Blob, MAX_CONTENT_BYTES, MAX_INLINE_CONTENT_BYTES, MailboxKey, Message, UploadedBlob},
     replication::blobs::{BlobReadError, ClusterBlobs},
@@ -53,22 +53,16 @@ impl Drop for ContentUpload {
     }
 }
 
-/// Moves large message contents to and from blob storage.
-pub(crate) struct LargeContent {
-    router: Arc<ShardRouter>,
-    blobs: Arc<ClusterBlobs>,
-    quotas: Arc<SenderQuotas>,
+component! {
+    /// Moves large message contents to and from blob storage.
+    pub(crate) struct LargeContent {
+        router: Arc<ShardRouter>,
+        blobs: Arc<ClusterBlobs>,
+        quotas: Arc<SenderQuotas>,
+    }
 }
 
 impl LargeContent {
-    pub(crate) fn new(
-        router: &Arc<ShardRouter>,
-        blobs: &Arc<ClusterBlobs>,
-        quotas: &Arc<SenderQuotas>,
-    ) -> Self {
-        Self { router: Arc::clone(router), blobs: Arc::clone(blobs), quotas: Arc::clone(quotas) }
-    }
-
     /// Builds the command that stores a message. If the content is so large that it must be
     /// uploaded as a blob, returns the content separately from the command.
     ///
@@ -82,11 +76,7 @@ impl LargeContent {
             return Err(RelayError::TooLarge);
         }
         let is_large = bytes > MAX_INLINE_CONTENT_BYTES;
-        let origin = if message.is_new_device {
-            MessageOrigin::NewDevice
-        } else {
-            MessageOrigin::EstablishedDevice
-        };
+        let origin = device_origin(message.is_new_device);
         let owner = StorageOwner::device(message.network, &message.sender);
         let mut enqueue = build_enqueue(message, origin, &topology);
         enqueue.set_payer(Some(owner.into()));

@@ -15,17 +15,15 @@ use crate::{
 /// Time after which a device's pseudonym in traces changes (1 day).
 const PSEUDONYM_ROTATION_MS: u64 = 24 * 60 * 60 * 1000;
 
-/// Traces the sending, delivery and acknowledgment of messages.
-pub(crate) struct MessageTracer {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
+component! {
+    /// Traces the sending, delivery and acknowledgment of messages.
+    pub(crate) struct MessageTracer {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+    }
 }
 
 impl MessageTracer {
-    pub(crate) fn new(process: &Arc<Process>, membership: &Arc<Membership>) -> Arc<Self> {
-        Arc::new(Self { process: Arc::clone(process), membership: Arc::clone(membership) })
-    }
-
     /// Returns `true` if this node records traces.
     pub(crate) fn is_enabled(&self) -> bool {
         self.process.config.tracer.is_some()

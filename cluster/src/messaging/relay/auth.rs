@@ -4,10 +4,9 @@ use heliograph_cluster_api::{
     ApiKey, Auth, Principal, RecoveryCode, RecoveryProof, Registration, RegistrationProof,
     RelayError, ResumeHint, ResumeTicket, RevokeScope, Secret, SecretName, Secrets,
 };
-use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
 
-use super::ClusterRelay;
+use super::{ClusterRelay, RelayFuture};
 use crate::{
     machine::{
         RecoveryProofHash, Register, RegistrationRules, ReleaseDevice, RotateKey, SetRecoveryCode,
@@ -65,11 +64,7 @@ fn caller_key_error(error: RelayError) -> RelayError {
 }
 
 impl Auth for ClusterRelay {
-    fn register(
-        &self,
-        request: Registration,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<ApiKey, RelayError>> {
+    fn register(&self, request: Registration, deadline: Instant) -> RelayFuture<'_, ApiKey> {
         Box::pin(async move {
             let command = self.build_register_command(request)?;
             let register = |key_id, key_hash| Register { key_id, key_hash, ..command.clone() };
@@ -85,7 +80,7 @@ impl Auth for ClusterRelay {
         public_key: [u8; 32],
         since_ms: u64,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RelayError>> {
+    ) -> RelayFuture<'_, ()> {
         let device = device.clone();
         Box::pin(async move {
             let (mailbox, requested_ms) = (self.router.mailbox(&device)?, since_ms.max(1));
@@ -99,7 +94,7 @@ impl Auth for ClusterRelay {
         device: &DeviceId,
         public_key: [u8; 32],
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<bool, RelayError>> {
+    ) -> RelayFuture<'_, bool> {
         let device = device.clone();
         Box::pin(async move {
             let mailbox = self.router.mailbox(&device)?;
@@ -113,7 +108,7 @@ impl Auth for ClusterRelay {
         request: Registration,
         code: &RecoveryCode,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<ApiKey, RelayError>> {
+    ) -> RelayFuture<'_, ApiKey> {
         let code = code.clone();
         Box::pin(async move {
             let secret = self.secret(SecretName::ApiKeys)?;
@@ -134,7 +129,7 @@ impl Auth for ClusterRelay {
         code: &RecoveryCode,
         proof: &RecoveryProof,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RelayError>> {
+    ) -> RelayFuture<'_, ()> {
         let (mailbox, code, proof) = (self.router.mailbox(device), code.clone(), proof.clone());
         Box::pin(async move {
             let mailbox = mailbox?;
@@ -149,11 +144,7 @@ impl Auth for ClusterRelay {
         })
     }
 
-    fn authenticate(
-        &self,
-        key: &ApiKey,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Principal, RelayError>> {
+    fn authenticate(&self, key: &ApiKey, deadline: Instant) -> RelayFuture<'_, Principal> {
         match KeyParts::parse(key) {
             Some(key) => Box::pin(self.verify_key(key, deadline)),
             None => Box::pin(std::future::ready(Err(RelayError::Unauthenticated))),
@@ -213,7 +204,7 @@ impl Auth for ClusterRelay {
         &self,
         principal: &Principal,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Principal, RelayError>> {
+    ) -> RelayFuture<'_, Principal> {
         let principal = principal.clone();
         Box::pin(async move {
             let mailbox = self.router.mailbox(&principal.device)?;
@@ -230,11 +221,7 @@ impl Auth for ClusterRelay {
         })
     }
 
-    fn rotate_key(
-        &self,
-        principal: &Principal,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<ApiKey, RelayError>> {
+    fn rotate_key(&self, principal: &Principal, deadline: Instant) -> RelayFuture<'_, ApiKey> {
         let principal = principal.clone();
         Box::pin(async move {
             let (mailbox, old_key_id) = (self.router.mailbox(&principal.device)?, principal.key_id);
@@ -251,7 +238,7 @@ impl Auth for ClusterRelay {
         public_key: [u8; 32],
         issued_ms: u64,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Principal, RelayError>> {
+    ) -> RelayFuture<'_, Principal> {
         let device = device.clone();
         Box::pin(async move {
             let mailbox = self.router.mailbox(&device)?;
@@ -267,7 +254,7 @@ impl Auth for ClusterRelay {
         device: &DeviceId,
         until_ms: u64,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RelayError>> {
+    ) -> RelayFuture<'_, ()> {
         let mailbox = self.router.mailbox(device);
         Box::pin(async move {
             self.router.call(&RevokeDelegations { mailbox: mailbox?, until_ms }, deadline).await
@@ -279,7 +266,7 @@ impl Auth for ClusterRelay {
         principal: &Principal,
         scope: RevokeScope,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RelayError>> {
+    ) -> RelayFuture<'_, ()> {
         let key_id = match scope {
             RevokeScope::ThisKey => Some(principal.key_id),
             RevokeScope::AllKeys => None,

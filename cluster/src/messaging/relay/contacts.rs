@@ -1,10 +1,9 @@
 //! Contact lists.
 
-use heliograph_cluster_api::{AcceptPolicy, ContactChange, ContactState, Contacts, RelayError};
-use heliograph_transport::BoxFuture;
+use heliograph_cluster_api::{AcceptPolicy, ContactChange, ContactState, Contacts};
 use tokio::time::Instant;
 
-use super::ClusterRelay;
+use super::{ClusterRelay, RelayFuture};
 use crate::{
     machine::{ContactsChange, UpdateContacts},
     messaging::{devices::contacts::GetContact, mailbox::fingerprint},
@@ -18,7 +17,7 @@ impl Contacts for ClusterRelay {
         change: ContactChange,
         key_id: Option<u64>,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RelayError>> {
+    ) -> RelayFuture<'_, ()> {
         let device = device.clone();
         Box::pin(async move {
             let topology = self.router.topology()?;
@@ -46,7 +45,7 @@ impl Contacts for ClusterRelay {
         device: &DeviceId,
         contact: &DeviceId,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<(AcceptPolicy, Option<ContactState>), RelayError>> {
+    ) -> RelayFuture<'_, (AcceptPolicy, Option<ContactState>)> {
         let (device, contact) = (device.clone(), contact.clone());
         Box::pin(async move {
             let topology = self.router.topology()?;

@@ -7,10 +7,9 @@ use heliograph_cluster_api::{
     DeviceAdmin, DeviceCursor, DeviceInfo, DevicePage, RelayError, SenderUsage,
     storage::{NetworkId, NetworkUsage, StorageUsage},
 };
-use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
 
-use super::ClusterRelay;
+use super::{ClusterRelay, RelayFuture};
 use crate::{
     machine::{Ban, LedgerAccount, UsageTotals, sender_hash},
     messaging::{
@@ -32,11 +31,7 @@ const MAX_CONCURRENT_PURGES: usize = 16;
 
 impl DeviceAdmin for ClusterRelay {
     /// Lists devices shard by shard, in the order of the hash slots that the shards own.
-    fn list_devices(
-        &self,
-        from: DeviceCursor,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<DevicePage, RelayError>> {
+    fn list_devices(&self, from: DeviceCursor, deadline: Instant) -> RelayFuture<'_, DevicePage> {
         Box::pin(async move {
             let mut from = MailboxKey(from.0);
             loop {
@@ -66,11 +61,7 @@ impl DeviceAdmin for ClusterRelay {
         })
     }
 
-    fn device(
-        &self,
-        device: &DeviceId,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<DeviceInfo>, RelayError>> {
+    fn device(&self, device: &DeviceId, deadline: Instant) -> RelayFuture<'_, Option<DeviceInfo>> {
         let mailbox = self.router.mailbox(device);
         Box::pin(async move { self.router.call(&GetDevice { mailbox: mailbox? }, deadline).await })
     }
@@ -79,7 +70,7 @@ impl DeviceAdmin for ClusterRelay {
         &self,
         devices: &[DeviceId],
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Vec<SenderUsage>, RelayError>> {
+    ) -> RelayFuture<'_, Vec<SenderUsage>> {
         let accounts =
             devices.iter().map(|device| LedgerAccount::user(sender_hash(device.as_str())));
         let accounts = accounts.collect();
@@ -92,7 +83,7 @@ impl DeviceAdmin for ClusterRelay {
         })
     }
 
-    fn storage_usage(&self, deadline: Instant) -> BoxFuture<'_, Result<StorageUsage, RelayError>> {
+    fn storage_usage(&self, deadline: Instant) -> RelayFuture<'_, StorageUsage> {
         Box::pin(async move {
             let (router, allowance_bytes) = (&self.router, self.leader.quotas.allowance_bytes());
             let mut accounts = BTreeSet::new();
@@ -115,15 +106,11 @@ impl DeviceAdmin for ClusterRelay {
         })
     }
 
-    fn unban(&self, device: &DeviceId, deadline: Instant) -> BoxFuture<'_, Result<(), RelayError>> {
+    fn unban(&self, device: &DeviceId, deadline: Instant) -> RelayFuture<'_, ()> {
         Box::pin(propose_ban(&self.router, device.clone(), false, deadline))
     }
 
-    fn ban_all(
-        &self,
-        devices: &[DeviceId],
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<u64, RelayError>> {
+    fn ban_all(&self, devices: &[DeviceId], deadline: Instant) -> RelayFuture<'_, u64> {
         let (router, devices) = (&self.router, devices.to_vec());
         Box::pin(async move {
             for batch in devices.chunks(MAX_CONCURRENT_BANS) {
@@ -134,11 +121,7 @@ impl DeviceAdmin for ClusterRelay {
         })
     }
 
-    fn delete_banned(
-        &self,
-        device: &DeviceId,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<(), RelayError>> {
+    fn delete_banned(&self, device: &DeviceId, deadline: Instant) -> RelayFuture<'_, ()> {
         let device = device.clone();
         Box::pin(async move {
             let (mailbox, topology) = (self.router.mailbox(&device)?, self.router.topology()?);

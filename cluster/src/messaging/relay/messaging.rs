@@ -10,12 +10,13 @@ use heliograph_cluster_api::{
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
 
-use super::ClusterRelay;
+use super::{ClusterRelay, RelayFuture};
 use crate::{
-    machine::{MessageOrigin, QuotaQuery, sender_hash},
+    machine::{QuotaQuery, sender_hash},
     messaging::{
         mailbox::fingerprint,
         messages::{
+            enqueue::device_origin,
             receive::{Acknowledge, MAX_ACK_ITEMS, MAX_RECEIVE_WAIT, Receive},
             status::GetMessageStatus,
         },
@@ -31,11 +32,7 @@ const MAX_LONG_POLL_WAIT: Duration = Duration::from_secs(60);
 const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 impl Messaging for ClusterRelay {
-    fn send(
-        &self,
-        message: NewMessage,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Accepted, RelayError>> {
+    fn send(&self, message: NewMessage, deadline: Instant) -> RelayFuture<'_, Accepted> {
         Box::pin(async move {
             let (started_at, trace) = (Instant::now(), self.tracer.trace_send(&message));
             let result = self.store(message, deadline).await;
@@ -47,20 +44,12 @@ impl Messaging for ClusterRelay {
         })
     }
 
-    fn check_quota(
-        &self,
-        check: QuotaCheck,
-        deadline: Instant,
-    ) -> BoxFuture<'_, Result<Duration, RelayError>> {
+    fn check_quota(&self, check: QuotaCheck, deadline: Instant) -> RelayFuture<'_, Duration> {
         Box::pin(async move {
             let topology = self.router.topology()?;
             let max_ttl = topology.settings.current().max_ttl;
             let QuotaCheck { sender, is_new_device, recipient, bytes } = check;
-            let origin = if is_new_device {
-                MessageOrigin::NewDevice
-            } else {
-                MessageOrigin::EstablishedDevice
-            };
+
             if !self.leader.quotas.has_space(bytes) {
                 return Err(RelayError::NoSpace);
             }
@@ -76,7 +65,7 @@ impl Messaging for ClusterRelay {
                     &sender,
                     &topology.settings.digest_key,
                 ),
-                origin,
+                origin: device_origin(is_new_device),
                 bytes,
             };
             let max_ttl_ms = self.router.call(&request, deadline).await??;
@@ -89,7 +78,7 @@ impl Messaging for ClusterRelay {
         device: &DeviceId,
         fetch: FetchOptions,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Vec<Message>, RelayError>> {
+    ) -> RelayFuture<'_, Vec<Message>> {
         let device = device.clone();
         Box::pin(async move {
             let mailbox = self.router.mailbox(&device)?;
@@ -143,7 +132,7 @@ impl Messaging for ClusterRelay {
         device: &DeviceId,
         items: Vec<AckItem>,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<u32, RelayError>> {
+    ) -> RelayFuture<'_, u32> {
         let device = device.clone();
         Box::pin(async move {
             let (mailbox, mut total) = (self.router.mailbox(&device)?, 0);
@@ -166,7 +155,7 @@ impl Messaging for ClusterRelay {
         &self,
         message: MessageRef,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
+    ) -> RelayFuture<'_, Option<MessageStatus>> {
         Box::pin(self.query_status(message, false, deadline))
     }
 
@@ -174,7 +163,7 @@ impl Messaging for ClusterRelay {
         &self,
         message: MessageRef,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<Option<MessageStatus>, RelayError>> {
+    ) -> RelayFuture<'_, Option<MessageStatus>> {
         Box::pin(self.query_status(message, true, deadline))
     }
 
@@ -226,7 +215,7 @@ impl Messaging for ClusterRelay {
         &self,
         frame: EphemeralFrame,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>> {
+    ) -> RelayFuture<'_, EphemeralOutcome> {
         let push_locally =
             |mailbox: &_, payload: &_| self.sessions.index.push_ephemeral(mailbox, payload);
         Box::pin(self.ephemeral.forward(frame, push_locally, deadline))
@@ -237,7 +226,7 @@ impl Messaging for ClusterRelay {
         frame: EphemeralFrame,
         kind: SignalKind,
         deadline: Instant,
-    ) -> BoxFuture<'_, Result<EphemeralOutcome, RelayError>> {
+    ) -> RelayFuture<'_, EphemeralOutcome> {
         Box::pin(self.call_signals.send(frame, kind, deadline))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Each of the five traits has its own file. Their methods turn a frontend's call into requests
 //! from `devices`, `messages` or `calls`, and send those through the router. This file creates the
-//! parts of the relay, and passes notices and Raft events to them.
+//! parts of the relay, and passes notices to them.
 
 mod auth;
 mod contacts;
@@ -11,17 +11,15 @@ mod messaging;
 mod node_info;
 
 use std::{
-    ops::Range,
     sync::{Arc, Weak},
     time::Duration,
 };
 
-use heliograph_cluster_api::CloseReason;
-use heliograph_transport::{NodeId, PeerEvent};
+use heliograph_cluster_api::{CloseReason, RelayError};
+use heliograph_transport::{BoxFuture, NodeId, PeerEvent};
 
 use crate::{
     health::NodeHealth,
-    machine::{Effect, MessageCounts},
     messaging::{
         calls::{ephemeral::EphemeralRouter, signaling::CallSignals},
         devices::tickets::TicketVerifier,
@@ -34,16 +32,15 @@ use crate::{
         routing::ShardRouter,
         sessions::manager::SessionManager,
     },
-    model::{MailboxKey, ShardId},
+    model::MailboxKey,
     process::Process,
     replication::{
-        blobs::ClusterBlobs,
-        membership::Membership,
-        raft::{Leadership, ShardObserver},
-        readiness::Readiness,
-        replicas::Replicas,
+        blobs::ClusterBlobs, membership::Membership, readiness::Readiness, replicas::Replicas,
     },
 };
+
+/// The result of a frontend's call to the relay.
+type RelayFuture<'a, T> = BoxFuture<'a, Result<T, RelayError>>;
 
 /// A node's message relay.
 pub(crate) struct ClusterRelay {
@@ -73,29 +70,35 @@ impl ClusterRelay {
         readiness: &Arc<Readiness>,
         blobs: &Arc<ClusterBlobs>,
     ) -> Arc<Self> {
-        let (env, tasks) = (&process.env, &process.tasks);
+        let Process { env, tasks, traffic, .. } = &**process;
         let shards = LedShards {
             replicas: Arc::clone(&replicas.shards),
             leaders: Arc::clone(&membership.leaders),
             topology: membership.topology.subscribe(),
         };
-        let leader =
-            Leader::new(shards, Notifier::new(Arc::clone(&membership.network)), env.clone());
-        let router = Arc::new(ShardRouter::new(&leader, membership, env.clone()));
-        let large_content = Arc::new(LargeContent::new(&router, blobs, &leader.quotas));
+        let notifier = Notifier::new(Arc::clone(&membership.network));
+        let leader = Leader::new(shards, notifier, env, traffic);
+        let router = ShardRouter::new(&leader, membership, env);
+        let large_content = LargeContent::new(&router, blobs, &leader.quotas);
         let tracer = MessageTracer::new(process, membership);
-        let sessions =
-            SessionManager::new(&router, &large_content, &tracer, process, env.random_u64());
+        let boot_id = &env.random_u64();
         let relay = Arc::new(Self {
             process: Arc::clone(process),
             membership: Arc::clone(membership),
             replicas: Arc::clone(replicas),
             health: Arc::clone(health),
             readiness: Arc::clone(readiness),
-            sessions: Arc::new(sessions),
+            sessions: SessionManager::new(
+                &router,
+                &large_content,
+                &tracer,
+                traffic,
+                tasks,
+                boot_id,
+            ),
             tickets: TicketVerifier::new(membership.local_id(), process.boot_id),
             ephemeral: EphemeralRouter::new(Arc::clone(&router)),
-            call_signals: CallSignals::new(&router, tasks),
+            call_signals: CallSignals::unshared(&router, tasks),
             leader,
             router,
             large_content,
@@ -158,23 +161,5 @@ impl NoticeSink for ClusterRelay {
 
     fn on_key_event(&self, mailbox: &MailboxKey, event: KeyEvent) {
         self.sessions.on_key_event(mailbox, event);
-    }
-}
-
-impl ShardObserver for ClusterRelay {
-    fn on_applied(&self, shard: ShardId, term: u64, effects: Vec<Effect>) {
-        self.leader.on_applied(shard, term, effects);
-    }
-
-    fn on_messages_counted(&self, counts: MessageCounts) {
-        self.sessions.traffic.record_applied(counts);
-    }
-
-    fn on_split(&self, shard: ShardId, slots: Range<u16>) {
-        self.leader.on_split(shard, slots);
-    }
-
-    fn on_leadership_change(&self, shard: ShardId, leadership: &Leadership) {
-        self.leader.on_leadership_change(shard, leadership);
     }
 }

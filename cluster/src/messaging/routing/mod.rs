@@ -67,31 +67,22 @@ pub(crate) struct Reply<T> {
     pub(crate) maybe_applied: bool,
 }
 
-/// Sends requests to shard leaders, with retries and concurrency limits.
-pub(crate) struct ShardRouter {
-    /// Handles the requests for the shards that this node leads.
-    pub(crate) local_leader: Arc<Leader>,
-    membership: Arc<Membership>,
-    leaders: Arc<LeaderTable>,
-    topology: watch::Receiver<Option<Arc<Topology>>>,
-    env: Env,
-    request_permits: Semaphore,
-    long_poll_permits: Semaphore,
+component! {
+    /// Sends requests to shard leaders, with retries and concurrency limits.
+    pub(crate) struct ShardRouter {
+        /// Handles the requests for the shards that this node leads.
+        pub(crate) local_leader: Arc<Leader>,
+        membership: Arc<Membership>,
+        env: Env,
+    } state {
+        leaders: Arc<LeaderTable> = Arc::clone(&membership.leaders),
+        topology: watch::Receiver<Option<Arc<Topology>>> = membership.topology.subscribe(),
+        request_permits: Semaphore = Semaphore::new(MAX_IN_FLIGHT_REQUESTS),
+        long_poll_permits: Semaphore = Semaphore::new(MAX_LONG_POLLS),
+    }
 }
 
 impl ShardRouter {
-    pub(crate) fn new(leader: &Arc<Leader>, membership: &Arc<Membership>, env: Env) -> Self {
-        Self {
-            local_leader: Arc::clone(leader),
-            membership: Arc::clone(membership),
-            leaders: Arc::clone(&membership.leaders),
-            topology: membership.topology.subscribe(),
-            env,
-            request_permits: Semaphore::new(MAX_IN_FLIGHT_REQUESTS),
-            long_poll_permits: Semaphore::new(MAX_LONG_POLLS),
-        }
-    }
-
     /// Returns the cluster's topology (its nodes, shards and settings). Fails with `Unavailable` if
     /// this node is not part of a cluster yet.
     pub(crate) fn topology(&self) -> Result<Arc<Topology>, RelayError> {

@@ -13,11 +13,13 @@ use crate::{messaging::messages::large_content::LargeContent, model::Message};
 /// client must reconnect. The value is long enough for the replicas that hold the content to start.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Passes pushes to connections.
-pub(super) struct Pusher {
-    pub(super) large_content: Arc<LargeContent>,
-    pub(super) index: Arc<SessionIndex>,
-    pub(super) tasks: Supervisor,
+component! {
+    /// Passes pushes to connections.
+    pub(super) struct Pusher {
+        large_content: Arc<LargeContent>,
+        index: Arc<SessionIndex>,
+        tasks: Supervisor,
+    }
 }
 
 impl Pusher {

@@ -96,28 +96,21 @@ impl Request for RenewLease {
     }
 }
 
-/// Renews the leases that this node holds from shard leaders ([`HeldLeases`]), and resubscribes
-/// sessions whose lease is lost.
-pub(crate) struct LeaseKeeper {
-    router: Arc<ShardRouter>,
-    tasks: Supervisor,
-    shards: RwLock<BTreeMap<ShardId, Arc<ShardSessions>>>,
-    leases: Mutex<HeldLeases>,
-    /// Nodes to which a renewal request is in flight.
-    renewing: Mutex<BTreeSet<NodeId>>,
+component! {
+    /// Renews the leases that this node holds from shard leaders ([`HeldLeases`]), and resubscribes
+    /// sessions whose lease is lost.
+    pub(crate) struct LeaseKeeper {
+        router: Arc<ShardRouter>,
+        tasks: Supervisor,
+    } state {
+        shards: RwLock<BTreeMap<ShardId, Arc<ShardSessions>>>,
+        leases: Mutex<HeldLeases>,
+        /// Nodes to which a renewal request is in flight.
+        renewing: Mutex<BTreeSet<NodeId>>,
+    }
 }
 
 impl LeaseKeeper {
-    pub(crate) fn new(router: &Arc<ShardRouter>, tasks: Supervisor) -> Self {
-        Self {
-            router: Arc::clone(router),
-            tasks,
-            shards: RwLock::default(),
-            leases: Mutex::default(),
-            renewing: Mutex::default(),
-        }
-    }
-
     /// Returns this node's client sessions whose mailboxes are on `shard`. On the first call for a
     /// shard, creates the `ShardSessions` and passes it to `on_created`.
     pub(super) fn shard_sessions(

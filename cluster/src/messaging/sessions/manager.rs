@@ -47,7 +47,6 @@ use crate::{
         routing::ShardRouter,
     },
     model::{MailboxKey, Priority, ShardId},
-    process::Process,
     replication::membership::Membership,
     runtime::watch,
     telemetry::{metrics, traffic::TrafficCounters},
@@ -56,62 +55,33 @@ use crate::{
 /// Maximum time spent committing a closed connection's remaining acknowledgements.
 const ACK_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Owns this node's client sessions and the leases that keep their mailbox subscriptions valid.
-/// Also owns the caches of API keys and contacts.
-pub(crate) struct SessionManager {
-    pub(super) router: Arc<ShardRouter>,
-    pub(super) large_content: Arc<LargeContent>,
-    pub(super) tracer: Arc<MessageTracer>,
-    pub(crate) traffic: Arc<TrafficCounters>,
-    pub(super) tasks: Supervisor,
-    /// Random id of this process, which changes on every restart.
-    pub(crate) boot_id: u64,
-    pub(crate) index: Arc<SessionIndex>,
-    pub(crate) leases: Arc<LeaseKeeper>,
-    pub(crate) keys: KeyCache,
-    pub(crate) contacts: ContactCache,
-    pusher: Arc<Pusher>,
-    /// Tasks that commit the remaining acknowledgements of closed connections.
-    flush_acks: TaskTracker,
-    next_id: AtomicU64,
-    started_at: Instant,
+component! {
+    /// Owns this node's client sessions and the leases that keep their mailbox subscriptions valid.
+    /// Also owns the caches of API keys and contacts.
+    pub(crate) struct SessionManager {
+        pub(super) router: Arc<ShardRouter>,
+        pub(super) large_content: Arc<LargeContent>,
+        pub(super) tracer: Arc<MessageTracer>,
+        pub(crate) traffic: Arc<TrafficCounters>,
+        pub(super) tasks: Supervisor,
+        /// Random id of this process, which changes on every restart.
+        pub(crate) boot_id: u64,
+    } state {
+        pub(crate) index: Arc<SessionIndex>,
+        pub(crate) leases: Arc<LeaseKeeper> = LeaseKeeper::new(router, tasks),
+        pub(crate) keys: KeyCache = new_key_cache(),
+        pub(crate) contacts: ContactCache,
+        pusher: Arc<Pusher> = Pusher::new(large_content, &index, tasks),
+        /// Tasks that commit the remaining acknowledgements of closed connections.
+        flush_acks: TaskTracker,
+        /// Session ids are derived from the boot id, which is random for each process start. A
+        /// restarted process then does not reuse earlier session ids.
+        next_id: AtomicU64 = AtomicU64::new(boot_id << 32),
+        started_at: Instant = Instant::now(),
+    }
 }
 
 impl SessionManager {
-    pub(crate) fn new(
-        router: &Arc<ShardRouter>,
-        large_content: &Arc<LargeContent>,
-        tracer: &Arc<MessageTracer>,
-        process: &Process,
-        boot_id: u64,
-    ) -> Self {
-        let tasks = &process.tasks;
-        let index = Arc::default();
-        let pusher = Pusher {
-            large_content: Arc::clone(large_content),
-            index: Arc::clone(&index),
-            tasks: tasks.clone(),
-        };
-        Self {
-            router: Arc::clone(router),
-            large_content: Arc::clone(large_content),
-            tracer: Arc::clone(tracer),
-            traffic: Arc::clone(&process.traffic),
-            tasks: tasks.clone(),
-            boot_id,
-            index,
-            leases: Arc::new(LeaseKeeper::new(router, tasks.clone())),
-            keys: new_key_cache(),
-            contacts: ContactCache::default(),
-            pusher: Arc::new(pusher),
-            flush_acks: TaskTracker::new(),
-            // Derive session ids from the boot id, which is random for each process start. A
-            // restarted process then does not reuse earlier session ids.
-            next_id: AtomicU64::new(boot_id << 32),
-            started_at: Instant::now(),
-        }
-    }
-
     /// Starts the tasks that keep the sessions subscribed.
     pub(crate) fn spawn_tasks(self: &Arc<Self>, membership: &Membership) {
         let renewal = Arc::clone(&self.leases).run_lease_renewal(Arc::clone(&self.index));

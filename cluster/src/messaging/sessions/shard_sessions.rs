@@ -219,6 +219,10 @@ impl State {
         self.received.remove(&session_id);
         self.detached.insert(session_id);
     }
+
+    fn detach_all(&mut self) {
+        Vec::from_iter(self.sessions.keys().copied()).into_iter().for_each(|id| self.detach(id));
+    }
 }
 
 /// The contents of one request that reports written messages, acknowledged messages and closed
@@ -309,10 +313,7 @@ impl ShardSessions {
     pub(crate) fn detach_all(&self) {
         let mut state = self.state.lock();
         state.grant = None;
-        let session_ids: Vec<_> = state.sessions.keys().copied().collect();
-        for session_id in session_ids {
-            state.detach(session_id);
-        }
+        state.detach_all();
         self.notify(state);
     }
 
@@ -403,10 +404,7 @@ impl ShardSessions {
         if state.grant == Some(grant) {
             return;
         }
-        let session_ids: Vec<_> = state.sessions.keys().copied().collect();
-        for session_id in session_ids {
-            state.detach(session_id);
-        }
+        state.detach_all();
         state.grant = Some(grant);
     }
 

@@ -120,7 +120,7 @@ fn subscribe_one(
     handle: &ShardHandle,
     fence: Fence,
     entry: SubscribeEntry,
-) -> Result<SubscribeResult, LeaderError> {
+) -> LeaderResult<SubscribeResult> {
     let id = SubscriptionId { node: from.0, number: entry.session_id };
     if leader.shards.shard_of(entry.mailbox.slot())? != fence.shard {
         return Ok(SubscribeResult::Rejected);
@@ -177,10 +177,7 @@ fn subscribe_one(
 
 /// Returns the result of a successful mailbox subscription. The result tells the connection whether
 /// to record the recipients of the device's messages as contacts.
-fn subscribe_result(
-    shard: &ShardHandle,
-    mailbox: &MailboxKey,
-) -> Result<SubscribeResult, LeaderError> {
+fn subscribe_result(shard: &ShardHandle, mailbox: &MailboxKey) -> LeaderResult<SubscribeResult> {
     let accepts =
         shard.read(|rows| queries::accept_policy(rows, mailbox)).map_err(storage_error)?;
     Ok(match accepts {

@@ -9,7 +9,7 @@ use std::{
 
 use heliograph_storage::{Error, GroupId, LogStore};
 use heliograph_transport::{Lane, NodeId};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::Notify, time::Instant};
 
@@ -67,63 +67,43 @@ pub(super) struct ProgressCounters {
     pub(super) reporting: BTreeSet<NodeId>,
 }
 
-/// The components and the state that a node uses to detect disk rollbacks and diverged replicas.
-pub(crate) struct IntegrityChecker {
-    pub(super) process: Arc<Process>,
-    pub(super) membership: Arc<Membership>,
-    pub(super) replicas: Arc<Replicas>,
-    pub(crate) health: Arc<NodeHealth>,
-    /// The groups for which this node is currently saving a copy of a diverged replica. The data of
-    /// such a replica must not be deleted until the copy is complete.
-    pub(crate) copying: Mutex<BTreeSet<GroupId>>,
-    pub(crate) gate: Arc<RollbackGate>,
-    pub(super) counters: Mutex<ProgressCounters>,
-    /// The groups whose local replica differs from a peer's replica, with no majority to decide
-    /// which is correct. Each value is the time at which the group's alarm expires.
-    pub(super) disputed: Mutex<BTreeMap<GroupId, Instant>>,
-    /// Lock that is held while a copy of a diverged replica is saved, deleted, or used to recover
-    /// messages.
-    pub(super) quarantine_lock: tokio::sync::Mutex<()>,
-    /// Wakes the background task that exchanges the rollback detection counters and updates the
-    /// alarms.
-    pub(super) changed: Notify,
+impl ProgressCounters {
+    fn load(log: &dyn LogStore) -> Self {
+        let local: LocalRecord = read_record(log, LOCAL_COUNTER_GROUP).unwrap_or_default();
+        let peers = read_record(log, PEER_COUNTERS_GROUP).unwrap_or_default();
+        Self { at_start: local.counter, local, peers, ..Self::default() }
+    }
+}
+
+component! {
+    /// The components and the state that a node uses to detect disk rollbacks and diverged
+    /// replicas.
+    pub(crate) struct IntegrityChecker {
+        pub(super) process: Arc<Process>,
+        pub(super) membership: Arc<Membership>,
+        pub(super) replicas: Arc<Replicas>,
+        pub(crate) health: Arc<NodeHealth>,
+    } state {
+        pub(super) counters: Mutex<ProgressCounters> =
+            ProgressCounters::load(&*replicas.stores.log).into(),
+        pub(crate) gate: Arc<RollbackGate> =
+            RollbackGate::new(counters.lock().local.rolled_back.clone()).into(),
+        /// The groups for which this node is currently saving a copy of a diverged replica. The
+        /// data of such a replica must not be deleted until the copy is complete.
+        pub(crate) copying: Mutex<BTreeSet<GroupId>>,
+        /// The groups whose local replica differs from a peer's replica, with no majority to decide
+        /// which is correct. Each value is the time at which the group's alarm expires.
+        pub(super) disputed: Mutex<BTreeMap<GroupId, Instant>>,
+        /// Lock that is held while a copy of a diverged replica is saved, deleted, or used to
+        /// recover messages.
+        pub(super) quarantine_lock: tokio::sync::Mutex<()>,
+        /// Wakes the background task that exchanges the rollback detection counters and updates the
+        /// alarms.
+        pub(super) changed: Notify,
+    }
 }
 
 impl IntegrityChecker {
-    /// Creates the checker, and loads the counters that detect disk rollbacks from the log store.
-    pub(crate) fn load(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        health: &Arc<NodeHealth>,
-    ) -> Self {
-        let log = replicas.stores.log.as_ref();
-        let local: LocalRecord = read_record(log, LOCAL_COUNTER_GROUP).unwrap_or_default();
-        let gate = RollbackGate {
-            rolled_back: RwLock::new(local.rolled_back.clone()),
-            ..RollbackGate::default()
-        };
-        let peers = read_record(log, PEER_COUNTERS_GROUP).unwrap_or_default();
-        let counters = ProgressCounters {
-            at_start: local.counter,
-            local,
-            peers,
-            ..ProgressCounters::default()
-        };
-        Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
-            copying: Mutex::default(),
-            gate: Arc::new(gate),
-            counters: Mutex::new(counters),
-            disputed: Mutex::default(),
-            quarantine_lock: tokio::sync::Mutex::default(),
-            changed: Notify::new(),
-        }
-    }
-
     /// Sends a check to a peer. Returns `None` if the peer rejects it or does not respond in time.
     pub(super) async fn ask<R: Request>(&self, peer: NodeId, request: R) -> Option<R::Response> {
         let (network, deadline) = (&*self.membership.network, Instant::now() + CHECK_TIMEOUT);

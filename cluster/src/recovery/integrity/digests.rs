@@ -16,7 +16,7 @@ use super::checker::{CHECK_TIMEOUT, IntegrityChecker};
 use crate::{
     replication::{
         raft::{RaftGroup, node_of},
-        replicas::{QuarantineReason, ReplicaRequest},
+        replicas::QuarantineReason,
     },
     rpc::{Call, Request},
 };
@@ -81,14 +81,7 @@ async fn compare_with_peers(checker: &IntegrityChecker, group: &RaftGroup) {
             let expires_at = deadline + 2 * checker.process.config.checkpoint.max_age;
             checker.disputed.lock().insert(group.id, expires_at);
         }
-        Verdict::Diverged => {
-            let (id, incarnation) = (group.id, group.incarnation());
-            checker.replicas.request(ReplicaRequest::Quarantine(
-                id,
-                incarnation,
-                QuarantineReason::Divergence,
-            ));
-        }
+        Verdict::Diverged => checker.replicas.quarantine(group, QuarantineReason::Divergence),
     }
 }
 

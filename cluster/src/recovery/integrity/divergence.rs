@@ -17,7 +17,7 @@ use crate::{
     metadata::group_ids::shard_of,
     replication::{
         raft::{AppliedHistory, GroupLog, RaftGroup, RpcKind, peek_vote},
-        replicas::{QuarantineReason, ReplicaRequest},
+        replicas::QuarantineReason,
     },
     rpc::{Call, Request},
 };
@@ -91,12 +91,7 @@ pub(crate) async fn should_accept_rpc(
             false
         }
         Verdict::Diverged => {
-            let (id, incarnation) = (group.id, group.incarnation());
-            checker.replicas.request(ReplicaRequest::Quarantine(
-                id,
-                incarnation,
-                QuarantineReason::Divergence,
-            ));
+            checker.replicas.quarantine(group, QuarantineReason::Divergence);
             false
         }
     }
@@ -122,7 +117,7 @@ pub(crate) async fn has_diverged(checker: &IntegrityChecker, group: GroupId) -> 
     let peers: BTreeSet<_> =
         placement.target.iter().chain(&placement.voters).map(|replica| replica.node).collect();
     for peer in peers {
-        if !checker.membership.detector.lock().is_live(peer) {
+        if !checker.membership.is_live_peer(peer) {
             continue;
         }
         let history = checker.ask(peer, GetHistory { group, index }).await;

@@ -22,7 +22,7 @@ use crate::{
     },
     replication::{
         raft::{GroupLog, RaftGroup, RollbackGate},
-        replicas::{QuarantineReason, ReplicaRequest},
+        replicas::QuarantineReason,
     },
     rpc::{Call, Request},
     runtime::write_durably,
@@ -141,12 +141,8 @@ pub(super) fn reseed_rolled_back(checker: &IntegrityChecker) {
                      and therefore cannot replace it"
                 );
             }
-            Some(_) => {
-                checker.replicas.request(ReplicaRequest::Quarantine(
-                    id,
-                    incarnation,
-                    QuarantineReason::Rollback,
-                ));
+            Some(group) => {
+                checker.replicas.quarantine(&group, QuarantineReason::Rollback);
                 continue;
             }
             None if is_on_disk || assigned_shard_incarnation(checker, id) == Some(incarnation) => {

@@ -6,7 +6,7 @@
 //! one page of rows. The [`CopyHeader`] is stored in place of the group's Raft vote. The header is
 //! written last, so a copy without a header is unfinished.
 
-use std::{io, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use heliograph_storage::{
@@ -31,6 +31,8 @@ use crate::{
 const PAGE_BYTES: usize = 256 * 1024;
 /// Rows per scan. A row has at most 64 KiB, so a scan returns at most 1 MiB.
 const SCAN_ROWS: usize = 16;
+
+pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// One page of rows in the saved copy of a diverged replica: keys and values in ascending key
 /// order.
@@ -69,15 +71,16 @@ pub(super) fn list(log: &dyn LogStore) -> Vec<(GroupId, CopyHeader)> {
 }
 
 /// Reads one page of rows from the saved copy of a diverged replica.
-pub(super) async fn read_page(log: &dyn LogStore, copy: GroupId, page: u64) -> io::Result<Page> {
-    let entries =
-        log.read(copy, page..page.saturating_add(1), 1).await.map_err(io::Error::other)?;
-    let entry = entries.first().ok_or_else(|| {
-        io::Error::other(
-            "the saved copy of a diverged replica is incomplete: a page of rows is missing",
-        )
-    })?;
-    rmp_serde::from_slice(&entry.payload).map_err(io::Error::other)
+pub(super) async fn read_page(
+    log: &dyn LogStore,
+    copy: GroupId,
+    page: u64,
+) -> Result<Page, BoxError> {
+    let entries = log.read(copy, page..page.saturating_add(1), 1).await?;
+    let entry = entries
+        .first()
+        .ok_or("the saved copy of a diverged replica is incomplete: a page of rows is missing")?;
+    Ok(rmp_serde::from_slice(&entry.payload)?)
 }
 
 /// Copies a stopped replica, unless a complete copy exists.
@@ -85,7 +88,7 @@ pub(super) async fn copy_replica(
     checker: &IntegrityChecker,
     group: GroupId,
     incarnation: u32,
-) -> io::Result<()> {
+) -> Result<(), BoxError> {
     let _exclusive = checker.quarantine_lock.lock().await;
     let log = checker.replicas.stores.log.as_ref();
     let copies = list(log);
@@ -97,18 +100,16 @@ pub(super) async fn copy_replica(
         return Ok(());
     }
     if checker.health.disk.is_low_on_space() {
-        return Err(io::Error::other("the disk is low on space"));
+        return Err("the disk is low on space".into());
     }
     let free = QUARANTINE_GROUPS.map(GroupId).find(|id| copies.iter().all(|(used, _)| used != id));
-    let target = free.ok_or_else(|| {
-        io::Error::other(
-            "too many quarantined copies of diverged replicas are stored on this node: discard \
+    let target = free.ok_or(
+        "too many quarantined copies of diverged replicas are stored on this node: discard \
              the old ones",
-        )
-    })?;
+    )?;
     // Delete any data under the group id `target` first, because an interrupted attempt may have
     // left a partial copy of a replica there.
-    checker.replicas.drop_group(target).await.map_err(io::Error::other)?;
+    checker.replicas.drop_group(target).await?;
 
     let state = replay_log(checker, group).await?;
     let mut header = CopyHeader {
@@ -120,12 +121,11 @@ pub(super) async fn copy_replica(
         salvaged_pages: 0,
         has_started_epoch: false,
     };
-    let ownership = Ownership::read(&state.read()).map_err(io::Error::other)?;
+    let ownership = Ownership::read(&state.read())?;
     let mut from = Vec::new();
     loop {
         let rows = state.clone();
-        let mut page =
-            spawn_blocking(move || scan_page(&rows, from)).await.map_err(io::Error::other)?;
+        let mut page = spawn_blocking(move || scan_page(&rows, from)).await?;
         let Some((last, _)) = page.last() else { break };
         from = [last.as_ref(), &[0]].concat();
         // A message that a split has moved away may have been acknowledged in its new shard.
@@ -134,16 +134,13 @@ pub(super) async fn copy_replica(
         header.messages += shard_of(group).map_or(0, |_| messages.count() as u64);
         header.pages += 1;
         let position = LogPosition { term: 1, index: header.pages };
-        let payload = rmp_serde::to_vec(&page).map_err(io::Error::other)?.into();
+        let payload = rmp_serde::to_vec(&page)?.into();
         let entries = vec![LogEntry { position, payload }];
-        let appended = write_durably(log, |log, done| log.append(target, entries, done));
-        appended.await.map_err(io::Error::other)?;
+        write_durably(log, |log, done| log.append(target, entries, done)).await?;
     }
     let blobs = Arc::clone(&checker.replicas.stores.blobs);
-    spawn_blocking(move || copy_blobs(blobs.as_ref(), group, target))
-        .await
-        .map_err(io::Error::other)?;
-    write_record(log, target, &header).await.map_err(io::Error::other)
+    spawn_blocking(move || copy_blobs(blobs.as_ref(), group, target)).await?;
+    Ok(write_record(log, target, &header).await?)
 }
 
 /// Applies a stopped replica's whole log to its rows, in memory only.
@@ -151,7 +148,7 @@ pub(super) async fn copy_replica(
 /// The replica does not know exactly which of its last entries were committed, so this function
 /// applies all of them. In the worst case, an operator later recovers a message that the cluster
 /// never confirmed to its sender.
-async fn replay_log(checker: &IntegrityChecker, group: GroupId) -> io::Result<GroupState> {
+async fn replay_log(checker: &IntegrityChecker, group: GroupId) -> Result<GroupState, BoxError> {
     let stores = &checker.replicas.stores;
     let replica_state = match shard_of(group) {
         None => {
@@ -159,9 +156,8 @@ async fn replay_log(checker: &IntegrityChecker, group: GroupId) -> io::Result<Gr
             open_stopped(stores, group, GroupKind::Meta(watch::Sender::new(None)), log).await?
         }
         Some(shard) => {
-            let topology = checker.membership.topology();
-            let topology = topology
-                .ok_or_else(|| io::Error::other("the cluster metadata is not available yet"))?;
+            let topology =
+                checker.membership.topology().ok_or("the cluster metadata is not available yet")?;
             open_stopped_shard(stores, &topology, shard).await?
         }
     };
@@ -177,7 +173,7 @@ async fn replay_log(checker: &IntegrityChecker, group: GroupId) -> io::Result<Gr
     // Make the state machine flush its cached changes to the in-memory rows, which `freeze` does as
     // a side effect. Discard the checkpoint that `freeze` returns, because nothing must be written
     // to disk.
-    drop(replica_state.freeze().map_err(io::Error::other)?);
+    drop(replica_state.freeze()?);
     Ok(replica_state.store().clone())
 }
 

@@ -1,7 +1,7 @@
 //! Recovers messages from the saved copies of diverged replicas by storing them in the cluster
 //! again. Also serves those copies for a backup, and deletes them when an operator requests it.
 
-use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -20,7 +20,7 @@ use super::{
     checker::{IntegrityChecker, write_record},
     forgotten::has_checked_all_replicas,
     monitor::update_alarms,
-    quarantine::{self, CopyHeader},
+    quarantine::{self, BoxError, CopyHeader},
 };
 use crate::{
     machine::{
@@ -46,8 +46,6 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const STILL_COPYING: &str = "a diverged replica is still being copied. Retry in a moment";
-
-type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Makes a node recover the messages in its saved copies of diverged replicas, or delete the
 /// copies.
@@ -90,35 +88,19 @@ impl Request for ReadDiverged {
     }
 }
 
-/// Recovers the messages of diverged replicas for an operator.
-pub(crate) struct Salvager {
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    checker: Arc<IntegrityChecker>,
-    shard_time: Arc<ShardTimeEstimator>,
-    router: Arc<ShardRouter>,
-    large_content: Arc<LargeContent>,
+component! {
+    /// Recovers the messages of diverged replicas for an operator.
+    pub(crate) struct Salvager {
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        checker: Arc<IntegrityChecker>,
+        shard_time: Arc<ShardTimeEstimator>,
+        router: Arc<ShardRouter>,
+        large_content: Arc<LargeContent>,
+    }
 }
 
 impl Salvager {
-    pub(crate) fn new(
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        checker: &Arc<IntegrityChecker>,
-        shard_time: &Arc<ShardTimeEstimator>,
-        router: &Arc<ShardRouter>,
-        large_content: &Arc<LargeContent>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            checker: Arc::clone(checker),
-            shard_time: Arc::clone(shard_time),
-            router: Arc::clone(router),
-            large_content: Arc::clone(large_content),
-        })
-    }
-
     /// Makes `node` recover the messages in its saved copies of diverged replicas, or delete the
     /// copies, as `action` specifies. `node` may be this node.
     pub(crate) async fn salvage(
@@ -225,10 +207,10 @@ impl Salvager {
                 }
                 rmp_serde::to_vec(&quarantine::list(stores.log.as_ref()))?.into()
             }
-            DivergedPart::Page { copy, page } => rmp_serde::to_vec(
-                &quarantine::read_page(stores.log.as_ref(), find(copy)?, page).await?,
-            )?
-            .into(),
+            DivergedPart::Page { copy, page } => {
+                let rows = quarantine::read_page(stores.log.as_ref(), find(copy)?, page).await?;
+                rmp_serde::to_vec(&rows)?.into()
+            }
             DivergedPart::Blob { copy, blob, chunk } => {
                 let (copy, blobs) = (find(copy)?, Arc::clone(&stores.blobs));
                 let blob = BlobId(hex::FromHex::from_hex(blob)?);

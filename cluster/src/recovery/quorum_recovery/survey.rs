@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Display,
+    io,
     sync::Arc,
 };
 
@@ -89,7 +90,10 @@ pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
                 && !GroupLog::holds_incomplete_fork(survivor.stores.log.as_ref(), *group)
         };
         for group in stored.filter(is_replica) {
-            if let Some(report) = inspect_replica(survivor, group).await? {
+            let report = inspect_replica(survivor, group).await;
+            if let Some(report) =
+                report.map_err(|error| storage_error(survivor.node, group, &error))?
+            {
                 groups.entry(group).or_default().push(report);
             }
         }
@@ -102,7 +106,9 @@ pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
     }
     let best = groups.get(&METADATA_GROUP).and_then(|reports| reports.first());
     let best = best.ok_or(RecoveryError::NotBootstrapped)?.node;
-    let topology = load_topology(find_survivor(survivors, best)).await?;
+    let topology = load_topology(&find_survivor(survivors, best).stores).await;
+    let topology = topology.map_err(|error| storage_error(best, METADATA_GROUP, &error))?;
+    let topology = topology.ok_or(RecoveryError::NotBootstrapped)?;
     let mut splits = BTreeMap::new();
     for (group, reports) in &groups {
         let best = reports.iter().find(|report| report.is_voter());
@@ -119,26 +125,19 @@ pub(super) fn find_survivor(survivors: &[Survivor], node: NodeId) -> &Survivor {
     survivor.expect("every replica report comes from a surviving node")
 }
 
-async fn inspect_replica(
-    survivor: &Survivor,
-    group: GroupId,
-) -> Result<Option<ReplicaReport>, RecoveryError> {
+async fn inspect_replica(survivor: &Survivor, group: GroupId) -> io::Result<Option<ReplicaReport>> {
     let stores = &survivor.stores;
-    let to_error = |error: &dyn Display| storage_error(survivor.node, group, error);
-    let log = GroupLog::open_existing(Arc::clone(&stores.log), group);
-    let mut log = log.map_err(|error| to_error(&error))?;
-    let (rows, snapshot) = read_applied(stores, group).map_err(|error| to_error(&error))?;
+
+    let mut log = GroupLog::open_existing(Arc::clone(&stores.log), group)?;
+    let (rows, snapshot) = read_applied(stores, group)?;
     // The node may have received a snapshot that is newer than the end of its log. Make the log
     // start after that snapshot, so that the entries written by the recovery follow the snapshot.
-    log.align_with_snapshot(snapshot.log_id, rows.log_id)
-        .await
-        .map_err(|error| to_error(&error))?;
+    log.align_with_snapshot(snapshot.log_id, rows.log_id).await?;
     let Some(last) = log.state().last else { return Ok(None) };
     let applied = if snapshot.log_id > rows.log_id { snapshot } else { rows };
-    let vote = log.read_vote().await.map_err(|error| to_error(&error))?;
+    let vote = log.read_vote().await?;
     let mut membership = applied.membership.membership().clone();
-    let entries = log.try_get_log_entries(applied.index() + 1..).await;
-    for entry in entries.map_err(|error| to_error(&error))? {
+    for entry in log.try_get_log_entries(applied.index() + 1..).await? {
         if let EntryPayload::Membership(newer) = entry.payload {
             membership = newer;
         }
@@ -159,29 +158,21 @@ pub(super) fn storage_error(node: NodeId, group: GroupId, error: &dyn Display) -
     RecoveryError::Storage { node, reason }
 }
 
-/// Returns the cluster topology after applying the whole metadata log of `survivor`.
-async fn load_topology(survivor: &Survivor) -> Result<Topology, RecoveryError> {
-    let stores = &survivor.stores;
-    let to_error = |error: &dyn Display| storage_error(survivor.node, METADATA_GROUP, error);
-    let topology_tx = watch::Sender::new(None);
-    let kind = GroupKind::Meta(topology_tx.clone());
-    let log = GroupLog::open_existing(Arc::clone(&stores.log), METADATA_GROUP);
-    let log = log.map_err(|error| to_error(&error))?;
-    let state = open_stopped(stores, METADATA_GROUP, kind, log).await;
-    let state = state.map_err(|error| to_error(&error))?;
-    replay(&state, |_| OnSplit::Apply).await.map_err(|error| to_error(&error))?;
-    let topology = topology_tx.borrow().clone().ok_or(RecoveryError::NotBootstrapped)?;
-    Ok(Topology::clone(&topology))
+/// Returns the cluster topology after applying the whole metadata log in `stores`.
+async fn load_topology(stores: &Stores) -> io::Result<Option<Topology>> {
+    let topology = watch::Sender::new(None);
+    let log = GroupLog::open_existing(Arc::clone(&stores.log), METADATA_GROUP)?;
+    let state =
+        open_stopped(stores, METADATA_GROUP, GroupKind::Meta(topology.clone()), log).await?;
+    replay(&state, |_| OnSplit::Apply).await?;
+    Ok(topology.borrow().as_deref().cloned())
 }
 
 /// Returns a group's last applied log id and membership from two sources. The first value comes
 /// from the group's checkpoint, and the second from its snapshot.
-fn read_applied(
-    stores: &Stores,
-    group: GroupId,
-) -> Result<(AppliedState, AppliedState), std::io::Error> {
+fn read_applied(stores: &Stores, group: GroupId) -> io::Result<(AppliedState, AppliedState)> {
     let state = GroupState::open(Arc::clone(&stores.state), group);
-    let rows = state.map_err(std::io::Error::other)?.durable_applied();
+    let rows = state.map_err(io::Error::other)?.durable_applied();
     let snapshot = stores.snapshots.current(group).map(|info| info.applied);
     let decode = |bytes: Option<Bytes>| bytes.map(|bytes| AppliedState::decode(&bytes)).transpose();
     Ok((decode(rows)?.unwrap_or_default(), decode(snapshot)?.unwrap_or_default()))

@@ -24,7 +24,7 @@ use super::{
     local::PutChunk,
     read::{BlobLocation, BlobReadError, BlobReader},
     server::{BlobServer, GetRoot, Root},
-    write::{BlobWriter, ChunkWriteError, QuorumCoverage, quorum_coverage},
+    write::{BlobWriter, ChunkWriteError, QuorumCoverage, quorum_coverage, uploaded_blob},
 };
 use crate::{
     machine::blobs::commit_deadline_ms,
@@ -41,29 +41,17 @@ const UPLOAD_TTL: Duration = Blob::UPLOAD_LEASE;
 /// client has 5 chunks.
 const MAX_CONCURRENT_CHUNKS: usize = 5;
 
-/// A [`BlobService`] that stores each blob on the replicas of its owner's shard.
-pub(crate) struct ClusterBlobs {
-    membership: Arc<Membership>,
-    server: Arc<BlobServer>,
-    pub(crate) reader: Arc<BlobReader>,
-    pub(crate) writer: Arc<BlobWriter>,
+component! {
+    /// A [`BlobService`] that stores each blob on the replicas of its owner's shard.
+    pub(crate) struct ClusterBlobs {
+        membership: Arc<Membership>,
+        server: Arc<BlobServer>,
+        pub(crate) reader: Arc<BlobReader>,
+        pub(crate) writer: Arc<BlobWriter>,
+    }
 }
 
 impl ClusterBlobs {
-    pub(crate) fn new(
-        membership: &Arc<Membership>,
-        server: &Arc<BlobServer>,
-        reader: &Arc<BlobReader>,
-        writer: &Arc<BlobWriter>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            membership: Arc::clone(membership),
-            server: Arc::clone(server),
-            reader: Arc::clone(reader),
-            writer: Arc::clone(writer),
-        })
-    }
-
     /// Returns the shard that stores the blobs of `owner`.
     fn shard(&self, owner: &EntityId) -> Result<ShardId, BlobError> {
         let topology = self.membership.topology().ok_or(BlobError::Unavailable)?;
@@ -173,12 +161,8 @@ impl ClusterBlobs {
         if quorum_coverage(placement, &replicas) != QuorumCoverage::Full {
             return self.complete_upload(shard, upload, bytes, deadline).await;
         }
-        Ok(UploadedBlob {
-            blob: Blob { id: upload.id, key: upload.key, bytes },
-            root: compute_root_checksum(checksums),
-            replicas: replicas.into_iter().collect(),
-            child_shard: topology.parent_of(shard).map(|_| shard.0),
-        })
+        let blob = Blob { id: upload.id, key: upload.key, bytes };
+        Ok(uploaded_blob(blob, compute_root_checksum(checksums), replicas, &topology, shard))
     }
 
     /// Finishes the upload of a blob. Makes every replica fetch the chunks that it lacks, and waits
@@ -220,12 +204,7 @@ impl ClusterBlobs {
             .find(|(_, replicas)| quorum_coverage(placement, replicas) != QuorumCoverage::None);
         let (root, replicas) = majority.ok_or(failure)?;
         let blob = Blob { id: upload.id, key: upload.key, bytes };
-        Ok(UploadedBlob {
-            blob,
-            root,
-            replicas: replicas.into_iter().collect(),
-            child_shard: topology.parent_of(shard).map(|_| shard.0),
-        })
+        Ok(uploaded_blob(blob, root, replicas, &topology, shard))
     }
 }
 

@@ -152,32 +152,24 @@ pub(crate) struct ChunkScrubResult {
     pub(crate) next: (BlobId, u32),
 }
 
-/// The blob files on this node's disk.
-pub(crate) struct LocalBlobs {
-    replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    /// Limits chunk reads and writes to [`MAX_CONCURRENT_DISK_OPS`].
-    disk_permits: Semaphore,
-    /// The uploaded chunks that are not on disk yet.
-    pub(super) pending_writes: PendingWrites,
-    deleted: Arc<DeletedBlobs>,
-    /// For each replica, the blobs that it should have but could not read. The next run of the blob
-    /// repair removes them from this map and repairs them.
-    pub(super) suspects: Mutex<BTreeMap<ReplicaKey, BTreeSet<BlobId>>>,
+component! {
+    /// The blob files on this node's disk.
+    pub(crate) struct LocalBlobs {
+        replicas: Arc<Replicas>,
+        health: Arc<NodeHealth>,
+    } state {
+        /// Limits chunk reads and writes to [`MAX_CONCURRENT_DISK_OPS`].
+        disk_permits: Semaphore = Semaphore::new(MAX_CONCURRENT_DISK_OPS),
+        /// The uploaded chunks that are not on disk yet.
+        pub(super) pending_writes: PendingWrites,
+        deleted: Arc<DeletedBlobs>,
+        /// For each replica, the blobs that it should have but could not read. The next run of the
+        /// blob repair removes them from this map and repairs them.
+        pub(super) suspects: Mutex<BTreeMap<ReplicaKey, BTreeSet<BlobId>>>,
+    }
 }
 
 impl LocalBlobs {
-    pub(crate) fn new(replicas: &Arc<Replicas>, health: &Arc<NodeHealth>) -> Arc<Self> {
-        Arc::new(Self {
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
-            disk_permits: Semaphore::new(MAX_CONCURRENT_DISK_OPS),
-            pending_writes: PendingWrites::default(),
-            deleted: Arc::default(),
-            suspects: Mutex::default(),
-        })
-    }
-
     /// Reads a chunk from the local replica, and schedules a repair if the chunk should exist but
     /// is unreadable. Returns `None` if the chunk may exist but cannot be read now.
     async fn read_local_chunk(

@@ -31,19 +31,15 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const LOST_READ_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why a blob cannot be read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BlobReadError {
     /// Every replica reports that the blob is no longer referenced.
-    #[error("no replica has the blob")]
     NotFound,
     /// The shard still references the blob, but every replica has confirmed that it has no copy.
-    #[error("every copy of the blob is lost")]
     Lost,
     /// The blob is lost, and an operator has accepted the loss.
-    #[error("the blob is lost, and an operator has accepted the loss")]
     WrittenOff,
     /// No replica that has the blob responded in time.
-    #[error("no replica that has the blob responded")]
     Unavailable,
 }
 
@@ -68,27 +64,21 @@ impl BlobLocation {
     }
 }
 
-/// Reads chunks from the local replica or from a peer.
-pub(crate) struct BlobReader {
-    membership: Arc<Membership>,
-    local: Arc<LocalBlobs>,
-    /// Limits chunk downloads to [`MAX_CONCURRENT_TRANSFERS`].
-    download_permits: Semaphore,
-    /// Rate-limits the logging of failed reads of lost blobs. Holds the time of the last log line,
-    /// and the number of such reads since then.
-    lost_reads: Mutex<(Option<Instant>, u64)>,
+component! {
+    /// Reads chunks from the local replica or from a peer.
+    pub(crate) struct BlobReader {
+        membership: Arc<Membership>,
+        local: Arc<LocalBlobs>,
+    } state {
+        /// Limits chunk downloads to [`MAX_CONCURRENT_TRANSFERS`].
+        download_permits: Semaphore = Semaphore::new(MAX_CONCURRENT_TRANSFERS),
+        /// Rate-limits the logging of failed reads of lost blobs. Holds the time of the last log
+        /// line, and the number of such reads since then.
+        lost_reads: Mutex<(Option<Instant>, u64)>,
+    }
 }
 
 impl BlobReader {
-    pub(crate) fn new(membership: &Arc<Membership>, local: &Arc<LocalBlobs>) -> Arc<Self> {
-        Arc::new(Self {
-            membership: Arc::clone(membership),
-            local: Arc::clone(local),
-            download_permits: Semaphore::new(MAX_CONCURRENT_TRANSFERS),
-            lost_reads: Mutex::default(),
-        })
-    }
-
     /// Reads and decrypts one chunk of a blob.
     pub(crate) async fn read(
         &self,

@@ -230,43 +230,25 @@ impl Drop for RepairState {
     }
 }
 
-/// Fetches missing blobs and deletes unreferenced ones for local replicas.
-pub(crate) struct BlobRepairer {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    local: Arc<LocalBlobs>,
-    reader: Arc<BlobReader>,
-    /// Limits fetches from other replicas to [`MAX_CONCURRENT_FETCHES`].
-    fetch_permits: Semaphore,
-    /// The same for fetches under a rate limit, which must not keep the other fetches waiting.
-    rate_limited_permits: Semaphore,
-    repair_state: Mutex<BTreeMap<ReplicaKey, Arc<tokio::sync::Mutex<RepairState>>>>,
+component! {
+    /// Fetches missing blobs and deletes unreferenced ones for local replicas.
+    pub(crate) struct BlobRepairer {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        health: Arc<NodeHealth>,
+        local: Arc<LocalBlobs>,
+        reader: Arc<BlobReader>,
+    } state {
+        /// Limits fetches from other replicas to [`MAX_CONCURRENT_FETCHES`].
+        fetch_permits: Semaphore = Semaphore::new(MAX_CONCURRENT_FETCHES),
+        /// The same for fetches under a rate limit, which must not keep the other fetches waiting.
+        rate_limited_permits: Semaphore = Semaphore::new(MAX_CONCURRENT_FETCHES),
+        repair_state: Mutex<BTreeMap<ReplicaKey, Arc<tokio::sync::Mutex<RepairState>>>>,
+    }
 }
 
 impl BlobRepairer {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        health: &Arc<NodeHealth>,
-        local: &Arc<LocalBlobs>,
-        reader: &Arc<BlobReader>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
-            local: Arc::clone(local),
-            reader: Arc::clone(reader),
-            fetch_permits: Semaphore::new(MAX_CONCURRENT_FETCHES),
-            rate_limited_permits: Semaphore::new(MAX_CONCURRENT_FETCHES),
-            repair_state: Mutex::default(),
-        })
-    }
-
     /// Periodically repairs the blobs of all local replicas. Never returns.
     pub(crate) async fn run_repair_loop(self: Arc<Self>) {
         loop {
@@ -686,30 +668,19 @@ impl BlobRepairer {
         if self.has_chunk(group.id, blob, index).await {
             return Some(());
         }
-        for source in sources {
-            for node in replica_nodes(&self.membership, *source) {
-                if node != self.membership.local_id()
-                    && self.fetch_chunk(group, (*source, blob, index), node).await?
-                {
-                    return Some(());
+        let network = &*self.membership.network;
+        for &source in sources {
+            let request = Encoded::new(&GetChunk { group: source, blob, index });
+            let nodes = replica_nodes(&self.membership, source).into_iter();
+            for node in nodes.filter(|node| *node != self.membership.local_id()) {
+                let response =
+                    request.send(network, node, Lane::Bulk, Instant::now() + FETCH_TIMEOUT).await;
+                if let Ok(ChunkResult::Chunk(chunk)) = response {
+                    return self.local.store_chunk(group, (blob, index), chunk).await;
                 }
             }
         }
         Some(())
-    }
-
-    /// Fetches a chunk from the replica of `source` on `node`, and stores it for `group`.
-    async fn fetch_chunk(
-        &self,
-        group: &Arc<RaftGroup>,
-        (source, blob, index): (GroupId, BlobId, u32),
-        node: NodeId,
-    ) -> Option<bool> {
-        let request = Encoded::new(&GetChunk { group: source, blob, index });
-        let (network, deadline) = (&*self.membership.network, Instant::now() + FETCH_TIMEOUT);
-        let response = request.send(network, node, Lane::Bulk, deadline).await;
-        let Ok(ChunkResult::Chunk(chunk)) = response else { return Some(false) };
-        self.local.store_chunk(group, (blob, index), chunk).await.map(|()| true)
     }
 }
 

@@ -98,29 +98,17 @@ impl Request for AbortUpload {
     }
 }
 
-/// Handles blob requests from peers and from this node.
-pub(crate) struct BlobServer {
-    pub(super) membership: Arc<Membership>,
-    pub(super) replicas: Arc<Replicas>,
-    pub(super) local: Arc<LocalBlobs>,
-    repairer: Arc<BlobRepairer>,
+component! {
+    /// Handles blob requests from peers and from this node.
+    pub(crate) struct BlobServer {
+        pub(super) membership: Arc<Membership>,
+        pub(super) replicas: Arc<Replicas>,
+        pub(super) local: Arc<LocalBlobs>,
+        repairer: Arc<BlobRepairer>,
+    }
 }
 
 impl BlobServer {
-    pub(crate) fn new(
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        local: &Arc<LocalBlobs>,
-        repairer: &Arc<BlobRepairer>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            local: Arc::clone(local),
-            repairer: Arc::clone(repairer),
-        })
-    }
-
     /// Deletes the chunks of an upload from all replicas that respond before `deadline`.
     pub(super) async fn abort(
         &self,

@@ -15,24 +15,19 @@ use crate::{
     replication::{replicas::Replicas, shard::handle::ShardHandle},
 };
 
-/// Estimates the current shard time, even if this node has no replica of the shard.
-pub(crate) struct ShardTimeEstimator {
-    process: Arc<Process>,
-    replicas: Arc<Replicas>,
-    /// The latest reading of each shard's clock, with the instant at which the reading arrived. A
-    /// replica sends such a reading when it rejects a blob upload as expired.
-    reported: Mutex<BTreeMap<ShardId, (u64, Instant)>>,
+component! {
+    /// Estimates the current shard time, even if this node has no replica of the shard.
+    pub(crate) struct ShardTimeEstimator {
+        process: Arc<Process>,
+        replicas: Arc<Replicas>,
+    } state {
+        /// The latest reading of each shard's clock, with the instant at which the reading arrived.
+        /// A replica sends such a reading when it rejects a blob upload as expired.
+        reported: Mutex<BTreeMap<ShardId, (u64, Instant)>>,
+    }
 }
 
 impl ShardTimeEstimator {
-    pub(crate) fn new(process: &Arc<Process>, replicas: &Arc<Replicas>) -> Arc<Self> {
-        Arc::new(Self {
-            process: Arc::clone(process),
-            replicas: Arc::clone(replicas),
-            reported: Mutex::default(),
-        })
-    }
-
     /// Returns this node's estimate of the current shard time of `shard`, in milliseconds.
     pub(crate) fn shard_time_ms(&self, shard: ShardId) -> u64 {
         let wall_ms = self.process.env.clock.wall_ms();

@@ -22,6 +22,7 @@ use crate::{
     metadata::{
         group_ids::group_of,
         group_placement::{Placement, Replica},
+        topology::Topology,
     },
     model::{Blob, CHUNK_BYTES, ShardId, UploadedBlob},
     process::Process,
@@ -54,32 +55,20 @@ pub(super) enum ChunkWriteError {
     NoQuorum,
 }
 
-/// Encrypts chunks and replicates them.
-pub(crate) struct BlobWriter {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    server: Arc<BlobServer>,
-    pub(super) shard_time: Arc<ShardTimeEstimator>,
-    /// Limits chunk uploads to [`MAX_CONCURRENT_TRANSFERS`].
-    pub(super) upload_permits: Semaphore,
+component! {
+    /// Encrypts chunks and replicates them.
+    pub(crate) struct BlobWriter {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        server: Arc<BlobServer>,
+        pub(super) shard_time: Arc<ShardTimeEstimator>,
+    } state {
+        /// Limits chunk uploads to [`MAX_CONCURRENT_TRANSFERS`].
+        pub(super) upload_permits: Semaphore = Semaphore::new(MAX_CONCURRENT_TRANSFERS),
+    }
 }
 
 impl BlobWriter {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        server: &Arc<BlobServer>,
-        shard_time: &Arc<ShardTimeEstimator>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            server: Arc::clone(server),
-            shard_time: Arc::clone(shard_time),
-            upload_permits: Semaphore::new(MAX_CONCURRENT_TRANSFERS),
-        })
-    }
-
     /// Writes `content` as a blob to the replicas of `shard`. The caller must then commit a row
     /// that references the blob.
     ///
@@ -157,18 +146,11 @@ impl BlobWriter {
             let acked = self.replicate_chunk(shard, request, deadline).await?;
             // Keep in `stored_on` only the replicas that have stored every chunk of the blob so
             // far.
-            stored_on = Some(
-                stored_on.map_or(acked.clone(), |stored_on: BTreeSet<u64>| &stored_on & &acked),
-            );
+            stored_on = Some(stored_on.as_ref().unwrap_or(&acked) & &acked);
         }
         std::mem::forget(unfinished);
-        let stored_on = stored_on.into_iter().flatten().collect();
-        Ok(UploadedBlob {
-            blob,
-            root: compute_root_checksum(checksums),
-            replicas: stored_on,
-            child_shard: topology.parent_of(shard).map(|_| shard.0),
-        })
+        let root = compute_root_checksum(checksums);
+        Ok(uploaded_blob(blob, root, stored_on.unwrap_or_default(), &topology, shard))
     }
 
     /// Sends a chunk to all replicas. Once a majority has stored it, returns the Raft ids of those
@@ -211,6 +193,18 @@ impl BlobWriter {
             Ok(stored_on)
         }
     }
+}
+
+/// Describes a blob that `replicas` have stored for `shard`.
+pub(super) fn uploaded_blob(
+    blob: Blob,
+    root: [u8; 32],
+    replicas: BTreeSet<u64>,
+    topology: &Topology,
+    shard: ShardId,
+) -> UploadedBlob {
+    let child_shard = topology.parent_of(shard).map(|_| shard.0);
+    UploadedBlob { blob, root, replicas: replicas.into_iter().collect(), child_shard }
 }
 
 /// Deletes the chunks of a write that fails, or whose client disconnects.

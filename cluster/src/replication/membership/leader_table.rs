@@ -10,16 +10,10 @@ use crate::{model::ShardId, runtime::watch};
 /// The last known leader of each shard, learned from local replicas, heartbeats and responses.
 ///
 /// Entries are only routing hints. They do not prove that a node holds the leader lease.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct LeaderTable {
     leaders: RwLock<BTreeMap<ShardId, (u64, Option<NodeId>)>>,
     changes: watch::Sender<u64>,
-}
-
-impl Default for LeaderTable {
-    fn default() -> Self {
-        Self { leaders: RwLock::default(), changes: watch::Sender::new(0) }
-    }
 }
 
 impl LeaderTable {

@@ -44,77 +44,55 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of further addresses to try for one peer. Each costs a handshake per connection attempt.
 const MAX_ADDRESS_HINTS: usize = 3;
 
-/// The members of the cluster, the network that reaches them, and what their heartbeats reported.
-pub(crate) struct Membership {
-    process: Arc<Process>,
-    pub(crate) network: Arc<dyn Network>,
-    pub(crate) topology: watch::Sender<Option<Arc<Topology>>>,
-    /// Paces the transfers of snapshots and missing blobs between this node and its peers.
-    pub(crate) catch_up: Arc<CatchUpLimiter>,
-    pub(crate) leaders: Arc<LeaderTable>,
-    pub(crate) detector: Mutex<FailureDetector>,
-    /// If both locks are needed, lock `detector` first.
-    pub(crate) stability: Mutex<Stability>,
-    pub(crate) round_trip: LongestRoundTrip,
-    /// Whether this node has become the leader of a shard, and has yet to announce that.
-    pub(crate) has_new_leadership: AtomicBool,
-    /// Each peer's wall clock from its last heartbeat (Unix milliseconds), with the time of
-    /// receipt.
-    pub(crate) peer_clocks: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
-    /// The readiness and the client URL that each peer reported in its last heartbeat.
-    pub(crate) peer_table: PeerTable,
-    /// The metadata version that each peer reported in its last heartbeat.
-    pub(crate) peer_metadata_versions: Mutex<BTreeMap<NodeId, u64>>,
-    pub(crate) peer_secrets: PeerSecrets,
-    /// The lagging voters that each node, including this one, reported in its last heartbeat.
-    pub(crate) lag_reports: Mutex<BTreeMap<NodeId, BTreeSet<NodeId>>>,
-    /// Peer addresses learned from redirects while joining. The local metadata may be too old to
-    /// contain these peers.
-    discovered_peers: Mutex<BTreeMap<NodeId, String>>,
-    /// Further addresses of known peers, newest first, for the time in which the stored addresses
-    /// are out of date.
-    address_hints: Mutex<BTreeMap<NodeId, Vec<String>>>,
-    /// The cluster that an operator has asked this node to create.
-    initial_cluster: Mutex<Option<InitialCluster>>,
-    /// The restore that filled this node's disk, if its cluster had not started when this process
-    /// started.
-    pending_restore: OnceLock<PendingRestore>,
-    /// The address of a member that announced its cluster while this node had no topology.
-    announced_by: Mutex<Option<String>>,
-    /// The reason why this node cannot join the cluster.
-    wait_reason: Mutex<Option<WaitReason>>,
-    /// Whether this process has started to drain, for example to shut down.
-    is_draining: AtomicBool,
+component! {
+    /// The members of the cluster, the network that reaches them, and what their heartbeats
+    /// reported.
+    pub(crate) struct Membership {
+        process: Arc<Process>,
+        pub(crate) network: Arc<dyn Network>,
+    } state {
+        pub(crate) topology: watch::Sender<Option<Arc<Topology>>>,
+        /// Paces the transfers of snapshots and missing blobs between this node and its peers.
+        pub(crate) catch_up: Arc<CatchUpLimiter> =
+            CatchUpLimiter::new(network, &topology.subscribe()),
+        pub(crate) leaders: Arc<LeaderTable>,
+        pub(crate) detector: Mutex<FailureDetector>,
+        /// If both locks are needed, lock `detector` first.
+        pub(crate) stability: Mutex<Stability>,
+        pub(crate) round_trip: LongestRoundTrip,
+        /// Whether this node has become the leader of a shard, and has yet to announce that.
+        pub(crate) has_new_leadership: AtomicBool,
+        /// Each peer's wall clock from its last heartbeat (Unix milliseconds), with the time of
+        /// receipt.
+        pub(crate) peer_clocks: Mutex<BTreeMap<NodeId, (u64, Instant)>>,
+        /// The readiness and the client URL that each peer reported in its last heartbeat.
+        pub(crate) peer_table: PeerTable,
+        /// The metadata version that each peer reported in its last heartbeat.
+        pub(crate) peer_metadata_versions: Mutex<BTreeMap<NodeId, u64>>,
+        pub(crate) peer_secrets: PeerSecrets,
+        /// The lagging voters that each node, including this one, reported in its last heartbeat.
+        pub(crate) lag_reports: Mutex<BTreeMap<NodeId, BTreeSet<NodeId>>>,
+        /// Peer addresses learned from redirects while joining. The local metadata may be too old
+        /// to contain these peers.
+        discovered_peers: Mutex<BTreeMap<NodeId, String>>,
+        /// Further addresses of known peers, newest first, for the time in which the stored
+        /// addresses are out of date.
+        address_hints: Mutex<BTreeMap<NodeId, Vec<String>>>,
+        /// The cluster that an operator has asked this node to create.
+        initial_cluster: Mutex<Option<InitialCluster>>,
+        /// The restore that filled this node's disk, if its cluster had not started when this
+        /// process started.
+        pending_restore: OnceLock<PendingRestore>,
+        /// The address of a member that announced its cluster while this node had no topology.
+        announced_by: Mutex<Option<String>>,
+        /// The reason why this node cannot join the cluster.
+        wait_reason: Mutex<Option<WaitReason>>,
+        /// Whether this process has started to drain, for example to shut down.
+        is_draining: AtomicBool,
+    }
 }
 
 impl Membership {
-    pub(crate) fn new(process: &Arc<Process>, network: Arc<dyn Network>) -> Arc<Self> {
-        let topology = watch::Sender::new(None);
-        Arc::new(Self {
-            process: Arc::clone(process),
-            catch_up: CatchUpLimiter::new(&network, topology.subscribe()),
-            network,
-            topology,
-            leaders: Arc::default(),
-            detector: Mutex::default(),
-            stability: Mutex::default(),
-            round_trip: LongestRoundTrip::default(),
-            has_new_leadership: AtomicBool::new(false),
-            peer_clocks: Mutex::default(),
-            peer_table: PeerTable::default(),
-            peer_metadata_versions: Mutex::default(),
-            peer_secrets: PeerSecrets::default(),
-            lag_reports: Mutex::default(),
-            discovered_peers: Mutex::default(),
-            address_hints: Mutex::default(),
-            initial_cluster: Mutex::default(),
-            pending_restore: OnceLock::new(),
-            announced_by: Mutex::default(),
-            wait_reason: Mutex::default(),
-            is_draining: AtomicBool::new(false),
-        })
-    }
-
     pub(crate) fn local_id(&self) -> NodeId {
         self.process.config.node
     }
@@ -342,6 +320,16 @@ impl Membership {
         })
     }
 
+    /// Returns `true` if `node` has sent a heartbeat and is not suspected of having failed.
+    pub(crate) fn is_live_peer(&self, node: NodeId) -> bool {
+        self.detector.lock().is_live(node)
+    }
+
+    /// Returns `true` if `node` is this node or a live peer.
+    pub(crate) fn is_live(&self, node: NodeId) -> bool {
+        node == self.local_id() || self.is_live_peer(node)
+    }
+
     /// Returns `true` if the peer `node` is neither shutting down nor drained.
     pub(crate) fn is_staying(&self, node: NodeId) -> bool {
         !self.peer_table.is_draining(node) && !self.is_drain_requested(node)
@@ -350,9 +338,7 @@ impl Membership {
     /// Returns `true` if `node` can take over a leadership: it is live, is not draining and has
     /// disk space.
     pub(crate) fn can_lead(&self, node: NodeId) -> bool {
-        self.is_staying(node)
-            && !self.peer_table.is_low_on_space(node)
-            && self.detector.lock().is_live(node)
+        self.is_staying(node) && !self.peer_table.is_low_on_space(node) && self.is_live_peer(node)
     }
 
     /// Returns `true` if another node reaches more peers than this node does.

@@ -20,7 +20,7 @@ impl AppliedState {
         rmp_serde::to_vec(self).expect("serializing plain data to memory cannot fail").into()
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, io::Error> {
+    pub(crate) fn decode(bytes: &[u8]) -> io::Result<Self> {
         rmp_serde::from_slice(bytes).map_err(io::Error::other)
     }
 

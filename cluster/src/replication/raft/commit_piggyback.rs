@@ -14,13 +14,6 @@ use super::rpc::AppendRequest;
 /// log entries. This is about 1/8 of the heartbeat interval, so followers never lag by much.
 const LINGER: Duration = Duration::from_millis(60);
 
-/// Whether a replication stream has sent its first request.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum StreamState {
-    Initial,
-    Streaming,
-}
-
 /// Filters a stream of `AppendEntries` requests. A request without entries is dropped if another
 /// request follows within [`LINGER`].
 ///
@@ -29,12 +22,12 @@ enum StreamState {
 pub(super) fn piggyback_commits(
     input: impl Stream<Item = AppendRequest> + Send + Unpin + 'static,
 ) -> impl Stream<Item = AppendRequest> + Send + Unpin + 'static {
-    let start = (input.fuse(), StreamState::Initial);
-    let merged = stream::unfold(start, |(mut input, state)| async move {
+    let start = (input.fuse(), true);
+    let merged = stream::unfold(start, |(mut input, is_first)| async move {
         let mut request = input.next().await?;
         // Never delay the first request of a replication stream. openraft may have sent it to find
         // the end of the follower's log, and then waits for the response.
-        while state == StreamState::Streaming && request.entries.is_empty() {
+        while !is_first && request.entries.is_empty() {
             match tokio::time::timeout(LINGER, input.next()).await {
                 Ok(Some(next)) => request = next,
                 // No further request arrived in time, so send the delayed request now. The input
@@ -43,7 +36,7 @@ pub(super) fn piggyback_commits(
                 Ok(None) | Err(_) => break,
             }
         }
-        Some((request, (input, StreamState::Streaming)))
+        Some((request, (input, false)))
     });
     Box::pin(merged)
 }

@@ -110,7 +110,7 @@ impl RaftGroup {
         log: GroupLog,
         state: Arc<ReplicaState>,
         tasks: Supervisor,
-    ) -> Result<Arc<Self>, io::Error> {
+    ) -> io::Result<Arc<Self>> {
         let snapshots = Arc::clone(&network.snapshots);
         let log_holds = Arc::clone(&network.log_holds);
         let disk_stalled = Arc::clone(&network.disk_stalled);
@@ -459,15 +459,13 @@ impl RaftGroup {
         }
         async move {
             if is_stalled {
-                return Err(ProposeError::NotLeader { leader: None });
+                return Err(ProposeError::NotLeader);
             }
             match result.await {
                 Ok(Ok(response)) => Ok(response.data),
                 // Report `NotLeader`, which allows the caller to retry. A retry is safe because
                 // openraft returns `ForwardToLeader` only if it has not appended the entry.
-                Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
-                    Err(ProposeError::NotLeader { leader: forward.leader_id.map(node_of) })
-                }
+                Ok(Err(ClientWriteError::ForwardToLeader(_))) => Err(ProposeError::NotLeader),
                 Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
             }
         }

@@ -38,12 +38,9 @@ pub struct Leadership {
 #[non_exhaustive]
 pub enum ProposeError {
     /// This replica is not the leader, and the command was not applied. The caller should retry on
-    /// the node given in `leader`.
+    /// the leader.
     #[error("this replica is not the leader")]
-    NotLeader {
-        /// The current leader, if known.
-        leader: Option<NodeId>,
-    },
+    NotLeader,
     /// The command was rejected and not applied. Possible causes are a full command queue, low disk
     /// space, and a deadline that passed while the command was queued.
     #[error("the shard is overloaded")]
@@ -51,9 +48,6 @@ pub enum ProposeError {
     /// The command was submitted but may or may not have been applied.
     #[error("the outcome is unknown")]
     Unknown,
-    /// This node's storage has failed, and the command was not applied here.
-    #[error("this node's storage failed")]
-    Storage,
 }
 
 /// Receives events from this node's shard replicas. Methods run on the apply path and must not

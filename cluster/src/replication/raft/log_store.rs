@@ -76,12 +76,6 @@ pub(crate) struct GroupLog {
     append_tracer: Option<Arc<AppendTracer>>,
 }
 
-impl Debug for GroupLog {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("GroupLog").field(&self.group).finish()
-    }
-}
-
 impl GroupLog {
     pub(crate) fn new(store: Arc<dyn LogStore>, group: GroupId, incarnation: u32) -> Self {
         // Ignore a stored vote that cannot be decoded. The error is reported later, when Raft reads
@@ -180,10 +174,7 @@ impl GroupLog {
 
     /// Opens the log of `group` for the replica that wrote it. The replica's incarnation
     /// (generation number) is read from `store`.
-    pub(crate) fn open_existing(
-        store: Arc<dyn LogStore>,
-        group: GroupId,
-    ) -> Result<Self, io::Error> {
+    pub(crate) fn open_existing(store: Arc<dyn LogStore>, group: GroupId) -> io::Result<Self> {
         let incarnation = Self::stored_incarnation(store.as_ref(), group)?.unwrap_or(0);
         Ok(Self::new(store, group, incarnation))
     }
@@ -193,7 +184,7 @@ impl GroupLog {
     pub(crate) fn stored_incarnation(
         store: &dyn LogStore,
         group: GroupId,
-    ) -> Result<Option<u32>, io::Error> {
+    ) -> io::Result<Option<u32>> {
         let state = store.group(group);
         match state.vote {
             Some(bytes) => Ok(Some(decode_record(&bytes)?.1)),
@@ -217,14 +208,10 @@ impl GroupLog {
     /// Appends the entries of `source` that follow this log's last entry, up to and including index
     /// `last`, and returns them. Copies at least one entry and at most `MAX_READ_BYTES`. Does not
     /// wait for the disk.
-    pub(super) async fn copy_from(
-        &self,
-        source: &Self,
-        last: u64,
-    ) -> Result<Vec<Entry>, io::Error> {
+    pub(super) async fn copy_from(&self, source: &Self, last: u64) -> io::Result<Vec<Entry>> {
         let next = self.last_index().map_or(0, |index| index + 1);
         let entries = source.store.read(source.group, next..last + 1, MAX_READ_BYTES).await;
-        let entries = entries.map_err(io_error)?;
+        let entries = entries.map_err(io::Error::other)?;
         if entries.first().is_none_or(|entry| entry.position.index != next) {
             return Err(io::Error::other("the log no longer contains the entries to copy"));
         }
@@ -238,7 +225,7 @@ impl GroupLog {
     ///
     /// The replica inherits the history of `parent`. If a cluster forgets a split and creates
     /// another shard with the same id, the histories of the two shards therefore conflict.
-    pub(crate) async fn complete_fork(&self, parent: &Self) -> Result<(), io::Error> {
+    pub(crate) async fn complete_fork(&self, parent: &Self) -> io::Result<()> {
         let last = self.state().last;
         if let Some(history) = last.map(|last| parent.history().up_to(last)) {
             self.record.lock().history = history;
@@ -302,38 +289,27 @@ impl GroupLog {
         raft_id: u64,
         term: u64,
         payloads: Vec<Payload>,
-    ) -> Result<(), io::Error> {
-        let mut vote = Vote::new(term, raft_id);
+    ) -> io::Result<()> {
         // Mark the vote as committed, which in openraft means that the election was won. Only an
         // elected leader can write entries in a term.
-        vote.committed = true;
-        self.clone().save_vote(&vote).await?;
+        self.clone().save_vote(&Vote::new_committed(term, raft_id)).await?;
         let next = self.last_index().map_or(0, |last| last + 1);
-        let entries: Result<Vec<_>, io::Error> = (next..)
-            .zip(payloads)
-            .map(|(index, payload)| {
-                let position = LogPosition { term, index };
-                Ok(LogEntry { position, payload: encode_payload(payload)? })
-            })
-            .collect();
-        let entries = entries?;
+        let mut entries = Vec::new();
+        for (index, payload) in (next..).zip(payloads) {
+            let position = LogPosition { term, index };
+            entries.push(LogEntry { position, payload: encode_payload(payload)? });
+        }
         let appended = self.write_durably(|store, done| store.append(self.group, entries, done));
-        appended.await.map_err(io_error)
+        appended.await.map_err(io::Error::other)
     }
 
     /// Initializes an empty log for a restore from a [`crate::recovery::backup`].
     ///
     /// The log starts after `position`, as if all earlier entries had been purged. The stored vote
     /// names `raft_id` as the leader of that position's term.
-    pub(crate) async fn initialize_at(
-        &self,
-        raft_id: u64,
-        position: &LogId,
-    ) -> Result<(), io::Error> {
-        let mut vote = Vote::new(*position.leader_id, raft_id);
-        vote.committed = true;
-        self.clone().save_vote(&vote).await?;
-        self.purge_up_to(position).await.map_err(io_error)
+    pub(crate) async fn initialize_at(&self, raft_id: u64, position: &LogId) -> io::Result<()> {
+        self.clone().save_vote(&Vote::new_committed(*position.leader_id, raft_id)).await?;
+        self.purge_up_to(position).await.map_err(io::Error::other)
     }
 
     /// Returns the index of the last purged entry.
@@ -369,7 +345,7 @@ impl GroupLog {
         &self,
         snapshot: Option<LogId>,
         applied: Option<LogId>,
-    ) -> Result<(), io::Error> {
+    ) -> io::Result<()> {
         let Some(snapshot) = snapshot.filter(|_| snapshot > applied) else { return Ok(()) };
         let last = self.state().last.map(|last| last.index);
         if self.purged_index().is_some_and(|purged| purged >= snapshot.index)
@@ -383,7 +359,7 @@ impl GroupLog {
             return Ok(());
         }
         log.truncate_after(applied).await?;
-        self.purge_up_to(&snapshot).await.map_err(io_error)
+        self.purge_up_to(&snapshot).await.map_err(io::Error::other)
     }
 
     /// Purges the entries up to and including `up_to`, and waits until the purge is durable.
@@ -391,11 +367,6 @@ impl GroupLog {
         let up_to = position(up_to);
         self.write_durably(|store, done| store.purge(self.group, up_to, done)).await
     }
-}
-
-/// Converts a storage error to the `io::Error` that openraft expects.
-pub(crate) fn io_error(error: Error) -> io::Error {
-    io::Error::other(error)
 }
 
 pub(crate) fn log_id(position: LogPosition) -> LogId {
@@ -411,11 +382,11 @@ fn encode_record(vote: &Vote, incarnation: u32, history: &AppliedHistory) -> Byt
     bytes.expect("serializing plain data to memory cannot fail").into()
 }
 
-fn decode_record(bytes: &[u8]) -> Result<(Vote, u32, AppliedHistory), io::Error> {
+fn decode_record(bytes: &[u8]) -> io::Result<(Vote, u32, AppliedHistory)> {
     rmp_serde::from_slice(bytes).map_err(io::Error::other)
 }
 
-pub(super) fn encode_payload(payload: Payload) -> Result<Bytes, io::Error> {
+pub(super) fn encode_payload(payload: Payload) -> io::Result<Bytes> {
     match payload {
         EntryPayload::Blank => Ok(Bytes::new()),
         EntryPayload::Normal(EntryData(bytes)) => Ok(bytes),
@@ -428,7 +399,7 @@ pub(super) fn encode_payload(payload: Payload) -> Result<Bytes, io::Error> {
     }
 }
 
-pub(super) fn decode_payload(bytes: Bytes) -> Result<Payload, io::Error> {
+pub(super) fn decode_payload(bytes: Bytes) -> io::Result<Payload> {
     match bytes.first() {
         None => Ok(EntryPayload::Blank),
         Some(&MEMBERSHIP_TAG) => {
@@ -439,11 +410,11 @@ pub(super) fn decode_payload(bytes: Bytes) -> Result<Payload, io::Error> {
     }
 }
 
-fn encode_entry(entry: Entry) -> Result<LogEntry, io::Error> {
+fn encode_entry(entry: Entry) -> io::Result<LogEntry> {
     Ok(LogEntry { position: position(&entry.log_id), payload: encode_payload(entry.payload)? })
 }
 
-fn decode_entry(entry: LogEntry) -> Result<Entry, io::Error> {
+fn decode_entry(entry: LogEntry) -> io::Result<Entry> {
     Ok(Entry::new(log_id(entry.position), decode_payload(entry.payload)?))
 }
 
@@ -460,7 +431,7 @@ pub(crate) fn fuzz(input: &[u8]) {
 }
 
 impl RaftLogReader<TypeConfig> for GroupLog {
-    async fn try_get_log_entries<RB>(&mut self, range: RB) -> Result<Vec<Entry>, io::Error>
+    async fn try_get_log_entries<RB>(&mut self, range: RB) -> io::Result<Vec<Entry>>
     where
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
@@ -486,7 +457,7 @@ impl RaftLogReader<TypeConfig> for GroupLog {
                     next = purged + 1;
                     continue;
                 }
-                batch => batch.map_err(io_error)?,
+                batch => batch.map_err(io::Error::other)?,
             };
             let Some(last) = batch.last() else { break };
             next = last.position.index + 1;
@@ -497,16 +468,12 @@ impl RaftLogReader<TypeConfig> for GroupLog {
         Ok(entries)
     }
 
-    async fn limited_get_log_entries(
-        &mut self,
-        start: u64,
-        end: u64,
-    ) -> Result<Vec<Entry>, io::Error> {
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let entries = self.store.read(self.group, start..end, MAX_READ_BYTES).await;
-        entries.map_err(io_error)?.into_iter().map(decode_entry).collect()
+        entries.map_err(io::Error::other)?.into_iter().map(decode_entry).collect()
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
         let vote = self.store.group(self.group).vote;
         vote.map(|bytes| Ok(decode_record(&bytes)?.0)).transpose()
     }
@@ -515,7 +482,7 @@ impl RaftLogReader<TypeConfig> for GroupLog {
 impl RaftLogStorage<TypeConfig> for GroupLog {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+    async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
         let group = self.store.group(self.group);
         Ok(LogState {
             last_purged_log_id: group.purged.map(log_id),
@@ -527,26 +494,21 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let saved = self.write_durably(|_, done| {
             let mut record = self.record.lock();
             record.vote = Some(*vote);
             self.write_record(&record, done);
         });
-        saved.await.map_err(io_error)
+        saved.await.map_err(io::Error::other)
     }
 
-    async fn append<I>(
-        &mut self,
-        entries: I,
-        callback: IOFlushed<TypeConfig>,
-    ) -> Result<(), io::Error>
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> io::Result<()>
     where
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        let entries: Vec<_> =
-            entries.into_iter().map(encode_entry).collect::<Result<_, io::Error>>()?;
+        let entries: Vec<_> = entries.into_iter().map(encode_entry).collect::<io::Result<_>>()?;
         let bytes: usize = entries.iter().map(|entry| entry.payload.len()).sum();
         self.appended_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let last = entries.last().map_or(0, |entry| entry.position.index);
@@ -558,21 +520,21 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
             if let Some(append_tracer) = append_tracer.filter(|_| result.is_ok()) {
                 append_tracer.on_durable(last);
             }
-            callback.io_completed(result.map_err(io_error));
+            callback.io_completed(result.map_err(io::Error::other));
         });
         self.store.append(self.group, entries, done);
         Ok(())
     }
 
-    async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
+    async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let index = last_log_id.map(|log_id| log_id.index);
         let truncated =
             self.write_durably(|store, done| store.truncate_after(self.group, index, done));
-        truncated.await.map_err(io_error)
+        truncated.await.map_err(io::Error::other)
     }
 
-    async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        self.purge_up_to(&log_id).await.map_err(io_error)
+    async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
+        self.purge_up_to(&log_id).await.map_err(io::Error::other)
     }
 }
 

@@ -86,7 +86,7 @@ impl GroupNetworkFactory {
         request: &impl Serialize,
         size_hint: usize,
         deadline: Instant,
-    ) -> Result<A, RPCError<TypeConfig>> {
+    ) -> RpcResult<A> {
         if self.disk_stalled.load(Ordering::SeqCst) {
             return Err(Unreachable::from_string("the local disk is stalled").into());
         }
@@ -106,33 +106,30 @@ impl RaftNetworkFactory<TypeConfig> for GroupNetworkFactory {
     type Network = GroupClient;
 
     async fn new_client(&mut self, target: u64, _node: &openraft::EmptyNode) -> GroupClient {
-        GroupClient {
-            factory: self.clone(),
-            replica: target,
-            target: node_of(target),
-            progress: Mutex::default(),
-            landmark: OnceLock::new(),
-            distance: Mutex::default(),
-            snapshot_turn: None,
-        }
+        GroupClient::unshared(self, &target)
     }
 }
 
-/// A client that sends one group's Raft RPCs to one peer.
-pub(crate) struct GroupClient {
-    factory: GroupNetworkFactory,
-    /// The Raft id of the peer's replica.
-    replica: u64,
-    target: NodeId,
-    progress: Mutex<FollowerProgress>,
-    /// The last of the probed [`landmarks`] that the peer has. Empty until the peer has responded.
-    landmark: OnceLock<Option<LogId>>,
-    /// The round-trip time to the peer, and the time at which it was last checked.
-    distance: Mutex<Option<(RoundTripTime, Instant)>>,
-    /// See [`SnapshotSender::send`].
-    snapshot_turn: Option<OwnedSemaphorePermit>,
+component! {
+    /// A client that sends one group's Raft RPCs to one peer.
+    pub(crate) struct GroupClient {
+        factory: GroupNetworkFactory,
+        /// The Raft id of the peer's replica.
+        replica: u64,
+    } state {
+        target: NodeId = node_of(*replica),
+        progress: Mutex<FollowerProgress>,
+        /// The last of the probed [`landmarks`] that the peer has. Empty until the peer has
+        /// responded.
+        landmark: OnceLock<Option<LogId>>,
+        /// The round-trip time to the peer, and the time at which it was last checked.
+        distance: Mutex<Option<(RoundTripTime, Instant)>>,
+        /// See [`SnapshotSender::send`].
+        snapshot_turn: Option<OwnedSemaphorePermit>,
+    }
 }
 
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, SnapshotInfo>;
 
 fn rpc_error(error: &CallError) -> RPCError<TypeConfig> {
@@ -174,7 +171,7 @@ impl GroupClient {
         request: &impl Serialize,
         size_hint: usize,
         timeout: Duration,
-    ) -> Result<A, RPCError<TypeConfig>> {
+    ) -> RpcResult<A> {
         // openraft's timeouts are constants. Allow for the distance, and for one lost packet.
         let deadline = Instant::now() + timeout + self.round_trip().smoothed * 2;
         self.factory.call(self.replica, lane, kind, request, size_hint, deadline).await
@@ -211,7 +208,7 @@ impl GroupClient {
         &self,
         request: &AppendRequest,
         timeout: Duration,
-    ) -> Result<Option<AppendResponse>, RPCError<TypeConfig>> {
+    ) -> RpcResult<Option<AppendResponse>> {
         if let Some(last) = last_log_id(request) {
             let response = self.append(&probe_request(request, last), 0, timeout).await?;
             if !matches!(response, AppendResponse::Conflict) {
@@ -248,11 +245,7 @@ impl GroupClient {
     ///
     /// Called after the peer responded to `request` with a conflict. That response may be older
     /// than the acknowledgment, so this function checks again with an empty request.
-    async fn is_reverted(
-        &self,
-        request: &AppendRequest,
-        timeout: Duration,
-    ) -> Result<bool, RPCError<TypeConfig>> {
+    async fn is_reverted(&self, request: &AppendRequest, timeout: Duration) -> RpcResult<bool> {
         let previous = request
             .prev_log_id
             .filter(|_| self.factory.follower_acks.has_acked(self.replica, request));
@@ -330,7 +323,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         &mut self,
         rpc: AppendRequest,
         option: RPCOption,
-    ) -> Result<AppendResponse, RPCError<TypeConfig>> {
+    ) -> RpcResult<AppendResponse> {
         AppendClient { client: self, timeout: option.hard_ttl() }.append_alone(&rpc).await
     }
 
@@ -353,19 +346,11 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         Box::pin(std::future::ready(Ok(responses)))
     }
 
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest,
-        option: RPCOption,
-    ) -> Result<VoteResponse, RPCError<TypeConfig>> {
+    async fn vote(&mut self, rpc: VoteRequest, option: RPCOption) -> RpcResult<VoteResponse> {
         self.call(Lane::Urgent, RpcKind::Vote, &rpc, 0, option.hard_ttl()).await
     }
 
-    async fn pre_vote(
-        &mut self,
-        rpc: VoteRequest,
-        option: RPCOption,
-    ) -> Result<VoteResponse, RPCError<TypeConfig>> {
+    async fn pre_vote(&mut self, rpc: VoteRequest, option: RPCOption) -> RpcResult<VoteResponse> {
         self.call(Lane::Urgent, RpcKind::PreVote, &rpc, 0, option.hard_ttl()).await
     }
 
@@ -397,7 +382,7 @@ impl RaftNetworkV2<TypeConfig> for GroupClient {
         &mut self,
         req: TransferRequest,
         option: RPCOption,
-    ) -> Result<TransferResponse, RPCError<TypeConfig>> {
+    ) -> RpcResult<TransferResponse> {
         self.call(Lane::Urgent, RpcKind::TransferLeader, &req, 0, option.hard_ttl()).await
     }
 }
@@ -499,7 +484,7 @@ mod tests {
         let disk = MemorySnapshotDisk::new();
         let gate = ReplicaGate { gate: Arc::default(), group: GroupId(1), incarnation: 0 };
         gate.gate.checked_by.write().insert(node_of(TARGET));
-        let limiter = CatchUpLimiter::new(&network, watch::Sender::new(None).subscribe());
+        let limiter = CatchUpLimiter::new(&network, &watch::Sender::new(None).subscribe());
         let mut factory = GroupNetworkFactory {
             network,
             group: GroupId(1),

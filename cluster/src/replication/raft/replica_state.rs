@@ -127,12 +127,6 @@ pub(crate) struct ReplicaState {
     split_hook: OnceLock<Weak<dyn SplitHook<Self>>>,
 }
 
-impl std::fmt::Debug for ReplicaState {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("ReplicaState").field(&self.group).finish()
-    }
-}
-
 /// Maximum number of unreferenced blobs that are queued for deletion. Blobs that do not fit in the
 /// queue are deleted by the periodic garbage collection.
 const MAX_RELEASED_BLOBS: usize = 65_536;
@@ -173,6 +167,14 @@ fn load_machine(
 }
 
 impl Machine {
+    /// Returns the state machine of a shard, or `None` for the metadata group.
+    fn shard(&self) -> Option<&ShardStateMachine> {
+        match self {
+            Self::Shard(machine) => Some(machine),
+            Self::Meta(_) => None,
+        }
+    }
+
     /// Passes the current voters to a shard's state machine.
     fn set_voters(&mut self, applied: &AppliedState) {
         if let Self::Shard(machine) = self {
@@ -194,7 +196,7 @@ impl ReplicaState {
         snapshots: Arc<dyn SnapshotStore>,
         log: GroupLog,
         write_stall: Arc<WriteStall>,
-    ) -> Result<Self, io::Error> {
+    ) -> io::Result<Self> {
         let durable =
             store.durable_applied().map(|bytes| AppliedState::decode(&bytes)).transpose()?;
         let mut applied = durable.unwrap_or_default();
@@ -332,7 +334,7 @@ impl ReplicaState {
     }
 
     /// Decodes the commands of a shard's entry. Returns `None` for all other entries.
-    fn decode_batch(&self, entry: &Entry) -> Result<Option<CommandBatch>, io::Error> {
+    fn decode_batch(&self, entry: &Entry) -> io::Result<Option<CommandBatch>> {
         match (&self.kind, &entry.payload) {
             (GroupKind::Shard { .. }, EntryPayload::Normal(data)) => {
                 CommandBatch::decode(&data.0).map(Some).map_err(io::Error::other)
@@ -354,20 +356,14 @@ impl ReplicaState {
     }
 
     /// Returns the reason why a message was recently removed from its mailbox. Implements
-    /// [`crate::ShardHandle::removal_reason`].
+    /// [`crate::ShardBackend::removal_reason`].
     pub(crate) fn recent_removal(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
-        match &self.inner.lock().machine {
-            Machine::Shard(machine) => machine.removal_reason(fingerprint, sender),
-            Machine::Meta(_) => None,
-        }
+        self.inner.lock().machine.shard()?.removal_reason(fingerprint, sender)
     }
 
     /// Returns the accounts that use the most storage in this shard.
     pub(crate) fn heavy_accounts(&self) -> Vec<(LedgerAccount, UsageTotals)> {
-        match &self.inner.lock().machine {
-            Machine::Shard(machine) => machine.heavy_accounts(),
-            Machine::Meta(_) => Vec::new(),
-        }
+        self.inner.lock().machine.shard().map_or_else(Vec::new, ShardStateMachine::heavy_accounts)
     }
 
     /// Returns the storage that each of `accounts` uses in this shard.
@@ -382,10 +378,7 @@ impl ReplicaState {
     /// Returns the shard's pending messages. Returns `None` for the metadata group, and until
     /// [`Self::scan_backlog`] has counted the messages.
     pub(crate) fn backlog(&self) -> Option<machine::ShardBacklog> {
-        match &self.inner.lock().machine {
-            Machine::Shard(machine) => machine.backlog(),
-            Machine::Meta(_) => None,
-        }
+        self.inner.lock().machine.shard()?.backlog()
     }
 
     /// Returns the number of message ids that the shard remembers, and the time for which it
@@ -483,7 +476,7 @@ impl ReplicaState {
     }
 
     /// Runs the split hook if `entry` takes slots away from this shard.
-    pub(super) async fn run_split_hook(self: &Arc<Self>, entry: &Entry) -> Result<(), io::Error> {
+    pub(super) async fn run_split_hook(self: &Arc<Self>, entry: &Entry) -> io::Result<()> {
         if let (EntryPayload::Normal(data), GroupKind::Shard { shard, .. }) =
             (&entry.payload, &self.kind)
             && let Some(split) = decode_split(&data.0)
@@ -498,7 +491,7 @@ impl ReplicaState {
 
     /// Copies the next committed entries from `source` to this replica's log and applies them,
     /// ending at index `last` or earlier. Raft must not be running for this replica.
-    pub(crate) async fn replay_from(&self, source: &GroupLog, last: u64) -> Result<(), io::Error> {
+    pub(crate) async fn replay_from(&self, source: &GroupLog, last: u64) -> io::Result<()> {
         for entry in self.log.copy_from(source, last).await? {
             self.prefetch_and_apply(entry, Proposer::Remote).await?;
             // Let heartbeats and requests run, because a long log takes seconds to apply.
@@ -515,9 +508,7 @@ impl ReplicaState {
     }
 
     /// Returns the current snapshot, if one has been written.
-    pub(crate) fn current_snapshot(
-        &self,
-    ) -> Result<Option<(SnapshotMeta, SnapshotInfo)>, io::Error> {
+    pub(crate) fn current_snapshot(&self) -> io::Result<Option<(SnapshotMeta, SnapshotInfo)>> {
         let Some(info) = self.snapshots.current(self.group) else { return Ok(None) };
         Ok(Some((AppliedState::decode(&info.applied)?.snapshot_meta(), info)))
     }
@@ -549,20 +540,13 @@ impl ReplicaState {
     /// Reports to the node's `WriteStall` how many bytes of this group's changes are waiting in
     /// memory for a checkpoint.
     fn update_write_stall(&self, inner: &Inner) {
-        let message_bytes = match &inner.machine {
-            Machine::Shard(machine) => machine.unflushed_bytes(),
-            Machine::Meta(_) => 0,
-        };
+        let message_bytes = inner.machine.shard().map_or(0, ShardStateMachine::unflushed_bytes);
         let total = self.store.memtable_bytes() + message_bytes;
         self.write_stall.update(self.unflushed_bytes.swap(total, Ordering::Relaxed), total);
     }
 
     /// Applies one log entry and returns the response for its proposer. Blocks on disk reads.
-    pub(crate) fn apply(
-        &self,
-        entry: Entry,
-        proposer: Proposer,
-    ) -> Result<EntryResponse, io::Error> {
+    pub(crate) fn apply(&self, entry: Entry, proposer: Proposer) -> io::Result<EntryResponse> {
         let batch = self.decode_batch(&entry)?;
         self.apply_decoded(entry, batch, proposer)
     }
@@ -572,7 +556,7 @@ impl ReplicaState {
         &self,
         entry: Entry,
         proposer: Proposer,
-    ) -> Result<EntryResponse, io::Error> {
+    ) -> io::Result<EntryResponse> {
         let batch = self.decode_batch(&entry)?;
         if let Some(batch) = &batch {
             prefetch(|| self.load_rows(batch.time_ms, &batch.commands)).await;
@@ -586,7 +570,7 @@ impl ReplicaState {
         entry: Entry,
         batch: Option<CommandBatch>,
         proposer: Proposer,
-    ) -> Result<EntryResponse, io::Error> {
+    ) -> io::Result<EntryResponse> {
         let term = *entry.log_id.leader_id;
         let mut effects = Vec::new();
         let slots_before = self.owned_slots();
@@ -620,16 +604,13 @@ impl ReplicaState {
             _ => None,
         };
         self.log.record_applied(&entry.log_id, commands);
-        if let GroupKind::Shard { shard, observer, .. } = &self.kind
-            && !effects.is_empty()
-        {
-            observer.on_applied(*shard, term, effects);
-        }
-        if let GroupKind::Shard { shard, observer, .. } = &self.kind
-            && let Some(slots) = self.owned_slots()
-            && slots_before.as_ref() != Some(&slots)
-        {
-            observer.on_split(*shard, slots);
+        if let GroupKind::Shard { shard, observer, .. } = &self.kind {
+            if !effects.is_empty() {
+                observer.on_applied(*shard, term, effects);
+            }
+            if let Some(slots) = self.owned_slots().filter(|it| slots_before.as_ref() != Some(it)) {
+                observer.on_split(*shard, slots);
+            }
         }
         self.applied_term.send_if_modified(|previous| std::mem::replace(previous, term) != term);
         Ok(response)
@@ -642,7 +623,7 @@ impl ReplicaState {
         batch: Option<CommandBatch>,
         proposer: Proposer,
         effects: &mut Vec<Effect>,
-    ) -> Result<EntryResponse, io::Error> {
+    ) -> io::Result<EntryResponse> {
         match &mut inner.machine {
             Machine::Meta(machine) => {
                 let command = MetadataCommand::decode(data).ok_or_else(unknown_entry_error)?;
@@ -836,12 +817,12 @@ impl ReplicaState {
 
     /// Writes a snapshot of the current state. Fails with [`io::ErrorKind::StorageFull`] if the
     /// snapshot does not fit, and leaves the replica usable in that case.
-    pub(crate) async fn write_snapshot(&self) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
+    pub(crate) async fn write_snapshot(&self) -> io::Result<(SnapshotMeta, SnapshotInfo)> {
         self.write_snapshot_with(|_| std::future::ready(())).await
     }
 
     /// Returns `true` if a snapshot from the leader is stored but not installed yet.
-    pub(crate) fn has_uninstalled_snapshot(&self) -> Result<bool, io::Error> {
+    pub(crate) fn has_uninstalled_snapshot(&self) -> io::Result<bool> {
         Ok(self.current_snapshot()?.and_then(|(meta, _)| meta.last_log_id) > self.applied().log_id)
     }
 
@@ -850,7 +831,7 @@ impl ReplicaState {
     /// entries, which blocks that installation.
     pub(crate) async fn try_write_snapshot(
         &self,
-    ) -> Result<Option<(SnapshotMeta, SnapshotInfo)>, io::Error> {
+    ) -> io::Result<Option<(SnapshotMeta, SnapshotInfo)>> {
         loop {
             let _guard = self.write_lock().await.ok_or_else(retired_error)?;
             if self.has_uninstalled_snapshot()? {
@@ -872,7 +853,7 @@ impl ReplicaState {
     pub(crate) async fn write_snapshot_with<T, F: Future<Output = T>>(
         &self,
         on_frozen: impl FnOnce(Bytes) -> F,
-    ) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
+    ) -> io::Result<(SnapshotMeta, SnapshotInfo)> {
         let (_guard, frozen) = loop {
             let guard = self.write_lock().await.ok_or_else(retired_error)?;
             self.check_checkpoint_space()?;
@@ -895,7 +876,7 @@ impl ReplicaState {
     async fn write_frozen(
         &self,
         frozen: PendingCheckpoint,
-    ) -> Result<(SnapshotMeta, SnapshotInfo), io::Error> {
+    ) -> io::Result<(SnapshotMeta, SnapshotInfo)> {
         self.log.flush().await.map_err(io::Error::other)?;
         let (store, snapshots) = (self.store.clone(), Arc::clone(&self.snapshots));
         let reservation = self.reserve_snapshot_space().await;
@@ -916,7 +897,7 @@ impl ReplicaState {
     }
 
     /// Fails if not even the checkpoint that precedes a snapshot fits.
-    fn check_checkpoint_space(&self) -> Result<(), io::Error> {
+    fn check_checkpoint_space(&self) -> io::Result<()> {
         let fits = self.space.fits(WriteKind::Maintenance, self.unflushed_bytes() as u64);
         if fits { Ok(()) } else { Err(self.postpone_snapshot()) }
     }
@@ -941,7 +922,7 @@ impl ReplicaState {
     }
 
     /// Replaces the applied state with a received snapshot.
-    pub(crate) async fn install_snapshot(&self, info: SnapshotInfo) -> Result<(), io::Error> {
+    pub(crate) async fn install_snapshot(&self, info: SnapshotInfo) -> io::Result<()> {
         let applied = AppliedState::decode(&info.applied)?;
         let _guard = self.write_lock().await.ok_or_else(retired_error)?;
         if let Some(log_id) = &applied.log_id {

@@ -28,6 +28,10 @@ impl RollbackGate {
     /// because they were created later. It is replaced by those replicas once the metadata is known.
     pub(crate) const FORGOTTEN_REPLICAS: GroupId = LOCAL_COUNTER_GROUP;
 
+    pub(crate) fn new(rolled_back: BTreeMap<GroupId, u32>) -> Self {
+        Self { checked_by: RwLock::default(), rolled_back: RwLock::new(rolled_back) }
+    }
+
     /// Returns `true` if this node may have had replicas that it no longer knows of. It must not
     /// start an empty replica, which could reuse a Raft id that has already voted.
     pub(crate) fn may_have_forgotten_replicas(&self) -> bool {

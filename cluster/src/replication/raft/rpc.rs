@@ -27,18 +27,18 @@ pub(crate) struct RpcTarget {
     pub(crate) incarnation: u32,
 }
 
-/// The type of a Raft RPC.
+/// The type of a Raft RPC. The discriminant is the kind byte of the header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RpcKind {
-    Append,
-    Vote,
-    PreVote,
-    TransferLeader,
-    SnapshotBegin,
-    SnapshotChunk,
-    SnapshotEnd,
+    Append = 1,
+    Vote = 2,
+    PreVote = 3,
+    TransferLeader = 4,
+    SnapshotBegin = 5,
+    SnapshotChunk = 6,
+    SnapshotEnd = 7,
     /// Requests the term of the replica's last vote. The request has no body.
-    Term,
+    Term = 8,
 }
 
 impl RpcKind {
@@ -53,21 +53,8 @@ impl RpcKind {
         Self::Term,
     ];
 
-    fn code(self) -> u8 {
-        match self {
-            Self::Append => 1,
-            Self::Vote => 2,
-            Self::PreVote => 3,
-            Self::TransferLeader => 4,
-            Self::SnapshotBegin => 5,
-            Self::SnapshotChunk => 6,
-            Self::SnapshotEnd => 7,
-            Self::Term => 8,
-        }
-    }
-
     fn from_code(code: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.code() == code)
+        Self::ALL.into_iter().find(|kind| *kind as u8 == code)
     }
 }
 
@@ -118,7 +105,7 @@ pub(crate) fn encode_request(
     size_hint: usize,
 ) -> Bytes {
     let mut buffer = service_tag::buffer(service_tag::RAFT, FRAMING_BYTES + size_hint);
-    buffer.put_u8(kind.code());
+    buffer.put_u8(kind as u8);
     buffer.put_u32(target.group.0);
     buffer.put_u32(target.incarnation);
     rmp_serde::encode::write(&mut buffer, request)

@@ -16,7 +16,7 @@ pub(crate) trait SplitHook<Parent>: Send + Sync + 'static {
         parent: &'a Arc<Parent>,
         split: &'a Split,
         index: u64,
-    ) -> BoxFuture<'a, Result<(), io::Error>>;
+    ) -> BoxFuture<'a, io::Result<()>>;
 }
 
 /// The bytes after the version byte of a batch with time 0: a MessagePack array of two elements,

@@ -19,7 +19,7 @@ use super::{
 
 /// The adapter through which openraft applies entries to a group's state. The supervisor owns the
 /// checkpoints that are written in the background.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct GroupStateMachine(pub(crate) Arc<ReplicaState>, pub(crate) Supervisor);
 
 type GroupSnapshot = Snapshot<CommittedLeaderId, u64, openraft::EmptyNode, SnapshotInfo>;
@@ -28,14 +28,14 @@ impl RaftStateMachine<TypeConfig> for GroupStateMachine {
     type SnapshotData = SnapshotInfo;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         let applied = self.0.applied();
         Ok((applied.log_id, applied.membership))
     }
 
-    async fn apply<Entries>(&mut self, mut entries: Entries) -> Result<(), io::Error>
+    async fn apply<Entries>(&mut self, mut entries: Entries) -> io::Result<()>
     where
-        Entries: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + Send,
+        Entries: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + Send,
     {
         let mut is_first = true;
         while let Some(item) = entries.next().await {
@@ -70,11 +70,11 @@ impl RaftStateMachine<TypeConfig> for GroupStateMachine {
         &mut self,
         _meta: &SnapshotMeta,
         snapshot: SnapshotInfo,
-    ) -> Result<(), io::Error> {
+    ) -> io::Result<()> {
         self.0.install_snapshot(snapshot).await
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<GroupSnapshot>, io::Error> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<GroupSnapshot>> {
         let current = self.0.current_snapshot()?;
         Ok(current.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
@@ -83,7 +83,7 @@ impl RaftStateMachine<TypeConfig> for GroupStateMachine {
 impl RaftSnapshotBuilder<TypeConfig> for GroupStateMachine {
     type SnapshotData = SnapshotInfo;
 
-    async fn build_snapshot(&mut self) -> Result<GroupSnapshot, io::Error> {
+    async fn build_snapshot(&mut self) -> io::Result<GroupSnapshot> {
         let (meta, snapshot) = match self.0.write_snapshot().await {
             // openraft stops after any error, but ignores a snapshot that covers no entries. The
             // checkpointer triggers the snapshot again when it fits.

@@ -42,32 +42,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const NO_LEADERS: &str = "waiting for leaders of all shards: `heliograph cluster status` shows which nodes are \
      missing";
 
-/// Decides whether this node is ready to serve clients.
-pub(crate) struct Readiness {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    replicas: Arc<Replicas>,
-    health: Arc<NodeHealth>,
-    /// Whether this node has been out of touch with its cluster for the whole grace period.
-    is_out_of_touch: AtomicBool,
+component! {
+    /// Decides whether this node is ready to serve clients.
+    pub(crate) struct Readiness {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        replicas: Arc<Replicas>,
+        health: Arc<NodeHealth>,
+    } state {
+        /// Whether this node has been out of touch with its cluster for the whole grace period.
+        is_out_of_touch: AtomicBool,
+    }
 }
 
 impl Readiness {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        replicas: &Arc<Replicas>,
-        health: &Arc<NodeHealth>,
-    ) -> Arc<Self> {
-        Arc::new(Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            replicas: Arc::clone(replicas),
-            health: Arc::clone(health),
-            is_out_of_touch: AtomicBool::new(false),
-        })
-    }
-
     /// Returns how much of the cluster this node reaches. A loss counts after a grace period, and a
     /// recovery counts at once, so that a node which reports ready never refuses its clients.
     pub(crate) fn connectivity(&self) -> Connectivity {

@@ -92,18 +92,9 @@ pub(crate) enum ShardMessage {
 /// It is supervised by `NodeActor`.
 pub(crate) struct ShardActor;
 
-/// Startup arguments of a shard actor.
-pub(crate) struct ShardArguments {
-    pub(crate) shard: ShardId,
-    pub(crate) group: Arc<RaftGroup>,
-    pub(crate) time: Arc<ShardTime>,
-    pub(crate) inbox: Arc<ShardInbox>,
-    pub(crate) rounds: Arc<ProposalRounds>,
-    pub(crate) tasks: Supervisor,
-}
-
-#[derive(PartialEq)]
+#[derive(Default, PartialEq)]
 enum ProposalState {
+    #[default]
     Idle,
     /// All queued commands are message acknowledgments. They wait for other commands, so that they
     /// do not need a Raft entry of their own.
@@ -112,50 +103,40 @@ enum ProposalState {
     Joined,
 }
 
-pub(crate) struct ShardState {
-    shard: ShardId,
-    group: Arc<RaftGroup>,
-    time: Arc<ShardTime>,
-    inbox: Arc<ShardInbox>,
-    queue: VecDeque<PendingCommand>,
-    /// The number of queued urgent commands. While this is 0, the queue may be delayed by
-    /// `ACK_LINGER`.
-    urgent: usize,
-    proposal: ProposalState,
-    in_flight: InFlightEntries,
-    /// Whether a tick has passed since the leader last checked for expired data.
-    is_expiry_check_due: bool,
-    /// The `Expire` command that is queued or in flight, and the time at which it was queued.
-    expiry: Option<(oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Instant)>,
-    rounds: Arc<ProposalRounds>,
-    tasks: Supervisor,
+component! {
+    pub(crate) struct ShardState {
+        shard: ShardId,
+        group: Arc<RaftGroup>,
+        time: Arc<ShardTime>,
+        inbox: Arc<ShardInbox>,
+        rounds: Arc<ProposalRounds>,
+        tasks: Supervisor,
+    } state {
+        queue: VecDeque<PendingCommand>,
+        /// The number of queued urgent commands. While this is 0, the queue may be delayed by
+        /// `ACK_LINGER`.
+        urgent: usize,
+        proposal: ProposalState,
+        in_flight: InFlightEntries,
+        /// Whether a tick has passed since the leader last checked for expired data.
+        is_expiry_check_due: bool,
+        /// The `Expire` command that is queued or in flight, and the time at which it was queued.
+        expiry: Option<(oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Instant)>,
+    }
 }
 
 impl Actor for ShardActor {
     type Msg = ShardMessage;
     type State = ShardState;
-    type Arguments = ShardArguments;
+    type Arguments = ShardState;
 
     async fn pre_start(
         &self,
         myself: ActorRef<ShardMessage>,
-        arguments: ShardArguments,
+        state: ShardState,
     ) -> Result<ShardState, ActorProcessingErr> {
         send_ticks(&myself, TICK_INTERVAL, || ShardMessage::Tick);
-        Ok(ShardState {
-            shard: arguments.shard,
-            group: arguments.group,
-            time: arguments.time,
-            inbox: arguments.inbox,
-            queue: VecDeque::new(),
-            urgent: 0,
-            proposal: ProposalState::Idle,
-            in_flight: InFlightEntries::default(),
-            is_expiry_check_due: false,
-            expiry: None,
-            rounds: arguments.rounds,
-            tasks: arguments.tasks,
-        })
+        Ok(state)
     }
 
     async fn handle(
@@ -254,10 +235,9 @@ impl ShardState {
             state.load_rows(0, queue.iter().take(MAX_ENTRY_COMMANDS).map(|it| &it.command))
         })
         .await;
-        let leadership = self.group.current_leadership();
-        if leadership.role == RaftRole::Follower {
+        if self.group.current_leadership().role == RaftRole::Follower {
             for pending in self.queue.drain(..) {
-                pending.reject(ProposeError::NotLeader { leader: leadership.leader });
+                pending.reject(ProposeError::NotLeader);
             }
             self.urgent = 0;
             return;
@@ -394,7 +374,7 @@ impl ShardState {
         }
         let confirmed = self.group.confirmed_term();
         self.tasks.spawn_critical("confirm-precheck", async move {
-            let confirmed = confirmed.await.ok_or(ProposeError::NotLeader { leader: None });
+            let confirmed = confirmed.await.ok_or(ProposeError::NotLeader);
             for ((reply, _permit), outcome) in decided {
                 // The caller may have timed out.
                 let _ = reply.send(confirmed.clone().map(|_| outcome));
@@ -541,13 +521,10 @@ impl ShardBackend for RaftShard {
         urgency: Urgency,
         deadline: Instant,
     ) -> BoxFuture<'static, Result<CommandOutcome, ProposeError>> {
-        let leadership = self.group.current_leadership();
-        if leadership.role == RaftRole::Follower {
-            let error = ProposeError::NotLeader { leader: leadership.leader };
-            return Box::pin(std::future::ready(Err(error)));
-        }
-        if self.health.disk.is_stalled() {
-            return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
+        if self.group.current_leadership().role == RaftRole::Follower
+            || self.health.disk.is_stalled()
+        {
+            return Box::pin(std::future::ready(Err(ProposeError::NotLeader)));
         }
         // Reject new data before it takes a place in the queue from commands that free space.
         if command.adds_data()
@@ -562,7 +539,7 @@ impl ShardBackend for RaftShard {
         // `blob_guard` until the command is queued, so that such a change cannot start in between.
         let blob_guard = command.references_blob().then(|| self.group.blob_permit());
         if matches!(blob_guard, Some(None)) {
-            return Box::pin(std::future::ready(Err(ProposeError::NotLeader { leader: None })));
+            return Box::pin(std::future::ready(Err(ProposeError::NotLeader)));
         }
         let span =
             command.enqueue().and_then(|it| self.tracer.as_ref()?.start_span(it.fingerprint));

@@ -1,6 +1,10 @@
 //! The interface to a local shard replica.
 
-use std::{fmt, ops::Range, sync::Arc};
+use std::{
+    fmt,
+    ops::{Deref, Range},
+    sync::Arc,
+};
 
 use heliograph_storage::{DiskRead, RowsRead};
 use heliograph_transport::BoxFuture;
@@ -50,10 +54,13 @@ pub trait ShardBackend: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<CommandOutcome, ProposeError>>;
     /// Returns a receiver for the shard's current leader and this replica's role.
     fn leadership(&self) -> watch::Receiver<Leadership>;
-    /// Returns the fencing token if this replica holds the leader lease.
+    /// Returns the fencing token if this replica is `RaftRole::Leader` and a quorum has responded
+    /// to it within the last second.
     fn fence(&self) -> Option<Fence>;
 
-    /// Returns `true` once a majority has confirmed that this replica is the leader.
+    /// Returns `true` once a majority has confirmed that this replica is the leader. Its rows then
+    /// contain every write that was accepted before this call. A [`Self::fence`] does not prove
+    /// that.
     fn confirm_leadership(&self) -> BoxFuture<'static, bool>;
     /// Runs `reader` on the shard's rows, which do not change during the call.
     fn with_rows(&self, reader: &mut dyn FnMut(&dyn RowsRead));
@@ -66,7 +73,7 @@ pub trait ShardBackend: Send + Sync + 'static {
     /// epoch.
     fn time_ms(&self) -> u64;
     /// Returns the current shard time, which is the timestamp that the leader would give its next
-    /// log entry.
+    /// log entry. Unlike `time_ms`, this value also advances between entries.
     fn now_ms(&self) -> u64 {
         self.time_ms()
     }
@@ -81,11 +88,17 @@ pub trait ShardBackend: Send + Sync + 'static {
     }
     /// Returns the index of the last applied log entry.
     fn applied_index(&self) -> u64;
-    /// Returns the reason why a message was recently removed from its mailbox.
+    /// Returns the reason why a message was removed from its mailbox. The shard remembers the
+    /// reason only for as long as it detects duplicates of the message. `fingerprint` and `sender`
+    /// are the keyed hashes of the message id and of the sender.
     fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason>;
-    /// Returns the accounts that use the most storage in this shard.
+    /// Returns the accounts that use the most storage in this shard. This copies up to 16,384
+    /// accounts, so avoid it on hot paths.
     fn heavy_accounts(&self) -> Vec<(LedgerAccount, UsageTotals)>;
     /// Returns the storage that each account uses in this shard.
+    ///
+    /// # Errors
+    /// Returns a storage error if the shard's data cannot be read.
     fn usage(
         &self,
         accounts: &[LedgerAccount],
@@ -102,15 +115,18 @@ impl fmt::Debug for ShardHandle {
     }
 }
 
+impl Deref for ShardHandle {
+    type Target = dyn ShardBackend;
+
+    fn deref(&self) -> &Self::Target {
+        &*self.0
+    }
+}
+
 impl ShardHandle {
     /// Creates a handle for `backend`.
     pub fn new(backend: Arc<dyn ShardBackend>) -> Self {
         Self(backend)
-    }
-
-    /// Returns the shard's id.
-    pub fn id(&self) -> ShardId {
-        self.0.id()
     }
 
     /// Adds `command` to the shard's next log entry and returns its outcome.
@@ -138,23 +154,6 @@ impl ShardHandle {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<CommandOutcome, ProposeError>> {
         self.0.propose(command, Urgency::Background, deadline)
-    }
-
-    /// Returns a receiver for the shard's current leader and this replica's role.
-    pub fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.0.leadership()
-    }
-
-    /// Returns the fencing token if this replica is `RaftRole::Leader` and a quorum has responded to
-    /// it within the last second.
-    pub fn fence(&self) -> Option<Fence> {
-        self.0.fence()
-    }
-
-    /// Returns `true` once a majority has confirmed that this replica is the leader. Its rows then
-    /// contain every write that was accepted before this call. A [`Self::fence`] does not prove that.
-    pub(crate) fn confirm_leadership(&self) -> BoxFuture<'static, bool> {
-        self.0.confirm_leadership()
     }
 
     /// Runs `reader` on the shard's rows. Writes are blocked during the call, so `reader` must be
@@ -195,62 +194,10 @@ impl ShardHandle {
         self.read(reader)
     }
 
-    /// Returns the shard time as of the last applied log entry, in milliseconds since the Unix
-    /// epoch.
-    pub fn time_ms(&self) -> u64 {
-        self.0.time_ms()
-    }
-
-    /// Returns the current shard time, which is the timestamp that the leader would give its next
-    /// log entry. Unlike `time_ms`, this value also advances between entries.
-    pub fn now_ms(&self) -> u64 {
-        self.0.now_ms()
-    }
-
-    /// Returns the mapping from the shard time to the dates that clients see. The two can differ
-    /// after a jump of the wall clock.
-    pub fn calendar(&self) -> Arc<Calendar> {
-        self.0.calendar()
-    }
-
-    /// Returns the slots that the shard owns, or `None` if it has never taken part in a split.
-    pub fn owned_slots(&self) -> Option<Range<u16>> {
-        self.0.owned_slots()
-    }
-
     /// Returns `false` if a split that this replica has applied gave `slot` to another shard. The
     /// node's topology may not show that split yet.
     pub fn owns(&self, slot: Slot) -> bool {
         self.0.owned_slots().is_none_or(|slots| slots.contains(&slot.0))
-    }
-
-    /// Returns the index of the last applied log entry.
-    pub fn applied_index(&self) -> u64 {
-        self.0.applied_index()
-    }
-
-    /// Returns the reason why a message was removed from its mailbox. The shard remembers the
-    /// reason only for as long as it detects duplicates of the message. `fingerprint` and `sender`
-    /// are the keyed hashes of the message id and of the sender.
-    pub fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
-        self.0.removal_reason(fingerprint, sender)
-    }
-
-    /// Returns the accounts that use the most storage in this shard. This copies up to 16,384
-    /// accounts, so avoid it on hot paths.
-    pub fn heavy_accounts(&self) -> Vec<(LedgerAccount, UsageTotals)> {
-        self.0.heavy_accounts()
-    }
-
-    /// Returns the storage that each account uses in this shard.
-    ///
-    /// # Errors
-    /// Returns a storage error if the shard's data cannot be read.
-    pub fn usage(
-        &self,
-        accounts: &[LedgerAccount],
-    ) -> Result<Vec<UsageTotals>, heliograph_storage::Error> {
-        self.0.usage(accounts)
     }
 
     /// Returns a digest of the shard's devices and mailboxes, which is equal on replicas that

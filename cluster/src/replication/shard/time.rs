@@ -27,14 +27,17 @@ use crate::{
 /// Time for which a peer's wall clock reading stays valid after its last heartbeat.
 const PEER_CLOCK_TTL: Duration = Duration::from_secs(5);
 
-/// Provides the current shard time of a shard that this node leads.
-pub(crate) struct ShardTime {
-    process: Arc<Process>,
-    membership: Arc<Membership>,
-    health: Arc<NodeHealth>,
-    group: Arc<RaftGroup>,
-    origin: Instant,
-    term: Mutex<TermClock>,
+component! {
+    /// Provides the current shard time of a shard that this node leads.
+    pub(crate) struct ShardTime {
+        process: Arc<Process>,
+        membership: Arc<Membership>,
+        health: Arc<NodeHealth>,
+        group: Arc<RaftGroup>,
+    } state {
+        origin: Instant = Instant::now(),
+        term: Mutex<TermClock> = Mutex::new(TermClock { number: 0, clock: ShardClock::new(0, 0) }),
+    }
 }
 
 struct TermClock {
@@ -79,23 +82,6 @@ impl WallClocks {
 }
 
 impl ShardTime {
-    pub(crate) fn new(
-        process: &Arc<Process>,
-        membership: &Arc<Membership>,
-        health: &Arc<NodeHealth>,
-        group: Arc<RaftGroup>,
-    ) -> Self {
-        let term = Mutex::new(TermClock { number: 0, clock: ShardClock::new(0, 0) });
-        Self {
-            process: Arc::clone(process),
-            membership: Arc::clone(membership),
-            health: Arc::clone(health),
-            group,
-            origin: Instant::now(),
-            term,
-        }
-    }
-
     /// Returns the current shard time, in milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
         self.advance(&WallClocks::read(&self.process, &self.membership))

@@ -155,29 +155,21 @@ impl Drop for Admitted<'_> {
 /// The result of an admission check: `None` if the write's network has no room for it.
 type Admission<'a> = Result<Option<Admitted<'a>>, LeaderError>;
 
-/// Exchanges usage reports with other nodes, and admits or rejects writes.
-pub(crate) struct SenderQuotas {
-    shards: Arc<LedShards>,
-    notifier: Arc<Notifier>,
-    usage: Mutex<ClusterSenderUsage>,
-    view: Mutex<LedgerView>,
-    /// Starts the next exchange early.
-    report_due: Notify,
-    disk_used_percent: AtomicU8,
+component! {
+    /// Exchanges usage reports with other nodes, and admits or rejects writes.
+    pub(crate) struct SenderQuotas {
+        shards: Arc<LedShards>,
+        notifier: Arc<Notifier>,
+    } state {
+        usage: Mutex<ClusterSenderUsage>,
+        view: Mutex<LedgerView>,
+        /// Starts the next exchange early.
+        report_due: Notify,
+        disk_used_percent: AtomicU8,
+    }
 }
 
 impl SenderQuotas {
-    pub(super) fn new(shards: &Arc<LedShards>, notifier: &Arc<Notifier>) -> Self {
-        Self {
-            shards: Arc::clone(shards),
-            notifier: Arc::clone(notifier),
-            usage: Mutex::default(),
-            view: Mutex::default(),
-            report_due: Notify::new(),
-            disk_used_percent: AtomicU8::default(),
-        }
-    }
-
     /// Exchanges usage reports with other nodes, and updates the limits on new writes. Runs until
     /// the future is dropped.
     pub(super) async fn run_usage_exchange(self: Arc<Self>, health: Arc<NodeHealth>) {

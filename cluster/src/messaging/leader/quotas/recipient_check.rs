@@ -4,6 +4,7 @@
 //! that will never be read.
 
 use heliograph_cache::{Cache, TableSpec};
+use smart_default::SmartDefault;
 
 use crate::{ShardHandle, machine::queries, model::MailboxKey};
 
@@ -14,13 +15,8 @@ const RECIPIENT_CACHE: TableSpec =
 
 /// Cache of the mailboxes that have a registered device. Registration is permanent, so entries
 /// never become stale.
-pub(crate) struct RecipientCache(Cache<MailboxKey, ()>);
-
-impl Default for RecipientCache {
-    fn default() -> Self {
-        Self(Cache::new(RECIPIENT_CACHE))
-    }
-}
+#[derive(SmartDefault)]
+pub(crate) struct RecipientCache(#[default(Cache::new(RECIPIENT_CACHE))] Cache<MailboxKey, ()>);
 
 impl RecipientCache {
     /// Returns `true` if the mailbox is known to have a registered device.

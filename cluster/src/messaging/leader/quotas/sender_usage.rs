@@ -83,10 +83,9 @@ impl ClusterSenderUsage {
             return false;
         }
         let had_usage = previous.is_some_and(|existing| !existing.report.is_empty());
-        let should_broadcast = match previous.and_then(|existing| {
-            existing.broadcast_at.map(|broadcast_at| (broadcast_at, &existing.report))
-        }) {
-            Some((broadcast_at, existing)) => {
+        let last_broadcast = previous.and_then(|existing| existing.broadcast_at);
+        let should_broadcast = match last_broadcast.zip(previous) {
+            Some((broadcast_at, ReportEntry { report: existing, .. })) => {
                 existing != report || !report.is_empty() && now >= broadcast_at + RESEND_INTERVAL
             }
             // This node has just become the shard's leader. If the previous leader reported any
@@ -94,10 +93,7 @@ impl ClusterSenderUsage {
             // other nodes.
             None => had_usage || !report.is_empty(),
         };
-        let broadcast_at = match previous.and_then(|existing| existing.broadcast_at) {
-            Some(broadcast_at) if !should_broadcast => broadcast_at,
-            _ => now,
-        };
+        let broadcast_at = last_broadcast.filter(|_| !should_broadcast).unwrap_or(now);
         self.0.insert(report.shard, ReportEntry::new(report.clone(), now, Some(broadcast_at)));
         should_broadcast
     }
