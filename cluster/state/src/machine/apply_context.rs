@@ -1,11 +1,13 @@
 //! Mutable state shared by the commands of one batch.
 
+use heliograph_storage::RowsWrite;
+
 use super::{Effect, mailbox::cache::MailboxCache};
 
 /// The state that a batch of commands modifies: the shard's rows, the mailbox cache, and the list
 /// of changes (effects) to report on the leader.
-pub(crate) struct ApplyContext<'a, R: ?Sized> {
-    pub(super) rows: &'a mut R,
+pub(crate) struct ApplyContext<'a> {
+    pub(super) rows: &'a mut dyn RowsWrite,
     pub(super) mailboxes: MailboxCache,
     /// The date of the batch, for comparison with the clocks of clients. It is in milliseconds since
     /// the Unix epoch, and differs from the shard time after a clock jump or a downtime.
@@ -14,7 +16,7 @@ pub(crate) struct ApplyContext<'a, R: ?Sized> {
     pub(super) effects: Option<Vec<Effect>>,
 }
 
-impl<R: ?Sized> ApplyContext<'_, R> {
+impl ApplyContext<'_> {
     /// Records a state change (an effect) to report to the tasks that run on the shard's leader.
     /// Does nothing if this batch does not collect effects.
     pub(super) fn emit(&mut self, effect: impl FnOnce() -> Effect) {

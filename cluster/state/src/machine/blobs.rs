@@ -114,7 +114,7 @@ impl BlobTracker {
     /// - Those voters stored the blob for this shard, and not for its parent or child.
     pub(super) fn can_acquire(
         &self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         time_ms: u64,
         uploaded: &UploadedBlob,
     ) -> Result<bool, storage::Error> {
@@ -136,7 +136,7 @@ impl BlobTracker {
 
     /// Adds `owner` to the blob's owners, creating the blob's row if needed.
     pub(super) fn acquire(
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         uploaded: &UploadedBlob,
         owner: BlobOwner,
     ) -> Result<(), storage::Error> {
@@ -155,7 +155,7 @@ impl BlobTracker {
     /// deletes the blob's metadata row and adds the blob to the `released` list.
     pub(super) fn release(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         time_ms: u64,
         (id, chunks): ReleasedBlob,
         owner: &BlobOwner,
@@ -185,10 +185,7 @@ impl BlobTracker {
 
 /// Marks the given blobs as lost, skipping any that the shard no longer references. Returns the
 /// number of rows changed.
-pub(super) fn write_off(
-    target: &mut (impl RowsWrite + ?Sized),
-    ids: &[BlobId],
-) -> Result<u32, storage::Error> {
+pub(super) fn write_off(target: &mut dyn RowsWrite, ids: &[BlobId]) -> Result<u32, storage::Error> {
     let mut count = 0;
     for id in ids {
         if let Some(row) = read(target, *id)?.filter(|row| !row.is_written_off()) {
@@ -200,14 +197,11 @@ pub(super) fn write_off(
 }
 
 /// Returns a blob's row, or `None` if the shard does not reference the blob.
-pub fn read(
-    source: &(impl RowsRead + ?Sized),
-    id: BlobId,
-) -> Result<Option<BlobRow>, storage::Error> {
-    source.get(&layout::blob(id))?.map(|value| rows::decode(&value)).transpose()
+pub fn read(source: &dyn RowsRead, id: BlobId) -> Result<Option<BlobRow>, storage::Error> {
+    rows::read(source, &layout::blob(id))
 }
 
-fn write(target: &mut (impl RowsWrite + ?Sized), id: BlobId, row: &BlobRow) {
+fn write(target: &mut dyn RowsWrite, id: BlobId, row: &BlobRow) {
     target.put(&layout::blob(id), rows::encode(row, 96));
 }
 
@@ -216,7 +210,7 @@ fn write(target: &mut (impl RowsWrite + ?Sized), id: BlobId, row: &BlobRow) {
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn list_blobs(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     from: BlobId,
     limit: usize,
 ) -> Result<Vec<(BlobId, BlobRow)>, storage::Error> {
@@ -242,7 +236,7 @@ pub fn next_id(id: BlobId) -> BlobId {
 
 /// Deletes the row of a blob whose data is missing, but keeps the rows that reference it. Used when
 /// restoring a shard.
-pub fn remove_missing(target: &mut (impl RowsWrite + ?Sized), id: BlobId) {
+pub fn remove_missing(target: &mut dyn RowsWrite, id: BlobId) {
     target.delete(&layout::blob(id));
 }
 
@@ -250,10 +244,7 @@ pub fn remove_missing(target: &mut (impl RowsWrite + ?Sized), id: BlobId) {
 ///
 /// # Errors
 /// Returns a storage error if the blob's row cannot be read.
-pub fn is_referenced(
-    source: &(impl RowsRead + ?Sized),
-    id: BlobId,
-) -> Result<bool, storage::Error> {
+pub fn is_referenced(source: &dyn RowsRead, id: BlobId) -> Result<bool, storage::Error> {
     Ok(source.get(&layout::blob(id))?.is_some())
 }
 

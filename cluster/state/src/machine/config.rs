@@ -5,28 +5,35 @@ use heliograph_cluster_api::settings::{
     Settings,
 };
 use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
 
 /// The limits that a shard enforces. All replicas must use the same limits, because the limits
 /// affect the results of commands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, SmartDefault)]
 pub struct ShardConfig {
     /// The quotas that apply until a command changes them.
+    #[default(ShardQuotas::from(&Settings::default()))]
     pub initial_quotas: ShardQuotas,
     /// Maximum number of API keys per device. Adding another key revokes the oldest. The default of
     /// 8 allows for a few installations and key rotations.
+    #[default(8)]
     pub max_keys_per_device: usize,
     /// Maximum message TTL in milliseconds. Longer TTLs are clamped. The default is 1 year, because
     /// operators set the limit for clients separately.
+    #[default(MAX_TTL_MS)]
     pub max_ttl_ms: u64,
     /// Time for which a message id is kept for deduplication, in milliseconds of shard time.
+    #[default(DEFAULT_DEDUP_WINDOW_MS)]
     pub dedup_window_ms: u64,
     /// Maximum number of deduplication entries per shard. 1 million entries use about 50 MB.
+    #[default(1_000_000)]
     pub max_dedup_entries: usize,
     /// Maximum number of ranges of expired or canceled messages that are remembered for each
     /// priority of a mailbox. Adding another range drops the oldest range.
     ///
     /// Consecutive expired messages form a single range. The default of 128 is therefore only
     /// reached if acknowledged messages lie between the expired ones.
+    #[default(128)]
     pub max_gaps: usize,
 }
 
@@ -73,17 +80,4 @@ pub struct SenderShares {
 impl SenderShares {
     /// Limits of 100%, which let any sender fill the whole mailbox.
     pub const UNLIMITED: Self = Self { sender_percent: 100, new_devices_percent: 100 };
-}
-
-impl Default for ShardConfig {
-    fn default() -> Self {
-        Self {
-            initial_quotas: ShardQuotas::from(&Settings::default()),
-            max_keys_per_device: 8,
-            max_ttl_ms: MAX_TTL_MS,
-            dedup_window_ms: DEFAULT_DEDUP_WINDOW_MS,
-            max_dedup_entries: 1_000_000,
-            max_gaps: 128,
-        }
-    }
 }

@@ -39,8 +39,8 @@ impl Ownership {
     ///
     /// # Errors
     /// Returns a storage error if the row is unreadable or corrupt.
-    pub fn read(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
-        source.get(&layout::ownership())?.map(|value| rows::decode(&value)).transpose().map(Self)
+    pub fn read(source: &dyn RowsRead) -> Result<Self, storage::Error> {
+        rows::read(source, &layout::ownership()).map(Self)
     }
 
     /// Decodes a key-value pair as the ownership row. Returns `None` for any other row.
@@ -72,7 +72,7 @@ impl Ownership {
         self.0.as_ref().filter(|row| row.shard != row.original_shard).map(|row| row.shard.0)
     }
 
-    pub(super) fn write(&self, target: &mut (impl RowsWrite + ?Sized)) {
+    pub(super) fn write(&self, target: &mut dyn RowsWrite) {
         if let Some(row) = &self.0 {
             target.put(&layout::ownership(), rows::encode(row, ROW_BYTES));
         }

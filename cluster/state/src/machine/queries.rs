@@ -17,7 +17,7 @@ use super::{
     mailbox::{cache, contacts},
     rows::{
         self, ApiKeyRow, DeviceRow, MailboxRow, MessageRow, layout,
-        pager::{MAX_PAGE_ROWS, MailboxCursor, Pager, successor_key},
+        pager::{MAX_PAGE_ROWS, MailboxCursor, Pager, for_each_row, successor_key},
         senders,
     },
 };
@@ -33,7 +33,7 @@ use crate::model::{Blob, DeviceId, MailboxKey, Message, MessageId, Priority, Slo
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn pending_messages(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
     after: Option<(Priority, u64)>,
     limit: usize,
@@ -48,7 +48,7 @@ pub fn pending_messages(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn charged_messages(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
     after: Option<(Priority, u64)>,
     limits: (usize, usize),
@@ -60,7 +60,7 @@ pub fn charged_messages(
 }
 
 fn scan_messages<T>(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
     after: Option<(Priority, u64)>,
     (limit, max_bytes): (usize, usize),
@@ -120,7 +120,7 @@ impl MessageScan {
     /// Reads the next page if the current one is used up.
     fn refill(
         &mut self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         limit: usize,
         max_bytes: usize,
     ) -> Result<(), storage::Error> {
@@ -152,7 +152,7 @@ impl MessageScan {
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn read_queue(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
     priority: Priority,
     from: u64,
@@ -198,7 +198,7 @@ pub fn read_queue(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn mailbox_counts(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
 ) -> Result<MailboxCounts, storage::Error> {
     Ok(cache::read_mailbox(rows, mailbox)?.counts())
@@ -208,29 +208,9 @@ pub fn mailbox_counts(
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
-pub fn has_messages(
-    rows: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-) -> Result<bool, storage::Error> {
+pub fn has_messages(rows: &dyn RowsRead, mailbox: &MailboxKey) -> Result<bool, storage::Error> {
     let row = cache::read_mailbox(rows, mailbox)?;
     Ok(row.pending_count() > 0 || row.has_retained())
-}
-
-/// Returns the sequence number of the oldest pending message with the given priority.
-///
-/// # Errors
-/// Returns a storage error if a row is unreadable or corrupt.
-pub fn first_pending_seq(
-    rows: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-    priority: Priority,
-) -> Result<Option<u64>, storage::Error> {
-    let from = layout::message(mailbox, priority, 0);
-    let end = layout::message(mailbox, priority, u64::MAX);
-    let found = rows.scan(&from, &end, 1)?;
-    let parse_position =
-        |key: &[u8]| layout::parse_message_position(key).ok_or(rows::corruption("message key"));
-    found.first().map(|(key, _)| parse_position(key).map(|(_, seq)| seq)).transpose()
 }
 
 /// Maximum number of messages that are examined when a message is looked up by its id.
@@ -246,7 +226,7 @@ const MAX_ID_MATCHES: usize = 64;
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn find_by_id(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
     fingerprint: u128,
 ) -> Result<Vec<MessageSummary>, storage::Error> {
@@ -274,7 +254,7 @@ pub fn find_by_id(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn find_by_position(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
     priority: Priority,
     seq: u64,
@@ -288,8 +268,8 @@ pub fn find_by_position(
 
 /// Returns the encoded row of a message, and `true` if the message is retained (confirmed only by a
 /// WebSocket Pong) instead of pending.
-fn message_value(
-    rows: &(impl RowsRead + ?Sized),
+pub(super) fn message_value(
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
     position: (Priority, u64),
 ) -> Result<Option<(Bytes, bool)>, storage::Error> {
@@ -304,7 +284,7 @@ fn message_value(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn device(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
 ) -> Result<Option<DeviceRow>, storage::Error> {
     rows::read_device(rows, mailbox)
@@ -317,7 +297,7 @@ pub use super::mailbox::contacts::SenderAccess;
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn sender_access(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
     sender: u64,
 ) -> Result<SenderAccess, storage::Error> {
@@ -330,7 +310,7 @@ pub fn sender_access(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn device_owner(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
 ) -> Result<Option<StorageOwner>, storage::Error> {
     Ok(rows::read_charge(rows, &layout::device(mailbox))?.map(|charge| charge.payer.owner))
@@ -340,10 +320,7 @@ pub fn device_owner(
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
-pub fn contact_count(
-    rows: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-) -> Result<u32, storage::Error> {
+pub fn contact_count(rows: &dyn RowsRead, mailbox: &MailboxKey) -> Result<u32, storage::Error> {
     Ok(cache::read_mailbox(rows, mailbox)?.senders.map_or(0, |senders| senders.contact_count))
 }
 
@@ -352,7 +329,7 @@ pub fn contact_count(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn accept_policy(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
 ) -> Result<AcceptPolicy, storage::Error> {
     let row = cache::read_mailbox(rows, mailbox)?;
@@ -365,7 +342,7 @@ pub fn accept_policy(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn contact(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     mailbox: &MailboxKey,
     sender: u64,
 ) -> Result<(AcceptPolicy, Option<ContactState>), storage::Error> {
@@ -377,10 +354,7 @@ pub fn contact(
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
-pub fn needs_push(
-    rows: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-) -> Result<bool, storage::Error> {
+pub fn needs_push(rows: &dyn RowsRead, mailbox: &MailboxKey) -> Result<bool, storage::Error> {
     Ok(row_needs_push(&cache::read_mailbox(rows, mailbox)?))
 }
 
@@ -388,10 +362,7 @@ pub fn needs_push(
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
-pub fn is_push_enabled(
-    rows: &(impl RowsRead + ?Sized),
-    mailbox: &MailboxKey,
-) -> Result<bool, storage::Error> {
+pub fn is_push_enabled(rows: &dyn RowsRead, mailbox: &MailboxKey) -> Result<bool, storage::Error> {
     Ok(cache::read_mailbox(rows, mailbox)?.senders.is_some_and(|senders| senders.push_enabled))
 }
 
@@ -406,7 +377,7 @@ fn row_needs_push(row: &MailboxRow) -> bool {
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn mailboxes_needing_push(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     slot: Slot,
 ) -> Result<Vec<MailboxKey>, storage::Error> {
     mailboxes_where(rows, slot, row_needs_push)
@@ -423,7 +394,7 @@ pub fn sender_accounts(devices: &[DeviceId]) -> BTreeSet<LedgerAccount> {
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn mailboxes_with_senders(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     slot: Slot,
     accounts: &BTreeSet<LedgerAccount>,
 ) -> Result<Vec<MailboxKey>, storage::Error> {
@@ -441,7 +412,7 @@ pub fn mailboxes_with_senders(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn mailboxes_approving(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     slot: Slot,
     sender: u64,
 ) -> Result<Vec<MailboxKey>, storage::Error> {
@@ -455,7 +426,7 @@ pub fn mailboxes_approving(
 }
 
 fn mailboxes_where(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     slot: Slot,
     predicate: impl Fn(&MailboxRow) -> bool,
 ) -> Result<Vec<MailboxKey>, storage::Error> {
@@ -474,7 +445,7 @@ fn mailboxes_where(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn list_devices(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     from: &MailboxKey,
     limit: usize,
 ) -> Result<Vec<(MailboxKey, DeviceRow)>, storage::Error> {
@@ -494,11 +465,11 @@ pub fn list_devices(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn api_key(
-    rows: &(impl RowsRead + ?Sized),
+    rows: &dyn RowsRead,
     slot: Slot,
     key_id: u64,
 ) -> Result<Option<ApiKeyRow>, storage::Error> {
-    rows.get(&layout::api_key(slot, key_id))?.map(|value| rows::decode(&value)).transpose()
+    rows::read(rows, &layout::api_key(slot, key_id))
 }
 
 /// A stored message in the form in which its sender submitted it.
@@ -560,24 +531,17 @@ fn decode_message<'a>(
 ///
 /// # Errors
 /// Returns a storage error if a row cannot be read.
-pub fn digest(rows: &(impl RowsRead + ?Sized)) -> Result<[u8; 32], storage::Error> {
+pub fn digest(rows: &dyn RowsRead) -> Result<[u8; 32], storage::Error> {
     let mut hasher = blake3::Hasher::new();
     let mailbox_range = (Vec::new(), layout::dedup(0).to_vec());
     let entity_range = super::entities::shard_wide_range();
-    for (mut from, end) in
-        [mailbox_range, entity_range, layout::blob_range(), layout::split_range()]
-    {
-        loop {
-            let page = rows.scan(&from, &end, MAX_PAGE_ROWS)?;
-            for (key, value) in &page {
-                for part in [key, value] {
-                    hasher.update(&(part.len() as u64).to_be_bytes());
-                    hasher.update(part);
-                }
+    for range in [mailbox_range, entity_range, layout::blob_range(), layout::split_range()] {
+        for_each_row(rows, range, MAX_PAGE_ROWS, |key, value| {
+            for part in [key, value] {
+                hasher.update(&(part.len() as u64).to_be_bytes()).update(part);
             }
-            let Some((last, _)) = page.last() else { break };
-            from = successor_key(last);
-        }
+            Ok(())
+        })?;
     }
     Ok(*hasher.finalize().as_bytes())
 }

@@ -24,18 +24,12 @@ impl ShardQuotas {
     ///
     /// # Errors
     /// Returns a storage error if the row is unreadable or corrupt.
-    pub fn read(
-        source: &(impl RowsRead + ?Sized),
-        config: &ShardConfig,
-    ) -> Result<Self, storage::Error> {
-        match source.get(&layout::quotas())? {
-            Some(value) => rows::decode(&value),
-            None => Ok(config.initial_quotas),
-        }
+    pub fn read(source: &dyn RowsRead, config: &ShardConfig) -> Result<Self, storage::Error> {
+        Ok(rows::read(source, &layout::quotas())?.unwrap_or(config.initial_quotas))
     }
 
     /// Stores the quotas in the shard's rows.
-    pub(crate) fn write(&self, target: &mut (impl RowsWrite + ?Sized)) {
+    pub(crate) fn write(&self, target: &mut dyn RowsWrite) {
         target.put(&layout::quotas(), rows::encode(self, ROW_BYTES));
     }
 }
@@ -51,13 +45,12 @@ impl QuotaOverrides {
     ///
     /// # Errors
     /// Returns a storage error if the row is unreadable or corrupt.
-    pub fn read(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
-        let value = source.get(&layout::quota_overrides())?;
-        value.map_or(Ok(Self::default()), |value| rows::decode(&value))
+    pub fn read(source: &dyn RowsRead) -> Result<Self, storage::Error> {
+        Ok(rows::read(source, &layout::quota_overrides())?.unwrap_or_default())
     }
 
     /// Stores the overrides, or deletes their row if there are none.
-    pub(crate) fn write(&self, target: &mut (impl RowsWrite + ?Sized)) {
+    pub(crate) fn write(&self, target: &mut dyn RowsWrite) {
         match self.0.is_empty() {
             true => target.delete(&layout::quota_overrides()),
             false => target.put(&layout::quota_overrides(), rows::encode(self, self.0.len() * 30)),

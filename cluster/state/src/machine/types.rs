@@ -3,25 +3,26 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use smart_default::SmartDefault;
 
 use crate::model::{DeviceId, Message, MessageId, PRIORITY_COUNT, Priority};
 
 /// The kind of sender of a message, which determines the mailbox quotas that apply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::FromRepr)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum MessageOrigin {
     /// A device that registered more than a day ago.
-    EstablishedDevice,
+    EstablishedDevice = 0,
     /// A device that registered within the last day.
-    NewDevice,
+    NewDevice = 1,
     /// The message is a delivery receipt. A device always accepts a receipt, even from a sender
     /// that it otherwise rejects, because the device itself asked for the receipt.
-    Receipt,
+    Receipt = 2,
     /// The message was accepted before, and is stored again by a salvage. The limit on how much of
     /// the mailbox one sender may fill does not apply.
-    Salvage,
+    Salvage = 3,
     /// The message is a notice that the recipient has asked for. No policy or block rejects it.
-    Subscription,
+    Subscription = 4,
 }
 
 impl MessageOrigin {
@@ -40,28 +41,21 @@ impl From<MessageOrigin> for u8 {
 impl TryFrom<u8> for MessageOrigin {
     type Error = &'static str;
     fn try_from(origin: u8) -> Result<Self, Self::Error> {
-        match origin {
-            0 => Ok(Self::EstablishedDevice),
-            1 => Ok(Self::NewDevice),
-            2 => Ok(Self::Receipt),
-            3 => Ok(Self::Salvage),
-            4 => Ok(Self::Subscription),
-            _ => Err("message origin must be between 0 and 4"),
-        }
+        Self::from_repr(origin.into()).ok_or("message origin must be between 0 and 4")
     }
 }
 
 /// The reason why a message was removed from its mailbox.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::FromRepr)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum RemovalReason {
     /// The recipient confirmed that it received the message.
-    Acknowledged,
+    Acknowledged = 1,
     /// The message's TTL passed. The recipient sees its sequence number in a `skipped` frame.
-    Expired,
+    Expired = 2,
     /// The sender canceled the message. The recipient sees its sequence number in a `skipped`
     /// frame.
-    Cancelled,
+    Cancelled = 3,
 }
 
 impl RemovalReason {
@@ -78,23 +72,15 @@ impl RemovalReason {
 
 impl From<RemovalReason> for u8 {
     fn from(reason: RemovalReason) -> Self {
-        match reason {
-            RemovalReason::Acknowledged => 1,
-            RemovalReason::Expired => 2,
-            RemovalReason::Cancelled => 3,
-        }
+        reason as Self
     }
 }
 
 impl TryFrom<u8> for RemovalReason {
     type Error = &'static str;
     fn try_from(reason: u8) -> Result<Self, Self::Error> {
-        match reason {
-            1 => Ok(Self::Acknowledged),
-            2 => Ok(Self::Expired),
-            3 => Ok(Self::Cancelled),
-            _ => Err("the code for a message's removal reason must be between 1 and 3"),
-        }
+        Self::from_repr(reason.into())
+            .ok_or("the code for a message's removal reason must be between 1 and 3")
     }
 }
 
@@ -129,9 +115,10 @@ pub struct QueuePage {
 }
 
 /// Counters for one priority of a mailbox.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, SmartDefault)]
 pub struct QueueCounts {
     /// The sequence number that the next message will get.
+    #[default(1)]
     pub next_seq: u64,
     /// Number of pending messages.
     pub count: u32,
@@ -146,12 +133,6 @@ pub struct MailboxCounts {
     pub queues: [QueueCounts; PRIORITY_COUNT],
     /// Total size of the pending messages' rows and blobs, in bytes.
     pub bytes: u64,
-}
-
-impl Default for QueueCounts {
-    fn default() -> Self {
-        Self { next_seq: 1, count: 0, gaps: 0 }
-    }
 }
 
 /// The number of messages that a batch of commands added to mailboxes or removed from them.

@@ -1,10 +1,10 @@
 //! Commands in the metadata group's log, and their outcomes.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use heliograph_cluster_api::{Quota, SecretReplacement, SettingValues, admin::DesiredState};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::{
     metadata::{
@@ -265,18 +265,24 @@ pub enum MetadataOutcome {
 impl MetadataCommand {
     /// Encodes the command as the payload of a log entry.
     pub fn encode(&self) -> Bytes {
-        let mut bytes = BytesMut::new().writer();
-        bytes.get_mut().put_u8(VERSION);
-        rmp_serde::encode::write(&mut bytes, self)
-            .expect("encoding plain data into memory cannot fail");
-        bytes.into_inner().freeze()
+        encode_versioned(VERSION, self)
     }
 
     /// Decodes the payload of a log entry. Returns `None` if this build does not recognize it.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        match bytes.split_first()? {
-            (&VERSION, body) => rmp_serde::from_slice(body).ok(),
-            _ => None,
-        }
+        decode_versioned(VERSION, bytes)
     }
+}
+
+/// Encodes `value` as a version byte followed by MessagePack.
+pub(super) fn encode_versioned(version: u8, value: &impl Serialize) -> Bytes {
+    let mut bytes = vec![version];
+    rmp_serde::encode::write(&mut bytes, value)
+        .expect("encoding plain data into memory cannot fail");
+    bytes.into()
+}
+
+/// Reverses [`encode_versioned`]. Returns `None` if `bytes` is malformed or has another version.
+pub(super) fn decode_versioned<T: DeserializeOwned>(version: u8, bytes: &[u8]) -> Option<T> {
+    rmp_serde::from_slice(bytes.strip_prefix(&[version])?).ok()
 }

@@ -120,8 +120,8 @@ fn documents_give_the_same_state_in_any_order() {
             cluster.apply(&documents[index]);
         }
         assert_eq!(cluster.wanted(), "1-2, 101-102, 201");
-        let zones = [2, 102, 201].map(|node| cluster.topology().desired_zone(NodeId(node)));
-        assert_eq!(zones, ["east", "west", "north"].map(Some));
+        let zones = cluster.topology().extensions.desired.zones.as_ref().unwrap();
+        assert_eq!([2, 102, 201].map(|node| &zones[&node]), ["east", "west", "north"]);
         states.push(cluster.topology().extensions.clone());
     }
     assert!(states.iter().all(|state| *state == states[0]));

@@ -2,12 +2,14 @@
 //!
 //! The topology is stored in one row. With hundreds of nodes, it continues in further rows.
 
-use bytes::Bytes;
 use heliograph_cluster_api::{Quota, SecretReplacement};
 use heliograph_storage::{Error, GroupId, MAX_VALUE_BYTES, RowsRead, RowsWrite};
 use heliograph_transport::NodeId;
 
-use super::{MetadataCommand, MetadataOutcome};
+use super::{
+    MetadataCommand, MetadataOutcome,
+    command::{decode_versioned, encode_versioned},
+};
 use crate::metadata::{
     desired,
     group_ids::{METADATA_GROUP, shard_of},
@@ -37,10 +39,7 @@ impl MetadataStateMachine {
     pub fn load(rows: &impl RowsRead) -> Result<Self, Error> {
         let parts = rows.scan(TOPOLOGY_KEY, &[TOPOLOGY_KEY, &[u8::MAX]].concat(), usize::MAX)?;
         let bytes: Vec<u8> = parts.iter().flat_map(|(_, part)| part.iter().copied()).collect();
-        let topology = match bytes.split_first() {
-            Some((&TOPOLOGY_VERSION, body)) => rmp_serde::from_slice(body).ok(),
-            _ => None,
-        };
+        let topology = decode_versioned(TOPOLOGY_VERSION, &bytes);
         Ok(Self { topology })
     }
 
@@ -66,8 +65,7 @@ impl MetadataStateMachine {
             (Some(topology), Some(before)) => desired::check_removed_ranges(topology, before),
             _ => Ok(()),
         });
-        let outcome = result.as_ref().err().cloned().unwrap_or(MetadataOutcome::Done);
-        if outcome != MetadataOutcome::Done {
+        if let Err(outcome) = result {
             self.topology = before;
             return outcome;
         }
@@ -81,7 +79,7 @@ impl MetadataStateMachine {
             topology.version += u64::from(before.is_some());
             write_topology(rows, topology);
         }
-        outcome
+        MetadataOutcome::Done
     }
 
     fn execute(&mut self, command: MetadataCommand) -> Result<(), MetadataOutcome> {
@@ -148,7 +146,7 @@ impl MetadataStateMachine {
 }
 
 fn write_topology(rows: &mut impl RowsWrite, topology: &Topology) {
-    let bytes = encode(topology);
+    let bytes = encode_versioned(TOPOLOGY_VERSION, topology);
     let key = |part: u8| {
         [TOPOLOGY_KEY, if part == 0 { &[] } else { std::slice::from_ref(&part) }].concat()
     };
@@ -166,13 +164,6 @@ fn write_topology(rows: &mut impl RowsWrite, topology: &Topology) {
     {
         rows.delete(&key);
     }
-}
-
-fn encode(topology: &Topology) -> Bytes {
-    let mut value = vec![TOPOLOGY_VERSION];
-    rmp_serde::encode::write(&mut value, topology)
-        .expect("encoding plain data into memory cannot fail");
-    value.into()
 }
 
 /// The handlers for metadata commands. A handler that fails may leave the topology partly changed,
@@ -203,17 +194,12 @@ impl Topology {
         self.check_address_unused(invited.id, &invited.address)?;
         match self.members.iter_mut().find(|member| member.id == invited.id) {
             Some(member) if member.state != MemberState::Invited => {
-                Err(MetadataOutcome::AlreadyMember)
+                return Err(MetadataOutcome::AlreadyMember);
             }
-            Some(member) => {
-                *member = invited;
-                Ok(())
-            }
-            None => {
-                self.members.push(invited);
-                Ok(())
-            }
+            Some(member) => *member = invited,
+            None => self.members.push(invited),
         }
+        Ok(())
     }
 
     pub(super) fn admit(

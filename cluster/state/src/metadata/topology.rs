@@ -159,16 +159,7 @@ impl Topology {
 
     /// Returns the preferred leader of `shard`: the first node in its target that may lead.
     pub fn preferred_leader(&self, shard: ShardId) -> Option<NodeId> {
-        self.first_eligible_leader(self.placement(shard)?)
-    }
-
-    /// Returns the preferred leader of the metadata group.
-    pub fn preferred_metadata_leader(&self) -> Option<NodeId> {
-        self.first_eligible_leader(&self.metadata)
-    }
-
-    fn first_eligible_leader(&self, placement: &Placement) -> Option<NodeId> {
-        let mut nodes = placement.target.iter().map(|replica| replica.node);
+        let mut nodes = self.placement(shard)?.target.iter().map(|replica| replica.node);
         nodes.find(|node| self.member(*node).is_some_and(ClusterMember::can_lead))
     }
 
@@ -195,12 +186,6 @@ impl Topology {
     /// Returns whether the desired state lists `node`, or `None` if no node list was applied.
     pub fn wants_node(&self, node: NodeId) -> Option<bool> {
         self.extensions.desired.nodes.as_ref().map(|nodes| nodes.contains(&node.0))
-    }
-
-    /// Returns the zone that the desired state assigns to `node`. It overrides the zone in the
-    /// node's own configuration.
-    pub fn desired_zone(&self, node: NodeId) -> Option<&str> {
-        self.extensions.desired.zones.as_ref()?.get(&node.0).map(String::as_str)
     }
 
     /// Returns the zones in which leaders should run, the most preferred zone first.

@@ -1,9 +1,6 @@
 //! Routing keys: a device id is hashed to a mailbox key, which determines its slot and shard.
 
-use std::{
-    fmt,
-    hash::{BuildHasherDefault, Hasher},
-};
+use std::hash::{BuildHasherDefault, Hasher};
 
 use hashbrown::HashMap;
 use serde::{Deserialize, Serialize};
@@ -37,19 +34,16 @@ pub struct ShardId(pub u16);
 
 /// The identifier of a mailbox in storage and between nodes: the first 16 bytes of the keyed BLAKE3
 /// hash of its device id.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, derive_more::Debug,
+)]
+#[debug("mailbox in slot {}", self.slot().0)]
 pub struct MailboxKey(#[serde(with = "serde_bytes")] pub [u8; 16]);
 
 impl MailboxKey {
     /// Returns the mailbox's slot, which is the first 12 bits of its key.
     pub fn slot(&self) -> Slot {
         Slot(u16::from_be_bytes([self.0[0], self.0[1]]) >> 4)
-    }
-}
-
-impl fmt::Debug for MailboxKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "mailbox in slot {}", self.slot().0)
     }
 }
 
@@ -79,17 +73,12 @@ impl Hasher for MailboxKeyHasher {
 
 /// Hashes device ids with the cluster's routing key. This hides device ids in row keys and prevents
 /// an attacker from targeting one slot.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(transparent)]
+#[debug("RoutingHasher")]
 pub struct RoutingHasher {
     #[serde(with = "serde_bytes")]
     key: [u8; 32],
-}
-
-impl fmt::Debug for RoutingHasher {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RoutingHasher")
-    }
 }
 
 impl RoutingHasher {

@@ -155,12 +155,8 @@ impl PlannerState<'_> {
 }
 
 fn reconstruct_path(end: NodeIndex, reached_by: &[Option<Hop>]) -> Vec<Hop> {
-    let mut path = Vec::new();
-    let mut current = end;
-    while let Some(hop) = reached_by[current] {
-        path.push(hop);
-        current = hop.from;
-    }
+    let hops = std::iter::successors(reached_by[end], |hop| reached_by[hop.from]);
+    let mut path = Vec::from_iter(hops);
     path.reverse();
     path
 }
@@ -195,7 +191,8 @@ impl PlannerState<'_> {
             let Some(source) = candidates.max_by_key(|node| self.nodes[*node].leader_count) else {
                 return;
             };
-            for (group, transferee) in self.find_transfer_path(source, &led, &mut is_exhausted) {
+            let path = self.find_transfer_path(source, &led, &mut is_exhausted);
+            for Hop { group, to: transferee, .. } in path.into_iter().rev() {
                 let mut target = self.groups[group].target.clone();
                 let rank = self.nodes[transferee].rank;
                 if let Some(first) = target.iter().position(|node| self.nodes[*node].rank == rank)
@@ -220,9 +217,9 @@ impl PlannerState<'_> {
         source: NodeIndex,
         led: &[Vec<GroupIndex>],
         is_exhausted: &mut [bool],
-    ) -> Vec<(GroupIndex, NodeIndex)> {
+    ) -> Vec<Hop> {
         let leader_count = self.nodes[source].leader_count;
-        let mut reached_by: Vec<Option<(NodeIndex, GroupIndex)>> = vec![None; self.nodes.len()];
+        let mut reached_by: Vec<Option<Hop>> = vec![None; self.nodes.len()];
         let mut queue = vec![source];
         let mut next = 0;
         while let Some(&from) = queue.get(next) {
@@ -240,10 +237,10 @@ impl PlannerState<'_> {
                     if !is_new || !self.nodes[transferee].is_ready() {
                         continue;
                     }
-                    reached_by[transferee] = Some((from, index));
+                    reached_by[transferee] = Some(Hop { group: index, from, to: transferee });
                     queue.push(transferee);
                     if self.nodes[transferee].leader_count + 2 <= leader_count {
-                        return reconstruct_leader_path(transferee, &reached_by);
+                        return reconstruct_path(transferee, &reached_by);
                     }
                 }
             }
@@ -253,17 +250,4 @@ impl PlannerState<'_> {
         }
         Vec::new()
     }
-}
-
-fn reconstruct_leader_path(
-    end: NodeIndex,
-    reached_by: &[Option<(NodeIndex, GroupIndex)>],
-) -> Vec<(GroupIndex, NodeIndex)> {
-    let mut path = Vec::new();
-    let mut current = end;
-    while let Some((from, group)) = reached_by[current] {
-        path.push((group, current));
-        current = from;
-    }
-    path
 }

@@ -26,11 +26,8 @@ pub fn initial_placement(
         status: PlacementStatus::Available,
         is_live: true,
     };
-    let shard = |(index, target): (usize, Vec<NodeId>)| GroupView {
-        group: GroupId(
-            u32::try_from(index)
-                .expect("the shard count is a u16, so each shard's index fits in a u32"),
-        ),
+    let shard = |(index, target): (u32, Vec<NodeId>)| GroupView {
+        group: GroupId(index),
         desired_replicas: usize::from(replicas),
         weight: 1,
         voters: target.clone(),
@@ -40,7 +37,7 @@ pub fn initial_placement(
     };
     let mut view = ClusterView {
         nodes: nodes.iter().map(available_node).collect(),
-        groups: draft.into_iter().enumerate().map(shard).collect(),
+        groups: (0..).zip(draft).map(shard).collect(),
         leader_zones: leader_zones.to_vec(),
     };
     // Assigning replicas round-robin gives an uneven result if the availability zones differ in

@@ -247,12 +247,10 @@ impl Command {
     /// Returns `true` if the command carries a reference to a blob.
     pub fn references_blob(&self) -> bool {
         match self {
-            Self::Enqueue(enqueue) => enqueue.blob.is_some(),
-            Self::EnqueueUnregistered(enqueue) => enqueue.blob.is_some(),
             Self::Entities(command) => {
                 matches!(&**command, EntityCommand::Change(change) if !change.blobs.is_empty())
             }
-            _ => false,
+            _ => self.enqueue().is_some_and(|enqueue| enqueue.blob.is_some()),
         }
     }
 
@@ -398,17 +396,17 @@ pub struct RotateKey {
 }
 
 /// Rules that decide whether an existing device may register again without a signature.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::FromRepr)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum RegistrationRules {
     /// A device that has never signed a registration may register again without a signature, for
     /// example after a lost response. This is allowed until one of the device's API keys is used.
     ///
     /// If no API key is used for a week, the device id becomes available to any client.
-    FirstUse,
+    FirstUse = 0,
     /// The client presented one of the device's API keys, so it may get another API key without a
     /// signature. In all other respects, the rules of the `FirstUse` variant apply.
-    WithApiKey,
+    WithApiKey = 1,
 }
 
 impl From<RegistrationRules> for u8 {
@@ -420,11 +418,7 @@ impl From<RegistrationRules> for u8 {
 impl TryFrom<u8> for RegistrationRules {
     type Error = &'static str;
     fn try_from(policy: u8) -> Result<Self, Self::Error> {
-        match policy {
-            0 => Ok(Self::FirstUse),
-            1 => Ok(Self::WithApiKey),
-            _ => Err("the code for the registration rules must be 0 or 1"),
-        }
+        Self::from_repr(policy.into()).ok_or("the code for the registration rules must be 0 or 1")
     }
 }
 

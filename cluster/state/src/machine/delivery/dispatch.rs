@@ -203,16 +203,11 @@ impl DeliveryState {
             outputs.push(DeliveryOutput::Acknowledge { id, items: resume.unconfirmed.clone() });
         }
         self.subscriptions.insert(id, Subscription::new(connected_ms, window, resume));
-        if self.subscriptions.len() > self.limits.max_subscriptions {
-            let oldest = self
-                .subscriptions
-                .iter()
-                .map(|(id, subscription)| (subscription.connected_ms, *id))
-                .min();
-            if let Some((_, oldest)) = oldest {
-                self.subscriptions.remove(&oldest);
-                outputs.push(DeliveryOutput::Evicted(oldest));
-            }
+        if self.subscriptions.len() > self.limits.max_subscriptions
+            && let Some((_, oldest)) = self.connection_times().min()
+        {
+            self.subscriptions.remove(&oldest);
+            outputs.push(DeliveryOutput::Evicted(oldest));
         }
         // `select_active` resets the read-ahead buffers only if the active subscription changes.
         // Set `active` to `None` first, so that the buffers are also reset when the same
@@ -222,12 +217,11 @@ impl DeliveryState {
     }
 
     pub(super) fn newest(&self) -> Option<SubscriptionId> {
-        let newest = self
-            .subscriptions
-            .iter()
-            .map(|(id, subscription)| (subscription.connected_ms, *id))
-            .max();
-        newest.map(|(_, id)| id)
+        self.connection_times().max().map(|(_, id)| id)
+    }
+
+    fn connection_times(&self) -> impl Iterator<Item = (u64, SubscriptionId)> {
+        self.subscriptions.iter().map(|(id, subscription)| (subscription.connected_ms, *id))
     }
 
     fn select_active(&mut self) {

@@ -31,6 +31,7 @@ use ack_lookup::OfferedMessages;
 use heliograph_cluster_api::DeliveryWindow;
 pub use passivation::PassivatedDelivery;
 use priority_queue::PriorityQueue;
+use smart_default::SmartDefault;
 use subscription::Subscription;
 
 use super::{QueuePage, RemovalReason};
@@ -46,43 +47,36 @@ pub struct SubscriptionId {
 }
 
 /// Limits that a [`DeliveryState`] enforces.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, SmartDefault)]
 pub struct DeliveryLimits {
     /// Maximum number of unacknowledged messages per subscription.
     ///
     /// Apps leave messages unacknowledged that they cannot read, so a stranger who could reach this
     /// limit would stop all delivery. The default of 32,768 exceeds the default mailbox quota, and
     /// one sender's default share of the largest mailbox.
+    #[default(32_768)]
     pub max_unacknowledged: usize,
     /// Maximum number of messages in one read from storage. The same limit applies to the
     /// read-ahead buffer of each priority.
     ///
     /// The default of 128 is 1/8 of a connection's flow control window. This limit matters only for
     /// small messages, because reads of larger messages reach `max_read_bytes` first.
+    #[default(128)]
     pub max_read_messages: usize,
     /// Maximum number of bytes in one storage read, and in the read-ahead buffer of each priority.
     /// The default of 1 MiB holds at least 16 messages of the largest size that is stored directly
     /// in a row.
+    #[default(1024 * 1024)]
     pub max_read_bytes: usize,
     /// Maximum number of subscriptions per mailbox, above which the oldest is evicted. The default
     /// of 16 leaves room for stale connections of a device that is switching networks.
+    #[default(16)]
     pub max_subscriptions: usize,
     /// Maximum number of delivered messages that are remembered, so that the client can acknowledge
     /// them by message id. This covers both pushed messages and messages returned over REST. The
     /// limit is never reached if it is larger than the mailbox's message quota.
+    #[default(16_384)]
     pub max_offers: usize,
-}
-
-impl Default for DeliveryLimits {
-    fn default() -> Self {
-        Self {
-            max_unacknowledged: 32_768,
-            max_read_messages: 128,
-            max_read_bytes: 1024 * 1024,
-            max_subscriptions: 16,
-            max_offers: 16_384,
-        }
-    }
 }
 
 /// The messages that a connection has already received. The connection reports them when it

@@ -3,7 +3,7 @@
 //! A delegation is signed by the device and has no row. The device's row only has the date until
 //! which all delegations are revoked.
 
-use heliograph_storage::{self as storage, RowsWrite};
+use heliograph_storage::{self as storage};
 
 use crate::{
     machine::{
@@ -20,11 +20,7 @@ pub(super) fn key_row(register: &Register) -> ApiKeyRow {
 }
 
 /// Adds the registration's API key to the device, and writes the key row and the device row.
-pub(super) fn issue_key<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
-    register: &Register,
-    device: &mut DeviceRow,
-) {
+pub(super) fn issue_key(ctx: &mut ApplyContext<'_>, register: &Register, device: &mut DeviceRow) {
     device.key_ids.push(register.key_id);
     let row_key = layout::api_key(register.mailbox.slot(), register.key_id);
     ctx.rows.put(&row_key, rows::encode(&key_row(register), DEVICE_ROW_BYTES));
@@ -32,15 +28,15 @@ pub(super) fn issue_key<R: RowsWrite + ?Sized>(
 }
 
 /// Records the first use of an API key, and revokes the keys that it supersedes.
-pub(crate) fn use_key<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+pub(crate) fn use_key(
+    ctx: &mut ApplyContext<'_>,
     mailbox: &MailboxKey,
     key_id: u64,
 ) -> Result<CommandOutcome, storage::Error> {
     let none_revoked = CommandOutcome::KeysRevoked { key_ids: Vec::new() };
     let Some(mut device) = rows::read_device(ctx.rows, mailbox)? else { return Ok(none_revoked) };
     let row_key = layout::api_key(mailbox.slot(), key_id);
-    let key = ctx.rows.get(&row_key)?.map(|value| rows::decode::<ApiKeyRow>(&value)).transpose()?;
+    let key = rows::read::<ApiKeyRow>(ctx.rows, &row_key)?;
     if let Some(key) = key.filter(|key| key.mailbox == *mailbox)
         && let Some(old_key_id) = key.replaces
     {
@@ -59,8 +55,8 @@ pub(crate) fn use_key<R: RowsWrite + ?Sized>(
 }
 
 /// Records the use of a delegation, so that every later revocation covers it.
-pub(crate) fn use_delegation<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+pub(crate) fn use_delegation(
+    ctx: &mut ApplyContext<'_>,
     mailbox: &MailboxKey,
     (delegation_id, issued_ms): (u64, u64),
 ) -> Result<CommandOutcome, storage::Error> {
@@ -78,8 +74,8 @@ pub(crate) fn use_delegation<R: RowsWrite + ?Sized>(
 
 /// Marks a device as used. On the first use of a device that has not signed a registration, revokes
 /// all API keys except `kept`, and returns their ids. The caller writes `device`.
-fn mark_used<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+fn mark_used(
+    ctx: &mut ApplyContext<'_>,
     mailbox: &MailboxKey,
     device: &mut DeviceRow,
     kept: Option<u64>,
@@ -99,8 +95,8 @@ fn mark_used<R: RowsWrite + ?Sized>(
 
 /// Issues an API key that replaces an existing key. Applying the same command twice has no further
 /// effect.
-pub(crate) fn rotate<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+pub(crate) fn rotate(
+    ctx: &mut ApplyContext<'_>,
     &RotateKey { mailbox, old_key_id, key_id, key_hash }: &RotateKey,
     config: &ShardConfig,
 ) -> Result<CommandOutcome, storage::Error> {
@@ -111,8 +107,8 @@ pub(crate) fn rotate<R: RowsWrite + ?Sized>(
     let (id, replaces) = (device.device.clone(), Some(old_key_id));
     let key = ApiKeyRow { mailbox, device: id, hash: key_hash, replaces };
     let row_key = layout::api_key(mailbox.slot(), key_id);
-    if let Some(value) = ctx.rows.get(&row_key)? {
-        let is_retry = rows::decode::<ApiKeyRow>(&value)? == key;
+    if let Some(stored_key) = rows::read::<ApiKeyRow>(ctx.rows, &row_key)? {
+        let is_retry = stored_key == key;
         return Ok(if is_retry { CommandOutcome::Registered } else { CommandOutcome::KeyIdTaken });
     }
     let excess = (device.key_ids.len() + 1).saturating_sub(config.max_keys_per_device.max(2));
@@ -127,8 +123,8 @@ pub(crate) fn rotate<R: RowsWrite + ?Sized>(
 }
 
 /// Revokes one API key and the device's delegations. If `key_id` is `None`, revokes all API keys.
-pub(crate) fn revoke<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+pub(crate) fn revoke(
+    ctx: &mut ApplyContext<'_>,
     mailbox: &MailboxKey,
     key_id: Option<u64>,
 ) -> Result<CommandOutcome, storage::Error> {
@@ -145,8 +141,8 @@ pub(crate) fn revoke<R: RowsWrite + ?Sized>(
 }
 
 /// Revokes the delegations that a device issued until `until_ms`.
-pub(crate) fn revoke_delegations<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+pub(crate) fn revoke_delegations(
+    ctx: &mut ApplyContext<'_>,
     mailbox: &MailboxKey,
     until_ms: u64,
 ) -> Result<CommandOutcome, storage::Error> {
@@ -160,8 +156,8 @@ pub(crate) fn revoke_delegations<R: RowsWrite + ?Sized>(
 
 /// Revokes all API keys and delegations of a device, and returns their ids. The caller writes
 /// `device`, or a new row with the same `not_before_ms`.
-pub(super) fn revoke_all<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+pub(super) fn revoke_all(
+    ctx: &mut ApplyContext<'_>,
     mailbox: &MailboxKey,
     device: &mut DeviceRow,
 ) -> Vec<u64> {
@@ -172,8 +168,8 @@ pub(super) fn revoke_all<R: RowsWrite + ?Sized>(
 }
 
 /// Moves the device's `not_before_ms` forward, and returns the id of the sessions that this closes.
-fn end_delegations<R: ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+fn end_delegations(
+    ctx: &mut ApplyContext<'_>,
     mailbox: &MailboxKey,
     device: &mut DeviceRow,
     until_ms: u64,
@@ -186,8 +182,8 @@ fn end_delegations<R: ?Sized>(
 
 /// Revokes those of the device's API keys that are in `ids`, and returns their ids. The caller
 /// writes `device`.
-pub(super) fn remove_keys<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+pub(super) fn remove_keys(
+    ctx: &mut ApplyContext<'_>,
     mailbox: &MailboxKey,
     device: &mut DeviceRow,
     ids: &[u64],
@@ -197,11 +193,7 @@ pub(super) fn remove_keys<R: RowsWrite + ?Sized>(
     revoked
 }
 
-pub(super) fn delete_keys<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
-    mailbox: &MailboxKey,
-    key_ids: &[u64],
-) {
+pub(super) fn delete_keys(ctx: &mut ApplyContext<'_>, mailbox: &MailboxKey, key_ids: &[u64]) {
     for key_id in key_ids {
         ctx.rows.delete(&layout::api_key(mailbox.slot(), *key_id));
     }

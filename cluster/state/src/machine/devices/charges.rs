@@ -1,7 +1,7 @@
 //! Charges each device, with its keys and contacts, to the network from which it last registered.
 
 use heliograph_cluster_api::storage::StorageOwner;
-use heliograph_storage::{self as storage, RowsWrite};
+use heliograph_storage::{self as storage};
 
 use crate::machine::{
     CONTACT_COST, Charge, Command, CommandOutcome, MergedRows, RecoveryCommand,
@@ -16,8 +16,8 @@ use crate::machine::{
 const KEYS_AND_MAILBOX_BYTES: usize = 1024;
 
 /// Updates the charge of the device that `command` has changed, if any.
-pub(crate) fn charge_device<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+pub(crate) fn charge_device(
+    ctx: &mut ApplyContext<'_>,
     ledger: &mut Ledger,
     command: &Command,
     outcome: &CommandOutcome,

@@ -4,7 +4,7 @@
 //! become invalid when an operator bans the device or reassigns its id.
 
 use heliograph_cluster_api::SetCodeError;
-use heliograph_storage::{self as storage, RowsWrite};
+use heliograph_storage::{self as storage};
 
 use crate::machine::{
     CommandOutcome, RecoveryCommand, RecoveryProofHash, Register, SetRecoveryCode, ShardConfig,
@@ -14,8 +14,8 @@ use crate::machine::{
 };
 
 /// Sets or redeems a recovery code. Applying the same command twice has no further effect.
-pub(crate) fn apply<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+pub(crate) fn apply(
+    ctx: &mut ApplyContext<'_>,
     command: &RecoveryCommand,
     config: &ShardConfig,
     now_ms: u64,
@@ -42,8 +42,8 @@ pub(crate) fn apply<R: RowsWrite + ?Sized>(
     }
 }
 
-fn set<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+fn set(
+    ctx: &mut ApplyContext<'_>,
     set: &SetRecoveryCode,
     mut device: DeviceRow,
     now_ms: u64,
@@ -65,8 +65,8 @@ fn set<R: RowsWrite + ?Sized>(
     }
 }
 
-fn take_over<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+fn take_over(
+    ctx: &mut ApplyContext<'_>,
     code: &[u8; 32],
     register: &Register,
     mut device: DeviceRow,

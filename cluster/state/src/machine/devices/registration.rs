@@ -1,7 +1,7 @@
 //! Decides who owns a device id: registration, release, reservation and bans.
 
 use heliograph_cluster_api::{MAX_DELEGATION_SKEW_MS, RecoveryCodes};
-use heliograph_storage::{self as storage, RowsWrite};
+use heliograph_storage::{self as storage};
 
 use super::api_keys::{delete_keys, issue_key, key_row, remove_keys, revoke_all};
 use crate::{
@@ -19,16 +19,15 @@ const UNUSED_REGISTRATION_TTL_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
 /// Registers a device or issues another API key to it. Applying the same command twice has no
 /// further effect.
-pub(crate) fn register<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+pub(crate) fn register(
+    ctx: &mut ApplyContext<'_>,
     register: &Register,
     config: &ShardConfig,
     now_ms: u64,
 ) -> Result<CommandOutcome, storage::Error> {
     let existing = rows::read_device(ctx.rows, &register.mailbox)?;
     let row_key = layout::api_key(register.mailbox.slot(), register.key_id);
-    if let Some(value) = ctx.rows.get(&row_key)? {
-        let stored_key: ApiKeyRow = rows::decode(&value)?;
+    if let Some(stored_key) = rows::read::<ApiKeyRow>(ctx.rows, &row_key)? {
         let is_retry = stored_key == key_row(register)
             && existing.is_some_and(|device| device.public_key == register.public_key);
         return Ok(if is_retry { CommandOutcome::Registered } else { CommandOutcome::KeyIdTaken });
@@ -89,7 +88,7 @@ pub(crate) fn register<R: RowsWrite + ?Sized>(
 
 /// Returns `not_before_ms` for an id that had no row. The id may belong to a deleted device, whose
 /// delegations stay revoked unless they are from the last `MAX_DELEGATION_SKEW_MS`.
-fn first_not_before<R: ?Sized>(ctx: &ApplyContext<'_, R>, now_ms: u64) -> u64 {
+fn first_not_before(ctx: &ApplyContext<'_>, now_ms: u64) -> u64 {
     // Either time can be far ahead after a clock error, which would lock out all delegations.
     now_ms.min(ctx.date_ms).saturating_sub(MAX_DELEGATION_SKEW_MS)
 }
@@ -114,8 +113,8 @@ fn is_registration_expired(device: &DeviceRow, now_ms: u64) -> bool {
 }
 
 /// Reassigns a device id to a new public key and revokes the device's API keys.
-pub(crate) fn release<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+pub(crate) fn release(
+    ctx: &mut ApplyContext<'_>,
     ReleaseDevice { mailbox, device, public_key, requested_ms }: &ReleaseDevice,
     now_ms: u64,
 ) -> Result<CommandOutcome, storage::Error> {
@@ -138,8 +137,8 @@ pub(crate) fn release<R: RowsWrite + ?Sized>(
 }
 
 /// Reserves a device id for a public key, unless the id already has an owner.
-fn reserve<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+fn reserve(
+    ctx: &mut ApplyContext<'_>,
     existing: Option<DeviceRow>,
     (mailbox, device, public_key): (&MailboxKey, &DeviceId, &[u8; 32]),
     now_ms: u64,
@@ -159,8 +158,8 @@ fn reserve<R: RowsWrite + ?Sized>(
 }
 
 /// Writes the row of an id's new owner, and returns the ids of the credentials that this revokes.
-fn replace<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+fn replace(
+    ctx: &mut ApplyContext<'_>,
     mailbox: &MailboxKey,
     existing: Option<DeviceRow>,
     mut device: DeviceRow,
@@ -190,8 +189,8 @@ fn unused_device_row(device: &DeviceId, public_key: [u8; 32], now_ms: u64) -> De
 }
 
 /// Bans a device and revokes its API keys, or lifts the ban.
-pub(crate) fn ban<R: RowsWrite + ?Sized>(
-    ctx: &mut ApplyContext<'_, R>,
+pub(crate) fn ban(
+    ctx: &mut ApplyContext<'_>,
     Ban { mailbox, device, is_banned, deletes_device }: &Ban,
     now_ms: u64,
 ) -> Result<CommandOutcome, storage::Error> {
@@ -217,12 +216,9 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
         // next registration. If the id was not registered before the ban, it becomes available
         // again.
         match existing.filter(|existing| existing.public_key != [0; 32]) {
-            Some(existing) => {
-                rows::write_device(
-                    ctx.rows,
-                    mailbox,
-                    &DeviceRow { ownership: DeviceOwnership::UsedUnproven, ..existing },
-                );
+            Some(mut existing) => {
+                existing.ownership = DeviceOwnership::UsedUnproven;
+                rows::write_device(ctx.rows, mailbox, &existing);
             }
             None => ctx.rows.delete(&layout::device(mailbox)),
         }
@@ -230,11 +226,8 @@ pub(crate) fn ban<R: RowsWrite + ?Sized>(
     }
     let mut existing = existing.unwrap_or_else(|| unused_device_row(device, [0; 32], now_ms));
     let key_ids = revoke_all(ctx, mailbox, &mut existing);
-    let banned = DeviceRow {
-        ownership: DeviceOwnership::Banned,
-        recovery: RecoveryCodes::default(),
-        ..existing
-    };
-    rows::write_device(ctx.rows, mailbox, &banned);
+    existing.ownership = DeviceOwnership::Banned;
+    existing.recovery = RecoveryCodes::default();
+    rows::write_device(ctx.rows, mailbox, &existing);
     Ok(CommandOutcome::KeysRevoked { key_ids })
 }

@@ -9,7 +9,7 @@ use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
 
 use super::{
     EntityAddress, EntityChange, EntityCommand, EntityOutcome, RoutedMessage, forks, layout,
-    outbox::{DeliveryFailure, Outbox},
+    outbox::Outbox,
     rows::{self, BlobRefRow, CountsRow, HeadRow, IdempotencyRow, TimerRow},
 };
 use crate::{
@@ -40,20 +40,16 @@ pub(crate) struct EntityApplyResult {
 
 /// Applies an entity command to the shard's rows.
 pub(crate) fn apply(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     blobs: &mut BlobTracker,
     time_ms: u64,
     command: &EntityCommand,
 ) -> Result<EntityApplyResult, storage::Error> {
-    let counts = rows::read_counts(target)?;
-    let mut outbox = Outbox::new(counts);
+    let mut outbox = Outbox::load(target)?;
     let outcome = match command {
-        EntityCommand::Change(change) => EntityOutcome::Change(self::apply_change(
-            target,
-            (&mut outbox, blobs),
-            time_ms,
-            change,
-        )?),
+        EntityCommand::Change(change) => {
+            EntityOutcome::Change(apply_change(target, &mut outbox, blobs, time_ms, change)?)
+        }
         EntityCommand::Receive { from, epoch, first_seq, messages, scope } => {
             let sender = (*from, *epoch, scope.is_inherited);
             outbox.receive(target, sender, (*first_seq, messages))?
@@ -62,9 +58,7 @@ pub(crate) fn apply(
             outbox.truncate(target, *to, *last_seq)?
         }
         EntityCommand::DeadLetter { entity, seq, attempts, reason, detail } => {
-            let failure =
-                DeliveryFailure { at_ms: time_ms, attempts: *attempts, reason: *reason, detail };
-            outbox.dead_letter(target, (entity, *seq), &failure)?
+            outbox.dead_letter(target, (entity, *seq), time_ms, (*attempts, *reason, detail))?
         }
         EntityCommand::ResolveDeadLetters { seqs, resolution } => {
             outbox.resolve_dead_letters(target, seqs, *resolution)?
@@ -83,9 +77,7 @@ pub(crate) fn apply(
             EntityOutcome::Done
         }
     };
-    if outbox.counts != counts {
-        rows::write(target, &layout::counts(), &outbox.counts);
-    }
+    outbox.write_counts(target);
     let Outbox { mailbox_messages, needs_dispatch, .. } = outbox;
     let is_changed = match command {
         EntityCommand::Change(change) => {
@@ -100,7 +92,7 @@ pub(crate) fn apply(
 
 /// Returns the outcome of a change that writes nothing, or else the entity's number of blobs.
 pub(crate) fn check_change(
-    target: &(impl RowsRead + ?Sized),
+    target: &dyn RowsRead,
     blobs: &BlobTracker,
     time_ms: u64,
     change: &EntityChange,
@@ -173,8 +165,9 @@ pub(crate) fn change_rows_to_read(change: &EntityChange, visit: &mut dyn FnMut(&
 }
 
 fn apply_change(
-    target: &mut (impl RowsWrite + ?Sized),
-    (outbox, blobs): (&mut Outbox, &mut BlobTracker),
+    target: &mut dyn RowsWrite,
+    outbox: &mut Outbox,
+    blobs: &mut BlobTracker,
     time_ms: u64,
     change: &EntityChange,
 ) -> Result<CommitOutcome, storage::Error> {
@@ -234,7 +227,7 @@ fn is_storable(change: &EntityChange) -> bool {
 /// Returns `None` if a counter would go out of bounds, or if one of the rows does not hold an
 /// integer.
 fn apply_increments(
-    target: &(impl RowsWrite + ?Sized),
+    target: &dyn RowsRead,
     change: &EntityChange,
 ) -> Result<Option<Vec<(Bytes, i64)>>, storage::Error> {
     let mut counters: Vec<(Bytes, i64)> = Vec::new();
@@ -268,7 +261,7 @@ fn apply_increments(
 /// `blob_count` is the number of the entity's rows that reference a blob before the change. Returns
 /// that number after the change.
 fn update_blob_refs(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     blobs: &mut BlobTracker,
     time_ms: u64,
     change: &EntityChange,
@@ -298,7 +291,7 @@ fn update_blob_refs(
 }
 
 fn write_rows(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     counts: &mut CountsRow,
     change: &EntityChange,
     counters: Vec<(Bytes, i64)>,
@@ -319,16 +312,13 @@ fn write_rows(
         return Ok(());
     }
     counts.last_version += 1;
-    rows::write(
-        target,
-        &layout::head(entity),
-        &HeadRow { version: counts.last_version, blob_count },
-    );
+    let head = HeadRow { version: counts.last_version, blob_count };
+    rows::write(target, &layout::head(entity), &head);
     Ok(())
 }
 
 fn write_index(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     counts: &mut CountsRow,
     change: &EntityChange,
 ) -> Result<(), storage::Error> {
@@ -338,19 +328,12 @@ fn write_index(
     let next = next.map_err(|_| shard_rows::corruption("index sequence number"))?;
     put_all(target, index_address, &indexing.rows(&change.entity.id.key, next.cast_unsigned()));
     counts.last_version += 1;
-    rows::write(
-        target,
-        &layout::head(index_address),
-        &HeadRow { version: counts.last_version, blob_count: 0 },
-    );
+    let head = HeadRow { version: counts.last_version, blob_count: 0 };
+    rows::write(target, &layout::head(index_address), &head);
     Ok(())
 }
 
-fn put_all(
-    target: &mut (impl RowsWrite + ?Sized),
-    entity: &EntityAddress,
-    rows: &[(Bytes, Option<Bytes>)],
-) {
+fn put_all(target: &mut dyn RowsWrite, entity: &EntityAddress, rows: &[(Bytes, Option<Bytes>)]) {
     for (key, value) in rows {
         match value {
             Some(value) => target.put(&layout::row(entity, key), value.clone()),
@@ -361,7 +344,7 @@ fn put_all(
 
 /// Stores a request's response under its idempotency key and schedules the key's expiry.
 fn record_idempotency_key(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     counts: &mut CountsRow,
     time_ms: u64,
     change: &EntityChange,
@@ -378,7 +361,7 @@ fn record_idempotency_key(
 /// Sets or cancels a timer of an entity (a replicated application object). When the timer fires, it
 /// sends a message to that entity.
 fn apply_timer(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     time_ms: u64,
     entity: &EntityAddress,
     timer: &TimerUpdate,
@@ -399,7 +382,7 @@ fn apply_timer(
 /// Stores `time_ms` as the creation time in each timer that `change` has just set. After a jump of
 /// the wall clock, this time shows which timers were set before the jump.
 pub(crate) fn stamp_timers(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     change: &EntityChange,
     time_ms: u64,
 ) -> Result<(), storage::Error> {
@@ -418,14 +401,13 @@ pub(crate) fn stamp_timers(
 /// Checks up to `limit` entries in the index of due times, starting at the key `from`. Returns the
 /// key at which the next call must continue, or `None` if the scan is complete.
 pub(crate) fn fire_skipped_timers(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     ledger: &mut Ledger,
     skipped: SkippedTime,
     from: &[u8],
     limit: usize,
 ) -> Result<Option<Bytes>, storage::Error> {
-    let counts = rows::read_counts(target)?;
-    let mut outbox = Outbox::new(counts);
+    let mut outbox = Outbox::load(target)?;
     let first = layout::due_from(0);
     let end = layout::due_from(skipped.expired_until_ms.saturating_add(1));
     let entries = target.scan(from.max(&first), &end, limit + 1)?;
@@ -444,9 +426,7 @@ pub(crate) fn fire_skipped_timers(
         }
     }
     outbox.process_due(target, ledger, &due)?;
-    if outbox.counts != counts {
-        rows::write(target, &layout::counts(), &outbox.counts);
-    }
+    outbox.write_counts(target);
     Ok(entries.get(limit).map(|(entry, _)| Bytes::copy_from_slice(entry)))
 }
 
@@ -462,7 +442,7 @@ pub(crate) struct DueResult {
 /// Fires the entity timers that are due at `time_ms`, and deletes expired idempotency keys. Handles
 /// at most `limit` timers and keys in total. The caller knows that none is due before `from_ms`.
 pub(crate) fn process_due(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     ledger: &mut Ledger,
     (from_ms, time_ms): (u64, u64),
     limit: usize,
@@ -473,12 +453,9 @@ pub(crate) fn process_due(
         return Ok(DueResult::default());
     }
     let (entries, remaining) = entries.split_at(entries.len().min(limit));
-    let counts = rows::read_counts(target)?;
-    let mut outbox = Outbox::new(counts);
+    let mut outbox = Outbox::load(target)?;
     outbox.process_due(target, ledger, entries)?;
-    if outbox.counts != counts {
-        rows::write(target, &layout::counts(), &outbox.counts);
-    }
+    outbox.write_counts(target);
     Ok(DueResult { next_due_ms: first_due_ms(remaining)?, needs_dispatch: outbox.needs_dispatch })
 }
 
@@ -486,7 +463,7 @@ impl Outbox {
     /// Fires the timers and deletes the idempotency keys that `entries` of the due index name.
     fn process_due(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         ledger: &mut Ledger,
         entries: &[(Bytes, Bytes)],
     ) -> Result<(), storage::Error> {
@@ -518,7 +495,7 @@ impl Outbox {
 
 /// Applies [`EntityCommand::StartEpoch`].
 fn start_epoch(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     counts: &mut CountsRow,
     wall_ms: u64,
 ) -> Result<(), storage::Error> {
@@ -533,43 +510,30 @@ fn start_epoch(
 
 /// Increments the counter of messages that the cluster generated itself but could not store, for
 /// example because the mailbox was full.
-pub(crate) fn count_rejected(target: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
+pub(crate) fn count_rejected(target: &mut dyn RowsWrite) -> Result<(), storage::Error> {
     let mut counts = rows::read_counts(target)?;
     counts.rejected += 1;
     rows::write(target, &layout::counts(), &counts);
     Ok(())
 }
 
-/// Follow-up work for the caller of [`route`].
-#[derive(Debug)]
-pub(crate) struct RouteResult {
-    /// Messages that the caller must store in this shard's mailboxes.
-    pub(crate) mailbox_messages: Vec<Enqueue>,
-    /// Whether new inbox or outbox messages are waiting for the leader to dispatch them.
-    pub(crate) needs_dispatch: bool,
-}
-
 /// Routes a message that does not come from an entity. `to` is the shard that held the recipient
 /// before any split, or `None` if that shard also held the sender.
 pub(crate) fn route(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     to: Option<ShardId>,
     message: &RoutedMessage,
-) -> Result<RouteResult, storage::Error> {
-    let counts = rows::read_counts(target)?;
-    let mut outbox = Outbox::new(counts);
+) -> Result<Outbox, storage::Error> {
+    let mut outbox = Outbox::load(target)?;
     outbox.route(target, to, message)?;
-    if outbox.counts != counts {
-        rows::write(target, &layout::counts(), &outbox.counts);
-    }
-    let Outbox { mailbox_messages, needs_dispatch, .. } = outbox;
-    Ok(RouteResult { mailbox_messages, needs_dispatch })
+    outbox.write_counts(target);
+    Ok(outbox)
 }
 
 /// Returns the first shard time from `from_ms` to `until_ms` at which a timer fires or an
 /// idempotency key expires.
 pub(crate) fn next_due(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     from_ms: u64,
     until_ms: u64,
 ) -> Result<Option<u64>, storage::Error> {

@@ -54,7 +54,7 @@ impl From<u64> for WriteCost {
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn change_costs(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     change: &EntityChange,
 ) -> Result<Vec<(StorageOwner, WriteCost)>, storage::Error> {
     let mut costs: Vec<(StorageOwner, WriteCost)> = Vec::new();
@@ -100,7 +100,7 @@ fn keeps_payer(old: Charge, writer: StorageOwner, cost: u64) -> bool {
 
 /// Updates the ledger for a change that had the given outcome.
 pub(crate) fn charge_change(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     ledger: &mut Ledger,
     change: &EntityChange,
     outcome: &EntityOutcome,

@@ -40,13 +40,16 @@ pub(super) struct InheritedPart {
 }
 
 /// Reads the splits that the outbox follows, oldest first. They include the shard's own splits.
-pub(super) fn read(source: &(impl RowsRead + ?Sized)) -> Result<Vec<OutboxFork>, storage::Error> {
+///
+/// # Errors
+/// Returns a storage error if a row is unreadable or corrupt.
+pub fn outbox_forks(source: &dyn RowsRead) -> Result<Vec<OutboxFork>, storage::Error> {
     Ok(rows::read(source, &layout::forks())?.unwrap_or_default())
 }
 
 /// Reads the inherited parts of the outbox for shard `to`, oldest first.
 pub(super) fn read_inherited(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     to: ShardId,
 ) -> Result<Vec<InheritedPart>, storage::Error> {
     Ok(rows::read(source, &layout::inherited(to))?.unwrap_or_default())
@@ -54,8 +57,11 @@ pub(super) fn read_inherited(
 
 /// Returns the outbox for a message to `slot`, or `None` if this shard owns the slot. `original` is
 /// the shard that owned the slot before any split, or `None` if this shard descends from it.
-pub(super) fn destination(
-    source: &(impl RowsRead + ?Sized),
+///
+/// # Errors
+/// Returns a storage error if a row is unreadable or corrupt.
+pub fn outbox_for(
+    source: &dyn RowsRead,
     original: Option<ShardId>,
     slot: Slot,
 ) -> Result<Option<ShardId>, storage::Error> {
@@ -69,16 +75,16 @@ pub(super) fn destination(
     let follow = |shard, fork: &OutboxFork| {
         if fork.parent == shard && slot >= fork.child_first_slot { fork.child } else { shard }
     };
-    Ok(Some(read(source)?.iter().fold(original, follow)))
+    Ok(Some(outbox_forks(source)?.iter().fold(original, follow)))
 }
 
 /// Records the shard's own split. In the child, marks all queued messages as inherited.
 pub(super) fn record_split(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     &Split { parent, child, child_first_slot, .. }: &Split,
     is_child: bool,
 ) -> Result<(), storage::Error> {
-    let mut forks = read(target)?;
+    let mut forks = outbox_forks(target)?;
     forks.push(OutboxFork { parent, child, child_first_slot });
     rows::write(target, &layout::forks(), &forks);
     if !is_child {
@@ -103,11 +109,11 @@ pub(super) fn record_split(
 
 /// Applies [`super::EntityCommand::ForkOutbox`].
 pub(super) fn fork_outbox(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     counts: &mut CountsRow,
     fork: OutboxFork,
 ) -> Result<(), storage::Error> {
-    let (mut forks, OutboxFork { parent, child, .. }) = (read(target)?, fork);
+    let (mut forks, OutboxFork { parent, child, .. }) = (outbox_forks(target)?, fork);
     if forks.iter().any(|known| known.child == child) {
         return Ok(());
     }

@@ -60,12 +60,8 @@ const RECEIVE_CURSOR: u8 = 11;
 const FORKS: u8 = 34;
 const INHERITED: u8 = 35;
 
-fn concat_key(parts: &[&[u8]]) -> Vec<u8> {
-    parts.concat()
-}
-
 fn shard_wide(kind: u8, suffix: &[&[u8]]) -> Vec<u8> {
-    let mut key = concat_key(&[&SHARD_WIDE, &[kind]]);
+    let mut key = [&SHARD_WIDE[..], &[kind]].concat();
     suffix.iter().for_each(|part| key.extend_from_slice(part));
     key
 }
@@ -83,7 +79,7 @@ fn prefixed(entity: &EntityAddress, tag: &[u8], suffix: &[u8]) -> Vec<u8> {
     let key = entity.id.key.as_str().as_bytes();
     let length = u8::try_from(key.len()).expect("entity keys are at most 128 bytes");
     let (slot, kind) = (entity.slot.0.to_be_bytes(), entity.id.kind.0.to_be_bytes());
-    concat_key(&[&slot, &[ENTITY], &kind, &[length], key, tag, suffix])
+    [&slot[..], &[ENTITY], &kind, &[length], key, tag, suffix].concat()
 }
 
 /// Splits a storage key into its entity address and the remaining bytes.
@@ -120,8 +116,8 @@ pub(super) fn strip_row_prefix(entity: &EntityAddress, key: &Bytes) -> Bytes {
 }
 
 /// Returns the range of storage keys that holds the secondary indexes in `slot`.
-pub(super) fn index_range(slot: Slot) -> (Vec<u8>, Vec<u8>) {
-    let key = |kind: u16| concat_key(&[&slot.0.to_be_bytes(), &[ENTITY], &kind.to_be_bytes()]);
+pub(crate) fn index_range(slot: Slot) -> (Vec<u8>, Vec<u8>) {
+    let key = |kind: u16| [&slot.0.to_be_bytes()[..], &[ENTITY], &kind.to_be_bytes()].concat();
     (key(INDEX_KIND.0), key(INDEX_KIND.0 + 1))
 }
 
@@ -237,11 +233,6 @@ pub(super) fn parse_due_slot(key: &[u8]) -> Option<Slot> {
 /// Returns the key of a message in an entity's inbox.
 pub(super) fn inbox(entity: &EntityAddress, seq: u64) -> Vec<u8> {
     shard_wide(INBOX, &[&prefix(entity), &seq.to_be_bytes()])
-}
-
-/// Returns the first key of the range that holds all inboxes.
-pub(super) fn inbox_start() -> Vec<u8> {
-    shard_wide(INBOX, &[])
 }
 
 /// Returns the first key of the inboxes in `slot`.

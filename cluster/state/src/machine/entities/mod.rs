@@ -27,8 +27,8 @@ pub(super) use apply::{
 };
 pub(super) use charges::charge_change;
 pub use charges::{WriteCost, change_costs};
-pub(super) use layout::shard_wide_range;
 pub use layout::{RowType, row_type};
+pub(super) use layout::{index_range, shard_wide_range};
 
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use heliograph_cluster_api::{
     admin::{DeadLetterAction, IssueKind},
     entities::{EntityId, MAX_ROW_BYTES},
 };
-use heliograph_storage::{self as storage, RowsWrite};
+use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use super::{
     EntityAddress, EntityOutcome, OutboxEpoch, RoutedMessage, forks, layout,
@@ -20,38 +20,45 @@ use crate::{
     model::ShardId,
 };
 
-/// Details of the failure that caused a message to be dead-lettered.
-pub(super) struct DeliveryFailure<'a> {
-    pub(super) at_ms: u64,
-    pub(super) attempts: u32,
-    pub(super) reason: IssueKind,
-    pub(super) detail: &'a str,
-}
-
 /// Routes the messages of one command and tracks the resulting counter changes.
 #[derive(Debug)]
-pub(super) struct Outbox {
+pub(crate) struct Outbox {
     pub(super) counts: CountsRow,
+    stored_counts: CountsRow,
     /// Messages for mailboxes in this shard. The outbox only collects them, and its caller must
     /// store them.
-    pub(super) mailbox_messages: Vec<Enqueue>,
-    pub(super) needs_dispatch: bool,
+    pub(crate) mailbox_messages: Vec<Enqueue>,
+    /// Whether new inbox or outbox messages are waiting for the leader to dispatch them.
+    pub(crate) needs_dispatch: bool,
 }
 
 impl Outbox {
-    pub(super) fn new(counts: CountsRow) -> Self {
-        Self { counts, mailbox_messages: Vec::new(), needs_dispatch: false }
+    pub(super) fn load(source: &dyn RowsRead) -> Result<Self, storage::Error> {
+        let counts = rows::read_counts(source)?;
+        Ok(Self {
+            counts,
+            stored_counts: counts,
+            mailbox_messages: Vec::new(),
+            needs_dispatch: false,
+        })
+    }
+
+    /// Writes the counters if they have changed.
+    pub(super) fn write_counts(&self, target: &mut dyn RowsWrite) {
+        if self.counts != self.stored_counts {
+            rows::write(target, &layout::counts(), &self.counts);
+        }
     }
 
     /// Routes a message that originates in this shard. `to` is the shard that held the recipient
     /// before any split, or `None` if that shard also held the sender.
     pub(super) fn route(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         to: Option<ShardId>,
         message: &RoutedMessage,
     ) -> Result<(), storage::Error> {
-        let Some(to) = forks::destination(target, to, message.slot())? else {
+        let Some(to) = forks::outbox_for(target, to, message.slot())? else {
             self.deliver_local(target, message);
             return Ok(());
         };
@@ -70,7 +77,7 @@ impl Outbox {
     /// of order. Messages for slots that a split has moved away only advance the cursor.
     pub(super) fn receive(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         (from, epoch, is_inherited): (ShardId, OutboxEpoch, bool),
         (first_seq, messages): (u64, &[RoutedMessage]),
     ) -> Result<EntityOutcome, storage::Error> {
@@ -95,11 +102,9 @@ impl Outbox {
         let ownership = Ownership::read(target)?;
         for (seq, message) in (first_seq..).zip(messages) {
             if seq == row.last_seq + 1 && is_current {
-                if !ownership.owns(message.slot()) {
-                    row.last_seq = seq;
-                    continue;
+                if ownership.owns(message.slot()) {
+                    self.deliver_local(target, message);
                 }
-                self.deliver_local(target, message);
                 row.last_seq = seq;
             }
         }
@@ -115,7 +120,7 @@ impl Outbox {
     /// Deletes outbox messages for shard `to` up to and including `last_seq`.
     pub(super) fn truncate(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         to: ShardId,
         last_seq: u64,
     ) -> Result<EntityOutcome, storage::Error> {
@@ -139,11 +144,11 @@ impl Outbox {
     /// Moves a message from an entity's inbox to the dead letters.
     pub(super) fn dead_letter(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         (entity, seq): (&EntityAddress, u64),
-        failure: &DeliveryFailure<'_>,
+        at_ms: u64,
+        (attempts, reason, detail): (u32, IssueKind, &str),
     ) -> Result<EntityOutcome, storage::Error> {
-        let &DeliveryFailure { at_ms, attempts, reason, detail } = failure;
         let key = layout::inbox(entity, seq);
         if let Some(mut message) = rows::read::<InboxRow>(target, &key)? {
             message.attempts = message.attempts.saturating_add(attempts);
@@ -164,7 +169,7 @@ impl Outbox {
     /// with its original sequence number, so it is processed before newer messages.
     pub(super) fn resolve_dead_letters(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         seqs: &[u64],
         resolution: DeadLetterAction,
     ) -> Result<EntityOutcome, storage::Error> {
@@ -179,11 +184,8 @@ impl Outbox {
             *self.counts.dead_letters_mut(dead_letter.reason) -= 1;
             count += 1;
             if resolution == DeadLetterAction::Retry {
-                rows::write(
-                    target,
-                    &layout::inbox(&dead_letter.entity, *seq),
-                    &dead_letter.message,
-                );
+                let key = layout::inbox(&dead_letter.entity, *seq);
+                rows::write(target, &key, &dead_letter.message);
                 self.counts.inbox_len += 1;
                 self.needs_dispatch = true;
             }
@@ -191,7 +193,7 @@ impl Outbox {
         Ok(EntityOutcome::Resolved { count })
     }
 
-    fn deliver_local(&mut self, target: &mut (impl RowsWrite + ?Sized), message: &RoutedMessage) {
+    fn deliver_local(&mut self, target: &mut dyn RowsWrite, message: &RoutedMessage) {
         match message {
             RoutedMessage::Entity { to, from, body } => {
                 self.push_inbox(target, to, from.clone(), body.clone())
@@ -203,7 +205,7 @@ impl Outbox {
     /// Appends a message to an entity's inbox.
     pub(super) fn push_inbox(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         entity: &EntityAddress,
         from: EntityId,
         body: Bytes,

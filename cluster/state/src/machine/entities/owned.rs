@@ -35,7 +35,7 @@ pub fn next_slot(Slot(slot): Slot) -> Option<Bytes> {
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn search(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     deletion: &Deletion,
     cursor: &[u8],
     page: &mut OwnedPage,

@@ -10,6 +10,7 @@ use heliograph_cluster_api::{
 };
 use heliograph_storage::{self as storage, RowsRead};
 
+pub use super::forks::{outbox_for, outbox_forks};
 use super::{
     EntityAddress, OutboxEpoch, RoutedMessage, forks, layout,
     rows::{self, HeadRow, InboxRow, SendCursorRow},
@@ -17,10 +18,10 @@ use super::{
 };
 use crate::{
     machine::{
-        OutboxFork, Ownership, rows as shard_rows,
+        Ownership, rows as shard_rows,
         rows::pager::{Pager, successor_key},
     },
-    model::{ShardId, Slot},
+    model::ShardId,
 };
 
 /// Approximate maximum number of bytes that one read of an entity's rows returns. Most entities are
@@ -64,7 +65,7 @@ impl EntityCounts {
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
-pub fn counts(source: &(impl RowsRead + ?Sized)) -> Result<EntityCounts, storage::Error> {
+pub fn counts(source: &dyn RowsRead) -> Result<EntityCounts, storage::Error> {
     let rows::CountsRow { inbox_len, idempotency_keys, outbox_len, dead_letters, .. } =
         rows::read_counts(source)?;
     Ok(EntityCounts { inbox_len, idempotency_keys, outbox_len, dead_letters })
@@ -76,7 +77,7 @@ pub fn counts(source: &(impl RowsRead + ?Sized)) -> Result<EntityCounts, storage
 /// # Errors
 /// Returns a storage error if the row cannot be read.
 pub fn has_idempotency_key(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     entity: &EntityAddress,
     key: IdempotencyKey,
 ) -> Result<bool, storage::Error> {
@@ -88,10 +89,7 @@ pub fn has_idempotency_key(
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
-pub fn owns(
-    source: &(impl RowsRead + ?Sized),
-    entity: &EntityAddress,
-) -> Result<bool, storage::Error> {
+pub fn owns(source: &dyn RowsRead, entity: &EntityAddress) -> Result<bool, storage::Error> {
     let ownership = Ownership::read(source)?;
     let end_slot = ownership.slots().map(|slots| slots.end);
     Ok(ownership.owns(entity.slot)
@@ -104,7 +102,7 @@ pub fn owns(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn view(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     entity: &EntityAddress,
     ranges: &[RowRange],
     now_ms: u64,
@@ -139,7 +137,7 @@ pub fn view(
 /// Reads the entity's rows in `range` and appends them to `rows`. Stops after `range.limit` rows,
 /// or when `remaining_bytes` is used up. Returns the part of the key range that was read.
 fn read_range(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     (entity, ownership): (&EntityAddress, &Ownership),
     range: &RowRange,
     (rows, remaining_bytes): (&mut Vec<(Bytes, Bytes)>, &mut usize),
@@ -184,7 +182,7 @@ fn read_range(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn next_inbox_entity(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     after: Option<&EntityAddress>,
 ) -> Result<Option<EntityAddress>, storage::Error> {
     let slots = Ownership::read(source)?.slots().unwrap_or(0..u16::MAX);
@@ -200,7 +198,7 @@ pub fn next_inbox_entity(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn first_inbox_message(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     entity: &EntityAddress,
 ) -> Result<Option<(u64, EntityMessage)>, storage::Error> {
     if !owns(source, entity)? {
@@ -218,7 +216,7 @@ pub fn first_inbox_message(
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn next_outbox_shard(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     from: ShardId,
 ) -> Result<Option<ShardId>, storage::Error> {
     let (_, end) = layout::send_cursor_range();
@@ -256,34 +254,13 @@ pub struct OutboxBatch {
     pub seq_offset: u64,
 }
 
-/// Returns the splits for which the shard keeps separate outboxes, oldest first.
-///
-/// # Errors
-/// Returns a storage error if a row is unreadable or corrupt.
-pub fn outbox_forks(source: &(impl RowsRead + ?Sized)) -> Result<Vec<OutboxFork>, storage::Error> {
-    forks::read(source)
-}
-
-/// Returns the outbox that takes messages for `slot`, or `None` if they stay in this shard.
-/// `original` is the shard that [`super::EntityChange::messages`] names.
-///
-/// # Errors
-/// Returns a storage error if a row is unreadable or corrupt.
-pub fn outbox_for(
-    source: &(impl RowsRead + ?Sized),
-    original: Option<ShardId>,
-    slot: Slot,
-) -> Result<Option<ShardId>, storage::Error> {
-    forks::destination(source, original, slot)
-}
-
 /// Reads the oldest outbox messages for shard `to`, up to `limit` messages and about `max_bytes`
 /// bytes.
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn outbox_batch(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     to: ShardId,
     limit: usize,
     max_bytes: usize,
@@ -319,10 +296,7 @@ pub fn outbox_batch(
     Ok(batch)
 }
 
-fn send_cursor(
-    source: &(impl RowsRead + ?Sized),
-    to: ShardId,
-) -> Result<SendCursorRow, storage::Error> {
+fn send_cursor(source: &dyn RowsRead, to: ShardId) -> Result<SendCursorRow, storage::Error> {
     let row: SendCursorRow = rows::read(source, &layout::send_cursor(to))?.unwrap_or_default();
     Ok(row.for_epoch(rows::read_counts(source)?.epoch))
 }
@@ -331,7 +305,7 @@ fn send_cursor(
 ///
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
-pub fn outbox_len(source: &(impl RowsRead + ?Sized), to: ShardId) -> Result<u64, storage::Error> {
+pub fn outbox_len(source: &dyn RowsRead, to: ShardId) -> Result<u64, storage::Error> {
     let cursor: SendCursorRow = rows::read(source, &layout::send_cursor(to))?.unwrap_or_default();
     Ok(cursor.last_seq - cursor.truncated_seq)
 }
@@ -341,7 +315,7 @@ pub fn outbox_len(source: &(impl RowsRead + ?Sized), to: ShardId) -> Result<u64,
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn list_dead_letters(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     shard: ShardId,
     from: u64,
     limit: usize,

@@ -3,10 +3,11 @@
 use bytes::Bytes;
 use heliograph_cluster_api::{admin::IssueKind, entities::EntityId};
 use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 
 use super::{EntityAddress, OutboxEpoch, layout};
 use crate::machine::rows;
+pub(super) use crate::machine::rows::read;
 
 /// Shard-wide counters for all entities.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -152,23 +153,16 @@ pub(super) struct ReceiveCursorRow {
     pub(super) epoch: u64,
 }
 
-pub(super) fn read<T: DeserializeOwned>(
-    source: &(impl RowsRead + ?Sized),
-    key: &[u8],
-) -> Result<Option<T>, storage::Error> {
-    source.get(key)?.map(|value| rows::decode(&value)).transpose()
-}
-
 /// Writes a row, replacing any existing value.
-pub(super) fn write(target: &mut (impl RowsWrite + ?Sized), key: &[u8], row: &impl Serialize) {
+pub(super) fn write(target: &mut dyn RowsWrite, key: &[u8], row: &impl Serialize) {
     target.put(key, rows::encode(row, 64));
 }
 
 /// Writes a row whose key has never been used before.
-pub(super) fn write_new(target: &mut (impl RowsWrite + ?Sized), key: &[u8], row: &impl Serialize) {
+pub(super) fn write_new(target: &mut dyn RowsWrite, key: &[u8], row: &impl Serialize) {
     target.put_new(key, rows::encode(row, 64));
 }
 
-pub(super) fn read_counts(source: &(impl RowsRead + ?Sized)) -> Result<CountsRow, storage::Error> {
+pub(super) fn read_counts(source: &dyn RowsRead) -> Result<CountsRow, storage::Error> {
     Ok(read(source, &layout::counts())?.unwrap_or_default())
 }

@@ -7,6 +7,7 @@ use heliograph_storage::{self as storage, RowsWrite};
 
 use super::{
     EntityAddress, forks, layout,
+    outbox::Outbox,
     rows::{self, CountsRow, DeadLetterRow},
 };
 use crate::{
@@ -26,7 +27,7 @@ impl EntityRows {
     /// Returns the start and end keys of these rows.
     pub(crate) fn range(self) -> (Vec<u8>, Vec<u8>) {
         match self {
-            Self::Inboxes => (layout::inbox_start(), layout::inbox_end()),
+            Self::Inboxes => (layout::inbox_from(0), layout::inbox_end()),
             Self::DeadLetters => (layout::dead_letter(0), layout::dead_letter_end()),
             Self::DueIndex => (layout::due_from(0), layout::due_end()),
         }
@@ -35,14 +36,13 @@ impl EntityRows {
     /// Deletes the rows of `page` that belong to another shard, and updates the counters.
     pub(crate) fn clean_up(
         self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         ownership: &Ownership,
         page: &[(Bytes, Bytes)],
     ) -> Result<(), storage::Error> {
-        let previous = rows::read_counts(target)?;
-        let mut counts = previous;
+        let mut outbox = Outbox::load(target)?;
         for (key, value) in page {
-            let (slot, counter) = self.parse(key, value, &mut counts)?;
+            let (slot, counter) = self.parse(key, value, &mut outbox.counts)?;
             if !ownership.owns(slot) {
                 target.delete(key);
                 if let Some(counter) = counter {
@@ -50,9 +50,7 @@ impl EntityRows {
                 }
             }
         }
-        if counts != previous {
-            rows::write(target, &layout::counts(), &counts);
-        }
+        outbox.write_counts(target);
         Ok(())
     }
 
@@ -85,7 +83,7 @@ impl EntityRows {
 
 /// Updates the shard-wide entity rows for a split.
 pub(crate) fn apply(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     split: &Split,
     is_child: bool,
 ) -> Result<(), storage::Error> {
@@ -94,11 +92,6 @@ pub(crate) fn apply(
         rows::write(target, &layout::counts(), &CountsRow { rejected: 0, ..counts });
     }
     forks::record_split(target, split, is_child)
-}
-
-/// Returns the start and end keys of the secondary indexes in `slot`.
-pub(crate) fn index_range(slot: Slot) -> (Vec<u8>, Vec<u8>) {
-    layout::index_range(slot)
 }
 
 /// Returns whether the shard needs a row of a secondary index, or `None` for any other row.

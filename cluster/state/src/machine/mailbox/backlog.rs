@@ -157,7 +157,7 @@ impl BacklogTracker {
     /// Reads the next few mailboxes. Returns their number, or `None` if nothing is left to read.
     pub(crate) fn scan_page(
         &mut self,
-        flushed: &(impl RowsRead + ?Sized),
+        flushed: &dyn RowsRead,
         cache: &MailboxCache,
         time_ms: u64,
     ) -> Result<Option<usize>, storage::Error> {
@@ -199,7 +199,7 @@ impl BacklogTracker {
 /// Returns the first slot from `from` on that has a stored or cached row, or `SLOT_COUNT` if there
 /// is none. This skips the slots of other shards.
 fn first_used_slot(
-    flushed: &(impl RowsRead + ?Sized),
+    flushed: &dyn RowsRead,
     cache: &MailboxCache,
     from: Slot,
 ) -> Result<u16, storage::Error> {

@@ -70,7 +70,7 @@ impl MailboxCache {
     /// if needed, and marks it to be written at the next flush.
     pub(crate) fn get_mut(
         &mut self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         mailbox: &MailboxKey,
     ) -> Result<&mut CachedMailbox, storage::Error> {
         let cached = match self.entries.entry_ref(mailbox) {
@@ -91,7 +91,7 @@ impl MailboxCache {
     /// Returns a copy of a mailbox's current row, without loading the mailbox into the cache.
     pub(crate) fn peek(
         &self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         mailbox: &MailboxKey,
     ) -> Result<MailboxRow, storage::Error> {
         self.entries
@@ -133,7 +133,7 @@ impl MailboxCache {
     /// Adds an accepted message to its mailbox without writing it to storage yet.
     pub(crate) fn insert_message(
         &mut self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         mailbox: &MailboxKey,
         message: UnflushedMessage,
     ) -> Result<(), storage::Error> {
@@ -149,7 +149,7 @@ impl MailboxCache {
     /// not exist.
     pub(crate) fn remove_message(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         mailbox: &MailboxKey,
         position: (Priority, u64),
     ) -> Result<Option<RemovedMessage>, storage::Error> {
@@ -169,28 +169,17 @@ impl MailboxCache {
                 charge,
             }));
         }
-        let Some(value) = target.take(&layout::message(mailbox, position.0, position.1))? else {
+        let key = layout::message(mailbox, position.0, position.1);
+        let Some((removed, sender_hash)) = take_message(target, &key, mailbox, position)? else {
             return Ok(None);
         };
-        let row: MessageRow<'_> = rows::decode(&value)?;
-        target.delete(&layout::expiry(row.expires_ms, mailbox, position.0, position.1));
-        target.delete(&layout::id_index(mailbox, row.fingerprint, position));
-        cached.row.remove(position.0, row.bytes(&value));
-        let pending = cached.row.release_sender_charge(row.sender_hash(), row.bytes(&value));
-        let bytes = row.bytes(&value) as u64;
-        let blob = row.blob.map(Box::new);
-        Ok(Some(RemovedMessage {
-            bytes,
-            fingerprint: row.fingerprint,
-            dedup_location: None,
-            blob,
-            pending,
-            charge: row.charge,
-        }))
+        cached.row.remove(position.0, removed.bytes as usize);
+        let pending = cached.row.release_sender_charge(sender_hash, removed.bytes as usize);
+        Ok(Some(RemovedMessage { pending, ..removed }))
     }
 
     /// Writes all unflushed messages as rows.
-    pub(crate) fn flush_messages(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+    pub(crate) fn flush_messages(&mut self, target: &mut dyn RowsWrite) {
         for mailbox in self.dirty.values() {
             let cached = self.entries.get_mut(mailbox).expect("dirty mailboxes are always cached");
             cached.unflushed.flush(mailbox, target);
@@ -205,7 +194,7 @@ impl MailboxCache {
     /// instead. No client has read from it, and no quota covers it.
     pub(crate) fn add_gap(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         mailbox: &MailboxKey,
         ((priority, seq), reason): ((Priority, u64), RemovalReason),
         max_gaps: usize,
@@ -238,7 +227,7 @@ impl MailboxCache {
     /// recipient has acknowledged `seq`, so it has already been told about those messages.
     pub(crate) fn prune_gaps(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         mailbox: &MailboxKey,
         (priority, seq): (Priority, u64),
     ) -> Result<(), storage::Error> {
@@ -311,7 +300,7 @@ impl MailboxCache {
 
     /// Keeps the mailbox cache within its size limits, by writing cached changes as rows and
     /// clearing the cache if needed. Called after each batch of commands.
-    pub(crate) fn enforce_limits(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+    pub(crate) fn enforce_limits(&mut self, target: &mut dyn RowsWrite) {
         let is_full = self.entries.len() > MAX_CACHED_MAILBOXES;
         if is_full || self.dirty.len() > MAX_DIRTY_MAILBOXES {
             self.write_back(target);
@@ -324,12 +313,12 @@ impl MailboxCache {
     }
 
     /// Writes all dirty rows and frees the cache's memory.
-    pub(crate) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+    pub(crate) fn flush(&mut self, target: &mut dyn RowsWrite) {
         self.write_back(target);
         *self = Self::default();
     }
 
-    fn write_back(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+    fn write_back(&mut self, target: &mut dyn RowsWrite) {
         self.flush_messages(target);
         for mailbox in std::mem::take(&mut self.dirty).into_values() {
             let cached = self.entries.get_mut(&mailbox).expect("dirty mailboxes are always cached");
@@ -370,27 +359,40 @@ pub(crate) struct RemovedMessage {
     pub(crate) charge: Option<Charge>,
 }
 
+/// Deletes the message row at `key` and its index entries. Returns the message and its
+/// [`MessageRow::sender_hash`], and leaves the mailbox's counters to the caller.
+pub(crate) fn take_message(
+    target: &mut dyn RowsWrite,
+    key: &[u8],
+    mailbox: &MailboxKey,
+    position: (Priority, u64),
+) -> Result<Option<(RemovedMessage, Option<u64>)>, storage::Error> {
+    let Some(value) = target.take(key)? else { return Ok(None) };
+    let row: MessageRow<'_> = rows::decode(&value)?;
+    target.delete(&layout::expiry(row.expires_ms, mailbox, position.0, position.1));
+    target.delete(&layout::id_index(mailbox, row.fingerprint, position));
+    let (bytes, sender_hash) = (row.bytes(&value) as u64, row.sender_hash());
+    let (fingerprint, blob, charge) = (row.fingerprint, row.blob.map(Box::new), row.charge);
+    let removed =
+        RemovedMessage { bytes, fingerprint, dedup_location: None, blob, pending: None, charge };
+    Ok(Some((removed, sender_hash)))
+}
+
 /// Reads a mailbox's row. Returns the default row if the mailbox was never used.
 pub(crate) fn read_mailbox(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     mailbox: &MailboxKey,
 ) -> Result<MailboxRow, storage::Error> {
-    match source.get(&layout::mailbox(mailbox))? {
-        Some(value) => rows::decode(&value),
-        None => Ok(MailboxRow::default()),
-    }
+    Ok(rows::read(source, &layout::mailbox(mailbox))?.unwrap_or_default())
 }
 
 /// Reads the skipped sequence ranges of one priority of a mailbox.
 pub(crate) fn read_gaps(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     mailbox: &MailboxKey,
     priority: Priority,
 ) -> Result<GapsRow, storage::Error> {
-    match source.get(&layout::gaps(mailbox, priority))? {
-        Some(value) => rows::decode(&value),
-        None => Ok(GapsRow::default()),
-    }
+    Ok(rows::read(source, &layout::gaps(mailbox, priority))?.unwrap_or_default())
 }
 
 #[cfg(test)]

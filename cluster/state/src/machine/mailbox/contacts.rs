@@ -18,11 +18,11 @@ const MAX_CONTACTS: u32 = 10_000;
 
 /// Reads whether a mailbox has approved or blocked the sender with the given fingerprint.
 pub(crate) fn read_contact(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     mailbox: &MailboxKey,
     sender: u64,
 ) -> Result<Option<ContactState>, storage::Error> {
-    source.get(&layout::contact(mailbox, sender))?.map(|value| rows::decode(&value)).transpose()
+    rows::read(source, &layout::contact(mailbox, sender))
 }
 
 /// The access that a mailbox's contact settings grant to a sender.
@@ -36,7 +36,7 @@ pub struct SenderAccess {
 
 /// Evaluates a mailbox's contact settings for the sender with the given fingerprint.
 pub(crate) fn sender_access(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     mailbox: &MailboxKey,
     senders: Option<&SendersRow>,
     sender: u64,
@@ -58,7 +58,7 @@ pub(crate) fn sender_access(
 
 /// Applies a change to a mailbox's contact settings.
 pub(crate) fn change(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     mailboxes: &mut MailboxCache,
     UpdateContacts { mailbox, change, key_id }: &UpdateContacts,
 ) -> Result<CommandOutcome, storage::Error> {
@@ -110,7 +110,7 @@ pub(crate) fn change(
 /// The new owner's client may be unable to change these settings. Without the reset, it would
 /// receive messages only from the senders that the previous owner allowed.
 pub(crate) fn clear_contacts(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     mailboxes: &mut MailboxCache,
     mailbox: &MailboxKey,
 ) -> Result<(), storage::Error> {

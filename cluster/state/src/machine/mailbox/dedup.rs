@@ -21,7 +21,7 @@ use serde_bytes::ByteBuf;
 use crate::{
     machine::{
         RemovalReason, ShardConfig,
-        rows::{self, layout},
+        rows::{self, layout, pager::for_each_row},
     },
     model::Priority,
 };
@@ -45,45 +45,6 @@ const INDEX_PARTS: usize = 64;
 /// Number of statuses in one byte of a status row.
 const STATUSES_PER_BYTE: usize = 4;
 
-/// The delivery status of a message in the deduplication table.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum DedupStatus {
-    /// The message is still in its mailbox.
-    #[default]
-    Pending,
-    /// The recipient acknowledged the message.
-    Acknowledged,
-    /// The message's TTL passed.
-    Expired,
-    /// The sender canceled the message.
-    Cancelled,
-}
-
-impl DedupStatus {
-    /// All statuses, indexed by their code in a status row.
-    const ALL: [Self; 4] = [Self::Pending, Self::Acknowledged, Self::Expired, Self::Cancelled];
-
-    /// Returns the reason why the message was removed, or `None` if it is still pending.
-    pub(crate) fn removal_reason(self) -> Option<RemovalReason> {
-        match self {
-            Self::Pending => None,
-            Self::Acknowledged => Some(RemovalReason::Acknowledged),
-            Self::Expired => Some(RemovalReason::Expired),
-            Self::Cancelled => Some(RemovalReason::Cancelled),
-        }
-    }
-}
-
-impl From<RemovalReason> for DedupStatus {
-    fn from(reason: RemovalReason) -> Self {
-        match reason {
-            RemovalReason::Acknowledged => Self::Acknowledged,
-            RemovalReason::Expired => Self::Expired,
-            RemovalReason::Cancelled => Self::Cancelled,
-        }
-    }
-}
-
 /// The deduplication record of one accepted message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DedupEntry {
@@ -104,9 +65,9 @@ pub(crate) struct DedupEntry {
     offset_ms: u32,
     /// The message's priority.
     pub(crate) priority: Priority,
-    /// Whether the message is still pending, or why it was removed.
+    /// Why the message was removed, or `None` if it is still pending.
     #[serde(skip)]
-    pub(crate) status: DedupStatus,
+    pub(crate) status: Option<RemovalReason>,
     /// The number that the message had in its connection's send order when it was accepted. See
     /// [`crate::machine::SendOrder`].
     send_number: u16,
@@ -151,13 +112,13 @@ impl Bucket {
         Self { start_ms, entries, has_new_entries: false, has_new_statuses: false }
     }
 
-    /// Packs the statuses into 2 bits each. Trailing pending messages are left out, so that a new
-    /// entry does not change the result.
+    /// Packs the statuses into 2 bits each, with 0 for a pending message. Trailing pending messages
+    /// are left out, so that a new entry does not change the result.
     fn pack_statuses(&self) -> ByteBuf {
-        let last = self.entries.iter().rposition(|entry| entry.status != DedupStatus::Pending);
+        let last = self.entries.iter().rposition(|entry| entry.status.is_some());
         let chunks = self.entries[..last.map_or(0, |last| last + 1)].chunks(STATUSES_PER_BYTE);
         let pack = |entries: &[DedupEntry]| {
-            entries.iter().rev().fold(0, |byte, entry| byte << 2 | entry.status as u8)
+            entries.iter().rev().fold(0, |byte, entry| byte << 2 | entry.status.map_or(0, u8::from))
         };
         ByteBuf::from(chunks.map(pack).collect::<Vec<u8>>())
     }
@@ -165,7 +126,7 @@ impl Bucket {
     fn unpack_statuses(&mut self, packed: &[u8]) {
         for (entries, byte) in self.entries.chunks_mut(STATUSES_PER_BYTE).zip(packed) {
             for (index, entry) in entries.iter_mut().enumerate() {
-                entry.status = DedupStatus::ALL[usize::from((byte >> (2 * index)) & 3)];
+                entry.status = RemovalReason::try_from((byte >> (2 * index)) & 3).ok();
             }
         }
     }
@@ -199,7 +160,7 @@ pub(crate) struct DedupTable {
 
 impl DedupTable {
     pub(crate) fn load(
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         config: &ShardConfig,
         next_bucket: u64,
     ) -> Result<Self, storage::Error> {
@@ -212,28 +173,18 @@ impl DedupTable {
             len: 0,
             index: vec![HashTable::new(); INDEX_PARTS],
         };
-        let mut from = layout::dedup(0).to_vec();
-        loop {
-            let page = source.scan(&from, &layout::dedup_end(), LOAD_PAGE_BUCKETS)?;
-            for (key, value) in &page {
-                let number = layout::parse_dedup_bucket(key)
-                    .ok_or(rows::corruption("deduplication bucket key"))?;
-                if key[..] == layout::dedup(number) {
-                    dedup.load_bucket(number, rows::decode(value)?)?;
-                } else {
-                    let bucket = dedup.buckets.back_mut();
-                    let bucket = bucket.filter(|_| number + 1 == dedup.next_bucket);
-                    let bucket = bucket.ok_or(rows::corruption("deduplication status row"))?;
-                    bucket.unpack_statuses(&rows::decode::<ByteBuf>(value)?);
-                }
+        let range = (layout::dedup(0).to_vec(), layout::dedup_end().to_vec());
+        for_each_row(source, range, LOAD_PAGE_BUCKETS, |key, value| {
+            let number = layout::parse_dedup_bucket(key)
+                .ok_or(rows::corruption("deduplication bucket key"))?;
+            if key == layout::dedup(number) {
+                return dedup.load_bucket(number, rows::decode(value)?);
             }
-            match page.last() {
-                Some((key, _)) if page.len() == LOAD_PAGE_BUCKETS => {
-                    from = [key.as_ref(), &[0]].concat();
-                }
-                _ => break,
-            }
-        }
+            let bucket = dedup.buckets.back_mut().filter(|_| number + 1 == dedup.next_bucket);
+            let bucket = bucket.ok_or(rows::corruption("deduplication status row"))?;
+            bucket.unpack_statuses(&rows::decode::<ByteBuf>(value)?);
+            Ok(())
+        })?;
         if !dedup.buckets.is_empty() && dedup.next_bucket != next_bucket {
             return Err(rows::corruption(
                 "the stored rows of the deduplication table do not match the table's stored \
@@ -299,7 +250,7 @@ impl DedupTable {
         &mut self,
         new: NewDedupEntry,
         now_ms: u64,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
     ) -> u64 {
         while self.len >= self.max_entries {
             self.evict_oldest_bucket(target);
@@ -323,7 +274,7 @@ impl DedupTable {
             seq: new.seq,
             offset_ms,
             priority: new.priority,
-            status: DedupStatus::Pending,
+            status: None,
             send_number: new.send_number,
         });
         bucket.has_new_entries = true;
@@ -343,7 +294,7 @@ impl DedupTable {
         &mut self,
         (fingerprint, location): (u128, Option<u64>),
         position: (Priority, u64),
-        status: DedupStatus,
+        reason: RemovalReason,
     ) {
         let location = match location {
             Some(location) => (location >> OFFSET_BITS >= self.first_bucket()).then_some(location),
@@ -352,7 +303,7 @@ impl DedupTable {
         if let Some(location) = location {
             let bucket_index = self.bucket_index(location);
             let bucket = &mut self.buckets[bucket_index];
-            bucket.entries[offset(location)].status = status;
+            bucket.entries[offset(location)].status = Some(reason);
             bucket.has_new_statuses = true;
         }
     }
@@ -366,7 +317,7 @@ impl DedupTable {
 
     /// Removes old entries from the deduplication table. A bucket (group of entries) is removed
     /// once all of its entries are older than the deduplication window.
-    pub(crate) fn expire(&mut self, now_ms: u64, target: &mut (impl RowsWrite + ?Sized)) {
+    pub(crate) fn expire(&mut self, now_ms: u64, target: &mut dyn RowsWrite) {
         while let Some(bucket) = self.buckets.front()
             && bucket.last_ms().saturating_add(self.window_ms) <= now_ms
         {
@@ -375,7 +326,7 @@ impl DedupTable {
     }
 
     /// Writes the buckets that changed since the last flush.
-    pub(crate) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+    pub(crate) fn flush(&mut self, target: &mut dyn RowsWrite) {
         let first = self.first_bucket();
         for (number, bucket) in (first..).zip(&mut self.buckets) {
             if std::mem::take(&mut bucket.has_new_entries) {
@@ -392,7 +343,7 @@ impl DedupTable {
         }
     }
 
-    fn evict_oldest_bucket(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+    fn evict_oldest_bucket(&mut self, target: &mut dyn RowsWrite) {
         let number = self.first_bucket();
         let Some(bucket) = self.buckets.pop_front() else { return };
         for (offset, entry) in bucket.entries.iter().enumerate() {
@@ -526,8 +477,10 @@ mod tests {
         let mut table = DedupTable::load(&rows, &config(), 0).unwrap();
         (0..1_000).for_each(|seq| insert(&mut table, &mut rows, seq));
         table.flush(&mut rows);
-        for (seq, status) in (501..).zip(&DedupStatus::ALL[1..]) {
-            table.set_status((fingerprint(seq), None), (Priority::Normal, seq), *status);
+        let reasons =
+            [RemovalReason::Acknowledged, RemovalReason::Expired, RemovalReason::Cancelled];
+        for (seq, reason) in (501..).zip(reasons) {
+            table.set_status((fingerprint(seq), None), (Priority::Normal, seq), reason);
         }
         let mut written = MemoryRows::default();
         table.flush(&mut written);

@@ -112,7 +112,7 @@ impl UnflushedMessages {
     }
 
     /// Writes all unflushed messages as rows.
-    pub(crate) fn flush(&mut self, mailbox: &MailboxKey, target: &mut (impl RowsWrite + ?Sized)) {
+    pub(crate) fn flush(&mut self, mailbox: &MailboxKey, target: &mut dyn RowsWrite) {
         self.ids.take();
         for message in self.messages.drain(..) {
             target.put_new(&message.key(mailbox), message.value.clone());

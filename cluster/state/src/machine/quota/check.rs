@@ -40,7 +40,7 @@ impl QuotaQuery {
     /// Returns a storage error if a row is unreadable or corrupt.
     pub fn evaluate(
         &self,
-        rows: &(impl RowsRead + ?Sized),
+        rows: &dyn RowsRead,
         config: &ShardConfig,
     ) -> Result<Result<u64, RelayError>, storage::Error> {
         let mut row = cache::read_mailbox(rows, &self.mailbox)?;

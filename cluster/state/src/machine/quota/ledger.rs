@@ -9,7 +9,7 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use crate::machine::{
     Charge, LedgerAccount, UsageTotals,
-    rows::{self, layout, senders::SenderCharge},
+    rows::{self, layout, pager::for_each_row, senders::SenderCharge},
 };
 
 /// Number of pending messages that makes an account heavy. With 16 shards, a sender can use about
@@ -61,27 +61,21 @@ pub(crate) struct Ledger {
 
 impl Ledger {
     /// Loads the heavy accounts. Other accounts are loaded when they are needed.
-    pub(crate) fn load(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
-        let (mut from, end) = layout::heavy_usage_range();
-        let (mut cached, mut ranking) = (BTreeMap::new(), BTreeSet::new());
-        loop {
-            let page = source.scan(&from, &end, PAGE_ROWS)?;
-            for (key, value) in &page {
-                let account = layout::parse_account(key).ok_or(rows::corruption("usage key"))?;
-                let usage = rows::decode(value)?;
-                cached.insert(account, CachedUsage::new(usage));
-                ranking.extend(rank(account, usage));
-            }
-            match page.last() {
-                Some((key, _)) if page.len() == PAGE_ROWS => from = [key, &[0][..]].concat(),
-                _ => return Ok(Self { cached, ranking, changed: Vec::new() }),
-            }
-        }
+    pub(crate) fn load(source: &dyn RowsRead) -> Result<Self, storage::Error> {
+        let mut ledger = Self::default();
+        for_each_row(source, layout::heavy_usage_range(), PAGE_ROWS, |key, value| {
+            let account = layout::parse_account(key).ok_or(rows::corruption("usage key"))?;
+            let usage = rows::decode(value)?;
+            ledger.cached.insert(account, CachedUsage::new(usage));
+            ledger.ranking.extend(rank(account, usage));
+            Ok(())
+        })?;
+        Ok(ledger)
     }
 
     fn update(
         &mut self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         account: LedgerAccount,
         change: impl FnOnce(UsageTotals) -> UsageTotals,
     ) -> Result<(), storage::Error> {
@@ -107,7 +101,7 @@ impl Ledger {
     /// Adds one message to its sender's pending messages.
     pub(crate) fn add_pending(
         &mut self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         SenderCharge { sender, bytes }: SenderCharge,
     ) -> Result<(), storage::Error> {
         let added = UsageTotals { messages: 1, bytes, ..UsageTotals::default() };
@@ -117,7 +111,7 @@ impl Ledger {
     /// Subtracts `messages` and their total size from a sender's pending messages.
     pub(crate) fn remove_pending(
         &mut self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         messages: u32,
         SenderCharge { sender, bytes }: SenderCharge,
     ) -> Result<(), storage::Error> {
@@ -128,7 +122,7 @@ impl Ledger {
     /// Adds the charge of new data, if the data has an owner.
     pub(crate) fn charge(
         &mut self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         charge: Option<Charge>,
     ) -> Result<(), storage::Error> {
         self.post(source, charge, UsageTotals::saturating_add)
@@ -137,7 +131,7 @@ impl Ledger {
     /// Subtracts the charge of deleted data, if the data had an owner.
     pub(crate) fn refund(
         &mut self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         charge: Option<Charge>,
     ) -> Result<(), storage::Error> {
         self.post(source, charge, UsageTotals::saturating_sub)
@@ -145,7 +139,7 @@ impl Ledger {
 
     fn post(
         &mut self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         charge: Option<Charge>,
         combine: fn(UsageTotals, UsageTotals) -> UsageTotals,
     ) -> Result<(), storage::Error> {
@@ -158,7 +152,7 @@ impl Ledger {
     /// Replaces the charge of the row at `key`. `replace` receives the previous charge.
     pub(crate) fn update_row_charge(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         key: &[u8],
         replace: impl FnOnce(Option<Charge>) -> Option<Charge>,
     ) -> Result<(), storage::Error> {
@@ -176,7 +170,7 @@ impl Ledger {
     /// Returns one account's usage in this shard.
     pub(crate) fn get(
         &self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         account: LedgerAccount,
     ) -> Result<UsageTotals, storage::Error> {
         match self.cached.get(&account) {
@@ -201,14 +195,14 @@ impl Ledger {
     }
 
     /// Flushes the cache if it has grown beyond its limit. Called after each batch of commands.
-    pub(crate) fn enforce_limits(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+    pub(crate) fn enforce_limits(&mut self, target: &mut dyn RowsWrite) {
         if self.changed.len() > MAX_CHANGED_ACCOUNTS {
             self.flush(target);
         }
     }
 
     /// Writes the usage rows that have changed, and evicts the accounts that are not heavy.
-    pub(crate) fn flush(&mut self, target: &mut (impl RowsWrite + ?Sized)) {
+    pub(crate) fn flush(&mut self, target: &mut dyn RowsWrite) {
         for account in std::mem::take(&mut self.changed) {
             let CachedUsage { current, flushed, .. } =
                 self.cached.remove(&account).expect("changed accounts are always cached");
@@ -246,11 +240,10 @@ fn rank(account: LedgerAccount, usage: UsageTotals) -> Option<Rank> {
 
 /// Reads an account that is not in the cache, and therefore not heavy.
 fn read_uncached(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     account: LedgerAccount,
 ) -> Result<UsageTotals, storage::Error> {
-    let value = source.get(&layout::usage(account, false))?;
-    value.map_or(Ok(UsageTotals::default()), |value| rows::decode(&value))
+    Ok(rows::read(source, &layout::usage(account, false))?.unwrap_or_default())
 }
 
 #[cfg(test)]

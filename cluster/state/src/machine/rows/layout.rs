@@ -184,11 +184,9 @@ pub(crate) fn overlaps_id_index(mailbox: &MailboxKey, from: &[u8], to: &[u8]) ->
     from < &kind_prefix(ID_INDEX + 1, mailbox)[..] && &kind_prefix(ID_INDEX, mailbox)[..] < to
 }
 
-/// Returns the key of a pending message. The priority is inverted so that keys sort in delivery
-/// order.
+/// Returns the key of a pending message.
 pub(crate) fn message(mailbox: &MailboxKey, priority: Priority, seq: u64) -> [u8; 28] {
-    let priority_byte = 255 - priority.level();
-    concat_key(&[&kind_prefix(MESSAGE, mailbox), &[priority_byte], &seq.to_be_bytes()])
+    concat_key(&[&kind_prefix(MESSAGE, mailbox), &position_key(priority, seq)])
 }
 
 /// Returns the first key after all pending messages of a mailbox.
@@ -199,7 +197,7 @@ pub(crate) fn messages_end(mailbox: &MailboxKey) -> [u8; 29] {
 /// Returns the storage key of a retained message, which only a WebSocket Pong has confirmed. The
 /// key differs from the key that [`message`] returns only in the byte for the kind of row.
 pub(crate) fn retained(mailbox: &MailboxKey, (priority, seq): (Priority, u64)) -> [u8; 28] {
-    concat_key(&[&kind_prefix(RETAINED, mailbox), &[255 - priority.level()], &seq.to_be_bytes()])
+    concat_key(&[&kind_prefix(RETAINED, mailbox), &position_key(priority, seq)])
 }
 
 /// Returns the exclusive end key for a mailbox's retained messages (confirmed only by a WebSocket
@@ -210,8 +208,7 @@ pub(crate) fn retained_end(mailbox: &MailboxKey, priority: Priority) -> [u8; 29]
 
 /// Parses the priority and sequence number from a message key.
 pub(crate) fn parse_message_position(key: &[u8]) -> Option<(Priority, u64)> {
-    let (priority_byte, seq) = key.get(19..28)?.split_first()?;
-    parse_position(*priority_byte, seq)
+    parse_position(key.get(19..28)?)
 }
 
 /// Returns the storage key of a message's entry in the index that finds a mailbox's messages by id.
@@ -223,8 +220,8 @@ pub(crate) fn id_index(
     (priority, seq): (Priority, u64),
 ) -> [u8; 36] {
     let id_hash = id_hash(fingerprint).to_be_bytes();
-    let priority_byte = 255 - priority.level();
-    concat_key(&[&kind_prefix(ID_INDEX, mailbox), &id_hash, &[priority_byte], &seq.to_be_bytes()])
+
+    concat_key(&[&kind_prefix(ID_INDEX, mailbox), &id_hash, &position_key(priority, seq)])
 }
 
 /// Returns the lower 64 bits of a message's fingerprint (a hash of its recipient and id). The index
@@ -242,8 +239,7 @@ pub(crate) fn id_index_range(mailbox: &MailboxKey, fingerprint: u128) -> ([u8; 3
 
 /// Parses a message's priority and sequence number from its key in the index of message ids.
 pub(crate) fn parse_id_index_position(key: &[u8]) -> Option<(Priority, u64)> {
-    let (priority_byte, seq) = key.get(27..36)?.split_first()?;
-    parse_position(*priority_byte, seq)
+    parse_position(key.get(27..36)?)
 }
 
 /// Returns the key of a mailbox's contact entry for the sender with the given fingerprint.
@@ -253,7 +249,7 @@ pub(crate) fn contact(mailbox: &MailboxKey, sender: u64) -> [u8; 27] {
 
 /// Returns the key of the receipt that is sent when a message leaves its mailbox.
 pub(crate) fn receipt(mailbox: &MailboxKey, (priority, seq): (Priority, u64)) -> [u8; 28] {
-    concat_key(&[&kind_prefix(RECEIPT, mailbox), &[255 - priority.level()], &seq.to_be_bytes()])
+    concat_key(&[&kind_prefix(RECEIPT, mailbox), &position_key(priority, seq)])
 }
 
 /// Returns the storage key of the row that lists the expired or canceled messages for one priority
@@ -269,14 +265,7 @@ pub(crate) fn expiry(
     priority: Priority,
     seq: u64,
 ) -> [u8; 36] {
-    concat_key(&[
-        &SHARD_WIDE.to_be_bytes(),
-        &[EXPIRY],
-        &expires_ms.to_be_bytes(),
-        &mailbox.0,
-        &[255 - priority.level()],
-        &seq.to_be_bytes(),
-    ])
+    concat_key(&[&expiry_from(expires_ms), &mailbox.0, &position_key(priority, seq)])
 }
 
 /// Returns the smallest key for the time `expires_ms` in the index that lists messages by expiry
@@ -295,8 +284,7 @@ pub(crate) fn expiry_end() -> [u8; 3] {
 pub(crate) fn parse_expiry(key: &[u8]) -> Option<(u64, MailboxKey, Priority, u64)> {
     let expires_ms = u64::from_be_bytes(key.get(3..11)?.try_into().ok()?);
     let mailbox = MailboxKey(key.get(11..27)?.try_into().ok()?);
-    let (priority_byte, seq) = key.get(27..36)?.split_first()?;
-    let (priority, seq) = parse_position(*priority_byte, seq)?;
+    let (priority, seq) = parse_position(key.get(27..36)?)?;
     Some((expires_ms, mailbox, priority, seq))
 }
 
@@ -344,9 +332,9 @@ pub(crate) fn usage(LedgerAccount { is_network, id }: LedgerAccount, is_heavy: b
 }
 
 /// Returns the key range of the usage rows of heavy accounts.
-pub(crate) fn heavy_usage_range() -> (Vec<u8>, [u8; 3]) {
-    let end = concat_key(&[&SHARD_WIDE.to_be_bytes(), &[HEAVY_USAGE + 1]]);
-    (usage(LedgerAccount::user(0), true).to_vec(), end)
+pub(crate) fn heavy_usage_range() -> (Vec<u8>, Vec<u8>) {
+    let end: [u8; 3] = concat_key(&[&SHARD_WIDE.to_be_bytes(), &[HEAVY_USAGE + 1]]);
+    (usage(LedgerAccount::user(0), true).to_vec(), end.to_vec())
 }
 
 /// Parses the account from the key of a usage row. Returns `None` for any other key.
@@ -488,7 +476,13 @@ pub(crate) fn row_name(key: &[u8]) -> Option<&'static str> {
     }
 }
 
-fn parse_position(priority_byte: u8, seq: &[u8]) -> Option<(Priority, u64)> {
+/// Encodes a message's position. The priority is inverted so that keys sort in delivery order.
+fn position_key(priority: Priority, seq: u64) -> [u8; 9] {
+    concat_key(&[&[255 - priority.level()], &seq.to_be_bytes()])
+}
+
+fn parse_position(key: &[u8]) -> Option<(Priority, u64)> {
+    let (priority_byte, seq) = key.split_first()?;
     let priority = Priority::try_from(255 - priority_byte).ok()?;
     Some((priority, u64::from_be_bytes(seq.try_into().ok()?)))
 }

@@ -12,7 +12,7 @@ use std::{path::PathBuf, sync::Arc};
 use bytes::Bytes;
 use heliograph_cluster_api::{RecoveryCodes, entities::Epoch};
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
-use serde::{Deserialize, Serialize, Serializer, ser::SerializeStruct as _};
+use serde::{Deserialize, Serialize, Serializer, de::DeserializeOwned, ser::SerializeStruct as _};
 
 use self::senders::{SenderCharge, SendersRow};
 use super::{Charge, Gap, MailboxCounts, MessageSummary, QueueCounts, RemovalReason};
@@ -71,45 +71,41 @@ impl DeviceRow {
 
 /// Reads the row of the device that owns the mailbox.
 pub(super) fn read_device(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     mailbox: &MailboxKey,
 ) -> Result<Option<DeviceRow>, storage::Error> {
-    source.get(&layout::device(mailbox))?.map(|value| decode(&value)).transpose()
+    read(source, &layout::device(mailbox))
 }
 
 /// Reads the charge for the device or entity row at `key`.
 pub(super) fn read_charge(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     key: &[u8],
 ) -> Result<Option<Charge>, storage::Error> {
-    source.get(&layout::charge(key))?.map(|value| decode(&value)).transpose()
+    read(source, &layout::charge(key))
 }
 
 /// Writes the row of the device that owns the mailbox.
-pub(super) fn write_device(
-    target: &mut (impl RowsWrite + ?Sized),
-    mailbox: &MailboxKey,
-    device: &DeviceRow,
-) {
+pub(super) fn write_device(target: &mut dyn RowsWrite, mailbox: &MailboxKey, device: &DeviceRow) {
     target.put(&layout::device(mailbox), encode(device, DEVICE_ROW_BYTES));
 }
 
 /// How firmly a device id is owned. This depends on whether the owner has signed a registration,
 /// and whether an API key of the device has been used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::FromRepr)]
 #[serde(into = "u8", try_from = "u8")]
 pub enum DeviceOwnership {
     /// The owner has signed a registration and has used an API key.
-    Established,
+    Established = 0,
     /// The device registered without a signature and has not used an API key yet.
-    Claimed,
+    Claimed = 1,
     /// The owner has signed a registration but has not used an API key yet.
-    Proven,
+    Proven = 2,
     /// The device has used an API key, but has never signed a registration. The first client that
     /// used one of the device's API keys counts as the owner of the device id.
-    UsedUnproven,
+    UsedUnproven = 3,
     /// An operator banned the device id, so it cannot be registered.
-    Banned,
+    Banned = 4,
 }
 
 impl DeviceOwnership {
@@ -128,20 +124,15 @@ impl From<DeviceOwnership> for u8 {
 impl TryFrom<u8> for DeviceOwnership {
     type Error = &'static str;
     fn try_from(ownership: u8) -> Result<Self, Self::Error> {
-        match ownership {
-            0 => Ok(Self::Established),
-            1 => Ok(Self::Claimed),
-            2 => Ok(Self::Proven),
-            3 => Ok(Self::UsedUnproven),
-            4 => Ok(Self::Banned),
-            _ => Err("the code for a device's ownership state must be between 0 and 4"),
-        }
+        Self::from_repr(ownership.into())
+            .ok_or("the code for a device's ownership state must be between 0 and 4")
     }
 }
 
 /// A stored API key. The row's storage key consists of the slot (key space partition) of the device
 /// and the id of the API key.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("ApiKeyRow {{ mailbox: {mailbox:?}, .. }}")]
 pub struct ApiKeyRow {
     /// The device's mailbox.
     pub mailbox: MailboxKey,
@@ -154,12 +145,6 @@ pub struct ApiKeyRow {
     /// is revoked when this key is first used.
     #[serde(default)]
     pub replaces: Option<u64>,
-}
-
-impl std::fmt::Debug for ApiKeyRow {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ApiKeyRow").field("mailbox", &self.mailbox).finish_non_exhaustive()
-    }
 }
 
 /// The stored counters and settings of a mailbox.
@@ -445,13 +430,12 @@ struct SeqFloorRow {
 }
 
 /// Reads the shard's epoch.
-pub(super) fn read_epoch(rows: &(impl RowsRead + ?Sized)) -> Result<Epoch, storage::Error> {
-    let row = rows.get(&layout::seq_floor())?;
-    Ok(row.map_or(Ok(SeqFloorRow::default()), |value| decode(&value))?.floor)
+pub(super) fn read_epoch(rows: &dyn RowsRead) -> Result<Epoch, storage::Error> {
+    Ok(read::<SeqFloorRow>(rows, &layout::seq_floor())?.unwrap_or_default().floor)
 }
 
 /// Stores the shard's epoch.
-pub(super) fn write_epoch(rows: &mut (impl RowsWrite + ?Sized), floor: Epoch) {
+pub(super) fn write_epoch(rows: &mut dyn RowsWrite, floor: Epoch) {
     rows.put(&layout::seq_floor(), encode(&SeqFloorRow { floor }, 16));
 }
 
@@ -461,6 +445,14 @@ pub(super) fn encode<T: Serialize>(row: &T, bytes_hint: usize) -> Bytes {
     value.push(VERSION);
     rmp_serde::encode::write(&mut value, row).expect("serializing a row into a Vec cannot fail");
     Bytes::from(value)
+}
+
+/// Reads and decodes the row at `key`.
+pub(super) fn read<T: DeserializeOwned>(
+    source: &dyn RowsRead,
+    key: &[u8],
+) -> Result<Option<T>, storage::Error> {
+    source.get(key)?.map(|value| decode(&value)).transpose()
 }
 
 /// Decodes a row's value after checking its version byte.

@@ -33,7 +33,7 @@ impl Pager {
 
     pub(crate) fn next_page(
         &mut self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
         limit: usize,
         max_bytes: usize,
     ) -> Result<Page, storage::Error> {
@@ -49,6 +49,22 @@ impl Pager {
             self.average_row_bytes = Some(bytes / rows.len());
         }
         Ok(Page { rows, is_last })
+    }
+}
+
+/// Calls `visit` with the key and value of each row with `from <= key < end`. Reads `page_rows` rows
+/// at a time.
+pub(crate) fn for_each_row(
+    source: &dyn RowsRead,
+    (mut from, end): (Vec<u8>, Vec<u8>),
+    page_rows: usize,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<(), storage::Error>,
+) -> Result<(), storage::Error> {
+    loop {
+        let page = source.scan(&from, &end, page_rows)?;
+        page.iter().try_for_each(|(key, value)| visit(key, value))?;
+        let Some((last, _)) = page.get(page_rows - 1) else { return Ok(()) };
+        from = successor_key(last);
     }
 }
 
@@ -79,7 +95,7 @@ impl MailboxCursor {
     /// Returns the next mailbox that has any row, and the wanted row if that row exists.
     pub(crate) fn next_mailbox(
         &mut self,
-        source: &(impl RowsRead + ?Sized),
+        source: &dyn RowsRead,
     ) -> Result<Option<(MailboxKey, Option<Bytes>)>, storage::Error> {
         let Some(from) = self.next.take() else { return Ok(None) };
         let (start, end) = (layout::mailbox_prefix(&from), layout::mailboxes_end(from.slot()));

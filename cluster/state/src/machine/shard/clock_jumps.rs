@@ -48,9 +48,8 @@ struct CatchUpScan {
 }
 
 impl ClockJumpState {
-    pub(super) fn load(source: &(impl RowsRead + ?Sized)) -> Result<Self, storage::Error> {
-        let Some(value) = source.get(&layout::calendar())? else { return Ok(Self::default()) };
-        let (calendar, catch_up) = rows::decode(&value)?;
+    pub(super) fn load(source: &dyn RowsRead) -> Result<Self, storage::Error> {
+        let (calendar, catch_up) = rows::read(source, &layout::calendar())?.unwrap_or_default();
         Ok(Self { calendar: Arc::new(calendar), catch_up })
     }
 
@@ -58,7 +57,7 @@ impl ClockJumpState {
         self.catch_up.is_some()
     }
 
-    fn write(&self, target: &mut (impl RowsWrite + ?Sized)) {
+    fn write(&self, target: &mut dyn RowsWrite) {
         target.put(&layout::calendar(), rows::encode(&(&*self.calendar, &self.catch_up), 128));
     }
 }
@@ -71,7 +70,7 @@ impl ShardStateMachine {
 
     pub(super) fn adjust_clock(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         ClockCommand { wall_ms, action, downtime }: ClockCommand,
     ) -> CommandOutcome {
         // Advance the shard's clock by 1 ms. Timestamps then show whether data was written before
@@ -116,7 +115,7 @@ impl ShardStateMachine {
     /// newer than the jump, so the jump does not fire them.
     pub(super) fn stamp_timers(
         &self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         command: &EntityCommand,
         outcome: &EntityOutcome,
     ) -> Result<(), storage::Error> {
@@ -131,9 +130,9 @@ impl ShardStateMachine {
 
     /// Continues to expire the messages and fire the timers that became due when a forward jump of
     /// the wall clock was confirmed. Checks up to `limit` messages per call.
-    pub(super) fn catch_up<R: RowsWrite + ?Sized>(
+    pub(super) fn catch_up(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         limit: u32,
     ) -> Result<(), storage::Error> {
         let Some(CatchUpScan { skipped, mut next_message, mut next_timer }) =
@@ -164,9 +163,9 @@ impl ShardStateMachine {
     ///
     /// Checks up to `limit` entries in the index of expiry times. Returns the key at which the next
     /// call must continue, or `None` if the scan is complete.
-    fn expire_skipped<R: RowsWrite + ?Sized>(
+    fn expire_skipped(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         skipped: SkippedTime,
         from: &[u8],
         limit: usize,

@@ -41,9 +41,9 @@ pub(super) struct ReservedMessage<'a> {
 impl ShardStateMachine {
     /// Stores a message in its mailbox. Rejects the message if the preceding message from the same
     /// connection has not been stored.
-    pub(super) fn enqueue_in_order<R: RowsWrite + ?Sized>(
+    pub(super) fn enqueue_in_order(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         enqueue: &Enqueue,
         quota: &MailboxQuota,
     ) -> Result<CommandOutcome, storage::Error> {
@@ -59,7 +59,7 @@ impl ShardStateMachine {
     /// Returns the outcome instead if the message is rejected or is a duplicate.
     pub(super) fn reserve<'a>(
         &self,
-        rows: &(impl RowsRead + ?Sized),
+        rows: &dyn RowsRead,
         mailbox: &mut MailboxRow,
         enqueue: &'a Enqueue,
         quota: &MailboxQuota,
@@ -107,9 +107,9 @@ impl ShardStateMachine {
     }
 
     /// Stores a message, unless it is a duplicate or the mailbox rejects it.
-    pub(super) fn enqueue<R: RowsWrite + ?Sized>(
+    pub(super) fn enqueue(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         enqueue: &Enqueue,
         quota: &MailboxQuota,
     ) -> Result<CommandOutcome, storage::Error> {
@@ -154,9 +154,9 @@ impl ShardStateMachine {
     }
 
     /// Adds an accepted message to its mailbox, and updates the statistics.
-    fn insert_pending<R: RowsWrite + ?Sized>(
+    fn insert_pending(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         mailbox: &MailboxKey,
         message: UnflushedMessage,
     ) -> Result<(), storage::Error> {
@@ -204,7 +204,7 @@ impl ShardStateMachine {
         &mut self,
         enqueue: &Enqueue,
         (priority, seq): (Priority, u64),
-        rows: &mut (impl RowsWrite + ?Sized),
+        rows: &mut dyn RowsWrite,
     ) -> u64 {
         let entry = NewDedupEntry {
             fingerprint: enqueue.fingerprint,
@@ -230,7 +230,7 @@ impl ShardStateMachine {
 /// If the message's content is in a blob, records that the message references that blob. If the
 /// sender requested a delivery receipt, stores that request.
 fn store_blob_and_receipt(
-    target: &mut (impl RowsWrite + ?Sized),
+    target: &mut dyn RowsWrite,
     mailbox: &mut MailboxRow,
     enqueue: &Enqueue,
     (priority, seq): (Priority, u64),

@@ -108,39 +108,26 @@ impl ShardStateMachine {
     ///
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt.
-    pub fn load(
-        rows: &(impl RowsRead + ?Sized),
-        config: ShardConfig,
-    ) -> Result<Self, storage::Error> {
-        let clock: ClockRow = match rows.get(&layout::clock())? {
-            Some(value) => rows::decode(&value)?,
-            None => ClockRow::default(),
-        };
-        let dedup = DedupTable::load(rows, &config, clock.next_dedup_bucket)?;
-        let mailboxes = MailboxCache::default();
-        let seq_floor = rows::read_epoch(rows)?;
-        let blobs = BlobTracker::default();
-        let (quotas, time_ms) = (ShardQuotas::read(rows, &config)?, clock.time_ms);
-        let (quota_overrides, ledger) = (QuotaOverrides::read(rows)?, Ledger::load(rows)?);
+    pub fn load(rows: &dyn RowsRead, config: ShardConfig) -> Result<Self, storage::Error> {
+        let clock: ClockRow = rows::read(rows, &layout::clock())?.unwrap_or_default();
         let ownership = Ownership::read(rows)?;
-        let backlog = BacklogTracker::new(ownership.slots());
         Ok(Self {
             config,
             shard: None,
+            backlog: BacklogTracker::new(ownership.slots()),
             ownership,
-            quotas,
-            quota_overrides,
-            ledger,
-            time_ms,
+            quotas: ShardQuotas::read(rows, &config)?,
+            quota_overrides: QuotaOverrides::read(rows)?,
+            ledger: Ledger::load(rows)?,
+            time_ms: clock.time_ms,
             expiry_floor_ms: 0,
             due_floor_ms: 0,
             clock_jumps: ClockJumpState::load(rows)?,
-            seq_floor,
-            dedup,
-            mailboxes,
-            backlog,
+            seq_floor: rows::read_epoch(rows)?,
+            dedup: DedupTable::load(rows, &config, clock.next_dedup_bucket)?,
+            mailboxes: MailboxCache::default(),
             counts: MessageCounts::default(),
-            blobs,
+            blobs: BlobTracker::default(),
             eviction_queue: Vec::new(),
         })
     }
@@ -173,10 +160,7 @@ impl ShardStateMachine {
     ///
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt.
-    pub fn advance_seq_floor(
-        rows: &mut (impl RowsWrite + ?Sized),
-        wall_ms: u64,
-    ) -> Result<(), storage::Error> {
+    pub fn advance_seq_floor(rows: &mut dyn RowsWrite, wall_ms: u64) -> Result<(), storage::Error> {
         let command = EntityCommand::StartEpoch { wall_ms };
         entities::apply(rows, &mut BlobTracker::default(), 0, &command).map(drop)
     }
@@ -188,7 +172,7 @@ impl ShardStateMachine {
     /// after an error.
     pub fn apply(
         &mut self,
-        rows: &mut (impl RowsWrite + ?Sized),
+        rows: &mut dyn RowsWrite,
         batch: &CommandBatch,
     ) -> Result<ApplyResult, storage::Error> {
         let effects = Vec::with_capacity(batch.commands.len());
@@ -204,7 +188,7 @@ impl ShardStateMachine {
     /// after an error.
     pub fn apply_without_effects(
         &mut self,
-        rows: &mut (impl RowsWrite + ?Sized),
+        rows: &mut dyn RowsWrite,
         batch: &CommandBatch,
     ) -> Result<(), storage::Error> {
         self.apply_batch(rows, batch, None).map(drop)
@@ -212,7 +196,7 @@ impl ShardStateMachine {
 
     fn apply_batch(
         &mut self,
-        rows: &mut (impl RowsWrite + ?Sized),
+        rows: &mut dyn RowsWrite,
         batch: &CommandBatch,
         effects: Option<Vec<Effect>>,
     ) -> Result<(Vec<CommandOutcome>, Option<Vec<Effect>>), storage::Error> {
@@ -250,7 +234,7 @@ impl ShardStateMachine {
     ///
     /// # Errors
     /// Currently never fails. The `Result` allows future versions to read rows while flushing.
-    pub fn flush(&mut self, rows: &mut (impl RowsWrite + ?Sized)) -> Result<(), storage::Error> {
+    pub fn flush(&mut self, rows: &mut dyn RowsWrite) -> Result<(), storage::Error> {
         self.dedup.flush(rows);
         self.mailboxes.flush(rows);
         self.ledger.flush(rows);
@@ -279,12 +263,7 @@ impl ShardStateMachine {
     /// still pending or is no longer in the deduplication table.
     pub fn removal_reason(&self, fingerprint: u128, sender: u64) -> Option<RemovalReason> {
         let duplicates = self.dedup.lookup(fingerprint, self.time_ms);
-        duplicates
-            .iter()
-            .find(|duplicate| duplicate.entry.sender == sender)?
-            .entry
-            .status
-            .removal_reason()
+        duplicates.iter().find(|duplicate| duplicate.entry.sender == sender)?.entry.status
     }
 
     /// Returns the accounts whose usage is high enough to report to other shards.
@@ -298,7 +277,7 @@ impl ShardStateMachine {
     /// Returns a storage error if a row is unreadable or corrupt.
     pub fn usage(
         &self,
-        rows: &(impl RowsRead + ?Sized),
+        rows: &dyn RowsRead,
         accounts: &[LedgerAccount],
     ) -> Result<Vec<UsageTotals>, storage::Error> {
         accounts.iter().map(|account| self.ledger.get(rows, *account)).collect()
@@ -322,19 +301,16 @@ impl ShardStateMachine {
     /// Returns a storage error if a row is unreadable or corrupt.
     pub fn next_expiry(
         &self,
-        rows: &(impl RowsRead + ?Sized),
+        rows: &dyn RowsRead,
         until_ms: u64,
     ) -> Result<Option<u64>, storage::Error> {
         if self.clock_jumps.is_catching_up() {
             return Ok(Some(self.time_ms));
         }
         let found = self.expired_entries(rows, until_ms, 1)?;
-        let parse_entry =
-            |key: &[u8]| layout::parse_expiry(key).ok_or(rows::corruption("expiry key"));
-        let flushed_expiry = found
-            .first()
-            .map(|(key, _)| parse_entry(key).map(|(expires_ms, ..)| expires_ms))
-            .transpose()?;
+        let first = found.first().map(|(key, _)| layout::parse_expiry(key));
+        let first = first.map(|entry| entry.ok_or(rows::corruption("expiry key"))).transpose()?;
+        let flushed_expiry = first.map(|(expires_ms, ..)| expires_ms);
         let unflushed = self.mailboxes.next_expiry().filter(|expires_ms| *expires_ms <= until_ms);
         let next_timer = entities::next_due(rows, self.due_floor_ms, until_ms)?;
         Ok(flushed_expiry.into_iter().chain(unflushed).chain(next_timer).min())
@@ -343,7 +319,7 @@ impl ShardStateMachine {
     /// Returns up to `limit` entries of the expiry index that are due by `until_ms`.
     fn expired_entries(
         &self,
-        rows: &(impl RowsRead + ?Sized),
+        rows: &dyn RowsRead,
         until_ms: u64,
         limit: usize,
     ) -> Result<Vec<(Bytes, Bytes)>, storage::Error> {
@@ -353,9 +329,9 @@ impl ShardStateMachine {
 
     /// Fires due timers and deletes expired idempotency keys, up to `limit` in total. Returns
     /// `true` if more are due.
-    fn process_due<R: RowsWrite + ?Sized>(
+    fn process_due(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         limit: usize,
     ) -> Result<bool, storage::Error> {
         let period = (self.due_floor_ms, self.time_ms);
@@ -367,9 +343,9 @@ impl ShardStateMachine {
         Ok(result.next_due_ms.is_some())
     }
 
-    fn apply_command<R: RowsWrite + ?Sized>(
+    fn apply_command(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         command: &Command,
     ) -> Result<CommandOutcome, storage::Error> {
         match command {
@@ -394,9 +370,9 @@ impl ShardStateMachine {
                 let quota = self.quota_by_registration(ctx.rows, &enqueue.mailbox)?;
                 self.enqueue_in_order(ctx, enqueue, &quota)
             }
-            Command::Acknowledge { mailbox, items } => self.acknowledge(ctx, mailbox, items),
+            Command::Acknowledge { mailbox, items } => self.acknowledge(ctx, mailbox, items, None),
             Command::Retain { mailbox, items, retention_ms } => {
-                self.retain(ctx, mailbox, items, *retention_ms)
+                self.acknowledge(ctx, mailbox, items, Some(*retention_ms))
             }
             Command::Expire { limit } => {
                 self.catch_up(ctx, (*limit).min(MAX_EXPIRE_BATCH))?;
@@ -440,7 +416,7 @@ impl ShardStateMachine {
     /// Returns the quota of a mailbox whose device may not be registered.
     fn quota_by_registration(
         &self,
-        rows: &(impl RowsRead + ?Sized),
+        rows: &dyn RowsRead,
         mailbox: &MailboxKey,
     ) -> Result<MailboxQuota, storage::Error> {
         Ok(match rows::read_device(rows, mailbox)? {
@@ -451,19 +427,12 @@ impl ShardStateMachine {
 
     pub(super) fn mailbox_quota(&self, mailbox: &MailboxKey) -> MailboxQuota {
         let quota = MailboxQuota::for_registered(&self.quotas, &self.config);
-        // Most shards have no per-mailbox quota overrides, so avoid the lookup when the map is
-        // empty.
-        let quota_override = if self.quota_overrides.0.is_empty() {
-            None
-        } else {
-            self.quota_overrides.0.get(mailbox)
-        };
-        quota.with_override(quota_override.copied())
+        quota.with_override(self.quota_overrides.0.get(mailbox).copied())
     }
 
-    fn apply_entity_command<R: RowsWrite + ?Sized>(
+    fn apply_entity_command(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         command: &EntityCommand,
     ) -> Result<CommandOutcome, storage::Error> {
         let applied = entities::apply(ctx.rows, &mut self.blobs, self.time_ms, command)?;

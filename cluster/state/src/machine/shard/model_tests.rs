@@ -221,8 +221,6 @@ fn check_mailbox(shard: &TestShard, model: &Model, to: u8) {
         assert_eq!(queue.next_seq, last_seq + 1);
         let read = queries::read_queue(rows, &mailbox, priority, 1, 999, usize::MAX).unwrap();
         assert_eq!((read.items.len(), read.end), (queue.count as usize, last_seq + 1));
-        let first = read.items.first().map(|item| item.seq);
-        assert_eq!(queries::first_pending_seq(rows, &mailbox, priority).unwrap(), first);
         check_gaps(&read.gaps, model, (to, priority));
     }
 }

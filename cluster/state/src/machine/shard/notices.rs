@@ -5,7 +5,7 @@
 //! newer one. The entity that sends notices therefore keeps no state about them, and no recovery of
 //! either shard can silence a recipient.
 
-use heliograph_storage::{self as storage, RowsWrite};
+use heliograph_storage::{self as storage};
 
 use super::ShardStateMachine;
 use crate::machine::{
@@ -20,9 +20,9 @@ const SUBSCRIBED_QUOTA_FACTOR: u32 = 2;
 
 impl ShardStateMachine {
     /// Stores receipts and notices. Nothing retries them, so a rejected message is dropped.
-    pub(super) fn enqueue_internal<R: RowsWrite + ?Sized>(
+    pub(super) fn enqueue_internal(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         messages: &[Enqueue],
     ) -> Result<(), storage::Error> {
         for enqueue in messages {
@@ -45,9 +45,9 @@ impl ShardStateMachine {
     ///
     /// The new notice has a new position. The recipient may be about to acknowledge the earlier
     /// one, without having seen the change that the new one announces.
-    fn enqueue_notice<R: RowsWrite + ?Sized>(
+    fn enqueue_notice(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         enqueue: &Enqueue,
         target: &NoticeTarget,
         mut quota: MailboxQuota,

@@ -9,55 +9,28 @@
 //! can still read and acknowledge it. The message keeps its blob, its request for a delivery
 //! receipt, and its entries in the indexes of message ids and expiry times.
 
-use heliograph_storage::{self as storage, RowsRead, RowsWrite};
+use heliograph_storage::{self as storage, RowsRead};
 
 use super::ShardStateMachine;
 use crate::{
     machine::{
-        CommandOutcome, Effect, RemovalReason,
+        Effect, RemovalReason,
         apply_context::ApplyContext,
-        mailbox::cache::RemovedMessage,
+        mailbox::cache::{RemovedMessage, take_message},
         rows::{self, KEY_ONLY, MessageRow, layout},
     },
     model::{MailboxKey, Priority},
 };
 
 impl ShardStateMachine {
-    /// Applies `Command::Retain`, which stops pushing the given messages but keeps them readable
-    /// over REST. Messages that are not pending are ignored.
-    pub(super) fn retain<R: RowsWrite + ?Sized>(
-        &mut self,
-        ctx: &mut ApplyContext<'_, R>,
-        mailbox: &MailboxKey,
-        items: &[(Priority, u64)],
-        retention_ms: u64,
-    ) -> Result<CommandOutcome, storage::Error> {
-        let until_ms = self.time_ms.saturating_add(retention_ms);
-        let mut retained = Vec::with_capacity(items.len());
-        for &position in items {
-            if self.retain_one(ctx, mailbox, position, until_ms)? {
-                retained.push(position);
-            }
-            ctx.mailboxes.prune_gaps(ctx.rows, mailbox, position)?;
-        }
-        let count = u32::try_from(retained.len()).unwrap_or(u32::MAX);
-        if count > 0 {
-            // The messages are still stored, but report them to the delivery tasks as acknowledged.
-            // This prevents them from being pushed to any connection again.
-            let reason = RemovalReason::Acknowledged;
-            ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: retained, reason });
-        }
-        Ok(CommandOutcome::Acknowledged { count })
-    }
-
     /// Marks one message as retained, so that it is no longer pushed but stays readable over REST.
     /// This moves its row to a separate key range. Returns `false` if the message is not pending.
-    fn retain_one<R: RowsWrite + ?Sized>(
+    pub(super) fn retain(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         mailbox: &MailboxKey,
         position: (Priority, u64),
-        until_ms: u64,
+        retention_ms: u64,
     ) -> Result<bool, storage::Error> {
         let (priority, seq) = position;
         let value = match ctx.mailboxes.get_mut(ctx.rows, mailbox)?.unflushed.get(position) {
@@ -68,7 +41,7 @@ impl ShardStateMachine {
         self.remove_pending(ctx, mailbox, position, RemovalReason::Acknowledged)?;
 
         let mut row: MessageRow<'_> = rows::decode(&value)?;
-        row.expires_ms = row.expires_ms.min(until_ms);
+        row.expires_ms = row.expires_ms.min(self.time_ms.saturating_add(retention_ms));
         let retained = rows::encode(&row, value.len());
         let bytes = row.bytes(&retained) as u64;
         ctx.rows.put(&layout::retained(mailbox, position), retained);
@@ -83,9 +56,9 @@ impl ShardStateMachine {
 
     /// Deletes the rows of a retained message, which only a WebSocket Pong has confirmed. Returns
     /// `None` if there is no such message.
-    pub(super) fn take_retained<R: RowsWrite + ?Sized>(
+    pub(super) fn take_retained(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         mailbox: &MailboxKey,
         position: (Priority, u64),
     ) -> Result<Option<RemovedMessage>, storage::Error> {
@@ -93,24 +66,13 @@ impl ShardStateMachine {
         if usage.count == 0 {
             return Ok(None);
         }
-        let Some(value) = ctx.rows.take(&layout::retained(mailbox, position))? else {
+        let key = layout::retained(mailbox, position);
+        let Some((removed, _)) = take_message(ctx.rows, &key, mailbox, position)? else {
             return Ok(None);
         };
-        let row: MessageRow<'_> = rows::decode(&value)?;
-        ctx.rows.delete(&layout::expiry(row.expires_ms, mailbox, position.0, position.1));
-        ctx.rows.delete(&layout::id_index(mailbox, row.fingerprint, position));
         usage.count -= 1;
-        let bytes = row.bytes(&value) as u64;
-        usage.bytes -= bytes;
-        let blob = row.blob.map(Box::new);
-        Ok(Some(RemovedMessage {
-            bytes,
-            fingerprint: row.fingerprint,
-            dedup_location: None,
-            blob,
-            pending: None,
-            charge: row.charge,
-        }))
+        usage.bytes -= removed.bytes;
+        Ok(Some(removed))
     }
 
     /// Brings each mailbox in `eviction_queue` back within its quota. To do so, deletes messages
@@ -118,9 +80,9 @@ impl ShardStateMachine {
     ///
     /// Deleting a message can send a delivery receipt, and the receipt can put another mailbox over
     /// its quota. That mailbox is then added to `eviction_queue` too, so no recursion is needed.
-    pub(super) fn evict_retained<R: RowsWrite + ?Sized>(
+    pub(super) fn evict_retained(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
     ) -> Result<(), storage::Error> {
         let reason = RemovalReason::Acknowledged;
         while let Some((mailbox, quota)) = self.eviction_queue.pop() {
@@ -148,7 +110,7 @@ impl ShardStateMachine {
 /// Chooses which retained message (confirmed only by a WebSocket Pong) to delete from a full
 /// mailbox. It chooses the lowest priority first, and then the oldest message.
 fn next_to_evict(
-    source: &(impl RowsRead + ?Sized),
+    source: &dyn RowsRead,
     mailbox: &MailboxKey,
 ) -> Result<(Priority, u64), storage::Error> {
     for priority in Priority::ALL.into_iter().rev() {
@@ -173,8 +135,8 @@ mod tests {
 
     use super::*;
     use crate::machine::{
-        Command, Enqueue, LedgerAccount, MessageOrigin, ReceiptCommand, SenderShares, ShardConfig,
-        queries, sender_hash,
+        Command, CommandOutcome, Enqueue, LedgerAccount, MessageOrigin, ReceiptCommand,
+        SenderShares, ShardConfig, queries, sender_hash,
         test_support::{TestShard, mailbox, message, payer, with_blob},
     };
 

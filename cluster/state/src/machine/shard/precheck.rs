@@ -17,8 +17,9 @@ use crate::{
         apply_context::ApplyContext,
         entities,
         mailbox::cache::{self, MailboxCache},
+        queries,
         quota::mailbox_quota::MailboxQuota,
-        rows::{MailboxRow, layout},
+        rows::MailboxRow,
     },
     model::{MailboxKey, MailboxMap, Priority, Slot},
 };
@@ -45,7 +46,7 @@ impl ShardStateMachine {
     /// Returns a storage error if a row is unreadable or corrupt.
     pub fn precheck<'a>(
         &self,
-        rows: &(impl RowsRead + ?Sized),
+        rows: &dyn RowsRead,
         time_ms: u64,
         commands: impl Iterator<Item = &'a Command>,
     ) -> Result<Vec<PrecheckVerdict>, storage::Error> {
@@ -150,10 +151,8 @@ impl Precheck<'_> {
         mailbox: &MailboxKey,
         items: &[(Priority, u64)],
     ) -> Result<bool, storage::Error> {
-        for &(priority, seq) in items {
-            if self.rows.get(&layout::message(mailbox, priority, seq))?.is_some()
-                || self.rows.get(&layout::retained(mailbox, (priority, seq)))?.is_some()
-            {
+        for &position in items {
+            if queries::message_value(self.rows, mailbox, position)?.is_some() {
                 return Ok(true);
             }
         }

@@ -72,7 +72,7 @@ impl ShardStateMachine {
     /// Returns a storage error if the index is unreadable.
     pub fn rows_to_expire(
         &self,
-        rows: &(impl RowsRead + ?Sized),
+        rows: &dyn RowsRead,
         time_ms: u64,
         limit: u32,
         visit: &mut dyn FnMut(&[u8]),

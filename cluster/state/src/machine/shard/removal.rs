@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_storage::{self as storage, BlobId, RowsRead as _, RowsWrite};
+use heliograph_storage::{self as storage, BlobId};
 
 use super::ShardStateMachine;
 use crate::{
@@ -11,36 +11,45 @@ use crate::{
         apply_context::ApplyContext,
         entities::{self, RoutedMessage},
         mailbox::{cache::RemovedMessage, contacts},
+        queries,
         rows::{self, MessageRow, layout},
     },
     model::{DeviceId, MailboxKey, MessageId, Priority},
 };
 
 impl ShardStateMachine {
-    pub(super) fn acknowledge<R: RowsWrite + ?Sized>(
+    /// Applies `Command::Acknowledge`, or `Command::Retain` if `retention_ms` is given.
+    pub(super) fn acknowledge(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         mailbox: &MailboxKey,
         items: &[(Priority, u64)],
+        retention_ms: Option<u64>,
     ) -> Result<CommandOutcome, storage::Error> {
+        let reason = RemovalReason::Acknowledged;
         let mut removed = Vec::with_capacity(items.len());
         for &position in items {
-            if self.remove(ctx, mailbox, position, RemovalReason::Acknowledged)?.is_some() {
+            let is_removed = match retention_ms {
+                Some(retention_ms) => self.retain(ctx, mailbox, position, retention_ms)?,
+                None => self.remove(ctx, mailbox, position, reason)?.is_some(),
+            };
+            if is_removed {
                 removed.push(position);
             }
             ctx.mailboxes.prune_gaps(ctx.rows, mailbox, position)?;
         }
         let count = u32::try_from(removed.len()).unwrap_or(u32::MAX);
         if count > 0 {
-            let reason = RemovalReason::Acknowledged;
+            // Retained messages are still stored, but report them to the delivery tasks as
+            // acknowledged. This prevents them from being pushed to any connection again.
             ctx.emit(|| Effect::Removed { mailbox: *mailbox, items: removed, reason });
         }
         Ok(CommandOutcome::Acknowledged { count })
     }
 
-    pub(super) fn expire<R: RowsWrite + ?Sized>(
+    pub(super) fn expire(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         limit: u32,
     ) -> Result<CommandOutcome, storage::Error> {
         ctx.mailboxes.flush_messages(ctx.rows);
@@ -82,19 +91,17 @@ impl ShardStateMachine {
         Ok(CommandOutcome::Expired { count, has_more })
     }
 
-    pub(super) fn cancel<R: RowsWrite + ?Sized>(
+    pub(super) fn cancel(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         mailbox: &MailboxKey,
         position: (Priority, u64),
         (sender, message_id): (&DeviceId, &MessageId),
     ) -> Result<CommandOutcome, storage::Error> {
         let merged = MergedRows::new(&*ctx.rows, &ctx.mailboxes);
-        let value = match merged.get(&layout::message(mailbox, position.0, position.1))? {
-            None => merged.get(&layout::retained(mailbox, position))?,
-            pending => pending,
-        };
-        let names = value.map(|value| rows::decode::<MessageRow<'_>>(&value)?.sender_and_id());
+        let stored = queries::message_value(&merged, mailbox, position)?;
+        let names =
+            stored.map(|(value, _)| rows::decode::<MessageRow<'_>>(&value)?.sender_and_id());
         if names.transpose()?.is_none_or(|names| names.0 != *sender || names.1 != *message_id) {
             return Ok(CommandOutcome::Cancelled(false));
         }
@@ -106,9 +113,9 @@ impl ShardStateMachine {
     }
 
     /// Sends a receipt for a removed message, if its sender requested one.
-    fn send_receipt<R: RowsWrite + ?Sized>(
+    fn send_receipt(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         mailbox: &MailboxKey,
         position: (Priority, u64),
         reason: RemovalReason,
@@ -146,9 +153,9 @@ impl ShardStateMachine {
 
     /// Removes a pending message from the cache or the rows, and updates the statistics. Returns
     /// `None` if the message is not pending.
-    pub(super) fn remove_pending<R: RowsWrite + ?Sized>(
+    pub(super) fn remove_pending(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         mailbox: &MailboxKey,
         position: (Priority, u64),
         reason: RemovalReason,
@@ -174,9 +181,9 @@ impl ShardStateMachine {
     /// The recorded reason differs from `reason` in one case. If a message expires after a
     /// WebSocket Pong has confirmed it, the message is recorded as acknowledged, because the Pong
     /// then counts as the final confirmation.
-    pub(super) fn remove<R: RowsWrite + ?Sized>(
+    pub(super) fn remove(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         mailbox: &MailboxKey,
         position: (Priority, u64),
         reason: RemovalReason,
@@ -197,11 +204,7 @@ impl ShardStateMachine {
             self.blobs.release(ctx.rows, self.time_ms, released, &owner)?;
         }
         self.ledger.refund(ctx.rows, removed.charge)?;
-        self.dedup.set_status(
-            (removed.fingerprint, removed.dedup_location),
-            position,
-            reason.into(),
-        );
+        self.dedup.set_status((removed.fingerprint, removed.dedup_location), position, reason);
         self.send_receipt(ctx, mailbox, position, reason)?;
         Ok(Some(reason))
     }

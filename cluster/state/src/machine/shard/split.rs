@@ -76,7 +76,7 @@ impl Stage {
         let slots = |from: u16, to: u16| (from.to_be_bytes().to_vec(), to.to_be_bytes().to_vec());
         match self {
             Self::Entities(rows) => rows.range(),
-            Self::Indexes => entities::split::index_range(row.index_slot),
+            Self::Indexes => entities::index_range(row.index_slot),
             Self::LowerSlots => slots(0, row.slots.start),
             Self::HigherSlots => slots(row.slots.end, SLOT_COUNT),
             Self::ExpiryIndex => (layout::expiry_from(0).to_vec(), layout::expiry_end().to_vec()),
@@ -116,9 +116,9 @@ impl ShardStateMachine {
         command.slot().is_none_or(|slot| self.ownership.owns(slot))
     }
 
-    pub(super) fn split<R: RowsWrite + ?Sized>(
+    pub(super) fn split(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         split: &Split,
     ) -> Result<CommandOutcome, storage::Error> {
         let (original_shard, index_slot) = match &self.ownership.0 {
@@ -145,9 +145,9 @@ impl ShardStateMachine {
         Ok(CommandOutcome::Split)
     }
 
-    pub(super) fn clean_up_split<R: RowsWrite + ?Sized>(
+    pub(super) fn clean_up_split(
         &mut self,
-        ctx: &mut ApplyContext<'_, R>,
+        ctx: &mut ApplyContext<'_>,
         limit: u32,
     ) -> Result<CommandOutcome, storage::Error> {
         let Some(mut row) = self.ownership.0.clone() else { return Ok(CommandOutcome::CleanedUp) };
@@ -187,7 +187,7 @@ impl ShardStateMachine {
 
     fn clean_up_page(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         stage: Stage,
         page: &[(Bytes, Bytes)],
     ) -> Result<(), storage::Error> {
@@ -203,7 +203,7 @@ impl ShardStateMachine {
     /// Deletes a row of another shard, and subtracts it from the storage ledger.
     fn clean_up_row(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         (key, value): &(Bytes, Bytes),
     ) -> Result<(), storage::Error> {
         let keeps_index_row = entities::split::keeps_index_row(&self.ownership, key, value);
@@ -227,7 +227,7 @@ impl ShardStateMachine {
     /// Removes the references that rows of another shard hold to a blob.
     fn clean_up_blob(
         &mut self,
-        target: &mut (impl RowsWrite + ?Sized),
+        target: &mut dyn RowsWrite,
         (key, value): &(Bytes, Bytes),
     ) -> Result<(), storage::Error> {
         let (id, row) = decode_entry(key, value).ok_or(rows::corruption("blob row"))?;

@@ -24,10 +24,7 @@ impl ShardStateMachine {
     /// # Errors
     /// Returns a storage error if a row is unreadable or corrupt. The next call starts the slot
     /// again.
-    pub fn scan_backlog(
-        &mut self,
-        rows: &(impl RowsRead + ?Sized),
-    ) -> Result<Option<usize>, storage::Error> {
+    pub fn scan_backlog(&mut self, rows: &dyn RowsRead) -> Result<Option<usize>, storage::Error> {
         self.backlog.scan_page(rows, &self.mailboxes, self.time_ms)
     }
 }
