@@ -55,7 +55,7 @@ dist:
 # Run a load test against a release build, for example: just load closed --in-flight 128
 load *ARGS:
     .ci/build-release
-    HELIOGRAPH_BIN=$PWD/target/dist/heliograph target/dist/load {{ARGS}}
+    target/dist/load {{ARGS}}
 
 # Run the checks that take hours. They must pass before a release.
 night:

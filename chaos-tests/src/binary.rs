@@ -17,7 +17,8 @@ const WORKSPACE_MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.
 /// Returns the path of the `heliograph` binary to test.
 ///
 /// Uses `HELIOGRAPH_BIN` if it is set, and otherwise the binary next to this executable. If the
-/// source tree is available, the first call builds that binary with the same Cargo profile.
+/// source tree is available, the first call builds that binary with the same Cargo profile,
+/// unless the profile is `dist`.
 ///
 /// # Errors
 /// Returns an error if the binary does not exist or the build fails.
@@ -64,6 +65,8 @@ fn find_or_build(bin_dir: &Path, workspace: &Path) -> Result<PathBuf> {
     let path = bin_dir.join("heliograph");
     if let Some(target) = target_directory(bin_dir)
         && workspace.is_file()
+        // Only `.ci/build-release` can repeat the profile-guided build of a release.
+        && !bin_dir.ends_with("dist")
     {
         build(bin_dir, target, workspace)?;
     }
@@ -79,7 +82,6 @@ fn build(directory: &Path, target: &Path, workspace: &Path) -> Result<()> {
     // The directory is named after the Cargo profile, except for the default `dev` profile.
     let profile: &[&str] = match directory.file_name().and_then(|name| name.to_str()) {
         Some("release") => &["--release"],
-        Some("dist") => &["--profile", "dist", "--no-default-features", "--features", "dist"],
         _ => &[],
     };
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
@@ -167,5 +169,17 @@ mod tests {
             find_or_build(dir.path(), &missing_manifest).unwrap(),
             dir.path().join("heliograph")
         );
+    }
+
+    #[test]
+    fn release_binary_is_not_rebuilt() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dist, manifest) = (dir.path().join("dist"), dir.path().join("Cargo.toml"));
+        std::fs::create_dir(&dist).unwrap();
+        // A build would fail, because the manifest is empty.
+        for file in [&dist.join(".cargo-lock"), &dist.join("heliograph"), &manifest] {
+            std::fs::write(file, "").unwrap();
+        }
+        assert_eq!(find_or_build(&dist, &manifest).unwrap(), dist.join("heliograph"));
     }
 }
