@@ -185,12 +185,12 @@ impl MosaicConnection {
 
 fn tls_config(server_key: PublicKey, client_key: Option<&SecretKey>) -> ClientConfig {
     let provider = Arc::new(default_provider());
-    let verifier = Arc::new(PinnedKeyVerifier::new(server_key, &provider));
+    let verifier = PinnedKeyVerifier(server_key, provider.signature_verification_algorithms);
     let config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
         .expect("the ring provider supports TLS 1.3")
         .dangerous()
-        .with_custom_certificate_verifier(verifier);
+        .with_custom_certificate_verifier(Arc::new(verifier));
     let mut config = match client_key.map(self_signed_cert) {
         None => config.with_no_client_auth(),
         Some((certificate, key)) => config

@@ -4,20 +4,12 @@ use heliograph_mosaic_wire::{PublicKey, cert_public_key};
 use rustls::{
     CertificateError, DigitallySignedStruct, Error, SignatureScheme,
     client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    crypto::{
-        CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
-    },
+    crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature},
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 #[derive(Debug)]
-pub(crate) struct PinnedKeyVerifier(PublicKey, WebPkiSupportedAlgorithms);
-
-impl PinnedKeyVerifier {
-    pub(crate) fn new(server_key: PublicKey, provider: &CryptoProvider) -> Self {
-        Self(server_key, provider.signature_verification_algorithms)
-    }
-}
+pub(crate) struct PinnedKeyVerifier(pub(crate) PublicKey, pub(crate) WebPkiSupportedAlgorithms);
 
 impl ServerCertVerifier for PinnedKeyVerifier {
     fn verify_server_cert(

@@ -1,9 +1,13 @@
 //! Definitions that the admin routes share.
 
+use heliograph_mosaic_wire::Kind;
 use heliograph_server::{FieldError, Problem, codes, problems};
 
 /// The OpenAPI tag of Mosaic's routes.
 pub(crate) const TAG: &str = "Mosaic";
+/// The description of a valid cursor in an error response.
+pub(crate) const CURSOR_DETAIL: &str =
+    "must be the value of the `next` field in the previous response";
 
 problems!(
     /// The problems of a route that validates its input and then accesses the cluster.
@@ -23,4 +27,9 @@ pub(crate) fn parse_param<T>(
     parse: impl FnOnce(&str) -> Option<T>,
 ) -> Result<Option<T>, Problem> {
     text.map(|text| parse(text).ok_or_else(|| invalid(field, detail))).transpose()
+}
+
+/// Parses a record kind from 16 hexadecimal digits.
+pub(crate) fn parse_kind(text: &str) -> Option<Kind> {
+    hex::FromHex::from_hex(text).ok().map(|bytes| Kind(u64::from_be_bytes(bytes)))
 }

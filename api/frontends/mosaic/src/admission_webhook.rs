@@ -111,7 +111,7 @@ impl AdmissionWebhook {
     ) -> Result<(), ResultCode> {
         self.admit(|| {
             let is_public = record.is_readable_by(None);
-            let is_text = is_public && record.kind().is_printable() && !record.is_compressed();
+            let is_text = is_public && record.is_plain_text();
             json!({
                 "type": "record",
                 "client_key": client_key.map(PublicKey::to_string),

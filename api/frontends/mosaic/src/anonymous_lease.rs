@@ -119,13 +119,8 @@ impl Lease {
     /// Creates the expiry row (lease) for an anonymously submitted record or blob. `cost` is the
     /// number of bytes that the data counts toward the quota. The expiry time is set later, by
     /// `grant`.
-    pub(crate) fn new(cost: u64) -> Self {
-        Self {
-            expires: Deadline::default(),
-            cost,
-            network: NetworkId::default(),
-            address: Bytes::new(),
-        }
+    pub(crate) fn new(cost: u64, address: Bytes) -> Self {
+        Self { expires: Deadline::default(), cost, network: NetworkId::default(), address }
     }
 
     /// Stores this expiry row (lease) at `key`, so that the anonymously submitted record or blob
@@ -141,10 +136,8 @@ impl Lease {
             self.network = existing.network;
         } else {
             self.network = shared_quota::network_of(txn.owner());
-            txn.send_to_entity(
-                &ledger_entity(),
-                &UsageChange(self.network, self.cost.cast_signed()),
-            );
+            let change = UsageChange(self.network, self.cost.cast_signed());
+            txn.send_to_entity(&ledger_entity(), &change);
         }
         self.expires = txn.deadline(retention)?;
         txn.put(key, &self);
@@ -160,10 +153,8 @@ impl Lease {
         if let Some(lease) = &lease {
             txn.delete(key);
             txn.cancel_timer(key);
-            txn.send_to_entity(
-                &ledger_entity(),
-                &UsageChange(lease.network, -lease.cost.cast_signed()),
-            );
+            let change = UsageChange(lease.network, -lease.cost.cast_signed());
+            txn.send_to_entity(&ledger_entity(), &change);
         }
         Ok(lease)
     }
@@ -211,7 +202,11 @@ mod tests {
         ] {
             let mut entity = TestEntity::new(ledger_entity());
             entity.offsets = at_grant;
-            entity.transact(|txn| Lease::new(1).grant(txn, b"l", Duration::from_secs(1))).unwrap();
+            entity
+                .transact(|txn| {
+                    Lease::new(1, Bytes::new()).grant(txn, b"l", Duration::from_secs(1))
+                })
+                .unwrap();
             entity.offsets = later;
             let mut is_due_after = |ms| {
                 entity.now_ms += ms;

@@ -7,7 +7,7 @@ use heliograph_server::{ClientAddr, ConnectionContext, MemoryBudget};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use crate::read_access::ReaderContext;
+use crate::{read_access::ReaderContext, stores::Stores};
 
 /// Maximum number of subscriptions per connection.
 const MAX_SUBSCRIPTIONS: usize = 64;
@@ -60,17 +60,15 @@ impl Client {
 
     /// Returns this client's key and address, with empty caches, for the access checks of one read
     /// request.
-    pub(crate) fn reader(&self) -> ReaderContext<'_> {
-        ReaderContext::new(self.key.get(), &self.addr)
+    pub(crate) fn reader<'a>(&'a self, stores: &'a Stores) -> ReaderContext<'a> {
+        ReaderContext::new(stores, self.key.get(), self.addr)
     }
 
     /// Verifies the client's signature of the challenge. Returns `true` if the signature
     /// authenticates the client.
     pub(crate) fn authenticate(&self, signature: &[u8; 64]) -> bool {
-        let verified = self
-            .challenge
-            .as_ref()
-            .filter(|challenge| challenge.key.verify(challenge.nonce.as_bytes(), signature));
-        verified.is_some_and(|challenge| self.key.set(challenge.key).is_ok())
+        self.challenge.as_ref().is_some_and(|AuthChallenge { key, nonce }| {
+            key.verify(nonce.as_bytes(), signature) && self.key.set(*key).is_ok()
+        })
     }
 }

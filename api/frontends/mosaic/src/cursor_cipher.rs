@@ -47,12 +47,6 @@ impl CursorCipher {
     }
 }
 
-impl std::fmt::Debug for CursorCipher {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("CursorCipher")
-    }
-}
-
 fn nonce(header: &[u8]) -> Nonce {
     Nonce::try_assume_unique_for_key(&header[..NONCE_LEN]).expect("the slice has the right length")
 }

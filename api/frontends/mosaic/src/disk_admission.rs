@@ -15,25 +15,24 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    ClusterServices, QuotaCheck, Relay,
+    QuotaCheck,
     admin::{AlarmKind, Alarms},
-    entities::{Entities, Transaction},
+    entities::Transaction,
     model::DeviceId,
     storage,
 };
-use heliograph_mosaic_wire::{DuplicateHandling, Kind, PublicKey, ReadAccess, Record, ResultCode};
+use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, ResultCode};
 use metrics::gauge;
 
 use crate::{
-    anonymous_lease,
-    config::MosaicConfig,
+    anonymous_lease::{ledger_entity, record_cost},
+    cluster::Cluster,
     connected_client::Client,
-    error::{MosaicError, error_to_outcome},
-    limits::write::WriteLimiter,
+    error::MosaicError,
+    limits::WriteLimiter,
     metrics::ANONYMOUS_BYTES,
     publishing_policy::UserService,
     shared_quota,
-    timeout::ClusterTimeout,
 };
 
 /// Size limit for accepting a key schedule (a user's list of subkeys) even though the disk is full.
@@ -75,31 +74,13 @@ pub(crate) fn select_account(kind: Option<Kind>) {
 
 /// Decides whether the disk and the quotas have space for a new Mosaic record or blob.
 pub(crate) struct StorageAdmission {
-    relay: Arc<dyn Relay>,
-    entities: Entities,
-    timeout: ClusterTimeout,
-    disk_percent: u8,
-    write_limiter: Arc<WriteLimiter>,
-    users: Arc<UserService>,
+    pub(crate) cluster: Cluster,
+    pub(crate) disk_percent: u8,
+    pub(crate) limiter: Arc<WriteLimiter>,
+    pub(crate) users: Arc<UserService>,
 }
 
 impl StorageAdmission {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaicConfig,
-        write_limiter: &Arc<WriteLimiter>,
-        users: &Arc<UserService>,
-    ) -> Self {
-        Self {
-            relay: Arc::clone(&cluster.relay),
-            entities: cluster.entities.clone(),
-            timeout: ClusterTimeout(config.cluster_timeout),
-            disk_percent: config.disk_percent,
-            write_limiter: Arc::clone(write_limiter),
-            users: Arc::clone(users),
-        }
-    }
-
     /// Checks that the disk and the quotas have space for a record. If the record counts as
     /// anonymously submitted, returns how long the record may be kept. Returns `None` if the record
     /// is kept without a time limit.
@@ -110,7 +91,7 @@ impl StorageAdmission {
     ) -> Result<Option<Duration>, ResultCode> {
         let (author, kind, bytes) = (record.author(), record.kind(), record.bytes().len());
         self.check_relay_space(&author.to_string(), bytes).await?;
-        if kind.duplicate_handling() == DuplicateHandling::Ephemeral {
+        if kind.is_ephemeral() {
             return Ok(None);
         }
         let is_author_only = kind.read_access() == Some(ReadAccess::AuthorOnly);
@@ -119,24 +100,21 @@ impl StorageAdmission {
             Some(ReadAccess::Notified) => DataClass::PrivateMessages,
             _ => DataClass::Posts,
         };
-        if !self.has_disk_share(class, Some(&author)).await.map_err(error_to_outcome)? {
+        if !self.has_disk_share(class, Some(&author)).await? {
             // Accept a key schedule (a user's list of subkeys) even on a full disk, because it may
             // revoke a stolen subkey, even just by omitting it. A size limit and a rate limit keep
             // such records from filling the disk.
             let is_revocation = kind == Kind::KEY_SCHEDULE && bytes <= MAX_SCHEDULE_BYTES;
-            if !(is_revocation && self.write_limiter.try_charge_schedule(&client.addr)) {
+            if !(is_revocation && self.limiter.try_charge_schedule(&client.addr)) {
                 return Err(ResultCode::TEMPORARY_ERROR);
             }
         }
         let is_from_author =
             client.key.get().is_some_and(|key| [author, record.signer()].contains(key));
-        if !is_author_only
-            || is_from_author
-            || self.users.is_any_added(&[author]).await.map_err(error_to_outcome)?
-        {
+        if !is_author_only || is_from_author || self.users.is_any_added(&[author]).await? {
             return Ok(None);
         }
-        self.check_anonymous_quota(anonymous_lease::record_cost(record)).await?;
+        self.check_anonymous_quota(record_cost(record)).await?;
         Ok(Some(self.anonymous_retention()))
     }
 
@@ -155,7 +133,7 @@ impl StorageAdmission {
             recipient: None,
             bytes: bytes as u64,
         };
-        let allowed = self.relay.check_quota(check, self.timeout.deadline()).await;
+        let allowed = self.cluster.relay.check_quota(check, self.cluster.deadline()).await;
         allowed.map(drop).map_err(|_| ResultCode::TEMPORARY_ERROR)
     }
 
@@ -167,7 +145,7 @@ impl StorageAdmission {
         class: DataClass,
         owner: Option<&PublicKey>,
     ) -> Result<bool, MosaicError> {
-        let used = self.relay.disk_used_percent();
+        let used = self.cluster.relay.disk_used_percent();
         match owner {
             _ if used < self.disk_limit(class) => Ok(true),
             Some(owner) if used < self.disk_limit(DataClass::AddedUser) => {
@@ -179,7 +157,7 @@ impl StorageAdmission {
 
     /// Returns how long anonymously submitted data is kept.
     pub(crate) fn anonymous_retention(&self) -> Duration {
-        self.relay.settings().mosaic_anonymous_retention
+        self.cluster.settings().mosaic_anonymous_retention
     }
 
     /// Checks that the client's network may store `cost` more bytes of anonymous data.
@@ -187,37 +165,23 @@ impl StorageAdmission {
     /// The total is updated a moment after data is stored, so concurrent submissions can exceed the
     /// quota.
     pub(crate) async fn check_anonymous_quota(&self, cost: u64) -> Result<(), ResultCode> {
-        if !self.has_anonymous_room(cost).await.map_err(error_to_outcome)? {
-            return Err(ResultCode::REQUIRES_AUTHENTICATION);
-        }
-        Ok(())
+        let owner = self.cluster.entities.default_owner().map_err(MosaicError::from)?;
+        let (network, quota) =
+            (shared_quota::network_of(owner), self.cluster.settings().mosaic_anonymous_size);
+        let check = |txn: &mut Transaction<'_>| shared_quota::has_room(txn, network, cost, quota);
+        let has_room = self.cluster.read(&ledger_entity(), check).await?;
+        has_room.then_some(()).ok_or(ResultCode::REQUIRES_AUTHENTICATION)
     }
 
     /// Updates the metric for the size of anonymously submitted data. Called when the stored total
     /// changes.
     pub(crate) async fn update_anonymous_gauge(&self) {
-        if let Ok(bytes) = self.anonymous_bytes().await {
+        if let Ok(bytes) = self.cluster.read(&ledger_entity(), shared_quota::total).await {
             gauge!(ANONYMOUS_BYTES).set(bytes as f64);
         }
         // Sleep to limit how often the metric is updated. The total size of anonymous data may
         // change many times per second, and each change would otherwise cause an update.
         tokio::time::sleep(CHECK_INTERVAL).await;
-    }
-
-    async fn has_anonymous_room(&self, cost: u64) -> Result<bool, MosaicError> {
-        let network = shared_quota::network_of(self.entities.default_owner()?);
-        let check = |txn: &mut Transaction<'_>| {
-            shared_quota::has_room(txn, network, cost, self.relay.settings().mosaic_anonymous_size)
-        };
-        let ledger = anonymous_lease::ledger_entity();
-        Ok(self.entities.read(&ledger, self.timeout.deadline(), check).await?)
-    }
-
-    async fn anonymous_bytes(&self) -> Result<u64, MosaicError> {
-        Ok(self
-            .entities
-            .read(&anonymous_lease::ledger_entity(), self.timeout.deadline(), shared_quota::total)
-            .await?)
     }
 
     /// Returns the disk usage, in percent, at or above which new data of this class is rejected.
@@ -251,7 +215,7 @@ impl StorageAdmission {
             ),
         ];
         loop {
-            let used = self.relay.disk_used_percent();
+            let used = self.cluster.relay.disk_used_percent();
             match rejected.iter().find(|(class, _)| used >= self.disk_limit(*class)) {
                 Some((_, rejected)) => {
                     let detail = format!(

@@ -59,10 +59,12 @@ impl From<EntityError> for MosaicError {
 }
 
 /// Logs a failed submission and returns the result code for the client.
-pub(crate) fn error_to_outcome(error: MosaicError) -> ResultCode {
-    if matches!(error, MosaicError::RateLimited) {
-        return ResultCode::TOO_FAST;
+impl From<MosaicError> for ResultCode {
+    fn from(error: MosaicError) -> Self {
+        if matches!(error, MosaicError::RateLimited) {
+            return Self::TOO_FAST;
+        }
+        tracing::debug!(%error, "failed to process Mosaic submission");
+        Self::TEMPORARY_ERROR
     }
-    tracing::debug!(%error, "failed to process Mosaic submission");
-    ResultCode::TEMPORARY_ERROR
 }

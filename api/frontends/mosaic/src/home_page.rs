@@ -6,11 +6,11 @@ use askama::Template;
 use axum::extract::State;
 use bytes::Bytes;
 use heliograph_mosaic_wire::PublicKey;
-use heliograph_server::{HttpResponse, Problem, Query, page_response, preferred_language};
+use heliograph_server::{HttpResponse, Problem, Query, page_response};
 use http::{HeaderValue, StatusCode, header, request::Parts};
 use serde::Deserialize;
 
-use crate::identity::ServerIdentity;
+use crate::{html::translate, identity::ServerIdentity};
 
 /// Allows same-origin styles and images and the page's own form, but no scripts.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; style-src 'self'; img-src 'self'; \
@@ -122,14 +122,10 @@ pub(crate) async fn serve(
         response.headers_mut().insert(header::LOCATION, location.expect("a public key is ASCII"));
         return Ok(response);
     }
-    let language = preferred_language(&request, &TRANSLATIONS.map(|(code, _)| code));
-    let (_, labels) = TRANSLATIONS
-        .iter()
-        .find(|(code, _)| *code == language)
-        .expect("the preferred language is one of TRANSLATIONS");
+    let (language, labels) = translate(&request, &TRANSLATIONS);
     let page = HomePage {
         language,
-        labels: *labels,
+        labels,
         server_key: info.identity.public_key()?,
         server_url: info.urls.iter().find(|url| !url.starts_with("mosaicwss:")),
         is_key_invalid: author.is_some(),

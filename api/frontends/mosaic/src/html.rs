@@ -4,7 +4,6 @@ use std::{sync::Arc, time::UNIX_EPOCH};
 
 use askama::Template;
 use axum::extract::State;
-use bytes::Bytes;
 use heliograph_mosaic_wire::{
     Cursor, Filter, FilterElement, PublicKey, Record, Reference, Tag, Timestamp,
 };
@@ -15,12 +14,10 @@ use http::{HeaderValue, header, request::Parts};
 use serde::Deserialize;
 
 use crate::{
-    blocklist::Blocklist,
     error::MosaicError,
-    limits::read::ReadLimiter,
-    read_access::{AccessControl, ReaderContext},
-    records::store::RecordStore,
-    requests::query::{MergeCursor, QueryHandler, QueryPlan},
+    read_access::ReaderContext,
+    requests::query::{MergeCursor, QueryPlan},
+    stores::Stores,
 };
 
 /// The Content Security Policy of the pages. It allows only same-origin styles and images, and no
@@ -74,92 +71,56 @@ struct Page {
     older: Option<Cursor>,
 }
 
-/// Renders public records as HTML pages.
-pub(crate) struct PageService {
-    read_limiter: Arc<ReadLimiter>,
-    blocklist: Arc<Blocklist>,
-    records: Arc<RecordStore>,
-    access: Arc<AccessControl>,
-    queries: Arc<QueryHandler>,
+/// Returns the record if it is public text.
+async fn load_public_post(
+    reader: &ReaderContext<'_>,
+    reference: &Reference,
+) -> Result<Record, Problem> {
+    reader.charge_index_lookup()?;
+    let stored = reader.stores.records.find_by_id(reference).await?.ok_or(codes::NOT_FOUND)?;
+    if !stored.record.is_plain_text() || !reader.can_read(&stored).await? {
+        return Err(codes::NOT_FOUND.into());
+    }
+    Ok(stored.record)
 }
 
-impl PageService {
-    pub(crate) fn new(
-        read_limiter: &Arc<ReadLimiter>,
-        blocklist: &Arc<Blocklist>,
-        records: &Arc<RecordStore>,
-        access: &Arc<AccessControl>,
-        queries: &Arc<QueryHandler>,
-    ) -> Self {
-        Self {
-            read_limiter: Arc::clone(read_limiter),
-            blocklist: Arc::clone(blocklist),
-            records: Arc::clone(records),
-            access: Arc::clone(access),
-            queries: Arc::clone(queries),
+/// Returns one page of the public text records that match the filter elements, and the start of
+/// the next page. A page may be empty if it has scanned only records that it cannot show.
+async fn load_public_posts(
+    reader: &ReaderContext<'_>,
+    client: &ClientContext,
+    elements: &[FilterElement],
+) -> Result<(Vec<RecordView>, Option<Cursor>), Problem> {
+    let filter = Filter::new(elements).expect("a few short elements fit in a filter");
+    let plan = QueryPlan::build(reader, &filter).await?;
+    let mut search = MergeCursor::new(reader, &plan, client.budget().reservation(), |_| u64::MAX);
+    let (mut records, mut page_end) = (Vec::new(), None);
+    for _ in 0..MAX_SCANNED_RECORDS {
+        let record = match search.next().await {
+            Ok(Some(record)) => record,
+            Ok(None) => return Ok((records, None)),
+            // If a limit has stopped the search, show the records that were found so far.
+            Err(MosaicError::FilterTooBroad) => break,
+            Err(MosaicError::RateLimited)
+                if search.continuation()? != *filter.cursor().unwrap_or(&Cursor::START) =>
+            {
+                break;
+            }
+            Err(error) => return Err(error.into()),
+        };
+        if !record.is_plain_text() {
+            continue;
+        }
+        // Look for one more record than the page shows, so that the last page has no link.
+        if page_end.is_some() {
+            return Ok((records, page_end));
+        }
+        records.push(RecordView::from_record(&record));
+        if records.len() == RECORDS_PER_PAGE {
+            page_end = Some(search.continuation()?);
         }
     }
-
-    /// Returns the record if it is public text.
-    async fn load_public_post(
-        &self,
-        client: &ClientContext,
-        reference: &Reference,
-    ) -> Result<Record, Problem> {
-        let client_addr = client.addr();
-        self.read_limiter.charge_index_lookup(&client_addr)?;
-        let positions = self.records.resolve_reference(reference).await?;
-        let (entity, position) = positions.first().ok_or(codes::NOT_FOUND)?;
-        let stored = self.records.load_record(entity, position).await?.ok_or(codes::NOT_FOUND)?;
-        if !is_plain_text(&stored.record)
-            || !self.access.can_read(&ReaderContext::new(None, &client_addr), &stored).await?
-        {
-            return Err(codes::NOT_FOUND.into());
-        }
-        Ok(stored.record)
-    }
-
-    /// Returns one page of the public text records that match the filter elements, and the start of
-    /// the next page. A page may be empty if it has scanned only records that it cannot show.
-    async fn load_public_posts(
-        &self,
-        client: &ClientContext,
-        elements: &[FilterElement],
-    ) -> Result<(Vec<RecordView>, Option<Cursor>), Problem> {
-        let filter = Filter::new(elements).expect("a few short elements fit in a filter");
-        let client_addr = client.addr();
-        let reader = ReaderContext::new(None, &client_addr);
-        let plan = QueryPlan::build(&self.queries, &reader, &filter).await?;
-        let mut search =
-            MergeCursor::new(&self.queries, &plan, client.budget().reservation(), |_| u64::MAX);
-        let (mut records, mut page_end) = (Vec::new(), None);
-        for _ in 0..MAX_SCANNED_RECORDS {
-            let record = match search.next(&reader).await {
-                Ok(Some(record)) => record,
-                Ok(None) => return Ok((records, None)),
-                // If a limit has stopped the search, show the records that were found so far.
-                Err(MosaicError::FilterTooBroad) => break,
-                Err(MosaicError::RateLimited)
-                    if search.continuation()? != *filter.cursor().unwrap_or(&Cursor::START) =>
-                {
-                    break;
-                }
-                Err(error) => return Err(error.into()),
-            };
-            if !is_plain_text(&record) {
-                continue;
-            }
-            // Look for one more record than the page shows, so that the last page has no link.
-            if page_end.is_some() {
-                return Ok((records, page_end));
-            }
-            records.push(RecordView::from_record(&record));
-            if records.len() == RECORDS_PER_PAGE {
-                page_end = Some(search.continuation()?);
-            }
-        }
-        Ok((records, Some(search.continuation()?)))
-    }
+    Ok((records, Some(search.continuation()?)))
 }
 
 #[derive(Deserialize)]
@@ -172,21 +133,18 @@ pub(crate) struct PageParams {
 
 /// Serves the HTML page for the user or record that the URL path names.
 pub(crate) async fn serve_page(
-    State(service): State<Arc<PageService>>,
+    State(stores): State<Arc<Stores>>,
     Path(key): Path<String>,
     Query(params): Query<PageParams>,
     client: ClientContext,
     request: Parts,
 ) -> Result<HttpResponse, Problem> {
-    if !service.blocklist.wait_until_loaded().await {
+    if !stores.blocklist.wait_until_loaded().await {
         return Err(codes::UNAVAILABLE.into());
     }
     let _reservation = client.reserve_memory(PAGE_MEMORY_BYTES)?;
-    let language = preferred_language(&request, &TRANSLATIONS.map(|(code, _)| code));
-    let (_, labels) = TRANSLATIONS
-        .iter()
-        .find(|(code, _)| *code == language)
-        .expect("the preferred language is one of TRANSLATIONS");
+    let (language, labels) = translate(&request, &TRANSLATIONS);
+    let reader = ReaderContext::new(&stores, None, client.addr());
     let (author, focus, mut elements) = if let Ok(user) = key.parse() {
         let until = params.until.and_then(|until| until.parse().ok());
         let mut elements = vec![FilterElement::Authors(vec![user])];
@@ -194,7 +152,7 @@ pub(crate) async fn serve_page(
         (user, None, elements)
     } else {
         let reference = key.parse().map_err(|_| codes::NOT_FOUND)?;
-        let record = service.load_public_post(&client, &reference).await?;
+        let record = load_public_post(&reader, &reference).await?;
         // A reply has one tag for its direct parent and one for the first record of its thread.
         // Search for replies that name this record in either tag, by its id or by its address.
         let tags = [record.id(), record.address()]
@@ -205,8 +163,8 @@ pub(crate) async fn serve_page(
     if let Some(after) = params.after {
         elements.push(FilterElement::After(after.parse().map_err(|_| codes::NOT_FOUND)?));
     }
-    let (records, older) = service.load_public_posts(&client, &elements).await?;
-    let html = Page { language, labels: *labels, author, focus, records, older }.to_string();
+    let (records, older) = load_public_posts(&reader, &client, &elements).await?;
+    let html = Page { language, labels, author, focus, records, older }.to_string();
     let mut response =
         page_response("text/html; charset=utf-8", CONTENT_SECURITY_POLICY, html.into());
     // A cache must not keep a post that its author or a moderator removes later.
@@ -214,13 +172,19 @@ pub(crate) async fn serve_page(
     Ok(response)
 }
 
+/// Returns the visitor's preferred language among `translations`, and the labels in that language.
+pub(crate) fn translate<T: Copy>(
+    request: &Parts,
+    translations: &[(&'static str, T); 5],
+) -> (&'static str, T) {
+    let language = preferred_language(request, &translations.map(|(code, _)| code));
+    let translation = translations.iter().find(|(code, _)| *code == language);
+    *translation.expect("the preferred language is one of the translations")
+}
+
 /// Serves the stylesheet of the HTML pages.
 pub(crate) async fn serve_stylesheet() -> HttpResponse {
-    page_response(
-        "text/css; charset=utf-8",
-        CONTENT_SECURITY_POLICY,
-        Bytes::from_static(STYLESHEET),
-    )
+    page_response("text/css; charset=utf-8", CONTENT_SECURITY_POLICY, STYLESHEET.into())
 }
 
 /// The parts of a record that an HTML page shows.
@@ -248,10 +212,6 @@ impl RecordView {
         let minutes = text.rsplit_once(':').map_or(&text[..], |(minutes, _)| minutes);
         format!("{} UTC", minutes.replace('T', " "))
     }
-}
-
-fn is_plain_text(record: &Record) -> bool {
-    record.kind().is_printable() && !record.is_compressed()
 }
 
 /// Returns the first characters of a public key, followed by an ellipsis.

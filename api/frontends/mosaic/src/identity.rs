@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use heliograph_cluster_api::{
-    ClusterServices, SecretCache, SecretName,
+    SecretCache, SecretName,
     entities::{ChangeError, Entities, TxnError},
 };
 use heliograph_mosaic_wire::{PublicKey, SecretKey, self_signed_cert};
@@ -49,8 +49,8 @@ pub(crate) struct ServerIdentity {
 }
 
 impl ServerIdentity {
-    pub(crate) fn new(cluster: &ClusterServices) -> Self {
-        Self { entities: cluster.entities.clone(), keys: SecretCache::default() }
+    pub(crate) fn new(entities: Entities) -> Self {
+        Self { entities, keys: SecretCache::default() }
     }
 
     /// Returns the current keys.

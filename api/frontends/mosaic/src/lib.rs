@@ -23,7 +23,8 @@
 //! - `admission_webhook`: an optional service of the operator that accepts or rejects new data.
 //! - `html`: web pages that show public records.
 //! - `identity`: the server key, which all nodes share.
-//! - `config`, `error`, `metrics`, `timeout`: configuration, errors, metric names and deadlines.
+//! - `cluster`, `stores`: access to the cluster, and the state that all readers share.
+//! - `config`, `error`, `metrics`: configuration, errors and metric names.
 //!
 //! `docs/reference/mosaic.md` describes the supported features, and the choices made where the
 //! specification leaves behavior open.
@@ -50,6 +51,7 @@ mod admission_webhook;
 mod anonymous_lease;
 mod blobs;
 mod blocklist;
+mod cluster;
 mod config;
 mod connected_client;
 mod cursor_cipher;
@@ -76,7 +78,7 @@ mod routes;
 mod services;
 mod shared_quota;
 mod signature_verifier;
-mod timeout;
+mod stores;
 mod usage_routes;
 mod write_services;
 

@@ -9,8 +9,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    ClusterServices, Relay,
-    entities::{Entities, EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction, TxnError},
+    entities::{EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction},
     settings::{InboxPolicy, UserPolicy},
 };
 use heliograph_mosaic_wire::{
@@ -23,11 +22,11 @@ use utoipa::IntoParams;
 
 use crate::{
     admin_api::{AdminProblems, TAG, invalid, parse_param},
-    config::{MosaicConfig, server_roles},
+    cluster::Cluster,
+    config::server_roles,
     error::MosaicError,
-    limits::write::WriteLimiter,
+    limits::WriteLimiter,
     records::{rows::Audience, store::MAX_INLINE_BYTES},
-    timeout::ClusterTimeout,
 };
 
 /// The entity kind that stores the users that operators have added.
@@ -71,29 +70,14 @@ fn relevant_users(roles: &BTreeSet<ServerRole>, record: &Record) -> Vec<PublicKe
 
 /// Manages the users of this server and decides whose records it accepts.
 pub(crate) struct UserService {
-    entities: Entities,
-    timeout: ClusterTimeout,
-    relay: Arc<dyn Relay>,
-    write_limiter: Arc<WriteLimiter>,
+    pub(crate) cluster: Cluster,
+    pub(crate) limiter: Arc<WriteLimiter>,
 }
 
 impl UserService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaicConfig,
-        write_limiter: &Arc<WriteLimiter>,
-    ) -> Self {
-        Self {
-            entities: cluster.entities.clone(),
-            timeout: ClusterTimeout(config.cluster_timeout),
-            relay: Arc::clone(&cluster.relay),
-            write_limiter: Arc::clone(write_limiter),
-        }
-    }
-
     /// Returns the server's current roles.
     pub(crate) fn roles(&self) -> BTreeSet<ServerRole> {
-        server_roles(&self.relay.settings())
+        server_roles(&self.cluster.settings())
     }
 
     /// Decides who may read a submitted record once it is stored. Returns `None` if this server
@@ -103,7 +87,7 @@ impl UserService {
         client_addr: &ClientAddr,
         record: &Record,
     ) -> Result<Option<Audience>, MosaicError> {
-        let settings = self.relay.settings();
+        let settings = self.cluster.settings();
         let roles = server_roles(&settings);
         if self.serves_any(&relevant_users(&roles, record)).await? {
             let restricted = match settings.mosaic_inbox {
@@ -124,13 +108,13 @@ impl UserService {
         let is_schedule = record.kind() == Kind::KEY_SCHEDULE
             && record.bytes().len() <= MAX_INLINE_BYTES
             && record.tags().all(|tag| tag.as_subkey().is_some());
-        Ok((is_schedule && self.write_limiter.try_charge_schedule(client_addr))
+        Ok((is_schedule && self.limiter.try_charge_schedule(client_addr))
             .then_some(Audience::ByKind))
     }
 
     /// Returns `true` if this server stores data for at least one of `users`.
     pub(crate) async fn serves_any(&self, users: &[PublicKey]) -> Result<bool, MosaicError> {
-        if self.relay.settings().mosaic_users == UserPolicy::Everyone || users.is_empty() {
+        if self.cluster.settings().mosaic_users == UserPolicy::Everyone || users.is_empty() {
             return Ok(!users.is_empty());
         }
         self.is_any_added(users).await
@@ -139,14 +123,12 @@ impl UserService {
     /// Returns `true` if at least one of `users` is on the operator's list of users for this
     /// server, and its entry has not expired.
     pub(crate) async fn is_any_added(&self, users: &[PublicKey]) -> Result<bool, MosaicError> {
-        let any_active = |txn: &mut Transaction<'_>| -> Result<bool, TxnError> {
+        let any_active = |txn: &mut Transaction<'_>| {
             let keys: Vec<_> = users.iter().map(|user| RowRange::single(user.0)).collect();
             let (memberships, now) = (txn.scan_ranges::<MembershipRow>(&keys)?, txn.now()?);
-            Ok(memberships
-                .iter()
-                .any(|(_, membership)| membership.until_ms.is_none_or(|until| now < until)))
+            Ok(memberships.iter().any(|(_, row)| row.until_ms.is_none_or(|until| now < until)))
         };
-        Ok(self.entities.read(&users_entity(), self.timeout.deadline(), any_active).await?)
+        self.cluster.read(&users_entity(), any_active).await
     }
 }
 
@@ -187,14 +169,14 @@ pub(crate) async fn list_mosaic_users(
     // key that sorts after it.
     let from = after.map_or_else(Vec::new, |PublicKey(key)| [&key[..], &[0]].concat());
     let page = |txn: &mut Transaction<'_>| txn.scan::<MembershipRow>(&from, [0xff; 33], PAGE_SIZE);
-    let page = service.entities.read(&users_entity(), service.timeout.deadline(), page).await?;
+    let page = service.cluster.read(&users_entity(), page).await?;
     let key = |key: &[u8]| key.try_into().map(|key| PublicKey(key).to_string()).ok();
     let next = page.get(PAGE_SIZE - 1).and_then(|(last, _)| key(last));
     let users = page.iter().filter_map(|(row_key, membership)| {
         let until = membership.until_ms.map(|until| until / 1000);
         Some(MosaicUser { key: key(row_key)?, since: membership.since_ms / 1000, until })
     });
-    let serves = match service.relay.settings().mosaic_users {
+    let serves = match service.cluster.settings().mosaic_users {
         UserPolicy::Everyone => ServedUsers::Everyone,
         UserPolicy::Allowlist => ServedUsers::Allowlist,
     };
@@ -219,22 +201,13 @@ pub(crate) async fn add_mosaic_user(
     let to_ms = |text: &str| text.parse::<u64>().ok()?.checked_mul(1000);
     let detail = "must be a Unix timestamp in seconds";
     let until_ms = parse_param("until", params.until.as_deref(), detail, to_ms)?;
-    let add = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-        let since_ms = txn
-            .get::<MembershipRow>(user.0)?
-            .map_or(txn.wall_clock()?, |existing| existing.since_ms);
+    let add = |txn: &mut Transaction<'_>| {
+        let existing = txn.get::<MembershipRow>(user.0)?;
+        let since_ms = existing.map_or(txn.wall_clock()?, |existing| existing.since_ms);
         txn.put(user.0, &MembershipRow { since_ms, until_ms });
         Ok(())
     };
-    service
-        .entities
-        .transact(
-            &users_entity(),
-            service.entities.new_idempotency_key(),
-            service.timeout.deadline(),
-            add,
-        )
-        .await?;
+    service.cluster.transact(&users_entity(), add).await?;
     Ok(Json(MosaicOutcome::Done))
 }
 
@@ -252,19 +225,11 @@ pub(crate) async fn remove_mosaic_user(
     Path(UserPath { key }): Path<UserPath>,
 ) -> Result<Json<MosaicOutcome>, Problem> {
     let user = parse_user(&key)?;
-    let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+    let remove = |txn: &mut Transaction<'_>| {
         txn.delete(user.0);
         Ok(())
     };
-    service
-        .entities
-        .transact(
-            &users_entity(),
-            service.entities.new_idempotency_key(),
-            service.timeout.deadline(),
-            remove,
-        )
-        .await?;
+    service.cluster.transact(&users_entity(), remove).await?;
     Ok(Json(MosaicOutcome::Done))
 }
 

@@ -1,30 +1,26 @@
-//! Read access control. Every code path that returns a record to a client checks access here.
+//! Read access control, and the cost of reads. Every code path that returns a record to a client
+//! checks access here.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use heliograph_cache::Cache;
-use heliograph_cluster_api::{
-    ClusterServices, Env,
-    entities::{Entities, RowRange, Transaction},
-};
+use heliograph_cluster_api::entities::{RowRange, Transaction};
 use heliograph_mosaic_wire::{PublicKey, Tag};
 use heliograph_server::ClientAddr;
 use tokio::sync::OnceCell;
 
 use crate::{
-    blocklist::Blocklist,
-    config::MosaicConfig,
     error::MosaicError,
-    limits::read::ReadLimiter,
+    limits::WORK_PER_READ,
     records::{
         rows::{
             AUTHOR, Audience, AuthorKey, RecipientKey, RecordContent, RecordPosition, RecordRow,
             SubkeyRow, attestation_prefix, author_entity, revocation_key, subkey_key,
             timestamp_from_ms,
         },
-        store::{RecordStore, StoredRecord},
+        store::StoredRecord,
     },
-    timeout::ClusterTimeout,
+    stores::Stores,
 };
 
 /// Maximum number of subkeys whose revocation status is cached during one request. This is more
@@ -33,6 +29,11 @@ const MAX_CACHED_REVOCATIONS: usize = 64;
 /// Maximum number of key schedules (users' lists of subkeys) to read when looking for the user who
 /// owns a subkey. A small number is enough, because a legitimate subkey belongs to only one user.
 const MAX_SCHEDULE_LOOKUPS: usize = 4;
+/// Number of bytes read from a shard that cost one unit of a client's read rate limit.
+const BYTES_PER_WORK: usize = 1024;
+/// Number of single-key shard lookups that count as one read toward a client's rate limit. One read
+/// is the cost of reading one page of records.
+pub(crate) const SHARD_LOOKUPS_PER_READ: usize = 8;
 
 /// Cached revocation times, keyed by user and subkey.
 type Revocations = Cache<(PublicKey, PublicKey), Option<SubkeyRow>>;
@@ -40,10 +41,11 @@ type Revocations = Cache<(PublicKey, PublicKey), Option<SubkeyRow>>;
 /// The identity of a client that reads records, with cached results of access checks. The caches
 /// last for only one request, so the next request sees any newly revoked keys.
 pub(crate) struct ReaderContext<'a> {
+    pub(crate) stores: &'a Stores,
     /// The public key that the client has authenticated with.
     pub(crate) key: Option<&'a PublicKey>,
     /// The client's IP address. The reads count toward the rate limit of this address.
-    pub(crate) client_addr: &'a ClientAddr,
+    addr: ClientAddr,
     /// The master key of the user on whose behalf the client reads. The client's own key may be a
     /// subkey of that user. Looked up on first use.
     user: OnceCell<PublicKey>,
@@ -52,8 +54,8 @@ pub(crate) struct ReaderContext<'a> {
 }
 
 impl<'a> ReaderContext<'a> {
-    pub(crate) fn new(key: Option<&'a PublicKey>, client_addr: &'a ClientAddr) -> Self {
-        Self { key, client_addr, user: OnceCell::new(), revocations: OnceLock::new() }
+    pub(crate) fn new(stores: &'a Stores, key: Option<&'a PublicKey>, addr: ClientAddr) -> Self {
+        Self { stores, key, addr, user: OnceCell::new(), revocations: OnceLock::new() }
     }
 
     fn revocations(&self) -> &Revocations {
@@ -61,44 +63,42 @@ impl<'a> ReaderContext<'a> {
             Box::new(Cache::with_capacity("mosaic_revocations", MAX_CACHED_REVOCATIONS))
         })
     }
-}
 
-/// Decides which records a client may read.
-pub(crate) struct AccessControl {
-    entities: Entities,
-    env: Env,
-    timeout: ClusterTimeout,
-    read_limiter: Arc<ReadLimiter>,
-    blocklist: Arc<Blocklist>,
-    records: Arc<RecordStore>,
-}
+    /// Counts `reads` read operations toward the rate limit of the client's IP address. Fails if
+    /// the limit would be exceeded.
+    pub(crate) fn charge_reads(&self, reads: usize) -> Result<(), MosaicError> {
+        self.charge_work(reads.saturating_mul(WORK_PER_READ as usize))
+    }
 
-impl AccessControl {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaicConfig,
-        read_limiter: &Arc<ReadLimiter>,
-        blocklist: &Arc<Blocklist>,
-        records: &Arc<RecordStore>,
-    ) -> Self {
-        Self {
-            entities: cluster.entities.clone(),
-            env: cluster.env.clone(),
-            timeout: ClusterTimeout(config.cluster_timeout),
-            read_limiter: Arc::clone(read_limiter),
-            blocklist: Arc::clone(blocklist),
-            records: Arc::clone(records),
+    /// Counts `work` cost units toward the rate limit. Call this before doing the work.
+    ///
+    /// Fails with [`MosaicError::RateLimited`] if the limit would be exceeded.
+    pub(crate) fn charge_work(&self, work: usize) -> Result<(), MosaicError> {
+        let is_allowed = self.stores.read_limiter.try_charge(&self.addr, work);
+        is_allowed.then_some(()).ok_or(MosaicError::RateLimited)
+    }
+
+    /// Counts bytes that were already read toward the rate limit.
+    ///
+    /// The number of bytes is not known before the read, so this call may exceed the limit. The
+    /// client's next read then fails.
+    pub(crate) fn charge_bytes(&self, bytes: usize) {
+        if bytes >= BYTES_PER_WORK {
+            self.stores.read_limiter.overdraw(&self.addr, bytes / BYTES_PER_WORK);
         }
     }
 
+    /// Counts one index lookup toward the rate limit. The lookup searches the index of every shard,
+    /// so its cost grows with the number of shards.
+    pub(crate) fn charge_index_lookup(&self) -> Result<(), MosaicError> {
+        let shards = self.stores.cluster.entities.indexes(AUTHOR)?.len();
+        self.charge_reads(shards.div_ceil(SHARD_LOOKUPS_PER_READ))
+    }
+
     /// Returns `true` if the reader is allowed to read the record.
-    pub(crate) async fn can_read(
-        &self,
-        reader: &ReaderContext<'_>,
-        stored: &StoredRecord,
-    ) -> Result<bool, MosaicError> {
+    pub(crate) async fn can_read(&self, stored: &StoredRecord) -> Result<bool, MosaicError> {
         let StoredRecord { record, received_ms, .. } = stored;
-        if self.blocklist.blocks_record(record) || !self.is_in_audience(reader, stored).await? {
+        if self.stores.blocklist.blocks_record(record) || !self.is_in_audience(stored).await? {
             return Ok(false);
         }
         if record.signer() == record.author() {
@@ -107,7 +107,7 @@ impl AccessControl {
         // The record was signed by a subkey. Hide the record only if the author has revoked that
         // subkey. Merely removing a subkey from the author's list does not hide the record, because
         // the subkey was valid when the record arrived.
-        let signer = self.load_revocation(reader, record.author(), record.signer()).await?;
+        let signer = self.load_revocation(record.author(), record.signer()).await?;
         Ok(signer.is_none_or(|signer| signer.is_valid_for(record.timestamp(), *received_ms)))
     }
 
@@ -115,7 +115,7 @@ impl AccessControl {
     /// Unlike [`Self::can_read`], this check does not need the record's content.
     pub(crate) fn is_hidden_entry(&self, position: &RecordPosition, row: &RecordRow) -> bool {
         let RecordContent::AtAuthor(AuthorKey(author)) = row.content else { return false };
-        self.blocklist.blocks_record_id(&PublicKey(author), position.id())
+        self.stores.blocklist.blocks_record_id(&PublicKey(author), position.id())
     }
 
     /// Returns the master key of the user on whose behalf the client reads, or `None` if the client
@@ -123,39 +123,26 @@ impl AccessControl {
     ///
     /// A subkey represents a user if the user has authorized it and the subkey has signed a
     /// statement that it belongs to that user. Any other key is treated as a user's master key.
-    pub(crate) async fn resolve_user(
-        &self,
-        reader: &ReaderContext<'_>,
-    ) -> Result<Option<PublicKey>, MosaicError> {
-        let Some(key) = reader.key else { return Ok(None) };
+    pub(crate) async fn resolve_user(&self) -> Result<Option<PublicKey>, MosaicError> {
+        let Some(key) = self.key else { return Ok(None) };
         let resolve = || async {
-            self.read_limiter.charge_index_lookup(reader.client_addr)?;
-            let schedules = self
-                .records
-                .scan_indexes(
-                    AUTHOR,
-                    &[RowRange::with_prefix(&attestation_prefix(key), MAX_SCHEDULE_LOOKUPS)],
-                )
-                .await?;
+            self.charge_index_lookup()?;
+            let Stores { cluster, records, .. } = self.stores;
+            let range = RowRange::with_prefix(&attestation_prefix(key), MAX_SCHEDULE_LOOKUPS);
+            let schedules = records.scan_indexes(AUTHOR, &[range]).await?;
             for (_, user) in schedules.iter().take(MAX_SCHEDULE_LOOKUPS) {
-                let read = |txn: &mut Transaction<'_>| txn.get::<SubkeyRow>(subkey_key(key));
-                let authorization = self.entities.read(user, self.timeout.deadline(), read).await?;
-                if authorization.is_some_and(|SubkeyRow(valid_until)| {
-                    timestamp_from_ms(self.env.clock.wall_ms()).0 < valid_until
-                }) {
+                let subkey = cluster.read(user, |txn| txn.get(subkey_key(key))).await?;
+                let now = timestamp_from_ms(cluster.env.clock.wall_ms());
+                if subkey.is_some_and(|SubkeyRow(valid_until)| now.0 < valid_until) {
                     return Ok(user.key.as_str().parse().unwrap_or(*key));
                 }
             }
             Ok::<_, MosaicError>(*key)
         };
-        Ok(Some(*reader.user.get_or_try_init(resolve).await?))
+        Ok(Some(*self.user.get_or_try_init(resolve).await?))
     }
 
-    async fn is_in_audience(
-        &self,
-        reader: &ReaderContext<'_>,
-        stored: &StoredRecord,
-    ) -> Result<bool, MosaicError> {
+    async fn is_in_audience(&self, stored: &StoredRecord) -> Result<bool, MosaicError> {
         let StoredRecord { record, audience, recipients, .. } = stored;
         let includes = |key: Option<&PublicKey>| match audience {
             Audience::ByKind => match recipients {
@@ -170,34 +157,38 @@ impl AccessControl {
                 participants.any(|user| key == Some(&user))
             }
         };
-        Ok(includes(reader.key) || includes(self.resolve_user(reader).await?.as_ref()))
+        Ok(includes(self.key) || includes(self.resolve_user().await?.as_ref()))
     }
 
     async fn load_revocation(
         &self,
-        reader: &ReaderContext<'_>,
         user: PublicKey,
         key: PublicKey,
     ) -> Result<Option<SubkeyRow>, MosaicError> {
-        if let Some(cached) = reader.revocations().get(&(user, key)) {
+        if let Some(cached) = self.revocations().get(&(user, key)) {
             return Ok(cached);
         }
-        self.read_limiter.charge_reads(reader.client_addr, 1)?;
+        self.charge_reads(1)?;
         let read = |txn: &mut Transaction<'_>| txn.get::<SubkeyRow>(revocation_key(&key));
-        let read = self.entities.read(&author_entity(&user), self.timeout.deadline(), read).await?;
-        reader.revocations().insert((user, key), read);
+        let read = self.stores.cluster.read(&author_entity(&user), read).await?;
+        self.revocations().insert((user, key), read);
         Ok(read)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::time::Duration;
 
-    #[test]
-    fn full_revocation_cache_keeps_frequent_signer() {
+    use super::*;
+    use crate::cluster::Cluster;
+
+    #[tokio::test]
+    async fn full_revocation_cache_keeps_frequent_signer() {
+        let cluster = Cluster::new(heliograph_testkit::cluster(), Duration::ZERO);
+        let stores = Stores::new(cluster, &Default::default());
         let client_addr = std::net::IpAddr::from([192, 0, 2, 1]).into();
-        let (reader, user) = (ReaderContext::new(None, &client_addr), PublicKey([0; 32]));
+        let (reader, user) = (ReaderContext::new(&stores, None, client_addr), PublicKey([0; 32]));
         for seed in 0..=u8::MAX {
             reader.revocations().insert((user, PublicKey([seed; 32])), None);
             assert!(reader.revocations().get(&(user, user)).is_some());

@@ -17,7 +17,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{blobs::store::BlobStore, error::MosaicError, metrics::RECORDS_SENT};
+use crate::{
+    cluster::Cluster, connected_client::Client, error::MosaicError, metrics::RECORDS_SENT,
+    read_access::ReaderContext, stores::Stores,
+};
 
 /// Maximum number of bytes per read or write.
 pub(crate) const READ_BYTES: usize = 16 * 1024;
@@ -48,33 +51,23 @@ impl StreamWriter {
 
     /// Writes a message, waiting if the client reads slowly.
     pub(crate) async fn send(&self, message: &MosaicMessage) -> io::Result<()> {
-        self.send_unless_cancelled(&CancellationToken::new(), message).await
+        self.write(None, slice::from_ref(message)).await
     }
 
     /// Writes several messages with a single flush.
     pub(crate) async fn send_all(&self, messages: &[MosaicMessage]) -> io::Result<()> {
-        self.write(&CancellationToken::new(), messages).await
-    }
-
-    /// Writes a message unless `cancel` has been cancelled. Subscriptions use this function so that
-    /// they never send a message after the `QueryClosed` message that ends the subscription.
-    pub(crate) async fn send_unless_cancelled(
-        &self,
-        cancel: &CancellationToken,
-        message: &MosaicMessage,
-    ) -> io::Result<()> {
-        self.write(cancel, slice::from_ref(message)).await
+        self.write(None, messages).await
     }
 
     async fn write(
         &self,
-        cancel: &CancellationToken,
+        cancel: Option<&CancellationToken>,
         messages: &[MosaicMessage],
     ) -> io::Result<()> {
         let mut bytes = BytesMut::new();
         messages.iter().for_each(|message| message.encode(&mut bytes));
         let mut stream = self.stream.lock().await;
-        if cancel.is_cancelled() {
+        if cancel.is_some_and(CancellationToken::is_cancelled) {
             return Ok(());
         }
         if self.broken.is_cancelled() {
@@ -92,7 +85,7 @@ impl StreamWriter {
     /// Streams a blob to the client. Other writes to the stream wait until the blob is complete.
     pub(crate) async fn send_blob(
         &self,
-        blobs: &BlobStore,
+        cluster: &Cluster,
         hash: &[u8; HASH_BYTES],
         (entity, blob): (&EntityId, &Blob),
         reservation: &mut MemoryReservation,
@@ -104,8 +97,9 @@ impl StreamWriter {
             let mut offset = 0;
             while offset < blob.bytes {
                 reservation.try_resize(CHUNK_BYTES).map_err(io::Error::other)?;
-                let chunk = blobs.read_chunk(entity, blob, offset).await;
-                let chunk = chunk.map_err(io::Error::other)?;
+                let chunk =
+                    cluster.blobs.read(entity, blob, offset..blob.bytes, cluster.deadline());
+                let chunk = chunk.await.map_err(io::Error::other)?;
                 offset += chunk.len() as u64;
                 for part in chunk.chunks(READ_BYTES) {
                     timeout(self.io_timeout, stream.write_all(part)).await??;
@@ -136,30 +130,40 @@ impl StreamWriter {
         };
         self.send(&MosaicMessage::QueryClosed(query_id, outcome)).await
     }
+}
+
+/// A running `Get`, `Query` or `Subscribe` request, and the stream that carries its responses.
+#[derive(Clone, Copy)]
+pub(crate) struct RunningQuery<'a> {
+    pub(crate) stores: &'a Stores,
+    pub(crate) client: &'a Client,
+    pub(crate) writer: &'a StreamWriter,
+    pub(crate) id: QueryId,
+    /// A token that is cancelled when a subscription ends.
+    pub(crate) cancel: &'a CancellationToken,
+}
+
+impl<'a> RunningQuery<'a> {
+    /// Returns a new context for access checks. See [`Client::reader`].
+    pub(crate) fn reader(&self) -> ReaderContext<'a> {
+        self.client.reader(self.stores)
+    }
+
+    /// Writes a message unless the request has been cancelled. A subscription therefore never sends
+    /// a message after the `QueryClosed` message that ends the subscription.
+    pub(crate) async fn send(&self, message: MosaicMessage) -> io::Result<()> {
+        self.writer.write(Some(self.cancel), &[message]).await
+    }
 
     /// Writes a record that has passed the access check. `reservation` accounts for its memory
     /// during the write.
     pub(crate) async fn send_record(
         &self,
-        query_id: QueryId,
         record: &Record,
         reservation: &mut MemoryReservation,
-    ) -> Result<(), MosaicError> {
-        self.send_record_unless_cancelled(query_id, record, reservation, &CancellationToken::new())
-            .await
-    }
-
-    /// Writes a record for a subscription, unless `cancel` has been cancelled.
-    pub(crate) async fn send_record_unless_cancelled(
-        &self,
-        query_id: QueryId,
-        record: &Record,
-        reservation: &mut MemoryReservation,
-        cancel: &CancellationToken,
     ) -> Result<(), MosaicError> {
         reservation.try_resize(2 * record.bytes().len())?;
-        let message = MosaicMessage::Record(query_id, record.bytes().clone());
-        let result = self.send_unless_cancelled(cancel, &message).await;
+        let result = self.send(MosaicMessage::Record(self.id, record.bytes().clone())).await;
         reservation.clear();
         counter!(RECORDS_SENT).increment(1);
         Ok(result?)

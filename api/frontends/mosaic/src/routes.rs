@@ -8,6 +8,7 @@ use heliograph_mosaic_wire::api::MosaicServerInfo;
 use heliograph_server::{
     Frontend, FrontendContext, Json, Port, Problem, Routes, Security, ServerBuilder, codes,
 };
+use heliograph_websocket::WebSocketConfig;
 use tokio_util::sync::CancellationToken;
 use utoipa::OpenApi;
 use utoipa_axum::routes;
@@ -24,17 +25,15 @@ use crate::{
     identity::ServerIdentity,
     metrics::METRICS,
     moderation::{approval, routes as moderation},
-    net::{
-        connection,
-        websocket::{self, WebSocketEndpoint},
-    },
+    net::{connection, websocket},
     publishing_policy::{self, USERS},
     records::{
         AuthorHandler, ListHandler,
         rows::{self, INBOX},
     },
     services::Services,
-    usage_routes,
+    usage_routes::{self, UsageService},
+    write_services::WriteServices,
 };
 
 /// The ALPN protocol id of Mosaic.
@@ -69,66 +68,58 @@ impl Frontend for MosaicFrontend {
 
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
         builder.register_metrics(METRICS);
-        let services = Services::new(&self.0, &context.tasks, context.cluster.clone());
-        let Services { identity, pages, handlers, .. } = &services;
+        let services = Arc::new(Services::new(&self.0, &context.tasks, context.cluster.clone()));
+        let (stores, identity) = (&services.stores, &services.stores.identity);
         let key_ready = CancellationToken::new();
         let security = Security::SelfSigned(Arc::clone(identity) as _, key_ready.clone());
         spawn_tasks(context, &services, key_ready);
 
         let info = Arc::new(ServerInfo { identity: Arc::clone(identity), urls: self.0.urls });
-        let endpoint = Arc::new(WebSocketEndpoint {
-            identity: Arc::clone(identity),
-            env: context.cluster.env.clone(),
-            handlers: Arc::clone(handlers),
-        });
+        let config = WebSocketConfig::default();
         builder
             .routes(Port::Client)
             .describe(ClientDocument::openapi())
             .add("mosaic", &info, routes!(get_mosaic_server))
             .page("/mosaic", "mosaic_page", &info, home_page::serve)
-            .page("/mosaic/{key}", "mosaic_page", pages, html::serve_page)
+            .page("/mosaic/{key}", "mosaic_page", stores, html::serve_page)
             .page("/mosaic/style.css", "mosaic_page", &(), html::serve_stylesheet)
             .websocket(
                 websocket::PATH,
                 websocket::SUBPROTOCOL,
-                websocket::config(),
-                &endpoint,
+                config,
+                &services,
                 websocket::accept,
             );
         add_admin_routes(&mut builder.routes(Port::Admin), &services);
 
-        let (listen, tcp_handlers) = (self.0.listen, Arc::clone(handlers));
+        let (listen, tcp_services) = (self.0.listen, Arc::clone(&services));
         builder.listen(ALPN_PROTOCOL, listen, security.clone(), None, move |stream, conn| {
-            connection::serve_tcp(stream, conn, Arc::clone(&tcp_handlers))
+            connection::serve_tcp(stream, conn, Arc::clone(&tcp_services))
         });
-        let handlers = services.handlers;
         builder.listen_quic(ALPN_PROTOCOL, listen, security, move |quic, conn| {
-            connection::serve_quic(quic, conn, Arc::clone(&handlers))
+            connection::serve_quic(quic, conn, Arc::clone(&services))
         });
     }
 }
 
 fn add_admin_routes(routes: &mut Routes<'_>, services: &Services) {
-    let Services { moderation, users, approvals, usage, .. } = services;
+    let (stores, users) = (&services.stores, &services.writes.users);
+    let usage = &Arc::new(UsageService { stores: Arc::clone(stores), users: Arc::clone(users) });
     let name = "admin_mosaic";
     routes
         .describe(AdminDocument::openapi())
-        .add(name, moderation, routes!(moderation::list_hidden_mosaic_data))
-        .add(
-            name,
-            moderation,
-            routes!(moderation::hide_mosaic_data, moderation::unhide_mosaic_data),
-        )
-        .add(name, moderation, routes!(moderation::list_mosaic_moderation_log))
+        .add(name, stores, routes!(moderation::list_hidden_mosaic_data))
+        .add(name, stores, routes!(moderation::hide_mosaic_data, moderation::unhide_mosaic_data))
+        .add(name, stores, routes!(moderation::list_mosaic_moderation_log))
         .add(name, users, routes!(publishing_policy::list_mosaic_users))
         .add(
             name,
             users,
             routes!(publishing_policy::add_mosaic_user, publishing_policy::remove_mosaic_user),
         )
-        .add(name, approvals, routes!(approval::list_unapproved_mosaic_records))
-        .add(name, approvals, routes!(approval::approve_mosaic_record))
-        .add(name, approvals, routes!(approval::decline_mosaic_record))
+        .add(name, stores, routes!(approval::list_unapproved_mosaic_records))
+        .add(name, stores, routes!(approval::approve_mosaic_record))
+        .add(name, stores, routes!(approval::decline_mosaic_record))
         .add(name, usage, routes!(usage_routes::get_mosaic_usage))
         .add(name, usage, routes!(usage_routes::prune_mosaic_data));
 }
@@ -136,48 +127,40 @@ fn add_admin_routes(routes: &mut Routes<'_>, services: &Services) {
 /// Starts the background tasks, which run until the server stops.
 fn spawn_tasks(context: &FrontendContext, services: &Services, key_ready: CancellationToken) {
     let tasks = &context.tasks;
-    if services.publisher.is_enabled() {
-        tasks.spawn_restarting("dht-publisher", Arc::clone(&services.publisher), |dht| dht.run());
+    let WriteServices { publisher, storage, stores, .. } = &services.writes;
+    if publisher.dht.is_enabled() {
+        tasks.spawn_restarting("dht-publisher", Arc::clone(publisher), |dht| dht.run());
     }
-    tasks.spawn_critical("mosaic-key", load_server_key(Arc::clone(&services.identity), key_ready));
-    let storage = Arc::clone(&services.storage);
+    tasks.spawn_critical("mosaic-key", load_server_key(Arc::clone(&stores.identity), key_ready));
+    let (storage, stores) = (Arc::clone(storage), Arc::clone(stores));
     let state = (Arc::clone(&storage), context.cluster.alarms.clone());
     tasks.spawn_restarting("mosaic-disk", state, |(storage, alarms)| storage.monitor_disk(alarms));
     context.watch_entity("mosaic-anonymous-gauge", ledger_entity(), move || {
         let storage = Arc::clone(&storage);
         async move { storage.update_anonymous_gauge().await }
     });
-    let state = (Arc::clone(&services.approvals), Arc::clone(&context.cluster.relay));
-    tasks.spawn_restarting("mosaic-unapproved-gauge", state, |(approvals, relay)| {
-        approvals.run_unapproved_gauge(relay)
-    });
-    let blocklist = Arc::clone(&services.blocklist);
+    let gauge = approval::run_unapproved_gauge;
+    tasks.spawn_restarting("mosaic-unapproved-gauge", Arc::clone(&stores), gauge);
     context.watch_entity("mosaic-blocklist", moderation_entity(), move || {
-        let blocklist = Arc::clone(&blocklist);
-        async move { blocklist.reload().await }
+        let stores = Arc::clone(&stores);
+        async move { stores.blocklist.reload().await }
     });
 }
 
 /// Returns the handlers for Mosaic's entity kinds. Every node needs them, even if the Mosaic
 /// frontend is disabled.
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
+    let operator_rows = OnDeletion::Keep("Only operators add rows");
+    let publications = OnDeletion::Run(prune_publications);
     vec![
         Arc::new(AuthorHandler),
         Arc::new(ListHandler(rows::TAG)),
         Arc::new(ListHandler(INBOX)),
-        Arc::new(NoopHandler(
-            MODERATION,
-            "Mosaic moderation entries",
-            OnDeletion::Keep("Only operators add rows"),
-        )),
+        Arc::new(NoopHandler(MODERATION, "Mosaic moderation entries", operator_rows)),
         Arc::new(BlobHandler),
         Arc::new(LedgerHandler),
-        Arc::new(NoopHandler(USERS, "Mosaic users", OnDeletion::Keep("Only operators add rows"))),
-        Arc::new(NoopHandler(
-            DHT_PUBLICATIONS,
-            "Mosaic DHT publications",
-            OnDeletion::Run(prune_publications),
-        )),
+        Arc::new(NoopHandler(USERS, "Mosaic users", operator_rows)),
+        Arc::new(NoopHandler(DHT_PUBLICATIONS, "Mosaic DHT publications", publications)),
     ]
 }
 

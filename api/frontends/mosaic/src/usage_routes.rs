@@ -13,8 +13,7 @@ use axum::extract::State;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    ClusterServices,
-    entities::{Deletion, Entities, EntityId, OwnedRows, RowRange, Transaction, TxnError},
+    entities::{Deletion, EntityId, OwnedRows, RowRange, Transaction, TxnError},
     model::Blob,
 };
 use heliograph_mosaic_wire::{
@@ -27,11 +26,10 @@ use serde_json::json;
 use utoipa::IntoParams;
 
 use crate::{
-    admin_api::{AdminProblems, TAG, parse_param},
+    admin_api::{AdminProblems, CURSOR_DETAIL, TAG, parse_kind, parse_param},
     blobs::rows::{
         ANONYMOUS_OWNER, BLOB, blob_entity, blob_hash, load_owners, owner_origin, remove_owners,
     },
-    config::MosaicConfig,
     dht::DHT_PUBLICATIONS,
     error::MosaicError,
     origin::OriginFilter,
@@ -42,10 +40,9 @@ use crate::{
             AUTHOR, ArrivalRow, INBOX, MarkerRow, RecordContent, RecordPosition, RecordRow,
             arrival_key, author_entity, record_key,
         },
-        store::RecordStore,
         transactions,
     },
-    timeout::ClusterTimeout,
+    stores::Stores,
 };
 
 /// Number of records or blobs that one usage or prune request scans. Deleting this many records of
@@ -56,8 +53,6 @@ const PAGE_SIZE: usize = 200;
 const CONCURRENCY: usize = 8;
 /// Number of entities that a prune by network handles concurrently. A page has up to 1,000.
 const CONCURRENT_ENTITIES: usize = 32;
-/// The description of a valid cursor in an error response.
-const CURSOR_DETAIL: &str = "must be the value of the `next` field in the previous response";
 /// The owner name that the admin API uses for blobs that were uploaded without authentication.
 const ANONYMOUS: &str = "anonymous";
 
@@ -130,50 +125,28 @@ struct Item {
 
 impl Selector {
     fn parse(params: &SelectorParams) -> Result<Self, Problem> {
-        let owner =
-            |text: &str| if text == ANONYMOUS { Some(ANONYMOUS_OWNER) } else { text.parse().ok() };
-        let kind = |text: &str| match text {
+        let SelectorParams { key, kind, older_than, network, first_seen_within, .. } = params;
+        let duration = |field, text: Option<&str>| {
+            let seconds =
+                parse_param(field, text, "must be a number of seconds", |it| it.parse().ok());
+            seconds.map(|seconds| seconds.map(Duration::from_secs))
+        };
+        let detail = "must be a public key (mopub0…) or `anonymous`";
+        let owner = parse_param("key", key.as_deref(), detail, |text| match text {
+            ANONYMOUS => Some(ANONYMOUS_OWNER),
+            _ => text.parse().ok(),
+        })?;
+        let detail = "must be `blob`, `author-only` or 16 hex digits";
+        let kind = parse_param("kind", kind.as_deref(), detail, |text| match text {
             "blob" => Some(KindFilter::Blob),
             "author-only" => Some(KindFilter::AuthorOnly),
-            _ => hex::FromHex::from_hex(text)
-                .ok()
-                .map(|bytes| KindFilter::Exact(Kind(u64::from_be_bytes(bytes)))),
-        };
-        let age = |text: &str| text.parse().ok().map(Duration::from_secs);
-        Ok(Self {
-            owner: parse_param(
-                "key",
-                params.key.as_deref(),
-                "must be a public key (mopub0…) or `anonymous`",
-                owner,
-            )?,
-            kind: parse_param(
-                "kind",
-                params.kind.as_deref(),
-                "must be `blob`, `author-only` or 16 hex digits",
-                kind,
-            )?,
-            min_age: parse_param(
-                "older_than",
-                params.older_than.as_deref(),
-                "must be a number of seconds",
-                age,
-            )?,
-            origin: OriginFilter {
-                network: parse_param(
-                    "network",
-                    params.network.as_deref(),
-                    "must be a network id from `heliograph devices usage`",
-                    |text| text.parse().ok(),
-                )?,
-                first_seen_within: parse_param(
-                    "first_seen_within",
-                    params.first_seen_within.as_deref(),
-                    "must be a number of seconds",
-                    age,
-                )?,
-            },
-        })
+            _ => parse_kind(text).map(KindFilter::Exact),
+        })?;
+        let min_age = duration("older_than", older_than.as_deref())?;
+        let detail = "must be a network id from `heliograph devices usage`";
+        let network = parse_param("network", network.as_deref(), detail, |text| text.parse().ok())?;
+        let first_seen_within = duration("first_seen_within", first_seen_within.as_deref())?;
+        Ok(Self { owner, kind, min_age, origin: OriginFilter { network, first_seen_within } })
     }
 
     /// Returns `true` if the data of `owner` in the transaction's entity has another origin.
@@ -209,29 +182,20 @@ impl Selector {
     }
 }
 
+/// Runs the futures, a few at a time, and returns their outputs in order.
+async fn run_buffered<T>(
+    futures: Vec<impl Future<Output = Result<T, MosaicError>>>,
+) -> Result<Vec<T>, MosaicError> {
+    stream::iter(futures).buffered(CONCURRENCY).try_collect().await
+}
+
 /// Admin service that lists and deletes stored Mosaic records and blobs.
 pub(crate) struct UsageService {
-    entities: Entities,
-    timeout: ClusterTimeout,
-    records: Arc<RecordStore>,
-    users: Arc<UserService>,
+    pub(crate) stores: Arc<Stores>,
+    pub(crate) users: Arc<UserService>,
 }
 
 impl UsageService {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaicConfig,
-        records: &Arc<RecordStore>,
-        users: &Arc<UserService>,
-    ) -> Self {
-        Self {
-            entities: cluster.entities.clone(),
-            timeout: ClusterTimeout(config.cluster_timeout),
-            records: Arc::clone(records),
-            users: Arc::clone(users),
-        }
-    }
-
     /// Prunes the page at `cursor`, and returns the deleted items and the next cursor.
     async fn prune_page(
         &self,
@@ -241,15 +205,15 @@ impl UsageService {
     ) -> Result<(Vec<Item>, Option<String>), Problem> {
         let OriginFilter { network: Some(network), first_seen_within } = selector.origin else {
             let (items, next) = self.select_page(cursor, selector).await?;
-            let steps: Vec<_> =
-                items.into_iter().map(|item| self.prune_item(selector, item, is_dry_run)).collect();
-            let pruned: Vec<_> = stream::iter(steps).buffered(CONCURRENCY).try_collect().await?;
+            let steps = items.into_iter().map(|item| self.prune_item(selector, item, is_dry_run));
+            let pruned = run_buffered(steps.collect()).await?;
             return Ok((pruned.into_iter().flatten().collect(), next));
         };
         let deletion = &Deletion::Prune { network, first_seen_within };
         let from = parse_param("cursor", cursor, CURSOR_DETAIL, |text| hex::decode(text).ok())?;
         let from = Bytes::from(from.unwrap_or_default());
-        let page = self.entities.find_owned(deletion, from, self.timeout.deadline()).await?;
+        let cluster = &self.stores.cluster;
+        let page = cluster.entities.find_owned(deletion, from, cluster.deadline()).await?;
         // The parts of one entity run in order, because an author's records must be deleted first.
         let entities = page.entities.chunk_by(|a, b| a.entity == b.entity).map(<[_]>::to_vec);
         let prune = |parts: Vec<OwnedRows>| async move {
@@ -288,19 +252,17 @@ impl UsageService {
         });
         // The other rows have no kind and no age.
         rows.retain(|_| selector.kind.is_none() && selector.min_age.is_none());
-        let reads: Vec<_> = item_rows
-            .iter()
-            .map(|row| self.read_item(selector, row.0.slice(1..), entity.clone()))
-            .collect();
-        let items: Vec<Option<Item>> =
-            stream::iter(reads).buffered(CONCURRENCY).try_collect().await?;
+        let keys = item_rows.iter().map(|row| row.0.slice(1..));
+        let reads: Vec<_> = keys.map(|key| self.read_item(selector, key, entity.clone())).collect();
+        let items = run_buffered(reads).await?;
         let mut items: Vec<_> = std::iter::zip(item_rows, items)
             .filter_map(|(row, item)| Some((row, item.filter(|item| !selector.protects(item))?)))
             .collect();
         rows.extend(items.iter().map(|(row, _)| row.clone()));
         if !is_dry_run && !rows.is_empty() {
-            let (owned, deadline) = (OwnedRows { entity, rows, requests }, self.timeout.deadline());
-            let rest = self.entities.delete_owned(deletion, owned, false, deadline).await?;
+            let (owned, cluster) = (OwnedRows { entity, rows, requests }, &self.stores.cluster);
+            let rest =
+                cluster.entities.delete_owned(deletion, owned, false, cluster.deadline()).await?;
             items.retain(|(row, _)| !rest.rows.contains(row));
         }
         Ok(items.into_iter().map(|(_, item)| item).collect())
@@ -315,7 +277,7 @@ impl UsageService {
         let author = author_entity(&user);
         let excludes = |txn: &mut Transaction<'_>| selector.excludes(txn, &user);
         Ok(selector.owner.is_none_or(|owner| owner == user)
-            && !self.entities.read(&author, self.timeout.deadline(), excludes).await?
+            && !self.stores.cluster.read(&author, excludes).await?
             && !self.is_protected(selector, user).await?)
     }
 
@@ -333,15 +295,13 @@ impl UsageService {
             return Ok(Some(item));
         }
         if let Some((position, _)) = item.record {
-            let Some(stored) = self.records.load_record(&item.entity, &position).await? else {
-                return Ok(None);
-            };
+            let stored = self.stores.records.load_record(&item.entity, &position).await?;
+            let Some(stored) = stored else { return Ok(None) };
             let remove = |txn: &mut Transaction<'_>| transactions::prune(txn, &stored.record);
-            self.entities.ensure(&item.entity, self.timeout.deadline(), remove).await?;
+            self.stores.cluster.ensure(&item.entity, remove).await?;
         } else {
             let remove = |txn: &mut Transaction<'_>| remove_owners(txn, Some(&item.owner));
-            let key = self.entities.new_idempotency_key();
-            self.entities.transact(&item.entity, key, self.timeout.deadline(), remove).await?;
+            self.stores.cluster.transact(&item.entity, remove).await?;
         }
         Ok(Some(item))
     }
@@ -362,7 +322,7 @@ impl UsageService {
         hash: [u8; 32],
     ) -> Result<Option<String>, MosaicError> {
         let entity = blob_entity(&hash);
-        for owner in self.entities.read(&entity, self.timeout.deadline(), load_owners).await? {
+        for owner in self.stores.cluster.read(&entity, load_owners).await? {
             let upload = self.read_item(selector, Bytes::copy_from_slice(&owner.0), entity.clone());
             if upload.await?.is_none() || self.is_protected(selector, owner).await? {
                 return Ok(Some(hex::encode(hash)));
@@ -393,11 +353,8 @@ impl UsageService {
             Some((last, _)) => Some(format!("{scan_index}-{}00", hex::encode(last))),
             None => (scan_index + 1 < scans.len()).then(|| format!("{}-", scan_index + 1)),
         };
-        let items: Vec<_> = stream::iter(keys)
-            .map(|(key, entity)| self.read_item(selector, key, entity))
-            .buffered(CONCURRENCY)
-            .try_collect()
-            .await?;
+        let reads = keys.into_iter().map(|(key, entity)| self.read_item(selector, key, entity));
+        let items = run_buffered(reads.collect()).await?;
         Ok((items.into_iter().flatten().collect(), next))
     }
 
@@ -432,14 +389,14 @@ impl UsageService {
             Scan::Author(author) => {
                 let range = page(b"k");
                 let read = |txn: &mut Transaction<'_>| txn.scan_ranges::<MarkerRow>(&range);
-                let markers = self.entities.read(author, self.timeout.deadline(), read).await?;
+                let markers = self.stores.cluster.read(author, read).await?;
                 return Ok(markers.into_iter().map(|(key, _)| (key, author.clone())).collect());
             }
             Scan::Records => (AUTHOR, page(b"r")),
             Scan::Blobs => (BLOB, page(&owner.map_or(vec![], |key| key.0.into()))),
         };
         // Merge the indexes of all shards by key, so that a cursor stays valid after a split.
-        let mut keys = self.records.scan_indexes(kind, &range).await?;
+        let mut keys = self.stores.records.scan_indexes(kind, &range).await?;
         keys.truncate(PAGE_SIZE);
         Ok(keys)
     }
@@ -456,13 +413,13 @@ impl UsageService {
             BLOB => read_blob(txn, &key),
             _ => read_record(txn, &key),
         };
-        let item = self.entities.read(&entity, self.timeout.deadline(), read).await?;
+        let item = self.stores.cluster.read(&entity, read).await?;
         let Some(item) = item.filter(|item| selector.selects(item)) else { return Ok(None) };
         // An established author keeps its new blobs, even if it shares the attacker's network.
         let uploader = item.record.is_none().then(|| author_entity(&item.owner));
         for entity in uploader.iter().chain([&entity]) {
             let excludes = |txn: &mut Transaction<'_>| selector.excludes(txn, &item.owner);
-            if self.entities.read(entity, self.timeout.deadline(), excludes).await? {
+            if self.stores.cluster.read(entity, excludes).await? {
                 return Ok(None);
             }
         }
@@ -529,11 +486,8 @@ pub(crate) async fn prune_mosaic_data(
         tracing::info!(items = pruned.len(), "operator pruned Mosaic data");
     }
     let blobs: BTreeSet<_> = pruned.iter().flat_map(|item| &item.blobs).copied().collect();
-    let remaining: Vec<_> = stream::iter(blobs)
-        .map(|hash| service.remaining_blob(&selector, hash))
-        .buffered(CONCURRENCY)
-        .try_collect()
-        .await?;
+    let checks = blobs.into_iter().map(|hash| service.remaining_blob(&selector, hash));
+    let remaining = run_buffered(checks.collect()).await?;
     Ok(usage_response(&pruned, next, remaining.into_iter().flatten().collect()))
 }
 

@@ -117,7 +117,7 @@ pub(super) fn add_owner(
         // permanent blob expire.
         if !owners.contains(&ANONYMOUS_OWNER) || txn.get::<Lease>(LEASE_KEY)?.is_some() {
             let blob = txn.get::<Blob>("")?.ok_or(TxnError::Malformed)?;
-            Lease::new(blob_cost(blob.bytes)).grant(txn, LEASE_KEY, retention)?;
+            Lease::new(blob_cost(blob.bytes), Bytes::new()).grant(txn, LEASE_KEY, retention)?;
         }
     } else if owners.len() >= MAX_OWNERS && !owners.contains(&owner) {
         // The blob already has the maximum number of owners, so the shared placeholder

@@ -4,9 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    ClusterServices, Relay,
-    blobs::{BlobError, BlobService},
-    entities::{Entities, EntityId, Transaction},
+    blobs::BlobError,
+    entities::{EntityId, Transaction},
     model::UploadedBlob,
     settings::UserPolicy,
 };
@@ -17,15 +16,14 @@ use tokio::task::JoinSet;
 use crate::{
     anonymous_lease::blob_cost,
     blobs::rows::{ANONYMOUS_OWNER, MAX_OWNERS, add_owner, blob_entity, load_owners},
-    config::{MosaicConfig, has_public_blobs},
+    cluster::Cluster,
+    config::has_public_blobs,
     connected_client::Client,
     disk_admission::{DataClass, select_account},
-    error::{MosaicError, error_to_outcome},
+    error::MosaicError,
     pending_uploads::PendingUpload,
-    read_access::AccessControl,
-    records::store::RecordStore,
-    timeout::ClusterTimeout,
-    write_services::WriteChecks,
+    stores::Stores,
+    write_services::WriteServices,
 };
 
 /// Maximum number of chunks that are still being written while the next chunk is received. With 4
@@ -62,202 +60,153 @@ impl BlobUpload {
     }
 }
 
-/// Checks and stores blob uploads.
-pub(crate) struct BlobUploader {
-    entities: Entities,
-    blob_service: Arc<dyn BlobService>,
-    timeout: ClusterTimeout,
-    relay: Arc<dyn Relay>,
-    records: Arc<RecordStore>,
-    access: Arc<AccessControl>,
-    checks: WriteChecks,
+/// Starts the upload of a blob of `bytes` bytes, or returns the result code that rejects it.
+pub(crate) async fn start_blob_upload(
+    writes: &WriteServices,
+    client: &Client,
+    hash: [u8; 32],
+    bytes: usize,
+) -> Result<BlobUpload, ResultCode> {
+    let Stores { cluster, blocklist, records, .. } = &*writes.stores;
+    if bytes == 0 {
+        return Err(ResultCode::INVALID);
+    }
+    if !writes.limiter.try_charge_volume(&client.addr, bytes) {
+        return Err(ResultCode::TOO_FAST);
+    }
+    let to_outcome = |error: MosaicError| {
+        tracing::debug!(%error, "failed to start blob upload");
+        ResultCode::TEMPORARY_ERROR
+    };
+    let owner = client.reader(&writes.stores).resolve_user().await.map_err(to_outcome)?;
+    let (owner, settings) = (owner.unwrap_or(ANONYMOUS_OWNER), cluster.settings());
+    if owner == ANONYMOUS_OWNER
+        && (settings.mosaic_users == UserPolicy::Allowlist || !has_public_blobs(&settings))
+    {
+        return Err(ResultCode::REQUIRES_AUTHENTICATION);
+    }
+    if !blocklist.wait_until_loaded().await {
+        return Err(ResultCode::TEMPORARY_ERROR);
+    }
+    if blocklist.blocks_user(&owner) {
+        return Err(ResultCode::BANNED_KEY);
+    }
+    // Reject the blob if an operator has hidden it, or if the uploader is not a user of this
+    // server. A record from another author can be accepted because it is addressed to a user of
+    // this server. A blob has no recipients, so it gets no such exception.
+    if blocklist.blocks_blob(&hash)
+        || !writes.users.serves_any(&[owner]).await.map_err(to_outcome)?
+    {
+        return Err(ResultCode::UNAUTHORIZED);
+    }
+    let entity = blob_entity(&hash);
+    let current_owners = cluster.read(&entity, load_owners).await.map_err(to_outcome)?;
+    let retention = (owner == ANONYMOUS_OWNER).then(|| writes.storage.anonymous_retention());
+    if !current_owners.contains(&owner) {
+        check_space(writes, &entity, &owner, bytes).await?;
+    } else if retention.is_none() {
+        // The uploader already owns this blob permanently, so report a duplicate. This branch
+        // excludes repeated anonymous uploads. They must continue, so that the server can
+        // verify the hash and then extend the blob's lifetime.
+        return Err(ResultCode::DUPLICATE);
+    }
+    // Reject the upload if blobs are private and this blob already has the maximum number of
+    // owners. The server could not record the uploader as another owner. The users that the
+    // uploader shares the blob with would then be unable to download it.
+    if current_owners.len() >= MAX_OWNERS && !has_public_blobs(&cluster.settings()) {
+        return Err(ResultCode::UNAUTHORIZED);
+    }
+    if let Some(webhook) = &writes.webhook {
+        webhook.admit_blob(client.key.get(), &hash, bytes).await?;
+    }
+    select_account(None);
+    let start = || records.start_upload(&entity, bytes as u64);
+    let upload = current_owners.is_empty().then(start).transpose().map_err(to_outcome)?;
+    let (writes, hasher, chunks, bytes) = (JoinSet::new(), blake3::Hasher::new(), 0, 0);
+    Ok(BlobUpload { hash, entity, owner, retention, writes, upload, hasher, chunks, bytes })
 }
 
-impl BlobUploader {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaicConfig,
-        records: &Arc<RecordStore>,
-        access: &Arc<AccessControl>,
-        checks: &WriteChecks,
-    ) -> Self {
-        Self {
-            entities: cluster.entities.clone(),
-            blob_service: Arc::clone(&cluster.blobs),
-            timeout: ClusterTimeout(config.cluster_timeout),
-            relay: Arc::clone(&cluster.relay),
-            records: Arc::clone(records),
-            access: Arc::clone(access),
-            checks: checks.clone(),
-        }
+/// Checks that the disk and the quotas have space for a blob of this owner.
+async fn check_space(
+    writes: &WriteServices,
+    entity: &EntityId,
+    owner: &PublicKey,
+    bytes: usize,
+) -> Result<(), ResultCode> {
+    let (storage, user) = (&writes.storage, (*owner != ANONYMOUS_OWNER).then_some(owner));
+    storage.check_relay_space(entity.key.as_str(), bytes).await?;
+    if !storage.has_disk_share(DataClass::Bulk, user).await? {
+        return Err(ResultCode::TEMPORARY_ERROR);
     }
+    match user {
+        Some(_) => Ok(()),
+        None => storage.check_anonymous_quota(blob_cost(bytes as u64)).await,
+    }
+}
 
-    /// Starts the upload of a blob of `bytes` bytes, or returns the result code that rejects it.
-    pub(crate) async fn start_blob_upload(
-        &self,
-        client: &Client,
-        hash: [u8; 32],
-        bytes: usize,
-    ) -> Result<BlobUpload, ResultCode> {
-        if bytes == 0 {
-            return Err(ResultCode::INVALID);
-        }
-        if !self.checks.limiter.try_charge_volume(&client.addr, bytes) {
-            return Err(ResultCode::TOO_FAST);
-        }
-        let to_outcome = |error: MosaicError| {
-            tracing::debug!(%error, "failed to start blob upload");
-            ResultCode::TEMPORARY_ERROR
-        };
-        let owner = self
-            .access
-            .resolve_user(&client.reader())
-            .await
-            .map_err(to_outcome)?
-            .unwrap_or(ANONYMOUS_OWNER);
-        if owner == ANONYMOUS_OWNER
-            && (self.relay.settings().mosaic_users == UserPolicy::Allowlist
-                || !has_public_blobs(&self.relay.settings()))
-        {
-            return Err(ResultCode::REQUIRES_AUTHENTICATION);
-        }
-        if !self.checks.blocklist.wait_until_loaded().await {
-            return Err(ResultCode::TEMPORARY_ERROR);
-        }
-        if self.checks.blocklist.blocks_user(&owner) {
-            return Err(ResultCode::BANNED_KEY);
-        }
-        // Reject the blob if an operator has hidden it, or if the uploader is not a user of this
-        // server. A record from another author can be accepted because it is addressed to a user of
-        // this server. A blob has no recipients, so it gets no such exception.
-        if self.checks.blocklist.blocks_blob(&hash)
-            || !self.checks.users.serves_any(&[owner]).await.map_err(to_outcome)?
-        {
-            return Err(ResultCode::UNAUTHORIZED);
-        }
-        let entity = blob_entity(&hash);
-        let current_owners =
-            self.entities.read(&entity, self.timeout.deadline(), load_owners).await;
-        let current_owners = current_owners.map_err(|error| to_outcome(error.into()))?;
-        let retention =
-            (owner == ANONYMOUS_OWNER).then(|| self.checks.storage.anonymous_retention());
-        if !current_owners.contains(&owner) {
-            self.check_space(&entity, &owner, bytes).await?;
-        } else if retention.is_none() {
-            // The uploader already owns this blob permanently, so report a duplicate. This branch
-            // excludes repeated anonymous uploads. They must continue, so that the server can
-            // verify the hash and then extend the blob's lifetime.
-            return Err(ResultCode::DUPLICATE);
-        }
-        // Reject the upload if blobs are private and this blob already has the maximum number of
-        // owners. The server could not record the uploader as another owner. The users that the
-        // uploader shares the blob with would then be unable to download it.
-        if current_owners.len() >= MAX_OWNERS && !has_public_blobs(&self.relay.settings()) {
-            return Err(ResultCode::UNAUTHORIZED);
-        }
-        if let Some(webhook) = &self.checks.webhook {
-            webhook.admit_blob(client.key.get(), &hash, bytes).await?;
-        }
-        select_account(None);
-        let start = || self.records.uploads.start(&entity, bytes as u64);
-        let upload = current_owners.is_empty().then(start).transpose().map_err(to_outcome)?;
-        let (writes, hasher, chunks, bytes) = (JoinSet::new(), blake3::Hasher::new(), 0, 0);
-        Ok(BlobUpload { hash, entity, owner, retention, writes, upload, hasher, chunks, bytes })
+/// Hashes and writes the next chunk of a blob upload. If `budget` has memory to spare, the
+/// write continues in the background, and a later call reports its failure.
+pub(crate) async fn write_blob_chunk(
+    cluster: &Cluster,
+    incoming: &mut BlobUpload,
+    chunk: Bytes,
+    budget: &MemoryBudget,
+) -> Result<(), MosaicError> {
+    incoming.hasher.update(&chunk);
+    incoming.bytes += chunk.len() as u64;
+    if let Some(PendingUpload { upload, .. }) = &incoming.upload {
+        let mut memory = budget.reservation();
+        let has_memory = !budget.is_under_pressure() && memory.try_resize(chunk.len()).is_ok();
+        let (blobs, deadline) = (Arc::clone(&cluster.blobs), cluster.deadline());
+        let (entity, upload, index) = (incoming.entity.clone(), upload.clone(), incoming.chunks);
+        incoming.writes.spawn(cpu::inherit(async move {
+            let _memory = memory;
+            blobs.write_chunk(&entity, &upload, index, chunk, deadline).await
+        }));
+        incoming.wait_for_writes(if has_memory { MAX_BACKGROUND_WRITES } else { 0 }).await?;
     }
+    incoming.chunks += 1;
+    Ok(())
+}
 
-    /// Checks that the disk and the quotas have space for a blob of this owner.
-    async fn check_space(
-        &self,
-        entity: &EntityId,
-        owner: &PublicKey,
-        bytes: usize,
-    ) -> Result<(), ResultCode> {
-        let (storage, user) = (&self.checks.storage, (*owner != ANONYMOUS_OWNER).then_some(owner));
-        storage.check_relay_space(entity.key.as_str(), bytes).await?;
-        if !storage.has_disk_share(DataClass::Bulk, user).await.map_err(error_to_outcome)? {
-            return Err(ResultCode::TEMPORARY_ERROR);
+/// Completes a blob upload, and stores the blob if its content matches its hash.
+pub(crate) async fn finish_blob_upload(
+    writes: &WriteServices,
+    mut incoming: BlobUpload,
+) -> Result<ResultCode, MosaicError> {
+    let Stores { cluster, blocklist, records, .. } = &*writes.stores;
+    incoming.wait_for_writes(0).await?;
+    let BlobUpload { hash, entity, owner, retention, upload, hasher, bytes, .. } = incoming;
+    let to_outcome = |is_new| match is_new {
+        Some(true) => ResultCode::ACCEPTED,
+        Some(false) => ResultCode::DUPLICATE,
+        None => ResultCode::TEMPORARY_ERROR,
+    };
+    // Check the quota for anonymous data again. Many concurrent uploads may have passed the
+    // check when they started.
+    let quota = match (retention, &upload) {
+        (Some(_), Some(_)) => writes.storage.check_anonymous_quota(blob_cost(bytes)).await,
+        _ => Ok(()),
+    };
+    let outcome = match (upload, quota) {
+        _ if *hasher.finalize().as_bytes() != hash => ResultCode::INVALID,
+        // An operator may have blocked the blob or its owner during the upload.
+        _ if blocklist.blocks_blob(&hash) || blocklist.blocks_user(&owner) => {
+            ResultCode::UNAUTHORIZED
         }
-        match user {
-            Some(_) => Ok(()),
-            None => storage.check_anonymous_quota(blob_cost(bytes as u64)).await,
+        (_, Err(outcome)) => outcome,
+        (Some(mut pending), Ok(())) => {
+            let add_owner = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
+                add_owner(txn, owner, retention, Some(blob))
+            };
+            let is_new = records.commit_upload(&mut pending, None, add_owner).await?;
+            pending.may_be_attached = is_new == Some(true);
+            to_outcome(is_new)
         }
-    }
-
-    /// Hashes and writes the next chunk of a blob upload. If `budget` has memory to spare, the
-    /// write continues in the background, and a later call reports its failure.
-    pub(crate) async fn write_blob_chunk(
-        &self,
-        incoming: &mut BlobUpload,
-        chunk: Bytes,
-        budget: &MemoryBudget,
-    ) -> Result<(), MosaicError> {
-        incoming.hasher.update(&chunk);
-        incoming.bytes += chunk.len() as u64;
-        if let Some(PendingUpload { upload, .. }) = &incoming.upload {
-            let mut memory = budget.reservation();
-            let has_memory = !budget.is_under_pressure() && memory.try_resize(chunk.len()).is_ok();
-            let (blobs, deadline) = (Arc::clone(&self.blob_service), self.timeout.deadline());
-            let (entity, upload, index) =
-                (incoming.entity.clone(), upload.clone(), incoming.chunks);
-            incoming.writes.spawn(cpu::inherit(async move {
-                let _memory = memory;
-                blobs.write_chunk(&entity, &upload, index, chunk, deadline).await
-            }));
-            incoming.wait_for_writes(if has_memory { MAX_BACKGROUND_WRITES } else { 0 }).await?;
+        (None, Ok(())) => {
+            let add_owner = |txn: &mut Transaction<'_>| add_owner(txn, owner, retention, None);
+            to_outcome(cluster.transact(&entity, add_owner).await?)
         }
-        incoming.chunks += 1;
-        Ok(())
-    }
-
-    /// Completes a blob upload, and stores the blob if its content matches its hash.
-    pub(crate) async fn finish_blob_upload(
-        &self,
-        mut incoming: BlobUpload,
-    ) -> Result<ResultCode, MosaicError> {
-        incoming.wait_for_writes(0).await?;
-        let BlobUpload { hash, entity, owner, retention, upload, hasher, bytes, .. } = incoming;
-        let to_outcome = |is_new| match is_new {
-            Some(true) => ResultCode::ACCEPTED,
-            Some(false) => ResultCode::DUPLICATE,
-            None => ResultCode::TEMPORARY_ERROR,
-        };
-        // Check the quota for anonymous data again. Many concurrent uploads may have passed the
-        // check when they started.
-        let quota = match (retention, &upload) {
-            (Some(_), Some(_)) => self.checks.storage.check_anonymous_quota(blob_cost(bytes)).await,
-            _ => Ok(()),
-        };
-        let outcome = match (upload, quota) {
-            _ if *hasher.finalize().as_bytes() != hash => ResultCode::INVALID,
-            // An operator may have blocked the blob or its owner during the upload.
-            _ if self.checks.blocklist.blocks_blob(&hash)
-                || self.checks.blocklist.blocks_user(&owner) =>
-            {
-                ResultCode::UNAUTHORIZED
-            }
-            (_, Err(outcome)) => outcome,
-            (Some(mut pending), Ok(())) => {
-                let add_owner = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
-                    add_owner(txn, owner, retention, Some(blob))
-                };
-                let is_new = self.records.commit_upload(&mut pending, None, add_owner).await?;
-                pending.may_be_attached = is_new == Some(true);
-                to_outcome(is_new)
-            }
-            (None, Ok(())) => {
-                let add_owner = |txn: &mut Transaction<'_>| add_owner(txn, owner, retention, None);
-                to_outcome(
-                    self.entities
-                        .transact(
-                            &entity,
-                            self.entities.new_idempotency_key(),
-                            self.timeout.deadline(),
-                            add_owner,
-                        )
-                        .await?,
-                )
-            }
-        };
-        Ok(outcome)
-    }
+    };
+    Ok(outcome)
 }

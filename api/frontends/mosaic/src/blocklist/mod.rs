@@ -11,10 +11,7 @@ pub(crate) mod target;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use heliograph_cluster_api::{
-    ClusterServices,
-    entities::{Entities, Transaction, TxnError},
-};
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mosaic_wire::{
     Kind, PublicKey, Record, Reference,
     api::{ModerationAction, ModerationLogEntry},
@@ -30,9 +27,8 @@ use crate::{
         rows::{PAGE_SIZE, moderation_entity},
         target::ModerationTarget,
     },
-    config::MosaicConfig,
+    cluster::Cluster,
     error::MosaicError,
-    timeout::ClusterTimeout,
 };
 
 /// Delay between attempts to load the blocklist.
@@ -43,8 +39,7 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// This node's copy of the list of users, records and blobs that operators have hidden. Until the
 /// node has loaded the list for the first time, all content is treated as hidden.
 pub(crate) struct Blocklist {
-    entities: Entities,
-    timeout: ClusterTimeout,
+    cluster: Cluster,
     state: watch::Sender<Option<State>>,
 }
 
@@ -63,22 +58,16 @@ impl State {
         self.log_number = entry.number;
         let Some(target) = ModerationTarget::parse(&entry.key) else { return };
         match entry.action {
-            ModerationAction::Hidden | ModerationAction::Removed => self.targets.insert(target),
-            ModerationAction::Shown => self.targets.remove(&target),
-            ModerationAction::Approved | ModerationAction::Declined | ModerationAction::Kept => {
-                false
-            }
-        };
+            ModerationAction::Hidden | ModerationAction::Removed => _ = self.targets.insert(target),
+            ModerationAction::Shown => _ = self.targets.remove(&target),
+            ModerationAction::Approved | ModerationAction::Declined | ModerationAction::Kept => {}
+        }
     }
 }
 
 impl Blocklist {
-    pub(crate) fn new(cluster: &ClusterServices, config: &MosaicConfig) -> Self {
-        Self {
-            entities: cluster.entities.clone(),
-            timeout: ClusterTimeout(config.cluster_timeout),
-            state: watch::Sender::new(None),
-        }
+    pub(crate) fn new(cluster: Cluster) -> Self {
+        Self { cluster, state: watch::Sender::new(None) }
     }
 
     /// Brings this node's copy up to date, retrying until the reads succeed.
@@ -140,7 +129,7 @@ impl Blocklist {
         &self,
         body: impl FnMut(&mut Transaction<'_>) -> Result<T, TxnError>,
     ) -> Result<T, MosaicError> {
-        Ok(self.entities.read(&moderation_entity(), self.timeout.deadline(), body).await?)
+        self.cluster.read(&moderation_entity(), body).await
     }
 
     /// Applies a moderation action to the blocklist and appends it to the moderation log. On this
@@ -151,20 +140,17 @@ impl Blocklist {
         target: &ModerationTarget,
         reason: &str,
     ) -> Result<(), Problem> {
-        let apply = |txn: &mut Transaction<'_>| {
-            rows::apply_action(txn, action, &target.to_string(), reason)
-        };
-        let (entity, key) = (moderation_entity(), self.entities.new_idempotency_key());
-        self.entities.transact(&entity, key, self.timeout.deadline(), apply).await?;
+        let (entity, target) = (moderation_entity(), target.to_string());
+        self.cluster
+            .transact(&entity, |txn| rows::apply_action(txn, action, &target, reason))
+            .await?;
         Ok(self.update().await?)
     }
 
     /// Waits until the blocklist is loaded. Returns `false` on timeout.
     pub(crate) async fn wait_until_loaded(&self) -> bool {
         let mut receiver = self.state.subscribe();
-        timeout(LOAD_TIMEOUT, receiver.wait_for(Option::is_some))
-            .await
-            .is_ok_and(|result| result.is_ok())
+        matches!(timeout(LOAD_TIMEOUT, receiver.wait_for(Option::is_some)).await, Ok(Ok(_)))
     }
 
     /// Returns `true` if the record, its address, its kind, its author or its signer is hidden.
@@ -210,16 +196,16 @@ mod tests {
 
     use super::*;
 
+    const TIMEOUT: Duration = Duration::from_secs(10);
+
     #[tokio::test]
     #[ignore = "slow"]
     async fn nodes_load_and_follow_a_list_of_several_pages() {
         let handlers = HandlerRegistry::new([]).unwrap();
         let cluster = heliograph_testkit::cluster_with(Arc::default(), handlers);
-        let cluster =
-            ClusterServices { entities: cluster.entities.for_large_entities(), ..cluster };
-        let config = MosaicConfig::new("127.0.0.1:0".parse().unwrap());
+        let cluster = Cluster::new(cluster, TIMEOUT);
         let (running, starting) =
-            (Blocklist::new(&cluster, &config), Blocklist::new(&cluster, &config));
+            (Blocklist::new(cluster.clone()), Blocklist::new(cluster.clone()));
         running.reload().await;
         let kinds: Vec<_> = (0..).take(PAGE_SIZE + 50).map(Kind).collect();
         let hidden = kinds.iter().map(|kind| (ModerationAction::Hidden, *kind));
@@ -231,9 +217,7 @@ mod tests {
                     rows::apply_action(txn, *action, &target, "").map(drop)
                 })
             };
-            let (key, deadline) =
-                (cluster.entities.new_idempotency_key(), running.timeout.deadline());
-            cluster.entities.transact(&moderation_entity(), key, deadline, apply).await.unwrap();
+            cluster.transact(&moderation_entity(), apply).await.unwrap();
         }
         for node in [running, starting] {
             node.reload().await;
@@ -244,28 +228,26 @@ mod tests {
 
     #[tokio::test]
     async fn log_numbers_do_not_repeat_and_nodes_follow_after_restore() {
-        let config = MosaicConfig::new("127.0.0.1:0".parse().unwrap());
         let hide = async |node: &Blocklist, kind| {
             let target = ModerationTarget::Kind(Kind(kind));
             node.record_moderation(ModerationAction::Hidden, &target, "").await.unwrap();
             node.read(rows::last_log_number).await.unwrap()
         };
         let entities = Arc::new(InMemoryEntities::new(HandlerRegistry::default()));
-        let mut node = Blocklist::new(&cluster_around(&entities), &config);
+        let mut node = Blocklist::new(Cluster::new(cluster_around(&entities), TIMEOUT));
         // Fill one page of the log, so that a page is still full after the numbers have jumped.
         for _ in 0..PAGE_SIZE / 100 {
             let approve = |txn: &mut Transaction<'_>| {
                 (0..100)
                     .try_for_each(|_| rows::apply_action(txn, ModerationAction::Approved, "", ""))
             };
-            let (key, deadline) = (node.entities.new_idempotency_key(), node.timeout.deadline());
-            node.entities.transact(&moderation_entity(), key, deadline, approve).await.unwrap();
+            node.cluster.transact(&moderation_entity(), approve).await.unwrap();
         }
         let restored = [1, 2].map(|day| Arc::new(entities.restored_at(day * 86_400_000)));
         let mut highest = hide(&node, 0).await;
         for (kind, entities) in (1..).zip(&restored) {
             // The node keeps its copy of the list, as it does during a salvage.
-            node.entities = cluster_around(entities).entities;
+            node.cluster = Cluster::new(cluster_around(entities), TIMEOUT);
             let number = hide(&node, kind).await;
             assert!(number > highest, "{number} should be above {highest}");
             assert!(node.blocks_kind(Kind(kind)) && !node.blocks_kind(Kind(kind - 1)));

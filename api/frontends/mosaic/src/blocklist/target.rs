@@ -9,7 +9,7 @@ use http::request::Parts;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use crate::admin_api::invalid;
+use crate::admin_api::{invalid, parse_kind};
 
 /// The target of a moderation action: a key, a record id, an address, a kind or a blob hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,9 +28,8 @@ impl ModerationTarget {
             Some(_) => Self::Address(reference),
             None => Self::Record(reference),
         });
-        let kind = hex::FromHex::from_hex(text).ok().map(|kind| Kind(u64::from_be_bytes(kind)));
         let blob = hex::FromHex::from_hex(text).ok().map(Self::Blob);
-        text.parse().map(Self::User).ok().or(record).or(kind.map(Self::Kind)).or(blob)
+        text.parse().map(Self::User).ok().or(record).or(parse_kind(text).map(Self::Kind)).or(blob)
     }
 }
 

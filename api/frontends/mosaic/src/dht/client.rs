@@ -59,7 +59,7 @@ impl DhtClient {
     }
 
     /// Returns `true` if any DHT bootstrap nodes are configured.
-    pub(super) fn is_enabled(&self) -> bool {
+    pub(crate) fn is_enabled(&self) -> bool {
         !self.bootstrap_nodes.is_empty()
     }
 

@@ -4,26 +4,22 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
-use heliograph_cluster_api::{
-    ClusterServices, Env,
-    entities::{Entities, Transaction},
-};
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_mosaic_wire::{
     Bootstrap, BootstrapKind, PublicKey, Record, ResultCode, ServerUsage, format_server_urls,
 };
-use heliograph_server::{ClientAddr, Rate, RateLimiter};
-use tokio::time::{Instant, sleep};
+use heliograph_server::Rate;
+use tokio::time::sleep;
 
 use super::rows::{self, ScheduleResult, publications_entity};
 use crate::{
-    blocklist::Blocklist,
     config::MosaicConfig,
     connected_client::Client,
     dht::client::{DhtClient, PutResult},
     error::MosaicError,
-    identity::ServerIdentity,
+    limits::AddressLimiter,
     publishing_policy::UserService,
-    timeout::ClusterTimeout,
+    stores::Stores,
 };
 
 /// Interval between checks for due DHT publications while there is no work.
@@ -44,36 +40,25 @@ const UPDATE_COST: u32 = 60;
 
 /// Schedules and publishes DHT entries.
 pub(crate) struct DhtPublisher {
-    entities: Entities,
-    env: Env,
-    timeout: ClusterTimeout,
+    pub(super) stores: Arc<Stores>,
     /// The cluster's public Mosaic URLs, in order of preference.
-    urls: Vec<String>,
-    publish_limiter: RateLimiter<ClientAddr>,
-    identity: Arc<ServerIdentity>,
-    dht: Arc<DhtClient>,
-    blocklist: Arc<Blocklist>,
+    pub(super) urls: Vec<String>,
+    pub(crate) dht: DhtClient,
+    limiter: AddressLimiter,
     users: Arc<UserService>,
 }
 
 impl DhtPublisher {
     pub(crate) fn new(
-        cluster: &ClusterServices,
         config: &MosaicConfig,
-        identity: &Arc<ServerIdentity>,
-        dht: &Arc<DhtClient>,
-        blocklist: &Arc<Blocklist>,
+        stores: &Arc<Stores>,
         users: &Arc<UserService>,
     ) -> Self {
         Self {
-            entities: cluster.entities.clone(),
-            env: cluster.env.clone(),
-            timeout: ClusterTimeout(config.cluster_timeout),
+            stores: Arc::clone(stores),
             urls: config.urls.clone(),
-            publish_limiter: RateLimiter::new(),
-            identity: Arc::clone(identity),
-            dht: Arc::clone(dht),
-            blocklist: Arc::clone(blocklist),
+            dht: DhtClient::new(&config.dht_bootstrap_nodes),
+            limiter: AddressLimiter::new(PUBLISH_RATE),
             users: Arc::clone(users),
         }
     }
@@ -96,7 +81,7 @@ impl DhtPublisher {
         let (Ok(bootstrap), Ok(Ok(servers))) = (&bootstrap, servers) else {
             return Ok(ResultCode::INVALID);
         };
-        let server = self.identity.public_key()?;
+        let server = self.stores.identity.public_key()?;
         let roles_match = |servers: &ServerUsage| {
             servers.server != server || servers.roles.is_subset(&self.users.roles())
         };
@@ -105,23 +90,11 @@ impl DhtPublisher {
         }
         let is_new = self.load_publication(BootstrapKind::User, user).await?.is_none();
         let cost = if is_new { NEW_USER_COST } else { UPDATE_COST };
-        let (client_addr, now) = (&client.addr, Instant::now());
-        let status = self.publish_limiter.acquire_many(
-            client_addr,
-            cost,
-            client_addr.scale_rate(PUBLISH_RATE),
-            now,
-        );
-        if status.check().is_err() {
+        if !self.limiter.try_charge(&client.addr, cost as usize) {
             return Ok(ResultCode::TOO_FAST);
         }
         let schedule = |txn: &mut Transaction<'_>| rows::schedule(txn, bootstrap);
-        let idempotency_key = self.entities.new_idempotency_key();
-        match self
-            .entities
-            .transact(&publications_entity(), idempotency_key, self.timeout.deadline(), schedule)
-            .await?
-        {
+        match self.stores.cluster.transact(&publications_entity(), schedule).await? {
             ScheduleResult::Scheduled => {}
             ScheduleResult::Superseded => return Ok(ResultCode::DUPLICATE),
             ScheduleResult::Full => return Ok(ResultCode::TEMPORARY_ERROR),
@@ -155,7 +128,7 @@ impl DhtPublisher {
         key: PublicKey,
     ) -> Result<Option<Bootstrap>, MosaicError> {
         let load = |txn: &mut Transaction<'_>| rows::load(txn, kind, key);
-        Ok(self.entities.read(&publications_entity(), self.timeout.deadline(), load).await?)
+        self.stores.cluster.read(&publications_entity(), load).await
     }
 
     async fn remove_publication(
@@ -165,20 +138,7 @@ impl DhtPublisher {
         seq: Option<i64>,
     ) -> Result<(), MosaicError> {
         let remove = |txn: &mut Transaction<'_>| rows::remove(txn, kind, &key, seq);
-        Ok(self
-            .entities
-            .transact(
-                &publications_entity(),
-                self.entities.new_idempotency_key(),
-                self.timeout.deadline(),
-                remove,
-            )
-            .await?)
-    }
-
-    /// Returns `true` if the DHT is enabled in the configuration.
-    pub(crate) fn is_enabled(&self) -> bool {
-        self.dht.is_enabled()
+        self.stores.cluster.transact(&publications_entity(), remove).await
     }
 
     /// Publishes due DHT entries. Never returns.
@@ -200,7 +160,7 @@ impl DhtPublisher {
 
     /// Schedules the cluster's URLs for publication in the DHT, if they have changed.
     async fn publish_server_urls(&self) -> Result<(), MosaicError> {
-        let keys = self.identity.keys()?;
+        let keys = self.stores.identity.keys()?;
         let (key, text) = (keys.signing_key.public_key(), format_server_urls(&self.urls));
         let existing = self.load_publication(BootstrapKind::Server, key).await?;
         if existing.as_ref().is_some_and(|existing| existing.text == text) {
@@ -208,41 +168,22 @@ impl DhtPublisher {
         }
         // Use the current Unix time as the DHT entry's sequence number, so that the number still
         // increases after an old backup is restored.
-        let now = i64::try_from(self.env.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
+        let now = i64::try_from(self.stores.cluster.env.clock.wall_ms() / 1000).unwrap_or(i64::MAX);
         let seq = existing.map_or(now, |existing| now.max(existing.seq + 1));
         let bootstrap = Bootstrap::sign(&keys.signing_key, BootstrapKind::Server, seq, text);
         let schedule = |txn: &mut Transaction<'_>| rows::schedule(txn, &bootstrap);
-        self.entities
-            .transact(
-                &publications_entity(),
-                self.entities.new_idempotency_key(),
-                self.timeout.deadline(),
-                schedule,
-            )
-            .await?;
+        self.stores.cluster.transact(&publications_entity(), schedule).await?;
         Ok(())
     }
 
     /// Publishes one batch of the DHT entries whose scheduled publication time has been reached.
     /// Returns `true` if there was at least one such entry.
     async fn publish_due(&self) -> Result<bool, MosaicError> {
-        if !self
-            .entities
-            .read(&publications_entity(), self.timeout.deadline(), rows::is_due)
-            .await?
-        {
+        let (cluster, entity) = (&self.stores.cluster, publications_entity());
+        if !cluster.read(&entity, rows::is_due).await? {
             return Ok(false);
         }
-        let due = |txn: &mut Transaction<'_>| rows::claim_due(txn, PUBLISH_BATCH_SIZE);
-        let due = self
-            .entities
-            .transact(
-                &publications_entity(),
-                self.entities.new_idempotency_key(),
-                self.timeout.deadline(),
-                due,
-            )
-            .await?;
+        let due = cluster.transact(&entity, |txn| rows::claim_due(txn, PUBLISH_BATCH_SIZE)).await?;
         let publish = async |(kind, key)| {
             if let Err(error) = self.republish(kind, PublicKey(key)).await {
                 tracing::debug!(%error, "failed to republish DHT entry");
@@ -256,27 +197,20 @@ impl DhtPublisher {
     async fn republish(&self, kind: BootstrapKind, key: PublicKey) -> Result<(), MosaicError> {
         let Some(bootstrap) = self.load_publication(kind, key).await? else { return Ok(()) };
         let is_served = kind == BootstrapKind::Server || self.users.serves_any(&[key]).await?;
+        let Stores { cluster, blocklist, identity, .. } = &*self.stores;
         let result = match kind {
-            BootstrapKind::User if !self.blocklist.wait_until_loaded().await => PutResult::Failed,
-            BootstrapKind::User if !is_served || self.blocklist.blocks_user(&key) => {
+            BootstrapKind::User if !blocklist.wait_until_loaded().await => PutResult::Failed,
+            BootstrapKind::User if !is_served || blocklist.blocks_user(&key) => {
                 PutResult::Superseded
             }
-            BootstrapKind::Server if key != self.identity.public_key()? => PutResult::Superseded,
+            BootstrapKind::Server if key != identity.public_key()? => PutResult::Superseded,
             _ => self.dht.put(&bootstrap).await,
         };
         match result {
             PutResult::Done => {}
             PutResult::Failed => {
-                let schedule_retry =
-                    |txn: &mut Transaction<'_>| rows::schedule_retry(txn, kind, &key);
-                self.entities
-                    .transact(
-                        &publications_entity(),
-                        self.entities.new_idempotency_key(),
-                        self.timeout.deadline(),
-                        schedule_retry,
-                    )
-                    .await?;
+                let retry = |txn: &mut Transaction<'_>| rows::schedule_retry(txn, kind, &key);
+                cluster.transact(&publications_entity(), retry).await?;
             }
             // The DHT has a newer version, so stop publishing this one. If the entry lists this
             // cluster's own URLs, the background task recreates it with a higher sequence number.

@@ -79,12 +79,8 @@ fn kind_tag(kind: BootstrapKind) -> u8 {
     u8::from(kind == BootstrapKind::User)
 }
 
-fn publication_id(kind: BootstrapKind, key: &PublicKey) -> Vec<u8> {
-    [&[kind_tag(kind)], &key.0[..]].concat()
-}
-
-fn publication_key(id: &[u8]) -> Vec<u8> {
-    [b"b", id].concat()
+fn publication_key(kind: BootstrapKind, key: &PublicKey) -> Vec<u8> {
+    [&[b'b', kind_tag(kind)], &key.0[..]].concat()
 }
 
 fn due_key(kind: BootstrapKind, at_ms: u64, key: &[u8]) -> Vec<u8> {
@@ -101,7 +97,7 @@ pub(super) fn load(
     kind: BootstrapKind,
     key: PublicKey,
 ) -> Result<Option<Bootstrap>, TxnError> {
-    let publication = txn.get::<PublicationRow>(publication_key(&publication_id(kind, &key)))?;
+    let publication = txn.get::<PublicationRow>(publication_key(kind, &key))?;
     let bootstrap =
         |PublicationRow { seq, text, signature, .. }| Bootstrap { kind, key, seq, text, signature };
     Ok(publication.map(bootstrap))
@@ -126,8 +122,8 @@ pub(super) fn schedule(
     bootstrap: &Bootstrap,
 ) -> Result<ScheduleResult, TxnError> {
     let Bootstrap { kind, key, seq, text, signature } = bootstrap;
-    let (id, now) = (publication_id(*kind, key), txn.now()?);
-    let existing = txn.get::<PublicationRow>(publication_key(&id))?;
+    let (row_key, now) = (publication_key(*kind, key), txn.now()?);
+    let existing = txn.get::<PublicationRow>(&row_key)?;
     if existing.as_ref().is_some_and(|existing| existing.seq > *seq) {
         return Ok(ScheduleResult::Superseded);
     }
@@ -146,12 +142,9 @@ pub(super) fn schedule(
     // client therefore cannot cause extra DHT traffic by repeating its request.
     let is_same = existing.as_ref().is_some_and(|existing| existing.seq == *seq);
     let due_ms = existing.filter(|_| is_same).map_or(now, |existing| existing.due_ms);
-    let (text, signature) = (text.clone(), *signature);
-    txn.put(due_key(*kind, due_ms, &key.0), &DueRow(true));
-    txn.put(
-        publication_key(&id),
-        &PublicationRow { seq: *seq, text, signature, due_ms, requested_ms: now, network },
-    );
+    let (seq, text, signature) = (*seq, text.clone(), *signature);
+    let row = PublicationRow { seq, text, signature, due_ms, requested_ms: now, network };
+    reschedule(txn, *kind, key, row, due_ms);
     Ok(ScheduleResult::Scheduled)
 }
 
@@ -195,9 +188,7 @@ pub(super) fn claim_due(
         for (index_key, _) in entries.into_iter().take(limit - claimed.len()) {
             let key = PublicKey(*index_key.last_chunk().ok_or(TxnError::Malformed)?);
             txn.delete(index_key);
-            let Some(publication) =
-                txn.get::<PublicationRow>(publication_key(&publication_id(kind, &key)))?
-            else {
+            let Some(publication) = txn.get::<PublicationRow>(publication_key(kind, &key))? else {
                 continue;
             };
             if kind == BootstrapKind::User
@@ -221,7 +212,7 @@ fn reschedule(
     due_ms: u64,
 ) {
     txn.put(due_key(kind, due_ms, &key.0), &DueRow(true));
-    txn.put(publication_key(&publication_id(kind, key)), &PublicationRow { due_ms, ..publication });
+    txn.put(publication_key(kind, key), &PublicationRow { due_ms, ..publication });
 }
 
 /// Schedules another attempt to publish an entry in the DHT after a failure. The attempt is made
@@ -232,9 +223,7 @@ pub(super) fn schedule_retry(
     key: &PublicKey,
 ) -> Result<(), TxnError> {
     let now = txn.now()?;
-    if let Some(publication) =
-        txn.get::<PublicationRow>(publication_key(&publication_id(kind, key)))?
-    {
+    if let Some(publication) = txn.get::<PublicationRow>(publication_key(kind, key))? {
         txn.delete(due_key(kind, publication.due_ms, &key.0));
         reschedule(txn, kind, key, publication, add_duration(now, RETRY_BACKOFF));
     }
@@ -249,11 +238,9 @@ pub(super) fn remove(
     key: &PublicKey,
     seq: Option<i64>,
 ) -> Result<(), TxnError> {
-    let row_key = publication_key(&publication_id(kind, key));
+    let row_key = publication_key(kind, key);
     let publication = txn.get::<PublicationRow>(&row_key)?;
-    if let Some(publication) =
-        publication.filter(|publication| seq.is_none_or(|seq| seq == publication.seq))
-    {
+    if let Some(publication) = publication.filter(|row| seq.is_none_or(|seq| seq == row.seq)) {
         txn.delete(due_key(kind, publication.due_ms, &key.0));
         txn.delete(row_key);
         if kind == BootstrapKind::User {
@@ -271,7 +258,7 @@ pub(crate) fn prune_publications(
     keys: &[Bytes],
 ) -> Result<(), TxnError> {
     let Some(filter) = OriginFilter::from_deletion(deletion) else { return Ok(()) };
-    let prefix = publication_key(&[kind_tag(BootstrapKind::User)]);
+    let prefix = [b'b', kind_tag(BootstrapKind::User)];
     let rows: Vec<_> =
         keys.iter().filter(|key| key.starts_with(&prefix)).map(RowRange::single).collect();
     for (key, row) in txn.scan_ranges::<PublicationRow>(&rows)? {
@@ -383,9 +370,8 @@ mod tests {
         assert_eq!(request(&mut entity, 1, Server, 4), Scheduled);
 
         let entries = [(User, 2), (User, 3), (Server, 4)];
-        let keys: [Bytes; 3] = entries.map(|(kind, seed)| {
-            publication_key(&publication_id(kind, &key(seed).public_key())).into()
-        });
+        let keys: [Bytes; 3] =
+            entries.map(|(kind, seed)| publication_key(kind, &key(seed).public_key()).into());
         let deletion = Deletion::Prune { network: NetworkId(1), first_seen_within: None };
         entity.transact(|txn| prune_publications(txn, &deletion, &keys)).unwrap();
         let is_kept = keys.map(|key| entity.get::<PublicationRow>(key).unwrap().is_some());

@@ -4,8 +4,10 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::extract::State;
-use heliograph_cluster_api::entities::{EntityId, RowRange};
-use heliograph_cluster_api::{Relay, settings::InboxPolicy};
+use heliograph_cluster_api::{
+    entities::{EntityId, RowRange},
+    settings::InboxPolicy,
+};
 use heliograph_mosaic_wire::api::{
     ModerationAction, MosaicOutcome, UnapprovedRecord, UnapprovedRecords,
 };
@@ -14,16 +16,14 @@ use metrics::gauge;
 
 use crate::{
     admin_api::TAG,
-    blocklist::{
-        Blocklist,
-        target::{ModerationTarget, TargetPath},
-    },
+    blocklist::target::{ModerationTarget, TargetPath},
     error::MosaicError,
     metrics::UNAPPROVED_RECORDS,
     records::{
         rows::{AUTHOR, Audience, RecordPosition, UNAPPROVED_PREFIX},
-        store::{RecordStore, StoredRecord},
+        store::StoredRecord,
     },
+    stores::Stores,
 };
 
 /// Maximum number of records awaiting a moderator's approval that the admin API lists, and that the
@@ -46,83 +46,69 @@ const METRICS_PAGE_DELAY: Duration = Duration::from_secs(1);
 
 problems!(DecisionProblems: codes::VALIDATION_FAILED, codes::NOT_FOUND, codes::UNAVAILABLE);
 
-/// Admin service that lists, approves and declines replies from authors who are not users of this
-/// server.
-pub(crate) struct ApprovalQueue {
-    blocklist: Arc<Blocklist>,
-    records: Arc<RecordStore>,
+/// Periodically updates the metric that counts the records awaiting a moderator's approval.
+pub(crate) async fn run_unapproved_gauge(stores: Arc<Stores>) {
+    loop {
+        if stores.cluster.settings().mosaic_inbox == InboxPolicy::Moderated
+            && let Ok(pending) = scan_unapproved(&stores, METRICS_PAGE_DELAY).await
+        {
+            gauge!(UNAPPROVED_RECORDS).set(pending.len() as f64);
+        }
+        tokio::time::sleep(METRICS_INTERVAL).await;
+    }
 }
 
-impl ApprovalQueue {
-    pub(crate) fn new(blocklist: &Arc<Blocklist>, records: &Arc<RecordStore>) -> Self {
-        Self { blocklist: Arc::clone(blocklist), records: Arc::clone(records) }
-    }
-
-    /// Periodically updates the metric that counts the records awaiting a moderator's approval.
-    pub(crate) async fn run_unapproved_gauge(self: Arc<Self>, relay: Arc<dyn Relay>) {
-        loop {
-            if relay.settings().mosaic_inbox == InboxPolicy::Moderated
-                && let Ok(pending) = self.scan_unapproved(METRICS_PAGE_DELAY).await
-            {
-                gauge!(UNAPPROVED_RECORDS).set(pending.len() as f64);
+/// Returns the newest records awaiting approval. Records whose id or author is hidden are
+/// skipped, so hiding a spammer clears the spam from the queue. The index does not show a
+/// record's kind, address or signer, so other hidden records stay until they are declined.
+async fn scan_unapproved(
+    stores: &Stores,
+    page_delay: Duration,
+) -> Result<Vec<(EntityId, RecordPosition)>, MosaicError> {
+    let (mut pending, mut range) =
+        (Vec::new(), [RowRange::with_prefix(UNAPPROVED_PREFIX, PAGE_SIZE)]);
+    for _ in 0..MAX_SCANNED_PAGES {
+        let page = stores.records.scan_indexes(AUTHOR, &range).await?;
+        pending.extend(page.iter().take(PAGE_SIZE).filter_map(|(key, entity)| {
+            let (position, author) =
+                (RecordPosition::from_key(key)?, entity.key.as_str().parse().ok()?);
+            (!stores.blocklist.blocks_record_id(&author, position.id()))
+                .then(|| (entity.clone(), position))
+        }));
+        match page.get(PAGE_SIZE - 1) {
+            Some((last, _)) if pending.len() < PAGE_SIZE => {
+                range[0].from = [&last[..], &[0]].concat().into();
+                tokio::time::sleep(page_delay).await;
             }
-            tokio::time::sleep(METRICS_INTERVAL).await;
+            _ => break,
         }
     }
+    pending.truncate(PAGE_SIZE);
+    Ok(pending)
+}
 
-    /// Returns the newest records awaiting approval. Records whose id or author is hidden are
-    /// skipped, so hiding a spammer clears the spam from the queue. The index does not show a
-    /// record's kind, address or signer, so other hidden records stay until they are declined.
-    async fn scan_unapproved(
-        &self,
-        page_delay: Duration,
-    ) -> Result<Vec<(EntityId, RecordPosition)>, MosaicError> {
-        let (mut pending, mut range) =
-            (Vec::new(), [RowRange::with_prefix(UNAPPROVED_PREFIX, PAGE_SIZE)]);
-        for _ in 0..MAX_SCANNED_PAGES {
-            let page = self.records.scan_indexes(AUTHOR, &range).await?;
-            pending.extend(page.iter().take(PAGE_SIZE).filter_map(|(key, entity)| {
-                let (position, author) =
-                    (RecordPosition::from_key(key)?, entity.key.as_str().parse().ok()?);
-                (!self.blocklist.blocks_record_id(&author, position.id()))
-                    .then(|| (entity.clone(), position))
-            }));
-            match page.get(PAGE_SIZE - 1) {
-                Some((last, _)) if pending.len() < PAGE_SIZE => {
-                    range[0].from = [&last[..], &[0]].concat().into();
-                    tokio::time::sleep(page_delay).await;
-                }
-                _ => break,
-            }
+async fn moderate(
+    stores: &Stores,
+    target: ModerationTarget,
+    action: ModerationAction,
+    audience: Audience,
+) -> Result<Json<MosaicOutcome>, Problem> {
+    let not_found =
+        || Problem::from(codes::NOT_FOUND).detail("No record with this id is awaiting approval.");
+    let ModerationTarget::Record(id) = target else { return Err(not_found()) };
+    let (entity, position) =
+        stores.records.resolve_reference(&id).await?.pop().ok_or_else(not_found)?;
+    let stored = stores.records.load_record(&entity, &position).await?.ok_or_else(not_found)?;
+    if stored.audience != audience {
+        if stored.audience == Audience::ByKind {
+            return Err(not_found());
         }
-        pending.truncate(PAGE_SIZE);
-        Ok(pending)
+        // Add the moderator's decision to the moderation log before changing who can read the
+        // record, so that no decision takes effect without a log entry.
+        stores.blocklist.record_moderation(action, &target, "").await?;
+        stores.records.set_audience(&stored.record, audience).await?;
     }
-
-    async fn moderate(
-        &self,
-        target: ModerationTarget,
-        action: ModerationAction,
-        audience: Audience,
-    ) -> Result<Json<MosaicOutcome>, Problem> {
-        let not_found = || {
-            Problem::from(codes::NOT_FOUND).detail("No record with this id is awaiting approval.")
-        };
-        let ModerationTarget::Record(id) = target else { return Err(not_found()) };
-        let (entity, position) =
-            self.records.resolve_reference(&id).await?.pop().ok_or_else(not_found)?;
-        let stored = self.records.load_record(&entity, &position).await?.ok_or_else(not_found)?;
-        if stored.audience != audience {
-            if stored.audience == Audience::ByKind {
-                return Err(not_found());
-            }
-            // Add the moderator's decision to the moderation log before changing who can read the
-            // record, so that no decision takes effect without a log entry.
-            self.blocklist.record_moderation(action, &target, "").await?;
-            self.records.set_audience(&stored.record, audience).await?;
-        }
-        Ok(Json(MosaicOutcome::Done))
-    }
+    Ok(Json(MosaicOutcome::Done))
 }
 
 /// List the Mosaic replies that await approval
@@ -134,17 +120,13 @@ impl ApprovalQueue {
     responses((status = 200, description = "The queue.", body = UnapprovedRecords), codes::UNAVAILABLE),
 )]
 pub(crate) async fn list_unapproved_mosaic_records(
-    State(queue): State<Arc<ApprovalQueue>>,
+    State(stores): State<Arc<Stores>>,
 ) -> Result<Json<UnapprovedRecords>, Problem> {
     let mut records = Vec::new();
-    for (entity, position) in queue.scan_unapproved(Duration::ZERO).await? {
-        let Some(StoredRecord { record, received_ms, .. }) =
-            queue.records.load_record(&entity, &position).await?
-        else {
-            continue;
-        };
-        let is_text = record.kind().is_printable() && !record.is_compressed();
-        let text: Option<String> = is_text.then(|| {
+    for (entity, position) in scan_unapproved(&stores, Duration::ZERO).await? {
+        let stored = stores.records.load_record(&entity, &position).await?;
+        let Some(StoredRecord { record, received_ms, .. }) = stored else { continue };
+        let text = record.is_plain_text().then(|| {
             String::from_utf8_lossy(record.payload()).chars().take(MAX_PREVIEW_CHARS).collect()
         });
         records.push(UnapprovedRecord {
@@ -165,10 +147,10 @@ pub(crate) async fn list_unapproved_mosaic_records(
     responses((status = 200, description = "Approved.", body = MosaicOutcome), DecisionProblems),
 )]
 pub(crate) async fn approve_mosaic_record(
-    State(queue): State<Arc<ApprovalQueue>>,
+    State(stores): State<Arc<Stores>>,
     target: ModerationTarget,
 ) -> Result<Json<MosaicOutcome>, Problem> {
-    queue.moderate(target, ModerationAction::Approved, Audience::ByKind).await
+    moderate(&stores, target, ModerationAction::Approved, Audience::ByKind).await
 }
 
 /// Decline to make a Mosaic reply public
@@ -180,8 +162,8 @@ pub(crate) async fn approve_mosaic_record(
     responses((status = 200, description = "Declined.", body = MosaicOutcome), DecisionProblems),
 )]
 pub(crate) async fn decline_mosaic_record(
-    State(queue): State<Arc<ApprovalQueue>>,
+    State(stores): State<Arc<Stores>>,
     target: ModerationTarget,
 ) -> Result<Json<MosaicOutcome>, Problem> {
-    queue.moderate(target, ModerationAction::Declined, Audience::Participants).await
+    moderate(&stores, target, ModerationAction::Declined, Audience::Participants).await
 }

@@ -16,15 +16,16 @@ use serde::Deserialize;
 use tokio::time::sleep;
 use utoipa::IntoParams;
 
-use super::survey::{Findings, Listing, Survey};
+use super::survey::{Findings, Listing, load_listed, survey};
 use crate::{
-    admin_api::{AdminProblems, TAG, invalid, parse_param},
-    blobs::store::BlobStore,
+    admin_api::{AdminProblems, CURSOR_DETAIL, TAG, invalid, parse_param},
+    blobs::store::{remove_blob, remove_user_blobs},
     blocklist::{
-        Blocklist, rows,
+        rows,
         target::{ModerationTarget, TargetPath},
     },
-    records::{rows::RecordPosition, store::RecordStore, transactions},
+    records::{rows::RecordPosition, store::StoredRecord, transactions},
+    stores::Stores,
 };
 
 /// Time to wait between hiding content and deleting it. During this time, all nodes load the new
@@ -56,104 +57,78 @@ pub(crate) struct LogParams {
     before: Option<String>,
 }
 
-/// Hides, unhides and removes content for operators.
-pub(crate) struct ModerationService {
-    blocklist: Arc<Blocklist>,
-    records: Arc<RecordStore>,
-    blobs: Arc<BlobStore>,
+/// Deletes the public records that the subkey `key` has signed for other authors.
+async fn remove_signed_records(stores: &Stores, key: &PublicKey) -> Result<(), Problem> {
+    let (records, listing) = (&stores.records, Listing::SignedBy(key));
+    let mut page = listing.page(records, None).await?;
+    while let Some((last, _)) = page.last() {
+        for entry in &page {
+            let Some(record) = load_listed(records, entry).await? else { continue };
+            let prune = |txn: &mut Transaction<'_>| transactions::prune(txn, &record);
+            records.change_author(&record.author(), prune).await?;
+        }
+        page = listing.page(records, Some(last)).await?;
+    }
+    Ok(())
 }
 
-impl ModerationService {
-    pub(crate) fn new(
-        blocklist: &Arc<Blocklist>,
-        records: &Arc<RecordStore>,
-        blobs: &Arc<BlobStore>,
-    ) -> Self {
-        Self {
-            blocklist: Arc::clone(blocklist),
-            records: Arc::clone(records),
-            blobs: Arc::clone(blobs),
+async fn remove_target(stores: &Stores, target: &ModerationTarget) -> Result<(), Problem> {
+    match target {
+        ModerationTarget::User(user) => {
+            stores.records.erase_user_records(user, RecordPosition::NEWEST).await?;
+            remove_signed_records(stores, user).await?;
+            remove_user_blobs(stores, user).await?;
         }
-    }
-
-    fn survey(&self) -> Survey<'_> {
-        Survey { blocklist: &self.blocklist, records: &self.records, blobs: &self.blobs }
-    }
-
-    /// Deletes the public records that the subkey `key` has signed for other authors.
-    async fn remove_signed_records(&self, key: &PublicKey) -> Result<(), Problem> {
-        let (survey, listing) = (self.survey(), Listing::SignedBy(key));
-        let mut page = survey.page(listing, None).await?;
-        while let Some((last, _)) = page.last() {
-            for entry in &page {
-                let Some(record) = survey.load(entry).await? else { continue };
-                let prune = |txn: &mut Transaction<'_>| transactions::prune(txn, &record);
-                self.records.change_author(&record.author(), prune).await?;
-            }
-            page = survey.page(listing, Some(last)).await?;
-        }
-        Ok(())
-    }
-
-    async fn remove_target(&self, target: &ModerationTarget) -> Result<(), Problem> {
-        match target {
-            ModerationTarget::User(user) => {
-                self.records.erase_user_records(user, RecordPosition::NEWEST).await?;
-                self.remove_signed_records(user).await?;
-                self.blobs.remove_user_blobs(user).await?;
-            }
-            ModerationTarget::Blob(hash) => self.blobs.remove_blob(hash).await?,
-            ModerationTarget::Record(id) => {
-                if let Some(stored) = self.records.find_by_id(id).await? {
-                    let take_down =
-                        |txn: &mut Transaction<'_>| transactions::take_down(txn, &stored.record);
-                    self.records.change_author(&stored.record.author(), take_down).await?;
-                }
-            }
-            ModerationTarget::Address(address) => {
-                self.records.remove_versions(address, RecordPosition::NEWEST).await?;
-            }
-            // `hide_mosaic_data` rejects this case, because only pruning works in pages.
-            ModerationTarget::Kind(_) => {}
-        }
-        Ok(())
-    }
-
-    async fn reason_for(&self, target: &ModerationTarget) -> Result<Option<String>, Problem> {
-        let entry = self.blocklist.read(|txn| rows::load_entry(txn, &target.to_string())).await?;
-        Ok(entry.map(|entry| entry.reason))
-    }
-
-    /// Hides the blobs that belong to a hidden record, and returns each with its reason.
-    async fn hide_attachments(
-        &self,
-        reference: &Reference,
-        attachments: BTreeSet<ModerationTarget>,
-    ) -> Result<Vec<(ModerationTarget, String)>, Problem> {
-        let (own_reason, mut hidden) = (format!("{LINKED_FROM}{reference}"), Vec::new());
-        for blob in attachments {
-            // The reason decides whether unhiding the record also unhides the blob.
-            let reason = match self.reason_for(&blob).await? {
-                None => own_reason.clone(),
-                Some(reason) if reason == own_reason || !reason.starts_with(LINKED_FROM) => reason,
-                Some(_) => format!("{LINKED_FROM}several hidden records"),
-            };
-            self.blocklist.record_moderation(ModerationAction::Hidden, &blob, &reason).await?;
-            hidden.push((blob, reason));
-        }
-        Ok(hidden)
-    }
-
-    /// Unhides the blobs that were hidden only because this record links to them.
-    async fn unhide_attachments(&self, target: &ModerationTarget) -> Result<(), Problem> {
-        let Findings { attachments, remaining, .. } = self.survey().run(target).await?;
-        for blob in attachments.into_iter().chain(remaining) {
-            if self.reason_for(&blob).await? == Some(format!("{LINKED_FROM}{target}")) {
-                self.blocklist.record_moderation(ModerationAction::Shown, &blob, "").await?;
+        ModerationTarget::Blob(hash) => remove_blob(stores, hash).await?,
+        ModerationTarget::Record(id) => {
+            if let Some(StoredRecord { record, .. }) = stores.records.find_by_id(id).await? {
+                let take_down = |txn: &mut Transaction<'_>| transactions::take_down(txn, &record);
+                stores.records.change_author(&record.author(), take_down).await?;
             }
         }
-        Ok(())
+        ModerationTarget::Address(address) => {
+            stores.records.remove_versions(address, RecordPosition::NEWEST).await?;
+        }
+        // `hide_mosaic_data` rejects this case, because only pruning works in pages.
+        ModerationTarget::Kind(_) => {}
     }
+    Ok(())
+}
+
+async fn reason_for(stores: &Stores, target: &ModerationTarget) -> Result<Option<String>, Problem> {
+    let entry = stores.blocklist.read(|txn| rows::load_entry(txn, &target.to_string())).await?;
+    Ok(entry.map(|entry| entry.reason))
+}
+
+/// Hides the blobs that belong to a hidden record, and returns each with its reason.
+async fn hide_attachments(
+    stores: &Stores,
+    reference: &Reference,
+    attachments: BTreeSet<ModerationTarget>,
+) -> Result<Vec<(ModerationTarget, String)>, Problem> {
+    let (own_reason, mut hidden) = (format!("{LINKED_FROM}{reference}"), Vec::new());
+    for blob in attachments {
+        // The reason decides whether unhiding the record also unhides the blob.
+        let reason = match reason_for(stores, &blob).await? {
+            None => own_reason.clone(),
+            Some(reason) if reason == own_reason || !reason.starts_with(LINKED_FROM) => reason,
+            Some(_) => format!("{LINKED_FROM}several hidden records"),
+        };
+        stores.blocklist.record_moderation(ModerationAction::Hidden, &blob, &reason).await?;
+        hidden.push((blob, reason));
+    }
+    Ok(hidden)
+}
+
+/// Unhides the blobs that were hidden only because this record links to them.
+async fn unhide_attachments(stores: &Stores, target: &ModerationTarget) -> Result<(), Problem> {
+    let Findings { attachments, remaining, .. } = survey(stores, target).await?;
+    for blob in attachments.into_iter().chain(remaining) {
+        if reason_for(stores, &blob).await? == Some(format!("{LINKED_FROM}{target}")) {
+            stores.blocklist.record_moderation(ModerationAction::Shown, &blob, "").await?;
+        }
+    }
+    Ok(())
 }
 
 /// Hide a Mosaic user, record, kind or blob
@@ -168,7 +143,7 @@ impl ModerationService {
     responses((status = 200, description = "The data is hidden.", body = HideResponse), AdminProblems, codes::BAD_JSON),
 )]
 pub(crate) async fn hide_mosaic_data(
-    State(service): State<Arc<ModerationService>>,
+    State(stores): State<Arc<Stores>>,
     target: ModerationTarget,
     audit: AuditDetails,
     Json(HideRequest { reason, remove }): Json<HideRequest>,
@@ -183,18 +158,18 @@ pub(crate) async fn hide_mosaic_data(
                       `heliograph mosaic prune --kind KIND`";
         return Err(invalid("remove", detail));
     }
-    service.blocklist.record_moderation(ModerationAction::Hidden, &target, &reason).await?;
+    stores.blocklist.record_moderation(ModerationAction::Hidden, &target, &reason).await?;
     let Findings { attachments, mut remaining, is_missing } = match target {
         // Reading all records of a user takes too long for a request that only hides the user.
         ModerationTarget::User(_) if !remove => Findings::default(),
-        _ => service.survey().run(&target).await?,
+        _ => survey(&stores, &target).await?,
     };
     if !remove {
-        remaining.retain(|other| !service.blocklist.contains(other));
+        remaining.retain(|other| !stores.blocklist.contains(other));
     }
     let mut hidden = Vec::new();
     if let ModerationTarget::Record(reference) | ModerationTarget::Address(reference) = &target {
-        hidden = service.hide_attachments(reference, attachments).await?;
+        hidden = hide_attachments(&stores, reference, attachments).await?;
     }
     // Remove the record last, because a retry needs it to find the blobs.
     hidden.push((target, reason));
@@ -202,14 +177,14 @@ pub(crate) async fn hide_mosaic_data(
         // Log the remaining content first, because no retry can find it once the records are gone.
         let note = format!("related to {target}");
         for other in &remaining {
-            service.blocklist.record_moderation(ModerationAction::Kept, other, &note).await?;
+            stores.blocklist.record_moderation(ModerationAction::Kept, other, &note).await?;
         }
         // Wait before deleting the content. Until a node has loaded the new blocklist, it still
         // accepts new submissions of that content.
         sleep(PROPAGATION_DELAY).await;
         for (target, reason) in &hidden {
-            service.remove_target(target).await?;
-            service.blocklist.record_moderation(ModerationAction::Removed, target, reason).await?;
+            remove_target(&stores, target).await?;
+            stores.blocklist.record_moderation(ModerationAction::Removed, target, reason).await?;
         }
     }
     tracing::info!(is_removed = remove, "operator hid Mosaic content");
@@ -230,12 +205,12 @@ pub(crate) async fn hide_mosaic_data(
     responses((status = 200, description = "The data is not hidden.", body = MosaicOutcome), AdminProblems),
 )]
 pub(crate) async fn unhide_mosaic_data(
-    State(service): State<Arc<ModerationService>>,
+    State(stores): State<Arc<Stores>>,
     target: ModerationTarget,
 ) -> Result<Json<MosaicOutcome>, Problem> {
-    service.blocklist.record_moderation(ModerationAction::Shown, &target, "").await?;
+    stores.blocklist.record_moderation(ModerationAction::Shown, &target, "").await?;
     if matches!(target, ModerationTarget::Record(_) | ModerationTarget::Address(_)) {
-        service.unhide_attachments(&target).await?;
+        unhide_attachments(&stores, &target).await?;
     }
     tracing::info!("operator unhid Mosaic content");
     Ok(Json(MosaicOutcome::Done))
@@ -248,17 +223,17 @@ pub(crate) async fn unhide_mosaic_data(
     responses((status = 200, description = "One page.", body = MosaicBlocklist), AdminProblems),
 )]
 pub(crate) async fn list_hidden_mosaic_data(
-    State(service): State<Arc<ModerationService>>,
+    State(stores): State<Arc<Stores>>,
     Query(params): Query<BlocklistParams>,
 ) -> Result<Json<MosaicBlocklist>, Problem> {
-    let detail = "must be the value of the `next` field in the previous response";
-    let after = parse_param("after", params.after.as_deref(), detail, ModerationTarget::parse)?;
+    let after =
+        parse_param("after", params.after.as_deref(), CURSOR_DETAIL, ModerationTarget::parse)?;
     let after = after.map(|target| target.to_string()).unwrap_or_default();
     let mut list = MosaicBlocklist { hidden: Vec::new(), next: Some(after) };
     while list.hidden.len() < BLOCKLIST_PAGE_SIZE
         && let Some(after) = list.next.take()
     {
-        let page = service.blocklist.read(|txn| rows::load_page(txn, &after)).await?;
+        let page = stores.blocklist.read(|txn| rows::load_page(txn, &after)).await?;
         list.next = page.get(rows::PAGE_SIZE - 1).map(|(last, _)| last.clone());
         list.hidden.extend(page.into_iter().map(|(key, row)| BlocklistEntry {
             key,
@@ -277,12 +252,12 @@ pub(crate) async fn list_hidden_mosaic_data(
     responses((status = 200, description = "One page.", body = ModerationLogPage), AdminProblems),
 )]
 pub(crate) async fn list_mosaic_moderation_log(
-    State(service): State<Arc<ModerationService>>,
+    State(stores): State<Arc<Stores>>,
     Query(params): Query<LogParams>,
 ) -> Result<Json<ModerationLogPage>, Problem> {
     let detail = "must be the number of a moderation log entry";
     let before = parse_param("before", params.before.as_deref(), detail, |text| text.parse().ok())?;
     let page =
         |txn: &mut Transaction<'_>| rows::load_log(txn, before.unwrap_or(u64::MAX), PAGE_SIZE);
-    Ok(Json(ModerationLogPage { entries: service.blocklist.read(page).await? }))
+    Ok(Json(ModerationLogPage { entries: stores.blocklist.read(page).await? }))
 }

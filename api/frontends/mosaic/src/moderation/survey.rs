@@ -13,15 +13,16 @@ use heliograph_mosaic_wire::{PublicKey, Record, Reference};
 use crate::{
     blobs::{
         rows::{BLOB, blob_hash},
-        store::BlobStore,
+        store::owners,
     },
-    blocklist::{Blocklist, target::ModerationTarget},
+    blocklist::target::ModerationTarget,
     error::MosaicError,
     records::{
         rows::{AUTHOR, RecordPosition, address_prefix, signer_prefix},
         store::{IndexEntries, RecordStore},
         transactions,
     },
+    stores::Stores,
 };
 
 /// Number of records that are loaded at once. Each takes up to 1 MiB of memory.
@@ -48,38 +49,11 @@ pub(super) enum Listing<'a> {
     UploadedBy(&'a PublicKey),
 }
 
-/// Reads the stores on behalf of a takedown.
-pub(super) struct Survey<'a> {
-    pub(super) blocklist: &'a Blocklist,
-    pub(super) records: &'a RecordStore,
-    pub(super) blobs: &'a BlobStore,
-}
-
-impl Survey<'_> {
-    /// Returns the content that is related to `target`.
-    pub(super) async fn run(&self, target: &ModerationTarget) -> Result<Findings, MosaicError> {
-        let mut findings = Findings::default();
-        match target {
-            ModerationTarget::Record(id) => self.add_record(&mut findings, id).await?,
-            ModerationTarget::Address(address) => {
-                if let Some(author) = address.as_address().map(|address| address.author) {
-                    self.add_listing(&mut findings, Listing::Versions(&author, address)).await?;
-                }
-            }
-            ModerationTarget::User(user) => {
-                self.add_listing(&mut findings, Listing::WrittenBy(user)).await?;
-                self.add_listing(&mut findings, Listing::SignedBy(user)).await?;
-                self.add_listing(&mut findings, Listing::UploadedBy(user)).await?;
-            }
-            ModerationTarget::Kind(_) | ModerationTarget::Blob(_) => {}
-        }
-        Ok(findings)
-    }
-
-    /// Returns the page of `listing` that follows the key `after`. An empty page marks the end.
+impl Listing<'_> {
+    /// Returns the page that follows the key `after`. An empty page marks the end.
     pub(super) async fn page(
-        &self,
-        listing: Listing<'_>,
+        self,
+        records: &RecordStore,
         after: Option<&Bytes>,
     ) -> Result<IndexEntries, MosaicError> {
         let range = |prefix: &[u8]| {
@@ -87,91 +61,110 @@ impl Survey<'_> {
             let from = after.map_or(all.from.clone(), |key| [&key[..], &[0]].concat().into());
             RowRange { from, ..all }
         };
-        let records = self.records;
-        let mut page = match listing {
-            Listing::Versions(author, address) => {
+        let mut page = match self {
+            Self::Versions(author, address) => {
                 records.scan_addresses(author, range(&address_prefix(address))).await?
             }
-            Listing::WrittenBy(user) => records.scan_addresses(user, range(b"a")).await?,
-            Listing::SignedBy(key) => {
+            Self::WrittenBy(user) => records.scan_addresses(user, range(b"a")).await?,
+            Self::SignedBy(key) => {
                 records.scan_indexes(AUTHOR, &[range(&signer_prefix(key))]).await?
             }
-            Listing::UploadedBy(user) => records.scan_indexes(BLOB, &[range(&user.0)]).await?,
+            Self::UploadedBy(user) => records.scan_indexes(BLOB, &[range(&user.0)]).await?,
         };
         page.truncate(PAGE_SIZE);
         Ok(page)
     }
+}
 
-    /// Loads the record of one entry of a page.
-    pub(super) async fn load(
-        &self,
-        (key, entity): &(Bytes, EntityId),
-    ) -> Result<Option<Record>, MosaicError> {
-        let Some(position) = RecordPosition::from_key(key) else { return Ok(None) };
-        Ok(self.records.load_record(entity, &position).await?.map(|stored| stored.record))
+/// Loads the record of one entry of a page.
+pub(super) async fn load_listed(
+    records: &RecordStore,
+    (key, entity): &(Bytes, EntityId),
+) -> Result<Option<Record>, MosaicError> {
+    let Some(position) = RecordPosition::from_key(key) else { return Ok(None) };
+    Ok(records.load_record(entity, &position).await?.map(|stored| stored.record))
+}
+
+/// Returns the content that is related to `target`.
+pub(super) async fn survey(
+    stores: &Stores,
+    target: &ModerationTarget,
+) -> Result<Findings, MosaicError> {
+    let mut survey = Survey { stores, findings: Findings::default() };
+    match target {
+        ModerationTarget::Record(id) => survey.add_record(id).await?,
+        ModerationTarget::Address(address) => {
+            if let Some(author) = address.as_address().map(|address| address.author) {
+                survey.add_listing(Listing::Versions(&author, address)).await?;
+            }
+        }
+        ModerationTarget::User(user) => {
+            survey.add_listing(Listing::WrittenBy(user)).await?;
+            survey.add_listing(Listing::SignedBy(user)).await?;
+            survey.add_listing(Listing::UploadedBy(user)).await?;
+        }
+        ModerationTarget::Kind(_) | ModerationTarget::Blob(_) => {}
     }
+    Ok(survey.findings)
+}
 
-    async fn add_record(&self, findings: &mut Findings, id: &Reference) -> Result<(), MosaicError> {
-        let Some(record) = self.records.find_by_id(id).await?.map(|stored| stored.record) else {
-            findings.is_missing = true;
+/// A search for related content, and its results so far.
+struct Survey<'a> {
+    stores: &'a Stores,
+    findings: Findings,
+}
+
+impl Survey<'_> {
+    async fn add_record(&mut self, id: &Reference) -> Result<(), MosaicError> {
+        let Stores { blocklist, records, .. } = self.stores;
+        let Some(record) = records.find_by_id(id).await?.map(|stored| stored.record) else {
+            self.findings.is_missing = true;
             return Ok(());
         };
-        self.add_links(findings, &record, &[record.author(), record.signer()]).await?;
-        let versions = self.records.resolve_reference(&record.address()).await?;
+        self.add_links(&record, &[record.author(), record.signer()]).await?;
+        let versions = records.resolve_reference(&record.address()).await?;
         let mut others = versions.iter().map(|(_, position)| position.id());
-        if others.any(|id| !self.blocklist.blocks_record_id(&record.author(), id)) {
-            findings.remaining.insert(ModerationTarget::Address(record.address()));
+        if others.any(|id| !blocklist.blocks_record_id(&record.author(), id)) {
+            self.findings.remaining.insert(ModerationTarget::Address(record.address()));
         }
         Ok(())
     }
 
-    async fn add_listing(
-        &self,
-        findings: &mut Findings,
-        listing: Listing<'_>,
-    ) -> Result<(), MosaicError> {
-        let mut page = self.page(listing, None).await?;
+    async fn add_listing(&mut self, listing: Listing<'_>) -> Result<(), MosaicError> {
+        let store = &self.stores.records;
+        let mut page = listing.page(store, None).await?;
         while let Some((last, _)) = page.last() {
             if let Listing::UploadedBy(user) = listing {
                 for (_, entity) in &page {
                     let Some(hash) = blob_hash(entity) else { continue };
-                    self.add_blob(findings, hash, &[*user]).await?;
+                    self.add_blob(hash, &[*user]).await?;
                 }
             } else {
-                let records = try_join_all(page.iter().map(|entry| self.load(entry))).await?;
+                let records = try_join_all(page.iter().map(|it| load_listed(store, it))).await?;
                 for record in records.iter().flatten() {
                     let keys = match listing {
                         Listing::WrittenBy(key) | Listing::SignedBy(key) => [*key; 2],
                         _ => [record.author(), record.signer()],
                     };
-                    self.add_links(findings, record, &keys).await?;
+                    self.add_links(record, &keys).await?;
                 }
             }
-            page = self.page(listing, Some(last)).await?;
+            page = listing.page(store, Some(last)).await?;
         }
         Ok(())
     }
 
-    async fn add_links(
-        &self,
-        findings: &mut Findings,
-        record: &Record,
-        own_keys: &[PublicKey],
-    ) -> Result<(), MosaicError> {
+    async fn add_links(&mut self, record: &Record, own: &[PublicKey]) -> Result<(), MosaicError> {
         for hash in BTreeSet::from_iter(transactions::linked_blobs(record)) {
-            self.add_blob(findings, hash, own_keys).await?;
+            self.add_blob(hash, own).await?;
         }
         Ok(())
     }
 
-    async fn add_blob(
-        &self,
-        findings: &mut Findings,
-        hash: [u8; 32],
-        own_keys: &[PublicKey],
-    ) -> Result<(), MosaicError> {
-        let is_own = self.blobs.owners(&hash).await?.iter().all(|owner| own_keys.contains(owner));
-        let group = if is_own { &mut findings.attachments } else { &mut findings.remaining };
+    async fn add_blob(&mut self, hash: [u8; 32], own: &[PublicKey]) -> Result<(), MosaicError> {
+        let is_own = owners(self.stores, &hash).await?.iter().all(|owner| own.contains(owner));
+        let Findings { attachments, remaining, .. } = &mut self.findings;
+        let group = if is_own { attachments } else { remaining };
         group.insert(ModerationTarget::Blob(hash));
         Ok(())
     }

@@ -11,10 +11,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{
-    connected_client::Client,
-    net::stream::{self, Handlers},
-};
+use crate::{connected_client::Client, net::stream, services::Services};
 
 /// Time after which a QUIC connection without open streams is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -27,11 +24,11 @@ const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(2);
 pub(crate) async fn serve_tcp(
     stream: Box<dyn Io>,
     conn: ConnectionContext,
-    handlers: Arc<Handlers>,
+    services: Arc<Services>,
 ) {
     let client = Arc::new(Client::from_connection(&conn, true));
     let draining = client.draining.clone();
-    let mut task = pin!(stream::serve(stream, client, handlers, IO_TIMEOUT));
+    let mut task = pin!(stream::serve(stream, client, services, IO_TIMEOUT));
     tokio::select! {
         biased; // Check the stream first, because an ended stream needs no shutdown notice.
         () = &mut task => return,
@@ -44,7 +41,7 @@ pub(crate) async fn serve_tcp(
 pub(crate) async fn serve_quic(
     quic: QuicConnection,
     conn: ConnectionContext,
-    handlers: Arc<Handlers>,
+    services: Arc<Services>,
 ) {
     let client = Arc::new(Client::from_connection(&conn, false));
     let mut streams = JoinSet::new();
@@ -56,7 +53,7 @@ pub(crate) async fn serve_quic(
             Some(_) = streams.join_next() => {}
             stream = quic.accept_bi() => {
                 let Some(stream) = stream else { return };
-                let task = stream::serve(stream, Arc::clone(&client), Arc::clone(&handlers), IO_TIMEOUT);
+                let task = stream::serve(stream, Arc::clone(&client), Arc::clone(&services), IO_TIMEOUT);
                 streams.spawn(cpu::inherit(catch_panic("mosaic-stream", task)));
             }
             () = sleep(IDLE_TIMEOUT), if streams.is_empty() => break,

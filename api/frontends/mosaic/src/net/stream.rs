@@ -18,52 +18,38 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    blobs::{store::BlobStore, upload::BlobUploader},
-    blocklist::Blocklist,
+    blobs::{
+        store::find_blob,
+        upload::{finish_blob_upload, start_blob_upload, write_blob_chunk},
+    },
     connected_client::Client,
-    dht::lookup::DhtLookup,
-    limits::read::ReadLimiter,
+    dht::lookup::find_bootstrap,
     net::reader::StreamReader,
     records::transactions::MAX_BATCH_RECORDS,
     requests::{
-        get::GetHandler,
-        inbox::InboxHandler,
-        query::QueryHandler,
-        submit::{SubmissionHandler, is_batchable},
-        subscribe::{Subscriber, SubscriptionHandler},
+        get::handle_get,
+        inbox::blocked_senders,
+        query::handle_query,
+        submit::{handle_submissions, is_batchable},
+        subscribe::handle_subscribe,
     },
-    response_writer::{HASH_BYTES, READ_BYTES, StreamWriter},
+    response_writer::{HASH_BYTES, READ_BYTES, RunningQuery, StreamWriter},
+    services::Services,
 };
 
 /// Time after which a TCP or WebSocket client is disconnected if it sends nothing and has no
 /// subscriptions.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// The handlers that a stream dispatches its requests to.
-pub(crate) struct Handlers {
-    pub(crate) blocklist: Arc<Blocklist>,
-    pub(crate) read_limiter: Arc<ReadLimiter>,
-    pub(crate) gets: GetHandler,
-    pub(crate) queries: Arc<QueryHandler>,
-    pub(crate) subscriptions: SubscriptionHandler,
-    pub(crate) submissions: SubmissionHandler,
-    pub(crate) inboxes: Arc<InboxHandler>,
-    pub(crate) blobs: Arc<BlobStore>,
-    pub(crate) uploads: BlobUploader,
-    pub(crate) lookups: DhtLookup,
-}
-
 /// The result of reading the next message from a stream.
 enum Incoming {
     Message(MosaicMessage),
     /// A blob submission of this many bytes. The hash and the content have not been read yet.
     Blob(usize),
-    /// A message of an unknown type.
-    UnknownType,
     /// A query whose body cannot be parsed. Holds the query id for the error response.
     InvalidQuery(QueryId),
-    /// Bytes that are not a valid Mosaic message.
-    Malformed,
+    /// Input after which the stream must be closed. Holds the last response.
+    Unusable(MosaicMessage),
 }
 
 /// Serves a stream until the client closes it or the node drains. `io_timeout` applies to each
@@ -71,7 +57,7 @@ enum Incoming {
 pub(crate) async fn serve(
     stream: Box<dyn Io>,
     client: Arc<Client>,
-    handlers: Arc<Handlers>,
+    services: Arc<Services>,
     io_timeout: Duration,
 ) {
     let (read_half, write_half) = tokio::io::split(stream);
@@ -82,7 +68,7 @@ pub(crate) async fn serve(
         reader: StreamReader::new(read_half, client.budget.reservation()),
         writer: Arc::clone(&writer),
         client,
-        handlers,
+        services,
         subscriptions: Arc::default(),
         subscription_tasks: JoinSet::new(),
     };
@@ -102,7 +88,7 @@ struct SubscriptionHandle {
 
 struct StreamSession {
     client: Arc<Client>,
-    handlers: Arc<Handlers>,
+    services: Arc<Services>,
     reader: StreamReader,
     writer: Arc<StreamWriter>,
     /// Memory reserved for the request that is being processed.
@@ -131,17 +117,10 @@ impl StreamSession {
                     continue;
                 }
                 Ok(Incoming::InvalidQuery(query_id)) => {
-                    self.writer
-                        .send(&MosaicMessage::QueryClosed(query_id, ResultCode::INVALID))
-                        .await?;
+                    self.writer.close_query(query_id, Ok(ResultCode::INVALID)).await?;
                     continue;
                 }
-                Ok(Incoming::UnknownType) => {
-                    return self.writer.send(&MosaicMessage::Unrecognized).await;
-                }
-                Ok(Incoming::Malformed) => {
-                    return self.writer.send(&MosaicMessage::Closing(ResultCode::INVALID)).await;
-                }
+                Ok(Incoming::Unusable(response)) => return self.writer.send(&response).await,
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
                     if self.client.is_single_stream {
                         return Ok(());
@@ -201,9 +180,10 @@ impl StreamSession {
         cpu::turn().await;
         let header = MessageHeader::parse(header);
         if !header.is_known() {
-            return Ok(Incoming::UnknownType);
+            return Ok(Incoming::Unusable(MosaicMessage::Unrecognized));
         }
-        let Ok(length) = header.body_len() else { return Ok(Incoming::Malformed) };
+        let malformed = || Incoming::Unusable(MosaicMessage::Closing(ResultCode::INVALID));
+        let Ok(length) = header.body_len() else { return Ok(malformed()) };
         if header.is_blob_submission() {
             return Ok(Incoming::Blob(length - HASH_BYTES));
         }
@@ -211,7 +191,7 @@ impl StreamSession {
         Ok(match (MosaicMessage::parse(header, body), header.query()) {
             (Ok(message), _) => Incoming::Message(message),
             (Err(_), Some(query_id)) => Incoming::InvalidQuery(query_id),
-            (Err(_), None) => Incoming::Malformed,
+            (Err(_), None) => malformed(),
         })
     }
 
@@ -220,26 +200,25 @@ impl StreamSession {
     async fn receive_blob(&mut self, bytes: usize) -> io::Result<()> {
         let mut hash = [0; HASH_BYTES];
         timeout(self.writer.io_timeout, self.reader.read_exact(&mut hash)).await??;
-        let handlers = Arc::clone(&self.handlers);
-        let mut upload = handlers.uploads.start_blob_upload(&self.client, hash, bytes).await;
+        let services = Arc::clone(&self.services);
+        let (writes, cluster) = (&services.writes, &services.stores.cluster);
+        let mut upload = start_blob_upload(writes, &self.client, hash, bytes).await;
         let mut remaining = bytes;
         while remaining > 0 {
             let chunk = self.read_body(remaining.min(CHUNK_BYTES)).await?;
             remaining -= chunk.len();
             if let Ok(incoming) = &mut upload
                 && let Err(error) =
-                    handlers.uploads.write_blob_chunk(incoming, chunk, &self.client.budget).await
+                    write_blob_chunk(cluster, incoming, chunk, &self.client.budget).await
             {
                 tracing::debug!(%error, "failed to write blob chunk");
                 upload = Err(ResultCode::TEMPORARY_ERROR);
             }
         }
         let outcome = match upload {
-            Ok(incoming) => handlers
-                .uploads
-                .finish_blob_upload(incoming)
-                .await
-                .unwrap_or(ResultCode::TEMPORARY_ERROR),
+            Ok(incoming) => {
+                finish_blob_upload(writes, incoming).await.unwrap_or(ResultCode::TEMPORARY_ERROR)
+            }
             Err(outcome) => outcome,
         };
         self.writer.send(&MosaicMessage::BlobSubmissionResult(outcome, hash)).await
@@ -260,38 +239,39 @@ impl StreamSession {
 
     /// Handles one message from the client. Returns `false` if the stream must be closed.
     async fn handle_message(&mut self, message: MosaicMessage) -> io::Result<bool> {
-        let (client, handlers, writer) = (&self.client, &self.handlers, &self.writer);
+        let (client, writer) = (&*self.client, &*self.writer);
+        let Services { stores, writes, .. } = &*self.services;
+        let cancel = &CancellationToken::new();
+        let query = |id| RunningQuery { stores, client, writer, id, cancel };
         match message {
             // After startup, reject read requests until the node has loaded the list of hidden
             // content. Otherwise, the node could serve content that an operator has hidden.
-            MosaicMessage::Get(query_id, _)
-            | MosaicMessage::Query(query_id, ..)
-            | MosaicMessage::Subscribe(query_id, ..)
-                if !handlers.blocklist.wait_until_loaded().await =>
+            MosaicMessage::Get(id, _)
+            | MosaicMessage::Query(id, ..)
+            | MosaicMessage::Subscribe(id, ..)
+                if !stores.blocklist.wait_until_loaded().await =>
             {
-                writer
-                    .send(&MosaicMessage::QueryClosed(query_id, ResultCode::TEMPORARY_ERROR))
-                    .await?;
+                writer.close_query(id, Ok(ResultCode::TEMPORARY_ERROR)).await?;
             }
-            MosaicMessage::BlobGet(hash) if !handlers.blocklist.wait_until_loaded().await => {
+            MosaicMessage::BlobGet(hash) if !stores.blocklist.wait_until_loaded().await => {
                 let code = ResultCode::TEMPORARY_ERROR;
                 writer.send(&MosaicMessage::BlobResult(code, hash, Bytes::new())).await?;
             }
             // The server supports all applications, so it echoes the client's list.
             MosaicMessage::Hello(_, applications) => {
-                writer
-                    .send(&MosaicMessage::HelloAck(ResultCode::SUCCESS, VERSION, applications))
-                    .await?;
+                let response = MosaicMessage::HelloAck(ResultCode::SUCCESS, VERSION, applications);
+                writer.send(&response).await?;
             }
-            MosaicMessage::BlobGet(_)
-                if handlers.read_limiter.charge_reads(&client.addr, 1).is_err() =>
-            {
+            MosaicMessage::BlobGet(_) if client.reader(stores).charge_reads(1).is_err() => {
                 writer.send(&MosaicMessage::Closing(ResultCode::TOO_FAST)).await?;
                 return Ok(false);
             }
             MosaicMessage::DhtLookup(kind, key) => {
-                let (outcome, text) = handlers.lookups.handle_dht_lookup(client, kind, key).await;
-                writer.send(&MosaicMessage::DhtResponse(outcome, text)).await?;
+                let response = match find_bootstrap(&writes.publisher, client, kind, key).await {
+                    Ok(text) => MosaicMessage::DhtResponse(ResultCode::SUCCESS, text),
+                    Err(code) => MosaicMessage::DhtResponse(code, Bytes::new()),
+                };
+                writer.send(&response).await?;
             }
             MosaicMessage::BlobGet(hash) => self.send_blob(hash).await?,
             MosaicMessage::BlockedSendersGet(user) => self.send_blocked_senders(user).await?,
@@ -301,26 +281,23 @@ impl StreamSession {
                     return Ok(false);
                 }
             }
-            MosaicMessage::Get(query_id, references) => {
-                let result = handlers.gets.handle_get(client, writer, query_id, &references).await;
-                writer.close_query(query_id, result).await?;
+            MosaicMessage::Get(id, references) => {
+                let result = handle_get(&query(id), &references).await;
+                writer.close_query(id, result).await?;
             }
-            MosaicMessage::Query(query_id, limit, filter) => {
-                let result =
-                    handlers.queries.handle_query(client, writer, query_id, limit, &filter).await;
-                writer.close_query(query_id, result).await?;
+            MosaicMessage::Query(id, limit, filter) => {
+                let result = handle_query(&query(id), limit, &filter).await;
+                writer.close_query(id, result).await?;
             }
-            MosaicMessage::Subscribe(query_id, limit, filter) => {
-                self.subscribe(query_id, limit, filter).await?;
+            MosaicMessage::Subscribe(id, limit, filter) => {
+                self.subscribe(id, limit, filter).await?
             }
-            MosaicMessage::Unsubscribe(query_id) => self.unsubscribe(query_id).await?,
+            MosaicMessage::Unsubscribe(id) => self.unsubscribe(id).await?,
             MosaicMessage::Submission(record) => {
                 let max_extra = if is_batchable(&record) { MAX_BATCH_RECORDS - 1 } else { 0 };
                 let mut records = self.reader.take_ready_submissions(max_extra, is_batchable).await;
                 records.insert(0, record);
-                writer
-                    .send_all(&handlers.submissions.handle_submissions(client, records).await)
-                    .await?;
+                writer.send_all(&handle_submissions(writes, client, records).await).await?;
             }
             // Only servers send the remaining message types, so close the stream.
             _ => return Ok(false),
@@ -330,10 +307,12 @@ impl StreamSession {
 
     /// Sends the blob with this hash, or the reason why it is not available.
     async fn send_blob(&mut self, hash: [u8; HASH_BYTES]) -> io::Result<()> {
-        let (blobs, writer) = (&self.handlers.blobs, &self.writer);
-        match blobs.find_blob(&self.client.reader(), &hash).await {
+        let (stores, writer) = (&self.services.stores, &self.writer);
+        match find_blob(&self.client.reader(stores), &hash).await {
             Ok(Some((entity, blob))) => {
-                writer.send_blob(blobs, &hash, (&entity, &blob), &mut self.reservation).await
+                writer
+                    .send_blob(&stores.cluster, &hash, (&entity, &blob), &mut self.reservation)
+                    .await
             }
             found => {
                 let outcome = found.map_or(ResultCode::TEMPORARY_ERROR, |_| ResultCode::NOT_FOUND);
@@ -343,17 +322,15 @@ impl StreamSession {
     }
 
     async fn send_blocked_senders(&mut self, user: PublicKey) -> io::Result<()> {
-        let result = self.handlers.inboxes.blocked_senders(&self.client, user).await;
+        let result = blocked_senders(&self.services.stores, &self.client, user).await;
         // Reserve memory for the keys and for their encoded copy.
         let bytes = result.as_ref().map_or(0, |senders| 2 * size_of_val(&senders[..]));
-        let response = match (result, self.reservation.try_resize(bytes).is_ok()) {
-            (Ok(senders), true) => MosaicMessage::BlockedSenders(ResultCode::SUCCESS, senders),
-            (Ok(_), false) => {
-                MosaicMessage::BlockedSenders(ResultCode::TEMPORARY_ERROR, Vec::new())
-            }
-            (Err(code), _) => MosaicMessage::BlockedSenders(code, Vec::new()),
+        let (code, senders) = match (result, self.reservation.try_resize(bytes).is_ok()) {
+            (Ok(senders), true) => (ResultCode::SUCCESS, senders),
+            (Ok(_), false) => (ResultCode::TEMPORARY_ERROR, Vec::new()),
+            (Err(code), _) => (code, Vec::new()),
         };
-        self.writer.send(&response).await
+        self.writer.send(&MosaicMessage::BlockedSenders(code, senders)).await
     }
 
     async fn unsubscribe(&mut self, query_id: QueryId) -> io::Result<()> {
@@ -381,12 +358,18 @@ impl StreamSession {
         let (cancel, stopped) = (CancellationToken::new(), CancellationToken::new());
         let handle = SubscriptionHandle { cancel: cancel.clone(), stopped: stopped.clone() };
         self.subscriptions.lock().insert(query_id, handle);
-        let (client, handlers) = (Arc::clone(&self.client), Arc::clone(&self.handlers));
+        let (client, services) = (Arc::clone(&self.client), Arc::clone(&self.services));
         let (writer, subscriptions) = (Arc::clone(&self.writer), Arc::clone(&self.subscriptions));
         let task = async move {
-            let subscriber =
-                Subscriber { client: &client, writer: &writer, query_id, cancel: &cancel };
-            let result = handlers.subscriptions.handle_subscribe(&subscriber, limit, &filter).await;
+            let Services { stores, watch_quota, .. } = &*services;
+            let query = RunningQuery {
+                stores,
+                client: &client,
+                writer: &writer,
+                id: query_id,
+                cancel: &cancel,
+            };
+            let result = handle_subscribe(&query, watch_quota, limit, &filter).await;
             drop(permit);
             // If the server ended the subscription, free its query id for reuse and tell the
             // client. If the subscription was cancelled, no further response is needed.

@@ -9,16 +9,16 @@
 use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_cluster_api::Env;
 use heliograph_mosaic_wire::{HEADER_BYTES, MessageHeader, PublicKey, VERSION};
 use heliograph_server::{Problem, UpgradeRequest, codes};
-use heliograph_websocket::{Protocol, Tunnel, WebSocketConfig};
-use http::{HeaderValue, header::SEC_WEBSOCKET_PROTOCOL};
+use heliograph_websocket::{Protocol, Tunnel};
+use http::HeaderValue;
 
 use crate::{
     connected_client::{AuthChallenge, Client},
-    identity::ServerIdentity,
-    net::stream::{self, Handlers},
+    net::stream,
+    services::Services,
+    stores::Stores,
 };
 
 /// The WebSocket endpoint. Mosaic server URLs cannot have any other path.
@@ -39,44 +39,30 @@ const SERVER_SIGNATURE_HEADER: &str = "x-mosaic-server-authentication";
 const CLIENT_KEY_HEADER: &str = "x-mosaic-authenticate-as";
 const CLIENT_NONCE_HEADER: &str = "x-mosaic-client-authenticate-nonce";
 
-/// The state that the WebSocket handshake needs.
-pub(crate) struct WebSocketEndpoint {
-    pub(crate) identity: Arc<ServerIdentity>,
-    pub(crate) env: Env,
-    pub(crate) handlers: Arc<Handlers>,
-}
-
-/// Returns the WebSocket configuration for Mosaic, whose largest message is a record.
-pub(crate) fn config() -> WebSocketConfig {
-    WebSocketConfig::default()
-}
-
 /// Validates a WebSocket upgrade request and returns the handler for the connection.
 pub(crate) fn accept(
-    endpoint: &Arc<WebSocketEndpoint>,
+    services: &Arc<Services>,
     upgrade: UpgradeRequest<'_>,
 ) -> Result<Box<dyn Protocol>, Problem> {
     let UpgradeRequest { request, response_headers, budget, client_addr, .. } = upgrade;
+    let Stores { cluster, identity, .. } = &*services.stores;
     let reject = |detail: &'static str| Problem::from(codes::BAD_HANDSHAKE).detail(detail);
     let header = |name: &str| request.headers.get(name).and_then(|value| value.to_str().ok());
-    let list_contains =
-        |list: &str, expected: &str| list.split(',').any(|item| item.trim() == expected);
-    if !header(SEC_WEBSOCKET_PROTOCOL.as_str())
-        .is_some_and(|names| list_contains(names, SUBPROTOCOL))
-    {
+    let lists = |name, expected: &str| {
+        header(name).map(|list| list.split(',').any(|item| item.trim() == expected))
+    };
+    if lists("sec-websocket-protocol", SUBPROTOCOL) != Some(true) {
         return Err(reject(
             "Mosaic clients must request the WebSocket subprotocol `mosaic2025`. MOSA clients \
              must connect to /ws.",
         ));
     }
-    if header(VERSIONS_HEADER)
-        .is_some_and(|versions| !list_contains(versions, &VERSION.to_string()))
-    {
+    if lists(VERSIONS_HEADER, &VERSION.to_string()) == Some(false) {
         return Err(reject("This server supports only Mosaic version 0."));
     }
     response_headers.insert(VERSION_HEADER, u16::from(VERSION).into());
     if let Some(nonce) = header(SERVER_NONCE_HEADER) {
-        let signature = endpoint.identity.keys()?.signing_key.sign(nonce.as_bytes());
+        let signature = identity.keys()?.signing_key.sign(nonce.as_bytes());
         response_headers
             .insert(SERVER_SIGNATURE_HEADER, to_header_value(&STANDARD.encode(signature)));
     }
@@ -87,12 +73,12 @@ pub(crate) fn accept(
         // Do not let a client authenticate with the server's own key. The server signs any nonce on
         // request. A client could therefore get the server to sign the client's challenge, and then
         // pose as the server.
-        let server = endpoint.identity.public_key()?;
+        let server = identity.public_key()?;
         if server == key {
             return Err(reject("Clients cannot authenticate with the server's own key."));
         }
         let mut nonce = [0; 32];
-        endpoint.env.entropy.fill(&mut nonce);
+        cluster.env.entropy.fill(&mut nonce);
         // Put the server's public key in the nonce that the client must sign. The client can then
         // detect a malicious server that forwards another server's nonce.
         let nonce = format!("{server} {}", STANDARD.encode(nonce));
@@ -104,8 +90,8 @@ pub(crate) fn accept(
     }
     let mut reservation = budget.reservation();
     let client = Arc::new(Client { challenge, ..Client::new(client_addr, budget) });
-    let handlers = Arc::clone(&endpoint.handlers);
-    let serve = |pipe| stream::serve(Box::new(pipe), client, handlers, IO_TIMEOUT);
+    let services = Arc::clone(services);
+    let serve = |pipe| stream::serve(Box::new(pipe), client, services, IO_TIMEOUT);
     let reserve = move |bytes| reservation.try_resize(bytes).is_ok();
     Ok(Box::new(Tunnel::new(serve, complete_message_len, reserve)))
 }

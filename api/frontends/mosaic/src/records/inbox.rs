@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{Deletion, RowRange, Transaction, TxnError};
-use heliograph_mosaic_wire::{DuplicateHandling, InboxRequest, PublicKey, ReadAccess, Record, Tag};
+use heliograph_mosaic_wire::{InboxRequest, PublicKey, ReadAccess, Record, Tag};
 
 use super::rows::RecipientKey;
 use crate::{
@@ -62,9 +62,10 @@ pub(crate) fn notified(record: &Record) -> BTreeSet<PublicKey> {
 
 /// Returns the bytes that a private message counts toward its sender's quota.
 pub(super) fn quota_cost(record: &Record) -> u32 {
-    match record.kind().duplicate_handling() {
-        DuplicateHandling::Ephemeral => 0,
-        _ => u32::try_from(record_cost(record)).unwrap_or(u32::MAX),
+    if record.kind().is_ephemeral() {
+        0
+    } else {
+        record_cost(record).try_into().unwrap_or(u32::MAX)
     }
 }
 

@@ -57,7 +57,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row, RowPolicy},
+    entities::{EntityId, EntityKind, Row, RowPolicy, RowRange},
     model::Blob,
 };
 use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, Reference, Tag, Timestamp};
@@ -118,6 +118,10 @@ impl RecordPosition {
     /// from this key starts with the newest record.
     pub(crate) const NEWEST: Self = Self([0; Self::BYTES]);
 
+    pub(crate) fn of(record: &Record) -> Self {
+        Self::from_id(&record.id())
+    }
+
     pub(crate) fn from_id(id: &Reference) -> Self {
         Self(invert_timestamp(id.0))
     }
@@ -160,7 +164,7 @@ fn invert_timestamp(mut bytes: [u8; 48]) -> [u8; 48] {
 
 /// Returns the row key of the record at `position`.
 pub(crate) fn record_key(position: &RecordPosition) -> Vec<u8> {
-    [b"r", &position.0[..]].concat()
+    position.to_key(b"r")
 }
 
 /// Returns the key of the row that stores when an anonymously submitted record expires.
@@ -195,6 +199,11 @@ pub(crate) const UNAPPROVED_PREFIX: &[u8] = b"u";
 /// Returns the key prefix for records at this address.
 pub(crate) fn address_prefix(address: &Reference) -> Vec<u8> {
     [b"a", &address.0[..16]].concat()
+}
+
+/// Returns the range of the rows that list up to `limit` records at this address, newest first.
+pub(crate) fn version_rows(address: &Reference, limit: usize) -> RowRange {
+    RowRange::with_prefix(&address_prefix(address), limit)
 }
 
 /// Returns the key of entry number `seq` in the list that orders records by when they were stored.

@@ -125,13 +125,8 @@ impl ScanPlan {
             (entries.into_iter().map(to_row).collect::<Result<_, TxnError>>()?, last)
         } else if prefixes.is_some() {
             let (markers, last) = merge_first(txn.scan_ranges::<MarkerRow>(&ranges)?, limit);
-            (
-                load_rows(
-                    txn,
-                    markers.iter().map(|(position, _)| (*position, record_key(position))),
-                )?,
-                last,
-            )
+            let keys = markers.iter().map(|(position, _)| (*position, record_key(position)));
+            (load_rows(txn, keys)?, last)
         } else {
             merge_first(txn.scan_ranges::<RecordRow>(&ranges)?, limit)
         };
@@ -157,25 +152,16 @@ impl ScanPlan {
             });
             return Ok(Some((matching.collect::<Result<_, _>>()?, from_seq + feed.len() as u64)));
         }
-        let arrivals = txn.scan::<ArrivalRow>(
-            arrival_key(from_seq),
-            arrival_key(u64::MAX),
-            ARRIVAL_PAGE_SIZE,
-        )?;
+        let (from, to) = (arrival_key(from_seq), arrival_key(u64::MAX));
+        let arrivals = txn.scan::<ArrivalRow>(from, to, ARRIVAL_PAGE_SIZE)?;
         let last = arrivals.last().and_then(|(key, _)| key.last_chunk().copied());
-        let matching = arrivals
-            .iter()
-            .filter(|(_, arrivals)| self.matches(Kind(arrivals.kind), arrivals.position));
-        let keys = matching.map(|(_, ArrivalRow { position, is_ephemeral, .. })| {
-            (
-                *position,
-                if *is_ephemeral { ephemeral_key(&position.id()) } else { record_key(position) },
-            )
+        let next_seq = last.map_or(from_seq, |last| u64::from_be_bytes(last) + 1);
+        let matching = arrivals.iter().filter(|(_, it)| self.matches(Kind(it.kind), it.position));
+        let keys = matching.map(|(_, it)| match it.is_ephemeral {
+            true => (it.position, ephemeral_key(&it.position.id())),
+            false => (it.position, record_key(&it.position)),
         });
-        Ok(Some((
-            load_rows(txn, keys)?,
-            last.map_or(from_seq, |last| u64::from_be_bytes(last) + 1),
-        )))
+        Ok(Some((load_rows(txn, keys)?, next_seq)))
     }
 
     /// Returns the key prefixes to scan for the filter: one for each signer, tag or kind that it
@@ -206,11 +192,8 @@ impl ScanPlan {
     ) -> RowRange {
         let key_after = |position: &RecordPosition| [prefix, &position.0, &[0]].concat();
         let after = after.filter(|after| after >= first);
-        RowRange::new(
-            after.as_ref().map_or_else(|| first.to_key(prefix), key_after),
-            key_after(last),
-            limit,
-        )
+        let from = after.as_ref().map_or_else(|| first.to_key(prefix), key_after);
+        RowRange::new(from, key_after(last), limit)
     }
 
     fn matches(&self, kind: Kind, position: RecordPosition) -> bool {

@@ -1,15 +1,13 @@
 //! Reads and writes records across the shards of the cluster.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream::FuturesUnordered};
 use heliograph_cluster_api::{
-    ClusterServices,
-    blobs::{BlobError, BlobService},
+    blobs::BlobError,
     entities::{
-        ChangeError, Entities, EntityError, EntityId, EntityKind, RowRange, Transaction, TxnError,
-        index,
+        ChangeError, EntityError, EntityId, EntityKind, RowRange, Transaction, TxnError, index,
     },
     model::UploadedBlob,
 };
@@ -25,14 +23,9 @@ use super::{
         AUTHOR, Audience, AuthorKey, RecipientKey, RecordContent, RecordPosition, RecordRow,
         SignerRow, author_entity, ephemeral_key, received_prefix, record_key,
     },
-    transactions::{self, StoreOptions, StoreResult},
+    transactions::{self, StoreOptions, StoreResult, positions_at_address},
 };
-use crate::{
-    config::MosaicConfig,
-    error::MosaicError,
-    pending_uploads::{PendingUpload, PendingUploads},
-    timeout::ClusterTimeout,
-};
+use crate::{cluster::Cluster, error::MosaicError, pending_uploads::PendingUpload};
 
 /// Maximum size of a record that is stored directly in a row. Larger records go to the blob store.
 ///
@@ -87,25 +80,22 @@ pub(crate) async fn store_options(
 
 /// Stores, loads and removes records. It does not check access.
 pub(crate) struct RecordStore {
-    entities: Entities,
-    blob_service: Arc<dyn BlobService>,
-    pub(crate) uploads: Arc<PendingUploads>,
-    timeout: ClusterTimeout,
+    cluster: Cluster,
+    tasks: Supervisor,
 }
 
 impl RecordStore {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaicConfig,
-        tasks: &Supervisor,
-    ) -> Self {
-        let timeout = ClusterTimeout(config.cluster_timeout);
-        Self {
-            entities: cluster.entities.clone(),
-            blob_service: Arc::clone(&cluster.blobs),
-            uploads: Arc::new(PendingUploads::new(cluster, tasks, timeout)),
-            timeout,
-        }
+    pub(crate) fn new(cluster: Cluster, tasks: Supervisor) -> Self {
+        Self { cluster, tasks }
+    }
+
+    /// Starts the upload of a blob that `entity` will store.
+    pub(crate) fn start_upload(
+        &self,
+        entity: &EntityId,
+        bytes: u64,
+    ) -> Result<PendingUpload, MosaicError> {
+        PendingUpload::start(self.cluster.clone(), self.tasks.clone(), entity.clone(), bytes)
     }
 
     /// Stores verified records of one author in as few transactions as possible.
@@ -143,11 +133,10 @@ impl RecordStore {
         }
         // A list gets one author's records in order, so only the last record needs a check.
         let mut last_records = BTreeMap::new();
-        for ((record, options), _) in
-            records.iter().zip(&results).filter(|(_, result)| **result == StoreResult::New)
-        {
+        let new = records.iter().zip(&results).filter(|(_, result)| **result == StoreResult::New);
+        for ((record, options), _) in new {
             let lists = transactions::future_lists(record, options).into_iter();
-            last_records.extend(lists.map(|list| (list, RecordPosition::from_id(&record.id()))));
+            last_records.extend(lists.map(|list| (list, RecordPosition::of(record))));
         }
         let waits = last_records.into_iter().map(|(list, at)| self.wait_until_listed(list, at));
         // The records are stored, so the lists will have them even if this wait ends first.
@@ -157,11 +146,11 @@ impl RecordStore {
 
     /// Waits until a tag's list or an inbox has a record, so that the submitter's next query finds it.
     async fn wait_until_listed(&self, list: EntityId, position: RecordPosition) {
-        let (entities, key) = (self.entities.for_large_entities(), record_key(&position));
+        let key = record_key(&position);
         for pause_ms in LISTING_PAUSES_MS {
             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-            let read = |txn: &mut Transaction<'_>| txn.get::<RecordRow>(&key);
-            if !matches!(entities.read(&list, self.timeout.deadline(), read).await, Ok(None)) {
+            let row = self.cluster.read(&list, |txn| txn.get::<RecordRow>(&key));
+            if !matches!(row.await, Ok(None)) {
                 return;
             }
         }
@@ -173,8 +162,7 @@ impl RecordStore {
             return Ok(true);
         }
         let read = |txn: &mut Transaction<'_>| transactions::is_signer_authorized(txn, record);
-        let entity = author_entity(&record.author());
-        Ok(self.entities.read(&entity, self.timeout.deadline(), read).await?)
+        self.cluster.read(&author_entity(&record.author()), read).await
     }
 
     /// Changes who may read a record that is currently visible only to its author and the users
@@ -185,10 +173,7 @@ impl RecordStore {
         audience: Audience,
     ) -> Result<(), MosaicError> {
         let update = |txn: &mut Transaction<'_>| transactions::set_audience(txn, record, audience);
-        Ok(self
-            .entities
-            .ensure(&author_entity(&record.author()), self.timeout.deadline(), update)
-            .await?)
+        self.cluster.ensure(&author_entity(&record.author()), update).await
     }
 
     async fn store_inline(
@@ -203,13 +188,12 @@ impl RecordStore {
                 .iter()
                 .map(|(record, options)| transactions::store(txn, record, options, None));
             let results = outcomes.collect::<Result<Vec<_>, _>>()?;
-            were_new
-                .iter_mut()
-                .zip(&results)
-                .for_each(|(was_new, results)| *was_new |= *results == StoreResult::New);
+            for (was_new, result) in were_new.iter_mut().zip(&results) {
+                *was_new |= *result == StoreResult::New;
+            }
             Ok(results)
         };
-        let results = self.entities.ensure(entity, self.timeout.deadline(), store).await?;
+        let results = self.cluster.ensure(entity, store).await?;
         let first_attempt_result = |(results, was_new)| match results {
             // The transaction was retried after a lost response, and the retry found the record
             // that the first attempt stored. Report the record as new.
@@ -229,19 +213,16 @@ impl RecordStore {
         ranges: &[RowRange],
     ) -> Result<
         FuturesUnordered<impl Future<Output = Result<IndexEntries, MosaicError>>>,
-        MosaicError,
+        EntityError,
     > {
         let query = move |index| async move {
-            let entries = |txn: &mut Transaction<'_>| index::entries(txn, ranges);
-            let entries =
-                self.entities.read_index(&index, self.timeout.deadline(), entries).await?;
-            Ok(entries
-                .into_iter()
-                .flatten()
-                .map(|(key, entry)| (key, EntityId { kind, key: entry.entity }))
-                .collect())
+            let read = |txn: &mut Transaction<'_>| index::entries(txn, ranges);
+            let parts =
+                self.cluster.entities.read_index(&index, self.cluster.deadline(), read).await?;
+            let entries = parts.into_iter().flatten();
+            Ok(entries.map(|(key, entry)| (key, EntityId { kind, key: entry.entity })).collect())
         };
-        Ok(self.entities.indexes(kind)?.into_iter().map(query).collect())
+        Ok(self.cluster.entities.indexes(kind)?.into_iter().map(query).collect())
     }
 
     /// Scans key ranges in every shard's index and returns all entries in ascending order.
@@ -263,7 +244,7 @@ impl RecordStore {
     ) -> Result<IndexEntries, MosaicError> {
         let (entity, ranges) = (author_entity(author), [range]);
         let scan = |txn: &mut Transaction<'_>| txn.scan_ranges::<SignerRow>(&ranges);
-        let rows = self.entities.read(&entity, self.timeout.deadline(), scan).await?;
+        let rows = self.cluster.read(&entity, scan).await?;
         Ok(rows.into_iter().map(|(key, _)| (key, entity.clone())).collect())
     }
 
@@ -273,7 +254,7 @@ impl RecordStore {
         &self,
         since: Timestamp,
     ) -> Result<(Vec<RecordPosition>, bool), MosaicError> {
-        let limit = MAX_RECEIVED_POSITIONS.div_ceil(self.entities.indexes(AUTHOR)?.len());
+        let limit = MAX_RECEIVED_POSITIONS.div_ceil(self.cluster.entities.indexes(AUTHOR)?.len());
         let ranges = [RowRange::new(received_prefix(since), "u", limit)];
         let shards: Vec<_> = self.query_indexes(AUTHOR, &ranges)?.try_collect().await?;
         let keys = shards.iter().flatten().filter_map(|(key, _)| RecordPosition::from_key(key));
@@ -292,13 +273,13 @@ impl RecordStore {
             transactions::prefetch(txn, [record])?;
             transactions::check_and_renew(txn, record, options)
         };
-        if let Some(result) = self.entities.ensure(entity, self.timeout.deadline(), check).await? {
+        if let Some(result) = self.cluster.ensure(entity, check).await? {
             return Ok(result);
         }
-        let (chunk, deadline) = (record.bytes().clone(), self.timeout.deadline());
-        let mut pending = self.uploads.start(entity, chunk.len() as u64)?;
+        let (chunk, deadline) = (record.bytes().clone(), self.cluster.deadline());
+        let mut pending = self.start_upload(entity, chunk.len() as u64)?;
         let written =
-            self.blob_service.write_blob(entity, &pending.upload, chunk, deadline).await?;
+            self.cluster.blobs.write_blob(entity, &pending.upload, chunk, deadline).await?;
         let store = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
             transactions::prefetch(txn, [record])?;
             transactions::store(txn, record, options, Some(blob))
@@ -317,21 +298,18 @@ impl RecordStore {
         mut finished: Option<UploadedBlob>,
         change: impl Fn(&mut Transaction<'_>, &UploadedBlob) -> Result<T, TxnError>,
     ) -> Result<T, MosaicError> {
-        let idempotency_key = self.entities.new_idempotency_key();
+        let idempotency_key = self.cluster.entities.new_idempotency_key();
         let PendingUpload { entity, upload, bytes, may_be_attached, .. } = pending;
         for _ in 0..MAX_FINISH_ATTEMPTS {
-            let deadline = self.timeout.deadline();
+            let deadline = self.cluster.deadline();
             let uploaded = match finished.take() {
                 Some(uploaded) => uploaded,
-                None => self.blob_service.finish_upload(entity, upload, *bytes, deadline).await?,
+                None => self.cluster.blobs.finish_upload(entity, upload, *bytes, deadline).await?,
             };
             let change = |txn: &mut Transaction<'_>| change(txn, &uploaded);
             *may_be_attached = true;
-            match self
-                .entities
-                .transact(entity, idempotency_key, self.timeout.deadline(), change)
-                .await
-            {
+            let deadline = self.cluster.deadline();
+            match self.cluster.entities.transact(entity, idempotency_key, deadline, change).await {
                 // The shard's voting replicas changed during the upload. Repeat the last step of
                 // the upload, so that the new replicas have the data.
                 Err(ChangeError::Failed(EntityError::NotUploaded)) => {}
@@ -353,10 +331,9 @@ impl RecordStore {
     ) -> Result<Vec<(EntityId, RecordPosition)>, MosaicError> {
         if let Some(address) = reference.as_address() {
             let entity = author_entity(&address.author);
-            let positions = |txn: &mut Transaction<'_>| {
-                transactions::positions_at_address(txn, reference, MAX_VERSIONS)
-            };
-            let positions = self.entities.read(&entity, self.timeout.deadline(), positions).await?;
+            let read =
+                |txn: &mut Transaction<'_>| positions_at_address(txn, reference, MAX_VERSIONS);
+            let positions = self.cluster.read(&entity, read).await?;
             return Ok(positions.into_iter().map(|position| (entity.clone(), position)).collect());
         }
         let position = RecordPosition::from_id(reference);
@@ -391,8 +368,7 @@ impl RecordStore {
         author: &PublicKey,
         change: impl FnMut(&mut Transaction<'_>) -> Result<T, TxnError>,
     ) -> Result<T, MosaicError> {
-        let (entity, key) = (author_entity(author), self.entities.new_idempotency_key());
-        Ok(self.entities.transact(&entity, key, self.timeout.deadline(), change).await?)
+        self.cluster.transact(&author_entity(author), change).await
     }
 
     /// Removes the versions at `address` that are not newer than `newest`. Returns `true` if any
@@ -419,18 +395,10 @@ impl RecordStore {
         user: &PublicKey,
         newest: RecordPosition,
     ) -> Result<(), MosaicError> {
-        let (entity, mut from) = (author_entity(user), Some(Vec::new()));
+        let mut from = Some(Vec::new());
         while let Some(start) = from {
-            let erase_page =
-                |txn: &mut Transaction<'_>| transactions::erase_page(txn, user, newest, &start);
             from = self
-                .entities
-                .transact(
-                    &entity,
-                    self.entities.new_idempotency_key(),
-                    self.timeout.deadline(),
-                    erase_page,
-                )
+                .change_author(user, |txn| transactions::erase_page(txn, user, newest, &start))
                 .await?;
         }
         Ok(())
@@ -447,7 +415,7 @@ impl RecordStore {
             let row = txn.get(record_key(position))?;
             if row.is_some() { Ok(row) } else { txn.get(ephemeral_key(&position.id())) }
         };
-        match self.entities.read(entity, self.timeout.deadline(), row).await? {
+        match self.cluster.read(entity, row).await? {
             Some(row) => self.load_content(entity, position, row).await,
             None => Ok(None),
         }
@@ -467,11 +435,8 @@ impl RecordStore {
             }
             RecordContent::Inline(bytes) => bytes,
             RecordContent::Blob(blob) => {
-                match self
-                    .blob_service
-                    .read(entity, &blob, 0..blob.bytes, self.timeout.deadline())
-                    .await
-                {
+                let deadline = self.cluster.deadline();
+                match self.cluster.blobs.read(entity, &blob, 0..blob.bytes, deadline).await {
                     // Treat a record whose data is lost as missing. Mosaic cannot report an error
                     // for a single record, and one lost record must not fail every query that
                     // matches it.

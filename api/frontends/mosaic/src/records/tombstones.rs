@@ -7,12 +7,12 @@
 //! written. An *early* tombstone names data that is not stored, and counts toward a quota.
 
 use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError};
-use heliograph_mosaic_wire::{DuplicateHandling, Record, Reference, Timestamp};
+use heliograph_mosaic_wire::{Record, Reference, Timestamp};
 
 use super::{
     counters,
     rows::{
-        CountersRow, PositionRow, RecordPosition, RecordRow, SignerRow, address_prefix, record_key,
+        CountersRow, PositionRow, RecordPosition, RecordRow, SignerRow, record_key, version_rows,
     },
 };
 
@@ -55,9 +55,7 @@ impl Tombstone {
     /// Returns the tombstone for a known record. If the record is replaceable, the tombstone also
     /// covers the older versions, which would otherwise take its place.
     pub(crate) fn for_record(position: RecordPosition, address: &Reference) -> Self {
-        let is_replaceable = address.as_address().is_some_and(|address| {
-            address.kind.duplicate_handling() == DuplicateHandling::Replaceable
-        });
+        let is_replaceable = address.as_address().is_some_and(|it| it.kind.is_replaceable());
         let scope = if is_replaceable { Scope::Address(*address) } else { Scope::Record };
         Self { scope, newest: position }
     }
@@ -80,8 +78,7 @@ impl Tombstone {
         Ok(match &self.scope {
             Scope::Record => txn.get::<RecordRow>(record_key(&self.newest))?.is_none(),
             Scope::Address(address) => {
-                let versions = RowRange::with_prefix(&address_prefix(address), 1);
-                txn.scan_ranges::<SignerRow>(&[versions])?.is_empty()
+                txn.scan_ranges::<SignerRow>(&[version_rows(address, 1)])?.is_empty()
             }
             Scope::Author => txn.get::<CountersRow>("")?.is_none_or(|row| row.next_seq == 0),
         })
@@ -124,7 +121,7 @@ pub(super) fn keys_for(record: &Record) -> [Vec<u8>; 3] {
 
 /// Returns `true` if a tombstone covers the record.
 pub(super) fn covers(txn: &mut Transaction<'_>, record: &Record) -> Result<bool, TxnError> {
-    any_covers(txn, &keys_for(record), RecordPosition::from_id(&record.id()))
+    any_covers(txn, &keys_for(record), RecordPosition::of(record))
 }
 
 fn any_covers(

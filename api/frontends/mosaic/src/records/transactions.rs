@@ -10,9 +10,7 @@ use heliograph_cluster_api::{
     },
     model::UploadedBlob,
 };
-use heliograph_mosaic_wire::{
-    DuplicateHandling, Kind, PublicKey, ReadAccess, Record, Reference, Tag,
-};
+use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, Reference, Tag};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -25,7 +23,7 @@ use super::{
         UNAPPROVED_PREFIX, address_prefix, arrival_key, attestation_prefix, blob_link_prefix,
         ephemeral_key, inbox_entity, inbox_tag_prefix, is_public_kind, kind_prefix, lease_key,
         received_prefix, record_key, revocation_key, signer_prefix, subkey_key, tag_entity,
-        tag_hash, timestamp_from_ms,
+        tag_hash, timestamp_from_ms, version_rows,
     },
     tombstones::{self, Tombstone},
 };
@@ -80,28 +78,18 @@ pub(crate) enum StoreResult {
     OverQuota,
 }
 
-/// Keys of the rows that must be read to decide whether a record can be stored.
-struct CheckKeys {
-    /// The key of the record's own row.
-    row_key: Vec<u8>,
-    /// Key of the row that authorizes the record's signing subkey. `None` if the author's master
-    /// key signed the record.
-    signer_key: Option<Vec<u8>>,
+/// Returns the key of the record's own row.
+fn row_key(record: &Record) -> Vec<u8> {
+    match record.kind().is_ephemeral() {
+        true => ephemeral_key(&record.id()),
+        false => record_key(&RecordPosition::of(record)),
+    }
 }
 
-impl CheckKeys {
-    fn for_record(record: &Record) -> Self {
-        let (id, signer) = (record.id(), record.signer());
-        let is_ephemeral = record.kind().duplicate_handling() == DuplicateHandling::Ephemeral;
-        Self {
-            row_key: if is_ephemeral {
-                ephemeral_key(&id)
-            } else {
-                record_key(&RecordPosition::from_id(&id))
-            },
-            signer_key: (signer != record.author()).then(|| subkey_key(&signer)),
-        }
-    }
+/// Returns the key of the row that authorizes the record's signing subkey, or `None` if the
+/// author's master key signed the record.
+fn signer_key(record: &Record) -> Option<Vec<u8>> {
+    SignerRow::from_record(record).key().as_ref().map(subkey_key)
 }
 
 /// Loads the rows that are needed to check and store these records into the transaction in one
@@ -112,19 +100,12 @@ pub(crate) fn prefetch<'a>(
 ) -> Result<(), TxnError> {
     let mut ranges = vec![RowRange::single("")];
     for record in records {
-        let CheckKeys { row_key, signer_key } = CheckKeys::for_record(record);
-        let keys = tombstones::keys_for(record).into_iter().chain([row_key]).chain(signer_key);
-        ranges.extend(keys.map(RowRange::single));
+        let lease = may_expire(record.kind()).then(|| lease_key(&RecordPosition::of(record)));
+        let keys = tombstones::keys_for(record).into_iter().chain([row_key(record)]);
+        ranges.extend(keys.chain(signer_key(record)).chain(lease).map(RowRange::single));
         let recipients = InboxRules::default().recipients(record);
         ranges.extend(recipients.iter().flatten().map(inbox::usage_row));
-        ranges.extend(
-            may_expire(record.kind())
-                .then(|| RowRange::single(lease_key(&RecordPosition::from_id(&record.id())))),
-        );
-        let is_replaceable = record.kind().duplicate_handling() == DuplicateHandling::Replaceable;
-        ranges.extend(
-            is_replaceable.then(|| RowRange::with_prefix(&address_prefix(&record.address()), 1)),
-        );
+        ranges.extend(record.kind().is_replaceable().then(|| version_rows(&record.address(), 1)));
     }
     ranges.sort_by(|a, b| a.from.cmp(&b.from));
     ranges.dedup();
@@ -136,7 +117,7 @@ pub(crate) fn is_signer_authorized(
     txn: &mut Transaction<'_>,
     record: &Record,
 ) -> Result<bool, TxnError> {
-    let Some(signer_key) = CheckKeys::for_record(record).signer_key else { return Ok(true) };
+    let Some(signer_key) = signer_key(record) else { return Ok(true) };
     let (subkey, now) = (txn.get::<SubkeyRow>(signer_key)?, txn.wall_clock()?);
     // A subkey may never sign a key schedule (the list of authorized subkeys). Otherwise, a subkey
     // could keep authorizing itself, and the user could never revoke it.
@@ -148,22 +129,19 @@ pub(crate) fn is_signer_authorized(
 /// not to store it, such as a duplicate or an unauthorized signer. Call [`prefetch`] before this
 /// function.
 fn check(txn: &mut Transaction<'_>, record: &Record) -> Result<Option<StoreResult>, TxnError> {
-    let (kind, position) = (record.kind(), RecordPosition::from_id(&record.id()));
     if !is_signer_authorized(txn, record)? {
         return Ok(Some(StoreResult::UnauthorizedSigner));
     }
     if tombstones::covers(txn, record)? {
         return Ok(Some(StoreResult::Withdrawn));
     }
-    if let Some(row) = txn.get::<RecordRow>(CheckKeys::for_record(record).row_key)? {
-        return Ok(Some(if row.audience == Audience::ByKind {
-            StoreResult::Duplicate
-        } else {
-            StoreResult::DuplicateRestricted
+    if let Some(row) = txn.get::<RecordRow>(row_key(record))? {
+        return Ok(Some(match row.audience {
+            Audience::ByKind => StoreResult::Duplicate,
+            _ => StoreResult::DuplicateRestricted,
         }));
     }
-    let is_superseded = kind.duplicate_handling() == DuplicateHandling::Replaceable
-        && is_superseded(txn, record, position)?;
+    let is_superseded = record.kind().is_replaceable() && is_superseded(txn, record)?;
     Ok(is_superseded.then_some(StoreResult::Superseded))
 }
 
@@ -177,7 +155,7 @@ pub(crate) fn check_and_renew(
     record: &Record,
     options: &StoreOptions,
 ) -> Result<Option<StoreResult>, TxnError> {
-    let (result, position) = (check(txn, record)?, RecordPosition::from_id(&record.id()));
+    let (result, position) = (check(txn, record)?, RecordPosition::of(record));
     // Duplicates count too, because an attacker may have submitted the author's record first.
     if result != Some(StoreResult::UnauthorizedSigner) {
         counters::update_origin(txn, false)?;
@@ -188,9 +166,7 @@ pub(crate) fn check_and_renew(
             None => drop(Lease::release(txn, &lease_key(&position))?),
         }
     }
-    if result == Some(StoreResult::Withdrawn)
-        && record.kind().duplicate_handling() == DuplicateHandling::Replaceable
-    {
+    if result == Some(StoreResult::Withdrawn) && record.kind().is_replaceable() {
         // The withdrawal may have named only this version's id. Now that its address is known,
         // withdraw the older versions too, as if the record had arrived before its withdrawal.
         let tombstone = Tombstone::for_record(position, &record.address());
@@ -224,9 +200,8 @@ fn grant_lease(
     record: &Record,
     retention: Duration,
 ) -> Result<(), TxnError> {
-    let mut lease_row = Lease::new(record_cost(record));
-    lease_row.address = Bytes::copy_from_slice(&record.address().0);
-    lease_row.grant(txn, &lease_key(&RecordPosition::from_id(&record.id())), retention)
+    let lease = Lease::new(record_cost(record), Bytes::copy_from_slice(&record.address().0));
+    lease.grant(txn, &lease_key(&RecordPosition::of(record)), retention)
 }
 
 /// Removes an anonymously submitted record when its expiry timer fires. Does nothing if the
@@ -240,19 +215,14 @@ pub(crate) fn expire(txn: &mut Transaction<'_>, expiry: &Expiry) -> Result<(), T
 
 /// Removes a record without leaving a tombstone.
 pub(crate) fn prune(txn: &mut Transaction<'_>, record: &Record) -> Result<(), TxnError> {
-    remove(txn, &RecordPosition::from_id(&record.id()), &record.address())
+    remove(txn, &RecordPosition::of(record), &record.address())
 }
 
 /// Returns `true` if a newer version of the record is stored, that is, a newer record with the same
 /// Mosaic address. A version signed by a revoked key does not count.
-fn is_superseded(
-    txn: &mut Transaction<'_>,
-    record: &Record,
-    position: RecordPosition,
-) -> Result<bool, TxnError> {
-    let current = txn
-        .scan_ranges::<SignerRow>(&[RowRange::with_prefix(&address_prefix(&record.address()), 1)])?
-        .pop();
+fn is_superseded(txn: &mut Transaction<'_>, record: &Record) -> Result<bool, TxnError> {
+    let position = RecordPosition::of(record);
+    let current = txn.scan_ranges::<SignerRow>(&[version_rows(&record.address(), 1)])?.pop();
     let current = current.and_then(|(key, signer)| Some((RecordPosition::from_key(&key)?, signer)));
     // Compare sort keys instead of timestamps. For equal timestamps the record id decides, so every
     // server keeps the same version.
@@ -289,11 +259,10 @@ pub(crate) fn store(
     if let Some(result) = check_and_renew(txn, record, options)? {
         return Ok(result);
     }
-    let (position, address, kind) =
-        (RecordPosition::from_id(&record.id()), record.address(), record.kind());
-    let is_ephemeral = kind.duplicate_handling() == DuplicateHandling::Ephemeral;
+    let (position, address, kind) = (RecordPosition::of(record), record.address(), record.kind());
+    let is_ephemeral = kind.is_ephemeral();
     let mut retention = options.retention;
-    if kind.duplicate_handling() == DuplicateHandling::Replaceable {
+    if kind.is_replaceable() {
         for older in positions_at_address(txn, &address, 1)? {
             // If the version being replaced was permanent, make the new version permanent too.
             // Otherwise, an anonymous submission could cause permanent data to expire.
@@ -367,8 +336,7 @@ fn choose_lists(
 pub(super) fn future_lists(record: &Record, options: &StoreOptions) -> Vec<EntityId> {
     let recipients = options.inbox.recipients(record);
     let lists = choose_lists(record, options.audience, recipients.as_deref(), true);
-    let is_stored = record.kind().duplicate_handling() != DuplicateHandling::Ephemeral;
-    lists.filter(|_| is_stored).unwrap_or_default()
+    lists.filter(|_| !record.kind().is_ephemeral()).unwrap_or_default()
 }
 
 /// Returns the tag and inbox entities that list the record.
@@ -380,14 +348,12 @@ fn lists(record: &Record, row: &RecordRow) -> Vec<EntityId> {
 /// inboxes of its readers. If the record is public, also adds it to the shard's feed.
 fn publish_arrival(txn: &mut Transaction<'_>, record: &Record, row: &RecordRow) {
     let (position, kind, SignerRow(signer)) =
-        (RecordPosition::from_id(&record.id()), record.kind(), row.signer);
+        (RecordPosition::of(record), record.kind(), row.signer);
     if is_public(kind, row.audience) {
-        txn.publish(
-            [&kind.0.to_be_bytes()[..], signer.as_slice().as_flattened(), &position.0].concat(),
-        );
+        let signer = signer.as_slice().as_flattened();
+        txn.publish([&kind.0.to_be_bytes()[..], signer, &position.0].concat());
     }
-    let (author, is_ephemeral) =
-        (AuthorKey(record.author().0), kind.duplicate_handling() == DuplicateHandling::Ephemeral);
+    let (author, is_ephemeral) = (AuthorKey(record.author().0), kind.is_ephemeral());
     let (lists, kind) = (lists(record, row), kind.0);
     let update = if lists.iter().any(|list| list.kind == INBOX) {
         let tag_hashes = record.tags().map(tag_hash).collect();
@@ -440,7 +406,7 @@ pub(crate) fn set_audience(
     record: &Record,
     audience: Audience,
 ) -> Result<(), TxnError> {
-    let (position, kind) = (RecordPosition::from_id(&record.id()), record.kind());
+    let (position, kind) = (RecordPosition::of(record), record.kind());
     let row = txn.get::<RecordRow>(record_key(&position))?;
     let Some(mut row) = row.filter(|row| ![Audience::ByKind, audience].contains(&row.audience))
     else {
@@ -462,15 +428,9 @@ pub(crate) fn set_audience(
     Ok(())
 }
 
-/// Returns one entity id for each of the record's tags, in the order of the tags. Each of these
-/// entities lists all records that have the tag.
-pub(crate) fn tag_entities_in_order(record: &Record) -> impl Iterator<Item = EntityId> {
-    record.tags().map(tag_entity)
-}
-
 /// Returns the distinct entities that index the record's tags.
 pub(crate) fn tag_entities(record: &Record) -> BTreeSet<EntityId> {
-    tag_entities_in_order(record).collect()
+    record.tags().map(tag_entity).collect()
 }
 
 /// Returns how many records, counted from the first, can be stored in one transaction. The result
@@ -480,7 +440,7 @@ pub(crate) fn batch_len<'a>(records: impl IntoIterator<Item = &'a Record>) -> us
     let mut total = 0;
     let fits = |record: &&Record| {
         total += parts(record.tags().count());
-        if record.kind().duplicate_handling() == DuplicateHandling::Replaceable {
+        if record.kind().is_replaceable() {
             total += parts(MAX_TAGS);
         }
         total <= MAX_CHANGE_OPS
@@ -503,7 +463,7 @@ fn removal_parts(row: &RecordRow) -> usize {
 
 /// Removes the record from the tag lists or inboxes that list it.
 fn unlist(txn: &mut Transaction<'_>, record: &Record, row: &RecordRow) {
-    let position = RecordPosition::from_id(&record.id());
+    let position = RecordPosition::of(record);
     let removal = TagUpdate::Removed { position, kind: record.kind().0 };
     lists(record, row).iter().for_each(|list| txn.send_to_entity(list, &removal));
 }
@@ -589,14 +549,8 @@ pub(crate) fn expire_ephemeral(
 fn record_arrival(txn: &mut Transaction<'_>, arrival_row: ArrivalRow) -> Result<u64, TxnError> {
     let CountersRow { next_seq, stored, origin } = counters::load(txn)?;
     txn.put(arrival_key(next_seq), &arrival_row);
-    txn.put(
-        "",
-        &CountersRow {
-            next_seq: next_seq + 1,
-            stored: stored + u64::from(!arrival_row.is_ephemeral),
-            origin,
-        },
-    );
+    let stored = stored + u64::from(!arrival_row.is_ephemeral);
+    txn.put("", &CountersRow { next_seq: next_seq + 1, stored, origin });
     Ok(next_seq)
 }
 
@@ -654,11 +608,8 @@ fn erase(
     max_parts: usize,
 ) -> Result<Option<Bytes>, TxnError> {
     let positions = keys.iter().filter_map(|key| RecordPosition::from_key(key));
-    txn.prefetch(
-        positions
-            .flat_map(|position| [record_key(&position), lease_key(&position)])
-            .map(RowRange::single),
-    )?;
+    let rows = positions.flat_map(|position| [record_key(&position), lease_key(&position)]);
+    txn.prefetch(rows.map(RowRange::single))?;
     // Count the operations in this transaction, to stay within the size limit. Start with one
     // operation for each possible subkey, because deleting the user's current list of subkeys also
     // deletes one row per subkey.
@@ -677,13 +628,8 @@ fn erase(
             // Delete the key even if its record is missing, so that a prune makes progress.
             txn.delete(key);
             let address = [address_start, &user.0].concat().try_into();
-            remove(
-                txn,
-                &position,
-                &Reference(
-                    address.expect("16 address bytes and a 32-byte key form a 48-byte reference"),
-                ),
-            )?;
+            let address = address.expect("16 address bytes and a 32-byte key form a reference");
+            remove(txn, &position, &Reference(address))?;
         }
     }
     Ok(None)
@@ -691,17 +637,14 @@ fn erase(
 
 /// Removes a record permanently, and writes a tombstone to prevent resubmission.
 pub(crate) fn withdraw(txn: &mut Transaction<'_>, record: &Record) -> Result<(), TxnError> {
-    Tombstone::for_record(RecordPosition::from_id(&record.id()), &record.address()).write(txn)?;
+    Tombstone::for_record(RecordPosition::of(record), &record.address()).write(txn)?;
     prune(txn, record)
 }
 
 /// Removes a record at a moderator's request. The blocklist rejects the record itself from then on.
 /// A replaceable record also leaves a tombstone, so that no older version can take its place.
 pub(crate) fn take_down(txn: &mut Transaction<'_>, record: &Record) -> Result<(), TxnError> {
-    match record.kind().duplicate_handling() {
-        DuplicateHandling::Replaceable => withdraw(txn, record),
-        _ => prune(txn, record),
-    }
+    if record.kind().is_replaceable() { withdraw(txn, record) } else { prune(txn, record) }
 }
 
 /// Removes one version at `address` that is not newer than `newest`. Returns `false` if there is no
@@ -711,9 +654,8 @@ pub(crate) fn remove_version(
     address: &Reference,
     newest: RecordPosition,
 ) -> Result<bool, TxnError> {
-    let prefix = address_prefix(address);
-    let range =
-        RowRange { from: newest.to_key(&prefix).into(), ..RowRange::with_prefix(&prefix, 1) };
+    let from = newest.to_key(&address_prefix(address)).into();
+    let range = RowRange { from, ..version_rows(address, 1) };
     let Some((key, _)) = txn.scan_ranges::<SignerRow>(&[range])?.pop() else { return Ok(false) };
     let position = RecordPosition::from_key(&key).ok_or(TxnError::Malformed)?;
     // Delete the key even if its record is missing, so that the caller's loop always ends.
@@ -729,7 +671,7 @@ pub(crate) fn delete_for_recipient(
     record: &Record,
     user: &PublicKey,
 ) -> Result<bool, TxnError> {
-    let (position, recipient) = (RecordPosition::from_id(&record.id()), RecipientKey(user.0));
+    let (position, recipient) = (RecordPosition::of(record), RecipientKey(user.0));
     let Some(mut row) = txn.get::<RecordRow>(record_key(&position))? else { return Ok(false) };
     let mut recipients = row.recipients.take().unwrap_or_default();
     if !recipients.contains(&recipient) {
@@ -798,8 +740,7 @@ pub(crate) fn positions_at_address(
     address: &Reference,
     limit: usize,
 ) -> Result<Vec<RecordPosition>, TxnError> {
-    let entries =
-        txn.scan_ranges::<SignerRow>(&[RowRange::with_prefix(&address_prefix(address), limit)])?;
+    let entries = txn.scan_ranges::<SignerRow>(&[version_rows(address, limit)])?;
     Ok(entries.iter().filter_map(|(key, _)| RecordPosition::from_key(key)).collect())
 }
 

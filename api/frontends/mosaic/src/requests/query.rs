@@ -2,40 +2,28 @@
 //! authors, the records with some tags, or the record index of every shard. The results are merged,
 //! newest first.
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    sync::Arc,
-};
+use std::collections::{BTreeSet, VecDeque};
 
 use futures_util::future::try_join_all;
-use heliograph_cluster_api::{
-    ClusterServices,
-    entities::{Entities, EntityId, Transaction, index::INDEX_KIND},
-};
+use heliograph_cluster_api::entities::{Entities, EntityId, Transaction, index::INDEX_KIND};
 use heliograph_mosaic_wire::{
-    Cursor, Filter, FilterElement, FilterMatcher, MosaicMessage, QueryId, ReadAccess, Record,
-    ResultCode, Tag, Tags, Timestamp,
+    Cursor, Filter, FilterElement, FilterMatcher, MosaicMessage, ReadAccess, Record, ResultCode,
+    Tag, Tags, Timestamp,
 };
 use heliograph_server::{MemoryReservation, cpu};
 
 use crate::{
-    config::MosaicConfig,
-    connected_client::Client,
     error::MosaicError,
-    identity::ServerIdentity,
-    limits::read::ReadLimiter,
-    read_access::{AccessControl, ReaderContext},
+    read_access::ReaderContext,
     records::{
         rows::{
             AUTHOR, Audience, INBOX, RecordContent, RecordPosition, RecordRow, TAG, author_entity,
             inbox_entity, tag_entity, timestamp_from_ms,
         },
         scan_plan::{ScanPlan, included_tags},
-        store::{RecordStore, StoredRecord},
-        transactions::tag_entities_in_order,
+        store::StoredRecord,
     },
-    response_writer::StreamWriter,
-    timeout::ClusterTimeout,
+    response_writer::RunningQuery,
 };
 
 /// Number of records that a query reads ahead into memory. This number is divided among all
@@ -91,17 +79,14 @@ impl<'a> QueryPlan<'a> {
     /// Fails with [`MosaicError::FilterTooBroad`] if the filter would require scanning all records,
     /// or if it names more than `MAX_SOURCES` authors or tags.
     pub(crate) async fn build(
-        handler: &QueryHandler,
         reader: &ReaderContext<'_>,
         filter: &'a Filter,
     ) -> Result<Self, MosaicError> {
-        handler
-            .read_limiter
-            .charge_work(reader.client_addr, filter.bytes().len() / FILTER_BYTES_PER_WORK)?;
+        reader.charge_work(filter.bytes().len() / FILTER_BYTES_PER_WORK)?;
         let (scan, matcher) = (ScanPlan::from_filter(filter), FilterMatcher::new(filter));
         let after = match filter.cursor().filter(|cursor| **cursor != Cursor::START) {
             Some(cursor) => {
-                let position = handler.identity.keys()?.cursor_cipher.decrypt(*cursor);
+                let position = reader.stores.identity.keys()?.cursor_cipher.decrypt(*cursor);
                 Some(position.ok_or(MosaicError::InvalidCursor)?)
             }
             None => None,
@@ -110,46 +95,33 @@ impl<'a> QueryPlan<'a> {
             FilterElement::ReceivedSince(time) => Some(*time),
             _ => None,
         });
-        match explicit_sources(filter) {
+        let (sources, has_explicit_sources) = match explicit_sources(filter) {
             Some(mut sources) if (1..=MAX_SOURCES).contains(&sources.len()) => {
                 if sources.iter().any(|source| source.kind == TAG) {
                     // Private records are listed only in the inboxes of their readers.
-                    let user = handler.access.resolve_user(reader).await?;
+                    let user = reader.resolve_user().await?;
                     sources.extend(user.iter().chain(reader.key).map(inbox_entity));
                 }
-                Ok(Self {
-                    matcher,
-                    scan,
-                    sources,
-                    has_explicit_sources: true,
-                    after,
-                    received_since,
-                })
+                (sources, true)
             }
             None if scan.is_selective() => {
-                let mut sources = BTreeSet::from_iter(handler.entities.indexes(AUTHOR)?);
+                let mut sources =
+                    BTreeSet::from_iter(reader.stores.cluster.entities.indexes(AUTHOR)?);
                 // The query finds only public records in the shards' indexes. The client may also
                 // read some private records. To find those, also read the records that the client's
                 // user wrote, and the records that notify that user.
-                let user = handler.access.resolve_user(reader).await?;
-                sources
-                    .extend(scan.signers().into_iter().flatten().chain(&user).map(author_entity));
+                let user = reader.resolve_user().await?;
+                let authors = scan.signers().into_iter().flatten().chain(&user);
+                sources.extend(authors.map(author_entity));
                 let inbox = user.as_ref().map(Tag::notify).unwrap_or_default();
-                sources.extend(
-                    Tags::parse(&inbox).expect("Tag::notify produces a valid tag").map(tag_entity),
-                );
+                let tags = Tags::parse(&inbox).expect("Tag::notify produces a valid tag");
+                sources.extend(tags.map(tag_entity));
                 sources.extend(user.iter().map(inbox_entity));
-                Ok(Self {
-                    matcher,
-                    scan,
-                    sources,
-                    has_explicit_sources: false,
-                    after,
-                    received_since,
-                })
+                (sources, false)
             }
-            _ => Err(MosaicError::FilterTooBroad),
-        }
+            _ => return Err(MosaicError::FilterTooBroad),
+        };
+        Ok(Self { matcher, scan, sources, has_explicit_sources, after, received_since })
     }
 
     /// Replaces each index whose shard was split with the indexes of the resulting shards.
@@ -178,11 +150,9 @@ impl<'a> QueryPlan<'a> {
             }
             // If several of the record's tags match, return the record only for the first matching
             // tag, to avoid duplicates.
+            let mut tags = record.tags().map(tag_entity);
             return entity.kind != TAG
-                || tag_entities_in_order(record)
-                    .find(|tag_entity| self.sources.contains(tag_entity))
-                    .as_ref()
-                    == Some(entity);
+                || tags.find(|tag| self.sources.contains(tag)).as_ref() == Some(entity);
         }
         let canonical_kind = match record.kind().read_access() {
             _ if self.scan.signers().is_some() && record.signer() == record.author() => AUTHOR,
@@ -210,7 +180,7 @@ struct SourceCursor {
 /// Iterates over the records that match a query, newest first. It merges the records from all
 /// authors, tags and shard indexes that the query reads.
 pub(crate) struct MergeCursor<'a> {
-    handler: &'a QueryHandler,
+    reader: &'a ReaderContext<'a>,
     plan: &'a QueryPlan<'a>,
     cursors: Vec<SourceCursor>,
     /// Memory reserved for the records that were read ahead.
@@ -229,7 +199,7 @@ impl<'a> MergeCursor<'a> {
     /// `end_seq` is called for each author, tag and shard index, and returns a sequence number. The
     /// cursor skips records that were stored with that number or a higher one.
     pub(crate) fn new(
-        handler: &'a QueryHandler,
+        reader: &'a ReaderContext<'a>,
         plan: &'a QueryPlan<'a>,
         reservation: MemoryReservation,
         end_seq: impl Fn(&EntityId) -> u64,
@@ -243,26 +213,23 @@ impl<'a> MergeCursor<'a> {
         });
         let (cursors, examined, received_since) =
             (cursors.collect(), plan.after, plan.received_since);
-        Self { handler, plan, cursors, reservation, examined, received_since, candidates: None }
+        Self { reader, plan, cursors, reservation, examined, received_since, candidates: None }
     }
 
     /// Returns the cursor with which another query continues where this one has stopped, also after
     /// an error.
     pub(crate) fn continuation(&self) -> Result<Cursor, MosaicError> {
-        let cipher = &self.handler.identity.keys()?.cursor_cipher;
+        let cipher = &self.reader.stores.identity.keys()?.cursor_cipher;
         Ok(self.examined.map_or(Cursor::START, |position| cipher.encrypt(position)))
     }
 
     /// Returns the next record that matches the filter and that the reader may read.
-    pub(crate) async fn next(
-        &mut self,
-        reader: &ReaderContext<'_>,
-    ) -> Result<Option<Record>, MosaicError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Record>, MosaicError> {
         let (mut last_miss, mut misses) = (None, 0);
         while misses < MAX_CONSECUTIVE_MISSES {
             // Each record needs a turn, because matching a complex filter is slow.
             cpu::turn().await;
-            let Some((entity, position, row)) = self.pop_newest(reader).await? else {
+            let Some((entity, position, row)) = self.pop_newest().await? else {
                 return Ok(None);
             };
             // Several sources may list a record, and only one of them returns it. A position is
@@ -273,20 +240,17 @@ impl<'a> MergeCursor<'a> {
             last_miss = Some(position);
             // Hidden spam must not become a barrier that clients without cursors cannot pass. Its
             // entries are therefore neither loaded nor counted. The rate limit bounds the scan.
-            if self.skip_to_candidate(position)
-                || self.handler.access.is_hidden_entry(&position, &row)
-            {
+            if self.skip_to_candidate(position) || self.reader.is_hidden_entry(&position, &row) {
                 continue;
             }
-            let found = (&entity, position, row);
-            let found = self.handler.load_if_matches(reader, self.plan, found).await?;
+            let found = load_if_matches(self.reader, self.plan, (&entity, position, row)).await?;
             if found.is_some() {
                 self.examined = Some(position);
                 return Ok(found);
             }
             misses += 1;
             if let Some(since) = self.received_since.take_if(|_| misses == MISSES_BEFORE_SKIPPING) {
-                self.candidates = Box::pin(self.handler.list_received(reader, since)).await?;
+                self.candidates = Box::pin(list_received(self.reader, since)).await?;
             }
         }
         Err(MosaicError::FilterTooBroad)
@@ -308,9 +272,8 @@ impl<'a> MergeCursor<'a> {
     /// author, tag or shard index, and empty buffers are refilled first.
     async fn pop_newest(
         &mut self,
-        reader: &ReaderContext<'_>,
     ) -> Result<Option<(EntityId, RecordPosition, RecordRow)>, MosaicError> {
-        if self.fill_buffers(reader).await? {
+        if self.fill_buffers().await? {
             let buffered_bytes: usize = self.cursors.iter().map(SourceCursor::buffered_bytes).sum();
             let candidate_bytes = self.candidates.as_deref().map_or(0, size_of_val);
             self.reservation
@@ -327,15 +290,15 @@ impl<'a> MergeCursor<'a> {
     }
 
     /// Refills all empty buffers. Returns `false` if there was nothing to read.
-    async fn fill_buffers(&mut self, reader: &ReaderContext<'_>) -> Result<bool, MosaicError> {
-        let (handler, scan, mut has_read) = (self.handler, &self.plan.scan, false);
+    async fn fill_buffers(&mut self) -> Result<bool, MosaicError> {
+        let (reader, scan, mut has_read) = (self.reader, &self.plan.scan, false);
         while self.cursors.iter().any(SourceCursor::needs_fill) {
             has_read = true;
             let page_size = (READ_AHEAD_RECORDS / self.cursors.len()).max(1);
             let mut fills = Vec::new();
             for source in &mut self.cursors {
                 if source.needs_fill() {
-                    fills.push(source.fill(handler, reader, scan, page_size));
+                    fills.push(source.fill(reader, scan, page_size));
                 }
             }
             match try_join_all(fills).await {
@@ -349,9 +312,10 @@ impl<'a> MergeCursor<'a> {
     /// Replaces the cursor of each index that was split with one cursor for each of its parts. A
     /// cursor that has buffered records is replaced later, when it reads again.
     fn follow_splits(&mut self) -> Result<(), MosaicError> {
+        let entities = &self.reader.stores.cluster.entities;
         for cursor in std::mem::take(&mut self.cursors) {
             if cursor.entity.kind == INDEX_KIND && cursor.needs_fill() {
-                let parts = self.handler.entities.index_parts(&cursor.entity)?.into_iter();
+                let parts = entities.index_parts(&cursor.entity)?.into_iter();
                 self.cursors.extend(parts.map(|entity| SourceCursor { entity, ..cursor.clone() }));
             } else {
                 self.cursors.push(cursor);
@@ -378,22 +342,15 @@ impl SourceCursor {
     /// records remain.
     async fn fill(
         &mut self,
-        handler: &QueryHandler,
         reader: &ReaderContext<'_>,
         scan: &ScanPlan,
         limit: usize,
     ) -> Result<(), MosaicError> {
         while self.needs_fill() {
-            handler
-                .read_limiter
-                .charge_reads(reader.client_addr, scan.read_cost(self.entity.kind))?;
+            reader.charge_reads(scan.read_cost(self.entity.kind))?;
             let page = |txn: &mut Transaction<'_>| scan.read_page(txn, self.after, limit);
-            let (page, last) =
-                handler.entities.read(&self.entity, handler.timeout.deadline(), page).await?;
-            handler.read_limiter.charge_bytes(
-                reader.client_addr,
-                page.iter().map(|(_, row)| row.inline_bytes()).sum(),
-            );
+            let (page, last) = reader.stores.cluster.read(&self.entity, page).await?;
+            reader.charge_bytes(page.iter().map(|(_, row)| row.inline_bytes()).sum());
             (self.after, self.is_exhausted) = (last, last.is_none());
             self.buffered = page.into_iter().filter(|(_, row)| row.seq < self.end_seq).collect();
         }
@@ -405,118 +362,82 @@ impl SourceCursor {
     }
 }
 
-/// Finds the stored records that match a filter.
-pub(crate) struct QueryHandler {
-    entities: Entities,
-    timeout: ClusterTimeout,
-    identity: Arc<ServerIdentity>,
-    read_limiter: Arc<ReadLimiter>,
-    records: Arc<RecordStore>,
-    access: Arc<AccessControl>,
+/// Returns the sorted positions of all records that the server received at or after `since`, or
+/// `None` if there are too many.
+async fn list_received(
+    reader: &ReaderContext<'_>,
+    since: Timestamp,
+) -> Result<Option<Vec<RecordPosition>>, MosaicError> {
+    reader.charge_index_lookup()?;
+    let (positions, is_complete) = reader.stores.records.received_since(since).await?;
+    reader.charge_work(positions.len())?;
+    Ok(is_complete.then_some(positions))
 }
 
-impl QueryHandler {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaicConfig,
-        identity: &Arc<ServerIdentity>,
-        read_limiter: &Arc<ReadLimiter>,
-        records: &Arc<RecordStore>,
-        access: &Arc<AccessControl>,
-    ) -> Self {
-        Self {
-            entities: cluster.entities.clone(),
-            timeout: ClusterTimeout(config.cluster_timeout),
-            identity: Arc::clone(identity),
-            read_limiter: Arc::clone(read_limiter),
-            records: Arc::clone(records),
-            access: Arc::clone(access),
-        }
+/// Loads a record that a query found in `entity`. Returns the record only if all of these
+/// conditions are met:
+///
+/// - The record matches the filter.
+/// - If the query can find the record in several entities, `entity` is the one chosen to return
+///   it.
+/// - The reader may read the record.
+pub(crate) async fn load_if_matches(
+    reader: &ReaderContext<'_>,
+    plan: &QueryPlan<'_>,
+    (entity, position, row): (&EntityId, RecordPosition, RecordRow),
+) -> Result<Option<Record>, MosaicError> {
+    let is_inline = matches!(row.content, RecordContent::Inline(_));
+    if !is_inline {
+        reader.charge_reads(1)?;
     }
-
-    /// Returns the sorted positions of all records that the server received at or after `since`, or
-    /// `None` if there are too many.
-    async fn list_received(
-        &self,
-        reader: &ReaderContext<'_>,
-        since: Timestamp,
-    ) -> Result<Option<Vec<RecordPosition>>, MosaicError> {
-        self.read_limiter.charge_index_lookup(reader.client_addr)?;
-        let (positions, is_complete) = self.records.received_since(since).await?;
-        self.read_limiter.charge_work(reader.client_addr, positions.len())?;
-        Ok(is_complete.then_some(positions))
+    let Some(stored) = reader.stores.records.load_content(entity, &position, row).await? else {
+        return Ok(None);
+    };
+    if !is_inline {
+        reader.charge_bytes(stored.record.bytes().len());
     }
-
-    /// Loads a record that a query found in `entity`. Returns the record only if all of these
-    /// conditions are met:
-    ///
-    /// - The record matches the filter.
-    /// - If the query can find the record in several entities, `entity` is the one chosen to return
-    ///   it.
-    /// - The reader may read the record.
-    pub(crate) async fn load_if_matches(
-        &self,
-        reader: &ReaderContext<'_>,
-        plan: &QueryPlan<'_>,
-        (entity, position, row): (&EntityId, RecordPosition, RecordRow),
-    ) -> Result<Option<Record>, MosaicError> {
-        let is_inline = matches!(row.content, RecordContent::Inline(_));
-        if !is_inline {
-            self.read_limiter.charge_reads(reader.client_addr, 1)?;
-        }
-        let Some(stored) = self.records.load_content(entity, &position, row).await? else {
-            return Ok(None);
-        };
-        if !is_inline {
-            self.read_limiter.charge_bytes(reader.client_addr, stored.record.bytes().len());
-        }
-        let work = plan.matcher.max_lookups(&stored.record) / LOOKUPS_PER_WORK;
-        if work > 0 {
-            self.read_limiter.charge_work(reader.client_addr, work)?;
-        }
-        let is_match = plan.matcher.matches(&stored.record, timestamp_from_ms(stored.received_ms))
-            && plan.is_canonical_source(entity, &stored)
-            && self.access.can_read(reader, &stored).await?;
-        Ok(is_match.then_some(stored.record))
+    let work = plan.matcher.max_lookups(&stored.record) / LOOKUPS_PER_WORK;
+    if work > 0 {
+        reader.charge_work(work)?;
     }
+    let is_match = plan.matcher.matches(&stored.record, timestamp_from_ms(stored.received_ms))
+        && plan.is_canonical_source(entity, &stored)
+        && reader.can_read(&stored).await?;
+    Ok(is_match.then_some(stored.record))
+}
 
-    /// Sends up to `limit` stored records that match the filter. A limit of 0 means unlimited.
-    ///
-    /// If the filter has a cursor and the query stops early, also sends the next cursor.
-    pub(crate) async fn handle_query(
-        &self,
-        client: &Client,
-        writer: &StreamWriter,
-        query_id: QueryId,
-        limit: u16,
-        filter: &Filter,
-    ) -> Result<ResultCode, MosaicError> {
-        let reader = client.reader();
-        let plan = QueryPlan::build(self, &reader, filter).await?;
-        let mut cursor = MergeCursor::new(self, &plan, client.budget.reservation(), |_| u64::MAX);
-        let mut reservation = client.budget.reservation();
-        let mut remaining = if limit == 0 { usize::MAX } else { limit.into() };
-        let outcome = loop {
-            if remaining == 0 {
+/// Sends up to `limit` stored records that match the filter. A limit of 0 means unlimited.
+///
+/// If the filter has a cursor and the query stops early, also sends the next cursor.
+pub(crate) async fn handle_query(
+    query: &RunningQuery<'_>,
+    limit: u16,
+    filter: &Filter,
+) -> Result<ResultCode, MosaicError> {
+    let (client, reader) = (query.client, query.reader());
+    let plan = QueryPlan::build(&reader, filter).await?;
+    let mut cursor = MergeCursor::new(&reader, &plan, client.budget.reservation(), |_| u64::MAX);
+    let mut reservation = client.budget.reservation();
+    let mut remaining = if limit == 0 { usize::MAX } else { limit.into() };
+    let outcome = loop {
+        if remaining == 0 {
+            break Ok(ResultCode::SUCCESS);
+        }
+        if client.draining.is_cancelled() {
+            break Ok(ResultCode::SHUTTING_DOWN);
+        }
+        match cursor.next().await {
+            Ok(Some(record)) => query.send_record(&record, &mut reservation).await?,
+            Ok(None) => return Ok(ResultCode::SUCCESS),
+            Err(MosaicError::FilterTooBroad) if filter.cursor().is_some() => {
                 break Ok(ResultCode::SUCCESS);
             }
-            if client.draining.is_cancelled() {
-                break Ok(ResultCode::SHUTTING_DOWN);
-            }
-            match cursor.next(&reader).await {
-                Ok(Some(record)) => writer.send_record(query_id, &record, &mut reservation).await?,
-                Ok(None) => return Ok(ResultCode::SUCCESS),
-                Err(MosaicError::FilterTooBroad) if filter.cursor().is_some() => {
-                    break Ok(ResultCode::SUCCESS);
-                }
-                Err(error) => break Err(error),
-            }
-            remaining -= 1;
-        };
-        if filter.cursor().is_some() {
-            let next = cursor.continuation()?;
-            writer.send(&MosaicMessage::Continuation(query_id, next)).await?;
+            Err(error) => break Err(error),
         }
-        outcome
+        remaining -= 1;
+    };
+    if filter.cursor().is_some() {
+        query.send(MosaicMessage::Continuation(query.id, cursor.continuation()?)).await?;
     }
+    outcome
 }

@@ -1,29 +1,25 @@
 //! Validates and stores submitted records.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use heliograph_cluster_api::{ClusterServices, Env};
-use heliograph_mosaic_wire::{
-    DuplicateHandling, InvalidRecord, Kind, MosaicMessage, Record, ResultCode,
-};
+use heliograph_mosaic_wire::{InvalidRecord, Kind, MosaicMessage, Record, ResultCode};
 use metrics::counter;
 
 use crate::{
     connected_client::Client,
-    dht::publish::DhtPublisher,
     disk_admission::select_account,
-    error::{MosaicError, error_to_outcome},
     metrics::SUBMISSIONS,
     records::{
         rows::timestamp_from_ms,
-        store::{MAX_INLINE_BYTES, RecordStore, store_options},
+        store::{MAX_INLINE_BYTES, store_options},
         transactions::{EPHEMERAL_TTL, MAX_TAGS, StoreOptions, StoreResult, tag_entities},
     },
-    requests::{inbox::InboxHandler, withdraw::WithdrawalHandler},
+    requests::{inbox, withdraw::handle_withdrawal},
     signature_verifier,
-    write_services::WriteChecks,
+    stores::Stores,
+    write_services::WriteServices,
 };
 
 /// Maximum time by which a record's timestamp may be in the future. Without a limit, a future-dated
@@ -44,198 +40,167 @@ pub(crate) fn is_batchable(bytes: &Bytes) -> bool {
             .is_ok_and(|record| record.kind() != Kind::KEY_SCHEDULE && !record.kind().is_request())
 }
 
-/// Validates and stores submitted records.
-pub(crate) struct SubmissionHandler {
-    env: Env,
-    records: Arc<RecordStore>,
-    publisher: Arc<DhtPublisher>,
-    withdrawals: WithdrawalHandler,
-    inboxes: Arc<InboxHandler>,
-    checks: WriteChecks,
+/// Processes submissions and returns one response for each.
+///
+/// Pass one record, or up to `MAX_BATCH_RECORDS` records that satisfy
+/// [`is_batchable`]. Each author's records are stored in order as a batch. Different authors
+/// are processed concurrently.
+pub(crate) async fn handle_submissions(
+    writes: &WriteServices,
+    client: &Client,
+    submissions: Vec<Bytes>,
+) -> Vec<MosaicMessage> {
+    let closing = async {
+        client.draining.cancelled().await;
+        tokio::time::sleep(CLOSING_TIMEOUT).await;
+    };
+    let outcomes = tokio::select! {
+        biased; // A known outcome is more useful to the client than a temporary error.
+        outcomes = process(writes, client, &submissions) => outcomes,
+        () = closing => vec![ResultCode::TEMPORARY_ERROR; submissions.len()],
+    };
+    outcomes
+        .into_iter()
+        .zip(&submissions)
+        .map(|(code, bytes)| submission_response(code, bytes))
+        .collect()
 }
 
-impl SubmissionHandler {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        records: &Arc<RecordStore>,
-        publisher: &Arc<DhtPublisher>,
-        withdrawals: WithdrawalHandler,
-        inboxes: &Arc<InboxHandler>,
-        checks: &WriteChecks,
-    ) -> Self {
-        Self {
-            env: cluster.env.clone(),
-            records: Arc::clone(records),
-            publisher: Arc::clone(publisher),
-            withdrawals,
-            inboxes: Arc::clone(inboxes),
-            checks: checks.clone(),
-        }
-    }
-
-    /// Processes submissions and returns one response for each.
-    ///
-    /// Pass one record, or up to `MAX_BATCH_RECORDS` records that satisfy
-    /// [`is_batchable`]. Each author's records are stored in order as a batch. Different authors
-    /// are processed concurrently.
-    pub(crate) async fn handle_submissions(
-        &self,
-        client: &Client,
-        submissions: Vec<Bytes>,
-    ) -> Vec<MosaicMessage> {
-        let closing = async {
-            client.draining.cancelled().await;
-            tokio::time::sleep(CLOSING_TIMEOUT).await;
-        };
-        let outcomes = tokio::select! {
-            biased; // A known outcome is more useful to the client than a temporary error.
-            outcomes = self.process(client, &submissions) => outcomes,
-            () = closing => vec![ResultCode::TEMPORARY_ERROR; submissions.len()],
-        };
-        outcomes
-            .into_iter()
-            .zip(&submissions)
-            .map(|(outcome, bytes)| submission_response(outcome, bytes))
-            .collect()
-    }
-
-    /// Validates and stores the records, and returns the result code of each.
-    async fn process(&self, client: &Client, submissions: &[Bytes]) -> Vec<ResultCode> {
-        let admitted = submissions.iter().map(|bytes| self.admit(client, bytes.clone()));
-        let mut outcomes = vec![ResultCode::TEMPORARY_ERROR; submissions.len()];
-        // Group the records by author, because each author's records are stored together. Remember
-        // each record's index in `submissions`, so that the responses keep their order.
-        let mut by_author = BTreeMap::<_, (Vec<usize>, Vec<_>)>::new();
-        for (index, admitted) in join_all(admitted).await.into_iter().enumerate() {
-            match admitted {
-                Ok((record, options)) => {
-                    let (indexes, records) = by_author.entry(record.author()).or_default();
-                    indexes.push(index);
-                    records.push((record, options));
-                }
-                Err(outcome) => outcomes[index] = outcome,
+/// Validates and stores the records, and returns the result code of each.
+async fn process(
+    writes: &WriteServices,
+    client: &Client,
+    submissions: &[Bytes],
+) -> Vec<ResultCode> {
+    let admitted = submissions.iter().map(|bytes| admit(writes, client, bytes.clone()));
+    let mut outcomes = vec![ResultCode::TEMPORARY_ERROR; submissions.len()];
+    // Group the records by author, because each author's records are stored together. Remember
+    // each record's index in `submissions`, so that the responses keep their order.
+    let mut by_author = BTreeMap::<_, (Vec<usize>, Vec<_>)>::new();
+    for (index, admitted) in join_all(admitted).await.into_iter().enumerate() {
+        match admitted {
+            Ok((record, options)) => {
+                let (indexes, records) = by_author.entry(record.author()).or_default();
+                indexes.push(index);
+                records.push((record, options));
             }
+            Err(outcome) => outcomes[index] = outcome,
         }
-        let stored =
-            join_all(by_author.values().map(|(_, records)| self.records.store_records(records)))
-                .await;
-        for ((indexes, _), result) in by_author.values().zip(stored) {
-            let result = result.map_err(error_to_outcome).unwrap_or_default();
-            indexes
-                .iter()
-                .zip(result)
-                .for_each(|(index, result)| outcomes[*index] = to_outcome(result));
-        }
-        outcomes
     }
+    let store = &writes.stores.records;
+    let stored =
+        join_all(by_author.values().map(|(_, records)| store.store_records(records))).await;
+    for ((indexes, _), results) in by_author.values().zip(stored) {
+        let results = results.map_err(ResultCode::from).unwrap_or_default();
+        for (index, result) in indexes.iter().zip(results) {
+            outcomes[*index] = to_outcome(result);
+        }
+    }
+    outcomes
+}
 
-    /// Validates a submitted record. Returns the record and the options for storing it. If the
-    /// record is rejected, or does not need to be stored, returns `Err` with the result code for
-    /// the client.
-    async fn admit(
-        &self,
-        client: &Client,
-        bytes: Bytes,
-    ) -> Result<(Record, StoreOptions), ResultCode> {
-        if !self.checks.limiter.try_charge_volume(&client.addr, bytes.len()) {
-            return Err(ResultCode::TOO_FAST);
-        }
-        let record = match signature_verifier::verify(bytes).await {
-            Ok(record) => record,
-            Err(InvalidRecord::TooLong) => return Err(ResultCode::TOO_LARGE),
-            Err(_) => return Err(ResultCode::INVALID),
-        };
-        if record.tags().nth(MAX_TAGS).is_some() {
-            return Err(ResultCode::TOO_LARGE);
-        }
-        // All records of a batch select the same account, because of `is_batchable`.
-        select_account(Some(record.kind()));
-        let (author, client_addr) = (record.author(), &client.addr);
-        if !self.checks.limiter.try_charge_record(client_addr, tag_entities(&record).len()) {
-            return Err(ResultCode::TOO_FAST);
-        }
-        if !self.checks.blocklist.wait_until_loaded().await {
-            return Err(ResultCode::TEMPORARY_ERROR);
-        }
-        if self.checks.blocklist.blocks_record(&record) {
-            // A blocked kind says nothing about the author's key.
-            let is_kind_blocked = self.checks.blocklist.blocks_kind(record.kind());
-            return Err(if is_kind_blocked {
-                ResultCode::UNAUTHORIZED
-            } else {
-                ResultCode::BANNED_KEY
-            });
-        }
-        match client.key.get() {
-            _ if !record.is_from_author() => {}
-            None => return Err(ResultCode::REQUIRES_AUTHENTICATION),
-            Some(key) if ![author, record.signer()].contains(key) => {
-                return Err(ResultCode::UNAUTHORIZED);
-            }
-            Some(_) => {}
-        }
-        let (length, is_ephemeral) = (
-            record.bytes().len(),
-            record.kind().duplicate_handling() == DuplicateHandling::Ephemeral,
-        );
-        let (now, created_at) =
-            (timestamp_from_ms(self.env.clock.wall_ms()).0, record.timestamp().0);
-        if created_at > now.saturating_add(as_nanos(MAX_CLOCK_SKEW))
-            || is_ephemeral && created_at.abs_diff(now) > as_nanos(EPHEMERAL_TTL)
-        {
-            return Err(ResultCode::INVALID);
-        }
-        if is_ephemeral && length > MAX_INLINE_BYTES {
-            return Err(ResultCode::TOO_LARGE);
-        }
-        if record.kind().is_request() {
-            let result = Box::pin(self.handle_request(client, &record)).await;
-            return Err(result.unwrap_or_else(error_to_outcome));
-        }
-        let options = self.admit_to_storage(client, &record).await?;
-        Ok((record, options))
+/// Validates a submitted record. Returns the record and the options for storing it. If the
+/// record is rejected, or does not need to be stored, returns `Err` with the result code for
+/// the client.
+async fn admit(
+    writes: &WriteServices,
+    client: &Client,
+    bytes: Bytes,
+) -> Result<(Record, StoreOptions), ResultCode> {
+    let Stores { cluster, blocklist, .. } = &*writes.stores;
+    if !writes.limiter.try_charge_volume(&client.addr, bytes.len()) {
+        return Err(ResultCode::TOO_FAST);
     }
+    let record = match signature_verifier::verify(bytes).await {
+        Ok(record) => record,
+        Err(InvalidRecord::TooLong) => return Err(ResultCode::TOO_LARGE),
+        Err(_) => return Err(ResultCode::INVALID),
+    };
+    if record.tags().nth(MAX_TAGS).is_some() {
+        return Err(ResultCode::TOO_LARGE);
+    }
+    // All records of a batch select the same account, because of `is_batchable`.
+    select_account(Some(record.kind()));
+    let (author, client_addr) = (record.author(), &client.addr);
+    if !writes.limiter.try_charge_record(client_addr, tag_entities(&record).len()) {
+        return Err(ResultCode::TOO_FAST);
+    }
+    if !blocklist.wait_until_loaded().await {
+        return Err(ResultCode::TEMPORARY_ERROR);
+    }
+    if blocklist.blocks_record(&record) {
+        // A blocked kind says nothing about the author's key.
+        let is_kind_blocked = blocklist.blocks_kind(record.kind());
+        return Err(if is_kind_blocked {
+            ResultCode::UNAUTHORIZED
+        } else {
+            ResultCode::BANNED_KEY
+        });
+    }
+    match client.key.get() {
+        _ if !record.is_from_author() => {}
+        None => return Err(ResultCode::REQUIRES_AUTHENTICATION),
+        Some(key) if ![author, record.signer()].contains(key) => {
+            return Err(ResultCode::UNAUTHORIZED);
+        }
+        Some(_) => {}
+    }
+    let (length, is_ephemeral) = (record.bytes().len(), record.kind().is_ephemeral());
+    let (now, created_at) =
+        (timestamp_from_ms(cluster.env.clock.wall_ms()).0, record.timestamp().0);
+    if created_at > now.saturating_add(as_nanos(MAX_CLOCK_SKEW))
+        || is_ephemeral && created_at.abs_diff(now) > as_nanos(EPHEMERAL_TTL)
+    {
+        return Err(ResultCode::INVALID);
+    }
+    if is_ephemeral && length > MAX_INLINE_BYTES {
+        return Err(ResultCode::TOO_LARGE);
+    }
+    if record.kind().is_request() {
+        let (Ok(outcome) | Err(outcome)) = Box::pin(handle_request(writes, client, &record)).await;
+        return Err(outcome);
+    }
+    let options = admit_to_storage(writes, client, &record).await?;
+    Ok((record, options))
+}
 
-    /// Carries out a request that a client has sent as a record.
-    async fn handle_request(
-        &self,
-        client: &Client,
-        request: &Record,
-    ) -> Result<ResultCode, MosaicError> {
-        match request.kind() {
-            Kind::WITHDRAWAL => self.withdrawals.handle_withdrawal(client, request).await,
-            Kind::BOOTSTRAP => self.publisher.publish_user_servers(client, request).await,
-            _ => self.inboxes.handle_request(client, request).await,
-        }
+/// Carries out a request that a client has sent as a record.
+async fn handle_request(
+    writes: &WriteServices,
+    client: &Client,
+    request: &Record,
+) -> Result<ResultCode, ResultCode> {
+    match request.kind() {
+        Kind::WITHDRAWAL => handle_withdrawal(writes, client, request).await,
+        Kind::BOOTSTRAP => Ok(writes.publisher.publish_user_servers(client, request).await?),
+        _ => inbox::handle_request(writes, client, request).await,
     }
+}
 
-    /// Decides whether the server stores a valid record, and returns the options for storing it.
-    async fn admit_to_storage(
-        &self,
-        client: &Client,
-        record: &Record,
-    ) -> Result<StoreOptions, ResultCode> {
-        let audience = self.checks.users.choose_audience(&client.addr, record).await;
-        let audience = audience.map_err(error_to_outcome)?.ok_or(ResultCode::UNAUTHORIZED)?;
-        let retention = self.checks.storage.admit_to_storage(client, record).await?;
-        let inbox = self.inboxes.admit(record).await?;
-        if let Some(webhook) = &self.checks.webhook {
-            // Anyone can name any author in a record. The webhook must not see such a record,
-            // because it could hold the named author responsible.
-            if !Box::pin(self.records.is_signer_authorized(record))
-                .await
-                .map_err(error_to_outcome)?
-            {
-                return Err(ResultCode::UNAUTHORIZED);
-            }
-            Box::pin(webhook.admit_record(client.key.get(), record)).await?;
-            // A moderator may have removed the record while the webhook was deciding.
-            if self.checks.blocklist.blocks_record(record) {
-                return Err(ResultCode::UNAUTHORIZED);
-            }
+/// Decides whether the server stores a valid record, and returns the options for storing it.
+async fn admit_to_storage(
+    writes: &WriteServices,
+    client: &Client,
+    record: &Record,
+) -> Result<StoreOptions, ResultCode> {
+    let Stores { blocklist, records, .. } = &*writes.stores;
+    let audience = writes.users.choose_audience(&client.addr, record).await?;
+    let audience = audience.ok_or(ResultCode::UNAUTHORIZED)?;
+    let retention = writes.storage.admit_to_storage(client, record).await?;
+    let inbox = inbox::admit(&writes.stores, record).await?;
+    if let Some(webhook) = &writes.webhook {
+        // Anyone can name any author in a record. The webhook must not see such a record,
+        // because it could hold the named author responsible.
+        if !Box::pin(records.is_signer_authorized(record)).await? {
+            return Err(ResultCode::UNAUTHORIZED);
         }
-        Ok(store_options(record, audience, retention, inbox).await)
+        Box::pin(webhook.admit_record(client.key.get(), record)).await?;
+        // A moderator may have removed the record while the webhook was deciding.
+        if blocklist.blocks_record(record) {
+            return Err(ResultCode::UNAUTHORIZED);
+        }
     }
+    Ok(store_options(record, audience, retention, inbox).await)
 }
 
 fn to_outcome(result: StoreResult) -> ResultCode {

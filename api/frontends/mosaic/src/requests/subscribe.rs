@@ -4,28 +4,23 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::try_join_all, stream::FuturesUnordered};
-use heliograph_cluster_api::{
-    ClusterServices,
-    entities::{Entities, EntityId, EntityWatch, Transaction, index::INDEX_KIND},
-};
-use heliograph_mosaic_wire::{Filter, MosaicMessage, QueryId, ResultCode};
+use heliograph_cluster_api::entities::{EntityId, EntityWatch, Transaction, index::INDEX_KIND};
+use heliograph_mosaic_wire::{Filter, MosaicMessage, ResultCode};
 use heliograph_server::{MemoryReservation, cpu, metrics::GaugeGuard};
 use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
 
 use crate::{
-    config::MosaicConfig,
-    connected_client::Client,
+    cluster::Cluster,
     error::MosaicError,
-    limits::read::{ReadLimiter, SHARD_LOOKUPS_PER_READ, WORK_PER_READ},
+    limits::WORK_PER_READ,
     metrics::SUBSCRIPTIONS,
+    read_access::SHARD_LOOKUPS_PER_READ,
     records::scan_plan,
     requests::{
-        query::{MergeCursor, QueryHandler, QueryPlan},
+        query::{MergeCursor, QueryPlan, load_if_matches},
         watch_quota::WatchQuota,
     },
-    response_writer::StreamWriter,
-    timeout::ClusterTimeout,
+    response_writer::RunningQuery,
 };
 
 /// Delay before a subscription retries a failed read.
@@ -51,229 +46,176 @@ struct WatchCursor {
 impl WatchCursor {
     async fn changed(&mut self, source_count: usize) {
         if self.entity.kind == INDEX_KIND {
-            sleep(
-                INDEX_POLL_INTERVAL
-                    * u32::try_from(source_count)
-                        .expect("the number of shards and filter keys fits in u32"),
-            )
-            .await;
+            let count = u32::try_from(source_count)
+                .expect("the number of shards and filter keys fits in u32");
+            sleep(INDEX_POLL_INTERVAL * count).await;
         }
         self.watch.changed().await;
     }
 }
 
-/// The client that made a subscription, and the stream on which it receives the records.
-#[derive(Clone, Copy)]
-pub(crate) struct Subscriber<'a> {
-    pub(crate) client: &'a Client,
-    pub(crate) writer: &'a StreamWriter,
-    pub(crate) query_id: QueryId,
-    /// A token that is cancelled when the subscription ends.
-    pub(crate) cancel: &'a CancellationToken,
+/// Sends the client the stored and new records that match the filter, until the subscription
+/// ends.
+///
+/// Returns the result code for the client if the server ends the subscription. Returns `None`
+/// if it was cancelled.
+pub(crate) async fn handle_subscribe(
+    query: &RunningQuery<'_>,
+    watch_quota: &Arc<WatchQuota>,
+    limit: u16,
+    filter: &Filter,
+) -> Result<Option<ResultCode>, MosaicError> {
+    let (client, cluster, reader) = (query.client, &query.stores.cluster, query.reader());
+    let mut plan = QueryPlan::build(&reader, filter).await?;
+    let Some(_permit) = watch_quota.try_acquire(client.addr, plan.sources.len()) else {
+        return Ok(Some(ResultCode::TOO_FAST));
+    };
+    let _gauge = GaugeGuard::new(SUBSCRIPTIONS);
+    let mut reservation = client.budget.reservation();
+    reservation.try_resize(filter.bytes().len() + plan.matcher.heap_bytes())?;
+    let Ok(watches) = timeout(WATCH_SETUP_TIMEOUT, start_watches(cluster, &mut plan)).await else {
+        return Ok(Some(ResultCode::TEMPORARY_ERROR));
+    };
+    let watches = watches?;
+    // First send the matching records that were stored before the subscription started. Their
+    // sequence numbers are lower than the numbers in `end_seqs`. Afterward, `stream_updates`
+    // sends all newer records.
+    let end_seqs: BTreeMap<_, _> =
+        watches.iter().map(|cursor| (&cursor.entity, cursor.next_seq)).collect();
+    let mut backfill =
+        MergeCursor::new(&reader, &plan, client.budget.reservation(), |entity| end_seqs[entity]);
+    let (mut remaining, mut record_reservation) = (limit, client.budget.reservation());
+    while (limit == 0 || remaining > 0)
+        && !query.cancel.is_cancelled()
+        && let Some(record) = backfill.next().await?
+    {
+        query.send_record(&record, &mut record_reservation).await?;
+        remaining = remaining.saturating_sub(1);
+    }
+    drop((backfill, end_seqs));
+    drop(reader);
+    query.send(MosaicMessage::LocallyComplete(query.id)).await?;
+    // Send the new records of all authors, tags and shards concurrently. If sending fails for
+    // one of them, the child token is cancelled. The other futures then finish their current
+    // writes and stop.
+    let query = RunningQuery { cancel: &query.cancel.child_token(), ..*query };
+    let follow = |cursor| stream_updates(&query, &plan, cursor);
+    let mut streams: FuturesUnordered<_> = watches.into_iter().map(follow).collect();
+    let mut result = Ok(None);
+    while let Some(ended) = streams.next().await {
+        match ended {
+            Ok(parts) => streams.extend(parts.into_iter().map(follow)),
+            Err(error) => result = result.and(Err(error)),
+        }
+    }
+    result
 }
 
-/// Runs subscriptions.
-pub(crate) struct SubscriptionHandler {
-    entities: Entities,
-    timeout: ClusterTimeout,
-    watch_quota: Arc<WatchQuota>,
-    read_limiter: Arc<ReadLimiter>,
-    queries: Arc<QueryHandler>,
+/// Starts a watch for each source of the plan. Updates the plan if a shard is split meanwhile.
+async fn start_watches(
+    cluster: &Cluster,
+    plan: &mut QueryPlan<'_>,
+) -> Result<Vec<WatchCursor>, MosaicError> {
+    loop {
+        let watches = plan.sources.iter().map(|entity| start_watch(cluster, entity.clone()));
+        match try_join_all(watches).await {
+            Err(error) if error.is_index_split() => plan.follow_splits(&cluster.entities)?,
+            result => return result,
+        }
+    }
 }
 
-impl SubscriptionHandler {
-    pub(crate) fn new(
-        cluster: &ClusterServices,
-        config: &MosaicConfig,
-        read_limiter: &Arc<ReadLimiter>,
-        queries: &Arc<QueryHandler>,
-    ) -> Self {
-        Self {
-            entities: cluster.entities.clone(),
-            timeout: ClusterTimeout(config.cluster_timeout),
-            watch_quota: Arc::default(),
-            read_limiter: Arc::clone(read_limiter),
-            queries: Arc::clone(queries),
-        }
-    }
+/// Returns the cursors that replace the cursor of an index that was split. Each part of the
+/// index has inherited its feed, with the same sequence numbers.
+fn split_cursor(cluster: &Cluster, cursor: &WatchCursor) -> Result<Vec<WatchCursor>, MosaicError> {
+    let to_cursor = |entity| {
+        let watch = cluster.entities.watch(&entity)?;
+        Ok(WatchCursor { entity, watch, next_seq: cursor.next_seq })
+    };
+    cluster.entities.index_parts(&cursor.entity)?.into_iter().map(to_cursor).collect()
+}
 
-    /// Sends the client the stored and new records that match the filter, until the subscription
-    /// ends.
-    ///
-    /// Returns the result code for the client if the server ends the subscription. Returns `None`
-    /// if it was cancelled.
-    pub(crate) async fn handle_subscribe(
-        &self,
-        subscriber: &Subscriber<'_>,
-        limit: u16,
-        filter: &Filter,
-    ) -> Result<Option<ResultCode>, MosaicError> {
-        let Subscriber { client, writer, query_id, cancel } = *subscriber;
-        let reader = client.reader();
-        let mut plan = QueryPlan::build(&self.queries, &reader, filter).await?;
-        let Some(_permit) = self.watch_quota.try_acquire(client.addr, plan.sources.len()) else {
-            return Ok(Some(ResultCode::TOO_FAST));
-        };
-        let _gauge = GaugeGuard::new(SUBSCRIPTIONS);
-        let mut reservation = client.budget.reservation();
-        reservation.try_resize(filter.bytes().len() + plan.matcher.heap_bytes())?;
-        let Ok(watches) = timeout(WATCH_SETUP_TIMEOUT, self.start_watches(&mut plan)).await else {
-            return Ok(Some(ResultCode::TEMPORARY_ERROR));
-        };
-        let watches = watches?;
-        // First send the matching records that were stored before the subscription started. Their
-        // sequence numbers are lower than the numbers in `end_seqs`. Afterward, `stream_updates`
-        // sends all newer records.
-        let end_seqs: BTreeMap<_, _> =
-            watches.iter().map(|cursor| (&cursor.entity, cursor.next_seq)).collect();
-        let mut backfill =
-            MergeCursor::new(&self.queries, &plan, client.budget.reservation(), |entity| {
-                end_seqs[entity]
-            });
-        let (mut remaining, mut record_reservation) = (limit, client.budget.reservation());
-        while (limit == 0 || remaining > 0)
-            && !cancel.is_cancelled()
-            && let Some(record) = backfill.next(&reader).await?
-        {
-            writer
-                .send_record_unless_cancelled(query_id, &record, &mut record_reservation, cancel)
-                .await?;
-            remaining = remaining.saturating_sub(1);
-        }
-        drop((backfill, end_seqs, reader));
-        writer.send_unless_cancelled(cancel, &MosaicMessage::LocallyComplete(query_id)).await?;
-        // Send the new records of all authors, tags and shards concurrently. If sending fails for
-        // one of them, the child token is cancelled. The other futures then finish their current
-        // writes and stop.
-        let subscriber = Subscriber { cancel: &cancel.child_token(), ..*subscriber };
-        let follow = |cursor| self.stream_updates(&subscriber, &plan, cursor);
-        let mut streams: FuturesUnordered<_> = watches.into_iter().map(follow).collect();
-        let mut result = Ok(None);
-        while let Some(ended) = streams.next().await {
-            match ended {
-                Ok(parts) => streams.extend(parts.into_iter().map(follow)),
-                Err(error) => result = result.and(Err(error)),
+async fn start_watch(cluster: &Cluster, entity: EntityId) -> Result<WatchCursor, MosaicError> {
+    let mut watch = cluster.entities.watch(&entity)?;
+    // Wait for the watch's first notification, which confirms that the watch is active. Read
+    // the sequence number only afterward, so that the watch reports every change after that
+    // read.
+    watch.changed().await;
+    let next_seq = cluster.read(&entity, scan_plan::next_seq).await?;
+    Ok(WatchCursor { entity, watch, next_seq })
+}
+
+/// Sends the subscriber each new matching record from one author, tag or shard index. No record
+/// is missed when the Raft leader changes, because the read position is a sequence number that
+/// stays valid on the new leader.
+///
+/// If the index is split, returns the cursors with which the caller must continue.
+async fn stream_updates(
+    query: &RunningQuery<'_>,
+    plan: &QueryPlan<'_>,
+    mut cursor: WatchCursor,
+) -> Result<Vec<WatchCursor>, MosaicError> {
+    let mut reservation = query.client.budget.reservation();
+    let cancel_on_drop = query.cancel.clone().drop_guard();
+    while !query.cancel.is_cancelled() {
+        cpu::turn().await;
+        match send_new_records(query, plan, &mut cursor, &mut reservation).await {
+            Err(error @ (MosaicError::Disconnected(_) | MosaicError::FilterTooBroad)) => {
+                return Err(error);
             }
-        }
-        result
-    }
-
-    /// Starts a watch for each source of the plan. Updates the plan if a shard is split meanwhile.
-    async fn start_watches(
-        &self,
-        plan: &mut QueryPlan<'_>,
-    ) -> Result<Vec<WatchCursor>, MosaicError> {
-        loop {
-            let watches = plan.sources.iter().map(|entity| self.start_watch(entity.clone()));
-            match try_join_all(watches).await {
-                Err(error) if error.is_index_split() => plan.follow_splits(&self.entities)?,
-                result => return result,
-            }
-        }
-    }
-
-    /// Returns the cursors that replace the cursor of an index that was split. Each part of the
-    /// index has inherited its feed, with the same sequence numbers.
-    fn split_cursor(&self, cursor: &WatchCursor) -> Result<Vec<WatchCursor>, MosaicError> {
-        let to_cursor = |entity| {
-            let watch = self.entities.watch(&entity)?;
-            Ok(WatchCursor { entity, watch, next_seq: cursor.next_seq })
-        };
-        self.entities.index_parts(&cursor.entity)?.into_iter().map(to_cursor).collect()
-    }
-
-    async fn start_watch(&self, entity: EntityId) -> Result<WatchCursor, MosaicError> {
-        let mut watch = self.entities.watch(&entity)?;
-        // Wait for the watch's first notification, which confirms that the watch is active. Read
-        // the sequence number only afterward, so that the watch reports every change after that
-        // read.
-        watch.changed().await;
-        let next_seq =
-            self.entities.read(&entity, self.timeout.deadline(), scan_plan::next_seq).await?;
-        Ok(WatchCursor { entity, watch, next_seq })
-    }
-
-    /// Sends the subscriber each new matching record from one author, tag or shard index. No record
-    /// is missed when the Raft leader changes, because the read position is a sequence number that
-    /// stays valid on the new leader.
-    ///
-    /// If the index is split, returns the cursors with which the caller must continue.
-    async fn stream_updates(
-        &self,
-        subscriber: &Subscriber<'_>,
-        plan: &QueryPlan<'_>,
-        mut cursor: WatchCursor,
-    ) -> Result<Vec<WatchCursor>, MosaicError> {
-        let mut reservation = subscriber.client.budget.reservation();
-        let cancel_on_drop = subscriber.cancel.clone().drop_guard();
-        while !subscriber.cancel.is_cancelled() {
-            cpu::turn().await;
-            match self.send_new_records(subscriber, plan, &mut cursor, &mut reservation).await {
-                Err(error @ (MosaicError::Disconnected(_) | MosaicError::FilterTooBroad)) => {
-                    return Err(error);
-                }
-                Err(error) if error.is_index_split() => match self.split_cursor(&cursor) {
+            Err(error) if error.is_index_split() => {
+                match split_cursor(&query.stores.cluster, &cursor) {
                     Ok(parts) => {
                         cancel_on_drop.disarm();
                         return Ok(parts);
                     }
                     Err(_) => sleep(RETRY_BACKOFF).await,
-                },
-                // After any other error, including a temporary lack of memory, wait and read again
-                // from the same position. The subscriber then misses no record.
-                Err(_) => sleep(RETRY_BACKOFF).await,
-                Ok(true) => {}
-                Ok(false) => tokio::select! {
-                    biased; // Check for cancellation of the subscription first.
-                    () = subscriber.cancel.cancelled() => {}
-                    () = cursor.changed(plan.sources.len()) => {}
-                },
+                }
             }
+            // After any other error, including a temporary lack of memory, wait and read again
+            // from the same position. The subscriber then misses no record.
+            Err(_) => sleep(RETRY_BACKOFF).await,
+            Ok(true) => {}
+            Ok(false) => tokio::select! {
+                biased; // Check for cancellation of the subscription first.
+                () = query.cancel.cancelled() => {}
+                () = cursor.changed(plan.sources.len()) => {}
+            },
         }
-        Ok(Vec::new())
     }
+    Ok(Vec::new())
+}
 
-    /// Sends the matching records that arrived since the last call. Returns `true` if more may be
-    /// available.
-    async fn send_new_records(
-        &self,
-        subscriber: &Subscriber<'_>,
-        plan: &QueryPlan<'_>,
-        cursor: &mut WatchCursor,
-        reservation: &mut MemoryReservation,
-    ) -> Result<bool, MosaicError> {
-        let (Subscriber { client, writer, query_id, cancel }, first_seq) =
-            (*subscriber, cursor.next_seq);
-        let arrivals = |txn: &mut Transaction<'_>| plan.scan.read_arrivals(txn, first_seq);
-        let reader = client.reader();
-        let is_index = cursor.entity.kind == INDEX_KIND;
-        // Checking for new records counts as a fraction of one read toward the client's rate limit.
-        // If the limit is exceeded, the caller retries later, so records are delayed but not lost.
-        self.read_limiter
-            .charge_work(reader.client_addr, WORK_PER_READ as usize / SHARD_LOOKUPS_PER_READ)?;
-        // A shard keeps only the latest entries in its feed of new records. If the subscriber has
-        // fallen so far behind that unread entries were discarded, end the subscription with an
-        // error. Otherwise, the subscriber would miss records without knowing it.
-        let arrivals =
-            self.entities.read(&cursor.entity, self.timeout.deadline(), arrivals).await?;
-        let (arrivals, next_seq) = arrivals.ok_or(MosaicError::FilterTooBroad)?;
-        self.read_limiter.charge_bytes(
-            reader.client_addr,
-            arrivals.iter().map(|(_, row)| row.inline_bytes()).sum(),
-        );
-        for (position, row) in arrivals {
-            cpu::turn().await;
-            let (seq, candidate) = (row.seq, (&cursor.entity, position, row));
-            if let Some(record) = self.queries.load_if_matches(&reader, plan, candidate).await? {
-                writer.send_record_unless_cancelled(query_id, &record, reservation, cancel).await?;
-            }
-            cursor.next_seq = seq + 1;
+/// Sends the matching records that arrived since the last call. Returns `true` if more may be
+/// available.
+async fn send_new_records(
+    query: &RunningQuery<'_>,
+    plan: &QueryPlan<'_>,
+    cursor: &mut WatchCursor,
+    reservation: &mut MemoryReservation,
+) -> Result<bool, MosaicError> {
+    let (reader, first_seq) = (query.reader(), cursor.next_seq);
+    let arrivals = |txn: &mut Transaction<'_>| plan.scan.read_arrivals(txn, first_seq);
+    // Checking for new records counts as a fraction of one read toward the client's rate limit.
+    // If the limit is exceeded, the caller retries later, so records are delayed but not lost.
+    reader.charge_work(WORK_PER_READ as usize / SHARD_LOOKUPS_PER_READ)?;
+    // A shard keeps only the latest entries in its feed of new records. If the subscriber has
+    // fallen so far behind that unread entries were discarded, end the subscription with an
+    // error. Otherwise, the subscriber would miss records without knowing it.
+    let arrivals = query.stores.cluster.read(&cursor.entity, arrivals).await?;
+    let (arrivals, next_seq) = arrivals.ok_or(MosaicError::FilterTooBroad)?;
+    reader.charge_bytes(arrivals.iter().map(|(_, row)| row.inline_bytes()).sum());
+    for (position, row) in arrivals {
+        cpu::turn().await;
+        let (seq, candidate) = (row.seq, (&cursor.entity, position, row));
+        if let Some(record) = load_if_matches(&reader, plan, candidate).await? {
+            query.send_record(&record, reservation).await?;
         }
-        cursor.next_seq = next_seq;
-        Ok(if is_index {
-            next_seq - first_seq == scan_plan::FEED_PAGE_SIZE as u64
-        } else {
-            next_seq > first_seq
-        })
+        cursor.next_seq = seq + 1;
     }
+    cursor.next_seq = next_seq;
+    Ok(match cursor.entity.kind {
+        INDEX_KIND => next_seq - first_seq == scan_plan::FEED_PAGE_SIZE as u64,
+        _ => next_seq > first_seq,
+    })
 }

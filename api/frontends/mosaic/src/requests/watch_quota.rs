@@ -56,10 +56,8 @@ impl WatchQuota {
         // Lower the limit per IP address as the node gets closer to `MAX_WATCHES`. One client then
         // cannot take all of the node's remaining capacity for subscriptions.
         let free = MAX_WATCHES.saturating_sub(counts.total);
-        if client_count
-            > (client_addr.scale_limit(MAX_WATCHES_PER_CLIENT) as usize)
-                .min(free * free / MAX_WATCHES)
-        {
+        let limit = client_addr.scale_limit(MAX_WATCHES_PER_CLIENT) as usize;
+        if client_count > limit.min(free * free / MAX_WATCHES) {
             return None;
         }
         counts.total += count;
@@ -74,10 +72,8 @@ impl Drop for WatchPermit {
         let mut counts = self.quota.0.lock();
         counts.total -= self.count;
         self.quota.1.set_len(counts.total);
-        let client_count = counts
-            .by_client
-            .get_mut(&self.client_addr)
-            .expect("a permit's address is always in the map");
+        let client_count = counts.by_client.get_mut(&self.client_addr);
+        let client_count = client_count.expect("a permit's address is always in the map");
         *client_count -= self.count;
         if *client_count == 0 {
             counts.by_client.remove(&self.client_addr);

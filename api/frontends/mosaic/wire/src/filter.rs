@@ -162,13 +162,9 @@ impl Filter {
                 return Err(MalformedMessage);
             }
             let element = FilterElement::parse(kind, rest.split_to(length).slice(HEADER_BYTES..))?;
-            let is_first = seen.insert(kind);
-            if is_first
-                || matches!(
-                    element,
-                    FilterElement::IncludedTags(_) | FilterElement::ExcludedTags(_)
-                )
-            {
+            let may_repeat =
+                matches!(element, FilterElement::IncludedTags(_) | FilterElement::ExcludedTags(_));
+            if seen.insert(kind) || may_repeat {
                 elements.push(element);
             }
         }
@@ -272,10 +268,8 @@ impl<'a> FilterMatcher<'a> {
         let (mut is_met, mut seen) = (vec![false; self.required], BTreeSet::new());
         for tag in record.tags() {
             let start = self.included.partition_point(|(included, _)| *included < tag);
-            let mut matching = self.included[start..]
-                .iter()
-                .take_while(|(candidate, _)| *candidate == tag)
-                .peekable();
+            let matching = self.included[start..].iter().take_while(|(other, _)| *other == tag);
+            let mut matching = matching.peekable();
             // Process each distinct tag only once. A record may repeat a tag that appears in
             // thousands of conditions, which would otherwise make matching slow.
             if matching.peek().is_some() && seen.insert(start) {

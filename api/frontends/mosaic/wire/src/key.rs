@@ -53,12 +53,6 @@ impl VerifyingKeyCache {
     }
 }
 
-impl fmt::Debug for VerifyingKeyCache {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("VerifyingKeyCache(…)")
-    }
-}
-
 impl fmt::Display for PublicKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&printable::encode(PUBLIC_PREFIX, &self.0))

@@ -72,11 +72,8 @@ pub fn attested_subkeys(schedule: &Record, limit: usize) -> Vec<PublicKey> {
         let key = PublicKey(array_at(statement, 8));
         let is_for_author =
             statement.starts_with(&ATTESTATION_PREFIX) && statement.ends_with(&schedule.author().0);
-        (is_for_author && *keys.get(&key)? > schedule.timestamp()).then_some((
-            key,
-            statement,
-            rest.first_chunk()?,
-        ))
+        let is_active = *keys.get(&key)? > schedule.timestamp();
+        (is_for_author && is_active).then_some((key, statement, rest.first_chunk()?))
     });
     // The specification does not define the signature scheme, so accept both Mosaic's prehashed
     // scheme and plain Ed25519.

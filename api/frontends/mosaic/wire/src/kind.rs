@@ -66,11 +66,6 @@ impl Kind {
         )
     }
 
-    /// Returns the id of the application that defines this kind.
-    pub fn application_id(self) -> u32 {
-        u32::try_from(self.0 >> 32).expect("the upper 32 bits fit in u32")
-    }
-
     /// Returns the storage policy for records of this kind that share an address.
     pub fn duplicate_handling(self) -> DuplicateHandling {
         match self.0 & 0b11 {
@@ -79,6 +74,16 @@ impl Kind {
             2 => DuplicateHandling::Replaceable,
             _ => DuplicateHandling::Versioned,
         }
+    }
+
+    /// Returns `true` if records of this kind are [`DuplicateHandling::Ephemeral`].
+    pub fn is_ephemeral(self) -> bool {
+        self.duplicate_handling() == DuplicateHandling::Ephemeral
+    }
+
+    /// Returns `true` if records of this kind are [`DuplicateHandling::Replaceable`].
+    pub fn is_replaceable(self) -> bool {
+        self.duplicate_handling() == DuplicateHandling::Replaceable
     }
 
     /// Returns the read access for this kind, or `None` if the flags hold a reserved value.
@@ -109,10 +114,7 @@ mod tests {
     #[test]
     fn flags_encode_duplicate_handling_and_read_access() {
         let root = Kind::MICROBLOG_ROOT;
-        assert_eq!(
-            (root.application_id(), root.duplicate_handling()),
-            (1, DuplicateHandling::Unique)
-        );
+        assert_eq!(root.duplicate_handling(), DuplicateHandling::Unique);
         assert_eq!((root.read_access(), root.is_printable()), (Some(ReadAccess::Public), true));
         let schedule = Kind(0x0001_000e);
         assert_eq!(

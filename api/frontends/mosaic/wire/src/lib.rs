@@ -110,9 +110,5 @@ fn parse_items<const N: usize, T>(
     parse: impl Fn([u8; N]) -> T,
 ) -> Result<Vec<T>, MalformedMessage> {
     let (chunks, rest) = bytes.as_chunks();
-    if rest.is_empty() {
-        Ok(chunks.iter().map(|value| parse(*value)).collect())
-    } else {
-        Err(MalformedMessage)
-    }
+    rest.is_empty().then(|| chunks.iter().copied().map(parse).collect()).ok_or(MalformedMessage)
 }

@@ -79,12 +79,8 @@ impl MessageHeader {
     /// Parses a message header.
     pub fn parse(bytes: [u8; HEADER_BYTES]) -> Self {
         let [kind, detail, query_0, query_1, ..] = bytes;
-        Self {
-            kind,
-            detail,
-            query: [query_0, query_1],
-            length: u32::from_le_bytes(array_at(&bytes, 4)),
-        }
+        let length = u32::from_le_bytes(array_at(&bytes, 4));
+        Self { kind, detail, query: [query_0, query_1], length }
     }
 
     /// Returns the length of the body that follows the header.
@@ -92,29 +88,8 @@ impl MessageHeader {
     /// # Errors
     /// Returns [`MalformedMessage`] if the length is out of range for this message type.
     pub fn body_len(&self) -> Result<usize, MalformedMessage> {
-        let (min, max) = match self.kind {
-            MosaicMessage::HELLO | MosaicMessage::HELLO_ACK => (0, 4 * MAX_APPLICATIONS),
-            MosaicMessage::GET => (0, 48 * MAX_REFERENCES),
-            MosaicMessage::QUERY | MosaicMessage::SUBSCRIBE => {
-                (LIMIT_BYTES, LIMIT_BYTES + MAX_FILTER_BYTES)
-            }
-            MosaicMessage::SUBMISSION | MosaicMessage::RECORD => (0, MAX_RECORD_BYTES),
-            MosaicMessage::SUBMISSION_RESULT
-            | MosaicMessage::BLOB_SUBMISSION_RESULT
-            | MosaicMessage::BLOB_GET
-            | MosaicMessage::BLOCKED_SENDERS_GET
-            | MosaicMessage::DHT_LOOKUP => (32, 32),
-            MosaicMessage::BLOCKED_SENDERS => (0, 32 * InboxRequest::MAX_BLOCKED_SENDERS),
-            MosaicMessage::DHT_RESPONSE => (0, MAX_BOOTSTRAP_BYTES),
-            MosaicMessage::BLOB_SUBMISSION | MosaicMessage::BLOB_RESULT => {
-                (32, 32 + MAX_BLOB_BYTES)
-            }
-            MosaicMessage::HELLO_AUTH => (64, 64),
-            MosaicMessage::CONTINUATION => (Cursor::BYTES, Cursor::BYTES),
-            // All other known message types have no body. Use a body length of 0 for unknown types
-            // too, because the body of an unknown message is never read.
-            _ => (0, 0),
-        };
+        // The body of an unknown message is never read, so it must be empty.
+        let (min, max) = self.body_limits().unwrap_or_default();
         let body =
             usize::try_from(self.length).ok().and_then(|total| total.checked_sub(HEADER_BYTES));
         body.filter(|body| (min..=max).contains(body)).ok_or(MalformedMessage)
@@ -148,32 +123,37 @@ impl MessageHeader {
     /// Returns `true` if the message type is supported. Unknown types get an `Unrecognized`
     /// response.
     pub fn is_known(&self) -> bool {
-        matches!(
-            self.kind,
-            MosaicMessage::HELLO
-                | MosaicMessage::HELLO_AUTH
-                | MosaicMessage::GET
-                | MosaicMessage::QUERY
-                | MosaicMessage::SUBSCRIBE
-                | MosaicMessage::UNSUBSCRIBE
-                | MosaicMessage::SUBMISSION
-                | MosaicMessage::BLOB_SUBMISSION
-                | MosaicMessage::BLOB_GET
-                | MosaicMessage::DHT_LOOKUP
-                | MosaicMessage::DHT_RESPONSE
-                | MosaicMessage::BLOB_SUBMISSION_RESULT
-                | MosaicMessage::BLOB_RESULT
-                | MosaicMessage::HELLO_ACK
-                | MosaicMessage::RECORD
-                | MosaicMessage::LOCALLY_COMPLETE
-                | MosaicMessage::CONTINUATION
-                | MosaicMessage::BLOCKED_SENDERS_GET
-                | MosaicMessage::BLOCKED_SENDERS
-                | MosaicMessage::QUERY_CLOSED
-                | MosaicMessage::SUBMISSION_RESULT
-                | MosaicMessage::CLOSING
-                | MosaicMessage::UNRECOGNIZED
-        )
+        self.body_limits().is_some()
+    }
+
+    /// Returns the minimum and maximum length of the body, or `None` for an unknown message type.
+    fn body_limits(&self) -> Option<(usize, usize)> {
+        Some(match self.kind {
+            MosaicMessage::HELLO | MosaicMessage::HELLO_ACK => (0, 4 * MAX_APPLICATIONS),
+            MosaicMessage::GET => (0, 48 * MAX_REFERENCES),
+            MosaicMessage::QUERY | MosaicMessage::SUBSCRIBE => {
+                (LIMIT_BYTES, LIMIT_BYTES + MAX_FILTER_BYTES)
+            }
+            MosaicMessage::SUBMISSION | MosaicMessage::RECORD => (0, MAX_RECORD_BYTES),
+            MosaicMessage::SUBMISSION_RESULT
+            | MosaicMessage::BLOB_SUBMISSION_RESULT
+            | MosaicMessage::BLOB_GET
+            | MosaicMessage::BLOCKED_SENDERS_GET
+            | MosaicMessage::DHT_LOOKUP => (32, 32),
+            MosaicMessage::BLOCKED_SENDERS => (0, 32 * InboxRequest::MAX_BLOCKED_SENDERS),
+            MosaicMessage::DHT_RESPONSE => (0, MAX_BOOTSTRAP_BYTES),
+            MosaicMessage::BLOB_SUBMISSION | MosaicMessage::BLOB_RESULT => {
+                (32, 32 + MAX_BLOB_BYTES)
+            }
+            MosaicMessage::HELLO_AUTH => (64, 64),
+            MosaicMessage::CONTINUATION => (Cursor::BYTES, Cursor::BYTES),
+            MosaicMessage::UNSUBSCRIBE
+            | MosaicMessage::LOCALLY_COMPLETE
+            | MosaicMessage::QUERY_CLOSED
+            | MosaicMessage::CLOSING
+            | MosaicMessage::UNRECOGNIZED => (0, 0),
+            _ => return None,
+        })
     }
 }
 
@@ -333,9 +313,8 @@ impl MosaicMessage {
             }
             Self::HelloAuth(signature) => put(Self::HELLO_AUTH, 0, NONE, &[signature]),
             Self::Get(query, references) => {
-                let references: Vec<u8> =
-                    references.iter().flat_map(|reference| reference.0).collect();
-                put(Self::GET, 0, *query, &[&references]);
+                let references: Vec<_> = references.iter().map(|it| &it.0[..]).collect();
+                put(Self::GET, 0, *query, &references);
             }
             Self::Query(query, limit, filter) => {
                 put(Self::QUERY, 0, *query, &[&encode_limit(limit), filter.bytes()]);
@@ -345,17 +324,11 @@ impl MosaicMessage {
             }
             Self::Unsubscribe(query) => put(Self::UNSUBSCRIBE, 0, *query, &[]),
             Self::Submission(record) => put(Self::SUBMISSION, 0, NONE, &[record]),
-            Self::BlobSubmission(hash, blob) => {
-                put(Self::BLOB_SUBMISSION, 0, NONE, &[hash, blob]);
-            }
+            Self::BlobSubmission(hash, blob) => put(Self::BLOB_SUBMISSION, 0, NONE, &[hash, blob]),
             Self::BlobGet(hash) => put(Self::BLOB_GET, 0, NONE, &[hash]),
             Self::DhtLookup(bootstrap_kind, key) => {
-                put(
-                    Self::DHT_LOOKUP,
-                    u8::from(*bootstrap_kind == BootstrapKind::Server),
-                    NONE,
-                    &[&key.0],
-                );
+                let is_server = *bootstrap_kind == BootstrapKind::Server;
+                put(Self::DHT_LOOKUP, is_server.into(), NONE, &[&key.0]);
             }
             Self::DhtResponse(code, text) => put(Self::DHT_RESPONSE, code.0, NONE, &[text]),
             Self::BlockedSendersGet(user) => put(Self::BLOCKED_SENDERS_GET, 0, NONE, &[&user.0]),
@@ -367,7 +340,7 @@ impl MosaicMessage {
                 put(Self::BLOB_SUBMISSION_RESULT, code.0, NONE, &[hash]);
             }
             Self::BlobResult(code, hash, blob) => {
-                put(Self::BLOB_RESULT, code.0, NONE, &[hash, blob]);
+                put(Self::BLOB_RESULT, code.0, NONE, &[hash, blob])
             }
             Self::HelloAck(code, version, applications) => {
                 put(Self::HELLO_ACK, code.0, [0, *version], &[&encode_applications(applications)]);
@@ -375,9 +348,7 @@ impl MosaicMessage {
             Self::Record(query, record) => put(Self::RECORD, 0, *query, &[record]),
             Self::LocallyComplete(query) => put(Self::LOCALLY_COMPLETE, 0, *query, &[]),
             Self::Continuation(query, cursor) => put(Self::CONTINUATION, 0, *query, &[&cursor.0]),
-            Self::QueryClosed(query, code) => {
-                put(Self::QUERY_CLOSED, code.0, *query, &[]);
-            }
+            Self::QueryClosed(query, code) => put(Self::QUERY_CLOSED, code.0, *query, &[]),
             Self::SubmissionResult(code, id) => put(Self::SUBMISSION_RESULT, code.0, NONE, &[id]),
             Self::Closing(code) => put(Self::CLOSING, code.0, NONE, &[]),
             Self::Unrecognized => put(Self::UNRECOGNIZED, 0, NONE, &[]),

@@ -175,6 +175,11 @@ impl Record {
         self.0[136] & FLAG_COMPRESSED != 0
     }
 
+    /// Returns `true` if the payload is printable text that is not compressed.
+    pub fn is_plain_text(&self) -> bool {
+        self.kind().is_printable() && !self.is_compressed()
+    }
+
     /// Returns an iterator over the record's tags.
     pub fn tags(&self) -> Tags<'_> {
         Tags::parse(self.tag_section()).expect("the tags were validated when the record was parsed")

@@ -25,9 +25,7 @@ impl Prehash {
         self.0.finalize_xof().fill(&mut hash);
         hash
     }
-}
 
-impl Prehash {
     pub(crate) fn sign(self, signer: &SecretKey) -> [u8; SIGNATURE_BYTES] {
         let signature = signer.0.sign_prehashed(self, CONTEXT);
         signature.expect("the context is shorter than 256 bytes").to_bytes()

@@ -1,7 +1,5 @@
 //! Record tags, which carry metadata such as the users to notify and the record being replied to.
 
-use std::iter::FusedIterator;
-
 use crate::{Kind, MalformedMessage, PublicKey, Reference, array_at};
 
 /// Size of a tag header: a 2-byte little-endian length that includes the header, and a 2-byte type.
@@ -40,15 +38,11 @@ impl<'a> Tag<'a> {
         is_key.then(|| PublicKey(array_at(self.0, 8)))
     }
 
-    /// Returns the unvalidated URL, if this is a link, image or video tag.
-    pub fn as_url(self) -> Option<&'a [u8]> {
-        self.0.get(8..).filter(|_| Self::URLS.into_iter().any(|kind| self.has_type(kind)))
-    }
-
     /// Returns the hash of the blob that this tag links to. The hash is in hexadecimal at the start
     /// of the URL's last segment.
     pub fn as_blob_hash(self) -> Option<[u8; 32]> {
-        let name = self.as_url()?.rsplit(|byte| matches!(byte, b'/' | b':')).next()?;
+        let url = self.0.get(8..).filter(|_| Self::URLS.iter().any(|kind| self.has_type(*kind)))?;
+        let name = url.rsplit(|byte| matches!(byte, b'/' | b':')).next()?;
         blake3::Hash::from_hex(name.get(..64)?).ok().map(Into::into)
     }
 
@@ -115,8 +109,6 @@ impl<'a> Iterator for Tags<'a> {
         Some(Tag(tag))
     }
 }
-
-impl FusedIterator for Tags<'_> {}
 
 #[cfg(test)]
 mod tests {

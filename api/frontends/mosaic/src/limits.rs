@@ -1,9 +1,15 @@
-//! Rate limits, per client IP address, on submitted records, blobs and key schedules (users' lists
-//! of subkeys).
+//! Rate limits on Mosaic reads and writes, per client IP address.
 
 use heliograph_server::{ClientAddr, Rate, RateLimiter};
 use tokio::time::Instant;
 
+/// Cost of reading one page of records, in the units of the read rate limit. One unit is roughly
+/// the CPU time needed to read 1 KiB from a shard.
+pub(crate) const WORK_PER_READ: u32 = 64;
+/// Rate limit on reads for one client IP address: 100 pages of records per second, with a burst of
+/// 5,000.
+pub(crate) const READ_RATE: Rate =
+    Rate { per_second: 100 * WORK_PER_READ, burst: 5_000 * WORK_PER_READ };
 /// Rate limit on the records submitted from one IP address. It is higher than what all users behind
 /// a busy gateway write together.
 ///
@@ -19,51 +25,59 @@ const VOLUME_RATE: Rate = Rate { per_second: 16, burst: 32 * 1024 };
 const SCHEDULE_RATE: Rate = Rate { per_second: 1, burst: 10 * SCHEDULE_COST };
 const SCHEDULE_COST: u32 = 10 * 60;
 
+/// One rate limit for each client IP address. An address that many users share gets a higher limit.
+pub(crate) struct AddressLimiter(RateLimiter<ClientAddr>, Rate);
+
+impl AddressLimiter {
+    pub(crate) fn new(rate: Rate) -> Self {
+        Self(RateLimiter::new(), rate)
+    }
+
+    /// Counts `cost` units toward the limit. Returns `false` and counts nothing if the limit would
+    /// be exceeded.
+    pub(crate) fn try_charge(&self, client_addr: &ClientAddr, cost: usize) -> bool {
+        let (cost, rate) = (cost.try_into().unwrap_or(u32::MAX), client_addr.scale_rate(self.1));
+        self.0.acquire_many(client_addr, cost, rate, Instant::now()).check().is_ok()
+    }
+
+    /// Counts `cost` units of finished work, even if they exceed the limit.
+    pub(crate) fn overdraw(&self, client_addr: &ClientAddr, cost: usize) {
+        let (cost, rate) = (cost.try_into().unwrap_or(u32::MAX), client_addr.scale_rate(self.1));
+        self.0.overdraw(client_addr, cost, rate, Instant::now());
+    }
+}
+
 /// Rate limiter for Mosaic writes. It limits the number and size of the records and blobs that each
 /// client IP address submits.
 pub(crate) struct WriteLimiter {
-    record_limiter: RateLimiter<ClientAddr>,
-    schedule_limiter: RateLimiter<ClientAddr>,
-    volume_limiter: RateLimiter<ClientAddr>,
+    records: AddressLimiter,
+    volume: AddressLimiter,
+    schedules: RateLimiter<ClientAddr>,
 }
 
 impl WriteLimiter {
     pub(crate) fn new() -> Self {
-        Self {
-            record_limiter: RateLimiter::new(),
-            schedule_limiter: RateLimiter::new(),
-            volume_limiter: RateLimiter::new(),
-        }
+        let [records, volume] = [RECORD_RATE, VOLUME_RATE].map(AddressLimiter::new);
+        Self { records, volume, schedules: RateLimiter::new() }
     }
 
     /// Counts one submitted record toward the rate limit of the client's IP address. `tags` is the
     /// number of distinct tags on the record, each of which counts as one more record. Returns
     /// `false` if the limit is exceeded.
     pub(crate) fn try_charge_record(&self, client_addr: &ClientAddr, tags: usize) -> bool {
-        let cost = u32::try_from(1 + tags).unwrap_or(u32::MAX);
-        let rate = client_addr.scale_rate(RECORD_RATE);
-        self.record_limiter.acquire_many(client_addr, cost, rate, Instant::now()).check().is_ok()
+        self.records.try_charge(client_addr, 1 + tags)
     }
 
     /// Counts `bytes` toward the limit on how much data the client's IP address may submit. Returns
     /// `false` if the limit is exceeded.
     pub(crate) fn try_charge_volume(&self, client_addr: &ClientAddr, bytes: usize) -> bool {
-        let cost = u32::try_from(1 + bytes / 1024).unwrap_or(u32::MAX);
-        let status = self.volume_limiter.acquire_many(
-            client_addr,
-            cost,
-            client_addr.scale_rate(VOLUME_RATE),
-            Instant::now(),
-        );
-        status.check().is_ok()
+        self.volume.try_charge(client_addr, 1 + bytes / 1024)
     }
 
     /// Counts one key schedule (a user's list of subkeys) toward the rate limit of the client's IP
     /// address. Returns `false` if the limit is exceeded.
     pub(crate) fn try_charge_schedule(&self, client_addr: &ClientAddr) -> bool {
-        self.schedule_limiter
-            .acquire_many(client_addr, SCHEDULE_COST, SCHEDULE_RATE, Instant::now())
-            .check()
-            .is_ok()
+        let now = Instant::now();
+        self.schedules.acquire_many(client_addr, SCHEDULE_COST, SCHEDULE_RATE, now).check().is_ok()
     }
 }

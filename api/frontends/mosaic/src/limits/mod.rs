@@ -1,4 +1,0 @@
-//! Rate limits on Mosaic reads and writes, per client IP address.
-
-pub(crate) mod read;
-pub(crate) mod write;
