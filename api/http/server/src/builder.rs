@@ -1,6 +1,6 @@
 //! Registration of frontends' routes, protocols and listeners, with detection of duplicates.
 
-use std::{future::Future, net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc};
 
 use axum::extract::State;
 use bytes::Bytes;
@@ -8,10 +8,13 @@ use http::StatusCode;
 
 use crate::{
     ConnectionContext, MetricSet, Security, Subnet,
-    connection::stream::{Io, StreamHandler},
+    connection::stream::Io,
     http::routes::{DuplicateRegistration, PortRoutes, Routes},
-    listener::quic::{QuicConnection, QuicHandler},
-    listener::tls::ALPN_HTTP1,
+    listener::{
+        quic::{QuicConnection, QuicHandler, QuicListenerSpec},
+        serve::Handler,
+        tcp::TcpListenerSpec,
+    },
     response::build::{JSON_CONTENT_TYPE, bytes_response},
 };
 
@@ -26,52 +29,22 @@ pub enum Port {
     Health,
 }
 
-/// A separate TCP listener for a protocol that cannot be identified on a shared port.
-pub(crate) struct DedicatedListener {
-    pub(crate) name: &'static str,
-    pub(crate) address: SocketAddr,
-    pub(crate) security: Security,
-    pub(crate) plaintext_networks: Option<Vec<Subnet>>,
-    pub(crate) serve: StreamHandler,
-}
-
-/// A separate QUIC listener for one protocol.
-pub(crate) struct DedicatedQuicListener {
-    pub(crate) protocol: &'static str,
-    pub(crate) address: SocketAddr,
-    pub(crate) security: Security,
-    pub(crate) serve: QuicHandler,
-}
-
-/// The HTTP routes, protocol handlers and listeners that all frontends have registered.
+/// The HTTP routes and listeners that all frontends have registered.
 #[derive(Default)]
 pub(crate) struct Registrations {
     pub(crate) client_routes: PortRoutes,
     pub(crate) admin_routes: PortRoutes,
     pub(crate) health_routes: PortRoutes,
-    /// Stream handlers on the client port, keyed by ALPN protocol name (RFC 7301).
-    pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
-    pub(crate) quic_handlers: Vec<(&'static str, QuicHandler)>,
-    pub(crate) dedicated: Vec<DedicatedListener>,
-    pub(crate) dedicated_quic: Vec<DedicatedQuicListener>,
-    conflict: Option<DuplicateRegistration>,
+    pub(crate) dedicated: Vec<TcpListenerSpec>,
+    pub(crate) dedicated_quic: Vec<QuicListenerSpec>,
+    /// The first resource that was registered twice.
+    pub(crate) conflict: Option<DuplicateRegistration>,
 }
 
 impl Registrations {
     /// Returns a builder that records the registrations of the named frontend.
     pub(crate) fn builder_for(&mut self, frontend: &'static str) -> ServerBuilder<'_> {
         ServerBuilder { registrations: self, frontend }
-    }
-
-    /// Checks the registrations for duplicates.
-    ///
-    /// # Errors
-    /// Returns the first resource that was registered twice.
-    pub(crate) fn validate(self) -> Result<Self, DuplicateRegistration> {
-        match self.conflict {
-            Some(conflict) => Err(conflict),
-            None => Ok(self),
-        }
     }
 }
 
@@ -106,37 +79,6 @@ impl ServerBuilder<'_> {
         metrics.register();
     }
 
-    /// Serves TLS connections on the client port that negotiate `protocol` through ALPN.
-    pub fn serve_tls_protocol<F>(
-        &mut self,
-        protocol: &'static str,
-        serve: impl Fn(Box<dyn Io>, ConnectionContext) -> F + Send + Sync + 'static,
-    ) where
-        F: Future<Output = ()> + Send + 'static,
-    {
-        if self.registrations.stream_handlers.iter().any(|(existing, _)| *existing == protocol)
-            || protocol == ALPN_HTTP1
-        {
-            self.record_conflict(format!("the protocol `{protocol}` over TLS"));
-        }
-        self.registrations.stream_handlers.push((protocol, box_stream_handler(serve)));
-    }
-
-    /// Serves QUIC connections that negotiate `protocol` through ALPN, on the address of the client
-    /// port.
-    pub fn serve_quic_protocol<F>(
-        &mut self,
-        protocol: &'static str,
-        serve: impl Fn(QuicConnection, ConnectionContext) -> F + Send + Sync + 'static,
-    ) where
-        F: Future<Output = ()> + Send + 'static,
-    {
-        if self.registrations.quic_handlers.iter().any(|(existing, _)| *existing == protocol) {
-            self.record_conflict(format!("the protocol `{protocol}` over QUIC"));
-        }
-        self.registrations.quic_handlers.push((protocol, box_quic_handler(serve)));
-    }
-
     /// Opens a dedicated QUIC listener for connections that negotiate `protocol` through ALPN.
     pub fn listen_quic<F>(
         &mut self,
@@ -150,16 +92,12 @@ impl ServerBuilder<'_> {
         if self.registrations.dedicated_quic.iter().any(|listener| listener.protocol == protocol) {
             self.record_conflict(format!("the QUIC listener for `{protocol}`"));
         }
-        let serve = box_quic_handler(serve);
-        self.registrations.dedicated_quic.push(DedicatedQuicListener {
-            protocol,
-            address,
-            security,
-            serve,
-        });
+        let serve: QuicHandler = Box::new(move |quic, conn| Box::pin(serve(quic, conn)));
+        let listener = QuicListenerSpec { protocol, address, security, serve };
+        self.registrations.dedicated_quic.push(listener);
     }
 
-    /// Opens a dedicated TCP listener for a protocol whose clients do not use ALPN.
+    /// Opens a dedicated TCP listener for a protocol other than HTTP.
     ///
     /// `name` appears in logs. If `plaintext_networks` is set, only clients in those networks may
     /// connect without TLS. Otherwise `security` applies to all clients.
@@ -176,13 +114,9 @@ impl ServerBuilder<'_> {
         if self.registrations.dedicated.iter().any(|listener| listener.name == name) {
             self.record_conflict(format!("the port `{name}`"));
         }
-        self.registrations.dedicated.push(DedicatedListener {
-            name,
-            address,
-            security,
-            plaintext_networks,
-            serve: box_stream_handler(serve),
-        });
+        let handler = Handler::Stream(Arc::new(move |io, conn| Box::pin(serve(io, conn))));
+        let listener = TcpListenerSpec { name, address, security, plaintext_networks, handler };
+        self.registrations.dedicated.push(listener);
     }
 
     /// Serves the OpenAPI documents of the client port and the admin port at `/openapi.json`.
@@ -200,16 +134,4 @@ impl ServerBuilder<'_> {
         let frontend = self.frontend;
         self.registrations.conflict.get_or_insert(DuplicateRegistration { resource, frontend });
     }
-}
-
-fn box_quic_handler<F: Future<Output = ()> + Send + 'static>(
-    serve: impl Fn(QuicConnection, ConnectionContext) -> F + Send + Sync + 'static,
-) -> QuicHandler {
-    Arc::new(move |connection, conn| Box::pin(serve(connection, conn)))
-}
-
-fn box_stream_handler<F: Future<Output = ()> + Send + 'static>(
-    serve: impl Fn(Box<dyn Io>, ConnectionContext) -> F + Send + Sync + 'static,
-) -> StreamHandler {
-    Arc::new(move |stream, conn| Box::pin(serve(stream, conn)))
 }

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use rustls::server::ResolvesServerCert;
+use smart_default::SmartDefault;
 use tokio_util::sync::CancellationToken;
 
 use crate::Subnet;
@@ -111,14 +112,18 @@ pub enum Security {
 }
 
 impl Security {
-    /// Returns a token that is canceled once the listener's certificate is ready.
-    pub(crate) fn cert_ready(&self) -> CancellationToken {
-        if let Self::SelfSigned(_, cert_ready) = self {
-            return cert_ready.clone();
+    /// Returns a future that runs `accept` once the listener's certificate is ready.
+    pub(crate) fn after_cert_ready<F: Future>(
+        &self,
+        accept: F,
+    ) -> impl Future<Output = F::Output> + use<F> {
+        let security = self.clone();
+        async move {
+            if let Self::SelfSigned(_, cert_ready) = security {
+                cert_ready.cancelled().await;
+            }
+            accept.await
         }
-        let cert_ready = CancellationToken::new();
-        cert_ready.cancel();
-        cert_ready
     }
 }
 
@@ -161,65 +166,58 @@ impl std::fmt::Debug for PemSource {
 pub const MIN_MEMORY_BYTES: usize = 32 * 1024 * 1024;
 
 /// Limits on a listener's connections and requests.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, SmartDefault)]
 pub struct ListenerLimits {
     /// Maximum concurrent connections. Further connections get a 503 response and are closed.
+    // With TLS, 50,000 idle connections use about 0.5 GB of memory.
+    #[default(50_000)]
     pub max_connections: usize,
     /// Maximum size of the request line and headers, in bytes.
+    // Browsers send only 1 to 2 KiB of headers. The limit is higher so that a request with an
+    // oversized 10 kB id gets an error about the id, and not about the header size.
+    #[default(32 * 1024)]
     pub max_head_bytes: usize,
     /// Maximum number of request headers.
+    // A limit of 64 headers is enough, because browsers and proxies send only 10 to 30 headers per
+    // request.
+    #[default(64)]
     pub max_headers: usize,
     /// Maximum size of a request body, in bytes.
+    // The request body must have room for 1 MiB of message content (1.34 MiB in Base64), or for a
+    // list of 1,000 ids of 128 bytes (131 KiB).
+    #[default(1536 * 1024)]
     pub max_body_bytes: usize,
     /// Timeout for the TLS handshake.
+    #[default(Duration::from_secs(10))]
     pub tls_timeout: Duration,
     /// Timeout for reading a request head, from the start of the connection or from the first byte
     /// of a later request.
+    #[default(Duration::from_secs(15))]
     pub head_timeout: Duration,
     /// Maximum idle time between two requests. When a connection limit is almost reached, idle
     /// connections are closed earlier.
+    // The client or proxy must close an idle connection first, or its next request can race with
+    // the close. Google Cloud's load balancer has the longest common timeout, 600 s.
+    #[default(Duration::from_secs(620))]
     pub keep_alive_timeout: Duration,
     /// Memory budget for all clients together, in bytes. It covers incomplete requests, messages in
     /// flight and unsent responses. When it is exhausted, the server closes the connections of the
     /// largest holders, or responds with 503.
+    // Even a node with only 1 GiB of RAM can give 256 MiB to its clients.
+    #[default(256 * 1024 * 1024)]
     pub max_memory_bytes: usize,
     /// Timeout for reading a request body. It is extended by 1 second for each KiB received.
+    // 30 s lets a client finish its upload after a short network outage. The timeout also grows
+    // with each KiB received, so that slow clients can finish.
+    #[default(Duration::from_secs(30))]
     pub body_timeout: Duration,
     /// Maximum time that a response write may make no progress.
+    // The write timeout is long, because writes to a slow but healthy client can block for a long
+    // time. At 12 kbit/s, a client may need 44 s to read 64 KiB before its TCP stack accepts more
+    // data.
+    #[default(Duration::from_secs(90))]
     pub write_timeout: Duration,
     /// Maximum time to wait for connections to close during shutdown.
+    #[default(Duration::from_secs(10))]
     pub drain_timeout: Duration,
-}
-
-impl Default for ListenerLimits {
-    fn default() -> Self {
-        Self {
-            // With TLS, 50,000 idle connections use about 0.5 GB of memory.
-            max_connections: 50_000,
-            // Browsers send only 1 to 2 KiB of headers. The limit is higher so that a request with
-            // an oversized 10 kB id gets an error about the id, and not about the header size.
-            max_head_bytes: 32 * 1024,
-            // A limit of 64 headers is enough, because browsers and proxies send only 10 to 30
-            // headers per request.
-            max_headers: 64,
-            // The request body must have room for 1 MiB of message content (1.34 MiB in Base64), or
-            // for a list of 1,000 ids of 128 bytes (131 KiB).
-            max_body_bytes: 1536 * 1024,
-            // Even a node with only 1 GiB of RAM can give 256 MiB to its clients.
-            max_memory_bytes: 256 * 1024 * 1024,
-            tls_timeout: Duration::from_secs(10),
-            head_timeout: Duration::from_secs(15),
-            // The client or proxy must close an idle connection first, or its next request can race
-            // with the close. Google Cloud's load balancer has the longest common timeout, 600 s.
-            keep_alive_timeout: Duration::from_secs(620),
-            // 30 s lets a client finish its upload after a short network outage. The timeout also
-            // grows with each KiB received, so that slow clients can finish.
-            body_timeout: Duration::from_secs(30),
-            // The write timeout is long, because writes to a slow but healthy client can block for
-            // a long time. At 12 kbit/s, a client may need 44 s to read 64 KiB before its TCP stack
-            // accepts more data.
-            write_timeout: Duration::from_secs(90),
-            drain_timeout: Duration::from_secs(10),
-        }
-    }
 }

@@ -1,9 +1,9 @@
 //! The listeners of a node: TLS, HTTP, resource limits and frontend registration.
 //!
 //! A [`Frontend`] implements a protocol or a part of one. It registers its handlers with a
-//! [`ServerBuilder`]: HTTP routes, WebSocket subprotocols, TLS streams, QUIC connections and
-//! dedicated ports. [`Server::start`] then opens the listeners for all frontends. Limits on
-//! connections, CPU, memory, time and client addresses apply before a request reaches a frontend.
+//! [`ServerBuilder`]: HTTP routes, WebSocket subprotocols, and dedicated ports for TCP or QUIC.
+//! [`Server::start`] then opens the listeners for all frontends. Limits on connections, CPU,
+//! memory, time and client addresses apply before a request reaches a frontend.
 //!
 //! # Example
 //!
@@ -90,7 +90,7 @@ pub use connection::{
 };
 pub use frontend::{Frontend, FrontendContext};
 pub use health::HealthFrontend;
-pub use heliograph_cluster_api::{ParseSubnetError, Subnet};
+pub use heliograph_cluster_api::Subnet;
 #[doc(hidden)]
 pub use http::openapi::{Responses, problem_responses};
 pub use http::{

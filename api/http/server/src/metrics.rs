@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use http::StatusCode;
 use metrics::{Gauge, Label, Unit, counter, gauge, histogram};
 
 /// Open client connections, including WebSockets.
@@ -161,57 +162,19 @@ impl Drop for GaugeGuard {
 
 // The gauge of client memory. It is looked up only once, so it reports to the metrics recorder that
 // is installed when it is first used.
-static CLIENT_MEMORY: LazyLock<Gauge> = LazyLock::new(|| gauge!(MEMORY_BYTES));
+pub(crate) static CLIENT_MEMORY: LazyLock<Gauge> = LazyLock::new(|| gauge!(MEMORY_BYTES));
 
-/// Adds `bytes` to the client memory gauge.
-pub(crate) fn record_memory_reserved(bytes: usize) {
-    CLIENT_MEMORY.increment(bytes as f64);
-}
-
-/// Subtracts `bytes` from the client memory gauge.
-pub(crate) fn record_memory_released(bytes: usize) {
-    CLIENT_MEMORY.decrement(bytes as f64);
-}
-
-/// Counts a rejected memory reservation.
-pub(crate) fn record_memory_rejection() {
-    counter!(MEMORY_REJECTIONS).increment(1);
-}
-
-/// Counts a connection that was closed to free client memory.
-pub(crate) fn record_memory_eviction() {
-    counter!(MEMORY_EVICTIONS).increment(1);
-}
-
-pub(crate) fn record_request(route: &'static str, status: u16, seconds: f64) {
+pub(crate) fn record_request(route: &'static str, status: StatusCode, seconds: f64) {
     counter!(REQUESTS, "route" => route, "status" => status_label(status)).increment(1);
     histogram!(REQUEST_DURATION, "route" => route).record(seconds);
 }
 
 /// Returns a static label for an HTTP status. This avoids an allocation per request and bounds the
 /// cardinality.
-fn status_label(status: u16) -> &'static str {
-    match status {
-        101 => "101",
-        200 => "200",
-        202 => "202",
-        204 => "204",
-        400 => "400",
-        401 => "401",
-        403 => "403",
-        404 => "404",
-        405 => "405",
-        406 => "406",
-        408 => "408",
-        409 => "409",
-        411 => "411",
-        413 => "413",
-        415 => "415",
-        426 => "426",
-        429 => "429",
-        431 => "431",
-        500 => "500",
-        503 => "503",
-        _ => "other",
-    }
+fn status_label(status: StatusCode) -> &'static str {
+    const LABELS: [&str; 20] = [
+        "101", "200", "202", "204", "400", "401", "403", "404", "405", "406", "408", "409", "411",
+        "413", "415", "426", "429", "431", "500", "503",
+    ];
+    LABELS.iter().find(|label| **label == status.as_str()).unwrap_or(&"other")
 }

@@ -13,13 +13,14 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     Frontend, FrontendContext, ListenerConfig, Port, Security, ServerConfig, ServerStartError,
     TlsError,
-    builder::{DedicatedListener, DedicatedQuicListener, Registrations},
+    builder::Registrations,
     connection::{admission::ListenerState, drain::DrainController},
     http::{dispatcher::Dispatcher, routes::PortRoutes},
     limits::cpu::{Class, Usage, task::CpuBudget},
     listener::{
         quic::QuicListener,
-        tcp::{ListenerHandle, ListenerProtocols},
+        serve::Handler,
+        tcp::{ListenerHandle, TcpListenerSpec},
     },
 };
 
@@ -30,21 +31,14 @@ const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The running listeners of a node. They stop when the shutdown token is canceled.
 pub struct Server {
     client: ListenerHandle,
-    /// QUIC listeners with their TLS settings. `None` means the settings of the client port.
-    quic: Vec<(QuicListener, Option<Security>)>,
+    quic: Vec<Arc<QuicListener>>,
     admin: Option<ListenerHandle>,
     health: Option<ListenerHandle>,
-    /// Dedicated listeners of individual frontends, with their TLS settings.
-    dedicated: Vec<(ListenerHandle, Security)>,
+    /// Dedicated listeners of individual frontends.
+    dedicated: Vec<ListenerHandle>,
     drain: Arc<DrainController>,
     /// The limits that the client port and the dedicated listeners share.
     state: Arc<ListenerState>,
-}
-
-impl std::fmt::Debug for Server {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Server").field("local_addr", &self.local_addr()).finish_non_exhaustive()
-    }
 }
 
 impl Server {
@@ -73,59 +67,31 @@ impl Server {
             frontend.register(&context, &mut registrations.builder_for(name));
         }
         registrations.builder_for("server").serve_openapi();
-        let Registrations {
-            client_routes: client,
-            admin_routes: admin,
-            health_routes,
-            stream_handlers,
-            quic_handlers,
-            dedicated,
-            dedicated_quic,
-            ..
-        } = registrations.validate()?;
-        if config.admin.is_some() && admin.guard.is_none() {
-            return Err(ServerStartError::MissingAdminGuard);
+        if let Some(conflict) = registrations.conflict {
+            return Err(conflict.into());
         }
-        let ListenerConfig { listen, security, .. } = &config.client;
-        if let (Security::Plaintext, Some((name, _))) = (security, quic_handlers.first()) {
-            return Err(ServerStartError::QuicWithoutTls(name));
+        if config.admin.is_some() && registrations.admin_routes.guard.is_none() {
+            return Err(ServerStartError::MissingAdminGuard);
         }
         let state =
             ListenerState::new(&config.client, Some(relay), &CpuBudget::start(&drain.tasks));
-        let http = Some(Dispatcher::new(client, true));
-        let protocols = ListenerProtocols { http, stream_handlers, plaintext_networks: None };
-        let client =
-            ListenerHandle::bind("client port", &state, *listen, security, protocols, &drain)?;
-        let mut quic = Vec::new();
-        if !quic_handlers.is_empty() {
-            // Use the TCP listener's actual address, because the operating system may have chosen
-            // the port.
-            let listen = client.local_addr;
-            quic.push((QuicListener::bind(listen, security, &state, quic_handlers, &drain)?, None));
-        }
-        for DedicatedQuicListener { protocol, serve, address, security } in dedicated_quic {
-            let handlers = vec![(protocol, serve)];
-            let port = QuicListener::bind(address, &security, &state, handlers, &drain)?;
-            tracing::info!(local_addr = %address, "{protocol} port open");
-            quic.push((port, Some(security)));
-        }
-        let bind_optional =
-            |name, port: Option<ListenerConfig>, router| -> Result<_, ServerStartError> {
-                port.map(|port| bind_internal(name, &port, router, &state.cpu, &drain)).transpose()
-            };
+        let spec = http_spec("client port", config.client, registrations.client_routes, true);
+        let client = ListenerHandle::bind(spec, &state, &drain)?;
+        let bind_quic = |spec| QuicListener::bind(spec, &state, &drain);
+        let quic =
+            registrations.dedicated_quic.into_iter().map(bind_quic).collect::<Result<_, _>>()?;
+        let bind_internal = |name, port: Option<ListenerConfig>, routes| {
+            let Some(port) = port else { return Ok(None) };
+            let state = ListenerState::new(&port, None, &state.cpu);
+            ListenerHandle::bind(http_spec(name, port, routes, false), &state, &drain).map(Some)
+        };
         let health_port =
             config.health.map(|listen| ListenerConfig::internal(listen, Security::Plaintext));
-        let admin = bind_optional("admin port", config.admin, admin)?;
-        let health = bind_optional("health port", health_port, health_routes)?;
-        let dedicated = dedicated.into_iter().map(|dedicated| {
-            let DedicatedListener { name, serve, address, security, plaintext_networks } =
-                dedicated;
-            let stream_handlers = vec![(name, serve)];
-            let protocols = ListenerProtocols { http: None, stream_handlers, plaintext_networks };
-            let port = ListenerHandle::bind(name, &state, address, &security, protocols, &drain)?;
-            Ok((port, security))
-        });
-        let dedicated = dedicated.collect::<Result<_, ServerStartError>>()?;
+        let admin = bind_internal("admin port", config.admin, registrations.admin_routes)?;
+        let health = bind_internal("health port", health_port, registrations.health_routes)?;
+        let bind_tcp = |spec| ListenerHandle::bind(spec, &state, &drain);
+        let dedicated =
+            registrations.dedicated.into_iter().map(bind_tcp).collect::<Result<_, _>>()?;
         Ok(Self { client, quic, admin, health, dedicated, drain, state })
     }
 
@@ -165,12 +131,8 @@ impl Server {
     /// Fails if a certificate cannot be loaded. That listener keeps its previous certificate.
     pub fn reload_tls(&self, client: &Security, admin: &Security) -> Result<(), TlsError> {
         self.client.reload_tls(client)?;
-        for (port, security) in &self.quic {
-            port.reload_tls(security.as_ref().unwrap_or(client))?;
-        }
-        for (port, security) in &self.dedicated {
-            port.reload_tls(security)?;
-        }
+        self.quic.iter().try_for_each(|port| port.reload_tls())?;
+        self.dedicated.iter().try_for_each(|port| port.reload_tls(&port.security))?;
         self.admin.as_ref().map_or(Ok(()), |port| port.reload_tls(admin))
     }
 
@@ -207,24 +169,19 @@ impl Server {
     /// drain timeout are aborted.
     pub async fn stopped(self) {
         let ports = [Some(self.client), self.admin, self.health].into_iter().flatten();
-        let ports = ports
-            .chain(self.dedicated.into_iter().map(|(port, _)| port))
-            .map(ListenerHandle::stopped);
-        let quic = self.quic.into_iter().map(|(port, _)| port.stopped());
+        let ports = ports.chain(self.dedicated).map(ListenerHandle::stopped);
+        let quic = self.quic.into_iter().map(QuicListener::stopped);
         tokio::join!(join_all(ports), join_all(quic));
     }
 }
 
-fn bind_internal(
-    name: &str,
-    port: &ListenerConfig,
-    router: PortRoutes,
-    cpu: &Arc<CpuBudget>,
-    drain: &Arc<DrainController>,
-) -> Result<ListenerHandle, ServerStartError> {
-    let state = ListenerState::new(port, None, cpu);
-    let http = Some(Dispatcher::new(router, false));
-    let protocols =
-        ListenerProtocols { http, stream_handlers: Vec::new(), plaintext_networks: None };
-    ListenerHandle::bind(name, &state, port.listen, &port.security, protocols, drain)
+fn http_spec(
+    name: &'static str,
+    config: ListenerConfig,
+    routes: PortRoutes,
+    is_client_port: bool,
+) -> TcpListenerSpec {
+    let ListenerConfig { listen: address, security, .. } = config;
+    let handler = Handler::Http(Dispatcher::new(routes, is_client_port));
+    TcpListenerSpec { name, address, security, plaintext_networks: None, handler }
 }

@@ -1,4 +1,5 @@
-//! Decides how long an HTTP connection may wait for input from its client.
+//! Decides how long an HTTP connection may wait for its client, and charges the bytes of
+//! unanswered requests to the client memory budget.
 //!
 //! hyper has one timeout for both an idle connection and an incomplete request head, and it either
 //! cancels a request when the client closes its side or never notices. [`ActivityStream`] adds the
@@ -19,11 +20,11 @@ use futures_util::{FutureExt as _, future::BoxFuture};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    time::sleep,
+    time::{Sleep, sleep},
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{ClientAddr, connection::admission::ListenerState};
+use crate::{ClientAddr, MemoryExhausted, MemoryReservation, connection::admission::ListenerState};
 
 /// Time for which a request may go on without sending anything after the client has closed its
 /// side. It exceeds the 10 s in which a handler gets a result from the cluster.
@@ -90,11 +91,35 @@ impl Drop for RequestGuard {
 /// - A read fails with `TimedOut` if a request head takes too long.
 /// - An idle connection reaches the end of its input when other clients need its slot.
 /// - The real end of the input is reported late, so that the current request gets its response.
+/// - A read fails with [`MemoryExhausted`] if the bytes since the last write exceed the budget.
+///
+/// Writes fail with `TimedOut` if the peer stops reading.
 pub(crate) struct ActivityStream<T> {
     pub(crate) stream: T,
+    /// The bytes read since the last write, which belong to a request in progress.
+    pub(crate) request_memory: Arc<Mutex<MemoryReservation>>,
+    /// The timer for the write timeout. It exists only while a write is pending.
+    pub(crate) stall_timer: Option<Pin<Box<Sleep>>>,
     pub(crate) activity: Arc<Activity>,
     pub(crate) listener: Arc<ListenerState>,
     pub(crate) client_addr: ClientAddr,
+}
+
+impl<T> ActivityStream<T> {
+    /// Returns the result of a write, or an error if writes have been blocked for too long.
+    fn limit_stall<R>(
+        &mut self,
+        cx: &mut Context<'_>,
+        poll: Poll<io::Result<R>>,
+    ) -> Poll<io::Result<R>> {
+        if poll.is_ready() {
+            self.stall_timer = None;
+            return poll;
+        }
+        let timeout = self.listener.limits.write_timeout;
+        ready!(self.stall_timer.get_or_insert_with(|| Box::pin(sleep(timeout))).poll_unpin(cx));
+        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+    }
 }
 
 impl<T: AsyncRead + Unpin> AsyncRead for ActivityStream<T> {
@@ -103,11 +128,13 @@ impl<T: AsyncRead + Unpin> AsyncRead for ActivityStream<T> {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, activity, listener, client_addr } = self.get_mut();
+        let Self { stream, request_memory, activity, listener, client_addr, .. } = self.get_mut();
         let before = buf.filled().len();
         let is_closed = match Pin::new(stream).poll_read(cx, buf) {
             Poll::Pending => false,
             Poll::Ready(Ok(())) if buf.filled().len() > before => {
+                let read = buf.filled().len() - before;
+                request_memory.lock().try_grow(read).map_err(io::Error::other)?;
                 // Some clients send an empty line after a request (RFC 9112, section 2.2).
                 let is_empty_line =
                     || buf.filled()[before..].iter().all(|byte| b"\r\n".contains(byte));
@@ -167,12 +194,18 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for ActivityStream<T> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
+    /// Vectored writes let large responses be sent without copying, and freed as soon as they are
+    /// written.
     fn poll_write_vectored(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
+        if poll.is_ready() {
+            self.request_memory.lock().clear();
+        }
+        let poll = self.limit_stall(cx, poll);
         if poll.is_ready() && self.activity.input_closed.is_cancelled() {
             // The half-closed client still accepts data, so its request gets more time.
             if self.activity.phase() == Phase::Request {
@@ -189,7 +222,8 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for ActivityStream<T> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
+        let poll = Pin::new(&mut self.stream).poll_flush(cx);
+        ready!(self.limit_stall(cx, poll))?;
         if self.activity.requests.load(Relaxed) == 0
             && matches!(self.activity.phase(), Phase::Request | Phase::EventStream)
         {
@@ -201,6 +235,15 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for ActivityStream<T> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+        let poll = Pin::new(&mut self.stream).poll_shutdown(cx);
+        self.limit_stall(cx, poll)
     }
+}
+
+/// Returns `true` if the error or one of its sources is [`MemoryExhausted`].
+pub(crate) fn is_memory_exhausted(error: &(dyn std::error::Error + 'static)) -> bool {
+    std::iter::successors(Some(error), |&error| error.source()).any(|error| {
+        let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
+        error.is::<MemoryExhausted>() || inner.is_some_and(|inner| inner.is::<MemoryExhausted>())
+    })
 }

@@ -12,7 +12,7 @@ use tokio::{
 
 use crate::{
     ForwardingHeader, LimitPolicy, ListenerConfig, ListenerLimits, Problem, ProxyProtocolConfig,
-    Scheme, Subnet, codes,
+    Scheme, Security, Subnet, codes,
     connection::{
         drain,
         forwarded::{self, Proxies},
@@ -69,6 +69,7 @@ impl ListenerState {
         cpu: &Arc<CpuBudget>,
     ) -> Arc<Self> {
         let limits = config.limits.clone();
+        let is_plaintext = matches!(config.security, Security::Plaintext);
         Arc::new(Self {
             permits: Arc::new(Semaphore::new(limits.max_connections)),
             cpu: Arc::clone(cpu),
@@ -76,7 +77,7 @@ impl ListenerState {
             limiter: Arc::default(),
             memory: MemoryPool::new(limits.max_memory_bytes),
             limits,
-            scheme: Scheme::from_security(&config.security),
+            scheme: if is_plaintext { Scheme::Plaintext } else { Scheme::Tls },
             trusted_proxies: config.trusted_proxies.clone(),
             forwarding_header: config.forwarding_header,
             proxy_protocol: config.proxy_protocol.clone(),
@@ -99,15 +100,12 @@ impl ListenerState {
             self.nearly_full.notify_one();
         }
         let permit = permit.ok()?;
-        if Subnet::any_contains(&self.trusted_proxies, address) {
+        if self.is_trusted_proxy(address) {
             return Some(AdmissionPermit { _permit: permit, _client_permit: None });
         }
         let client_addr = self.client_addr_for_ip(address);
-        let client_permit = self.limiter.try_acquire(
-            client_addr,
-            per_client_limit(free, capacity),
-            self.max_connections(client_addr),
-        )?;
+        let (share, limit) = (per_client_limit(free, capacity), self.max_connections(client_addr));
+        let client_permit = self.limiter.try_acquire(client_addr, share, limit)?;
         Some(AdmissionPermit { _permit: permit, _client_permit: Some(client_permit) })
     }
 
@@ -118,21 +116,17 @@ impl ListenerState {
 
     /// Returns the operator's limit on connections and proxied requests for one address.
     fn max_connections(&self, client_addr: ClientAddr) -> usize {
-        let max_connections =
-            self.relay.as_ref().map_or(0, |relay| relay.settings().connections_per_address);
-        if max_connections == 0 {
-            usize::MAX
-        } else {
-            client_addr.scale_limit(max_connections) as usize
+        match self.relay.as_ref().map_or(0, |relay| relay.settings().connections_per_address) {
+            0 => usize::MAX,
+            limit => client_addr.scale_limit(limit) as usize,
         }
     }
 
     /// Returns the key under which a connection from `address` is counted for per-address limits.
     pub(crate) fn client_addr_for_ip(&self, address: IpAddr) -> ClientAddr {
-        let is_shared = self
-            .relay
-            .as_ref()
-            .is_some_and(|relay| Subnet::any_contains(&relay.settings().shared_networks, address));
+        let settings = self.relay.as_ref().map(|relay| relay.settings());
+        let is_shared =
+            settings.is_some_and(|it| Subnet::any_contains(&it.shared_networks, address));
         ClientAddr::from(address).with_shared(is_shared)
     }
 
@@ -168,7 +162,7 @@ impl ListenerState {
     /// Returns `true` if a connection from `address` must be dropped before the TLS handshake. For
     /// trusted proxies, bans are checked per request instead.
     pub(crate) fn should_drop(&self, address: IpAddr) -> bool {
-        self.is_banned(address) && !Subnet::any_contains(&self.trusted_proxies, address)
+        self.is_banned(address) && !self.is_trusted_proxy(address)
     }
 
     /// Records that a request was rejected because it exceeded a per-address limit.
@@ -176,7 +170,7 @@ impl ListenerState {
     /// Logs a warning if the address belongs to a trusted proxy. In that case many clients share
     /// one limit, which only the operator can fix.
     pub(crate) fn record_rejection(&self, address: IpAddr) {
-        if !Subnet::any_contains(&self.trusted_proxies, address) {
+        if !self.is_trusted_proxy(address) {
             return;
         }
         let (now, mut last_warning) = (Instant::now(), self.last_warning.lock());
@@ -212,7 +206,7 @@ impl ListenerState {
         if self.is_banned(address) {
             return Err(codes::ADDRESS_BANNED.into());
         }
-        if !Subnet::any_contains(&self.trusted_proxies, peer) {
+        if !self.is_trusted_proxy(peer) {
             return Ok(None);
         }
         let client_addr = self.client_addr_for_ip(address).with_ambiguous(is_ambiguous);
@@ -261,7 +255,6 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::Security;
 
     const HOUR: Duration = Duration::from_secs(3600);
 

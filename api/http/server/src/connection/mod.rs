@@ -7,4 +7,3 @@ pub(crate) mod forwarded;
 pub(crate) mod readiness_probers;
 pub(crate) mod scheme;
 pub(crate) mod stream;
-pub(crate) mod write_timeout;

@@ -7,6 +7,7 @@ use std::{collections::HashMap, net::IpAddr, time::Duration};
 
 use heliograph_cache::TableMetrics;
 use parking_lot::Mutex;
+use smart_default::SmartDefault;
 use tokio::{
     sync::Notify,
     time::{Instant, sleep, timeout_at},
@@ -45,17 +46,12 @@ impl ProbeHistory {
 
 /// Tracks the proxies and other callers that probe `/readyz`: when each one last probed, at what
 /// interval, and whether it saw the node as ready.
+#[derive(SmartDefault)]
 pub(crate) struct ReadinessProbers {
     probers: Mutex<HashMap<ProberId, ProbeHistory>>,
     probed: Notify,
+    #[default(TableMetrics::new("readiness_probers", MAX_PROBERS))]
     metrics: TableMetrics,
-}
-
-impl Default for ReadinessProbers {
-    fn default() -> Self {
-        let metrics = TableMetrics::new("readiness_probers", MAX_PROBERS);
-        Self { probers: Mutex::default(), probed: Notify::new(), metrics }
-    }
 }
 
 impl ReadinessProbers {

@@ -167,9 +167,9 @@ async fn around(State(policy): State<Arc<Policy>>, request: Request, next: Next)
             headers.insert(header::STRICT_TRANSPORT_SECURITY, HSTS);
         }
     }
-    let status = response.status().as_u16();
+    let status = response.status();
     if let Some(audit_guard) = &mut audit_guard {
-        audit_guard.event.status = Some(status);
+        audit_guard.event.status = Some(status.as_u16());
     }
     let name = resource.map_or("none", |resource| resource.name);
     names::record_request(name, status, start.elapsed().as_secs_f64());

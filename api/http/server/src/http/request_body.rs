@@ -12,7 +12,7 @@ use http_body_util::BodyExt as _;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::{
-    Problem, Throttle, TrafficDirection, codes, connection::write_timeout::is_memory_exhausted,
+    Problem, Throttle, TrafficDirection, codes, connection::activity::is_memory_exhausted,
     http::client::ClientContext,
 };
 

@@ -26,10 +26,15 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, task::AtomicWaker};
+use metrics::counter;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::{ClientAddr, limits::connections::AddressGroup, metrics};
+use crate::{
+    ClientAddr,
+    limits::connections::AddressGroup,
+    metrics::{CLIENT_MEMORY, MEMORY_EVICTIONS, MEMORY_REJECTIONS},
+};
 
 /// Memory reservations are rounded down to a multiple of this size before they are counted. Most
 /// requests and frames are smaller, so they never update the shared usage counter. Ignoring such
@@ -79,7 +84,7 @@ impl MemoryPool {
 
     fn subtract(&self, bytes: usize) {
         self.used.fetch_sub(bytes, Relaxed);
-        metrics::record_memory_released(bytes);
+        CLIENT_MEMORY.decrement(bytes as f64);
     }
 }
 
@@ -185,7 +190,7 @@ impl Holder {
         pool.subtract(self.bytes);
         is_evicted.store(true, Relaxed);
         task.wake();
-        metrics::record_memory_eviction();
+        counter!(MEMORY_EVICTIONS).increment(1);
     }
 }
 
@@ -329,7 +334,7 @@ impl MemoryBudget {
             return Err(MemoryExhausted);
         }
         pool.used.fetch_add(bytes, Relaxed);
-        metrics::record_memory_reserved(bytes);
+        CLIENT_MEMORY.increment(bytes as f64);
         Ok(())
     }
 
@@ -368,7 +373,7 @@ impl MemoryReservation {
         let (before, after) = (tracked_bytes(self.bytes), tracked_bytes(bytes));
         if after > before {
             let acquired = self.budget.acquire(before, after - before);
-            acquired.inspect_err(|_| metrics::record_memory_rejection())?;
+            acquired.inspect_err(|_| counter!(MEMORY_REJECTIONS).increment(1))?;
         } else if after < before {
             self.budget.release(before - after);
         }

@@ -13,6 +13,7 @@ use futures_util::FutureExt as _;
 use heliograph_platform::limit_unacknowledged_data;
 use metrics::counter;
 use parking_lot::RwLock;
+use smart_default::SmartDefault;
 use socket2::{SockRef, Socket, TcpKeepalive};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -76,7 +77,7 @@ pub(crate) struct AcceptLoop {
     /// Shared state for the connections that exceed the listener's connection limit. The HTTP
     /// handler in this state serves health probes and returns 503 for all other requests.
     pub(crate) overflow_shared: Arc<Shared>,
-    pub(crate) tls: Option<Arc<RwLock<TlsAcceptor>>>,
+    pub(crate) tls: Option<RwLock<TlsAcceptor>>,
     /// Networks that may connect without TLS. If `None`, TLS is required whenever it is configured.
     pub(crate) plaintext_networks: Option<Vec<Subnet>>,
     pub(crate) proxy_headers: HeaderReader,
@@ -164,7 +165,7 @@ impl AcceptLoop {
         counter!(CONNECTIONS_REJECTED).increment(1);
         // The connection limit is reached. If this listener serves HTTP, keep the connection open
         // briefly to send an error response. Otherwise, close the connection immediately.
-        if self.overflow_shared.handler.is_some() {
+        if self.overflow_shared.handler.is_http() {
             let permit = match overflow_permit {
                 Some(permit) => permit,
                 None => overflow.acquire().await,
@@ -191,7 +192,7 @@ impl AcceptLoop {
         // A load balancer would take the node out of service if the handshakes of its health checks
         // had to wait behind a reconnect storm. Its other requests are charged to their clients.
         let is_prober =
-            tls.is_some() && shared.handler.is_some() && shared.drain.probers.is_known(address);
+            tls.is_some() && shared.handler.is_http() && shared.drain.probers.is_known(address);
         let class = if is_prober { Class::Operator } else { shared.state.cpu_class() };
         let client = shared.state.cpu_client(address);
         let tls = TlsPolicy { acceptor: tls, allow_plaintext };
@@ -217,7 +218,9 @@ impl AcceptLoop {
 
 /// Limits the number of connections above the listener's connection limit. Such connections stay
 /// open only briefly, to receive an error or a health probe result.
+#[derive(SmartDefault)]
 struct OverflowPool {
+    #[default(Arc::new(Semaphore::new(MAX_OVERFLOW_CONNECTIONS)))]
     permits: Arc<Semaphore>,
     /// When notified, closes the oldest of the connections that exceed the listener's connection
     /// limit.
@@ -225,16 +228,6 @@ struct OverflowPool {
     /// Lets one task at a time wait for a permit. `Notify` stores only one signal, so the signals of
     /// concurrent tasks could be lost.
     turn: Mutex<()>,
-}
-
-impl Default for OverflowPool {
-    fn default() -> Self {
-        Self {
-            permits: Arc::new(Semaphore::new(MAX_OVERFLOW_CONNECTIONS)),
-            evict_oldest: Notify::new(),
-            turn: Mutex::new(()),
-        }
-    }
 }
 
 impl OverflowPool {
@@ -285,7 +278,7 @@ impl TlsPolicy {
         if self.allow_plaintext && !is_tls {
             return Ok(Stream::Left(tcp.into()));
         }
-        if !is_tls && shared.handler.is_some() {
+        if !is_tls && shared.handler.is_http() {
             Box::pin(timeout(OVERFLOW_TIMEOUT, explain_tls(tcp))).await??;
             return Err(io::Error::other("the client does not use TLS"));
         }
@@ -323,25 +316,13 @@ async fn handshake_and_serve(
     memory: ConnectionMemory,
     shared: Arc<Shared>,
 ) -> Option<Stage> {
-    let stream = handshake(tcp, tls, &shared).await?;
-    let alpn = match &stream {
-        Stream::Right(tls) => tls.get_ref().1.alpn_protocol().map(<[u8]>::to_vec),
-        Stream::Left(_) => None,
-    };
-    if alpn.as_deref() == Some(ALPN_ACME_TLS) {
-        return None;
-    }
-    Some(serve(stream, alpn.as_deref(), peer, memory, shared))
-}
-
-async fn handshake(tcp: TcpStream, tls: TlsPolicy, shared: &Shared) -> Option<Stream> {
-    match tls.accept(tcp, shared).await {
-        Ok(stream) => Some(stream),
-        Err(error) => {
-            counter!(TLS_FAILURES).increment(1);
-            tracing::debug!(%error, "TLS handshake failed");
-            None
-        }
+    let stream = tls.accept(tcp, &shared).await.inspect_err(|error| {
+        counter!(TLS_FAILURES).increment(1);
+        tracing::debug!(%error, "TLS handshake failed");
+    });
+    match stream.ok()? {
+        Stream::Right(tls) if tls.get_ref().1.alpn_protocol() == Some(ALPN_ACME_TLS) => None,
+        stream => Some(serve(stream, peer, memory, shared)),
     }
 }
 

@@ -3,9 +3,7 @@
 use rustls::{
     DigitallySignedStruct, DistinguishedName, Error, SignatureScheme,
     client::danger::HandshakeSignatureValid,
-    crypto::{
-        CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature,
-    },
+    crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature},
     server::danger::{ClientCertVerified, ClientCertVerifier},
 };
 use rustls_pki_types::{CertificateDer, UnixTime};
@@ -13,13 +11,7 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 /// Accepts clients without a certificate, and any certificate whose private key the client holds.
 /// The frontend decides what each key may do.
 #[derive(Debug)]
-pub(crate) struct AnyClientCertVerifier(WebPkiSupportedAlgorithms);
-
-impl AnyClientCertVerifier {
-    pub(crate) fn new(provider: &CryptoProvider) -> Self {
-        Self(provider.signature_verification_algorithms)
-    }
-}
+pub(crate) struct AnyClientCertVerifier(pub(crate) WebPkiSupportedAlgorithms);
 
 impl ClientCertVerifier for AnyClientCertVerifier {
     fn client_auth_mandatory(&self) -> bool {

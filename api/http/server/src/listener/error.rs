@@ -19,12 +19,6 @@ pub enum ServerStartError {
     /// The TLS certificate or key cannot be loaded.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// A QUIC protocol is enabled, but the client port has no TLS.
-    #[error(
-        "the protocol `{0}` runs only over QUIC, which requires a TLS certificate on the client \
-         port"
-    )]
-    QuicWithoutTls(&'static str),
     /// The admin port is enabled without authentication.
     #[error("the admin port has no authentication guard; a frontend must register one")]
     MissingAdminGuard,

@@ -5,7 +5,7 @@ mod client_cert;
 pub(crate) mod error;
 pub(crate) mod proxy_protocol;
 pub(crate) mod quic;
-mod serve;
+pub(crate) mod serve;
 mod stage;
 pub(crate) mod tcp;
 pub(crate) mod tls;

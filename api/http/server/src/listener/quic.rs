@@ -1,4 +1,4 @@
-//! The QUIC listener for clients, which selects a handler by ALPN protocol.
+//! The QUIC listener for the clients of one frontend's protocol.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -31,7 +31,7 @@ use crate::{
 
 /// A handler that serves a QUIC connection until it closes.
 pub(crate) type QuicHandler =
-    Arc<dyn Fn(QuicConnection, ConnectionContext) -> BoxFuture<'static, ()> + Send + Sync>;
+    Box<dyn Fn(QuicConnection, ConnectionContext) -> BoxFuture<'static, ()> + Send + Sync>;
 
 /// Size of each of the two QUIC flow control windows (send and receive) of a connection. Frontends
 /// cannot measure how much of this memory is in use, so each connection reserves both windows in
@@ -55,84 +55,64 @@ impl QuicConnection {
         Some(Box::new(tokio::io::join(BudgetedRecv::from(recv), send)))
     }
 
-    /// Opens a bidirectional stream, waiting if the client's stream limit is reached. Returns
-    /// `None` if the connection is closed.
-    pub async fn open_bi(&self) -> Option<Box<dyn Io>> {
-        let (send, recv) = self.0.open_bi().await.ok()?;
-        Some(Box::new(tokio::io::join(BudgetedRecv::from(recv), send)))
-    }
-
     /// Closes the connection with an application error code and reason.
     pub fn close(&self, code: u32, reason: &str) {
         self.0.close(VarInt::from_u32(code), reason.as_bytes());
     }
 }
 
-/// A QUIC listener for client connections.
-pub(crate) struct QuicListener {
-    endpoint: Endpoint,
-    protocols: Vec<&'static str>,
-    connections: TaskTracker,
-    shutdown: CancellationToken,
-    kill: CancellationToken,
-    drain_timeout: Duration,
+/// The description of a QUIC listener.
+pub(crate) struct QuicListenerSpec {
+    /// The ALPN name of the protocol.
+    pub(crate) protocol: &'static str,
+    pub(crate) address: SocketAddr,
+    pub(crate) security: Security,
+    pub(crate) serve: QuicHandler,
 }
 
-/// The limits, protocol handlers and shutdown signals that all connections of a QUIC listener
-/// share.
-struct Shared {
+/// A running QUIC listener, which its connections share.
+pub(crate) struct QuicListener {
+    spec: QuicListenerSpec,
+    endpoint: Endpoint,
     state: Arc<ListenerState>,
-    handlers: Vec<(&'static str, QuicHandler)>,
     drain: Arc<DrainController>,
+    connections: TaskTracker,
     kill: CancellationToken,
 }
 
 impl QuicListener {
     /// Binds the listener and accepts connections until the server shuts down.
     pub(crate) fn bind(
-        address: SocketAddr,
-        security: &Security,
+        spec: QuicListenerSpec,
         state: &Arc<ListenerState>,
-        handlers: Vec<(&'static str, QuicHandler)>,
         drain: &Arc<DrainController>,
-    ) -> Result<Self, ServerStartError> {
-        let protocols: Vec<&'static str> = handlers.iter().map(|(name, _)| *name).collect();
-        let config = config(security, &protocols)?;
-        let endpoint = bind_endpoint(config, address)
+    ) -> Result<Arc<Self>, ServerStartError> {
+        let QuicListenerSpec { protocol, address, .. } = spec;
+        let endpoint = bind_endpoint(config(&spec)?, address)
             .map_err(|source| ServerStartError::Listen { address, source })?;
-        let (connections, shutdown) = (TaskTracker::new(), drain.shutdown());
-        let kill = CancellationToken::new();
-        let shared = Shared {
-            state: Arc::clone(state),
-            handlers,
-            drain: Arc::clone(drain),
-            kill: kill.clone(),
-        };
-        let listener = accept_loop(endpoint.clone(), Arc::new(shared), connections.clone());
-        let cert_ready = security.cert_ready();
-        let accept = connections.track_future(async move {
-            cert_ready.cancelled().await;
-            listener.await;
-        });
-        drain.tasks.spawn_permanent("quic-accept", accept);
-        let drain_timeout = state.limits.drain_timeout;
-        Ok(Self { endpoint, protocols, connections, shutdown, kill, drain_timeout })
+        let (state, drain) = (Arc::clone(state), Arc::clone(drain));
+        let (connections, kill) = (TaskTracker::new(), CancellationToken::new());
+        let this = Arc::new(Self { spec, endpoint, state, drain, connections, kill });
+        let accept = this.spec.security.after_cert_ready(accept_loop(Arc::clone(&this)));
+        this.drain.tasks.spawn_permanent("quic-accept", this.connections.track_future(accept));
+        tracing::info!(local_addr = %address, "{protocol} port open");
+        Ok(this)
     }
 
-    /// Replaces the TLS certificate for new connections.
-    pub(crate) fn reload_tls(&self, security: &Security) -> Result<(), TlsError> {
-        self.endpoint.set_server_config(Some(config(security, &self.protocols)?));
+    /// Reloads the TLS certificate for new connections.
+    pub(crate) fn reload_tls(&self) -> Result<(), TlsError> {
+        self.endpoint.set_server_config(Some(config(&self.spec)?));
         Ok(())
     }
 
     /// Waits for shutdown, then for the frontends to close their connections gracefully.
     /// Connections that remain after the drain timeout are aborted.
-    pub(crate) async fn stopped(self) {
-        self.shutdown.cancelled().await;
+    pub(crate) async fn stopped(self: Arc<Self>) {
+        self.drain.shutdown().cancelled().await;
         // Removing the server configuration makes the endpoint refuse new QUIC connections
         // immediately.
         self.endpoint.set_server_config(None);
-        wait_for_connections(&self.connections, &self.kill, self.drain_timeout).await;
+        wait_for_connections(&self.connections, &self.kill, self.state.limits.drain_timeout).await;
         self.endpoint.close(VarInt::from_u32(0), b"node is shutting down");
         self.endpoint.wait_idle().await;
     }
@@ -145,8 +125,9 @@ fn bind_endpoint(config: quinn::ServerConfig, address: SocketAddr) -> std::io::R
     Endpoint::new(quinn::EndpointConfig::default(), Some(config), socket.into(), runtime)
 }
 
-fn config(security: &Security, protocols: &[&str]) -> Result<quinn::ServerConfig, TlsError> {
-    let tls = tls::server_config(security, protocols)?.ok_or(TlsError::QuicUnsupported)?;
+fn config(spec: &QuicListenerSpec) -> Result<quinn::ServerConfig, TlsError> {
+    let tls =
+        tls::server_config(&spec.security, spec.protocol)?.ok_or(TlsError::QuicUnsupported)?;
     let tls = QuicServerConfig::try_from(tls).map_err(|_| TlsError::QuicUnsupported)?;
     let mut transport = TransportConfig::default();
     transport
@@ -163,8 +144,8 @@ fn config(security: &Security, protocols: &[&str]) -> Result<quinn::ServerConfig
     Ok(server_config)
 }
 
-async fn accept_loop(endpoint: Endpoint, shared: Arc<Shared>, connections: TaskTracker) {
-    while let Some(incoming) = endpoint.accept().await {
+async fn accept_loop(listener: Arc<QuicListener>) {
+    while let Some(incoming) = listener.endpoint.accept().await {
         // Validate the client's IP address before counting the connection toward that address's
         // limit, because UDP source addresses can be spoofed.
         if !incoming.remote_address_validated() {
@@ -174,13 +155,13 @@ async fn accept_loop(endpoint: Endpoint, shared: Arc<Shared>, connections: TaskT
             continue;
         }
         let address = incoming.remote_address().ip().to_canonical();
-        let Some((admission, window_memory)) = admit(&shared.state, address) else {
+        let Some((admission, window_memory)) = admit(&listener.state, address) else {
             counter!(CONNECTIONS_REJECTED).increment(1);
             incoming.refuse();
             continue;
         };
-        let shared = Arc::clone(&shared);
-        connections.spawn(shared.kill.clone().run_until_cancelled_owned(async move {
+        let shared = Arc::clone(&listener);
+        listener.connections.spawn(shared.kill.clone().run_until_cancelled_owned(async move {
             let _admission = admission;
             let budget = window_memory.budget().clone();
             let (client_addr, round) =
@@ -217,25 +198,18 @@ async fn connect(incoming: quinn::Incoming, time_limit: Duration) -> Option<quin
     timeout(time_limit, incoming).await.ok()?.ok()
 }
 
-async fn serve(incoming: quinn::Incoming, mut conn: ConnectionContext, shared: &Shared) {
+async fn serve(incoming: quinn::Incoming, mut conn: ConnectionContext, shared: &QuicListener) {
     let _gauge = GaugeGuard::new(CONNECTIONS);
     let memory = conn.budget.connection().clone();
     let connecting = Box::pin(connect(incoming, shared.state.limits.tls_timeout));
     let Some(Some(connection)) = memory.clone().run_until_evicted(connecting).await else { return };
-    let handshake = connection.handshake_data();
-    let handshake =
-        handshake.and_then(|data| data.downcast::<quinn::crypto::rustls::HandshakeData>().ok());
-    let alpn = handshake.and_then(|data| data.protocol);
-    let handler = shared.handlers.iter().find(|(name, _)| Some(name.as_bytes()) == alpn.as_deref());
-    // A handler should always be found, because rustls has already rejected clients that offer no
-    // supported ALPN protocol.
-    let Some((_, serve)) = handler else { return };
     let peer_certs = connection.peer_identity();
     let peer_certs = peer_certs
         .and_then(|peer_certs| peer_certs.downcast::<Vec<CertificateDer<'static>>>().ok());
     conn.certificate = peer_certs.and_then(|peer_certs| peer_certs.into_iter().next());
     let _drain_token = shared.drain.track_connection();
-    let task = serve(QuicConnection(connection.clone()), conn);
+    // The handshake has already rejected clients that do not offer the protocol through ALPN.
+    let task = (shared.spec.serve)(QuicConnection(connection.clone()), conn);
     if memory.run_until_evicted(task).await.is_none() {
         // Streams in the frontend's other tasks would keep the connection open.
         connection.close(VarInt::from_u32(0), b"client memory budget exhausted");

@@ -2,7 +2,7 @@
 
 use std::{
     convert::Infallible,
-    future::{Future, poll_fn},
+    future::poll_fn,
     io,
     net::IpAddr,
     panic::AssertUnwindSafe,
@@ -18,7 +18,7 @@ use std::{
 use axum::body::Body;
 use bytes::Bytes;
 use futures_util::{FutureExt as _, StreamExt as _, future::BoxFuture};
-use http::{HeaderValue, Request, StatusCode, header};
+use http::{HeaderValue, Request, header};
 use http_body_util::BodyExt as _;
 use hyper::{
     body::{Body as _, Incoming},
@@ -38,11 +38,10 @@ use crate::{
     ConnectionContext, HttpResponse, ListenerLimits, MemoryBudget, MemoryReservation, Problem,
     codes,
     connection::{
-        activity::{Activity, ActivityStream, Phase, RequestGuard},
+        activity::{Activity, ActivityStream, Phase, RequestGuard, is_memory_exhausted},
         admission::ListenerState,
         drain::DrainController,
         stream::{Stream, StreamHandler},
-        write_timeout::{WriteTimeoutStream, is_memory_exhausted},
     },
     http::{
         client::ClientContext,
@@ -71,15 +70,27 @@ const HYPER_MAX_HEADERS: usize = 128;
 /// Timeout for writing an error response after hyper has given up on a connection.
 const RAW_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The protocol that a TCP listener serves.
+#[derive(Clone)]
+pub(crate) enum Handler {
+    Http(Arc<Dispatcher>),
+    /// A frontend serves each connection itself.
+    Stream(StreamHandler),
+}
+
+impl Handler {
+    pub(crate) fn is_http(&self) -> bool {
+        matches!(self, Self::Http(_))
+    }
+}
+
 /// State shared by all connections of a TCP listener.
+#[derive(Clone)]
 pub(crate) struct Shared {
     pub(crate) state: Arc<ListenerState>,
-    /// The HTTP handler, if the listener serves HTTP.
-    pub(crate) handler: Option<Arc<Dispatcher>>,
+    pub(crate) handler: Handler,
     /// Whether the connections exceed the connection limit. They may only make health probes.
     pub(crate) is_overflow: bool,
-    /// Handlers for other protocols, keyed by ALPN name.
-    pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
     /// Canceled at shutdown. Connections finish their current request and close.
     pub(crate) shutdown: CancellationToken,
     /// Signals connections to close while the node drains.
@@ -251,18 +262,15 @@ enum NextStage {
     Linger(Stream),
 }
 
-/// Serves a connection until it closes. `alpn` is the protocol negotiated in the TLS handshake.
+/// Serves a connection until it closes.
 pub(crate) fn serve(
     stream: Stream,
-    alpn: Option<&[u8]>,
     peer: IpAddr,
     memory: ConnectionMemory,
     shared: Arc<Shared>,
 ) -> Stage {
-    let alpn_handler =
-        shared.stream_handlers.iter().find(|(name, _)| Some(name.as_bytes()) == alpn);
-    match (alpn_handler, shared.handler.clone()) {
-        (None, Some(handler)) => Stage::new(async move {
+    match shared.handler.clone() {
+        Handler::Http(handler) => Stage::new(async move {
             match serve_http(stream, handler, peer, &memory, &shared).await {
                 NextStage::Close => None,
                 NextStage::Linger(stream) => Some(Stage::last(async move {
@@ -276,9 +284,8 @@ pub(crate) fn serve(
                 }
             }
         }),
-        _ if shared.state.is_banned(peer) => Stage::last(std::future::ready(())),
-        (alpn_handler, _) => {
-            let (_, serve) = alpn_handler.unwrap_or_else(|| &shared.stream_handlers[0]);
+        Handler::Stream(_) if shared.state.is_banned(peer) => Stage::last(std::future::ready(())),
+        Handler::Stream(serve) => {
             let conn = shared.connection_context(peer, &stream, &memory);
             frontend_stage(serve(Box::new(stream), conn), &shared)
         }
@@ -316,9 +323,10 @@ async fn serve_http(
 ) -> NextStage {
     let limits = &shared.state.limits;
     let http = HttpConnection::new(shared, &handler, peer, memory);
-    let request_memory = Arc::clone(&http.request_memory);
     let io = TokioIo::new(ActivityStream {
-        stream: WriteTimeoutStream::new(stream, limits.write_timeout, request_memory),
+        stream,
+        request_memory: Arc::clone(&http.request_memory),
+        stall_timer: None,
         activity: Arc::clone(&http.activity),
         listener: Arc::clone(&shared.state),
         client_addr: shared.state.client_addr_for_ip(peer),
@@ -354,7 +362,7 @@ async fn serve_http(
         .await
     };
     let parts = connection.into_parts();
-    let stream = parts.io.into_inner().stream.into_inner();
+    let stream = parts.io.into_inner().stream;
     let on_upgrade = http.on_upgrade.lock().take();
     match (result, on_upgrade) {
         (Some(Ok(())), Some(on_upgrade)) => NextStage::Upgrade(stream, parts.read_buf, on_upgrade),
@@ -396,19 +404,12 @@ async fn write_raw_response(
 ) -> io::Result<()> {
     let (head, body) = response.into_parts();
     let body = body.collect().await.map_err(io::Error::other)?.to_bytes();
-    let mut text = format!("HTTP/1.1 {}\r\n", status_line(head.status)).into_bytes();
+    let mut text = format!("HTTP/1.1 {}\r\n", head.status).into_bytes();
     for (name, value) in &head.headers {
-        text.extend_from_slice(name.as_str().as_bytes());
-        text.extend_from_slice(b": ");
-        text.extend_from_slice(value.as_bytes());
-        text.extend_from_slice(b"\r\n");
+        text.extend([name.as_ref(), &b": "[..], value.as_bytes(), b"\r\n"].concat());
     }
     text.extend_from_slice(format!("content-length: {}\r\n\r\n", body.len()).as_bytes());
     text.extend_from_slice(&body);
     stream.write_all(&text).await?;
     stream.shutdown().await
-}
-
-fn status_line(status: StatusCode) -> String {
-    format!("{} {}", status.as_u16(), status.canonical_reason().unwrap_or(""))
 }

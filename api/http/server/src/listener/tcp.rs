@@ -12,110 +12,80 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     Security, ServerStartError, Subnet, TlsError,
-    connection::{admission::ListenerState, drain::DrainController, stream::StreamHandler},
-    http::dispatcher::Dispatcher,
+    connection::{admission::ListenerState, drain::DrainController},
     listener::{
         accept::{self, AcceptLoop},
         proxy_protocol::HeaderReader,
-        serve::Shared,
+        serve::{Handler, Shared},
         tls,
     },
 };
 
-/// The protocols that a TCP listener serves.
-pub(crate) struct ListenerProtocols {
-    /// The HTTP handler, used unless ALPN selects another protocol.
-    pub(crate) http: Option<Arc<Dispatcher>>,
-    /// Stream handlers keyed by ALPN name. Without an HTTP handler, the first is the default.
-    pub(crate) stream_handlers: Vec<(&'static str, StreamHandler)>,
-    /// Networks that may connect without TLS. If `None`, the listener's security setting applies to
-    /// all clients.
+/// The description of a TCP listener.
+pub(crate) struct TcpListenerSpec {
+    /// The name in logs. It is also the ALPN name of a protocol other than HTTP.
+    pub(crate) name: &'static str,
+    pub(crate) address: SocketAddr,
+    pub(crate) security: Security,
+    /// Networks that may connect without TLS. If `None`, `security` applies to all clients.
     pub(crate) plaintext_networks: Option<Vec<Subnet>>,
-}
-
-impl ListenerProtocols {
-    fn alpn_names(&self) -> Vec<&'static str> {
-        let http = self.http.as_ref().map(|_| tls::ALPN_HTTP1);
-        http.into_iter().chain(self.stream_handlers.iter().map(|(name, _)| *name)).collect()
-    }
+    pub(crate) handler: Handler,
 }
 
 /// Handle to a running TCP listener.
 pub(crate) struct ListenerHandle {
     pub(crate) local_addr: SocketAddr,
-    connections: TaskTracker,
-    kill: CancellationToken,
-    shutdown: CancellationToken,
-    tls: Option<Arc<RwLock<TlsAcceptor>>>,
-    protocols: Vec<&'static str>,
-    drain_timeout: Duration,
+    /// The TLS settings with which the listener was opened.
+    pub(crate) security: Security,
+    alpn_name: &'static str,
+    listener: Arc<AcceptLoop>,
 }
 
 impl ListenerHandle {
-    /// Binds a listener and accepts connections until the server shuts down. `name` appears in
-    /// logs.
+    /// Binds a listener and accepts connections until the server shuts down.
     pub(crate) fn bind(
-        name: &str,
+        spec: TcpListenerSpec,
         state: &Arc<ListenerState>,
-        address: SocketAddr,
-        security: &Security,
-        handlers: ListenerProtocols,
         drain: &Arc<DrainController>,
     ) -> Result<Self, ServerStartError> {
-        let (shutdown, kill) = (drain.shutdown(), CancellationToken::new());
-        let protocols = handlers.alpn_names();
-        let tls = tls::server_config(security, &protocols)?;
-        let tls = tls.map(|tls| Arc::new(RwLock::new(TlsAcceptor::from(tls))));
+        let TcpListenerSpec { name, address, security, plaintext_networks, handler } = spec;
+        let alpn_name = if handler.is_http() { tls::ALPN_HTTP1 } else { name };
+        let tls = tls::server_config(&security, alpn_name)?;
         let listen_error = |source| ServerStartError::Listen { address, source };
         let socket = accept::bind(address).map_err(listen_error)?;
         let local_addr = socket.local_addr().map_err(listen_error)?;
-        // When the connection limit is reached, HTTP clients get an error response. Connections for
-        // all other protocols get this handler, which just closes them.
-        let close: StreamHandler = Arc::new(|_, _| Box::pin(async {}));
-        let closing_handlers =
-            handlers.stream_handlers.iter().map(|(name, _)| (*name, Arc::clone(&close))).collect();
-        let shared = |stream_handlers, is_overflow| {
-            Arc::new(Shared {
-                state: Arc::clone(state),
-                handler: handlers.http.clone(),
-                is_overflow,
-                stream_handlers,
-                shutdown: shutdown.clone(),
-                drain: Arc::clone(drain),
-                kill: kill.clone(),
-            })
-        };
-        let connections = TaskTracker::new();
-        let listener = AcceptLoop {
-            shared: shared(handlers.stream_handlers, false),
-            overflow_shared: shared(closing_handlers, true),
-            tls: tls.clone(),
-            plaintext_networks: handlers.plaintext_networks,
-            proxy_headers: HeaderReader::new(&state.proxy_protocol, address),
-            connections: connections.clone(),
-        };
-        let cert_ready = security.cert_ready();
-        let accept = connections.track_future(async move {
-            cert_ready.cancelled().await;
-            Arc::new(listener).run(socket).await;
-        });
-        drain.tasks.spawn_permanent("tcp-accept", accept);
         tracing::info!(%local_addr, tls = tls.is_some(), "{name} open");
-        let drain_timeout = state.limits.drain_timeout;
-        Ok(Self { local_addr, connections, kill, shutdown, tls, protocols, drain_timeout })
+        let shared = Shared {
+            state: Arc::clone(state),
+            handler,
+            is_overflow: false,
+            shutdown: drain.shutdown(),
+            drain: Arc::clone(drain),
+            kill: CancellationToken::new(),
+        };
+        let listener = Arc::new(AcceptLoop {
+            overflow_shared: Arc::new(Shared { is_overflow: true, ..shared.clone() }),
+            shared: Arc::new(shared),
+            tls: tls.map(|tls| RwLock::new(TlsAcceptor::from(tls))),
+            plaintext_networks,
+            proxy_headers: HeaderReader::new(&state.proxy_protocol, address),
+            connections: TaskTracker::new(),
+        });
+        let accept = security.after_cert_ready(Arc::clone(&listener).run(socket));
+        drain.tasks.spawn_permanent("tcp-accept", listener.connections.track_future(accept));
+        Ok(Self { local_addr, security, alpn_name, listener })
     }
 
     /// Returns the number of running tasks of this listener: one per connection, plus one while the
     /// listener accepts connections.
     pub(crate) fn task_count(&self) -> usize {
-        self.connections.len()
+        self.listener.connections.len()
     }
 
     /// Replaces the TLS certificate for new connections. Does nothing on a plaintext listener.
     pub(crate) fn reload_tls(&self, security: &Security) -> Result<(), TlsError> {
-        if let (Some(tls), Some(renewed)) =
-            (&self.tls, tls::server_config(security, &self.protocols)?)
-        {
+        let renewed = tls::server_config(security, self.alpn_name)?;
+        if let Some((tls, renewed)) = self.listener.tls.as_ref().zip(renewed) {
             *tls.write() = TlsAcceptor::from(renewed);
         }
         Ok(())
@@ -124,8 +94,9 @@ impl ListenerHandle {
     /// Waits for shutdown, then for all connections to close. Connections that remain after the
     /// drain timeout are aborted.
     pub(crate) async fn stopped(self) {
-        self.shutdown.cancelled().await;
-        wait_for_connections(&self.connections, &self.kill, self.drain_timeout).await;
+        let AcceptLoop { shared, connections, .. } = &*self.listener;
+        shared.shutdown.cancelled().await;
+        wait_for_connections(connections, &shared.kill, shared.state.limits.drain_timeout).await;
     }
 }
 

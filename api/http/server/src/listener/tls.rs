@@ -56,14 +56,14 @@ fn read_pem(pem: &PemSource) -> Result<Vec<u8>, TlsError> {
     }
 }
 
-/// Builds the TLS configuration for the given ALPN protocols, or returns `None` for plaintext.
+/// Builds the TLS configuration for the given ALPN protocol, or returns `None` for plaintext.
 /// Reads the small certificate and key files with blocking I/O.
 pub(crate) fn server_config(
     security: &Security,
-    protocols: &[&str],
+    protocol: &str,
 ) -> Result<Option<Arc<rustls::ServerConfig>>, TlsError> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let mut protocols: Vec<_> = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
+    let mut protocols = vec![protocol.as_bytes().to_vec()];
     let resolver: Arc<dyn ResolvesServerCert> = match security {
         Security::Plaintext => return Ok(None),
         Security::Acme(resolver) => {
@@ -73,13 +73,12 @@ pub(crate) fn server_config(
         Security::SelfSigned(resolver, _) => Arc::clone(resolver),
         Security::Tls(tls) => Arc::new(SingleCertAndKey::from(load_certified_key(tls, &provider)?)),
     };
-    let verifier =
-        matches!(security, Security::SelfSigned(..)).then(|| AnyClientCertVerifier::new(&provider));
+    let verifier = AnyClientCertVerifier(provider.signature_verification_algorithms);
     let tls = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?;
-    let tls = match verifier {
-        Some(verifier) => tls.with_client_cert_verifier(Arc::new(verifier)),
-        None => tls.with_no_client_auth(),
+    let tls = match security {
+        Security::SelfSigned(..) => tls.with_client_cert_verifier(Arc::new(verifier)),
+        _ => tls.with_no_client_auth(),
     };
     let mut tls = tls.with_cert_resolver(resolver);
     tls.alpn_protocols = protocols;
@@ -90,13 +89,10 @@ fn load_certified_key(
     config: &TlsConfig,
     provider: &CryptoProvider,
 ) -> Result<CertifiedKey, TlsError> {
-    let certificates = CertificateDer::pem_slice_iter(&read_pem(&config.certificate)?)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|_| TlsError::InvalidCertificate)?;
-    if certificates.is_empty() {
-        return Err(TlsError::InvalidCertificate);
-    }
+    let pem = read_pem(&config.certificate)?;
+    let chain = CertificateDer::pem_slice_iter(&pem).collect::<Result<Vec<_>, _>>().ok();
+    let chain = chain.filter(|chain| !chain.is_empty()).ok_or(TlsError::InvalidCertificate)?;
     let key =
         PrivateKeyDer::from_pem_slice(&read_pem(&config.key)?).map_err(|_| TlsError::InvalidKey)?;
-    Ok(CertifiedKey::from_der(certificates, key, provider)?)
+    Ok(CertifiedKey::from_der(chain, key, provider)?)
 }

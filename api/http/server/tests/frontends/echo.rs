@@ -56,15 +56,10 @@ impl Frontend for EchoFrontend {
                 }
             }
         };
-        builder.serve_tls_protocol("echo", serve.clone());
         let plaintext_networks = vec!["127.0.0.1".parse().unwrap()];
-        builder.listen("echo port", self.0, self.1, Some(plaintext_networks), serve.clone());
-        builder.serve_quic_protocol("patient", |connection, _| async move {
-            let mut stream = connection.open_bi().await.unwrap();
-            stream.write_all(b"here").await.unwrap();
-            std::future::pending().await
-        });
-        builder.serve_quic_protocol("echo", move |connection, conn| {
+        let Self(address, security) = *self;
+        builder.listen("echo", address, security.clone(), Some(plaintext_networks), serve.clone());
+        builder.listen_quic("echo", address, security, move |connection, conn| {
             let serve = serve.clone();
             async move {
                 if let Some(stream) = connection.accept_bi().await {

@@ -15,8 +15,7 @@ use heliograph_http_testkit::{Request, with_timeout};
 use heliograph_server::ListenerLimits;
 use heliograph_testkit::{eventually, secs};
 use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::UdpSocket,
+    net::{TcpStream, UdpSocket},
     sync::oneshot,
 };
 
@@ -36,10 +35,9 @@ async fn connection_over_limit_is_not_served() {
     let node = start_single_connection_node();
     let mut first = node.connect("echo").await;
     assert_echoes(&mut first).await;
-    let mut excess = node.connect("echo").await;
-    excess.write_all(b"hello").await.unwrap();
+    let excess = TcpStream::connect(node.dedicated_addr).await.unwrap();
     assert!(
-        with_timeout(excess.read_exact(&mut [0; 5])).await.is_err(),
+        with_timeout(node.tls_handshake("echo", excess)).await.is_err(),
         "a connection over the limit should be closed"
     );
     assert_echoes(first).await;
@@ -51,7 +49,7 @@ const BURST: usize = 200;
 /// Opens [`BURST`] connections from 127.0.0.2, and then sends a `ClientHello` on each. The server
 /// shares this thread, so it receives them all at once.
 async fn send_client_hellos(node: &TestNode) -> Vec<std::net::TcpStream> {
-    let config = Arc::new(node.client_tls_config("echo"));
+    let config = Arc::new(node.client_tls_config("http/1.1"));
     let mut client =
         rustls::ClientConnection::new(config, SERVER_NAME.try_into().unwrap()).unwrap();
     let (mut hello, mut sockets) = (Vec::new(), Vec::new());
@@ -133,7 +131,7 @@ async fn incomplete_quic_handshake_releases_connection_slot() {
     let proxy = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = proxy.local_addr().unwrap();
     let (sender, forwarded) = oneshot::channel();
-    let proxy_task = tokio::spawn(forward_partial_handshake(proxy, node.server.address, sender));
+    let proxy_task = tokio::spawn(forward_partial_handshake(proxy, node.dedicated_addr, sender));
     let half_open = node.quic_endpoint("echo").connect(address, SERVER_NAME).unwrap();
     with_timeout(forwarded).await.unwrap();
     with_timeout(async { while node.connect_quic("echo").await.is_err() {} }).await;

@@ -14,12 +14,11 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use echo::EchoFrontend;
 use futures_util::{SinkExt as _, StreamExt as _};
-
 use heliograph_cluster_api::Connectivity;
 use heliograph_http_testkit::{Request, Response, TestServer, with_timeout};
 use heliograph_server::{
     HealthFrontend, ListenerConfig, ListenerLimits, PemSource, Security, ServerStartError, Subnet,
-    TlsConfig,
+    TlsConfig, TlsError,
 };
 use heliograph_testkit::free_addr;
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -84,7 +83,8 @@ impl TestNode {
     }
 
     async fn connect(&self, protocol: &str) -> TlsStream<TcpStream> {
-        let tcp = TcpStream::connect(self.server.address).await.unwrap();
+        let address = if protocol == "echo" { self.dedicated_addr } else { self.server.address };
+        let tcp = TcpStream::connect(address).await.unwrap();
         self.tls_handshake(protocol, tcp).await.unwrap()
     }
 
@@ -112,7 +112,7 @@ impl TestNode {
         protocol: &str,
     ) -> Result<quinn::Connection, quinn::ConnectionError> {
         let connecting =
-            self.quic_endpoint(protocol).connect(self.server.address, SERVER_NAME).unwrap();
+            self.quic_endpoint(protocol).connect(self.dedicated_addr, SERVER_NAME).unwrap();
         with_timeout(connecting.into_future()).await
     }
 
@@ -175,7 +175,7 @@ async fn websocket_echoes_text_and_binary() {
 }
 
 #[tokio::test]
-async fn streams_are_routed_by_alpn_or_dedicated_port() {
+async fn dedicated_port_serves_streams_with_and_without_tls() {
     let node = TestNode::start();
     assert_echoes(node.connect("echo").await).await;
     assert_echoes(TcpStream::connect(node.dedicated_addr).await.unwrap()).await;
@@ -193,11 +193,9 @@ async fn connect_from_other_ip(port: SocketAddr) -> TcpStream {
 async fn plaintext_is_accepted_only_from_allowed_networks() {
     let node = TestNode::start();
     let local = TcpStream::connect(node.dedicated_addr).await.unwrap();
-    assert_echoes(node.tls_handshake("echo port", local).await.unwrap()).await;
+    assert_echoes(node.tls_handshake("echo", local).await.unwrap()).await;
     assert_echoes(
-        node.tls_handshake("echo port", connect_from_other_ip(node.dedicated_addr).await)
-            .await
-            .unwrap(),
+        node.tls_handshake("echo", connect_from_other_ip(node.dedicated_addr).await).await.unwrap(),
     )
     .await;
     let mut plaintext = connect_from_other_ip(node.dedicated_addr).await;
@@ -208,7 +206,7 @@ async fn plaintext_is_accepted_only_from_allowed_networks() {
 }
 
 #[tokio::test]
-async fn quic_is_served_on_client_port() {
+async fn quic_is_served_on_dedicated_port() {
     let node = TestNode::start();
     let connection = node.connect_quic("echo").await.unwrap();
     let (send, recv) = connection.open_bi().await.unwrap();
@@ -224,10 +222,11 @@ async fn open_quic_connection_does_not_block_shutdown() {
     let limits =
         ListenerLimits { drain_timeout: Duration::from_millis(100), ..ListenerLimits::default() };
     let node = TestNode::with_limits(limits);
-    let connection = node.connect_quic("patient").await.unwrap();
-    // The frontend opens a stream when it starts to serve the connection. Wait for that stream
-    // before shutting down.
-    connection.accept_bi().await.unwrap();
+    let connection = node.connect_quic("echo").await.unwrap();
+    // Keep the stream open, so that the frontend still waits for input at shutdown.
+    let (send, recv) = connection.open_bi().await.unwrap();
+    let mut stream = tokio::io::join(recv, send);
+    assert_echoes(&mut stream).await;
     node.server.stop().await;
 }
 
@@ -261,7 +260,7 @@ async fn start_rejects_duplicate_routes_missing_guard_and_plaintext_quic() {
     let unguarded = TestServer::builder().admin_port().start_error();
     assert!(matches!(unguarded, ServerStartError::MissingAdminGuard));
     let plaintext = TestServer::builder().frontend(echo()).start_error();
-    assert!(matches!(plaintext, ServerStartError::QuicWithoutTls("patient")), "{plaintext}");
+    assert!(matches!(plaintext, ServerStartError::Tls(TlsError::QuicUnsupported)), "{plaintext}");
 }
 
 #[tokio::test]

@@ -260,7 +260,7 @@ async fn evicted_quic_connection_is_closed() {
     for source in ["127.0.0.1:0", "127.0.0.1:0", "127.0.0.2:0", "127.0.0.3:0"] {
         let endpoint = node.quic_endpoint("echo");
         endpoint.rebind(UdpSocket::bind(source).unwrap()).unwrap();
-        let connecting = endpoint.connect(node.server.address, SERVER_NAME).unwrap();
+        let connecting = endpoint.connect(node.dedicated_addr, SERVER_NAME).unwrap();
         held.push(with_timeout(connecting.into_future()).await.unwrap());
     }
     let is_closed = |connection: &quinn::Connection| connection.close_reason().is_some();

@@ -15,6 +15,7 @@ use std::{
 use heliograph_cluster_api::work::{Lane, MAX_CALL_TIME, Ticket, Work};
 use metrics::{Counter, counter};
 use parking_lot::Mutex;
+use smart_default::SmartDefault;
 use tokio::{
     sync::{Notify, oneshot},
     time::{Instant, sleep},
@@ -79,18 +80,14 @@ struct Started {
     window_weight: usize,
 }
 
+#[derive(SmartDefault)]
 struct LaneState {
     window: Window,
     /// The used part of the window.
     weight: usize,
     /// The networks that wait for room in the window.
+    #[default(FairQueue::new(Resource::Cluster))]
     networks: FairQueue<Key>,
-}
-
-impl Default for LaneState {
-    fn default() -> Self {
-        Self { window: Window::default(), weight: 0, networks: FairQueue::new(Resource::Cluster) }
-    }
 }
 
 struct Network {

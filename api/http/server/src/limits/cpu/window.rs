@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use smart_default::SmartDefault;
 use tokio::time::Instant;
 
 /// Maximum size of a window, in calls. Half of it allows 200,000 calls per second at a latency of
@@ -22,7 +23,9 @@ const TOLERATED_DELAY: Duration = Duration::from_millis(50);
 /// Maximum base latency, which is enough for a commit between any two regions.
 const MAX_BASE_LATENCY: Duration = Duration::from_millis(400);
 
+#[derive(SmartDefault)]
 pub(super) struct Window {
+    #[default(IDLE_SIZE)]
     pub(super) size: usize,
     base_latency: Duration,
     /// The time since which the window has been almost empty.
@@ -38,17 +41,6 @@ struct Interval {
     slow_calls: u32,
     total_latency: Duration,
     most_unfinished: usize,
-}
-
-impl Default for Window {
-    fn default() -> Self {
-        Self {
-            size: IDLE_SIZE,
-            base_latency: Duration::ZERO,
-            drained_since: None,
-            interval: Interval::default(),
-        }
-    }
 }
 
 impl Window {
