@@ -5,6 +5,7 @@
 
 use std::{
     future::Future,
+    io,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
@@ -161,7 +162,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         }
     }
 
-    fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
+    fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // Check whether the node is draining only once, outside the loop, because the check takes
         // two locks that all connections share. If a drain starts later, it wakes this task.
         if let DrainState::NotDraining = self.drain_state
@@ -233,15 +234,13 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
 
     /// Queues the Close frame if a close has been requested.
     fn start_close_if_requested(&mut self) {
-        let Some(code) = self.out.requested_close() else { return };
-        if !matches!(self.state, State::Open(_)) {
-            return;
+        if let (Some(code), State::Open(_)) = (self.out.requested_close(), &self.state) {
+            self.close(code, false);
         }
-        self.close(code, false);
     }
 
     fn close(&mut self, code: CloseCode, protocol_error: bool) {
-        counter!(CLOSES, "code" => code.label()).increment(1);
+        counter!(CLOSES, "code" => code.code().to_string()).increment(1);
         self.out.write_close(Some((code.code(), code.reason())));
         self.end_protocol(State::Closing { deadline: self.close_deadline(), protocol_error });
     }
@@ -264,51 +263,49 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         true
     }
 
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<WriteOutcome>> {
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<WriteOutcome>> {
         if self.write_state == WriteState::Failed {
             self.out.discard();
-            return Ok(Poll::Ready(WriteOutcome::Idle));
+            return Poll::Ready(Ok(WriteOutcome::Idle));
         }
         match self.poll_flush(cx) {
-            Err(_) if matches!(self.state, State::Open(_)) => {
+            Poll::Ready(Err(_)) if matches!(self.state, State::Open(_)) => {
                 // Keep reading after a write error, so that the client's last messages are not
                 // lost. Mobile clients often send acknowledgments and then disconnect while the
                 // server is still sending.
                 self.write_state = WriteState::Failed;
                 self.stalled_since = Some(Instant::now());
-                Ok(Poll::Ready(WriteOutcome::Progress))
+                Poll::Ready(Ok(WriteOutcome::Progress))
             }
             result => result,
         }
     }
 
     /// Writes as much pending output as the socket and the throttle allow.
-    fn poll_flush(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<WriteOutcome>> {
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<WriteOutcome>> {
         loop {
             // Flush after each write, so that TLS never holds more than one write.
             if self.write_state == WriteState::Unflushed {
                 let flush = Pin::new(&mut self.stream).poll_flush(cx)?;
-                if self.track_stall(flush).is_pending() {
-                    return Ok(Poll::Pending);
-                }
+                ready!(self.track_stall(flush));
                 self.write_state = WriteState::Flushed;
             }
             if self.out.is_empty() {
-                return Ok(Poll::Ready(WriteOutcome::Idle));
+                return Poll::Ready(Ok(WriteOutcome::Idle));
             }
             let Some(max_bytes) = self.check_throttle(|protocol| protocol.write_allowance()) else {
                 // Treat the peer as active while the bandwidth limit delays the output. The delayed
                 // output may include a Ping, and the peer cannot answer a Ping that has not been
                 // sent.
                 self.peer_active = true;
-                return Ok(Poll::Pending);
+                return Poll::Pending;
             };
             let chunk = self.out.next_chunk();
             let chunk = &chunk[..chunk.len().min(max_bytes).min(MAX_WRITE_BYTES)];
             let write = Pin::new(&mut self.stream).poll_write(cx, chunk)?;
-            let Poll::Ready(bytes) = self.track_stall(write) else { return Ok(Poll::Pending) };
+            let bytes = ready!(self.track_stall(write));
             if bytes == 0 {
-                return Err(std::io::ErrorKind::WriteZero.into());
+                return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
             self.write_state = WriteState::Unflushed;
             let is_empty = self.out.advance(bytes);
@@ -319,7 +316,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                 }
             }
             if is_empty {
-                return Ok(Poll::Ready(WriteOutcome::Progress));
+                return Poll::Ready(Ok(WriteOutcome::Progress));
             }
         }
     }
@@ -365,7 +362,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
         }
     }
 
-    fn poll_input(&mut self, cx: &mut Context<'_>) -> std::io::Result<Poll<ReadOutcome>> {
+    fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<ReadOutcome>> {
         let can_read = match &self.state {
             State::Open(protocol) => {
                 protocol.is_ready_for_input() && self.out.has_capacity_for_replies()
@@ -377,38 +374,31 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             // The peer cannot finish sending a message while the server is not reading. Stop the
             // timeout for the incomplete message. The next read starts it again.
             self.partial_message_since = None;
-            return Ok(Poll::Pending);
+            return Poll::Pending;
         }
         if !self.undecoded.is_empty() {
-            if self.host.poll_turn(cx).is_pending() {
-                return Ok(Poll::Pending);
-            }
+            ready!(self.host.poll_turn(cx));
             let mut undecoded = std::mem::take(&mut self.undecoded);
             self.decode(&mut undecoded, cx);
-            return Ok(Poll::Ready(ReadOutcome::Data));
+            return Poll::Ready(Ok(ReadOutcome::Data));
         }
         let Some(max_bytes) = self.check_throttle(|protocol| protocol.read_allowance()) else {
-            return Ok(Poll::Pending);
+            return Poll::Pending;
         };
         buffer_pool::with_read_buffer(|buffer| {
             let max_bytes = max_bytes.min(buffer.len());
             let mut read_buf = ReadBuf::new(&mut buffer[..max_bytes]);
-            match Pin::new(&mut self.stream).poll_read(cx, &mut read_buf) {
-                Poll::Pending => Ok(Poll::Pending),
-                Poll::Ready(Err(error)) => Err(error),
-                Poll::Ready(Ok(())) if read_buf.filled().is_empty() => {
-                    Ok(Poll::Ready(ReadOutcome::Eof))
-                }
-                Poll::Ready(Ok(())) => {
-                    self.peer_active = true;
-                    if let State::Open(protocol) = &mut self.state {
-                        protocol.on_bytes_read(read_buf.filled().len());
-                        self.pong_during_upload(read_buf.filled().len());
-                    }
-                    self.decode(read_buf.filled_mut(), cx);
-                    Ok(Poll::Ready(ReadOutcome::Data))
-                }
+            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut read_buf))?;
+            if read_buf.filled().is_empty() {
+                return Poll::Ready(Ok(ReadOutcome::Eof));
             }
+            self.peer_active = true;
+            if let State::Open(protocol) = &mut self.state {
+                protocol.on_bytes_read(read_buf.filled().len());
+                self.pong_during_upload(read_buf.filled().len());
+            }
+            self.decode(read_buf.filled_mut(), cx);
+            Poll::Ready(Ok(ReadOutcome::Data))
         })
     }
 
@@ -446,7 +436,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             }
             (DecodeEvent::Text(text), State::Open(protocol)) => {
                 *partial_message_since = None;
-                metrics::record_text_received();
+                metrics::TEXT_MESSAGES.increment(1);
                 let flow = protocol.on_text(text, out, cx);
                 if must_pause(out) { Flow::Pause } else { flow }
             }
@@ -471,7 +461,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
             }
             (DecodeEvent::Binary(bytes), State::Open(protocol)) => {
                 *partial_message_since = None;
-                metrics::record_binary_received();
+                metrics::BINARY_MESSAGES.increment(1);
                 let flow = protocol.on_binary(bytes, out, cx);
                 if must_pause(out) { Flow::Pause } else { flow }
             }
@@ -581,12 +571,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
 
     fn on_timeout(&mut self, now: Instant) -> TimerOutcome {
         self.throttled_until = self.throttled_until.filter(|until| now < *until);
-        if let Some(since) = self.stalled_since
-            && now >= since + self.config.write_timeout
-        {
-            self.out.close(CloseCode::TooSlow);
-        }
-        if self.partial_message_deadline().is_some_and(|until| now >= until) {
+        let write_deadline = self.stalled_since.map(|since| since + self.config.write_timeout);
+        let deadlines = [write_deadline, self.partial_message_deadline()];
+        if deadlines.into_iter().flatten().any(|deadline| now >= deadline) {
             self.out.close(CloseCode::TooSlow);
         }
         if let State::Open(protocol) = &mut self.state

@@ -39,17 +39,7 @@ const CLOSE_CODES: [&str; 14] = [
 
 // Cache the counter handles, because a lookup would be a significant cost per message. They bind to
 // the recorder that is installed at first use.
-static TEXT_MESSAGES: LazyLock<Counter> =
+pub(crate) static TEXT_MESSAGES: LazyLock<Counter> =
     LazyLock::new(|| counter!(MESSAGES_RECEIVED, "kind" => "text"));
-static BINARY_MESSAGES: LazyLock<Counter> =
+pub(crate) static BINARY_MESSAGES: LazyLock<Counter> =
     LazyLock::new(|| counter!(MESSAGES_RECEIVED, "kind" => "binary"));
-
-/// Counts a received text message.
-pub(crate) fn record_text_received() {
-    TEXT_MESSAGES.increment(1);
-}
-
-/// Counts a received binary message.
-pub(crate) fn record_binary_received() {
-    BINARY_MESSAGES.increment(1);
-}

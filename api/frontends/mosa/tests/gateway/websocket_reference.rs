@@ -126,7 +126,7 @@ fn every_frame_type_has_an_example() {
 
 #[test]
 fn every_close_code_is_listed() {
-    let codes = include_str!("../../../../http/websocket/src/codec/close_code.rs").split(" => ");
+    let codes = include_str!("../../../../http/websocket/src/codec/close_code.rs").split(" = ");
     let codes: Vec<u16> = codes.filter_map(|rest| rest.split_once(',')?.0.parse().ok()).collect();
     assert!(codes.len() > 9, "{codes:?}");
     for code in codes {

@@ -5,68 +5,37 @@
 #[non_exhaustive]
 pub enum CloseCode {
     /// 1000: normal closure.
-    Normal,
+    Normal = 1000,
     /// 1002: the peer violated RFC 6455.
-    Protocol,
+    Protocol = 1002,
     /// 1003: unsupported message type, such as a binary frame on a JSON connection.
-    Unsupported,
+    Unsupported = 1003,
     /// 1007: the payload is not valid UTF-8 or JSON.
-    InvalidPayload,
+    InvalidPayload = 1007,
     /// 1009: a message exceeds the size limit.
-    TooLarge,
+    TooLarge = 1009,
     /// 1011: internal server error.
-    Internal,
+    Internal = 1011,
     /// 1012: the node is restarting, or has lost contact with its cluster. The client should
     /// reconnect to another node.
-    Restart,
+    Restart = 1012,
     /// 1013: the cluster is temporarily unavailable. The client should reconnect after a delay.
-    TryAgainLater,
+    TryAgainLater = 1013,
     /// 3000: authentication failed. The client should not reconnect with the same key.
-    Unauthenticated,
+    Unauthenticated = 3000,
     /// 3003: the operator has banned the device. The client should not reconnect or register again.
-    Forbidden,
+    Forbidden = 3003,
     /// 4401: the API key was revoked. The client should not reconnect with that key.
-    KeyRevoked,
+    KeyRevoked = 4401,
     /// 4408: the peer stopped reading or did not finish sending a message. The client should
     /// reconnect, and unacknowledged messages are then redelivered.
-    TooSlow,
+    TooSlow = 4408,
 }
 
 impl CloseCode {
     /// Returns the numeric close code.
     pub fn code(self) -> u16 {
-        match self {
-            Self::Normal => 1000,
-            Self::Protocol => 1002,
-            Self::Unsupported => 1003,
-            Self::InvalidPayload => 1007,
-            Self::TooLarge => 1009,
-            Self::Internal => 1011,
-            Self::Restart => 1012,
-            Self::TryAgainLater => 1013,
-            Self::Unauthenticated => 3000,
-            Self::Forbidden => 3003,
-            Self::KeyRevoked => 4401,
-            Self::TooSlow => 4408,
-        }
-    }
-
-    /// Returns the close code as a metric label value.
-    pub fn label(self) -> &'static str {
-        match self {
-            Self::Normal => "1000",
-            Self::Protocol => "1002",
-            Self::Unsupported => "1003",
-            Self::InvalidPayload => "1007",
-            Self::TooLarge => "1009",
-            Self::Internal => "1011",
-            Self::Restart => "1012",
-            Self::TryAgainLater => "1013",
-            Self::Unauthenticated => "3000",
-            Self::Forbidden => "3003",
-            Self::KeyRevoked => "4401",
-            Self::TooSlow => "4408",
-        }
+        self as u16
     }
 
     /// Returns the reason text for the Close frame, which advises the client what to do.

@@ -11,17 +11,17 @@ pub const MAX_CONTROL_PAYLOAD_BYTES: usize = 125;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Opcode {
     /// 0x0: continues a fragmented message.
-    Continuation,
+    Continuation = 0x0,
     /// 0x1: a UTF-8 text message.
-    Text,
+    Text = 0x1,
     /// 0x2: a binary message.
-    Binary,
+    Binary = 0x2,
     /// 0x8: starts or completes the closing handshake.
-    Close,
+    Close = 0x8,
     /// 0x9: requests a Pong.
-    Ping,
+    Ping = 0x9,
     /// 0xA: responds to a Ping.
-    Pong,
+    Pong = 0xA,
 }
 
 impl Opcode {
@@ -34,17 +34,6 @@ impl Opcode {
             0x9 => Ok(Self::Ping),
             0xA => Ok(Self::Pong),
             _ => Err(ProtocolError::UnknownOpcode),
-        }
-    }
-
-    fn bits(self) -> u8 {
-        match self {
-            Self::Continuation => 0x0,
-            Self::Text => 0x1,
-            Self::Binary => 0x2,
-            Self::Close => 0x8,
-            Self::Ping => 0x9,
-            Self::Pong => 0xA,
         }
     }
 
@@ -133,7 +122,7 @@ impl FrameHeader {
     /// Appends the header to `out`.
     pub fn write(&self, out: &mut Vec<u8>) {
         let fin = if self.fin == Fin::Final { 0x80 } else { 0 };
-        out.push(fin | self.opcode.bits());
+        out.push(fin | self.opcode as u8);
         let masked = if self.mask.is_some() { 0x80 } else { 0 };
         match self.payload_bytes {
             length @ 0..=125 => out.push(masked | length as u8),
@@ -158,13 +147,11 @@ pub fn apply_mask(payload: &mut [u8], mask: [u8; 4], offset: u64) {
     key.rotate_left((offset % 4) as usize);
     let wide_key =
         u64::from_ne_bytes([key[0], key[1], key[2], key[3], key[0], key[1], key[2], key[3]]);
-    let mut chunks = payload.chunks_exact_mut(8);
-    for chunk in &mut chunks {
-        let mut word = [0; 8];
-        word.copy_from_slice(chunk);
-        chunk.copy_from_slice(&(u64::from_ne_bytes(word) ^ wide_key).to_ne_bytes());
+    let (words, rest) = payload.as_chunks_mut();
+    for word in words {
+        *word = (u64::from_ne_bytes(*word) ^ wide_key).to_ne_bytes();
     }
-    for (byte, key) in chunks.into_remainder().iter_mut().zip(key.iter().cycle()) {
+    for (byte, key) in rest.iter_mut().zip(key.iter().cycle()) {
         *byte ^= key;
     }
 }
