@@ -178,7 +178,7 @@ impl AcmeFrontend {
 
 /// Returns this crate's entity handlers. Every node must register them, even if ACME is disabled.
 pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
-    vec![Arc::new(renewal_state::CertificateHandler)]
+    vec![Arc::new(renewal_state::HANDLER)]
 }
 
 impl Frontend for AcmeFrontend {

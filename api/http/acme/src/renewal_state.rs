@@ -4,8 +4,8 @@ use std::{fmt, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion, Row, RowPolicy,
-    Transaction, TxnError, time_until,
+    EntityId, EntityKind, NoopHandler, OnDeletion, Row, RowPolicy, Transaction, TxnError,
+    time_until,
 };
 use serde::{Deserialize, Serialize};
 
@@ -256,25 +256,8 @@ pub(crate) fn certificate(txn: &mut Transaction<'_>) -> Result<Option<Certificat
 }
 
 /// Handler for the certificate entity, which receives no messages.
-pub(crate) struct CertificateHandler;
-
-impl EntityHandler for CertificateHandler {
-    fn kind(&self) -> EntityKind {
-        CERTIFICATES
-    }
-
-    fn name(&self) -> &'static str {
-        "certificates"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("No client owns a certificate")
-    }
-
-    fn on_message(&self, _: &mut Transaction<'_>, _: &EntityMessage) -> Result<(), HandlerError> {
-        Ok(())
-    }
-}
+pub(crate) const HANDLER: NoopHandler =
+    NoopHandler(CERTIFICATES, "certificates", OnDeletion::Keep("No client owns a certificate"));
 
 #[cfg(test)]
 mod tests {

@@ -30,12 +30,6 @@ pub struct EgressPolicy {
     pub(crate) lookup: fn(String) -> Lookup<Vec<SocketAddr>>,
 }
 
-impl std::fmt::Debug for EgressPolicy {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("EgressPolicy")
-    }
-}
-
 impl EgressPolicy {
     /// Creates a policy that allows public addresses and any address that `allowlist` accepts.
     pub fn new(allowlist: impl Fn(IpAddr) -> bool + Send + Sync + 'static) -> Self {

@@ -45,7 +45,7 @@ use std::{
 use bytes::Bytes;
 use heliograph_cluster_api::BoxFuture;
 use heliograph_egress::{Dependency, EgressClient, RequestError, RequestLimits};
-use http::{HeaderValue, Method, Request, Response, StatusCode, Uri, header};
+use http::{Request, Response, StatusCode, Uri, header};
 use http_body_util::Full;
 use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
@@ -74,13 +74,6 @@ pub struct PushSubscription {
     key: Vec<u8>,
     /// The device's authentication secret (16 bytes).
     secret: Vec<u8>,
-}
-
-impl PushSubscription {
-    /// Returns the endpoint URL. The URL is a secret and must be shown only to the device itself.
-    pub fn endpoint(&self) -> &str {
-        &self.endpoint
-    }
 }
 
 impl fmt::Debug for PushSubscription {
@@ -126,6 +119,11 @@ impl PushSubscription {
             .filter(|secret| secret.len() == 16)
             .ok_or(InvalidSubscription::Secret)?;
         Ok(Self { endpoint: endpoint.to_owned(), key, secret })
+    }
+
+    /// Returns the endpoint URL. The URL is a secret and must be shown only to the device itself.
+    pub fn endpoint(&self) -> &str {
+        &self.endpoint
     }
 }
 
@@ -183,12 +181,6 @@ pub struct PushClient {
     transport: Arc<dyn Fn(Request<Full<Bytes>>) -> Exchange + Send + Sync>,
 }
 
-impl fmt::Debug for PushClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PushClient")
-    }
-}
-
 impl PushClient {
     /// Creates a client that calls only the addresses that `policy` allows.
     pub fn new(policy: EgressPolicy) -> Self {
@@ -224,20 +216,12 @@ impl PushClient {
             Topic::Message => ("waiting", b"1"),
             Topic::Call => ("call", b"2"),
         };
-        let payload = encryption::encrypt(
-            plaintext,
-            &subscription.key,
-            &subscription.secret,
-            &SystemRandom::new(),
-        );
+        let PushSubscription { key, secret, .. } = subscription;
+        let payload = encryption::encrypt(plaintext, key, secret, &SystemRandom::new());
         let payload = payload.ok_or(PushError::Gone)?;
         let authorization = vapid_key.authorization_header(&uri, contact, now);
-        let authorization =
-            HeaderValue::from_str(&authorization).expect("Base64 is a valid header value");
         let ttl = notification.expires_at.saturating_duration_since(Instant::now());
-        let request = Request::builder()
-            .method(Method::POST)
-            .uri(uri)
+        let request = Request::post(uri)
             .header(header::AUTHORIZATION, authorization)
             .header(header::CONTENT_ENCODING, "aes128gcm")
             .header(header::CONTENT_TYPE, "application/octet-stream")

@@ -58,7 +58,6 @@ pub trait Recipient: Sync {
 }
 
 /// Sends notifications with retries. It keeps at most one notification per recipient and topic.
-#[derive(Debug)]
 pub struct PushSender {
     client: PushClient,
     env: Env,

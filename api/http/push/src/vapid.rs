@@ -38,12 +38,6 @@ pub struct VapidKey {
 
 type TokenKey = (String, Option<String>);
 
-impl std::fmt::Debug for VapidKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("VapidKey(…)")
-    }
-}
-
 /// The stored VAPID private key in PKCS #8 format.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct KeyRow(#[serde(with = "serde_bytes")] Vec<u8>);
