@@ -253,7 +253,7 @@ impl DownlinkScheduler {
             let root = self.filters.root().expect("envelopes are sent only under a known root");
             topic.insert_str(0, root);
         }
-        SchedulerAction::Send(Downlink { id: self.last_id, topic, payload, needs_ack: true })
+        SchedulerAction::Send(Downlink { id: self.last_id, topic, payload })
     }
 
     /// Returns the first queued message that the gateway can receive with its current MQTT

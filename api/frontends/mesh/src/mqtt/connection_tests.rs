@@ -158,8 +158,7 @@ async fn stock_firmware_connects_subscribes_publishes_and_times_out() {
     }
     expect_bytes(&mut node, &[0x20, 2, 0, 0]).await;
     let topic = "msh/2/e/PKI/!580e288e".to_owned();
-    let downlink =
-        Downlink { id: 7, topic, payload: Bytes::from_static(b"sealed"), needs_ack: true };
+    let downlink = Downlink { id: 7, topic, payload: Bytes::from_static(b"sealed") };
     harness.backend.downlinks.lock().push(downlink);
     node.write_all(&subscribe(2, "msh/2/e/PKI/+", 1, false)).await.unwrap();
     expect_bytes(&mut node, &[0x90, 3, 0, 2, 1]).await;

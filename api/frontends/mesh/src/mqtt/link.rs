@@ -164,9 +164,6 @@ pub(crate) struct Downlink {
     /// The body of the MQTT message: an encoded Meshtastic envelope, or a JSON document for a
     /// plaintext message.
     pub(crate) payload: Bytes,
-    /// Whether the gateway should acknowledge this message, which causes a call to
-    /// `GatewayLink::on_downlink_acked`. If `false`, the message may be lost without notice.
-    pub(crate) needs_ack: bool,
 }
 
 #[cfg(test)]

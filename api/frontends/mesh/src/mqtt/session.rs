@@ -413,8 +413,8 @@ impl MqttSession {
     /// Sends an MQTT message to the gateway. The message is dropped if it matches none of the
     /// gateway's current subscriptions.
     pub(super) fn send(&mut self, downlink: Downlink, out: &mut BytesMut, now: Instant) {
-        let (id, needs_ack) = (downlink.id, downlink.needs_ack);
-        if !self.publish_downlink(downlink, out, now) && needs_ack {
+        let id = downlink.id;
+        if !self.publish_downlink(downlink, out, now) {
             // No PUBACK will arrive for this message, so report it as acknowledged now. Otherwise
             // it would count toward the limit of unacknowledged messages forever.
             self.tasks.push_back(Task::DownlinkAcked(id));
@@ -424,9 +424,9 @@ impl MqttSession {
     /// Writes a PUBLISH packet for the gateway to `out`. Writes nothing if the message matches no
     /// subscription or is too large. Returns `true` if the gateway is expected to send a PUBACK.
     fn publish_downlink(&mut self, downlink: Downlink, out: &mut BytesMut, now: Instant) -> bool {
-        let Downlink { id, topic, payload, needs_ack } = downlink;
+        let Downlink { id, topic, payload } = downlink;
         let Some(options) = self.filters.options_for(&topic) else { return false };
-        let requires_ack = needs_ack && options.requires_ack;
+        let requires_ack = options.requires_ack;
         let packet_id = requires_ack.then(|| self.next_packet_id());
         let publish =
             Publish { topic, payload, packet_id, dup: false, is_retained: false, properties: None };

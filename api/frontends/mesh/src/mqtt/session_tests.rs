@@ -92,7 +92,7 @@ impl TestSession {
 
     fn send_downlink(&mut self, id: u64, channel: &str) {
         let topic = format!("msh/EU_868/2/e/{channel}/!580e288e");
-        let downlink = Downlink { id, topic, payload: "sealed".into(), needs_ack: true };
+        let downlink = Downlink { id, topic, payload: "sealed".into() };
         self.session.send(downlink, &mut self.out, self.now);
     }
 
@@ -257,7 +257,7 @@ fn undeliverable_downlink_completes_immediately() {
     let mut node = TestSession::new(NODE_CONNECT);
     node.process(&subscribe(2, "mesh/outbound/+", 1, false)).unwrap();
     let (topic, payload) = ("mesh/outbound/!580e288e".to_owned(), vec![b'x'; 1100].into());
-    let downlink = Downlink { id: 7, topic, payload, needs_ack: true };
+    let downlink = Downlink { id: 7, topic, payload };
     node.session.send(downlink, &mut node.out, node.now);
     assert_eq!(node.process(&[]), Ok(vec![SessionEvent::DownlinkAcked(7)]));
     // The next message matches none of the gateway's subscriptions, so it cannot be sent. The

@@ -9,7 +9,6 @@
 //! - `pki`: end-to-end encryption between two nodes.
 //! - `signature`: the signatures of broadcasts.
 //! - `contact`: the contact links of the Meshtastic apps.
-//! - `hops`: changes the hop limit of an encoded envelope.
 //! - `limits`: the longest settings that radios and their apps keep.
 //! - `stream`: the serial and TCP protocol between a radio and an application.
 //! - `plaintext`: the JSON messages that a relay and a bridge exchange in plaintext mode.
@@ -42,7 +41,6 @@ mod channel;
 mod contact;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-mod hops;
 pub mod limits;
 mod messages;
 mod node_num;
@@ -55,15 +53,13 @@ mod telemetry;
 
 pub use channel::{Channel, KeyTooLong};
 pub use contact::SharedContact;
-pub use hops::with_hops;
 pub use messages::{
     Data, Envelope, Packet, Payload, PortNum, Position, Routing, RoutingError, User,
 };
 pub use node_num::{NodeNum, ParseNodeNumError};
 pub use packet_builder::{PacketBuilder, packet_priority};
 pub use pki::{
-    PKI_OVERHEAD_BYTES, PUBLIC_KEY_BYTES, PkiDecryptError, SecretKey, SharedKey, WeakPublicKey,
-    is_weak_key,
+    PUBLIC_KEY_BYTES, PkiDecryptError, SecretKey, SharedKey, WeakPublicKey, is_weak_key,
 };
 pub use telemetry::Environment;
 

@@ -19,8 +19,6 @@ use crate::{Data, NodeNum};
 
 /// Length of an X25519 public key.
 pub const PUBLIC_KEY_BYTES: usize = 32;
-/// Number of bytes that PKI encryption adds to a payload.
-pub const PKI_OVERHEAD_BYTES: usize = TAG_BYTES + EXTRA_NONCE_BYTES;
 const TAG_BYTES: usize = 8;
 /// Length of the random part of the nonce, which is sent with the packet.
 const EXTRA_NONCE_BYTES: usize = 4;

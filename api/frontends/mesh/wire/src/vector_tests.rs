@@ -126,25 +126,6 @@ fn name_truncated_mid_character_drops_partial_character() {
 }
 
 #[test]
-fn with_hops_changes_only_hop_fields() {
-    let patched = with_hops(&bytes(TEXT_ENVELOPE), 3).unwrap();
-    assert_eq!(hex::encode(patched), TEXT_ENVELOPE);
-    let patched = with_hops(&bytes(ACK_ENVELOPE), 5).unwrap();
-    assert_eq!(hex::encode(patched), ACK_ENVELOPE.replace("4803", "4805").replace("7803", "7805"));
-    // The first packet has an unknown field and no hop fields. The second has a repeated hop limit.
-    for (packet, expected) in
-        [("0d01000000f2070178", "0d01000000f207017848077807"), ("480148024803", "48077807")]
-    {
-        let envelope = format!("0a{:02x}{packet}1a0121", packet.len() / 2);
-        let expected = format!("0a{:02x}{expected}1a0121", expected.len() / 2);
-        assert_eq!(hex::encode(with_hops(&bytes(&envelope), 200).unwrap()), expected);
-    }
-    for invalid in ["", "0a", "0a0548", "1a0121", "0a000a00", "0a020b0c", "0a0248ff"] {
-        assert_eq!(with_hops(&bytes(invalid), 3), Err(MalformedPacket), "{invalid}");
-    }
-}
-
-#[test]
 fn incomplete_or_oversized_envelope_is_rejected() {
     let valid = Envelope::parse(&bytes(ACK_ENVELOPE)).unwrap();
     let no_packet = Envelope { packet: None, ..valid.clone() };
@@ -167,22 +148,11 @@ proptest! {
         mutated[offset..end].copy_from_slice(&noise[..end - offset]);
         for input in [noise, mutated] {
             let input = Bytes::from(input);
-            let _ = with_hops(&input, 3);
             let _ = Data::parse(&input).map(|data| (data.as_user(), data.as_routing()));
             let _ = long_fast().decrypt(&input, USER, 1);
             if let Ok(envelope) = Envelope::parse(&input) {
                 prop_assert_eq!(Envelope::parse(&envelope.to_bytes()), Ok(envelope));
             }
         }
-    }
-
-    #[test]
-    fn patched_hops_decode_correctly(hops in 0_u32..=7) {
-        let before = Envelope::parse(&bytes(USER_ENVELOPE)).unwrap();
-        let mut after = Envelope::parse(&with_hops(&bytes(USER_ENVELOPE), hops).unwrap()).unwrap();
-        let packet = after.packet.as_mut().unwrap();
-        prop_assert_eq!((packet.hop_limit, packet.hop_start), (hops, hops));
-        (packet.hop_limit, packet.hop_start) = (3, 3);
-        prop_assert_eq!(after, before);
     }
 }
