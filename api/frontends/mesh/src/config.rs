@@ -12,7 +12,7 @@ use crate::{
     billing::BillingConfig,
     channel_catalog::{ChannelCatalog, ChannelConfig, ServedChannel},
     gateways::airtime,
-    plans::Plan,
+    plan_catalog::Plan,
 };
 
 /// Configuration of the mesh frontend on one cluster node.

@@ -8,7 +8,9 @@ use heliograph_push::PushClient;
 use heliograph_server::{Frontend, FrontendContext, Port, ServerBuilder, Subnet};
 
 use crate::{
-    accounts, billing,
+    accounts,
+    auth::{AccountResolver, ExternalIssuers},
+    billing,
     channel_catalog::ChannelCatalog,
     cluster::ClusterClient,
     config::{MeshConfig, MeshConfigError},
@@ -18,12 +20,13 @@ use crate::{
     metrics,
     mqtt::{self, SessionRegistry, websocket},
     nodes,
-    plans::PlanCatalog,
+    plan_catalog::PlanCatalog,
     posts,
     push::PushNotifier,
     router::HttpServices,
-    service_node::ServiceNode,
+    services::Services,
     webhooks::{self, WebhookDispatcher},
+    word_filter::WordFilter,
 };
 
 /// The mesh frontend with a validated configuration, ready to be registered with a server.
@@ -66,57 +69,27 @@ impl MeshFrontend {
     ) -> Arc<SessionRegistry> {
         builder.register_metrics(metrics::METRICS);
         let Self(config, channels) = self;
-        let (listen, security) = (config.listen, config.security.clone());
         let plaintext_networks =
             Subnet::private().into_iter().chain(config.trusted_networks.clone()).collect();
         let mut lease_holder_id = [0; 8];
         context.cluster.env.entropy.fill(&mut lease_holder_id);
         let lease_holder_id = u64::from_le_bytes(lease_holder_id);
-        let cluster = Arc::new(ClusterClient {
-            entities: context.cluster.entities.clone(),
-            env: context.cluster.env.clone(),
-            request_timeout: config.request_timeout,
-        });
-        let networks = config.networks.clone();
-        let policy = EgressPolicy::new(move |ip| networks.iter().any(|subnet| subnet.contains(ip)));
-        let plans = Arc::new(PlanCatalog(config.plans.clone()));
-        let push = Arc::new(PushNotifier::new(
-            cluster.clone(),
-            PushClient::new(policy.clone()),
-            config.contact.clone(),
-            context.tasks.clone(),
-        ));
-        let services =
-            HttpServices::new(&config, &cluster, &channels, &plans, &push, &policy, &context.drain);
+        let services = Arc::new(create_services(&config, channels, context));
+        let cluster = &services.cluster;
+        let http = HttpServices::new(&config, &services);
 
-        let billing = config.billing.is_some().then(|| services.billing.clone());
+        let billing = config.billing.is_some().then(|| http.billing.clone());
         let maintenance = Maintenance { cluster: cluster.clone(), billing, lease_holder_id };
         context.tasks.spawn_restarting("mesh-maintenance", Arc::new(maintenance), Maintenance::run);
-        let dispatcher = WebhookDispatcher {
-            cluster: cluster.clone(),
-            plans: plans.clone(),
-            egress: EgressClient::new(Dependency::Webhooks, policy),
-            push: push.clone(),
-            lease_holder_id,
-        };
-        context.tasks.spawn_restarting(
-            "webhook-dispatcher",
-            Arc::new(dispatcher),
-            WebhookDispatcher::run,
-        );
+        let dispatcher =
+            Arc::new(WebhookDispatcher { services: services.clone(), lease_holder_id });
+        context.tasks.spawn_restarting("webhook-dispatcher", dispatcher, WebhookDispatcher::run);
 
-        let reporter = GatewayReporter::spawn(&context.tasks, &cluster, &channels, lease_holder_id);
-        let service_node = Arc::new(ServiceNode::new(cluster.clone()));
-        let registry = SessionRegistry::new(Arc::new(GatewayAuthenticator::new(
-            cluster,
-            reporter,
-            plans,
-            push,
-            service_node,
-            config.trusted_networks,
-            config.max_hops,
-        )));
-        services.register(builder);
+        let reporter = GatewayReporter::spawn(&context.tasks, &services, lease_holder_id);
+        let authenticator = GatewayAuthenticator::new(services, reporter, config.trusted_networks);
+        let registry = SessionRegistry::new(Arc::new(authenticator));
+
+        http.register(builder);
         builder.routes(Port::Client).websocket(
             websocket::PATH,
             websocket::SUBPROTOCOL,
@@ -126,8 +99,37 @@ impl MeshFrontend {
         );
         let sessions = Arc::clone(&registry);
         let serve = move |stream, connection| mqtt::serve(stream, &connection, sessions.clone());
-        builder.listen("mqtt", listen, security, Some(plaintext_networks), serve);
+        builder.listen("mqtt", config.listen, config.security, Some(plaintext_networks), serve);
         registry
+    }
+}
+
+/// Creates the state that all parts of the frontend share.
+fn create_services(
+    config: &MeshConfig,
+    channels: Arc<ChannelCatalog>,
+    context: &FrontendContext,
+) -> Services {
+    let cluster = Arc::new(ClusterClient {
+        entities: context.cluster.entities.clone(),
+        env: context.cluster.env.clone(),
+        request_timeout: config.request_timeout,
+    });
+    let networks = config.networks.clone();
+    let policy = EgressPolicy::new(move |ip| networks.iter().any(|subnet| subnet.contains(ip)));
+    let external_issuers = Arc::new(ExternalIssuers::new(&config.issuers, policy.clone()));
+    let (client, contact) = (PushClient::new(policy.clone()), config.contact.clone());
+    Services {
+        accounts: AccountResolver { cluster: cluster.clone(), external_issuers },
+        channels,
+        plans: PlanCatalog(config.plans.clone()),
+        currency: config.billing.as_ref().map(|billing| billing.currency.clone()),
+        push: Arc::new(PushNotifier::new(cluster.clone(), client, contact, context.tasks.clone())),
+        webhook_client: EgressClient::new(Dependency::Webhooks, policy),
+        word_filter: WordFilter::new(&config.blocked_words, config.spam_filter),
+        max_hops: config.max_hops,
+        drain: context.drain.clone(),
+        cluster,
     }
 }
 

@@ -41,16 +41,18 @@
 //! - `maintenance`: the periodic task that reconciles orders and updates metrics.
 //! - `gateway_link`: login, uplink and downlink of a connected gateway.
 //! - `service_node`: the relay's own mesh node, which receives STOP and START commands.
-//! - `accounts`, `billing`, `webhooks`, `push`, `posts`, `messages`, `plans`, `blocks`, `nodes`,
+//! - `accounts`, `billing`, `webhooks`, `posts`, `messages`, `plans`, `blocks`, `nodes`,
 //!   `gateways`: the domains. Each has HTTP handlers, usually in `routes.rs`. Its
 //!   state transitions are in files named after their subject, such as `nodes/radio_delivery.rs`.
 //! - `weather`: the measurements of radios with weather sensors.
 //! - `radio_numbers`: finds the old and the new number of a radio whose firmware was upgraded.
+//! - `services`: the state that HTTP handlers, background tasks and gateways share.
+//! - `push`: Web Push subscriptions and notifications.
 //! - `auth`: access tokens and account lookup.
 //! - `mqtt`: the MQTT endpoint.
 //! - `packets`: decoding and construction of Meshtastic packets.
 //! - `model`: the stored rows and entity messages that the domains share.
-//! - `channel_catalog`: the channels that the cluster serves.
+//! - `channel_catalog`, `plan_catalog`: the configured channels and plans.
 //! - `cluster`, `lease`, `network_count`, `totals`, `request`, `word_filter`, `codes`, `metrics`:
 //!   small shared helpers.
 
@@ -76,6 +78,7 @@ mod mqtt;
 mod network_count;
 mod nodes;
 mod packets;
+mod plan_catalog;
 mod plans;
 mod posts;
 mod push;
@@ -83,6 +86,7 @@ mod radio_numbers;
 mod request;
 mod router;
 mod service_node;
+mod services;
 #[cfg(test)]
 mod simulated_week;
 #[cfg(test)]
@@ -100,4 +104,4 @@ pub use channel_catalog::{ChannelConfig, WebAccess};
 pub use config::{ChannelProblem, MeshConfig, MeshConfigError};
 pub use frontend::{MeshFrontend, entity_handlers};
 pub use metrics::LONG_DURATION_HISTOGRAMS;
-pub use plans::Plan;
+pub use plan_catalog::Plan;

@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use heliograph_egress::{Dependency, EgressClient, EgressPolicy};
 use heliograph_mesh_wire::api::{SendRequest, WebhookEvent};
-use heliograph_server::{DrainController, Port, Routes, Security, ServerBuilder};
+use heliograph_server::{Port, Routes, Security, ServerBuilder};
 use utoipa::{
     OpenApi, ToSchema as _,
     openapi::{
@@ -16,22 +15,17 @@ use utoipa::{
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use crate::{
-    accounts::{self, AccountService, SignInService},
-    auth::{AccountResolver, ExternalIssuers, SECURITY_SCHEME, TokenAuthenticator},
+    accounts::{self, SignInService},
+    auth::{SECURITY_SCHEME, TokenAuthenticator},
     billing::{self, BillingService, BtcPayClient},
     blocks,
-    channel_catalog::ChannelCatalog,
-    cluster::ClusterClient,
     config::MeshConfig,
     gateways::{self, GatewayService},
-    messages::{self, FeedService, MessageService},
-    nodes::{self, NodeService},
-    plans::{self, PlanCatalog, PlanService},
-    posts,
-    push::{self, PushNotifier},
-    weather::{self, WeatherService},
-    webhooks::{self, WebhookService},
-    word_filter::WordFilter,
+    messages,
+    nodes::{self, directory::Directory},
+    plans, posts, push,
+    services::Services,
+    weather, webhooks,
 };
 
 /// The parts of the OpenAPI document that belong to no route.
@@ -42,89 +36,34 @@ use crate::{
 )]
 struct MeshApi;
 
-/// The services that handle HTTP requests.
+/// The state of the HTTP handlers.
 pub(crate) struct HttpServices {
-    cluster: Arc<ClusterClient>,
+    shared: Arc<Services>,
     auth: Arc<TokenAuthenticator>,
     sign_in: Arc<SignInService>,
-    accounts: Arc<AccountService>,
-    push: Arc<PushNotifier>,
-    plans: Arc<PlanService>,
     pub(crate) billing: Arc<BillingService>,
-    nodes: Arc<NodeService>,
-    weather: Arc<WeatherService>,
-    messages: Arc<MessageService>,
-    feed: Arc<FeedService>,
-    webhooks: Arc<WebhookService>,
     gateways: Arc<GatewayService>,
 }
 
 impl HttpServices {
-    pub(crate) fn new(
-        config: &MeshConfig,
-        cluster: &Arc<ClusterClient>,
-        channels: &Arc<ChannelCatalog>,
-        plans: &Arc<PlanCatalog>,
-        notifier: &Arc<PushNotifier>,
-        policy: &EgressPolicy,
-        drain: &Arc<DrainController>,
-    ) -> Self {
-        let external_issuers = Arc::new(ExternalIssuers::new(&config.issuers, policy.clone()));
-        let auth = Arc::new(TokenAuthenticator::new(cluster.clone(), external_issuers.clone()));
-        let resolver = Arc::new(AccountResolver { cluster: cluster.clone(), external_issuers });
-        let word_filter = WordFilter::new(&config.blocked_words, config.spam_filter);
-        Self {
-            sign_in: Arc::new(SignInService::new(
-                cluster.clone(),
-                auth.clone(),
-                config.public_host(),
-            )),
-            accounts: Arc::new(AccountService {
-                cluster: cluster.clone(),
-                word_filter: word_filter.clone(),
-            }),
-            push: notifier.clone(),
-            plans: Arc::new(PlanService {
-                cluster: cluster.clone(),
-                accounts: resolver.clone(),
-                plans: plans.clone(),
-                currency: config.billing.as_ref().map(|billing| billing.currency.clone()),
-            }),
-            billing: Arc::new(BillingService {
-                cluster: cluster.clone(),
-                plans: plans.clone(),
-                btcpay: config.billing.clone().map(BtcPayClient::new),
-                public_url: config.public_url.clone(),
-            }),
-            nodes: Arc::new(NodeService::new(cluster.clone())),
-            weather: Arc::new(WeatherService::new(cluster.clone())),
-            messages: Arc::new(MessageService {
-                cluster: cluster.clone(),
-                accounts: resolver,
-                plans: plans.clone(),
-                word_filter,
-                max_hops: config.max_hops,
-            }),
-            feed: Arc::new(FeedService {
-                cluster: cluster.clone(),
-                plans: plans.clone(),
-                drain: drain.clone(),
-            }),
-            webhooks: Arc::new(WebhookService {
-                cluster: cluster.clone(),
-                plans: plans.clone(),
-                egress: EgressClient::new(Dependency::Webhooks, policy.clone()),
-            }),
-            gateways: Arc::new(GatewayService {
-                cluster: cluster.clone(),
-                host: config.public_host().unwrap_or_else(|| config.default_host.clone()),
-                port: config.listen.port(),
-                uses_tls: !matches!(config.security, Security::Plaintext),
-                channels: channels.clone(),
-            }),
+    pub(crate) fn new(config: &MeshConfig, shared: &Arc<Services>) -> Self {
+        let (cluster, issuers) = (&shared.cluster, shared.accounts.external_issuers.clone());
+        let auth = Arc::new(TokenAuthenticator::new(cluster.clone(), issuers));
+        let sign_in = SignInService::new(cluster.clone(), auth.clone(), config.public_host());
+        let billing = Arc::new(BillingService {
             cluster: cluster.clone(),
-            auth,
-        }
+            plans: shared.plans.clone(),
+            btcpay: config.billing.clone().map(BtcPayClient::new),
+            public_url: config.public_url.clone(),
+        });
+        let gateways = Arc::new(GatewayService {
+            cluster: cluster.clone(),
+            host: config.public_host().unwrap_or_else(|| config.default_host.clone()),
+            port: config.listen.port(),
+            uses_tls: !matches!(config.security, Security::Plaintext),
+            channels: shared.channels.clone(),
+        });
+        Self { shared: shared.clone(), auth, sign_in: Arc::new(sign_in), billing, gateways }
     }
 
     /// Registers the routes of the client port and of the admin port.
@@ -140,7 +79,6 @@ impl HttpServices {
         self.add_account_routes(&mut routes);
         self.add_plan_routes(&mut routes);
         self.add_message_routes(&mut routes);
-        self.add_channel_routes(&mut routes);
         self.add_admin_routes(&mut builder.routes(Port::Admin));
     }
 
@@ -151,13 +89,14 @@ impl HttpServices {
         use push::*;
         use webhooks::routes::*;
 
-        let Self { auth, sign_in, accounts, cluster, push, webhooks, .. } = self;
+        let Self { auth, sign_in, shared, .. } = self;
+        let Services { cluster, push, .. } = &**shared;
         routes
             .add("mesh_challenge", sign_in, routes!(get_challenge))
             .add("mesh_token", sign_in, routes!(create_token))
-            .add("mesh_account", accounts, auth.protect(routes!(get_account, delete_account)))
-            .add("mesh_account", accounts, auth.protect(routes!(set_account_node)))
-            .add("mesh_packet_ids", accounts, auth.protect(routes!(allocate_packet_ids)))
+            .add("mesh_account", shared, auth.protect(routes!(get_account, delete_account)))
+            .add("mesh_account", shared, auth.protect(routes!(set_account_node)))
+            .add("mesh_packet_ids", shared, auth.protect(routes!(allocate_packet_ids)))
             .add("mesh_blocks", cluster, auth.protect(routes!(list_blocks, block_node)))
             .add("mesh_blocks", cluster, auth.protect(routes!(unblock_node)))
             .add(
@@ -169,9 +108,9 @@ impl HttpServices {
                     delete_push_subscription
                 )),
             )
-            .add("mesh_webhooks", webhooks, auth.protect(routes!(list_webhooks, add_webhook)))
-            .add("mesh_webhooks", webhooks, auth.protect(routes!(remove_webhook)))
-            .add("mesh_webhooks", webhooks, auth.protect(routes!(replay_webhook)));
+            .add("mesh_webhooks", shared, auth.protect(routes!(list_webhooks, add_webhook)))
+            .add("mesh_webhooks", shared, auth.protect(routes!(remove_webhook)))
+            .add("mesh_webhooks", shared, auth.protect(routes!(replay_webhook)));
     }
 
     /// Adds the routes for plans and payments.
@@ -179,56 +118,47 @@ impl HttpServices {
         use billing::routes::*;
         use plans::routes::*;
 
-        let Self { auth, plans, billing, .. } = self;
+        let Self { auth, shared, billing, .. } = self;
         routes
-            .add("mesh_account", plans, auth.protect(routes!(add_allowed_node)))
-            .add("mesh_account", plans, auth.protect(routes!(remove_allowed_node)))
-            .add("mesh_plans", plans, routes!(list_plans))
-            .add("mesh_plans", plans, auth.protect(routes!(list_members, add_member)))
-            .add("mesh_plans", plans, auth.protect(routes!(remove_member)))
+            .add("mesh_account", shared, auth.protect(routes!(add_allowed_node)))
+            .add("mesh_account", shared, auth.protect(routes!(remove_allowed_node)))
+            .add("mesh_plans", shared, routes!(list_plans))
+            .add("mesh_plans", shared, auth.protect(routes!(list_members, add_member)))
+            .add("mesh_plans", shared, auth.protect(routes!(remove_member)))
             .add("mesh_plans", billing, auth.protect(routes!(get_subscription)))
             .add("mesh_billing", billing, auth.protect(routes!(create_order)))
             .add("mesh_billing", billing, auth.protect(routes!(get_order)))
             .add("mesh_webhook", billing, routes!(on_btcpay_webhook));
     }
 
-    /// Adds the routes for radios and messages.
+    /// Adds the routes for radios, messages and channels.
     fn add_message_routes(&self, routes: &mut Routes<'_>) {
         use messages::{feed_routes::*, routes::*};
         use nodes::routes::*;
+        use posts::routes::*;
 
-        let Self { auth, nodes, messages, feed, .. } = self;
+        let Self { auth, shared, .. } = self;
+        let cluster = &shared.cluster;
+        let radios = Directory::new(cluster.clone(), "mesh_radio_pages", read_public_radio);
+        let stations = Directory::new(cluster.clone(), "mesh_weather_pages", weather::read_station);
+        let (radios, stations) = (&Arc::new(radios), &Arc::new(stations));
         let send = OpenApiRouter::default()
             .routes(auth.protect(routes!(send_message)))
             .routes(auth.protect(routes!(send_bulk)));
         routes
-            .merge("mesh_send", require_message_content(send.with_state(messages.clone())))
-            .add("mesh_message", messages, auth.protect(routes!(get_message, delete_message)))
-            .add("mesh_nodes", nodes, auth.protect(routes!(list_nodes)))
-            .add("mesh_nodes", nodes, auth.protect(routes!(get_node)))
-            .add("mesh_nodes", &self.weather, auth.protect(routes!(weather::list_weather_stations)))
-            .add("mesh_nodes", &self.cluster, auth.protect(routes!(nodes::key_routes::accept_key)))
-            .add("mesh_changes", feed, auth.protect(routes!(list_changes)))
-            .add("mesh_changes", feed, auth.protect(routes!(list_inbox)))
-            .add("mesh_stream", feed, auth.protect(routes!(stream_changes)))
-            .add("mesh_talks", feed, auth.protect(routes!(list_conversations)))
-            .add("mesh_talks", feed, auth.protect(routes!(get_conversation, delete_conversation)));
-    }
-
-    /// Adds the routes for the channels that are open to web users.
-    fn add_channel_routes(&self, routes: &mut Routes<'_>) {
-        use posts::routes::*;
-
-        let service = &Arc::new(PostService {
-            channels: self.gateways.channels.clone(),
-            messages: self.messages.clone(),
-            drain: self.feed.drain.clone(),
-        });
-        routes.add("mesh_channels", service, self.auth.protect(routes!(list_channels))).add(
-            "mesh_channels",
-            service,
-            self.auth.protect(routes!(list_posts, create_post)),
-        );
+            .merge("mesh_send", require_message_content(send.with_state(shared.clone())))
+            .add("mesh_message", shared, auth.protect(routes!(get_message, delete_message)))
+            .add("mesh_nodes", radios, auth.protect(routes!(list_nodes)))
+            .add("mesh_nodes", cluster, auth.protect(routes!(get_node)))
+            .add("mesh_nodes", stations, auth.protect(routes!(weather::list_weather_stations)))
+            .add("mesh_nodes", cluster, auth.protect(routes!(nodes::key_routes::accept_key)))
+            .add("mesh_changes", shared, auth.protect(routes!(list_changes)))
+            .add("mesh_changes", shared, auth.protect(routes!(list_inbox)))
+            .add("mesh_stream", shared, auth.protect(routes!(stream_changes)))
+            .add("mesh_talks", shared, auth.protect(routes!(list_conversations)))
+            .add("mesh_talks", shared, auth.protect(routes!(get_conversation, delete_conversation)))
+            .add("mesh_channels", shared, auth.protect(routes!(list_channels)))
+            .add("mesh_channels", shared, auth.protect(routes!(list_posts, create_post)));
     }
 
     fn add_admin_routes(&self, routes: &mut Routes<'_>) {
@@ -242,16 +172,16 @@ impl HttpServices {
             .add(NAME, &self.gateways, routes!(get_gateway, remove_gateway))
             .add(NAME, &self.gateways, routes!(admit_gateway))
             .add(NAME, &self.gateways, routes!(set_gateway_paused))
-            .add(NAME, &self.cluster, routes!(forget_key, replace_key))
-            .add(NAME, &self.cluster, routes!(accounts::prune::prune_accounts))
-            .add(NAME, &self.plans.accounts, routes!(suspend_account, unsuspend_account))
-            .add(NAME, &self.plans.accounts, routes!(list_suspensions))
-            .add(NAME, &self.plans.accounts, routes!(find_accounts))
+            .add(NAME, &self.shared.cluster, routes!(forget_key, replace_key))
+            .add(NAME, &self.shared.cluster, routes!(accounts::prune::prune_accounts))
+            .add(NAME, &self.shared, routes!(suspend_account, unsuspend_account))
+            .add(NAME, &self.shared, routes!(list_suspensions))
+            .add(NAME, &self.shared, routes!(find_accounts))
             .add(NAME, &self.billing, routes!(billing::routes::list_orders))
-            .add(NAME, &self.webhooks, routes!(webhooks::routes::list_failing_webhooks))
-            .add(NAME, &self.plans, routes!(plans::routes::grant_plan))
-            .add(NAME, &self.plans, routes!(plans::routes::refund_messages))
-            .add(NAME, &self.messages, routes!(messages::routes::admin_get_message));
+            .add(NAME, &self.shared, routes!(webhooks::routes::list_failing_webhooks))
+            .add(NAME, &self.shared, routes!(plans::routes::grant_plan))
+            .add(NAME, &self.shared, routes!(plans::routes::refund_messages))
+            .add(NAME, &self.shared, routes!(messages::routes::admin_get_message));
     }
 }
 

@@ -23,7 +23,7 @@ use crate::{
     },
     nodes::{self, radio_delivery::PacketOrigin},
     packets::UplinkPayload,
-    plans::{Plan, PlanCatalog},
+    plan_catalog::{Plan, PlanCatalog},
     test_world::TestWorld,
 };
 

@@ -13,7 +13,6 @@ use heliograph_mesh_wire::{
 use heliograph_server::{Json, Problem, Query};
 
 use crate::{
-    cluster::ClusterClient,
     codes,
     model::{
         node::{GeoPosition, NodeMessage, NodeRow},
@@ -53,7 +52,7 @@ pub(crate) fn record(txn: &mut Transaction<'_>, mut weather: WeatherRow) -> Resu
 }
 
 /// Returns the measurements of the transaction's radio, if it has any and is public.
-fn read_station(txn: &mut Transaction<'_>) -> Result<Option<WeatherStation>, TxnError> {
+pub(crate) fn read_station(txn: &mut Transaction<'_>) -> Result<Option<WeatherStation>, TxnError> {
     let number = parse_hex_number(txn.entity().key.as_str().as_bytes());
     let node = txn.get::<NodeRow>("")?.filter(NodeRow::is_public);
     let found = number.zip(node).zip(txn.get::<WeatherRow>(WeatherRow::KEY)?);
@@ -78,15 +77,6 @@ fn to_station(number: u32, node: NodeRow, weather: WeatherRow) -> WeatherStation
     }
 }
 
-/// Lists the weather stations.
-pub(crate) struct WeatherService(Directory<WeatherStation>);
-
-impl WeatherService {
-    pub(crate) fn new(cluster: Arc<ClusterClient>) -> Self {
-        Self(Directory::new(cluster, "mesh_weather_pages", read_station))
-    }
-}
-
 /// Lists the weather that radios measured in the last 3 hours.
 ///
 /// The request is free on every plan. It shows only measurements that were broadcast on a public
@@ -101,10 +91,10 @@ impl WeatherService {
     ),
 )]
 pub(crate) async fn list_weather_stations(
-    State(service): State<Arc<WeatherService>>,
+    State(stations): State<Arc<Directory<WeatherStation>>>,
     Query(PageParams { cursor }): Query<PageParams>,
 ) -> Result<Json<WeatherStationList>, Problem> {
-    let (stations, next) = service.0.page(directory::BY_WEATHER, &cursor).await?;
+    let (stations, next) = stations.page(directory::BY_WEATHER, &cursor).await?;
     Ok(Json(WeatherStationList { stations, next }))
 }
 

@@ -4,8 +4,6 @@
 //! insults. It matches whole words only. It sees through case, accents, look-alike characters,
 //! repeated letters, and spaces or punctuation between the letters.
 
-use std::sync::Arc;
-
 use unicode_normalization::UnicodeNormalization as _;
 use unicode_security::skeleton;
 
@@ -39,8 +37,7 @@ const SMALL_CAPITALS: (&str, &str) = ("ᴀʙᴄᴅᴇꜰɢʜɪᴊᴋʟᴍɴᴏ�
 const ENCLOSED_ALPHABETS: [char; 3] = ['\u{1f150}', '\u{1f170}', '\u{1f1e6}'];
 
 /// The words and phrases that web users may not put on the air unencrypted.
-#[derive(Clone)]
-pub(crate) struct WordFilter(Arc<[Term]>);
+pub(crate) struct WordFilter(Vec<Term>);
 
 impl WordFilter {
     /// Creates a filter for the operator's `blocked_words`, and optionally the built-in terms.

@@ -9,5 +9,4 @@ pub(crate) mod sign_in;
 pub(crate) mod suspension_routes;
 
 pub(crate) use entity_handler::AccountHandler;
-pub(crate) use routes::AccountService;
 pub(crate) use sign_in::SignInService;

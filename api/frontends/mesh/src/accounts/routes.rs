@@ -17,7 +17,6 @@ use heliograph_server::{IdempotencyHeader, Json, Problem};
 use super::lifecycle;
 use crate::{
     auth::{VerifiedToken, revocation},
-    cluster::ClusterClient,
     codes,
     model::{
         account::{AccountRow, VirtualNode, account_entity},
@@ -27,7 +26,7 @@ use crate::{
     nodes::{self, radio_delivery::ClaimError},
     packets,
     request::{BodyProblems, invalid_field, parse_node_key},
-    word_filter::WordFilter,
+    services::Services,
 };
 
 /// Maximum length of a web user's display name, in bytes. For radios, the name is shortened so that
@@ -36,26 +35,20 @@ const MAX_NAME_BYTES: usize = 32;
 /// Maximum number of packet ids allocated per request.
 const MAX_PACKET_IDS: u32 = 100;
 
-/// Reads, changes and deletes accounts.
-pub(crate) struct AccountService {
-    pub(crate) cluster: Arc<ClusterClient>,
-    pub(crate) word_filter: WordFilter,
-}
-
 /// Returns the account and its virtual node, which is the account's identity on the mesh.
 #[utoipa::path(
     get, path = "/api/v1/mesh/account", tag = "Mesh", operation_id = "mesh_account",
     responses((status = 200, description = "The account", body = Account)),
 )]
 pub(crate) async fn get_account(
-    State(service): State<Arc<AccountService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
 ) -> Result<Json<Account>, Problem> {
     let read = |txn: &mut Transaction<'_>| {
         Ok::<_, TxnError>((txn.get::<AccountRow>("")?, suspension::is_suspended(txn)?))
     };
     let (existing, is_suspended) =
-        service.cluster.read(&account_entity(&token.account), read).await?;
+        services.cluster.read(&account_entity(&token.account), read).await?;
     let node = existing.and_then(|account| account.node);
     Ok(Json(Account {
         account: token.account,
@@ -73,17 +66,17 @@ pub(crate) async fn get_account(
     responses((status = 200, description = "The account was deleted", body = Success)),
 )]
 pub(crate) async fn delete_account(
-    State(service): State<Arc<AccountService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
 ) -> Result<Json<Success>, Problem> {
-    let now = service.cluster.now_ms() / 1000;
+    let now = services.cluster.now_ms() / 1000;
     let delete = |txn: &mut Transaction<'_>| {
         revocation::revoke_all(txn, &token, now)?;
         lifecycle::delete_account(txn)
     };
     // The deletion writes a tombstone, which must fit even if the accounts have used their share.
     storage::identify_group("mesh deletions");
-    service.cluster.transact(&account_entity(&token.account), delete).await?;
+    services.cluster.transact(&account_entity(&token.account), delete).await?;
     Ok(Json(Success::TRUE))
 }
 
@@ -97,7 +90,7 @@ pub(crate) async fn delete_account(
     ),
 )]
 pub(crate) async fn set_account_node(
-    State(service): State<Arc<AccountService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     Json(request): Json<VirtualNodeRequest>,
 ) -> Result<Json<NodeIdResponse>, Problem> {
@@ -111,7 +104,7 @@ pub(crate) async fn set_account_node(
         return Err(invalid_field("name", "invalid", detail));
     }
     // The name is not end-to-end encrypted, so the word filter applies.
-    if service.word_filter.contains_blocked_word(display_name) {
+    if services.word_filter.contains_blocked_word(display_name) {
         return Err(invalid_field("name", "refused_word", "contains a blocked word"));
     }
     let number = NodeNum::from_public_key(&key);
@@ -120,15 +113,15 @@ pub(crate) async fn set_account_node(
     }
     // Radios keep the first key of a node number, so a new key needs a new number.
     let read = |txn: &mut Transaction<'_>| txn.get::<AccountRow>("");
-    let existing = service.cluster.read(&account_entity(&token.account), read).await?;
+    let existing = services.cluster.read(&account_entity(&token.account), read).await?;
     let current = existing.and_then(|account| account.node);
     if current.is_some_and(|node| node.number == number.0 && node.key != key) {
         return Err(codes::NODE_ID_TAKEN.into());
     }
     let count_attempt = |txn: &mut Transaction<'_>| lifecycle::record_node_attempt(txn, number.0);
     let (idempotency_key, deadline) =
-        (service.cluster.entities.new_idempotency_key(), service.cluster.deadline());
-    if !service
+        (services.cluster.entities.new_idempotency_key(), services.cluster.deadline());
+    if !services
         .cluster
         .entities
         .transact(&account_entity(&token.account), idempotency_key, deadline, count_attempt)
@@ -139,19 +132,19 @@ pub(crate) async fn set_account_node(
     let claim =
         |txn: &mut Transaction<'_>| nodes::radio_delivery::claim_number(txn, &token.account);
     let entity = node_entity(number.0);
-    service
+    services
         .cluster
         .entities
-        .transact(&entity, service.cluster.entities.new_idempotency_key(), deadline, claim)
+        .transact(&entity, services.cluster.entities.new_idempotency_key(), deadline, claim)
         .await?;
     let node = VirtualNode { number: number.0, key, name: display_name.to_owned() };
     let set = |txn: &mut Transaction<'_>| lifecycle::set_node(txn, &node);
-    service
+    services
         .cluster
         .entities
         .transact(
             &account_entity(&token.account),
-            service.cluster.entities.new_idempotency_key(),
+            services.cluster.entities.new_idempotency_key(),
             deadline,
             set,
         )
@@ -170,7 +163,7 @@ pub(crate) async fn set_account_node(
     ),
 )]
 pub(crate) async fn allocate_packet_ids(
-    State(service): State<Arc<AccountService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     idempotency: IdempotencyHeader,
     Json(PacketIdsRequest { count }): Json<PacketIdsRequest>,
@@ -181,8 +174,8 @@ pub(crate) async fn allocate_packet_ids(
     }
     let allocate = |txn: &mut Transaction<'_>| lifecycle::allocate_packet_ids(txn, count);
     let (idempotency_key, deadline) =
-        (idempotency.key(&token.account, &service.cluster.entities)?, service.cluster.deadline());
-    let packet_ids = service
+        (idempotency.key(&token.account, &services.cluster.entities)?, services.cluster.deadline());
+    let packet_ids = services
         .cluster
         .entities
         .transact(&account_entity(&token.account), idempotency_key, deadline, allocate)

@@ -11,7 +11,6 @@ use heliograph_mesh_wire::{
 use heliograph_server::{AuditDetails, Json, Path, Problem, Query};
 
 use crate::{
-    auth::AccountResolver,
     codes,
     model::{
         account::{ACCOUNT_KIND, AccountRow, account_entity},
@@ -20,6 +19,7 @@ use crate::{
     },
     nodes::attribution,
     request::{NodePath, PageParams},
+    services::Services,
 };
 
 /// Number of accounts in one page, the same as in the other lists of the admin API.
@@ -40,11 +40,11 @@ const PAGE_SIZE: usize = 100;
     ),
 )]
 pub(crate) async fn suspend_account(
-    State(resolver): State<Arc<AccountResolver>>,
+    State(services): State<Arc<Services>>,
     audit: AuditDetails,
     Path(account): Path<String>,
 ) -> Result<Json<AccountStatus>, Problem> {
-    set_suspended(&resolver, &audit, &account, true).await
+    set_suspended(&services, &audit, &account, true).await
 }
 
 /// Lifts the suspension of a web user's account.
@@ -59,11 +59,11 @@ pub(crate) async fn suspend_account(
     ),
 )]
 pub(crate) async fn unsuspend_account(
-    State(resolver): State<Arc<AccountResolver>>,
+    State(services): State<Arc<Services>>,
     audit: AuditDetails,
     Path(account): Path<String>,
 ) -> Result<Json<AccountStatus>, Problem> {
-    set_suspended(&resolver, &audit, &account, false).await
+    set_suspended(&services, &audit, &account, false).await
 }
 
 /// Lists the suspended accounts.
@@ -78,16 +78,16 @@ pub(crate) async fn unsuspend_account(
     ),
 )]
 pub(crate) async fn list_suspensions(
-    State(resolver): State<Arc<AccountResolver>>,
+    State(services): State<Arc<Services>>,
     Query(PageParams { cursor }): Query<PageParams>,
 ) -> Result<Json<AccountStatusList>, Problem> {
     // The range ends at '~', which sorts after every character of an account name.
     let (from, to) = (format!("{INDEX_PREFIX}{cursor}\0"), format!("{INDEX_PREFIX}~"));
     let page =
-        resolver.cluster.scan_index(ACCOUNT_KIND, RowRange::new(from, to, PAGE_SIZE)).await?;
+        services.cluster.scan_index(ACCOUNT_KIND, RowRange::new(from, to, PAGE_SIZE)).await?;
     let next = page.get(PAGE_SIZE - 1).map(|(_, last)| last.key.as_str().to_owned());
     let entities = page.into_iter().map(|(_, account)| account).collect();
-    let accounts = resolver.cluster.large().read_each(entities, read_status).await?;
+    let accounts = services.cluster.large().read_each(entities, read_status).await?;
     Ok(Json(AccountStatusList { accounts, next }))
 }
 
@@ -106,17 +106,17 @@ pub(crate) async fn list_suspensions(
     ),
 )]
 pub(crate) async fn find_accounts(
-    State(resolver): State<Arc<AccountResolver>>,
+    State(services): State<Arc<Services>>,
     NodePath(node): NodePath,
 ) -> Result<Json<AccountStatusList>, Problem> {
-    let names = resolver.cluster.read(&node_entity(node), attribution::accounts).await?;
+    let names = services.cluster.read(&node_entity(node), attribution::accounts).await?;
     let entities = names.iter().take(PAGE_SIZE).map(|name| account_entity(name)).collect();
-    let accounts = resolver.cluster.large().read_each(entities, read_status).await?;
+    let accounts = services.cluster.large().read_each(entities, read_status).await?;
     Ok(Json(AccountStatusList { accounts, next: None }))
 }
 
 async fn set_suspended(
-    resolver: &AccountResolver,
+    services: &Services,
     audit: &AuditDetails,
     account: &str,
     should_suspend: bool,
@@ -124,18 +124,18 @@ async fn set_suspended(
     audit.identity(account);
     let owner = match account.parse() {
         Ok(NodeNum(number)) => {
-            resolver.cluster.read(&node_entity(number), attribution::owner).await?
+            services.cluster.read(&node_entity(number), attribution::owner).await?
         }
         Err(_) => None,
     };
     let name = match owner {
         Some(name) => name,
-        None => resolver.resolve_account_or_subject(account).await?,
+        None => services.accounts.resolve_account_or_subject(account).await?,
     };
     let apply = |txn: &mut Transaction<'_>| {
         Ok::<_, TxnError>((suspension::set_suspended(txn, should_suspend)?, read_status(txn)?))
     };
-    let (was_suspended, status) = resolver.cluster.transact(&account_entity(&name), apply).await?;
+    let (was_suspended, status) = services.cluster.transact(&account_entity(&name), apply).await?;
     let label = |is_suspended| if is_suspended { "suspended" } else { "active" };
     audit.change(label(was_suspended), label(should_suspend));
     tracing::info!(is_suspended = should_suspend, "operator changed the suspension of an account");

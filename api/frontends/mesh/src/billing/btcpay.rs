@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use super::rows::OrderRow;
-use crate::{codes, plans::Amount};
+use crate::{codes, model::amount::Amount};
 
 /// Time and size limits for BTCPay requests. An invoice is a few KiB and holds only our own
 /// metadata.

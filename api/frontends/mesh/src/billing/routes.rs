@@ -27,7 +27,8 @@ use crate::{
         node_set::ALLOWED_NODES,
     },
     network_count,
-    plans::{self, PlanCatalog, quota::MAX_GRANT_MONTHS},
+    plan_catalog::PlanCatalog,
+    plans::{self, quota::MAX_GRANT_MONTHS},
     radio_numbers::{self, RadioNumbers},
     request::{ADMIN_PAGE_SIZE, BodyProblems, PageParams, invalid_field},
     webhooks,
@@ -57,7 +58,7 @@ struct InvoiceMetadata {
 /// Sells plans and reports each account's subscription.
 pub(crate) struct BillingService {
     pub(crate) cluster: Arc<ClusterClient>,
-    pub(crate) plans: Arc<PlanCatalog>,
+    pub(crate) plans: PlanCatalog,
     /// Client for the billing server, or `None` if billing is not configured.
     pub(crate) btcpay: Option<BtcPayClient>,
     /// Public URL of the cluster, to which customers return after paying.

@@ -7,7 +7,7 @@ use heliograph_cluster_api::{
 use heliograph_mesh_wire::api::OrderStatus;
 use serde::{Deserialize, Serialize};
 
-use crate::plans::Amount;
+use crate::model::amount::Amount;
 
 /// Type id of order entities. Each such entity (a group of replicated rows) stores one order for a
 /// plan. Its key is the order id, which consists of 32 hexadecimal digits and cannot be guessed.

@@ -36,7 +36,6 @@ use crate::{
     mqtt::{Downlink, GatewayPublish, PublishError, TopicFilters},
     nodes::acknowledged_text,
     packets::{self, Uplink, UplinkPayload},
-    service_node::ServiceNode,
 };
 
 /// Delay before repeating a failed request to the cluster.
@@ -49,28 +48,16 @@ const STORE_RETRY_TIME: Duration = Duration::from_secs(10);
 pub(super) struct ConnectedGateway {
     number: u32,
     cluster: Arc<ClusterClient>,
-    channels: GatewayChannels,
-    service_node: Arc<ServiceNode>,
+    pub(super) channels: GatewayChannels,
     uplink: UplinkHandler,
     /// Hash of the password used at login, kept to detect revocation. `None` on trusted networks.
     password_hash: Option<PasswordHash>,
-    _gauge: GaugeGuard,
     scheduler: Mutex<DownlinkScheduler>,
     wakeup: Notify,
     job_watch: AsyncMutex<JobWatch>,
 }
 
-/// A guard that adds 1 to the metric of connected gateways, and subtracts 1 when it is dropped.
-struct GaugeGuard;
-
-impl GaugeGuard {
-    fn new() -> Self {
-        gauge!(CONNECTED_GATEWAYS).increment(1);
-        Self
-    }
-}
-
-impl Drop for GaugeGuard {
+impl Drop for ConnectedGateway {
     fn drop(&mut self) {
         gauge!(CONNECTED_GATEWAYS).decrement(1);
     }
@@ -83,33 +70,47 @@ struct JobWatch {
     is_stale: bool,
 }
 
-/// The gateway's part of the methods of [`crate::mqtt::GatewayLink`].
+/// The methods `on_*` and `next_downlink` are the gateway's part of [`crate::mqtt::GatewayLink`].
 impl ConnectedGateway {
-    pub(super) fn on_publish(
-        &self,
-        published: GatewayPublish,
-    ) -> BoxFuture<'_, Result<(), PublishError>> {
-        Box::pin(async move {
-            let retry_until = Instant::now() + STORE_RETRY_TIME;
-            while !self.is_revoked() {
-                let Err(error) = self.store(&published).await else { return Ok(()) };
-                tracing::debug!(%error, "failed to store packet from gateway");
-                if self.is_replaceable(&published) {
-                    return Ok(());
-                }
-                if !is_temporary(&error) {
-                    // Sending the packet again would only block the packets behind it.
-                    counter!(UNSTORED_TEXTS, "reason" => "failed").increment(1);
-                    return Ok(());
-                }
-                if Instant::now() >= retry_until {
-                    counter!(UNSTORED_TEXTS, "reason" => "unavailable").increment(1);
-                    break;
-                }
-                tokio::time::sleep(RETRY_DELAY).await;
+    pub(super) fn new(
+        uplink: UplinkHandler,
+        password_hash: Option<PasswordHash>,
+        watch: EntityWatch,
+        channels: GatewayChannels,
+    ) -> Self {
+        gauge!(CONNECTED_GATEWAYS).increment(1);
+        Self {
+            number: uplink.number,
+            cluster: Arc::clone(&uplink.cluster),
+            channels,
+            password_hash,
+            scheduler: Mutex::new(DownlinkScheduler::new(password_hash, uplink.services.max_hops)),
+            uplink,
+            wakeup: Notify::new(),
+            job_watch: AsyncMutex::new(JobWatch { watch, is_stale: true }),
+        }
+    }
+
+    pub(super) async fn on_publish(&self, published: GatewayPublish) -> Result<(), PublishError> {
+        let retry_until = Instant::now() + STORE_RETRY_TIME;
+        while !self.is_revoked() {
+            let Err(error) = self.store(&published).await else { return Ok(()) };
+            tracing::debug!(%error, "failed to store packet from gateway");
+            if self.is_replaceable(&published) {
+                return Ok(());
             }
-            Err(PublishError::NotStored)
-        })
+            if !is_temporary(&error) {
+                // Sending the packet again would only block the packets behind it.
+                counter!(UNSTORED_TEXTS, "reason" => "failed").increment(1);
+                return Ok(());
+            }
+            if Instant::now() >= retry_until {
+                counter!(UNSTORED_TEXTS, "reason" => "unavailable").increment(1);
+                break;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Err(PublishError::NotStored)
     }
 
     pub(super) fn on_filters_changed(&self, filters: TopicFilters) {
@@ -119,115 +120,80 @@ impl ConnectedGateway {
         self.wakeup.notify_one();
     }
 
-    pub(super) fn next_downlink(&self) -> BoxFuture<'_, Downlink> {
-        Box::pin(async move {
-            let mut job_watch = self.job_watch.lock().await;
-            loop {
-                if job_watch.is_stale {
-                    // Put the future of `reload_schedule` on the heap, so that it uses memory only
-                    // while it runs. Without the box, every idle connection would reserve space for
-                    // this future.
-                    match Box::pin(self.reload_schedule()).await {
-                        Ok(()) => job_watch.is_stale = false,
-                        Err(_) => Box::pin(tokio::time::sleep(RETRY_DELAY)).await,
-                    }
-                    continue;
+    pub(super) async fn next_downlink(&self) -> Downlink {
+        let mut job_watch = self.job_watch.lock().await;
+        loop {
+            if job_watch.is_stale {
+                // Put the future of `reload_schedule` on the heap, so that it uses memory only
+                // while it runs. Without the box, every idle connection would reserve space for
+                // this future.
+                match Box::pin(self.reload_schedule()).await {
+                    Ok(()) => job_watch.is_stale = false,
+                    Err(_) => Box::pin(tokio::time::sleep(RETRY_DELAY)).await,
                 }
-                if self.is_revoked() {
-                    job_watch.watch.changed().await;
-                    job_watch.is_stale = true;
-                    continue;
-                }
-                let next = || {
-                    self.scheduler
-                        .lock()
-                        .next_action(&self.channels, (Instant::now(), self.cluster.now_ms()))
-                };
-                let mut timer: BoxFuture<'_, ()> = match next() {
-                    SchedulerAction::Send(downlink) => return downlink,
-                    SchedulerAction::WaitUntil(timer) => Box::pin(tokio::time::sleep_until(timer)),
-                    SchedulerAction::Idle => Box::pin(std::future::pending()),
-                };
-                tokio::select! {
-                    () = job_watch.watch.changed() => job_watch.is_stale = true,
-                    () = self.wakeup.notified() => {}
-                    () = &mut timer => {}
-                }
+                continue;
             }
-        })
-    }
-
-    /// Records a transmission, and returns its airtime.
-    pub(super) fn on_downlink_acked(&self, id: u64) -> BoxFuture<'_, Option<Duration>> {
-        Box::pin(async move {
-            let (purpose, airtime) = self.scheduler.lock().complete(id)?;
-            let kind = match &purpose {
-                DownlinkKind::Job(_) => "message",
-                DownlinkKind::Announcement(_) => "announcement",
-                DownlinkKind::Ack => "acknowledgement",
+            if self.is_revoked() {
+                job_watch.watch.changed().await;
+                job_watch.is_stale = true;
+                continue;
+            }
+            let next = || {
+                self.scheduler
+                    .lock()
+                    .next_action(&self.channels, (Instant::now(), self.cluster.now_ms()))
             };
-            counter!(PACKETS_TRANSMITTED, "kind" => kind).increment(1);
-            if let DownlinkKind::Job(key) = &purpose
-                && let Some(queued_at_ms) = transactions::job_queued_at_ms(key)
-            {
-                let waited_ms = self.cluster.now_ms().saturating_sub(queued_at_ms);
-                histogram!(QUEUE_WAIT_SECONDS).record(Duration::from_millis(waited_ms));
-            }
-            let entities = &self.cluster.entities;
-            let record = |txn: &mut Transaction<'_>| {
-                transactions::record_airtime(txn, airtime)?;
-                match &purpose {
-                    DownlinkKind::Job(key) => transactions::complete_job(txn, key, self.number),
-                    DownlinkKind::Announcement(number) => {
-                        transactions::record_announcement(txn, *number)
-                    }
-                    DownlinkKind::Ack => Ok(()),
-                }
+            let mut timer: BoxFuture<'_, ()> = match next() {
+                SchedulerAction::Send(downlink) => return downlink,
+                SchedulerAction::WaitUntil(timer) => Box::pin(tokio::time::sleep_until(timer)),
+                SchedulerAction::Idle => Box::pin(std::future::pending()),
             };
-            let (entity, idempotency_key) =
-                (gateway_entity(self.number), entities.new_idempotency_key());
-            let result =
-                entities.transact(&entity, idempotency_key, self.cluster.deadline(), record).await;
-            if let DownlinkKind::Job(key) = purpose {
-                self.scheduler.lock().finish_job(&key, result.is_ok());
+            tokio::select! {
+                () = job_watch.watch.changed() => job_watch.is_stale = true,
+                () = self.wakeup.notified() => {}
+                () = &mut timer => {}
             }
-            if let Err(error) = result {
-                tracing::debug!(%error, "failed to record gateway transmission");
-            }
-            self.wakeup.notify_one();
-            Some(airtime)
-        })
-    }
-}
-
-impl ConnectedGateway {
-    pub(super) fn new(
-        number: u32,
-        password_hash: Option<PasswordHash>,
-        watch: EntityWatch,
-        uplink: UplinkHandler,
-        cluster: Arc<ClusterClient>,
-        channels: GatewayChannels,
-        service_node: Arc<ServiceNode>,
-    ) -> Self {
-        Self {
-            number,
-            cluster,
-            channels,
-            service_node,
-            uplink,
-            password_hash,
-            _gauge: GaugeGuard::new(),
-            scheduler: Mutex::new(DownlinkScheduler::new(password_hash)),
-            wakeup: Notify::new(),
-            job_watch: AsyncMutex::new(JobWatch { watch, is_stale: true }),
         }
     }
 
-    /// Applies the operator's maximum hop limit to every packet that the gateway gets.
-    pub(super) fn with_max_hops(mut self, max_hops: u32) -> Self {
-        self.scheduler.get_mut().set_max_hops(max_hops);
-        self
+    /// Records a transmission, and returns its airtime.
+    pub(super) async fn on_downlink_acked(&self, id: u64) -> Option<Duration> {
+        let (purpose, airtime) = self.scheduler.lock().complete(id)?;
+        let kind = match &purpose {
+            DownlinkKind::Job(_) => "message",
+            DownlinkKind::Announcement(_) => "announcement",
+            DownlinkKind::Ack => "acknowledgement",
+        };
+        counter!(PACKETS_TRANSMITTED, "kind" => kind).increment(1);
+        if let DownlinkKind::Job(key) = &purpose
+            && let Some(queued_at_ms) = transactions::job_queued_at_ms(key)
+        {
+            let waited_ms = self.cluster.now_ms().saturating_sub(queued_at_ms);
+            histogram!(QUEUE_WAIT_SECONDS).record(Duration::from_millis(waited_ms));
+        }
+        let entities = &self.cluster.entities;
+        let record = |txn: &mut Transaction<'_>| {
+            transactions::record_airtime(txn, airtime)?;
+            match &purpose {
+                DownlinkKind::Job(key) => transactions::complete_job(txn, key, self.number),
+                DownlinkKind::Announcement(number) => {
+                    transactions::record_announcement(txn, *number)
+                }
+                DownlinkKind::Ack => Ok(()),
+            }
+        };
+        let (entity, idempotency_key) =
+            (gateway_entity(self.number), entities.new_idempotency_key());
+        let result =
+            entities.transact(&entity, idempotency_key, self.cluster.deadline(), record).await;
+        if let DownlinkKind::Job(key) = purpose {
+            self.scheduler.lock().finish_job(&key, result.is_ok());
+        }
+        if let Err(error) = result {
+            tracing::debug!(%error, "failed to record gateway transmission");
+        }
+        self.wakeup.notify_one();
+        Some(airtime)
     }
 
     /// Reads from the cluster which messages the gateway should transmit next, and passes them to
@@ -242,9 +208,9 @@ impl ConnectedGateway {
         schedule.announced.extend(self.scheduler.lock().pending_announcements());
         let is_announced = schedule.jobs.is_empty()
             || self.scheduler.lock().has_service_announcement()
-            || self.is_announced_for_all_jobs(self.service_node.number().await?, &schedule);
+            || self.is_announced_for_all_jobs(self.uplink.service_node.number().await?, &schedule);
         let service =
-            if is_announced { None } else { Some(self.service_node.announcement().await?) };
+            if is_announced { None } else { Some(self.uplink.service_node.announcement().await?) };
         self.allocate_announcement_ids(&schedule).await;
         self.scheduler.lock().set_schedule(schedule, service);
         Ok(())

@@ -76,8 +76,8 @@ pub(super) struct DownlinkScheduler {
     /// The packets that were sent to the gateway and are not acknowledged yet, by id. Each value is
     /// the kind of packet and its estimated transmit time.
     in_flight: BTreeMap<u64, (DownlinkKind, Duration)>,
-    /// The operator's maximum hop limit, if any.
-    max_hops: Option<u8>,
+    /// The operator's maximum hop limit.
+    max_hops: u32,
     last_id: u64,
     /// Earliest time at which the next packet may be passed to the gateway for transmission.
     next_send_at: Option<Instant>,
@@ -86,11 +86,9 @@ pub(super) struct DownlinkScheduler {
 impl DownlinkScheduler {
     /// Creates the packet scheduler for a newly connected gateway. `password_hash` is the hash of
     /// the password that the gateway logged in with, if any.
-    pub(super) fn new(password_hash: Option<PasswordHash>) -> Self {
-        Self {
-            schedule: TransmitSchedule { password_hash, ..TransmitSchedule::default() },
-            ..Self::default()
-        }
+    pub(super) fn new(password_hash: Option<PasswordHash>, max_hops: u32) -> Self {
+        let schedule = TransmitSchedule { password_hash, ..TransmitSchedule::default() };
+        Self { schedule, max_hops, ..Self::default() }
     }
 
     /// Returns the hash of the gateway's currently valid password.
@@ -98,14 +96,9 @@ impl DownlinkScheduler {
         self.schedule.password_hash
     }
 
-    /// Sets the maximum hop limit of all packets.
-    pub(super) fn set_max_hops(&mut self, max_hops: u32) {
-        self.max_hops = u8::try_from(max_hops).ok();
-    }
-
     /// Returns `hops`, or the operator's maximum if that is lower.
     fn cap_hops(&self, hops: u32) -> u8 {
-        u8::try_from(hops).unwrap_or(u8::MAX).min(self.max_hops.unwrap_or(u8::MAX))
+        u8::try_from(hops.min(self.max_hops)).unwrap_or(u8::MAX)
     }
 
     /// Replaces the gateway's topic subscriptions.
@@ -396,7 +389,7 @@ mod tests {
             job(PacketContent::encrypted(5, vec![7; 84])),
             job(PacketContent::plaintext("m", "hi".into())),
         ];
-        let mut scheduler = DownlinkScheduler::new(None);
+        let mut scheduler = DownlinkScheduler::new(None, heliograph_mesh_wire::MAX_HOPS);
         scheduler.set_schedule(
             TransmitSchedule { jobs, announced: vec![7], ..TransmitSchedule::default() },
             None,

@@ -14,14 +14,12 @@ use super::{
     reporter::GatewayReporter,
 };
 use crate::{
-    cluster::ClusterClient,
     gateways::former_id,
     metrics::FAILED_LOGINS,
     model::gateway::{PasswordHash, gateway_entity, hash_password},
     mqtt::{Authenticator, GatewayLink, Login, LoginError},
-    plans::PlanCatalog,
-    push::PushNotifier,
     service_node::ServiceNode,
+    services::Services,
 };
 
 /// Checks each gateway's login and creates its link to the cluster.
@@ -34,26 +32,14 @@ pub(crate) struct GatewayAuthenticator {
 
 impl GatewayAuthenticator {
     pub(crate) fn new(
-        cluster: Arc<ClusterClient>,
+        services: Arc<Services>,
         reporter: Arc<GatewayReporter>,
-        plans: Arc<PlanCatalog>,
-        push: Arc<PushNotifier>,
-        service_node: Arc<ServiceNode>,
         trusted_networks: Vec<Subnet>,
-        max_hops: u32,
     ) -> Self {
-        Self {
-            opener: Arc::new(GatewayOpener {
-                cluster,
-                reporter,
-                plans,
-                push,
-                service_node,
-                max_hops,
-            }),
-            trusted_networks,
-            login_limiter: LoginLimiter::new(),
-        }
+        let cluster = Arc::clone(&services.cluster);
+        let service_node = Arc::new(ServiceNode::new(Arc::clone(&cluster)));
+        let opener = Arc::new(GatewayOpener { cluster, services, reporter, service_node });
+        Self { opener, trusted_networks, login_limiter: LoginLimiter::new() }
     }
 
     /// Returns the id of the gateway whose radio has the node number `number`.

@@ -154,7 +154,7 @@ impl LoginLink {
         let cluster = &self.opener.cluster;
         if let GatewayPublish::Envelope(envelope) = published
             && let Some(Uplink { from, signed_key: Some(key), .. }) =
-                Uplink::decode(envelope, radio, &self.own.channels, None)
+                Uplink::decode(envelope, radio, &self.opener.services.channels, None)
             && let Some(Reservation { is_proved: false, .. }) =
                 cluster.read(&node_entity(from), Reservation::load).await?
         {
@@ -267,7 +267,8 @@ impl GatewayLink for LoginLink {
         Box::pin(async move {
             loop {
                 let gateways = self.gateways();
-                let next = select_all(gateways.iter().map(|link| link.gateway.next_downlink()));
+                let next =
+                    select_all(gateways.iter().map(|link| link.gateway.next_downlink().boxed()));
                 // A gateway that was just revoked must not get another packet.
                 tokio::select! {
                     biased;

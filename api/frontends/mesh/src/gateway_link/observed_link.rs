@@ -1,18 +1,12 @@
 //! Watches the traffic of a gateway's connection, so that the relay learns the gateway's topic root
 //! and the operator can get a diagnosis.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use heliograph_mesh_wire::Envelope;
 use parking_lot::Mutex;
 
 use super::{connection::ConnectedGateway, reporter::ConnectionObserver, topic_root::TopicRoot};
-use crate::{
-    channel_catalog::ChannelCatalog,
-    mqtt::{GatewayPublish, PublishError, TopicFilters},
-};
+use crate::mqtt::{GatewayPublish, PublishError, TopicFilters};
 
 /// Minimum time between two writes that record a packet of a gateway behind a broker. Together with
 /// the 3 hours between a radio's announcements, it is less than the diagnosis waits for a packet.
@@ -23,7 +17,6 @@ pub(super) struct ObservedLink {
     pub(super) number: u32,
     pub(super) gateway: ConnectedGateway,
     pub(super) observer: ConnectionObserver,
-    pub(super) channels: Arc<ChannelCatalog>,
     pub(super) root: Mutex<TopicRoot>,
 }
 
@@ -31,11 +24,12 @@ impl ObservedLink {
     fn observe_envelope(&self, envelope: &Bytes) {
         let Ok(envelope) = Envelope::parse(envelope) else { return };
         let Some(packet) = envelope.packet.as_ref().filter(|it| !it.via_mqtt) else { return };
-        let decrypted = self.channels.decrypt(&envelope.channel_id, packet);
+        let channels = self.gateway.channels.catalog();
+        let decrypted = channels.decrypt(&envelope.channel_id, packet);
         self.observer.observe(|observations| match decrypted {
             Some((served, _)) => observations
                 .on_decrypted(served.number, envelope.gateway_id.parse() != Ok(packet.sender())),
-            None => observations.on_unreadable(&envelope, &self.channels),
+            None => observations.on_unreadable(&envelope, channels),
         });
     }
 
@@ -59,10 +53,7 @@ impl ObservedLink {
         }
     }
 
-    pub(super) fn on_publish(
-        &self,
-        published: GatewayPublish,
-    ) -> BoxFuture<'_, Result<(), PublishError>> {
+    pub(super) async fn on_publish(&self, published: GatewayPublish) -> Result<(), PublishError> {
         match &published {
             GatewayPublish::Envelope(envelope) => self.observe_envelope(envelope),
             GatewayPublish::FirmwareJson => self
@@ -70,7 +61,7 @@ impl ObservedLink {
                 .observe(|observations| !std::mem::replace(&mut observations.base.has_json, true)),
             _ => {}
         }
-        self.gateway.on_publish(published)
+        self.gateway.on_publish(published).await
     }
 
     pub(super) fn on_filters_changed(&self, filters: TopicFilters) {

@@ -18,9 +18,8 @@ use crate::{
         link_report::LinkReport,
     },
     mqtt::{LoginError, TopicFilters},
-    plans::PlanCatalog,
-    push::PushNotifier,
     service_node::ServiceNode,
+    services::Services,
 };
 
 /// The way in which a gateway is connected.
@@ -36,11 +35,8 @@ pub(super) enum Access {
 pub(super) struct GatewayOpener {
     pub(super) cluster: Arc<ClusterClient>,
     pub(super) reporter: Arc<GatewayReporter>,
-    pub(super) plans: Arc<PlanCatalog>,
-    pub(super) push: Arc<PushNotifier>,
+    pub(super) services: Arc<Services>,
     pub(super) service_node: Arc<ServiceNode>,
-    /// Maximum hop limit of the relay's packets.
-    pub(super) max_hops: u32,
 }
 
 impl GatewayOpener {
@@ -62,33 +58,18 @@ impl GatewayOpener {
         };
         let recorded = self.cluster.transact(&entity, record);
         let remembered = recorded.await.map_err(|_| LoginError::Unavailable)?;
-        let uplink = UplinkHandler::new(
-            number,
-            Arc::clone(&self.cluster),
-            Arc::clone(&self.plans),
-            Arc::clone(&self.push),
-            Arc::clone(&self.service_node),
-        );
-        let (radios, channels) =
-            (self.load_channels(number).await?, Arc::clone(&self.reporter.channels));
+        let (services, radios) = (&self.services, self.load_channels(number).await?);
         let observer =
             self.reporter.on_login(number, password_hash, radios.values().copied().collect());
         observer.observe(|observations| {
             (observations.base.is_broker, observations.base.login) = (is_broker, login);
             true
         });
-        let gateway = ConnectedGateway::new(
-            number,
-            password_hash,
-            watch,
-            uplink,
-            Arc::clone(&self.cluster),
-            GatewayChannels::new(number, Arc::clone(&channels), radios),
-            Arc::clone(&self.service_node),
-        )
-        .with_max_hops(self.max_hops);
+        let channels = GatewayChannels::new(number, Arc::clone(&services.channels), radios);
+        let uplink = UplinkHandler::new(number, services, &self.service_node);
+        let gateway = ConnectedGateway::new(uplink, password_hash, watch, channels);
         let root = Mutex::new(TopicRoot { remembered, is_broker, ..TopicRoot::default() });
-        let link = ObservedLink { number, gateway, observer, channels, root };
+        let link = ObservedLink { number, gateway, observer, root };
         // This puts the remembered root into the connection's first report.
         link.on_filters_changed(TopicFilters::default());
         Ok(link)
@@ -96,7 +77,7 @@ impl GatewayOpener {
 
     /// Reads which channels the radios in range of the gateway use.
     async fn load_channels(&self, number: u32) -> Result<BTreeMap<u32, ChannelNumber>, LoginError> {
-        if let [only] = &self.reporter.channels.0[..] {
+        if let [only] = &self.services.channels.0[..] {
             return Ok([(number, only.number)].into_iter().collect());
         }
         let entity = gateway_entity(number);

@@ -34,6 +34,7 @@ use crate::{
         gateway::{PasswordHash, gateway_entity, gateway_list_entity},
         link_report::LinkReport,
     },
+    services::Services,
 };
 
 /// Minimum time between two rounds of writes. It combines a login and the subscriptions that follow
@@ -58,7 +59,7 @@ const PROBLEMS: [(GatewayDiagnosis, &str); 7] = [
 /// Reports the condition of the gateways that connect to this process.
 pub(crate) struct GatewayReporter {
     cluster: Arc<ClusterClient>,
-    pub(super) channels: Arc<ChannelCatalog>,
+    channels: Arc<ChannelCatalog>,
     /// Random id of this process.
     process: u64,
     state: Mutex<State>,
@@ -111,13 +112,8 @@ impl Drop for ConnectionObserver {
 
 impl GatewayReporter {
     /// Creates the reporter and starts its task. `process` must be a random number.
-    pub(crate) fn spawn(
-        tasks: &Supervisor,
-        cluster: &Arc<ClusterClient>,
-        channels: &Arc<ChannelCatalog>,
-        process: u64,
-    ) -> Arc<Self> {
-        let (cluster, channels) = (Arc::clone(cluster), Arc::clone(channels));
+    pub(crate) fn spawn(tasks: &Supervisor, services: &Services, process: u64) -> Arc<Self> {
+        let (cluster, channels) = (Arc::clone(&services.cluster), Arc::clone(&services.channels));
         let (state, changed) = Default::default();
         let reporter = Arc::new(Self { cluster, channels, process, state, changed });
         tasks.spawn_restarting("gateway-reporter", Arc::clone(&reporter), Self::run);

@@ -3,14 +3,15 @@
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use crate::{
-    cluster::{ClusterClient, ClusterError},
+    cluster::ClusterError,
     model::{
         account::{AccountRow, account_entity},
         node::{RadioLink, node_entity},
         node_set::ALLOWED_NODES,
     },
-    plans::{PlanCatalog, shared_allowlist::linked_by_groups},
+    plans::shared_allowlist::linked_by_groups,
     radio_numbers::RadioNumbers,
+    services::Services,
 };
 
 /// An account whose link to a radio is in effect.
@@ -24,8 +25,7 @@ pub(super) struct Subscriber {
 /// Returns the subscriber behind `link`. Returns `None` if the account has no virtual node, if
 /// `radio` is on neither its own nor its group's allowlist, or if the radio has blocked it.
 pub(super) async fn resolve(
-    cluster: &ClusterClient,
-    plans: &PlanCatalog,
+    Services { cluster, plans, .. }: &Services,
     radio: u32,
     link: &RadioLink,
 ) -> Result<Option<Subscriber>, ClusterError> {

@@ -39,11 +39,11 @@ use crate::{
         radio_keys,
     },
     packets::{Uplink, UplinkPayload},
-    plans::{PlanCatalog, shared_allowlist::linked_by_groups},
+    plans::shared_allowlist::linked_by_groups,
     posts::reception::store_post,
-    push::PushNotifier,
     radio_numbers::RadioNumbers,
     service_node::ServiceNode,
+    services::Services,
     weather,
 };
 
@@ -84,11 +84,10 @@ impl RecentRadios {
 /// Processes the packets and plaintext messages that one connected gateway receives.
 pub(super) struct UplinkHandler {
     /// Mesh node number of the gateway whose packets this handler processes.
-    number: u32,
-    cluster: Arc<ClusterClient>,
-    plans: Arc<PlanCatalog>,
-    push: Arc<PushNotifier>,
-    service_node: Arc<ServiceNode>,
+    pub(super) number: u32,
+    pub(super) cluster: Arc<ClusterClient>,
+    pub(super) services: Arc<Services>,
+    pub(super) service_node: Arc<ServiceNode>,
     /// Whether the gateway can send web users' plaintext messages, with the gateway itself as the
     /// sender.
     supports_text: AtomicBool,
@@ -100,17 +99,14 @@ pub(super) struct UplinkHandler {
 impl UplinkHandler {
     pub(super) fn new(
         number: u32,
-        cluster: Arc<ClusterClient>,
-        plans: Arc<PlanCatalog>,
-        push: Arc<PushNotifier>,
-        service_node: Arc<ServiceNode>,
+        services: &Arc<Services>,
+        service_node: &Arc<ServiceNode>,
     ) -> Self {
         Self {
             number,
-            cluster,
-            plans,
-            push,
-            service_node,
+            cluster: Arc::clone(&services.cluster),
+            services: Arc::clone(services),
+            service_node: Arc::clone(service_node),
             supports_text: AtomicBool::new(false),
             reports_status: AtomicBool::new(false),
             recent_radios: RecentRadios::new(),
@@ -310,19 +306,19 @@ impl UplinkHandler {
     ) -> Result<Option<u32>, ClusterError> {
         let entities = &self.cluster.entities;
         let radio = RadioNumbers::find(&self.cluster, &owner, inbound.from).await?;
-        let shared = linked_by_groups(&self.cluster, &self.plans, &owner).await?;
+        let shared = linked_by_groups(&self.cluster, &self.services.plans, &owner).await?;
         let store = |txn: &mut Transaction<'_>| {
             if radio.is_blocked(txn)? {
                 return Ok(ReceiveOutcome::default());
             }
             let is_linked = radio.is_among(&shared) || radio.is_in(txn, &ALLOWED_NODES)?;
-            inbox::receive(txn, &self.plans, (to, is_linked), inbound)
+            inbox::receive(txn, &self.services.plans, (to, is_linked), inbound)
         };
         let (entity, idempotency_key) = (account_entity(&owner), entities.new_idempotency_key());
         let received =
             entities.transact(&entity, idempotency_key, self.cluster.deadline(), store).await?;
         if received.should_push {
-            self.push.spawn_notification(owner);
+            self.services.push.spawn_notification(owner);
         }
         if received.ack_id.is_some() {
             let supports_text =
@@ -457,7 +453,7 @@ impl UplinkHandler {
         inbound: &InboundMessage,
         response_hops: u8,
     ) -> Result<bool, ClusterError> {
-        let subscriber = subscribers::resolve(&self.cluster, &self.plans, inbound.from, link);
+        let subscriber = subscribers::resolve(&self.services, inbound.from, link);
         let Some(subscriber) = subscriber.await? else { return Ok(false) };
         let ack_id =
             self.deliver_to_account(link.account.clone(), subscriber.number, inbound).await?;

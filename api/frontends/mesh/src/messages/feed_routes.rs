@@ -16,9 +16,7 @@ use heliograph_mesh_wire::{
         RadioMessageChanges,
     },
 };
-use heliograph_server::{
-    BodyError, DrainController, HttpResponse, Json, LongPoll, Problem, sse_response,
-};
+use heliograph_server::{BodyError, HttpResponse, Json, LongPoll, Problem, sse_response};
 use http::HeaderMap;
 use utoipa::IntoParams;
 
@@ -28,13 +26,12 @@ use super::{
 };
 use crate::{
     auth::{VerifiedToken, revocation},
-    cluster::ClusterClient,
     codes,
     model::{account::account_entity, message::MessageRow},
-    plans::PlanCatalog,
     push,
     radio_numbers::RadioNumbers,
     request::{NodePath, invalid_field},
+    services::Services,
 };
 
 /// Maximum number of messages per response.
@@ -84,44 +81,35 @@ fn parse_query_numbers<const N: usize>(
     Ok(values)
 }
 
-/// Serves an account's change feed, inbox and conversations.
-#[derive(Clone)]
-pub(crate) struct FeedService {
-    pub(crate) cluster: Arc<ClusterClient>,
-    pub(crate) plans: Arc<PlanCatalog>,
-    pub(crate) drain: Arc<DrainController>,
-}
-
-impl FeedService {
-    fn change_events(
-        &self,
-        token: VerifiedToken,
-        watch: EntityWatch,
-        after: u64,
-    ) -> impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static {
-        let (service, lifetime) = (self.clone(), self.drain.long_poll(MAX_STREAM_DURATION));
-        stream::unfold((watch, after, lifetime), move |(mut watch, after, lifetime)| {
-            let (service, token) = (service.clone(), token.clone());
-            async move {
-                if lifetime.is_finished() {
-                    return None;
-                }
-                let poll = &service.drain.long_poll(SSE_KEEP_ALIVE_INTERVAL);
-                // End the stream on error. The client reconnects and may reach a healthy node.
-                let (messages, _) =
-                    wait_for_changes(&service, &token, &mut watch, after, poll).await.ok()?;
-                let last = messages.last().map_or(after, |(_, row)| row.change_seq);
-                let event = |entry: &(String, MessageRow)| {
-                    let data = serde_json::to_string(&radio_message(entry))
-                        .expect("a message serializes to JSON");
-                    format!("id: {}\ndata: {data}\n\n", entry.1.change_seq)
-                };
-                let events: String = messages.iter().map(event).collect();
-                let events = if events.is_empty() { ":\n\n".to_owned() } else { events };
-                Some((Ok(events.into()), (watch, last, lifetime)))
+/// Returns the Server-Sent Events for the account's changes after sequence number `after`.
+fn change_events(
+    services: Arc<Services>,
+    token: VerifiedToken,
+    watch: EntityWatch,
+    after: u64,
+) -> impl Stream<Item = Result<Bytes, BodyError>> + Send + 'static {
+    let lifetime = services.drain.long_poll(MAX_STREAM_DURATION);
+    stream::unfold((watch, after, lifetime), move |(mut watch, after, lifetime)| {
+        let (services, token) = (services.clone(), token.clone());
+        async move {
+            if lifetime.is_finished() {
+                return None;
             }
-        })
-    }
+            let poll = &services.drain.long_poll(SSE_KEEP_ALIVE_INTERVAL);
+            // End the stream on error. The client reconnects and may reach a healthy node.
+            let (messages, _) =
+                wait_for_changes(&services, &token, &mut watch, after, poll).await.ok()?;
+            let last = messages.last().map_or(after, |(_, row)| row.change_seq);
+            let event = |entry: &(String, MessageRow)| {
+                let data = serde_json::to_string(&radio_message(entry))
+                    .expect("a message serializes to JSON");
+                format!("id: {}\ndata: {data}\n\n", entry.1.change_seq)
+            };
+            let events: String = messages.iter().map(event).collect();
+            let events = if events.is_empty() { ":\n\n".to_owned() } else { events };
+            Some((Ok(events.into()), (watch, last, lifetime)))
+        }
+    })
 }
 
 /// Lists the messages that were added or updated, each with its current state.
@@ -135,15 +123,15 @@ impl FeedService {
     ),
 )]
 pub(crate) async fn list_changes(
-    State(service): State<Arc<FeedService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<RadioMessageChanges>, Problem> {
     let PollQuery { after, wait } = PollQuery::parse(query)?;
-    let poll = &service.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
-    let mut watch = service.cluster.entities.watch(&account_entity(&token.account))?;
+    let poll = &services.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
+    let mut watch = services.cluster.entities.watch(&account_entity(&token.account))?;
     let (messages, Epoch(epoch)) =
-        wait_for_changes(&service, &token, &mut watch, after, poll).await?;
+        wait_for_changes(&services, &token, &mut watch, after, poll).await?;
     let last = messages.last().map_or(after, |(_, row)| row.change_seq);
     let messages = messages.iter().map(radio_message).collect();
     Ok(Json(RadioMessageChanges { messages, after: last, epoch }))
@@ -159,18 +147,18 @@ pub(crate) async fn list_changes(
     ),
 )]
 pub(crate) async fn list_inbox(
-    State(service): State<Arc<FeedService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<RadioInbox>, Problem> {
     let PollQuery { mut after, wait } = PollQuery::parse(query)?;
-    let poll = &service.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
-    let mut watch = service.cluster.entities.watch(&account_entity(&token.account))?;
+    let poll = &services.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
+    let mut watch = services.cluster.entities.watch(&account_entity(&token.account))?;
     // Skip pages that contain only outgoing messages. The loop always ends, because each
     // iteration moves `after` forward and an account has a limited number of messages.
     loop {
         let (changed, Epoch(epoch)) =
-            wait_for_changes(&service, &token, &mut watch, after, poll).await?;
+            wait_for_changes(&services, &token, &mut watch, after, poll).await?;
         after = changed.last().map_or(after, |(_, last)| last.change_seq);
         let messages: Vec<_> = changed.iter().filter_map(inbound_message).collect();
         if changed.is_empty() || !messages.is_empty() {
@@ -195,7 +183,7 @@ pub(crate) async fn list_inbox(
     ),
 )]
 pub(crate) async fn stream_changes(
-    State(service): State<Arc<FeedService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     headers: HeaderMap,
 ) -> Result<HttpResponse, Problem> {
@@ -205,8 +193,8 @@ pub(crate) async fn stream_changes(
             invalid_field("Last-Event-ID", "wrong_type", "must be the `id` of an event")
         })?,
     };
-    let watch = service.cluster.entities.watch(&account_entity(&token.account))?;
-    Ok(sse_response(service.change_events(token, watch, after)))
+    let watch = services.cluster.entities.watch(&account_entity(&token.account))?;
+    Ok(sse_response(change_events(services, token, watch, after)))
 }
 
 /// Lists the account's 100 most recent conversations.
@@ -216,14 +204,14 @@ pub(crate) async fn stream_changes(
     responses((status = 200, description = "One conversation per radio", body = ConversationList)),
 )]
 pub(crate) async fn list_conversations(
-    State(service): State<Arc<FeedService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
 ) -> Result<Json<ConversationList>, Problem> {
-    let account = (token.account.as_str(), &*service.plans);
+    let account = (token.account.as_str(), &services.plans);
     let conversations =
-        inbox::read_opened(&service.cluster, account, conversations::list_recent).await?;
+        inbox::read_opened(&services.cluster, account, conversations::list_recent).await?;
     let numbers: Vec<_> = conversations.iter().map(|(_, (_, last))| last.node).collect();
-    let radios = RadioNumbers::find_all(&service.cluster, &token.account, &numbers).await?;
+    let radios = RadioNumbers::find_all(&services.cluster, &token.account, &numbers).await?;
     let mut merged = Vec::<(u32, Conversation)>::new();
     for ((messages, last), radio) in conversations.into_iter().zip(radios) {
         match merged.iter_mut().find(|(current, _)| *current == radio.current) {
@@ -253,19 +241,19 @@ pub(crate) async fn list_conversations(
     ),
 )]
 pub(crate) async fn get_conversation(
-    State(service): State<Arc<FeedService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     RawQuery(query): RawQuery,
     NodePath(node): NodePath,
 ) -> Result<Json<ConversationPage>, Problem> {
     let [before] = parse_query_numbers(query, ["before"])?;
     let before = if before == 0 { u64::MAX } else { before };
-    let radio = RadioNumbers::find(&service.cluster, &token.account, node).await?;
+    let radio = RadioNumbers::find(&services.cluster, &token.account, node).await?;
     let read = |txn: &mut Transaction<'_>| {
         conversations::list_messages_of_radio(txn, radio, before, PAGE_SIZE)
     };
     let messages =
-        inbox::read_opened(&service.cluster, (&token.account, &service.plans), read).await?;
+        inbox::read_opened(&services.cluster, (&token.account, &services.plans), read).await?;
     // If the page is full, older messages may exist. In that case, return the `before` value
     // that fetches the next page.
     let oldest = messages.last().filter(|_| messages.len() == PAGE_SIZE);
@@ -287,15 +275,15 @@ pub(crate) async fn get_conversation(
     ),
 )]
 pub(crate) async fn delete_conversation(
-    State(service): State<Arc<FeedService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     NodePath(node): NodePath,
 ) -> Result<Json<NodeIdResponse>, Problem> {
     // The first batches of two numbers do not fit in one transaction.
-    for number in RadioNumbers::find(&service.cluster, &token.account, node).await?.all() {
+    for number in RadioNumbers::find(&services.cluster, &token.account, node).await?.all() {
         let delete =
             |txn: &mut Transaction<'_>| deletion::delete_conversation(txn, number, u64::MAX);
-        service.cluster.transact(&account_entity(&token.account), delete).await?;
+        services.cluster.transact(&account_entity(&token.account), delete).await?;
     }
     Ok(Json(NodeIdResponse { node_id: NodeNum(node) }))
 }
@@ -303,7 +291,7 @@ pub(crate) async fn delete_conversation(
 /// Waits for messages changed after sequence number `after`. Returns an empty page if the long
 /// poll ends first. Also returns the epoch in which the page was read.
 async fn wait_for_changes(
-    FeedService { cluster, plans, .. }: &FeedService,
+    Services { cluster, plans, .. }: &Services,
     token: &VerifiedToken,
     watch: &mut EntityWatch,
     after: u64,

@@ -26,7 +26,8 @@ use crate::{
         },
         suspension,
     },
-    plans::{PlanCatalog, quota},
+    plan_catalog::PlanCatalog,
+    plans::quota,
     totals::{self, Totals},
 };
 
@@ -310,7 +311,8 @@ mod tests {
         accounts::lifecycle::{delete_account, set_node},
         messages::transactions::list_changes,
         model::{account::VirtualNode, grant::BILLING_MONTH},
-        plans::{Plan, grants, members},
+        plan_catalog::Plan,
+        plans::{grants, members},
         test_world::TestWorld,
         totals::totals_entity,
     };

@@ -13,6 +13,4 @@ pub(crate) mod routes;
 pub(crate) mod transactions;
 mod views;
 
-pub(crate) use feed_routes::FeedService;
-pub(crate) use routes::MessageService;
 pub(crate) use views::message_status;

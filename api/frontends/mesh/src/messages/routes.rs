@@ -27,8 +27,7 @@ use super::{
     views::{message_status, radio_message},
 };
 use crate::{
-    auth::{AccountResolver, VerifiedToken},
-    cluster::ClusterClient,
+    auth::VerifiedToken,
     codes,
     model::{
         account::account_entity,
@@ -36,10 +35,10 @@ use crate::{
         node_set::ALLOWED_NODES,
         send_options::SendOptions,
     },
-    plans::{PlanCatalog, QuotaError, shared_allowlist::shared_nodes},
+    plans::{QuotaError, shared_allowlist::shared_nodes},
     radio_numbers::RadioNumbers,
     request::{BodyProblems, decode_base64, invalid_field, parse_node_id},
-    word_filter::WordFilter,
+    services::Services,
 };
 
 /// Maximum number of encrypted packets that a client can supply for one message. The first packet
@@ -63,128 +62,100 @@ problems!(
     codes::ACCOUNT_FULL, codes::ACCOUNT_SUSPENDED,
 );
 
-/// Sends, reads and deletes single messages.
-pub(crate) struct MessageService {
-    pub(crate) cluster: Arc<ClusterClient>,
-    pub(crate) accounts: Arc<AccountResolver>,
-    pub(crate) plans: Arc<PlanCatalog>,
-    pub(crate) word_filter: WordFilter,
-    /// Maximum hop limit of a web user's message.
-    pub(crate) max_hops: u32,
+/// Submits messages for delivery. A message whose id is already stored is not sent again.
+///
+/// The cluster stores a rejection under the transaction's idempotency key, and returns the same
+/// rejection for a retry. That key includes a hash of the request body, so only an identical
+/// request counts as a retry. If a client reuses its own idempotency key with a different body,
+/// the message ids reveal the conflict.
+async fn submit_messages(
+    services: &Services,
+    account_name: &str,
+    requests: &mut [ValidatedSend],
+    idempotency: &IdempotencyHeader,
+) -> Result<(), Problem> {
+    let shared_nodes = shared_nodes(&services.cluster, &services.plans, account_name).await?;
+    let targets: Vec<_> = requests.iter().map(|request| request.to).collect();
+    let radios = RadioNumbers::find_all(&services.cluster, account_name, &targets).await?;
+    let body = serde_json::to_vec(requests).expect("strings, numbers and bytes always serialize");
+    let idempotency_key = idempotency
+        .key(&format!("{account_name} {}", blake3::hash(&body)), &services.cluster.entities)?;
+    let send = |txn: &mut Transaction<'_>| {
+        for (request, radio) in requests.iter_mut().zip(&radios) {
+            if radio.is_blocked(txn)? && message::get_message(txn, &request.id)?.is_none() {
+                return Ok(Err(SendError::Blocked));
+            }
+            if let Some(key) = accepted_keys::accepted_key(txn, radio.previous)? {
+                // An unlisted radio takes messages only from accounts that have its key.
+                accepted_keys::accept_first_key(txn, radio.current, key)?;
+            }
+            request.is_shared_node =
+                radio.is_in(txn, &ALLOWED_NODES)? || radio.is_among(&shared_nodes);
+        }
+        transactions::send_idempotent(txn, (account_name, &services.plans), requests)
+    };
+    Ok(services
+        .cluster
+        .entities
+        .transact(&account_entity(account_name), idempotency_key, services.cluster.deadline(), send)
+        .await??)
 }
 
-impl MessageService {
-    /// Submits messages for delivery. A message whose id is already stored is not sent again.
-    ///
-    /// The cluster stores a rejection under the transaction's idempotency key, and returns the same
-    /// rejection for a retry. That key includes a hash of the request body, so only an identical
-    /// request counts as a retry. If a client reuses its own idempotency key with a different body,
-    /// the message ids reveal the conflict.
-    async fn submit_messages(
-        &self,
-        account_name: &str,
-        requests: &mut [ValidatedSend],
-        idempotency: &IdempotencyHeader,
-    ) -> Result<(), Problem> {
-        let shared_nodes = shared_nodes(&self.cluster, &self.plans, account_name).await?;
-        let targets: Vec<_> = requests.iter().map(|request| request.to).collect();
-        let radios = RadioNumbers::find_all(&self.cluster, account_name, &targets).await?;
-        let body =
-            serde_json::to_vec(requests).expect("strings, numbers and bytes always serialize");
-        let idempotency_key = idempotency
-            .key(&format!("{account_name} {}", blake3::hash(&body)), &self.cluster.entities)?;
-        let send = |txn: &mut Transaction<'_>| {
-            for (request, radio) in requests.iter_mut().zip(&radios) {
-                if radio.is_blocked(txn)? && message::get_message(txn, &request.id)?.is_none() {
-                    return Ok(Err(SendError::Blocked));
-                }
-                if let Some(key) = accepted_keys::accepted_key(txn, radio.previous)? {
-                    // An unlisted radio takes messages only from accounts that have its key.
-                    accepted_keys::accept_first_key(txn, radio.current, key)?;
-                }
-                request.is_shared_node =
-                    radio.is_in(txn, &ALLOWED_NODES)? || radio.is_among(&shared_nodes);
-            }
-            transactions::send_idempotent(txn, (account_name, &self.plans), requests)
-        };
-        Ok(self
-            .cluster
-            .entities
-            .transact(&account_entity(account_name), idempotency_key, self.cluster.deadline(), send)
-            .await??)
+/// Validates a send request. `id` is used if the body has no `message_id`.
+fn parse_send_request(
+    services: &Services,
+    account: &str,
+    id: String,
+    body: SendRequest,
+) -> Result<ValidatedSend, Problem> {
+    let to = parse_node_id("target_node_id", &body.target_node_id)?;
+    let hops = body.max_hops.unwrap_or(DEFAULT_HOPS);
+    if hops > MAX_HOPS {
+        return Err(invalid_field("max_hops", "out_of_range", format!("must be 0 to {MAX_HOPS}")));
     }
-
-    async fn read_message(
-        &self,
-        account_name: &str,
-        id: &str,
-    ) -> Result<Option<MessageRow>, Problem> {
-        let read = |txn: &mut Transaction<'_>| message::get_message(txn, id);
-        Ok(self.cluster.read(&account_entity(account_name), read).await?)
+    let priority = parse_priority(body.priority.as_deref())?;
+    // The relay needs an acknowledgment to track delivery.
+    if body.want_ack == Some(false) {
+        return Err(invalid_field(
+            "want_ack",
+            "unknown_value",
+            "must be true, because every message requires an acknowledgment",
+        ));
     }
-
-    /// Validates a send request. `id` is used if the body has no `message_id`.
-    fn parse_send_request(
-        &self,
-        account: &str,
-        id: String,
-        body: SendRequest,
-    ) -> Result<ValidatedSend, Problem> {
-        let to = parse_node_id("target_node_id", &body.target_node_id)?;
-        let hops = body.max_hops.unwrap_or(DEFAULT_HOPS);
-        if hops > MAX_HOPS {
-            return Err(invalid_field(
-                "max_hops",
-                "out_of_range",
-                format!("must be 0 to {MAX_HOPS}"),
-            ));
-        }
-        let priority = parse_priority(body.priority.as_deref())?;
-        // The relay needs an acknowledgment to track delivery.
-        if body.want_ack == Some(false) {
-            return Err(invalid_field(
-                "want_ack",
-                "unknown_value",
-                "must be true, because every message requires an acknowledgment",
-            ));
-        }
-        let reply = parse_reply(&body)?;
-        let id = body.message_id.unwrap_or(id);
-        if id.is_empty()
-            || id.len() > MAX_MESSAGE_ID_BYTES
-            || !id.bytes().all(|b| b.is_ascii_graphic())
-        {
-            let detail = format!(
-                "must be 1 to {MAX_MESSAGE_ID_BYTES} printable ASCII characters without spaces"
-            );
-            return Err(invalid_field("message_id", "invalid", detail));
-        }
-        let contents = match body.text {
-            Some(text) if body.packets.is_empty() => {
-                self.validate_text(&text)?;
-                vec![PacketContent::plaintext(&format!("{account} {id}"), text)]
-            }
-            _ => decode_packets(body.packets)?,
-        };
-        let hops = u8::try_from(hops.min(self.max_hops)).unwrap_or_default();
-        let (reply_to, is_reaction) =
-            (reply.map(|reply| reply.to), reply.is_some_and(|reply| reply.is_reaction));
-        let options = SendOptions { priority, reply_to, is_reaction, ..SendOptions::default() };
-        Ok(ValidatedSend { id, to, contents, hops, options, is_shared_node: false })
+    let reply = parse_reply(&body)?;
+    let id = body.message_id.unwrap_or(id);
+    if id.is_empty() || id.len() > MAX_MESSAGE_ID_BYTES || !id.bytes().all(|b| b.is_ascii_graphic())
+    {
+        let detail = format!(
+            "must be 1 to {MAX_MESSAGE_ID_BYTES} printable ASCII characters without spaces"
+        );
+        return Err(invalid_field("message_id", "invalid", detail));
     }
+    let contents = match body.text {
+        Some(text) if body.packets.is_empty() => {
+            validate_text(services, &text)?;
+            vec![PacketContent::plaintext(&format!("{account} {id}"), text)]
+        }
+        _ => decode_packets(body.packets)?,
+    };
+    let hops = u8::try_from(hops.min(services.max_hops)).unwrap_or_default();
+    let (reply_to, is_reaction) =
+        (reply.map(|reply| reply.to), reply.is_some_and(|reply| reply.is_reaction));
+    let options = SendOptions { priority, reply_to, is_reaction, ..SendOptions::default() };
+    Ok(ValidatedSend { id, to, contents, hops, options, is_shared_node: false })
+}
 
-    /// Validates a plaintext message and checks it for blocked words. The check is needed because
-    /// radios see the gateway's owner as the sender of the message.
-    pub(crate) fn validate_text(&self, text: &str) -> Result<(), Problem> {
-        // A line break could be used to fake a message from another sender.
-        if text.trim().is_empty() || text.contains(char::is_control) {
-            return Err(invalid_field("text", "invalid", "must be a single non-empty line"));
-        }
-        if self.word_filter.contains_blocked_word(text) {
-            Err(codes::TEXT_BLOCKED.into())
-        } else {
-            Ok(())
-        }
+/// Validates a plaintext message and checks it for blocked words. The check is needed because
+/// radios see the gateway's owner as the sender of the message.
+pub(crate) fn validate_text(services: &Services, text: &str) -> Result<(), Problem> {
+    // A line break could be used to fake a message from another sender.
+    if text.trim().is_empty() || text.contains(char::is_control) {
+        return Err(invalid_field("text", "invalid", "must be a single non-empty line"));
+    }
+    if services.word_filter.contains_blocked_word(text) {
+        Err(codes::TEXT_BLOCKED.into())
+    } else {
+        Ok(())
     }
 }
 
@@ -204,20 +175,20 @@ impl MessageService {
     ),
 )]
 pub(crate) async fn send_message(
-    State(service): State<Arc<MessageService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     idempotency: IdempotencyHeader,
     Json(body): Json<SendRequest>,
 ) -> Result<(StatusCode, Json<SendResponse>), Problem> {
-    let id = hex::encode(idempotency.key(&token.account, &service.cluster.entities)?.0);
-    let mut request = service.parse_send_request(&token.account, id, body)?;
-    let mut watch = service.cluster.entities.watch(&account_entity(&token.account))?;
-    service
-        .submit_messages(&token.account, std::slice::from_mut(&mut request), &idempotency)
+    let id = hex::encode(idempotency.key(&token.account, &services.cluster.entities)?.0);
+    let mut request = parse_send_request(&services, &token.account, id, body)?;
+    let mut watch = services.cluster.entities.watch(&account_entity(&token.account))?;
+    submit_messages(&services, &token.account, std::slice::from_mut(&mut request), &idempotency)
         .await?;
     let deadline = Instant::now() + ADMISSION_TIMEOUT;
     loop {
-        let row = service.read_message(&token.account, &request.id).await?;
+        let read = |txn: &mut Transaction<'_>| message::get_message(txn, &request.id);
+        let row = services.cluster.read(&account_entity(&token.account), read).await?;
         let state = row.as_ref().map_or(MessageState::Pending, MessageRow::state);
         match row.and_then(|row| row.reason) {
             Some(FailureReason::UnknownNode) => return Err(codes::NODE_UNKNOWN.into()),
@@ -257,7 +228,7 @@ pub(crate) async fn send_message(
     ),
 )]
 pub(crate) async fn send_bulk(
-    State(service): State<Arc<MessageService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     idempotency: IdempotencyHeader,
     Json(BulkSendRequest { messages }): Json<BulkSendRequest>,
@@ -269,10 +240,10 @@ pub(crate) async fn send_bulk(
             format!("must contain 1 to {MAX_BULK_MESSAGES} messages"),
         ));
     }
-    let id = hex::encode(idempotency.key(&token.account, &service.cluster.entities)?.0);
+    let id = hex::encode(idempotency.key(&token.account, &services.cluster.entities)?.0);
     let requests = messages.into_iter().enumerate();
     let requests = requests.map(|(index, body)| {
-        service.parse_send_request(&token.account, format!("{id}-{index}"), body)
+        parse_send_request(&services, &token.account, format!("{id}-{index}"), body)
     });
     let mut requests = requests.collect::<Result<Vec<_>, _>>()?;
     let ids: BTreeSet<_> = requests.iter().map(|request| request.id.as_str()).collect();
@@ -283,7 +254,7 @@ pub(crate) async fn send_bulk(
             "must not contain the same message_id twice",
         ));
     }
-    service.submit_messages(&token.account, &mut requests, &idempotency).await?;
+    submit_messages(&services, &token.account, &mut requests, &idempotency).await?;
     let accepted = |request: ValidatedSend| SendResponse {
         message_id: request.id,
         state: MessageState::Pending,
@@ -303,12 +274,13 @@ pub(crate) async fn send_bulk(
     ),
 )]
 pub(crate) async fn get_message(
-    State(service): State<Arc<MessageService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     Path(id): Path<String>,
 ) -> Result<Json<RadioMessage>, Problem> {
     let read = |txn: &mut Transaction<'_>| message::get_message(txn, &id);
-    let row = inbox::read_opened(&service.cluster, (&token.account, &service.plans), read).await?;
+    let row =
+        inbox::read_opened(&services.cluster, (&token.account, &services.plans), read).await?;
     Ok(Json(radio_message(&(id, row.ok_or_else(message_not_found)?))))
 }
 
@@ -327,7 +299,7 @@ pub(crate) async fn get_message(
     ),
 )]
 pub(crate) async fn delete_message(
-    State(service): State<Arc<MessageService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     RawQuery(query): RawQuery,
     Path(id): Path<String>,
@@ -339,7 +311,7 @@ pub(crate) async fn delete_message(
         Some(_) => return Err(invalid_field("reason", "unknown_value", "must be undecryptable")),
     };
     let delete = |txn: &mut Transaction<'_>| delete(txn, &id);
-    match service.cluster.transact(&account_entity(&token.account), delete).await? {
+    match services.cluster.transact(&account_entity(&token.account), delete).await? {
         DeleteOutcome::Deleted => Ok(Json(DeletedRadioMessage { message_id: id })),
         DeleteOutcome::StillQueued => Err(codes::MESSAGE_PENDING.into()),
         DeleteOutcome::NotFound => Err(message_not_found()),
@@ -361,12 +333,13 @@ pub(crate) async fn delete_message(
     ),
 )]
 pub(crate) async fn admin_get_message(
-    State(service): State<Arc<MessageService>>,
+    State(services): State<Arc<Services>>,
     Path((account, id)): Path<(String, String)>,
 ) -> Result<Json<MessageStatus>, Problem> {
-    let account_name = service.accounts.resolve_account_or_subject(&account).await?;
-    let row = service.read_message(&account_name, &id).await?.ok_or_else(message_not_found)?;
-    Ok(Json(message_status(&id, &row)))
+    let account_name = services.accounts.resolve_account_or_subject(&account).await?;
+    let read = |txn: &mut Transaction<'_>| message::get_message(txn, &id);
+    let row = services.cluster.read(&account_entity(&account_name), read).await?;
+    Ok(Json(message_status(&id, &row.ok_or_else(message_not_found)?)))
 }
 
 fn parse_priority(name: Option<&str>) -> Result<Priority, Problem> {

@@ -20,7 +20,8 @@ use crate::{
         suspension::{self, Destination},
     },
     packets::prefix_sender_name,
-    plans::{self, Plan, PlanCatalog, QuotaError},
+    plan_catalog::{Plan, PlanCatalog},
+    plans::{self, QuotaError},
     totals,
 };
 

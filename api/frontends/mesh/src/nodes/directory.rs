@@ -109,7 +109,7 @@ type ReadItem<T> = fn(&mut Transaction<'_>) -> Result<Option<T>, TxnError>;
 
 /// Reads and caches the pages of a list of radios.
 pub(crate) struct Directory<T> {
-    cluster: Arc<ClusterClient>,
+    pub(super) cluster: Arc<ClusterClient>,
     read_item: ReadItem<T>,
     pages: Cache<(String, String), CachedPage<T>>,
 }

@@ -21,4 +21,3 @@ mod used_keys;
 pub(crate) use opt_out::apply_command;
 pub(crate) use radio_delivery::NodeHandler;
 pub(crate) use reply_target::{find_last_author, find_reply_target};
-pub(crate) use routes::NodeService;

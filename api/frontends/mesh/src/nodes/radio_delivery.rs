@@ -801,7 +801,7 @@ mod tests {
             node::node_entity,
         },
         nodes::apply_command,
-        plans::PlanCatalog,
+        plan_catalog::PlanCatalog,
         test_world::TestWorld,
     };
 

@@ -63,23 +63,10 @@ fn to_radio(
 }
 
 /// Reads the transaction's radio, if it is public.
-fn read_public_radio(txn: &mut Transaction<'_>) -> Result<Option<Radio>, TxnError> {
+pub(crate) fn read_public_radio(txn: &mut Transaction<'_>) -> Result<Option<Radio>, TxnError> {
     let number = parse_hex_number(txn.entity().key.as_str().as_bytes());
     let (node, keys) = (txn.get::<NodeRow>("")?.unwrap_or_default(), RadioKeysRow::load(txn)?);
     Ok(number.filter(|_| node.is_public()).and_then(|number| to_radio(number, &node, &keys, None)))
-}
-
-/// Lists the public radios.
-pub(crate) struct NodeService {
-    cluster: Arc<ClusterClient>,
-    radios: Directory<Radio>,
-}
-
-impl NodeService {
-    pub(crate) fn new(cluster: Arc<ClusterClient>) -> Self {
-        let radios = Directory::new(cluster.clone(), "mesh_radio_pages", read_public_radio);
-        Self { cluster, radios }
-    }
 }
 
 /// The query parameter that searches the list of radios.
@@ -102,16 +89,16 @@ pub(crate) struct SearchParams {
     ),
 )]
 pub(crate) async fn list_nodes(
-    State(service): State<Arc<NodeService>>,
+    State(radios): State<Arc<Directory<Radio>>>,
     Extension(token): Extension<VerifiedToken>,
     Query(SearchParams { name }): Query<SearchParams>,
     Query(PageParams { cursor }): Query<PageParams>,
 ) -> Result<Json<RadioList>, Problem> {
     let by_name = name.as_deref().map(directory::name_prefix);
     let prefix = by_name.as_deref().unwrap_or(directory::BY_LAST_HEARD);
-    let (mut nodes, next) = service.radios.page(prefix, &cursor).await?;
+    let (mut nodes, next) = radios.page(prefix, &cursor).await?;
     let account = account_entity(&token.account);
-    let accepted = service.cluster.large().read(&account, AcceptedKeysRow::load).await?;
+    let accepted = radios.cluster.large().read(&account, AcceptedKeysRow::load).await?;
     for radio in &mut nodes {
         if let Some(key) = accepted.get(radio.node_id.0) {
             radio.public_key = Some(STANDARD.encode(key));
@@ -133,11 +120,11 @@ pub(crate) async fn list_nodes(
     ),
 )]
 pub(crate) async fn get_node(
-    State(service): State<Arc<NodeService>>,
+    State(cluster): State<Arc<ClusterClient>>,
     Extension(token): Extension<VerifiedToken>,
     NodePath(number): NodePath,
 ) -> Result<Json<RadioDetails>, Problem> {
-    Ok(Json(read_radio(&service.cluster, &token.account, number).await?))
+    Ok(Json(read_radio(&cluster, &token.account, number).await?))
 }
 
 /// Returns a radio as the account sees it.

@@ -4,11 +4,13 @@
 use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use super::catalog::PlanCatalog;
-use crate::model::{
-    account::{AccountMessage, AccountRow, account_entity},
-    grant::PlanGrant,
-    node_set::ALLOWED_NODES,
+use crate::{
+    model::{
+        account::{AccountMessage, AccountRow, account_entity},
+        grant::PlanGrant,
+        node_set::ALLOWED_NODES,
+    },
+    plan_catalog::PlanCatalog,
 };
 
 /// Start and end of the key range that lists the accounts with which an owner shares a plan. The

@@ -1,16 +1,10 @@
 //! Plans, which limit how many messages a web user can send and to which radios. If no plans are
 //! configured, there are no quotas.
 
-mod amount;
-mod catalog;
 pub(crate) mod grants;
 pub(crate) mod members;
 pub(crate) mod quota;
 pub(crate) mod routes;
 pub(crate) mod shared_allowlist;
 
-pub(crate) use amount::Amount;
-pub use catalog::Plan;
-pub(crate) use catalog::PlanCatalog;
 pub(crate) use quota::QuotaError;
-pub(crate) use routes::PlanService;

@@ -8,7 +8,6 @@ use std::time::Duration;
 use heliograph_cluster_api::entities::{Transaction, TxnError, time_until};
 use serde::{Deserialize, Serialize};
 
-use super::catalog::{Plan, PlanCatalog};
 use crate::{
     model::{
         account::{AccountMessage, AccountRow, account_entity},
@@ -16,6 +15,7 @@ use crate::{
         node::{NodeMessage, node_entity},
         node_set::ALLOWED_NODES,
     },
+    plan_catalog::{Plan, PlanCatalog},
     totals,
 };
 

@@ -14,36 +14,26 @@ use heliograph_mesh_wire::{
 use heliograph_server::{AuditDetails, IdempotencyHeader, Json, Path, Problem};
 
 use super::{
-    catalog::PlanCatalog,
     grants, members,
     quota::{self, MAX_GRANT_MONTHS},
 };
 use crate::{
-    auth::{AccountResolver, VerifiedToken},
-    cluster::ClusterClient,
+    auth::VerifiedToken,
     codes,
     model::{account::account_entity, grant::PlanGrant, node_set::ALLOWED_NODES},
     radio_numbers::RadioNumbers,
     request::{BodyProblems, NodePath, invalid_field, parse_node_id},
+    services::Services,
 };
-
-/// Lists plans and manages an account's plan, allowlist and members.
-pub(crate) struct PlanService {
-    pub(crate) cluster: Arc<ClusterClient>,
-    pub(crate) accounts: Arc<AccountResolver>,
-    pub(crate) plans: Arc<PlanCatalog>,
-    /// Currency of the plan prices, or `None` if billing is not configured.
-    pub(crate) currency: Option<String>,
-}
 
 /// Lists the available plans.
 #[utoipa::path(
     get, path = "/api/v1/mesh/plans", tag = "Mesh", operation_id = "list_plans",
     responses((status = 200, description = "The plans", body = PlanList)),
 )]
-pub(crate) async fn list_plans(State(service): State<Arc<PlanService>>) -> Json<PlanList> {
-    let plans = service.plans.0.iter().map(PlanInfo::from).collect();
-    Json(PlanList { plans, currency: service.currency.clone() })
+pub(crate) async fn list_plans(State(services): State<Arc<Services>>) -> Json<PlanList> {
+    let plans = services.plans.0.iter().map(PlanInfo::from).collect();
+    Json(PlanList { plans, currency: services.currency.clone() })
 }
 
 /// Adds a radio to the account's allowlist of radios that it may send to.
@@ -60,19 +50,19 @@ pub(crate) async fn list_plans(State(service): State<Arc<PlanService>>) -> Json<
     ),
 )]
 pub(crate) async fn add_allowed_node(
-    State(service): State<Arc<PlanService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     Json(NodeIdRequest { node_id }): Json<NodeIdRequest>,
 ) -> Result<Json<NodeIdResponse>, Problem> {
     let node = parse_node_id("node_id", &node_id)?;
-    let radio = RadioNumbers::find(&service.cluster, &token.account, node).await?;
+    let radio = RadioNumbers::find(&services.cluster, &token.account, node).await?;
     let add = |txn: &mut Transaction<'_>| {
         // A radio that is listed under its other number takes no second place in the plan.
         let listed = ALLOWED_NODES.list(txn)?;
         let number = radio.all().find(|number| listed.contains(number)).unwrap_or(node);
-        quota::allow_node(txn, &service.plans, number)
+        quota::allow_node(txn, &services.plans, number)
     };
-    match service.cluster.transact(&account_entity(&token.account), add).await? {
+    match services.cluster.transact(&account_entity(&token.account), add).await? {
         true => Ok(Json(NodeIdResponse { node_id: NodeNum(node) })),
         false => Err(codes::TOO_MANY_NODES.into()),
     }
@@ -89,16 +79,16 @@ pub(crate) async fn add_allowed_node(
     ),
 )]
 pub(crate) async fn remove_allowed_node(
-    State(service): State<Arc<PlanService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     NodePath(node): NodePath,
 ) -> Result<Json<NodeIdResponse>, Problem> {
-    let radio = RadioNumbers::find(&service.cluster, &token.account, node).await?;
+    let radio = RadioNumbers::find(&services.cluster, &token.account, node).await?;
     let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
         radio.all().for_each(|number| quota::disallow_node(txn, number));
         Ok(())
     };
-    service.cluster.transact(&account_entity(&token.account), remove).await?;
+    services.cluster.transact(&account_entity(&token.account), remove).await?;
     Ok(Json(NodeIdResponse { node_id: NodeNum(node) }))
 }
 
@@ -108,10 +98,10 @@ pub(crate) async fn remove_allowed_node(
     responses((status = 200, description = "The members", body = PlanMemberList)),
 )]
 pub(crate) async fn list_members(
-    State(service): State<Arc<PlanService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
 ) -> Result<Json<PlanMemberList>, Problem> {
-    let members = service.cluster.read(&account_entity(&token.account), members::list).await?;
+    let members = services.cluster.read(&account_entity(&token.account), members::list).await?;
     let members = members.into_iter().map(|(_, label)| label).collect();
     Ok(Json(PlanMemberList { members }))
 }
@@ -126,13 +116,13 @@ pub(crate) async fn list_members(
     ),
 )]
 pub(crate) async fn add_member(
-    State(service): State<Arc<PlanService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     Json(PlanMember { account: label }): Json<PlanMember>,
 ) -> Result<Json<PlanMember>, Problem> {
-    let member = service.accounts.resolve_account(&label).await?;
-    let add = |txn: &mut Transaction<'_>| members::add(txn, &service.plans, (&member, &label));
-    match service.cluster.transact(&account_entity(&token.account), add).await? {
+    let member = services.accounts.resolve_account(&label).await?;
+    let add = |txn: &mut Transaction<'_>| members::add(txn, &services.plans, (&member, &label));
+    match services.cluster.transact(&account_entity(&token.account), add).await? {
         // Respond with the text that the caller sent, not the resolved account name. Otherwise
         // the response would reveal which account owns a node id.
         true => Ok(Json(PlanMember { account: label })),
@@ -152,13 +142,13 @@ pub(crate) async fn add_member(
     ),
 )]
 pub(crate) async fn remove_member(
-    State(service): State<Arc<PlanService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     Path(label): Path<String>,
 ) -> Result<Json<PlanMember>, Problem> {
-    let member = service.accounts.resolve_account(&label).await?;
+    let member = services.accounts.resolve_account(&label).await?;
     let remove = |txn: &mut Transaction<'_>| members::remove(txn, &member);
-    service.cluster.transact(&account_entity(&token.account), remove).await?;
+    services.cluster.transact(&account_entity(&token.account), remove).await?;
     Ok(Json(PlanMember { account: label }))
 }
 
@@ -173,15 +163,15 @@ pub(crate) async fn remove_member(
     ),
 )]
 pub(crate) async fn grant_plan(
-    State(service): State<Arc<PlanService>>,
+    State(services): State<Arc<Services>>,
     idempotency: IdempotencyHeader,
     audit: AuditDetails,
     Json(GrantRequest { account, plan, months }): Json<GrantRequest>,
 ) -> Result<Json<GrantResponse>, Problem> {
     audit.identity(&account);
-    let account_name = service.accounts.resolve_account_or_subject(&account).await?;
-    if service.plans.by_name(&plan).is_none() {
-        let names: Vec<_> = service.plans.0.iter().map(|plan| plan.name.as_str()).collect();
+    let account_name = services.accounts.resolve_account_or_subject(&account).await?;
+    if services.plans.by_name(&plan).is_none() {
+        let names: Vec<_> = services.plans.0.iter().map(|plan| plan.name.as_str()).collect();
         let detail = match names.as_slice() {
             [] => "no plans are configured; add them to `mesh.plans`".to_owned(),
             names => format!("must be one of the configured plans: {}", names.join(", ")),
@@ -200,8 +190,8 @@ pub(crate) async fn grant_plan(
     // Use the request's idempotency key, so that a retry of the request does not grant the plan
     // twice.
     let (idempotency_key, deadline) =
-        (idempotency.key("operator", &service.cluster.entities)?, service.cluster.deadline());
-    let PlanGrant { plan, period_ms } = service
+        (idempotency.key("operator", &services.cluster.entities)?, services.cluster.deadline());
+    let PlanGrant { plan, period_ms } = services
         .cluster
         .entities
         .transact(&account_entity(&account_name), idempotency_key, deadline, apply)
@@ -222,18 +212,18 @@ pub(crate) async fn grant_plan(
     ),
 )]
 pub(crate) async fn refund_messages(
-    State(service): State<Arc<PlanService>>,
+    State(services): State<Arc<Services>>,
     idempotency: IdempotencyHeader,
     audit: AuditDetails,
     Json(RefundRequest { account, messages }): Json<RefundRequest>,
 ) -> Result<Json<MeshOutcome>, Problem> {
     audit.identity(&account);
     audit.new_value(serde_json::json!({ "messages": messages }));
-    let account_name = service.accounts.resolve_account_or_subject(&account).await?;
+    let account_name = services.accounts.resolve_account_or_subject(&account).await?;
     let apply = |txn: &mut Transaction<'_>| quota::refund_messages(txn, messages);
     let (idempotency_key, deadline) =
-        (idempotency.key("operator", &service.cluster.entities)?, service.cluster.deadline());
-    service
+        (idempotency.key("operator", &services.cluster.entities)?, services.cluster.deadline());
+    services
         .cluster
         .entities
         .transact(&account_entity(&account_name), idempotency_key, deadline, apply)

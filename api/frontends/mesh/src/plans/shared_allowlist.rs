@@ -5,13 +5,13 @@
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
-use super::PlanCatalog;
 use crate::{
     cluster::{ClusterClient, ClusterError},
     model::{
         account::{AccountRow, account_entity},
         node_set::ALLOWED_NODES,
     },
+    plan_catalog::PlanCatalog,
 };
 
 /// Returns the radios that `account` may send to because it uses another account's plan.

@@ -14,7 +14,7 @@ use heliograph_mesh_wire::{
         ChannelPosts, MessageState,
     },
 };
-use heliograph_server::{DrainController, IdempotencyHeader, Json, Path, Problem};
+use heliograph_server::{IdempotencyHeader, Json, Path, Problem};
 use http::StatusCode;
 
 use super::{
@@ -23,11 +23,11 @@ use super::{
 };
 use crate::{
     auth::{VerifiedToken, revocation},
-    channel_catalog::{ChannelCatalog, ServedChannel, WebAccess},
+    channel_catalog::{ServedChannel, WebAccess},
     codes,
     messages::{
-        MessageService,
         feed_routes::{MAX_WAIT_SECS, PollQuery},
+        routes::validate_text,
         transactions::SendError,
     },
     model::{
@@ -37,15 +37,8 @@ use crate::{
     },
     radio_numbers::RadioNumbers,
     request::BodyProblems,
+    services::Services,
 };
-
-/// Serves the channels that are open to web users.
-pub(crate) struct PostService {
-    pub(crate) channels: Arc<ChannelCatalog>,
-    /// Posts use the same plans, content filter and hop limit as messages.
-    pub(crate) messages: Arc<MessageService>,
-    pub(crate) drain: Arc<DrainController>,
-}
 
 /// The account that reads or posts.
 struct Reader {
@@ -63,29 +56,27 @@ impl Reader {
     }
 }
 
-impl PostService {
-    /// Returns the channels that are open to web users.
-    fn open_channels(&self) -> impl Iterator<Item = &ServedChannel> {
-        self.channels.0.iter().filter(|served| served.config.web_access != WebAccess::None)
-    }
+/// Returns the channels that are open to web users.
+fn open_channels(services: &Services) -> impl Iterator<Item = &ServedChannel> {
+    services.channels.0.iter().filter(|served| served.config.web_access != WebAccess::None)
+}
 
-    fn find_channel(&self, id: &str) -> Result<&ServedChannel, Problem> {
-        self.open_channels().find(|served| served.config.id == id).ok_or_else(|| {
-            Problem::from(codes::NOT_FOUND)
-                .detail("No open channel has this id. Choose one from /api/v1/mesh/channels.")
-        })
-    }
+fn find_channel<'a>(services: &'a Services, id: &str) -> Result<&'a ServedChannel, Problem> {
+    open_channels(services).find(|served| served.config.id == id).ok_or_else(|| {
+        Problem::from(codes::NOT_FOUND)
+            .detail("No open channel has this id. Choose one from /api/v1/mesh/channels.")
+    })
+}
 
-    async fn reader(&self, token: &VerifiedToken) -> Result<Reader, Problem> {
-        let read = |txn: &mut Transaction<'_>| {
-            let account: AccountRow = txn.get("")?.unwrap_or_default();
-            let number = account.node.map(|node| node.number);
-            let reader = Reader { number, blocked: BLOCKED_NODES.list(txn)? };
-            Ok::<_, TxnError>((!revocation::is_revoked(txn, token)?).then_some(reader))
-        };
-        let reader = self.messages.cluster.read(&account_entity(&token.account), read).await?;
-        Ok(reader.ok_or(codes::SESSION_INVALID)?)
-    }
+async fn load_reader(services: &Services, token: &VerifiedToken) -> Result<Reader, Problem> {
+    let read = |txn: &mut Transaction<'_>| {
+        let account: AccountRow = txn.get("")?.unwrap_or_default();
+        let number = account.node.map(|node| node.number);
+        let reader = Reader { number, blocked: BLOCKED_NODES.list(txn)? };
+        Ok::<_, TxnError>((!revocation::is_revoked(txn, token)?).then_some(reader))
+    };
+    let reader = services.cluster.read(&account_entity(&token.account), read).await?;
+    Ok(reader.ok_or(codes::SESSION_INVALID)?)
 }
 
 /// Lists the channels that the operator has opened to web users.
@@ -93,12 +84,12 @@ impl PostService {
     get, path = "/api/v1/mesh/channels", tag = "Mesh", operation_id = "list_radio_channels",
     responses((status = 200, description = "The channels", body = ChannelList)),
 )]
-pub(crate) async fn list_channels(State(service): State<Arc<PostService>>) -> Json<ChannelList> {
+pub(crate) async fn list_channels(State(services): State<Arc<Services>>) -> Json<ChannelList> {
     let describe = |ServedChannel { config, .. }: &ServedChannel| ChannelInfo {
         channel_id: config.id.clone(),
         can_post: config.web_access == WebAccess::Post,
     };
-    Json(ChannelList { channels: service.open_channels().map(describe).collect() })
+    Json(ChannelList { channels: open_channels(&services).map(describe).collect() })
 }
 
 /// Lists the posts of a channel that were added or updated.
@@ -114,15 +105,15 @@ pub(crate) async fn list_channels(State(service): State<Arc<PostService>>) -> Js
     ),
 )]
 pub(crate) async fn list_posts(
-    State(service): State<Arc<PostService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     Path(id): Path<String>,
     RawQuery(query): RawQuery,
 ) -> Result<Json<ChannelPosts>, Problem> {
     let PollQuery { mut after, wait } = PollQuery::parse(query)?;
-    let entity = channel_entity(service.find_channel(&id)?.number);
-    let cluster = &service.messages.cluster;
-    let poll = service.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
+    let entity = channel_entity(find_channel(&services, &id)?.number);
+    let cluster = &services.cluster;
+    let poll = services.drain.long_poll(Duration::from_secs(wait.min(MAX_WAIT_SECS)));
     let mut watch = cluster.entities.watch(&entity)?;
     loop {
         let read = |txn: &mut Transaction<'_>| {
@@ -131,7 +122,7 @@ pub(crate) async fn list_posts(
         let ((mut posts, last_seq), epoch) = cluster.read(&entity, read).await?;
         after = last_seq;
         if !posts.is_empty() {
-            let mut reader = service.reader(&token).await?;
+            let mut reader = load_reader(&services, &token).await?;
             let radios = RadioNumbers::find_all(cluster, &token.account, &reader.blocked).await?;
             reader.blocked = radios.into_iter().flat_map(RadioNumbers::all).collect();
             posts.retain(|post| reader.can_see(post));
@@ -169,19 +160,19 @@ pub(crate) async fn list_posts(
     ),
 )]
 pub(crate) async fn create_post(
-    State(service): State<Arc<PostService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     Path(id): Path<String>,
     idempotency: IdempotencyHeader,
     Json(ChannelPostRequest { text }): Json<ChannelPostRequest>,
 ) -> Result<(StatusCode, Json<ChannelPostResponse>), Problem> {
-    let channel = service.find_channel(&id)?;
+    let channel = find_channel(&services, &id)?;
     if channel.config.web_access != WebAccess::Post {
         return Err(codes::CHANNEL_READ_ONLY.into());
     }
-    service.messages.validate_text(&text)?;
-    let MessageService { cluster, plans, max_hops, .. } = &*service.messages;
-    let author = service.reader(&token).await?.number.ok_or(codes::NODE_MISSING)?;
+    validate_text(&services, &text)?;
+    let Services { cluster, plans, max_hops, .. } = &*services;
+    let author = load_reader(&services, &token).await?.number.ok_or(codes::NODE_MISSING)?;
     let budget_ms = channel.config.post_airtime.as_millis() as u64;
     let check = |txn: &mut Transaction<'_>| timeline::check_capacity(txn, author, budget_ms);
     let capacity = cluster.read(&channel_entity(channel.number), check).await?;

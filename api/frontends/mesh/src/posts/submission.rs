@@ -15,7 +15,8 @@ use crate::{
         suspension::{self, Destination},
     },
     packets::{prefix_sender_name, web_display_name},
-    plans::{PlanCatalog, quota},
+    plan_catalog::PlanCatalog,
+    plans::quota,
     totals,
 };
 

@@ -18,7 +18,7 @@ use crate::{
         channel::{ChannelMessage, PostId, PostText, channel_entity},
         gateway::gateway_entity,
     },
-    plans::{Plan, PlanCatalog},
+    plan_catalog::{Plan, PlanCatalog},
     test_world::TestWorld,
 };
 

@@ -11,7 +11,7 @@ use std::{
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use heliograph_cluster_api::{SecretName, entities::Transaction};
-use heliograph_egress::{EgressClient, RequestLimits};
+use heliograph_egress::RequestLimits;
 use heliograph_mesh_wire::api::WebhookEvent;
 use heliograph_tasks::Supervisor;
 use http::{Request, StatusCode, header};
@@ -25,12 +25,11 @@ use super::{
     transactions::{self, DeliveryOutcome, WebhookAction},
 };
 use crate::{
-    cluster::{ClusterClient, ClusterError},
+    cluster::ClusterError,
     lease,
     messages::message_status,
     model::{account::account_entity, message::MessageRow},
-    plans::PlanCatalog,
-    push::PushNotifier,
+    services::Services,
 };
 
 /// Duration of the lease that chooses the cluster node that delivers webhooks. If that node fails,
@@ -44,11 +43,7 @@ const REQUEST_LIMITS: RequestLimits =
 
 /// The task that delivers webhook events.
 pub(crate) struct WebhookDispatcher {
-    pub(crate) cluster: Arc<ClusterClient>,
-    pub(crate) plans: Arc<PlanCatalog>,
-    /// HTTP client for customer-supplied URLs.
-    pub(crate) egress: EgressClient,
-    pub(crate) push: Arc<PushNotifier>,
+    pub(crate) services: Arc<Services>,
     /// Random id that identifies this cluster node as a lease holder.
     pub(crate) lease_holder_id: u64,
 }
@@ -62,7 +57,7 @@ impl WebhookDispatcher {
         let mut workers = HashMap::<String, DropGuard>::new();
         let mut position = None;
         let mut watch = loop {
-            match self.cluster.entities.watch(&webhook_list_entity()) {
+            match self.services.cluster.entities.watch(&webhook_list_entity()) {
                 Ok(watch) => break watch,
                 // The list of webhooks cannot be watched until the cluster has formed, so retry
                 // later.
@@ -88,16 +83,16 @@ impl WebhookDispatcher {
         workers: &mut HashMap<String, DropGuard>,
         known: Option<LogPosition>,
     ) -> Result<Option<LogPosition>, ClusterError> {
-        let counters = self.cluster.large().read(&webhook_list_entity(), list::counters).await?;
+        let cluster = &self.services.cluster;
+        let counters = cluster.large().read(&webhook_list_entity(), list::counters).await?;
         let acquire =
             |txn: &mut Transaction<'_>| lease::try_acquire(txn, self.lease_holder_id, LEASE_TTL);
-        if counters.enabled == 0 || !self.cluster.transact(&webhook_lease_entity(), acquire).await?
-        {
+        if counters.enabled == 0 || !cluster.transact(&webhook_lease_entity(), acquire).await? {
             workers.clear();
             return Ok(None);
         }
         let ListUpdate { position, is_complete, webhooks } =
-            list::read_update(&self.cluster, known).await?;
+            list::read_update(cluster, known).await?;
         if is_complete {
             let enabled: HashSet<_> = webhooks.iter().map(|(id, _)| id).collect();
             workers.retain(|id, _| enabled.contains(id));
@@ -133,17 +128,18 @@ impl WebhookDispatcher {
     /// Delivers the events of one webhook. Returns only if a cluster request fails. The function
     /// keeps running while the webhook is disabled, because the user can enable it again.
     async fn run_worker(&self, id: &str, account_name: &str) -> Result<Infallible, ClusterError> {
+        let Services { cluster, plans, .. } = &*self.services;
         let entity = account_entity(account_name);
-        let mut watch = self.cluster.entities.watch(&entity)?;
+        let mut watch = cluster.entities.watch(&entity)?;
         loop {
-            let next = |txn: &mut Transaction<'_>| transactions::next_action(txn, &self.plans, id);
-            match self.cluster.read(&entity, next).await? {
+            let next = |txn: &mut Transaction<'_>| transactions::next_action(txn, plans, id);
+            match cluster.read(&entity, next).await? {
                 WebhookAction::Idle => watch.changed().await,
                 WebhookAction::Wait(wait) => {
                     drop(tokio::time::timeout(wait, watch.changed()).await)
                 }
                 WebhookAction::Deliver(webhook, message_id, row) => {
-                    let current = self.cluster.entities.secret(SecretName::MeshWebhooks)?;
+                    let current = cluster.entities.secret(SecretName::MeshWebhooks)?;
                     let outcome = match webhook.secret_version < current.version {
                         true => DeliveryOutcome::Gone,
                         false => self.deliver(id, &webhook, &message_id, &row).await,
@@ -152,11 +148,11 @@ impl WebhookDispatcher {
                     let record = |txn: &mut Transaction<'_>| {
                         transactions::record_attempt(txn, id, seq_range, outcome)
                     };
-                    if self.cluster.transact(&entity, record).await? {
+                    if cluster.transact(&entity, record).await? {
                         // The webhook was just disabled because of this failed delivery. Send the
                         // user a push notification, so that the user opens the web page and sees
                         // the webhook's status.
-                        self.push.spawn_notification(account_name.to_owned());
+                        self.services.push.spawn_notification(account_name.to_owned());
                     }
                 }
             }
@@ -170,7 +166,7 @@ impl WebhookDispatcher {
         message_id: &str,
         row: &MessageRow,
     ) -> DeliveryOutcome {
-        let now_ms = self.cluster.now_ms();
+        let now_ms = self.services.cluster.now_ms();
         let now = std::time::UNIX_EPOCH + Duration::from_millis(now_ms);
         let event = WebhookEvent {
             kind: format!("message.{}", row.state()).to_lowercase(),
@@ -181,7 +177,7 @@ impl WebhookDispatcher {
         let request =
             signed_request(webhook, &format!("{id}_{}", row.change_seq), now_ms / 1000, body);
         let result = match request {
-            Ok(request) => self.egress.send(request, REQUEST_LIMITS).await,
+            Ok(request) => self.services.webhook_client.send(request, REQUEST_LIMITS).await,
             // This is unexpected, because the URL was validated when the webhook was added.
             Err(_) => return DeliveryOutcome::Gone,
         };

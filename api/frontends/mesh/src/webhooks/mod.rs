@@ -13,4 +13,3 @@ pub(crate) mod transactions;
 
 pub(crate) use dispatcher::WebhookDispatcher;
 pub(crate) use list::WebhookListHandler;
-pub(crate) use routes::WebhookService;

@@ -8,7 +8,6 @@ use heliograph_cluster_api::{
     SecretName,
     entities::{Transaction, TxnError},
 };
-use heliograph_egress::EgressClient;
 use heliograph_mesh_wire::api::{
     CreatedWebhook, FailingWebhook, FailingWebhookList, Success, Webhook, WebhookList,
     WebhookReplayRequest, WebhookRequest,
@@ -23,35 +22,23 @@ use super::{
 };
 use crate::{
     auth::VerifiedToken,
-    cluster::ClusterClient,
     codes,
     model::account::{AccountRow, account_entity},
-    plans::PlanCatalog,
     request::{ADMIN_PAGE_SIZE, BodyProblems, PageParams, invalid_field},
+    services::Services,
 };
 
 /// Maximum length of a webhook URL.
 const MAX_URL_BYTES: usize = 2048;
 
-/// Manages each account's webhooks.
-pub(crate) struct WebhookService {
-    pub(crate) cluster: Arc<ClusterClient>,
-    pub(crate) plans: Arc<PlanCatalog>,
-    /// The client for outgoing HTTP requests. It is used here only to check whether a webhook's URL
-    /// is allowed.
-    pub(crate) egress: EgressClient,
-}
-
-impl WebhookService {
-    async fn update_webhook(
-        &self,
-        account_name: &str,
-        update: impl FnMut(&mut Transaction<'_>) -> Result<bool, TxnError>,
-    ) -> Result<Json<Success>, Problem> {
-        match self.cluster.transact(&account_entity(account_name), update).await? {
-            true => Ok(Json(Success::TRUE)),
-            false => Err(codes::NOT_FOUND.into()),
-        }
+async fn update_webhook(
+    services: &Services,
+    account_name: &str,
+    update: impl FnMut(&mut Transaction<'_>) -> Result<bool, TxnError>,
+) -> Result<Json<Success>, Problem> {
+    match services.cluster.transact(&account_entity(account_name), update).await? {
+        true => Ok(Json(Success::TRUE)),
+        false => Err(codes::NOT_FOUND.into()),
     }
 }
 
@@ -67,28 +54,29 @@ impl WebhookService {
     ),
 )]
 pub(crate) async fn add_webhook(
-    State(service): State<Arc<WebhookService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     Json(WebhookRequest { url }): Json<WebhookRequest>,
 ) -> Result<(StatusCode, Json<CreatedWebhook>), Problem> {
     let uri = url.parse::<Uri>().ok().filter(|uri| uri.host().is_some());
-    if url.len() > MAX_URL_BYTES || !uri.is_some_and(|uri| service.egress.is_allowed(&uri)) {
+    if url.len() > MAX_URL_BYTES || !uri.is_some_and(|uri| services.webhook_client.is_allowed(&uri))
+    {
         return Err(invalid_field("url", "invalid", "must be a public https:// URL"));
     }
-    let version = service.cluster.entities.secret(SecretName::MeshWebhooks)?.version;
+    let version = services.cluster.entities.secret(SecretName::MeshWebhooks)?.version;
     let (mut id, mut secret) = ([0; 8], [0; 32]);
-    service.cluster.env.entropy.fill(&mut id);
-    service.cluster.env.entropy.fill(&mut secret);
+    services.cluster.env.entropy.fill(&mut id);
+    services.cluster.env.entropy.fill(&mut secret);
     let id = hex::encode(id);
     let add = |txn: &mut Transaction<'_>| -> Result<Result<bool, ()>, _> {
         let account: AccountRow = txn.get("")?.unwrap_or_default();
         let now = txn.now()?;
-        match service.plans.for_account(&account, now) {
+        match services.plans.for_account(&account, now) {
             Some(plan) if !plan.api => Ok(Err(())),
             _ => transactions::add(txn, &id, (&url, secret, version)).map(Ok),
         }
     };
-    match service.cluster.transact(&account_entity(&token.account), add).await? {
+    match services.cluster.transact(&account_entity(&token.account), add).await? {
         Err(()) => Err(codes::API_PLAN_REQUIRED.into()),
         Ok(false) => {
             Err(Problem::from(codes::TOO_MANY_WEBHOOKS)
@@ -107,10 +95,10 @@ pub(crate) async fn add_webhook(
     responses((status = 200, description = "The webhooks", body = WebhookList)),
 )]
 pub(crate) async fn list_webhooks(
-    State(service): State<Arc<WebhookService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
 ) -> Result<Json<WebhookList>, Problem> {
-    let webhooks = service
+    let webhooks = services
         .cluster
         .read(&account_entity(&token.account), transactions::list_for_account)
         .await?;
@@ -138,10 +126,10 @@ pub(crate) async fn list_webhooks(
     ),
 )]
 pub(crate) async fn list_failing_webhooks(
-    State(service): State<Arc<WebhookService>>,
+    State(services): State<Arc<Services>>,
     Query(PageParams { cursor }): Query<PageParams>,
 ) -> Result<Json<FailingWebhookList>, Problem> {
-    let cluster = service.cluster.large();
+    let cluster = services.cluster.large();
     let read = |txn: &mut Transaction<'_>| list::list_page(txn, &cursor, ADMIN_PAGE_SIZE);
     let page = cluster.read(&webhook_list_entity(), read).await?;
     let next = page.get(ADMIN_PAGE_SIZE - 1).map(|last| last.key.clone());
@@ -176,12 +164,12 @@ pub(crate) async fn list_failing_webhooks(
     ),
 )]
 pub(crate) async fn remove_webhook(
-    State(service): State<Arc<WebhookService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     Path(id): Path<String>,
 ) -> Result<Json<Success>, Problem> {
     let remove = |txn: &mut Transaction<'_>| transactions::remove(txn, &id);
-    service.update_webhook(&token.account, remove).await
+    update_webhook(&services, &token.account, remove).await
 }
 
 /// Enables a webhook and sends earlier message changes to it again.
@@ -196,10 +184,10 @@ pub(crate) async fn remove_webhook(
     ),
 )]
 pub(crate) async fn replay_webhook(
-    State(service): State<Arc<WebhookService>>,
+    State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
     Path(id): Path<String>,
     Json(WebhookReplayRequest { after }): Json<WebhookReplayRequest>,
 ) -> Result<Json<Success>, Problem> {
-    service.update_webhook(&token.account, |txn| transactions::replay(txn, &id, after)).await
+    update_webhook(&services, &token.account, |txn| transactions::replay(txn, &id, after)).await
 }

@@ -8,7 +8,7 @@ use super::rows::{WebhookListUpdate, WebhookRow, webhook_list_entity};
 use crate::{
     messages,
     model::{account::AccountRow, message::MessageRow},
-    plans::PlanCatalog,
+    plan_catalog::PlanCatalog,
 };
 
 /// Maximum number of webhooks per account.
@@ -221,7 +221,8 @@ mod tests {
             message::PacketContent,
             send_options::SendOptions,
         },
-        plans::{Plan, grants::grant_plan},
+        plan_catalog::Plan,
+        plans::grants::grant_plan,
         test_world::TestWorld,
         webhooks::list::{WebhookListHandler, list_page},
     };

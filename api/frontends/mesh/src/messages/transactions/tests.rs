@@ -331,7 +331,7 @@ fn reply_ids_are_stored() {
 #[test]
 fn deletion_of_account_does_not_take_plan_that_is_bought_afterward() {
     let (mut mesh, alice) = (Fixture::new(&[9]), account_entity("alice"));
-    mesh.1 = PlanCatalog(vec![plans::Plan::default()]);
+    mesh.1 = PlanCatalog(vec![Plan::default()]);
     mesh.send("a", &[5]).unwrap();
     mesh.0.transact(&alice, delete_account).unwrap();
     mesh.0.transact(&alice, |txn| plans::grants::grant_plan(txn, "plus", 12)).unwrap();
@@ -373,7 +373,7 @@ fn reused_packet_id_fails_second_message() {
 #[test]
 fn failed_message_is_refunded_to_quota() {
     let mut mesh = Fixture::new(&[9]);
-    let free = plans::Plan { name: "free".into(), messages: Some(2), ..plans::Plan::default() };
+    let free = Plan { name: "free".into(), messages: Some(2), ..Plan::default() };
     mesh.1 = PlanCatalog(vec![free]);
     mesh.send("a", &[5]).unwrap();
     mesh.transmit(9);
@@ -454,12 +454,7 @@ fn bulk_send_is_all_or_nothing() {
     }
     assert!(matches!(send_all(&mut mesh, &[request(205, RADIO)]), Err(SendError::RateLimited(_))));
     mesh.0.advance(60 * SECOND);
-    let plan = plans::Plan {
-        name: "free".into(),
-        messages: Some(10),
-        api: true,
-        ..plans::Plan::default()
-    };
+    let plan = Plan { name: "free".into(), messages: Some(10), api: true, ..Plan::default() };
     mesh.1 = PlanCatalog(vec![plan]);
     let all: Vec<_> = (300..311).map(|number| request(number, RADIO)).collect();
     assert!(matches!(send_all(&mut mesh, &all), Err(SendError::Quota(QuotaError::Exhausted(_)))));
@@ -498,7 +493,7 @@ fn account_with_full_lists_can_be_deleted() {
         mesh.0.advance(10 * SECOND);
         mesh.send(&format!("m{number}"), &[number + 1]).unwrap();
     }
-    let catalog = PlanCatalog(vec![plans::Plan { nodes: Some(1000), ..plans::Plan::default() }]);
+    let catalog = PlanCatalog(vec![Plan { nodes: Some(1000), ..Plan::default() }]);
     let mut linked = 0;
     for number in 1..=500 {
         let fill = |txn: &mut Transaction<'_>| {

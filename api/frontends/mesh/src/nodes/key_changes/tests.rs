@@ -19,7 +19,7 @@ use crate::{
         radio_delivery::{PacketOrigin, on_routing_status},
         radio_keys::known_keys,
     },
-    plans::{Plan, PlanCatalog},
+    plan_catalog::{Plan, PlanCatalog},
     test_world::TestWorld,
 };
 

@@ -24,7 +24,7 @@ use crate::{
         radio_delivery::{ClaimError, PacketOrigin, claim_number, on_routing_status},
     },
     packets::UplinkPayload,
-    plans::PlanCatalog,
+    plan_catalog::PlanCatalog,
     test_world::TestWorld,
 };
 

@@ -4,7 +4,8 @@ use super::*;
 use crate::{
     gateways::transactions::{record_announcement, record_login},
     model::{account::SERVICE_ACCOUNT, node::list_deliveries},
-    plans::{Plan, grants::grant_plan, members},
+    plan_catalog::Plan,
+    plans::{grants::grant_plan, members},
 };
 
 const MINUTE: Duration = Duration::from_secs(60);

@@ -3,8 +3,7 @@
 use heliograph_mesh_wire::api::PlanInfo;
 use serde::{Deserialize, Serialize};
 
-use super::amount::Amount;
-use crate::model::account::AccountRow;
+use crate::model::{account::AccountRow, amount::Amount};
 
 /// The quotas, features and price of a plan.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
