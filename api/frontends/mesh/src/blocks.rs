@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::{Extension, extract::State};
-use heliograph_cluster_api::entities::{Transaction, TxnError};
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_mesh_wire::{
     NodeNum,
     api::{BlockedRadios, NodeIdRequest, NodeIdResponse},
@@ -75,10 +75,8 @@ pub(crate) async fn unblock_node(
     NodePath(node): NodePath,
 ) -> Result<Json<NodeIdResponse>, Problem> {
     let radio = RadioNumbers::find(&cluster, &token.account, node).await?;
-    let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-        radio.all().for_each(|number| BLOCKED_NODES.remove(txn, number));
-        Ok(())
-    };
-    cluster.transact(&account_entity(&token.account), remove).await?;
+    let remove =
+        |txn: &mut Transaction<'_>| radio.all().for_each(|it| BLOCKED_NODES.remove(txn, it));
+    cluster.write(&account_entity(&token.account), remove).await?;
     Ok(Json(NodeIdResponse { node_id: NodeNum(node) }))
 }

@@ -6,8 +6,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _, future::try_join_all, stre
 use heliograph_cluster_api::{
     Env,
     entities::{
-        ChangeError, Entities, EntityError, EntityId, EntityKind, RowRange, Transaction, TxnError,
-        index,
+        ChangeError, Entities, EntityError, EntityId, EntityKind, IdempotencyKey, Row, RowRange,
+        Transaction, TxnError, index,
     },
 };
 use serde::{Serialize, de::DeserializeOwned};
@@ -48,6 +48,18 @@ impl ClusterClient {
     /// Returns the wall-clock time in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(&self) -> u64 {
         self.env.clock.wall_ms()
+    }
+
+    /// Returns `N` random bytes.
+    pub(crate) fn random<const N: usize>(&self) -> [u8; N] {
+        let mut bytes = [0; N];
+        self.env.entropy.fill(&mut bytes);
+        bytes
+    }
+
+    /// Reads an entity's main row, whose key is the empty string.
+    pub(crate) async fn get<T: Row>(&self, entity: &EntityId) -> Result<Option<T>, ClusterError> {
+        self.read(entity, |txn| txn.get("")).await
     }
 
     /// Reads an entity within the request timeout.
@@ -100,7 +112,29 @@ impl ClusterClient {
         entity: &EntityId,
         body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
     ) -> impl Future<Output = Result<T, ChangeError<E>>> {
-        self.entities.transact(entity, self.entities.new_idempotency_key(), self.deadline(), body)
+        self.transact_once(entity, self.entities.new_idempotency_key(), body)
+    }
+
+    /// Like [`Self::transact`], but a repeated `key` returns the first result and changes nothing.
+    pub(crate) fn transact_once<T: Serialize + DeserializeOwned, E>(
+        &self,
+        entity: &EntityId,
+        key: IdempotencyKey,
+        body: impl FnMut(&mut Transaction<'_>) -> Result<T, E>,
+    ) -> impl Future<Output = Result<T, ChangeError<E>>> {
+        self.entities.transact(entity, key, self.deadline(), body)
+    }
+
+    /// Runs a transaction that reads nothing.
+    pub(crate) fn write(
+        &self,
+        entity: &EntityId,
+        mut body: impl FnMut(&mut Transaction<'_>),
+    ) -> impl Future<Output = Result<(), ClusterError>> {
+        self.transact(entity, move |txn| {
+            body(txn);
+            Ok(())
+        })
     }
 }
 

@@ -71,11 +71,9 @@ impl MeshFrontend {
         let Self(config, channels) = self;
         let plaintext_networks =
             Subnet::private().into_iter().chain(config.trusted_networks.clone()).collect();
-        let mut lease_holder_id = [0; 8];
-        context.cluster.env.entropy.fill(&mut lease_holder_id);
-        let lease_holder_id = u64::from_le_bytes(lease_holder_id);
         let services = Arc::new(create_services(&config, channels, context));
         let cluster = &services.cluster;
+        let lease_holder_id = u64::from_le_bytes(cluster.random());
         let http = HttpServices::new(&config, &services);
 
         let billing = config.billing.is_some().then(|| http.billing.clone());

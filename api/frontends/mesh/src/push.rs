@@ -82,7 +82,8 @@ pub(crate) async fn set_push_subscription(
     if !notifier.sender.is_allowed(&target) {
         return Err(invalid_field("endpoint", "invalid", "must be a public https:// URL"));
     }
-    notifier.store_subscription(&token.account, Some(SubscriptionRow(target))).await?;
+    let (account, row) = (account_entity(&token.account), SubscriptionRow(target));
+    notifier.cluster.write(&account, |txn| txn.put(SUBSCRIPTION_KEY, &row)).await?;
     Ok(Json(Success::TRUE))
 }
 
@@ -95,7 +96,8 @@ pub(crate) async fn delete_push_subscription(
     State(notifier): State<Arc<PushNotifier>>,
     Extension(token): Extension<VerifiedToken>,
 ) -> Result<Json<Success>, Problem> {
-    notifier.store_subscription(&token.account, None).await?;
+    let account = account_entity(&token.account);
+    notifier.cluster.write(&account, |txn| txn.delete(SUBSCRIPTION_KEY)).await?;
     Ok(Json(Success::TRUE))
 }
 
@@ -122,21 +124,6 @@ impl PushNotifier {
         Ok(self.identity.current(&self.cluster.entities, self.cluster.deadline()).await?)
     }
 
-    async fn store_subscription(
-        &self,
-        account_name: &str,
-        subscription: Option<SubscriptionRow>,
-    ) -> Result<(), Problem> {
-        let store = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-            match &subscription {
-                Some(subscription) => txn.put(SUBSCRIPTION_KEY, subscription),
-                None => txn.delete(SUBSCRIPTION_KEY),
-            }
-            Ok(())
-        };
-        Ok(self.cluster.transact(&account_entity(account_name), store).await?)
-    }
-
     /// Notifies the account's browser in a background task, with retries. If the notification is
     /// lost, the browser sees the messages on its next visit.
     pub(crate) fn spawn_notification(self: &Arc<Self>, account_name: String) {
@@ -155,12 +142,8 @@ pub(crate) fn is_retrying(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
 
 /// Ends the retries of a notification, because the account's messages have been fetched.
 pub(crate) async fn cancel_retries(cluster: &ClusterClient, account_name: &str) {
-    let delete = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-        txn.delete(RETRY_KEY);
-        Ok(())
-    };
     // If the transaction fails, the browser only gets a needless notification.
-    let _ = cluster.transact(&account_entity(account_name), delete).await;
+    let _ = cluster.write(&account_entity(account_name), |txn| txn.delete(RETRY_KEY)).await;
 }
 
 /// The browser that one notification is for.
@@ -237,7 +220,8 @@ mod tests {
         let tasks = Supervisor::new(Default::default());
         let notifier = Arc::new(PushNotifier::new(Arc::new(cluster), client, None, tasks));
         let row = SubscriptionRow(subscription.clone());
-        notifier.store_subscription("alice", Some(row)).await.unwrap();
+        let store = |txn: &mut Transaction<'_>| txn.put(SUBSCRIPTION_KEY, &row);
+        notifier.cluster.write(&account_entity("alice"), store).await.unwrap();
         Browser { notifier, account_name: "alice".to_owned(), is_marked: false.into() }
     }
 

@@ -1,6 +1,6 @@
 //! Parses and validates request fields that several HTTP handlers accept.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, ops::RangeInclusive};
 
 use axum::extract::FromRequestParts;
 use heliograph_mesh_wire::{NodeNum, is_weak_key};
@@ -56,6 +56,19 @@ pub(crate) fn invalid_field(
 ) -> Problem {
     let error = FieldError { field, code, detail: detail.into() };
     Problem::from(codes::VALIDATION_FAILED).extension("errors", json!([error]))
+}
+
+/// Checks that the number in a request field is within `range`.
+pub(crate) fn check_range(
+    field: &'static str,
+    value: u32,
+    range: RangeInclusive<u32>,
+) -> Result<(), Problem> {
+    if range.contains(&value) {
+        return Ok(());
+    }
+    let detail = format!("must be {} to {}", range.start(), range.end());
+    Err(invalid_field(field, "out_of_range", detail))
 }
 
 /// Decodes standard or URL-safe Base64, with or without padding.

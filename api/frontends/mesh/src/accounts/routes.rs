@@ -25,7 +25,7 @@ use crate::{
     },
     nodes::{self, radio_delivery::ClaimError},
     packets,
-    request::{BodyProblems, invalid_field, parse_node_key},
+    request::{BodyProblems, check_range, invalid_field, parse_node_key},
     services::Services,
 };
 
@@ -112,43 +112,25 @@ pub(crate) async fn set_account_node(
         return Err(codes::NODE_ID_TAKEN.into());
     }
     // Radios keep the first key of a node number, so a new key needs a new number.
-    let read = |txn: &mut Transaction<'_>| txn.get::<AccountRow>("");
-    let existing = services.cluster.read(&account_entity(&token.account), read).await?;
-    let current = existing.and_then(|account| account.node);
+    let (cluster, account) = (&services.cluster, account_entity(&token.account));
+    let current = cluster.get::<AccountRow>(&account).await?.and_then(|account| account.node);
     if current.is_some_and(|node| node.number == number.0 && node.key != key) {
         return Err(codes::NODE_ID_TAKEN.into());
     }
     let count_attempt = |txn: &mut Transaction<'_>| lifecycle::record_node_attempt(txn, number.0);
-    let (idempotency_key, deadline) =
-        (services.cluster.entities.new_idempotency_key(), services.cluster.deadline());
-    if !services
-        .cluster
-        .entities
-        .transact(&account_entity(&token.account), idempotency_key, deadline, count_attempt)
-        .await?
+    // The 3 transactions share one deadline.
+    let (entities, deadline) = (&cluster.entities, cluster.deadline());
+    if !entities.transact(&account, entities.new_idempotency_key(), deadline, count_attempt).await?
     {
         return Err(codes::TOO_MANY_KEY_CHANGES.into());
     }
     let claim =
         |txn: &mut Transaction<'_>| nodes::radio_delivery::claim_number(txn, &token.account);
     let entity = node_entity(number.0);
-    services
-        .cluster
-        .entities
-        .transact(&entity, services.cluster.entities.new_idempotency_key(), deadline, claim)
-        .await?;
+    entities.transact(&entity, entities.new_idempotency_key(), deadline, claim).await?;
     let node = VirtualNode { number: number.0, key, name: display_name.to_owned() };
     let set = |txn: &mut Transaction<'_>| lifecycle::set_node(txn, &node);
-    services
-        .cluster
-        .entities
-        .transact(
-            &account_entity(&token.account),
-            services.cluster.entities.new_idempotency_key(),
-            deadline,
-            set,
-        )
-        .await?;
+    entities.transact(&account, entities.new_idempotency_key(), deadline, set).await?;
     Ok(Json(NodeIdResponse { node_id: number }))
 }
 
@@ -168,18 +150,11 @@ pub(crate) async fn allocate_packet_ids(
     idempotency: IdempotencyHeader,
     Json(PacketIdsRequest { count }): Json<PacketIdsRequest>,
 ) -> Result<Json<PacketIds>, Problem> {
-    if !(1..=MAX_PACKET_IDS).contains(&count) {
-        let detail = format!("must be 1 to {MAX_PACKET_IDS}");
-        return Err(invalid_field("count", "out_of_range", detail));
-    }
+    check_range("count", count, 1..=MAX_PACKET_IDS)?;
     let allocate = |txn: &mut Transaction<'_>| lifecycle::allocate_packet_ids(txn, count);
-    let (idempotency_key, deadline) =
-        (idempotency.key(&token.account, &services.cluster.entities)?, services.cluster.deadline());
-    let packet_ids = services
-        .cluster
-        .entities
-        .transact(&account_entity(&token.account), idempotency_key, deadline, allocate)
-        .await?;
+    let cluster = &services.cluster;
+    let key = idempotency.key(&token.account, &cluster.entities)?;
+    let packet_ids = cluster.transact_once(&account_entity(&token.account), key, allocate).await?;
     Ok(Json(PacketIds { packet_ids }))
 }
 

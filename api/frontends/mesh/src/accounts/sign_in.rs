@@ -62,12 +62,8 @@ impl SignInService {
 
     /// Counts a sign-in attempt against the client address's rate limit.
     fn check_sign_in_rate(&self, client: &ClientContext) -> Result<(), Problem> {
-        let client_addr = client.addr();
-        let limit = self.sign_in_limiter.acquire(
-            &client_addr,
-            client_addr.scale_rate(SIGN_IN_RATE),
-            Instant::now(),
-        );
+        let (addr, now) = (client.addr(), Instant::now());
+        let limit = self.sign_in_limiter.acquire(&addr, addr.scale_rate(SIGN_IN_RATE), now);
         limit.check().inspect_err(|_| client.record_rejection())
     }
 }
@@ -97,8 +93,7 @@ pub(crate) async fn get_challenge(
     // Query decoding turns an unescaped `+` into a space, so restore it.
     let encoded_key = encoded_key.map(|(_, text)| text.replace(' ', "+")).unwrap_or_default();
     let name = URL_SAFE_NO_PAD.encode(parse_key("public_key", &encoded_key)?);
-    let mut nonce = [0; 8];
-    service.cluster.env.entropy.fill(&mut nonce);
+    let nonce = service.cluster.random::<8>();
     let nonce = format!("{:016x}{}", service.cluster.now_ms(), hex::encode(nonce));
     let challenge = service.build_challenge(&name, &nonce)?;
     Ok(Json(SignInChallenge {
@@ -142,21 +137,12 @@ pub(crate) async fn create_token(
         return Err(codes::SIGNATURE_INVALID.into());
     }
     let consume = |txn: &mut Transaction<'_>| lifecycle::consume_challenge(txn, nonce);
-    let (idempotency_key, deadline) =
-        (service.cluster.entities.new_idempotency_key(), service.cluster.deadline());
-    if !service
-        .cluster
-        .entities
-        .transact(&account_entity(&account_name), idempotency_key, deadline, consume)
-        .await?
-    {
+    let (entities, deadline) = (&service.cluster.entities, service.cluster.deadline());
+    let account = account_entity(&account_name);
+    if !entities.transact(&account, entities.new_idempotency_key(), deadline, consume).await? {
         return Err(codes::SIGNATURE_INVALID.into());
     }
-    let last_deletion = service
-        .cluster
-        .entities
-        .read(&account_entity(&account_name), deadline, revocation::last_deletion)
-        .await?;
+    let last_deletion = entities.read(&account, deadline, revocation::last_deletion).await?;
     let token =
         service.auth.issuer()?.issue(&account_name, last_deletion, service.cluster.now_ms());
     Ok(Json(AccessToken { token, expires_in: TOKEN_TTL_SECS, account: account_name }))

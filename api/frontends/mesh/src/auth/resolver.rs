@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use heliograph_cluster_api::entities::Transaction;
 use heliograph_mesh_wire::NodeNum;
 use heliograph_server::Problem;
 
@@ -11,10 +10,7 @@ use super::oidc::ExternalIssuers;
 use crate::{
     cluster::ClusterClient,
     codes,
-    model::{
-        account::{DELETED_ACCOUNT, SERVICE_ACCOUNT},
-        node::{NodeRow, node_entity},
-    },
+    model::node::{node_entity, read_user},
     request::{decode_base64, invalid_field},
 };
 
@@ -33,12 +29,7 @@ impl AccountResolver {
         let detail = "must be the node id shown on the account's page, like !a1b2c3d4";
         let unknown_account = || invalid_field("account", "invalid", detail);
         let NodeNum(number) = text.parse().map_err(|_| unknown_account())?;
-        let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
-        let node = self.cluster.read(&node_entity(number), read).await?;
-        let owner = node.and_then(|node| node.account);
-        owner
-            .filter(|name| ![SERVICE_ACCOUNT, DELETED_ACCOUNT].contains(&name.as_str()))
-            .ok_or_else(unknown_account)
+        self.cluster.read(&node_entity(number), read_user).await?.ok_or_else(unknown_account)
     }
 
     /// Resolves an account for operators. Accepts an account name, a node id or the `sub` claim of

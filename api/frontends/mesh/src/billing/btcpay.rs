@@ -149,28 +149,21 @@ impl From<BtcPayError> for Problem {
 pub(crate) struct BtcPayClient {
     pub(super) config: BillingConfig,
     egress: EgressClient,
-    webhook_keys: Vec<hmac::Key>,
 }
 
 impl BtcPayClient {
     pub(crate) fn new(config: BillingConfig) -> Self {
-        let key = |secret: &zeroize::Zeroizing<String>| {
-            hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes())
-        };
-        let webhook_keys = config.webhook_secrets.iter().map(key).collect();
-        Self {
-            config,
-            egress: EgressClient::new(Dependency::Billing, EgressPolicy::allow_all()),
-            webhook_keys,
-        }
+        Self { config, egress: EgressClient::new(Dependency::Billing, EgressPolicy::allow_all()) }
     }
 
     /// Returns `true` if `signature` is valid for the raw webhook body.
     pub(super) fn verify_webhook_signature(&self, body: &[u8], signature: &str) -> bool {
         let signature =
             signature.strip_prefix(SIGNATURE_PREFIX).and_then(|hex| hex::decode(hex).ok());
-        signature.is_some_and(|signature| {
-            self.webhook_keys.iter().any(|key| hmac::verify(key, body, &signature).is_ok())
+        let Some(signature) = signature else { return false };
+        self.config.webhook_secrets.iter().any(|secret| {
+            let key = hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes());
+            hmac::verify(&key, body, &signature).is_ok()
         })
     }
 

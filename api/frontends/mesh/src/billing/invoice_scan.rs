@@ -4,7 +4,7 @@
 //! way to find the payments that a restore has lost. The scan only lists the affected orders as
 //! open. The polling of open orders then updates them.
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction};
 use heliograph_server::Problem;
 use serde::{Deserialize, Serialize};
 
@@ -37,16 +37,14 @@ impl Row for InvoiceScanRow {
 /// BTCPay lists the newest invoice first. A new invoice therefore makes the scan repeat an invoice,
 /// and never skip one.
 pub(super) async fn run_round(billing: &BillingService) -> Result<(), Problem> {
-    let (cluster, list) = (&billing.cluster, open_orders_entity());
-    let entities = cluster.entities.for_large_entities();
+    let (cluster, list) = (billing.cluster.large(), open_orders_entity());
     let mut epochs = 0_u64;
     // Each shard has one index, which provides access to that shard's epoch.
-    for index in entities.indexes(ORDER_KIND)? {
-        let read = |txn: &mut Transaction<'_>| txn.epoch();
-        epochs = epochs.wrapping_add(entities.read(&index, cluster.deadline(), read).await?.0);
+    for index in cluster.entities.indexes(ORDER_KIND)? {
+        epochs = epochs.wrapping_add(cluster.read(&index, |txn| txn.epoch()).await?.0);
     }
     let read = |txn: &mut Transaction<'_>| txn.get::<InvoiceScanRow>(SCAN_KEY);
-    let stored = entities.read(&list, cluster.deadline(), read).await?.unwrap_or_default();
+    let stored = cluster.read(&list, read).await?.unwrap_or_default();
     let mut position = if stored.epochs == epochs { stored.position } else { Some(0) };
     for _ in 0..MAX_PAGES_PER_ROUND {
         let Some(skip) = position else { break };
@@ -55,11 +53,7 @@ pub(super) async fn run_round(billing: &BillingService) -> Result<(), Problem> {
             billing.repair_order(invoice).await?;
         }
         position = (count > 0).then_some(skip + count);
-        let store = |txn: &mut Transaction<'_>| {
-            txn.put(SCAN_KEY, &InvoiceScanRow { epochs, position });
-            Ok::<_, TxnError>(())
-        };
-        entities.transact(&list, entities.new_idempotency_key(), cluster.deadline(), store).await?;
+        cluster.write(&list, |txn| txn.put(SCAN_KEY, &InvoiceScanRow { epochs, position })).await?;
         if position.is_none() {
             tracing::info!(invoices = skip, "compared all invoices with their orders");
         }

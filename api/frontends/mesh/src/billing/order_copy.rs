@@ -16,8 +16,7 @@ pub(super) fn encrypt(
     id: &str,
     order: &OrderRow,
 ) -> Result<String, EntityError> {
-    let (mut nonce, mut bytes) = ([0; NONCE_LEN], encode(order).to_vec());
-    cluster.env.entropy.fill(&mut nonce);
+    let (nonce, mut bytes) = (cluster.random::<NONCE_LEN>(), encode(order).to_vec());
     key(cluster, id)?
         .seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), Aad::empty(), &mut bytes)
         .expect("an order is far smaller than the limit of AES-GCM");

@@ -27,7 +27,7 @@ use crate::{
         node_set::ALLOWED_NODES,
     },
     network_count,
-    plan_catalog::PlanCatalog,
+    plan_catalog::{Plan, PlanCatalog},
     plans::{self, quota::MAX_GRANT_MONTHS},
     radio_numbers::{self, RadioNumbers},
     request::{ADMIN_PAGE_SIZE, BodyProblems, PageParams, invalid_field},
@@ -85,9 +85,8 @@ impl BillingService {
         let invoice = match btcpay.list_invoices(id).await?.into_iter().next() {
             Some(invoice) => invoice,
             None => {
-                let redirect_url = self.public_url.as_ref();
-                let redirect_url =
-                    redirect_url.map(|url| format!("{}/messages", url.trim_end_matches('/')));
+                let base_url = self.public_url.as_ref().map(|url| url.trim_end_matches('/'));
+                let redirect_url = base_url.map(|url| format!("{url}/messages"));
                 let copy = order_copy::encrypt(&self.cluster, id, order)?;
                 btcpay.create_invoice(id, (order, &copy), redirect_url.as_deref()).await?
             }
@@ -105,8 +104,7 @@ impl BillingService {
         entity: &EntityId,
     ) -> Result<OrderStatus, Problem> {
         let btcpay = self.btcpay()?;
-        let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
-        let mut stored = self.cluster.read(entity, read).await?;
+        let mut stored = self.cluster.get::<OrderRow>(entity).await?;
         let invoices = btcpay.list_invoices(id).await?;
         for invoice in &invoices {
             if stored.is_none() {
@@ -140,12 +138,10 @@ impl BillingService {
     ///
     /// An order is counted a moment after it is stored, so concurrent orders can exceed the limit.
     async fn check_order_limit(&self, order: &EntityId) -> Result<(), Problem> {
-        let entities = self.cluster.entities.for_large_entities();
-        let network = network_count::network_of(entities.default_owner()?);
+        let network = network_count::network_of(self.cluster.entities.default_owner()?);
         let count = |txn: &mut Transaction<'_>| network_count::get(txn, network);
-        let count = entities.read(&open_orders_entity(), self.cluster.deadline(), count).await?;
-        let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
-        if count >= MAX_ORDERS_PER_NETWORK && self.cluster.read(order, read).await?.is_none() {
+        let count = self.cluster.large().read(&open_orders_entity(), count).await?;
+        if count >= MAX_ORDERS_PER_NETWORK && self.cluster.get::<OrderRow>(order).await?.is_none() {
             return Err(codes::TOO_MANY_ORDERS.into());
         }
         Ok(())
@@ -154,8 +150,7 @@ impl BillingService {
     /// Returns the ids of the open orders. See [`order_status::list_open_orders`] for `cursor`.
     pub(super) async fn open_order_ids(&self, cursor: &str) -> Result<Vec<String>, Problem> {
         let list = |txn: &mut Transaction<'_>| order_status::list_open_orders(txn, cursor);
-        let entities = self.cluster.entities.for_large_entities();
-        Ok(entities.read(&open_orders_entity(), self.cluster.deadline(), list).await?)
+        Ok(self.cluster.large().read(&open_orders_entity(), list).await?)
     }
 }
 
@@ -229,35 +224,18 @@ pub(crate) async fn create_order(
 ) -> Result<(StatusCode, Json<CreatedOrder>), Problem> {
     let btcpay = service.btcpay()?;
     let OrderRequest { plan, months } = body.json().await?;
-    let price = service.plans.by_name(&plan).and_then(|plan| plan.price());
-    let Some(price) = price else {
-        return Err(invalid_field(
-            "plan",
-            "unknown_value",
-            "must be the name of a plan that has a price",
-        ));
-    };
+    let price = service.plans.by_name(&plan).and_then(Plan::price).ok_or_else(|| {
+        invalid_field("plan", "unknown_value", "must be the name of a plan that has a price")
+    })?;
     let amount = price.checked_mul(months).filter(|_| (1..=MAX_GRANT_MONTHS).contains(&months));
-    let Some(amount) = amount else {
-        return Err(invalid_field(
-            "months",
-            "out_of_range",
-            format!("must be 1 to {MAX_GRANT_MONTHS}"),
-        ));
-    };
+    let amount = amount.ok_or_else(|| {
+        invalid_field("months", "out_of_range", format!("must be 1 to {MAX_GRANT_MONTHS}"))
+    })?;
     let idempotency_key = idempotency.key(&token.account, &service.cluster.entities)?;
     // The order id must be impossible to guess, because it gives access to the order's checkout
     // URL.
-    let id = hex::encode(
-        service
-            .cluster
-            .entities
-            .derive_idempotency_key(
-                &token.account,
-                &format!("order {}", hex::encode(idempotency_key.0)),
-            )?
-            .0,
-    );
+    let name = format!("order {}", hex::encode(idempotency_key.0));
+    let id = hex::encode(service.cluster.entities.derive_idempotency_key(&token.account, &name)?.0);
     let entity = order_entity(&id).expect("the generated order id has 32 hex digits");
     service.check_order_limit(&entity).await?;
     let new_order = OrderRow {
@@ -273,24 +251,13 @@ pub(crate) async fn create_order(
         created_at_ms: 0,
     };
     let create = |txn: &mut Transaction<'_>| order_status::create_order(txn, &new_order);
-    let order = service
-        .cluster
-        .entities
-        .transact(&entity, idempotency_key, service.cluster.deadline(), create)
-        .await?;
-    let invoice = match order.invoice {
+    let order = service.cluster.transact_once(&entity, idempotency_key, create).await?;
+    let (_, checkout) = match order.invoice {
         Some(invoice) => invoice,
         None => service.ensure_invoice(btcpay, (&id, &entity), &order).await?,
     };
-    Ok((
-        StatusCode::CREATED,
-        Json(CreatedOrder {
-            order_id: id,
-            checkout: invoice.1,
-            amount: order.amount.to_string(),
-            currency: order.currency,
-        }),
-    ))
+    let (amount, currency) = (order.amount.to_string(), order.currency);
+    Ok((StatusCode::CREATED, Json(CreatedOrder { order_id: id, checkout, amount, currency })))
 }
 
 /// Returns the status of an order.
@@ -308,8 +275,7 @@ pub(crate) async fn get_order(
     Path(id): Path<String>,
 ) -> Result<Json<Order>, Problem> {
     let entity = order_entity(&id).ok_or(codes::NOT_FOUND)?;
-    let read = |txn: &mut Transaction<'_>| txn.get::<OrderRow>("");
-    let stored = service.cluster.read(&entity, read).await?;
+    let stored = service.cluster.get::<OrderRow>(&entity).await?;
     let stored = stored.filter(|order| order.account == token.account).ok_or(codes::NOT_FOUND)?;
     let status = match stored.status {
         OrderStatus::Open => service.sync_order(&id, &entity).await.unwrap_or(OrderStatus::Open),

@@ -171,7 +171,6 @@ impl ConnectedGateway {
             let waited_ms = self.cluster.now_ms().saturating_sub(queued_at_ms);
             histogram!(QUEUE_WAIT_SECONDS).record(Duration::from_millis(waited_ms));
         }
-        let entities = &self.cluster.entities;
         let record = |txn: &mut Transaction<'_>| {
             transactions::record_airtime(txn, airtime)?;
             match &purpose {
@@ -182,10 +181,7 @@ impl ConnectedGateway {
                 DownlinkKind::Ack => Ok(()),
             }
         };
-        let (entity, idempotency_key) =
-            (gateway_entity(self.number), entities.new_idempotency_key());
-        let result =
-            entities.transact(&entity, idempotency_key, self.cluster.deadline(), record).await;
+        let result = self.cluster.transact(&gateway_entity(self.number), record).await;
         if let DownlinkKind::Job(key) = purpose {
             self.scheduler.lock().finish_job(&key, result.is_ok());
         }
@@ -199,12 +195,8 @@ impl ConnectedGateway {
     /// Reads from the cluster which messages the gateway should transmit next, and passes them to
     /// the scheduler.
     async fn reload_schedule(&self) -> Result<(), ClusterError> {
-        let deadline = self.cluster.deadline();
-        let mut schedule = self
-            .cluster
-            .entities
-            .read(&gateway_entity(self.number), deadline, transactions::read_schedule)
-            .await?;
+        let entity = gateway_entity(self.number);
+        let mut schedule = self.cluster.read(&entity, transactions::read_schedule).await?;
         schedule.announced.extend(self.scheduler.lock().pending_announcements());
         let is_announced = schedule.jobs.is_empty()
             || self.scheduler.lock().has_service_announcement()

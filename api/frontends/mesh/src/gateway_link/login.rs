@@ -3,7 +3,7 @@
 use std::{net::IpAddr, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use heliograph_cluster_api::{entities::Transaction, storage};
+use heliograph_cluster_api::storage;
 use heliograph_mesh_wire::NodeNum;
 use heliograph_server::{ClientAddr, Subnet};
 use metrics::counter;
@@ -44,8 +44,8 @@ impl GatewayAuthenticator {
 
     /// Returns the id of the gateway whose radio has the node number `number`.
     async fn find_gateway(&self, number: u32) -> Result<u32, LoginError> {
-        let former = former_id::find(&self.opener.cluster, number).await;
-        Ok(former.map_err(|_| LoginError::Unavailable)?.map_or(number, |former| former.number))
+        let former = former_id::find(&self.opener.cluster, number).await?;
+        Ok(former.map_or(number, |former| former.number))
     }
 
     /// Checks the password of the radio `number`, and returns the id of its gateway. An unknown
@@ -67,9 +67,7 @@ impl GatewayAuthenticator {
         };
         check_limit()?;
         let gateway = self.find_gateway(number).await?;
-        let read = |txn: &mut Transaction<'_>| txn.get::<PasswordHash>("");
-        let stored_hash = self.opener.cluster.read(&gateway_entity(gateway), read).await;
-        let stored_hash = stored_hash.map_err(|_| LoginError::Unavailable)?;
+        let stored_hash = self.opener.cluster.get(&gateway_entity(gateway)).await?;
         // Check the limit on failed logins a second time, now that the password hash has been read.
         // The first check is not enough, because many concurrent password guesses can pass it
         // before any of them is counted.
@@ -116,8 +114,7 @@ impl Authenticator for GatewayAuthenticator {
             }
             let link =
                 LoginLink::open(&self.opener, number, presented_hash, login.is_broker).await?;
-            let link: Arc<dyn GatewayLink> = Arc::new(link);
-            Ok(link)
+            Ok(Arc::new(link) as Arc<dyn GatewayLink>)
         })
     }
 }

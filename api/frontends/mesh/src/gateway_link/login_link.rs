@@ -97,16 +97,14 @@ impl LoginLink {
     /// Reads the login, closes the gateways that it no longer admits, and opens the new ones.
     async fn reload(&self) -> Result<(), LoginError> {
         let entity = gateway_entity(self.own.number);
-        let state = self.opener.cluster.read(&entity, LoginState::read).await;
-        let LoginState { password_hash, mut admitted } =
-            state.map_err(|_| LoginError::Unavailable)?;
+        let state = self.opener.cluster.read(&entity, LoginState::read).await?;
+        let LoginState { password_hash, mut admitted } = state;
         if self.password_hash.is_some() && self.password_hash != password_hash {
             self.is_revoked.store(true, Ordering::Relaxed);
             admitted.clear();
         }
-        if self.admitted.lock().gateways.extract_if(.., |it| !admitted.contains(&it.number)).count()
-            > 0
-        {
+        let is_revoked = |gateway: &mut Arc<ObservedLink>| !admitted.contains(&gateway.number);
+        if self.admitted.lock().gateways.extract_if(.., is_revoked).count() > 0 {
             self.changed.notify_one();
         }
         admitted.retain(|number| self.find(*number).is_none());
@@ -118,8 +116,8 @@ impl LoginLink {
     async fn admit(&self, number: u32) -> Result<(), LoginError> {
         // Concurrent requests of operators can leave a gateway in the list of its previous login.
         let login =
-            self.opener.cluster.read(&gateway_entity(number), admission::shared_login).await;
-        if login.map_err(|_| LoginError::Unavailable)? != Some(self.own.number) {
+            self.opener.cluster.read(&gateway_entity(number), admission::shared_login).await?;
+        if login != Some(self.own.number) {
             return Ok(());
         }
         let gateway = self.opener.open(number, Access::Shared(self.own.number)).await?;
@@ -173,8 +171,7 @@ impl LoginLink {
 
     /// Names a gateway that is not admitted in the diagnosis of the login.
     async fn report_unadmitted(&self, Origin { gateway, root }: Origin) {
-        let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
-        let Ok(node) = self.opener.cluster.read(&node_entity(gateway.0), read).await else {
+        let Ok(node) = self.opener.cluster.get(&node_entity(gateway.0)).await else {
             return;
         };
         let NodeRow { account, heard_by, .. } = node.unwrap_or_default();

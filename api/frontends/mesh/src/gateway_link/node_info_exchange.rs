@@ -13,7 +13,7 @@ use crate::{
     model::{
         account::{AccountRow, SERVICE_ACCOUNT, account_entity},
         gateway::gateway_entity,
-        node::{NodeRow, SenderInfo, node_entity},
+        node::{SenderInfo, node_entity, read_owner},
         suspension::is_suspended,
     },
     nodes::radio_keys::{self, KnownKeys},
@@ -121,8 +121,7 @@ impl NodeInfoRequest {
         // only one of their responses.
         let name = format!("node info {user:08x} {radio:08x} {packet_id:08x}");
         let key = cluster.entities.derive_idempotency_key(&owner, &name)?;
-        let sender =
-            cluster.entities.transact(&account, key, cluster.deadline(), sender_info).await?;
+        let sender = cluster.transact_once(&account, key, sender_info).await?;
         Ok(sender.filter(|sender| sender.number == user).map(|mut sender| {
             if owner != SERVICE_ACCOUNT {
                 sender.name = web_display_name(&sender.name);
@@ -130,11 +129,6 @@ impl NodeInfoRequest {
             NodeInfoResponse { sender, wants_response }
         }))
     }
-}
-
-/// Returns the account that owns a node number.
-fn read_owner(txn: &mut Transaction<'_>) -> Result<Option<String>, TxnError> {
-    Ok(txn.get::<NodeRow>("")?.and_then(|node| node.account))
 }
 
 /// Returns the account's virtual node with a new packet id.

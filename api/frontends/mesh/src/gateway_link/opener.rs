@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     channel_catalog::ChannelNumber,
-    cluster::ClusterClient,
+    cluster::{ClusterClient, ClusterError},
     gateways::transactions,
     model::{
         gateway::{PasswordHash, gateway_entity},
@@ -39,6 +39,12 @@ pub(super) struct GatewayOpener {
     pub(super) service_node: Arc<ServiceNode>,
 }
 
+impl From<ClusterError> for LoginError {
+    fn from(_: ClusterError) -> Self {
+        Self::Unavailable
+    }
+}
+
 impl GatewayOpener {
     /// Records the login of the gateway `number`, and returns its state.
     pub(super) async fn open(
@@ -56,8 +62,7 @@ impl GatewayOpener {
             transactions::record_login(txn)?;
             Ok::<_, TxnError>(txn.get::<LinkReport>(LinkReport::KEY)?.and_then(|it| it.root))
         };
-        let recorded = self.cluster.transact(&entity, record);
-        let remembered = recorded.await.map_err(|_| LoginError::Unavailable)?;
+        let remembered = self.cluster.transact(&entity, record).await?;
         let (services, radios) = (&self.services, self.load_channels(number).await?);
         let observer =
             self.reporter.on_login(number, password_hash, radios.values().copied().collect());
@@ -80,8 +85,6 @@ impl GatewayOpener {
         if let [only] = &self.services.channels.0[..] {
             return Ok([(number, only.number)].into_iter().collect());
         }
-        let entity = gateway_entity(number);
-        let read = self.cluster.read(&entity, transactions::neighbor_channels);
-        read.await.map_err(|_| LoginError::Unavailable)
+        Ok(self.cluster.read(&gateway_entity(number), transactions::neighbor_channels).await?)
     }
 }

@@ -32,7 +32,7 @@ use crate::{
     metrics::MISCONFIGURED_GATEWAYS,
     model::{
         gateway::{PasswordHash, gateway_entity, gateway_list_entity},
-        link_report::LinkReport,
+        link_report::{FailedLoginRow, LinkReport},
     },
     services::Services,
 };
@@ -231,7 +231,8 @@ impl GatewayReporter {
         let gateways = self.state.lock().failed_logins.take_unwritten(Instant::now());
         for entity in gateways.into_iter().map(gateway_entity) {
             // Losing the write is harmless, because the radio tries to log in again.
-            let _ = self.cluster.transact(&entity, link_reports::record_failed_login).await;
+            let record = |txn: &mut Transaction<'_>| txn.put(FailedLoginRow::KEY, &FailedLoginRow);
+            let _ = self.cluster.write(&entity, record).await;
         }
     }
 

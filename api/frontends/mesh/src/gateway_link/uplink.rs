@@ -27,16 +27,15 @@ use crate::{
         audience::Audience,
         gateway::gateway_entity,
         message::{PacketContent, Reply, RxMetadata},
-        node::{NodeRow, NodeUser, RadioLink, ReplyTarget, node_entity},
+        node::{NodeRow, NodeUser, RadioLink, ReplyTarget, node_entity, read_owner},
         node_set::ALLOWED_NODES,
         radio_keys::RadioTraits,
         suspension,
-        weather::WeatherRow,
     },
     nodes::{
         self, disclosure, key_changes, links,
-        radio_delivery::{PacketOrigin, RadioIdentity},
-        radio_keys,
+        radio_delivery::{PacketOrigin, RadioIdentity, on_duplicate_ack, on_routing_status},
+        radio_keys::{self, KnownKeys},
     },
     packets::{Uplink, UplinkPayload},
     plans::shared_allowlist::linked_by_groups,
@@ -124,6 +123,11 @@ impl UplinkHandler {
         }
     }
 
+    /// Returns `true` if the gateway can send plaintext to `radio`. It cannot send to itself.
+    fn can_send_text_to(&self, radio: u32) -> bool {
+        radio != self.number && self.supports_text.load(Ordering::Relaxed)
+    }
+
     /// Processes a packet that the gateway received from a radio. If the packet should be
     /// acknowledged, returns the packet id to use for the acknowledgment.
     pub(super) async fn on_uplink(&self, uplink: Uplink) -> Result<Option<u32>, ClusterError> {
@@ -146,35 +150,45 @@ impl UplinkHandler {
         if radio.is_none() {
             return Ok(None);
         }
-        let ack_id = match uplink.payload {
+        let (cluster, sender) = (&self.cluster, node_entity(from));
+        match uplink.payload {
             UplinkPayload::NodeInfo(_) => {
                 let record =
                     |txn: &mut Transaction<'_>| transactions::record_neighbor(txn, from, channel);
-                self.cluster.transact(&gateway_entity(self.number), record).await.map(|()| None)?
+                cluster.transact(&gateway_entity(self.number), record).await?;
             }
-            UplinkPayload::Weather(row) => self.on_weather(from, row).await.map(|()| None)?,
-            UplinkPayload::RoutingStatus(request_id, error) => {
-                self.on_routing_status((from, to), (request_id, error), wants_ack).await?
+            UplinkPayload::Weather(row) => {
+                cluster.transact(&sender, |txn| weather::record(txn, row)).await?
+            }
+            UplinkPayload::RoutingStatus(id, error) => {
+                let origin = PacketOrigin::WebUser { number: to, via_gateway: self.number };
+                cluster.transact(&sender, |txn| on_routing_status(txn, origin, id, error)).await?;
+                // The radio may want an acknowledgment of its own acknowledgment or error.
+                if let Some(owner) = self.node_owner(to).await?.filter(|_| wants_ack) {
+                    return self.allocate_ack_id(&owner).await;
+                }
             }
             UplinkPayload::DuplicateAck(id) => {
-                self.on_duplicate_ack((from, to), id).await.map(|()| None)?
+                cluster
+                    .transact(&sender, |txn| on_duplicate_ack(txn, (to, id), self.number))
+                    .await?
             }
-            UplinkPayload::Post(post) => store_post(&self.cluster, &post).await.map(|()| None)?,
+            UplinkPayload::Post(post) => store_post(cluster, &post).await?,
             UplinkPayload::Encrypted(content) => {
-                self.on_encrypted_message((from, to), content, rx, response_hops).await?
+                let ack_id =
+                    self.on_encrypted_message((from, to), content, rx, response_hops).await?;
+                return Ok(ack_id.filter(|_| wants_ack));
             }
-            UplinkPayload::Position(_) | UplinkPayload::Other => None,
-        };
-        Ok(ack_id.filter(|_| wants_ack))
+            UplinkPayload::Position(_) | UplinkPayload::Other => {}
+        }
+        Ok(None)
     }
 
     /// Stores what a packet reveals about its sender. Returns `None` if the sender's number belongs
     /// to an account.
     async fn record_packet(&self, uplink: &Uplink) -> Result<Option<RadioIdentity>, ClusterError> {
         let Uplink { from, traits, rx, audience, ref payload, .. } = *uplink;
-        // If the gateway itself sent this packet, treat the sender as unreachable by plaintext. A
-        // gateway cannot send a plaintext message to itself.
-        let supports_text = from != self.number && self.supports_text.load(Ordering::Relaxed);
+        let supports_text = self.can_send_text_to(from);
         let mut private_name = uplink.private_name.as_ref();
         if let (Some(_), Audience::Node(to)) = (private_name, audience)
             && self.node_owner(to).await?.is_none()
@@ -196,36 +210,9 @@ impl UplinkHandler {
         self.cluster.transact(&node_entity(from), record).await
     }
 
-    /// Applies the acknowledgment or error that the radio `from` sent to the web user `to`. If the
-    /// radio wants an acknowledgment in turn, returns the packet id to use for it.
-    async fn on_routing_status(
-        &self,
-        (from, to): (u32, u32),
-        (request_id, error): (u32, u32),
-        wants_ack: bool,
-    ) -> Result<Option<u32>, ClusterError> {
-        let origin = PacketOrigin::WebUser { number: to, via_gateway: self.number };
-        let report = |txn: &mut Transaction<'_>| {
-            nodes::radio_delivery::on_routing_status(txn, origin, request_id, error)
-        };
-        self.cluster.transact(&node_entity(from), report).await?;
-        match (wants_ack, self.node_owner(to).await?) {
-            (true, Some(owner)) => self.allocate_ack_id(&owner, self.cluster.deadline()).await,
-            _ => Ok(None),
-        }
-    }
-
-    async fn on_duplicate_ack(&self, (from, to): (u32, u32), id: u32) -> Result<(), ClusterError> {
-        let report = |txn: &mut Transaction<'_>| {
-            nodes::radio_delivery::on_duplicate_ack(txn, (to, id), self.number)
-        };
-        self.cluster.transact(&node_entity(from), report).await
-    }
-
     /// Returns `true` if a message waits for a gateway to hear `radio`.
     async fn is_awaited(&self, radio: u32) -> Result<bool, ClusterError> {
-        let (entity, deadline) = (node_entity(radio), self.cluster.deadline());
-        self.cluster.entities.read(&entity, deadline, nodes::held_messages::is_radio_awaited).await
+        self.cluster.read(&node_entity(radio), nodes::held_messages::is_radio_awaited).await
     }
 
     /// Allocates a packet id for an announcement of the web user `number`. Returns `None` if the
@@ -235,14 +222,9 @@ impl UplinkHandler {
         number: u32,
     ) -> Result<Option<u32>, ClusterError> {
         match self.node_owner(number).await?.filter(|owner| owner != DELETED_ACCOUNT) {
-            Some(owner) => self.allocate_ack_id(&owner, self.cluster.deadline()).await,
+            Some(owner) => self.allocate_ack_id(&owner).await,
             None => Ok(None),
         }
-    }
-
-    async fn on_weather(&self, from: u32, row: WeatherRow) -> Result<(), ClusterError> {
-        let record = |txn: &mut Transaction<'_>| weather::record(txn, row);
-        self.cluster.transact(&node_entity(from), record).await
     }
 
     /// Returns `false` for an unknown radio if the gateway's list of nearby radios is full. This
@@ -255,18 +237,12 @@ impl UplinkHandler {
 
     /// Allocates a packet id from the account `owner`. The id is used for the packet that
     /// acknowledges a radio's packet on behalf of that account. A suspended account gets no id.
-    async fn allocate_ack_id(
-        &self,
-        owner: &str,
-        deadline: Instant,
-    ) -> Result<Option<u32>, ClusterError> {
-        let entities = &self.cluster.entities;
+    async fn allocate_ack_id(&self, owner: &str) -> Result<Option<u32>, ClusterError> {
         let allocate = |txn: &mut Transaction<'_>| match suspension::is_suspended(txn)? {
             true => Ok(Vec::new()),
             false => accounts::lifecycle::allocate_packet_ids(txn, 1),
         };
-        let (entity, idempotency_key) = (account_entity(owner), entities.new_idempotency_key());
-        Ok(entities.transact(&entity, idempotency_key, deadline, allocate).await?.first().copied())
+        Ok(self.cluster.transact(&account_entity(owner), allocate).await?.first().copied())
     }
 
     /// Handles an end-to-end encrypted message from a radio. The recipient is a web user, or the
@@ -282,19 +258,11 @@ impl UplinkHandler {
         // Do not use the cache of recent radios, because another gateway may have heard a new key.
         let keys = self.cluster.read(&node_entity(from), radio_keys::known_keys).await?;
         if owner == SERVICE_ACCOUNT {
-            return self
-                .service_node
-                .on_encrypted_command(from, &keys, &content, response_hops)
-                .await;
+            let service_node = &self.service_node;
+            return service_node.on_encrypted_command(from, &keys, &content, response_hops).await;
         }
-        let inbound = InboundMessage {
-            from,
-            key: keys.pinned,
-            other_keys: keys.others,
-            content,
-            rx,
-            reply: None,
-        };
+        let KnownKeys { pinned: key, others: other_keys } = keys;
+        let inbound = InboundMessage { from, key, other_keys, content, rx, reply: None };
         self.deliver_to_account(owner, to, &inbound).await
     }
 
@@ -304,7 +272,6 @@ impl UplinkHandler {
         to: u32,
         inbound: &InboundMessage,
     ) -> Result<Option<u32>, ClusterError> {
-        let entities = &self.cluster.entities;
         let radio = RadioNumbers::find(&self.cluster, &owner, inbound.from).await?;
         let shared = linked_by_groups(&self.cluster, &self.services.plans, &owner).await?;
         let store = |txn: &mut Transaction<'_>| {
@@ -314,15 +281,12 @@ impl UplinkHandler {
             let is_linked = radio.is_among(&shared) || radio.is_in(txn, &ALLOWED_NODES)?;
             inbox::receive(txn, &self.services.plans, (to, is_linked), inbound)
         };
-        let (entity, idempotency_key) = (account_entity(&owner), entities.new_idempotency_key());
-        let received =
-            entities.transact(&entity, idempotency_key, self.cluster.deadline(), store).await?;
+        let received = self.cluster.transact(&account_entity(&owner), store).await?;
         if received.should_push {
             self.services.push.spawn_notification(owner);
         }
         if received.ack_id.is_some() {
-            let supports_text =
-                inbound.from != self.number && self.supports_text.load(Ordering::Relaxed);
+            let supports_text = self.can_send_text_to(inbound.from);
             let record = |txn: &mut Transaction<'_>| {
                 key_changes::record_correspondent(txn, to, (inbound.rx, supports_text))
             };
@@ -346,26 +310,21 @@ impl UplinkHandler {
         let mut content = PacketContent::plaintext(&text.message_id, text.text);
         content.packet_id = text.packet_id.filter(|id| *id != 0).unwrap_or(content.packet_id);
         let reply = Reply::new(text.reply_to, text.is_reaction);
-        let entities = &self.cluster.entities;
         let reports_status = self.reports_status.load(Ordering::Relaxed);
         let lookup = |txn: &mut Transaction<'_>| {
             if let Some(reply) = reply {
                 // A reply that names a message proves that the message has arrived.
                 let origin = PacketOrigin::Gateway(self.number);
-                nodes::radio_delivery::on_routing_status(txn, origin, reply.to, 0)?;
+                on_routing_status(txn, origin, reply.to, 0)?;
             }
             if !reports_status {
                 nodes::radio_delivery::apply_implicit_ack(txn, self.number)?;
             }
             let is_known = txn.get::<NodeRow>("")?.is_some_and(|node| node.user.is_some());
-            Ok::<_, TxnError>((
-                is_known,
-                nodes::find_reply_target(txn, self.number, text.reply_to)?,
-            ))
+            nodes::find_reply_target(txn, self.number, text.reply_to)
+                .map(|target| (is_known, target))
         };
-        let (entity, idempotency_key) = (node_entity(from), entities.new_idempotency_key());
-        let (is_known, reply_target) =
-            entities.transact(&entity, idempotency_key, self.cluster.deadline(), lookup).await?;
+        let (is_known, reply_target) = self.cluster.transact(&node_entity(from), lookup).await?;
         // Some bridges report only text messages, and never a radio's name. Register an unknown
         // radio without a name, so that web users who know its id can send to it.
         let payload = if is_known {
@@ -472,13 +431,9 @@ impl UplinkHandler {
         self.reports_status.store(true, Ordering::Relaxed);
         let error = u32::try_from(status.error).unwrap_or(u32::MAX);
         let origin = PacketOrigin::Gateway(self.number);
-        let report = |txn: &mut Transaction<'_>| {
-            nodes::radio_delivery::on_routing_status(txn, origin, status.packet_id, error)
-        };
-        let (node, entities) = (node_entity(status.target_node_id.0), &self.cluster.entities);
-        entities
-            .transact(&node, entities.new_idempotency_key(), self.cluster.deadline(), report)
-            .await
+        let report =
+            |txn: &mut Transaction<'_>| on_routing_status(txn, origin, status.packet_id, error);
+        self.cluster.transact(&node_entity(status.target_node_id.0), report).await
     }
 
     /// Handles an entry from the node database of the gateway. `is_public` is `false` if the
@@ -488,17 +443,13 @@ impl UplinkHandler {
         entry: &KnownNode,
         is_public: bool,
     ) -> Result<(), ClusterError> {
-        let supports_text = self.supports_text.load(Ordering::Relaxed);
-        super::known_nodes::import(&self.cluster, (self.number, supports_text), entry, is_public)
-            .await
+        let gateway = (self.number, self.supports_text.load(Ordering::Relaxed));
+        super::known_nodes::import(&self.cluster, gateway, entry, is_public).await
     }
 
     /// Returns the account that owns the virtual node `number`.
     async fn node_owner(&self, number: u32) -> Result<Option<String>, ClusterError> {
-        let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
-        let (entity, deadline) = (node_entity(number), self.cluster.deadline());
-        let node = self.cluster.entities.read(&entity, deadline, read).await?;
-        Ok(node.and_then(|node| node.account))
+        self.cluster.read(&node_entity(number), read_owner).await
     }
 }
 

@@ -65,12 +65,6 @@ pub(crate) fn start_setup(txn: &mut Transaction<'_>) {
     txn.send_to_entity(&gateway_list_entity(), &LastLoginRow::NEVER);
 }
 
-/// Records that a login as this gateway had a wrong password.
-pub(crate) fn record_failed_login(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
-    txn.put(FailedLoginRow::KEY, &FailedLoginRow);
-    Ok(())
-}
-
 /// Records in the gateway list that `process` is running, and removes expired heartbeats.
 pub(crate) fn record_heartbeat(txn: &mut Transaction<'_>, process: u64) -> Result<(), TxnError> {
     for (key, _) in list_heartbeats(txn)?.into_iter().filter(|(_, is_current)| !is_current) {

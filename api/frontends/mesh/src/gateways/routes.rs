@@ -56,22 +56,16 @@ impl GatewayService {
         (status, facts): &(GatewayStatus, GatewayFacts),
         running: &BTreeSet<u64>,
     ) -> GatewayInfo {
-        let health = facts.health(
-            NodeNum(number),
-            &self.channels,
-            running,
-            last_login_ms > 0,
-            self.cluster.now_ms(),
-        );
+        let (node_id, now_ms) = (NodeNum(number), self.cluster.now_ms());
         GatewayInfo {
-            node_id: NodeNum(number),
+            node_id,
             signed_in: last_login_ms / 1000,
             waiting: status.queued,
             neighbors: status.neighbors,
             waiting_since: status.oldest_queued_ms.map(|since_ms| since_ms / 1000),
             airtime_seconds: status.airtime.as_secs(),
             is_paused: status.is_paused,
-            health,
+            health: facts.health(node_id, &self.channels, running, last_login_ms > 0, now_ms),
         }
     }
 }
@@ -106,9 +100,7 @@ pub(crate) async fn add_gateway(
         })?;
     }
     admission::revoke(&service.cluster, number).await?;
-    let mut password = [0; PASSWORD_BYTES];
-    service.cluster.env.entropy.fill(&mut password);
-    let password = hex::encode(password);
+    let password = hex::encode(service.cluster.random::<PASSWORD_BYTES>());
     let set_password = |txn: &mut Transaction<'_>| {
         link_reports::start_setup(txn);
         transactions::set_password(txn, Some(hash_password(&password)))
@@ -184,12 +176,11 @@ pub(crate) async fn remove_gateway(
     let number = former_id::resolve(&service.cluster, number).await?;
     let revoke = |txn: &mut Transaction<'_>| transactions::set_password(txn, None);
     let was_admitted = admission::revoke(&service.cluster, number).await?;
-    match service.cluster.transact(&gateway_entity(number), revoke).await? || was_admitted {
-        true => Ok(Json(MeshOutcome::Done)),
-        false => {
-            Err(Problem::from(codes::NOT_FOUND).detail("The gateway has no password to revoke."))
-        }
+    if !service.cluster.transact(&gateway_entity(number), revoke).await? && !was_admitted {
+        let detail = "The gateway has no password to revoke.";
+        return Err(Problem::from(codes::NOT_FOUND).detail(detail));
     }
+    Ok(Json(MeshOutcome::Done))
 }
 
 /// Pauses or resumes a gateway's transmissions.

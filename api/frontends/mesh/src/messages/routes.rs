@@ -37,7 +37,7 @@ use crate::{
     },
     plans::{QuotaError, shared_allowlist::shared_nodes},
     radio_numbers::RadioNumbers,
-    request::{BodyProblems, decode_base64, invalid_field, parse_node_id},
+    request::{BodyProblems, check_range, decode_base64, invalid_field, parse_node_id},
     services::Services,
 };
 
@@ -69,17 +69,17 @@ problems!(
 /// request counts as a retry. If a client reuses its own idempotency key with a different body,
 /// the message ids reveal the conflict.
 async fn submit_messages(
-    services: &Services,
+    Services { cluster, plans, .. }: &Services,
     account_name: &str,
     requests: &mut [ValidatedSend],
     idempotency: &IdempotencyHeader,
 ) -> Result<(), Problem> {
-    let shared_nodes = shared_nodes(&services.cluster, &services.plans, account_name).await?;
+    let shared_nodes = shared_nodes(cluster, plans, account_name).await?;
     let targets: Vec<_> = requests.iter().map(|request| request.to).collect();
-    let radios = RadioNumbers::find_all(&services.cluster, account_name, &targets).await?;
+    let radios = RadioNumbers::find_all(cluster, account_name, &targets).await?;
     let body = serde_json::to_vec(requests).expect("strings, numbers and bytes always serialize");
-    let idempotency_key = idempotency
-        .key(&format!("{account_name} {}", blake3::hash(&body)), &services.cluster.entities)?;
+    let idempotency_key =
+        idempotency.key(&format!("{account_name} {}", blake3::hash(&body)), &cluster.entities)?;
     let send = |txn: &mut Transaction<'_>| {
         for (request, radio) in requests.iter_mut().zip(&radios) {
             if radio.is_blocked(txn)? && message::get_message(txn, &request.id)?.is_none() {
@@ -92,13 +92,9 @@ async fn submit_messages(
             request.is_shared_node =
                 radio.is_in(txn, &ALLOWED_NODES)? || radio.is_among(&shared_nodes);
         }
-        transactions::send_idempotent(txn, (account_name, &services.plans), requests)
+        transactions::send_idempotent(txn, (account_name, plans), requests)
     };
-    Ok(services
-        .cluster
-        .entities
-        .transact(&account_entity(account_name), idempotency_key, services.cluster.deadline(), send)
-        .await??)
+    Ok(cluster.transact_once(&account_entity(account_name), idempotency_key, send).await??)
 }
 
 /// Validates a send request. `id` is used if the body has no `message_id`.
@@ -110,9 +106,7 @@ fn parse_send_request(
 ) -> Result<ValidatedSend, Problem> {
     let to = parse_node_id("target_node_id", &body.target_node_id)?;
     let hops = body.max_hops.unwrap_or(DEFAULT_HOPS);
-    if hops > MAX_HOPS {
-        return Err(invalid_field("max_hops", "out_of_range", format!("must be 0 to {MAX_HOPS}")));
-    }
+    check_range("max_hops", hops, 0..=MAX_HOPS)?;
     let priority = parse_priority(body.priority.as_deref())?;
     // The relay needs an acknowledgment to track delivery.
     if body.want_ack == Some(false) {
@@ -153,10 +147,9 @@ pub(crate) fn validate_text(services: &Services, text: &str) -> Result<(), Probl
         return Err(invalid_field("text", "invalid", "must be a single non-empty line"));
     }
     if services.word_filter.contains_blocked_word(text) {
-        Err(codes::TEXT_BLOCKED.into())
-    } else {
-        Ok(())
+        return Err(codes::TEXT_BLOCKED.into());
     }
+    Ok(())
 }
 
 /// Sends a message to a radio.

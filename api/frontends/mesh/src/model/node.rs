@@ -7,6 +7,7 @@ use heliograph_cluster_api::entities::{
 use serde::{Deserialize, Serialize};
 
 use super::{
+    account::{DELETED_ACCOUNT, SERVICE_ACCOUNT},
     audience::PrivateNames,
     message::{PacketContent, RxMetadata},
     renumbering::{Renumbering, Reservation},
@@ -378,6 +379,17 @@ pub(crate) enum NodeMessage {
 }
 impl Row for NodeMessage {
     const POLICY: RowPolicy = RowPolicy::Message;
+}
+
+/// Returns the account that owns the node's number. It may be the service account, or the
+/// placeholder for a deleted account.
+pub(crate) fn read_owner(txn: &mut Transaction<'_>) -> Result<Option<String>, TxnError> {
+    Ok(txn.get::<NodeRow>("")?.and_then(|node| node.account))
+}
+
+/// Returns the account that owns the node's number, if it is that of an existing web user.
+pub(crate) fn read_user(txn: &mut Transaction<'_>) -> Result<Option<String>, TxnError> {
+    Ok(read_owner(txn)?.filter(|name| name != SERVICE_ACCOUNT && name != DELETED_ACCOUNT))
 }
 
 /// Stores the state of a message that is being delivered to the radio. The row key contains the

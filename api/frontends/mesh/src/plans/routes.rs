@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::{Extension, extract::State};
-use heliograph_cluster_api::entities::{Transaction, TxnError};
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_mesh_wire::{
     NodeNum,
     api::{
@@ -22,7 +22,7 @@ use crate::{
     codes,
     model::{account::account_entity, grant::PlanGrant, node_set::ALLOWED_NODES},
     radio_numbers::RadioNumbers,
-    request::{BodyProblems, NodePath, invalid_field, parse_node_id},
+    request::{BodyProblems, NodePath, check_range, invalid_field, parse_node_id},
     services::Services,
 };
 
@@ -84,11 +84,9 @@ pub(crate) async fn remove_allowed_node(
     NodePath(node): NodePath,
 ) -> Result<Json<NodeIdResponse>, Problem> {
     let radio = RadioNumbers::find(&services.cluster, &token.account, node).await?;
-    let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-        radio.all().for_each(|number| quota::disallow_node(txn, number));
-        Ok(())
-    };
-    services.cluster.transact(&account_entity(&token.account), remove).await?;
+    let remove =
+        |txn: &mut Transaction<'_>| radio.all().for_each(|it| quota::disallow_node(txn, it));
+    services.cluster.write(&account_entity(&token.account), remove).await?;
     Ok(Json(NodeIdResponse { node_id: NodeNum(node) }))
 }
 
@@ -178,24 +176,14 @@ pub(crate) async fn grant_plan(
         };
         return Err(invalid_field("plan", "unknown_value", detail));
     }
-    if !(1..=MAX_GRANT_MONTHS).contains(&months) {
-        return Err(invalid_field(
-            "months",
-            "out_of_range",
-            format!("must be 1 to {MAX_GRANT_MONTHS}"),
-        ));
-    }
+    check_range("months", months, 1..=MAX_GRANT_MONTHS)?;
     audit.new_value(serde_json::json!({ "plan": plan, "months": months }));
     let apply = |txn: &mut Transaction<'_>| grants::grant_plan(txn, &plan, months);
     // Use the request's idempotency key, so that a retry of the request does not grant the plan
     // twice.
-    let (idempotency_key, deadline) =
-        (idempotency.key("operator", &services.cluster.entities)?, services.cluster.deadline());
-    let PlanGrant { plan, period_ms } = services
-        .cluster
-        .entities
-        .transact(&account_entity(&account_name), idempotency_key, deadline, apply)
-        .await?;
+    let key = idempotency.key("operator", &services.cluster.entities)?;
+    let PlanGrant { plan, period_ms } =
+        services.cluster.transact_once(&account_entity(&account_name), key, apply).await?;
     tracing::info!(months, "plan granted by operator");
     Ok(Json(GrantResponse { plan, until: period_ms.1 / 1000 }))
 }
@@ -221,13 +209,8 @@ pub(crate) async fn refund_messages(
     audit.new_value(serde_json::json!({ "messages": messages }));
     let account_name = services.accounts.resolve_account_or_subject(&account).await?;
     let apply = |txn: &mut Transaction<'_>| quota::refund_messages(txn, messages);
-    let (idempotency_key, deadline) =
-        (idempotency.key("operator", &services.cluster.entities)?, services.cluster.deadline());
-    services
-        .cluster
-        .entities
-        .transact(&account_entity(&account_name), idempotency_key, deadline, apply)
-        .await?;
+    let key = idempotency.key("operator", &services.cluster.entities)?;
+    services.cluster.transact_once(&account_entity(&account_name), key, apply).await?;
     tracing::info!(messages, "messages refunded by operator");
     Ok(Json(MeshOutcome::Done))
 }

@@ -39,7 +39,7 @@ pub(crate) async fn linked_by_groups(
     if !has_shared_allowlists(plans) {
         return Ok(Vec::new());
     }
-    let row = cluster.read(&account_entity(account), |txn| txn.get::<AccountRow>("")).await?;
+    let row = cluster.get::<AccountRow>(&account_entity(account)).await?;
     let grants = row.unwrap_or_default().shared_grants;
     let owners = grants.iter().map(|(owner, _)| account_entity(owner)).collect();
     Ok(cluster.read_each(owners, |txn| ALLOWED_NODES.list(txn)).await?.concat())

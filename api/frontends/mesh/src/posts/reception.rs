@@ -19,8 +19,7 @@ pub(crate) async fn store_post(
     cluster: &ClusterClient,
     RadioPost { channel, id, text, reply }: &RadioPost,
 ) -> Result<(), ClusterError> {
-    let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
-    let node = cluster.read(&node_entity(id.0), read).await?.unwrap_or_default();
+    let node = cluster.get::<NodeRow>(&node_entity(id.0)).await?.unwrap_or_default();
     let (name, _) = disclosure::names_for(&node, Audience::Channel(*channel));
     let store = |txn: &mut Transaction<'_>| timeline::receive(txn, *id, &name, text, *reply);
     // With `ensure`, the copies from further gateways cost only a read.

@@ -189,7 +189,7 @@ pub(crate) async fn create_post(
         submission::submit(txn, plans, &request).map_err(PostError::Account)
     };
     let account = account_entity(&token.account);
-    let post_id = cluster.entities.transact(&account, key, cluster.deadline(), submit).await?;
+    let post_id = cluster.transact_once(&account, key, submit).await?;
     Ok((StatusCode::ACCEPTED, Json(ChannelPostResponse { post_id: post_id.to_string() })))
 }
 

@@ -1,16 +1,15 @@
 //! The service node's part in [links](crate::nodes::links): the LINK command and the notice.
 
-use heliograph_cluster_api::entities::{Transaction, TxnError};
+use heliograph_cluster_api::entities::Transaction;
 use heliograph_mesh_wire::NodeNum;
 
 use super::{ServiceNode, command::RadioCommand};
 use crate::{
     cluster::ClusterError,
     model::{
-        account::{DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
+        account::SERVICE_ACCOUNT,
         message::PacketContent,
-        node::{DeliveryRequest, NodeMessage, NodeRow, node_entity},
-        send_options::SendOptions,
+        node::{node_entity, read_user},
     },
     nodes::links,
 };
@@ -23,10 +22,7 @@ impl ServiceNode {
 
     /// Confirms the link between `radio` and the account that owns the virtual node `user`.
     pub(super) async fn confirm_link(&self, radio: u32, user: NodeNum) -> Result<(), ClusterError> {
-        let read = |txn: &mut Transaction<'_>| txn.get::<NodeRow>("");
-        let node = self.cluster.read(&node_entity(user.0), read).await?;
-        let is_user = |name: &String| ![SERVICE_ACCOUNT, DELETED_ACCOUNT].contains(&name.as_str());
-        let Some(account) = node.and_then(|node| node.account).filter(is_user) else {
+        let Some(account) = self.cluster.read(&node_entity(user.0), read_user).await? else {
             return Ok(());
         };
         let confirm = |txn: &mut Transaction<'_>| links::confirm(txn, &account, user.0);
@@ -46,20 +42,9 @@ impl ServiceNode {
              confirm the link, or STOP {user} to end it."
         );
         let name = format!("{SERVICE_ACCOUNT} notice {}", sender.announcement_id);
-        let notice = DeliveryRequest {
-            to: radio,
-            account: SERVICE_ACCOUNT.to_owned(),
-            message_id: String::new(),
-            sender,
-            contents: vec![PacketContent::plaintext(&name, text)],
-            hops,
-        };
-        let message = NodeMessage::Deliver(notice, SendOptions::default());
-        let send = |txn: &mut Transaction<'_>| {
-            txn.send_to_entity(&node_entity(radio), &message);
-            Ok::<_, TxnError>(())
-        };
-        self.cluster.transact(&account_entity(SERVICE_ACCOUNT), send).await?;
+        let contents = vec![PacketContent::plaintext(&name, text)];
+        self.send(self.cluster.entities.new_idempotency_key(), (radio, hops), sender, contents)
+            .await?;
         let record = |txn: &mut Transaction<'_>| links::record_notice(txn, account, number);
         self.cluster.transact(&node_entity(radio), record).await
     }

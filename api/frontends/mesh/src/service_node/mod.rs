@@ -18,7 +18,7 @@ use tokio::sync::OnceCell;
 
 use self::command::RadioCommand;
 use crate::{
-    accounts,
+    accounts::lifecycle,
     cluster::{ClusterClient, ClusterError},
     model::{
         account::{SERVICE_ACCOUNT, VirtualNode, account_entity},
@@ -26,7 +26,11 @@ use crate::{
         node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
         send_options::SendOptions,
     },
-    nodes::{self, key_changes, radio_delivery::ClaimError, radio_keys::KnownKeys},
+    nodes::{
+        key_changes,
+        radio_delivery::{ClaimError, claim_number},
+        radio_keys::KnownKeys,
+    },
 };
 
 /// The name that radios show for the relay's own mesh node. The name also tells radio users how to
@@ -54,9 +58,7 @@ impl ServiceIdentity {
             let key = SecretKey::new(hasher.update(&[attempt]).finalize().into());
             let public_key = key.public_key();
             let number = NodeNum::from_public_key(&public_key);
-            let claim = |txn: &mut Transaction<'_>| {
-                nodes::radio_delivery::claim_number(txn, SERVICE_ACCOUNT)
-            };
+            let claim = |txn: &mut Transaction<'_>| claim_number(txn, SERVICE_ACCOUNT);
             let idempotency_key = entities.new_idempotency_key();
             match entities.transact(&node_entity(number.0), idempotency_key, deadline, claim).await
             {
@@ -65,22 +67,11 @@ impl ServiceIdentity {
                 Err(ChangeError::Failed(error)) => return Err(error.into()),
                 Ok(()) => {}
             }
-            let virtual_node = VirtualNode {
-                number: number.0,
-                key: public_key,
-                name: SERVICE_NODE_NAME.to_owned(),
-            };
-            let set = |txn: &mut Transaction<'_>| {
-                accounts::lifecycle::set_node(txn, &virtual_node).map(drop)
-            };
-            entities
-                .transact(
-                    &account_entity(SERVICE_ACCOUNT),
-                    entities.new_idempotency_key(),
-                    deadline,
-                    set,
-                )
-                .await?;
+            let name = SERVICE_NODE_NAME.to_owned();
+            let node = VirtualNode { number: number.0, key: public_key, name };
+            let set = |txn: &mut Transaction<'_>| lifecycle::set_node(txn, &node).map(drop);
+            let account = account_entity(SERVICE_ACCOUNT);
+            entities.transact(&account, entities.new_idempotency_key(), deadline, set).await?;
             return Ok(Self { key, number: number.0 });
         }
         Err(TxnError::Malformed.into())
@@ -130,27 +121,13 @@ impl ServiceNode {
     /// Returns the name and public key of the relay's own mesh node, with a new packet id, so that
     /// a gateway can broadcast them.
     pub(crate) async fn announcement(&self) -> Result<SenderInfo, ClusterError> {
-        let packet_id =
-            self.allocate_packet_ids(self.cluster.entities.new_idempotency_key(), 1).await?[0];
+        let packet_id = self.next_packet_id().await?;
         Ok(self.identity().await?.sender_info(packet_id))
     }
 
-    async fn allocate_packet_ids(
-        &self,
-        idempotency_key: IdempotencyKey,
-        count: u32,
-    ) -> Result<Vec<u32>, ClusterError> {
-        let allocate =
-            |txn: &mut Transaction<'_>| accounts::lifecycle::allocate_packet_ids(txn, count);
-        self.cluster
-            .entities
-            .transact(
-                &account_entity(SERVICE_ACCOUNT),
-                idempotency_key,
-                self.cluster.deadline(),
-                allocate,
-            )
-            .await
+    async fn next_packet_id(&self) -> Result<u32, ClusterError> {
+        let allocate = |txn: &mut Transaction<'_>| lifecycle::allocate_packet_ids(txn, 1);
+        Ok(self.cluster.transact(&account_entity(SERVICE_ACCOUNT), allocate).await?[0])
     }
 
     /// Executes an encrypted command from a radio and replies. A repeated packet has no further
@@ -174,14 +151,10 @@ impl ServiceNode {
         if let Some(text) = data.to_text_lossy() {
             let own_number = NodeNum(service.number);
             let encrypt = |text: &str, packet_ids: &[u32]| {
-                let encrypt = |packet_id: &u32| {
-                    let mut extra_nonce = [0; 4];
-                    self.cluster.env.entropy.fill(&mut extra_nonce);
-                    let extra_nonce = u32::from_le_bytes(extra_nonce);
-                    PacketContent::encrypted(
-                        *packet_id,
-                        shared_key.encrypt(&Data::text(text), own_number, *packet_id, extra_nonce),
-                    )
+                let encrypt = |&id: &u32| {
+                    let nonce = u32::from_le_bytes(self.cluster.random());
+                    let payload = shared_key.encrypt(&Data::text(text), own_number, id, nonce);
+                    PacketContent::encrypted(id, payload)
                 };
                 packet_ids.iter().map(encrypt).collect()
             };
@@ -190,11 +163,7 @@ impl ServiceNode {
         }
         // Use a new id for each acknowledgment, because radios drop packets whose ids they have
         // seen.
-        Ok(self
-            .allocate_packet_ids(self.cluster.entities.new_idempotency_key(), 1)
-            .await?
-            .first()
-            .copied())
+        self.next_packet_id().await.map(Some)
     }
 
     /// Handles a plaintext message that a radio sent to a gateway. If the text is exactly a
@@ -213,10 +182,8 @@ impl ServiceNode {
             self.confirm_link(from, user).await?;
         }
         let build_reply = |text: &str, packet_ids: &[u32]| {
-            vec![PacketContent::plaintext(
-                &format!("{SERVICE_ACCOUNT} {packet_ids:?}"),
-                text.to_owned(),
-            )]
+            let name = format!("{SERVICE_ACCOUNT} {packet_ids:?}");
+            vec![PacketContent::plaintext(&name, text.to_owned())]
         };
         let source = CommandSource { radio: from, content, key: None, reply_hops };
         self.execute_command(command, source, build_reply).await?;
@@ -231,49 +198,41 @@ impl ServiceNode {
         CommandSource { radio: from, content, key, reply_hops }: CommandSource<'_>,
         build_reply: impl FnOnce(&str, &[u32]) -> Vec<PacketContent>,
     ) -> Result<(), ClusterError> {
-        let packet_id = content.packet_id;
-        let step_key = |name| {
-            self.cluster.entities.derive_idempotency_key(
-                SERVICE_ACCOUNT,
-                &format!("{name} {from:08x} {packet_id:08x}"),
-            )
+        let (cluster, packet_id) = (&self.cluster, content.packet_id);
+        let (radio, account) = (node_entity(from), account_entity(SERVICE_ACCOUNT));
+        let step_key = |step| {
+            let name = format!("{step} {from:08x} {packet_id:08x}");
+            cluster.entities.derive_idempotency_key(SERVICE_ACCOUNT, &name)
         };
         let apply = |txn: &mut Transaction<'_>| {
             key_changes::apply_command(txn, key, packet_id, command.block_change())
         };
-        let (idempotency_key, deadline) = (step_key("obey")?, self.cluster.deadline());
-        let accepts_web_users = self
-            .cluster
-            .entities
-            .transact(&node_entity(from), idempotency_key, deadline, apply)
-            .await?;
-        let ids = self.allocate_packet_ids(step_key("ids")?, PACKET_IDS_PER_REPLY).await?;
+        let accepts_web_users = cluster.transact_once(&radio, step_key("obey")?, apply).await?;
+        let allocate =
+            |txn: &mut Transaction<'_>| lifecycle::allocate_packet_ids(txn, PACKET_IDS_PER_REPLY);
+        let ids = cluster.transact_once(&account, step_key("ids")?, allocate).await?;
         let [announcement_id, packet_ids @ ..] = ids.as_slice() else { return Ok(()) };
-        let reply = DeliveryRequest {
-            to: from,
-            account: SERVICE_ACCOUNT.to_owned(),
-            message_id: String::new(),
-            sender: self.identity().await?.sender_info(*announcement_id),
-            contents: build_reply(&command.reply_text(accepts_web_users), packet_ids),
-            hops: reply_hops,
-        };
-        let send_reply = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
-            txn.send_to_entity(
-                &node_entity(from),
-                &NodeMessage::Deliver(reply.clone(), SendOptions::default()),
-            );
+        let sender = self.identity().await?.sender_info(*announcement_id);
+        let contents = build_reply(&command.reply_text(accepts_web_users), packet_ids);
+        self.send(step_key("answer")?, (from, reply_hops), sender, contents).await
+    }
+
+    /// Queues a message from the service node for the radio `to`, with the hop limit `hops`.
+    async fn send(
+        &self,
+        key: IdempotencyKey,
+        (to, hops): (u32, u8),
+        sender: SenderInfo,
+        contents: Vec<PacketContent>,
+    ) -> Result<(), ClusterError> {
+        let (account, message_id) = (SERVICE_ACCOUNT.to_owned(), String::new());
+        let request = DeliveryRequest { to, account, message_id, sender, contents, hops };
+        let message = NodeMessage::Deliver(request, SendOptions::default());
+        let send = |txn: &mut Transaction<'_>| {
+            txn.send_to_entity(&node_entity(to), &message);
             Ok(())
         };
-        let idempotency_key = step_key("answer")?;
-        self.cluster
-            .entities
-            .transact(
-                &account_entity(SERVICE_ACCOUNT),
-                idempotency_key,
-                self.cluster.deadline(),
-                send_reply,
-            )
-            .await
+        self.cluster.transact_once(&account_entity(SERVICE_ACCOUNT), key, send).await
     }
 }
 

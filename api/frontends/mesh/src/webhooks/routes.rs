@@ -17,7 +17,7 @@ use http::{StatusCode, Uri};
 
 use super::{
     list,
-    rows::webhook_list_entity,
+    rows::{WebhookRow, webhook_list_entity},
     transactions::{self, MAX_WEBHOOKS_PER_ACCOUNT},
 };
 use crate::{
@@ -64,10 +64,7 @@ pub(crate) async fn add_webhook(
         return Err(invalid_field("url", "invalid", "must be a public https:// URL"));
     }
     let version = services.cluster.entities.secret(SecretName::MeshWebhooks)?.version;
-    let (mut id, mut secret) = ([0; 8], [0; 32]);
-    services.cluster.env.entropy.fill(&mut id);
-    services.cluster.env.entropy.fill(&mut secret);
-    let id = hex::encode(id);
+    let (id, secret) = (hex::encode(services.cluster.random::<8>()), services.cluster.random());
     let add = |txn: &mut Transaction<'_>| -> Result<Result<bool, ()>, _> {
         let account: AccountRow = txn.get("")?.unwrap_or_default();
         let now = txn.now()?;
@@ -98,10 +95,8 @@ pub(crate) async fn list_webhooks(
     State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
 ) -> Result<Json<WebhookList>, Problem> {
-    let webhooks = services
-        .cluster
-        .read(&account_entity(&token.account), transactions::list_for_account)
-        .await?;
+    let account = account_entity(&token.account);
+    let webhooks = services.cluster.read(&account, transactions::list_for_account).await?;
     let webhooks = webhooks.into_iter().map(|(webhook_id, webhook)| Webhook {
         webhook_id,
         url: webhook.url,
@@ -137,11 +132,9 @@ pub(crate) async fn list_failing_webhooks(
     let accounts = cluster.read_each(accounts, transactions::list_for_account).await?;
     let mut failing = Vec::new();
     for (listed, webhooks) in page.into_iter().zip(accounts) {
-        let id = listed.id().to_owned();
-        let webhook =
-            webhooks.into_iter().find(|(existing, _)| *existing == id).map(|(_, webhook)| webhook);
-        if let Some(webhook) = webhook.filter(|webhook| webhook.is_disabled || webhook.failures > 0)
-        {
+        let is_failing = |webhook: &WebhookRow| webhook.is_disabled || webhook.failures > 0;
+        let mut webhooks = webhooks.into_iter().filter(|(_, webhook)| is_failing(webhook));
+        if let Some((id, webhook)) = webhooks.find(|(id, _)| id == listed.id()) {
             failing.push(FailingWebhook {
                 webhook_id: id,
                 account: listed.account,
