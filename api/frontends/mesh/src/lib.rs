@@ -53,8 +53,8 @@
 //! - `packets`: decoding and construction of Meshtastic packets.
 //! - `model`: the stored rows and entity messages that the domains share.
 //! - `channel_catalog`, `plan_catalog`: the configured channels and plans.
-//! - `cluster`, `lease`, `network_count`, `totals`, `request`, `word_filter`, `codes`, `metrics`:
-//!   small shared helpers.
+//! - `cluster`, `lease`, `network_count`, `totals`, `request`, `txn_helpers`, `word_filter`,
+//!   `codes`, `metrics`: small shared helpers.
 
 mod accounts;
 mod auth;
@@ -94,6 +94,7 @@ mod simulation_tests;
 #[cfg(test)]
 mod test_world;
 mod totals;
+mod txn_helpers;
 mod weather;
 mod webhooks;
 mod word_filter;

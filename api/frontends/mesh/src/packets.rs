@@ -152,28 +152,21 @@ impl Uplink {
             None if envelope.channel_id == PKI_CHANNEL => decode_pki_packet(&packet),
             None => UplinkPayload::Other,
         };
-        let wants_response = data.is_some_and(|data| data.want_response);
-        let traits = user.as_ref().map_or_else(RadioTraits::default, |user| RadioTraits {
-            is_unmessagable: user.is_unattended(),
-            is_licensed: user.is_licensed,
-        });
+        let traits = user.as_ref().map(RadioTraits::from).unwrap_or_default();
         let private_name = user
             .filter(|_| !audience.is_public_broadcast())
             .map(|user| to_node_user(&user, has_consent))
             .map(|user| PrivateName::new(audience, user.long_name, user.short_name));
-        let channel = decrypted.map(|(served, _)| served.number);
-        let response_hops = response_hops(packet.hop_start, packet.hop_limit);
-        let Packet { from, to, id, want_ack, .. } = packet;
         Some(Self {
-            from,
-            to,
-            packet_id: id,
-            wants_ack: want_ack,
-            wants_response,
+            from: packet.from,
+            to: packet.to,
+            packet_id: packet.id,
+            wants_ack: packet.want_ack,
+            wants_response: data.is_some_and(|data| data.want_response),
             traits,
-            response_hops,
+            response_hops: response_hops(packet.hop_start, packet.hop_limit),
             rx,
-            channel,
+            channel: decrypted.as_ref().map(|(served, _)| served.number),
             audience,
             private_name,
             signed_key,
@@ -382,7 +375,7 @@ pub(crate) fn contact_url(node: &VirtualNode) -> String {
     SharedContact { number: node.number, user: Some(user) }.to_url()
 }
 
-/// Builds a packet with the sender's name and public key for the radio `to`.
+/// Builds a packet with the sender's name and public key for the radio `to`, or for all radios.
 pub(crate) fn node_info_envelope(
     sender: &SenderInfo,
     (to, wants_response): (u32, bool),
@@ -394,26 +387,14 @@ pub(crate) fn node_info_envelope(
     outgoing.channel_envelope(channel, &Data::user(&user, wants_response), number)
 }
 
-/// Builds a broadcast that announces the sender's name and public key to radios.
-pub(crate) fn announcement_envelope(sender: &SenderInfo, channel: &Channel) -> Envelope {
-    let number = NodeNum(sender.number);
-    let user = virtual_user(sender.number, &sender.name, &sender.key);
-    let outgoing = PacketBuilder::new(number, NodeNum::BROADCAST, sender.announcement_id);
-    outgoing.channel_envelope(channel, &Data::user(&user, false), number)
-}
-
 /// Builds an acknowledgment of a radio's packet on behalf of a web user.
 pub(crate) fn ack_envelope(
     (from, packet_id): (u32, u32),
     (to, acked_packet_id): (u32, u32),
     channel: &Channel,
 ) -> Envelope {
-    let from = NodeNum(from);
-    PacketBuilder::new(from, NodeNum(to), packet_id).channel_envelope(
-        channel,
-        &Data::ack(acked_packet_id),
-        from,
-    )
+    let outgoing = PacketBuilder::new(NodeNum(from), NodeNum(to), packet_id);
+    outgoing.channel_envelope(channel, &Data::ack(acked_packet_id), outgoing.from)
 }
 
 #[cfg(test)]

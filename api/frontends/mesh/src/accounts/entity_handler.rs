@@ -6,7 +6,10 @@ use heliograph_cluster_api::entities::{
 };
 
 use crate::{
-    messages::{self, deletion, inbox},
+    messages::{
+        deletion, inbox,
+        transactions::{self, update_message},
+    },
     model::{
         account::{ACCOUNT_KIND, AccountMessage},
         suspension,
@@ -46,18 +49,16 @@ fn handle_message(
     message: AccountMessage,
 ) -> Result<(), TxnError> {
     match message {
-        AccountMessage::Queued(id, key) => messages::transactions::on_queued(txn, &id, key),
+        AccountMessage::Queued(id, key) => transactions::on_queued(txn, &id, key),
         AccountMessage::StateChanged(id, state, reason, gateway) => {
-            messages::transactions::on_state_changed(txn, &id, state, reason, gateway)
+            transactions::on_state_changed(txn, &id, state, reason, gateway)
         }
         AccountMessage::DelayChanged(id, is_delayed) => {
-            messages::transactions::on_delay_changed(txn, &id, is_delayed)
+            update_message(txn, &id, |_, row, _| row.is_delayed = is_delayed)
         }
-        AccountMessage::WaitingForRadio(id) => {
-            messages::transactions::on_waiting_for_radio(txn, &id)
-        }
+        AccountMessage::WaitingForRadio(id) => transactions::on_waiting_for_radio(txn, &id),
         AccountMessage::PacketIdAdded(id, packet_id) => {
-            messages::transactions::on_packet_id_added(txn, &id, packet_id)
+            update_message(txn, &id, |_, row, _| row.spare_packet_ids.push(packet_id))
         }
         AccountMessage::ExpireMessage(id) => inbox::expire(txn, &id),
         AccountMessage::ExpireRow(key) => {

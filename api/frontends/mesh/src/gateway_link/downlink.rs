@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_mesh_wire::{Envelope, plaintext::OUTBOUND_TOPIC_PREFIX};
+use heliograph_mesh_wire::{Envelope, NodeNum, plaintext::OUTBOUND_TOPIC_PREFIX};
 use metrics::histogram;
 use tokio::time::Instant;
 
@@ -295,12 +295,10 @@ impl DownlinkScheduler {
                     unannounced.announcement_id = packet_id;
                 }
                 self.schedule.announced.push(unannounced.number);
-                let announcement = packets::announcement_envelope(&unannounced, &served.channel);
-                let announcement = packets::with_hop_limit(announcement, job.hop_limit);
-                return (
-                    DownlinkKind::Announcement(unannounced.number),
-                    to_outbound_packet(&announcement),
-                );
+                let to = (NodeNum::BROADCAST.0, false);
+                let envelope = packets::node_info_envelope(&unannounced, to, &served.channel);
+                let packet = to_outbound_packet(&packets::with_hop_limit(envelope, job.hop_limit));
+                return (DownlinkKind::Announcement(unannounced.number), packet);
             }
         }
         self.dispatched_jobs.insert(key.clone());
@@ -310,10 +308,8 @@ impl DownlinkScheduler {
             }
             true => to_outbound_packet(&packets::message_envelope(job)),
             false => {
-                let (topic, payload) = packets::text_document(
-                    job,
-                    transactions::job_queued_at_ms(&key).unwrap_or_default(),
-                );
+                let queued_at_ms = transactions::job_queued_at_ms(&key).unwrap_or_default();
+                let (topic, payload) = packets::text_document(job, queued_at_ms);
                 let on_air_bytes = job.sender.name.len() + job.content.payload.len();
                 OutboundPacket { topic, payload, on_air_bytes: TEXT_OVERHEAD_BYTES + on_air_bytes }
             }

@@ -45,10 +45,7 @@ pub(super) async fn import(
     if !cluster.read(&gateway, |txn| has_room(txn, number)).await? {
         return Ok(());
     }
-    let traits = entry.user.as_ref().map_or_else(RadioTraits::default, |user| RadioTraits {
-        is_unmessagable: user.is_unattended(),
-        is_licensed: user.is_licensed,
-    });
+    let traits = entry.user.as_ref().map(RadioTraits::from).unwrap_or_default();
     let add = |txn: &mut Transaction<'_>| add_to_radio(txn, (&user, traits), sighting);
     if cluster.transact(&node_entity(number), add).await?.is_none() {
         return Ok(());

@@ -45,13 +45,10 @@ impl LoginLimiter {
     /// Returns `true` if the rate limit on failed logins lets `client_addr` try to log in as
     /// `gateway`.
     pub(super) fn allows(&self, client_addr: ClientAddr, gateway: u32, now: Instant) -> bool {
-        self.by_address.would_allow(
-            &client_addr,
-            FAILURE_COST,
-            client_addr.scale_rate(FAILURE_RATE),
-            now,
-        ) || self.is_last_login_address(client_addr, gateway)
-            && self.by_gateway.would_allow(&gateway, FAILURE_COST, FAILURE_RATE, now)
+        let rate = client_addr.scale_rate(FAILURE_RATE);
+        self.by_address.would_allow(&client_addr, FAILURE_COST, rate, now)
+            || self.is_last_login_address(client_addr, gateway)
+                && self.by_gateway.would_allow(&gateway, FAILURE_COST, FAILURE_RATE, now)
     }
 
     /// Records a wrong password or an unknown gateway, and returns the error for the client.
@@ -66,11 +63,8 @@ impl LoginLimiter {
         if self.is_last_login_address(client_addr, gateway) {
             self.by_gateway.acquire_many(&gateway, FAILURE_COST, FAILURE_RATE, now);
         }
-        match self
-            .by_address
-            .acquire_many(&client_addr, FAILURE_COST, client_addr.scale_rate(FAILURE_RATE), now)
-            .check()
-        {
+        let rate = client_addr.scale_rate(FAILURE_RATE);
+        match self.by_address.acquire_many(&client_addr, FAILURE_COST, rate, now).check() {
             Ok(()) => LoginError::BadCredentials,
             Err(_) => LoginError::Unavailable,
         }

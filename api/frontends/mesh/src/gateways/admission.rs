@@ -11,6 +11,7 @@ use super::{link_reports, transactions};
 use crate::{
     cluster::{ClusterClient, ClusterError},
     model::gateway::{AdmittedRow, PasswordHash, SharedLoginRow, gateway_entity},
+    txn_helpers::put_or_delete,
 };
 
 /// Maximum number of further gateways on one login. One connection processes their packets one
@@ -77,10 +78,11 @@ pub(super) async fn revoke(cluster: &ClusterClient, gateway: u32) -> Result<bool
     let remove = |txn: &mut Transaction<'_>| {
         let mut admitted = LoginState::read(txn)?.admitted;
         admitted.retain(|other| *other != gateway);
-        match admitted.is_empty() {
-            true => txn.delete(AdmittedRow::KEY),
-            false => txn.put(AdmittedRow::KEY, &AdmittedRow(admitted)),
-        }
+        put_or_delete(
+            txn,
+            AdmittedRow::KEY,
+            (!admitted.is_empty()).then_some(AdmittedRow(admitted)),
+        );
         Ok::<_, TxnError>(())
     };
     cluster.transact(&gateway_entity(login), remove).await?;

@@ -6,10 +6,13 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use crate::model::gateway::{AnnouncementRow, TransmitJob};
+use crate::{
+    model::gateway::{AnnouncementRow, TransmitJob},
+    txn_helpers::time_left,
+};
 
 /// Minimum time between two repeated announcements for the same cause. The 3 transmissions of an
 /// unanswered text are 40 s apart, so only one of its retries is announced.
@@ -34,7 +37,7 @@ impl ReconnectRow {
 pub(super) fn on_login(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let now = txn.now()?;
     let ReconnectRow(last_ms) = txn.get(ReconnectRow::KEY)?.unwrap_or_default();
-    if is_recent(last_ms, now) {
+    if time_left(last_ms, MIN_REPEAT_INTERVAL, now) > 0 {
         return Ok(());
     }
     for (key, row) in txn.scan::<AnnouncementRow>("a/", "a0", MAX_ANNOUNCEMENTS)? {
@@ -55,12 +58,8 @@ pub(super) fn on_job_queued(txn: &mut Transaction<'_>, job: &TransmitJob) -> Res
     // A spare packet usually follows the radio's report that it lacks the sender's key. A message
     // has at most 3 spare packets, and each would be wasted without an announcement.
     let is_spare_packet = job.content.packet_id != job.delivery_id.1;
-    if is_spare_packet || !is_recent(row.0, txn.now()?) {
+    if is_spare_packet || time_left(row.0, MIN_REPEAT_INTERVAL, txn.now()?) == 0 {
         txn.put(key, &row.to_stale());
     }
     Ok(())
-}
-
-fn is_recent(at_ms: u64, now_ms: u64) -> bool {
-    time_until(at_ms + MIN_REPEAT_INTERVAL.as_millis() as u64, now_ms, MIN_REPEAT_INTERVAL) > 0
 }

@@ -5,10 +5,10 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use crate::model::gateway::GatewayMessage;
+use crate::{model::gateway::GatewayMessage, txn_helpers::time_left};
 
 const WINDOW: Duration = Duration::from_secs(60 * 60);
 /// Maximum responses per gateway within [`WINDOW`]. On LongFast, they take about 20 s, which is 11%
@@ -42,9 +42,7 @@ pub(crate) fn acquire(
     wants_response: bool,
 ) -> Result<bool, TxnError> {
     let now = txn.now()?;
-    let is_within = |response: &Response, period: Duration| {
-        time_until(response.at_ms + period.as_millis() as u64, now, period) > 0
-    };
+    let is_within = |response: &Response, period| time_left(response.at_ms, period, now) > 0;
     let RecentResponsesRow(mut recent) = txn.get(ROW_KEY)?.unwrap_or_default();
     recent.retain(|response| is_within(response, WINDOW));
     let to_radio = || recent.iter().filter(|response| response.radio == radio);

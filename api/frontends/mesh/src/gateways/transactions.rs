@@ -29,6 +29,7 @@ use crate::{
         node::{DeliveryId, NodeMessage, node_entity},
         node_set::parse_hex_number,
     },
+    txn_helpers::{put_or_delete, update_row},
 };
 
 /// Maximum number of messages queued at one gateway. Transmitting a full queue takes a few hours.
@@ -103,10 +104,7 @@ pub(crate) fn set_password(
     password_hash: Option<PasswordHash>,
 ) -> Result<bool, TxnError> {
     let had_password = txn.get::<PasswordHash>("")?.is_some();
-    match password_hash {
-        Some(password_hash) => txn.put("", &password_hash),
-        None => txn.delete(""),
-    }
+    put_or_delete(txn, "", password_hash);
     Ok(had_password)
 }
 
@@ -151,10 +149,7 @@ pub(crate) fn job_queued_at_ms(key: &[u8]) -> Option<u64> {
 
 /// Pauses or resumes the gateway's transmissions.
 pub(crate) fn set_paused(txn: &mut Transaction<'_>, is_paused: bool) -> Result<(), TxnError> {
-    match is_paused {
-        true => txn.put(PausedRow::KEY, &PausedRow),
-        false => txn.delete(PausedRow::KEY),
-    }
+    put_or_delete(txn, PausedRow::KEY, is_paused.then_some(PausedRow));
     Ok(())
 }
 
@@ -165,23 +160,20 @@ pub(crate) fn read_schedule(txn: &mut Transaction<'_>) -> Result<TransmitSchedul
     let is_unexpired = |at_ms: u64| now.saturating_sub(at_ms) < ANNOUNCEMENT_TTL.as_millis() as u64;
     let announcements = txn.scan::<AnnouncementRow>("a/", "a0", usize::MAX)?;
     let is_active = |at_ms: u64| now.saturating_sub(at_ms) < ACTIVE_SENDER_TTL.as_millis() as u64;
-    let active_senders = announcements
-        .iter()
-        .filter(|(_, AnnouncementRow(_, last_sent_ms))| is_active(*last_sent_ms))
-        .count();
-    let unexpired =
-        announcements.iter().filter(|(_, AnnouncementRow(at_ms, _))| is_unexpired(*at_ms));
-    let announced = unexpired.filter_map(|(key, _)| parse_hex_number(&key[2..])).collect();
-    let stale = announcements.iter().filter(|(_, row)| !is_unexpired(row.0) && is_active(row.1));
     let mut schedule = TransmitSchedule {
-        stale_senders: stale.filter_map(|(key, _)| parse_hex_number(&key[2..])).collect(),
-        jobs: Vec::new(),
-        announced,
-        active_senders,
         password_hash: txn.get("")?,
         airtime_log: txn.get(AirtimeLog::KEY)?.unwrap_or_default(),
         is_paused: txn.get::<PausedRow>(PausedRow::KEY)?.is_some(),
+        ..TransmitSchedule::default()
     };
+    for (key, AnnouncementRow(announced_ms, last_sent_ms)) in announcements {
+        schedule.active_senders += usize::from(is_active(last_sent_ms));
+        if is_unexpired(announced_ms) {
+            schedule.announced.extend(parse_hex_number(&key[2..]));
+        } else if is_active(last_sent_ms) {
+            schedule.stale_senders.extend(parse_hex_number(&key[2..]));
+        }
+    }
     if !schedule.is_paused {
         let LastSenderRow(last_sender) = txn.get(LastSenderRow::KEY)?.unwrap_or_default();
         // Skip messages that must wait because too many different web users have recently sent
@@ -226,10 +218,8 @@ fn round_robin(
 /// Adds the time needed to transmit one packet to the gateway's record of its transmit time in the
 /// last hour.
 pub(crate) fn record_airtime(txn: &mut Transaction<'_>, airtime: Duration) -> Result<(), TxnError> {
-    let mut airtime_log: AirtimeLog = txn.get(AirtimeLog::KEY)?.unwrap_or_default();
-    airtime_log.record(txn.wall_clock()?, airtime);
-    txn.put(AirtimeLog::KEY, &airtime_log);
-    Ok(())
+    let now = txn.wall_clock()?;
+    update_row(txn, AirtimeLog::KEY, |log: &mut AirtimeLog| log.record(now, airtime))
 }
 
 /// Removes the message with row key `key` from the gateway's queue, after the gateway accepted it
@@ -318,17 +308,13 @@ pub(crate) fn list_gateways(
     limit: usize,
 ) -> Result<Vec<(u32, u64)>, TxnError> {
     let entries = txn.scan::<LastLoginRow>(format!("{cursor}\0"), "g", limit)?;
-    Ok(entries
-        .iter()
-        .filter_map(|(key, LastLoginRow(at_ms))| Some((parse_hex_number(key)?, *at_ms)))
-        .collect())
+    Ok(entries.iter().filter_map(|(key, row)| Some((parse_hex_number(key)?, row.0))).collect())
 }
 
 fn enqueue_job(txn: &mut Transaction<'_>, job: &TransmitJob) -> Result<(), TxnError> {
     if let Some(JobKeyRow(key)) = txn.get(format!("w/{}", job.delivery_id))?
-        && txn
-            .get::<TransmitJob>(&key)?
-            .is_some_and(|existing| existing.content.packet_id == job.content.packet_id)
+        && let Some(existing) = txn.get::<TransmitJob>(&key)?
+        && existing.content.packet_id == job.content.packet_id
     {
         // The same packet is already in the gateway's queue. Leave it there, so that it keeps its
         // position.
@@ -345,21 +331,12 @@ fn enqueue_job(txn: &mut Transaction<'_>, job: &TransmitJob) -> Result<(), TxnEr
         // The gateway's queue is full, so one message must be dropped. Find the sender with the
         // most queued messages. If that sender has at least 2 more queued messages than the sender
         // of the new message, drop that sender's newest message. Otherwise drop the new message.
-        let jobs_of_sender = |candidate: &TransmitJob| {
-            let has_same_sender =
-                |(_, other): &&(_, TransmitJob)| other.sender.number == candidate.sender.number;
-            queued.iter().filter(has_same_sender).count()
-        };
-        match queued
-            .iter()
-            .map(|(_, candidate)| candidate)
-            .max_by_key(|candidate| jobs_of_sender(candidate))
-        {
-            Some(victim) if jobs_of_sender(victim) > jobs_of_sender(job) + 1 => {
-                cancel_job(txn, victim.delivery_id)?
-            }
-            _ => return Ok(()),
-        }
+        let jobs = || queued.iter().map(|(_, queued)| queued);
+        let jobs_of = |sender| jobs().filter(|other| other.sender.number == sender).count();
+        let victim = jobs().max_by_key(|other| jobs_of(other.sender.number));
+        let victim = victim.filter(|it| jobs_of(it.sender.number) > jobs_of(job.sender.number) + 1);
+        let Some(victim) = victim else { return Ok(()) };
+        cancel_job(txn, victim.delivery_id)?;
     }
     let key = format!("j/{:016x}{}", txn.wall_clock()?, job.delivery_id);
     txn.put(format!("w/{}", job.delivery_id), &JobKeyRow(key.clone()));

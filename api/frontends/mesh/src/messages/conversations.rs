@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     model::{
-        message::{MessageIdRow, MessageRow, get_message},
+        message::{MessageIdRow, MessageRow, get_indexed_messages},
         node_set::parse_hex_number,
     },
     radio_numbers::RadioNumbers,
+    txn_helpers::{put_or_delete, update_row},
 };
 
 /// Maximum number of conversations in an account's list of recent conversations. A client can still
@@ -46,27 +47,20 @@ pub(super) fn add_message(
     id: &str,
     row: &MessageRow,
 ) -> Result<(), TxnError> {
-    let existing: ConversationRow = txn.get(conversation_key(row.node))?.unwrap_or_default();
-    txn.put(
-        conversation_key(row.node),
-        &ConversationRow { message_count: existing.message_count + 1, last_seq: row.created_seq },
-    );
     txn.put(entry_key(row.node, row.created_seq), &MessageIdRow(id.to_owned()));
-    Ok(())
+    update_row(txn, &conversation_key(row.node), |conversation: &mut ConversationRow| {
+        conversation.message_count += 1;
+        conversation.last_seq = row.created_seq;
+    })
 }
 
 /// Removes a message from its conversation.
 pub(super) fn remove_message(txn: &mut Transaction<'_>, row: &MessageRow) -> Result<(), TxnError> {
     txn.delete(entry_key(row.node, row.created_seq));
-    match txn.get::<ConversationRow>(conversation_key(row.node))? {
-        Some(existing) if existing.message_count > 1 => {
-            txn.put(
-                conversation_key(row.node),
-                &ConversationRow { message_count: existing.message_count - 1, ..existing },
-            );
-        }
-        _ => txn.delete(conversation_key(row.node)),
-    }
+    let key = conversation_key(row.node);
+    let existing = txn.get::<ConversationRow>(&key)?.filter(|it| it.message_count > 1);
+    let reduced = existing.map(|it| ConversationRow { message_count: it.message_count - 1, ..it });
+    put_or_delete(txn, &key, reduced);
     Ok(())
 }
 
@@ -113,11 +107,5 @@ pub(super) fn list_messages(
 ) -> Result<Vec<(String, MessageRow)>, TxnError> {
     let start = entry_key(node, before_seq.saturating_sub(1));
     let entries = txn.scan::<MessageIdRow>(start, format!("t/{node:08x}~"), limit)?;
-    let mut messages = Vec::with_capacity(entries.len());
-    for (_, MessageIdRow(id)) in entries {
-        if let Some(row) = get_message(txn, &id)? {
-            messages.push((id, row));
-        }
-    }
-    Ok(messages)
+    get_indexed_messages(txn, entries)
 }

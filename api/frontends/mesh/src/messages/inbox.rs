@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError};
 use heliograph_mesh_wire::api::MessageState;
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +29,7 @@ use crate::{
     plan_catalog::PlanCatalog,
     plans::quota,
     totals::{self, Totals},
+    txn_helpers::{time_left, update_row},
 };
 
 /// Minimum time between two push notifications to an account's browser. Messages that arrive sooner
@@ -109,8 +110,7 @@ pub(crate) fn receive(
     }
     let (mut account, now): (AccountRow, _) = (txn.get("")?.unwrap_or_default(), txn.now()?);
     let ack_id = Some(account.next_packet_id(txn.epoch()?));
-    let push_due_ms = account.last_push_ms + MIN_PUSH_INTERVAL.as_millis() as u64;
-    let should_push = is_new && time_until(push_due_ms, now, MIN_PUSH_INTERVAL) == 0;
+    let should_push = is_new && time_left(account.last_push_ms, MIN_PUSH_INTERVAL, now) == 0;
     if should_push {
         account.last_push_ms = now;
     }
@@ -287,9 +287,7 @@ pub(crate) fn unlock_conversation(
 pub(super) fn discard(txn: &mut Transaction<'_>, id: &str) -> Result<DeleteOutcome, TxnError> {
     let row = get_message(txn, id)?.filter(|row| row.rx.is_some() && row.content.is_encrypted);
     if let Some(period) = row.and_then(|row| row.charged_period) {
-        let mut account: AccountRow = txn.get("")?.unwrap_or_default();
-        quota::refund_inbound(&mut account, period);
-        txn.put("", &account);
+        update_row(txn, "", |account| quota::refund_inbound(account, period))?;
         totals::record_refund(txn, 1);
     }
     deletion::delete_message(txn, id)

@@ -13,7 +13,8 @@ use crate::{
         account::{AccountMessage, AccountRow, VirtualNode},
         blocklist::is_blocked,
         message::{
-            MAX_MESSAGES, MessageIdRow, MessageRow, PacketContent, Reply, change_key, message_key,
+            MAX_MESSAGES, MessageIdRow, MessageRow, PacketContent, Reply, change_key,
+            get_indexed_messages, message_key,
         },
         node::{DeliveryRequest, NodeMessage, SenderInfo, node_entity},
         send_options::SendOptions,
@@ -231,13 +232,7 @@ pub(crate) fn list_changes(
     let start = change_key(after_seq.saturating_add(1));
     let entries = txn.scan::<MessageIdRow>(start, "c0", limit)?;
     txn.prefetch(entries.iter().map(|(_, MessageIdRow(id))| RowRange::single(message_key(id))))?;
-    let mut messages = Vec::with_capacity(entries.len());
-    for (_, MessageIdRow(id)) in entries {
-        if let Some(row) = txn.get::<MessageRow>(message_key(&id))? {
-            messages.push((id, row));
-        }
-    }
-    Ok(messages)
+    get_indexed_messages(txn, entries)
 }
 
 /// Returns the sequence number of the most recent change to any of the account's messages.
@@ -318,24 +313,6 @@ pub(crate) fn on_state_changed(
     })
 }
 
-/// Records whether a message is delayed for lack of a gateway.
-pub(crate) fn on_delay_changed(
-    txn: &mut Transaction<'_>,
-    id: &str,
-    is_delayed: bool,
-) -> Result<(), TxnError> {
-    update_message(txn, id, |_, row, _| row.is_delayed = is_delayed)
-}
-
-/// Records a further packet id under which the radio may know a message.
-pub(crate) fn on_packet_id_added(
-    txn: &mut Transaction<'_>,
-    id: &str,
-    packet_id: u32,
-) -> Result<(), TxnError> {
-    update_message(txn, id, |_, row, _| row.spare_packet_ids.push(packet_id))
-}
-
 /// Records that a message is held until a gateway hears the radio again.
 pub(crate) fn on_waiting_for_radio(txn: &mut Transaction<'_>, id: &str) -> Result<(), TxnError> {
     // Each unanswered resend repeats this notification, which must not wake clients and webhooks.
@@ -346,7 +323,7 @@ pub(crate) fn on_waiting_for_radio(txn: &mut Transaction<'_>, id: &str) -> Resul
 }
 
 /// Updates a message if it still exists. `update` receives the current time in milliseconds.
-fn update_message(
+pub(crate) fn update_message(
     txn: &mut Transaction<'_>,
     id: &str,
     update: impl FnOnce(&mut AccountRow, &mut MessageRow, u64),

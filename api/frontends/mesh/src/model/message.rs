@@ -18,7 +18,7 @@ pub(crate) const MAX_MESSAGES: u32 = 10_000;
 pub(crate) const MAX_INBOUND_MESSAGES: u32 = 8_000;
 
 /// The id and payload of one mesh packet.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PacketContent {
     /// The Meshtastic packet id.
     pub(crate) packet_id: u32,
@@ -88,7 +88,7 @@ impl Reply {
 }
 
 /// A stored message between an account and a radio.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct MessageRow {
     /// Node number of the radio that sent or receives the message.
     pub(crate) node: u32,
@@ -146,28 +146,7 @@ impl Row for MessageRow {
 impl MessageRow {
     /// Creates a message to or from the radio `node`. The message has no delivery states yet.
     pub(crate) fn new(node: u32, content: PacketContent) -> Self {
-        Self {
-            node,
-            history: Vec::new(),
-            reason: None,
-            is_delayed: false,
-            content,
-            radio_key: None,
-            rx: None,
-            gateway: None,
-            charged_period: None,
-            used_rate_limit: false,
-            created_seq: 0,
-            change_seq: 0,
-            is_waiting_for_radio: false,
-            is_refunded: false,
-            other_radio_keys: Vec::new(),
-            reply: None,
-            spare_packet_ids: Vec::new(),
-            inbox_class: None,
-            is_locked: false,
-            copies: Vec::new(),
-        }
+        Self { node, content, ..Self::default() }
     }
 
     /// Returns the message's current state.
@@ -236,4 +215,16 @@ pub(crate) fn get_message(
     id: &str,
 ) -> Result<Option<MessageRow>, TxnError> {
     txn.get(message_key(id))
+}
+
+/// Returns the messages that the scanned `entries` of an index refer to, with their ids.
+pub(crate) fn get_indexed_messages(
+    txn: &mut Transaction<'_>,
+    entries: Vec<(bytes::Bytes, MessageIdRow)>,
+) -> Result<Vec<(String, MessageRow)>, TxnError> {
+    let mut messages = Vec::with_capacity(entries.len());
+    for (_, MessageIdRow(id)) in entries {
+        messages.extend(get_message(txn, &id)?.map(|row| (id, row)));
+    }
+    Ok(messages)
 }

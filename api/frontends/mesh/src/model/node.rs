@@ -7,7 +7,7 @@ use heliograph_cluster_api::entities::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    account::{DELETED_ACCOUNT, SERVICE_ACCOUNT},
+    account::{AccountMessage, DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
     audience::PrivateNames,
     message::{PacketContent, RxMetadata},
     renumbering::{Renumbering, Reservation},
@@ -166,7 +166,7 @@ impl GeoPosition {
 
 /// A web user's node number, name and public key. A gateway broadcasts them, so that radios can
 /// show the user's name and decrypt the user's messages.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SenderInfo {
     /// Node number of the web user's virtual node.
     pub(crate) number: u32,
@@ -180,7 +180,7 @@ pub(crate) struct SenderInfo {
 }
 
 /// A request to deliver a message to a radio.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DeliveryRequest {
     /// Node number of the target radio.
     pub(crate) to: u32,
@@ -199,9 +199,10 @@ pub(crate) struct DeliveryRequest {
 }
 
 /// How far the delivery of a message to a radio has progressed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DeliveryPhase {
     /// The message is waiting until a gateway accepts it for transmission.
+    #[default]
     Queued,
     /// A gateway accepted the message for transmission, and the radio has not acknowledged it yet.
     AwaitingAck,
@@ -224,7 +225,7 @@ pub(crate) enum HoldState {
 
 /// The state of a message that is being delivered to a radio. It is stored with the radio's data,
 /// under its [`DeliveryId`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PendingDelivery {
     /// The message to deliver.
     pub(crate) request: DeliveryRequest,
@@ -262,20 +263,22 @@ impl Row for PendingDelivery {
 impl PendingDelivery {
     /// Creates the state of a message that no gateway has queued yet.
     pub(crate) fn new(request: DeliveryRequest, options: SendOptions) -> Self {
-        Self {
-            request,
-            packet_index: 0,
-            attempts: 0,
-            transmitted_at_ms: None,
-            last_gateway: None,
-            is_gateway_public: false,
-            phase: DeliveryPhase::Queued,
-            assigned_gateways: Vec::new(),
-            options,
-            hold: HoldState::NotHeld,
-            resends: 0,
-            position: 0,
-        }
+        Self { request, options, ..Self::default() }
+    }
+
+    /// Returns `true` if `packet_id` is the id of the packet that is currently being sent.
+    pub(crate) fn is_current_packet(&self, packet_id: u32) -> bool {
+        self.request.contents.get(self.packet_index).is_some_and(|it| it.packet_id == packet_id)
+    }
+
+    /// Sends the sender's account the notification that `message` builds from the message id.
+    pub(crate) fn notify_sender(
+        &self,
+        txn: &mut Transaction<'_>,
+        message: impl FnOnce(String) -> AccountMessage,
+    ) {
+        let DeliveryRequest { account, message_id, .. } = &self.request;
+        txn.send_to_entity(&account_entity(account), &message(message_id.clone()));
     }
 }
 
@@ -404,8 +407,9 @@ pub(crate) fn store_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelive
 pub(crate) fn list_deliveries(
     txn: &mut Transaction<'_>,
     sender_prefix: &str,
-) -> Result<Vec<(bytes::Bytes, PendingDelivery)>, TxnError> {
+) -> Result<Vec<PendingDelivery>, TxnError> {
     // Scan all row keys that start with the prefix. The range ends at '~', which sorts after every
     // hexadecimal digit.
-    txn.scan(format!("o/{sender_prefix}"), format!("o/{sender_prefix}~"), usize::MAX)
+    let rows = txn.scan(format!("o/{sender_prefix}"), format!("o/{sender_prefix}~"), usize::MAX)?;
+    Ok(rows.into_iter().map(|(_, delivery)| delivery).collect())
 }

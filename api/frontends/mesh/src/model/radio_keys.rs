@@ -1,6 +1,7 @@
 //! The stored public keys of radios, and what radios say about themselves.
 
 use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_mesh_wire::User;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of radios for which an account stores a key. A radio itself remembers at most 250
@@ -14,6 +15,12 @@ pub(crate) struct RadioTraits {
     pub(crate) is_unmessagable: bool,
     /// Whether the radio operates under an amateur radio license, which forbids encryption.
     pub(crate) is_licensed: bool,
+}
+
+impl From<&User> for RadioTraits {
+    fn from(user: &User) -> Self {
+        Self { is_unmessagable: user.is_unattended(), is_licensed: user.is_licensed }
+    }
 }
 
 /// The keys and restrictions that were announced for a radio. Stored in the radio's entity.

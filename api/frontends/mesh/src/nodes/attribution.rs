@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::reply_target;
 use crate::model::{
     account::{DELETED_ACCOUNT, SERVICE_ACCOUNT},
-    node::{NodeMessage, NodeRow, list_deliveries},
+    node::{NodeMessage, list_deliveries, read_owner},
 };
 
 /// Time for which a node number still leads to its deleted account. Without it, an abuser could
@@ -36,7 +36,7 @@ pub(super) fn forget_former_owner(txn: &mut Transaction<'_>) {
 
 /// Returns the web user's account that owns this node number, or that owned it until recently.
 pub(crate) fn owner(txn: &mut Transaction<'_>) -> Result<Option<String>, TxnError> {
-    let owner = txn.get::<NodeRow>("")?.and_then(|node| node.account);
+    let owner = read_owner(txn)?;
     if owner.as_deref() == Some(DELETED_ACCOUNT) {
         return Ok(txn.get::<FormerOwnerRow>(FORMER_OWNER_KEY)?.map(|row| row.0));
     }
@@ -47,10 +47,10 @@ pub(crate) fn owner(txn: &mut Transaction<'_>) -> Result<Option<String>, TxnErro
 /// radio. A radio sees only the gateway's node id on such a message.
 pub(crate) fn accounts(txn: &mut Transaction<'_>) -> Result<Vec<String>, TxnError> {
     let mut accounts = Vec::from_iter(owner(txn)?);
-    let pending = list_deliveries(txn, "")?.into_iter().map(|(_, delivery)| delivery.request);
+    let pending = list_deliveries(txn, "")?.into_iter().map(|delivery| delivery.request);
     let plaintext = pending.filter(|request| !request.is_encrypted());
     accounts.extend(plaintext.map(|request| request.account));
-    accounts.extend(reply_target::author_accounts(txn)?);
+    accounts.extend(reply_target::list_authors(txn)?.into_iter().map(|(_, author)| author.account));
     let mut seen = BTreeSet::from([SERVICE_ACCOUNT.to_owned()]);
     accounts.retain(|account| seen.insert(account.clone()));
     Ok(accounts)

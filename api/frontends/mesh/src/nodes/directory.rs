@@ -24,6 +24,7 @@ use crate::{
         renumbering::Renumbering,
         weather::WeatherRow,
     },
+    txn_helpers::put_or_delete,
 };
 
 /// Key prefix of the list that starts with the most recently heard radio.
@@ -93,10 +94,7 @@ pub(crate) fn update(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     });
     old_keys.iter().filter(|key| !new_keys.contains(key)).for_each(|key| txn.unindex(key.clone()));
     new_keys.into_iter().filter(|key| !old_keys.contains(key)).for_each(|key| txn.index(key));
-    match wanted {
-        Some(listing) => txn.put(LISTING_KEY, &listing),
-        None => txn.delete(LISTING_KEY),
-    }
+    put_or_delete(txn, LISTING_KEY, wanted);
     Ok(())
 }
 

@@ -21,13 +21,16 @@ use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError, ti
 use serde::{Deserialize, Serialize};
 
 use super::gateway_selection::{assign_next_gateway, recent_sightings, request_announcement};
-use crate::model::{
-    account::{AccountMessage, SERVICE_ACCOUNT, account_entity},
-    message::PacketContent,
-    node::{
-        DeliveryPhase, HoldState, NodeMessage, NodeRow, PendingDelivery, list_deliveries,
-        store_delivery,
+use crate::{
+    model::{
+        account::{AccountMessage, SERVICE_ACCOUNT},
+        message::PacketContent,
+        node::{
+            DeliveryPhase, HoldState, NodeMessage, NodeRow, PendingDelivery, list_deliveries,
+            store_delivery,
+        },
     },
+    txn_helpers::update_row,
 };
 
 /// Maximum transmissions in one resend. The radio was just heard, so one retry is enough.
@@ -98,7 +101,7 @@ pub(super) fn admit(
     let must_wait = delivery.request.is_encrypted() && pending.iter().any(must_go_first);
     if must_wait {
         // The radio may be back without having transmitted anything. Find out with a resend.
-        update_row(txn, |row| row.wants_probe = true)?;
+        update_row(txn, ResendRow::KEY, |row: &mut ResendRow| row.wants_probe = true)?;
         hold(txn, delivery)?;
     }
     Ok(must_wait)
@@ -110,7 +113,7 @@ pub(super) fn adopt(
     txn: &mut Transaction<'_>,
     delivery: &mut PendingDelivery,
 ) -> Result<(), TxnError> {
-    let positions = list_deliveries(txn, "")?.into_iter().map(|(_, other)| other.position + 1);
+    let positions = list_deliveries(txn, "")?.into_iter().map(|other| other.position + 1);
     delivery.position = positions.max().unwrap_or_default();
     hold(txn, delivery)?;
     on_heard(txn)
@@ -124,17 +127,11 @@ pub(super) fn hold(
     (delivery.phase, delivery.hold) = (DeliveryPhase::AwaitingAck, HoldState::Held);
     txn.cancel_timer(format!("t/{}", delivery.request.delivery_id()));
     store_delivery(txn, delivery);
-    report_waiting(txn, delivery);
+    delivery.notify_sender(txn, AccountMessage::WaitingForRadio);
     // Create the row if it is missing, so that the radio's next packet is noticed.
-    update_row(txn, |_| {})?;
+    update_row(txn, ResendRow::KEY, |_: &mut ResendRow| {})?;
     schedule_resend(txn);
     Ok(())
-}
-
-/// Tells the sender that the message is waiting for the radio.
-pub(super) fn report_waiting(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
-    let message = AccountMessage::WaitingForRadio(delivery.request.message_id.clone());
-    txn.send_to_entity(&account_entity(&delivery.request.account), &message);
 }
 
 /// Prevents resends of a plaintext message that the radio has probably received.
@@ -151,7 +148,7 @@ pub(crate) fn is_radio_awaited(txn: &mut Transaction<'_>) -> Result<bool, TxnErr
 /// Records that a gateway has heard the radio.
 pub(super) fn on_heard(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     if is_radio_awaited(txn)? {
-        update_row(txn, |row| row.is_heard = true)?;
+        update_row(txn, ResendRow::KEY, |row: &mut ResendRow| row.is_heard = true)?;
         schedule_resend(txn);
     }
     Ok(())
@@ -159,7 +156,7 @@ pub(super) fn on_heard(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
 
 /// Records that a gateway has transmitted a message. If the radio is still in range, it responds.
 pub(super) fn on_transmitted(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
-    update_row(txn, |row| row.is_heard = false)
+    update_row(txn, ResendRow::KEY, |row: &mut ResendRow| row.is_heard = false)
 }
 
 /// Records that the radio has acknowledged `delivery`, which ends the backoff.
@@ -169,19 +166,9 @@ pub(super) fn on_acknowledged(
 ) -> Result<(), TxnError> {
     let request = &delivery.request;
     let acknowledged_sender = request.is_encrypted().then_some(request.sender.number);
-    update_row(txn, |row| {
+    update_row(txn, ResendRow::KEY, |row: &mut ResendRow| {
         *row = ResendRow { is_heard: true, acknowledged_sender, ..ResendRow::default() };
     })
-}
-
-fn update_row(
-    txn: &mut Transaction<'_>,
-    update: impl FnOnce(&mut ResendRow),
-) -> Result<(), TxnError> {
-    let mut row = txn.get(ResendRow::KEY)?.unwrap_or_default();
-    update(&mut row);
-    txn.put(ResendRow::KEY, &row);
-    Ok(())
 }
 
 /// Schedules [`resend_next`]. Call it whenever a resend or a delivery ends.
@@ -191,8 +178,7 @@ pub(super) fn schedule_resend(txn: &mut Transaction<'_>) {
 
 /// Resends the radio's next held message, if a resend is due.
 pub(super) fn resend_next(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
-    let mut deliveries: Vec<_> =
-        list_deliveries(txn, "")?.into_iter().map(|(_, delivery)| delivery).collect();
+    let mut deliveries = list_deliveries(txn, "")?;
     deliveries.retain(|delivery| delivery.phase != DeliveryPhase::Abandoned);
     if deliveries.is_empty() {
         txn.delete(ResendRow::KEY);
@@ -253,9 +239,7 @@ fn resend(
         delivery.packet_index = delivery.request.contents.len();
         let content = PacketContent::plaintext(&name, text);
         // The radio's replies and reactions will refer to the new packet id.
-        let added =
-            AccountMessage::PacketIdAdded(delivery.request.message_id.clone(), content.packet_id);
-        txn.send_to_entity(&account_entity(&delivery.request.account), &added);
+        delivery.notify_sender(txn, |id| AccountMessage::PacketIdAdded(id, content.packet_id));
         delivery.request.contents.push(content);
     } else if let Some(sighting) = recent_sightings(node, delivery).next().filter(|_| !has_key) {
         // The radio has missed every announcement while it was out of range.

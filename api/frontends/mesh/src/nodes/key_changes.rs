@@ -7,10 +7,8 @@ use heliograph_mesh_wire::api::FailureReason;
 
 use super::{
     opt_out,
-    radio_delivery::{RadioIdentity, abandon_delivery, record_heard},
-    radio_keys::{
-        blocks, find_entry, load_node, pinned_key, record_announcement, select_deliveries,
-    },
+    radio_delivery::{RadioIdentity, fail_deliveries, record_heard},
+    radio_keys::{blocks, find_entry, load_node, pinned_key, record_announcement},
     renumbering, used_keys,
 };
 use crate::{
@@ -18,7 +16,7 @@ use crate::{
         audience::Audience,
         blocklist::{ALL_WEB_USERS, BLOCKED_NODES, BlockChange, MAX_BLOCKED_NODES},
         message::RxMetadata,
-        node::{DeliveryRequest, NodeMessage, NodeRow, NodeUser, node_entity},
+        node::{NodeMessage, NodeRow, NodeUser, node_entity},
         radio_keys::{RadioKeysRow, RadioTraits},
         renumbering::Reservation,
     },
@@ -198,18 +196,6 @@ fn apply_command_for_key(
         used_key == Some(key) && blocks(&entry, request)
     })?;
     Ok(!entry.blocked.contains(&ALL_WEB_USERS))
-}
-
-/// Fails the waiting messages that `is_affected` selects.
-fn fail_deliveries(
-    txn: &mut Transaction<'_>,
-    reason: FailureReason,
-    is_affected: impl Fn(&DeliveryRequest, Option<[u8; 32]>) -> bool,
-) -> Result<(), TxnError> {
-    for delivery in select_deliveries(txn, is_affected)? {
-        abandon_delivery(txn, delivery, reason);
-    }
-    Ok(())
 }
 
 #[cfg(test)]

@@ -12,14 +12,17 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
 use super::reply_target;
-use crate::model::{
-    blocklist::{BLOCKED_NODES, is_blocked},
-    node::{NodeRow, RadioLink, ReplyTarget},
-    renumbering::Reservation,
+use crate::{
+    model::{
+        blocklist::{BLOCKED_NODES, is_blocked},
+        node::{RadioLink, ReplyTarget, read_owner},
+        renumbering::Reservation,
+    },
+    txn_helpers::{put_or_delete, time_left},
 };
 
 /// Maximum number of links of one radio. It is enough for a family, and limits the number of
@@ -47,9 +50,9 @@ impl RadioLink {
 
     /// Returns `true` if the radio must be told that the web user `number` receives its messages.
     pub(crate) fn needs_notice(&self, number: u32, now_ms: u64) -> bool {
-        let due_ms = self.notified_ms + NOTICE_INTERVAL.as_millis() as u64;
         !self.is_confirmed
-            && (self.known_as != Some(number) || time_until(due_ms, now_ms, NOTICE_INTERVAL) == 0)
+            && (self.known_as != Some(number)
+                || time_left(self.notified_ms, NOTICE_INTERVAL, now_ms) == 0)
     }
 }
 
@@ -66,10 +69,7 @@ pub(super) fn load(txn: &mut Transaction<'_>) -> Result<Vec<RadioLink>, TxnError
 }
 
 fn store(txn: &mut Transaction<'_>, links: Vec<RadioLink>) {
-    match links.is_empty() {
-        true => txn.delete(LINKS_KEY),
-        false => txn.put(LINKS_KEY, &LinksRow(links)),
-    }
+    put_or_delete(txn, LINKS_KEY, (!links.is_empty()).then_some(LinksRow(links)));
 }
 
 /// Takes over the links of the radio's old node number. They replace an unconfirmed link to the new
@@ -91,7 +91,7 @@ pub(super) fn take_over(
 
 /// Records that `account` has added the radio to its allowlist, unless the radio has a link.
 pub(super) fn on_linked(txn: &mut Transaction<'_>, account: String) -> Result<(), TxnError> {
-    let is_radio = txn.get::<NodeRow>("")?.is_none_or(|node| node.account.is_none());
+    let is_radio = read_owner(txn)?.is_none();
     if is_radio && load(txn)?.is_empty() {
         store(txn, vec![RadioLink { account, ..RadioLink::default() }]);
     }

@@ -65,7 +65,7 @@ pub(super) fn apply_block_change(
             if is_authenticated {
                 AUTHENTICATED_BLOCKS.insert(txn, number, MAX_BLOCKED_NODES)?;
             }
-            for (_, delivery) in list_deliveries(txn, "")? {
+            for delivery in list_deliveries(txn, "")? {
                 if delivery.phase != DeliveryPhase::Abandoned
                     && is_sender_blocked(txn, &delivery.request)?
                 {

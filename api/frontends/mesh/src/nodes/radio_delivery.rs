@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use heliograph_cluster_api::entities::{
     EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
-    time_until,
 };
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
@@ -21,7 +20,7 @@ use super::{
 };
 use crate::{
     model::{
-        account::{AccountMessage, DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
+        account::{AccountMessage, DELETED_ACCOUNT, SERVICE_ACCOUNT},
         audience::Audience,
         blocklist::{BLOCKED_NODES, is_blocked},
         gateway::{GatewayMessage, gateway_entity},
@@ -29,7 +28,7 @@ use crate::{
         node::{
             DeliveryId, DeliveryPhase, DeliveryRequest, GatewaySighting, HoldState, NODE_KIND,
             NodeMessage, NodeRow, NodeUser, PendingDelivery, PublicFacts, ReplyTarget,
-            list_deliveries, store_delivery,
+            list_deliveries, read_owner, store_delivery,
         },
         node_set::parse_hex_number,
         radio_keys::RadioKeysRow,
@@ -38,6 +37,7 @@ use crate::{
         weather::WeatherRow,
     },
     packets::UplinkPayload,
+    txn_helpers::{put_or_delete, time_left, update_row},
 };
 
 /// Maximum messages to one radio from all web users within [`RATE_LIMIT_WINDOW`], to prevent
@@ -205,25 +205,21 @@ pub(crate) fn record_heard(
         // Too many gateways are stored for this radio, so remove the gateway with the oldest
         // reception time. If the radio is itself a gateway, keep its own entry, because that entry
         // marks the radio as a gateway.
-        let oldest = node
-            .heard_by
-            .iter()
-            .rposition(|sighting| !is_self_report(sighting))
-            .unwrap_or_default();
-        node.heard_by.remove(oldest);
+        let oldest = node.heard_by.iter().rposition(|sighting| !is_self_report(sighting));
+        node.heard_by.remove(oldest.unwrap_or_default());
     }
     txn.put("", &node);
     directory::update(txn)?;
     held_messages::on_heard(txn)?;
     if is_new {
-        for (_, mut delivery) in list_deliveries(txn, "")? {
+        for mut delivery in list_deliveries(txn, "")? {
             let was_delayed = delivery.assigned_gateways.is_empty();
             if delivery.phase == DeliveryPhase::Queued
                 && !delivery.assigned_gateways.contains(&rx.gateway)
             {
                 assign_next_gateway(txn, &node, &mut delivery);
                 if was_delayed {
-                    notify_account(txn, &delivery, AccountMessage::DelayChanged, false);
+                    delivery.notify_sender(txn, |id| AccountMessage::DelayChanged(id, false));
                 }
             }
         }
@@ -266,13 +262,9 @@ fn expire_radio(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
         radio_keys::expire(txn)?;
         acknowledged_text::forget(txn);
         super::reply_target::forget_authors(txn);
-        match BLOCKED_NODES.list(txn)?.is_empty() {
-            true => txn.delete(""),
-            false => txn.put(
-                "",
-                &NodeRow { command_packet_ids: node.command_packet_ids, ..NodeRow::default() },
-            ),
-        }
+        let has_blocks = !BLOCKED_NODES.list(txn)?.is_empty();
+        let kept = NodeRow { command_packet_ids: node.command_packet_ids, ..NodeRow::default() };
+        put_or_delete(txn, "", has_blocks.then_some(kept));
         directory::update(txn)?;
     }
     Ok(())
@@ -288,8 +280,7 @@ fn find_delivery(
         PacketOrigin::WebUser { number, .. } => (format!("{number:08x}"), true),
         PacketOrigin::Gateway(_) => (String::new(), false),
     };
-    let mut deliveries = list_deliveries(txn, &sender_prefix)?.into_iter().map(|(_, row)| row);
-    Ok(deliveries.find(|delivery| {
+    Ok(list_deliveries(txn, &sender_prefix)?.into_iter().find(|delivery| {
         let mut contents = delivery.request.contents.iter();
         contents.any(|copy| copy.packet_id == packet_id && copy.is_encrypted == is_encrypted)
     }))
@@ -309,7 +300,7 @@ pub(crate) fn on_duplicate_ack(
     // Older firmware also uses this form for some packets that it has read for the first time.
     let is_sent_once = (delivery.phase, delivery.hold, delivery.attempts)
         == (DeliveryPhase::AwaitingAck, HoldState::NotHeld, 1)
-        && delivery.request.contents[delivery.packet_index].packet_id == packet_id;
+        && delivery.is_current_packet(packet_id);
     match is_sent_once || delivery.transmitted_at_ms.is_none() {
         true => on_routing_status(txn, origin, packet_id, 0),
         false => on_routing_error(txn, delivery, packet_id, UNCONFIRMED),
@@ -345,12 +336,11 @@ pub(crate) fn on_routing_status(
             for content in &delivery.request.contents {
                 super::reply_target::remember_author(txn, content.packet_id, &partner)?;
             }
-            let node: NodeRow = txn.get("")?.unwrap_or_default();
-            txn.put("", &NodeRow { reply_target: Some(partner), ..node });
+            update_row(txn, "", |node: &mut NodeRow| node.reply_target = Some(partner))?;
         }
         let request = &delivery.request;
         acknowledged_text::record(txn, (request.sender.number, packet_id), request.hops);
-        remove_delivery(txn, &delivery);
+        remove_delivery(txn, &mut delivery);
         notify_state(txn, &delivery, MessageState::Delivered, None);
         return held_messages::on_acknowledged(txn, &delivery);
     }
@@ -364,12 +354,7 @@ fn on_routing_error(
     packet_id: u32,
     error: u32,
 ) -> Result<(), TxnError> {
-    let is_current = delivery
-        .request
-        .contents
-        .get(delivery.packet_index)
-        .is_some_and(|content| content.packet_id == packet_id);
-    if delivery.phase == DeliveryPhase::Abandoned || !is_current {
+    if delivery.phase == DeliveryPhase::Abandoned || !delivery.is_current_packet(packet_id) {
         return Ok(());
     }
     delivery.last_gateway = None;
@@ -383,8 +368,7 @@ fn on_routing_error(
         notify_state(txn, &delivery, MessageState::Transmitted, None);
     }
     if is_unanswered && held_messages::can_hold(&delivery) {
-        cancel_jobs(txn, &delivery, None);
-        delivery.assigned_gateways.clear();
+        cancel_jobs(txn, &mut delivery, None);
         return held_messages::hold(txn, &mut delivery);
     }
     // Sending the same packet again would not help, because a radio processes each packet id only
@@ -397,8 +381,7 @@ fn on_routing_error(
         }
         // Remove the failed packet from the queues of all gateways. This includes the gateway that
         // transmitted the packet, which may not have confirmed the transmission yet.
-        cancel_jobs(txn, &delivery, None);
-        delivery.assigned_gateways.clear();
+        cancel_jobs(txn, &mut delivery, None);
         let node: NodeRow = txn.get("")?.unwrap_or_default();
         assign_next_gateway(txn, &node, &mut delivery);
         return Ok(());
@@ -416,13 +399,12 @@ fn on_routing_error(
 /// Treats a radio's reply as an acknowledgment, for gateways that send no delivery reports. The
 /// last plaintext message that `gateway` sent to this radio is marked as delivered.
 pub(crate) fn apply_implicit_ack(txn: &mut Transaction<'_>, gateway: u32) -> Result<(), TxnError> {
-    let deliveries = list_deliveries(txn, "")?.into_iter().map(|(_, delivery)| delivery);
-    let is_plaintext_via_gateway = |delivery: &PendingDelivery| {
+    let mut sent = list_deliveries(txn, "")?;
+    sent.retain(|delivery| {
         delivery.last_gateway == Some(gateway)
             && !delivery.request.is_encrypted()
             && delivery.request.account != SERVICE_ACCOUNT
-    };
-    let mut sent: Vec<_> = deliveries.filter(is_plaintext_via_gateway).collect();
+    });
     sent.sort_by_key(|delivery| delivery.transmitted_at_ms);
     let Some(last) = sent.pop() else { return Ok(()) };
     for earlier in sent {
@@ -441,11 +423,8 @@ fn on_delivery_request(
     }
     let mut node: NodeRow = txn.get("")?.unwrap_or_default();
     let now = txn.now()?;
-    node.recent_sends_ms.retain(|at| {
-        time_until(at + RATE_LIMIT_WINDOW.as_millis() as u64, now, RATE_LIMIT_WINDOW) > 0
-    });
-    let mut pending: Vec<_> =
-        list_deliveries(txn, "")?.into_iter().map(|(_, delivery)| delivery).collect();
+    node.recent_sends_ms.retain(|at| time_left(*at, RATE_LIMIT_WINDOW, now) > 0);
+    let mut pending = list_deliveries(txn, "")?;
     let delivery_id = request.delivery_id();
     let is_duplicate = pending.iter().any(|delivery| delivery.request.delivery_id() == delivery_id);
     pending.retain(|delivery| delivery.phase != DeliveryPhase::Abandoned);
@@ -481,17 +460,14 @@ fn on_delivery_request(
     }
     txn.put("", &node);
     txn.set_timer(format!("x/{delivery_id}"), DELIVERY_TTL, &NodeMessage::Expired(delivery_id));
-    let message = AccountMessage::Queued(
-        delivery.request.message_id.clone(),
-        node.user.as_ref().and_then(|user| user.key),
-    );
-    txn.send_to_entity(&account_entity(&delivery.request.account), &message);
+    let radio_key = node.user.as_ref().and_then(|user| user.key);
+    delivery.notify_sender(txn, |id| AccountMessage::Queued(id, radio_key));
     if held_messages::admit(txn, &mut delivery, &pending)? {
         return Ok(());
     }
     assign_next_gateway(txn, &node, &mut delivery);
     if delivery.assigned_gateways.is_empty() {
-        notify_account(txn, &delivery, AccountMessage::DelayChanged, true);
+        delivery.notify_sender(txn, |id| AccountMessage::DelayChanged(id, true));
     }
     Ok(())
 }
@@ -529,16 +505,10 @@ fn on_transmitted(
     let Some(mut delivery) = txn.get::<PendingDelivery>(format!("o/{delivery_id}"))? else {
         return Ok(());
     };
-    let is_current = delivery
-        .request
-        .contents
-        .get(delivery.packet_index)
-        .is_some_and(|content| content.packet_id == packet_id);
-    if delivery.phase != DeliveryPhase::Queued || !is_current {
+    if delivery.phase != DeliveryPhase::Queued || !delivery.is_current_packet(packet_id) {
         return Ok(());
     }
-    cancel_jobs(txn, &delivery, Some(gateway));
-    delivery.assigned_gateways.clear();
+    cancel_jobs(txn, &mut delivery, Some(gateway));
     (delivery.phase, delivery.attempts, delivery.last_gateway) =
         (DeliveryPhase::AwaitingAck, delivery.attempts + 1, Some(gateway));
     delivery.is_gateway_public = disclosure::is_public_gateway(txn, gateway)?;
@@ -594,17 +564,17 @@ fn on_gateway_timeout(
     mut delivery: PendingDelivery,
 ) -> Result<(), TxnError> {
     let (now, can_hold) = (txn.now()?, held_messages::can_hold(&delivery));
-    let time_left = delivery.transmitted_at_ms.filter(|_| !can_hold).map(|at_ms| {
+    let remaining = delivery.transmitted_at_ms.filter(|_| !can_hold).map(|at_ms| {
         RETRANSMIT_TIMEOUT.saturating_sub(Duration::from_millis(now.saturating_sub(at_ms)))
     });
-    if time_left == Some(Duration::ZERO) {
+    if remaining == Some(Duration::ZERO) {
         abandon_delivery(txn, delivery, FailureReason::NoAcknowledgement);
         return Ok(());
     }
     let assigned_before = delivery.assigned_gateways.len();
     assign_next_gateway(txn, node, &mut delivery);
     if delivery.transmitted_at_ms.is_none() && assigned_before <= 1 {
-        notify_account(txn, &delivery, AccountMessage::DelayChanged, true);
+        delivery.notify_sender(txn, |id| AccountMessage::DelayChanged(id, true));
     }
     if delivery.assigned_gateways.len() > assigned_before {
         return Ok(());
@@ -615,10 +585,10 @@ fn on_gateway_timeout(
         send_job(txn, *gateway, &delivery);
     }
     let (delivery_id, delay) =
-        (delivery.request.delivery_id(), time_left.unwrap_or(REASSIGN_INTERVAL));
+        (delivery.request.delivery_id(), remaining.unwrap_or(REASSIGN_INTERVAL));
     txn.set_timer(format!("t/{delivery_id}"), delay, &NodeMessage::Timeout(delivery_id));
     if can_hold && delivery.transmitted_at_ms.is_some() {
-        held_messages::report_waiting(txn, &delivery);
+        delivery.notify_sender(txn, AccountMessage::WaitingForRadio);
     }
     if delivery.hold == HoldState::Resending {
         // The message stays queued, but it no longer keeps the radio's other messages waiting.
@@ -630,11 +600,11 @@ fn on_gateway_timeout(
 }
 
 fn on_expired(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), TxnError> {
-    let Some(delivery) = txn.get::<PendingDelivery>(format!("o/{delivery_id}"))? else {
+    let Some(mut delivery) = txn.get::<PendingDelivery>(format!("o/{delivery_id}"))? else {
         return Ok(());
     };
     match (delivery.phase, delivery.transmitted_at_ms) {
-        (DeliveryPhase::Abandoned, _) => remove_delivery(txn, &delivery),
+        (DeliveryPhase::Abandoned, _) => remove_delivery(txn, &mut delivery),
         (_, Some(_)) => abandon_delivery(txn, delivery, FailureReason::NoAcknowledgement),
         (_, None) => abandon_delivery(txn, delivery, FailureReason::NoGateway),
     }
@@ -650,10 +620,9 @@ pub(super) fn abandon_delivery(
 ) {
     if delivery.request.account == SERVICE_ACCOUNT {
         // No user waits for a late acknowledgment, and forged commands must not accumulate rows.
-        return remove_delivery(txn, &delivery);
+        return remove_delivery(txn, &mut delivery);
     }
-    cancel_jobs(txn, &delivery, None);
-    delivery.assigned_gateways.clear();
+    cancel_jobs(txn, &mut delivery, None);
     (delivery.phase, delivery.hold) = (DeliveryPhase::Abandoned, HoldState::NotHeld);
     let delivery_id = delivery.request.delivery_id();
     txn.cancel_timer(format!("t/{delivery_id}"));
@@ -663,7 +632,19 @@ pub(super) fn abandon_delivery(
     store_delivery(txn, &delivery);
 }
 
-fn remove_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
+/// Fails the waiting messages that `is_affected` selects. It also gets each message's radio key.
+pub(super) fn fail_deliveries(
+    txn: &mut Transaction<'_>,
+    reason: FailureReason,
+    is_affected: impl Fn(&DeliveryRequest, Option<[u8; 32]>) -> bool,
+) -> Result<(), TxnError> {
+    for delivery in radio_keys::select_deliveries(txn, is_affected)? {
+        abandon_delivery(txn, delivery, reason);
+    }
+    Ok(())
+}
+
+fn remove_delivery(txn: &mut Transaction<'_>, delivery: &mut PendingDelivery) {
     cancel_jobs(txn, delivery, None);
     let delivery_id = delivery.request.delivery_id();
     txn.delete(format!("o/{delivery_id}"));
@@ -673,11 +654,11 @@ fn remove_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelivery) {
 }
 
 /// Removes the message from the transmit queues of all gateways that have it, apart from the
-/// gateway `except`.
-fn cancel_jobs(txn: &mut Transaction<'_>, delivery: &PendingDelivery, except: Option<u32>) {
-    for gateway in delivery.assigned_gateways.iter().filter(|gateway| Some(**gateway) != except) {
-        let message = GatewayMessage::Cancel(delivery.request.delivery_id());
-        txn.send_to_entity(&gateway_entity(*gateway), &message);
+/// gateway `except`. Afterward, the message is assigned to no gateway.
+fn cancel_jobs(txn: &mut Transaction<'_>, delivery: &mut PendingDelivery, except: Option<u32>) {
+    let message = GatewayMessage::Cancel(delivery.request.delivery_id());
+    for gateway in delivery.assigned_gateways.drain(..).filter(|gateway| Some(*gateway) != except) {
+        txn.send_to_entity(&gateway_entity(gateway), &message);
     }
 }
 
@@ -687,22 +668,8 @@ fn notify_state(
     state: MessageState,
     reason: Option<FailureReason>,
 ) {
-    let DeliveryRequest { account: name, message_id, .. } = &delivery.request;
     let gateway = delivery.last_gateway.filter(|_| delivery.is_gateway_public);
-    txn.send_to_entity(
-        &account_entity(name),
-        &AccountMessage::StateChanged(message_id.clone(), state, reason, gateway),
-    );
-}
-
-fn notify_account(
-    txn: &mut Transaction<'_>,
-    delivery: &PendingDelivery,
-    make_message: fn(String, bool) -> AccountMessage,
-    value: bool,
-) {
-    let DeliveryRequest { account: name, message_id, .. } = &delivery.request;
-    txn.send_to_entity(&account_entity(name), &make_message(message_id.clone(), value));
+    delivery.notify_sender(txn, |id| AccountMessage::StateChanged(id, state, reason, gateway));
 }
 
 /// Handles messages sent to mesh node entities.
@@ -740,9 +707,9 @@ impl EntityHandler for NodeHandler {
             NodeMessage::Expired(delivery_id) => on_expired(txn, delivery_id)?,
             NodeMessage::ResendHeld => held_messages::resend_next(txn)?,
             NodeMessage::KeyAccepted(account, key) => {
-                for delivery in radio_keys::outdated_deliveries(txn, &account, key)? {
-                    abandon_delivery(txn, delivery, FailureReason::KeyChanged);
-                }
+                fail_deliveries(txn, FailureReason::KeyChanged, |request, used_key| {
+                    request.account == account && request.is_encrypted() && used_key != Some(key)
+                })?;
             }
             NodeMessage::ExpireUsedKey(key) => used_keys::expire(txn, key)?,
             NodeMessage::Reserve(reservation, is_authenticated) => {
@@ -752,8 +719,8 @@ impl EntityHandler for NodeHandler {
             }
             NodeMessage::ExpireReservation => renumbering::expire_reservation(txn)?,
             NodeMessage::HandOver(key) => {
-                for delivery in renumbering::hand_over(txn, key)? {
-                    remove_delivery(txn, &delivery);
+                for mut delivery in renumbering::hand_over(txn, key)? {
+                    remove_delivery(txn, &mut delivery);
                 }
             }
             NodeMessage::TakeOver(handover) => renumbering::take_over(txn, handover)?,
@@ -769,13 +736,11 @@ impl EntityHandler for NodeHandler {
             NodeMessage::Unlinked(account) => super::links::on_unlinked(txn, &account)?,
             NodeMessage::SenderSuspended(account) => {
                 let is_own = |request: &DeliveryRequest, _| request.account == account;
-                for delivery in radio_keys::select_deliveries(txn, is_own)? {
-                    abandon_delivery(txn, delivery, FailureReason::AccountSuspended);
-                }
+                fail_deliveries(txn, FailureReason::AccountSuspended, is_own)?;
             }
             NodeMessage::ExpireFormerOwner => super::attribution::forget_former_owner(txn),
             NodeMessage::ReleaseNumber(account) => {
-                if txn.get::<NodeRow>("")?.is_some_and(|node| node.account == Some(account)) {
+                if read_owner(txn)? == Some(account) {
                     txn.delete("");
                 }
             }
@@ -795,7 +760,7 @@ mod tests {
         gateways,
         messages::transactions::{ValidatedSend, send},
         model::{
-            account::VirtualNode,
+            account::{VirtualNode, account_entity},
             blocklist::{ALL_WEB_USERS, BlockChange},
             message::{PacketContent, get_message},
             node::node_entity,

@@ -16,13 +16,16 @@ use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::api::FailureReason;
 
 use super::used_keys;
-use crate::model::{
-    account::SERVICE_ACCOUNT,
-    audience::Audience,
-    blocklist::ALL_WEB_USERS,
-    node::{DeliveryPhase, DeliveryRequest, NodeRow, PendingDelivery, list_deliveries},
-    radio_keys::{AnnouncedKey, RadioKeysRow, RadioTraits},
-    renumbering::{Reservation, reserved_key},
+use crate::{
+    model::{
+        account::SERVICE_ACCOUNT,
+        audience::Audience,
+        blocklist::ALL_WEB_USERS,
+        node::{DeliveryPhase, DeliveryRequest, NodeRow, PendingDelivery, list_deliveries},
+        radio_keys::{AnnouncedKey, RadioKeysRow, RadioTraits},
+        renumbering::{Reservation, reserved_key},
+    },
+    txn_helpers::put_or_delete,
 };
 
 /// Maximum number of announced keys per radio. A real radio has one or two. Forged keys can push a
@@ -120,10 +123,8 @@ pub(super) fn record_announcement(
 pub(super) fn expire(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let mut keys = RadioKeysRow::load(txn)?.keys;
     keys.retain(|entry| !entry.blocked.is_empty());
-    match keys.is_empty() {
-        true => txn.delete(RadioKeysRow::KEY),
-        false => txn.put(RadioKeysRow::KEY, &RadioKeysRow { keys, ..RadioKeysRow::default() }),
-    }
+    let row = (!keys.is_empty()).then(|| RadioKeysRow { keys, ..RadioKeysRow::default() });
+    put_or_delete(txn, RadioKeysRow::KEY, row);
     Ok(())
 }
 
@@ -205,21 +206,10 @@ pub(super) fn select_deliveries(
     is_affected: impl Fn(&DeliveryRequest, Option<[u8; 32]>) -> bool,
 ) -> Result<Vec<PendingDelivery>, TxnError> {
     let pinned = pinned_key(txn)?;
-    let deliveries = list_deliveries(txn, "")?.into_iter().map(|(_, delivery)| delivery);
-    let affected = deliveries.filter(|delivery| {
+    let mut deliveries = list_deliveries(txn, "")?;
+    deliveries.retain(|delivery| {
         delivery.phase != DeliveryPhase::Abandoned
             && is_affected(&delivery.request, delivery.options.radio_key.or(pinned))
     });
-    Ok(affected.collect())
-}
-
-/// Returns the waiting messages that `account` encrypted for a key other than `accepted`.
-pub(super) fn outdated_deliveries(
-    txn: &mut Transaction<'_>,
-    account: &str,
-    accepted: [u8; 32],
-) -> Result<Vec<PendingDelivery>, TxnError> {
-    select_deliveries(txn, |request, key| {
-        request.account == account && request.is_encrypted() && key != Some(accepted)
-    })
+    Ok(deliveries)
 }

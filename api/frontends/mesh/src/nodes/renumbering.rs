@@ -19,14 +19,17 @@ use super::{
     radio_keys::{self, pinned_key, select_deliveries},
     reply_target, used_keys,
 };
-use crate::model::{
-    account::SERVICE_ACCOUNT,
-    blocklist::{AUTHENTICATED_BLOCKS, BLOCKED_NODES},
-    node::{DeliveryRequest, Handover, NodeMessage, NodeRow, PendingDelivery, node_entity},
-    node_set::parse_hex_number,
-    radio_keys::RadioKeysRow,
-    renumbering::{Renumbering, Reservation},
-    send_options::SendOptions,
+use crate::{
+    model::{
+        account::SERVICE_ACCOUNT,
+        blocklist::{AUTHENTICATED_BLOCKS, BLOCKED_NODES},
+        node::{DeliveryRequest, Handover, NodeMessage, NodeRow, PendingDelivery, node_entity},
+        node_set::parse_hex_number,
+        radio_keys::RadioKeysRow,
+        renumbering::{Renumbering, Reservation},
+        send_options::SendOptions,
+    },
+    txn_helpers::update_row,
 };
 
 /// Time after a radio's last announcement at which a reservation without blocks is deleted. It
@@ -164,10 +167,8 @@ pub(super) fn take_over(txn: &mut Transaction<'_>, handover: Handover) -> Result
     txn.put("", &node);
     links::take_over(txn, handover.links)?;
     reply_target::add_older_authors(txn, handover.authors)?;
-    let mut keys = RadioKeysRow::load(txn)?;
-    keys.correspondents.extend(handover.correspondents);
-    txn.put(RadioKeysRow::KEY, &keys);
-    Ok(())
+    let add = |keys: &mut RadioKeysRow| keys.correspondents.extend(handover.correspondents);
+    update_row(txn, RadioKeysRow::KEY, add)
 }
 
 /// Passes a web user's message on to the radio's new number. Returns `false` if the radio still has

@@ -3,12 +3,15 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use crate::model::{
-    blocklist::is_blocked,
-    node::{NodeRow, ReplyTarget},
+use crate::{
+    model::{
+        blocklist::is_blocked,
+        node::{NodeRow, ReplyTarget},
+    },
+    txn_helpers::{time_left, update_row},
 };
 
 /// Time during which a radio's plaintext replies are delivered to a web user. The time starts when
@@ -32,11 +35,10 @@ pub(super) fn remember_author(
     packet_id: u32,
     author: &ReplyTarget,
 ) -> Result<(), TxnError> {
-    let AuthorsRow(mut authors) = txn.get(AUTHORS_KEY)?.unwrap_or_default();
-    authors.truncate(MAX_AUTHORS - 1);
-    authors.insert(0, (packet_id, author.clone()));
-    txn.put(AUTHORS_KEY, &AuthorsRow(authors));
-    Ok(())
+    update_row(txn, AUTHORS_KEY, |AuthorsRow(authors)| {
+        authors.truncate(MAX_AUTHORS - 1);
+        authors.insert(0, (packet_id, author.clone()));
+    })
 }
 
 /// Returns the packet id and author of the latest plaintext messages, newest first.
@@ -59,19 +61,12 @@ pub(super) fn forget_authors(txn: &mut Transaction<'_>) {
     txn.delete(AUTHORS_KEY);
 }
 
-/// Returns the accounts whose plaintext messages last reached the radio, newest first.
-pub(super) fn author_accounts(txn: &mut Transaction<'_>) -> Result<Vec<String>, TxnError> {
-    let AuthorsRow(authors) = txn.get(AUTHORS_KEY)?.unwrap_or_default();
-    Ok(authors.into_iter().map(|(_, author)| author.account).collect())
-}
-
 /// Returns the author of the plaintext message `packet_id`, if that message reached the radio.
 pub(super) fn find_author(
     txn: &mut Transaction<'_>,
     packet_id: Option<u32>,
 ) -> Result<Option<ReplyTarget>, TxnError> {
-    let AuthorsRow(authors) = txn.get(AUTHORS_KEY)?.unwrap_or_default();
-    Ok(authors.into_iter().find_map(|(id, author)| (Some(id) == packet_id).then_some(author)))
+    Ok(list_authors(txn)?.into_iter().find(|(id, _)| Some(*id) == packet_id).map(|found| found.1))
 }
 
 /// Returns the web user who should receive this radio's plaintext reply through `gateway`. This is
@@ -113,13 +108,9 @@ pub(crate) fn find_last_author(
 ) -> Result<Option<(ReplyTarget, bool)>, TxnError> {
     let NodeRow { last_author, other_author_ms, .. } = txn.get("")?.unwrap_or_default();
     let now = txn.now()?;
-    let is_ambiguous = other_author_ms.is_some_and(|at_ms| is_recent(at_ms, now));
+    let is_ambiguous = other_author_ms.is_some_and(|at_ms| time_left(at_ms, REPLY_WINDOW, now) > 0);
     let target = check_target(txn, gateway, last_author)?;
     Ok(target.map(|(target, is_deliverable)| (target, is_deliverable && !is_ambiguous)))
-}
-
-fn is_recent(at_ms: u64, now_ms: u64) -> bool {
-    time_until(at_ms + REPLY_WINDOW.as_millis() as u64, now_ms, REPLY_WINDOW) > 0
 }
 
 fn check_target(
@@ -130,6 +121,7 @@ fn check_target(
     let Some(target) = target.filter(|target| target.gateway == gateway) else {
         return Ok(None);
     };
-    let is_deliverable = is_recent(target.at_ms, txn.now()?) && !is_blocked(txn, target.number)?;
+    let is_recent = time_left(target.at_ms, REPLY_WINDOW, txn.now()?) > 0;
+    let is_deliverable = is_recent && !is_blocked(txn, target.number)?;
     Ok(Some((target, is_deliverable)))
 }

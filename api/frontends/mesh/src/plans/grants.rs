@@ -8,9 +8,12 @@
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use super::{members, quota::current_usage};
-use crate::model::{
-    account::{AccountMessage, AccountRow},
-    grant::{BILLING_MONTH, PaidPeriod, PlanGrant, QuotaUsage, SuspendedGrant},
+use crate::{
+    model::{
+        account::{AccountMessage, AccountRow},
+        grant::{BILLING_MONTH, PaidPeriod, PlanGrant, QuotaUsage, SuspendedGrant},
+    },
+    txn_helpers::update_row,
 };
 
 /// Name of the timer that resumes a suspended plan when the current plan expires.
@@ -72,11 +75,9 @@ pub(crate) fn apply_payment(
     (plan, months): (&str, u32),
 ) -> Result<(), TxnError> {
     let PlanGrant { plan, period_ms: (from, until) } = grant_plan(txn, plan, months)?;
-    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let period_ms = (until - from - months_to_ms(months), until - from);
-    account.paid_periods.push(PaidPeriod { order_id: order_id.to_owned(), plan, period_ms });
-    txn.put("", &account);
-    Ok(())
+    let paid = PaidPeriod { order_id: order_id.to_owned(), plan, period_ms };
+    update_row(txn, "", |account: &mut AccountRow| account.paid_periods.push(paid))
 }
 
 /// Returns whether the payment for an order is already applied. The account remembers a payment at

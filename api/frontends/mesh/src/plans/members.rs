@@ -13,9 +13,6 @@ use crate::{
     plan_catalog::PlanCatalog,
 };
 
-/// Start and end of the key range that lists the accounts with which an owner shares a plan. The
-/// range covers all keys that start with `g/`, because '0' is the byte after '/'.
-const MEMBER_KEY_RANGE: [&str; 2] = ["g/", "g0"];
 /// Maximum number of accounts with which one owner can share a plan. The limit exists because
 /// renewing the plan notifies all these accounts in one transaction.
 pub(crate) const MAX_MEMBERS: u32 = 200;
@@ -31,9 +28,8 @@ impl Row for MemberRow {
 
 /// Returns the account name and label of every member.
 pub(crate) fn list(txn: &mut Transaction<'_>) -> Result<Vec<(String, String)>, TxnError> {
-    let entries = txn.scan::<MemberRow>(MEMBER_KEY_RANGE[0], MEMBER_KEY_RANGE[1], usize::MAX)?;
-    let account_name =
-        |key: &[u8]| String::from_utf8_lossy(&key[MEMBER_KEY_RANGE[0].len()..]).into_owned();
+    let entries = txn.scan::<MemberRow>("g/", "g0", usize::MAX)?;
+    let account_name = |key: &[u8]| String::from_utf8_lossy(&key[2..]).into_owned();
     Ok(entries.into_iter().map(|(key, MemberRow(label))| (account_name(&key), label)).collect())
 }
 
@@ -97,5 +93,5 @@ fn notify_member(txn: &mut Transaction<'_>, name: &str, grant: Option<PlanGrant>
 }
 
 fn member_key(name: &str) -> String {
-    format!("{}{name}", MEMBER_KEY_RANGE[0])
+    format!("g/{name}")
 }

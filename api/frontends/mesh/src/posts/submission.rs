@@ -18,6 +18,7 @@ use crate::{
     plan_catalog::PlanCatalog,
     plans::quota,
     totals,
+    txn_helpers::update_row,
 };
 
 /// Key of the account's [`RecentPostsRow`].
@@ -104,9 +105,6 @@ pub(super) fn submit(
 
 /// Refunds a post that was not transmitted to the billing period that paid for it.
 pub(crate) fn refund(txn: &mut Transaction<'_>, period_start_ms: u64) -> Result<(), TxnError> {
-    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
-    quota::refund_to_period(&mut account, period_start_ms);
     totals::record_refund(txn, 1);
-    txn.put("", &account);
-    Ok(())
+    update_row(txn, "", |account| quota::refund_to_period(account, period_start_ms))
 }

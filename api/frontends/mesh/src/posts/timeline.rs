@@ -8,21 +8,24 @@ use std::time::Duration;
 
 use heliograph_cluster_api::entities::{
     EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
-    time_until,
 };
 use heliograph_mesh_wire::{NodeNum, api::MessageState};
 use serde::{Deserialize, Serialize};
 
-use crate::model::{
-    account::{AccountMessage, account_entity},
-    channel::{
-        CHANNEL_KIND, ChannelMessage, ChannelRow, PostId, PostRow, PostSeqRow, PostText, WebPost,
+use crate::{
+    model::{
+        account::{AccountMessage, account_entity},
+        channel::{
+            CHANNEL_KIND, ChannelMessage, ChannelRow, PostId, PostRow, PostSeqRow, PostText,
+            WebPost,
+        },
+        gateway::{GatewayMessage, TransmitJob, gateway_entity},
+        message::{PacketContent, Reply},
+        node::DeliveryId,
+        node_set::parse_hex_number,
+        send_options::SendOptions,
     },
-    gateway::{GatewayMessage, TransmitJob, gateway_entity},
-    message::{PacketContent, Reply},
-    node::DeliveryId,
-    node_set::parse_hex_number,
-    send_options::SendOptions,
+    txn_helpers::time_left,
 };
 
 /// Number of changes after which a post is deleted. This also limits the number of stored posts per
@@ -70,17 +73,13 @@ pub(super) fn check_capacity(
         own_posts += usize::from(*from == author);
         let is_full =
             airtime_ms >= budget_ms || own_posts >= MAX_POSTS_PER_AUTHOR || posts >= MAX_WEB_POSTS;
-        match time_left_in_window(*at_ms, now) {
+        match time_left(*at_ms, BUDGET_WINDOW, now) {
             0 => break,
             wait_ms if is_full => return Ok(Err(ChannelRefusal::Busy(wait_ms))),
             _ => {}
         }
     }
     Ok(Ok(()))
-}
-
-fn time_left_in_window(at_ms: u64, now: u64) -> u64 {
-    time_until(at_ms + BUDGET_WINDOW.as_millis() as u64, now, BUDGET_WINDOW)
 }
 
 /// Stores a radio's post. Writes nothing if another gateway has already passed it on.
@@ -194,7 +193,7 @@ fn on_web_post(txn: &mut Transaction<'_>, request: WebPost) -> Result<(), TxnErr
     // The HTTP handler has checked this too, but concurrent posts may have used the budget since.
     if check_capacity(txn, id.0, request.budget_ms)?.is_ok() {
         let now = txn.now()?;
-        channel.recent_posts.retain(|(at_ms, ..)| time_left_in_window(*at_ms, now) > 0);
+        channel.recent_posts.retain(|(at_ms, ..)| time_left(*at_ms, BUDGET_WINDOW, now) > 0);
         channel.recent_posts.push((now, id.0, request.airtime_ms));
         post.gateways.clone_from(&channel.gateways);
         let transmit = GatewayMessage::Transmit(TransmitJob {

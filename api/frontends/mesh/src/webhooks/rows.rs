@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub(super) const WEBHOOK_LIST_KIND: EntityKind = EntityKind(27);
 
 /// A webhook. Stored in its account's entity under `w/{id}`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WebhookRow {
     /// The URL to which the webhook's events are sent.
     pub(super) url: String,

@@ -56,6 +56,13 @@ fn webhook_key(id: &str) -> String {
     format!("w/{id}")
 }
 
+/// Stores a webhook, and tells the cluster-wide list whether the webhook is enabled.
+fn store_and_list(txn: &mut Transaction<'_>, id: &str, webhook: &WebhookRow) {
+    txn.put(webhook_key(id), webhook);
+    let update = WebhookListUpdate(id.to_owned(), Some(!webhook.is_disabled));
+    txn.send_to_entity(&webhook_list_entity(), &update);
+}
+
 /// Returns all webhooks of the account with their ids.
 pub(super) fn list_for_account(
     txn: &mut Transaction<'_>,
@@ -76,17 +83,8 @@ pub(super) fn add(
     if has_capacity {
         let cursor = messages::transactions::last_change_seq(txn)?;
         let url = url.to_owned();
-        let webhook = WebhookRow {
-            url,
-            secret,
-            secret_version,
-            cursor,
-            failures: 0,
-            retry_at_ms: 0,
-            is_disabled: false,
-        };
-        txn.put(webhook_key(id), &webhook);
-        txn.send_to_entity(&webhook_list_entity(), &WebhookListUpdate(id.to_owned(), Some(true)));
+        let webhook = WebhookRow { url, secret, secret_version, cursor, ..WebhookRow::default() };
+        store_and_list(txn, id, &webhook);
     }
     Ok(has_capacity)
 }
@@ -113,19 +111,15 @@ pub(crate) fn remove_all(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
 /// Returns `false` if the webhook does not exist.
 pub(super) fn replay(txn: &mut Transaction<'_>, id: &str, cursor: u64) -> Result<bool, TxnError> {
     let Some(webhook) = txn.get::<WebhookRow>(webhook_key(id))? else { return Ok(false) };
-    txn.put(
-        webhook_key(id),
-        &WebhookRow { cursor, failures: 0, retry_at_ms: 0, is_disabled: false, ..webhook },
-    );
-    txn.send_to_entity(&webhook_list_entity(), &WebhookListUpdate(id.to_owned(), Some(true)));
+    let reset = WebhookRow { cursor, failures: 0, retry_at_ms: 0, is_disabled: false, ..webhook };
+    store_and_list(txn, id, &reset);
     Ok(true)
 }
 
 /// Disables a webhook until its owner requests a replay.
 pub(crate) fn disable(txn: &mut Transaction<'_>, id: String) -> Result<(), TxnError> {
     if let Some(webhook) = txn.get::<WebhookRow>(webhook_key(&id))? {
-        txn.put(webhook_key(&id), &WebhookRow { is_disabled: true, ..webhook });
-        txn.send_to_entity(&webhook_list_entity(), &WebhookListUpdate(id, Some(false)));
+        store_and_list(txn, &id, &WebhookRow { is_disabled: true, ..webhook });
     }
     Ok(())
 }
@@ -151,9 +145,8 @@ pub(super) fn next_action(
     let Some(webhook) = webhook.filter(|webhook| !webhook.is_disabled) else {
         return Ok(WebhookAction::Idle);
     };
-    let Some((message_id, row)) =
-        messages::transactions::list_changes(txn, webhook.cursor, 1)?.into_iter().next()
-    else {
+    let change = messages::transactions::list_changes(txn, webhook.cursor, 1)?.pop();
+    let Some((message_id, row)) = change else {
         return Ok(WebhookAction::Idle);
     };
     // `time_until` treats a wait longer than its last argument as a clock error and returns 0. Pass
@@ -174,9 +167,8 @@ pub(super) fn record_attempt(
 ) -> Result<bool, TxnError> {
     // Ignore the outcome if the webhook's cursor changed during the request. That happens if
     // another cluster node delivered the event or if the user requested a replay.
-    let Some(mut webhook) =
-        txn.get::<WebhookRow>(webhook_key(id))?.filter(|webhook| webhook.cursor == cursor)
-    else {
+    let webhook = txn.get::<WebhookRow>(webhook_key(id))?.filter(|it| it.cursor == cursor);
+    let Some(mut webhook) = webhook else {
         return Ok(false);
     };
     let backoff = RETRY_BACKOFFS.get(webhook.failures as usize);
@@ -193,11 +185,8 @@ pub(super) fn record_attempt(
             webhook.failures += 1;
         }
         (DeliveryOutcome::RetryLater(_), None) | (DeliveryOutcome::Gone, _) => {
-            webhook.is_disabled = true;
-            txn.send_to_entity(
-                &webhook_list_entity(),
-                &WebhookListUpdate(id.to_owned(), Some(false)),
-            );
+            store_and_list(txn, id, &WebhookRow { is_disabled: true, ..webhook });
+            return Ok(true);
         }
     }
     txn.put(webhook_key(id), &webhook);

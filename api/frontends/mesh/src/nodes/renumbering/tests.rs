@@ -132,8 +132,8 @@ impl Mesh {
     /// Returns the packet ids of the messages that a number has stored, in their order of delivery.
     fn waiting(&mut self, number: u32) -> Vec<u32> {
         let mut deliveries = self.on(number, |txn| list_deliveries(txn, ""));
-        deliveries.sort_by_key(|(_, delivery)| delivery.position);
-        deliveries.iter().map(|(_, delivery)| delivery.request.contents[0].packet_id).collect()
+        deliveries.sort_by_key(|delivery| delivery.position);
+        deliveries.iter().map(|delivery| delivery.request.contents[0].packet_id).collect()
     }
 
     fn previous_number(&mut self, number: u32) -> Option<u32> {
