@@ -18,8 +18,8 @@ use crate::{
     radio::{AckToken, RadioCommand, RadioEvent, RadioHandle, RadioInfo},
     random_u32,
     relay::{
-        CaFileError, ConnectError, Credentials, MqttEvent, MqttSession, RelaySocket, RelayUrl,
-        SessionError, tls_connector,
+        CaFileError, ConnectError, MqttEvent, MqttSession, RelaySocket, RelayUrl, SessionError,
+        tls_connector,
     },
     throttled_log::ThrottledLog,
 };
@@ -89,11 +89,9 @@ pub async fn run(
         io::ErrorKind::WouldBlock => BridgeError::BacklogLocked(args.backlog.clone()),
         _ => BridgeError::Backlog(args.backlog.clone(), error),
     })?;
-    if backlog.len() > 0 {
-        tracing::info!(
-            envelopes = backlog.len(),
-            "recovered unacknowledged envelopes from the backlog file"
-        );
+    let envelopes = backlog.queue.len();
+    if envelopes > 0 {
+        tracing::info!(envelopes, "recovered unacknowledged envelopes from the backlog file");
     }
     let mut bridge = Bridge {
         failover: Failover::new(args.relay.len()),
@@ -117,11 +115,11 @@ pub async fn run(
     while let Err(Interrupt::RadioChanged) = bridge.serve().await {}
     while let Ok(event) = bridge.radio.events.try_recv() {
         // The bridge is already shutting down, so further interrupts can be ignored.
-        let _ = bridge.on_event(BridgeEvent::Radio(event)).await;
+        let _ = bridge.on_radio_event(event);
     }
     if let Err(error) = bridge.backlog.flush().await {
         tracing::error!(
-            envelopes = bridge.backlog.len(),
+            envelopes = bridge.backlog.queue.len(),
             "failed to save the backlog, unsaved envelopes are lost: {error}"
         );
     }
@@ -230,14 +228,14 @@ impl Bridge {
         let envelope_filter = node.has_downlink.then(|| format!("{}/2/e/#", node.root_topic));
         let text_filter = self.texts.as_ref().map(|_| format!("{OUTBOUND_TOPIC_PREFIX}+"));
         let filters = envelope_filter.into_iter().chain(text_filter).collect();
-        let credentials = Credentials { node_id: node.number.to_string(), password };
-        let mut session = MqttSession::new(&credentials, filters, Instant::now());
+        let mut session =
+            MqttSession::new(&node.number.to_string(), &password, filters, Instant::now());
         self.connection_id += 1;
         let result = self.run_session(&mut socket, &mut session).await;
         if result.is_err() {
             let _ = timeout(DISCONNECT_TIMEOUT, self.disconnect(socket, &mut session)).await;
         }
-        self.backlog.rewind();
+        self.backlog.queue.rewind();
         self.pending_acks.clear();
         self.pending_rejections.clear();
         result.map(|error| RelayFailure::Session(relay, error))
@@ -253,7 +251,7 @@ impl Bridge {
             self.pending_rejections.drain(..).for_each(|status| session.publish_qos0(status));
             self.pending_acks.drain(..).for_each(|id| session.ack(id));
             while session.can_publish()
-                && let Some((seq, message)) = self.backlog.next_unsent()
+                && let Some((seq, message)) = self.backlog.queue.next_unsent()
             {
                 session.publish(seq, plaintext::transcode_to_json(message), Instant::now());
             }
@@ -275,28 +273,26 @@ impl Bridge {
                 },
                 () = sleep_until(session.deadline()) => {}
             }
-            if let Err(error) =
-                self.process_relay_events(session).and_then(|()| session.tick(Instant::now()))
-            {
+            if let Err(error) = self.process_relay_events(session) {
                 return Ok(error);
             }
             self.flush_backlog().await;
         }
     }
 
-    /// Handles all pending MQTT events from the relay.
+    /// Handles all pending MQTT events from the relay, and then the session's timers.
     fn process_relay_events(&mut self, session: &mut MqttSession) -> Result<(), SessionError> {
         while let Some(event) = session.poll_event(Instant::now())? {
             match event {
                 MqttEvent::Connected => {
                     self.relay_log.reset();
-                    tracing::info!(waiting = self.backlog.len(), "connected to the relay");
+                    tracing::info!(waiting = self.backlog.queue.len(), "connected to the relay");
                 }
-                MqttEvent::Acked(seq) => self.backlog.ack(seq),
+                MqttEvent::Acked(seq) => self.backlog.queue.ack(seq),
                 MqttEvent::Received(id, message) => self.forward_to_radio(id, message),
             }
         }
-        Ok(())
+        session.tick(Instant::now())
     }
 
     /// Queues a message from the relay for the radio. If the queue is full, the message is not
@@ -336,7 +332,7 @@ impl Bridge {
             session.handle_input(&socket.read().await.ok_or(SessionError::Closed)?);
             while let Some(event) = session.poll_event(Instant::now())? {
                 if let MqttEvent::Acked(seq) = event {
-                    self.backlog.ack(seq);
+                    self.backlog.queue.ack(seq);
                 }
             }
         }
@@ -360,7 +356,7 @@ impl Bridge {
 
     /// Waits for the next radio, timer or shutdown event. Cancel-safe.
     async fn next_event(&mut self) -> BridgeEvent {
-        let flush_deadline = self.backlog.deadline();
+        let flush_deadline = self.backlog.queue.deadline();
         tokio::select! {
             biased; // Shutdown takes priority over other events.
             () = &mut self.shutdown => BridgeEvent::Shutdown,
@@ -372,38 +368,36 @@ impl Bridge {
 
     async fn on_event(&mut self, event: BridgeEvent) -> Result<(), Interrupt> {
         match event {
-            BridgeEvent::Radio(RadioEvent::Publish(message)) => {
-                self.stats.from_radio += 1;
-                self.backlog.push(message);
-            }
-            BridgeEvent::Radio(RadioEvent::Received(packet)) => {
-                let texts = self.texts.as_ref();
-                if let Some(inbound) =
-                    texts.and_then(|texts| texts.on_packet(&packet, unix_seconds()))
-                {
-                    self.stats.from_radio += 1;
-                    self.backlog.push(inbound);
-                }
-            }
-            BridgeEvent::Radio(RadioEvent::Accepted(token)) => {
-                if token.connection_id == self.connection_id {
-                    self.pending_acks.push(token.id);
-                }
-            }
-            BridgeEvent::Radio(RadioEvent::Rejected(token, id, error)) => {
-                if token.connection_id == self.connection_id {
-                    let texts = self.texts.as_ref().zip(self.node.as_ref());
-                    let status = texts
-                        .and_then(|(texts, node)| texts.rejection_status(id, node.number, error));
-                    self.pending_rejections.extend(status);
-                    self.pending_acks.push(token.id);
-                }
-            }
-            BridgeEvent::Radio(RadioEvent::Ready(node)) => self.set_node(Some(node))?,
-            BridgeEvent::Radio(RadioEvent::Disconnected) => self.set_node(None)?,
+            BridgeEvent::Radio(event) => self.on_radio_event(event)?,
             BridgeEvent::FlushDue => self.flush_backlog().await,
             BridgeEvent::StatsDue => self.log_stats(),
             BridgeEvent::Shutdown => return Err(Interrupt::Shutdown),
+        }
+        Ok(())
+    }
+
+    fn on_radio_event(&mut self, event: RadioEvent) -> Result<(), Interrupt> {
+        let texts = self.texts.as_ref();
+        let for_relay = match event {
+            RadioEvent::Ready(node) => return self.set_node(Some(node)),
+            RadioEvent::Disconnected => return self.set_node(None),
+            RadioEvent::Publish(message) => Some(message),
+            RadioEvent::Received(packet) => {
+                texts.and_then(|it| it.on_packet(&packet, unix_seconds()))
+            }
+            RadioEvent::Processed(token, _) if token.connection_id != self.connection_id => None,
+            RadioEvent::Processed(token, rejection) => {
+                if let (Some(texts), Some(node), Some((id, error))) = (texts, &self.node, rejection)
+                {
+                    self.pending_rejections.extend(texts.rejection_status(id, node.number, error));
+                }
+                self.pending_acks.push(token.id);
+                None
+            }
+        };
+        if let Some(message) = for_relay {
+            self.stats.from_radio += 1;
+            self.backlog.queue.push(message, Instant::now());
         }
         Ok(())
     }
@@ -418,19 +412,18 @@ impl Bridge {
 
     /// Updates the backlog file if a write is due, and logs any failure.
     async fn flush_backlog(&mut self) {
-        match self.backlog.flush_if_due().await {
-            Ok(()) => {}
-            Err(error) => self.backlog_log.warn(format_args!(
+        if let Err(error) = self.backlog.flush_if_due().await {
+            self.backlog_log.warn(format_args!(
                 "failed to write the backlog file, a power failure would lose queued envelopes: \
                  {error}"
-            )),
+            ));
         }
     }
 
     /// Logs and resets the traffic statistics.
     fn log_stats(&mut self) {
         let Stats { from_radio, to_radio } = std::mem::take(&mut self.stats);
-        let (waiting, dropped) = (self.backlog.len(), self.backlog.take_dropped());
+        let (waiting, dropped) = (self.backlog.queue.len(), self.backlog.queue.take_dropped());
         tracing::info!(
             from_radio,
             to_radio,

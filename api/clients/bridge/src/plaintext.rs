@@ -94,13 +94,7 @@ impl PlaintextProxy {
         radio: NodeNum,
         error: i32,
     ) -> Option<MqttProxyMessage> {
-        let status = TextStatus {
-            target_node_id: self.target(id)?,
-            gateway_node_id: radio,
-            packet_id: id,
-            error,
-        };
-        let data = serde_json::to_vec(&status).ok()?;
+        let data = encode_status(self.target(id)?, radio, (id, error))?;
         Some(MqttProxyMessage { topic: STATUS_TOPIC.into(), data: data.into() })
     }
 
@@ -139,19 +133,13 @@ impl PlaintextProxy {
 /// Converts a message from [`PlaintextProxy::on_packet`] to the JSON that the relay expects.
 /// Returns other messages unchanged.
 pub(crate) fn transcode_to_json(message: MqttProxyMessage) -> MqttProxyMessage {
-    let json = match message.topic.as_str() {
-        INBOUND_TOPIC => {
-            Packet::decode(message.data.clone()).ok().and_then(|packet| inbound_json(&packet))
-        }
-        STATUS_TOPIC => {
-            Packet::decode(message.data.clone()).ok().and_then(|packet| status_json(&packet))
-        }
-        _ => None,
+    let convert = match message.topic.as_str() {
+        INBOUND_TOPIC => inbound_json,
+        STATUS_TOPIC => status_json,
+        _ => return message,
     };
-    match json {
-        Some(json) => MqttProxyMessage { data: json.into(), ..message },
-        None => message,
-    }
+    let json = Packet::decode(message.data.clone()).ok().and_then(|packet| convert(&packet));
+    MqttProxyMessage { data: json.map_or(message.data, Into::into), ..message }
 }
 
 fn inbound_json(packet: &Packet) -> Option<Vec<u8>> {
@@ -177,13 +165,15 @@ fn inbound_json(packet: &Packet) -> Option<Vec<u8>> {
 }
 
 fn status_json(packet: &Packet) -> Option<Vec<u8>> {
-    let (packet_id, error) = packet.decoded()?.as_routing()?;
-    let status = TextStatus {
-        target_node_id: packet.sender(),
-        gateway_node_id: packet.recipient(),
-        packet_id,
-        error,
-    };
+    encode_status(packet.sender(), packet.recipient(), packet.decoded()?.as_routing()?)
+}
+
+fn encode_status(
+    target: NodeNum,
+    radio: NodeNum,
+    (packet_id, error): (u32, i32),
+) -> Option<Vec<u8>> {
+    let status = TextStatus { target_node_id: target, gateway_node_id: radio, packet_id, error };
     serde_json::to_vec(&status).ok()
 }
 

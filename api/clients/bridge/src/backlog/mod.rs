@@ -11,7 +11,6 @@ mod ring_file;
 
 use std::{io, path::PathBuf};
 
-use heliograph_mesh_wire::stream::MqttProxyMessage;
 use tokio::{task::spawn_blocking, time::Instant};
 
 use self::{
@@ -23,7 +22,7 @@ pub(crate) use ring_file::{MAX_DATA_BYTES, MAX_TOPIC_BYTES};
 
 /// A file-backed queue of messages that wait for the relay's acknowledgment.
 pub(crate) struct Backlog {
-    queue: BacklogQueue,
+    pub(crate) queue: BacklogQueue,
     /// The file that keeps the queued messages across restarts. `None` while a blocking task is
     /// writing to the file.
     ring: Option<RingFile>,
@@ -41,41 +40,6 @@ impl Backlog {
         let capacity = usize::try_from(ring.slots())
             .expect("the slot count of a file of at most 64 MiB fits in usize");
         Ok(Self { queue: BacklogQueue::new(recovered, capacity, Instant::now()), ring: Some(ring) })
-    }
-
-    /// Returns the number of unacknowledged messages.
-    pub(crate) fn len(&self) -> usize {
-        self.queue.len()
-    }
-
-    /// Returns the number of messages dropped since the last call because the backlog was full.
-    pub(crate) fn take_dropped(&mut self) -> u64 {
-        self.queue.take_dropped()
-    }
-
-    /// Appends a message from the radio. Drops the oldest message if the backlog is full.
-    pub(crate) fn push(&mut self, message: MqttProxyMessage) {
-        self.queue.push(message, Instant::now());
-    }
-
-    /// Returns the next message to send on the current connection, with its sequence number.
-    pub(crate) fn next_unsent(&mut self) -> Option<(u64, MqttProxyMessage)> {
-        self.queue.next_unsent()
-    }
-
-    /// Marks all unacknowledged messages as unsent, so that the next connection resends them.
-    pub(crate) fn rewind(&mut self) {
-        self.queue.rewind();
-    }
-
-    /// Records that the relay acknowledged message `seq`.
-    pub(crate) fn ack(&mut self, seq: u64) {
-        self.queue.ack(seq);
-    }
-
-    /// Returns the time at which [`Backlog::flush_if_due`] next needs to write a message.
-    pub(crate) fn deadline(&self) -> Option<Instant> {
-        self.queue.deadline()
     }
 
     /// Updates the backlog file if a write is due.

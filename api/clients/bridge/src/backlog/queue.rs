@@ -40,7 +40,8 @@ impl Entry {
 }
 
 /// A bounded queue of messages that tracks which ones are sent, acknowledged and on disk.
-pub(super) struct BacklogQueue {
+#[derive(Default)]
+pub(crate) struct BacklogQueue {
     entries: VecDeque<Entry>,
     /// Sequence number of the oldest message in the queue. The following messages are numbered
     /// consecutively.
@@ -80,19 +81,11 @@ impl BacklogQueue {
         }
         let persisted = entries.len();
         let watermark = (persisted > 0).then_some(first_seq);
-        Self {
-            entries,
-            first_seq,
-            sent: 0,
-            persisted,
-            watermark,
-            capacity,
-            dropped: 0,
-            retry_at: None,
-        }
+        Self { entries, first_seq, persisted, watermark, capacity, ..Self::default() }
     }
 
-    pub(super) fn len(&self) -> usize {
+    /// Returns the number of unacknowledged messages.
+    pub(crate) fn len(&self) -> usize {
         self.entries.iter().filter(|entry| !entry.is_acked).count()
     }
 
@@ -102,11 +95,13 @@ impl BacklogQueue {
         self.first_seq
     }
 
-    pub(super) fn take_dropped(&mut self) -> u64 {
+    /// Returns the number of messages dropped since the last call because the queue was full.
+    pub(crate) fn take_dropped(&mut self) -> u64 {
         std::mem::take(&mut self.dropped)
     }
 
-    pub(super) fn push(&mut self, message: MqttProxyMessage, now: Instant) {
+    /// Appends a message from the radio. Drops the oldest message if the queue is full.
+    pub(crate) fn push(&mut self, message: MqttProxyMessage, now: Instant) {
         if self.entries.len() >= self.capacity {
             // Drop the oldest packet that is not such a text, and move the older texts to the end.
             let texts = self.entries.iter().position(|entry| !entry.is_only_copy()).unwrap_or(0);
@@ -125,18 +120,21 @@ impl BacklogQueue {
         self.entries.pop_front()
     }
 
-    pub(super) fn next_unsent(&mut self) -> Option<(u64, MqttProxyMessage)> {
+    /// Returns the next message to send on the current connection, with its sequence number.
+    pub(crate) fn next_unsent(&mut self) -> Option<(u64, MqttProxyMessage)> {
         let pending = self.entries.iter().enumerate().skip(self.sent);
         let (index, entry) = pending.into_iter().find(|(_, entry)| !entry.is_acked)?;
         self.sent = index + 1;
         Some((self.first_seq + index as u64, entry.message.clone()))
     }
 
-    pub(super) fn rewind(&mut self) {
+    /// Marks all unacknowledged messages as unsent, so that the next connection resends them.
+    pub(crate) fn rewind(&mut self) {
         self.sent = 0;
     }
 
-    pub(super) fn ack(&mut self, seq: u64) {
+    /// Records that the relay acknowledged message `seq`.
+    pub(crate) fn ack(&mut self, seq: u64) {
         // The acknowledged message may be missing, because a full queue drops its oldest message.
         let index = seq.checked_sub(self.first_seq).and_then(|index| usize::try_from(index).ok());
         if let Some(entry) = index.and_then(|index| self.entries.get_mut(index)) {
@@ -148,7 +146,7 @@ impl BacklogQueue {
     }
 
     /// Returns the time at which the oldest unsaved entry must be written to the file.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         let oldest = self.entries.get(self.persisted)?.queued_at;
         let has_text = self.entries.range(self.persisted..).any(Entry::is_only_copy);
         let due = if has_text { oldest } else { oldest + FLUSH_DELAY };

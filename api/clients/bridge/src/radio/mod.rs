@@ -66,12 +66,9 @@ pub(crate) enum RadioEvent {
     Publish(MqttProxyMessage),
     /// The radio received a decrypted packet or a delivery report.
     Received(Packet),
-    /// The radio accepted a message from the relay. The token identifies the message, so that the
-    /// bridge can acknowledge it.
-    Accepted(AckToken),
-    /// The radio rejected a text message from the relay. Holds the token for acknowledging the MQTT
-    /// message, the mesh packet id and the error code.
-    Rejected(AckToken, u32, i32),
+    /// The radio has processed a message from the relay, which the bridge can now acknowledge. If
+    /// the radio rejected a text, also holds the mesh packet id and the error code.
+    Processed(AckToken, Option<(u32, i32)>),
 }
 
 /// Identifies an MQTT message from the relay, so that the bridge can acknowledge it later. The
@@ -129,30 +126,16 @@ impl RadioHandle {
 struct HandleDropped;
 
 /// The reason why a radio connection ended.
+#[derive(Debug, thiserror::Error)]
 enum ConnectionError {
+    #[error("lost connection to the radio: it was unplugged or is restarting")]
+    Closed,
+    #[error("lost connection to the radio: {0}")]
     Io(io::Error),
+    #[error(
+        "the radio is not responding. Check that the device is a Meshtastic radio and is powered on"
+    )]
     Timeout,
-}
-
-impl From<RadioTimeout> for ConnectionError {
-    fn from(RadioTimeout: RadioTimeout) -> Self {
-        Self::Timeout
-    }
-}
-
-impl fmt::Display for ConnectionError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Io(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                f.write_str("lost connection to the radio: it was unplugged or is restarting")
-            }
-            Self::Io(error) => write!(f, "lost connection to the radio: {error}"),
-            Self::Timeout => f.write_str(
-                "the radio is not responding. Check that the device is a Meshtastic radio and \
-                 is powered on",
-            ),
-        }
-    }
 }
 
 /// State owned by the radio task.
@@ -213,7 +196,7 @@ impl RadioTask {
                 }
             }
             if let Some(token) = accepted.take() {
-                self.emit(RadioEvent::Accepted(token)).await?;
+                self.emit(RadioEvent::Processed(token, None)).await?;
             }
             tokio::select! {
                 biased; // Handle shutdown first, then messages for the radio, then input from the radio.
@@ -233,7 +216,7 @@ impl RadioTask {
                     *if is_text && is_forwarded { &mut pending_text } else { &mut accepted } = token;
                 }
                 read = stream.read(&mut buffer) => match read {
-                    Ok(0) => return Ok(ConnectionError::Io(io::ErrorKind::UnexpectedEof.into())),
+                    Ok(0) => return Ok(ConnectionError::Closed),
                     Ok(len) => session.handle_input(&buffer[..len]),
                     Err(error) => return Ok(ConnectionError::Io(error)),
                 },
@@ -242,8 +225,8 @@ impl RadioTask {
             while let Some(event) = session.poll_event(Instant::now()) {
                 self.on_session_event(event, &mut pending_text).await?;
             }
-            if let Err(error) = session.tick(Instant::now()) {
-                return Ok(error.into());
+            if let Err(RadioTimeout) = session.tick(Instant::now()) {
+                return Ok(ConnectionError::Timeout);
             }
         }
     }
@@ -253,28 +236,28 @@ impl RadioTask {
         event: RadioSessionEvent,
         pending_text: &mut Option<AckToken>,
     ) -> Result<(), HandleDropped> {
-        match event {
+        let event = match event {
             RadioSessionEvent::Ready(node) => {
                 self.log.reset();
                 tracing::info!("the radio is ready");
                 warn_about_settings(&node);
-                self.emit(RadioEvent::Ready(node)).await
+                RadioEvent::Ready(node)
             }
             RadioSessionEvent::ProxyDisabled => {
                 self.log.warn(
                     "the radio's MQTT proxy mode is disabled. Run `meshtastic --set \
                      mqtt.enabled true --set mqtt.proxy_to_client_enabled true`",
                 );
-                self.emit(RadioEvent::Disconnected).await
+                RadioEvent::Disconnected
             }
-            RadioSessionEvent::Publish(message) => self.emit(RadioEvent::Publish(message)).await,
-            RadioSessionEvent::Received(packet) => self.emit(RadioEvent::Received(packet)).await,
+            RadioSessionEvent::Publish(message) => RadioEvent::Publish(message),
+            RadioSessionEvent::Received(packet) => RadioEvent::Received(packet),
             RadioSessionEvent::Queued(id, error) => match pending_text.take() {
-                Some(token) if error == 0 => self.emit(RadioEvent::Accepted(token)).await,
-                Some(token) => self.emit(RadioEvent::Rejected(token, id, error)).await,
-                None => Ok(()),
+                Some(token) => RadioEvent::Processed(token, (error != 0).then_some((id, error))),
+                None => return Ok(()),
             },
-        }
+        };
+        self.emit(event).await
     }
 
     async fn emit(&self, event: RadioEvent) -> Result<(), HandleDropped> {

@@ -257,11 +257,8 @@ impl RadioSession {
         let mqtt = self.mqtt.as_ref()?;
         Some(RadioInfo {
             number: self.number?,
-            root_topic: if mqtt.root.is_empty() {
-                DEFAULT_ROOT_TOPIC.into()
-            } else {
-                mqtt.root.clone()
-            },
+            root_topic: if mqtt.root.is_empty() { DEFAULT_ROOT_TOPIC } else { &mqtt.root }
+                .to_owned(),
             is_encrypted: mqtt.encryption_enabled,
             has_uplink: self.has_uplink,
             has_downlink: self.has_downlink,

@@ -25,7 +25,7 @@ use tokio_tungstenite::{
 };
 
 pub(crate) use self::{
-    session::{Credentials, MqttEvent, MqttSession, SessionError},
+    session::{MqttEvent, MqttSession, SessionError},
     url::RelayUrl,
 };
 

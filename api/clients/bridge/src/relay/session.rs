@@ -10,7 +10,6 @@ use rmqtt_codec::{
 };
 use tokio::time::Instant;
 use tokio_util::codec::{Decoder as _, Encoder as _};
-use zeroize::Zeroizing;
 
 /// Maximum size of an incoming MQTT packet. Relays send at most 1,024 bytes per packet to radios.
 const MAX_PACKET_BYTES: u32 = 16 * 1024;
@@ -26,13 +25,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 const KEEP_ALIVE_SECS: u16 = 60;
 /// Maximum time to wait for a CONNACK or PUBACK before trying another relay.
 const ACK_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// MQTT login credentials of a radio.
-pub(crate) struct Credentials {
-    /// The radio's node id, used as both client id and username.
-    pub(crate) node_id: String,
-    pub(crate) password: Zeroizing<String>,
-}
 
 /// An event decoded from the relay's MQTT packets.
 #[derive(Debug, PartialEq)]
@@ -97,8 +89,8 @@ pub(crate) struct MqttSession {
 }
 
 impl MqttSession {
-    /// Creates a session and queues the CONNECT packet.
-    pub(crate) fn new(credentials: &Credentials, filters: Vec<String>, now: Instant) -> Self {
+    /// Creates a session and queues the CONNECT packet. `node_id` is the client id and username.
+    pub(crate) fn new(node_id: &str, password: &str, filters: Vec<String>, now: Instant) -> Self {
         let mut session = Self {
             codec: Codec::new(MAX_PACKET_BYTES),
             input: BytesMut::new(),
@@ -114,9 +106,9 @@ impl MqttSession {
         session.send(Packet::Connect(Box::new(Connect {
             clean_session: true,
             keep_alive: KEEP_ALIVE_SECS,
-            client_id: credentials.node_id.clone().into(),
-            username: Some(credentials.node_id.clone().into()),
-            password: Some(Bytes::copy_from_slice(credentials.password.as_bytes())),
+            client_id: node_id.to_owned().into(),
+            username: Some(node_id.to_owned().into()),
+            password: Some(Bytes::copy_from_slice(password.as_bytes())),
             ..Connect::default()
         })));
         session
@@ -237,9 +229,8 @@ impl MqttSession {
             _ if !self.is_connected => Err(SessionError::Protocol),
             Packet::PublishAck { packet_id } => {
                 let index = self.in_flight.iter().position(|entry| entry.id == packet_id);
-                Ok(index
-                    .and_then(|index| self.in_flight.remove(index))
-                    .map(|entry| MqttEvent::Acked(entry.seq)))
+                let entry = index.and_then(|index| self.in_flight.remove(index));
+                Ok(entry.map(|entry| MqttEvent::Acked(entry.seq)))
             }
             Packet::Publish(publish) if publish.qos != QoS::ExactlyOnce => {
                 let Publish { topic, payload, packet_id, .. } = *publish;
@@ -258,11 +249,8 @@ impl MqttSession {
     /// Returns the time at which [`MqttSession::tick`] must next be called.
     pub(crate) fn deadline(&self) -> Instant {
         let timeout = if self.is_ping_pending { IDLE_TIMEOUT } else { PING_INTERVAL };
-        let oldest = self
-            .in_flight
-            .front()
-            .map(|entry| entry.sent_at)
-            .or((!self.is_connected).then_some(self.started_at));
+        let login_at = (!self.is_connected).then_some(self.started_at);
+        let oldest = self.in_flight.front().map(|entry| entry.sent_at).or(login_at);
         let idle_deadline = self.last_received_at + timeout;
         oldest.map_or(idle_deadline, |sent_at| idle_deadline.min(sent_at + ACK_TIMEOUT))
     }
@@ -290,11 +278,9 @@ mod tests {
     use super::*;
 
     fn session(filters: &[&str]) -> (MqttSession, Instant) {
-        let credentials =
-            Credentials { node_id: "!a1b2c3d4".into(), password: Zeroizing::new("secret".into()) };
         let now = Instant::now();
         let filters = filters.iter().copied().map(str::to_owned).collect();
-        (MqttSession::new(&credentials, filters, now), now)
+        (MqttSession::new("!a1b2c3d4", "secret", filters, now), now)
     }
 
     fn connected_session() -> (MqttSession, Instant) {
