@@ -21,9 +21,6 @@ use crate::{
 
 /// Time without input after which the radio closes the connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// Status of the radio's transmit queue, which the simulator always reports as empty.
-pub(crate) const EMPTY_QUEUE_STATUS: QueueStatus =
-    QueueStatus { error: 0, free: 16, capacity: 16, packet_id: 0 };
 /// Minimum interval between texts sent by an application.
 const MIN_TEXT_INTERVAL: Duration = Duration::from_secs(2);
 /// Number of recent packet ids kept to detect duplicates, which the radio drops silently.
@@ -97,10 +94,7 @@ impl ClientApi {
             self.last_text_at = Some(now);
             return LinkEvent::SendRequest(packet);
         }
-        self.send(FromRadioPayload::QueueStatus(QueueStatus {
-            packet_id: packet.id,
-            ..EMPTY_QUEUE_STATUS
-        }));
+        self.send(queue_status(packet.id, 0));
         if packet.sender() == self.number {
             let rejection = routing_packet(self.number, packet.id, RoutingError::RateLimited);
             self.send(FromRadioPayload::Packet(Packet { id: self.last_id, ..rejection }));
@@ -168,17 +162,13 @@ impl Link for ClientApi {
         self.send(FromRadioPayload::MyInfo(MyNodeInfo { number: self.number.0 }));
         let settings =
             Some(ChannelSettings { key: Vec::new(), uplink_enabled: true, downlink_enabled: true });
-        self.send(FromRadioPayload::Channel(ChannelSlot {
-            index: 0,
-            settings,
-            role: ROLE_PRIMARY,
-        }));
+        let primary = ChannelSlot { index: 0, settings, role: ROLE_PRIMARY };
+        self.send(FromRadioPayload::Channel(primary));
         self.send(FromRadioPayload::Channel(ChannelSlot { index: 1, ..ChannelSlot::default() }));
-        let root_topic = self.root_topic.clone();
         let mqtt = MqttModuleConfig {
             enabled: true,
             encryption_enabled: true,
-            root: root_topic,
+            root: self.root_topic.clone(),
             proxy_enabled: true,
         };
         self.send(FromRadioPayload::ModuleConfig(ModuleConfig { mqtt: Some(mqtt) }));
@@ -208,13 +198,18 @@ impl Link for ClientApi {
             Some(ToRadioPayload::MqttProxy(_)) if !self.is_configured => LinkEvent::Handled,
             Some(ToRadioPayload::MqttProxy(published)) => LinkEvent::Envelope(published.data),
             Some(ToRadioPayload::Heartbeat(())) => {
-                self.send(FromRadioPayload::QueueStatus(EMPTY_QUEUE_STATUS));
+                self.send(queue_status(0, 0));
                 LinkEvent::Handled
             }
             Some(ToRadioPayload::Packet(packet)) => self.on_send_request(packet, now),
             None => LinkEvent::Handled,
         })
     }
+}
+
+/// Returns the status of the radio's transmit queue, which the simulator always reports as empty.
+pub(crate) fn queue_status(packet_id: u32, error: i32) -> FromRadioPayload {
+    FromRadioPayload::QueueStatus(QueueStatus { error, free: 16, capacity: 16, packet_id })
 }
 
 #[cfg(test)]
@@ -272,7 +267,7 @@ mod tests {
         let mut api = api();
         api.take_output();
         assert_eq!(receive(&mut api, ToRadioPayload::Heartbeat(())), Some(LinkEvent::Handled));
-        assert_eq!(sent_payloads(&mut api), [FromRadioPayload::QueueStatus(EMPTY_QUEUE_STATUS)]);
+        assert_eq!(sent_payloads(&mut api), [queue_status(0, 0)]);
         assert_eq!(api.poll_event(IDLE_TIMEOUT / 2), None);
         assert_eq!(api.poll_event(IDLE_TIMEOUT), Some(LinkEvent::Closed));
         assert_eq!(receive(&mut api, ToRadioPayload::Disconnect(true)), Some(LinkEvent::Closed));

@@ -32,21 +32,8 @@ const CHANNEL_CAPACITY: usize = 256;
 #[error("invalid MQTT URL {0}: expected a URL without TLS, such as mqtt://127.0.0.1:1883")]
 pub struct InvalidMqttUrl(String);
 
-/// A request for a simulated radio to send a text.
-struct SendText {
-    radio: usize,
-    to: NodeNum,
-    text: String,
-}
-
-/// A request from the handle to the simulator task.
-enum Command {
-    SendText(SendText),
-    /// Runs a function with the simulator and its current time.
-    Call(Box<Call>),
-}
-
-type Call = dyn FnOnce(&mut RadioSim, Duration) + Send;
+/// A function that the simulator task runs with the simulator and its current time.
+type Command = Box<dyn FnOnce(&mut RadioSim, Duration) + Send>;
 
 /// Handle to a running simulator. Dropping the handle stops the simulator.
 pub struct RadioSimHandle {
@@ -72,14 +59,17 @@ impl RadioSimHandle {
     /// # Panics
     /// Panics if `radio` is out of range.
     pub async fn send_text(&self, radio: usize, to: NodeNum, text: &str) {
-        assert!(
-            radio < self.node_numbers.len(),
-            "radio index must be less than {}",
-            self.node_numbers.len()
-        );
+        let count = self.node_numbers.len();
+        assert!(radio < count, "radio index must be less than {count}");
+        let text = text.to_owned();
+        let send = move |sim: &mut RadioSim, now: Duration| {
+            if let Err(error) = sim.send_text(radio, to, &text, now) {
+                let reason = TextFailure::NotSent(error);
+                sim.events.push(RadioSimEvent::Failed { radio, to, reason });
+            }
+        };
         // If the simulator has stopped, the caller finds out when the event stream ends.
-        let text = SendText { radio, to, text: text.to_owned() };
-        let _ = self.commands.send(Command::SendText(text)).await;
+        let _ = self.commands.send(Box::new(send)).await;
     }
 
     /// Applies a command or a fault to the radio with index `radio`, and waits until it has taken
@@ -136,7 +126,7 @@ impl RadioSimHandle {
             // The caller may have stopped waiting.
             let _ = result_tx.send(function(sim, now));
         };
-        self.commands.send(Command::Call(Box::new(call))).await.ok()?;
+        self.commands.send(Box::new(call)).await.ok()?;
         result.await.ok()
     }
 }
@@ -353,21 +343,10 @@ impl Driver {
                         return Ok(was_connected);
                     }
                 },
-                command = self.commands.recv() => match command.ok_or(HandleDropped)? {
-                    Command::SendText(text) => self.send_text(text)?,
-                    Command::Call(call) => call(&mut self.radio, self.started_at.elapsed()),
-                },
+                command = self.commands.recv() => {
+                    command.ok_or(HandleDropped)?(&mut self.radio, self.started_at.elapsed());
+                }
                 () = sleep_until(until.map_or(next, |until| until.min(next))) => {}
-            }
-        }
-    }
-
-    fn send_text(&mut self, text: SendText) -> Result<(), HandleDropped> {
-        let SendText { radio, to, text } = text;
-        match self.radio.send_text(radio, to, &text, self.started_at.elapsed()) {
-            Ok(()) => Ok(()),
-            Err(error) => {
-                self.emit(RadioSimEvent::Failed { radio, to, reason: TextFailure::NotSent(error) })
             }
         }
     }

@@ -16,14 +16,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum size of an incoming packet. The firmware silently drops larger ones.
 const MAX_PACKET_BYTES: usize = 1024;
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
+    #[default]
     Disconnected,
     Connecting,
     Connected,
 }
 
 /// The simulated radio's MQTT client.
+#[derive(Default)]
 pub(crate) struct MqttClient {
     /// The encoded CONNECT packet.
     connect_packet: Vec<u8>,
@@ -56,19 +58,8 @@ impl MqttClient {
         for text in [id, username, password] {
             put_string(text, &mut body);
         }
-        Self {
-            connect_packet: encode_packet(0x10, &body),
-            filters,
-            keep_alive: Duration::from_secs(keep_alive_secs.into()),
-            state: State::Disconnected,
-            input: Vec::new(),
-            output: Vec::new(),
-            backlog: VecDeque::new(),
-            next_poll_at: Duration::ZERO,
-            last_received_at: Duration::ZERO,
-            last_sent_at: Duration::ZERO,
-            is_ping_pending: false,
-        }
+        let keep_alive = Duration::from_secs(keep_alive_secs.into());
+        Self { connect_packet: encode_packet(0x10, &body), filters, keep_alive, ..Self::default() }
     }
 
     /// Handles a complete packet whose body starts at `header_len`.
@@ -93,7 +84,9 @@ impl MqttClient {
             },
             (State::Connecting, _) => LinkEvent::Closed,
             (_, 3) if packet.len() > MAX_PACKET_BYTES => LinkEvent::Handled,
-            (_, 3) => self.on_publish(first_byte, body),
+            (_, 3) => {
+                self.on_publish(first_byte, body).map_or(LinkEvent::Handled, LinkEvent::Envelope)
+            }
             (_, 13) => {
                 self.is_ping_pending = false;
                 LinkEvent::Handled
@@ -102,19 +95,15 @@ impl MqttClient {
         }
     }
 
-    fn on_publish(&mut self, first_byte: u8, body: &[u8]) -> LinkEvent {
-        let Some((length, rest)) = body.split_first_chunk::<2>() else { return LinkEvent::Handled };
-        let Some(mut rest) = rest.get(usize::from(u16::from_be_bytes(*length))..) else {
-            return LinkEvent::Handled;
-        };
+    /// Acknowledges a PUBLISH packet if necessary. Returns its payload, or `None` if it is cut off.
+    fn on_publish(&mut self, first_byte: u8, body: &[u8]) -> Option<Bytes> {
+        let (length, rest) = body.split_first_chunk::<2>()?;
+        let mut rest = rest.get(usize::from(u16::from_be_bytes(*length))..)?;
         if first_byte & 0b110 != 0 {
-            let Some((id, payload)) = rest.split_first_chunk::<2>() else {
-                return LinkEvent::Handled;
-            };
+            let id = rest.split_off(..2)?;
             self.output.extend([&[0x40, 2][..], id].concat());
-            rest = payload;
         }
-        LinkEvent::Envelope(Bytes::copy_from_slice(rest))
+        Some(Bytes::copy_from_slice(rest))
     }
 
     fn subscribe(&mut self) {
@@ -123,6 +112,17 @@ impl MqttClient {
             put_string(filter, &mut body);
             body.push(1);
             self.output.extend(encode_packet(0x82, &body));
+        }
+    }
+
+    /// Returns the time at which the login times out or a ping is due, or `None` if disconnected.
+    fn timeout_at(&self) -> Option<Duration> {
+        match self.state {
+            State::Disconnected => None,
+            State::Connecting => Some(self.last_received_at + CONNACK_TIMEOUT),
+            State::Connected => {
+                Some(self.last_received_at.min(self.last_sent_at) + self.keep_alive)
+            }
         }
     }
 }
@@ -173,19 +173,13 @@ impl Link for MqttClient {
     }
 
     fn deadline(&self) -> Option<Duration> {
-        let timeout_at = match self.state {
-            State::Disconnected => return None,
-            State::Connecting => self.last_received_at + CONNACK_TIMEOUT,
-            State::Connected => self.last_received_at.min(self.last_sent_at) + self.keep_alive,
-        };
+        let timeout_at = self.timeout_at()?;
         let is_incomplete = packet_bounds(&self.input).is_ok_and(|bounds| bounds.is_none());
         Some(if is_incomplete { timeout_at } else { timeout_at.min(self.next_poll_at) })
     }
 
     fn poll_event(&mut self, now: Duration) -> Option<LinkEvent> {
-        if self.state == State::Disconnected {
-            return None;
-        }
+        let timeout_at = self.timeout_at()?;
         if now >= self.next_poll_at {
             match packet_bounds(&self.input) {
                 Err(()) => return Some(LinkEvent::Closed),
@@ -198,23 +192,16 @@ impl Link for MqttClient {
                 Ok(None) => {}
             }
         }
-        match self.state {
-            State::Connecting if now >= self.last_received_at + CONNACK_TIMEOUT => {
-                Some(LinkEvent::Closed)
-            }
-            State::Connected
-                if now >= self.last_received_at.min(self.last_sent_at) + self.keep_alive =>
-            {
-                if self.is_ping_pending {
-                    return Some(LinkEvent::Closed);
-                }
-                self.output.extend([0xc0, 0]);
-                self.is_ping_pending = true;
-                (self.last_received_at, self.last_sent_at) = (now, now);
-                None
-            }
-            _ => None,
+        if now < timeout_at {
+            return None;
         }
+        if self.state == State::Connecting || self.is_ping_pending {
+            return Some(LinkEvent::Closed);
+        }
+        self.output.extend([0xc0, 0]);
+        self.is_ping_pending = true;
+        (self.last_received_at, self.last_sent_at) = (now, now);
+        None
     }
 }
 
@@ -229,9 +216,8 @@ fn packet_bounds(input: &[u8]) -> Result<Option<(usize, usize)>, ()> {
         length |= usize::from(byte & 0x7f) << (7 * index);
         if byte & 0x80 == 0 {
             let header_len = index + 2;
-            return Ok(
-                (input.len() >= header_len + length).then_some((header_len, header_len + length))
-            );
+            let total_len = header_len + length;
+            return Ok((input.len() >= total_len).then_some((header_len, total_len)));
         }
     }
     Ok(None)

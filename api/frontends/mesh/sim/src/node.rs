@@ -355,12 +355,8 @@ impl SimNode {
     }
 
     fn track_unacked(&mut self, packet: Packet, is_text: bool, now: Duration) {
-        self.unacked.push(Unacked {
-            packet,
-            is_text,
-            attempts: 1,
-            retransmit_at: now + RETRANSMIT_TIMEOUT,
-        });
+        let retransmit_at = now + RETRANSMIT_TIMEOUT;
+        self.unacked.push(Unacked { packet, is_text, attempts: 1, retransmit_at });
     }
 
     /// Handles a received packet and returns the packets to send in response.
@@ -374,13 +370,11 @@ impl SimNode {
             // The firmware acknowledges a duplicate only if no radio has forwarded it, and a gateway
             // counts as forwarding. It does not decrypt the duplicate, so it also acknowledges a
             // packet that it could not read the first time. That acknowledgment has no hops.
-            let is_acknowledged = wants_ack && packet.hops() == Some(0);
-            let ack =
-                is_acknowledged.then(|| self.channel_packet(from, &Data::ack(packet.id), false));
-            return ack
-                .map(|ack| Packet { hop_limit: 0, hop_start: 0, ..ack })
-                .into_iter()
-                .collect();
+            if !wants_ack || packet.hops() != Some(0) {
+                return Vec::new();
+            }
+            let ack = self.channel_packet(from, &Data::ack(packet.id), false);
+            return vec![Packet { hop_limit: 0, hop_start: 0, ..ack }];
         }
         self.seen.truncate(MAX_SEEN_PACKETS - 1);
         self.seen.push_front((from.0, packet.id));

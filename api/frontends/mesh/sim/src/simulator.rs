@@ -5,15 +5,12 @@
 
 use std::time::Duration;
 
-use heliograph_mesh_wire::{
-    NodeNum, Packet,
-    stream::{FromRadioPayload, QueueStatus},
-};
+use heliograph_mesh_wire::{NodeNum, Packet, stream::FromRadioPayload};
 
 use crate::{
     ConnectRejection, RadioAction, RadioSimConfig, RadioSimConfigError, RoamingRadio,
     SendTextError,
-    client_api::{ClientApi, EMPTY_QUEUE_STATUS},
+    client_api::{ClientApi, queue_status},
     gateway,
     link::{Link, LinkEvent},
     medium::Medium,
@@ -118,7 +115,7 @@ pub struct RadioSim {
     nodes: Vec<SimNode>,
     medium: Medium,
     link: Box<dyn Link>,
-    events: Vec<RadioSimEvent>,
+    pub(crate) events: Vec<RadioSimEvent>,
 }
 
 impl RadioSim {
@@ -380,11 +377,7 @@ impl RadioSim {
     fn send_for_app(&mut self, request: &Packet, now: Duration) {
         let result = self.nodes[0].send_for_app(request, now);
         let error = result.as_ref().err().map_or(0, |error| (*error).into());
-        self.link.send_to_app(FromRadioPayload::QueueStatus(QueueStatus {
-            error,
-            packet_id: request.id,
-            ..EMPTY_QUEUE_STATUS
-        }));
+        self.link.send_to_app(queue_status(request.id, error));
         if let Ok(packet) = result {
             self.transmit(0, packet, now);
         }
@@ -449,16 +442,11 @@ impl RadioSim {
 }
 
 fn new_link(config: &RadioSimConfig, number: NodeNum) -> Box<dyn Link> {
-    match config.proxy_enabled {
-        true => Box::new(ClientApi::new(number, config.root_topic.clone(), config.is_serial)),
-        false => Box::new(mqtt_client(config, number)),
+    if config.proxy_enabled {
+        return Box::new(ClientApi::new(number, config.root_topic.clone(), config.is_serial));
     }
-}
-
-/// Creates the MQTT client for a radio that connects to the server directly.
-fn mqtt_client(config: &RadioSimConfig, number: NodeNum) -> MqttClient {
     let filter = |channel: &str| format!("{}/2/e/{channel}/+", config.root_topic);
     let filters = [config.channel.name(), "PKI"].map(filter).to_vec();
-    let id = number.to_string();
-    MqttClient::new(&id, &config.username, &config.password, config.keep_alive_secs, filters)
+    let RadioSimConfig { username, password, keep_alive_secs, .. } = config;
+    Box::new(MqttClient::new(&number.to_string(), username, password, *keep_alive_secs, filters))
 }
