@@ -18,7 +18,7 @@ use super::{
     LoginError,
     link::find_node_id,
     topics::{SubscribeError, SubscriptionOptions},
-    validation::{Violation, check_packet},
+    validation::check_packet,
 };
 
 /// Maximum size of an incoming packet. Radios publish about 500 bytes.
@@ -147,10 +147,7 @@ impl MqttCodec {
 
     /// Checks the next packet. Returns `false` if more input is needed.
     fn check(&self, input: &[u8]) -> Result<bool, DisconnectReasonCode> {
-        check_packet(input, self.is_v5(), MAX_PACKET_BYTES as usize).map_err(|error| match error {
-            Violation::Malformed => DisconnectReasonCode::MalformedPacket,
-            Violation::Protocol => DisconnectReasonCode::ProtocolError,
-        })
+        check_packet(input, self.is_v5(), MAX_PACKET_BYTES as usize)
     }
 
     /// Decodes the CONNECT packet. Returns `None` if more input is needed.
@@ -186,16 +183,12 @@ impl MqttCodec {
                     }
                     // Will messages are accepted but never published. Reject those that require
                     // unsupported features.
-                    if let Some(will) = &connect.last_will {
-                        match will.qos {
-                            QoS::ExactlyOnce => {
-                                return Err(DisconnectReasonCode::QosNotSupported.into());
-                            }
-                            _ if will.retain => {
-                                return Err(DisconnectReasonCode::RetainNotSupported.into());
-                            }
-                            _ => {}
-                        }
+                    let will = connect.last_will.as_ref();
+                    if will.is_some_and(|will| will.qos == QoS::ExactlyOnce) {
+                        return Err(DisconnectReasonCode::QosNotSupported.into());
+                    }
+                    if will.is_some_and(|will| will.retain) {
+                        return Err(DisconnectReasonCode::RetainNotSupported.into());
                     }
                     Connect {
                         client_id: connect.client_id.into(),
@@ -220,18 +213,15 @@ impl MqttCodec {
         if !self.check(input)? {
             return Ok(None);
         }
-        match self {
-            Self::V3(codec, is_bridge) => codec
-                .decode(input)
-                .map_err(to_disconnect_reason)?
-                .map(|(packet, length)| convert_v3(packet, length as usize, *is_bridge))
-                .transpose(),
+        let decoded = match self {
+            Self::V3(codec, is_bridge) => codec.decode(input).map(|decoded| {
+                decoded.map(|(packet, length)| convert_v3(packet, length as usize, *is_bridge))
+            }),
             Self::V5(codec, _) => codec
                 .decode(input)
-                .map_err(to_disconnect_reason)?
-                .map(|(packet, length)| convert_v5(packet, length as usize))
-                .transpose(),
-        }
+                .map(|decoded| decoded.map(|(packet, length)| convert_v5(packet, length as usize))),
+        };
+        decoded.map_err(to_disconnect_reason)?.transpose()
     }
 
     /// Writes a CONNACK that accepts the connection.
@@ -337,12 +327,8 @@ impl MqttCodec {
             });
             let status = status.collect();
             let (properties, reason_string) = Default::default();
-            v5::Packet::SubscribeAck(v5::SubscribeAck {
-                packet_id,
-                properties,
-                reason_string,
-                status,
-            })
+            let ack = v5::SubscribeAck { packet_id, properties, reason_string, status };
+            v5::Packet::SubscribeAck(ack)
         };
         self.encode(out, v3, v5);
     }

@@ -49,15 +49,15 @@ pub(crate) fn serve(
     connection: &ConnectionContext,
     registry: Arc<SessionRegistry>,
 ) -> impl Future<Output = ()> + use<> {
+    let peer =
+        MqttPeer { address: Some(connection.address()), client_addr: connection.client_addr() };
+    let drain_requested = Box::pin(connection.drain_requested());
     run_connection(
         stream,
-        Box::new(MqttPeer {
-            address: Some(connection.address()),
-            client_addr: connection.client_addr(),
-        }),
+        Box::new(peer),
         registry,
         connection.budget().reservation(),
-        Box::pin(connection.drain_requested()),
+        drain_requested,
     )
 }
 
@@ -101,7 +101,7 @@ pub(super) fn run_connection(
                 drive_session(&mut socket, &mut gateway, &mut reservation, &mut drain_requested)
                     .await
         {
-            gateway.session.encode_disconnect(reason, &mut socket.write_buf);
+            gateway.session.codec.encode_disconnect(reason, &mut socket.write_buf);
         }
         // Ignore errors, because the client may already be gone.
         let _ = timeout(CLOSE_TIMEOUT, socket.close()).await;
@@ -192,8 +192,9 @@ fn drive_session<'a>(
     let mut next_downlink: Option<BoxFuture<'a, Downlink>> = None;
     let mut follow_login = link.follow_login();
     poll_fn(move |cx| {
+        let close = |reason| Poll::Ready(Ok(CloseReason::ByServer(reason)));
         if follow_login.poll_unpin(cx).is_ready() {
-            return Poll::Ready(Ok(CloseReason::ByServer(DisconnectReasonCode::NotAuthorized)));
+            return close(DisconnectReasonCode::NotAuthorized);
         }
         for _ in 0..STEPS_PER_POLL {
             let now = Instant::now();
@@ -214,20 +215,16 @@ fn drive_session<'a>(
                 link.on_filters_changed(filters);
             }
             if reservation.try_resize(session.buffered_bytes() + socket.write_buf.len()).is_err() {
-                return Poll::Ready(Ok(CloseReason::ByServer(DisconnectReasonCode::ServerBusy)));
+                return close(DisconnectReasonCode::ServerBusy);
             }
             // First check whether the cluster node is draining or the gateway has opened a newer
             // connection. In both cases this connection closes, so it must not get new messages to
             // transmit.
             if drain_requested.poll_unpin(cx).is_ready() {
-                return Poll::Ready(Ok(CloseReason::ByServer(
-                    DisconnectReasonCode::UseAnotherServer,
-                )));
+                return close(DisconnectReasonCode::UseAnotherServer);
             }
             if guard.taken_over().poll_unpin(cx).is_ready() {
-                return Poll::Ready(Ok(CloseReason::ByServer(
-                    DisconnectReasonCode::SessionTakenOver,
-                )));
+                return close(DisconnectReasonCode::SessionTakenOver);
             }
             if let Some(Poll::Ready(result)) = pending_work.as_mut().map(|work| work.poll_unpin(cx))
             {
@@ -248,9 +245,8 @@ fn drive_session<'a>(
                 session.send(downlink, &mut socket.write_buf, now);
             } else {
                 let write_deadline = socket.write_deadline();
-                timer
-                    .as_mut()
-                    .reset(write_deadline.into_iter().fold(session.deadline(), Instant::min));
+                let deadline = write_deadline.into_iter().fold(session.deadline(), Instant::min);
+                timer.as_mut().reset(deadline);
                 if now < timer.deadline() {
                     ready!(timer.poll_unpin(cx));
                 } else if write_deadline.is_some_and(|deadline| now >= deadline) {
@@ -292,12 +288,8 @@ impl BufferedSocket {
     /// Writes buffered output to the socket, and passes input from the socket to `session`. Returns
     /// `Ready` if any bytes were transferred or the connection ended.
     fn poll(&mut self, session: &mut MqttSession, cx: &mut Context<'_>) -> Poll<Progress> {
-        let has_written = match self.is_write_closed {
-            true => false,
-            false => {
-                self.poll_write(cx).map(|result| self.is_write_closed = result.is_err()).is_ready()
-            }
-        };
+        let has_written = !self.is_write_closed
+            && self.poll_write(cx).map(|result| self.is_write_closed = result.is_err()).is_ready();
         if self.is_write_closed {
             self.write_buf.clear();
         }

@@ -86,7 +86,7 @@ struct InFlightPublish {
 
 /// Protocol state of the MQTT connection of a gateway that has logged in.
 pub(super) struct MqttSession {
-    codec: MqttCodec,
+    pub(super) codec: MqttCodec,
     gateway: NodeNum,
     is_broker: bool,
     max_packet_bytes: usize,
@@ -227,12 +227,8 @@ impl MqttSession {
             ClientPacket::PubAck(id) => {
                 // Ignore a PUBACK with an unknown packet id. If the server sent a message twice,
                 // the gateway may acknowledge it twice.
-                if let Some(index) = self
-                    .in_flight
-                    .iter()
-                    .position(|in_flight| in_flight.publish.packet_id == Some(id))
-                    && let Some(in_flight) = self.in_flight.remove(index)
-                {
+                let index = self.in_flight.iter().position(|it| it.publish.packet_id == Some(id));
+                if let Some(in_flight) = index.and_then(|index| self.in_flight.remove(index)) {
                     self.tasks.push_back(Task::DownlinkAcked(in_flight.id));
                 }
             }
@@ -292,10 +288,8 @@ impl MqttSession {
             Some(Topic::Ignored) => return (PublishAckReason::Success, None),
             Some(Topic::FirmwareJson(_)) => Some((true, GatewayPublish::FirmwareJson)),
             Some(Topic::Text) => serde_json::from_slice(payload).ok().map(|text: InboundText| {
-                (
-                    text.gateway_node_id.is_none_or(|id| id == self.gateway),
-                    GatewayPublish::Text(text),
-                )
+                let is_consistent = text.gateway_node_id.is_none_or(|id| id == self.gateway);
+                (is_consistent, GatewayPublish::Text(text))
             }),
             Some(Topic::TextStatus) => {
                 serde_json::from_slice(payload).ok().map(|status: TextStatus| {
@@ -496,10 +490,5 @@ impl MqttSession {
             }
         }
         Ok(())
-    }
-
-    /// Writes a DISCONNECT packet with `reason`, for MQTT 5 clients.
-    pub(super) fn encode_disconnect(&mut self, reason: DisconnectReasonCode, out: &mut BytesMut) {
-        self.codec.encode_disconnect(reason, out);
     }
 }

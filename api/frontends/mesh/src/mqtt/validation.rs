@@ -1,6 +1,8 @@
 //! Checks a client's packet for the violations of the MQTT standards that the codec library
 //! accepts. `docs/reference/mqtt.md` lists the departures from both standards.
 
+use rmqtt_codec::v5::DisconnectReasonCode::{self as Violation, MalformedPacket, ProtocolError};
+
 use super::topics::has_wildcard_outside_channel;
 
 const CONNECT: u8 = 1;
@@ -28,16 +30,8 @@ const SUBSCRIPTION_ID: u8 = 0x0b;
 const AUTH_METHOD: u8 = 0x15;
 const AUTH_DATA: u8 = 0x16;
 
-/// The two classes of errors in MQTT 5. Both close the connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Violation {
-    /// The packet cannot be parsed.
-    Malformed,
-    /// The packet can be parsed, but its content is not allowed.
-    Protocol,
-}
-
-/// Checks the first packet in `input`. Returns `false` if more input is needed.
+/// Checks the first packet in `input`. Returns `false` if more input is needed. As in MQTT 5, a
+/// malformed packet cannot be parsed, and a protocol error is content that is not allowed.
 ///
 /// A packet that is longer than `max_bytes` is not checked or awaited, because the codec library
 /// rejects it.
@@ -67,9 +61,9 @@ fn check_body(header: u8, body: &mut Reader<'_>) -> Result<(), Violation> {
                 if kind == SUBSCRIBE {
                     let options = body.byte()?;
                     let reserved = if body.is_v5 { 0xc0 } else { 0xfc };
-                    reject_if(options & reserved != 0, Violation::Malformed)?;
+                    reject_if(options & reserved != 0, MalformedPacket)?;
                     let is_shared = filter.starts_with("$share/");
-                    reject_if(is_shared && options & NO_LOCAL != 0, Violation::Protocol)?;
+                    reject_if(is_shared && options & NO_LOCAL != 0, ProtocolError)?;
                 }
             }
         }
@@ -84,18 +78,18 @@ fn check_body(header: u8, body: &mut Reader<'_>) -> Result<(), Violation> {
         // The codec rejects all other packets.
         _ => return Ok(()),
     }
-    reject_if(!body.bytes.is_empty(), Violation::Malformed)
+    reject_if(!body.bytes.is_empty(), MalformedPacket)
 }
 
 fn check_connect(body: &mut Reader<'_>) -> Result<(), Violation> {
     let (_protocol, _level) = (body.string()?, body.byte()?);
     let (flags, _keep_alive) = (body.byte()?, body.take(2)?);
     let has = |bits: u8| flags & bits != 0;
-    reject_if(!has(WILL) && has(WILL_QOS_AND_RETAIN), Violation::Malformed)?;
-    reject_if(!body.is_v5 && has(PASSWORD) && !has(USER_NAME), Violation::Malformed)?;
+    reject_if(!has(WILL) && has(WILL_QOS_AND_RETAIN), MalformedPacket)?;
+    reject_if(!body.is_v5 && has(PASSWORD) && !has(USER_NAME), MalformedPacket)?;
     let properties = body.properties()?;
     let lacks_method = properties.contains(&AUTH_DATA) && !properties.contains(&AUTH_METHOD);
-    reject_if(lacks_method, Violation::Protocol)?;
+    reject_if(lacks_method, ProtocolError)?;
     let _client_id = body.string()?;
     if has(WILL) {
         body.properties()?;
@@ -113,10 +107,10 @@ fn check_connect(body: &mut Reader<'_>) -> Result<(), Violation> {
 
 fn check_publish(header: u8, body: &mut Reader<'_>) -> Result<(), Violation> {
     let has_packet_id = header & QOS != 0;
-    reject_if(!has_packet_id && header & DUP != 0, Violation::Malformed)?;
-    reject_if(has_wildcard_outside_channel(body.string()?), Violation::Protocol)?;
+    reject_if(!has_packet_id && header & DUP != 0, MalformedPacket)?;
+    reject_if(has_wildcard_outside_channel(body.string()?), ProtocolError)?;
     body.take(if has_packet_id { 2 } else { 0 })?;
-    reject_if(body.properties()?.contains(&SUBSCRIPTION_ID), Violation::Protocol)
+    reject_if(body.properties()?.contains(&SUBSCRIPTION_ID), ProtocolError)
 }
 
 fn reject_if(is_violated: bool, violation: Violation) -> Result<(), Violation> {
@@ -131,7 +125,7 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn take(&mut self, length: usize) -> Result<&'a [u8], Violation> {
-        self.bytes.split_off(..length).ok_or(Violation::Malformed)
+        self.bytes.split_off(..length).ok_or(MalformedPacket)
     }
 
     fn byte(&mut self) -> Result<u8, Violation> {
@@ -145,11 +139,11 @@ impl<'a> Reader<'a> {
             let byte = self.byte()?;
             value |= usize::from(byte & 0x7f) << (7 * index);
             if byte & 0x80 == 0 {
-                reject_if(self.is_v5 && index > 0 && byte == 0, Violation::Malformed)?;
+                reject_if(self.is_v5 && index > 0 && byte == 0, MalformedPacket)?;
                 return Ok(value);
             }
         }
-        Err(Violation::Malformed)
+        Err(MalformedPacket)
     }
 
     fn binary(&mut self) -> Result<&'a [u8], Violation> {
@@ -159,12 +153,12 @@ impl<'a> Reader<'a> {
 
     fn string(&mut self) -> Result<&'a str, Violation> {
         let text = str::from_utf8(self.binary()?).ok();
-        text.filter(|text| !text.contains('\0')).ok_or(Violation::Malformed)
+        text.filter(|text| !text.contains('\0')).ok_or(MalformedPacket)
     }
 
     fn topic_name(&mut self) -> Result<(), Violation> {
         let topic = self.string()?;
-        reject_if(topic.is_empty() || topic.contains(['+', '#']), Violation::Protocol)
+        reject_if(topic.is_empty() || topic.contains(['+', '#']), ProtocolError)
     }
 
     /// Reads the properties of an MQTT 5 packet and returns their ids. The codec library checks
@@ -184,7 +178,7 @@ impl<'a> Reader<'a> {
                 0x26 => _ = (properties.string()?, properties.string()?),
                 SUBSCRIPTION_ID => _ = properties.variable_integer()?,
                 RESPONSE_TOPIC => properties.topic_name()?,
-                _ => return Err(Violation::Malformed),
+                _ => return Err(MalformedPacket),
             }
             ids.push(id);
         }
