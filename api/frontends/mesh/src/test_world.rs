@@ -4,19 +4,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{
-    ChangeSet, EntityHandler, EntityId, EntityMessage, OutboxMessage, Transaction,
+    ChangeSet, EntityId, EntityMessage, OutboxMessage, Transaction,
 };
 use heliograph_testkit::TestEntity;
 use rand::{RngExt as _, rngs::StdRng};
-
-use crate::{
-    accounts::AccountHandler,
-    gateways::{GatewayHandler, GatewayListHandler},
-    nodes::NodeHandler,
-    posts::ChannelHandler,
-    totals::TotalsHandler,
-    webhooks::WebhookListHandler,
-};
 
 /// Sort key of a scheduled message or timer: its due time in milliseconds, then a counter that
 /// preserves the order of scheduling.
@@ -81,18 +72,10 @@ impl TestWorld {
     }
 
     fn deliver(&mut self, from: &EntityId, to: &EntityId, body: Bytes) {
-        let handlers: [&dyn EntityHandler; 7] = [
-            &AccountHandler,
-            &NodeHandler,
-            &GatewayHandler,
-            &GatewayListHandler,
-            &TotalsHandler,
-            &ChannelHandler,
-            &WebhookListHandler,
-        ];
-        let handler = handlers.into_iter().find(|handler| handler.kind() == to.kind).unwrap();
+        let handler =
+            crate::entity_handlers().into_iter().find(|handler| handler.kind() == to.kind).unwrap();
         let message = EntityMessage::new(from.clone(), body);
-        let result = self.entity(to).transact(|txn| message.handle(handler, txn));
+        let result = self.entity(to).transact(|txn| message.handle(&*handler, txn));
         let ((), changes) = result.unwrap();
         self.schedule_effects(to, changes);
     }

@@ -15,14 +15,12 @@ pub(crate) struct Medium {
     queue: VecDeque<(usize, Packet)>,
     /// Time at which the first queued packet finishes transmitting.
     next_arrival_at: Duration,
-    dropped: usize,
 }
 
 impl Medium {
     /// Queues a packet from radio `sender`, or drops it if that radio's queue is full.
     pub(crate) fn transmit(&mut self, sender: usize, packet: Packet, now: Duration) {
         if self.queue.iter().filter(|(other, _)| *other == sender).count() >= MAX_TX_QUEUE_LEN {
-            self.dropped += 1;
             return;
         }
         if self.queue.is_empty() {
@@ -51,11 +49,6 @@ impl Medium {
     /// Returns the time at which the next packet arrives.
     pub(crate) fn deadline(&self) -> Option<Duration> {
         (!self.queue.is_empty()).then_some(self.next_arrival_at)
-    }
-
-    /// Returns the number of packets dropped because a radio's transmit queue was full.
-    pub(crate) fn dropped(&self) -> usize {
-        self.dropped
     }
 }
 
@@ -92,7 +85,7 @@ mod tests {
             medium.transmit(0, Packet { id, ..Packet::default() }, Duration::ZERO);
         }
         medium.transmit(1, Packet::default(), Duration::ZERO);
-        assert_eq!((medium.queue.len(), medium.dropped()), (17, 4));
+        assert_eq!(medium.queue.len(), 17);
         assert!(medium.receive(Duration::ZERO).is_none());
         let mut received = 0;
         while let Some(deadline) = medium.deadline() {

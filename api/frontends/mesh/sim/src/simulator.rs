@@ -184,11 +184,6 @@ impl RadioSim {
         std::mem::take(&mut self.events)
     }
 
-    /// Returns the number of packets dropped because a radio's transmit queue was full.
-    pub fn dropped(&self) -> usize {
-        self.medium.dropped()
-    }
-
     /// Sends a text from the radio with index `radio`.
     ///
     /// # Errors

@@ -34,7 +34,7 @@ use crate::{
     },
     nodes::{
         self, disclosure, key_changes, links,
-        radio_delivery::{PacketOrigin, RadioIdentity, on_duplicate_ack, on_routing_status},
+        radio_delivery::{PacketOrigin, on_duplicate_ack, on_routing_status},
         radio_keys::{self, KnownKeys},
     },
     packets::{Uplink, UplinkPayload},
@@ -54,29 +54,29 @@ const RECENT_RADIO_TTL: Duration = Duration::from_secs(5 * 60);
 /// gateway recently received a packet.
 const MAX_RECENT_RADIOS: usize = 512;
 
-/// Cache of the mesh nodes from which the gateway recently received a packet. The cached identity
-/// is `None` if the node number belongs to an account instead of a radio.
+/// Cache of the mesh nodes from which the gateway recently received a packet. The cached value
+/// is `false` if the node number belongs to an account instead of a radio.
 ///
 /// The key also says whether the packet was for everyone. Otherwise a private packet would keep the
 /// next public packet from being recorded, which accounts could notice.
-struct RecentRadios(Cache<(u32, bool), (Instant, Option<RadioIdentity>)>);
+struct RecentRadios(Cache<(u32, bool), (Instant, bool)>);
 
 impl RecentRadios {
     fn new() -> Self {
         Self(Cache::with_capacity("mesh_recent_radios", MAX_RECENT_RADIOS))
     }
 
-    fn get(&self, key: (u32, bool)) -> Option<Option<RadioIdentity>> {
+    fn get(&self, key: (u32, bool)) -> Option<bool> {
         let entry = self.0.get_if(&key, |(cached_at, _)| cached_at.elapsed() < RECENT_RADIO_TTL);
-        entry.map(|(_, radio)| radio)
+        entry.map(|(_, is_radio)| is_radio)
     }
 
     fn clear(&self) {
         self.0.clear();
     }
 
-    fn insert(&self, key: (u32, bool), radio: Option<RadioIdentity>) {
-        self.0.insert(key, (Instant::now(), radio));
+    fn insert(&self, key: (u32, bool), is_radio: bool) {
+        self.0.insert(key, (Instant::now(), is_radio));
     }
 }
 
@@ -139,15 +139,15 @@ impl UplinkHandler {
         }
         let is_node_update =
             matches!(payload, UplinkPayload::NodeInfo(_) | UplinkPayload::Position(_));
-        let radio = match self.recent_radios.get(cache_key) {
-            Some(radio) if !is_node_update && !self.is_awaited(from).await? => radio,
+        let is_radio = match self.recent_radios.get(cache_key) {
+            Some(is_radio) if !is_node_update && !self.is_awaited(from).await? => is_radio,
             _ => {
-                let radio = self.record_packet(&uplink).await?;
-                self.recent_radios.insert(cache_key, radio);
-                radio
+                let is_radio = self.record_packet(&uplink).await?;
+                self.recent_radios.insert(cache_key, is_radio);
+                is_radio
             }
         };
-        if radio.is_none() {
+        if !is_radio {
             return Ok(None);
         }
         let (cluster, sender) = (&self.cluster, node_entity(from));
@@ -184,9 +184,9 @@ impl UplinkHandler {
         Ok(None)
     }
 
-    /// Stores what a packet reveals about its sender. Returns `None` if the sender's number belongs
-    /// to an account.
-    async fn record_packet(&self, uplink: &Uplink) -> Result<Option<RadioIdentity>, ClusterError> {
+    /// Stores what a packet reveals about its sender. Returns `false` if the sender's number
+    /// belongs to an account.
+    async fn record_packet(&self, uplink: &Uplink) -> Result<bool, ClusterError> {
         let Uplink { from, traits, rx, audience, ref payload, .. } = *uplink;
         let supports_text = self.can_send_text_to(from);
         let mut private_name = uplink.private_name.as_ref();
@@ -197,7 +197,7 @@ impl UplinkHandler {
             private_name = None;
         }
         let record = |txn: &mut Transaction<'_>| {
-            let radio =
+            let is_radio =
                 key_changes::record_packet(txn, (payload, traits), audience, (rx, supports_text))?;
             if let (Some(name), UplinkPayload::NodeInfo(user)) = (private_name, payload) {
                 disclosure::record_private_name(txn, user.key, name)?;
@@ -205,7 +205,7 @@ impl UplinkHandler {
             if let (Some(key), UplinkPayload::NodeInfo(_)) = (uplink.signed_key, payload) {
                 key_changes::record_signature(txn, key)?;
             }
-            Ok::<_, TxnError>(radio)
+            Ok::<_, TxnError>(is_radio)
         };
         self.cluster.transact(&node_entity(from), record).await
     }
@@ -321,8 +321,8 @@ impl UplinkHandler {
                 nodes::radio_delivery::apply_implicit_ack(txn, self.number)?;
             }
             let is_known = txn.get::<NodeRow>("")?.is_some_and(|node| node.user.is_some());
-            nodes::find_reply_target(txn, self.number, text.reply_to)
-                .map(|target| (is_known, target))
+            let target = nodes::find_reply_target(txn, self.number, text.reply_to)?;
+            Ok::<_, TxnError>((is_known, target))
         };
         let (is_known, reply_target) = self.cluster.transact(&node_entity(from), lookup).await?;
         // Some bridges report only text messages, and never a radio's name. Register an unknown
@@ -460,8 +460,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn full_cache_of_recent_radios_admits_new_radios_until_they_expire() {
         let (radios, last) = (RecentRadios::new(), 4 * MAX_RECENT_RADIOS as u32);
-        (0..=last).for_each(|number| radios.insert((number, true), None));
-        assert_eq!((radios.0.len(), radios.get((last, true))), (MAX_RECENT_RADIOS, Some(None)));
+        (0..=last).for_each(|number| radios.insert((number, true), false));
+        assert_eq!((radios.0.len(), radios.get((last, true))), (MAX_RECENT_RADIOS, Some(false)));
         tokio::time::advance(RECENT_RADIO_TTL).await;
         assert_eq!(radios.get((last, true)), None);
     }

@@ -78,11 +78,8 @@ pub(super) async fn revoke(cluster: &ClusterClient, gateway: u32) -> Result<bool
     let remove = |txn: &mut Transaction<'_>| {
         let mut admitted = LoginState::read(txn)?.admitted;
         admitted.retain(|other| *other != gateway);
-        put_or_delete(
-            txn,
-            AdmittedRow::KEY,
-            (!admitted.is_empty()).then_some(AdmittedRow(admitted)),
-        );
+        let row = (!admitted.is_empty()).then_some(AdmittedRow(admitted));
+        put_or_delete(txn, AdmittedRow::KEY, row);
         Ok::<_, TxnError>(())
     };
     cluster.transact(&gateway_entity(login), remove).await?;

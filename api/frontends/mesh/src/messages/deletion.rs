@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::conversations;
 use crate::model::{
     account::{AccountMessage, AccountRow},
-    message::{MessageIdRow, MessageRow, change_key, message_key},
+    message::{MessageIdRow, MessageRow, change_key, get_message, message_key},
 };
 
 /// Maximum number of messages that one transaction deletes. Deleting a message takes 6 operations
@@ -37,7 +37,7 @@ pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
     let batch =
         txn.scan::<MessageIdRow>("c/", change_key(until_seq.saturating_add(1)), DELETE_BATCH_SIZE)?;
     for (key, MessageIdRow(id)) in &batch {
-        if let Some(row) = txn.get::<MessageRow>(message_key(id))? {
+        if let Some(row) = get_message(txn, id)? {
             remove_from_indexes(txn, &row)?;
         }
         txn.delete(key);
@@ -78,7 +78,7 @@ pub(crate) fn schedule_sweep(txn: &mut Transaction<'_>, delay: Duration, until_s
 /// Removes a message from the account and from its indexes.
 pub(super) fn remove_message(txn: &mut Transaction<'_>, id: &str) -> Result<(), TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
-    let Some(row) = txn.get::<MessageRow>(message_key(id))? else { return Ok(()) };
+    let Some(row) = get_message(txn, id)? else { return Ok(()) };
     remove_from_indexes(txn, &row)?;
     txn.delete(change_key(row.change_seq));
     txn.delete(message_key(id));
@@ -93,7 +93,7 @@ pub(crate) fn delete_message(
     txn: &mut Transaction<'_>,
     id: &str,
 ) -> Result<DeleteOutcome, TxnError> {
-    let Some(row) = txn.get::<MessageRow>(message_key(id))? else {
+    let Some(row) = get_message(txn, id)? else {
         return Ok(DeleteOutcome::NotFound);
     };
     if is_in_progress(&row) {

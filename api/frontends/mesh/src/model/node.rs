@@ -401,6 +401,14 @@ pub(crate) fn store_delivery(txn: &mut Transaction<'_>, delivery: &PendingDelive
     txn.put(format!("o/{}", delivery.request.delivery_id()), delivery);
 }
 
+/// Returns the state of the message with this delivery id.
+pub(crate) fn load_delivery(
+    txn: &mut Transaction<'_>,
+    id: DeliveryId,
+) -> Result<Option<PendingDelivery>, TxnError> {
+    txn.get(format!("o/{id}"))
+}
+
 /// Returns the messages that are being delivered to the radio. Includes only senders whose node
 /// number, written in hexadecimal, starts with `sender_prefix`. An empty prefix returns the
 /// messages of all senders.

@@ -7,7 +7,7 @@ use heliograph_mesh_wire::api::FailureReason;
 
 use super::{
     opt_out,
-    radio_delivery::{RadioIdentity, fail_deliveries, record_heard},
+    radio_delivery::{fail_deliveries, record_heard},
     radio_keys::{blocks, find_entry, load_node, pinned_key, record_announcement},
     renumbering, used_keys,
 };
@@ -35,13 +35,13 @@ pub(crate) fn record_packet(
     (payload, traits): (&UplinkPayload, RadioTraits),
     audience: Audience,
     sighting: (RxMetadata, bool),
-) -> Result<Option<RadioIdentity>, TxnError> {
-    let identity = record_heard(txn, payload, audience, sighting)?;
-    if let (Some(_), UplinkPayload::NodeInfo(user)) = (identity, payload) {
+) -> Result<bool, TxnError> {
+    let is_radio = record_heard(txn, payload, audience, sighting)?;
+    if is_radio && let UplinkPayload::NodeInfo(user) = payload {
         record_announcement(txn, user.key, traits, audience)?;
         renumbering::reserve_for_pinned_key(txn)?;
     }
-    Ok(identity)
+    Ok(is_radio)
 }
 
 /// Records that the holder of `key` has sent a packet from this number. If the number is reserved

@@ -10,7 +10,6 @@ use heliograph_cluster_api::entities::{
     EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
 };
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
-use serde::{Deserialize, Serialize};
 
 use super::{
     acknowledged_text, directory, disclosure,
@@ -28,7 +27,7 @@ use crate::{
         node::{
             DeliveryId, DeliveryPhase, DeliveryRequest, GatewaySighting, HoldState, NODE_KIND,
             NodeMessage, NodeRow, NodeUser, PendingDelivery, PublicFacts, ReplyTarget,
-            list_deliveries, read_owner, store_delivery,
+            list_deliveries, load_delivery, read_owner, store_delivery,
         },
         node_set::parse_hex_number,
         radio_keys::RadioKeysRow,
@@ -144,17 +143,8 @@ pub(super) fn is_sender_blocked(
     Ok(request.account != SERVICE_ACCOUNT && is_blocked(txn, request.sender.number)?)
 }
 
-/// The identity that is stored for a radio. It holds the first public key that the radio announced,
-/// which later announcements cannot replace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RadioIdentity {
-    /// The radio's X25519 public key, if known.
-    pub(crate) key: Option<[u8; 32]>,
-}
-
-/// Records that a gateway received a packet from this radio, and returns the radio's stored
-/// identity. Returns `None` if the node number belongs to an account, because no radio may
-/// impersonate an account.
+/// Records that a gateway received a packet from this radio. Returns `false` if the node number
+/// belongs to an account, because no radio may impersonate an account.
 ///
 /// An announcement never replaces the radio's first public key; see [`radio_keys`]. Routing uses
 /// every packet, but only a packet for everyone changes what accounts see; see [`disclosure`].
@@ -163,16 +153,16 @@ pub(crate) fn record_heard(
     payload: &UplinkPayload,
     audience: Audience,
     (rx, supports_text): (RxMetadata, bool),
-) -> Result<Option<RadioIdentity>, TxnError> {
+) -> Result<bool, TxnError> {
     let existing = radio_keys::load_node(txn)?;
     if existing.is_none() && !matches!(payload, UplinkPayload::NodeInfo(_)) {
         // Store nothing about an unknown radio until it announces its name and key, because the
         // sender's number in a packet is easy to forge.
-        return Ok(Some(RadioIdentity { key: None }));
+        return Ok(true);
     }
     let mut node = existing.unwrap_or_default();
     if node.account.is_some() {
-        return Ok(None);
+        return Ok(false);
     }
     txn.set_timer("silent", RADIO_TTL, &NodeMessage::ExpireRadio);
     let now = txn.now()?;
@@ -224,7 +214,7 @@ pub(crate) fn record_heard(
             }
         }
     }
-    Ok(Some(RadioIdentity { key: node.user.and_then(|user| user.key) }))
+    Ok(true)
 }
 
 /// Stores the key and the public names of a node info, unless the radio has another pinned key.
@@ -502,7 +492,7 @@ fn on_transmitted(
     gateway: u32,
     packet_id: u32,
 ) -> Result<(), TxnError> {
-    let Some(mut delivery) = txn.get::<PendingDelivery>(format!("o/{delivery_id}"))? else {
+    let Some(mut delivery) = load_delivery(txn, delivery_id)? else {
         return Ok(());
     };
     if delivery.phase != DeliveryPhase::Queued || !delivery.is_current_packet(packet_id) {
@@ -529,7 +519,7 @@ fn on_transmitted(
 }
 
 fn on_timeout(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), TxnError> {
-    let Some(mut delivery) = txn.get::<PendingDelivery>(format!("o/{delivery_id}"))? else {
+    let Some(mut delivery) = load_delivery(txn, delivery_id)? else {
         return Ok(());
     };
     let node: NodeRow = txn.get("")?.unwrap_or_default();
@@ -600,7 +590,7 @@ fn on_gateway_timeout(
 }
 
 fn on_expired(txn: &mut Transaction<'_>, delivery_id: DeliveryId) -> Result<(), TxnError> {
-    let Some(mut delivery) = txn.get::<PendingDelivery>(format!("o/{delivery_id}"))? else {
+    let Some(mut delivery) = load_delivery(txn, delivery_id)? else {
         return Ok(());
     };
     match (delivery.phase, delivery.transmitted_at_ms) {
@@ -795,13 +785,13 @@ mod tests {
         let rx = RxMetadata { gateway: 9, hops: 0, rssi: 0, snr: 0.0 };
         // A radio packet whose sender is a web user's node number is rejected, so a radio cannot
         // impersonate a web user.
-        let identity = web
+        let is_radio = web
             .transact(|txn| {
                 record_heard(txn, &UplinkPayload::Other, Audience::Everyone, (rx, false))
             })
             .unwrap()
             .0;
-        assert_eq!(identity, None);
+        assert!(!is_radio);
         let mut radio = TestEntity::new(node_entity(8));
         let user = NodeUser { long_name: "B".into(), short_name: "B".into(), key: None };
         let payload = UplinkPayload::NodeInfo(user);
@@ -810,7 +800,6 @@ mod tests {
                 .transact(|txn| record_heard(txn, &payload, Audience::Everyone, (rx, false)))
                 .unwrap()
                 .0
-                .is_some()
         );
         assert_eq!(
             radio.transact(|txn| claim_number(txn, "alice")).unwrap_err(),
@@ -825,10 +814,11 @@ mod tests {
         let rx = RxMetadata { gateway: 9, hops: 0, rssi: 0, snr: 0.0 };
         for key in [[1; 32], [2; 32]] {
             let payload = UplinkPayload::NodeInfo(user(key));
-            let (identity, _) = radio
+            let (is_radio, _) = radio
                 .transact(|txn| record_heard(txn, &payload, Audience::Everyone, (rx, false)))
                 .unwrap();
-            assert_eq!(identity, Some(RadioIdentity { key: Some([1; 32]) }));
+            let pinned = radio.get::<NodeRow>("").unwrap().unwrap().user.unwrap().key;
+            assert_eq!((is_radio, pinned), (true, Some([1; 32])));
         }
     }
 

@@ -59,7 +59,7 @@ impl Fixture {
                 (rx, supports_text),
             )
         };
-        assert!(self.0.transact(&node_entity(RADIO), record).unwrap().is_some());
+        assert!(self.0.transact(&node_entity(RADIO), record).unwrap());
     }
 
     fn send(&mut self, id: &str, packet_ids: &[u32]) -> Result<MessageState, SendError> {
