@@ -1,23 +1,11 @@
 //! Invitations, and the settings that the relay keeps for a device.
 
-use std::time::Duration;
-
-use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::{AcceptPolicy, ApiKey, model::DeviceId};
-use heliograph_mosa_wire::{
-    auth::{Registered, RegistrationRequest},
-    devices::{BrowserSubscription, PushEndpoint, PushKeys},
-};
+use heliograph_mosa_wire::devices::{BrowserSubscription, PushEndpoint, PushKeys};
 use http::Method;
-use serde::{
-    Deserialize,
-    de::{DeserializeOwned, IgnoredAny},
-};
+use serde::{Deserialize, de::IgnoredAny};
 
-use crate::{
-    Client, ClientError, DeviceKey,
-    rest::{parse, to_json},
-};
+use crate::{Client, ClientError, DeviceKey};
 
 const PUSH_PATH: &str = "/api/v1/push";
 
@@ -32,18 +20,9 @@ impl Client {
         key: &DeviceKey,
         invite: &str,
     ) -> Result<ApiKey, ClientError> {
-        let body = to_json(&RegistrationRequest {
-            device_id: device.clone(),
-            public_key: STANDARD.encode(key.public_key()),
-            proof: self.ownership_proof(device, key).await?,
-            invite: Some(invite.to_owned()),
-            device_record: None,
-            guest_proof: None,
-            recovery_code: None,
-        });
-        let path = "/api/v1/auth/register";
-        let response = self.call(Method::POST, path, Some(&body), Duration::ZERO).await?;
-        Ok(ApiKey::from_text(&parse::<Registered>(&response)?.api_key))
+        let mut request = self.signed_registration(device, key).await?;
+        request.invite = Some(invite.to_owned());
+        self.post_registration(&request).await
     }
 
     /// Returns the policy for senders that are neither approved nor blocked.
@@ -55,7 +34,7 @@ impl Client {
         struct Response {
             accept: AcceptPolicy,
         }
-        Ok(self.read_setting::<Response>("/api/v1/contacts/policy").await?.accept)
+        Ok(self.get::<Response>("/api/v1/contacts/policy").await?.accept)
     }
 
     /// Returns the relay's VAPID public key, which a push service needs for a subscription.
@@ -67,7 +46,7 @@ impl Client {
         struct Response {
             push_key: String,
         }
-        Ok(self.read_setting::<Response>(PUSH_PATH).await?.push_key)
+        Ok(self.get::<Response>(PUSH_PATH).await?.push_key)
     }
 
     /// Sets the device's Web Push subscription.
@@ -85,12 +64,7 @@ impl Client {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. Safe to retry.
     pub async fn unsubscribe_push(&self) -> Result<(), ClientError> {
-        self.call_authenticated(Method::DELETE, PUSH_PATH, None, Duration::ZERO).await?;
-        Ok(())
-    }
-
-    async fn read_setting<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
-        parse(&self.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
+        self.send_empty(Method::DELETE, PUSH_PATH).await.map(drop)
     }
 }
 

@@ -7,11 +7,10 @@ use bytes::Bytes;
 use heliograph_cluster_api::model::{DeviceId, MessageId, Priority};
 use heliograph_mosa_wire::files::{Chunk, UploadMetadata, UploadStatus};
 use http::{HeaderValue, Method, header};
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use crate::{
     Client, ClientError,
-    rest::{parse, to_json},
+    rest::{escape, parse, to_json},
 };
 
 /// The description of a file that is uploaded in chunks and sent to another device.
@@ -81,7 +80,7 @@ impl Client {
         id: &str,
         byte_range: Range<u64>,
     ) -> Result<Bytes, ClientError> {
-        let path = format!("/api/v1/files/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
+        let path = format!("/api/v1/files/{}", escape(id));
         let mut request = self.build_request(Method::GET, &path, None)?;
         let range = format!("bytes={}-{}", byte_range.start, byte_range.end.saturating_sub(1));
         let range = HeaderValue::from_str(&range).expect("a numeric range is a valid header value");

@@ -52,6 +52,8 @@ impl Client {
         key: &DeviceKey,
         code: &RecoveryCode,
     ) -> Result<ApiKey, ClientError> {
-        self.register_with(device, key, Some(code)).await
+        let mut request = self.signed_registration(device, key).await?;
+        request.recovery_code = Some(code.clone());
+        self.post_registration(&request).await
     }
 }

@@ -5,8 +5,7 @@ use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    AcceptPolicy, AckItem, ApiKey, Clock, ContactState, Env, RecoveryCode, RevokeScope,
-    model::DeviceId,
+    AcceptPolicy, AckItem, ApiKey, Clock, ContactState, Env, RevokeScope, model::DeviceId,
 };
 use heliograph_mosa_wire::{
     auth::{Challenge, OwnershipProof, Registered, RegistrationRequest, RevokeRequest},
@@ -189,7 +188,7 @@ impl Client {
         device: &DeviceId,
         key: &DeviceKey,
     ) -> Result<ApiKey, ClientError> {
-        self.register_with(device, key, None).await
+        self.post_registration(&self.signed_registration(device, key).await?).await
     }
 
     /// Registers a further device of a user, which needs no invitation, and returns a new API key.
@@ -204,19 +203,22 @@ impl Client {
         key: &DeviceKey,
         record: &[u8],
     ) -> Result<ApiKey, ClientError> {
-        let proof = self.ownership_proof(device, key).await?;
-        let record = Some(Opaque(Bytes::copy_from_slice(record)));
-        self.post_registration(device.clone(), &key.public_key(), proof, record, None).await
+        let mut request = self.signed_registration(device, key).await?;
+        request.device_record = Some(Opaque(Bytes::copy_from_slice(record)));
+        self.post_registration(&request).await
     }
 
-    pub(crate) async fn register_with(
+    /// Returns a request to register `device`, with the proof that it owns `key`.
+    pub(crate) async fn signed_registration(
         &self,
         device: &DeviceId,
         key: &DeviceKey,
-        code: Option<&RecoveryCode>,
-    ) -> Result<ApiKey, ClientError> {
-        let proof = self.ownership_proof(device, key).await?;
-        self.post_registration(device.clone(), &key.public_key(), proof, None, code.cloned()).await
+    ) -> Result<RegistrationRequest, ClientError> {
+        Ok(new_registration(
+            device.clone(),
+            &key.public_key(),
+            self.ownership_proof(device, key).await?,
+        ))
     }
 
     /// Registers a device using only its X25519 encryption key. That key cannot sign, so the client
@@ -238,28 +240,14 @@ impl Client {
             self.verify_gateway_name(decrypted)?;
         }
         let proof = OwnershipProof { decrypted, ..OwnershipProof::default() };
-        self.post_registration(device, &public, proof, None, None).await
+        self.post_registration(&new_registration(device, &public, proof)).await
     }
 
-    async fn post_registration(
+    pub(crate) async fn post_registration(
         &self,
-        device_id: DeviceId,
-        public_key: &[u8],
-        proof: OwnershipProof,
-        device_record: Option<Opaque>,
-        recovery_code: Option<RecoveryCode>,
+        request: &RegistrationRequest,
     ) -> Result<ApiKey, ClientError> {
-        let public_key = STANDARD.encode(public_key);
-        let request = RegistrationRequest {
-            device_id,
-            public_key,
-            proof,
-            invite: None,
-            device_record,
-            guest_proof: None,
-            recovery_code,
-        };
-        let (path, body) = ("/api/v1/auth/register", to_json(&request));
+        let (path, body) = ("/api/v1/auth/register", to_json(request));
         let response = self.call(Method::POST, path, Some(&body), Duration::ZERO).await?;
         parse::<Registered>(&response).map(|response| ApiKey::from_text(&response.api_key))
     }
@@ -286,7 +274,7 @@ impl Client {
         device: &DeviceId,
         extra_query: &str,
     ) -> Result<Option<Challenge>, ClientError> {
-        let device = utf8_percent_encode(device.as_str(), NON_ALPHANUMERIC);
+        let device = escape(device.as_str());
         let path = format!("/api/v1/auth/challenge?device_id={device}{extra_query}");
         let challenge = match self.call(Method::GET, &path, None, Duration::ZERO).await {
             Ok(response) => parse::<Challenge>(&response)?,
@@ -373,8 +361,7 @@ impl Client {
     /// Returns a [`ClientError`] if the request fails or is rejected. Safe to retry.
     pub async fn revoke_delegations(&self) -> Result<(), ClientError> {
         let path = format!("/api/v1/auth/delegations?until={}", self.clock.wall_ms());
-        self.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await?;
-        Ok(())
+        self.send_empty(Method::DELETE, &path).await.map(drop)
     }
 
     /// Sends a message and returns once the gateway has accepted it. Safe to retry.
@@ -407,7 +394,7 @@ impl Client {
         device: &DeviceId,
         state: Option<ContactState>,
     ) -> Result<(), ClientError> {
-        let device = utf8_percent_encode(device.as_str(), NON_ALPHANUMERIC);
+        let device = escape(device.as_str());
         let path = format!("/api/v1/contacts/{device}");
         let body = state.map(|state| to_json(&SetContact { state }));
         let method = if body.is_some() { Method::PUT } else { Method::DELETE };
@@ -433,7 +420,7 @@ impl Client {
         query: &str,
         wait: Duration,
     ) -> Result<Vec<ReceivedMessage>, ClientError> {
-        let device = utf8_percent_encode(device.as_str(), NON_ALPHANUMERIC);
+        let device = escape(device.as_str());
         let path = format!("/api/v1/messages/receive/{device}?{query}");
         let body = self.call_authenticated(Method::GET, &path, None, wait).await?;
         let messages: Vec<Box<RawValue>> = parse(&body)?;
@@ -449,6 +436,16 @@ impl Client {
     pub async fn acknowledge(&self, items: &[AckItem]) -> Result<u32, ClientError> {
         let (path, request) = ("/api/v1/messages/acknowledge", Acknowledgement::from(items));
         Ok(self.send_json::<Acknowledged>(Method::POST, path, &request).await?.acknowledged)
+    }
+
+    /// Sends an authenticated `GET` request, and parses the JSON response.
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+        parse(&self.send_empty(Method::GET, path).await?)
+    }
+
+    /// Sends an authenticated request without a body.
+    pub(crate) async fn send_empty(&self, verb: Method, path: &str) -> Result<Bytes, ClientError> {
+        self.call_authenticated(verb, path, None, Duration::ZERO).await
     }
 
     /// Makes an authenticated request with a JSON body, and parses the JSON response.
@@ -539,6 +536,23 @@ pub(crate) fn request_error(error: legacy::Error) -> ClientError {
     } else {
         ClientError::ConnectionLost
     }
+}
+
+fn new_registration(id: DeviceId, key: &[u8], proof: OwnershipProof) -> RegistrationRequest {
+    RegistrationRequest {
+        device_id: id,
+        public_key: STANDARD.encode(key),
+        proof,
+        invite: None,
+        device_record: None,
+        guest_proof: None,
+        recovery_code: None,
+    }
+}
+
+/// Percent-encodes a path segment or a query value.
+pub(crate) fn escape(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
 }
 
 pub(crate) fn to_json(body: &impl Serialize) -> Value {

@@ -32,7 +32,8 @@ pub(super) fn run(args: &CheckArgs) -> Result<(), ExitError> {
         let status = retry_until(deadline, read_status).await?;
         let repository = BackupRepository::open(&args.into)?;
         let report = retry_until(deadline, async || inspect(&repository, &status).await).await?;
-        retry_until(deadline, async || client.record_backup(&report).await).await?;
+        let record = async || client.call(async |api| api.record_backup(&report).await).await;
+        retry_until(deadline, record).await?;
         Ok(report.foreign_backup)
     })?;
     let text = match foreign_backup {

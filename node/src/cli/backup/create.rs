@@ -5,7 +5,7 @@ use std::{env, path::Path, time::Duration};
 use anyhow::Context as _;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use heliograph_client::BackupReport;
+use heliograph_client::{AdminClient, BackupReport};
 use heliograph_cluster::{
     backup::{
         BACKUP_FORMAT, BackupStats, Manifest, ManifestGroup, ReferencedBlob, ShardRowCounter,
@@ -147,7 +147,7 @@ async fn create_in_repository(
     });
     if report.foreign_backup.is_some() {
         let problem = "cannot tell the cluster about the backups of an earlier cluster";
-        warn(problem, client.record_backup(&report).await);
+        warn(problem, client.call(async |api| api.record_backup(&report).await).await);
     }
     // Do this first, because the new backup may need the space.
     warn("a failed backup could not be deleted", repository.remove_failed(instance_id).await);
@@ -178,7 +178,7 @@ async fn create_in_repository(
     // create a redundant backup.
     warn(
         "the backup is complete, but the cluster did not record it and may report an overdue backup",
-        client.record_backup(&report).await,
+        client.call(async |api| api.record_backup(&report).await).await,
     );
     if let Some(keep) = args.keep {
         warn(
@@ -251,7 +251,7 @@ async fn download_groups(
     backup: &BackupWriter,
     diverged: Option<&DivergedNode>,
 ) -> Result<Result<Vec<ManifestGroup>, String>, ExitError> {
-    let pending_snapshots = client.start_backup().await?;
+    let pending_snapshots = client.call(AdminClient::start_backup).await?;
     let bar = console::progress_bar(
         "{spinner} {bar:30} {pos} of {len} groups, {msg}",
         pending_snapshots.len() as u64,
@@ -289,7 +289,8 @@ async fn download_group(
     let (snapshot, blake3) = if let Some((node, copy)) = copy {
         node.download(client, store, (GroupId(group), copy)).await?
     } else {
-        let Some(snapshot) = client.wait_for_snapshot(pending).await? else { return Ok(None) };
+        let snapshot = client.call_for_snapshot(async |api| api.wait_for_snapshot(pending).await);
+        let Some(snapshot) = snapshot.await? else { return Ok(None) };
         let Some(blake3) = download_snapshot(client, store, name, &snapshot).await? else {
             return Ok(None);
         };
@@ -298,7 +299,10 @@ async fn download_group(
     let (stats, referenced) = scan_snapshot(store, group, name)?;
     let read = async |blob, chunk| match copy {
         Some((node, copy)) => node.read_blob_chunk(client, copy, (blob, chunk)).await,
-        None => client.read_blob_chunk(&BlobChunkRef { group, blob, chunk }).await,
+        None => {
+            let chunk = BlobChunkRef { group, blob, chunk };
+            client.call_until_available(async |api| api.read_blob_chunk(&chunk).await).await
+        }
     };
     let expected = referenced.len() as u64;
     let blobs = download_blobs(&read, &backup.blobs, group, name, referenced).await?;
@@ -330,15 +334,15 @@ async fn download_snapshot(
     let receiver = store.receive(GroupId(snapshot.group), Bytes::from(applied), snapshot.bytes);
     let mut receiver = receiver.map_err(write_error)?;
     let mut hasher = blake3::Hasher::new();
+    let read = |offset: u64| async move {
+        let request = async |api: &AdminClient| api.read_snapshot_chunk(snapshot, offset).await;
+        (offset, client.call_for_snapshot(request).await)
+    };
     // The size of the first chunk gives the offsets of the others.
     let mut chunk_bytes = None;
     while receiver.offset() < snapshot.bytes {
-        let mut chunks =
-            stream::iter(next_offsets(receiver.offset(), chunk_bytes, snapshot.bytes))
-                .map(|offset| async move {
-                    (offset, client.read_snapshot_chunk(snapshot, offset).await)
-                })
-                .buffered(MAX_CONCURRENT_CHUNKS);
+        let offsets = next_offsets(receiver.offset(), chunk_bytes, snapshot.bytes);
+        let mut chunks = stream::iter(offsets).map(read).buffered(MAX_CONCURRENT_CHUNKS);
         while let Some((offset, chunk)) = chunks.next().await {
             let Some(chunk) = chunk? else { return Ok(None) };
             let fits = offset == receiver.offset() && chunk.len() as u64 <= snapshot.bytes - offset;

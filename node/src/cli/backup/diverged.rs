@@ -29,7 +29,7 @@ impl DivergedNode {
         node: u16,
         number: Option<usize>,
     ) -> Result<Self, ExitError> {
-        let list = client.read_diverged(node, &DivergedPart::List).await?;
+        let list = read_part(client, node, DivergedPart::List).await?;
         let copies = DivergedCopy::decode_list(&list).context(MALFORMED)?;
         let copies = select(copies, number).map_err(|problem| {
             ExitError::new(ExitReason::Cluster, anyhow!("node {node} {problem}"))
@@ -51,7 +51,7 @@ impl DivergedNode {
         let mut builder = store.build(group, copy.applied()).map_err(write_error)?;
         for page in 1..=copy.pages {
             let part = DivergedPart::Page { copy: copy.id, page };
-            let page = client.read_diverged(self.node, &part).await?;
+            let page = read_part(client, self.node, part).await?;
             for (key, value) in DivergedCopy::decode_page(&page).context(MALFORMED)? {
                 builder.add_row(&key, &value).map_err(write_error)?;
             }
@@ -81,7 +81,7 @@ impl DivergedNode {
         copy: &DivergedCopy,
         (blob, chunk): (String, u32),
     ) -> Result<Bytes, ExitError> {
-        client.read_diverged(self.node, &DivergedPart::Blob { copy: copy.id, blob, chunk }).await
+        read_part(client, self.node, DivergedPart::Blob { copy: copy.id, blob, chunk }).await
     }
 
     /// Checks that the copies and the cluster's other shards fit together.
@@ -100,6 +100,15 @@ impl DivergedNode {
         );
         Err(ExitError::new(ExitReason::Cluster, error))
     }
+}
+
+/// Reads a part of the saved copies on `node`.
+async fn read_part(
+    client: &ClusterClient,
+    node: u16,
+    part: DivergedPart,
+) -> Result<Bytes, ExitError> {
+    client.call_until_available(async |api| api.read_diverged(node, part.clone()).await).await
 }
 
 /// Selects each group's copy with this number, or its last copy if it has fewer.

@@ -2,11 +2,10 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use heliograph_client::{CountOutcome, TokenInfo, TokenRequest};
+use heliograph_client::{AdminClient, CountOutcome, TokenInfo, TokenRequest};
 
 use super::{
     args::{AdminArgs, CreateTokenArgs, StatusArgs, TokensCommand},
-    client::ClusterClient,
     render::format_table,
 };
 use crate::{
@@ -21,18 +20,18 @@ pub(super) async fn run(command: &TokensCommand) -> Result<(), ExitError> {
         TokensCommand::Create(args) => create(args).await,
         TokensCommand::List(args) => list(&args.admin).await,
         TokensCommand::Revoke { name, admin } => {
-            ClusterClient::from_args(admin)?.revoke_token(name).await?;
+            admin.call_once(async |api| api.revoke_token(name).await).await?;
             print_done(admin.output, &format!("token {name} is revoked"));
             Ok(())
         }
         TokensCommand::RevokeAll(StatusArgs { admin }) => {
-            let count = ClusterClient::from_args(admin)?.revoke_all_tokens().await?;
+            let count = admin.call(AdminClient::revoke_all_tokens).await?;
             let text = format!("done: revoked {}", plural(count, "named token"));
             print_result(admin.output, &CountOutcome::done(count), text);
             Ok(())
         }
         TokensCommand::EndSessions(StatusArgs { admin }) => {
-            let count = ClusterClient::from_args(admin)?.end_sessions().await?;
+            let count = admin.call(AdminClient::end_sessions).await?;
             let text = format!("done: ended {}", plural(count, "console session"));
             print_result(admin.output, &CountOutcome::done(count), text);
             Ok(())
@@ -42,7 +41,7 @@ pub(super) async fn run(command: &TokensCommand) -> Result<(), ExitError> {
 
 /// Runs `heliograph cluster whoami`.
 pub(super) async fn whoami(args: &AdminArgs) -> Result<(), ExitError> {
-    let caller = ClusterClient::from_args(args)?.whoami().await?;
+    let caller = args.call(AdminClient::whoami).await?;
     let expires = format_expiry(caller.expires);
     let text = format!("{} has the role {} (expires: {expires})", caller.actor, caller.role);
     print_result(args.output, &caller, text);
@@ -53,7 +52,7 @@ pub(super) async fn whoami(args: &AdminArgs) -> Result<(), ExitError> {
 async fn create(args: &CreateTokenArgs) -> Result<(), ExitError> {
     let ttl_seconds = args.ttl.map(|ttl| ttl.as_secs());
     let request = TokenRequest { name: args.name.clone(), role: args.role, ttl_seconds };
-    let created = ClusterClient::from_args(&args.admin)?.create_token(&request).await?;
+    let created = args.admin.call_once(async |api| api.create_token(&request).await).await?;
     match args.admin.output {
         OutputFormat::Text => {
             let TokenInfo { name, role, expires, .. } = created.info;
@@ -70,7 +69,7 @@ async fn create(args: &CreateTokenArgs) -> Result<(), ExitError> {
 }
 
 async fn list(args: &AdminArgs) -> Result<(), ExitError> {
-    let tokens = ClusterClient::from_args(args)?.tokens().await?;
+    let tokens = args.call(AdminClient::tokens).await?;
     match args.output {
         OutputFormat::Text if tokens.is_empty() => outln!("there are no named tokens"),
         OutputFormat::Text => {

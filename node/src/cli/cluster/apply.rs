@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use heliograph_client::ClientError;
+use heliograph_client::{AdminClient, ClientError};
 use heliograph_cluster_api::admin::{
     ApplyReport, ClusterStatus, Comparison, DesiredState, NodeNumber,
 };
@@ -94,7 +94,11 @@ impl<'a> Applier<'a> {
         dry_run: bool,
     ) -> Result<ApplyReport, ExitError> {
         loop {
-            let error = match self.client.apply(desired, dry_run).await {
+            let error = match self
+                .client
+                .try_call(async |api| api.apply(desired, dry_run).await)
+                .await
+            {
                 Ok(report) => return Ok(report),
                 Err(ClientError::Rejected(rejection)) if !rejection.fields.is_empty() => {
                     let reason = rejection.fields[0].1.clone();
@@ -116,7 +120,7 @@ impl<'a> Applier<'a> {
     ) -> Result<(), ExitError> {
         let mut last_response = Instant::now();
         loop {
-            match self.client.try_status().await {
+            match self.client.try_call(AdminClient::status).await {
                 Ok(status) => {
                     last_response = Instant::now();
                     let reasons = reasons_to_wait(&status, desired, report, goal);

@@ -22,7 +22,7 @@ pub(super) async fn run(args: &AuditArgs) -> Result<(), ExitError> {
     let mut query = AuditQuery { category: args.category, before: None, limit: Some(args.limit) };
     let mut entries = Vec::new();
     while entries.len() < limit {
-        let page = client.audit_log(query).await?;
+        let page = client.call(async |api| api.audit_log(query).await).await?;
         query.before = page.get(PAGE_ENTRIES - 1).map(|last| last.position);
         entries.extend(page);
         if query.before.is_none() {

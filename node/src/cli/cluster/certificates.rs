@@ -3,6 +3,7 @@
 use std::{fs, path::Path};
 
 use anyhow::Context as _;
+use heliograph_client::AdminClient;
 use heliograph_cluster_api::admin::{CertificateExpiry, NodeNumber};
 use serde::Serialize;
 
@@ -42,7 +43,7 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
     if let Some(dir) = &args.store_ca {
         let CertifiedKeyPem { certificate, key } =
             load_cluster_ca(dir).or_exit(ExitReason::Configuration)?;
-        client.store_ca(&certificate, &key).await?;
+        client.call(async |api| api.store_ca(&certificate, &key).await).await?;
         print_done(
             output,
             "nodes now renew their peer certificates automatically, months before they expire",
@@ -50,7 +51,7 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     if args.delete_ca {
-        client.delete_ca().await?;
+        client.call(AdminClient::delete_ca).await?;
         print_done(
             output,
             "automatic renewal is disabled; renew the certificates with `heliograph init-tls \
@@ -58,7 +59,7 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
         );
         return Ok(());
     }
-    let (status, has_ca) = (client.status().await?, client.has_ca().await?);
+    let (status, has_ca) = (client.status().await?, client.call(AdminClient::has_ca).await?);
     match output {
         OutputFormat::Text => {
             let now = clock::since_epoch().as_secs();

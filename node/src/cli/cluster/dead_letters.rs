@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use heliograph_client::CountOutcome;
+use heliograph_client::{AdminClient, CountOutcome};
 use heliograph_cluster_api::admin::{DeadLetter, DeadLetterAction, PendingIssues};
 
 use super::{args::DeadLettersCommand, client::ClusterClient, render::format_table};
@@ -26,14 +26,14 @@ pub(super) async fn run(command: &DeadLettersCommand) -> Result<(), ExitError> {
             (admin, Some(*id), DeadLetterAction::Drop, "dropped")
         }
     };
-    let count = ClusterClient::from_args(admin)?.resolve_dead_letters(id, action).await?;
+    let count = admin.call_once(async |api| api.resolve_dead_letters(id, action).await).await?;
     let text = format!("done: {} {verb}", plural(count, "dead letter"));
     print_result(admin.output, &CountOutcome::done(count), text);
     Ok(())
 }
 
 async fn list(client: &ClusterClient, output: OutputFormat) -> Result<(), ExitError> {
-    let issues = client.pending_issues().await?;
+    let issues = client.call(AdminClient::pending_issues).await?;
     let now_ms = u64::try_from(clock::since_epoch().as_millis()).unwrap_or(u64::MAX);
     print_result(output, &issues, format_issues(&issues, now_ms).trim_end());
     Ok(())

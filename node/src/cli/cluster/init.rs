@@ -41,7 +41,7 @@ async fn create(
     let (started_at, mut client) = (Instant::now(), ClusterClient::from_args(admin)?);
     let (mut has_started, mut reason) = (false, String::new());
     loop {
-        let current = match client.init(initial).await {
+        let current = match client.try_call(async |api| api.init(initial).await).await {
             Ok(outcome) if outcome.outcome == Completion::Done => return Ok(has_started),
             Ok(_) => {
                 has_started = true;

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The items of one page, and the cursor of the next page if there is one.
-pub(crate) type Page<T> = (Vec<T>, Option<String>);
+type Page<T> = (Vec<T>, Option<String>);
 
 /// The text format of a list.
 pub(crate) struct Listing<T> {

@@ -34,7 +34,7 @@ mod wait;
 mod wait_condition;
 
 use anyhow::Context as _;
-use heliograph_client::{ChangeResponse, Completion, CountOutcome, NodeChange};
+use heliograph_client::{AdminClient, ChangeResponse, Completion, CountOutcome, NodeChange};
 use heliograph_cluster_api::SettingValues;
 use heliograph_cluster_api::admin::{
     ClockAction, ClusterHealth, ClusterStatus, DrainUntil, NodeNumber,
@@ -137,7 +137,7 @@ fn print_status(output: OutputFormat, status: &ClusterStatus) {
 async fn join(args: &JoinArgs) -> Result<(), ExitError> {
     let node = args.node;
     let change = NodeChange::Invite { address: args.address.clone(), zone: args.zone.clone() };
-    let outcome = ClusterClient::from_args(&args.admin)?.change_node(node, &change).await?;
+    let outcome = args.admin.call_once(async |api| api.change_node(node, &change).await).await?;
     print_change(args.admin.output, node, &outcome, "may join");
     Ok(())
 }
@@ -145,14 +145,16 @@ async fn join(args: &JoinArgs) -> Result<(), ExitError> {
 async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
     let setting =
         SettingValues::parse(&[(&args.setting, &args.value)]).or_exit(ExitReason::Configuration)?;
-    ClusterClient::from_args(&args.admin)?.update_setting(&setting).await?;
+    args.admin.call(async |api| api.update_setting(&setting).await).await?;
     print_done(args.admin.output, "the setting takes effect on all nodes within 1 second");
     Ok(())
 }
 
 async fn accept_blob_loss(args: &AcceptBlobLossArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(&args.admin)?;
-    let count = client.accept_blob_loss(args.confirm_plan.as_deref()).await?;
+    let count = args
+        .admin
+        .call_once(async |api| api.accept_blob_loss(args.confirm_plan.as_deref()).await)
+        .await?;
     let text =
         format!("done: accepted the loss of {} (large messages or files)", plural(count, "blob"));
     print_result(args.admin.output, &CountOutcome::done(count), text);
@@ -160,7 +162,7 @@ async fn accept_blob_loss(args: &AcceptBlobLossArgs) -> Result<(), ExitError> {
 }
 
 async fn finish_upgrade(args: &AdminArgs) -> Result<(), ExitError> {
-    ClusterClient::from_args(args)?.finish_upgrade().await?;
+    args.call(AdminClient::finish_upgrade).await?;
     print_done(
         args.output,
         "the upgrade is finished and all features of the new release are enabled",
@@ -173,7 +175,7 @@ async fn adjust_clock(command: &ClockCommand) -> Result<(), ExitError> {
         ClockCommand::Confirm(args) => (&args.admin, ClockAction::Confirm, "forward", "behind"),
         ClockCommand::Reset(args) => (&args.admin, ClockAction::Reset, "back", "ahead of"),
     };
-    let count = ClusterClient::from_args(args)?.adjust_clock(action).await?;
+    let count = args.call(async |api| api.adjust_clock(action).await).await?;
     let shards = plural(count, "shard");
     let text = match count {
         0 => format!("nothing changed: no shard has a date that is {position} the wall clock"),
@@ -199,7 +201,7 @@ async fn show_settings(args: &AdminArgs) -> Result<(), ExitError> {
 async fn rebalance(args: &RebalanceArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let mut signals = Signals::listen().context("cannot install signal handlers")?;
-    client.rebalance().await?;
+    client.call(AdminClient::rebalance).await?;
     print_result(args.admin.output, &ChangeResponse::STARTED, "rebalancing started");
     if args.wait {
         let status = wait::wait_for(&client, WaitCondition::Balanced, &mut signals).await?;
@@ -212,7 +214,7 @@ async fn split(args: &SplitArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let mut signals = Signals::listen().context("cannot install signal handlers")?;
     let before = client.status().await?;
-    client.split_shard(args.shard).await?;
+    client.call_once(async |api| api.split_shard(args.shard).await).await?;
     let text = format!("splitting shard {}", args.shard);
     print_result(args.admin.output, &ChangeResponse::STARTED, text);
     if !args.wait {
@@ -248,7 +250,7 @@ async fn change_node(
     // Install the signal handlers before sending the request. If the user presses Ctrl-C at any
     // later point, the command can then report that the operation continues in the cluster.
     let mut signals = Signals::listen().context("cannot install signal handlers")?;
-    let outcome = client.change_node(node, &change).await?;
+    let outcome = client.call_once(async |api| api.change_node(node, &change).await).await?;
     print_change(output, node, &outcome, message);
     if args.wait {
         let goal = goal(node);

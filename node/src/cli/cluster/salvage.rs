@@ -5,7 +5,7 @@
 use anyhow::anyhow;
 use heliograph_cluster_api::admin::{SalvageAction, SalvageReport};
 
-use super::{args::SalvageArgs, client::ClusterClient};
+use super::args::SalvageArgs;
 use crate::{
     cli::console::{plural, print_result},
     exit::{ExitError, ExitReason},
@@ -14,8 +14,10 @@ use crate::{
 /// Runs `heliograph cluster salvage`. Fails if any message was rejected.
 pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
     let action = if args.discard { SalvageAction::Discard } else { SalvageAction::Replay };
-    let client = ClusterClient::from_args(&args.admin)?;
-    let report = client.salvage(args.node, action, args.confirm_plan.as_deref()).await?;
+    let report = args
+        .admin
+        .call_once(async |api| api.salvage(args.node, action, args.confirm_plan.as_deref()).await)
+        .await?;
     print_result(args.admin.output, &report, format_report(args.node, action, &report));
     if report.rejected > 0 {
         let error = anyhow!(

@@ -1,6 +1,6 @@
 //! `heliograph cluster secrets`: lists and replaces the secrets that all nodes share.
 
-use heliograph_client::{Completion, ReplaceSecretsRequest, SecretInfo, SecretList};
+use heliograph_client::{AdminClient, Completion, ReplaceSecretsRequest, SecretInfo, SecretList};
 use heliograph_cluster_api::SecretName;
 
 use super::{
@@ -23,7 +23,7 @@ pub(super) async fn run(command: &SecretsCommand) -> Result<(), ExitError> {
 }
 
 async fn list(args: &AdminArgs) -> Result<(), ExitError> {
-    let list = ClusterClient::from_args(args)?.secrets().await?;
+    let list = args.call(AdminClient::secrets).await?;
     match args.output {
         OutputFormat::Text => {
             let header = ["NAME", "VERSION", "REPLACED", "EFFECT OF A REPLACEMENT"];
@@ -47,8 +47,8 @@ async fn replace(args: &ReplaceSecretsArgs) -> Result<(), ExitError> {
     let names = SecretName::ALL.into_iter().filter(is_selected).collect();
     let request = ReplaceSecretsRequest { names, version: args.to_version };
     let client = ClusterClient::from_args(&args.admin)?;
-    let SecretList { next_version, .. } = client.secrets().await?;
-    let outcome = client.replace_secrets(&request).await?;
+    let SecretList { next_version, .. } = client.call(AdminClient::secrets).await?;
+    let outcome = client.call(async |api| api.replace_secrets(&request).await).await?;
     if args.admin.output == OutputFormat::Json {
         print_json(&outcome);
         return Ok(());

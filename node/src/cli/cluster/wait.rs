@@ -81,7 +81,9 @@ async fn poll_until(
                     // All replicas have moved off the node that is being removed, so ask the
                     // cluster to finish the removal. Ignore a failure, because the next iteration
                     // of this loop sends the request again.
-                    let _ = client.change_node(node, &NodeChange::Remove).await;
+                    let _ = client
+                        .call_once(async |api| api.change_node(node, &NodeChange::Remove).await)
+                        .await;
                 }
             }
             Err(failure) if last_response.elapsed() > UNREACHABLE_TIMEOUT => return Err(failure),

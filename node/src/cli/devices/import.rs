@@ -79,7 +79,8 @@ pub(super) async fn run(args: &ImportArgs) -> Result<(), ExitError> {
     for batch in split_batches(&devices) {
         let pair = |entry: &ImportEntry| (entry.device.clone(), entry.public_key.clone());
         let pairs: Vec<_> = batch.iter().map(pair).collect();
-        let response = client.import_devices(&pairs).await?;
+        let response =
+            client.call_until_available(async |api| api.import_devices(&pairs).await).await?;
         report.imported += response.imported;
         report.existing += response.existing;
         report.rejected.extend(response.rejected.into_iter().filter_map(|item| {

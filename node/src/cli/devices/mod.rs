@@ -5,7 +5,8 @@ mod import;
 mod usage;
 
 use heliograph_client::{
-    AdminDeviceInfo, Completion, CreatedInvitation, Invitation, InvitationList, TakeoverList,
+    AdminClient, AdminDeviceInfo, Completion, CreatedInvitation, Invitation, InvitationList,
+    TakeoverList,
 };
 use heliograph_cluster_api::{Quota, Size};
 use indicatif::HumanBytes;
@@ -60,9 +61,10 @@ async fn create_invitation(args: &InviteArgs) -> Result<(), ExitError> {
         address: String,
         invitation: Invitation,
     }
-    let client = ClusterClient::from_args(&args.admin)?;
-    let CreatedInvitation { token, gateway, invitation } =
-        client.create_invitation(args.devices, args.ttl, &args.note).await?;
+    let CreatedInvitation { token, gateway, invitation } = args
+        .admin
+        .call_once(async |api| api.create_invitation(args.devices, args.ttl, &args.note).await)
+        .await?;
     let address = format!("{gateway}/invited/{token}");
     if args.admin.output == OutputFormat::Json {
         print_json(&Output { token, address, invitation });
@@ -83,7 +85,7 @@ async fn create_invitation(args: &InviteArgs) -> Result<(), ExitError> {
 }
 
 async fn list_invitations(args: &AdminArgs) -> Result<(), ExitError> {
-    let invitations = ClusterClient::from_args(args)?.invitations().await?;
+    let invitations = args.call(AdminClient::invitations).await?;
     if args.output == OutputFormat::Json {
         print_json(&InvitationList { invitations });
         return Ok(());
@@ -106,13 +108,13 @@ async fn list_invitations(args: &AdminArgs) -> Result<(), ExitError> {
 }
 
 async fn revoke_invitation(args: &RevokeInvitationArgs) -> Result<(), ExitError> {
-    ClusterClient::from_args(&args.admin)?.revoke_invitation(&args.id).await?;
+    args.admin.call_once(async |api| api.revoke_invitation(&args.id).await).await?;
     print_done(args.admin.output, "revoked the invitation");
     Ok(())
 }
 
 async fn approve_takeover(args: &ApproveTakeoverArgs) -> Result<(), ExitError> {
-    ClusterClient::from_args(&args.admin)?.approve_takeover(&args.code, &args.device).await?;
+    args.admin.call_once(async |api| api.approve_takeover(&args.code, &args.device).await).await?;
     print_done(
         args.admin.output,
         "approved the takeover; it completes when the new device registers again",
@@ -121,7 +123,7 @@ async fn approve_takeover(args: &ApproveTakeoverArgs) -> Result<(), ExitError> {
 }
 
 async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
-    let requests = ClusterClient::from_args(args)?.takeover_requests().await?;
+    let requests = args.call(AdminClient::takeover_requests).await?;
     if args.output == OutputFormat::Json {
         print_json(&TakeoverList { waiting: requests });
         return Ok(());
@@ -153,7 +155,7 @@ async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
 }
 
 async fn show_device(args: &DeviceArgs) -> Result<(), ExitError> {
-    let device = ClusterClient::from_args(&args.admin)?.device(&args.device).await?;
+    let device = args.admin.call(async |api| api.device(&args.device).await).await?;
     if args.admin.output == OutputFormat::Json {
         print_json(&device);
         return Ok(());
@@ -212,8 +214,8 @@ async fn set_quota(args: &QuotaArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     // Fetch the device's current quotas, and change only those that the command line sets. This
     // request fails if the device does not exist.
-    let quota = args.apply(client.device(&args.device).await?.quota);
-    client.set_quota(&args.device, quota).await?;
+    let quota = args.apply(client.call(async |api| api.device(&args.device).await).await?.quota);
+    client.call(async |api| api.set_quota(&args.device, quota).await).await?;
     if args.admin.output == OutputFormat::Json {
         print_json(&Output { outcome: Completion::Done, quota });
         return Ok(());
@@ -227,7 +229,7 @@ async fn set_quota(args: &QuotaArgs) -> Result<(), ExitError> {
 
 async fn set_banned(args: &DeviceArgs, is_banned: bool) -> Result<(), ExitError> {
     let outcome =
-        ClusterClient::from_args(&args.admin)?.set_banned(&args.device, is_banned).await?;
+        args.admin.call_once(async |api| api.set_banned(&args.device, is_banned).await).await?;
     let summary = match (is_banned, outcome.messages, outcome.files) {
         (false, ..) => "the device may register again".to_owned(),
         (true, 0, 0) => "banned the device and revoked its API keys".to_owned(),
@@ -246,7 +248,7 @@ async fn set_banned(args: &DeviceArgs, is_banned: bool) -> Result<(), ExitError>
 }
 
 async fn delete_device(args: &DeviceArgs) -> Result<(), ExitError> {
-    let outcome = ClusterClient::from_args(&args.admin)?.delete_device(&args.device).await?;
+    let outcome = args.admin.call_once(async |api| api.delete_device(&args.device).await).await?;
     let (messages, files) = (plural(outcome.messages, "message"), plural(outcome.files, "file"));
     let text = format!("done: deleted the device, and {messages} and {files} that it sent");
     print_result(args.admin.output, &outcome, text + &format_kept(&outcome.groups));
@@ -257,7 +259,7 @@ async fn delete_groups(args: &DeleteGroupArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let progress = progress_bar("{spinner} {human_pos} groups deleted in {elapsed}", 0);
     for group in &args.groups {
-        client.delete_group(group).await?;
+        client.call(async |api| api.delete_group(group).await).await?;
         progress.inc(1);
     }
     progress.finish_and_clear();

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 
 use heliograph_client::{
-    AdminDeviceInfo, KeptGroup, NetworkBanOutcome, NetworkBanRequest, NetworkList,
+    AdminClient, AdminDeviceInfo, KeptGroup, NetworkBanOutcome, NetworkBanRequest, NetworkList,
 };
 use indicatif::HumanBytes;
 use serde::Serialize;
@@ -31,7 +31,7 @@ struct UsageOutput {
 
 pub(super) async fn show(args: &DeviceListArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
-    let list = client.networks().await?;
+    let list = client.call(AdminClient::networks).await?;
     if args.admin.output == OutputFormat::Json {
         print_json(&UsageOutput { list, devices: largest_devices(&client, args.show_ids).await? });
         return Ok(());
@@ -85,7 +85,7 @@ pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> 
     let mut total = NetworkBanOutcome::default();
     let progress = progress_bar("{spinner} {human_pos} devices banned in {elapsed}", 0);
     loop {
-        let step = client.ban_network(&request).await?;
+        let step = client.call_until_available(async |api| api.ban_network(&request).await).await?;
         progress.inc(step.devices);
         total.devices += step.devices;
         total.messages += step.messages;

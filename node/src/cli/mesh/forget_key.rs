@@ -2,17 +2,16 @@
 
 use super::args::ForgetKeyArgs;
 use crate::{
-    cli::{
-        cluster::ClusterClient,
-        console::{OutputFormat, format_duration, outln, print_json},
-    },
+    cli::console::{OutputFormat, format_duration, outln, print_json},
     clock,
     exit::ExitError,
 };
 
 pub(super) async fn run(args: &ForgetKeyArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(&args.admin)?;
-    let result = client.forget_radio_key(&args.node, args.replace_with.as_deref()).await?;
+    let result = args
+        .admin
+        .call_once(async |api| api.forget_radio_key(&args.node, args.replace_with.as_deref()).await)
+        .await?;
     if args.admin.output == OutputFormat::Json {
         print_json(&result);
         return Ok(());

@@ -33,7 +33,7 @@ pub(super) async fn show_status(args: &GatewayStatusArgs) -> Result<(), ExitErro
         }
         return Ok(());
     }
-    let gateway = client.gateway(node).await?;
+    let gateway = client.call(async |api| api.gateway(node).await).await?;
     match output {
         OutputFormat::Json => print_json(&gateway),
         OutputFormat::Text => {
@@ -70,7 +70,7 @@ pub(super) async fn wait_until_working(
         outln!("Waiting up to {timeout} for the gateway. Press Ctrl-C to stop waiting.\n");
     }
     loop {
-        let gateway = client.gateway(node).await?;
+        let gateway = client.call(async |api| api.gateway(node).await).await?;
         let health = &gateway.health;
         for ((step, is_done), was_done) in steps(health).into_iter().zip(&mut reported_steps) {
             if is_text && is_done && !*was_done {

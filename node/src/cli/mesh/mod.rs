@@ -4,7 +4,6 @@ mod args;
 mod broker;
 mod forget_key;
 mod gateway_status;
-mod requests;
 mod suspension;
 
 use std::{
@@ -14,7 +13,7 @@ use std::{
 };
 
 use heliograph_mesh_wire::api::{
-    AddGatewayRequest, FailingWebhook, GatewayCredentials, GatewayInfo, OrderInfo,
+    AddGatewayRequest, FailingWebhook, GatewayCredentials, GatewayInfo, GatewayList, OrderInfo,
     PruneAccountsRequest, PrunedAccounts,
 };
 
@@ -71,8 +70,10 @@ pub(crate) fn run(args: &MeshArgs) -> Result<(), ExitError> {
 }
 
 async fn grant_plan(args: &GrantArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(&args.admin)?;
-    let grant = client.grant_plan(&args.account, &args.plan, args.months).await?;
+    let grant = args
+        .admin
+        .call_once(async |api| api.grant_plan(&args.account, &args.plan, args.months).await)
+        .await?;
     let remaining = format_duration(grant.until.saturating_sub(clock::since_epoch().as_secs()));
     let text = format!("done: plan {} is active for {remaining}", args.plan);
     print_result(args.admin.output, &grant, text);
@@ -89,7 +90,7 @@ async fn prune_accounts(args: &PruneArgs) -> Result<(), ExitError> {
     };
     let (mut deleted, mut kept) = (0_u64, 0_u64);
     loop {
-        let page = client.prune_mesh_accounts(&request).await?;
+        let page = client.call(async |api| api.prune_mesh_accounts(&request).await).await?;
         deleted += page.deleted;
         kept += page.kept;
         request.cursor = page.next;
@@ -108,7 +109,7 @@ async fn add_gateway(args: &AddGatewayArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(admin)?;
     let is_text = admin.output == OutputFormat::Text;
     if let Some(login) = &args.login {
-        client.admit_gateway(node, login).await?;
+        client.call(async |api| api.admit_gateway(node, login).await).await?;
         print_done(admin.output, &format!("admitted gateway {node} on the login of {login}"));
         if is_text {
             outln!();
@@ -118,7 +119,7 @@ async fn add_gateway(args: &AddGatewayArgs) -> Result<(), ExitError> {
         let is_broker = args.connection == GatewayConnection::Broker;
         let request =
             AddGatewayRequest { node_id: node.clone(), host: args.host.clone(), is_broker };
-        let access = client.add_gateway(&request).await?;
+        let access = client.call(async |api| api.add_gateway(&request).await).await?;
         match (is_text, is_broker) {
             (true, true) => broker::print_settings(&access),
             (true, false) => print_radio_settings(&access, args.connection),
@@ -243,7 +244,8 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
         "GATEWAY", "STATUS", "LAST LOGIN", "QUEUED", "OLDEST", "RADIOS", "AIRTIME/H"
     );
     let fetch = async |cursor: Option<&str>| {
-        let (gateways, next) = client.gateways(cursor).await?;
+        let GatewayList { gateways, next, .. } =
+            client.call(async |api| api.gateways(cursor).await).await?;
         for GatewayInfo { node_id, health, .. } in &gateways {
             if !health.diagnosis.is_working() || !health.unadmitted.is_empty() {
                 advice.push((*node_id, health.advice.clone()));
@@ -286,7 +288,11 @@ async fn list_orders(args: &ListArgs) -> Result<(), ExitError> {
     let header =
         format!("{:<32}  {:<5}  {:<12}  {:>15}  INVOICE", "ORDER", "STATE", "CREATED", "AMOUNT");
     let listing = Listing { header, format_row: format_order, if_empty: "all orders are settled" };
-    listing.print(args.admin.output, async |cursor| client.orders(cursor).await).await
+    let fetch = async |cursor: Option<&str>| {
+        let page = client.call(async |api| api.orders(cursor).await).await?;
+        Ok((page.orders, page.next))
+    };
+    listing.print(args.admin.output, fetch).await
 }
 
 fn format_order(order: &OrderInfo) -> String {
@@ -306,7 +312,11 @@ async fn list_failing_webhooks(args: &ListArgs) -> Result<(), ExitError> {
         "WEBHOOK", "ACCOUNT", "FAILURES", "NEXT RETRY"
     );
     let listing = Listing { header, format_row: format_webhook, if_empty: "no failing webhooks" };
-    listing.print(args.admin.output, async |cursor| client.failing_webhooks(cursor).await).await
+    let fetch = async |cursor: Option<&str>| {
+        let page = client.call(async |api| api.failing_webhooks(cursor).await).await?;
+        Ok((page.webhooks, page.next))
+    };
+    listing.print(args.admin.output, fetch).await
 }
 
 fn format_webhook(webhook: &FailingWebhook) -> String {
@@ -319,7 +329,7 @@ fn format_webhook(webhook: &FailingWebhook) -> String {
 }
 
 async fn set_gateway_paused(args: &GatewayArgs, is_paused: bool) -> Result<(), ExitError> {
-    ClusterClient::from_args(&args.admin)?.pause_gateway(&args.node, is_paused).await?;
+    args.admin.call(async |api| api.set_gateway_paused(&args.node, is_paused).await).await?;
     print_done(
         args.admin.output,
         if is_paused {
@@ -332,14 +342,16 @@ async fn set_gateway_paused(args: &GatewayArgs, is_paused: bool) -> Result<(), E
 }
 
 async fn refund(args: &RefundArgs) -> Result<(), ExitError> {
-    ClusterClient::from_args(&args.admin)?.refund(&args.account, args.messages).await?;
+    args.admin
+        .call_once(async |api| api.refund_messages(&args.account, args.messages).await)
+        .await?;
     print_done(args.admin.output, "refunded the messages to the account");
     Ok(())
 }
 
 async fn show_message(args: &MessageArgs) -> Result<(), ExitError> {
     let message =
-        ClusterClient::from_args(&args.admin)?.mesh_message(&args.account, &args.message).await?;
+        args.admin.call(async |api| api.mesh_message(&args.account, &args.message).await).await?;
     if args.admin.output == OutputFormat::Json {
         print_json(&message);
         return Ok(());
@@ -368,7 +380,7 @@ async fn show_message(args: &MessageArgs) -> Result<(), ExitError> {
 }
 
 async fn remove_gateway(args: &GatewayArgs) -> Result<(), ExitError> {
-    ClusterClient::from_args(&args.admin)?.remove_gateway(&args.node).await?;
+    args.admin.call_once(async |api| api.remove_gateway(&args.node).await).await?;
     print_done(args.admin.output, "removed the gateway and revoked its password");
     Ok(())
 }

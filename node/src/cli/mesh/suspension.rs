@@ -13,8 +13,10 @@ use crate::{
 };
 
 pub(super) async fn set_suspended(args: &SuspendArgs, is_suspended: bool) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(&args.admin)?;
-    let status = client.set_account_suspended(&args.account, is_suspended).await?;
+    let status = args
+        .admin
+        .call(async |api| api.set_account_suspended(&args.account, is_suspended).await)
+        .await?;
     let action = if is_suspended { "suspended" } else { "lifted the suspension of" };
     // Any subject maps to an account, so show whether that account is in use.
     let user = match status.name.as_deref().zip(status.node_id) {
@@ -29,14 +31,19 @@ pub(super) async fn set_suspended(args: &SuspendArgs, is_suspended: bool) -> Res
 pub(super) async fn list(args: &ListArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let listing = account_listing("no account is suspended");
-    listing.print(args.admin.output, async |cursor| client.suspensions(cursor).await).await
+    let fetch = async |cursor: Option<&str>| {
+        let page = client.call(async |api| api.suspensions(cursor).await).await?;
+        Ok((page.accounts, page.next))
+    };
+    listing.print(args.admin.output, fetch).await
 }
 
 pub(super) async fn find_accounts(args: &AccountsArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let if_empty = "no account owns this node id or has recently sent it an unencrypted message";
-    let fetch =
-        async |_: Option<&str>| Ok((client.node_accounts(&args.node).await?.accounts, None));
+    let fetch = async |_: Option<&str>| {
+        Ok((client.call(async |api| api.node_accounts(&args.node).await).await?.accounts, None))
+    };
     account_listing(if_empty).print(args.admin.output, fetch).await
 }
 

@@ -1,5 +1,6 @@
 //! The `heliograph mosaic` commands for operators: user management and moderation.
 
+use heliograph_client::AdminClient;
 use heliograph_mosaic_wire::{
     Reference,
     api::{HideResponse, MosaicBlocklist, ServedUsers, UnapprovedRecords},
@@ -27,7 +28,7 @@ pub(super) async fn hide(
 ) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(admin)?;
     for key in keys {
-        let response = client.hide_records(key, reason, remove).await?;
+        let response = client.call(async |api| api.hide_records(key, reason, remove).await).await?;
         print_result(admin.output, &response, describe_takedown(&response, reason, remove));
     }
     Ok(())
@@ -71,7 +72,7 @@ pub(super) fn hide_command(key: &str, reason: &str, remove: bool) -> String {
 pub(super) async fn unhide(admin: &AdminArgs, keys: &[String]) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(admin)?;
     for key in keys {
-        client.unhide_records(key).await?;
+        client.call(async |api| api.unhide_records(key).await).await?;
         print_done(admin.output, "unhidden");
     }
     Ok(())
@@ -80,7 +81,7 @@ pub(super) async fn unhide(admin: &AdminArgs, keys: &[String]) -> Result<(), Exi
 /// Prints the Mosaic users, records, kinds and uploaded files (blobs) that an operator has hidden
 /// from clients.
 pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
-    let entries = ClusterClient::from_args(admin)?.hidden_records().await?;
+    let entries = admin.call(AdminClient::hidden_records).await?;
     if admin.output == OutputFormat::Json {
         print_json(&MosaicBlocklist { hidden: entries, next: None });
         return Ok(());
@@ -102,7 +103,7 @@ pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
 
 /// Prints the Mosaic records that are waiting for a moderator's approval.
 pub(super) async fn list_unapproved(admin: &AdminArgs) -> Result<(), ExitError> {
-    let records = ClusterClient::from_args(admin)?.unapproved_records().await?;
+    let records = admin.call(AdminClient::unapproved_records).await?;
     if admin.output == OutputFormat::Json {
         print_json(&UnapprovedRecords { records });
         return Ok(());
@@ -134,7 +135,7 @@ pub(super) async fn moderate(
 ) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(admin)?;
     for id in records {
-        client.moderate_record(&id.to_string(), approve).await?;
+        client.call(async |api| api.moderate_record(&id.to_string(), approve).await).await?;
         print_done(admin.output, if approve { "approved" } else { "declined" });
     }
     Ok(())
@@ -143,7 +144,7 @@ pub(super) async fn moderate(
 /// Prints the moderation log, newest entry first.
 pub(super) async fn print_moderation_log(admin: &AdminArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(admin)?;
-    let mut page = client.moderations(u64::MAX).await?;
+    let mut page = client.call(async |api| api.moderation_log(u64::MAX).await).await?;
     if page.is_empty() && admin.output == OutputFormat::Text {
         outln!("the moderation log is empty");
     }
@@ -160,7 +161,7 @@ pub(super) async fn print_moderation_log(admin: &AdminArgs) -> Result<(), ExitEr
                 ),
             }
         }
-        page = client.moderations(last.number).await?;
+        page = client.call(async |api| api.moderation_log(last.number).await).await?;
     }
     Ok(())
 }
@@ -171,11 +172,11 @@ pub(super) async fn run_user_command(command: &UserCommand) -> Result<(), ExitEr
     match command {
         UserCommand::Add { ttl, key, admin } => {
             let until = ttl.map(|ttl| clock::since_epoch().saturating_add(ttl).as_secs());
-            ClusterClient::from_args(admin)?.add_mosaic_user(&key.to_string(), until).await?;
+            admin.call(async |api| api.add_mosaic_user(&key.to_string(), until).await).await?;
             print_done(admin.output, "added");
         }
         UserCommand::Remove { key, admin } => {
-            ClusterClient::from_args(admin)?.remove_mosaic_user(&key.to_string()).await?;
+            admin.call(async |api| api.remove_mosaic_user(&key.to_string()).await).await?;
             print_done(admin.output, "removed the user; existing records are kept");
         }
         UserCommand::List { admin } => list_users(admin).await?,
@@ -187,7 +188,7 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
     let (client, mut cursor) = (ClusterClient::from_args(admin)?, None);
     let mut is_first = true;
     loop {
-        let page = client.mosaic_users(cursor.as_deref()).await?;
+        let page = client.call(async |api| api.mosaic_users(cursor.as_deref()).await).await?;
         if is_first && admin.output == OutputFormat::Text {
             match (page.serves, page.users.is_empty()) {
                 (ServedUsers::Allowlist, true) => {

@@ -6,7 +6,6 @@ mod bootstrap;
 mod connect;
 mod inbox;
 mod records;
-mod requests;
 mod storage;
 
 use std::{fs, path::Path, time::Duration};

@@ -6,7 +6,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use heliograph_client::MosaicSelector;
+use heliograph_client::{AdminClient, ClientError, MosaicSelector};
 use heliograph_mosaic_wire::api::{MosaicUsage, MosaicUsagePage};
 use indicatif::HumanBytes;
 use serde::Serialize;
@@ -38,9 +38,9 @@ pub(super) async fn usage(
     selector: &SelectorArgs,
     top: usize,
 ) -> Result<(), ExitError> {
-    let (client, selector) = (ClusterClient::from_args(admin)?, selector.into());
-    let usage = collect_usage(async |cursor| client.mosaic_usage(&selector, cursor).await).await?;
-    print_usage(admin.output, usage, top, "Total");
+    let selector = MosaicSelector::from(selector);
+    let usage = collect_usage(admin, async |api, cursor| api.mosaic_usage(&selector, cursor).await);
+    print_usage(admin.output, usage.await?, top, "Total");
     Ok(())
 }
 
@@ -50,15 +50,12 @@ pub(super) async fn prune(
     selector: &SelectorArgs,
     dry_run: bool,
 ) -> Result<(), ExitError> {
-    let (client, selector) = (ClusterClient::from_args(admin)?, selector.into());
-    let usage =
-        collect_usage(async |cursor| client.prune_mosaic(&selector, dry_run, cursor).await).await?;
-    print_usage(
-        admin.output,
-        usage,
-        MAX_PRUNE_ROWS,
-        if dry_run { "Would remove" } else { "Removed" },
-    );
+    let selector = MosaicSelector::from(selector);
+    let usage = collect_usage(admin, async |api, cursor| {
+        api.prune_mosaic(&selector, dry_run, cursor).await
+    });
+    let label = if dry_run { "Would remove" } else { "Removed" };
+    print_usage(admin.output, usage.await?, MAX_PRUNE_ROWS, label);
     Ok(())
 }
 
@@ -76,12 +73,13 @@ impl From<&SelectorArgs> for MosaicSelector {
 
 /// Fetches all pages of a Mosaic storage report.
 async fn collect_usage(
-    fetch: impl AsyncFn(Option<&str>) -> Result<MosaicUsagePage, ExitError>,
+    admin: &AdminArgs,
+    fetch: impl AsyncFn(&AdminClient, Option<&str>) -> Result<MosaicUsagePage, ClientError>,
 ) -> Result<Report, ExitError> {
-    let mut remaining = BTreeSet::new();
-    let (mut totals, mut cursor) = (BTreeMap::<_, (u64, u64)>::new(), None);
+    let (client, mut remaining) = (ClusterClient::from_args(admin)?, BTreeSet::new());
+    let (mut totals, mut cursor) = (BTreeMap::<_, (u64, u64)>::new(), None::<String>);
     loop {
-        let page = fetch(cursor.as_deref()).await?;
+        let page = client.call(async |api| fetch(api, cursor.as_deref()).await).await?;
         for MosaicUsage { key, kind, items, bytes } in page.usage {
             let total = totals.entry((key, kind)).or_default();
             *total = (total.0 + items, total.1 + bytes);

@@ -8,12 +8,11 @@ use heliograph_mosa_wire::admin::{
     NetworkBanRequest, NetworkList, NewInvitation, TakeoverApproval, TakeoverList, TakeoverRequest,
 };
 use http::Method;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::IgnoredAny;
 
 use crate::{
     AdminClient, ClientError,
-    rest::{parse, to_json},
+    rest::{escape, parse},
 };
 
 /// Time added to the normal request timeout when banning a device, because the server must delete
@@ -42,10 +41,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn invitations(&self) -> Result<Vec<Invitation>, ClientError> {
-        let path = "/admin/v1/invitations";
-        let response =
-            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
-        parse::<InvitationList>(&response).map(|response| response.invitations)
+        Ok(self.client.get::<InvitationList>("/admin/v1/invitations").await?.invitations)
     }
 
     /// Revokes an invitation. Devices that already used it stay registered.
@@ -54,8 +50,8 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if the invitation does not exist.
     pub async fn revoke_invitation(&self, id: &str) -> Result<(), ClientError> {
-        let path = format!("/admin/v1/invitations/{}", utf8_percent_encode(id, NON_ALPHANUMERIC));
-        self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
+        let path = format!("/admin/v1/invitations/{}", escape(id));
+        self.client.send_empty(Method::DELETE, &path).await.map(drop)
     }
 
     /// Transfers the id `device` to the phone that asked for this id and now displays `code`. The
@@ -81,8 +77,7 @@ impl AdminClient {
         after: Option<&str>,
     ) -> Result<DeviceList, ClientError> {
         let after = after.map(|after| format!("&after={after}")).unwrap_or_default();
-        let path = format!("/admin/v1/devices?names={include_ids}{after}");
-        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+        self.client.get(&format!("/admin/v1/devices?names={include_ids}{after}")).await
     }
 
     /// Lists the networks that use the most storage.
@@ -90,8 +85,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.
     pub async fn networks(&self) -> Result<NetworkList, ClientError> {
-        let path = "/admin/v1/networks";
-        parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
+        self.client.get("/admin/v1/networks").await
     }
 
     /// Bans one page of the devices that registered from a network.
@@ -102,8 +96,7 @@ impl AdminClient {
         &self,
         request: &NetworkBanRequest,
     ) -> Result<NetworkBanOutcome, ClientError> {
-        let (path, body) = ("/admin/v1/networks/ban", to_json(request));
-        parse(&self.client.call_authenticated(Method::POST, path, Some(&body), BAN_TIMEOUT).await?)
+        parse(&self.call_json(Method::POST, "/admin/v1/networks/ban", request, BAN_TIMEOUT).await?)
     }
 
     /// Returns information about a device.
@@ -112,9 +105,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if the device is not registered.
     pub async fn device(&self, device: &str) -> Result<AdminDeviceInfo, ClientError> {
-        let id = utf8_percent_encode(device, NON_ALPHANUMERIC);
-        let path = format!("/admin/v1/devices/by-id/{id}");
-        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+        self.client.get(&format!("/admin/v1/devices/by-id/{}", escape(device))).await
     }
 
     /// Bans or unbans a device. Returns how many of its messages and files were deleted.
@@ -126,11 +117,8 @@ impl AdminClient {
         device: &str,
         is_banned: bool,
     ) -> Result<BanOutcome, ClientError> {
-        let body = to_json(&BanRequest { device: device.to_owned(), banned: is_banned });
-        let (method, path) = (Method::POST, "/admin/v1/devices/ban");
-        let response =
-            self.client.call_authenticated(method, path, Some(&body), BAN_TIMEOUT).await?;
-        parse(&response)
+        let body = BanRequest { device: device.to_owned(), banned: is_banned };
+        parse(&self.call_json(Method::POST, "/admin/v1/devices/ban", &body, BAN_TIMEOUT).await?)
     }
 
     /// Deletes a device and frees its id. Returns how many of the messages and files that the
@@ -140,8 +128,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if the device is not registered.
     pub async fn delete_device(&self, device: &str) -> Result<BanOutcome, ClientError> {
-        let id = utf8_percent_encode(device, NON_ALPHANUMERIC);
-        let path = format!("/admin/v1/devices/by-id/{id}");
+        let path = format!("/admin/v1/devices/by-id/{}", escape(device));
         parse(&self.client.call_authenticated(Method::DELETE, &path, None, BAN_TIMEOUT).await?)
     }
 
@@ -150,7 +137,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn delete_group(&self, group: &str) -> Result<(), ClientError> {
-        let path = format!("/admin/v1/groups/{}", utf8_percent_encode(group, NON_ALPHANUMERIC));
+        let path = format!("/admin/v1/groups/{}", escape(group));
         self.client.call_authenticated(Method::DELETE, &path, None, BAN_TIMEOUT).await.map(drop)
     }
 
@@ -165,11 +152,8 @@ impl AdminClient {
     ) -> Result<ImportOutcome, ClientError> {
         let devices = devices.iter().cloned();
         let devices = devices.map(|(device, public_key)| ImportedDevice { device, public_key });
-        let body = to_json(&ImportRequest { devices: devices.collect() });
-        let (method, path) = (Method::POST, "/admin/v1/devices/import");
-        let response =
-            self.client.call_authenticated(method, path, Some(&body), BAN_TIMEOUT).await?;
-        parse(&response)
+        let body = ImportRequest { devices: devices.collect() };
+        parse(&self.call_json(Method::POST, "/admin/v1/devices/import", &body, BAN_TIMEOUT).await?)
     }
 
     /// Lists pending requests to take over a device id.
@@ -177,9 +161,6 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn takeover_requests(&self) -> Result<Vec<TakeoverRequest>, ClientError> {
-        let path = "/admin/v1/devices/waiting";
-        let response =
-            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
-        parse::<TakeoverList>(&response).map(|response| response.waiting)
+        Ok(self.client.get::<TakeoverList>("/admin/v1/devices/waiting").await?.waiting)
     }
 }

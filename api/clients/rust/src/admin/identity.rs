@@ -1,14 +1,10 @@
 //! Admin API requests that manage named tokens and console sessions.
 
-use std::time::Duration;
-
-use heliograph_admin_wire::{
-    Caller, CountOutcome, CreatedToken, TokenInfo, TokenList, TokenRequest,
-};
+use heliograph_admin_wire::{Caller, CreatedToken, TokenInfo, TokenList, TokenRequest};
 use http::Method;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::{AdminClient, ClientError, rest::parse};
+use super::parse_count;
+use crate::{AdminClient, ClientError, rest::escape};
 
 const TOKENS_PATH: &str = "/admin/v1/tokens";
 
@@ -18,8 +14,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn whoami(&self) -> Result<Caller, ClientError> {
-        let path = "/admin/v1/whoami";
-        parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
+        self.client.get("/admin/v1/whoami").await
     }
 
     /// Creates a named token. Its secret cannot be fetched again.
@@ -29,7 +24,7 @@ impl AdminClient {
     /// [`ClientError::ConnectionLost`] or [`ClientError::Timeout`], the token may exist. Revoke it
     /// before retrying.
     pub async fn create_token(&self, request: &TokenRequest) -> Result<CreatedToken, ClientError> {
-        parse(&self.call_json(Method::POST, TOKENS_PATH, request, Duration::ZERO).await?)
+        self.client.send_json(Method::POST, TOKENS_PATH, request).await
     }
 
     /// Lists the named tokens, without their secrets.
@@ -37,9 +32,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn tokens(&self) -> Result<Vec<TokenInfo>, ClientError> {
-        let response =
-            self.client.call_authenticated(Method::GET, TOKENS_PATH, None, Duration::ZERO).await?;
-        parse(&response).map(|TokenList { tokens }| tokens)
+        self.client.get(TOKENS_PATH).await.map(|TokenList { tokens }| tokens)
     }
 
     /// Revokes a named token.
@@ -48,8 +41,8 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. A repeated call fails with the
     /// code `not_found`.
     pub async fn revoke_token(&self, name: &str) -> Result<(), ClientError> {
-        let path = format!("{TOKENS_PATH}/{}", utf8_percent_encode(name, NON_ALPHANUMERIC));
-        self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
+        let path = format!("{TOKENS_PATH}/{}", escape(name));
+        self.client.send_empty(Method::DELETE, &path).await.map(drop)
     }
 
     /// Revokes all named tokens, and returns their number.
@@ -57,9 +50,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn revoke_all_tokens(&self) -> Result<u64, ClientError> {
-        let call =
-            self.client.call_authenticated(Method::DELETE, TOKENS_PATH, None, Duration::ZERO);
-        parse(&call.await?).map(|CountOutcome { count, .. }| count)
+        parse_count(&self.client.send_empty(Method::DELETE, TOKENS_PATH).await?)
     }
 
     /// Ends all console sessions, and returns their number.
@@ -67,9 +58,6 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn end_sessions(&self) -> Result<u64, ClientError> {
-        let path = "/admin/v1/sessions";
-        let response =
-            self.client.call_authenticated(Method::DELETE, path, None, Duration::ZERO).await?;
-        parse(&response).map(|CountOutcome { count, .. }| count)
+        parse_count(&self.client.send_empty(Method::DELETE, "/admin/v1/sessions").await?)
     }
 }

@@ -8,7 +8,7 @@ use heliograph_admin_wire::{
 };
 use http::Method;
 
-use crate::{AdminClient, ClientError, rest::parse};
+use crate::{AdminClient, ClientError};
 
 const CA_PATH: &str = "/admin/v1/authority";
 
@@ -28,10 +28,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn delete_ca(&self) -> Result<(), ClientError> {
-        self.client
-            .call_authenticated(Method::DELETE, CA_PATH, None, Duration::ZERO)
-            .await
-            .map(drop)
+        self.client.send_empty(Method::DELETE, CA_PATH).await.map(drop)
     }
 
     /// Returns `true` if the cluster CA is stored for automatic certificate renewal.
@@ -39,9 +36,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn has_ca(&self) -> Result<bool, ClientError> {
-        let response =
-            self.client.call_authenticated(Method::GET, CA_PATH, None, Duration::ZERO).await?;
-        parse(&response).map(|CaStatus { is_stored }| is_stored)
+        self.client.get(CA_PATH).await.map(|CaStatus { is_stored }| is_stored)
     }
 
     /// Tells the cluster about a completed backup, or about the content of the backup location.
@@ -64,9 +59,6 @@ impl AdminClient {
         ];
         let parameters: Vec<_> = parameters.into_iter().flatten().collect();
         let path = format!("/admin/v1/audit?{}", parameters.join("&"));
-        let response =
-            self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?;
-        let AuditEntries { entries } = parse(&response)?;
-        Ok(entries)
+        Ok(self.client.get::<AuditEntries>(&path).await?.entries)
     }
 }

@@ -9,13 +9,15 @@ use heliograph_mesh_wire::api::{
     RadioKeyRequest, RefundRequest,
 };
 use http::Method;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::{AdminClient, ClientError, rest::parse};
+use crate::{
+    AdminClient, ClientError,
+    rest::{escape, parse},
+};
 
 /// Returns the path of the page of `list` that follows `cursor`.
 fn page_path(list: &str, cursor: Option<&str>) -> String {
-    let cursor = utf8_percent_encode(cursor.unwrap_or_default(), NON_ALPHANUMERIC);
+    let cursor = escape(cursor.unwrap_or_default());
     format!("/admin/v1/mesh/{list}?cursor={cursor}")
 }
 
@@ -30,8 +32,7 @@ impl AdminClient {
         &self,
         request: &AddGatewayRequest,
     ) -> Result<GatewayCredentials, ClientError> {
-        let (method, path) = (Method::POST, "/admin/v1/mesh/gateways");
-        parse(&self.call_json(method, path, request, Duration::ZERO).await?)
+        self.client.send_json(Method::POST, "/admin/v1/mesh/gateways", request).await
     }
 
     /// Admits a mesh gateway on the MQTT login of the gateway `login`.
@@ -40,8 +41,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `validation_failed` if `login` has no password or no room for another gateway.
     pub async fn admit_gateway(&self, node_id: &str, login: &str) -> Result<(), ClientError> {
-        let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
-        let path = format!("/admin/v1/mesh/gateways/{node_id}/login");
+        let path = format!("/admin/v1/mesh/gateways/{}/login", escape(node_id));
         let body = GatewayLoginRequest { login: login.into() };
         self.call_json(Method::PUT, &path, &body, Duration::ZERO).await.map(drop)
     }
@@ -58,10 +58,8 @@ impl AdminClient {
         plan: &str,
         months: u32,
     ) -> Result<GrantResponse, ClientError> {
-        let (method, path) = (Method::POST, "/admin/v1/mesh/grants");
         let body = GrantRequest { account: account.into(), plan: plan.into(), months };
-        let response = self.call_json(method, path, &body, Duration::ZERO).await?;
-        parse(&response)
+        self.client.send_json(Method::POST, "/admin/v1/mesh/grants", &body).await
     }
 
     /// Lists one page of the orders for subscription plans whose payment is incomplete or too high.
@@ -70,8 +68,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if Meshtastic is not enabled.
     pub async fn orders(&self, cursor: Option<&str>) -> Result<OrderList, ClientError> {
-        let path = page_path("orders", cursor);
-        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+        self.client.get(&page_path("orders", cursor)).await
     }
 
     /// Lists one page of the webhooks whose deliveries are failing.
@@ -83,8 +80,7 @@ impl AdminClient {
         &self,
         cursor: Option<&str>,
     ) -> Result<FailingWebhookList, ClientError> {
-        let path = page_path("webhooks", cursor);
-        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+        self.client.get(&page_path("webhooks", cursor)).await
     }
 
     /// Lists one page of the gateway radios.
@@ -93,8 +89,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if Meshtastic is not enabled.
     pub async fn gateways(&self, cursor: Option<&str>) -> Result<GatewayList, ClientError> {
-        let path = page_path("gateways", cursor);
-        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+        self.client.get(&page_path("gateways", cursor)).await
     }
 
     /// Returns the status and diagnosis of a gateway radio.
@@ -103,9 +98,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if Meshtastic is not enabled.
     pub async fn gateway(&self, node_id: &str) -> Result<GatewayInfo, ClientError> {
-        let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
-        let path = format!("/admin/v1/mesh/gateways/{node_id}");
-        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+        self.client.get(&format!("/admin/v1/mesh/gateways/{}", escape(node_id))).await
     }
 
     /// Revokes a gateway radio's password, or its admission on another gateway's login.
@@ -114,9 +107,8 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if the radio has neither, or if Meshtastic is not enabled.
     pub async fn remove_gateway(&self, node_id: &str) -> Result<(), ClientError> {
-        let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
-        let path = format!("/admin/v1/mesh/gateways/{node_id}");
-        self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
+        let path = format!("/admin/v1/mesh/gateways/{}", escape(node_id));
+        self.client.send_empty(Method::DELETE, &path).await.map(drop)
     }
 
     /// Stops or resumes sending messages through a Meshtastic gateway radio. The cluster still
@@ -130,8 +122,7 @@ impl AdminClient {
         node_id: &str,
         is_paused: bool,
     ) -> Result<(), ClientError> {
-        let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
-        let path = format!("/admin/v1/mesh/gateways/{node_id}/pause");
+        let path = format!("/admin/v1/mesh/gateways/{}/pause", escape(node_id));
         let body = GatewayPauseRequest { is_paused };
         self.call_json(Method::PUT, &path, &body, Duration::ZERO).await.map(drop)
     }
@@ -147,16 +138,12 @@ impl AdminClient {
         node_id: &str,
         replacement: Option<&str>,
     ) -> Result<ForgottenRadioKey, ClientError> {
-        let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
-        let path = format!("/admin/v1/mesh/nodes/{node_id}/key");
+        let path = format!("/admin/v1/mesh/nodes/{}/key", escape(node_id));
         let Some(public_key) = replacement.map(str::to_owned) else {
-            let client = &self.client;
-            return parse(
-                &client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await?,
-            );
+            return parse(&self.client.send_empty(Method::DELETE, &path).await?);
         };
         let body = RadioKeyRequest { public_key };
-        parse(&self.call_json(Method::PUT, &path, &body, Duration::ZERO).await?)
+        self.client.send_json(Method::PUT, &path, &body).await
     }
 
     /// Deletes one page of the Meshtastic accounts that were recently created from a network.
@@ -167,7 +154,7 @@ impl AdminClient {
         &self,
         request: &PruneAccountsRequest,
     ) -> Result<PrunedAccounts, ClientError> {
-        parse(&self.call_json(Method::POST, "/admin/v1/mesh/prune", request, Duration::ZERO).await?)
+        self.client.send_json(Method::POST, "/admin/v1/mesh/prune", request).await
     }
 
     /// Adds `messages` back to the number of Meshtastic messages that a web user may send this
@@ -192,10 +179,9 @@ impl AdminClient {
         account: &str,
         is_suspended: bool,
     ) -> Result<AccountStatus, ClientError> {
-        let account = utf8_percent_encode(account, NON_ALPHANUMERIC);
-        let path = format!("/admin/v1/mesh/suspensions/{account}");
+        let path = format!("/admin/v1/mesh/suspensions/{}", escape(account));
         let method = if is_suspended { Method::PUT } else { Method::DELETE };
-        parse(&self.client.call_authenticated(method, &path, None, Duration::ZERO).await?)
+        parse(&self.client.send_empty(method, &path).await?)
     }
 
     /// Lists one page of the suspended accounts of Meshtastic web users.
@@ -207,8 +193,7 @@ impl AdminClient {
         &self,
         cursor: Option<&str>,
     ) -> Result<AccountStatusList, ClientError> {
-        let path = page_path("suspensions", cursor);
-        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+        self.client.get(&page_path("suspensions", cursor)).await
     }
 
     /// Lists the owner of a virtual node, or the accounts that recently sent unencrypted messages
@@ -218,9 +203,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if Meshtastic is not enabled.
     pub async fn node_accounts(&self, node_id: &str) -> Result<AccountStatusList, ClientError> {
-        let node_id = utf8_percent_encode(node_id, NON_ALPHANUMERIC);
-        let path = format!("/admin/v1/mesh/nodes/{node_id}/accounts");
-        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+        self.client.get(&format!("/admin/v1/mesh/nodes/{}/accounts", escape(node_id))).await
     }
 
     /// Returns the delivery status of a web user's message, without its content.
@@ -233,9 +216,7 @@ impl AdminClient {
         account: &str,
         id: &str,
     ) -> Result<MessageStatus, ClientError> {
-        let [account, id] =
-            [account, id].map(|segment| utf8_percent_encode(segment, NON_ALPHANUMERIC));
-        let path = format!("/admin/v1/mesh/accounts/{account}/messages/{id}");
-        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+        let [account, id] = [account, id].map(escape);
+        self.client.get(&format!("/admin/v1/mesh/accounts/{account}/messages/{id}")).await
     }
 }

@@ -91,8 +91,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn status(&self) -> Result<ClusterStatus, ClientError> {
-        let path = "/admin/v1/status";
-        parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
+        self.client.get("/admin/v1/status").await
     }
 
     /// Lists problems that need an operator's decision. One example is a dead letter: an internal
@@ -101,8 +100,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn pending_issues(&self) -> Result<PendingIssues, ClientError> {
-        let path = "/admin/v1/stuck";
-        parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
+        self.client.get("/admin/v1/stuck").await
     }
 
     /// Retries or drops the dead letter `message`, or all dead letters if `message` is `None`. A
@@ -122,9 +120,7 @@ impl AdminClient {
             DeadLetterAction::Drop => "drop",
         };
         let path = format!("/admin/v1/stuck/{target}/{action}");
-        let response =
-            self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO).await?;
-        parse(&response).map(|CountOutcome { count, .. }| count)
+        parse_count(&self.client.send_empty(Method::POST, &path).await?)
     }
 
     /// Tells the cluster to stop trying to repair blobs (large messages and files) that every
@@ -136,8 +132,7 @@ impl AdminClient {
     pub async fn accept_blob_loss(&self, confirm_plan: Option<&str>) -> Result<u64, ClientError> {
         let request = BlobLossRequest { confirm_plan: confirm_plan.map(str::to_owned) };
         let path = "/admin/v1/blobs/accept-loss";
-        let response = self.call_json(Method::POST, path, &request, SNAPSHOT_TIMEOUT).await?;
-        parse(&response).map(|CountOutcome { count, .. }| count)
+        parse_count(&self.call_json(Method::POST, path, &request, SNAPSHOT_TIMEOUT).await?)
     }
 
     /// Recovers the messages from the replica copies that `node` has saved, or deletes those
@@ -228,7 +223,7 @@ impl AdminClient {
         dry_run: bool,
     ) -> Result<ApplyReport, ClientError> {
         let request = ApplyRequest { desired: desired.clone(), dry_run };
-        parse(&self.call_json(Method::POST, "/admin/v1/apply", &request, Duration::ZERO).await?)
+        self.client.send_json(Method::POST, "/admin/v1/apply", &request).await
     }
 
     /// Changes a cluster setting. `setting` must contain exactly one value.
@@ -237,11 +232,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn update_setting(&self, setting: &SettingValues) -> Result<(), ClientError> {
         let path = "/admin/v1/settings";
-        let body = serde_json::to_value(setting).expect("the type always serializes to JSON");
-        self.client
-            .call_authenticated(Method::POST, path, Some(&body), Duration::ZERO)
-            .await
-            .map(drop)
+        self.call_json(Method::POST, path, setting, Duration::ZERO).await.map(drop)
     }
 
     /// Overrides the default quotas for one device.
@@ -250,9 +241,8 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn set_quota(&self, device: &str, quota: Quota) -> Result<(), ClientError> {
         let request = QuotaRequest { device: device.to_owned(), quota };
-        self.call_json(Method::POST, "/admin/v1/devices/quota", &request, Duration::ZERO)
-            .await
-            .map(drop)
+        let path = "/admin/v1/devices/quota";
+        self.call_json(Method::POST, path, &request, Duration::ZERO).await.map(drop)
     }
 
     /// Starts distributing replicas and Raft leaders evenly over the nodes. The cluster status
@@ -261,8 +251,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn rebalance(&self) -> Result<(), ClientError> {
-        let path = "/admin/v1/rebalance";
-        self.client.call_authenticated(Method::POST, path, None, Duration::ZERO).await.map(drop)
+        self.client.send_empty(Method::POST, "/admin/v1/rebalance").await.map(drop)
     }
 
     /// Starts to move half of a shard's data to a new shard. The cluster status shows the progress.
@@ -272,7 +261,7 @@ impl AdminClient {
     /// before a retry, which could split the shard a second time.
     pub async fn split_shard(&self, shard: u16) -> Result<(), ClientError> {
         let path = format!("/admin/v1/shards/{shard}/split");
-        self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO).await.map(drop)
+        self.client.send_empty(Method::POST, &path).await.map(drop)
     }
 
     /// Sets the date that each shard uses for expiring data to the wall clock time. Shards do not
@@ -284,9 +273,7 @@ impl AdminClient {
     /// call is safe to retry.
     pub async fn adjust_clock(&self, action: ClockAction) -> Result<u64, ClientError> {
         let path = format!("/admin/v1/clock/{}", action.name());
-        let response =
-            self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO).await?;
-        parse(&response).map(|CountOutcome { count, .. }| count)
+        parse_count(&self.client.send_empty(Method::POST, &path).await?)
     }
 
     /// Creates the cluster from nodes that have seed addresses. Repeat the call until it returns
@@ -296,7 +283,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if `initial` is invalid, or while a node does not respond. The call
     /// is safe to retry.
     pub async fn init(&self, initial: &DesiredState) -> Result<ChangeResponse, ClientError> {
-        parse(&self.call_json(Method::POST, "/admin/v1/init", initial, Duration::ZERO).await?)
+        self.client.send_json(Method::POST, "/admin/v1/init", initial).await
     }
 
     /// Finalizes an upgrade. Afterward, no node can be downgraded to the previous release.
@@ -304,8 +291,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if a member runs an older release or does not respond.
     pub async fn finish_upgrade(&self) -> Result<(), ClientError> {
-        let path = "/admin/v1/finish-upgrade";
-        self.client.call_authenticated(Method::POST, path, None, Duration::ZERO).await.map(drop)
+        self.client.send_empty(Method::POST, "/admin/v1/finish-upgrade").await.map(drop)
     }
 
     /// Applies `change` to a node: lets it join or rejoin, takes it out of service, returns it to
@@ -345,4 +331,9 @@ impl AdminClient {
     ) -> Result<Bytes, ClientError> {
         self.client.call_authenticated(method, path, Some(&to_json(body)), wait).await
     }
+}
+
+/// Parses a response that reports how many items a request affected.
+fn parse_count(response: &[u8]) -> Result<u64, ClientError> {
+    parse(response).map(|CountOutcome { count, .. }| count)
 }

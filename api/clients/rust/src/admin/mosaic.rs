@@ -8,10 +8,11 @@ use heliograph_mosaic_wire::api::{
     MosaicBlocklist, MosaicUsagePage, MosaicUserPage, UnapprovedRecord, UnapprovedRecords,
 };
 use http::Method;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::json;
 
-use crate::{AdminClient, ClientError, rest::parse};
+use crate::{
+    AdminClient, ClientError,
+    rest::{escape, parse},
+};
 
 /// A filter for stored Mosaic records and blobs. A record or blob is selected only if it matches
 /// every field that is set.
@@ -45,10 +46,9 @@ impl MosaicSelector {
             ("first_seen_within", within.as_deref()),
             ("cursor", cursor),
         ];
-        let fields = fields.into_iter().filter_map(|(name, value)| {
-            Some(format!("{name}={}", utf8_percent_encode(value?, NON_ALPHANUMERIC)))
-        });
-        fields.collect::<Vec<_>>().join("&")
+        let format_field =
+            |(name, value): (&str, Option<&str>)| Some(format!("{name}={}", escape(value?)));
+        Vec::from_iter(fields.into_iter().filter_map(format_field)).join("&")
     }
 }
 
@@ -101,12 +101,9 @@ impl AdminClient {
         reason: &str,
         remove: bool,
     ) -> Result<HideResponse, ClientError> {
-        let body = json!(HideRequest { reason: reason.to_owned(), remove });
+        let body = HideRequest { reason: reason.to_owned(), remove };
         let extra_timeout = if remove { REMOVE_TIMEOUT } else { Duration::ZERO };
-        let path = path(key);
-        parse(
-            &self.client.call_authenticated(Method::PUT, &path, Some(&body), extra_timeout).await?,
-        )
+        parse(&self.call_json(Method::PUT, &path(key), &body, extra_timeout).await?)
     }
 
     /// Lets clients read Mosaic records again that an operator had hidden. Records that were
@@ -116,10 +113,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if Mosaic is not enabled.
     pub async fn unhide_records(&self, key: &str) -> Result<(), ClientError> {
-        self.client
-            .call_authenticated(Method::DELETE, &path(key), None, Duration::ZERO)
-            .await
-            .map(drop)
+        self.client.send_empty(Method::DELETE, &path(key)).await.map(drop)
     }
 
     /// Lists all hidden users, records, kinds and blobs, with one request for each page.
@@ -131,9 +125,7 @@ impl AdminClient {
         let (mut entries, mut query) = (Vec::new(), String::new());
         loop {
             let path = format!("/admin/v1/mosaic/hidden{query}");
-            let response =
-                self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?;
-            let MosaicBlocklist { hidden, next } = parse(&response)?;
+            let MosaicBlocklist { hidden, next } = self.client.get(&path).await?;
             entries.extend(hidden);
             let Some(after) = next else { return Ok(entries) };
             query = format!("?after={after}");
@@ -151,9 +143,7 @@ impl AdminClient {
         before: u64,
     ) -> Result<Vec<ModerationLogEntry>, ClientError> {
         let path = format!("/admin/v1/mosaic/log?before={before}");
-        let response =
-            self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?;
-        Ok(parse::<ModerationLogPage>(&response)?.entries)
+        Ok(self.client.get::<ModerationLogPage>(&path).await?.entries)
     }
 
     /// Lists the newest Mosaic records that are waiting for a moderator's approval.
@@ -162,10 +152,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if Mosaic is not enabled.
     pub async fn unapproved_records(&self) -> Result<Vec<UnapprovedRecord>, ClientError> {
-        let path = "/admin/v1/mosaic/unapproved";
-        let response =
-            self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?;
-        Ok(parse::<UnapprovedRecords>(&response)?.records)
+        Ok(self.client.get::<UnapprovedRecords>("/admin/v1/mosaic/unapproved").await?.records)
     }
 
     /// Approves or declines a Mosaic record that awaits moderation. An approved record is visible
@@ -177,7 +164,7 @@ impl AdminClient {
     pub async fn moderate_record(&self, id: &str, approve: bool) -> Result<(), ClientError> {
         let verdict = if approve { "approve" } else { "decline" };
         let path = format!("/admin/v1/mosaic/unapproved/{id}/{verdict}");
-        self.client.call_authenticated(Method::POST, &path, None, Duration::ZERO).await.map(drop)
+        self.client.send_empty(Method::POST, &path).await.map(drop)
     }
 
     /// Adds a user to the Mosaic server. The server then stores the records that the user writes,
@@ -189,7 +176,7 @@ impl AdminClient {
     pub async fn add_mosaic_user(&self, key: &str, until: Option<u64>) -> Result<(), ClientError> {
         let until = until.map(|until| format!("?until={until}")).unwrap_or_default();
         let path = format!("/admin/v1/mosaic/users/{key}{until}");
-        self.client.call_authenticated(Method::PUT, &path, None, Duration::ZERO).await.map(drop)
+        self.client.send_empty(Method::PUT, &path).await.map(drop)
     }
 
     /// Removes a user from the Mosaic server. The server then stops accepting the records that the
@@ -200,7 +187,7 @@ impl AdminClient {
     /// `not_found` if Mosaic is not enabled.
     pub async fn remove_mosaic_user(&self, key: &str) -> Result<(), ClientError> {
         let path = format!("/admin/v1/mosaic/users/{key}");
-        self.client.call_authenticated(Method::DELETE, &path, None, Duration::ZERO).await.map(drop)
+        self.client.send_empty(Method::DELETE, &path).await.map(drop)
     }
 
     /// Lists one page of Mosaic users, starting at the cursor `after`.
@@ -210,8 +197,7 @@ impl AdminClient {
     /// `not_found` if Mosaic is not enabled.
     pub async fn mosaic_users(&self, after: Option<&str>) -> Result<MosaicUserPage, ClientError> {
         let after = after.map(|after| format!("?after={after}")).unwrap_or_default();
-        let path = format!("/admin/v1/mosaic/users{after}");
-        parse(&self.client.call_authenticated(Method::GET, &path, None, Duration::ZERO).await?)
+        self.client.get(&format!("/admin/v1/mosaic/users{after}")).await
     }
 }
 

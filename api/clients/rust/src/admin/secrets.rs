@@ -1,11 +1,9 @@
 //! Admin API requests that list and replace the cluster's secrets.
 
-use std::time::Duration;
-
 use heliograph_admin_wire::{ChangeResponse, ReplaceSecretsRequest, SecretList};
 use http::Method;
 
-use crate::{AdminClient, ClientError, rest::parse};
+use crate::{AdminClient, ClientError};
 
 impl AdminClient {
     /// Lists the versions of the cluster's secrets.
@@ -13,8 +11,7 @@ impl AdminClient {
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn secrets(&self) -> Result<SecretList, ClientError> {
-        let path = "/admin/v1/secrets";
-        parse(&self.client.call_authenticated(Method::GET, path, None, Duration::ZERO).await?)
+        self.client.get("/admin/v1/secrets").await
     }
 
     /// Replaces cluster secrets with new random keys.
@@ -25,7 +22,6 @@ impl AdminClient {
         &self,
         request: &ReplaceSecretsRequest,
     ) -> Result<ChangeResponse, ClientError> {
-        let path = "/admin/v1/secrets/replace";
-        parse(&self.call_json(Method::POST, path, request, Duration::ZERO).await?)
+        self.client.send_json(Method::POST, "/admin/v1/secrets/replace", request).await
     }
 }
