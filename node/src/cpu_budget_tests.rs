@@ -92,7 +92,7 @@ impl Node {
     ) -> Response<Incoming> {
         let (method, path) = line.split_once(' ').unwrap();
         let request = Request::new(method, path)
-            .header("x-mosa-timestamp", clock::since_epoch().as_secs())
+            .header("x-mosa-timestamp", clock::now_secs())
             .header("x-forwarded-for", self.next_client())
             .token(token)
             .json(body)

@@ -333,8 +333,7 @@ pub(crate) fn create_and_lock(dir: &Path) -> Result<File, DataDirError> {
 
 fn acquire_lock(dir: &Path) -> Result<File, DataDirError> {
     let path = dir.join(LOCK_FILE);
-    let result = OpenOptions::new().create(true).truncate(false).write(true).open(&path);
-    let file = result.map_err(io_error(&path))?;
+    let file = open_lock_file(&path).map_err(io_error(&path))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(DataDirError::Locked(dir.to_owned())),
@@ -342,13 +341,15 @@ fn acquire_lock(dir: &Path) -> Result<File, DataDirError> {
     }
 }
 
+/// Opens a file that only serves as a lock, and creates it if it is missing.
+pub(crate) fn open_lock_file(path: &Path) -> io::Result<File> {
+    OpenOptions::new().create(true).truncate(false).write(true).open(path)
+}
+
 fn read_identity(dir: &Path) -> Result<Option<IdentityFile>, DataDirError> {
     let path = dir.join(IDENTITY_FILE);
-    let bytes = match std::fs::read(&path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(io_error(&path)(error)),
-    };
+    let bytes = fs_util::if_exists(std::fs::read(&path)).map_err(io_error(&path))?;
+    let Some(bytes) = bytes else { return Ok(None) };
     let corrupt = |source| DataDirError::CorruptIdentity { path: path.clone(), source };
     let FormatHeader { format } = serde_json::from_slice(&bytes).map_err(corrupt)?;
     if format != FORMAT_VERSION {

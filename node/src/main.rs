@@ -8,6 +8,7 @@
 //! - [`data_dir`]: the layout and locking of the data directory.
 //! - [`server_dir`]: the additional files in the data directory of `serve --domain`.
 //! - [`pki`]: certificate authorities and certificates.
+//! - [`random`]: random bytes for ids and keys.
 //! - [`outbound_proxy`]: the proxy that outgoing requests use.
 //! - [`telemetry`]: logs, metrics and traces.
 //!
@@ -29,13 +30,14 @@ mod features;
 mod frontends;
 mod outbound_proxy;
 mod pki;
+mod random;
 mod serve;
 mod server_dir;
 mod telemetry;
 
 use std::process::ExitCode;
 
-use heliograph_cli::{clock, exit, fs_util, private_ca, signals};
+use heliograph_cli::private_ca;
 
 use crate::{
     cli::{Command, dev::DevArgs, generate::ConfigCommand},

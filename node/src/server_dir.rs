@@ -162,8 +162,7 @@ impl ServerDir {
             Leaf::Https => ca.sign_server_key(&key, "node-1", vec![host], now.into()),
         }?;
         let path = self.tls_dir().join(format!("{stem}.crt"));
-        fs_util::write_atomic(&path, signed.certificate.as_bytes(), FileMode::Public)
-            .with_context(|| format!("cannot write {}", path.display()))
+        fs_util::write(&path, signed.certificate, FileMode::Public)
     }
 
     fn host(&self, leaf: Leaf) -> anyhow::Result<String> {
@@ -174,8 +173,7 @@ impl ServerDir {
     }
 
     fn read(&self, stem: &str, extension: &str) -> anyhow::Result<String> {
-        let path = self.tls_dir().join(format!("{stem}.{extension}"));
-        fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
+        fs_util::read_text(&self.tls_dir().join(format!("{stem}.{extension}")))
     }
 }
 

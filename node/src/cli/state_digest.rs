@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::{
     cli::console::format_json,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     serve,
 };
 
@@ -48,8 +48,11 @@ pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
     // Check that the state directory exists before opening the store, because opening the store
     // would create the directory.
     if !dir.is_dir() {
-        let error = anyhow::anyhow!("{} is not a data directory", args.data_dir.display());
-        return Err(ExitError::new(ExitReason::DataDirectory, error));
+        return Err(exit_error!(
+            DataDirectory,
+            "{} is not a data directory",
+            args.data_dir.display()
+        ));
     }
     let keys = serve::open_keyring(&args.data_dir.join("keys"), args.wrapping_key_file.as_deref())?;
     let (store, _) = SledStore::open_encrypted(&dir, SledConfig::default(), &keys)

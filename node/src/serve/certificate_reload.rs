@@ -161,10 +161,10 @@ impl CertificateMonitor {
         let mut issued = self.acme.as_ref().map(AcmeFrontend::expiry);
         loop {
             tokio::select! {
-                _ = warning_ticks.tick() => self.log_expiry_warnings(clock::since_epoch().as_secs()),
+                _ = warning_ticks.tick() => self.log_expiry_warnings(clock::now_secs()),
                 () = wait_for_issuance(&mut issued) => self.update_metrics(),
                 _ = alarm_ticks.tick() => {
-                    let now = clock::since_epoch().as_secs();
+                    let now = clock::now_secs();
                     self.update_alarm(&alarms, started.elapsed(), now);
                 }
             }

@@ -32,7 +32,9 @@ use crate::{
     data_dir::{DataDir, DataDirOwner, KEYS_DIR},
     exit::{ExitError, ExitReason, OrExit as _},
     frontends::{self, AcmeFrontend},
+    fs_util,
     pki::cluster_file::ClusterFile,
+    random,
     server_dir::ServerDir,
 };
 
@@ -51,9 +53,7 @@ pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
 /// certificate matches the configured node id and cluster id.
 pub(crate) fn load_identity(config: &Config) -> Result<Identity, ExitError> {
     let read = |key: &str, path: &Path| {
-        fs::read(path)
-            .with_context(|| format!("`{key}`: cannot read {}", path.display()))
-            .or_exit(ExitReason::Configuration)
+        fs_util::read_setting(&format!("`{key}`"), path).or_exit(ExitReason::Configuration)
     };
     if let Some(issuer) = config.peer_issuer() {
         let identity = self_issued::peer_identity(config, issuer);
@@ -111,9 +111,7 @@ pub(crate) fn open_stores_with_keys(
     let blobs = FileBlobStore::open(&dir.blobs_dir())
         .context("cannot open the blob store")
         .or_exit(ExitReason::DataDirectory)?;
-    let mut salt = [0; 8];
-    getrandom::fill(&mut salt).context("cannot get random bytes from the operating system")?;
-    let mut log = SegmentLogConfig::new(dir.log_dir(), u64::from_le_bytes(salt));
+    let mut log = SegmentLogConfig::new(dir.log_dir(), u64::from_le_bytes(random::bytes()));
     log.keys = keys.clone();
     log.segment_bytes = DiskLimits::new(hooks, &dir.log_dir()).segment_bytes;
     let (state, log, report) = open_state_and_log(hooks, dir, log, &keys)?;
@@ -243,8 +241,8 @@ pub(super) fn bind_network(config: &Config, dir: &DataDir) -> Result<Arc<QuicNet
         if let BindError::Socket { source, .. } = &error {
             return listen_error(config, listen, source);
         }
-        let context = format!("`peer.listen`: cannot listen on {listen} (UDP and TCP)");
-        ExitError::new(ExitReason::Configuration, anyhow::Error::new(error).context(context))
+        ExitError::new(ExitReason::Configuration, error)
+            .context(format!("`peer.listen`: cannot listen on {listen} (UDP and TCP)"))
     })
 }
 
@@ -261,9 +259,8 @@ fn load_join_token(config: &Config) -> Result<Option<JoinToken>, ExitError> {
         }
         Err(error) => return Err(ExitError::new(ExitReason::Configuration, error)),
     };
-    text.parse()
+    text.parse::<JoinToken>()
         .map(Some)
-        .map_err(anyhow::Error::new)
         .with_context(|| format!("`node.join-token-file`: {}", path.display()))
         .or_exit(ExitReason::Configuration)
 }

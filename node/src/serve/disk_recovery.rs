@@ -185,8 +185,7 @@ pub(super) fn reexec(restarts: u32) -> ExitError {
         .args(arguments)
         .env(RESTART_COUNT_ENV, restarts.saturating_add(1).to_string())
         .exec();
-    let error = anyhow::Error::new(error).context("cannot restart the process");
-    ExitError::new(ExitReason::RuntimeFailure, error)
+    ExitError::new(ExitReason::RuntimeFailure, error).context("cannot restart the process")
 }
 
 /// Returns `true` if `failure` was caused by a disk that is full, read-only or failing. Such a disk

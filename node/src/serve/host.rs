@@ -2,7 +2,7 @@
 //! usage and certificate expiry.
 
 use std::{
-    io,
+    fs::Metadata,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     sync::{
@@ -53,14 +53,10 @@ impl NodeHost for LocalHost {
     }
 
     fn disk_usage(&self) -> Option<DiskUsage> {
-        let log_bytes = dir_size(&self.data_dir.join("log")).unwrap_or(0);
+        let log_bytes = dir_size(&self.data_dir.join("log"));
         let (foreign_bytes, foreign_inodes) = *self.foreign.lock();
-        Some(DiskUsage {
-            log_bytes,
-            foreign_bytes,
-            foreign_inodes,
-            ..measure_disk(&self.data_dir).ok()?
-        })
+        let disk = measure_disk(&self.data_dir).ok()?;
+        Some(DiskUsage { log_bytes, foreign_bytes, foreign_inodes, ..disk })
     }
 
     fn certificates(&self) -> Vec<CertificateExpiry> {
@@ -88,10 +84,8 @@ fn measure_foreign_files(dir: &Path, result: &Mutex<(u64, u64)>, stop: &mpsc::Re
 
 /// Returns the bytes and inodes that the files below `dir` take. Skips files that have disappeared.
 fn tree_size(dir: &Path) -> (u64, u64) {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.fold((0, 0), |(bytes, inodes), entry| {
-        let Ok(metadata) = entry.metadata() else { return (bytes, inodes) };
-        let below = if metadata.is_dir() { tree_size(&entry.path()) } else { (0, 0) };
+    entries(dir).fold((0, 0), |(bytes, inodes), (path, metadata)| {
+        let below = if metadata.is_dir() { tree_size(&path) } else { (0, 0) };
         // `blocks` counts units of 512 bytes.
         (bytes + metadata.blocks() * 512 + below.0, inodes + 1 + below.1)
     })
@@ -99,14 +93,14 @@ fn tree_size(dir: &Path) -> (u64, u64) {
 
 /// Returns the total size of the files in `dir`. For the Raft log, this equals the disk space used,
 /// because the space for log files is allocated in advance.
-fn dir_size(dir: &Path) -> io::Result<u64> {
-    let mut bytes = 0;
-    for entry in std::fs::read_dir(dir)? {
-        // Count a file as 0 bytes if its size cannot be read, because it may have been deleted
-        // after the directory was listed.
-        bytes += entry?.metadata().map_or(0, |metadata| metadata.len());
-    }
-    Ok(bytes)
+fn dir_size(dir: &Path) -> u64 {
+    entries(dir).map(|(_, metadata)| metadata.len()).sum()
+}
+
+/// Lists `dir`. Skips what cannot be read, because it may have been deleted in the meantime.
+fn entries(dir: &Path) -> impl Iterator<Item = (PathBuf, Metadata)> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    entries.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?)))
 }
 
 #[cfg(test)]

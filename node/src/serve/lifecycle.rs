@@ -4,7 +4,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use heliograph_cluster::{Node, NodeFailure, StartError};
-use heliograph_cluster_api::{ClusterServices, entities::Entities};
+use heliograph_cluster_api::ClusterServices;
 use heliograph_server::{Server, ServerStartError};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::{Network as _, QuicNetwork};
@@ -26,7 +26,7 @@ use super::{
 use crate::{
     config::{Config, ShutdownSection},
     data_dir::DataDir,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     frontends,
     signals::{SignalEvent, Signals},
     telemetry,
@@ -42,19 +42,9 @@ const WARNINGS_BEFORE_NOTIFY_READY: u32 = 3;
 /// messages are safe even without a clean shutdown.
 const FAILURE_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An error that interrupts the node's graceful shutdown.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-enum LifecycleError {
-    /// The node received a second shutdown signal before its graceful shutdown had finished.
-    #[error("shutdown aborted by a second signal")]
-    Interrupted,
-}
-
 /// A running node.
 struct RunningNode {
     node: Node,
-    entities: Entities,
     network: Arc<QuicNetwork>,
     certificates: Arc<CertificateMonitor>,
     issuers: IssuerWatch,
@@ -105,7 +95,7 @@ pub(super) async fn run(
     reload_log_level: &dyn Fn(),
     observer: Observer<'_>,
 ) -> Result<ExitAction, ExitError> {
-    let mut signals = Signals::listen().context("cannot install signal handlers")?;
+    let mut signals = Signals::listen()?;
     let (started, parent) = (Instant::now(), parent.as_ref());
     match start_and_serve(config, recorder, &mut signals, parent, reload_log_level, observer).await
     {
@@ -170,9 +160,9 @@ async fn finish(
                 safe_stop::wait(&*running.node.admin(), config.node.id, max_wait).await;
                 running.stop(config).await;
             };
-            let Some(()) = unless_interrupted(signals, stop).await else {
-                return Err(ExitError::new(ExitReason::Interrupted, LifecycleError::Interrupted));
-            };
+            let stopped = signals.unless_shutdown(stop).await;
+            stopped
+                .ok_or_else(|| exit_error!(Interrupted, "shutdown aborted by a second signal"))?;
             tracing::info!("stopped");
             Ok(ExitAction::Exit)
         }
@@ -185,20 +175,12 @@ async fn finish(
                 running.server.stopped().await;
                 running.node.shutdown(Duration::ZERO).await;
             };
-            if tokio::time::timeout(FAILURE_SHUTDOWN_TIMEOUT, close).await.is_err() {
-                tracing::warn!("timed out stopping the node");
-            }
+            stop_quickly(close).await;
             Ok(ExitAction::Reexec { restarts })
         }
         StopCause::Failed(failure) => {
             running.shutdown.cancel();
-            let close = tokio::time::timeout(
-                FAILURE_SHUTDOWN_TIMEOUT,
-                running.node.shutdown(Duration::ZERO),
-            );
-            if close.await.is_err() {
-                tracing::warn!("timed out stopping the node");
-            }
+            stop_quickly(running.node.shutdown(Duration::ZERO)).await;
             if failure == NodeFailure::DataObsolete {
                 tracing::warn!("the cluster does not need the local data, restarting to erase it");
                 running.data_dir.erase_at_next_start().or_exit(ExitReason::DataDirectory)?;
@@ -268,10 +250,8 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     let server_config = components::server_config(config, acme.as_ref());
     let server = Server::start(server_config, cluster, frontends, shutdown.clone());
     let server = server.map_err(|error| map_server_error(error, config))?;
-    let entities = node.entities();
     Ok(RunningNode {
         node,
-        entities,
         network,
         certificates,
         issuers,
@@ -294,7 +274,8 @@ async fn serve(
     let mut becoming_ready = Some(Box::pin(running.node.ready()));
     let mut disk_recovery = std::pin::pin!(wait_for_disk_recovery(running, config));
     let mut drift = std::pin::pin!(super::drift::watch(&running.node, config));
-    let next_renewal = || Box::pin(certificate_renewal::wait_for_change(config, &running.entities));
+    let entities = running.node.entities();
+    let next_renewal = || Box::pin(certificate_renewal::wait_for_change(config, &entities));
     let mut renewal = next_renewal();
     let mut next_warning = Instant::now() + NOT_READY_LOG_INTERVAL;
     let mut warnings = 0;
@@ -441,21 +422,7 @@ impl RunningNode {
 
 /// Waits for a shutdown signal or the parent process's exit. Ignores other signals.
 async fn wait_for_shutdown_request(signals: &mut Signals, parent: Option<&CancellationToken>) {
-    loop {
-        tokio::select! {
-            event = signals.recv() => if event == SignalEvent::Shutdown { return },
-            () = wait_for_parent_exit(parent) => return,
-        }
-    }
-}
-
-/// Runs `future`. Returns `None` if a shutdown signal arrives first.
-async fn unless_interrupted(signals: &mut Signals, future: impl Future<Output = ()>) -> Option<()> {
-    tokio::select! {
-        biased; // Check for a further shutdown signal first, because such a signal aborts the graceful shutdown.
-        () = wait_for_shutdown_request(signals, None) => None,
-        () = future => Some(()),
-    }
+    signals.unless_shutdown(wait_for_parent_exit(parent)).await;
 }
 
 async fn wait_for_parent_exit(parent: Option<&CancellationToken>) {
@@ -469,6 +436,13 @@ async fn await_if_some<F: Future + Unpin>(future: &mut Option<F>) -> F::Output {
     match future {
         Some(future) => future.await,
         None => std::future::pending().await,
+    }
+}
+
+/// Waits for `stop` for at most [`FAILURE_SHUTDOWN_TIMEOUT`].
+async fn stop_quickly(stop: impl Future<Output = ()>) {
+    if tokio::time::timeout(FAILURE_SHUTDOWN_TIMEOUT, stop).await.is_err() {
+        tracing::warn!("timed out stopping the node");
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The parent holds the other end of standard input, which closes however the parent exits.
 
-use std::io::{self, Read as _};
+use std::io;
 
 use tokio_util::sync::CancellationToken;
 
@@ -17,15 +17,8 @@ pub(super) fn watch() -> io::Result<CancellationToken> {
     // Read standard input on its own thread, and never wait for that thread to finish, because a
     // blocking read cannot be canceled.
     std::thread::Builder::new().name("stdin".to_owned()).spawn(move || {
-        let mut buffer = [0; 64];
-        let mut input = io::stdin().lock();
-        loop {
-            match input.read(&mut buffer) {
-                Ok(1..) => {}
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Ok(0) | Err(_) => break,
-            }
-        }
+        // An error also means that the parent is gone.
+        let _ = io::copy(&mut io::stdin().lock(), &mut io::sink());
         drop(guard);
     })?;
     Ok(closed)

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     clock::{self, SECS_PER_DAY},
     config::{Config, IssuerFiles},
-    fs_util::{self, FileMode},
+    fs_util::{self, FileMode, read_text},
     pki::{
         ca::{CertificateAuthority, CertifiedKeyPem, LEAF_VALIDITY_DAYS, Validity},
         certificate,
@@ -43,7 +43,7 @@ pub(super) fn peer_identity(config: &Config, files: IssuerFiles<'_>) -> anyhow::
     let mut roots = certificate::first_pem_certificate(&chain);
     // Start the certificate's validity together with the CA's. If this node's clock is ahead, a
     // start time of "now" would be in the future for other nodes.
-    let now = clock::since_epoch().as_secs();
+    let now = clock::now_secs();
     let start = certificate::not_before(roots.as_bytes())?.min(now);
     let days = LEAF_VALIDITY_DAYS + (now - start) / SECS_PER_DAY;
     let name = node_dns_name(NodeId(config.node.id), ClusterFile::from(config).cluster_id);
@@ -55,7 +55,7 @@ pub(super) fn peer_identity(config: &Config, files: IssuerFiles<'_>) -> anyhow::
         files.certificate.display()
     );
     if let Some(path) = &config.peer.ca_file {
-        roots += &read(path)?;
+        roots += &read_text(path)?;
     }
     Ok(Identity::from_pem(signed.certificate.as_bytes(), signed.key.as_bytes(), roots.as_bytes())?)
 }
@@ -78,21 +78,17 @@ pub(super) fn issue_https(config: &Config) -> anyhow::Result<Option<String>> {
 /// Issues an HTTPS certificate and saves it to [`https_file`], if the node has a CA for that.
 pub(super) fn renew_https(config: &Config) -> anyhow::Result<()> {
     let Some((pem, path)) = issue_https(config)?.zip(https_file(config)) else { return Ok(()) };
-    fs_util::write_atomic(&path, pem.as_bytes(), FileMode::Private)
-        .with_context(|| format!("cannot write {}", path.display()))
+    fs_util::write(&path, pem, FileMode::Private)
 }
 
 /// Loads a CA. Also returns the content of its certificate file.
 fn load_ca(files: IssuerFiles<'_>) -> anyhow::Result<(CertificateAuthority, String)> {
-    let pair = CertifiedKeyPem { certificate: read(files.certificate)?, key: read(files.key)? };
+    let pair =
+        CertifiedKeyPem { certificate: read_text(files.certificate)?, key: read_text(files.key)? };
     let ca = CertificateAuthority::load(&pair).with_context(|| {
         format!("cannot use {} and {} as a CA", files.certificate.display(), files.key.display())
     })?;
     Ok((ca, pair.certificate))
-}
-
-fn read(path: &Path) -> anyhow::Result<String> {
-    fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))
 }
 
 /// Detects when the node must issue new certificates.

@@ -7,7 +7,10 @@ use heliograph_cluster_api::Env;
 use heliograph_storage::{Error as StorageError, Keyring, MemoryKeyDisk, WrappingKeys};
 use zeroize::Zeroizing;
 
-use crate::exit::{ExitError, ExitReason, OrExit as _};
+use crate::{
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
+    random,
+};
 
 /// The environment variable of the configuration key `storage.wrapping-key-file`.
 pub(crate) const WRAPPING_KEY_VARIABLE: &str = "HELIOGRAPH_STORAGE__WRAPPING_KEY_FILE";
@@ -20,7 +23,7 @@ pub(crate) fn open_keyring(
 ) -> Result<Keyring, ExitError> {
     let (wrapping, now_ms) =
         (load_wrapping_keys(wrapping_key_file)?, Env::system().clock.wall_ms());
-    Keyring::open_wrapped(dir, wrapping, Box::new(fill_random), now_ms).map_err(to_exit_error)
+    Keyring::open_wrapped(dir, wrapping, Box::new(random::fill), now_ms).map_err(to_exit_error)
 }
 
 /// Opens the keys that encrypt a stopped node's data on disk, without modifying their directory.
@@ -29,17 +32,17 @@ pub(crate) fn open_keyring_read_only(
     wrapping_key_file: Option<&Path>,
 ) -> Result<Keyring, ExitError> {
     let wrapping = load_wrapping_keys(wrapping_key_file)?;
-    Keyring::inspect(dir, wrapping, Box::new(fill_random)).map_err(to_exit_error)
+    Keyring::inspect(dir, wrapping, Box::new(random::fill)).map_err(to_exit_error)
 }
 
 /// Opens keys that exist only in memory, and generates a new key.
 pub(crate) fn open_memory_keyring(disk: &MemoryKeyDisk) -> Result<Keyring, StorageError> {
-    Keyring::open_memory(disk, Box::new(fill_random), Env::system().clock.wall_ms())
+    Keyring::open_memory(disk, Box::new(random::fill), Env::system().clock.wall_ms())
 }
 
 /// Checks that the wrapping keys in `file` can decrypt the storage keys in `dir`, if there are any.
 pub(super) fn check_wrapping_keys(dir: &Path, file: Option<&Path>) -> Result<(), ExitError> {
-    match Keyring::inspect(dir, load_wrapping_keys(file)?, Box::new(fill_random)) {
+    match Keyring::inspect(dir, load_wrapping_keys(file)?, Box::new(random::fill)) {
         Err(
             error @ (StorageError::WrappingKeyMissing { .. }
             | StorageError::WrappingKeyMismatch { .. }),
@@ -78,16 +81,11 @@ fn to_exit_error(error: StorageError) -> ExitError {
             "Add the previous wrapping key to the wrapping key file, on a line after the new key"
         }
         _ => {
-            let error = anyhow::Error::new(error).context("cannot open the storage keys");
-            return ExitError::new(ExitReason::DataDirectory, error);
+            return ExitError::new(ExitReason::DataDirectory, error)
+                .context("cannot open the storage keys");
         }
     };
-    let error = anyhow::anyhow!("{error}. The node's data is unchanged. {advice}");
-    ExitError::new(ExitReason::Configuration, error)
-}
-
-fn fill_random(bytes: &mut [u8]) {
-    getrandom::fill(bytes).expect("the OS random number generator is available after boot");
+    exit_error!(Configuration, "{error}. The node's data is unchanged. {advice}")
 }
 
 #[cfg(test)]

@@ -11,6 +11,11 @@ pub fn since_epoch() -> Duration {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
 }
 
+/// Returns the time in Unix seconds.
+pub fn now_secs() -> u64 {
+    since_epoch().as_secs()
+}
+
 /// Returns the time in Unix milliseconds.
 pub fn now_ms() -> u64 {
     u64::try_from(since_epoch().as_millis()).unwrap_or(u64::MAX)

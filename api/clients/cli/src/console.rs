@@ -8,6 +8,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use qrcodegen::QrCode;
 use serde::Serialize;
 
+use crate::clock;
+
 /// Interval between redraws of a progress bar.
 const PROGRESS_TICK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -87,6 +89,16 @@ pub fn format_duration(seconds: u64) -> String {
     let rounded = Duration::from_secs(seconds.div_ceil(60) * 60);
     let text = humantime::format_duration(rounded).to_string();
     text.split(' ').take(2).collect::<Vec<_>>().join(" ")
+}
+
+/// Formats the time that has passed since `time`, which is in Unix seconds.
+pub fn format_age(time: u64) -> String {
+    format_duration(clock::now_secs().saturating_sub(time))
+}
+
+/// Formats the time that is left until `time`, which is in Unix seconds.
+pub fn format_time_left(time: u64) -> String {
+    format_duration(time.saturating_sub(clock::now_secs()))
 }
 
 /// Quotes `value` as one word for a POSIX shell.

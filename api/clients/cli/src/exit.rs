@@ -53,6 +53,12 @@ impl ExitError {
         Self { reason, error: error.into(), is_logged: false }
     }
 
+    /// Describes what failed. The present error becomes the cause.
+    #[must_use]
+    pub fn context(self, context: impl fmt::Display + Send + Sync + 'static) -> Self {
+        Self { error: self.error.context(context), ..self }
+    }
+
     /// Returns the error that ends the process.
     pub fn error(&self) -> &anyhow::Error {
         &self.error
@@ -71,11 +77,6 @@ impl ExitError {
         if !self.is_logged {
             eprintln!("heliograph: {self}");
         }
-        self.exit_code()
-    }
-
-    /// Returns the process exit code.
-    fn exit_code(&self) -> ExitCode {
         ExitCode::from(self.reason as u8)
     }
 
@@ -97,6 +98,17 @@ impl From<anyhow::Error> for ExitError {
         Self::new(ExitReason::Unexpected, error)
     }
 }
+
+/// Creates an [`ExitError`] from a variant of [`ExitReason`] and the arguments of `anyhow!`.
+#[macro_export]
+macro_rules! exit_error {
+    ($reason:ident, $($message:tt)+) => {{
+        let reason = $crate::exit::ExitReason::$reason;
+        $crate::exit::ExitError::new(reason, anyhow::anyhow!($($message)+))
+    }};
+}
+
+pub use crate::exit_error;
 
 /// Extension trait that attaches an [`ExitReason`] to any error.
 pub trait OrExit<T> {

@@ -45,19 +45,49 @@ pub fn create_new(path: &Path, content: &[u8], access: FileMode) -> io::Result<(
 /// # Errors
 /// Returns any I/O error. The file is never left partly written.
 pub fn write_atomic(path: &Path, content: &[u8], access: FileMode) -> io::Result<()> {
-    let mut temp_path = path.as_os_str().to_owned();
-    temp_path.push(".tmp");
-    let temp_path = Path::new(&temp_path);
-    match fs::remove_file(temp_path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    let temp_path = &path.with_added_extension("tmp");
+    if_exists(fs::remove_file(temp_path))?;
     create_new(temp_path, content, access)?;
     fs::rename(temp_path, path)?;
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => File::open(parent)?.sync_all(),
         _ => File::open(".")?.sync_all(),
     }
+}
+
+/// Calls [`write_atomic`], and adds the path to its error.
+pub fn write(path: &Path, content: impl AsRef<[u8]>, access: FileMode) -> anyhow::Result<()> {
+    write_atomic(path, content.as_ref(), access)
+        .with_context(|| format!("cannot write {}", path.display()))
+}
+
+/// Reads a text file. The error includes the path.
+pub fn read_text(path: &Path) -> anyhow::Result<String> {
+    fs::read_to_string(path).with_context(cannot_read(path))
+}
+
+/// Reads the file that `setting`, an option or a configuration key, names. The error includes both.
+pub fn read_setting(setting: &str, path: &Path) -> anyhow::Result<Vec<u8>> {
+    fs::read(path).with_context(|| format!("{setting}: cannot read {}", path.display()))
+}
+
+/// Removes a file if it exists. The error includes the path.
+pub fn remove_if_exists(path: &Path) -> anyhow::Result<()> {
+    let result = if_exists(fs::remove_file(path));
+    result.map(drop).with_context(|| format!("cannot remove {}", path.display()))
+}
+
+/// Converts the error for a missing file or directory to `None`.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// Returns the context for an error in reading `path`.
+pub fn cannot_read(path: &Path) -> impl Fn() -> String + Copy {
+    move || format!("cannot read {}", path.display())
 }
 
 /// Creates a directory and its parents with mode 0700.
@@ -76,7 +106,7 @@ pub fn list_recursive(dir: &Path) -> anyhow::Result<BTreeMap<PathBuf, u64>> {
     let mut sizes = BTreeMap::new();
     let mut dirs = vec![dir.to_owned()];
     while let Some(current) = dirs.pop() {
-        let context = || format!("cannot read {}", current.display());
+        let context = cannot_read(&current);
         for entry in fs::read_dir(&current).with_context(context)? {
             let entry = entry.with_context(context)?;
             let metadata = entry.metadata().with_context(context)?;

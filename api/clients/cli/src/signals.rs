@@ -1,8 +1,9 @@
 //! Unix signal handling.
 
-use std::io;
-
+use anyhow::Context as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::exit::ExitError;
 
 /// The action that a Unix signal asks the process to take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,13 +26,23 @@ impl Signals {
     /// Installs the signal handlers. The signals then no longer terminate the process.
     ///
     /// # Errors
-    /// Returns an I/O error if a handler cannot be installed.
-    pub fn listen() -> io::Result<Self> {
+    /// Returns an error if a handler cannot be installed.
+    pub fn listen() -> anyhow::Result<Self> {
+        let listen = |kind| signal(kind).context("cannot install signal handlers");
         Ok(Self {
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-            hangup: signal(SignalKind::hangup())?,
+            interrupt: listen(SignalKind::interrupt())?,
+            terminate: listen(SignalKind::terminate())?,
+            hangup: listen(SignalKind::hangup())?,
         })
+    }
+
+    /// Runs `work` until it ends. Returns `None` if SIGINT or SIGTERM arrives first.
+    pub async fn unless_shutdown<T>(&mut self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased; // Take no further step after the signal.
+            () = async { while self.recv().await != SignalEvent::Shutdown {} } => None,
+            output = work => Some(output),
+        }
     }
 
     /// Waits for the next signal.
@@ -42,5 +53,17 @@ impl Signals {
             _ = self.terminate.recv() => SignalEvent::Shutdown,
             _ = self.hangup.recv() => SignalEvent::Hangup,
         }
+    }
+}
+
+/// Runs a command that the user normally ends with Ctrl-C. Any signal ends it successfully.
+pub async fn run_until_signal(
+    work: impl Future<Output = Result<(), ExitError>>,
+) -> Result<(), ExitError> {
+    let mut signals = Signals::listen()?;
+    tokio::select! {
+        biased; // Take no further step after the signal.
+        _ = signals.recv() => Ok(()),
+        result = work => result,
     }
 }

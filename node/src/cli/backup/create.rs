@@ -35,7 +35,8 @@ use crate::{
         runtime::block_on,
     },
     clock,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
+    random,
 };
 
 /// Maximum number of attempts at a backup. An attempt fails if a node dies, or if it replaces a
@@ -48,27 +49,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_CONCURRENT_CHUNKS: usize = 4;
 /// Start of the name of the directory that holds a backup until it is uploaded.
 const STAGING_PREFIX: &str = "heliograph-backup-";
-
-/// An error that prevents a backup from being created.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-enum BackupError {
-    /// A downloaded snapshot does not have the length that the node reported, or the reported Raft
-    /// log position is not valid hexadecimal.
-    #[error("the snapshot of {0} does not match the metadata that the node reported")]
-    InvalidSnapshot(String),
-    /// An S3 URL was passed to `--to`, but S3 backups require `--into`.
-    #[error("`--to` accepts only a directory: use `--into` to create a timestamped backup in S3")]
-    S3RequiresInto,
-    /// Every attempt at the backup failed, because a node lost or replaced a snapshot before its
-    /// download finished.
-    #[error(
-        "the snapshot of {0} became unavailable during the download, after {MAX_ATTEMPTS} \
-         attempts: nodes are restarting, or are replacing snapshots faster than this machine \
-         can download them"
-    )]
-    SnapshotLost(String),
-}
 
 /// Runs `heliograph backup`.
 pub(super) fn run(args: &CreateArgs) -> Result<(), ExitError> {
@@ -119,7 +99,10 @@ async fn create_in_directory(
 ) -> Result<(Manifest, String), ExitError> {
     let to = args.to.as_deref().context("either --to or --into is required")?;
     if S3Location::is_s3_url(to) {
-        return Err(ExitError::new(ExitReason::Configuration, BackupError::S3RequiresInto));
+        return Err(exit_error!(
+            Configuration,
+            "`--to` accepts only a directory: use `--into` to create a timestamped backup in S3"
+        ));
     }
     let backup = BackupWriter::create(to, check::instance_id(status)?)?;
     Ok((write_backup(args, &backup, &status.cluster_id, client).await?, to.display().to_string()))
@@ -208,11 +191,16 @@ async fn write_backup(
     };
     let mut attempts = 1;
     let (started_ms, groups) = loop {
-        let started_ms = wall_ms();
+        let started_ms = clock::now_ms();
         match download_groups(client, backup, diverged.as_ref()).await? {
             Ok(groups) => break (started_ms, groups),
             Err(group) if attempts == MAX_ATTEMPTS => {
-                return Err(ExitError::new(ExitReason::Remote, BackupError::SnapshotLost(group)));
+                return Err(exit_error!(
+                    Remote,
+                    "the snapshot of {group} became unavailable during the download, after \
+                     {MAX_ATTEMPTS} attempts: nodes are restarting, or are replacing snapshots \
+                     faster than this machine can download them"
+                ));
             }
             Err(_) => attempts += 1,
         }
@@ -223,15 +211,13 @@ async fn write_backup(
     }
     let mut total = BackupStats::default();
     groups.iter().for_each(|group| total.merge(&group.stats));
-    let mut id = [0; 16];
-    getrandom::fill(&mut id).context("cannot get random bytes from the operating system")?;
     let manifest = Manifest {
         format: BACKUP_FORMAT,
-        backup_id: hex::encode(id),
+        backup_id: hex::encode(random::bytes::<16>()),
         release: env!("CARGO_PKG_VERSION").to_owned(),
         cluster_id: cluster_id.to_owned(),
         started_ms,
-        finished_ms: wall_ms(),
+        finished_ms: clock::now_ms(),
         shards: u16::try_from(groups.len().saturating_sub(1))
             .context("the shard count exceeds 65,535")?,
         total,
@@ -269,10 +255,6 @@ async fn download_groups(
     }
     bar.finish_and_clear();
     Ok(Ok(groups))
-}
-
-fn wall_ms() -> u64 {
-    u64::try_from(clock::since_epoch().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Downloads one Raft group's snapshot and blobs (large messages and files) into the backup.
@@ -324,11 +306,15 @@ async fn download_snapshot(
     name: &str,
     snapshot: &BackupSnapshot,
 ) -> Result<Option<String>, ExitError> {
-    let invalid_snapshot =
-        || ExitError::new(ExitReason::Remote, BackupError::InvalidSnapshot(name.to_owned()));
+    let invalid_snapshot = || {
+        exit_error!(
+            Remote,
+            "the snapshot of {name} does not match the metadata that the node reported"
+        )
+    };
     let write_error = |error| {
-        let context = format!("cannot write the snapshot of {name}");
-        ExitError::new(ExitReason::DataDirectory, anyhow::Error::new(error).context(context))
+        ExitError::new(ExitReason::DataDirectory, error)
+            .context(format!("cannot write the snapshot of {name}"))
     };
     let applied = hex::decode(&snapshot.applied).map_err(|_| invalid_snapshot())?;
     let receiver = store.receive(GroupId(snapshot.group), Bytes::from(applied), snapshot.bytes);
@@ -376,8 +362,8 @@ async fn download_blobs(
     referenced: Vec<ReferencedBlob>,
 ) -> Result<u64, ExitError> {
     let write_error = |error| {
-        let context = format!("cannot write a blob of {name}");
-        ExitError::new(ExitReason::DataDirectory, anyhow::Error::new(error).context(context))
+        ExitError::new(ExitReason::DataDirectory, error)
+            .context(format!("cannot write a blob of {name}"))
     };
     let (id, mut count) = (GroupId(group), 0);
     for ReferencedBlob { id: blob, chunk_count, root } in referenced {

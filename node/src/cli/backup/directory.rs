@@ -92,9 +92,7 @@ impl BackupWriter {
         let keys = keys.context("cannot encrypt the backup's keys")?;
         for (name, bytes) in [(KEYS_FILE, keys), (MANIFEST_FILE, bytes)] {
             let path = self.dir.path.join(name);
-            fs_util::write_atomic(&path, &bytes, FileMode::Private)
-                .with_context(|| format!("cannot write {}", path.display()))
-                .or_exit(ExitReason::DataDirectory)?;
+            fs_util::write(&path, bytes, FileMode::Private).or_exit(ExitReason::DataDirectory)?;
         }
         Ok(())
     }
@@ -133,17 +131,13 @@ pub(super) fn lock_owner_file(dir: &Path) -> Option<(File, String)> {
 
 /// Deletes the backup in `dir`. Keeps files that do not belong to a backup.
 pub(super) fn remove(dir: &Path) -> io::Result<()> {
-    let ignore_missing = |result: io::Result<()>| match result {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    };
     for name in FILES {
-        ignore_missing(fs::remove_file(dir.join(name)))?;
+        fs_util::if_exists(fs::remove_file(dir.join(name)))?;
     }
     for name in [GROUPS_DIR, BLOBS_DIR] {
-        ignore_missing(fs::remove_dir_all(dir.join(name)))?;
+        fs_util::if_exists(fs::remove_dir_all(dir.join(name)))?;
     }
-    ignore_missing(fs::remove_file(dir.join(OWNER_FILE)))
+    fs_util::if_exists(fs::remove_file(dir.join(OWNER_FILE))).map(drop)
 }
 
 /// Creates a temporary directory whose name starts with `prefix`. The directory is deleted when the

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use bytes::Bytes;
 use heliograph_cluster::backup::{DivergedCopy, has_consistent_shards};
 use heliograph_cluster_api::admin::{BackupSnapshot, DivergedPart};
@@ -10,7 +10,7 @@ use heliograph_storage::{FileSnapshots, GroupId, MAX_SNAPSHOT_CHUNK_BYTES, Snaps
 
 use crate::{
     cli::cluster::ClusterClient,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
 };
 
 const MALFORMED: &str = "the node sent a malformed copy: run the same release as the node";
@@ -31,9 +31,8 @@ impl DivergedNode {
     ) -> Result<Self, ExitError> {
         let list = read_part(client, node, DivergedPart::List).await?;
         let copies = DivergedCopy::decode_list(&list).context(MALFORMED)?;
-        let copies = select(copies, number).map_err(|problem| {
-            ExitError::new(ExitReason::Cluster, anyhow!("node {node} {problem}"))
-        })?;
+        let copies = select(copies, number)
+            .map_err(|problem| exit_error!(Cluster, "node {node} {problem}"))?;
         Ok(Self { node, copies })
     }
 
@@ -45,8 +44,7 @@ impl DivergedNode {
         (group, copy): (GroupId, &DivergedCopy),
     ) -> Result<(BackupSnapshot, String), ExitError> {
         let write_error = |error| {
-            let error = anyhow::Error::new(error).context("cannot write a snapshot");
-            ExitError::new(ExitReason::DataDirectory, error)
+            ExitError::new(ExitReason::DataDirectory, error).context("cannot write a snapshot")
         };
         let mut builder = store.build(group, copy.applied()).map_err(write_error)?;
         for page in 1..=copy.pages {
@@ -93,12 +91,12 @@ impl DivergedNode {
         if has_consistent_shards(store, shards).or_exit(ExitReason::DataDirectory)? {
             return Ok(());
         }
-        let error = anyhow!(
+        Err(exit_error!(
+            Cluster,
             "a shard was split after node {} diverged, so its copies do not fit the cluster's other \
              shards. To keep their data, stop the node and copy its data directory",
             self.node
-        );
-        Err(ExitError::new(ExitReason::Cluster, error))
+        ))
     }
 }
 

@@ -20,7 +20,7 @@ use zeroize::Zeroizing;
 
 use crate::{
     cli::console::{self, outln},
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     fs_util::{self, FileMode},
     pki::ca::CertifiedKeyPem,
     serve,
@@ -98,11 +98,11 @@ impl BackupKeys {
         let keys = match decrypt() {
             Ok(plaintext) => serde_json::from_slice(&plaintext).ok(),
             Err(DecryptError::NoMatchingKeys) => {
-                let error = anyhow!(
+                return Err(exit_error!(
+                    Configuration,
                     "the backup was not encrypted to a key in {path}: pass the private key that \
                      belongs to the backup's --public-key"
-                );
-                return Err(ExitError::new(ExitReason::Configuration, error));
+                ));
             }
             Err(_) => None,
         };

@@ -26,7 +26,7 @@ use object_store::{
 use super::directory::{KEYS_FILE, MANIFEST_FILE, OWNER_FILE};
 use crate::{
     cli::console,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     fs_util,
 };
 
@@ -168,8 +168,10 @@ impl S3Location {
         for (path, bytes) in files {
             // Another backup deletes this one if the upload takes too long, or if a clock is wrong.
             if path.ends_with(MANIFEST_FILE) && self.list_objects().await?.len() < other_files {
-                let error = anyhow!("objects in {self} were deleted during the upload");
-                return Err(ExitError::new(ExitReason::Remote, error));
+                return Err(exit_error!(
+                    Remote,
+                    "objects in {self} were deleted during the upload"
+                ));
             }
             let key = path
                 .iter()
@@ -222,11 +224,8 @@ impl S3Location {
             let parts = object.location.prefix_match(&self.prefix).into_iter().flatten();
             let path: PathBuf = parts.fold(dir.to_owned(), |path, part| path.join(part.as_ref()));
             let write_error = |error| {
-                let context = format!("cannot write {}", path.display());
-                ExitError::new(
-                    ExitReason::DataDirectory,
-                    anyhow::Error::new(error).context(context),
-                )
+                ExitError::new(ExitReason::DataDirectory, error)
+                    .context(format!("cannot write {}", path.display()))
             };
             fs::create_dir_all(path.parent().unwrap_or(dir)).map_err(write_error)?;
             let mut file = fs::File::create(&path).map_err(write_error)?;

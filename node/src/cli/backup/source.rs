@@ -1,8 +1,8 @@
 //! Opens an existing backup, in a directory or in S3, with the operator's private key.
 
-use std::{fs, io, path::Path};
+use std::{fs, path::Path};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use heliograph_cluster::backup::{BACKUP_FORMAT, Manifest, RestoreError};
 use heliograph_storage::{BlobStore, FileBlobStore, FileSnapshots};
 use serde::Deserialize;
@@ -17,7 +17,8 @@ use super::{
 };
 use crate::{
     cli::runtime::block_on,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
+    fs_util,
     pki::ca::CertifiedKeyPem,
 };
 
@@ -88,8 +89,11 @@ pub(super) fn read_manifest_and_keys(
     let keys = keys.context("the backup is corrupt: keys.age is missing");
     let keys = BackupKeys::decrypt(&keys.or_exit(ExitReason::Corruption)?, &args.private_key_file)?;
     if keys.manifest_blake3 != blake3::hash(&manifest).to_hex().as_str() {
-        let error = anyhow!("{} was modified after it was created", args.from.display());
-        return Err(ExitError::new(ExitReason::Corruption, error));
+        return Err(exit_error!(
+            Corruption,
+            "{} was modified after it was created",
+            args.from.display()
+        ));
     }
     let manifest = serde_json::from_slice(&manifest).context(invalid);
     Ok((manifest.or_exit(ExitReason::Corruption)?, keys))
@@ -101,13 +105,8 @@ async fn read_file(location: &Path, name: &str) -> Result<Option<Vec<u8>>, ExitE
         return bucket.read(name).await;
     }
     let path = location.join(name);
-    match fs::read(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        result => result
-            .map(Some)
-            .with_context(|| format!("cannot read {}", path.display()))
-            .or_exit(ExitReason::Configuration),
-    }
+    let bytes = fs_util::if_exists(fs::read(&path)).with_context(fs_util::cannot_read(&path));
+    bytes.or_exit(ExitReason::Configuration)
 }
 
 /// Returns the error for a location without a manifest. It lists the backups inside the location.
@@ -119,6 +118,5 @@ async fn incomplete_error(location: &Path) -> Result<ExitError, ExitError> {
         true => "no backups were found in that location".to_owned(),
         false => format!("specify one of the backups in that location: {}", names.join(", ")),
     };
-    let error = anyhow!("{} is not a complete backup; {hint}", location.display());
-    Ok(ExitError::new(ExitReason::Configuration, error))
+    Ok(exit_error!(Configuration, "{} is not a complete backup; {hint}", location.display()))
 }

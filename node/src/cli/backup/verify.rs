@@ -19,7 +19,7 @@ use crate::{
     config::TestHooks,
     data_dir::{DataDir, DataDirOwner},
     exit::{ExitError, ExitReason, OrExit as _},
-    serve,
+    random, serve,
 };
 
 /// The JSON output of `backup verify`.
@@ -33,9 +33,7 @@ struct VerifyOutput<'a> {
 pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
     let source = OpenBackup::open(&args.source, args.scratch.as_deref())?;
     let scratch = directory::create_scratch_dir(args.scratch.as_deref(), "heliograph-verify-")?;
-    let mut cluster_id = [0; 16];
-    getrandom::fill(&mut cluster_id)
-        .context("cannot get random bytes from the operating system")?;
+    let cluster_id = random::bytes::<16>();
     // A cluster of one node has a replica of every group, so the restore reads the whole backup.
     let member = InitialMember::new(NodeId(1), "localhost:7400".to_owned());
     let config = Config { replicas: 1, ..Config::new(NodeId(1), cluster_id, vec![member]) };
@@ -87,5 +85,5 @@ fn to_exit_error(error: RestoreError) -> ExitError {
         }
         _ => ExitReason::Configuration,
     };
-    ExitError::new(reason, anyhow::Error::new(error).context("the backup cannot be restored"))
+    ExitError::new(reason, error).context("the backup cannot be restored")
 }

@@ -90,7 +90,7 @@ async fn list(args: &AdminArgs) -> Result<(), ExitError> {
 fn format_expiry(expires: Option<u64>) -> String {
     match expires {
         None => "never".to_owned(),
-        Some(time) if time <= clock::since_epoch().as_secs() => "expired".to_owned(),
+        Some(time) if time <= clock::now_secs() => "expired".to_owned(),
         Some(time) => format_time(time),
     }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
 use heliograph_client::{AdminClient, ClientError};
 use heliograph_cluster_api::admin::{
     ApplyReport, ClusterStatus, Comparison, DesiredState, NodeNumber,
@@ -14,7 +13,7 @@ use super::{
     client::ClusterClient,
     desired_document,
     render::format_table,
-    wait::{UNREACHABLE_TIMEOUT, wait_for_interrupt},
+    wait::UNREACHABLE_TIMEOUT,
 };
 use crate::{
     cli::console::{OutputFormat, outln, print_done, print_json, print_stderr},
@@ -43,7 +42,7 @@ enum ApplyError {
 pub(super) async fn run(args: &ApplyArgs) -> Result<(), ExitError> {
     let desired = desired_document::read(&args.file).or_exit(ExitReason::Configuration)?;
     let mut applier = Applier::new(&args.admin, args.timeout.is_some())?;
-    let mut signals = Signals::listen().context("cannot install signal handlers")?;
+    let mut signals = Signals::listen()?;
     let work = async {
         let report = applier.apply(&desired, args.dry_run).await?;
         print_report(args.admin.output, &report, args.dry_run);
@@ -58,13 +57,9 @@ pub(super) async fn run(args: &ApplyArgs) -> Result<(), ExitError> {
         print_done(args.admin.output, message);
         Ok(())
     };
-    let result = tokio::select! {
-        biased; // After Ctrl-C, send no further request.
-        () = wait_for_interrupt(&mut signals) => {
-            return Err(ExitError::new(ExitReason::Interrupted, ApplyError::Interrupted));
-        }
-        result = timeout(args.timeout.unwrap_or(Duration::MAX), work) => result,
-    };
+    let result =
+        signals.unless_shutdown(timeout(args.timeout.unwrap_or(Duration::MAX), work)).await;
+    let result = result.ok_or(ApplyError::Interrupted).or_exit(ExitReason::Interrupted)?;
     result.unwrap_or_else(|_| {
         Err(ExitError::new(ExitReason::Cluster, ApplyError::TimedOut(applier.reasons.join("; "))))
     })
@@ -94,11 +89,8 @@ impl<'a> Applier<'a> {
         dry_run: bool,
     ) -> Result<ApplyReport, ExitError> {
         loop {
-            let error = match self
-                .client
-                .try_call(async |api| api.apply(desired, dry_run).await)
-                .await
-            {
+            let request = async |api: &AdminClient| api.apply(desired, dry_run).await;
+            let error = match self.client.try_call(request).await {
                 Ok(report) => return Ok(report),
                 Err(ClientError::Rejected(rejection)) if !rejection.fields.is_empty() => {
                     let reason = rejection.fields[0].1.clone();

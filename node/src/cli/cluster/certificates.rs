@@ -1,6 +1,6 @@
 //! `heliograph cluster certificates`: shows certificate expiry and configures automatic renewal.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
 use anyhow::Context as _;
 use heliograph_client::AdminClient;
@@ -19,6 +19,7 @@ use crate::{
     },
     clock,
     exit::{ExitError, ExitReason, OrExit as _},
+    fs_util,
     pki::ca::{CertificateAuthority, CertifiedKeyPem},
 };
 
@@ -62,7 +63,7 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
     let (status, has_ca) = (client.status().await?, client.call(AdminClient::has_ca).await?);
     match output {
         OutputFormat::Text => {
-            let now = clock::since_epoch().as_secs();
+            let now = clock::now_secs();
             let mut rows = vec![["NODE", "CERTIFICATE", "EXPIRY"].map(str::to_owned).to_vec()];
             for node in &status.nodes {
                 let row = |kind, expiry| vec![node.id.to_string(), kind, expiry];
@@ -100,10 +101,7 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
 
 /// Loads and validates the cluster CA that `init-tls` created in `dir`.
 fn load_cluster_ca(dir: &Path) -> anyhow::Result<CertifiedKeyPem> {
-    let read = |extension: &str| {
-        let path = dir.join(format!("{CLUSTER_CA}.{extension}"));
-        fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))
-    };
+    let read = |extension: &str| fs_util::read_text(&dir.join(format!("{CLUSTER_CA}.{extension}")));
     let pair = CertifiedKeyPem { certificate: read("crt")?, key: read("key")? };
     CertificateAuthority::load(&pair).with_context(|| {
         format!("{} does not contain a valid certificate authority", dir.display())

@@ -1,14 +1,17 @@
 //! The client with which operator commands call the admin API. If one node fails, the client tries
 //! the next node.
 
-use std::{fs, path::Path, time::Duration};
+use std::{path::Path, time::Duration};
 
 use anyhow::Context as _;
 use heliograph_client::{AdminClient, ClientConfig, ClientError, DeviceList};
 use heliograph_cluster_api::admin::ClusterStatus;
 
 use super::{args::AdminArgs, endpoints::Endpoints};
-use crate::exit::{ExitError, ExitReason, OrExit as _};
+use crate::{
+    exit::{ExitError, ExitReason, OrExit as _},
+    fs_util,
+};
 
 /// Delay before retrying an admin API request that was rejected by a rate limit. Used only if the
 /// response has no `Retry-After` value.
@@ -33,9 +36,7 @@ impl ClusterClient {
         let Endpoints { urls, token_file, ca_file } =
             Endpoints::from_args(args).or_exit(ExitReason::Configuration)?;
         let read = |option: &str, path: &Path| {
-            fs::read(path)
-                .with_context(|| format!("{option}: cannot read {}", path.display()))
-                .or_exit(ExitReason::Configuration)
+            fs_util::read_setting(option, path).or_exit(ExitReason::Configuration)
         };
         let token = read("--token-file", &token_file)?;
         let token = String::from_utf8_lossy(&token).into_owned();
@@ -175,8 +176,8 @@ impl ClusterClient {
     pub(crate) fn remote_error(&self, error: ClientError) -> ExitError {
         let urls: Vec<_> =
             self.clients.iter().map(|client| client.endpoint().to_string()).collect();
-        let context = format!("request to {} failed", urls.join(", "));
-        ExitError::new(ExitReason::Remote, anyhow::Error::new(error).context(context))
+        ExitError::new(ExitReason::Remote, error)
+            .context(format!("request to {} failed", urls.join(", ")))
     }
 }
 

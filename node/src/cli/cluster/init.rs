@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
 use heliograph_client::Completion;
 use heliograph_cluster_api::admin::DesiredState;
 use tokio::time::{Instant, sleep};
@@ -14,7 +13,7 @@ use super::{
 };
 use crate::{
     cli::console::{print_done, print_stderr},
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
 };
 
 /// Interval between two attempts. Each attempt contacts every initial node.
@@ -51,7 +50,7 @@ async fn create(
             Err(error) => return Err(client.remote_error(error)),
         };
         if started_at.elapsed() >= timeout {
-            return Err(ExitError::new(ExitReason::Cluster, anyhow!("timed out: {current}")));
+            return Err(exit_error!(Cluster, "timed out: {current}"));
         }
         if current != reason {
             print_stderr(format_args!("waiting: {current}"));

@@ -33,7 +33,6 @@ mod secrets;
 mod wait;
 mod wait_condition;
 
-use anyhow::Context as _;
 use heliograph_client::{AdminClient, ChangeResponse, Completion, CountOutcome, NodeChange};
 use heliograph_cluster_api::SettingValues;
 use heliograph_cluster_api::admin::{
@@ -130,7 +129,7 @@ async fn show_status(args: &AdminArgs) -> Result<(), ExitError> {
 }
 
 fn print_status(output: OutputFormat, status: &ClusterStatus) {
-    let text = render::format_status(status, clock::since_epoch().as_secs());
+    let text = render::format_status(status, clock::now_secs());
     print_result(output, status, text.trim_end());
 }
 
@@ -200,7 +199,7 @@ async fn show_settings(args: &AdminArgs) -> Result<(), ExitError> {
 
 async fn rebalance(args: &RebalanceArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
-    let mut signals = Signals::listen().context("cannot install signal handlers")?;
+    let mut signals = Signals::listen()?;
     client.call(AdminClient::rebalance).await?;
     print_result(args.admin.output, &ChangeResponse::STARTED, "rebalancing started");
     if args.wait {
@@ -212,7 +211,7 @@ async fn rebalance(args: &RebalanceArgs) -> Result<(), ExitError> {
 
 async fn split(args: &SplitArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
-    let mut signals = Signals::listen().context("cannot install signal handlers")?;
+    let mut signals = Signals::listen()?;
     let before = client.status().await?;
     client.call_once(async |api| api.split_shard(args.shard).await).await?;
     let text = format!("splitting shard {}", args.shard);
@@ -249,7 +248,7 @@ async fn change_node(
     let client = ClusterClient::from_args(&args.admin)?;
     // Install the signal handlers before sending the request. If the user presses Ctrl-C at any
     // later point, the command can then report that the operation continues in the cluster.
-    let mut signals = Signals::listen().context("cannot install signal handlers")?;
+    let mut signals = Signals::listen()?;
     let outcome = client.call_once(async |api| api.change_node(node, &change).await).await?;
     print_change(output, node, &outcome, message);
     if args.wait {

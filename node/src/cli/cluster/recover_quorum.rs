@@ -2,8 +2,6 @@
 //! permanently. The command works on the data directories of the surviving nodes, which must be
 //! stopped.
 
-use std::path::PathBuf;
-
 use super::{args::RecoverQuorumArgs, render::format_table};
 use crate::{
     cli::{
@@ -12,7 +10,7 @@ use crate::{
     },
     config::{StorageSection, TestHooks},
     data_dir::DataDir,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     serve,
 };
 use anyhow::Context as _;
@@ -22,18 +20,6 @@ use heliograph_cluster::{
 };
 use heliograph_cluster_api::admin::{self, check_plan};
 use serde::Serialize;
-
-/// An error in the arguments of `cluster recover`.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-enum RecoverArgsError {
-    /// Two data directories belong to the same node.
-    #[error("two data directories belong to node {0}: specify each surviving node once")]
-    DuplicateNode(NodeId),
-    /// The data directories that were passed to `cluster recover` belong to different clusters.
-    #[error("{0} belongs to a different cluster than the first data directory")]
-    ClusterMismatch(PathBuf),
-}
 
 /// The JSON output of `cluster recover`.
 #[derive(Serialize)]
@@ -101,14 +87,17 @@ fn open_survivors(
     for path in &args.data_dir {
         let (dir, owner) = DataDir::open_existing(path).or_exit(ExitReason::DataDirectory)?;
         if *cluster_id.get_or_insert(owner.cluster_id) != owner.cluster_id {
-            let error = RecoverArgsError::ClusterMismatch(path.clone());
-            return Err(ExitError::new(ExitReason::Configuration, error));
+            return Err(exit_error!(
+                Configuration,
+                "{} belongs to a different cluster than the first data directory",
+                path.display()
+            ));
         }
         let node = NodeId(owner.node);
         if survivors.iter().any(|survivor| survivor.node == node) {
-            return Err(ExitError::new(
-                ExitReason::Configuration,
-                RecoverArgsError::DuplicateNode(node),
+            return Err(exit_error!(
+                Configuration,
+                "two data directories belong to node {node}: specify each surviving node once"
             ));
         }
         // Open the node's stores with the default storage settings, without reading its

@@ -2,13 +2,12 @@
 //! differs from the majority of its Raft group, the node saves a copy of that replica. This command
 //! reads those copies.
 
-use anyhow::anyhow;
 use heliograph_cluster_api::admin::{SalvageAction, SalvageReport};
 
 use super::args::SalvageArgs;
 use crate::{
     cli::console::{plural, print_result},
-    exit::{ExitError, ExitReason},
+    exit::{ExitError, exit_error},
 };
 
 /// Runs `heliograph cluster salvage`. Fails if any message was rejected.
@@ -20,12 +19,12 @@ pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
         .await?;
     print_result(args.admin.output, &report, format_report(args.node, action, &report));
     if report.rejected > 0 {
-        let error = anyhow!(
+        return Err(exit_error!(
+            Cluster,
             "could not salvage {}, which the copy still holds. A mailbox may be full, unregistered \
              or closed to the sender. Run the command again later",
             plural(report.rejected, "rejected message")
-        );
-        return Err(ExitError::new(ExitReason::Cluster, error));
+        ));
     }
     Ok(())
 }

@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use super::{client::ClusterClient, wait_condition::WaitCondition};
 use crate::{
     cli::console,
-    exit::{ExitError, ExitReason},
-    signals::{SignalEvent, Signals},
+    exit::{ExitError, exit_error},
+    signals::Signals,
 };
 
 /// Interval between status requests. Moving a replica takes seconds or longer, so faster polling
@@ -21,39 +21,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time that `--wait` keeps polling the cluster status while all nodes are unreachable.
 pub(super) const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The reason why a command with `--wait` stopped waiting before the change to the cluster was
-/// complete.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-enum WaitError {
-    /// The user pressed Ctrl-C while the command was waiting for the cluster.
-    #[error(
-        "stopped waiting, but the operation continues: check its progress with `heliograph \
-         cluster status`"
-    )]
-    Interrupted,
-    /// An operator ran `cluster undrain`, which canceled the removal of the node.
-    #[error("the removal of node {0} was canceled: see `heliograph cluster audit`")]
-    RemovalCanceled(NodeNumber),
-}
-
 /// Polls the cluster status until `condition` is met, and returns the last status.
 pub(super) async fn wait_for(
     client: &ClusterClient,
     condition: WaitCondition,
     signals: &mut Signals,
 ) -> Result<ClusterStatus, ExitError> {
-    tokio::select! {
-        biased; // If the user has pressed Ctrl-C, stop waiting without polling the cluster status again.
-        () = wait_for_interrupt(signals) => {
-            Err(ExitError::new(ExitReason::Interrupted, WaitError::Interrupted))
-        }
-        result = poll_until(client, condition) => result,
-    }
-}
-
-pub(super) async fn wait_for_interrupt(signals: &mut Signals) {
-    while signals.recv().await != SignalEvent::Shutdown {}
+    let message = "stopped waiting, but the operation continues: check its progress with \
+                   `heliograph cluster status`";
+    let result = signals.unless_shutdown(poll_until(client, condition)).await;
+    result.ok_or_else(|| exit_error!(Interrupted, message))?
 }
 
 async fn poll_until(
@@ -81,9 +58,9 @@ async fn poll_until(
                     // All replicas have moved off the node that is being removed, so ask the
                     // cluster to finish the removal. Ignore a failure, because the next iteration
                     // of this loop sends the request again.
-                    let _ = client
-                        .call_once(async |api| api.change_node(node, &NodeChange::Remove).await)
-                        .await;
+                    let change = NodeChange::Remove;
+                    let _ =
+                        client.call_once(async |api| api.change_node(node, &change).await).await;
                 }
             }
             Err(failure) if last_response.elapsed() > UNREACHABLE_TIMEOUT => return Err(failure),
@@ -115,7 +92,10 @@ impl RemovalTracker {
             .leaving_since_version
             .is_some_and(|leaving_since_version| status.topology_version > leaving_since_version)
         {
-            return Err(ExitError::new(ExitReason::Remote, WaitError::RemovalCanceled(id)));
+            return Err(exit_error!(
+                Remote,
+                "the removal of node {id} was canceled: see `heliograph cluster audit`"
+            ));
         }
         Ok(())
     }

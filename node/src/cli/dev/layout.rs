@@ -18,17 +18,18 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
 
 use super::{DevArgs, ports};
 use crate::{
     cli::{context::MANIFEST_FILE, init_tls},
     clock, cluster_id,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     features,
     fs_util::{self, FileMode},
     pki::NodeSpec,
+    random,
 };
 
 /// The format version of `dev.json`.
@@ -48,54 +49,6 @@ const REPLICAS: u8 = 3;
 /// Size in bytes above which a node's log file is rotated at the next start. Only one rotated file
 /// is kept.
 const MAX_LOG_BYTES: u64 = 16 << 20;
-
-/// An error that makes the `dev` data directory unusable.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub(crate) enum LayoutError {
-    /// The data directory holds a cluster whose number of nodes differs from the value of
-    /// `--nodes`.
-    #[error(
-        "{dir} holds a cluster of {found} nodes, but --nodes is {requested}; start it with \
-         --nodes {found}, or choose another --data-dir"
-    )]
-    NodeCountMismatch {
-        /// The data directory of `heliograph dev` that holds the existing cluster.
-        dir: PathBuf,
-        /// The number of nodes in the cluster that the data directory already holds.
-        found: usize,
-        /// The number of nodes that the user requested with `--nodes`.
-        requested: u16,
-    },
-    /// The last node's port would exceed 65535.
-    #[error("{option} {first} leaves no room for {nodes} ports below 65536")]
-    PortsOutOfRange {
-        /// The command-line option that sets the port of the first node.
-        option: &'static str,
-        /// The port of the first node.
-        first: u16,
-        /// The number of nodes to start, each of which needs its own port.
-        nodes: u16,
-    },
-    /// The data directory was not created by `heliograph dev`: it contains node or TLS files, but
-    /// no `dev.json`.
-    #[error(
-        "{0} exists, but {STATE_FILE} is missing, so `heliograph dev` did not create this \
-         directory; choose another --data-dir"
-    )]
-    NotDevDirectory(PathBuf),
-    /// `dev.json`, which stores the id and ports of the local cluster, has invalid content.
-    #[error("{path} is corrupt; restore the file, or start a new cluster with another --data-dir")]
-    CorruptState {
-        /// The path of `dev.json`.
-        path: PathBuf,
-        /// The JSON error, if `dev.json` could not be parsed.
-        source: Option<serde_json::Error>,
-    },
-    /// Too few ports on 127.0.0.1 are free to start the nodes of the local cluster.
-    #[error("cannot find enough free loopback ports for the nodes")]
-    NoFreePort,
-}
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -198,8 +151,10 @@ impl DevLayout {
             [("--http-port", Some(args.http_port)), ("--admin-port", first_admin)]
         {
             if let Some(first) = first.filter(|first| first.checked_add(count - 1).is_none()) {
-                let error = LayoutError::PortsOutOfRange { option, first, nodes: count };
-                return Err(ExitError::new(ExitReason::Configuration, error));
+                return Err(exit_error!(
+                    Configuration,
+                    "{option} {first} leaves no room for {count} ports below 65536"
+                ));
             }
         }
         let dir = fs::canonicalize(&args.data_dir)
@@ -207,17 +162,14 @@ impl DevLayout {
             .or_exit(ExitReason::DataDirectory)?;
         let state = load_or_create_state(&dir, count)?;
         ensure_admin_token(&dir.join(TOKEN_FILE))?;
+        let loopback = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let nodes = state.nodes.iter().zip(0..count).map(|(node, index)| NodeLayout {
             id: node.id,
-            peer: (Ipv4Addr::LOCALHOST, node.peer_port).into(),
-            http: (Ipv4Addr::LOCALHOST, args.http_port + index).into(),
-            admin: (
-                Ipv4Addr::LOCALHOST,
-                first_admin.map_or(node.admin_port, |first| first + index),
-            )
-                .into(),
-            mqtt: (Ipv4Addr::LOCALHOST, node.mqtt_port).into(),
-            mosaic: (Ipv4Addr::LOCALHOST, node.mosaic_port).into(),
+            peer: loopback(node.peer_port),
+            http: loopback(args.http_port + index),
+            admin: loopback(first_admin.map_or(node.admin_port, |first| first + index)),
+            mqtt: loopback(node.mqtt_port),
+            mosaic: loopback(node.mosaic_port),
             dir: dir.join(format!("node-{}", node.id)),
         });
         let layout = Self { nodes: nodes.collect(), cluster_id: state.cluster_id, dir };
@@ -322,22 +274,12 @@ impl DevLayout {
         // If the TLS directory exists without `cluster.toml`, an earlier start was interrupted
         // while creating it. Deleting the directory is safe, because `dev.json` shows that
         // `heliograph dev` created it.
-        match fs::remove_dir_all(&tls) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                let error =
-                    anyhow::Error::new(error).context(format!("cannot recreate {}", tls.display()));
-                return Err(ExitError::new(ExitReason::DataDirectory, error));
-            }
-            _ => {}
-        }
-        let nodes: Vec<NodeSpec> = self
-            .nodes
-            .iter()
-            .map(|node| NodeSpec {
-                id: node.id,
-                hosts: vec!["localhost".to_owned(), "127.0.0.1".to_owned()],
-            })
-            .collect();
+        fs_util::if_exists(fs::remove_dir_all(&tls))
+            .with_context(|| format!("cannot recreate {}", tls.display()))
+            .or_exit(ExitReason::DataDirectory)?;
+        let hosts = vec!["localhost".to_owned(), "127.0.0.1".to_owned()];
+        let spec = |node: &NodeLayout| NodeSpec { id: node.id, hosts: hosts.clone() };
+        let nodes = Vec::from_iter(self.nodes.iter().map(spec));
         let cluster_id = cluster_id::parse(&self.cluster_id).unwrap_or_default();
         init_tls::create(&tls, "dev", cluster_id, &nodes, clock::since_epoch())
             .or_exit(ExitReason::DataDirectory)
@@ -362,56 +304,50 @@ fn worker_threads(nodes: usize) -> u16 {
 /// missing, creates it for a new cluster of `count` nodes.
 fn load_or_create_state(dir: &Path, count: u16) -> Result<DevState, ExitError> {
     let path = dir.join(STATE_FILE);
-    match fs::read(&path) {
-        Ok(bytes) => {
-            let state = parse_state(&path, &bytes).or_exit(ExitReason::DataDirectory)?;
-            if state.nodes.len() != usize::from(count) {
-                let found = state.nodes.len();
-                let error =
-                    LayoutError::NodeCountMismatch { dir: dir.to_owned(), found, requested: count };
-                return Err(ExitError::new(ExitReason::Configuration, error));
-            }
-            Ok(state)
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let state = new_state(dir, count).or_exit(ExitReason::DataDirectory)?;
-            save_state(&path, &state)?;
-            Ok(state)
-        }
-        Err(error) => Err(error)
-            .with_context(|| format!("cannot read {}", path.display()))
-            .or_exit(ExitReason::DataDirectory),
+    let bytes = fs_util::if_exists(fs::read(&path)).with_context(fs_util::cannot_read(&path));
+    let Some(bytes) = bytes.or_exit(ExitReason::DataDirectory)? else {
+        let state = new_state(dir, count).or_exit(ExitReason::DataDirectory)?;
+        let json = serde_json::to_vec_pretty(&state).context("cannot serialize JSON")?;
+        fs_util::write(&path, json, FileMode::Public).or_exit(ExitReason::DataDirectory)?;
+        return Ok(state);
+    };
+    let state = parse_state(&path, &bytes).or_exit(ExitReason::DataDirectory)?;
+    match state.nodes.len() {
+        found if found == usize::from(count) => Ok(state),
+        found => Err(exit_error!(
+            Configuration,
+            "{} holds a cluster of {found} nodes, but --nodes is {count}; start it with \
+             --nodes {found}, or choose another --data-dir",
+            dir.display()
+        )),
     }
 }
 
-fn save_state(path: &Path, state: &DevState) -> Result<(), ExitError> {
-    let json = serde_json::to_vec_pretty(state).context("cannot serialize JSON")?;
-    fs_util::write_atomic(path, &json, FileMode::Public)
-        .with_context(|| format!("cannot write {}", path.display()))
-        .or_exit(ExitReason::DataDirectory)
-}
-
-fn parse_state(path: &Path, bytes: &[u8]) -> Result<DevState, LayoutError> {
-    let corrupt = |source| LayoutError::CorruptState { path: path.to_owned(), source };
-    let state: DevState = serde_json::from_slice(bytes).map_err(|error| corrupt(Some(error)))?;
+fn parse_state(path: &Path, bytes: &[u8]) -> anyhow::Result<DevState> {
+    let corrupt = format!(
+        "{} is corrupt; restore the file, or start a new cluster with another --data-dir",
+        path.display()
+    );
+    let state: DevState = serde_json::from_slice(bytes).context(corrupt.clone())?;
     let ids_in_order = state.nodes.iter().map(|node| node.id).eq((1..).take(state.nodes.len()));
     let cluster_id = cluster_id::parse(&state.cluster_id);
-    if state.format != FORMAT_VERSION || !ids_in_order || cluster_id.is_none() {
-        return Err(corrupt(None));
-    }
+    ensure!(state.format == FORMAT_VERSION && ids_in_order && cluster_id.is_some(), corrupt);
     Ok(state)
 }
 
-fn new_state(dir: &Path, count: u16) -> Result<DevState, LayoutError> {
+fn new_state(dir: &Path, count: u16) -> anyhow::Result<DevState> {
     let managed_paths =
         (1..=count).map(|id| dir.join(format!("node-{id}"))).chain([dir.join("tls")]);
     if let Some(path) = managed_paths.into_iter().find(|path| path.exists()) {
-        return Err(LayoutError::NotDevDirectory(path));
+        bail!(
+            "{} exists, but {STATE_FILE} is missing, so `heliograph dev` did not create this \
+             directory; choose another --data-dir",
+            path.display()
+        );
     }
-    let mut cluster_id = [0; 16];
-    getrandom::fill(&mut cluster_id)
-        .expect("the operating system's random number generator is available");
-    let ports = ports::pick_free(count * 4).ok_or(LayoutError::NoFreePort)?;
+    let cluster_id = random::bytes::<16>();
+    let ports = ports::pick_free(count * 4)
+        .context("cannot find enough free loopback ports for the nodes")?;
     let nodes = (1..).zip(ports.chunks_exact(4)).map(|(id, ports)| DevNodeState {
         id,
         peer_port: ports[0],
@@ -429,10 +365,7 @@ fn new_state(dir: &Path, count: u16) -> Result<DevState, LayoutError> {
 /// Generates the admin token file if it does not exist.
 fn ensure_admin_token(path: &Path) -> Result<(), ExitError> {
     // 128 bits cannot be guessed, and the link to the console still fits on one line.
-    let mut secret = [0; 16];
-    getrandom::fill(&mut secret)
-        .expect("the operating system's random number generator is available");
-    let text = format!("{}\n", hex::encode(secret));
+    let text = format!("{}\n", hex::encode(random::bytes::<16>()));
     match fs_util::create_new(path, text.as_bytes(), FileMode::Private) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error)
             .with_context(|| format!("cannot write {}", path.display()))

@@ -20,7 +20,7 @@ mod quickstart;
 mod readiness;
 mod supervisor;
 
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{File, TryLockError};
 
 use anyhow::Context as _;
 
@@ -31,24 +31,14 @@ use crate::{
         console,
         context::{DevRegistration, LOCK_FILE},
     },
-    exit::{ExitError, ExitReason, OrExit as _},
+    data_dir,
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     fs_util,
 };
 
 /// Number of nodes in the private BitTorrent DHT. With a few nodes, a lookup behaves as in the
 /// public DHT. Each node is one thread.
 const DHT_NODES: usize = 3;
-
-/// An error that prevents `heliograph dev` from starting its local cluster.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub(crate) enum DevError {
-    /// Another `heliograph dev` process is using the data directory.
-    #[error(
-        "`heliograph dev` is already running in {0}: stop it first, or choose another --data-dir"
-    )]
-    AlreadyRunning(std::path::PathBuf),
-}
 
 /// Runs `heliograph dev` until it receives a shutdown signal.
 pub(crate) fn run(args: &DevArgs) -> Result<(), ExitError> {
@@ -92,19 +82,16 @@ fn start_dht() -> anyhow::Result<((), Vec<String>)> {
 fn acquire_lock(args: &DevArgs) -> Result<File, ExitError> {
     let dir = &args.data_dir;
     let context = || format!("cannot use the data directory {}", dir.display());
-    fs_util::create_private_dir(dir).with_context(context).or_exit(ExitReason::DataDirectory)?;
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(dir.join(LOCK_FILE))
-        .with_context(context)
-        .or_exit(ExitReason::DataDirectory)?;
+    let file = fs_util::create_private_dir(dir)
+        .and_then(|()| data_dir::open_lock_file(&dir.join(LOCK_FILE)));
+    let file = file.with_context(context).or_exit(ExitReason::DataDirectory)?;
     match file.try_lock() {
         Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => {
-            Err(ExitError::new(ExitReason::DataDirectory, DevError::AlreadyRunning(dir.clone())))
-        }
+        Err(TryLockError::WouldBlock) => Err(exit_error!(
+            DataDirectory,
+            "`heliograph dev` is already running in {}: stop it first, or choose another --data-dir",
+            dir.display()
+        )),
         Err(TryLockError::Error(error)) => {
             Err(error).with_context(context).or_exit(ExitReason::DataDirectory)
         }

@@ -1,5 +1,6 @@
 //! Finds free loopback ports, and checks that a node's ports are free before it starts.
 
+use crate::random;
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
@@ -18,45 +19,6 @@ const ATTEMPTS_PER_PORT: usize = 200;
 /// same port.
 const PORTS_PER_BLOCK: u16 = 48;
 
-/// An error for a port that another process is using.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub(super) enum PortInUseError {
-    /// A node's HTTP port is in use.
-    #[error("cannot bind HTTP port {} for node {node} ({source}); stop the process that uses it, or \
-         choose other ports with --http-port", .address.port())]
-    Http {
-        /// The node id.
-        node: u16,
-        /// The admin API address that the node could not bind.
-        address: SocketAddr,
-        /// The I/O error from trying to bind the node's HTTP port.
-        source: io::Error,
-    },
-    /// A node's admin port is in use.
-    #[error("cannot bind admin port {} for node {node} ({source}); stop the process that uses it, \
-         or choose other ports with --admin-port", .address.port())]
-    Admin {
-        /// The node id.
-        node: u16,
-        /// The address that could not be bound.
-        address: SocketAddr,
-        /// The I/O error from trying to bind the node's admin port.
-        source: io::Error,
-    },
-    /// A node's peer port is in use.
-    #[error("cannot bind peer port {} for node {node} ({source}); stop the process that uses it, \
-         which may be a node from an earlier run", .address.port())]
-    Peer {
-        /// The node id.
-        node: u16,
-        /// The address for connections between nodes that could not be bound.
-        address: SocketAddr,
-        /// The error returned by `bind`.
-        source: io::Error,
-    },
-}
-
 /// Returns an error if another process is using one of the ports that `node` needs for clients, for
 /// other nodes or for the admin API.
 pub(super) fn ensure_free(
@@ -64,23 +26,20 @@ pub(super) fn ensure_free(
     http: SocketAddr,
     peer: SocketAddr,
     admin: SocketAddr,
-) -> Result<(), PortInUseError> {
-    TcpListener::bind(http).map_err(|source| PortInUseError::Http {
-        node,
-        address: http,
-        source,
-    })?;
-    bind_tcp_and_udp(peer).map_err(|source| PortInUseError::Peer {
-        node,
-        address: peer,
-        source,
-    })?;
-    TcpListener::bind(admin).map_err(|source| PortInUseError::Admin {
-        node,
-        address: admin,
-        source,
-    })?;
-    Ok(())
+) -> anyhow::Result<()> {
+    let check =
+        |kind: &str, address: SocketAddr, bound: io::Result<()>, advice: &str| {
+            bound.map_err(|error| {
+let context = format!(
+                "cannot bind {kind} port {} for node {node} ({error}); stop the process that uses \
+                 it, {advice}", address.port());
+anyhow::Error::new(error).context(context)
+})
+        };
+    let bind_tcp = |address: SocketAddr| TcpListener::bind(address).map(drop);
+    check("HTTP", http, bind_tcp(http), "or choose other ports with --http-port")?;
+    check("peer", peer, bind_tcp_and_udp(peer), "which may be a node from an earlier run")?;
+    check("admin", admin, bind_tcp(admin), "or choose other ports with --admin-port")
 }
 
 /// Picks `count` ports that are free for UDP and TCP.
@@ -99,10 +58,7 @@ pub(super) fn pick_free(count: u16) -> Option<Vec<u16>> {
         if picked.len() == usize::from(count) {
             break;
         }
-        let mut bytes = [0; 2];
-        getrandom::fill(&mut bytes)
-            .expect("the operating system's random number generator is available");
-        let port = first + u16::from_le_bytes(bytes) % length;
+        let port = first + u16::from_le_bytes(random::bytes()) % length;
         if !picked.contains(&port) && bind_tcp_and_udp((Ipv4Addr::LOCALHOST, port).into()).is_ok() {
             picked.push(port);
         }

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    io,
     path::{Path, PathBuf},
     process::ExitStatus,
     time::Duration,
@@ -27,7 +27,7 @@ use super::{
 use crate::{
     cli::console::{self, outln, plural},
     demo_kill::is_killed_by_demo,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     fs_util::{self, FileMode},
     signals::Signals,
 };
@@ -40,41 +40,6 @@ const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time for which a node stays down after the demo page has killed it. Users can send a message and
 /// see it arrive in this time.
 const DEMO_RESTART_DELAY: Duration = Duration::from_secs(10);
-
-/// The reason why the local cluster failed to start or stopped.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub(crate) enum SupervisorError {
-    /// A node process exited while `heliograph dev` was still waiting for the cluster to become
-    /// ready.
-    #[error("node {node} exited ({exit_status}) before the cluster was ready; see {log}")]
-    ExitedEarly {
-        /// The node id.
-        node: u16,
-        /// The exit status of the node process that exited during startup.
-        exit_status: String,
-        /// The path of the node's log file.
-        log: PathBuf,
-    },
-    /// A node of the local cluster did not become ready before the startup timeout.
-    #[error("node {node} was not ready after {} seconds: {reason}; see {log}", READY_TIMEOUT.as_secs())]
-    NotReady {
-        /// The node id.
-        node: u16,
-        /// The reason why the node is not ready, according to the last request to its `/readyz`
-        /// endpoint.
-        reason: String,
-        /// The path of the node's log file.
-        log: PathBuf,
-    },
-    /// All node processes of the local cluster have exited.
-    #[error("all nodes have exited; run `heliograph dev` with the same --data-dir to restart them")]
-    AllNodesExited,
-    /// `heliograph dev` received a second signal while it was stopping the nodes, so it killed
-    /// them.
-    #[error("interrupted: the nodes were killed")]
-    Interrupted,
-}
 
 /// The contents of `cluster.json`, the file that describes the running `heliograph dev` cluster to
 /// other commands.
@@ -117,10 +82,12 @@ struct Supervisor<'a> {
 
 /// Runs the cluster until a shutdown signal arrives or all nodes have exited.
 pub(super) async fn run(layout: &DevLayout) -> Result<(), ExitError> {
-    let mut signals = Signals::listen().context("cannot install signal handlers")?;
+    let mut signals = Signals::listen()?;
     let program =
         std::env::current_exe().context("cannot find the path of the heliograph executable")?;
-    remove_if_exists(&layout.manifest_path())?;
+    let remove_manifest =
+        || fs_util::remove_if_exists(&layout.manifest_path()).or_exit(ExitReason::DataDirectory);
+    remove_manifest()?;
     let mut supervisor = Supervisor {
         layout,
         program,
@@ -134,8 +101,7 @@ pub(super) async fn run(layout: &DevLayout) -> Result<(), ExitError> {
     };
     let result = supervisor.start_and_watch(&mut signals).await;
     let stopped = supervisor.stop(&mut signals).await;
-    let removed = remove_if_exists(&layout.manifest_path());
-    result.and(stopped).and(removed)
+    result.and(stopped).and(remove_manifest())
 }
 
 impl Supervisor<'_> {
@@ -232,7 +198,10 @@ impl Supervisor<'_> {
                 Some(due) = demo_restart => self.restart(|id| id == due)?,
             }
         }
-        Err(ExitError::new(ExitReason::RuntimeFailure, SupervisorError::AllNodesExited))
+        Err(exit_error!(
+            RuntimeFailure,
+            "all nodes have exited; run `heliograph dev` with the same --data-dir to restart them"
+        ))
     }
 
     fn handle_exit(&mut self, id: u16, status: &io::Result<ExitStatus>) {
@@ -274,7 +243,7 @@ impl Supervisor<'_> {
                 },
                 _ = signals.recv() => {
                     self.kill().await;
-                    return Err(ExitError::new(ExitReason::Interrupted, SupervisorError::Interrupted));
+                    return Err(exit_error!(Interrupted, "interrupted: the nodes were killed"));
                 }
                 () = tokio::time::sleep_until(deadline) => {
                     let remaining = self.processes.len();
@@ -299,10 +268,10 @@ impl Supervisor<'_> {
     fn early_exit_error(&self, id: u16, status: &io::Result<ExitStatus>) -> ExitError {
         let log = self.node(id).log_path();
         print_tail(&log);
-        let exit_status = format_exit_status(status);
-        ExitError::new(
-            ExitReason::RuntimeFailure,
-            SupervisorError::ExitedEarly { node: id, exit_status, log },
+        let (status, log) = (format_exit_status(status), log.display());
+        exit_error!(
+            RuntimeFailure,
+            "node {id} exited ({status}) before the cluster was ready; see {log}"
         )
     }
 
@@ -339,9 +308,7 @@ impl Supervisor<'_> {
         };
         let mut json = serde_json::to_vec_pretty(&manifest).context("cannot serialize JSON")?;
         json.push(b'\n');
-        let path = self.layout.manifest_path();
-        fs_util::write_atomic(&path, &json, FileMode::Public)
-            .with_context(|| format!("cannot write {}", path.display()))
+        fs_util::write(&self.layout.manifest_path(), json, FileMode::Public)
             .or_exit(ExitReason::DataDirectory)
     }
 }
@@ -354,9 +321,10 @@ fn ensure_ready(node: &NodeLayout, readiness: Readiness) -> Result<(), ExitError
     };
     let log = node.log_path();
     print_tail(&log);
-    Err(ExitError::new(
-        ExitReason::Cluster,
-        SupervisorError::NotReady { node: node.id, reason, log },
+    let (id, seconds, log) = (node.id, READY_TIMEOUT.as_secs(), log.display());
+    Err(exit_error!(
+        Cluster,
+        "node {id} was not ready after {seconds} seconds: {reason}; see {log}"
     ))
 }
 
@@ -370,14 +338,5 @@ fn format_exit_status(status: &io::Result<ExitStatus>) -> String {
 fn print_tail(log: &Path) {
     for line in tail_log(log) {
         outln!("  | {line}");
-    }
-}
-
-fn remove_if_exists(path: &Path) -> Result<(), ExitError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error)
-            .with_context(|| format!("cannot remove {}", path.display()))
-            .or_exit(ExitReason::DataDirectory),
-        _ => Ok(()),
     }
 }

@@ -1,9 +1,6 @@
 //! `heliograph devices import`: imports device ids and public keys that were exported from another
 //! server.
 
-use std::fs;
-
-use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 
 use super::args::ImportArgs;
@@ -12,7 +9,8 @@ use crate::{
         cluster::ClusterClient,
         console::{OutputFormat, outln, print_json, progress_bar},
     },
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
+    fs_util,
 };
 
 /// Maximum number of devices per request. Together with `MAX_BATCH_BYTES`, this keeps a request
@@ -22,16 +20,6 @@ const MAX_BATCH_BYTES: usize = 8 * 1024;
 /// The estimated number of bytes that JSON syntax and escaping add for each device in an import
 /// request.
 const ENTRY_OVERHEAD_BYTES: usize = 64;
-
-/// An error that makes `heliograph devices import` exit with a failure status.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-enum ImportError {
-    /// The given number of devices could not be imported. The reason for each device has already
-    /// been printed.
-    #[error("rejected {0} of the devices: see the lines above")]
-    Rejected(usize),
-}
 
 /// The id and public key of one device, parsed from the file given to `devices import`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,9 +57,7 @@ struct ImportReport {
 /// Runs `heliograph devices import`. The command is safe to repeat, because it does not change
 /// devices that are already registered.
 pub(super) async fn run(args: &ImportArgs) -> Result<(), ExitError> {
-    let text = fs::read_to_string(&args.file)
-        .with_context(|| format!("cannot read {}", args.file.display()))
-        .or_exit(ExitReason::Configuration)?;
+    let text = fs_util::read_text(&args.file).or_exit(ExitReason::Configuration)?;
     let (devices, rejected) = parse(&text);
     let client = ClusterClient::from_args(&args.admin)?;
     let bar = progress_bar("{bar:40} {pos}/{len} devices {eta}", devices.len() as u64);
@@ -95,7 +81,7 @@ pub(super) async fn run(args: &ImportArgs) -> Result<(), ExitError> {
     print_report(args.admin.output, &report);
     match report.rejected.len() {
         0 => Ok(()),
-        count => Err(ExitError::new(ExitReason::Remote, ImportError::Rejected(count))),
+        count => Err(exit_error!(Remote, "rejected {count} of the devices: see the lines above")),
     }
 }
 

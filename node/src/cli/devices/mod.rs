@@ -133,7 +133,7 @@ async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     outln!("{:<9}  {:<10}  DEVICE", "CODE", "AGE");
-    let now = clock::since_epoch().as_secs();
+    let now = clock::now_secs();
     for request in &requests {
         let waited = format_duration(now.saturating_sub(request.since));
         outln!("{:<9}  {waited:<10}  {}", request.code, request.device);
@@ -294,7 +294,7 @@ fn state_label(device: &AdminDeviceInfo) -> &'static str {
 }
 
 fn format_age(device: &AdminDeviceInfo) -> String {
-    format_duration(clock::since_epoch().as_secs().saturating_sub(device.registered))
+    format_duration(clock::now_secs().saturating_sub(device.registered))
 }
 
 /// Formats a number of messages or files, followed by their total size in parentheses.
@@ -307,5 +307,5 @@ fn format_count_and_size(count: u64, bytes: u64) -> String {
 
 /// Formats the time until an invitation expires.
 fn format_time_left(invitation: &Invitation) -> String {
-    format_duration(invitation.expires.saturating_sub(clock::since_epoch().as_secs()))
+    format_duration(invitation.expires.saturating_sub(clock::now_secs()))
 }

@@ -175,7 +175,7 @@ fn check_membership(config: &Config) -> Option<Finding> {
 }
 
 fn check_certificates(config: &Config) -> Vec<Finding> {
-    let now = clock::since_epoch().as_secs();
+    let now = clock::now_secs();
     let not_after = |path: &PathBuf| certificate::earliest_expiry(&fs::read(path).ok()?).ok();
     let findings = serve::certificate_files(config).into_iter().map(|(kind, path)| {
         let label = match kind {

@@ -93,7 +93,7 @@ fn allocate(server: &str, secret: &TurnSecret) -> io::Result<Result<IpAddr, u16>
     let transport = (REQUESTED_TRANSPORT, &UDP[..]);
     let challenge = request(&socket, &encode(ALLOCATE, &[transport], None))?;
     let [realm, nonce] = [REALM, NONCE].map(|kind| attribute(&challenge, kind).unwrap_or_default());
-    let user = format!("{}:doctor", clock::since_epoch().as_secs() + CREDENTIAL_SECS);
+    let user = format!("{}:doctor", clock::now_secs() + CREDENTIAL_SECS);
     let key = Md5::digest([user.as_bytes(), realm, secret.password(&user).as_bytes()].join(&b':'));
     let authenticated = |method, first| {
         let attributes = [first, (USERNAME, user.as_bytes()), (REALM, realm), (NONCE, nonce)];

@@ -27,6 +27,7 @@ use crate::{
         certificate::{self, ParseCertificateError},
         cluster_file::{ClusterFile, ClusterFileError, REPLICATED_MIN_NODES, peer_address},
     },
+    random,
 };
 
 /// The file that holds the cluster id and the initial members.
@@ -108,14 +109,9 @@ fn execute(args: &InitTlsArgs) -> Result<(), InitTlsError> {
         renewal::retire_old_cas(dir)?;
         renewal::print_retired(dir);
     } else if args.add_node.is_empty() {
-        let mut cluster_id = [0; 16];
-        getrandom::fill(&mut cluster_id)
-            .expect("the operating system's random number generator is available");
+        let cluster_id = random::bytes::<16>();
         create(dir, &args.cluster_name, cluster_id, &args.node, validity)?;
-        let mut token = [0; 32];
-        getrandom::fill(&mut token)
-            .expect("the operating system's random number generator is available");
-        let token = hex::encode(token) + "\n";
+        let token = hex::encode(random::bytes::<32>()) + "\n";
         create_file(&dir.join(ADMIN_TOKEN_FILE), token.as_bytes(), FileMode::Private)?;
         if args.seed.is_empty() {
             write_node_configs(dir, &read_cluster_file(dir)?, &args.node)?;

@@ -26,8 +26,8 @@ use self::{
 };
 use crate::{
     cli::{console::outln, runtime::block_on},
-    exit::{ExitError, ExitReason, OrExit as _},
-    signals::{SignalEvent, Signals},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
+    signals::Signals,
 };
 
 /// The subcommands of `kubernetes`.
@@ -66,14 +66,8 @@ pub(crate) struct Target {
 pub(crate) fn run(command: &KubernetesCommand) -> Result<(), ExitError> {
     block_on(async {
         // The first process of a container ignores a signal for which it has no handler.
-        let mut signals = Signals::listen().context("cannot install signal handlers")?;
-        tokio::select! {
-            biased; // A Job that was deleted must not take another step.
-            () = async { while signals.recv().await != SignalEvent::Shutdown {} } => {
-                Err(ExitError::new(ExitReason::Interrupted, anyhow!("the pod was stopped")))
-            }
-            result = execute(command) => result,
-        }
+        let result = Signals::listen()?.unless_shutdown(execute(command)).await;
+        result.ok_or_else(|| exit_error!(Interrupted, "the pod was stopped"))?
     })
 }
 

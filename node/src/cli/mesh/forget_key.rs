@@ -30,7 +30,7 @@ pub(super) async fn run(args: &ForgetKeyArgs) -> Result<(), ExitError> {
         outln!("\n{:<44}  LAST HEARD", "ANNOUNCED KEY");
     }
     for key in &result.announced_keys {
-        let age = format_duration(clock::since_epoch().as_secs().saturating_sub(key.last_heard));
+        let age = format_duration(clock::now_secs().saturating_sub(key.last_heard));
         outln!("{:<44}  {age} ago", key.public_key);
     }
     Ok(())

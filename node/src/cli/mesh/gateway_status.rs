@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use anyhow::anyhow;
 use heliograph_mesh_wire::api::{GatewayDiagnosis, GatewayHealth, GatewayInfo};
 use tokio::time::{Instant, sleep};
 
@@ -12,7 +11,7 @@ use crate::{
         cluster::ClusterClient,
         console::{OutputFormat, outln, print_json, sanitize, shell_quote},
     },
-    exit::{ExitError, ExitReason},
+    exit::{ExitError, exit_error},
 };
 
 /// Time between two checks of a gateway. A radio needs about a minute to restart and connect.
@@ -98,13 +97,13 @@ pub(super) async fn wait_until_working(
             return Ok(gateway);
         }
         if is_late {
-            let error = anyhow!(
+            return Err(exit_error!(
+                Cluster,
                 "the gateway does not work yet ({}); to keep waiting, run `heliograph mesh gateway \
                  status {} --wait 10m`",
                 label(health.diagnosis),
                 shell_quote(node)
-            );
-            return Err(ExitError::new(ExitReason::Cluster, error));
+            ));
         }
         sleep(POLL_INTERVAL).await;
     }

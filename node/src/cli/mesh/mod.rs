@@ -74,7 +74,7 @@ async fn grant_plan(args: &GrantArgs) -> Result<(), ExitError> {
         .admin
         .call_once(async |api| api.grant_plan(&args.account, &args.plan, args.months).await)
         .await?;
-    let remaining = format_duration(grant.until.saturating_sub(clock::since_epoch().as_secs()));
+    let remaining = format_duration(grant.until.saturating_sub(clock::now_secs()));
     let text = format!("done: plan {} is active for {remaining}", args.plan);
     print_result(args.admin.output, &grant, text);
     Ok(())
@@ -267,7 +267,7 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
 }
 
 fn format_gateway(gateway: &GatewayInfo) -> String {
-    let now = clock::since_epoch().as_secs();
+    let now = clock::now_secs();
     let since = format_duration(now.saturating_sub(gateway.signed_in));
     let since = if gateway.signed_in == 0 { "never".into() } else { format!("{since} ago") };
     let status = label(gateway.health.diagnosis);
@@ -296,7 +296,7 @@ async fn list_orders(args: &ListArgs) -> Result<(), ExitError> {
 }
 
 fn format_order(order: &OrderInfo) -> String {
-    let now = clock::since_epoch().as_secs();
+    let now = clock::now_secs();
     let created = format!("{} ago", format_duration(now.saturating_sub(order.created)));
     let amount = format!("{} {}", order.summary.amount, order.summary.currency);
     let invoice = order.invoice_id.as_deref().unwrap_or("–");
@@ -320,7 +320,7 @@ async fn list_failing_webhooks(args: &ListArgs) -> Result<(), ExitError> {
 }
 
 fn format_webhook(webhook: &FailingWebhook) -> String {
-    let now = clock::since_epoch().as_secs();
+    let now = clock::now_secs();
     let next = webhook.next.map(|next| format!("in {}", format_duration(next.saturating_sub(now))));
     let next = next.unwrap_or_else(|| "off".to_owned());
     let (id, account, failures) = (&webhook.webhook_id, &webhook.account, webhook.failures);
@@ -356,7 +356,7 @@ async fn show_message(args: &MessageArgs) -> Result<(), ExitError> {
         print_json(&message);
         return Ok(());
     }
-    let now = clock::since_epoch().as_secs();
+    let now = clock::now_secs();
     for step in &message.states {
         let ago = format_duration(now.saturating_sub(step.at / 1000));
         outln!("{:<12}  {ago} ago, reported by the {}", step.state, step.evidence);

@@ -53,7 +53,7 @@ fn account_listing(if_empty: &'static str) -> Listing<AccountStatus> {
 }
 
 fn format_account(status: &AccountStatus) -> String {
-    let now = clock::since_epoch().as_secs();
+    let now = clock::now_secs();
     let node = status.node_id.map_or_else(|| "–".to_owned(), |id| id.to_string());
     let since = status.suspended_since.map_or_else(
         || "no".to_owned(),

@@ -203,10 +203,7 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
         }
         is_first = false;
         for user in page.users {
-            let expiry = match user
-                .until
-                .map(|until| until.saturating_sub(clock::since_epoch().as_secs()))
-            {
+            let expiry = match user.until.map(|until| until.saturating_sub(clock::now_secs())) {
                 None => String::new(),
                 Some(0) => ", expired".to_owned(),
                 Some(remaining) => format!(", {} left", format_duration(remaining)),
@@ -222,7 +219,7 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
 }
 
 fn format_age(since: u64) -> String {
-    format_duration(clock::since_epoch().as_secs().saturating_sub(since))
+    format_duration(clock::now_secs().saturating_sub(since))
 }
 
 #[cfg(test)]

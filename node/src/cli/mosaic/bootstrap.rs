@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{
     Bootstrap, BootstrapKind, Kind, MosaicMessage, PublicKey, ResultCode, SecretKey, ServerRole,
@@ -21,7 +21,7 @@ use super::{
 use crate::{
     cli::console::{OutputFormat, outln, print_json, print_result, sanitize},
     clock,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
 };
 
 /// Publishes the list of Mosaic servers that the user uses. The server that this command connects
@@ -41,7 +41,7 @@ pub(super) async fn publish_server_list(
         [ServerUsage { server, roles }].into_iter().chain(others).collect();
     // Each new version of the server list must have a higher sequence number than the last. Use the
     // current time as that number.
-    let seq = i64::try_from(clock::since_epoch().as_secs()).unwrap_or(i64::MAX);
+    let seq = i64::try_from(clock::now_secs()).unwrap_or(i64::MAX);
     let payload =
         Bootstrap::sign(secret_key, BootstrapKind::User, seq, ServerUsage::format_list(&servers))
             .to_payload();
@@ -58,11 +58,11 @@ pub(super) async fn publish_server_list(
         ResultCode::UNAUTHORIZED => {
             let reason =
                 "the server does not host you in all of these roles: select the roles with --roles";
-            return Err(ExitError::new(ExitReason::Remote, anyhow!(reason)));
+            return Err(exit_error!(Remote, reason));
         }
         ResultCode::DUPLICATE => {
             let reason = "a newer server list is already published: check this machine's clock";
-            return Err(ExitError::new(ExitReason::Remote, anyhow!(reason)));
+            return Err(exit_error!(Remote, reason));
         }
         outcome => return rejection_error(outcome),
     }
@@ -85,10 +85,7 @@ pub(super) async fn lookup(args: &ServerArgs, key: PublicKey) -> Result<(), Exit
     let servers = dht_lookup(&connection, BootstrapKind::User, key).await?;
     let servers = servers.and_then(|text| ServerUsage::parse_list(&text).ok()).unwrap_or_default();
     if urls.is_empty() && servers.is_empty() {
-        return Err(ExitError::new(
-            ExitReason::Remote,
-            anyhow!("no bootstrap record found for {key}"),
-        ));
+        return Err(exit_error!(Remote, "no bootstrap record found for {key}"));
     }
     for url in &urls {
         print_result(args.output, &LookupOutput::Url { url }, sanitize(url));
@@ -142,19 +139,14 @@ async fn dht_lookup(
             Ok(String::from_utf8(text.to_vec()).ok())
         }
         MosaicMessage::DhtResponse(ResultCode::NOT_FOUND, _) => Ok(None),
-        MosaicMessage::DhtResponse(ResultCode::PERSISTENT_ERROR, _) => Err(ExitError::new(
-            ExitReason::Remote,
-            anyhow!(
-                "the server does not use the BitTorrent DHT: ask its operator to set \
+        MosaicMessage::DhtResponse(ResultCode::PERSISTENT_ERROR, _) => Err(exit_error!(
+            Remote,
+            "the server does not use the BitTorrent DHT: ask its operator to set \
                  `mosaic.dht-bootstrap-nodes`"
-            ),
         )),
         MosaicMessage::DhtResponse(outcome, _) | MosaicMessage::Closing(outcome) => {
             rejection_error(outcome).map(|()| None)
         }
-        _ => Err(ExitError::new(
-            ExitReason::Remote,
-            anyhow!("the server does not support DHT lookups"),
-        )),
+        _ => Err(exit_error!(Remote, "the server does not support DHT lookups")),
     }
 }

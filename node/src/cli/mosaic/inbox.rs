@@ -1,6 +1,6 @@
 //! `heliograph mosaic inbox`: reads an inbox, deletes private messages and blocks their senders.
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use heliograph_mosaic_client::{MosaicClientError, MosaicConnection, Pager};
 use heliograph_mosaic_wire::{
     Cursor, FilterElement, InboxRequest, PublicKey, ReadAccess, Reference, ResultCode, SecretKey,
@@ -16,7 +16,7 @@ use super::{
 use crate::{
     cli::console::{OutputFormat, print_done, print_result},
     clock,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
 };
 
 /// Maximum number of attempts to send one request. The server's rate limit allows the largest
@@ -42,8 +42,7 @@ pub(super) async fn run(command: &InboxCommand) -> Result<(), ExitError> {
                 None => messages.clone(),
             };
             if !send_all(&connection, &key, &ids, InboxRequest::Delete).await? {
-                let error = anyhow!("your inbox has no such private message");
-                return Err(ExitError::new(ExitReason::Remote, error));
+                return Err(exit_error!(Remote, "your inbox has no such private message"));
             }
             print_done(output, "deleted");
         }
@@ -118,7 +117,7 @@ async fn send(
     key: &SecretKey,
     request: &InboxRequest,
 ) -> Result<bool, ExitError> {
-    let remote = |message| ExitError::new(ExitReason::Remote, anyhow!("{message}"));
+    let remote = |message| exit_error!(Remote, "{message}");
     for _ in 0..MAX_ATTEMPTS {
         let now = Timestamp::from_unix(clock::since_epoch());
         let response = timeout(REQUEST_TIMEOUT, connection.update_inbox(key, now, request)).await;

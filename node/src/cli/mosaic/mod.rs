@@ -30,9 +30,10 @@ use crate::{
         runtime::block_on,
     },
     clock,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     fs_util::{self, FileMode},
-    signals::Signals,
+    random,
+    signals::run_until_signal,
 };
 
 /// The id that this client gives to every Mosaic query. The ids need not differ, because the client
@@ -76,12 +77,7 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
             MosaicCommand::Read { server, page, keys } => read(server, page, keys).await,
             MosaicCommand::Inbox(command) => inbox::run(command).await,
             MosaicCommand::Follow { server, users } => {
-                let mut signals = Signals::listen().context("cannot install signal handlers")?;
-                tokio::select! {
-                    biased; // Ctrl-C is the normal way to stop `follow`.
-                    _ = signals.recv() => Ok(()),
-                    outcome = follow(server, users) => outcome,
-                }
+                run_until_signal(follow(server, users)).await
             }
             MosaicCommand::Hide { reason, remove, keys, admin } => {
                 admin::hide(admin, keys, reason, *remove).await
@@ -139,10 +135,7 @@ fn load_or_create_secret_key(path: &Path) -> Result<SecretKey, ExitError> {
     if path.exists() {
         return load_secret_key(path);
     }
-    let mut seed = [0; 32];
-    getrandom::fill(&mut seed)
-        .expect("the operating system's random number generator is available");
-    let secret = SecretKey::new(&seed);
+    let secret = SecretKey::new(&random::bytes());
     fs_util::create_new(
         path,
         format!("{}\n", *secret.to_printable()).as_bytes(),
@@ -196,12 +189,9 @@ fn new_draft<'a>(
     tags: &'a [u8],
     payload: &'a [u8],
 ) -> RecordDraft<'a> {
-    let mut nonce = [0; 8];
-    getrandom::fill(&mut nonce)
-        .expect("the operating system's random number generator is available");
     RecordDraft {
         kind,
-        nonce,
+        nonce: random::bytes(),
         author: key.public_key(),
         timestamp: Timestamp::from_unix(clock::since_epoch()),
         is_from_author: false,
@@ -247,7 +237,7 @@ async fn fetch_record(connection: &MosaicConnection, id: &Reference) -> Result<R
                 .context("the server returned an invalid or unrequested record")
                 .or_exit(ExitReason::Remote)
         }
-        Ok(_) => Err(ExitError::new(ExitReason::Remote, anyhow!("record {id} not found"))),
+        Ok(_) => Err(exit_error!(Remote, "record {id} not found")),
         Err(error) => Err(ExitError::new(ExitReason::Remote, error)),
     }
 }
@@ -259,8 +249,10 @@ async fn read(server: &ServerArgs, page: &PageArgs, keys: &[String]) -> Result<(
             (Ok(user), _) => users.push(user),
             (_, Ok(reference)) => references.push(reference),
             _ => {
-                let error = anyhow!("{text:?} is neither a user (mopub0…) nor a record (moref0…)");
-                return Err(ExitError::new(ExitReason::Configuration, error));
+                return Err(exit_error!(
+                    Configuration,
+                    "{text:?} is neither a user (mopub0…) nor a record (moref0…)"
+                ));
             }
         }
     }
@@ -299,8 +291,10 @@ async fn print_page(
             Ok(Some(record)) => outln!("{}", format_record(output, &record)),
             Ok(None) => break,
             Err(MosaicClientError::Rejected(ResultCode::INVALID)) if page.after.is_some() => {
-                let error = anyhow!("this server did not issue the cursor in --after");
-                return Err(ExitError::new(ExitReason::Configuration, error));
+                return Err(exit_error!(
+                    Configuration,
+                    "this server did not issue the cursor in --after"
+                ));
             }
             Err(error) => return Err(client_error(error)),
         }
@@ -397,7 +391,7 @@ fn format_record(output: OutputFormat, record: &Record) -> String {
 }
 
 fn rejection_error(outcome: ResultCode) -> Result<(), ExitError> {
-    Err(ExitError::new(ExitReason::Remote, anyhow!(describe_outcome(outcome))))
+    Err(exit_error!(Remote, describe_outcome(outcome)))
 }
 
 fn client_error(error: MosaicClientError) -> ExitError {

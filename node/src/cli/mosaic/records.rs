@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     cli::console::{plural, print_done, print_result, print_stderr, progress_bar},
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
 };
 
 /// Maximum time to wait for the server to remove all of a user's records.
@@ -59,13 +59,11 @@ pub(super) async fn remove(
             print_done(server.output, message);
             Ok(())
         }
-        ResultCode::TEMPORARILY_BANNED_KEY => {
-            let error = anyhow!(
-                "the stored records were removed, but your quota for withdrawing records that the \
+        ResultCode::TEMPORARILY_BANNED_KEY => Err(exit_error!(
+            Remote,
+            "the stored records were removed, but your quota for withdrawing records that the \
                  server has never seen is used up"
-            );
-            Err(ExitError::new(ExitReason::Remote, error))
-        }
+        )),
         outcome => rejection_error(outcome),
     }
 }
@@ -169,10 +167,7 @@ pub(super) async fn import(server: &ServerArgs, file: &Path) -> Result<(), ExitE
     print_result(server.output, &ImportOutput { accepted, rejected }, text);
     match rejected {
         0 => Ok(()),
-        count => Err(ExitError::new(
-            ExitReason::Remote,
-            anyhow!("the server rejected {}", plural(count, "record")),
-        )),
+        count => Err(exit_error!(Remote, "the server rejected {}", plural(count, "record"))),
     }
 }
 

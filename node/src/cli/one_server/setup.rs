@@ -5,14 +5,13 @@
 
 use std::{
     fs::{self, File},
-    io,
     net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream},
     os::unix::fs::MetadataExt as _,
-    path::{Path, PathBuf},
+    path::Path,
     time::Duration,
 };
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 
 use super::config_file;
 use crate::{
@@ -20,9 +19,10 @@ use crate::{
     clock,
     config::Config,
     data_dir::{self, DataDir},
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     fs_util::{self, FileMode},
     pki::NodeSpec,
+    random,
     serve::Domain,
     server_dir::ServerDir,
 };
@@ -30,26 +30,6 @@ use crate::{
 /// Timeout for a connection to this machine, which succeeds or fails at once unless a firewall
 /// drops it.
 const LOOPBACK_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A reason why `serve --domain` refuses to use a directory.
-#[derive(Debug, thiserror::Error)]
-enum SetupError {
-    /// The directory holds a node that was set up in another way.
-    #[error(
-        "{0} holds a node that was not set up with --domain; start that node as before, or choose \
-         another --data-dir"
-    )]
-    ForeignDirectory(PathBuf),
-    /// Root would create files that the directory's owner cannot read.
-    #[error(
-        "the server in {0} belongs to another user, who could not read files that root creates; \
-         run the command as that user (with the Debian package: `sudo systemctl start heliograph`)"
-    )]
-    OwnedByOtherUser(PathBuf),
-    /// The operator has edited `acme.names`, and it lacks the domain.
-    #[error("`acme.names` in {path} does not contain {domain}; add it, or correct --domain")]
-    DomainNotInAcmeNames { path: PathBuf, domain: Domain },
-}
 
 /// The change that setup made to a server's directory.
 #[derive(Debug, PartialEq, Eq)]
@@ -88,22 +68,32 @@ pub(super) fn check_acme_names(
     if names.is_empty() || names.iter().any(|name| name.eq_ignore_ascii_case(domain.as_str())) {
         return Ok(());
     }
-    let error =
-        SetupError::DomainNotInAcmeNames { path: dir.config_file(), domain: domain.clone() };
-    Err(ExitError::new(ExitReason::Configuration, error))
+    Err(exit_error!(
+        Configuration,
+        "`acme.names` in {} does not contain {domain}; add it, or correct --domain",
+        dir.config_file().display()
+    ))
 }
 
-fn check_directory(dir: &ServerDir) -> Result<(), SetupError> {
+fn check_directory(dir: &ServerDir) -> anyhow::Result<()> {
     let path = dir.path();
     let tls = fs::metadata(dir.tls_dir());
     // Setup creates `tls` first, so other files without it come from somewhere else.
     let has_foreign_files = tls.is_err() && (dir.has_config() || DataDir::is_initialized(path));
     // `heliograph dev` also has a `tls` directory, next to one directory for each node.
     if has_foreign_files || path.join("node-1").is_dir() {
-        return Err(SetupError::ForeignDirectory(path.to_owned()));
+        bail!(
+            "{} holds a node that was not set up with --domain; start that node as before, or choose \
+             another --data-dir",
+            path.display()
+        );
     }
     if rustix::process::geteuid().is_root() && tls.is_ok_and(|tls| tls.uid() != 0) {
-        return Err(SetupError::OwnedByOtherUser(path.to_owned()));
+        bail!(
+            "the server in {} belongs to another user, who could not read files that root creates; \
+             run the command as that user (with the Debian package: `sudo systemctl start heliograph`)",
+            path.display()
+        );
     }
     Ok(())
 }
@@ -113,19 +103,22 @@ fn create_missing_files(dir: &ServerDir, domain: &Domain) -> anyhow::Result<Chan
         create_certificates(dir, domain)?;
     }
     if !dir.token_file().exists() {
-        let token = hex::encode(random_bytes::<32>()?) + "\n";
-        write(&dir.token_file(), &token, FileMode::Private)?;
+        let token = hex::encode(random::bytes::<32>()) + "\n";
+        fs_util::write(&dir.token_file(), &token, FileMode::Private)?;
     }
     let (path, previous) = (dir.config_file(), dir.domain()?.parse::<Domain>()?);
     let change = if !dir.has_config() {
         let cluster_id = init_tls::read_cluster_file(&dir.tls_dir())?.cluster_id;
-        write(&path, &config_file::generate(cluster_id, domain, has_ipv6()), FileMode::Public)?;
+        fs_util::write(
+            &path,
+            config_file::generate(cluster_id, domain, has_ipv6()),
+            FileMode::Public,
+        )?;
         Change::Created
     } else if previous != *domain {
-        let text = fs::read_to_string(&path);
-        let text = text.with_context(|| format!("cannot read {}", path.display()))?;
+        let text = fs_util::read_text(&path)?;
         let text = config_file::change_domain(&text, &previous, domain, has_ipv6());
-        write(&path, &text, FileMode::Public)?;
+        fs_util::write(&path, &text, FileMode::Public)?;
         Change::DomainChanged(previous.clone())
     } else {
         Change::None
@@ -141,26 +134,12 @@ fn create_missing_files(dir: &ServerDir, domain: &Domain) -> anyhow::Result<Chan
 fn create_certificates(dir: &ServerDir, domain: &Domain) -> anyhow::Result<()> {
     let staging = dir.tls_dir().with_extension("tmp");
     let context = || format!("cannot create {}", dir.tls_dir().display());
-    match fs::remove_dir_all(&staging) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-        result => result.with_context(context)?,
-    }
+    fs_util::if_exists(fs::remove_dir_all(&staging)).with_context(context)?;
     let node = NodeSpec { id: 1, hosts: vec![domain.to_string()] };
-    init_tls::create(&staging, "heliograph", random_bytes()?, &[node], clock::since_epoch())?;
+    init_tls::create(&staging, "heliograph", random::bytes(), &[node], clock::since_epoch())?;
     let sync = |path: &Path| File::open(path)?.sync_all();
     let renamed = sync(&staging).and_then(|()| fs::rename(&staging, dir.tls_dir()));
     renamed.and_then(|()| sync(dir.path())).with_context(context)
-}
-
-fn write(path: &Path, text: &str, mode: FileMode) -> anyhow::Result<()> {
-    fs_util::write_atomic(path, text.as_bytes(), mode)
-        .with_context(|| format!("cannot write {}", path.display()))
-}
-
-fn random_bytes<const N: usize>() -> anyhow::Result<[u8; N]> {
-    let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).context("cannot get random bytes from the operating system")?;
-    Ok(bytes)
 }
 
 /// Returns `true` if this machine can listen on IPv6, and such a listener also accepts IPv4.

@@ -22,7 +22,7 @@ use crate::{
         runtime::block_on,
     },
     exit::{ExitError, ExitReason, OrExit as _},
-    signals::Signals,
+    signals::run_until_signal,
 };
 
 /// Delay before the simulated radio reconnects. A real radio waits 30 seconds, which is too slow
@@ -33,14 +33,7 @@ const MAX_QUEUED_LINES: usize = 16;
 
 /// Runs `heliograph radio`.
 pub(crate) fn run(args: &RadioArgs) -> Result<(), ExitError> {
-    block_on(async {
-        let mut signals = Signals::listen().context("cannot install signal handlers")?;
-        tokio::select! {
-            biased; // Ctrl-C is the normal way to stop the radio.
-            _ = signals.recv() => Ok(()),
-            result = simulate(args) => result,
-        }
-    })
+    block_on(run_until_signal(simulate(args)))
 }
 
 async fn simulate(args: &RadioArgs) -> Result<(), ExitError> {
@@ -173,8 +166,7 @@ impl RadioConsole {
                     "get a password for --password-file with `heliograph mesh gateway add '{}'`",
                     radio.node_numbers()[0]
                 );
-                let error = anyhow::Error::new(rejection).context(hint);
-                return Err(ExitError::new(ExitReason::Remote, error));
+                return Err(ExitError::new(ExitReason::Remote, rejection).context(hint));
             }
             RadioSimEvent::Rejected(rejection) => outln!("({rejection}; retrying)"),
             RadioSimEvent::Text { radio: index, from, name, text } => {

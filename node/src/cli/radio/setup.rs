@@ -1,9 +1,6 @@
 //! Determines a simulated radio's identity and the URLs that it connects to.
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-};
+use std::{fs, path::Path};
 
 use anyhow::Context as _;
 use heliograph_mesh_sim::Seed;
@@ -13,19 +10,11 @@ use crate::{
     cli::context::{DEFAULT_DATA_DIR, DevCluster},
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util::{self, FileMode},
+    random,
 };
 
 /// The file that keeps the radio's identity across runs: a 32-byte secret in hexadecimal.
 const KEY_FILE: &str = "radio.key";
-
-/// An error that prevents `heliograph radio` from loading the simulated radio's key.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-enum SetupError {
-    /// The simulated radio's key file does not contain 32 bytes in hexadecimal.
-    #[error("{0} is not a valid radio key: remove it to generate a new key")]
-    InvalidKeyFile(PathBuf),
-}
 
 /// The secret that determines a simulated Meshtastic radio's identity, and the URLs that the radio
 /// uses.
@@ -50,42 +39,26 @@ impl RadioSetup {
             let dev = args.listen.and_then(|_| DevCluster::open(&dir).ok());
             (args.url.clone(), dev.as_ref().and_then(web_app), dir)
         };
-        let seed = Seed { identity: load_or_create_key(&dir)?, run: random_bytes() };
+        let identity = load_or_create_key(&dir).or_exit(ExitReason::DataDirectory)?;
+        let seed = Seed { identity, run: random::bytes() };
         Ok(Self { mqtt_urls, http_url, seed })
     }
 }
 
 /// Loads the secret from which radio identities are derived, generating it on first use.
-fn load_or_create_key(dir: &Path) -> Result<[u8; 32], ExitError> {
+fn load_or_create_key(dir: &Path) -> anyhow::Result<[u8; 32]> {
     let path = dir.join(KEY_FILE);
     let context = || format!("cannot read or create the radio's key file {}", path.display());
-    match fs::read_to_string(&path) {
-        Ok(text) => {
-            let mut key = [0; 32];
-            hex::decode_to_slice(text.trim(), &mut key).map_err(|_| {
-                ExitError::new(ExitReason::DataDirectory, SetupError::InvalidKeyFile(path.clone()))
-            })?;
-            Ok(key)
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let key = random_bytes();
-            fs_util::create_private_dir(dir)
-                .and_then(|()| {
-                    fs_util::create_new(&path, hex::encode(key).as_bytes(), FileMode::Private)
-                })
-                .with_context(context)
-                .or_exit(ExitReason::DataDirectory)?;
-            Ok(key)
-        }
-        Err(error) => Err(error).with_context(context).or_exit(ExitReason::DataDirectory),
-    }
-}
-
-fn random_bytes() -> [u8; 32] {
-    let mut bytes = [0; 32];
-    getrandom::fill(&mut bytes)
-        .expect("the operating system's random number generator is available");
-    bytes
+    let Some(text) = fs_util::if_exists(fs::read_to_string(&path)).with_context(context)? else {
+        let key = random::bytes();
+        fs_util::create_private_dir(dir).with_context(context)?;
+        fs_util::create_new(&path, hex::encode(key).as_bytes(), FileMode::Private)
+            .with_context(context)?;
+        return Ok(key);
+    };
+    hex::FromHex::from_hex(text.trim()).ok().with_context(|| {
+        format!("{} is not a valid radio key: remove it to generate a new key", path.display())
+    })
 }
 
 #[cfg(test)]

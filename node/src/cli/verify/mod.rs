@@ -23,69 +23,52 @@ use heliograph_storage::{
     Error, GroupId, Keyring, LogExpectations, RecoveryReport, SledConfig, SnapshotReport,
     StateInspection, inspect_log, inspect_snapshots, inspect_state,
 };
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 
 pub(crate) use self::args::VerifyArgs;
 use self::report::{Finding, Report};
 use crate::{
-    cli::console::{plural, print_result},
+    cli::console::{plural, print_result, progress_bar},
     data_dir::{self, DataDirError},
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     fs_util, serve,
 };
-
-/// The reason why `heliograph verify`, which checks a data directory for corruption, failed.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-enum VerifyError {
-    /// The directory to verify is not a node's data directory, because it has no `lock` file.
-    #[error("{0} is not a node's data directory: it has no `lock` file")]
-    NotADataDir(PathBuf),
-    /// `verify` found corrupt data, and has already printed the details.
-    #[error("found corruption in {}: see the report above", plural(count, "place"))]
-    Corrupt {
-        /// The number of places in the data directory where corruption was found.
-        count: usize,
-    },
-}
 
 /// Runs `heliograph verify`.
 pub(crate) fn run(args: &VerifyArgs) -> Result<(), ExitError> {
     let dir = &args.dir;
-    let _lock = acquire_lock(dir)?;
+    let _lock = acquire_lock(dir).or_exit(ExitReason::DataDirectory)?;
     let files = fs_util::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
-    let progress = Progress::new(&files);
+    let progress = new_progress_bar(&files);
     let keys = args.key_dir.clone().unwrap_or_else(|| dir.join(data_dir::KEYS_DIR));
     let keys = serve::open_keyring_read_only(&keys, args.wrapping_key_file.as_deref())?;
     let report = Verifier { dir, scratch: args.scratch.as_deref(), keys, progress: &progress };
     let report = report.verify(files)?;
-    progress.finish();
+    progress.finish_and_clear();
     print_result(args.output, &report.to_output(), report.to_text().trim_end());
     match report.finding_count() {
         0 => Ok(()),
-        count => Err(ExitError::new(ExitReason::Corruption, VerifyError::Corrupt { count })),
+        count => Err(exit_error!(
+            Corruption,
+            "found corruption in {}: see the report above",
+            plural(count, "place")
+        )),
     }
 }
 
 /// Locks the data directory without creating or modifying its lock file.
-fn acquire_lock(dir: &Path) -> Result<File, ExitError> {
+fn acquire_lock(dir: &Path) -> anyhow::Result<File> {
     let path = dir.join(data_dir::LOCK_FILE);
-    let file = File::open(&path).map_err(|source| match source.kind() {
-        io::ErrorKind::NotFound => {
-            ExitError::new(ExitReason::DataDirectory, VerifyError::NotADataDir(dir.to_owned()))
-        }
-        _ => ExitError::new(ExitReason::DataDirectory, DataDirError::Io { path, source }),
+    let file = fs_util::if_exists(File::open(&path))
+        .map_err(|source| DataDirError::Io { path, source })?;
+    let file = file.with_context(|| {
+        format!("{} is not a node's data directory: it has no `lock` file", dir.display())
     })?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => {
-            Err(ExitError::new(ExitReason::DataDirectory, DataDirError::Locked(dir.to_owned())))
-        }
-        Err(TryLockError::Error(source)) => {
-            let path = dir.to_owned();
-            Err(ExitError::new(ExitReason::DataDirectory, DataDirError::Io { path, source }))
-        }
-    }
+    file.try_lock().map_err(|error| match error {
+        TryLockError::WouldBlock => DataDirError::Locked(dir.to_owned()),
+        TryLockError::Error(source) => DataDirError::Io { path: dir.to_owned(), source },
+    })?;
+    Ok(file)
 }
 
 /// Checks the files in one node's data directory for corruption.
@@ -93,7 +76,7 @@ struct Verifier<'a> {
     dir: &'a Path,
     scratch: Option<&'a Path>,
     keys: Keyring,
-    progress: &'a Progress,
+    progress: &'a ProgressBar,
 }
 
 impl Verifier<'_> {
@@ -103,10 +86,7 @@ impl Verifier<'_> {
             report.add(Finding::corrupt_identity(&error));
         }
         let state = self.verify_state(&mut report)?;
-        let expectations = match &state {
-            Some(state) => state.expectations.clone(),
-            None => LogExpectations::default(),
-        };
+        let expectations = state.as_ref().map(|it| it.expectations.clone()).unwrap_or_default();
         let log = self.verify_log(&expectations, &mut report)?;
         let snapshots = self.verify_snapshots(&mut report)?;
         consistency::check_groups(state.as_ref(), &log, &snapshots, &mut report);
@@ -131,7 +111,7 @@ impl Verifier<'_> {
             )
             .or_exit(ExitReason::DataDirectory)?;
         let config = SledConfig::default();
-        let mut progress = |bytes| self.progress.advance(bytes);
+        let mut progress = |bytes| self.progress.inc(bytes);
         let inspection = match inspect_state(copy.path(), &config, &self.keys, &mut progress) {
             Ok(inspection) => inspection,
             Err(error) if !is_corruption(&error) => return Err(read_error(error)),
@@ -158,14 +138,10 @@ impl Verifier<'_> {
             true => inspect_log(&path, expectations, &self.keys).map_err(read_error)?,
             false => RecoveryReport::default(),
         };
-        self.progress.advance(log.bytes_read);
+        self.progress.inc(log.bytes_read);
         for corruption in &log.corruptions {
-            let groups: Vec<GroupId> = log
-                .corrupt_groups
-                .iter()
-                .filter(|(_, other)| other.path == corruption.path)
-                .map(|(group, _)| *group)
-                .collect();
+            let groups = log.corrupt_groups.iter().filter(|(_, it)| it.path == corruption.path);
+            let groups: Vec<GroupId> = groups.map(|(group, _)| *group).collect();
             report.add(Finding::corrupt_log(corruption, &groups));
         }
         // Report each Raft group whose log is corrupt. Skip the files in `log.corruptions`, because
@@ -191,7 +167,7 @@ impl Verifier<'_> {
         if !path.is_dir() {
             return Ok(Vec::new());
         }
-        let mut progress = |bytes| self.progress.advance(bytes);
+        let mut progress = |bytes| self.progress.inc(bytes);
         let findings = inspect_snapshots(&path, &self.keys, &mut progress).map_err(read_error)?;
         for snapshot in &findings {
             match &snapshot.result {
@@ -220,7 +196,7 @@ fn read_error(error: Error) -> ExitError {
         }
         _ => "cannot read the data",
     };
-    ExitError::new(ExitReason::DataDirectory, anyhow::Error::new(error).context(hint))
+    ExitError::new(ExitReason::DataDirectory, error).context(hint)
 }
 
 /// Copies a directory tree to a temporary directory, which is deleted when the returned value is
@@ -228,12 +204,9 @@ fn read_error(error: Error) -> ExitError {
 fn copy_to_temp_dir(
     from: &Path,
     scratch: Option<&Path>,
-    progress: &Progress,
+    progress: &ProgressBar,
 ) -> io::Result<tempfile::TempDir> {
-    let temp_dir = match scratch {
-        Some(scratch) => tempfile::tempdir_in(scratch)?,
-        None => tempfile::tempdir()?,
-    };
+    let temp_dir = scratch.map_or_else(tempfile::tempdir, tempfile::tempdir_in)?;
     let mut dirs = vec![PathBuf::new()];
     while let Some(current) = dirs.pop() {
         for entry in fs::read_dir(from.join(&current))? {
@@ -243,41 +216,20 @@ fn copy_to_temp_dir(
                 fs::create_dir(temp_dir.path().join(&name))?;
                 dirs.push(name);
             } else {
-                progress.advance(fs::copy(entry.path(), temp_dir.path().join(&name))?);
+                progress.inc(fs::copy(entry.path(), temp_dir.path().join(&name))?);
             }
         }
     }
     Ok(temp_dir)
 }
 
-/// The progress bar that `verify` shows on standard error. It is hidden if standard error is not a
-/// terminal.
-struct Progress(ProgressBar);
-
-impl Progress {
-    /// Creates a progress bar whose length is the total size of `files`. Files under `state/` count
-    /// twice, because they are first copied and then read.
-    fn new(files: &BTreeMap<PathBuf, u64>) -> Self {
-        let bytes = |(path, bytes): (&PathBuf, &u64)| match path.starts_with("state") {
-            true => bytes * 2,
-            false => *bytes,
-        };
-        let bar = ProgressBar::new(files.iter().map(bytes).sum());
-        let style = "{bar:40} {bytes}/{total_bytes} {bytes_per_sec} {eta}";
-        bar.set_style(
-            ProgressStyle::with_template(style)
-                .expect("the progress bar template is a valid constant"),
-        );
-        Self(bar)
-    }
-
-    /// Advances the progress bar by `bytes`.
-    fn advance(&self, bytes: u64) {
-        self.0.inc(bytes);
-    }
-
-    /// Clears the progress bar from the terminal.
-    fn finish(&self) {
-        self.0.finish_and_clear();
-    }
+/// Creates a progress bar whose length is the total size of `files`. Files under `state/` count
+/// twice, because they are first copied and then read.
+fn new_progress_bar(files: &BTreeMap<PathBuf, u64>) -> ProgressBar {
+    let bytes = |(path, bytes): (&PathBuf, &u64)| match path.starts_with("state") {
+        true => bytes * 2,
+        false => *bytes,
+    };
+    let template = "{bar:40} {bytes}/{total_bytes} {bytes_per_sec} {eta}";
+    progress_bar(template, files.iter().map(bytes).sum())
 }

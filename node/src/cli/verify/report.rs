@@ -77,11 +77,7 @@ impl Finding {
     /// Creates the report entry for a Raft group that has corrupt rows in the node's state
     /// database.
     pub(super) fn corrupt_rows(group: GroupId, error: &Error) -> Self {
-        Self {
-            path: "state/db".into(),
-            groups: group_names(&[group]),
-            ..Self::corrupt_database(error)
-        }
+        Self { groups: group_names(&[group]), ..Self::corrupt_database(error) }
     }
 
     /// Creates the report entry for a corrupt Raft log file.

@@ -72,11 +72,7 @@ impl ContactStore {
         // A link that is refused as a contact would make the whole directory unreadable.
         if should_write && link.to_string().parse::<ContactLink>().is_ok() {
             // Ignore write errors, because `contact show` can print the contact without the file.
-            let _ = fs_util::write_atomic(
-                &self.own_path,
-                format!("{link}\n").as_bytes(),
-                FileMode::Public,
-            );
+            let _ = fs_util::write(&self.own_path, format!("{link}\n"), FileMode::Public);
         }
     }
 
@@ -152,8 +148,7 @@ impl ContactStore {
             match fs_util::create_new(&path, format!("{link}\n").as_bytes(), FileMode::Public) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 result => {
-                    result.with_context(|| format!("cannot write {}", path.display()))?;
-                    return Ok(());
+                    return result.with_context(|| format!("cannot write {}", path.display()));
                 }
             }
         }
@@ -163,11 +158,9 @@ impl ContactStore {
 
 /// Reads a contact file. Returns `None` if the file does not exist.
 fn read_contact(path: &Path) -> anyhow::Result<Option<ContactLink>> {
-    match fs::read_to_string(path) {
-        Ok(text) => text.parse().map(Some).with_context(|| path.display().to_string()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).with_context(|| format!("cannot read {}", path.display())),
-    }
+    let text =
+        fs_util::if_exists(fs::read_to_string(path)).with_context(fs_util::cannot_read(path))?;
+    text.map(|text| text.parse()).transpose().with_context(|| path.display().to_string())
 }
 
 /// Parses an argument that is a contact link, or the path of a file that contains a link.

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     clock,
     console::{OutputFormat, outln, plural, print_json, print_result, progress_bar},
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     runtime::block_on,
 };
 
@@ -103,17 +103,12 @@ async fn send(args: &FileSendArgs) -> Result<(), ExitError> {
     }
     bar.finish_and_clear();
     let Some(UploadStatus { file_id, complete: true, .. }) = response else {
-        return Err(anyhow::anyhow!(
-            "the server did not receive every chunk of the file: send it again"
-        )
-        .into());
+        let message = "the server did not receive every chunk of the file: send it again";
+        return Err(exit_error!(Unexpected, message));
     };
     let text = format!("{file_id}: accepted, stored on a majority of replicas");
-    print_result(
-        args.gateway.output,
-        &SentOutput { file_id, status: "accepted", size: bytes },
-        text,
-    );
+    let output = SentOutput { file_id, status: "accepted", size: bytes };
+    print_result(args.gateway.output, &output, text);
     Ok(())
 }
 
@@ -145,9 +140,11 @@ fn find_file(
 async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
     let partial_path = partial_download_path(&args.path, &args.id);
     if !args.id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-        let error =
-            anyhow::anyhow!("invalid file id {:?}: expected only letters and digits", args.id);
-        return Err(error).or_exit(ExitReason::Configuration);
+        let id = &args.id;
+        return Err(exit_error!(
+            Configuration,
+            "invalid file id {id:?}: expected only letters and digits"
+        ));
     }
     let open = || -> anyhow::Result<_> {
         if args.path.exists() {

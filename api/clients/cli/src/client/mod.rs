@@ -37,6 +37,6 @@ use crate::exit::{ExitError, ExitReason};
 fn remote_error(nodes: &Nodes, error: ClientError) -> ExitError {
     let urls: Vec<String> =
         nodes.clients().iter().map(|client| client.endpoint().to_string()).collect();
-    let context = format!("request to {} failed", urls.join(", "));
-    ExitError::new(ExitReason::Remote, anyhow::Error::new(error).context(context))
+    ExitError::new(ExitReason::Remote, error)
+        .context(format!("request to {} failed", urls.join(", ")))
 }

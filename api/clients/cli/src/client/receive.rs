@@ -21,7 +21,7 @@ use crate::{
     console,
     exit::{ExitError, ExitReason},
     runtime::block_on,
-    signals::Signals,
+    signals::run_until_signal,
 };
 
 /// Maximum number of messages to fetch per request.
@@ -35,28 +35,19 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
 
 /// Runs `heliograph receive`.
 pub fn run(args: &ReceiveArgs) -> Result<(), ExitError> {
-    block_on(async {
-        let mut signals = Signals::listen().context("cannot install signal handlers")?;
-        let work = async {
-            let mut session = DeviceSession::open(&args.gateway).await?;
-            let result = if args.follow {
-                follow(args, &mut session).await
-            } else {
-                fetch_pending(args, &mut session).await
-            };
-            match result {
-                Ok(()) => Ok(()),
-                Err(ReceiveError::OutputClosed) => Ok(()),
-                Err(ReceiveError::Remote(error)) => Err(remote_error(&session.clients, error)),
-                Err(ReceiveError::Local(failure)) => Err(failure),
-            }
+    block_on(run_until_signal(async {
+        let mut session = DeviceSession::open(&args.gateway).await?;
+        let result = if args.follow {
+            follow(args, &mut session).await
+        } else {
+            fetch_pending(args, &mut session).await
         };
-        tokio::select! {
-            biased; // Ctrl-C is the normal way to stop `--follow`.
-            _ = signals.recv() => Ok(()),
-            result = work => result,
+        match result {
+            Ok(()) | Err(ReceiveError::OutputClosed) => Ok(()),
+            Err(ReceiveError::Remote(error)) => Err(remote_error(&session.clients, error)),
+            Err(ReceiveError::Local(failure)) => Err(failure),
         }
-    })
+    }))
 }
 
 /// The reason why `heliograph receive` stopped before it had printed all messages.

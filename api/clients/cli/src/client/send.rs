@@ -5,10 +5,8 @@ use std::{
     io::{self, Read},
 };
 
-use anyhow::Context as _;
-use heliograph_client::{
-    ClientError, EnvelopeKind, OutgoingMessage, SendReceipt, send_until_accepted,
-};
+use anyhow::{Context as _, ensure};
+use heliograph_client::{ClientError, EnvelopeKind, OutgoingMessage, send_until_accepted};
 use heliograph_cluster_api::model::{MAX_CONTENT_BYTES, MessageId};
 use tokio::time::Instant;
 
@@ -18,15 +16,6 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
     runtime::block_on,
 };
-
-/// An error for message content that cannot be sent.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-enum ContentError {
-    /// The content of the message to send exceeds the maximum message size.
-    #[error("the message exceeds the limit of {MAX_CONTENT_BYTES} bytes")]
-    TooLarge,
-}
 
 /// Runs `heliograph send`.
 pub fn run(args: &SendArgs) -> Result<(), ExitError> {
@@ -64,20 +53,10 @@ pub fn run(args: &SendArgs) -> Result<(), ExitError> {
             let forgotten = store.forget_unsent(&session.encryption_key, &contact, &id);
             forgotten.or_exit(ExitReason::Configuration)?;
         }
-        print_result(args, &session, &message, receipt)
+        let receipt = receipt.map_err(|error| remote_error(&session.clients, error))?;
+        let printed = output::print_sent(args.gateway.output, &message, &receipt);
+        Ok(printed.context("cannot write to standard output")?)
     })
-}
-
-fn print_result(
-    args: &SendArgs,
-    session: &DeviceSession,
-    message: &OutgoingMessage,
-    receipt: Result<SendReceipt, ClientError>,
-) -> Result<(), ExitError> {
-    let receipt = receipt.map_err(|error| remote_error(&session.clients, error))?;
-    output::print_sent(args.gateway.output, message, &receipt)
-        .context("cannot write to standard output")?;
-    Ok(())
 }
 
 fn build_message(args: &SendArgs) -> Result<OutgoingMessage, ExitError> {
@@ -109,9 +88,10 @@ fn read_limited(reader: impl Read) -> anyhow::Result<Vec<u8>> {
     let mut content = Vec::new();
     let limit = u64::try_from(MAX_CONTENT_BYTES).unwrap_or(u64::MAX);
     reader.take(limit + 1).read_to_end(&mut content).context("cannot read the message content")?;
-    if content.len() > MAX_CONTENT_BYTES {
-        return Err(ContentError::TooLarge.into());
-    }
+    ensure!(
+        content.len() <= MAX_CONTENT_BYTES,
+        "the message exceeds the limit of {MAX_CONTENT_BYTES} bytes"
+    );
     Ok(content)
 }
 

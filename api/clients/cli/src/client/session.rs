@@ -3,11 +3,7 @@
 //! The credentials are stored in two files: the device's private key (`--key-file`) and, next to
 //! it, the API key that the cluster issued. Only the owner can read these files.
 
-use std::{
-    fs, io,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::Context as _;
 use heliograph_client::{
@@ -114,7 +110,7 @@ impl DeviceSession {
         let key = device.load_key().or_exit(ExitReason::Configuration)?;
         let LocalDevice { id: device, key_file } = device;
         let (encryption_key, contacts) = contact_store::open(&device, &key, &key_file)?;
-        let api_key_path = api_key_path_for(&key_file);
+        let api_key_path = key_file.with_added_extension("api-key");
         let relay =
             RelayUrl::of(clients.clients()[0].endpoint()).or_exit(ExitReason::Configuration)?;
         Ok(Self {
@@ -206,15 +202,9 @@ impl DeviceSession {
     }
 
     fn load_api_key(&self) -> Result<Option<ApiKey>, ExitError> {
-        let bytes = match fs::read(&self.api_key_path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => {
-                return Err(error)
-                    .with_context(|| format!("cannot read {}", self.api_key_path.display()))
-                    .or_exit(ExitReason::Configuration);
-            }
-        };
+        let path = &self.api_key_path;
+        let bytes = fs_util::if_exists(fs::read(path)).with_context(fs_util::cannot_read(path));
+        let Some(bytes) = bytes.or_exit(ExitReason::Configuration)? else { return Ok(None) };
         // Ignore an API key file that is invalid or belongs to another device. The device then
         // registers again, which overwrites the file.
         let stored = serde_json::from_slice::<ApiKeyFile>(&bytes).ok();
@@ -227,8 +217,7 @@ impl DeviceSession {
         let stored =
             ApiKeyFile { device: self.device.clone(), api_key: api_key.expose().to_owned() };
         let json = serde_json::to_vec(&stored).context("cannot serialize JSON")?;
-        fs_util::write_atomic(&self.api_key_path, &json, FileMode::Private)
-            .with_context(|| format!("cannot write {}", self.api_key_path.display()))
+        fs_util::write(&self.api_key_path, json, FileMode::Private)
             .or_exit(ExitReason::Configuration)
     }
 }
@@ -251,10 +240,4 @@ pub(super) async fn call_with_retry<T>(
             result => result,
         };
     result.map_err(|error| remote_error(&session.clients, error))
-}
-
-fn api_key_path_for(key_file: &Path) -> PathBuf {
-    let mut path = key_file.as_os_str().to_owned();
-    path.push(".api-key");
-    PathBuf::from(path)
 }

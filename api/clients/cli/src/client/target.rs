@@ -1,7 +1,7 @@
 //! Combines command-line options with a context, to decide which device a client command acts as
 //! and which nodes it connects to.
 
-use std::{fs, path::PathBuf};
+use std::path::PathBuf;
 
 use anyhow::{Context as _, bail};
 use heliograph_client::{Client, ClientConfig, DeviceKey, Nodes};
@@ -104,8 +104,7 @@ impl Target {
         let gateway_name = args.gateway_name.clone().or_else(|| settings?.gateway_name.clone());
         let mut config = ClientConfig { gateway_name, ..ClientConfig::default() };
         if let Some(path) = args.ca_file.as_ref().or_else(|| settings?.ca_file.as_ref()) {
-            config.roots_pem = fs::read(path)
-                .with_context(|| format!("--ca-file: cannot read {}", path.display()))?;
+            config.roots_pem = fs_util::read_setting("--ca-file", path)?;
         }
         let client =
             |url: &String| Client::new(url, &config).with_context(|| format!("--url {url}"));

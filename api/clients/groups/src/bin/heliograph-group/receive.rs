@@ -61,7 +61,7 @@ impl From<Error> for Stop {
 }
 
 pub(super) async fn run(access: &Access, args: &ReceiveArgs) -> Result<(), Failure> {
-    let mut signals = Signals::listen().context("cannot install signal handlers")?;
+    let mut signals = Signals::listen()?;
     let (cursor, synced_at, version, printed, acks) = Default::default();
     let receiver = Receiver { access, args, cursor, synced_at, version, printed, acks };
     tokio::select! {
