@@ -12,7 +12,10 @@ use heliograph_cluster_api::entities::{
 use heliograph_server::{Json, Problem, codes};
 use serde::{Deserialize, Serialize};
 
-use crate::{deadline::deadline, error::ClusterProblems};
+use crate::{
+    deadline::deadline,
+    error::{Accepted, ClusterProblems},
+};
 
 pub(crate) const CLUSTER_CA: EntityKind = EntityKind(40);
 
@@ -70,10 +73,7 @@ pub(crate) async fn status(State(entities): State<Entities>) -> Result<Json<CaSt
 #[utoipa::path(
     put, path = "/admin/v1/authority", operation_id = "storeCa", tag = "certificates",
     request_body = CaRequest,
-    responses(
-        (status = 200, description = "The change was accepted", body = ChangeResponse),
-        codes::BAD_JSON, ClusterProblems,
-    ),
+    responses(Accepted, codes::BAD_JSON, ClusterProblems),
 )]
 pub(crate) async fn store(
     State(entities): State<Entities>,
@@ -84,11 +84,11 @@ pub(crate) async fn store(
 
 /// Delete the stored CA, which stops automatic renewal.
 #[utoipa::path(
-    delete, path = "/admin/v1/authority", operation_id = "deleteCa", tag = "certificates",
-    responses(
-        (status = 200, description = "The change was accepted", body = ChangeResponse),
-        ClusterProblems,
-    ),
+    delete,
+    path = "/admin/v1/authority",
+    operation_id = "deleteCa",
+    tag = "certificates",
+    responses(Accepted, ClusterProblems)
 )]
 pub(crate) async fn remove(
     State(entities): State<Entities>,
@@ -107,8 +107,7 @@ async fn write(
         }
         Ok(())
     };
-    entities
-        .transact(&ClusterCa::entity_id(), entities.new_idempotency_key(), deadline(), put)
-        .await?;
+    let key = entities.new_idempotency_key();
+    entities.transact(&ClusterCa::entity_id(), key, deadline(), put).await?;
     Ok(Json(ChangeResponse::DONE))
 }

@@ -23,7 +23,7 @@ use crate::{
     audit::values,
     backup::SNAPSHOT_TIMEOUT,
     deadline::deadline,
-    error::{ChangeProblems, ClusterProblems, to_problem},
+    error::{Accepted, ChangeProblems, ClusterProblems, to_problem},
 };
 
 type Admin = State<Arc<dyn ClusterAdmin>>;
@@ -85,8 +85,7 @@ pub(crate) async fn init(
     post, path = "/admin/v1/nodes/{node}/invite", operation_id = "inviteNode", tag = "nodes",
     params(NodeParam), request_body = NodeInviteRequest,
     responses(
-        (status = 200, description = "The change was accepted", body = ChangeResponse),
-        codes::BAD_JSON, codes::VALIDATION_FAILED, codes::NOT_FOUND, ChangeProblems,
+        Accepted, codes::BAD_JSON, codes::VALIDATION_FAILED, codes::NOT_FOUND, ChangeProblems,
     ),
 )]
 pub(crate) async fn invite(
@@ -104,12 +103,12 @@ pub(crate) async fn invite(
 ///
 /// The response contains the token that the node needs.
 #[utoipa::path(
-    post, path = "/admin/v1/nodes/{node}/replace", operation_id = "replaceNode", tag = "nodes",
+    post,
+    path = "/admin/v1/nodes/{node}/replace",
+    operation_id = "replaceNode",
+    tag = "nodes",
     params(NodeParam),
-    responses(
-        (status = 200, description = "The change was accepted", body = ChangeResponse),
-        codes::NOT_FOUND, ChangeProblems,
-    ),
+    responses(Accepted, codes::NOT_FOUND, ChangeProblems)
 )]
 pub(crate) async fn replace(
     State(admin): Admin,
@@ -125,10 +124,7 @@ pub(crate) async fn replace(
     post, path = "/admin/v1/nodes/{node}/drain", operation_id = "drainNode", tag = "nodes",
     security(("admin_token" = ["operator"])),
     params(NodeParam), request_body = Option<DrainRequest>,
-    responses(
-        (status = 200, description = "The change was accepted", body = ChangeResponse),
-        codes::BAD_JSON, codes::NOT_FOUND, ChangeProblems,
-    ),
+    responses(Accepted, codes::BAD_JSON, codes::NOT_FOUND, ChangeProblems),
 )]
 pub(crate) async fn drain(
     State(admin): Admin,
@@ -150,10 +146,7 @@ pub(crate) async fn drain(
     post, path = "/admin/v1/nodes/{node}/undrain", operation_id = "undrainNode", tag = "nodes",
     security(("admin_token" = ["operator"])),
     params(NodeParam),
-    responses(
-        (status = 200, description = "The change was accepted", body = ChangeResponse),
-        codes::NOT_FOUND, ChangeProblems,
-    ),
+    responses(Accepted, codes::NOT_FOUND, ChangeProblems),
 )]
 pub(crate) async fn undrain(
     State(admin): Admin,
@@ -168,12 +161,12 @@ pub(crate) async fn undrain(
 ///
 /// The first request starts to move the node's replicas. Repeat it when they have moved.
 #[utoipa::path(
-    post, path = "/admin/v1/nodes/{node}/remove", operation_id = "removeNode", tag = "nodes",
+    post,
+    path = "/admin/v1/nodes/{node}/remove",
+    operation_id = "removeNode",
+    tag = "nodes",
     params(NodeParam),
-    responses(
-        (status = 200, description = "The change was accepted", body = ChangeResponse),
-        codes::NOT_FOUND, ChangeProblems,
-    ),
+    responses(Accepted, codes::NOT_FOUND, ChangeProblems)
 )]
 pub(crate) async fn remove(
     State(admin): Admin,
@@ -308,10 +301,7 @@ pub(crate) async fn reset_clock(State(admin): Admin) -> Result<Json<CountOutcome
 #[utoipa::path(
     post, path = "/admin/v1/rebalance", operation_id = "rebalance", tag = "cluster",
     security(("admin_token" = ["operator"])),
-    responses(
-        (status = 200, description = "The change was accepted", body = ChangeResponse),
-        ChangeProblems,
-    ),
+    responses(Accepted, ChangeProblems),
 )]
 pub(crate) async fn rebalance(State(admin): Admin) -> Result<Json<ChangeResponse>, Problem> {
     admin.rebalance(deadline()).await.map_err(to_problem)?;
@@ -344,11 +334,11 @@ pub(crate) async fn split_shard(
 ///
 /// Afterward, no node can be downgraded to the previous release.
 #[utoipa::path(
-    post, path = "/admin/v1/finish-upgrade", operation_id = "finishUpgrade", tag = "cluster",
-    responses(
-        (status = 200, description = "The change was accepted", body = ChangeResponse),
-        ChangeProblems,
-    ),
+    post,
+    path = "/admin/v1/finish-upgrade",
+    operation_id = "finishUpgrade",
+    tag = "cluster",
+    responses(Accepted, ChangeProblems)
 )]
 pub(crate) async fn finish_upgrade(State(admin): Admin) -> Result<Json<ChangeResponse>, Problem> {
     execute(&*admin, AdminCommand::FinishUpgrade).await
@@ -360,10 +350,7 @@ pub(crate) async fn finish_upgrade(State(admin): Admin) -> Result<Json<ChangeRes
 #[utoipa::path(
     post, path = "/admin/v1/settings", operation_id = "updateSetting", tag = "cluster",
     request_body(content = SettingValues, example = json!({"files": true})),
-    responses(
-        (status = 200, description = "The change was accepted", body = ChangeResponse),
-        codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems,
-    ),
+    responses(Accepted, codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems),
 )]
 pub(crate) async fn update_setting(
     State(admin): Admin,
@@ -383,10 +370,7 @@ pub(crate) async fn update_setting(
     post, path = "/admin/v1/devices/quota", operation_id = "setDeviceQuota", tag = "devices",
     security(("admin_token" = ["operator"])),
     request_body = QuotaRequest,
-    responses(
-        (status = 200, description = "The change was accepted", body = ChangeResponse),
-        codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems,
-    ),
+    responses(Accepted, codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems),
 )]
 pub(crate) async fn set_quota(
     State(cluster): State<ClusterServices>,

@@ -1,10 +1,17 @@
-//! Converts admin errors into HTTP problem responses.
+//! The responses that endpoints share, and the conversion of admin errors into problem responses.
 
+use heliograph_admin_wire::ChangeResponse;
 use heliograph_cluster_api::admin::AdminError;
 use heliograph_server::{FieldError, Problem, codes, problems};
 
 problems!(pub(crate) ClusterProblems: codes::NOT_READY, codes::UNAVAILABLE);
 problems!(pub(crate) ChangeProblems: codes::CONFLICT, codes::NOT_READY, codes::UNAVAILABLE);
+
+/// The successful response to most changes, for the OpenAPI document.
+#[derive(utoipa::IntoResponses)]
+#[response(status = 200, description = "The change was accepted")]
+#[expect(dead_code, reason = "the type only describes a response")]
+pub(crate) struct Accepted(ChangeResponse);
 
 pub(super) fn to_problem(error: AdminError) -> Problem {
     let field = |field| {

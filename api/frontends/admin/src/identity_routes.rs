@@ -64,9 +64,8 @@ pub(crate) async fn create_token(
     if !is_valid_name(&name) {
         let detail = "must be 1 to 64 lowercase letters, digits or `._@-`, and start with a letter \
                       or digit";
-        return Err(
-            vec![FieldError { field: "name", code: "invalid", detail: detail.into() }].into()
-        );
+        let error = FieldError { field: "name", code: "invalid", detail: detail.into() };
+        return Err(vec![error].into());
     }
     audit.target(format_args!("token {name}"));
     if ttl_seconds.is_some_and(|ttl| !(1..=MAX_TTL_SECONDS).contains(&ttl)) {

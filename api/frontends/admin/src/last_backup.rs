@@ -15,7 +15,11 @@ use heliograph_server::{AuditDetails, FrontendContext, Json, Problem, codes};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::{deadline::deadline, error::ClusterProblems, metrics::LAST_BACKUP_TIME};
+use crate::{
+    deadline::deadline,
+    error::{Accepted, ClusterProblems},
+    metrics::LAST_BACKUP_TIME,
+};
 
 pub(crate) const LAST_BACKUP: EntityKind = EntityKind(42);
 /// Delay before retrying a read when the cluster is unavailable.
@@ -51,10 +55,7 @@ fn last_backup(txn: &mut Transaction<'_>) -> Result<BackupRow, TxnError> {
     post, path = "/admin/v1/backup", operation_id = "recordBackup", tag = "backup",
     security(("admin_token" = ["backup"])),
     request_body = BackupReport,
-    responses(
-        (status = 200, description = "The change was accepted", body = ChangeResponse),
-        codes::BAD_JSON, ClusterProblems,
-    ),
+    responses(Accepted, codes::BAD_JSON, ClusterProblems),
 )]
 pub(crate) async fn record(
     State(entities): State<Entities>,
