@@ -37,7 +37,7 @@ mod telemetry;
 
 use std::process::ExitCode;
 
-use heliograph_cli::private_ca;
+use heliograph_cli::{clock, exit, fs_util, private_ca, signals};
 
 use crate::{
     cli::{Command, dev::DevArgs, generate::ConfigCommand},
@@ -83,14 +83,14 @@ fn run(command: Command) -> Result<(), ExitError> {
         Command::Doctor(args) => cli::doctor::run(&args),
         Command::Backup(args) => cli::backup::run(&args),
         Command::Restore(args) => cli::backup::restore::run(&args),
-        Command::Cluster(args) => cli::cluster::run(&args),
-        Command::Devices(args) => cli::devices::run(&args),
+        Command::Cluster(command) => cli::cluster::run(&command),
+        Command::Devices(command) => cli::devices::run(&command),
         #[cfg(feature = "mesh")]
         Command::Radio(args) => cli::radio::run(&args),
         #[cfg(feature = "mesh")]
-        Command::Mesh(args) => cli::mesh::run(&args),
+        Command::Mesh(command) => cli::mesh::run(&command),
         #[cfg(feature = "mosaic")]
-        Command::Mosaic(args) => cli::mosaic::run(&args),
+        Command::Mosaic(command) => cli::mosaic::run(&command),
         Command::Config(ConfigCommand::Schema) => {
             cli::generate::print_config_schema();
             Ok(())

@@ -33,10 +33,10 @@ use crate::{
     cli::{
         backup::{BackupArgs, RestoreArgs},
         client::{ContactArgs, FileArgs, ReceiveArgs, RecoveryArgs, SendArgs},
-        cluster::ClusterArgs,
+        cluster::ClusterCommand,
         context::ContextCommand,
         dev::DevArgs,
-        devices::DevicesArgs,
+        devices::DevicesCommand,
         doctor::DoctorArgs,
         generate::{CompletionsArgs, ConfigCommand, ManPagesArgs},
         init_tls::InitTlsArgs,
@@ -86,7 +86,8 @@ pub(crate) enum Command {
     Contact(ContactArgs),
     /// Publish, read and moderate Mosaic records
     #[cfg(feature = "mosaic")]
-    Mosaic(mosaic::MosaicArgs),
+    #[command(subcommand)]
+    Mosaic(mosaic::MosaicCommand),
     /// Create and use recovery codes for a lost device
     Recovery(RecoveryArgs),
     /// Check a stopped node's data for corruption, without modifying it
@@ -98,12 +99,15 @@ pub(crate) enum Command {
     /// Restore a backup on one node of a new cluster
     Restore(RestoreArgs),
     /// Inspect and manage a running cluster
-    Cluster(ClusterArgs),
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
     /// Manage client devices: invite them to register, ban them, or change their quotas
-    Devices(DevicesArgs),
+    #[command(subcommand)]
+    Devices(DevicesCommand),
     /// Manage Meshtastic gateways and the plans of web users
     #[cfg(feature = "mesh")]
-    Mesh(mesh::MeshArgs),
+    #[command(subcommand)]
+    Mesh(mesh::MeshCommand),
     /// Save and select the clusters that commands connect to
     #[command(subcommand)]
     Context(ContextCommand),

@@ -55,16 +55,14 @@ pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
         ));
     }
     let keys = serve::open_keyring(&args.data_dir.join("keys"), args.wrapping_key_file.as_deref())?;
-    let (store, _) = SledStore::open_encrypted(&dir, SledConfig::default(), &keys)
-        .context("cannot open the state store")
-        .or_exit(ExitReason::DataDirectory)?;
-    let store: Arc<dyn StateStore> = store;
-    let blobs = FileBlobStore::open_read_only(&args.data_dir.join("blobs"))
-        .context("cannot open the blob store")
-        .or_exit(ExitReason::DataDirectory)?;
-    let digests = replica_digests(&store, &blobs)
-        .context("cannot read the replicas from the state store")
-        .or_exit(ExitReason::DataDirectory)?;
+    let read = || {
+        let opened = SledStore::open_encrypted(&dir, SledConfig::default(), &keys);
+        let store: Arc<dyn StateStore> = opened.context("cannot open the state store")?.0;
+        let blobs = FileBlobStore::open_read_only(&args.data_dir.join("blobs"));
+        let blobs = blobs.context("cannot open the blob store")?;
+        replica_digests(&store, &blobs).context("cannot read the replicas from the state store")
+    };
+    let digests = read().or_exit(ExitReason::DataDirectory)?;
     let mut out = std::io::stdout().lock();
     for replica in digests {
         let line = format_json(&DigestOutput {

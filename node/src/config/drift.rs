@@ -106,11 +106,8 @@ impl EffectiveConfig {
     /// Saves the settings that the cluster actually uses in the data directory, so that `doctor`
     /// can read them. Blocks until the file is on disk.
     pub(crate) fn save(&self, data_dir: &Path) -> io::Result<()> {
-        fs_util::write_atomic(
-            &data_dir.join(EFFECTIVE_CONFIG_FILE),
-            &serde_json::to_vec_pretty(self)?,
-            FileMode::Public,
-        )
+        let json = serde_json::to_vec_pretty(self)?;
+        fs_util::write_atomic(&data_dir.join(EFFECTIVE_CONFIG_FILE), &json, FileMode::Public)
     }
 
     /// Lists the values in `config` that differ from the values that the cluster actually uses.

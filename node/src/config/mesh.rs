@@ -55,15 +55,12 @@ pub(crate) struct ChannelSection {
     pub(crate) name: String,
     /// The name under which operators and web users see the channel. Defaults to `name`. Needed if
     /// two channels have the same name and different keys.
-    #[serde(default)]
     pub(crate) id: Option<String>,
     /// File that holds the encryption key of the channel, in Base64. Defaults to Meshtastic's
     /// public default key.
-    #[serde(default)]
     pub(crate) key_file: Option<PathBuf>,
     /// The modem preset of the radios, which determines the airtime of a packet. Defaults to `name`
     /// if that is a preset, and otherwise to `LongFast`.
-    #[serde(default)]
     pub(crate) modem_preset: Option<String>,
     /// Whether web users can `read` the channel's texts, or also `post` their own. With `none`, the
     /// cluster neither reads nor stores the texts. Anyone who can sign in is a web user.
@@ -90,11 +87,9 @@ pub(crate) struct IssuerSection {
     /// tokens.
     pub(crate) audience: String,
     /// The URL of the public keys (JWKS) that verify this provider's authentication tokens.
-    #[serde(default)]
     pub(crate) jwks_url: Option<String>,
     /// File with the shared secret that verifies this provider's HS256 tokens. Set either this key
     /// or `jwks-url`.
-    #[serde(default)]
     pub(crate) secret_file: Option<PathBuf>,
 }
 

@@ -42,6 +42,7 @@ use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 
 use self::network::{OutboundSection, ProxyProtocolSection};
+use crate::cluster_id;
 
 pub(crate) use self::{
     load::load,
@@ -147,6 +148,12 @@ pub(crate) struct Config {
 }
 
 impl Config {
+    /// Returns the value of `cluster.id`.
+    pub(crate) fn cluster_id(&self) -> [u8; 16] {
+        let id = cluster_id::parse(&self.cluster.id);
+        id.expect("the configuration was validated when it was loaded")
+    }
+
     /// Returns the cluster settings that a new cluster takes from this configuration when it is
     /// formed.
     pub(crate) fn initial_settings(&self) -> ClusterSettings {
@@ -258,7 +265,6 @@ pub(crate) struct NodeSection {
     /// The address at which other nodes reach this node, as `host:port`. Required if
     /// `cluster.seeds` is set. The cluster records it when the node joins. After a change, the
     /// cluster records the new address as soon as another node reaches it.
-    #[serde(default)]
     #[schemars(extend("x-allowed" = "host:port, such as relay-1.example.org:7400"))]
     pub(crate) address: Option<String>,
     /// The node's failure domain, such as a room or availability zone. The cluster records it when
@@ -269,17 +275,14 @@ pub(crate) struct NodeSection {
     pub(crate) data_dir: PathBuf,
     /// File with the single-use token for joining the cluster, or for rejoining with an empty disk.
     /// It is not needed after the node has joined.
-    #[serde(default)]
     pub(crate) join_token_file: Option<PathBuf>,
     /// Number of worker threads. Defaults to the number of CPUs. If several nodes share a machine,
     /// divide its CPUs between them.
-    #[serde(default)]
     #[schemars(range(min = 1, max = 1024))]
     pub(crate) worker_threads: Option<u16>,
     /// The memory from which the node sizes its caches and its limits for clients. Defaults to the
     /// container's memory limit, or to the machine's memory. If several programs share a machine,
     /// divide its memory between them.
-    #[serde(default)]
     #[schemars(extend("x-minimum" = "64MiB", "x-maximum" = "1024GiB"))]
     pub(crate) memory: Option<Size>,
 }
@@ -376,36 +379,27 @@ pub(crate) struct MemberSection {
 }
 
 /// Settings for connections between nodes.
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, rename_all = "kebab-case")]
+#[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct PeerSection {
     /// The address on which this node accepts UDP and TCP connections from other nodes. To use IPv6
     /// as well as IPv4, set it to `[::]:7400`.
-    #[serde(default = "default_peer_listen")]
+    #[default((Ipv4Addr::UNSPECIFIED, DEFAULT_PEER_PORT).into())]
     pub(crate) listen: SocketAddr,
     /// PEM file with the node's certificate. Required unless `peer.issuer-key-file` is set.
-    #[serde(default)]
     pub(crate) certificate_file: Option<PathBuf>,
     /// PEM file with the node's private key. Should be readable only by its owner. Required unless
     /// `peer.issuer-key-file` is set.
-    #[serde(default)]
     pub(crate) private_key_file: Option<PathBuf>,
     /// PEM file with the CA that signs node certificates. While you replace the CA, the file must
     /// contain both the old and the new CA. Required unless `peer.issuer-key-file` is set.
-    #[serde(default)]
     pub(crate) ca_file: Option<PathBuf>,
     /// PEM file with the certificate of a CA with which the node issues and renews its own
     /// certificate. The node trusts the first certificate in the file, but not the CAs above it.
     /// See [Certificates](../guides/certificates.md#let-nodes-issue-their-own-certificates).
-    #[serde(default)]
     pub(crate) issuer_certificate_file: Option<PathBuf>,
     /// PEM file with the RSA, ECDSA or Ed25519 private key for `peer.issuer-certificate-file`.
-    #[serde(default)]
     pub(crate) issuer_key_file: Option<PathBuf>,
-}
-
-fn default_peer_listen() -> SocketAddr {
-    (Ipv4Addr::UNSPECIFIED, DEFAULT_PEER_PORT).into()
 }
 
 /// Settings for the client listener.

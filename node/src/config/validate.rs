@@ -148,11 +148,8 @@ pub(super) fn validate(config: &Config) -> Result<(), ValidationError> {
     #[cfg(feature = "mosaic")]
     validate_mosaic(config)?;
     if let Some(url) = &config.traces.collector_url {
-        require(
-            "traces.collector-url",
-            url,
-            url.starts_with("http://") || url.starts_with("https://"),
-        )?;
+        let is_http = url.starts_with("http://") || url.starts_with("https://");
+        require("traces.collector-url", url, is_http)?;
     }
     require("log.level", &config.log.level, super::parse_log_filter(&config.log.level).is_some())?;
     validate_files(config)
@@ -246,36 +243,25 @@ pub(crate) fn without_brackets(host: &str) -> &str {
 /// Returns `true` if `text` has the form `host:port`.
 pub(crate) fn is_address(text: &str) -> bool {
     let Some((host, port)) = text.rsplit_once(':') else { return false };
-    let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-    let host = match bracketed {
-        Some(v6) => v6.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => is_host(host) && !host.contains(':'),
-    };
-    host && port.parse::<u16>().is_ok_and(|port| port > 0)
+    let is_valid = without_brackets(host) != host || (is_host(host) && !host.contains(':'));
+    is_valid && port.parse::<u16>().is_ok_and(|port| port > 0)
 }
 
 fn validate_client(config: &Config) -> Result<(), ValidationError> {
     let client = &config.client;
+    let missing = |key| Err(ValidationError::MissingCertificate { key });
     match client.tls {
         ClientTls::Off if !client.listen.ip().is_loopback() => {
             Err(ValidationError::PlainHttp { listen: client.listen })
         }
         _ if !config.acme.names.is_empty() => validate_acme(config),
         ClientTls::Off => Ok(()),
-        ClientTls::Required
-            if config.https_issuer().is_some()
-                && client.certificate_file.is_none()
-                && client.private_key_file.is_none() =>
-        {
-            Ok(())
-        }
-        ClientTls::Required if client.certificate_file.is_none() => {
-            Err(ValidationError::MissingCertificate { key: "client.certificate-file" })
-        }
-        ClientTls::Required if client.private_key_file.is_none() => {
-            Err(ValidationError::MissingCertificate { key: "client.private-key-file" })
-        }
-        ClientTls::Required => Ok(()),
+        ClientTls::Required => match (&client.certificate_file, &client.private_key_file) {
+            (Some(_), Some(_)) => Ok(()),
+            (None, None) if config.https_issuer().is_some() => Ok(()),
+            (None, _) => missing("client.certificate-file"),
+            (_, None) => missing("client.private-key-file"),
+        },
     }
 }
 

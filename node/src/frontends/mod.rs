@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use heliograph_acme as acme;
 pub(crate) use heliograph_acme::{AcmeFrontend, CertificateState, OrderFailure};
 use heliograph_admin::{self as admin, AdminFrontend, AdminToken, AuditOutput, OidcConfig};
@@ -29,7 +29,6 @@ pub(crate) use self::address::client_url;
 use crate::{
     config::{Config, OidcSection},
     demo_kill,
-    exit::{ExitError, ExitReason, OrExit as _},
     pki::certificate,
 };
 
@@ -50,7 +49,7 @@ struct OptionalFrontend {
 
 /// A function that builds a frontend with the client port's TLS settings. It returns `None` if the
 /// configuration disables the frontend.
-type BuildFn = fn(&Config, Security) -> Result<Option<Box<dyn Frontend>>, ExitError>;
+type BuildFn = fn(&Config, Security) -> anyhow::Result<Option<Box<dyn Frontend>>>;
 
 /// Returns the names of the frontends' histogram metrics that measure durations of up to a day, and
 /// therefore need larger buckets.
@@ -68,7 +67,7 @@ pub(crate) fn build(
     acme: Option<AcmeFrontend>,
     security: impl Fn() -> Security,
     write_audit_line: fn(&str),
-) -> Result<Vec<Box<dyn Frontend>>, ExitError> {
+) -> anyhow::Result<Vec<Box<dyn Frontend>>> {
     let health = HealthFrontend::new(recorder, config.metrics.allowed_cidrs.clone());
     let mut frontends: Vec<Box<dyn Frontend>> =
         vec![Box::new(health), Box::new(build_mosa(config)?), Box::new(build_web_app(config)?)];
@@ -92,9 +91,7 @@ pub(crate) fn build(
 /// The handlers of disabled frontends are included. Another node may have such a frontend enabled,
 /// and this node may lead a shard that the frontend uses. If this build omits a frontend, its
 /// entities' messages wait, and the node raises the alarm `handler-missing`.
-pub(crate) fn entity_handlers(
-    frontends: &[Box<dyn Frontend>],
-) -> Result<HandlerRegistry, ExitError> {
+pub(crate) fn entity_handlers(frontends: &[Box<dyn Frontend>]) -> anyhow::Result<HandlerRegistry> {
     let mut handlers: Vec<_> =
         frontends.iter().flat_map(|frontend| frontend.entity_handlers()).collect();
     let optional = OPTIONAL_FRONTENDS.iter().flat_map(|optional| (optional.entity_handlers)());
@@ -105,11 +102,11 @@ pub(crate) fn entity_handlers(
             handlers.push(fallback);
         }
     }
-    HandlerRegistry::new(handlers).or_exit(ExitReason::Configuration)
+    Ok(HandlerRegistry::new(handlers)?)
 }
 
 /// Validates the configuration of every frontend.
-pub(crate) fn validate_config(config: &Config) -> Result<(), ExitError> {
+pub(crate) fn validate_config(config: &Config) -> anyhow::Result<()> {
     build_mosa(config)?;
     build_web_app(config)?;
     for optional in OPTIONAL_FRONTENDS {
@@ -148,7 +145,7 @@ fn certificate_hosts(config: &Config) -> Vec<String> {
     })
 }
 
-fn build_mosa(config: &Config) -> Result<MosaFrontend, ExitError> {
+fn build_mosa(config: &Config) -> anyhow::Result<MosaFrontend> {
     let client = &config.client;
     let mut mosa_config = mosa::MosaConfig {
         signature_texts: client.registration_signature_texts.clone(),
@@ -161,7 +158,7 @@ fn build_mosa(config: &Config) -> Result<MosaFrontend, ExitError> {
     mosa_config.turn_secret = load_turn_secret(config)?;
     mosa_config.push.networks.clone_from(&config.push.allowed_private_networks);
     mosa_config.push.contact = push_contact(config);
-    MosaFrontend::new(mosa_config).context("`client`").or_exit(ExitReason::Configuration)
+    MosaFrontend::new(mosa_config).context("`client`")
 }
 
 /// Returns the contact URL given to push services: the operator's email address, or else the public
@@ -171,7 +168,7 @@ pub(crate) fn push_contact(config: &Config) -> Option<String> {
     contact.or(config.client.public_url.clone().filter(|url| url.starts_with("https:")))
 }
 
-fn build_web_app(config: &Config) -> Result<WebFrontend, ExitError> {
+fn build_web_app(config: &Config) -> anyhow::Result<WebFrontend> {
     let listens = |key| config.listen_addresses().iter().any(|(listening, _)| *listening == key);
     let web = WebConfig {
         messenger: config.web.messenger,
@@ -180,54 +177,45 @@ fn build_web_app(config: &Config) -> Result<WebFrontend, ExitError> {
         mesh: listens("mesh.listen"),
         mosaic: listens("mosaic.listen"),
     };
-    WebFrontend::new(&config.operator, &web)
-        .context("`operator`")
-        .or_exit(ExitReason::Configuration)
+    WebFrontend::new(&config.operator, &web).context("`operator`")
 }
 
 /// Loads the secret that the nodes share with the TURN servers, which relay audio and video calls.
 /// Returns `None` if no secret is configured.
-pub(crate) fn load_turn_secret(config: &Config) -> Result<Option<TurnSecret>, ExitError> {
+pub(crate) fn load_turn_secret(config: &Config) -> anyhow::Result<Option<TurnSecret>> {
     let Some(path) = &config.calls.turn_secret_file else { return Ok(None) };
     let text = read_config_file("calls.turn-secret-file", path)?;
     Ok(Some(TurnSecret::from_text(&text)))
 }
 
 /// Loads the admin token. Returns `None` if the admin API is disabled.
-fn load_admin_token(config: &Config) -> Result<Option<AdminToken>, ExitError> {
+fn load_admin_token(config: &Config) -> anyhow::Result<Option<AdminToken>> {
     let Some(path) = &config.admin.token_file else { return Ok(None) };
     let key = "admin.token-file";
-    AdminToken::from_text(&read_config_file(key, path)?)
-        .with_context(|| format!("`{key}`: {}", path.display()))
-        .or_exit(ExitReason::Configuration)
-        .map(Some)
+    let token = AdminToken::from_text(&read_config_file(key, path)?);
+    token.map(Some).with_context(|| format!("`{key}`: {}", path.display()))
 }
 
 /// Loads the settings of the console's single sign-on. Returns `None` if it is disabled.
-fn load_oidc(section: &OidcSection) -> Result<Option<OidcConfig>, ExitError> {
+fn load_oidc(section: &OidcSection) -> anyhow::Result<Option<OidcConfig>> {
     let section = section.clone();
     let Some(issuer) = section.issuer else { return Ok(None) };
-    let invalid =
-        |message: String| Err(anyhow::anyhow!(message)).or_exit(ExitReason::Configuration);
+
     let (Some(client_id), Some(console_url)) = (section.client_id, section.console_url) else {
-        return invalid(
-            "`admin.oidc.issuer` requires `admin.oidc.client-id` and `admin.oidc.console-url`"
-                .into(),
-        );
+        bail!("`admin.oidc.issuer` requires `admin.oidc.client-id` and `admin.oidc.console-url`");
     };
     for (key, url) in [("issuer", &issuer), ("console-url", &console_url)] {
         if !OidcConfig::is_valid_url(url) {
-            return invalid(format!(
+            bail!(
                 "invalid value `{url}`: `admin.oidc.{key}` must be a URL without a query that begins \
                  with https://, or with http:// on a loopback address"
-            ));
+            );
         }
     }
     if [&section.admins, &section.operators, &section.viewers].iter().all(|it| it.is_empty()) {
-        return invalid(
+        bail!(
             "no user could sign in: set `admin.oidc.admins`, `admin.oidc.operators` or \
              `admin.oidc.viewers`"
-                .into(),
         );
     }
     let read = |path: PathBuf| read_config_file("admin.oidc.client-secret-file", &path);
@@ -248,8 +236,6 @@ fn load_oidc(section: &OidcSection) -> Result<Option<OidcConfig>, ExitError> {
 }
 
 /// Reads the file at `path`. Errors name the configuration key `key`.
-fn read_config_file(key: &str, path: &Path) -> Result<String, ExitError> {
-    fs::read_to_string(path)
-        .with_context(|| format!("`{key}`: {}", path.display()))
-        .or_exit(ExitReason::Configuration)
+fn read_config_file(key: &str, path: &Path) -> anyhow::Result<String> {
+    fs::read_to_string(path).with_context(|| format!("`{key}`: {}", path.display()))
 }

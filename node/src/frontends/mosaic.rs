@@ -6,10 +6,7 @@ use heliograph_server::{Frontend, Security};
 use zeroize::Zeroizing;
 
 use super::{OptionalFrontend, read_config_file};
-use crate::{
-    config::{Config, mosaic::MosaicSection},
-    exit::{ExitError, ExitReason, OrExit as _},
-};
+use crate::config::{Config, mosaic::MosaicSection};
 
 pub(super) const FRONTEND: OptionalFrontend = OptionalFrontend {
     build,
@@ -19,7 +16,7 @@ pub(super) const FRONTEND: OptionalFrontend = OptionalFrontend {
 
 /// Ignores the TLS settings of the client port, because Mosaic derives its certificate from the
 /// server's key.
-fn build(config: &Config, _: Security) -> Result<Option<Box<dyn Frontend>>, ExitError> {
+fn build(config: &Config, _: Security) -> anyhow::Result<Option<Box<dyn Frontend>>> {
     let admission_webhook = load_admission_webhook(config)?;
     let Some(listen) = config.mosaic.listen else { return Ok(None) };
     let MosaicSection { urls, dht_bootstrap_nodes, .. } = config.mosaic.clone();
@@ -35,24 +32,21 @@ fn build(config: &Config, _: Security) -> Result<Option<Box<dyn Frontend>>, Exit
 /// Loads the settings of Mosaic's admission webhook. Returns `None` if the webhook is disabled.
 fn load_admission_webhook(
     config: &Config,
-) -> Result<Option<mosaic::AdmissionWebhookConfig>, ExitError> {
+) -> anyhow::Result<Option<mosaic::AdmissionWebhookConfig>> {
     let (section, key) = (&config.mosaic.admission, "mosaic.admission.secret-file");
     let Some(url) = &section.url else { return Ok(None) };
     let is_http = |url: &http::Uri| matches!(url.scheme_str(), Some("http" | "https"));
-    let url = url
-        .parse()
-        .ok()
-        .filter(is_http)
-        .context("`mosaic.admission.url` must be a URL that begins with http:// or https://")
-        .or_exit(ExitReason::Configuration)?;
+    let url = url.parse().ok().filter(is_http);
+    let url =
+        url.context("`mosaic.admission.url` must be a URL that begins with http:// or https://")?;
     let advice =
         || format!("`{key}` must name a file with the output of `openssl rand -base64 32`");
     let path = section.secret_file.as_ref().with_context(advice);
-    let text = Zeroizing::new(read_config_file(key, path.or_exit(ExitReason::Configuration)?)?);
-    let secret = mosaic::WebhookSecret::from_text(&text).with_context(advice);
+    let text = Zeroizing::new(read_config_file(key, path?)?);
+
     Ok(Some(mosaic::AdmissionWebhookConfig {
         url,
-        secret: secret.or_exit(ExitReason::Configuration)?,
+        secret: mosaic::WebhookSecret::from_text(&text).with_context(advice)?,
         timeout: section.timeout,
         on_failure: section.on_failure,
     }))

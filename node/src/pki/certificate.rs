@@ -31,8 +31,7 @@ pub(crate) fn earliest_expiry(pem: &[u8]) -> Result<u64, ParseCertificateError> 
     let mut earliest: Option<u64> = None;
     for certificate in CertificateDer::pem_slice_iter(pem) {
         let certificate = certificate.map_err(|_| ParseCertificateError)?;
-        let (_, certificate) =
-            X509Certificate::from_der(&certificate).map_err(|_| ParseCertificateError)?;
+        let certificate = parse(&certificate)?;
         let not_after = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
         earliest = Some(earliest.map_or(not_after, |earliest| earliest.min(not_after)));
     }
@@ -42,16 +41,14 @@ pub(crate) fn earliest_expiry(pem: &[u8]) -> Result<u64, ParseCertificateError> 
 /// Returns the start of validity of the first certificate in `pem`, in Unix seconds.
 pub(crate) fn not_before(pem: &[u8]) -> Result<u64, ParseCertificateError> {
     let certificate = CertificateDer::from_pem_slice(pem).map_err(|_| ParseCertificateError)?;
-    let (_, certificate) =
-        X509Certificate::from_der(&certificate).map_err(|_| ParseCertificateError)?;
+    let certificate = parse(&certificate)?;
     Ok(u64::try_from(certificate.validity().not_before.timestamp()).unwrap_or(0))
 }
 
 /// Returns the DNS names and IP addresses of the first certificate in `pem`.
 pub(crate) fn hosts(pem: &[u8]) -> Result<Vec<String>, ParseCertificateError> {
     let certificate = CertificateDer::from_pem_slice(pem).map_err(|_| ParseCertificateError)?;
-    let (_, certificate) =
-        X509Certificate::from_der(&certificate).map_err(|_| ParseCertificateError)?;
+    let certificate = parse(&certificate)?;
     let names = certificate.subject_alternative_name().map_err(|_| ParseCertificateError)?;
     let names = names.ok_or(ParseCertificateError)?.value.general_names.iter();
     let host = |name: &GeneralName<'_>| match name {
@@ -64,6 +61,10 @@ pub(crate) fn hosts(pem: &[u8]) -> Result<Vec<String>, ParseCertificateError> {
         _ => None,
     };
     Ok(names.filter_map(host).collect())
+}
+
+fn parse(der: &[u8]) -> Result<X509Certificate<'_>, ParseCertificateError> {
+    Ok(X509Certificate::from_der(der).map_err(|_| ParseCertificateError)?.1)
 }
 
 /// Returns `true` if `certificate` is currently valid and signed by a CA in `roots`. Both are PEM.

@@ -6,10 +6,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::node_spec::NodeSpec;
-use crate::{
-    cluster_id,
-    config::{Config, DEFAULT_PEER_PORT},
-};
+use crate::{cluster_id, config::DEFAULT_PEER_PORT};
 
 /// The number of nodes that the default of 3 replicas needs. A smaller cluster gets 1 replica,
 /// because 2 replicas tolerate no failure either.
@@ -89,19 +86,10 @@ impl ClusterFile {
     /// Returns the `[cluster]` section for a node's configuration.
     fn cluster_section(&self) -> String {
         let replicas = (1..REPLICATED_MIN_NODES).contains(&self.members.len()).then_some(1);
-        let members = self
-            .members
-            .iter()
-            .map(|(id, address)| RawMember { id: *id, address: address.clone() })
-            .collect();
-        let file = RawClusterFile {
-            cluster: RawClusterSection {
-                id: hex::encode(self.cluster_id),
-                replicas,
-                seeds: self.seeds.clone(),
-                members,
-            },
-        };
+        let members = self.members.iter().cloned().map(|(id, address)| RawMember { id, address });
+        let (id, seeds) = (hex::encode(self.cluster_id), self.seeds.clone());
+        let cluster = RawClusterSection { id, replicas, seeds, members: members.collect() };
+        let file = RawClusterFile { cluster };
         toml::to_string(&file).expect("strings and integers always serialize to TOML")
     }
 
@@ -166,17 +154,6 @@ token-file = "admin-token"
             cluster_id::parse(&file.cluster.id).ok_or(ClusterFileError::InvalidClusterId)?;
         let members = file.cluster.members.into_iter().map(|m| (m.id, m.address)).collect();
         Ok(Self { cluster_id, members, seeds: file.cluster.seeds })
-    }
-}
-
-impl From<&Config> for ClusterFile {
-    fn from(config: &Config) -> Self {
-        Self {
-            cluster_id: cluster_id::parse(&config.cluster.id)
-                .expect("the configuration was validated when it was loaded"),
-            members: config.cluster.members.iter().map(|m| (m.id, m.address.clone())).collect(),
-            seeds: config.cluster.seeds.clone(),
-        }
     }
 }
 

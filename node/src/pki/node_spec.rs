@@ -1,6 +1,6 @@
 //! The id and host names of a node for which certificates are issued.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use crate::config::{is_host, without_brackets};
 
@@ -40,12 +40,6 @@ impl FromStr for NodeSpec {
             return Err(NodeSpecError::InvalidHost);
         }
         Ok(Self { id, hosts })
-    }
-}
-
-impl fmt::Display for NodeSpec {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}={}", self.id, self.hosts.join(","))
     }
 }
 

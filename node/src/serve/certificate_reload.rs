@@ -79,12 +79,10 @@ impl CertificateMonitor {
     pub(super) fn read(&self, config: &Config) -> anyhow::Result<()> {
         let mut expiries = Vec::new();
         for (kind, path) in certificate_files(config) {
-            let not_after = fs::read(&path).map_err(anyhow::Error::new);
-            let not_after = not_after.and_then(|pem| Ok(certificate::earliest_expiry(&pem)?));
-            expiries.push(CertificateExpiry {
-                kind,
-                not_after: not_after.with_context(|| path.display().to_string())?,
-            });
+            let context = || path.display().to_string();
+            let pem = fs::read(&path).with_context(context)?;
+            let not_after = certificate::earliest_expiry(&pem).with_context(context)?;
+            expiries.push(CertificateExpiry { kind, not_after });
         }
         *self.read.lock() = expiries;
         self.update_metrics();

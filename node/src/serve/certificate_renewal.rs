@@ -20,7 +20,6 @@ use crate::{
     pki::{
         ca::{self, CertifiedKeyPem, LEAF_VALIDITY_DAYS, RENEWAL_WINDOW_SECS, Validity},
         certificate::{self, is_trusted},
-        cluster_file::ClusterFile,
     },
     server_dir::ServerDir,
 };
@@ -46,16 +45,10 @@ pub(super) fn peer_certificate_files(config: &Config) -> Option<[PathBuf; 2]> {
     let configured = [peer.certificate_file.clone()?, peer.private_key_file.clone()?];
     let renewed_path = config.node.data_dir.join(RENEWED_CERT_FILE);
     let prefers_renewed = || {
-        let (renewed_pem, configured_pem) =
-            (fs::read(&renewed_path).ok()?, fs::read(&configured[0]).ok()?);
-        let expiries = (
-            certificate::earliest_expiry(&renewed_pem).ok()?,
-            certificate::earliest_expiry(&configured_pem).ok()?,
-        );
-        Some(
-            expiries.0 > expiries.1
-                && is_trusted(&renewed_pem, &fs::read(peer.ca_file.as_ref()?).ok()?),
-        )
+        let expiry = |pem: &[u8]| certificate::earliest_expiry(pem).ok();
+        let renewed = fs::read(&renewed_path).ok()?;
+        let is_later = expiry(&renewed)? > expiry(&fs::read(&configured[0]).ok()?)?;
+        Some(is_later && is_trusted(&renewed, &fs::read(peer.ca_file.as_ref()?).ok()?))
     };
     Some(match prefers_renewed() {
         Some(true) => [renewed_path.clone(), renewed_path],
@@ -95,17 +88,15 @@ pub(super) async fn wait_for_change(config: &Config, entities: &Entities) {
 /// `true` if a certificate file was replaced.
 pub(super) fn renew_with_local_ca(config: &Config) -> bool {
     let Some(dir) = ServerDir::of(config) else { return false };
-    match dir.renew_if_due(clock::since_epoch()) {
-        Ok(true) => {
-            tracing::info!("renewed internal certificates");
-            true
-        }
-        Ok(false) => false,
+    let result = dir.renew_if_due(clock::since_epoch());
+    match &result {
+        Ok(true) => tracing::info!("renewed internal certificates"),
+        Ok(false) => {}
         Err(error) => {
             tracing::warn!(error = format!("{error:#}"), "failed to renew internal certificates");
-            false
         }
     }
+    result.unwrap_or(false)
 }
 
 /// Returns the paths of the node's certificate and key files, each with its modification time.
@@ -145,7 +136,7 @@ async fn renew_if_due(
     let not_before = certificate::not_before(&current)?.min(now.as_secs());
     let days = LEAF_VALIDITY_DAYS + (now.as_secs() - not_before) / SECS_PER_DAY;
     let validity = Validity { start: Duration::from_secs(not_before), days };
-    let name = node_dns_name(NodeId(config.node.id), ClusterFile::from(config).cluster_id);
+    let name = node_dns_name(NodeId(config.node.id), config.cluster_id());
     let signed = ca::CertificateAuthority::load(&CertifiedKeyPem { certificate, key })
         .and_then(|ca| ca.sign_node(name, validity))
         .context("cannot sign a certificate with the CA stored in the cluster")?;
@@ -161,11 +152,8 @@ async fn renew_if_due(
         is_trusted(bundle.as_bytes(), &roots),
         "`peer.ca-file` does not contain the CA that is stored in the cluster"
     );
-    fs_util::write_atomic(
-        &config.node.data_dir.join(RENEWED_CERT_FILE),
-        bundle.as_bytes(),
-        FileMode::Private,
-    )?;
+    let path = config.node.data_dir.join(RENEWED_CERT_FILE);
+    fs_util::write_atomic(&path, bundle.as_bytes(), FileMode::Private)?;
     tracing::info!("renewed node certificate");
     Ok(true)
 }

@@ -6,7 +6,6 @@ use std::{
     io::{self, ErrorKind},
     net::SocketAddr,
     panic,
-    path::Path,
     sync::Arc,
     thread,
     time::Duration,
@@ -32,9 +31,7 @@ use crate::{
     data_dir::{DataDir, DataDirOwner, KEYS_DIR},
     exit::{ExitError, ExitReason, OrExit as _},
     frontends::{self, AcmeFrontend},
-    fs_util,
-    pki::cluster_file::ClusterFile,
-    random,
+    fs_util, random,
     server_dir::ServerDir,
 };
 
@@ -46,35 +43,31 @@ pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
     let key_dir = config.storage.key_dir.clone();
     let key_dir = key_dir.unwrap_or_else(|| config.node.data_dir.join(KEYS_DIR));
     storage_keys::check_wrapping_keys(&key_dir, config.storage.wrapping_key_file.as_deref())?;
-    frontends::validate_config(config)
+    frontends::validate_config(config).or_exit(ExitReason::Configuration)
 }
 
 /// Loads the certificate and key with which this node authenticates to other nodes. Checks that the
 /// certificate matches the configured node id and cluster id.
 pub(crate) fn load_identity(config: &Config) -> Result<Identity, ExitError> {
-    let read = |key: &str, path: &Path| {
-        fs_util::read_setting(&format!("`{key}`"), path).or_exit(ExitReason::Configuration)
-    };
+    read_identity(config).or_exit(ExitReason::Configuration)
+}
+
+fn read_identity(config: &Config) -> anyhow::Result<Identity> {
     if let Some(issuer) = config.peer_issuer() {
-        let identity = self_issued::peer_identity(config, issuer);
-        return identity
-            .context("`peer.issuer-certificate-file`")
-            .or_exit(ExitReason::Configuration);
+        return self_issued::peer_identity(config, issuer)
+            .context("`peer.issuer-certificate-file`");
     }
     let ([chain, key], roots) = certificate_renewal::peer_certificate_files(config)
         .zip(config.peer.ca_file.as_ref())
         .expect("the configuration was validated when it was loaded");
-    let chain = read("peer.certificate-file", &chain)?;
-    let key = read("peer.private-key-file", &key)?;
-    let roots = read("peer.ca-file", roots)?;
-    let cluster_file = ClusterFile::from(config);
-    Identity::from_pem(&chain, &key, &roots)
-        .and_then(|identity| {
-            identity.verify_node(NodeId(config.node.id), cluster_file.cluster_id)?;
-            Ok(identity)
-        })
-        .context("`peer.certificate-file`, `peer.private-key-file`, `peer.ca-file`")
-        .or_exit(ExitReason::Configuration)
+    let chain = fs_util::read_setting("`peer.certificate-file`", &chain)?;
+    let key = fs_util::read_setting("`peer.private-key-file`", &key)?;
+    let roots = fs_util::read_setting("`peer.ca-file`", roots)?;
+
+    let keys = "`peer.certificate-file`, `peer.private-key-file`, `peer.ca-file`";
+    let identity = Identity::from_pem(&chain, &key, &roots).context(keys)?;
+    identity.verify_node(NodeId(config.node.id), config.cluster_id()).context(keys)?;
+    Ok(identity)
 }
 
 /// Opens the data directory.
@@ -84,7 +77,7 @@ pub(crate) fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
 
 /// Returns the node and the cluster to which the data directory must belong.
 pub(crate) fn data_dir_owner(config: &Config) -> DataDirOwner {
-    DataDirOwner { node: config.node.id, cluster_id: ClusterFile::from(config).cluster_id }
+    DataDirOwner { node: config.node.id, cluster_id: config.cluster_id() }
 }
 
 /// Opens the log, state, snapshot and blob stores. Blocks, possibly for a long time on a large data
@@ -96,7 +89,7 @@ pub(crate) fn open_stores(
 ) -> Result<Stores, ExitError> {
     let key_dir = config.key_dir.clone().unwrap_or_else(|| dir.keys_dir());
     let keys = storage_keys::open_keyring(&key_dir, config.wrapping_key_file.as_deref())?;
-    open_stores_with_keys(hooks, dir, keys)
+    open_stores_with_keys(hooks, dir, keys).or_exit(ExitReason::DataDirectory)
 }
 
 /// Opens the stores like [`open_stores`], but with the given storage keys.
@@ -104,13 +97,10 @@ pub(crate) fn open_stores_with_keys(
     hooks: &TestHooks,
     dir: &DataDir,
     keys: Keyring,
-) -> Result<Stores, ExitError> {
+) -> anyhow::Result<Stores> {
     let snapshots = FileSnapshots::open_encrypted(&dir.snapshots_dir(), keys.clone())
-        .context("cannot open the snapshot files")
-        .or_exit(ExitReason::DataDirectory)?;
-    let blobs = FileBlobStore::open(&dir.blobs_dir())
-        .context("cannot open the blob store")
-        .or_exit(ExitReason::DataDirectory)?;
+        .context("cannot open the snapshot files")?;
+    let blobs = FileBlobStore::open(&dir.blobs_dir()).context("cannot open the blob store")?;
     let mut log = SegmentLogConfig::new(dir.log_dir(), u64::from_le_bytes(random::bytes()));
     log.keys = keys.clone();
     log.segment_bytes = DiskLimits::new(hooks, &dir.log_dir()).segment_bytes;
@@ -145,13 +135,12 @@ fn open_state_and_log(
     dir: &DataDir,
     log: SegmentLogConfig,
     keys: &Keyring,
-) -> Result<(Arc<SledStore>, SegmentLog, RecoveryReport), ExitError> {
+) -> anyhow::Result<(Arc<SledStore>, SegmentLog, RecoveryReport)> {
     let mut state = None;
-    let result = thread::scope(|scope| -> Result<_, ExitError> {
+    let result = thread::scope(|scope| -> anyhow::Result<_> {
         let state_thread = thread::Builder::new().name("state-open".into());
         let state_thread = state_thread.spawn_scoped(scope, || open_state(hooks, dir, keys));
-        let state_thread =
-            state_thread.context("cannot start a thread").or_exit(ExitReason::DataDirectory)?;
+        let state_thread = state_thread.context("cannot start a thread")?;
         let result = SegmentLog::open_with_expectations(log, || {
             let state_result =
                 state_thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
@@ -167,23 +156,17 @@ fn open_state_and_log(
     // Check the result of opening the state database before the result of opening the log. If the
     // database fails to open, the log fails too, and the log's error would hide the cause.
     let state = state.transpose()?;
-    let (log, report) = result.context("cannot open the log").or_exit(ExitReason::DataDirectory)?;
-    let state = state
-        .context("the log was opened without being checked against the state store")
-        .or_exit(ExitReason::DataDirectory)?;
+    let (log, report) = result.context("cannot open the log")?;
+    let state =
+        state.context("the log was opened without being checked against the state store")?;
     Ok((state, log, report))
 }
 
-fn open_state(
-    hooks: &TestHooks,
-    dir: &DataDir,
-    keys: &Keyring,
-) -> Result<Arc<SledStore>, ExitError> {
+fn open_state(hooks: &TestHooks, dir: &DataDir, keys: &Keyring) -> anyhow::Result<Arc<SledStore>> {
     let value_file_bytes = DiskLimits::new(hooks, &dir.state_dir()).value_file_bytes;
     let sled = SledConfig { value_file_bytes, ..SledConfig::default() };
     let (state, outcome) = SledStore::open_encrypted(&dir.state_dir(), sled, keys)
-        .context("cannot open the state store")
-        .or_exit(ExitReason::DataDirectory)?;
+        .context("cannot open the state store")?;
     if let StateOpenOutcome::Rebuilt { moved_to } = outcome {
         tracing::warn!(
             moved_to = %moved_to.display(),
@@ -230,7 +213,7 @@ pub(super) fn bind_network(config: &Config, dir: &DataDir) -> Result<Arc<QuicNet
     let listen = config.peer.listen;
     let quic = QuicConfig {
         node: NodeId(config.node.id),
-        cluster_id: ClusterFile::from(config).cluster_id,
+        cluster_id: config.cluster_id(),
         incarnation: dir.incarnation(),
         listen,
         identity: load_identity(config)?,
@@ -249,15 +232,12 @@ pub(super) fn bind_network(config: &Config, dir: &DataDir) -> Result<Arc<QuicNet
 /// Loads the join token, if its file is configured and exists.
 fn load_join_token(config: &Config) -> Result<Option<JoinToken>, ExitError> {
     let Some(path) = &config.node.join_token_file else { return Ok(None) };
-    let text = match fs::read_to_string(path) {
-        Ok(text) => text,
-        // A missing token file is not an error here. If this node needed a join token, the
-        // configuration validation would already have failed.
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            tracing::info!(path = %path.display(), "join token file not found, starting without a token");
-            return Ok(None);
-        }
-        Err(error) => return Err(ExitError::new(ExitReason::Configuration, error)),
+    let text = fs_util::if_exists(fs::read_to_string(path)).or_exit(ExitReason::Configuration)?;
+    // A missing token file is not an error here. If this node needed a join token, the
+    // configuration validation would already have failed.
+    let Some(text) = text else {
+        tracing::info!(path = %path.display(), "join token file not found, starting without a token");
+        return Ok(None);
     };
     text.parse::<JoinToken>()
         .map(Some)
@@ -268,7 +248,7 @@ fn load_join_token(config: &Config) -> Result<Option<JoinToken>, ExitError> {
 /// Builds the configuration for `heliograph_cluster` from the values in the node's configuration
 /// file.
 pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitError> {
-    let cluster_id = ClusterFile::from(config).cluster_id;
+    let cluster_id = config.cluster_id();
     let members = config.cluster.members.iter().map(|member| cluster::InitialMember {
         id: NodeId(member.id),
         address: member.address.clone(),

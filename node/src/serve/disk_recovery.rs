@@ -121,10 +121,8 @@ impl DiskProbe {
             tokio::time::sleep(delay).await;
             let probe = self.clone();
             let result = tokio::task::spawn_blocking(move || probe.check()).await;
-            let error = match result {
-                Ok(Ok(())) => return,
-                Ok(Err(error)) => error,
-                Err(panic) => io::Error::other(panic),
+            let Err(error) = result.unwrap_or_else(|panic| Err(io::Error::other(panic))) else {
+                return;
             };
             let error = error.to_string();
             if last_logged.as_ref() != Some(&error) {
@@ -145,7 +143,7 @@ impl DiskProbe {
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
         let path = self.dir.join(PROBE_FILE);
-        let result = write_and_read(&path).and_then(|()| sync_dir(&self.dir));
+        let result = write_and_read(&path).and_then(|()| fs::File::open(&self.dir)?.sync_all());
         let removed = fs::remove_file(&path);
         result.and(removed)
     }
@@ -166,10 +164,6 @@ fn write_and_read(path: &Path) -> io::Result<()> {
     } else {
         Err(io::Error::other("the probe file was read back with different content"))
     }
-}
-
-fn sync_dir(dir: &Path) -> io::Result<()> {
-    fs::File::open(dir)?.sync_all()
 }
 
 /// Restarts the binary with `exec`, keeping the arguments and process id. Returns only on failure.

@@ -203,7 +203,8 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     let acme = frontends::build_acme(config);
     let security = || components::client_security(config, acme.as_ref());
     let audit = telemetry::write_audit_line;
-    let frontends = frontends::build(config, recorder.clone(), acme.clone(), security, audit)?;
+    let frontends = frontends::build(config, recorder.clone(), acme.clone(), security, audit);
+    let frontends = frontends.or_exit(ExitReason::Configuration)?;
     let owned_config = config.clone();
     let data_dir =
         disk_recovery::open_when_healthy(config, move || components::open_data_dir(&owned_config))
@@ -222,7 +223,8 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     let certificates = Arc::new(CertificateMonitor::new(acme.clone()));
     certificates.read(config).or_exit(ExitReason::Configuration)?;
     let mut cluster = components::serving_cluster_config(config)?;
-    cluster.entity_handlers = frontends::entity_handlers(&frontends)?;
+    cluster.entity_handlers =
+        frontends::entity_handlers(&frontends).or_exit(ExitReason::Configuration)?;
     cluster.host = Arc::new(LocalHost::new(&config.node.data_dir, Arc::clone(&certificates)));
     let shutdown = CancellationToken::new();
     let traces =
@@ -280,8 +282,7 @@ async fn serve(
     let mut next_warning = Instant::now() + NOT_READY_LOG_INTERVAL;
     let mut warnings = 0;
     let budget = components::ShutdownBudget::new(config.shutdown.timeout);
-    let mut is_draining = false;
-    let mut drain = None;
+    let (mut is_draining, mut drain) = (false, None);
     loop {
         tokio::select! {
             // Check the events in the order listed. A shutdown signal is then handled before all

@@ -21,7 +21,6 @@ use crate::{
     pki::{
         ca::{CertificateAuthority, CertifiedKeyPem, LEAF_VALIDITY_DAYS, Validity},
         certificate,
-        cluster_file::ClusterFile,
     },
 };
 
@@ -46,7 +45,7 @@ pub(super) fn peer_identity(config: &Config, files: IssuerFiles<'_>) -> anyhow::
     let now = clock::now_secs();
     let start = certificate::not_before(roots.as_bytes())?.min(now);
     let days = LEAF_VALIDITY_DAYS + (now - start) / SECS_PER_DAY;
-    let name = node_dns_name(NodeId(config.node.id), ClusterFile::from(config).cluster_id);
+    let name = node_dns_name(NodeId(config.node.id), config.cluster_id());
     let signed = ca.sign_node(name, Validity { start: Duration::from_secs(start), days })?;
     ensure!(
         certificate::is_trusted(signed.certificate.as_bytes(), roots.as_bytes()),

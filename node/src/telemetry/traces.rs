@@ -1,6 +1,6 @@
 //! Exports message traces to an OpenTelemetry collector over OTLP/HTTP.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -188,13 +188,8 @@ async fn collect_batch(
 }
 
 /// Adapter that lets the OTLP exporter use the node's HTTP client.
+#[derive(Debug)]
 struct OtlpHttpClient(EgressClient);
-
-impl fmt::Debug for OtlpHttpClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OtlpHttpClient")
-    }
-}
 
 #[async_trait]
 impl HttpClient for OtlpHttpClient {

@@ -1,6 +1,10 @@
 //! Terminal output helpers shared by all commands.
 
-use std::{fmt, io::Write as _, time::Duration};
+use std::{
+    fmt,
+    io::Write as _,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use clap::ValueEnum;
 use heliograph_client::ChangeResponse;
@@ -89,6 +93,14 @@ pub fn format_duration(seconds: u64) -> String {
     let rounded = Duration::from_secs(seconds.div_ceil(60) * 60);
     let text = humantime::format_duration(rounded).to_string();
     text.split(' ').take(2).collect::<Vec<_>>().join(" ")
+}
+
+/// Formats seconds since the Unix epoch as an RFC 3339 timestamp.
+pub fn format_timestamp(seconds: u64) -> String {
+    /// The last second of the year 9999, the latest time that RFC 3339 can represent.
+    const MAX_TIMESTAMP: u64 = 253_402_300_799;
+    let time = UNIX_EPOCH + Duration::from_secs(seconds.min(MAX_TIMESTAMP));
+    humantime::format_rfc3339_seconds(time).to_string()
 }
 
 /// Formats the time that has passed since `time`, which is in Unix seconds.

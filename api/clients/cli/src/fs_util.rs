@@ -71,6 +71,16 @@ pub fn read_setting(setting: &str, path: &Path) -> anyhow::Result<Vec<u8>> {
     fs::read(path).with_context(|| format!("{setting}: cannot read {}", path.display()))
 }
 
+/// Returns the sorted paths in `dir`, or an empty list if `dir` does not exist.
+pub fn list_if_exists(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let entries =
+        if_exists(fs::read_dir(dir)).with_context(cannot_read(dir))?.into_iter().flatten();
+    let paths: io::Result<Vec<PathBuf>> = entries.map(|entry| Ok(entry?.path())).collect();
+    let mut paths = paths.with_context(cannot_read(dir))?;
+    paths.sort();
+    Ok(paths)
+}
+
 /// Removes a file if it exists. The error includes the path.
 pub fn remove_if_exists(path: &Path) -> anyhow::Result<()> {
     let result = if_exists(fs::remove_file(path));

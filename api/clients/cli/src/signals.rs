@@ -3,8 +3,6 @@
 use anyhow::Context as _;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::exit::ExitError;
-
 /// The action that a Unix signal asks the process to take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SignalEvent {
@@ -57,9 +55,9 @@ impl Signals {
 }
 
 /// Runs a command that the user normally ends with Ctrl-C. Any signal ends it successfully.
-pub async fn run_until_signal(
-    work: impl Future<Output = Result<(), ExitError>>,
-) -> Result<(), ExitError> {
+pub async fn run_until_signal<E: From<anyhow::Error>>(
+    work: impl Future<Output = Result<(), E>>,
+) -> Result<(), E> {
     let mut signals = Signals::listen()?;
     tokio::select! {
         biased; // Take no further step after the signal.

@@ -54,10 +54,8 @@ struct ProblemField {
 impl ApiError {
     /// Parses an HTTP error response, including its `Retry-After` header.
     pub(crate) fn from_response(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Self {
-        let retry_after = headers
-            .get(header::RETRY_AFTER)
-            .and_then(|value| value.to_str().ok())
-            .and_then(|text| text.parse().ok());
+        let retry_after = headers.get(header::RETRY_AFTER);
+        let retry_after = retry_after.and_then(|value| value.to_str().ok()?.parse().ok());
         Self::parse(status.as_u16(), body, retry_after)
     }
 

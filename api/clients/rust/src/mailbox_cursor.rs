@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::model::DeviceId;
-use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use crate::{Client, ClientError, ReceivedMessage};
+use crate::{Client, ClientError, ReceivedMessage, rest::escape};
 
 /// The entries of a mailbox that a client has seen, in all priorities. The default is the start.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,8 +42,7 @@ impl Client {
         cursor: &MailboxCursor,
         wait: Duration,
     ) -> Result<Vec<ReceivedMessage>, ClientError> {
-        let after = utf8_percent_encode(&cursor.0, NON_ALPHANUMERIC);
-        let query = format!("limit=100&wait={}&after={after}", wait.as_secs());
+        let query = format!("limit=100&wait={}&after={}", wait.as_secs(), escape(&cursor.0));
         self.fetch_mailbox(device, &query, wait).await
     }
 }

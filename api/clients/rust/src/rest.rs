@@ -516,11 +516,8 @@ impl Client {
     async fn exchange(&self, request: Request<Full<Bytes>>) -> Result<Bytes, ClientError> {
         let response = self.http.request(request).await.map_err(request_error)?;
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES)
-            .collect()
-            .await
-            .map_err(|_| ClientError::ConnectionLost)?
-            .to_bytes();
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
+        let body = body.map_err(|_| ClientError::ConnectionLost)?.to_bytes();
         if head.status.is_success() {
             return Ok(body);
         }

@@ -31,7 +31,7 @@ use super::{
 use crate::{
     cli::{
         cluster::ClusterClient,
-        console::{self, OutputFormat, outln, plural, print_json},
+        console::{self, plural, print_result},
         runtime::block_on,
     },
     clock,
@@ -67,28 +67,19 @@ pub(super) fn run(args: &CreateArgs) -> Result<(), ExitError> {
             Some(into) => create_in_repository(args, into, &status, &client).await?,
             None => create_in_directory(args, &status, &client).await?,
         };
-        print_summary(args, &manifest, &location);
+        print_result(args.admin.output, &manifest, format_summary(&manifest, &location));
         Ok(())
     })
 }
 
-fn print_summary(args: &CreateArgs, manifest: &Manifest, location: &str) {
-    match args.admin.output {
-        OutputFormat::Json => print_json(manifest),
-        OutputFormat::Text => {
-            let total = manifest.total;
-            outln!(
-                "backup {} of cluster {}: {}, {}, {} in {}",
-                manifest.backup_id,
-                manifest.cluster_id,
-                plural(manifest.shards, "shard"),
-                plural(total.devices, "device"),
-                plural(total.messages, "message"),
-                location
-            );
-            outln!("\n{}", manifest.notice);
-        }
-    }
+fn format_summary(manifest: &Manifest, location: &str) -> String {
+    let Manifest { backup_id, cluster_id, shards, total, notice, .. } = manifest;
+    format!(
+        "backup {backup_id} of cluster {cluster_id}: {}, {}, {} in {location}\n\n{notice}",
+        plural(shards, "shard"),
+        plural(total.devices, "device"),
+        plural(total.messages, "message")
+    )
 }
 
 /// Creates a backup in the directory given by `--to`. Returns its manifest and its location.
@@ -238,10 +229,8 @@ async fn download_groups(
     diverged: Option<&DivergedNode>,
 ) -> Result<Result<Vec<ManifestGroup>, String>, ExitError> {
     let pending_snapshots = client.call(AdminClient::start_backup).await?;
-    let bar = console::progress_bar(
-        "{spinner} {bar:30} {pos} of {len} groups, {msg}",
-        pending_snapshots.len() as u64,
-    );
+    let template = "{spinner} {bar:30} {pos} of {len} groups, {msg}";
+    let bar = console::progress_bar(template, pending_snapshots.len() as u64);
     let (mut groups, mut bytes) = (Vec::with_capacity(pending_snapshots.len()), 0);
     for pending in &pending_snapshots {
         let name = group_name(GroupId(pending.group));

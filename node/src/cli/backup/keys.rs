@@ -12,7 +12,7 @@ use std::{
 use age::{
     DecryptError, Decryptor, Encryptor, IdentityFile, secrecy::ExposeSecret as _, x25519::Identity,
 };
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use clap::{builder::TypedValueParser, error::ErrorKind};
 use heliograph_storage::{Keyring, MemoryKeyDisk};
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,5 @@
 //! `heliograph restore`: restores one node of a new cluster from a backup.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use heliograph_cluster::backup::{self, Manifest, RestoreError};
 use heliograph_cluster_api::Env;
 use serde::Serialize;
@@ -9,7 +7,7 @@ use serde::Serialize;
 use super::{args::RestoreArgs, client_ca, source::OpenBackup};
 use crate::{
     cli::{
-        console::{self, plural, print_result},
+        console::{self, format_timestamp, plural, print_result},
         runtime::block_on,
     },
     config::Config,
@@ -54,10 +52,8 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     let dir = open_data_dir(&config)?;
     dir.start_restore().or_exit(ExitReason::DataDirectory)?;
     let stores = serve::open_stores(&config.storage, &config.test_hooks, &dir)?;
-    let bar = console::progress_bar(
-        "{spinner} {bar:30} {pos} of {len} groups {msg}",
-        manifest.groups.len() as u64,
-    );
+    let template = "{spinner} {bar:30} {pos} of {len} groups {msg}";
+    let bar = console::progress_bar(template, manifest.groups.len() as u64);
     block_on(async {
         let progress = |group: &str| {
             bar.set_message(group.to_owned());
@@ -106,10 +102,6 @@ fn to_exit_error(error: RestoreError) -> ExitError {
     ExitError::new(reason, error)
 }
 
-fn format_timestamp(unix_ms: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(unix_ms)).to_string()
-}
-
 fn text_report(manifest: &Manifest, config: &Config) -> String {
     let next_step = match config.cluster.members.len() {
         0 => {
@@ -120,8 +112,8 @@ fn text_report(manifest: &Manifest, config: &Config) -> String {
         _ => "Start all nodes, the others with empty data directories. They copy this node's data.",
     };
     let total = manifest.total;
-    let (started, finished) =
-        (format_timestamp(manifest.started_ms), format_timestamp(manifest.finished_ms));
+    let started = format_timestamp(manifest.started_ms / 1000);
+    let finished = format_timestamp(manifest.finished_ms / 1000);
     format!(
         "Restored node {} of cluster {} with {} groups from backup {}.\nThe backup was taken \
          from cluster {} at {started}.\nIt contains {} in {}.\n\nMAY \

@@ -5,7 +5,7 @@
 //! instance id, because a lost cluster and its empty replacement can have the same configured id.
 
 use std::{
-    fs, io,
+    fs,
     path::{Path, PathBuf},
     time::{Duration, UNIX_EPOCH},
 };
@@ -19,6 +19,7 @@ use super::{
 use crate::{
     clock,
     exit::{ExitError, ExitReason, OrExit as _},
+    fs_util,
 };
 
 /// Age at which an incomplete backup in S3 counts as failed, because S3 has no lock that shows a
@@ -55,15 +56,9 @@ fn is_backup_name(name: &str) -> bool {
 
 /// Returns the names of the timestamped backups in a directory.
 fn list_backup_names(dir: &Path) -> Result<Vec<String>, ExitError> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries
-            .and_then(Iterator::collect::<io::Result<Vec<_>>>)
-            .with_context(|| format!("cannot read {}", dir.display()))
-            .or_exit(ExitReason::DataDirectory)?,
-    };
-    let names = entries.iter().map(|entry| entry.file_name().to_string_lossy().into_owned());
-    Ok(names.filter(|name| is_backup_name(name)).collect())
+    let paths = fs_util::list_if_exists(dir).or_exit(ExitReason::DataDirectory)?;
+    let names = paths.iter().filter_map(|path| path.file_name()?.to_str());
+    Ok(names.filter(|name| is_backup_name(name)).map(str::to_owned).collect())
 }
 
 impl BackupRepository {

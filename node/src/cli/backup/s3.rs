@@ -64,10 +64,8 @@ fn map_store_error<T>(url: &str, result: object_store::Result<T>) -> Result<T, E
 /// Checks that `url` can be listed, without retries. Returns `None` for a local path.
 pub(crate) async fn check_s3_location(url: &Path) -> Option<Result<(), ExitError>> {
     let retries = RetryConfig { max_retries: 0, ..RetryConfig::default() };
-    Some(match S3Location::with_retries(url, retries).transpose()? {
-        Ok(location) => location.list_children().await.map(drop),
-        Err(error) => Err(error),
-    })
+    let location = S3Location::with_retries(url, retries).transpose()?;
+    Some(async { location?.list_children().await.map(drop) }.await)
 }
 
 impl S3Location {
@@ -84,13 +82,9 @@ impl S3Location {
         };
         let location = url[SCHEME.len()..].trim_matches('/');
         let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
-        let store = AmazonS3Builder::from_env()
-            .with_bucket_name(bucket)
-            .with_retry(retries)
-            .with_http_connector(EgressConnector(EgressClient::new(
-                Dependency::S3,
-                EgressPolicy::allow_all(),
-            )));
+        let client = EgressClient::new(Dependency::S3, EgressPolicy::allow_all());
+        let store = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retries);
+        let store = store.with_http_connector(EgressConnector(client));
         let store = store.build().with_context(|| format!("cannot use {url}"));
         let store = Arc::new(store.or_exit(ExitReason::Configuration)?);
         let prefix =
@@ -188,7 +182,7 @@ impl S3Location {
     /// The `BufWriter` of `object_store` is unsuitable. If it cannot abort a failed upload, it
     /// reports that error instead of the cause, such as a full bucket.
     async fn upload_file(&self, path: &Path, key: &Key) -> Result<(), ExitError> {
-        let cannot_read = || format!("cannot read {}", path.display());
+        let cannot_read = fs_util::cannot_read(path);
         let file = fs::File::open(path).with_context(cannot_read);
         let file = file.or_exit(ExitReason::DataDirectory)?;
         let read_part = || {

@@ -1,7 +1,5 @@
 //! `heliograph backup verify`: restores a backup into a temporary directory, and deletes the result.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use anyhow::Context as _;
 use heliograph_cluster::{
     Config, InitialMember, NodeId,
@@ -13,7 +11,7 @@ use serde::Serialize;
 use super::{args::VerifyBackupArgs, directory, source::OpenBackup};
 use crate::{
     cli::{
-        console::{self, OutputFormat, outln, plural, print_json},
+        console::{self, plural, print_result},
         runtime::block_on,
     },
     config::TestHooks,
@@ -41,7 +39,8 @@ pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
         .or_exit(ExitReason::DataDirectory)?;
     // The storage keys stay in memory, so the data is unreadable if this process is killed.
     let keys = serve::open_memory_keyring(&MemoryKeyDisk::new()).context("cannot create a key")?;
-    let stores = serve::open_stores_with_keys(&TestHooks::default(), &dir, keys)?;
+    let stores = serve::open_stores_with_keys(&TestHooks::default(), &dir, keys)
+        .or_exit(ExitReason::DataDirectory)?;
     let (manifest, snapshots) = (&source.manifest, &source.snapshots);
     let bar = console::progress_bar("{bar:30} {pos} of {len} groups", manifest.groups.len() as u64);
     block_on(async {
@@ -55,22 +54,18 @@ pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
     })?;
     bar.finish_and_clear();
     let has_client_ca = source.client_ca.is_some();
-    match args.output {
-        OutputFormat::Json => print_json(&VerifyOutput { manifest, has_client_ca }),
-        OutputFormat::Text => outln!(
-            "Backup {} can be restored.\nIt was taken from cluster {} at {}.\nIt contains {}, {}, \
-             {} and {} client CA.",
-            manifest.backup_id,
-            manifest.cluster_id,
-            humantime::format_rfc3339_seconds(
-                UNIX_EPOCH + Duration::from_millis(manifest.started_ms)
-            ),
-            plural(manifest.shards, "shard"),
-            plural(manifest.total.devices, "device"),
-            plural(manifest.total.messages, "message"),
-            if has_client_ca { "the" } else { "no" },
-        ),
-    }
+    let text = format!(
+        "Backup {} can be restored.\nIt was taken from cluster {} at {}.\nIt contains {}, {}, \
+         {} and {} client CA.",
+        manifest.backup_id,
+        manifest.cluster_id,
+        console::format_timestamp(manifest.started_ms / 1000),
+        plural(manifest.shards, "shard"),
+        plural(manifest.total.devices, "device"),
+        plural(manifest.total.messages, "message"),
+        if has_client_ca { "the" } else { "no" }
+    );
+    print_result(args.output, &VerifyOutput { manifest, has_client_ca }, text);
     Ok(())
 }
 

@@ -1,15 +1,16 @@
 //! `heliograph cluster tokens` and `heliograph cluster whoami`: manage access to the admin API.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use heliograph_client::{AdminClient, CountOutcome, TokenInfo, TokenRequest};
 
 use super::{
-    args::{AdminArgs, CreateTokenArgs, StatusArgs, TokensCommand},
+    args::{AdminArgs, CreateTokenArgs, TokensCommand},
     render::format_table,
 };
 use crate::{
-    cli::console::{OutputFormat, outln, plural, print_done, print_json, print_result, sanitize},
+    cli::console::{
+        OutputFormat, format_timestamp, outln, plural, print_done, print_json, print_result,
+        sanitize,
+    },
     clock,
     exit::ExitError,
 };
@@ -18,19 +19,19 @@ use crate::{
 pub(super) async fn run(command: &TokensCommand) -> Result<(), ExitError> {
     match command {
         TokensCommand::Create(args) => create(args).await,
-        TokensCommand::List(args) => list(&args.admin).await,
+        TokensCommand::List(admin) => list(admin).await,
         TokensCommand::Revoke { name, admin } => {
             admin.call_once(async |api| api.revoke_token(name).await).await?;
             print_done(admin.output, &format!("token {name} is revoked"));
             Ok(())
         }
-        TokensCommand::RevokeAll(StatusArgs { admin }) => {
+        TokensCommand::RevokeAll(admin) => {
             let count = admin.call(AdminClient::revoke_all_tokens).await?;
             let text = format!("done: revoked {}", plural(count, "named token"));
             print_result(admin.output, &CountOutcome::done(count), text);
             Ok(())
         }
-        TokensCommand::EndSessions(StatusArgs { admin }) => {
+        TokensCommand::EndSessions(admin) => {
             let count = admin.call(AdminClient::end_sessions).await?;
             let text = format!("done: ended {}", plural(count, "console session"));
             print_result(admin.output, &CountOutcome::done(count), text);
@@ -70,20 +71,13 @@ async fn create(args: &CreateTokenArgs) -> Result<(), ExitError> {
 
 async fn list(args: &AdminArgs) -> Result<(), ExitError> {
     let tokens = args.call(AdminClient::tokens).await?;
-    match args.output {
-        OutputFormat::Text if tokens.is_empty() => outln!("there are no named tokens"),
-        OutputFormat::Text => {
-            let header = ["NAME", "ROLE", "EXPIRES", "CREATED", "CREATED BY"];
-            let mut rows = vec![header.map(str::to_owned).to_vec()];
-            rows.extend(tokens.into_iter().map(|token| {
-                let TokenInfo { name, role, created, created_by, expires } = token;
-                let (expires, created) = (format_expiry(expires), format_time(created));
-                vec![name, role.to_string(), expires, created, sanitize(&created_by)]
-            }));
-            outln!("{}", format_table(&rows).trim_end());
-        }
-        OutputFormat::Json => print_json(&tokens),
-    }
+    let rows = tokens.iter().map(|TokenInfo { name, role, created, created_by, expires }| {
+        let (expires, created) = (format_expiry(*expires), format_timestamp(*created));
+        vec![name.clone(), role.to_string(), expires, created, sanitize(created_by)]
+    });
+    let table = format_table(["NAME", "ROLE", "EXPIRES", "CREATED", "CREATED BY"], rows);
+    let text = if tokens.is_empty() { "there are no named tokens" } else { table.trim_end() };
+    print_result(args.output, &tokens, text);
     Ok(())
 }
 
@@ -91,11 +85,6 @@ fn format_expiry(expires: Option<u64>) -> String {
     match expires {
         None => "never".to_owned(),
         Some(time) if time <= clock::now_secs() => "expired".to_owned(),
-        Some(time) => format_time(time),
+        Some(time) => format_timestamp(time),
     }
-}
-
-/// Formats a time in Unix seconds.
-pub(super) fn format_time(seconds: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds)).to_string()
 }

@@ -214,10 +214,8 @@ fn print_report(output: OutputFormat, report: &ApplyReport, dry_run: bool) {
         return print_json(report);
     }
     if !report.changes.is_empty() {
-        let mut rows = vec![["KEY", "FROM", "TO"].map(str::to_owned).to_vec()];
-        let changes = report.changes.iter().cloned();
-        rows.extend(changes.map(|Comparison { key, desired, actual }| vec![key, actual, desired]));
-        outln!("{}", format_table(&rows));
+        let row = |Comparison { key, desired, actual }| vec![key, actual, desired];
+        outln!("{}", format_table(["KEY", "FROM", "TO"], report.changes.iter().cloned().map(row)));
     }
     if report.changes.iter().any(|change| change.key == "replicas" && change.desired == "1") {
         eprintln!("warning: with 1 replica, the loss of one disk loses messages");

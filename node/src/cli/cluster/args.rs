@@ -15,21 +15,13 @@ use heliograph_cluster_api::{
 
 use crate::cli::{console::OutputFormat, context::ContextArgs};
 
-/// Command-line arguments of `heliograph cluster`.
-#[derive(Debug, Args)]
-pub(crate) struct ClusterArgs {
-    /// The subcommand of `heliograph cluster` to run.
-    #[command(subcommand)]
-    pub(super) command: ClusterCommand,
-}
-
 /// The subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
-pub(super) enum ClusterCommand {
+pub(crate) enum ClusterCommand {
     /// Show the status of nodes, zones, shards and replica moves
     #[command(after_help = "Exits with 0 if the cluster is healthy, 10 if it is degraded and 11 \
         if it is unavailable.")]
-    Status(StatusArgs),
+    Status(AdminArgs),
     /// Declare the nodes, replica count, zones and settings that the cluster should have
     Apply(ApplyArgs),
     /// Create a new cluster from running nodes that have `cluster.seeds`
@@ -47,9 +39,10 @@ pub(super) enum ClusterCommand {
     /// Change a cluster setting
     Set(SetArgs),
     /// List the cluster settings and their current values
-    Settings(StatusArgs),
+    Settings(AdminArgs),
     /// List, retry or drop dead letters (internal messages that keep failing)
-    DeadLetters(DeadLettersArgs),
+    #[command(subcommand)]
+    DeadLetters(DeadLettersCommand),
     /// Accept that large messages and files (blobs) are lost on all replicas, and clear their alarm
     AcceptBlobLoss(AcceptBlobLossArgs),
     /// Recover messages that one node still has but the majority of the nodes has lost
@@ -67,7 +60,7 @@ pub(super) enum ClusterCommand {
     #[command(subcommand)]
     Secrets(SecretsCommand),
     /// Show the name and the role of your admin token
-    Whoami(StatusArgs),
+    Whoami(AdminArgs),
     /// Show the audit log of changes, sign-ins and denied requests, newest first
     Audit(AuditArgs),
     /// Rebalance replicas and leaders now, without waiting for gradual automatic rebalancing
@@ -76,7 +69,7 @@ pub(super) enum ClusterCommand {
     Split(SplitArgs),
     /// Enable the features of a new release after all nodes were upgraded; nodes can then no longer
     /// be downgraded
-    FinishUpgrade(StatusArgs),
+    FinishUpgrade(AdminArgs),
     /// Rebuild the cluster from the remaining nodes, after most nodes were permanently lost (LOSES
     /// DATA)
     Recover(RecoverQuorumArgs),
@@ -84,18 +77,18 @@ pub(super) enum ClusterCommand {
 
 /// The subcommands of `cluster clock`.
 #[derive(Debug, Subcommand)]
-pub(super) enum ClockCommand {
+pub(crate) enum ClockCommand {
     /// Confirm that a forward jump of the wall clock is correct, and delete the data that is now
     /// expired
     ///
     /// If the wall clock jumps ahead by more than 1 hour, the cluster delays the expiry of data. An
     /// outage of more than 7 days also counts as a jump. Check the time on the nodes before you
     /// confirm, because deleted data cannot be recovered.
-    Confirm(StatusArgs),
+    Confirm(AdminArgs),
     /// Move the confirmed date back to the wall clock, if the confirmed date is in the future
     ///
     /// No data is deleted. Each message and file still expires after the time that it had left.
-    Reset(StatusArgs),
+    Reset(AdminArgs),
 }
 
 /// Options for connecting to a cluster's admin API.
@@ -120,20 +113,12 @@ pub(crate) struct AdminArgs {
     pub(crate) output: OutputFormat,
 }
 
-/// Arguments of `cluster status`.
-#[derive(Debug, Args)]
-pub(super) struct StatusArgs {
-    /// Options for connecting to the admin API.
-    #[command(flatten)]
-    pub(super) admin: AdminArgs,
-}
-
 /// Arguments of `cluster apply`.
 #[derive(Debug, Args)]
 #[command(after_help = "The document can set `nodes` (a count or a list of ids), `replicas`, \
     `[zones]` and `[settings]`. The cluster moves replicas and removes unlisted nodes in the \
     background. See docs/reference/desired-state.md.")]
-pub(super) struct ApplyArgs {
+pub(crate) struct ApplyArgs {
     /// TOML document with the desired state, or `-` for standard input
     #[arg(long, short, value_name = "FILE")]
     pub(super) file: PathBuf,
@@ -157,7 +142,7 @@ pub(super) struct ApplyArgs {
 
 /// The state that `cluster apply --wait` waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum ApplyGoal {
+pub(crate) enum ApplyGoal {
     /// The nodes, the replica count and the zones are as desired (the default)
     Converged,
     /// All unlisted nodes are removed, even if new nodes have not joined yet
@@ -168,7 +153,7 @@ pub(super) enum ApplyGoal {
 #[derive(Debug, Args)]
 #[command(after_help = "Waits until all listed nodes and all seeds respond. Changes nothing and \
     exits with 0 if any of them is already part of a cluster.")]
-pub(super) struct InitArgs {
+pub(crate) struct InitArgs {
     /// TOML document as for `cluster apply`, or `-` for standard input; `nodes` is required
     #[arg(long, short, value_name = "FILE")]
     pub(super) file: PathBuf,
@@ -182,7 +167,7 @@ pub(super) struct InitArgs {
 
 /// Arguments of `cluster join`.
 #[derive(Debug, Args)]
-pub(super) struct JoinArgs {
+pub(crate) struct JoinArgs {
     /// Id of the new node, which no member may have
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) node: u16,
@@ -199,7 +184,7 @@ pub(super) struct JoinArgs {
 
 /// Arguments of the commands that replace, drain, undrain or remove a node.
 #[derive(Debug, Args)]
-pub(super) struct NodeChangeArgs {
+pub(crate) struct NodeChangeArgs {
     /// Id of the cluster node that the command acts on
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) node: u16,
@@ -218,7 +203,7 @@ pub(super) struct NodeChangeArgs {
     after_help = "With --wait, the command exits when the node can be stopped without affecting clients. \
          The node returns to service automatically after it restarts."
 )]
-pub(super) struct DrainArgs {
+pub(crate) struct DrainArgs {
     /// Keep the node drained even after it restarts, until you run `cluster undrain`
     #[arg(long)]
     pub(super) until_undrain: bool,
@@ -229,11 +214,11 @@ pub(super) struct DrainArgs {
 
 /// The subcommands of `cluster tokens`.
 #[derive(Debug, Subcommand)]
-pub(super) enum TokensCommand {
+pub(crate) enum TokensCommand {
     /// Create a named token and print it; the token is shown only once
     Create(CreateTokenArgs),
     /// List the named tokens
-    List(StatusArgs),
+    List(AdminArgs),
     /// Revoke a named token on all nodes
     Revoke {
         /// Name of the token, as shown by `tokens list`
@@ -244,16 +229,16 @@ pub(super) enum TokensCommand {
         admin: AdminArgs,
     },
     /// Revoke all named tokens in one step, including the token that you use
-    RevokeAll(StatusArgs),
+    RevokeAll(AdminArgs),
     /// End all single sign-on sessions of the console, so that every user must sign in again
-    EndSessions(StatusArgs),
+    EndSessions(AdminArgs),
 }
 
 /// The subcommands of `cluster secrets`.
 #[derive(Debug, Subcommand)]
-pub(super) enum SecretsCommand {
+pub(crate) enum SecretsCommand {
     /// List the version of each secret, and the effect of replacing it
-    List(StatusArgs),
+    List(AdminArgs),
     /// Replace secrets with new random keys on all nodes
     Replace(ReplaceSecretsArgs),
 }
@@ -262,7 +247,7 @@ pub(super) enum SecretsCommand {
 #[derive(Debug, Args)]
 #[command(after_help = "Some replacements sign out every client. Run `heliograph cluster secrets \
     list` first, and see docs/guides/secrets.md. Repeating the command changes nothing.")]
-pub(super) struct ReplaceSecretsArgs {
+pub(crate) struct ReplaceSecretsArgs {
     /// Names of the secrets, as shown by `secrets list`
     #[arg(value_name = "NAME", required_unless_present = "all")]
     pub(super) names: Vec<SecretName>,
@@ -282,7 +267,7 @@ pub(super) struct ReplaceSecretsArgs {
 #[command(after_help = "A viewer reads the cluster's status. An operator also drains nodes, \
     moderates users and reads the audit log. The role backup reads the status and takes backups. \
     An admin can do everything. See docs/guides/access.md.")]
-pub(super) struct CreateTokenArgs {
+pub(crate) struct CreateTokenArgs {
     /// Name of the token in the audit log: lowercase letters, digits and `._@-`
     #[arg(value_name = "NAME")]
     pub(super) name: String,
@@ -299,7 +284,7 @@ pub(super) struct CreateTokenArgs {
 
 /// Arguments of `cluster audit`.
 #[derive(Debug, Args)]
-pub(super) struct AuditArgs {
+pub(crate) struct AuditArgs {
     /// Show only the entries of one category
     #[arg(long, value_name = "CATEGORY")]
     #[arg(value_parser = one_of(AuditCategory::ALL, AuditCategory::name))]
@@ -325,7 +310,7 @@ fn one_of<T: Copy + Send + Sync + 'static, const N: usize>(
 
 /// Arguments of `cluster certificates`.
 #[derive(Debug, Args)]
-pub(super) struct CertificatesArgs {
+pub(crate) struct CertificatesArgs {
     /// Store the certificate authority (CA) in the cluster, so that certificates renew
     /// automatically
     ///
@@ -343,7 +328,7 @@ pub(super) struct CertificatesArgs {
 
 /// Arguments of `cluster set`.
 #[derive(Debug, Args)]
-pub(super) struct SetArgs {
+pub(crate) struct SetArgs {
     /// Name of the setting
     #[arg(value_name = "SETTING", value_parser = setting_names())]
     pub(super) setting: String,
@@ -366,25 +351,17 @@ fn setting_names() -> PossibleValuesParser {
     names.into()
 }
 
-/// Arguments of `cluster dead-letters`.
-#[derive(Debug, Args)]
+/// The subcommands of `cluster dead-letters`.
+#[derive(Debug, Subcommand)]
 #[command(
     after_help = "The cluster sends internal messages, for example to update an account after a \
         payment. A dead letter is an internal message that keeps failing. Users' messages never \
         become dead letters. See docs/runbooks/HeliographDeadLetters.md."
 )]
-pub(super) struct DeadLettersArgs {
-    /// The subcommand to run.
-    #[command(subcommand)]
-    pub(super) command: DeadLettersCommand,
-}
-
-/// The subcommands of `cluster dead-letters`.
-#[derive(Debug, Subcommand)]
-pub(super) enum DeadLettersCommand {
+pub(crate) enum DeadLettersCommand {
     /// List dead letters (internal messages that keep failing); also list the nodes that are low on
     /// disk space
-    List(StatusArgs),
+    List(AdminArgs),
     /// Try again to deliver dead letters (failed internal messages), after you have fixed the cause
     /// of the failure
     Retry {
@@ -410,7 +387,7 @@ pub(super) enum DeadLettersCommand {
 
 /// Selects one dead letter by id, or all dead letters if the id is `None`.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct DeadLetterSelector(pub(super) Option<DeadLetterId>);
+pub(crate) struct DeadLetterSelector(pub(super) Option<DeadLetterId>);
 
 impl FromStr for DeadLetterSelector {
     type Err = ParseDeadLetterIdError;
@@ -427,7 +404,7 @@ impl FromStr for DeadLetterSelector {
         recipient gets a notification about the loss instead of the content. See \
         docs/runbooks/blobs-lost.md."
 )]
-pub(super) struct AcceptBlobLossArgs {
+pub(crate) struct AcceptBlobLossArgs {
     /// Accept the loss with this id, which the command prints if you omit the flag; the id is valid
     /// only while the same blobs are lost
     #[arg(long, value_name = "ID")]
@@ -443,7 +420,7 @@ pub(super) struct AcceptBlobLossArgs {
     snapshot. A node that still has those messages saves a copy of its replica. This command \
     recovers the messages from that copy, and is safe to repeat. See \
     docs/runbooks/replica-diverged.md.")]
-pub(super) struct SalvageArgs {
+pub(crate) struct SalvageArgs {
     /// Id of the node that raised the `replica-diverged` alarm
     #[arg(value_name = "NODE", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) node: u16,
@@ -461,7 +438,7 @@ pub(super) struct SalvageArgs {
 
 /// Arguments of `cluster rebalance`.
 #[derive(Debug, Args)]
-pub(super) struct RebalanceArgs {
+pub(crate) struct RebalanceArgs {
     /// Wait for the operation to finish; Ctrl-C stops waiting but does not cancel the operation
     #[arg(long)]
     pub(super) wait: bool,
@@ -472,7 +449,7 @@ pub(super) struct RebalanceArgs {
 
 /// Arguments of `cluster split`.
 #[derive(Debug, Args)]
-pub(super) struct SplitArgs {
+pub(crate) struct SplitArgs {
     /// Number of the shard, starting at 0
     pub(super) shard: u16,
     /// Wait for the operation to finish; Ctrl-C stops waiting but does not cancel the operation
@@ -490,7 +467,7 @@ pub(super) struct SplitArgs {
          machine, and pass them all in one command. Without --confirm-plan, the command only \
          prints the recovery plan and the possible data loss. See docs/guides/lost-quorum.md."
 )]
-pub(super) struct RecoverQuorumArgs {
+pub(crate) struct RecoverQuorumArgs {
     /// Data directory of a node that survived and is now stopped; repeat the flag for each such
     /// node
     #[arg(long, value_name = "DIR", required = true)]

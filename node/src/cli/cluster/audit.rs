@@ -1,13 +1,11 @@
 //! `heliograph cluster audit`: shows recent changes, sign-ins and denied requests.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use heliograph_client::{AuditEntry, AuditQuery};
 use serde_json::Value;
 
 use super::{args::AuditArgs, client::ClusterClient, render::format_table};
 use crate::{
-    cli::console::{OutputFormat, outln, print_json, sanitize},
+    cli::console::{format_timestamp, print_result, sanitize},
     exit::ExitError,
 };
 
@@ -30,22 +28,14 @@ pub(super) async fn run(args: &AuditArgs) -> Result<(), ExitError> {
         }
     }
     entries.truncate(limit);
-    match args.admin.output {
-        OutputFormat::Text if entries.is_empty() => outln!("the audit log is empty"),
-        OutputFormat::Text => {
-            let header =
-                ["TIME", "ACTOR", "ROLE", "SOURCE", "ACTION", "TARGET", "RESULT", "DETAILS"];
-            let mut rows = vec![header.map(str::to_owned).to_vec()];
-            rows.extend(entries.iter().map(row));
-            outln!("{}", format_table(&rows).trim_end());
-        }
-        OutputFormat::Json => print_json(&entries),
-    }
+    let header = ["TIME", "ACTOR", "ROLE", "SOURCE", "ACTION", "TARGET", "RESULT", "DETAILS"];
+    let table = format_table(header, entries.iter().map(row));
+    let text = if entries.is_empty() { "the audit log is empty" } else { table.trim_end() };
+    print_result(args.admin.output, &entries, text);
     Ok(())
 }
 
 fn row(entry: &AuditEntry) -> Vec<String> {
-    let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(entry.time));
     let cell = |text: Option<&str>| sanitize(text.unwrap_or("-"));
     let change = match (&entry.old, &entry.new) {
         (None, None) => None,
@@ -62,7 +52,7 @@ fn row(entry: &AuditEntry) -> Vec<String> {
         (entry.suppressed > 0).then(|| format!("{} more not recorded", entry.suppressed)),
     ];
     vec![
-        time.to_string(),
+        format_timestamp(entry.time),
         cell(entry.actor.as_deref()),
         cell(entry.role.map(|role| role.name())),
         cell(entry.source.as_deref()),

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     cli::{
-        console::{OutputFormat, outln, print_done, print_json},
+        console::{print_done, print_result},
         init_tls::CLUSTER_CA,
     },
     clock,
@@ -61,41 +61,28 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     let (status, has_ca) = (client.status().await?, client.call(AdminClient::has_ca).await?);
-    match output {
-        OutputFormat::Text => {
-            let now = clock::now_secs();
-            let mut rows = vec![["NODE", "CERTIFICATE", "EXPIRY"].map(str::to_owned).to_vec()];
-            for node in &status.nodes {
-                let row = |kind, expiry| vec![node.id.to_string(), kind, expiry];
-                let certificates = node.certificates.iter();
-                rows.extend(certificates.map(|certificate| {
-                    row(certificate.kind.to_string(), format_expiry(certificate.not_after, now))
-                }));
-                if node.certificates.is_empty() {
-                    rows.push(row("-".into(), "unknown".into()));
-                }
-            }
-            outln!("{}", format_table(&rows).trim_end());
-            outln!(
-                "{}",
-                match has_ca {
-                    true => "nodes renew their peer certificates automatically",
-                    false =>
-                        "renew the certificates with `heliograph init-tls --dir . --renew` in the \
-                         directory that holds the CA, or use \
-                         --store-ca to renew peer certificates automatically; a server that was \
-                         set up with --domain renews its certificates by itself",
-                }
-            );
+    let (now, mut rows) = (clock::now_secs(), Vec::new());
+    for node in &status.nodes {
+        let row = |kind, expiry| vec![node.id.to_string(), kind, expiry];
+        for CertificateExpiry { kind, not_after } in &node.certificates {
+            rows.push(row(kind.to_string(), format_expiry(*not_after, now)));
         }
-        OutputFormat::Json => {
-            let nodes = status
-                .nodes
-                .into_iter()
-                .map(|node| NodeCertificates { node: node.id, certificates: node.certificates });
-            print_json(&CertificatesOutput { nodes: nodes.collect(), are_renewed: has_ca });
+        if node.certificates.is_empty() {
+            rows.push(row("-".into(), "unknown".into()));
         }
     }
+    let advice = match has_ca {
+        true => "nodes renew their peer certificates automatically",
+        false => {
+            "renew the certificates with `heliograph init-tls --dir . --renew` in the directory \
+             that holds the CA, or use --store-ca to renew peer certificates automatically; a \
+             server that was set up with --domain renews its certificates by itself"
+        }
+    };
+    let text = format_table(["NODE", "CERTIFICATE", "EXPIRY"], rows) + advice;
+    let nodes = status.nodes.into_iter();
+    let nodes = nodes.map(|it| NodeCertificates { node: it.id, certificates: it.certificates });
+    print_result(output, &CertificatesOutput { nodes: nodes.collect(), are_renewed: has_ca }, text);
     Ok(())
 }
 

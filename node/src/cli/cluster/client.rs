@@ -59,11 +59,6 @@ impl ClusterClient {
         self
     }
 
-    /// Makes later requests try the current first URL last.
-    pub(super) fn prefer_next_url(&mut self) {
-        self.clients.rotate_left(1);
-    }
-
     /// Returns the cluster status.
     pub(crate) async fn status(&self) -> Result<ClusterStatus, ExitError> {
         self.call(AdminClient::status).await

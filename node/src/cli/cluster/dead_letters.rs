@@ -6,9 +6,9 @@ use std::time::Duration;
 use heliograph_client::{AdminClient, CountOutcome};
 use heliograph_cluster_api::admin::{DeadLetter, DeadLetterAction, PendingIssues};
 
-use super::{args::DeadLettersCommand, client::ClusterClient, render::format_table};
+use super::{args::DeadLettersCommand, render::format_table};
 use crate::{
-    cli::console::{OutputFormat, plural, print_result},
+    cli::console::{plural, print_result},
     clock,
     exit::ExitError,
 };
@@ -16,8 +16,10 @@ use crate::{
 /// Runs `heliograph cluster dead-letters`.
 pub(super) async fn run(command: &DeadLettersCommand) -> Result<(), ExitError> {
     let (admin, id, action, verb) = match command {
-        DeadLettersCommand::List(args) => {
-            return list(&ClusterClient::from_args(&args.admin)?, args.admin.output).await;
+        DeadLettersCommand::List(admin) => {
+            let issues = admin.call(AdminClient::pending_issues).await?;
+            print_result(admin.output, &issues, format_issues(&issues, clock::now_ms()).trim_end());
+            return Ok(());
         }
         DeadLettersCommand::Retry { selector, admin } => {
             (admin, selector.0, DeadLetterAction::Retry, "retried")
@@ -32,22 +34,12 @@ pub(super) async fn run(command: &DeadLettersCommand) -> Result<(), ExitError> {
     Ok(())
 }
 
-async fn list(client: &ClusterClient, output: OutputFormat) -> Result<(), ExitError> {
-    let issues = client.call(AdminClient::pending_issues).await?;
-    let now_ms = u64::try_from(clock::since_epoch().as_millis()).unwrap_or(u64::MAX);
-    print_result(output, &issues, format_issues(&issues, now_ms).trim_end());
-    Ok(())
-}
-
 fn format_issues(issues: &PendingIssues, now_ms: u64) -> String {
     let mut lines = Vec::new();
     if !issues.dead_letters.is_empty() {
         let header = ["ID", "KIND", "REASON", "AGE", "ATTEMPTS", "ERROR"];
-        let mut rows = vec![header.map(str::to_owned).to_vec()];
-        rows.extend(
-            issues.dead_letters.iter().map(|dead_letter| dead_letter_row(dead_letter, now_ms)),
-        );
-        lines.push(format_table(&rows).trim_end().to_owned());
+        let rows = issues.dead_letters.iter().map(|letter| dead_letter_row(letter, now_ms));
+        lines.push(format_table(header, rows).trim_end().to_owned());
     }
     if issues.omitted > 0 {
         lines.push(format!("and {}", plural(issues.omitted, "more dead letter")));

@@ -56,7 +56,7 @@ async fn create(
             print_stderr(format_args!("waiting: {current}"));
         }
         reason = current;
-        client.prefer_next_url();
+        client = client.starting_at(1);
         sleep(RETRY_INTERVAL).await;
     }
 }

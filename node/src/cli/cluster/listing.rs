@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::{
     cli::console::{OutputFormat, format_json, outln, print_page, progress_bar},
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::ExitError,
 };
 
 /// The items of one page, and the cursor of the next page if there is one.
@@ -16,9 +16,10 @@ type Page<T> = (Vec<T>, Option<String>);
 
 /// The text format of a list.
 pub(crate) struct Listing<T> {
+    /// The first line of the table. An empty header is not printed.
     pub(crate) header: String,
     pub(crate) format_row: fn(&T) -> String,
-    /// The line that replaces the table if the list is empty.
+    /// The line that replaces the table if the list is empty, unless it is empty itself.
     pub(crate) if_empty: &'static str,
 }
 
@@ -43,9 +44,10 @@ impl<T: Serialize> Listing<T> {
         loop {
             let (items, next) = fetch(cursor.as_deref()).await?;
             let header = header.take_if(|_| !items.is_empty());
+            let header = header.filter(|header| !header.is_empty());
             let lines = header.into_iter().chain(items.iter().map(format_item));
-            let printed = progress.suspend(|| print_page(lines)).context("cannot write the list");
-            let is_open = printed.or_exit(ExitReason::Unexpected)?;
+            let is_open =
+                progress.suspend(|| print_page(lines)).context("cannot write the list")?;
             progress.inc(items.len() as u64);
             cursor = next;
             if cursor.is_none() || !is_open {
@@ -53,7 +55,7 @@ impl<T: Serialize> Listing<T> {
             }
         }
         progress.finish_and_clear();
-        if header.is_some() {
+        if header.is_some() && !self.if_empty.is_empty() {
             outln!("{}", self.if_empty);
         }
         Ok(())

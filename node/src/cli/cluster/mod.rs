@@ -41,13 +41,13 @@ use heliograph_cluster_api::admin::{
 
 use self::{
     args::{
-        AcceptBlobLossArgs, ClockCommand, ClusterCommand, JoinArgs, NodeChangeArgs, RebalanceArgs,
-        SetArgs, SplitArgs,
+        AcceptBlobLossArgs, ClockCommand, JoinArgs, NodeChangeArgs, RebalanceArgs, SetArgs,
+        SplitArgs,
     },
     wait_condition::WaitCondition,
 };
 pub(crate) use self::{
-    args::{AdminArgs, ClusterArgs},
+    args::{AdminArgs, ClusterCommand},
     client::ClusterClient,
 };
 use crate::{
@@ -56,81 +56,68 @@ use crate::{
         runtime::block_on,
     },
     clock,
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     signals::Signals,
 };
 
 /// Runs `heliograph cluster`.
-pub(crate) fn run(args: &ClusterArgs) -> Result<(), ExitError> {
-    match &args.command {
-        ClusterCommand::Status(args) => block_on(show_status(&args.admin)),
-        ClusterCommand::Apply(args) => block_on(apply::run(args)),
-        ClusterCommand::Recover(args) => recover_quorum::run(args),
-        ClusterCommand::Split(args) => block_on(split(args)),
-        ClusterCommand::Rebalance(args) => block_on(rebalance(args)),
-        ClusterCommand::FinishUpgrade(args) => block_on(finish_upgrade(&args.admin)),
-        ClusterCommand::Set(args) => block_on(update_setting(args)),
-        ClusterCommand::Settings(args) => block_on(show_settings(&args.admin)),
-        ClusterCommand::DeadLetters(args) => block_on(dead_letters::run(&args.command)),
-        ClusterCommand::AcceptBlobLoss(args) => block_on(accept_blob_loss(args)),
-        ClusterCommand::Salvage(args) => block_on(salvage::run(args)),
-        ClusterCommand::Certificates(args) => block_on(certificates::run(args)),
-        ClusterCommand::Clock(command) => block_on(adjust_clock(command)),
-        ClusterCommand::Tokens(command) => block_on(access::run(command)),
-        ClusterCommand::Secrets(command) => block_on(secrets::run(command)),
-        ClusterCommand::Whoami(args) => block_on(access::whoami(&args.admin)),
-        ClusterCommand::Audit(args) => block_on(audit::run(args)),
-        ClusterCommand::Init(args) => block_on(init::run(args)),
-        ClusterCommand::Join(args) => block_on(join(args)),
-        ClusterCommand::Replace(args) => block_on(change_node(
-            args,
-            NodeChange::Replace,
-            WaitCondition::FullyReplicated,
-            "may rejoin with an empty disk",
-        )),
-        ClusterCommand::Drain(args) => {
-            let (until, message) = match args.until_undrain {
-                true => {
-                    (DrainUntil::Undrain, "is draining, and stays drained until you run `undrain`")
-                }
-                false => (DrainUntil::Restart, "is draining, and stays drained until it restarts"),
-            };
-            block_on(change_node(
-                &args.change,
-                NodeChange::Drain { until },
-                WaitCondition::SafeToStop,
-                message,
-            ))
+pub(crate) fn run(command: &ClusterCommand) -> Result<(), ExitError> {
+    block_on(async {
+        match command {
+            ClusterCommand::Status(admin) => show_status(admin).await,
+            ClusterCommand::Apply(args) => apply::run(args).await,
+            ClusterCommand::Recover(args) => recover_quorum::run(args).await,
+            ClusterCommand::Split(args) => split(args).await,
+            ClusterCommand::Rebalance(args) => rebalance(args).await,
+            ClusterCommand::FinishUpgrade(admin) => finish_upgrade(admin).await,
+            ClusterCommand::Set(args) => update_setting(args).await,
+            ClusterCommand::Settings(admin) => show_settings(admin).await,
+            ClusterCommand::DeadLetters(command) => dead_letters::run(command).await,
+            ClusterCommand::AcceptBlobLoss(args) => accept_blob_loss(args).await,
+            ClusterCommand::Salvage(args) => salvage::run(args).await,
+            ClusterCommand::Certificates(args) => certificates::run(args).await,
+            ClusterCommand::Clock(command) => adjust_clock(command).await,
+            ClusterCommand::Tokens(command) => access::run(command).await,
+            ClusterCommand::Secrets(command) => secrets::run(command).await,
+            ClusterCommand::Whoami(admin) => access::whoami(admin).await,
+            ClusterCommand::Audit(args) => audit::run(args).await,
+            ClusterCommand::Init(args) => init::run(args).await,
+            ClusterCommand::Join(args) => join(args).await,
+            ClusterCommand::Replace(args) => {
+                let goal = WaitCondition::FullyReplicated;
+                change_node(args, NodeChange::Replace, goal, "may rejoin with an empty disk").await
+            }
+            ClusterCommand::Drain(args) => {
+                let (until, end) = match args.until_undrain {
+                    true => (DrainUntil::Undrain, "you run `undrain`"),
+                    false => (DrainUntil::Restart, "it restarts"),
+                };
+                let message = format!("is draining, and stays drained until {end}");
+                let change = NodeChange::Drain { until };
+                change_node(&args.change, change, WaitCondition::SafeToStop, &message).await
+            }
+            ClusterCommand::Undrain(args) => {
+                let message = "is returning to service";
+                change_node(args, NodeChange::Undrain, WaitCondition::Active, message).await
+            }
+            ClusterCommand::Remove(args) => {
+                let message = "is leaving the cluster";
+                change_node(args, NodeChange::Remove, WaitCondition::Removed, message).await
+            }
         }
-        ClusterCommand::Undrain(args) => block_on(change_node(
-            args,
-            NodeChange::Undrain,
-            WaitCondition::Active,
-            "is returning to service",
-        )),
-        ClusterCommand::Remove(args) => block_on(change_node(
-            args,
-            NodeChange::Remove,
-            WaitCondition::Removed,
-            "is leaving the cluster",
-        )),
-    }
+    })
 }
 
 async fn show_status(args: &AdminArgs) -> Result<(), ExitError> {
     let status = ClusterClient::from_args(args)?.status().await?;
-    print_status(args.output, &status);
+    let text = render::format_status(&status, clock::now_secs());
+    print_result(args.output, &status, text.trim_end());
     let reason = match status.health {
         ClusterHealth::Healthy => return Ok(()),
         ClusterHealth::Degraded => ExitReason::Degraded,
         ClusterHealth::Unavailable => ExitReason::Unavailable,
     };
     Err(ExitError::new(reason, anyhow::anyhow!("the cluster is {}", status.health)))
-}
-
-fn print_status(output: OutputFormat, status: &ClusterStatus) {
-    let text = render::format_status(status, clock::now_secs());
-    print_result(output, status, text.trim_end());
 }
 
 async fn join(args: &JoinArgs) -> Result<(), ExitError> {
@@ -150,10 +137,8 @@ async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
 }
 
 async fn accept_blob_loss(args: &AcceptBlobLossArgs) -> Result<(), ExitError> {
-    let count = args
-        .admin
-        .call_once(async |api| api.accept_blob_loss(args.confirm_plan.as_deref()).await)
-        .await?;
+    let plan = args.confirm_plan.as_deref();
+    let count = args.admin.call_once(async |api| api.accept_blob_loss(plan).await).await?;
     let text =
         format!("done: accepted the loss of {} (large messages or files)", plural(count, "blob"));
     print_result(args.admin.output, &CountOutcome::done(count), text);
@@ -162,17 +147,15 @@ async fn accept_blob_loss(args: &AcceptBlobLossArgs) -> Result<(), ExitError> {
 
 async fn finish_upgrade(args: &AdminArgs) -> Result<(), ExitError> {
     args.call(AdminClient::finish_upgrade).await?;
-    print_done(
-        args.output,
-        "the upgrade is finished and all features of the new release are enabled",
-    );
+    let message = "the upgrade is finished and all features of the new release are enabled";
+    print_done(args.output, message);
     Ok(())
 }
 
 async fn adjust_clock(command: &ClockCommand) -> Result<(), ExitError> {
     let (args, action, direction, position) = match command {
-        ClockCommand::Confirm(args) => (&args.admin, ClockAction::Confirm, "forward", "behind"),
-        ClockCommand::Reset(args) => (&args.admin, ClockAction::Reset, "back", "ahead of"),
+        ClockCommand::Confirm(args) => (args, ClockAction::Confirm, "forward", "behind"),
+        ClockCommand::Reset(args) => (args, ClockAction::Reset, "back", "ahead of"),
     };
     let count = args.call(async |api| api.adjust_clock(action).await).await?;
     let shards = plural(count, "shard");
@@ -186,14 +169,9 @@ async fn adjust_clock(command: &ClockCommand) -> Result<(), ExitError> {
 
 async fn show_settings(args: &AdminArgs) -> Result<(), ExitError> {
     let settings = ClusterClient::from_args(args)?.status().await?.settings;
-    match args.output {
-        OutputFormat::Text => outln!("{}", render::format_settings(&settings).trim_end()),
-        OutputFormat::Json => {
-            let values =
-                settings.texts().map(|(setting, text)| (setting.name().to_owned(), text.into()));
-            outln!("{}", serde_json::Value::Object(values.collect()));
-        }
-    }
+    let values = settings.texts().map(|(setting, text)| (setting.name().to_owned(), text.into()));
+    let json = serde_json::Value::Object(values.collect());
+    print_result(args.output, &json, render::format_settings(&settings).trim_end());
     Ok(())
 }
 
@@ -223,12 +201,12 @@ async fn split(args: &SplitArgs) -> Result<(), ExitError> {
         WaitCondition::SplitEnded { shard: args.shard, after_version: before.topology_version };
     let status = wait::wait_for(&client, goal, &mut signals).await?;
     if status.groups.len() == before.groups.len() {
-        return Err(anyhow::anyhow!(
+        return Err(exit_error!(
+            Unexpected,
             "the split was canceled, because a replica of shard {} is down, low on disk space or \
              too slow: check `heliograph cluster status`, then retry",
             args.shard
-        )
-        .into());
+        ));
     }
     print_goal_reached(args.admin.output, goal, &status);
     Ok(())

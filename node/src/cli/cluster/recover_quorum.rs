@@ -2,12 +2,12 @@
 //! permanently. The command works on the data directories of the surviving nodes, which must be
 //! stopped.
 
-use super::{args::RecoverQuorumArgs, render::format_table};
+use super::{
+    args::RecoverQuorumArgs,
+    render::{format_list, format_table, or_dash},
+};
 use crate::{
-    cli::{
-        console::{OutputFormat, outln, plural, print_result},
-        runtime::block_on,
-    },
+    cli::console::{OutputFormat, outln, plural, print_result},
     config::{StorageSection, TestHooks},
     data_dir::DataDir,
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
@@ -30,15 +30,13 @@ struct PlanOutput<'a> {
 }
 
 /// Runs `heliograph cluster recover`.
-pub(super) fn run(args: &RecoverQuorumArgs) -> Result<(), ExitError> {
-    block_on(async {
-        let (survivors, cluster_id, _locks) = open_survivors(args)?;
-        let result = recover(args, &cluster_id, &survivors).await;
-        for survivor in &survivors {
-            survivor.stores.log.close();
-        }
-        result
-    })
+pub(super) async fn run(args: &RecoverQuorumArgs) -> Result<(), ExitError> {
+    let (survivors, cluster_id, _locks) = open_survivors(args)?;
+    let result = recover(args, &cluster_id, &survivors).await;
+    for survivor in &survivors {
+        survivor.stores.log.close();
+    }
+    result
 }
 
 async fn recover(
@@ -120,17 +118,8 @@ fn to_exit_error(error: RecoveryError) -> ExitError {
     ExitError::new(reason, error)
 }
 
-fn format_nodes(nodes: &[NodeId]) -> String {
-    match nodes {
-        [] => "-".to_owned(),
-        nodes => nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(","),
-    }
-}
-
 fn format_plan(plan: &RecoveryPlan) -> String {
     let header = ["GROUP", "SOURCE", "LAST ENTRY", "APPLIED INDEX", "SURVIVOR LOGS", "LOST VOTERS"];
-    let mut rows = vec![header.map(str::to_owned).to_vec()];
-    rows.extend(plan.lost_groups().map(group_row));
     let intact = plan.groups.len() - plan.lost_groups().count();
     let rebuilt = plan.lost_groups().filter_map(|group| {
         let (name, parent) = (&group.name, group.rebuilt_from.as_ref()?);
@@ -146,10 +135,10 @@ fn format_plan(plan: &RecoveryPlan) -> String {
          LOST. The amount is unknown, because the survivors never\nreceived that data. Clients \
          do not resend messages that were accepted.\nDestroy the disks of the lost nodes. If a \
          lost node starts again, it may serve stale data.\n",
-        format_nodes(&plan.survivors),
-        format_nodes(&plan.removed),
+        format_list(&plan.survivors),
+        format_list(&plan.removed),
         plural(plan.lost_groups().count(), "group"),
-        format_table(&rows),
+        format_table(header, plan.lost_groups().map(group_row)),
         String::from_iter(rebuilt),
     )
 }
@@ -163,10 +152,9 @@ fn group_row(group: &GroupPlan) -> Vec<String> {
     vec![
         group.name.clone(),
         format!("node {}", group.source_node),
-        source
-            .map_or("-".to_owned(), |source| format!("{}:{}", source.last_term, source.last_index)),
+        or_dash(source.map(|source| format!("{}:{}", source.last_term, source.last_index))),
         committed.unwrap_or(0).to_string(),
         group.replica_reports.iter().map(format_replica).collect::<Vec<_>>().join(", "),
-        format_nodes(&group.lost),
+        format_list(&group.lost),
     ]
 }

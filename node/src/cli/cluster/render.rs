@@ -15,6 +15,7 @@ use heliograph_cluster_api::{
 };
 use indicatif::HumanBytes;
 
+use super::wait_condition::removal_blocker;
 use crate::{cli::console::plural, clock, pki::certificate::EXPIRY_WARNING_DAYS};
 
 /// The status lists every Raft group only if the cluster has at most this many groups. Otherwise it
@@ -53,10 +54,7 @@ pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
     }
     text += &format_alarms(status);
     text += &format_nodes(&status.nodes);
-    let blockers = status
-        .nodes
-        .iter()
-        .filter_map(|node| super::wait_condition::removal_blocker(status, node.id));
+    let blockers = status.nodes.iter().filter_map(|node| removal_blocker(status, node.id));
     text.extend(blockers.map(|reason| reason + "\n"));
     text += &format_certificates(&status.nodes, now);
     text.extend(status.upgrade.as_ref().map(format_upgrade));
@@ -87,18 +85,18 @@ pub(super) fn format_status(status: &ClusterStatus, now: u64) -> String {
 fn format_zones(status: &ClusterStatus) -> String {
     let Some(summary) = &status.zone_summary else { return String::new() };
     let header = ["ZONE", "REACHABLE NODES", "LEADERS", "LEADER PREFERENCE", "SURVIVES ITS LOSS"];
-    let mut rows = vec![header.map(str::to_owned).to_vec()];
-    rows.extend(status.zones.iter().map(|zone| {
+    let row = |zone: &ZoneStatus| {
         vec![
             zone.name.clone(),
             format!("{} of {}", zone.live.len(), zone.nodes.len()),
             zone.leader_count.to_string(),
-            zone.leader_preference.map_or("-".to_owned(), |position| position.to_string()),
+            or_dash(zone.leader_preference),
             zone.survives_loss.to_string(),
         ]
-    }));
+    };
+    let table = format_table(header, status.zones.iter().map(row));
     // Print one sentence per line, so that the text fits a terminal.
-    let mut text = format!("Zones\n{}{}\n\n", format_table(&rows), summary.replace(". ", ".\n"));
+    let mut text = format!("Zones\n{table}{}\n\n", summary.replace(". ", ".\n"));
     if !status.zone_links.is_empty() {
         text += &format_round_trips(&status.zones, &status.zone_links);
         text.push('\n');
@@ -119,19 +117,16 @@ fn format_round_trips(zones: &[ZoneStatus], links: &[ZoneLink]) -> String {
         }
     };
     let names = || zones.iter().map(|zone| &zone.name);
-    let mut rows = vec![Vec::from_iter(once("ROUND TRIP".to_owned()).chain(names().cloned()))];
-    for row in names() {
-        rows.push(once(row.clone()).chain(names().map(|column| cell(row, column))).collect());
-    }
-    format_table(&rows)
+    let row = |row: &String| once(row.clone()).chain(names().map(|to| cell(row, to))).collect();
+    format_table(once("ROUND TRIP").chain(names().map(String::as_str)), names().map(row))
 }
 
 /// Formats the desired state beside the actual state. Lists a setting only if it differs.
 fn format_desired(desired: &DesiredStatus) -> String {
     let shown = || desired.comparisons.iter().filter(|it| !(it.is_setting() && it.is_equal()));
-    let mut rows = vec![["KEY", "DESIRED", "ACTUAL"].map(str::to_owned).to_vec()];
-    rows.extend(shown().map(|it| vec![it.key.clone(), it.desired.clone(), it.actual.clone()]));
-    let mut text = if rows.len() > 1 { format_table(&rows) } else { String::new() };
+    let rows = shown().map(|it| vec![it.key.clone(), it.desired.clone(), it.actual.clone()]);
+    let table = shown().next().map(|_| format_table(["KEY", "DESIRED", "ACTUAL"], rows));
+    let mut text = table.unwrap_or_default();
     text.extend(desired.waiting.iter().map(|reason| format!("waiting: {reason}\n")));
     if shown().any(Comparison::is_setting) {
         text +=
@@ -144,11 +139,8 @@ fn format_desired(desired: &DesiredStatus) -> String {
 
 /// Formats the cluster settings as a table of names, values and descriptions.
 pub(super) fn format_settings(settings: &SettingValues) -> String {
-    let mut rows = vec![["SETTING", "VALUE", "DESCRIPTION"].map(str::to_owned).to_vec()];
-    rows.extend(settings.texts().map(|(setting, text)| {
-        vec![setting.name().to_owned(), text, setting.summary().to_owned()]
-    }));
-    format_table(&rows)
+    let rows = settings.texts().map(|(it, text)| vec![it.name().into(), text, it.summary().into()]);
+    format_table(["SETTING", "VALUE", "DESCRIPTION"], rows)
 }
 
 /// Formats the cluster's active alarms as text. Alarms that have the same kind and description are
@@ -171,30 +163,25 @@ fn format_alarms(status: &ClusterStatus) -> String {
 }
 
 fn format_nodes(nodes: &[NodeStatus]) -> String {
-    let mut rows = vec![
-        [
-            "NODE",
-            "ADDRESS",
-            "ZONE",
-            "STATE",
-            "LIVENESS",
-            "LEADERS",
-            "REPLICAS",
-            "DISK FREE",
-            "LOG SIZE",
-            "VERSION",
-        ]
-        .map(str::to_owned)
-        .to_vec(),
+    let header = [
+        "NODE",
+        "ADDRESS",
+        "ZONE",
+        "STATE",
+        "LIVENESS",
+        "LEADERS",
+        "REPLICAS",
+        "DISK FREE",
+        "LOG SIZE",
+        "VERSION",
     ];
-    let bytes = |bytes: Option<u64>| bytes.map_or("-".to_owned(), |b| HumanBytes(b).to_string());
-    for node in nodes {
+    let rows = nodes.iter().map(|node| {
         let silence = node.silent_ms.map_or(String::new(), |ms| format!(" {}s", ms / 1000));
         let liveness = match node.liveness {
             Liveness::Gone => "unreachable".to_owned(),
             liveness => liveness.to_string(),
         };
-        rows.push(vec![
+        vec![
             node.id.to_string(),
             node.address.clone(),
             if node.zone.is_empty() { "-".to_owned() } else { node.zone.clone() },
@@ -202,12 +189,12 @@ fn format_nodes(nodes: &[NodeStatus]) -> String {
             format!("{liveness}{silence}"),
             node.leader_count.to_string(),
             node.replica_count.to_string(),
-            bytes(node.disk_free_bytes),
-            bytes(node.log_bytes),
-            node.version.clone().unwrap_or("-".to_owned()),
-        ]);
-    }
-    let mut text = format_table(&rows);
+            or_dash(node.disk_free_bytes.map(HumanBytes)),
+            or_dash(node.log_bytes.map(HumanBytes)),
+            or_dash(node.version.as_ref()),
+        ]
+    });
+    let mut text = format_table(header, rows);
     for node in nodes.iter().filter(|node| !node.ready) {
         let reason = node.reason.as_deref().unwrap_or("reason unknown");
         let _ = writeln!(text, "node {} is not ready: {reason}", node.id);
@@ -221,10 +208,7 @@ fn format_certificates(nodes: &[NodeStatus], now: u64) -> String {
     use CertificateKind::{Acme, Ca, Client, Peer};
     let line = |kind| {
         let expiries = nodes.iter().filter_map(|node| {
-            Some((
-                node.certificates.iter().find(|certificate| certificate.kind == kind)?.not_after,
-                node.id,
-            ))
+            Some((node.certificates.iter().find(|it| it.kind == kind)?.not_after, node.id))
         });
         let (not_after, node) = expiries.min()?;
         let advice = match (kind, not_after.saturating_sub(now) / clock::SECS_PER_DAY) {
@@ -284,19 +268,18 @@ fn format_groups(groups: &[RaftGroupStatus]) -> String {
     let mut text = String::new();
     if !listed.is_empty() {
         let header = ["GROUP", "LEADER", "TERM", "COMMIT INDEX", "VOTERS", "REACHABLE", "LEARNERS"];
-        let mut rows = vec![header.map(str::to_owned).to_vec()];
-        rows.extend(listed.iter().map(|group| {
+        let rows = listed.iter().map(|group| {
             vec![
                 group.name.clone(),
                 group.leader.map_or("none".to_owned(), |leader| leader.to_string()),
                 group.term.to_string(),
-                group.commit_index.map_or("-".to_owned(), |index| index.to_string()),
+                or_dash(group.commit_index),
                 format_replicas(&group.voters),
                 format!("{} of {}", group.live.len(), group.voters.len()),
                 format_replicas(&group.learners.iter().map(|l| l.replica).collect::<Vec<_>>()),
             ]
-        }));
-        text += &format_table(&rows);
+        });
+        text += &format_table(header, rows);
     }
     let _ = writeln!(text, "{healthy} of {} groups have a leader and all voters", groups.len());
     text + &format_blocked_groups(groups)
@@ -311,8 +294,8 @@ fn format_blocked_groups(groups: &[RaftGroupStatus]) -> String {
             !group.live.contains(&replica.node) && !group.corrupt.contains(&replica.node)
         };
         let missing: Vec<_> = group.voters.iter().filter(is_missing).map(|r| r.node).collect();
-        *counts.entry((format_node_ids(&missing), format_node_ids(&group.corrupt))).or_default() +=
-            1;
+        let nodes = (format_node_ids(&missing), format_node_ids(&group.corrupt));
+        *counts.entry(nodes).or_default() += 1;
     }
     let line = |((missing, corrupt), count): (&(String, String), &usize)| match count {
         1 => format!(
@@ -331,21 +314,13 @@ fn format_node_ids(nodes: &[NodeNumber]) -> String {
 }
 
 fn format_moves(status: &ClusterStatus) -> String {
-    let names: BTreeMap<u32, &str> =
-        status.groups.iter().map(|group| (group.id, group.name.as_str())).collect();
-    let mut rows =
-        vec![["MOVING GROUP", "TO", "FROM", "ENTRIES BEHIND"].map(str::to_owned).to_vec()];
-    rows.extend(status.moves.iter().map(|replica_move| {
-        vec![
-            names
-                .get(&replica_move.group)
-                .map_or(replica_move.group.to_string(), |name| (*name).to_owned()),
-            format_replicas(&replica_move.adding),
-            format_replicas(&replica_move.removing),
-            replica_move.behind_entries.map_or("-".to_owned(), |entries| entries.to_string()),
-        ]
-    }));
-    format_table(&rows)
+    let rows = status.moves.iter().map(|it| {
+        let group = status.groups.iter().find(|group| group.id == it.group);
+        let name = group.map_or(it.group.to_string(), |group| group.name.clone());
+        let (to, from) = (format_replicas(&it.adding), format_replicas(&it.removing));
+        vec![name, to, from, or_dash(it.behind_entries)]
+    });
+    format_table(["MOVING GROUP", "TO", "FROM", "ENTRIES BEHIND"], rows)
 }
 
 fn format_replicas(replicas: &[ReplicaStatus]) -> String {
@@ -353,21 +328,33 @@ fn format_replicas(replicas: &[ReplicaStatus]) -> String {
         0 => replica.node.to_string(),
         incarnation => format!("{}#{incarnation}", replica.node),
     };
-    match replicas {
-        [] => "-".to_owned(),
-        replicas => replicas.iter().map(format_replica).collect::<Vec<_>>().join(","),
-    }
+    format_list(&Vec::from_iter(replicas.iter().map(format_replica)))
+}
+
+/// Joins `items` with commas. Returns a dash if there are none.
+pub(super) fn format_list(items: &[impl ToString]) -> String {
+    or_dash(items.iter().map(ToString::to_string).reduce(|text, item| text + "," + &item))
+}
+
+/// Formats a table cell, which shows a dash for a missing value.
+pub(super) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
 }
 
 /// Formats rows of text as a table with left-aligned columns, separated by two spaces.
-pub(super) fn format_table(rows: &[Vec<String>]) -> String {
+pub(super) fn format_table<'a>(
+    header: impl IntoIterator<Item = &'a str>,
+    rows: impl IntoIterator<Item = Vec<String>>,
+) -> String {
+    let header = header.into_iter().map(str::to_owned).collect();
+    let rows: Vec<Vec<String>> = once(header).chain(rows).collect();
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max()
     };
     let widths: Vec<usize> = (0..columns).map(|column| width(column).unwrap_or(0)).collect();
     let mut text = String::new();
-    for row in rows {
+    for row in &rows {
         let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:<width$}"));
         text += cells.collect::<Vec<_>>().join("  ").trim_end();
         text.push('\n');

@@ -13,10 +13,8 @@ use crate::{
 /// Runs `heliograph cluster salvage`. Fails if any message was rejected.
 pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
     let action = if args.discard { SalvageAction::Discard } else { SalvageAction::Replay };
-    let report = args
-        .admin
-        .call_once(async |api| api.salvage(args.node, action, args.confirm_plan.as_deref()).await)
-        .await?;
+    let (node, plan) = (args.node, args.confirm_plan.as_deref());
+    let report = args.admin.call_once(async |api| api.salvage(node, action, plan).await).await?;
     print_result(args.admin.output, &report, format_report(args.node, action, &report));
     if report.rejected > 0 {
         return Err(exit_error!(

@@ -4,41 +4,34 @@ use heliograph_client::{AdminClient, Completion, ReplaceSecretsRequest, SecretIn
 use heliograph_cluster_api::SecretName;
 
 use super::{
-    access::format_time,
     args::{AdminArgs, ReplaceSecretsArgs, SecretsCommand},
     client::ClusterClient,
     render::format_table,
 };
 use crate::{
-    cli::console::{OutputFormat, outln, plural, print_json, sanitize},
+    cli::console::{
+        OutputFormat, format_timestamp, outln, plural, print_json, print_result, sanitize,
+    },
     exit::ExitError,
 };
 
 /// Runs `heliograph cluster secrets`.
 pub(super) async fn run(command: &SecretsCommand) -> Result<(), ExitError> {
     match command {
-        SecretsCommand::List(args) => list(&args.admin).await,
+        SecretsCommand::List(admin) => list(admin).await,
         SecretsCommand::Replace(args) => replace(args).await,
     }
 }
 
 async fn list(args: &AdminArgs) -> Result<(), ExitError> {
     let list = args.call(AdminClient::secrets).await?;
-    match args.output {
-        OutputFormat::Text => {
-            let header = ["NAME", "VERSION", "REPLACED", "EFFECT OF A REPLACEMENT"];
-            let mut rows = vec![header.map(str::to_owned).to_vec()];
-            rows.extend(list.secrets.iter().map(
-                |SecretInfo { name, version, replaced, effect }| {
-                    let replaced = replaced.map_or_else(|| "never".to_owned(), format_time);
-                    vec![name.to_string(), version.to_string(), replaced, sanitize(effect)]
-                },
-            ));
-            outln!("{}", format_table(&rows).trim_end());
-            outln!("\nThe next replacement needs --to-version {}.", list.next_version);
-        }
-        OutputFormat::Json => print_json(&list),
-    }
+    let rows = list.secrets.iter().map(|SecretInfo { name, version, replaced, effect }| {
+        let replaced = replaced.map_or_else(|| "never".to_owned(), format_timestamp);
+        vec![name.to_string(), version.to_string(), replaced, sanitize(effect)]
+    });
+    let table = format_table(["NAME", "VERSION", "REPLACED", "EFFECT OF A REPLACEMENT"], rows);
+    let text = format!("{table}\nThe next replacement needs --to-version {}.", list.next_version);
+    print_result(args.output, &list, text);
     Ok(())
 }
 

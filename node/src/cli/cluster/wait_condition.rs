@@ -58,12 +58,8 @@ impl WaitCondition {
             Self::Active(id) => (u64::from(!find(id).is_some_and(is_serving)), "node"),
             Self::FullyReplicated(id) => {
                 let is_down = !find(id).is_some_and(is_serving);
-                let under_replicated = status
-                    .groups
-                    .iter()
-                    .filter(|group| !is_fully_replicated(status, group))
-                    .count();
-                (u64::from(is_down) + under_replicated as u64, "groups")
+                let lacking = status.groups.iter().filter(|it| !is_fully_replicated(status, it));
+                (u64::from(is_down) + lacking.count() as u64, "groups")
             }
             // `status.progress` is `None` while the metadata group, which plans replica moves, has
             // no leader. Count that as one remaining move, so that the wait continues.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use smart_default::SmartDefault;
 
 use crate::cli::context::DEFAULT_DATA_DIR;
 
@@ -16,18 +17,21 @@ const DEFAULT_HTTP_PORT: u16 = 8080;
 const DEFAULT_ADMIN_PORT: u16 = 8090;
 
 /// Arguments of `dev`.
-#[derive(Debug, Args)]
+#[derive(Debug, Args, SmartDefault)]
 pub(crate) struct DevArgs {
     /// Number of nodes to start
     #[arg(long, value_name = "N", default_value_t = 3,
         value_parser = clap::value_parser!(u16).range(1..=i64::from(MAX_NODES)))]
+    #[default(3)]
     pub(crate) nodes: u16,
     /// Directory for the nodes' data; reuse it to resume the same cluster
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
+    #[default(DEFAULT_DATA_DIR.into())]
     pub(crate) data_dir: PathBuf,
     /// HTTP port of the first node on 127.0.0.1; each further node uses the next higher port
     #[arg(long, value_name = "PORT", default_value_t = DEFAULT_HTTP_PORT,
         value_parser = clap::value_parser!(u16).range(1..))]
+    #[default(DEFAULT_HTTP_PORT)]
     pub(crate) http_port: u16,
     /// Port of the first node's console and admin API; each further node uses the next higher port
     /// (default: 8090, or free ports if --http-port is changed)
@@ -40,16 +44,5 @@ impl DevArgs {
     /// picked at the first start. A second cluster therefore needs only another `--http-port`.
     pub(super) fn first_admin_port(&self) -> Option<u16> {
         self.admin_port.or((self.http_port == DEFAULT_HTTP_PORT).then_some(DEFAULT_ADMIN_PORT))
-    }
-}
-
-impl Default for DevArgs {
-    fn default() -> Self {
-        Self {
-            nodes: 3,
-            data_dir: DEFAULT_DATA_DIR.into(),
-            http_port: DEFAULT_HTTP_PORT,
-            admin_port: None,
-        }
     }
 }

@@ -193,12 +193,10 @@ impl DevLayout {
         for node in &self.nodes {
             let text = self.node_config(node, dht_nodes);
             let text = format!("# Written by `heliograph dev` at each start.\n\n{text}");
-            let context = || format!("cannot write {}", node.config_path().display());
+            let path = node.config_path();
             fs_util::create_private_dir(&node.dir)
-                .and_then(|()| {
-                    fs_util::write_atomic(&node.config_path(), text.as_bytes(), FileMode::Public)
-                })
-                .with_context(context)
+                .and_then(|()| fs_util::write_atomic(&path, text.as_bytes(), FileMode::Public))
+                .with_context(|| format!("cannot write {}", path.display()))
                 .or_exit(ExitReason::DataDirectory)?;
         }
         Ok(())
@@ -345,7 +343,7 @@ fn new_state(dir: &Path, count: u16) -> anyhow::Result<DevState> {
             path.display()
         );
     }
-    let cluster_id = random::bytes::<16>();
+
     let ports = ports::pick_free(count * 4)
         .context("cannot find enough free loopback ports for the nodes")?;
     let nodes = (1..).zip(ports.chunks_exact(4)).map(|(id, ports)| DevNodeState {
@@ -355,11 +353,8 @@ fn new_state(dir: &Path, count: u16) -> anyhow::Result<DevState> {
         mqtt_port: ports[2],
         mosaic_port: ports[3],
     });
-    Ok(DevState {
-        format: FORMAT_VERSION,
-        cluster_id: hex::encode(cluster_id),
-        nodes: nodes.collect(),
-    })
+    let cluster_id = hex::encode(random::bytes::<16>());
+    Ok(DevState { format: FORMAT_VERSION, cluster_id, nodes: nodes.collect() })
 }
 
 /// Generates the admin token file if it does not exist.

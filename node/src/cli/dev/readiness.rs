@@ -81,10 +81,8 @@ pub(super) async fn is_served(address: SocketAddr, path: &str) -> bool {
 /// Sends a GET request for `path`, and returns the status and body.
 async fn http_get(address: SocketAddr, path: &str) -> Option<(StatusCode, Bytes)> {
     let request = Request::get(format!("http://{address}{path}")).body(Full::default()).ok()?;
-    let response = EgressClient::new(Dependency::LocalNode, EgressPolicy::allow_all())
-        .send(request, LIMITS)
-        .await
-        .ok()?;
+    let client = EgressClient::new(Dependency::LocalNode, EgressPolicy::allow_all());
+    let response = client.send(request, LIMITS).await.ok()?;
     Some((response.status(), response.into_body()))
 }
 

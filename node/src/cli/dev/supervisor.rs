@@ -149,10 +149,8 @@ impl Supervisor<'_> {
                 async move { (index, readiness::wait_until_ready(address, deadline).await) },
             );
         }
-        let bar = console::progress_bar(
-            "  {spinner} {pos} of {len} nodes ready ({elapsed})",
-            self.layout.nodes.len() as u64,
-        );
+        let template = "  {spinner} {pos} of {len} nodes ready ({elapsed})";
+        let bar = console::progress_bar(template, self.layout.nodes.len() as u64);
         loop {
             tokio::select! {
                 // If several events are ready, handle a signal first, then the exit of a node
@@ -329,10 +327,7 @@ fn ensure_ready(node: &NodeLayout, readiness: Readiness) -> Result<(), ExitError
 }
 
 fn format_exit_status(status: &io::Result<ExitStatus>) -> String {
-    match status {
-        Ok(status) => status.to_string(),
-        Err(error) => error.to_string(),
-    }
+    status.as_ref().map_or_else(ToString::to_string, ToString::to_string)
 }
 
 fn print_tail(log: &Path) {

@@ -7,27 +7,19 @@ use heliograph_cluster_api::{Quota, Size};
 
 use crate::cli::cluster::AdminArgs;
 
-/// Arguments of `devices`.
-#[derive(Debug, Args)]
-pub(crate) struct DevicesArgs {
-    /// The subcommand to run.
-    #[command(subcommand)]
-    pub(super) command: DevicesCommand,
-}
-
 /// The subcommands of `devices`.
 #[derive(Debug, Subcommand)]
-pub(super) enum DevicesCommand {
+pub(crate) enum DevicesCommand {
     /// Create an invitation link to send to a new user
     Invite(InviteArgs),
     /// List the invitations with which devices can register
-    Invitations(ListArgs),
+    Invitations(AdminArgs),
     /// Revoke an invitation, without affecting devices that already used it
     RevokeInvitation(RevokeInvitationArgs),
     /// Approve a new device's request to take over the id of an existing device
     ApproveTakeover(ApproveTakeoverArgs),
     /// List pending requests to take over a device id
-    Takeovers(ListArgs),
+    Takeovers(AdminArgs),
     /// List registered devices
     List(DeviceListArgs),
     /// Show a device's status, the storage that it uses, and its quotas
@@ -54,7 +46,7 @@ pub(super) enum DevicesCommand {
 
 /// Arguments of `devices import`.
 #[derive(Debug, Args)]
-pub(super) struct ImportArgs {
+pub(crate) struct ImportArgs {
     /// File of ids and public keys, as CSV (id,public_key) or JSON Lines ({"device_id": …,
     /// "public_key": …})
     #[arg(value_name = "FILE")]
@@ -66,7 +58,7 @@ pub(super) struct ImportArgs {
 
 /// Arguments of `devices delete-group`.
 #[derive(Debug, Args)]
-pub(super) struct DeleteGroupArgs {
+pub(crate) struct DeleteGroupArgs {
     /// Ids of the groups; put `--` before an id that starts with a hyphen
     #[arg(value_name = "GROUP", required = true)]
     pub(super) groups: Vec<String>,
@@ -76,7 +68,7 @@ pub(super) struct DeleteGroupArgs {
 
 /// Arguments of `devices ban-network`.
 #[derive(Debug, Args)]
-pub(super) struct BanNetworkArgs {
+pub(crate) struct BanNetworkArgs {
     /// Id of the network, as shown by `heliograph devices usage`
     #[arg(value_name = "NETWORK")]
     pub(super) network: String,
@@ -91,7 +83,7 @@ pub(super) struct BanNetworkArgs {
 
 /// Arguments of `devices list` and `devices usage`.
 #[derive(Debug, Args)]
-pub(super) struct DeviceListArgs {
+pub(crate) struct DeviceListArgs {
     /// Show the real device ids; by default, devices are listed only by pseudonym
     #[arg(long)]
     pub(super) show_ids: bool,
@@ -102,7 +94,7 @@ pub(super) struct DeviceListArgs {
 
 /// Arguments of the `heliograph devices` subcommands that act on one device.
 #[derive(Debug, Args)]
-pub(super) struct DeviceArgs {
+pub(crate) struct DeviceArgs {
     /// Id of the device
     #[arg(value_name = "ID")]
     pub(super) device: String,
@@ -118,7 +110,7 @@ pub(super) struct DeviceArgs {
         cluster's default, pass `default` as its value. Changes take effect on all nodes within \
         1 second, including for connected devices."
 )]
-pub(super) struct QuotaArgs {
+pub(crate) struct QuotaArgs {
     /// Id of the device
     #[arg(value_name = "ID")]
     pub(super) device: String,
@@ -155,7 +147,7 @@ pub(super) struct QuotaArgs {
 /// The value of one quota flag on the command line. `None` stands for `default`, which makes the
 /// device use the cluster's default quota.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct QuotaValue<T>(pub(super) Option<T>);
+pub(crate) struct QuotaValue<T>(pub(super) Option<T>);
 
 fn parse_quota_value<T>(
     text: &str,
@@ -217,7 +209,7 @@ impl QuotaArgs {
         `web.messenger` is false. Other apps take the link as their gateway address. If the link \
         does not start with the address at which users reach the server, set `client.public-url`."
 )]
-pub(super) struct InviteArgs {
+pub(crate) struct InviteArgs {
     /// Number of devices that can register with the invitation
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) devices: u32,
@@ -232,17 +224,9 @@ pub(super) struct InviteArgs {
     pub(super) admin: AdminArgs,
 }
 
-/// Arguments of `devices invitations` and `devices takeovers`.
-#[derive(Debug, Args)]
-pub(super) struct ListArgs {
-    /// Options for connecting to the admin API.
-    #[command(flatten)]
-    pub(super) admin: AdminArgs,
-}
-
 /// Arguments of `devices revoke-invitation`.
 #[derive(Debug, Args)]
-pub(super) struct RevokeInvitationArgs {
+pub(crate) struct RevokeInvitationArgs {
     /// Id of the invitation, as shown by `devices invitations`
     #[arg(value_name = "ID")]
     pub(super) id: String,
@@ -253,7 +237,7 @@ pub(super) struct RevokeInvitationArgs {
 
 /// Arguments of `devices approve-takeover`.
 #[derive(Debug, Args)]
-pub(super) struct ApproveTakeoverArgs {
+pub(crate) struct ApproveTakeoverArgs {
     /// Takeover code shown on the new device, such as 1234-5678
     #[arg(value_name = "CODE")]
     pub(super) code: String,

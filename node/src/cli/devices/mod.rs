@@ -13,34 +13,33 @@ use indicatif::HumanBytes;
 use serde::Serialize;
 use serde_json::json;
 
-pub(crate) use args::DevicesArgs;
+pub(crate) use args::DevicesCommand;
 
 use self::args::{
-    ApproveTakeoverArgs, DeleteGroupArgs, DeviceArgs, DeviceListArgs, DevicesCommand, InviteArgs,
-    QuotaArgs, RevokeInvitationArgs,
+    ApproveTakeoverArgs, DeleteGroupArgs, DeviceArgs, DeviceListArgs, InviteArgs, QuotaArgs,
+    RevokeInvitationArgs,
 };
 use self::usage::format_kept;
 use crate::{
     cli::{
         cluster::{AdminArgs, ClusterClient, listing::Listing},
         console::{
-            OutputFormat, format_duration, outln, plural, print_done, print_json, print_result,
-            progress_bar,
+            OutputFormat, format_age, format_time_left, outln, plural, print_done, print_json,
+            print_result, progress_bar,
         },
         runtime::block_on,
     },
-    clock,
     exit::ExitError,
 };
 
 /// Runs `heliograph devices`.
-pub(crate) fn run(args: &DevicesArgs) -> Result<(), ExitError> {
-    match &args.command {
+pub(crate) fn run(command: &DevicesCommand) -> Result<(), ExitError> {
+    match command {
         DevicesCommand::Invite(args) => block_on(create_invitation(args)),
-        DevicesCommand::Invitations(args) => block_on(list_invitations(&args.admin)),
+        DevicesCommand::Invitations(admin) => block_on(list_invitations(admin)),
         DevicesCommand::RevokeInvitation(args) => block_on(revoke_invitation(args)),
         DevicesCommand::ApproveTakeover(args) => block_on(approve_takeover(args)),
-        DevicesCommand::Takeovers(args) => block_on(list_takeover_requests(&args.admin)),
+        DevicesCommand::Takeovers(admin) => block_on(list_takeover_requests(admin)),
         DevicesCommand::List(args) => block_on(list_devices(args)),
         DevicesCommand::Show(args) => block_on(show_device(args)),
         DevicesCommand::Usage(args) => block_on(usage::show(args)),
@@ -61,10 +60,9 @@ async fn create_invitation(args: &InviteArgs) -> Result<(), ExitError> {
         address: String,
         invitation: Invitation,
     }
-    let CreatedInvitation { token, gateway, invitation } = args
-        .admin
-        .call_once(async |api| api.create_invitation(args.devices, args.ttl, &args.note).await)
-        .await?;
+    let InviteArgs { devices, ttl, note, admin } = args;
+    let created = admin.call_once(async |api| api.create_invitation(*devices, *ttl, note).await);
+    let CreatedInvitation { token, gateway, invitation } = created.await?;
     let address = format!("{gateway}/invited/{token}");
     if args.admin.output == OutputFormat::Json {
         print_json(&Output { token, address, invitation });
@@ -76,7 +74,7 @@ async fn create_invitation(args: &InviteArgs) -> Result<(), ExitError> {
     };
     outln!("Send this link to the {people} you want to invite. It is shown only once:\n");
     outln!("{address}\n");
-    outln!("{devices} may register within {}.", format_time_left(&invitation));
+    outln!("{devices} may register within {}.", format_time_left(invitation.expires));
     outln!(
         "Opening the link in a browser starts the web messenger, unless you have turned it off."
     );
@@ -95,14 +93,9 @@ async fn list_invitations(args: &AdminArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     outln!("{:<32}  {:>11}  {:<12}  NOTE", "ID", "REGISTERED", "EXPIRES IN");
-    for invitation in &invitations {
-        let registered = format!("{} of {}", invitation.registered, invitation.devices);
-        outln!(
-            "{:<32}  {registered:>11}  {:<12}  {}",
-            invitation.id,
-            format_time_left(invitation),
-            invitation.note
-        );
+    for Invitation { id, registered, devices, expires, note, .. } in &invitations {
+        let registered = format!("{registered} of {devices}");
+        outln!("{id:<32}  {registered:>11}  {:<12}  {note}", format_time_left(*expires));
     }
     Ok(())
 }
@@ -115,10 +108,8 @@ async fn revoke_invitation(args: &RevokeInvitationArgs) -> Result<(), ExitError>
 
 async fn approve_takeover(args: &ApproveTakeoverArgs) -> Result<(), ExitError> {
     args.admin.call_once(async |api| api.approve_takeover(&args.code, &args.device).await).await?;
-    print_done(
-        args.admin.output,
-        "approved the takeover; it completes when the new device registers again",
-    );
+    let message = "approved the takeover; it completes when the new device registers again";
+    print_done(args.admin.output, message);
     Ok(())
 }
 
@@ -133,10 +124,9 @@ async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     outln!("{:<9}  {:<10}  DEVICE", "CODE", "AGE");
-    let now = clock::now_secs();
+
     for request in &requests {
-        let waited = format_duration(now.saturating_sub(request.since));
-        outln!("{:<9}  {waited:<10}  {}", request.code, request.device);
+        outln!("{:<9}  {:<10}  {}", request.code, format_age(request.since), request.device);
     }
     Ok(())
 }
@@ -161,27 +151,20 @@ async fn show_device(args: &DeviceArgs) -> Result<(), ExitError> {
         return Ok(());
     }
     outln!("{:?} ({}): {}", args.device, device.pseudonym, state_label(&device));
-    outln!("registered  {} ago", format_age(&device));
+    outln!("registered  {} ago", format_age(device.registered));
     outln!("API keys    {}", device.api_keys);
-    outln!(
-        "mailbox     {}",
-        format_count_and_size(device.waiting_messages.into(), device.waiting_bytes)
-    );
-    outln!(
-        "outgoing    {}",
-        format_count_and_size(device.stored_messages.into(), device.stored_bytes)
-    );
-    outln!("files       {}", format_count_and_size(device.files, device.file_bytes));
+    let [mailbox, outgoing, files] = format_usage(&device);
+    outln!("mailbox     {mailbox}");
+    outln!("outgoing    {outgoing}");
+    outln!("files       {files}");
     outln!("disk space  {}", HumanBytes(device.disk_bytes));
     outln!("network     {}", device.network.as_deref().unwrap_or("–"));
-    for (label, value) in format_quota_overrides(&device.quota) {
-        outln!("{label:<10}  {value}");
-    }
+    format_quota_overrides(&device.quota).iter().for_each(|line| outln!("{line}"));
     Ok(())
 }
 
-/// Formats a device's quota overrides as pairs of label and description.
-fn format_quota_overrides(quota: &Quota) -> Vec<(&'static str, String)> {
+/// Formats a device's quota overrides as lines with a label and a description.
+fn format_quota_overrides(quota: &Quota) -> Vec<String> {
     let messages = |limit: u32| match limit {
         0 => "unlimited messages".to_owned(),
         limit => format!("up to {}", plural(limit, "message")),
@@ -202,7 +185,10 @@ fn format_quota_overrides(quota: &Quota) -> Vec<(&'static str, String)> {
         ("files", quota.sender_files_size.map(sizes)),
         ("rate", quota.device_bandwidth.map(rate)),
     ];
-    lines.into_iter().filter_map(|(label, value)| Some((label, value?))).collect()
+    lines
+        .into_iter()
+        .filter_map(|(label, value)| Some(format!("{label:<10}  {}", value?)))
+        .collect()
 }
 
 async fn set_quota(args: &QuotaArgs) -> Result<(), ExitError> {
@@ -216,14 +202,10 @@ async fn set_quota(args: &QuotaArgs) -> Result<(), ExitError> {
     // request fails if the device does not exist.
     let quota = args.apply(client.call(async |api| api.device(&args.device).await).await?.quota);
     client.call(async |api| api.set_quota(&args.device, quota).await).await?;
-    if args.admin.output == OutputFormat::Json {
-        print_json(&Output { outcome: Completion::Done, quota });
-        return Ok(());
-    }
-    match format_quota_overrides(&quota) {
-        overrides if overrides.is_empty() => outln!("done: the device uses the default quotas"),
-        overrides => overrides.iter().for_each(|(label, value)| outln!("{label:<10}  {value}")),
-    }
+    let overrides = format_quota_overrides(&quota).join("\n");
+    let text =
+        if overrides.is_empty() { "done: the device uses the default quotas" } else { &overrides };
+    print_result(args.admin.output, &Output { outcome: Completion::Done, quota }, text);
     Ok(())
 }
 
@@ -239,11 +221,8 @@ async fn set_banned(args: &DeviceArgs, is_banned: bool) -> Result<(), ExitError>
             plural(files, "file")
         ),
     };
-    print_result(
-        args.admin.output,
-        &outcome,
-        format!("done: {summary}{}", format_kept(&outcome.groups)),
-    );
+    let text = format!("done: {summary}{}", format_kept(&outcome.groups));
+    print_result(args.admin.output, &outcome, text);
     Ok(())
 }
 
@@ -271,10 +250,8 @@ async fn delete_groups(args: &DeleteGroupArgs) -> Result<(), ExitError> {
 
 fn format_row(device: &AdminDeviceInfo) -> String {
     let id = device.device.as_deref().map(|id| format!("{id:?}")).unwrap_or_default();
-    let age = format!("{} ago", format_age(device));
-    let queued = format_count_and_size(device.waiting_messages.into(), device.waiting_bytes);
-    let stored = format_count_and_size(device.stored_messages.into(), device.stored_bytes);
-    let files = format_count_and_size(device.files, device.file_bytes);
+    let age = format!("{} ago", format_age(device.registered));
+    let [queued, stored, files] = format_usage(device);
     let row = format!(
         "{:<12}  {age:<15}  {:>4}  {queued:>17}  {stored:>17}  {files:>17}  {:<9}  {id}",
         device.pseudonym,
@@ -293,19 +270,15 @@ fn state_label(device: &AdminDeviceInfo) -> &'static str {
     }
 }
 
-fn format_age(device: &AdminDeviceInfo) -> String {
-    format_duration(clock::now_secs().saturating_sub(device.registered))
-}
-
-/// Formats a number of messages or files, followed by their total size in parentheses.
-fn format_count_and_size(count: u64, bytes: u64) -> String {
-    match count {
+/// Formats the number and total size of a device's received messages, sent messages and files.
+fn format_usage(device: &AdminDeviceInfo) -> [String; 3] {
+    let format = |count: u64, bytes: u64| match count {
         0 => "–".to_owned(),
         count => format!("{count} ({})", HumanBytes(bytes)),
-    }
-}
-
-/// Formats the time until an invitation expires.
-fn format_time_left(invitation: &Invitation) -> String {
-    format_duration(invitation.expires.saturating_sub(clock::now_secs()))
+    };
+    [
+        format(device.waiting_messages.into(), device.waiting_bytes),
+        format(device.stored_messages.into(), device.stored_bytes),
+        format(device.files, device.file_bytes),
+    ]
 }

@@ -56,11 +56,8 @@ fn operator_checks(config: &Config) -> Vec<Check<'_>> {
     let client = |dependency| EgressClient::new(dependency, EgressPolicy::allow_all());
     let mut checks = Vec::new();
     if !config.acme.names.is_empty() {
-        checks.push(check_json(
-            client(Dependency::Acme),
-            config.acme.directory.clone(),
-            "newOrder",
-        ));
+        let url = config.acme.directory.clone();
+        checks.push(check_json(client(Dependency::Acme), url, "newOrder"));
     }
     if let Some(issuer) = &config.admin.oidc.issuer {
         let url = format!("{}/.well-known/openid-configuration", issuer.trim_end_matches('/'));

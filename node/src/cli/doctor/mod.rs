@@ -21,7 +21,7 @@ use crate::{
     cli::console::{OutputFormat, plural},
     clock,
     config::{Config, drift::EffectiveConfig},
-    exit::{ExitError, ExitReason},
+    exit::{ExitError, exit_error},
     pki::certificate,
     serve,
     server_dir::ServerDir,
@@ -64,11 +64,6 @@ impl DoctorArgs {
     }
 }
 
-/// The error that `heliograph doctor` returns when at least one of its checks has failed.
-#[derive(Debug, thiserror::Error)]
-#[error("some checks failed: fix the errors above before running the node")]
-struct ChecksFailed;
-
 /// Runs `heliograph doctor`.
 pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
     let mut has_errors = false;
@@ -96,13 +91,12 @@ pub(crate) fn run(args: &DoctorArgs) -> Result<(), ExitError> {
             report(Problem::error(failure.to_string(), advice).into_finding("configuration"));
         }
     }
-    if lacks_quorum {
-        return Err(ExitError::new(ExitReason::Unavailable, ChecksFailed));
+    let message = "some checks failed: fix the errors above before running the node";
+    match (lacks_quorum, has_errors) {
+        (true, _) => Err(exit_error!(Unavailable, message)),
+        (false, true) => Err(exit_error!(Configuration, message)),
+        (false, false) => Ok(()),
     }
-    if has_errors {
-        return Err(ExitError::new(ExitReason::Configuration, ChecksFailed));
-    }
-    Ok(())
 }
 
 fn check_config(path: &std::path::Path, config: &Config) -> Finding {

@@ -18,7 +18,6 @@ use crate::{
     cli::runtime::block_on,
     config::Config,
     data_dir::{DataDir, DataDirError},
-    pki::cluster_file::ClusterFile,
     serve,
 };
 
@@ -33,18 +32,15 @@ pub(super) fn run_checks(config: &Config, mut report: impl FnMut(Finding)) {
     let is_running =
         matches!(DataDir::open_existing(&config.node.data_dir), Err(DataDirError::Locked(_)));
     for (key, address) in config.listen_addresses() {
-        report(if is_running {
-            check_port_listening(key, address)
-        } else {
-            check_port_free(key, address)
-        });
+        let check = if is_running { check_port_listening } else { check_port_free };
+        report(check(key, address));
     }
     config.acme.names.iter().for_each(|name| report(check_dns(name)));
     let Ok(identity) = serve::load_identity(config) else {
         let problem = Problem::skipped("cannot load this node's certificate", FIX_CONFIGURATION);
         return report(problem.into_finding(PEER_CHECK));
     };
-    let cluster_id = ClusterFile::from(config).cluster_id;
+    let cluster_id = config.cluster_id();
     let (members, seeds) = (&config.cluster.members, &config.cluster.seeds);
     let peers = members.iter().filter(|member| seeds.is_empty() && member.id != config.node.id);
     let peers = peers.map(|peer| (Some(peer.id), &peer.address));
@@ -54,9 +50,8 @@ pub(super) fn run_checks(config: &Config, mut report: impl FnMut(Finding)) {
     let findings = match block_on(async { Ok(join_all(probes).await) }) {
         Ok(findings) => findings,
         Err(failure) => {
-            return report(
-                Problem::error(failure.to_string(), "try again").into_finding(PEER_CHECK),
-            );
+            let problem = Problem::error(failure.to_string(), "try again");
+            return report(problem.into_finding(PEER_CHECK));
         }
     };
     let failed = findings.iter().filter(|finding| finding.severity() != Severity::Ok).count();

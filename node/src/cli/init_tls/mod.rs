@@ -139,11 +139,8 @@ pub(crate) fn create(
 ) -> Result<(), InitTlsError> {
     let validity = validity.into();
     let now = validity.start;
-    check_no_conflicts(
-        dir,
-        nodes,
-        &[CLUSTER_FILE, "cluster-ca.crt", "client-ca.crt", ADMIN_TOKEN_FILE],
-    )?;
+    let shared_files = [CLUSTER_FILE, "cluster-ca.crt", "client-ca.crt", ADMIN_TOKEN_FILE];
+    check_no_conflicts(dir, nodes, &shared_files)?;
     fs_util::create_private_dir(dir).map_err(io_error(dir))?;
     let (cluster_ca, cluster_pair) =
         CertificateAuthority::create(&format!("{cluster_name} cluster CA"), now)?;
@@ -167,11 +164,8 @@ fn write_node_configs(
     let has_admin_token = dir.join(ADMIN_TOKEN_FILE).exists();
     for node in nodes {
         let text = cluster.node_config(node, has_admin_token);
-        create_file(
-            &dir.join(format!("node-{}.toml", node.id)),
-            text.as_bytes(),
-            FileMode::Public,
-        )?;
+        let path = dir.join(format!("node-{}.toml", node.id));
+        create_file(&path, text.as_bytes(), FileMode::Public)?;
     }
     Ok(())
 }

@@ -6,17 +6,9 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use crate::cli::cluster::AdminArgs;
 
-/// Arguments of `mesh`.
-#[derive(Debug, Args)]
-pub(crate) struct MeshArgs {
-    /// The subcommand of `heliograph mesh` to run.
-    #[command(subcommand)]
-    pub(super) command: MeshCommand,
-}
-
 /// The subcommands of `mesh`.
 #[derive(Debug, Subcommand)]
-pub(super) enum MeshCommand {
+pub(crate) enum MeshCommand {
     /// Manage the gateway radios that connect a mesh to the cluster
     #[command(subcommand)]
     Gateway(GatewayCommand),
@@ -36,7 +28,7 @@ pub(super) enum MeshCommand {
     /// Lift the suspension of a web user's account
     Unsuspend(SuspendArgs),
     /// List the suspended accounts of web users
-    Suspensions(ListArgs),
+    Suspensions(AdminArgs),
     /// Show the delivery status of a message between a web user and a Meshtastic radio, without its
     /// content
     Message(MessageArgs),
@@ -50,14 +42,14 @@ pub(super) enum MeshCommand {
     /// Accounts with a paid, granted or shared plan are kept.
     Prune(PruneArgs),
     /// List the subscription orders that are unpaid, only partly paid, or overpaid
-    Orders(ListArgs),
+    Orders(AdminArgs),
     /// List webhooks whose deliveries are failing
-    Webhooks(ListArgs),
+    Webhooks(AdminArgs),
 }
 
 /// Arguments of `mesh forget-key`.
 #[derive(Debug, Args)]
-pub(super) struct ForgetKeyArgs {
+pub(crate) struct ForgetKeyArgs {
     /// Meshtastic node id of the radio, quoted for the shell, such as '!a1b2c3d4'
     #[arg(value_name = "NODE")]
     pub(super) node: String,
@@ -71,7 +63,7 @@ pub(super) struct ForgetKeyArgs {
 
 /// Arguments of `mesh prune`.
 #[derive(Debug, Args)]
-pub(super) struct PruneArgs {
+pub(crate) struct PruneArgs {
     /// Id of the network, as shown by `heliograph devices usage`
     #[arg(long, value_name = "NETWORK")]
     pub(super) network: String,
@@ -89,7 +81,7 @@ pub(super) struct PruneArgs {
 
 /// Arguments of `mesh refund`.
 #[derive(Debug, Args)]
-pub(super) struct RefundArgs {
+pub(crate) struct RefundArgs {
     /// Id of the user's account, as shown on the account page
     ///
     /// If the user signs in through your identity provider, pass the `sub` (subject) claim of the
@@ -106,7 +98,7 @@ pub(super) struct RefundArgs {
 
 /// Arguments of `mesh accounts`.
 #[derive(Debug, Args)]
-pub(super) struct AccountsArgs {
+pub(crate) struct AccountsArgs {
     /// Node id of a web user or a radio, quoted for the shell, such as '!a1b2c3d4'
     #[arg(value_name = "NODE")]
     pub(super) node: String,
@@ -117,7 +109,7 @@ pub(super) struct AccountsArgs {
 
 /// Arguments of `mesh suspend` and `mesh unsuspend`.
 #[derive(Debug, Args)]
-pub(super) struct SuspendArgs {
+pub(crate) struct SuspendArgs {
     /// Node id under which radios see the user, or the account as `mesh accounts` shows it
     ///
     /// If the user signs in through your identity provider, you can also pass the `sub` (subject)
@@ -131,7 +123,7 @@ pub(super) struct SuspendArgs {
 
 /// Arguments of `mesh message`.
 #[derive(Debug, Args)]
-pub(super) struct MessageArgs {
+pub(crate) struct MessageArgs {
     /// Id of the user's account, as shown on the account page
     ///
     /// If the user signs in through your identity provider, pass the `sub` (subject) claim of the
@@ -148,7 +140,7 @@ pub(super) struct MessageArgs {
 
 /// Arguments of `mesh grant`.
 #[derive(Debug, Args)]
-pub(super) struct GrantArgs {
+pub(crate) struct GrantArgs {
     /// Id of the user's account, as shown on the account page
     ///
     /// If the user signs in through your identity provider, pass the `sub` (subject) claim of the
@@ -168,12 +160,12 @@ pub(super) struct GrantArgs {
 
 /// The subcommands of `mesh gateway`.
 #[derive(Debug, Subcommand)]
-pub(super) enum GatewayCommand {
+pub(crate) enum GatewayCommand {
     /// Allow a Meshtastic radio to connect its mesh to the cluster, print the settings to enter on
     /// the radio, and check that they work
     Add(AddGatewayArgs),
     /// List the gateway radios with their current status
-    List(ListArgs),
+    List(AdminArgs),
     /// Show whether a gateway radio works, and what to change if it does not
     Status(GatewayStatusArgs),
     /// Stop sending messages through a gateway radio; the cluster still receives messages from the
@@ -187,7 +179,7 @@ pub(super) enum GatewayCommand {
 
 /// Arguments of the `mesh gateway` subcommands that act on one Meshtastic gateway radio.
 #[derive(Debug, Args)]
-pub(super) struct GatewayArgs {
+pub(crate) struct GatewayArgs {
     /// Meshtastic node id of the gateway, quoted for the shell, such as '!a1b2c3d4'
     #[arg(value_name = "NODE")]
     pub(super) node: String,
@@ -198,7 +190,7 @@ pub(super) struct GatewayArgs {
 
 /// Arguments of `mesh gateway add`.
 #[derive(Debug, Args)]
-pub(super) struct AddGatewayArgs {
+pub(crate) struct AddGatewayArgs {
     /// How the radio connects to the cluster
     #[arg(long, value_enum, default_value_t)]
     pub(super) connection: GatewayConnection,
@@ -221,7 +213,7 @@ pub(super) struct AddGatewayArgs {
 
 /// The way in which a gateway radio connects to the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
-pub(super) enum GatewayConnection {
+pub(crate) enum GatewayConnection {
     /// Over Wi-Fi, with TLS if the cluster uses TLS
     #[default]
     Direct,
@@ -235,19 +227,11 @@ pub(super) enum GatewayConnection {
 
 /// Arguments of `mesh gateway status`.
 #[derive(Debug, Args)]
-pub(super) struct GatewayStatusArgs {
+pub(crate) struct GatewayStatusArgs {
     /// Wait up to this long until the gateway works, and fail if it does not
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) wait: Option<Duration>,
     /// The gateway, and the options for connecting to the admin API.
     #[command(flatten)]
     pub(super) gateway: GatewayArgs,
-}
-
-/// Arguments of `mesh gateway list`, `mesh orders`, `mesh suspensions` and `mesh webhooks`.
-#[derive(Debug, Args)]
-pub(super) struct ListArgs {
-    /// Options for connecting to the admin API.
-    #[command(flatten)]
-    pub(super) admin: AdminArgs,
 }

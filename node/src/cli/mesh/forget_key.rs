@@ -2,16 +2,13 @@
 
 use super::args::ForgetKeyArgs;
 use crate::{
-    cli::console::{OutputFormat, format_duration, outln, print_json},
-    clock,
+    cli::console::{OutputFormat, format_age, outln, print_json},
     exit::ExitError,
 };
 
 pub(super) async fn run(args: &ForgetKeyArgs) -> Result<(), ExitError> {
-    let result = args
-        .admin
-        .call_once(async |api| api.forget_radio_key(&args.node, args.replace_with.as_deref()).await)
-        .await?;
+    let (node, key) = (&args.node, args.replace_with.as_deref());
+    let result = args.admin.call_once(async |api| api.forget_radio_key(node, key).await).await?;
     if args.admin.output == OutputFormat::Json {
         print_json(&result);
         return Ok(());
@@ -30,8 +27,7 @@ pub(super) async fn run(args: &ForgetKeyArgs) -> Result<(), ExitError> {
         outln!("\n{:<44}  LAST HEARD", "ANNOUNCED KEY");
     }
     for key in &result.announced_keys {
-        let age = format_duration(clock::now_secs().saturating_sub(key.last_heard));
-        outln!("{:<44}  {age} ago", key.public_key);
+        outln!("{:<44}  {} ago", key.public_key, format_age(key.last_heard));
     }
     Ok(())
 }

@@ -25,31 +25,26 @@ const WRAP_COLUMN: usize = 76;
 pub(super) async fn show_status(args: &GatewayStatusArgs) -> Result<(), ExitError> {
     let (node, output) = (&args.gateway.node, args.gateway.admin.output);
     let client = ClusterClient::from_args(&args.gateway.admin)?;
-    if let Some(timeout) = args.wait {
-        let gateway = wait_until_working(&client, node, timeout, output).await?;
-        if output == OutputFormat::Json {
-            print_json(&gateway);
+    let gateway = match args.wait {
+        Some(timeout) => wait_until_working(&client, node, timeout, output).await?,
+        None => client.call(async |api| api.gateway(node).await).await?,
+    };
+    if output == OutputFormat::Json {
+        print_json(&gateway);
+    } else if args.wait.is_none() {
+        let health = &gateway.health;
+        outln!("Gateway {}: {}\n", gateway.node_id, label(health.diagnosis));
+        for (step, is_done) in steps(health) {
+            outln!("  {:<3}  {step}", if is_done { "yes" } else { "no" });
         }
-        return Ok(());
-    }
-    let gateway = client.call(async |api| api.gateway(node).await).await?;
-    match output {
-        OutputFormat::Json => print_json(&gateway),
-        OutputFormat::Text => {
-            let health = &gateway.health;
-            outln!("Gateway {}: {}\n", gateway.node_id, label(health.diagnosis));
-            for (step, is_done) in steps(health) {
-                outln!("  {:<3}  {step}", if is_done { "yes" } else { "no" });
-            }
-            outln!();
-            if let Some(login) = health.login {
-                outln!("It uses the login of {login}.");
-            }
-            if let Some(root) = &health.root {
-                outln!("Its topic root is {root:?}.");
-            }
-            print_advice(&gateway);
+        outln!();
+        if let Some(login) = health.login {
+            outln!("It uses the login of {login}.");
         }
+        if let Some(root) = &health.root {
+            outln!("Its topic root is {root:?}.");
+        }
+        print_advice(&gateway);
     }
     Ok(())
 }

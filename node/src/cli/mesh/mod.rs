@@ -17,25 +17,24 @@ use heliograph_mesh_wire::api::{
     PruneAccountsRequest, PrunedAccounts,
 };
 
-pub(crate) use args::MeshArgs;
+pub(crate) use args::MeshCommand;
 
 use self::{
     args::{
-        AddGatewayArgs, GatewayArgs, GatewayCommand, GatewayConnection, GrantArgs, ListArgs,
-        MeshCommand, MessageArgs, PruneArgs, RefundArgs,
+        AddGatewayArgs, GatewayArgs, GatewayCommand, GatewayConnection, GrantArgs, MessageArgs,
+        PruneArgs, RefundArgs,
     },
     gateway_status::{label, print_wrapped, show_status, wait_until_working},
 };
 use crate::{
     cli::{
-        cluster::{ClusterClient, listing::Listing},
+        cluster::{AdminArgs, ClusterClient, listing::Listing},
         console::{
-            OutputFormat, format_duration, outln, plural, print_done, print_json, print_result,
-            shell_quote,
+            OutputFormat, format_age, format_time_left, outln, plural, print_done, print_json,
+            print_result, shell_quote,
         },
         runtime::block_on,
     },
-    clock,
     exit::ExitError,
 };
 
@@ -43,8 +42,8 @@ use crate::{
 const DEFAULT_WAIT: Duration = Duration::from_secs(10 * 60);
 
 /// Runs `heliograph mesh`.
-pub(crate) fn run(args: &MeshArgs) -> Result<(), ExitError> {
-    match &args.command {
+pub(crate) fn run(command: &MeshCommand) -> Result<(), ExitError> {
+    match command {
         MeshCommand::Gateway(GatewayCommand::Add(args)) => block_on(add_gateway(args)),
         MeshCommand::Gateway(GatewayCommand::List(args)) => block_on(list_gateways(args)),
         MeshCommand::Gateway(GatewayCommand::Status(args)) => block_on(show_status(args)),
@@ -70,12 +69,9 @@ pub(crate) fn run(args: &MeshArgs) -> Result<(), ExitError> {
 }
 
 async fn grant_plan(args: &GrantArgs) -> Result<(), ExitError> {
-    let grant = args
-        .admin
-        .call_once(async |api| api.grant_plan(&args.account, &args.plan, args.months).await)
-        .await?;
-    let remaining = format_duration(grant.until.saturating_sub(clock::now_secs()));
-    let text = format!("done: plan {} is active for {remaining}", args.plan);
+    let GrantArgs { account, plan, months, admin } = args;
+    let grant = admin.call_once(async |api| api.grant_plan(account, plan, *months).await).await?;
+    let text = format!("done: plan {plan} is active for {}", format_time_left(grant.until));
     print_result(args.admin.output, &grant, text);
     Ok(())
 }
@@ -237,8 +233,8 @@ fn radio_settings(
     ]
 }
 
-async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
-    let (client, mut advice) = (ClusterClient::from_args(&args.admin)?, Vec::new());
+async fn list_gateways(admin: &AdminArgs) -> Result<(), ExitError> {
+    let (client, mut advice) = (ClusterClient::from_args(admin)?, Vec::new());
     let header = format!(
         "{:<9}  {:<15}  {:<15}  {:>7}  {:<12}  {:>6}  {:>11}",
         "GATEWAY", "STATUS", "LAST LOGIN", "QUEUED", "OLDEST", "RADIOS", "AIRTIME/H"
@@ -254,10 +250,8 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
         Ok((gateways, next))
     };
     let if_empty = "no gateway has connected yet: add one with `heliograph mesh gateway add`";
-    Listing { header, format_row: format_gateway, if_empty }
-        .print(args.admin.output, fetch)
-        .await?;
-    if args.admin.output == OutputFormat::Text {
+    Listing { header, format_row: format_gateway, if_empty }.print(admin.output, fetch).await?;
+    if admin.output == OutputFormat::Text {
         for (node_id, text) in advice {
             outln!("\n{node_id}:");
             print_wrapped("  ", &text);
@@ -267,12 +261,10 @@ async fn list_gateways(args: &ListArgs) -> Result<(), ExitError> {
 }
 
 fn format_gateway(gateway: &GatewayInfo) -> String {
-    let now = clock::now_secs();
-    let since = format_duration(now.saturating_sub(gateway.signed_in));
+    let since = format_age(gateway.signed_in);
     let since = if gateway.signed_in == 0 { "never".into() } else { format!("{since} ago") };
     let status = label(gateway.health.diagnosis);
-    let oldest_wait = gateway.waiting_since.map(|since| format_duration(now.saturating_sub(since)));
-    let oldest_wait = oldest_wait.unwrap_or_else(|| "–".to_owned());
+    let oldest_wait = gateway.waiting_since.map_or_else(|| "–".to_owned(), format_age);
     let login = gateway.health.login.map(|login| format!("  login {login}"));
     let note = login.unwrap_or_default() + if gateway.is_paused { "  paused" } else { "" };
     let (id, waiting, radios) = (&gateway.node_id, gateway.waiting, gateway.neighbors);
@@ -283,8 +275,8 @@ fn format_gateway(gateway: &GatewayInfo) -> String {
     )
 }
 
-async fn list_orders(args: &ListArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(&args.admin)?;
+async fn list_orders(admin: &AdminArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(admin)?;
     let header =
         format!("{:<32}  {:<5}  {:<12}  {:>15}  INVOICE", "ORDER", "STATE", "CREATED", "AMOUNT");
     let listing = Listing { header, format_row: format_order, if_empty: "all orders are settled" };
@@ -292,12 +284,11 @@ async fn list_orders(args: &ListArgs) -> Result<(), ExitError> {
         let page = client.call(async |api| api.orders(cursor).await).await?;
         Ok((page.orders, page.next))
     };
-    listing.print(args.admin.output, fetch).await
+    listing.print(admin.output, fetch).await
 }
 
 fn format_order(order: &OrderInfo) -> String {
-    let now = clock::now_secs();
-    let created = format!("{} ago", format_duration(now.saturating_sub(order.created)));
+    let created = format!("{} ago", format_age(order.created));
     let amount = format!("{} {}", order.summary.amount, order.summary.currency);
     let invoice = order.invoice_id.as_deref().unwrap_or("–");
     let note = if order.is_overpaid { "  overpaid" } else { "" };
@@ -305,8 +296,8 @@ fn format_order(order: &OrderInfo) -> String {
     format!("{id:<32}  {state:<5}  {created:<12}  {amount:>15}  {invoice}{note}")
 }
 
-async fn list_failing_webhooks(args: &ListArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(&args.admin)?;
+async fn list_failing_webhooks(admin: &AdminArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(admin)?;
     let header = format!(
         "{:<16}  {:<43}  {:>8}  {:<12}  HOST",
         "WEBHOOK", "ACCOUNT", "FAILURES", "NEXT RETRY"
@@ -316,12 +307,11 @@ async fn list_failing_webhooks(args: &ListArgs) -> Result<(), ExitError> {
         let page = client.call(async |api| api.failing_webhooks(cursor).await).await?;
         Ok((page.webhooks, page.next))
     };
-    listing.print(args.admin.output, fetch).await
+    listing.print(admin.output, fetch).await
 }
 
 fn format_webhook(webhook: &FailingWebhook) -> String {
-    let now = clock::now_secs();
-    let next = webhook.next.map(|next| format!("in {}", format_duration(next.saturating_sub(now))));
+    let next = webhook.next.map(|next| format!("in {}", format_time_left(next)));
     let next = next.unwrap_or_else(|| "off".to_owned());
     let (id, account, failures) = (&webhook.webhook_id, &webhook.account, webhook.failures);
     let host = webhook.host.as_deref().unwrap_or("–");
@@ -330,21 +320,14 @@ fn format_webhook(webhook: &FailingWebhook) -> String {
 
 async fn set_gateway_paused(args: &GatewayArgs, is_paused: bool) -> Result<(), ExitError> {
     args.admin.call(async |api| api.set_gateway_paused(&args.node, is_paused).await).await?;
-    print_done(
-        args.admin.output,
-        if is_paused {
-            "paused the gateway's transmissions"
-        } else {
-            "resumed the gateway's transmissions"
-        },
-    );
+    let action = if is_paused { "paused" } else { "resumed" };
+    print_done(args.admin.output, &format!("{action} the gateway's transmissions"));
     Ok(())
 }
 
 async fn refund(args: &RefundArgs) -> Result<(), ExitError> {
-    args.admin
-        .call_once(async |api| api.refund_messages(&args.account, args.messages).await)
-        .await?;
+    let RefundArgs { account, messages, admin } = args;
+    admin.call_once(async |api| api.refund_messages(account, *messages).await).await?;
     print_done(args.admin.output, "refunded the messages to the account");
     Ok(())
 }
@@ -356,9 +339,8 @@ async fn show_message(args: &MessageArgs) -> Result<(), ExitError> {
         print_json(&message);
         return Ok(());
     }
-    let now = clock::now_secs();
     for step in &message.states {
-        let ago = format_duration(now.saturating_sub(step.at / 1000));
+        let ago = format_age(step.at / 1000);
         outln!("{:<12}  {ago} ago, reported by the {}", step.state, step.evidence);
     }
     if let Some(gateway) = &message.gateway_node_id {

@@ -2,21 +2,19 @@
 
 use heliograph_mesh_wire::api::AccountStatus;
 
-use super::args::{AccountsArgs, ListArgs, SuspendArgs};
+use super::args::{AccountsArgs, SuspendArgs};
 use crate::{
     cli::{
-        cluster::{ClusterClient, listing::Listing},
-        console::{format_duration, print_result, sanitize},
+        cluster::{AdminArgs, ClusterClient, listing::Listing},
+        console::{format_age, print_result, sanitize},
     },
-    clock,
     exit::ExitError,
 };
 
 pub(super) async fn set_suspended(args: &SuspendArgs, is_suspended: bool) -> Result<(), ExitError> {
-    let status = args
-        .admin
-        .call(async |api| api.set_account_suspended(&args.account, is_suspended).await)
-        .await?;
+    let call =
+        args.admin.call(async |api| api.set_account_suspended(&args.account, is_suspended).await);
+    let status = call.await?;
     let action = if is_suspended { "suspended" } else { "lifted the suspension of" };
     // Any subject maps to an account, so show whether that account is in use.
     let user = match status.name.as_deref().zip(status.node_id) {
@@ -28,14 +26,14 @@ pub(super) async fn set_suspended(args: &SuspendArgs, is_suspended: bool) -> Res
     Ok(())
 }
 
-pub(super) async fn list(args: &ListArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(&args.admin)?;
+pub(super) async fn list(admin: &AdminArgs) -> Result<(), ExitError> {
+    let client = ClusterClient::from_args(admin)?;
     let listing = account_listing("no account is suspended");
     let fetch = async |cursor: Option<&str>| {
         let page = client.call(async |api| api.suspensions(cursor).await).await?;
         Ok((page.accounts, page.next))
     };
-    listing.print(args.admin.output, fetch).await
+    listing.print(admin.output, fetch).await
 }
 
 pub(super) async fn find_accounts(args: &AccountsArgs) -> Result<(), ExitError> {
@@ -53,12 +51,8 @@ fn account_listing(if_empty: &'static str) -> Listing<AccountStatus> {
 }
 
 fn format_account(status: &AccountStatus) -> String {
-    let now = clock::now_secs();
     let node = status.node_id.map_or_else(|| "–".to_owned(), |id| id.to_string());
-    let since = status.suspended_since.map_or_else(
-        || "no".to_owned(),
-        |since| format!("{} ago", format_duration(now.saturating_sub(since))),
-    );
+    let since = status.suspended_since.map_or("no".to_owned(), |since| format_age(since) + " ago");
     let name = sanitize(status.name.as_deref().unwrap_or("–"));
     format!("{:<43}  {node:<9}  {since:<15}  {name}", status.account)
 }

@@ -3,16 +3,18 @@
 use heliograph_client::AdminClient;
 use heliograph_mosaic_wire::{
     Reference,
-    api::{HideResponse, MosaicBlocklist, ServedUsers, UnapprovedRecords},
+    api::{
+        HideResponse, MosaicBlocklist, MosaicUser, ServedUsers, UnapprovedRecord, UnapprovedRecords,
+    },
 };
 
 use super::args::UserCommand;
 use crate::{
     cli::{
-        cluster::{AdminArgs, ClusterClient},
+        cluster::{AdminArgs, ClusterClient, listing::Listing},
         console::{
-            OutputFormat, format_duration, outln, print_done, print_json, print_result, sanitize,
-            shell_word,
+            OutputFormat, format_age, format_time_left, outln, print_done, print_json,
+            print_result, sanitize, shell_word,
         },
     },
     clock,
@@ -91,12 +93,8 @@ pub(super) async fn list_hidden(admin: &AdminArgs) -> Result<(), ExitError> {
     }
     for entry in entries {
         let note = if entry.removed { ", removed" } else { "" };
-        outln!(
-            "{}\n  {} ({} ago{note})",
-            entry.key,
-            sanitize(&entry.reason),
-            format_age(entry.since)
-        );
+        let (reason, age) = (sanitize(&entry.reason), format_age(entry.since));
+        outln!("{}\n  {reason} ({age} ago{note})", entry.key);
     }
     Ok(())
 }
@@ -111,15 +109,9 @@ pub(super) async fn list_unapproved(admin: &AdminArgs) -> Result<(), ExitError> 
     if records.is_empty() {
         outln!("no records await moderation");
     }
-    for entry in records {
-        outln!(
-            "{}\n  by {}, {} ago, {} bytes",
-            entry.id,
-            entry.author,
-            format_age(entry.since),
-            entry.bytes
-        );
-        for line in entry.text.iter().flat_map(|text| text.lines()) {
+    for UnapprovedRecord { id, author, since, bytes, text, .. } in records {
+        outln!("{id}\n  by {author}, {} ago, {bytes} bytes", format_age(since));
+        for line in text.iter().flat_map(|text| text.lines()) {
             outln!("  > {}", sanitize(line));
         }
     }
@@ -150,16 +142,9 @@ pub(super) async fn print_moderation_log(admin: &AdminArgs) -> Result<(), ExitEr
     }
     while let Some(last) = page.last() {
         for entry in &page {
-            match admin.output {
-                OutputFormat::Json => print_json(entry),
-                OutputFormat::Text => outln!(
-                    "{} {} ago  {}\n  {}",
-                    entry.action,
-                    format_age(entry.time),
-                    sanitize(&entry.reason),
-                    entry.key
-                ),
-            }
+            let (age, reason) = (format_age(entry.time), sanitize(&entry.reason));
+            let text = format!("{} {age} ago  {reason}\n  {}", entry.action, entry.key);
+            print_result(admin.output, entry, text);
         }
         page = client.call(async |api| api.moderation_log(last.number).await).await?;
     }
@@ -179,47 +164,38 @@ pub(super) async fn run_user_command(command: &UserCommand) -> Result<(), ExitEr
             admin.call(async |api| api.remove_mosaic_user(&key.to_string()).await).await?;
             print_done(admin.output, "removed the user; existing records are kept");
         }
-        UserCommand::List { admin } => list_users(admin).await?,
+        UserCommand::List(admin) => list_users(admin).await?,
     }
     Ok(())
 }
 
 async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
-    let (client, mut cursor) = (ClusterClient::from_args(admin)?, None);
-    let mut is_first = true;
-    loop {
-        let page = client.call(async |api| api.mosaic_users(cursor.as_deref()).await).await?;
-        if is_first && admin.output == OutputFormat::Text {
-            match (page.serves, page.users.is_empty()) {
-                (ServedUsers::Allowlist, true) => {
-                    outln!("no users have been added, so the server accepts no records")
-                }
-                (ServedUsers::Allowlist, false) => {}
-                _ => outln!(
+    let client = ClusterClient::from_args(admin)?;
+    let fetch = async |cursor: Option<&str>| {
+        let page = client.call(async |api| api.mosaic_users(cursor).await).await?;
+        if cursor.is_none() && admin.output == OutputFormat::Text {
+            if !matches!(page.serves, ServedUsers::Allowlist) {
+                outln!(
                     "the server is open to all users; set `mosaic-users` to `allowlist` to \
                      restrict it to the listed users"
-                ),
+                );
+            } else if page.users.is_empty() {
+                outln!("no users have been added, so the server accepts no records");
             }
         }
-        is_first = false;
-        for user in page.users {
-            let expiry = match user.until.map(|until| until.saturating_sub(clock::now_secs())) {
-                None => String::new(),
-                Some(0) => ", expired".to_owned(),
-                Some(remaining) => format!(", {} left", format_duration(remaining)),
-            };
-            let text = format!("{}  {} ago{expiry}", user.key, format_age(user.since));
-            print_result(admin.output, &user, text);
-        }
-        cursor = page.next;
-        if cursor.is_none() {
-            return Ok(());
-        }
-    }
+        Ok((page.users, page.next))
+    };
+    let listing = Listing { header: String::new(), format_row: format_user, if_empty: "" };
+    listing.print(admin.output, fetch).await
 }
 
-fn format_age(since: u64) -> String {
-    format_duration(clock::now_secs().saturating_sub(since))
+fn format_user(user: &MosaicUser) -> String {
+    let expiry = match user.until {
+        None => String::new(),
+        Some(until) if until <= clock::now_secs() => ", expired".to_owned(),
+        Some(until) => format!(", {} left", format_time_left(until)),
+    };
+    format!("{}  {} ago{expiry}", user.key, format_age(user.since))
 }
 
 #[cfg(test)]

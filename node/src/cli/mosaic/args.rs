@@ -7,21 +7,13 @@ use heliograph_mosaic_wire::{Cursor, PublicKey, Reference, ServerRole};
 
 use crate::cli::{cluster::AdminArgs, console::OutputFormat, context::ContextArgs};
 
-/// Arguments of `mosaic`.
-#[derive(Debug, Args)]
+/// The subcommands of `mosaic`.
+#[derive(Debug, Subcommand)]
 #[command(
     after_help = "Without --server, commands connect to the running `heliograph dev` cluster. \
          Published records are public for as long as the server keeps them."
 )]
-pub(crate) struct MosaicArgs {
-    /// The subcommand to run.
-    #[command(subcommand)]
-    pub(super) command: MosaicCommand,
-}
-
-/// The subcommands of `mosaic`.
-#[derive(Debug, Subcommand)]
-pub(super) enum MosaicCommand {
+pub(crate) enum MosaicCommand {
     /// Print the public key that identifies you as a Mosaic user
     Key {
         /// File that holds your secret key, created if it does not exist
@@ -167,18 +159,10 @@ pub(super) enum MosaicCommand {
     },
     /// List the users, records, kinds and uploaded files (blobs) that were hidden, and when and why
     /// each was hidden
-    Hidden {
-        /// Options for connecting to the admin API.
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    Hidden(AdminArgs),
     /// List the Mosaic replies that wait for a moderator's approval, for clusters where
     /// `mosaic-inbox` is "moderated"
-    Pending {
-        /// Options for connecting to the admin API.
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    Pending(AdminArgs),
     /// Approve Mosaic replies that wait for a moderator, so that they become public
     Approve {
         /// Ids of the replies to approve (moref0…)
@@ -234,17 +218,13 @@ pub(super) enum MosaicCommand {
         admin: AdminArgs,
     },
     /// Print the log of actions that moderators took on Mosaic content, newest first
-    Log {
-        /// Options for connecting to the admin API.
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    Log(AdminArgs),
 }
 
 /// Command-line filters for stored Mosaic records and uploaded files (blobs). Data is selected only
 /// if it matches every filter that is given.
 #[derive(Debug, Args)]
-pub(super) struct SelectorArgs {
+pub(crate) struct SelectorArgs {
     /// Select only the data of the user with this public key (mopub0…); "anonymous" selects the
     /// files that were uploaded anonymously
     #[arg(long, value_name = "KEY")]
@@ -267,7 +247,7 @@ pub(super) struct SelectorArgs {
 
 /// Options that select a part of a list of records.
 #[derive(Debug, Args)]
-pub(super) struct PageArgs {
+pub(crate) struct PageArgs {
     /// Maximum number of records to print; 0 prints all records
     #[arg(long, value_name = "N", default_value_t = 20)]
     pub(super) limit: u16,
@@ -278,7 +258,7 @@ pub(super) struct PageArgs {
 
 /// Options that identify an inbox.
 #[derive(Debug, Args)]
-pub(super) struct InboxArgs {
+pub(crate) struct InboxArgs {
     /// Options for connecting to a Mosaic server.
     #[command(flatten)]
     pub(super) server: ServerArgs,
@@ -289,7 +269,7 @@ pub(super) struct InboxArgs {
 
 /// The subcommands of `mosaic inbox`.
 #[derive(Debug, Subcommand)]
-pub(super) enum InboxCommand {
+pub(crate) enum InboxCommand {
     /// Print the private messages and public records that were sent to you, newest first
     List {
         /// The inbox to read.
@@ -321,11 +301,7 @@ pub(super) enum InboxCommand {
         senders: Vec<PublicKey>,
     },
     /// List the senders that you have blocked
-    Blocked {
-        /// The inbox to read.
-        #[command(flatten)]
-        inbox: InboxArgs,
-    },
+    Blocked(InboxArgs),
     /// Accept private messages from blocked senders again
     Unblock {
         /// The inbox to change.
@@ -339,7 +315,7 @@ pub(super) enum InboxCommand {
 
 /// The subcommands of `mosaic user`.
 #[derive(Debug, Subcommand)]
-pub(super) enum UserCommand {
+pub(crate) enum UserCommand {
     /// Add a Mosaic user; the server then accepts records from that user and to that user
     Add {
         /// Time after which the user loses access to the Mosaic server, such as 30d (default:
@@ -363,11 +339,7 @@ pub(super) enum UserCommand {
         admin: AdminArgs,
     },
     /// List the users that were added with `mosaic user add`
-    List {
-        /// Options for connecting to the admin API.
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    List(AdminArgs),
 }
 
 fn parse_record_id(id: &str) -> Result<Reference, &'static str> {
@@ -383,7 +355,7 @@ fn parse_blob_hash(hash: &str) -> Result<Reference, &'static str> {
 
 /// Options for connecting to a Mosaic server.
 #[derive(Debug, Args)]
-pub(super) struct ServerArgs {
+pub(crate) struct ServerArgs {
     /// Comma-separated server URLs, tried in order
     ///
     /// Use `mosaic://relay.example.org:1320` for QUIC, or `mosaictcp://` if UDP is blocked.

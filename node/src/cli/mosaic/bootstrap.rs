@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::{
     REQUEST_TIMEOUT, args::ServerArgs, connect::connect, connect_for_reading, new_draft,
-    rejection_error, submit,
+    rejection_error, request, submit,
 };
 use crate::{
     cli::console::{OutputFormat, outln, print_json, print_result, sanitize},
@@ -42,16 +42,13 @@ pub(super) async fn publish_server_list(
     // Each new version of the server list must have a higher sequence number than the last. Use the
     // current time as that number.
     let seq = i64::try_from(clock::now_secs()).unwrap_or(i64::MAX);
-    let payload =
-        Bootstrap::sign(secret_key, BootstrapKind::User, seq, ServerUsage::format_list(&servers))
-            .to_payload();
-    let request = new_draft(secret_key, Kind::BOOTSTRAP, &[], &payload);
-    let request = request
-        .sign(secret_key)
-        .context("the server list is too long")
-        .or_exit(ExitReason::Configuration)?;
+    let list = ServerUsage::format_list(&servers);
+    let payload = Bootstrap::sign(secret_key, BootstrapKind::User, seq, list).to_payload();
+    let record = new_draft(secret_key, Kind::BOOTSTRAP, &[], &payload).sign(secret_key);
+    let record =
+        record.context("the server list is too long").or_exit(ExitReason::Configuration)?;
     // The server publishes the list to the DHT before it responds, which takes several seconds.
-    let outcome = submit(&connection, &request, 3 * REQUEST_TIMEOUT).await?;
+    let outcome = submit(&connection, &record, 3 * REQUEST_TIMEOUT).await?;
     connection.close().await;
     match outcome {
         ResultCode::ACCEPTED => {}
@@ -91,11 +88,7 @@ pub(super) async fn lookup(args: &ServerArgs, key: PublicKey) -> Result<(), Exit
         print_result(args.output, &LookupOutput::Url { url }, sanitize(url));
     }
     for entry in servers {
-        print_server(
-            args.output,
-            &entry,
-            &self::lookup_server_urls(&connection, entry.server).await?,
-        );
+        print_server(args.output, &entry, &lookup_server_urls(&connection, entry.server).await?);
     }
     connection.close().await;
     Ok(())
@@ -129,12 +122,7 @@ async fn dht_lookup(
     subject: BootstrapKind,
     key: PublicKey,
 ) -> Result<Option<String>, ExitError> {
-    let request =
-        async { connection.request(&MosaicMessage::DhtLookup(subject, key)).await?.recv().await };
-    let response = tokio::time::timeout(2 * REQUEST_TIMEOUT, request).await;
-    let response =
-        response.context("timed out waiting for the server").or_exit(ExitReason::Remote)?;
-    match response.context("no response from the server").or_exit(ExitReason::Remote)? {
+    match request(connection, &MosaicMessage::DhtLookup(subject, key), 2 * REQUEST_TIMEOUT).await? {
         MosaicMessage::DhtResponse(ResultCode::SUCCESS, text) => {
             Ok(String::from_utf8(text.to_vec()).ok())
         }

@@ -1,6 +1,5 @@
 //! `heliograph mosaic inbox`: reads an inbox, deletes private messages and blocks their senders.
 
-use anyhow::Context as _;
 use heliograph_mosaic_client::{MosaicClientError, MosaicConnection, Pager};
 use heliograph_mosaic_wire::{
     Cursor, FilterElement, InboxRequest, PublicKey, ReadAccess, Reference, ResultCode, SecretKey,
@@ -11,12 +10,12 @@ use tokio::time::{sleep, timeout};
 
 use super::{
     RATE_LIMIT_BACKOFF, REQUEST_TIMEOUT, args::InboxCommand, client_error, connect::connect,
-    load_secret_key, print_page,
+    load_secret_key, print_page, within,
 };
 use crate::{
     cli::console::{OutputFormat, print_done, print_result},
     clock,
-    exit::{ExitError, ExitReason, OrExit as _, exit_error},
+    exit::{ExitError, exit_error},
 };
 
 /// Maximum number of attempts to send one request. The server's rate limit allows the largest
@@ -28,7 +27,7 @@ pub(super) async fn run(command: &InboxCommand) -> Result<(), ExitError> {
     let (InboxCommand::List { inbox, .. }
     | InboxCommand::Delete { inbox, .. }
     | InboxCommand::Block { inbox, .. }
-    | InboxCommand::Blocked { inbox }
+    | InboxCommand::Blocked(inbox)
     | InboxCommand::Unblock { inbox, .. }) = command;
     let (key, output) = (load_secret_key(&inbox.key_file)?, inbox.server.output);
     let connection = connect(&inbox.server, Some(&key)).await?;
@@ -50,7 +49,7 @@ pub(super) async fn run(command: &InboxCommand) -> Result<(), ExitError> {
             send_all(&connection, &key, senders, InboxRequest::Block).await?;
             print_done(output, "blocked");
         }
-        InboxCommand::Blocked { .. } => print_blocked(output, &connection, &key).await?,
+        InboxCommand::Blocked(_) => print_blocked(output, &connection, &key).await?,
         InboxCommand::Unblock { senders, .. } => {
             send_all(&connection, &key, senders, InboxRequest::Unblock).await?;
             print_done(output, "unblocked");
@@ -69,9 +68,7 @@ async fn print_blocked(
     struct Output {
         key: String,
     }
-    let senders = timeout(REQUEST_TIMEOUT, connection.blocked_senders(key.public_key())).await;
-    let senders =
-        senders.context("timed out waiting for the server").or_exit(ExitReason::Remote)?;
+    let senders = within(REQUEST_TIMEOUT, connection.blocked_senders(key.public_key())).await?;
     for sender in senders.map_err(client_error)? {
         print_result(output, &Output { key: sender.to_string() }, sender);
     }

@@ -12,6 +12,7 @@ use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, anyhow};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use bytes::Bytes;
 use heliograph_mosaic_client::{MessageStream, MosaicClientError, MosaicConnection, Pager};
 use heliograph_mosaic_wire::{
     Cursor, Filter, FilterElement, Kind, MosaicMessage, PublicKey, ReadAccess, Record, RecordDraft,
@@ -19,14 +20,17 @@ use heliograph_mosaic_wire::{
 };
 use serde::Serialize;
 
-pub(crate) use self::args::MosaicArgs;
+pub(crate) use self::args::MosaicCommand;
 use self::{
-    args::{MosaicCommand, PageArgs, ServerArgs},
+    args::{PageArgs, ServerArgs},
     connect::connect,
 };
 use crate::{
     cli::{
-        console::{OutputFormat, format_json, outln, print_result, print_stderr, sanitize},
+        console::{
+            OutputFormat, format_json, format_timestamp, outln, print_result, print_stderr,
+            sanitize,
+        },
         runtime::block_on,
     },
     clock,
@@ -63,9 +67,9 @@ struct RecordOutput {
 }
 
 /// Runs `heliograph mosaic`.
-pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
+pub(crate) fn run(command: &MosaicCommand) -> Result<(), ExitError> {
     block_on(async {
-        match &args.command {
+        match command {
             MosaicCommand::Key { key_file } => {
                 outln!("{}", load_or_create_secret_key(key_file)?.public_key());
                 Ok(())
@@ -83,8 +87,8 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
                 admin::hide(admin, keys, reason, *remove).await
             }
             MosaicCommand::Unhide { keys, admin } => admin::unhide(admin, keys).await,
-            MosaicCommand::Hidden { admin } => admin::list_hidden(admin).await,
-            MosaicCommand::Pending { admin } => admin::list_unapproved(admin).await,
+            MosaicCommand::Hidden(admin) => admin::list_hidden(admin).await,
+            MosaicCommand::Pending(admin) => admin::list_unapproved(admin).await,
             MosaicCommand::Approve { records, admin } => {
                 admin::moderate(admin, records, true).await
             }
@@ -97,7 +101,7 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
             MosaicCommand::Prune { selector, dry_run, admin } => {
                 storage::prune(admin, selector, *dry_run).await
             }
-            MosaicCommand::Log { admin } => admin::print_moderation_log(admin).await,
+            MosaicCommand::Log(admin) => admin::print_moderation_log(admin).await,
             MosaicCommand::User(command) => admin::run_user_command(command).await,
             MosaicCommand::Bootstrap { server, key_file, roles, key } => {
                 let secret_key = key_file.as_deref().map(load_secret_key).transpose()?;
@@ -110,12 +114,8 @@ pub(crate) fn run(args: &MosaicArgs) -> Result<(), ExitError> {
                 }
             }
             MosaicCommand::Remove { server, key_file, all: _, blobs, records } => {
-                records::remove(
-                    server,
-                    &load_secret_key(key_file)?,
-                    &[&records[..], blobs].concat(),
-                )
-                .await
+                let records = [&records[..], blobs].concat();
+                records::remove(server, &load_secret_key(key_file)?, &records).await
             }
             MosaicCommand::Import { server, file } => records::import(server, file).await,
         }
@@ -136,13 +136,10 @@ fn load_or_create_secret_key(path: &Path) -> Result<SecretKey, ExitError> {
         return load_secret_key(path);
     }
     let secret = SecretKey::new(&random::bytes());
-    fs_util::create_new(
-        path,
-        format!("{}\n", *secret.to_printable()).as_bytes(),
-        FileMode::Private,
-    )
-    .with_context(|| format!("cannot create the key file {}", path.display()))
-    .or_exit(ExitReason::Configuration)?;
+    let text = format!("{}\n", *secret.to_printable());
+    fs_util::create_new(path, text.as_bytes(), FileMode::Private)
+        .with_context(|| format!("cannot create the key file {}", path.display()))
+        .or_exit(ExitReason::Configuration)?;
     Ok(secret)
 }
 
@@ -172,12 +169,8 @@ async fn publish(
     if ![ResultCode::ACCEPTED, ResultCode::DUPLICATE].contains(&outcome) {
         return rejection_error(outcome);
     }
-    let text = format!("{}: accepted", record.id());
-    print_result(
-        server.output,
-        &PostOutput { id: record.id().to_string(), status: "accepted" },
-        text,
-    );
+    let output = PostOutput { id: record.id().to_string(), status: "accepted" };
+    print_result(server.output, &output, format!("{}: accepted", output.id));
     Ok(())
 }
 
@@ -207,12 +200,7 @@ async fn submit(
     timeout: Duration,
 ) -> Result<ResultCode, ExitError> {
     let submission = MosaicMessage::Submission(record.bytes().clone());
-    let response = tokio::time::timeout(timeout, async {
-        connection.request(&submission).await?.recv().await
-    });
-    let response =
-        response.await.context("timed out waiting for the server").or_exit(ExitReason::Remote)?;
-    match response.context("no response from the server").or_exit(ExitReason::Remote)? {
+    match request(connection, &submission, timeout).await? {
         MosaicMessage::SubmissionResult(outcome, _) | MosaicMessage::Closing(outcome) => {
             Ok(outcome)
         }
@@ -220,26 +208,47 @@ async fn submit(
     }
 }
 
+/// Sends a message and returns the server's first response.
+async fn request(
+    connection: &MosaicConnection,
+    message: &MosaicMessage,
+    timeout: Duration,
+) -> Result<MosaicMessage, ExitError> {
+    let response = within(timeout, async { connection.request(message).await?.recv().await });
+    response.await?.context("no response from the server").or_exit(ExitReason::Remote)
+}
+
+/// Waits up to `timeout` for a response from the server.
+async fn within<T>(timeout: Duration, response: impl Future<Output = T>) -> Result<T, ExitError> {
+    let response = tokio::time::timeout(timeout, response).await;
+    response.context("timed out waiting for the server").or_exit(ExitReason::Remote)
+}
+
 /// Fetches and verifies the record with the given id or address.
 async fn fetch_record(connection: &MosaicConnection, id: &Reference) -> Result<Record, ExitError> {
     let request = MosaicMessage::Get(QUERY_ID, vec![*id]);
-    let stream = connection.request(&request).await.context("lost the connection to the server");
-    match stream
-        .or_exit(ExitReason::Remote)?
-        .recv()
-        .await
-        .context("lost the connection to the server")
-    {
-        Ok(MosaicMessage::Record(_, bytes)) => {
-            let record = Record::verify(bytes).ok();
-            let record = record.filter(|record| [record.id(), record.address()].contains(id));
-            record
-                .context("the server returned an invalid or unrequested record")
-                .or_exit(ExitReason::Remote)
+    let mut stream = connection.request(&request).await.map_err(connection_lost)?;
+    match stream.recv().await.map_err(connection_lost)? {
+        MosaicMessage::Record(_, bytes) => {
+            verify_record(bytes, |record| [record.id(), record.address()].contains(id))
         }
-        Ok(_) => Err(exit_error!(Remote, "record {id} not found")),
-        Err(error) => Err(ExitError::new(ExitReason::Remote, error)),
+        _ => Err(exit_error!(Remote, "record {id} not found")),
     }
+}
+
+/// Verifies a record's signature, and checks that the query asked for the record. Otherwise the
+/// server could forge records or send unrelated records.
+fn verify_record(
+    bytes: Bytes,
+    is_requested: impl Fn(&Record) -> bool,
+) -> Result<Record, ExitError> {
+    let record = Record::verify(bytes).ok().filter(is_requested);
+    record
+        .ok_or_else(|| exit_error!(Remote, "the server returned an invalid or unrequested record"))
+}
+
+fn connection_lost(error: MosaicClientError) -> ExitError {
+    ExitError::new(ExitReason::Remote, error).context("lost the connection to the server")
 }
 
 async fn read(server: &ServerArgs, page: &PageArgs, keys: &[String]) -> Result<(), ExitError> {
@@ -308,11 +317,9 @@ async fn print_page(
 async fn follow(server: &ServerArgs, users: &[PublicKey]) -> Result<(), ExitError> {
     let connection = connect_for_reading(server).await?;
     let message = MosaicMessage::Subscribe(QUERY_ID, 10, author_filter(users.to_vec())?);
-    let stream = connection.request(&message).await.context("lost the connection to the server");
+    let stream = connection.request(&message).await.map_err(connection_lost)?;
     let is_requested = |record: &Record| users.contains(&record.author());
-    rejection_error(
-        print_records(server.output, stream.or_exit(ExitReason::Remote)?, is_requested).await?,
-    )
+    rejection_error(print_records(server.output, stream, is_requested).await?)
 }
 
 /// Connects to the Mosaic server. If `--as-key-file` is set, authenticates with the key in that
@@ -335,25 +342,9 @@ async fn print_records(
     is_requested: impl Fn(&Record) -> bool,
 ) -> Result<ResultCode, ExitError> {
     loop {
-        match stream
-            .recv()
-            .await
-            .context("lost the connection to the server")
-            .or_exit(ExitReason::Remote)?
-        {
+        match stream.recv().await.map_err(connection_lost)? {
             MosaicMessage::Record(_, bytes) => {
-                // Verify each record's signature, and check that the query asked for the record.
-                // Otherwise the server could forge records or send unrelated records.
-                let record = Record::verify(bytes).ok().filter(|record| is_requested(record));
-                outln!(
-                    "{}",
-                    format_record(
-                        output,
-                        &record
-                            .context("the server returned an invalid or unrequested record")
-                            .or_exit(ExitReason::Remote)?
-                    )
-                );
+                outln!("{}", format_record(output, &verify_record(bytes, &is_requested)?));
             }
             MosaicMessage::QueryClosed(_, outcome) | MosaicMessage::Closing(outcome) => {
                 return Ok(outcome);
@@ -364,17 +355,14 @@ async fn print_records(
 }
 
 fn format_record(output: OutputFormat, record: &Record) -> String {
-    let time = std::time::UNIX_EPOCH + record.timestamp().to_unix();
-    let time = humantime::format_rfc3339_seconds(time);
+    let time = format_timestamp(record.timestamp().to_unix().as_secs());
     let (id, author) = (record.id(), record.author());
     let note =
         if record.kind().read_access() == Some(ReadAccess::Public) { "" } else { "  (private)" };
     match output {
         OutputFormat::Text if record.kind().is_printable() && !record.is_compressed() => {
-            format!(
-                "{time}  {author}{note}\n  {}\n  {id}",
-                sanitize(&String::from_utf8_lossy(record.payload()))
-            )
+            let text = sanitize(&String::from_utf8_lossy(record.payload()));
+            format!("{time}  {author}{note}\n  {text}\n  {id}")
         }
         OutputFormat::Text => {
             format!("{time}  {author}{note}\n  ({} bytes)\n  {id}", record.payload().len())
@@ -383,7 +371,7 @@ fn format_record(output: OutputFormat, record: &Record) -> String {
             id: id.to_string(),
             author: author.to_string(),
             kind: format!("{:016x}", record.kind().0),
-            timestamp: time.to_string(),
+            timestamp: time,
             content: STANDARD.encode(record.payload()),
             record: STANDARD.encode(record.bytes()),
         }),

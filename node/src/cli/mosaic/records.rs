@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, anyhow};
+use anyhow::Context as _;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use heliograph_mosaic_client::MosaicConnection;
@@ -40,11 +40,9 @@ pub(super) async fn remove(
     // the request to another server.
     let mut payload = connection.server_key().0.to_vec();
     payload.extend(records.iter().flat_map(|record| record.0));
-    let request = new_draft(key, Kind::WITHDRAWAL, &[], &payload);
-    let request = request
-        .sign(key)
-        .context("too many records for one request")
-        .or_exit(ExitReason::Configuration)?;
+    let request = new_draft(key, Kind::WITHDRAWAL, &[], &payload).sign(key);
+    let request =
+        request.context("too many records for one request").or_exit(ExitReason::Configuration)?;
     let outcome = submit(&connection, &request, REMOVE_TIMEOUT).await?;
     connection.close().await;
     match outcome {

@@ -119,11 +119,7 @@ fn print_banner(args: &RadioArgs, setup: &RadioSetup, numbers: &[NodeNum]) {
 fn spawn_stdin_reader() -> mpsc::Receiver<String> {
     let (tx, rx) = mpsc::channel(MAX_QUEUED_LINES);
     thread::spawn(move || {
-        for line in io::stdin().lines().map_while(Result::ok) {
-            if tx.blocking_send(line).is_err() {
-                return;
-            }
-        }
+        io::stdin().lines().map_while(Result::ok).try_for_each(|line| tx.blocking_send(line))
     });
     rx
 }

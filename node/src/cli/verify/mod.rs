@@ -46,7 +46,7 @@ pub(crate) fn run(args: &VerifyArgs) -> Result<(), ExitError> {
     let report = report.verify(files)?;
     progress.finish_and_clear();
     print_result(args.output, &report.to_output(), report.to_text().trim_end());
-    match report.finding_count() {
+    match report.findings.len() {
         0 => Ok(()),
         count => Err(exit_error!(
             Corruption,
@@ -98,10 +98,9 @@ impl Verifier<'_> {
     fn verify_state(&self, report: &mut Report) -> Result<Option<StateInspection>, ExitError> {
         let state_dir = self.dir.join("state");
         if !state_dir.is_dir() {
-            report.add_note(
-                "state/ is missing: the node rebuilds it from the snapshots and the log at the \
-                 next start",
-            );
+            let note = "state/ is missing: the node rebuilds it from the snapshots and the log at \
+                        the next start";
+            report.notes.push(note.to_owned());
             return Ok(None);
         }
         let copy = copy_to_temp_dir(&state_dir, self.scratch, self.progress)
@@ -153,7 +152,7 @@ impl Verifier<'_> {
         }
         if let Some(torn_write) = &log.torn_write {
             let name = torn_write.path.strip_prefix(self.dir).unwrap_or(&torn_write.path).display();
-            report.add_note(&format!(
+            report.notes.push(format!(
                 "{name} ends with an incomplete write at byte {}: the node truncates it at the \
                  next start",
                 torn_write.offset

@@ -158,8 +158,9 @@ impl Finding {
 pub(super) struct Report {
     dir: PathBuf,
     files: BTreeMap<PathBuf, u64>,
-    findings: Vec<Finding>,
-    notes: Vec<String>,
+    pub(super) findings: Vec<Finding>,
+    /// Remarks for the operator, which do not count as corruption.
+    pub(super) notes: Vec<String>,
 }
 
 /// The JSON output of `verify`.
@@ -190,15 +191,6 @@ impl Report {
             finding.path = relative.to_owned();
         }
         self.findings.push(finding);
-    }
-
-    /// Adds a note for the operator to the report of `verify`. A note does not count as corruption.
-    pub(super) fn add_note(&mut self, note: &str) {
-        self.notes.push(note.to_owned());
-    }
-
-    pub(super) fn finding_count(&self) -> usize {
-        self.findings.len()
     }
 
     pub(super) fn to_output(&self) -> ReportOutput<'_> {

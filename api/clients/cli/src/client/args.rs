@@ -272,11 +272,7 @@ pub struct ContactArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContactCommand {
     /// Print this device's contact (its id, public keys and relay) as a link and a QR code
-    Show {
-        /// Options that identify the local device.
-        #[command(flatten)]
-        local: LocalDeviceArgs,
-    },
+    Show(LocalDeviceArgs),
     /// Save another device's id and public keys, or accept its contact request
     Add {
         /// The options that select the device whose list of contacts is changed.
@@ -288,11 +284,7 @@ pub(crate) enum ContactCommand {
         contact: String,
     },
     /// List the other devices whose public keys this device has saved
-    List {
-        /// Options that identify the local device.
-        #[command(flatten)]
-        local: LocalDeviceArgs,
-    },
+    List(LocalDeviceArgs),
     /// Set which senders this device accepts messages, files and calls from
     Policy {
         /// Options for the local device and the nodes to connect to.

@@ -32,7 +32,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Runs `heliograph contact`.
 pub fn run(args: &ContactArgs) -> Result<(), ExitError> {
     match &args.command {
-        ContactCommand::Show { local: device_args } => {
+        ContactCommand::Show(device_args) => {
             print_contact(&own_link(device_args)?, device_args.output);
         }
         ContactCommand::Add { local: device_args, contact } => {
@@ -43,7 +43,7 @@ pub fn run(args: &ContactArgs) -> Result<(), ExitError> {
             let text = format!("added contact {id:?}: you can now send it encrypted messages");
             print_result(device_args.output, &ContactOutput::new(&contact), text);
         }
-        ContactCommand::List { local: device_args } => {
+        ContactCommand::List(device_args) => {
             let (_, contacts, _) = open_local(device_args)?;
             for (_, contact) in contacts.list().or_exit(ExitReason::Configuration)? {
                 print_result(device_args.output, &ContactOutput::new(&contact), &contact);

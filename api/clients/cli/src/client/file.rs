@@ -15,12 +15,13 @@ use serde::Serialize;
 
 use super::{
     args::{FileArgs, FileCommand, FileGetArgs, FileSendArgs},
-    output,
     session::{DeviceSession, call_with_retry},
 };
 use crate::{
     clock,
-    console::{OutputFormat, outln, plural, print_json, print_result, progress_bar},
+    console::{
+        OutputFormat, format_timestamp, outln, plural, print_json, print_result, progress_bar,
+    },
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     runtime::block_on,
 };
@@ -195,7 +196,7 @@ fn print_download(args: &FileGetArgs, announcement: Option<&FileAnnouncement>, b
             outln!(
                 "{path}: {name:?}, encrypted by {:?} at {}",
                 sender.device.as_str(),
-                output::format_timestamp(sent_at_ms / 1000)
+                format_timestamp(sent_at_ms / 1000)
             );
         }
         (OutputFormat::Text, None) => {

@@ -3,7 +3,6 @@
 use std::{
     io::{self, Write as _},
     ops::Not,
-    time::{Duration, UNIX_EPOCH},
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -15,7 +14,7 @@ use indicatif::HumanBytes;
 use serde::Serialize;
 
 use super::args::{GatewayArgs, ShellFlags};
-use crate::console::{OutputFormat, format_json, shell_word};
+use crate::console::{OutputFormat, format_json, format_timestamp, shell_word};
 
 /// The JSON output of a command that lists or changes a device.
 #[derive(Serialize)]
@@ -39,21 +38,14 @@ pub(super) fn print_sent(
         timestamp: u64,
     }
     let (message_id, &SendReceipt { duplicate, timestamp }) = (&message.message_id, receipt);
+    let id = message_id.as_str();
     write_line(&match output {
-        OutputFormat::Text => format_sent(message, receipt),
+        OutputFormat::Text if duplicate => format!("{id}: already accepted (duplicate)"),
+        OutputFormat::Text => format!("{id}: accepted, stored on a majority of replicas"),
         OutputFormat::Json => {
             format_json(&Output { message_id, status: "accepted", duplicate, timestamp })
         }
     })
-}
-
-fn format_sent(message: &OutgoingMessage, receipt: &SendReceipt) -> String {
-    let id = message.message_id.as_str();
-    if receipt.duplicate {
-        format!("{id}: already accepted (duplicate)")
-    } else {
-        format!("{id}: accepted, stored on a majority of replicas")
-    }
 }
 
 /// The result of trying to decrypt a received message.
@@ -159,15 +151,6 @@ fn format_file_notice(file: &FileNotification, flags: &ShellFlags) -> String {
     }
     format!("a file{name} ({size}): heliograph file get{} {id} file-{id:.8}", flags.remote)
 }
-
-/// Formats seconds since the Unix epoch as an RFC 3339 timestamp.
-pub fn format_timestamp(seconds: u64) -> impl std::fmt::Display {
-    let time = UNIX_EPOCH + Duration::from_secs(seconds.min(MAX_TIMESTAMP));
-    humantime::format_rfc3339_seconds(time)
-}
-
-/// The last second of the year 9999, the latest time that RFC 3339 can represent.
-const MAX_TIMESTAMP: u64 = 253_402_300_799;
 
 /// Returns a message's content as text if it is safe to print on a terminal, and as Base64
 /// otherwise.

@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, io, time::Duration};
 
-use anyhow::Context as _;
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_client::{
     AckMode, Authenticated, ClientError, ClientEvent, EventStream, Inbox, MailboxCursor,
@@ -190,13 +189,7 @@ async fn with_valid_key<T>(
     session: &mut DeviceSession,
     request: impl AsyncFn(&Nodes) -> Result<T, ClientError>,
 ) -> Result<T, ReceiveError> {
-    match request(&session.clients).await {
-        Err(error) if error.is_unauthenticated() => {
-            session.register().await.map_err(ReceiveError::Local)?;
-            Ok(request(&session.clients).await?)
-        }
-        result => Ok(result?),
-    }
+    Ok(session.with_valid_key(request).await.map_err(ReceiveError::Local)??)
 }
 
 /// Prints pending and new messages from a WebSocket connection. Reconnects to the next node if the

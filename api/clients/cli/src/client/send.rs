@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use heliograph_client::{ClientError, EnvelopeKind, OutgoingMessage, send_until_accepted};
+use heliograph_client::{ClientError, EnvelopeKind, Nodes, OutgoingMessage, send_until_accepted};
 use heliograph_cluster_api::model::{MAX_CONTENT_BYTES, MessageId};
 use tokio::time::Instant;
 
@@ -40,13 +40,8 @@ pub fn run(args: &SendArgs) -> Result<(), ExitError> {
             message.content = envelope.or_exit(ExitReason::Configuration)?.into();
         }
         let deadline = Instant::now() + args.timeout;
-        let receipt = match send_until_accepted(&session.clients, &message, deadline).await {
-            Err(error) if error.is_unauthenticated() => {
-                session.register().await?;
-                send_until_accepted(&session.clients, &message, deadline).await
-            }
-            result => result,
-        };
+        let send = async |nodes: &Nodes| send_until_accepted(nodes, &message, deadline).await;
+        let receipt = session.with_valid_key(send).await?;
         if let Some(contact) = stored_for
             && !receipt.as_ref().is_err_and(ClientError::is_retryable)
         {

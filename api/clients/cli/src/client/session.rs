@@ -183,7 +183,7 @@ impl DeviceSession {
 
     /// Registers the device and saves the API key. An existing device that proves ownership of its
     /// key receives a new API key.
-    pub(super) async fn register(&mut self) -> Result<(), ExitError> {
+    async fn register(&mut self) -> Result<(), ExitError> {
         let Self { clients, device, key, device_record, .. } = &*self;
         let api_key = match device_record.as_deref() {
             Some(record) => {
@@ -195,6 +195,19 @@ impl DeviceSession {
         self.save_api_key(&api_key)?;
         self.set_api_key(&api_key);
         Ok(())
+    }
+
+    /// Sends `request`. If a node rejects the API key, registers the device again and repeats the
+    /// request. The outer error means that the registration failed.
+    pub(super) async fn with_valid_key<T>(
+        &mut self,
+        request: impl AsyncFn(&Nodes) -> Result<T, ClientError>,
+    ) -> Result<Result<T, ClientError>, ExitError> {
+        match request(&self.clients).await {
+            Err(error) if error.is_unauthenticated() => self.register().await?,
+            result => return Ok(result),
+        }
+        Ok(request(&self.clients).await)
     }
 
     fn set_api_key(&mut self, api_key: &ApiKey) {
@@ -231,13 +244,7 @@ pub(super) async fn call_with_retry<T>(
     request: impl AsyncFn(&Client) -> Result<T, ClientError>,
 ) -> Result<T, ExitError> {
     let deadline = Instant::now() + timeout;
-    let result =
-        match retry_with_failover(&session.clients, deadline, |client| request(client)).await {
-            Err(error) if error.is_unauthenticated() => {
-                session.register().await?;
-                retry_with_failover(&session.clients, deadline, |client| request(client)).await
-            }
-            result => result,
-        };
+    let retry = async |nodes: &Nodes| retry_with_failover(nodes, deadline, |it| request(it)).await;
+    let result = session.with_valid_key(retry).await?;
     result.map_err(|error| remote_error(&session.clients, error))
 }

@@ -44,11 +44,7 @@ pub enum ContextCommand {
     /// List the contexts, and mark the current one with `*`
     List,
     /// Show the cluster, device and files that commands would use
-    Show {
-        /// The options that select the context to show.
-        #[command(flatten)]
-        context: ContextArgs,
-    },
+    Show(ContextArgs),
     /// Stop using the current context by default
     Unset,
     /// Delete a context and its admin token; the private keys of its devices are kept
@@ -100,7 +96,7 @@ pub fn run(command: &ContextCommand) -> Result<(), ExitError> {
         ContextCommand::Add(args) => add(&store, args),
         ContextCommand::Use { name } => make_current(&store, name),
         ContextCommand::List => list(&store),
-        ContextCommand::Show { context } => show(context),
+        ContextCommand::Show(context) => show(context),
         ContextCommand::Unset => unset(&store),
         ContextCommand::Remove { name } => remove(&store, name),
     });

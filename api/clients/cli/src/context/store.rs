@@ -12,7 +12,7 @@
 
 use std::{
     ffi::OsStr,
-    fs, io,
+    fs,
     path::{Path, PathBuf},
 };
 
@@ -20,7 +20,7 @@ use anyhow::{Context as _, bail};
 use etcetera::BaseStrategy as _;
 use serde::{Deserialize, Serialize};
 
-use crate::fs_util::{self, FileMode, cannot_read, if_exists, remove_if_exists};
+use crate::fs_util::{self, FileMode, cannot_read, if_exists, list_if_exists, remove_if_exists};
 
 const CURRENT_FILE: &str = "current-context";
 const SETTINGS_FILE: &str = "context.toml";
@@ -148,16 +148,6 @@ fn not_found(name: &str) -> anyhow::Error {
 
 fn read_if_exists(path: &Path) -> anyhow::Result<Option<String>> {
     if_exists(fs::read_to_string(path)).with_context(cannot_read(path))
-}
-
-/// Returns the sorted paths in `dir`, or an empty list if `dir` does not exist.
-fn list_if_exists(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
-    let entries =
-        if_exists(fs::read_dir(dir)).with_context(cannot_read(dir))?.into_iter().flatten();
-    let paths: io::Result<Vec<PathBuf>> = entries.map(|entry| Ok(entry?.path())).collect();
-    let mut paths = paths.with_context(cannot_read(dir))?;
-    paths.sort();
-    Ok(paths)
 }
 
 fn write_private(dir: &Path, name: &str, text: &str) -> anyhow::Result<()> {

@@ -84,11 +84,8 @@ pub(crate) async fn dial(client: &Client, uri: &Uri) -> Result<Stream, ClientErr
         let (head, body) = response.into_parts();
         let body = Limited::new(body, MAX_FRAME_BYTES).collect().await;
         let body = body.map_err(|_| ClientError::ConnectionLost)?.to_bytes();
-        return Err(ClientError::Rejected(ApiError::from_response(
-            head.status,
-            &head.headers,
-            &body,
-        )));
+        let rejection = ApiError::from_response(head.status, &head.headers, &body);
+        return Err(ClientError::Rejected(rejection));
     }
     let accept = response.headers().get(header::SEC_WEBSOCKET_ACCEPT);
     if accept.is_none_or(|accept| accept != accept_key(key.as_bytes()).as_str()) {

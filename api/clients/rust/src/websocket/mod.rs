@@ -87,7 +87,7 @@ impl MessageSender {
             .ok_or(ClientError::ConnectionLost)?
             .insert(id.clone(), pending);
         let work = async {
-            self.commands.send(frame).await.map_err(|_| ClientError::ConnectionLost)?;
+            self.write(frame).await?;
             response.await.unwrap_or(Err(ClientError::ConnectionLost))
         };
         let work = with_checks(work, || self.shared.visit.lock().iter().for_each(Visit::check));

@@ -9,7 +9,7 @@ use anyhow::{Context as _, anyhow};
 use heliograph_cli::{
     client::DeviceSession,
     console::{OutputFormat, print_stderr, shell_word},
-    exit::{ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _},
     fs_util::{self, FileMode},
 };
 use heliograph_client::{DeviceKey, MailboxCursor, RelayDevice};
@@ -249,7 +249,7 @@ pub(super) fn find_group(mut groups: Vec<GroupInfo>, query: &str) -> Result<Grou
             anyhow!("several groups match {query:?}. Use one of their ids: {}", ids.join(", "))
         }
     };
-    Err(Failure::new(ExitReason::Configuration, error))
+    Err(Failure(ExitError::new(ExitReason::Configuration, error)))
 }
 
 #[cfg(test)]

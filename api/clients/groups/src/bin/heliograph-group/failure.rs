@@ -13,12 +13,6 @@ use heliograph_group::{Error, INVALID_STORE, STORE_LOCKED};
 #[derive(Debug)]
 pub(super) struct Failure(pub(super) ExitError);
 
-impl Failure {
-    pub(super) fn new(reason: ExitReason, error: anyhow::Error) -> Self {
-        Self(ExitError::new(reason, error))
-    }
-}
-
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
@@ -67,6 +61,6 @@ impl From<Error> for Failure {
                 .to_owned(),
             _ => error.to_string(),
         };
-        Self::new(reason, anyhow!(sanitize(&text)))
+        Self(ExitError::new(reason, anyhow!(sanitize(&text))))
     }
 }

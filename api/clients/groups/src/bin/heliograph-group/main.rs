@@ -20,7 +20,7 @@ use clap::FromArgMatches as _;
 use heliograph_cli::{
     client::file::open_regular_file,
     console::{OutputFormat, print_result, print_stderr, progress_bar, shell_word},
-    exit::{ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _},
     private_ca,
     runtime::block_on,
 };
@@ -181,7 +181,7 @@ async fn open_group(
 }
 
 fn invalid(error: anyhow::Error) -> Failure {
-    Failure::new(ExitReason::Configuration, error)
+    Failure(ExitError::new(ExitReason::Configuration, error))
 }
 
 async fn list(access: &Access) -> Result<(), Failure> {

@@ -2,8 +2,8 @@
 //! escaped.
 
 use heliograph_cli::{
-    client::{format_timestamp, to_printable},
-    console::{plural, sanitize},
+    client::to_printable,
+    console::{format_timestamp, plural, sanitize},
 };
 use heliograph_group::{
     Author, ChangeKind, Digest, Error, Event, EventKind, GroupInfo, GroupStatus, Key, Origin,

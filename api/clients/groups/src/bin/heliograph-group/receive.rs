@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use heliograph_cli::{
     client::write_line,
     console::{OutputFormat, format_json, print_stderr},
-    signals::Signals,
+    signals::run_until_signal,
 };
 use heliograph_client::{ClientError, MailboxCursor};
 use heliograph_group::{Digest, Error, Event, EventKind, GroupStatus, host_error, is_temporary};
@@ -61,14 +61,9 @@ impl From<Error> for Stop {
 }
 
 pub(super) async fn run(access: &Access, args: &ReceiveArgs) -> Result<(), Failure> {
-    let mut signals = Signals::listen()?;
     let (cursor, synced_at, version, printed, acks) = Default::default();
-    let receiver = Receiver { access, args, cursor, synced_at, version, printed, acks };
-    tokio::select! {
-        biased; // Ctrl-C is the normal way to stop `--follow`.
-        _ = signals.recv() => Ok(()),
-        result = receiver.run() => result,
-    }
+    run_until_signal(Receiver { access, args, cursor, synced_at, version, printed, acks }.run())
+        .await
 }
 
 impl Receiver<'_> {
@@ -89,11 +84,7 @@ impl Receiver<'_> {
                 Err(Stop::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
                     return Ok(());
                 }
-                Err(Stop::Output(error)) => {
-                    return Err(anyhow::Error::new(error)
-                        .context("cannot write the output")
-                        .into());
-                }
+                Err(Stop::Output(error)) => Err(error).context("cannot write the output")?,
             }
         }
     }
