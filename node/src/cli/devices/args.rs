@@ -28,8 +28,8 @@ pub(crate) enum DevicesCommand {
     Usage(DeviceListArgs),
     /// Override the default quotas for a device
     Quota(QuotaArgs),
-    /// Ban a device: revoke its API keys, delete what it has stored, and prevent it from registering
-    /// again
+    /// Ban a device and the other devices of its user: revoke their API keys, delete what they have
+    /// stored, and prevent them from registering again
     Ban(DeviceArgs),
     /// Ban the devices that recently registered from one network, and delete what they sent
     BanNetwork(BanNetworkArgs),

@@ -49,18 +49,25 @@ async fn require_device(gateway: &Gateway, device: &DeviceId) -> Result<DeviceIn
     gateway.relay.device(device, gateway.deadline()).await?.ok_or_else(not_found)
 }
 
-/// Bans devices, their users and the other devices of those users, and deletes their data.
+/// Bans devices and deletes their data. Also bans their users with all other devices, except users
+/// with a device that registered before `since_ms`. Returns the number of banned devices too.
 async fn ban(
     gateway: &Gateway,
     devices: &[DeviceId],
+    since_ms: u64,
     deadline: Instant,
-) -> Result<BanOutcome, Problem> {
-    let others = for_each(devices, |device| users::set_banned(gateway, device, true)).await?;
-    let all: BTreeSet<_> = others.into_iter().flatten().chain(devices.iter().cloned()).collect();
+) -> Result<(BanOutcome, u64), Problem> {
+    let others = for_each(devices, |device| async move {
+        match users::is_older_than(gateway, device, since_ms).await? {
+            true => Ok(Vec::new()),
+            false => users::set_banned(gateway, device, true).await,
+        }
+    });
+    let all = BTreeSet::from_iter(others.await?.concat().into_iter().chain(devices.to_vec()));
     let all = Vec::from_iter(all);
     let files = for_each(&all, |device| files::file_count(gateway, device)).await?;
     let deleted = gateway.cluster.ban_devices::<Problem>(&all, deadline).await?;
-    outcome(gateway, deleted, files.iter().sum()).await
+    Ok((outcome(gateway, deleted, files.iter().sum()).await?, all.len() as u64))
 }
 
 async fn outcome(
@@ -209,7 +216,7 @@ pub(crate) async fn ban_device(
     audit.change(state(require_device(&gateway, &device).await?.is_banned), state(banned));
     let deadline = Instant::now() + BAN_TIMEOUT;
     if banned {
-        return ban(&gateway, &[device], deadline).await.map(Json);
+        return Ok(Json(ban(&gateway, &[device], 0, deadline).await?.0));
     }
     for device in users::set_banned(&gateway, &device, false).await?.iter().chain([&device]) {
         gateway.relay.unban(device, deadline).await?;
@@ -265,8 +272,9 @@ pub(crate) async fn list_networks(
 
 /// Ban the devices that recently registered from one network.
 ///
-/// Each device is banned as by `POST /admin/v1/devices/ban`. One request examines devices for up to
-/// 10 seconds, so repeat it until `next` is null.
+/// Each device is banned as by `POST /admin/v1/devices/ban`, but a user with an older device keeps
+/// its other devices. One request examines devices for up to 10 seconds, so repeat it until `next`
+/// is null.
 #[utoipa::path(
     post, path = "/admin/v1/networks/ban", tag = "Devices",
     security(("admin_token" = ["operator"])),
@@ -286,21 +294,22 @@ pub(crate) async fn ban_network(
     audit.identity(&request.network);
     audit.change("allowed", "banned");
     let (started, mut next, mut devices) = (Instant::now(), Some(cursor), Vec::new());
-    let deadline = started + BAN_TIMEOUT;
+    let (deadline, since_ms) =
+        (started + BAN_TIMEOUT, request.registered_since.saturating_mul(1000));
     while let Some(cursor) = next
         && devices.len() < NETWORK_BAN_BATCH_SIZE
         && started.elapsed() < NETWORK_SEARCH_TIME
     {
         let page = gateway.relay.list_devices(cursor, deadline).await?;
         let matching = page.devices.into_iter().filter(|info| {
-            info.network.is_some_and(|own| network.contains(own))
-                && info.registered_ms / 1000 >= request.registered_since
+            info.network.is_some_and(|own| network.contains(own)) && info.registered_ms >= since_ms
         });
         devices.extend(matching.map(|info| info.device));
         next = page.next;
     }
-    let BanOutcome { messages, files, groups, .. } = ban(&gateway, &devices, deadline).await?;
-    let (devices, next) = (devices.len() as u64, next.map(|next| hex::encode(next.0)));
+    let (BanOutcome { messages, files, groups, .. }, devices) =
+        ban(&gateway, &devices, since_ms, deadline).await?;
+    let next = next.map(|next| hex::encode(next.0));
     Ok(Json(NetworkBanOutcome { devices, messages, files, groups, next }))
 }
 

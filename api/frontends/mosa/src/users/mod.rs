@@ -17,6 +17,6 @@ pub(crate) use self::{
     rows::{BINDING_KIND, USER_KIND, delete_owned},
     service::{
         UserDevice, add_guest, admit, authorize, check_device, check_recoverable,
-        check_registration, is_known, set_banned, unbind,
+        check_registration, is_known, is_older_than, set_banned, unbind,
     },
 };

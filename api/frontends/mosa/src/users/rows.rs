@@ -325,6 +325,11 @@ pub(super) fn set_banned(
     if let Some(user) = txn.get::<UserRow>(MAIN_KEY)?.filter(|user| user.is_banned != is_banned) {
         txn.put(MAIN_KEY, &UserRow { is_banned, ..user });
     }
+    device_ids(txn)
+}
+
+/// Returns the ids of a user's current devices.
+pub(super) fn device_ids(txn: &mut Transaction<'_>) -> Result<Vec<DeviceId>, TxnError> {
     Ok(bound_mailboxes(load_devices(txn)?).map(|(id, _)| id).collect())
 }
 

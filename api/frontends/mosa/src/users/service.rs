@@ -207,6 +207,23 @@ pub(crate) async fn set_banned(
     Ok(others)
 }
 
+/// Returns `true` if the user of `device` has a device that registered before `since_ms`.
+pub(crate) async fn is_older_than(
+    gateway: &Gateway,
+    device: &DeviceId,
+    since_ms: u64,
+) -> Result<bool, Problem> {
+    let Some(user) = owner(gateway, device).await? else { return Ok(false) };
+    let (user, deadline) = (user_entity(&user), gateway.deadline());
+    for other in gateway.large_entities.read(&user, deadline, rows::device_ids).await? {
+        let info = gateway.relay.device(&other, deadline).await?;
+        if info.is_some_and(|info| info.registered_ms < since_ms) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Returns the user of the device that has this id now. A binding outlives a registration that
 /// fails or expires, and another device can then register the id.
 async fn owner(gateway: &Gateway, device: &DeviceId) -> Result<Option<Key>, Problem> {

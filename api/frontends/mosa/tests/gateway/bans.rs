@@ -2,7 +2,7 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::{
-    AcceptPolicy, Auth as _, ContactChange, Registration, RegistrationProof,
+    AcceptPolicy, Auth as _, ContactChange, DeviceAdmin, Registration, RegistrationProof,
     model::DeviceId,
     storage::{NetworkId, device_hash},
 };
@@ -139,6 +139,23 @@ async fn removals_and_the_ban_of_a_user_outlive_the_deletion_of_its_devices() {
 }
 
 #[tokio::test]
+async fn network_ban_spares_a_user_with_an_older_device() {
+    let server = start_server();
+    let (phone, id) = (Device::new(&server, "bob").await, DeviceId::new("bob").unwrap());
+    let info = DeviceAdmin::device(&*server.relay, &id, Instant::now()).await.unwrap().unwrap();
+    // The ban's time has a resolution of 1 s.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    let tablet = Device::new(&server, "bob-2").await;
+    let (network, since) = (info.network.unwrap().to_string(), info.registered_ms / 1000 + 1);
+
+    let body = json!({ "network": network, "registered_since": since });
+    let outcome = post("/admin/v1/networks/ban", &body).send(server.admin_addr()).await.json();
+    assert_eq!(outcome["devices"], 1);
+    tablet.mailbox().await.expect_status(401);
+    phone.mailbox().await.expect_status(200);
+}
+
+#[tokio::test]
 async fn network_ban_includes_the_devices_of_the_same_user_in_other_networks() {
     let server = start_server();
     let ([alice, bob, _], _) = trio(&server).await;
@@ -151,7 +168,7 @@ async fn network_ban_includes_the_devices_of_the_same_user_in_other_networks() {
     let body = json!({ "network": network.to_string(), "registered_since": 0 });
     let outcome = post("/admin/v1/networks/ban", &body).send(server.admin_addr()).await.json();
     assert!(
-        outcome["devices"] == 1 && outcome["groups"][0]["id"] == json!(group_id()),
+        outcome["devices"] == 2 && outcome["groups"][0]["id"] == json!(group_id()),
         "{outcome}"
     );
     bob.mailbox().await.expect_status(401);
