@@ -307,9 +307,8 @@ impl SendQueue {
         let bytes = item.as_ref().map_or(0, |(_, item)| item.bytes());
         let written_bytes = std::mem::replace(&mut state.writing_bytes, bytes);
         state.reservation.shrink(written_bytes);
-        if item.is_none()
-            && state.pending.as_ref().is_some_and(|pending| pending.stalled.is_empty())
-        {
+        let is_idle = |pending: &FairQueue| pending.stalled.is_empty() && pending.closed.is_empty();
+        if item.is_none() && state.pending.as_deref().is_some_and(is_idle) {
             state.pending = None;
         }
         item
@@ -540,6 +539,23 @@ mod tests {
         assert!(queue.push(Push::Close(CloseReason::KeyRevoked)).is_ok());
         let cx = Context::from_waker(Waker::noop());
         assert_eq!(queue.poll_close(&cx), Some(CloseReason::KeyRevoked));
+    }
+
+    #[test]
+    fn close_of_an_attached_device_survives_a_read_of_the_empty_queue() {
+        let principal = Principal {
+            device: DeviceId::new("phone").unwrap(),
+            key_id: 0,
+            secret_version: 0,
+            registered_ms: 0,
+            auto_approves_contacts: false,
+            network: Default::default(),
+            proven_key: None,
+        };
+        let (queue, attached) = (new_queue(), Arc::new(AttachedDevice { principal }));
+        assert!(queue.push_for(Some(&attached), Push::Close(CloseReason::KeyRevoked)).is_ok());
+        assert!(queue.poll_pop(&Context::from_waker(Waker::noop())).is_none());
+        assert_eq!(queue.take_closed().len(), 1);
     }
 
     #[test]
