@@ -15,6 +15,9 @@ use crate::{
 /// Maximum number of approved or blocked senders per mailbox. 10,000 is more contacts than a user
 /// needs.
 const MAX_CONTACTS: u32 = 10_000;
+/// Number of contacts from which sending no longer approves the recipient. A gateway can send in a
+/// phone's name, and must leave room for the phone's own approvals and blocks.
+const MAX_AUTOMATIC_CONTACTS: u32 = 9_000;
 
 /// Reads whether a mailbox has approved or blocked the sender with the given fingerprint.
 pub(crate) fn read_contact(
@@ -84,8 +87,9 @@ pub(crate) fn change(
         }
         ContactsChange::AutoApprove(sender) => (sender, Some(ContactState::Approved)),
     };
+    let is_automatic = matches!(change, ContactsChange::AutoApprove(_));
     let previous = read_contact(target, mailbox, sender)?;
-    if previous == state || previous.is_some() && matches!(change, ContactsChange::AutoApprove(_)) {
+    if previous == state || previous.is_some() && is_automatic {
         return Ok(CommandOutcome::ContactsChanged);
     }
     let key = layout::contact(mailbox, sender);
@@ -95,7 +99,8 @@ pub(crate) fn change(
         return Ok(CommandOutcome::ContactsChanged);
     };
     if previous.is_none() {
-        if senders.contact_count >= MAX_CONTACTS {
+        if senders.contact_count >= if is_automatic { MAX_AUTOMATIC_CONTACTS } else { MAX_CONTACTS }
+        {
             return Ok(CommandOutcome::TooManyContacts);
         }
         senders.contact_count += 1;
@@ -188,7 +193,7 @@ mod tests {
             "automatic approval should store no contact if the mailbox accepts everyone"
         );
         mailbox.change(ContactsChange::SetPolicy(AcceptPolicy::Contacted, 9));
-        for sender in 0..u64::from(MAX_CONTACTS) {
+        for sender in 0..u64::from(MAX_AUTOMATIC_CONTACTS) {
             assert_eq!(
                 mailbox.change(ContactsChange::AutoApprove(sender)),
                 CommandOutcome::ContactsChanged
@@ -198,6 +203,13 @@ mod tests {
             mailbox.change(ContactsChange::AutoApprove(1 << 40)),
             CommandOutcome::TooManyContacts
         );
+        let mut block = |sender: u32| {
+            mailbox.change(ContactsChange::Set(sender.into(), Some(ContactState::Blocked)))
+        };
+        for sender in MAX_AUTOMATIC_CONTACTS..MAX_CONTACTS {
+            assert_eq!(block(sender), CommandOutcome::ContactsChanged);
+        }
+        assert_eq!(block(MAX_CONTACTS), CommandOutcome::TooManyContacts);
         assert_eq!(mailbox.change(ContactsChange::AutoApprove(7)), CommandOutcome::ContactsChanged);
         let blocked = ContactsChange::Set(7, Some(ContactState::Blocked));
         assert_eq!(
