@@ -17,14 +17,8 @@ use super::Authenticator;
 pub(crate) struct SessionRegistry {
     pub(super) authenticator: Arc<dyn Authenticator>,
     /// One entry per connected gateway, bounded by the listener's connection limit.
-    sessions: Mutex<HashMap<NodeNum, SessionEntry>>,
-}
-
-struct SessionEntry {
-    /// This sender is dropped when the same gateway opens a new connection. The old connection
-    /// detects the drop and closes.
-    _takeover_tx: oneshot::Sender<()>,
-    generation: u64,
+    /// Replacing an entry drops its sender, which tells the old connection to close.
+    sessions: Mutex<HashMap<NodeNum, oneshot::Sender<()>>>,
 }
 
 impl SessionRegistry {
@@ -36,10 +30,8 @@ impl SessionRegistry {
     /// Registers a connection for `gateway` and signals any previous connection to close.
     pub(super) fn register(self: &Arc<Self>, gateway: NodeNum) -> SessionGuard {
         let (takeover_tx, taken_over) = oneshot::channel();
-        let mut sessions = self.sessions.lock();
-        let generation = sessions.get(&gateway).map_or(0, |previous| previous.generation + 1);
-        sessions.insert(gateway, SessionEntry { _takeover_tx: takeover_tx, generation });
-        SessionGuard { registry: Arc::clone(self), gateway, generation, taken_over }
+        self.sessions.lock().insert(gateway, takeover_tx);
+        SessionGuard { registry: Arc::clone(self), gateway, taken_over }
     }
 }
 
@@ -48,7 +40,6 @@ impl SessionRegistry {
 pub(super) struct SessionGuard {
     registry: Arc<SessionRegistry>,
     gateway: NodeNum,
-    generation: u64,
     taken_over: oneshot::Receiver<()>,
 }
 
@@ -61,9 +52,11 @@ impl SessionGuard {
 
 impl Drop for SessionGuard {
     fn drop(&mut self) {
+        // The entry of a newer connection belongs to another channel, which stays open.
+        self.taken_over.close();
         let mut sessions = self.registry.sessions.lock();
         if let Entry::Occupied(entry) = sessions.entry(self.gateway)
-            && entry.get().generation == self.generation
+            && entry.get().is_closed()
         {
             entry.remove();
         }
@@ -110,5 +103,15 @@ mod tests {
         );
         drop((second, third, other));
         assert!(registry.sessions.lock().is_empty());
+    }
+
+    #[test]
+    fn late_end_of_a_replaced_session_spares_a_later_session() {
+        let registry = SessionRegistry::new(Arc::new(RejectAll));
+        let first = registry.register(NodeNum(7));
+        drop(registry.register(NodeNum(7)));
+        let mut third = registry.register(NodeNum(7));
+        drop(first);
+        assert_eq!(third.taken_over().now_or_never(), None);
     }
 }
