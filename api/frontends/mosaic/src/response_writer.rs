@@ -46,7 +46,7 @@ impl StreamWriter {
 
     /// Closes the sending side of the stream.
     pub(crate) async fn shutdown(&self) -> io::Result<()> {
-        self.stream.lock().await.shutdown().await
+        timeout(self.io_timeout, self.stream.lock().await.shutdown()).await?
     }
 
     /// Writes a message, waiting if the client reads slowly.
@@ -70,6 +70,16 @@ impl StreamWriter {
         if cancel.is_some_and(CancellationToken::is_cancelled) {
             return Ok(());
         }
+        self.write_bytes(&mut stream, &bytes).await
+    }
+
+    /// Writes and flushes `bytes`. Every write goes through this function, so that a client that
+    /// does not read cannot hold a stream.
+    async fn write_bytes(
+        &self,
+        stream: &mut WriteHalf<Box<dyn Io>>,
+        bytes: &[u8],
+    ) -> io::Result<()> {
         if self.broken.is_cancelled() {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
@@ -93,7 +103,8 @@ impl StreamWriter {
         let mut stream = self.stream.lock().await;
         let write_all = async {
             let bytes = usize::try_from(blob.bytes).map_err(io::Error::other)?;
-            stream.write_all(&[&MessageHeader::for_blob_result(bytes)[..], hash].concat()).await?;
+            let header = [&MessageHeader::for_blob_result(bytes)[..], hash].concat();
+            self.write_bytes(&mut stream, &header).await?;
             let mut offset = 0;
             while offset < blob.bytes {
                 reservation.try_resize(CHUNK_BYTES).map_err(io::Error::other)?;
@@ -101,11 +112,9 @@ impl StreamWriter {
                     cluster.blobs.read(entity, blob, offset..blob.bytes, cluster.deadline());
                 let chunk = chunk.await.map_err(io::Error::other)?;
                 offset += chunk.len() as u64;
-                for part in chunk.chunks(READ_BYTES) {
-                    timeout(self.io_timeout, stream.write_all(part)).await??;
-                }
+                self.write_bytes(&mut stream, &chunk).await?;
             }
-            timeout(self.io_timeout, stream.flush()).await?
+            Ok(())
         };
         // Close the stream after a partial blob, so that the client retries the download.
         write_all.await.inspect_err(|_| self.broken.cancel())
@@ -167,5 +176,21 @@ impl<'a> RunningQuery<'a> {
         reservation.clear();
         counter!(RECORDS_SENT).increment(1);
         Ok(result?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn write_to_a_client_that_does_not_read_breaks_the_stream() {
+        let (server, _client) = tokio::io::duplex(1);
+        let (_, half) = tokio::io::split(Box::new(server) as Box<dyn Io>);
+        let writer = StreamWriter::new(half, Duration::from_secs(1));
+        for expected in [io::ErrorKind::TimedOut, io::ErrorKind::BrokenPipe] {
+            let result = writer.write_bytes(&mut *writer.stream.lock().await, &[0; 2]).await;
+            assert_eq!(result.unwrap_err().kind(), expected);
+        }
     }
 }

@@ -10,7 +10,7 @@ use utoipa::ToSchema;
 /// The information that clients need to connect to the Mosaic server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MosaicServerInfo {
-    /// The server's public key. It is the same on every node and never changes.
+    /// The server's public key. It is the same on every node.
     #[schema(
         pattern = "^mopub0[a-z0-9]{52}$",
         example = "mopub0tkrq8zmwb8a3m9k15csu3q17qmfgqnp9dskbrg9uq1rydpyxp7qy"
