@@ -253,6 +253,7 @@ fn dependency_graph(metadata: &Value) -> DependencyGraph {
     let names = |package: &Value| {
         let dependencies = package["dependencies"].as_array().unwrap().iter();
         dependencies
+            .filter(|dependency| dependency["target"] != "cfg(fuzzing)")
             .map(|dependency| (dependency["name"].as_str().unwrap(), &dependency["kind"]))
             .filter(|(name, kind)| {
                 *kind != "dev" || (name.starts_with("heliograph-") && !TEST_KITS.contains(name))

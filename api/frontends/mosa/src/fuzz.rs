@@ -7,17 +7,21 @@ use heliograph_cluster_api::Settings;
 use heliograph_mosa_wire::groups::{MAX_MEMBERS, MAX_SEND_MESSAGES};
 use serde_json::json;
 
+pub use crate::groups::tests::fuzz::group;
 use crate::{
     auth::registration::parse_registration,
     devices::{api_keys::parse_revocation, push::parse_subscription},
     files::{MAX_CHUNKS, upload::parse_chunk},
-    groups::{GroupRequest, parse_frame},
+    groups::{GroupRequest, parse, parse_frame},
+    users::routes::parse_known_users,
     wire::{fields::JsonObject, message, opaque},
 };
 
-/// Parses the input as each type of request body. Checks that accepted requests are within the
+/// Parses the input as a query and as each type of body. Checks that accepted requests are within the
 /// limits and that the fields survive a serialization round trip.
 pub fn request(input: &[u8]) {
+    let query = String::from_utf8_lossy(input);
+    let _ = (parse::parse_link(&query), parse::parse_query_number(&query, "from"));
     let Ok(object) = JsonObject::parse(input) else { return };
     let settings = Settings::default();
     if let Ok(message::MessageRequest { message: request, .. }) =
@@ -31,6 +35,7 @@ pub fn request(input: &[u8]) {
     }
     let _ = parse_registration(&object);
     let _ = parse_revocation(&object);
+    let _ = (parse::parse_append(&object), parse_known_users(&object));
     let _ = parse_subscription(&object);
     if let Ok(chunk) = parse_chunk(&object, &settings) {
         assert!(chunk.chunk_index <= chunk.total_chunks && chunk.total_chunks <= MAX_CHUNKS);
@@ -88,5 +93,6 @@ mod tests {
     #[test]
     fn fuzz_corpus_passes() {
         corpus::run("mosa", request);
+        corpus::run("group", group);
     }
 }

@@ -13,14 +13,14 @@ mod commit;
 mod expiry;
 mod group;
 mod operations;
-mod parse;
+pub(crate) mod parse;
 mod read;
 mod roster;
 pub(crate) mod routes;
 mod rows;
 mod service;
-#[cfg(test)]
-mod tests;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod tests;
 
 pub(crate) use expiry::GroupHandler;
 pub(crate) use parse::{GroupRequest, parse_frame, parse_group_id};

@@ -58,7 +58,7 @@ fn query_value<'a>(query: &'a str, name: &str) -> Option<std::borrow::Cow<'a, st
 }
 
 /// Parses a query parameter that is a whole number, and defaults to 0.
-pub(super) fn parse_query_number(query: &str, name: &'static str) -> Result<u64, Problem> {
+pub(crate) fn parse_query_number(query: &str, name: &'static str) -> Result<u64, Problem> {
     // The OpenAPI document declares a signed 64-bit integer.
     let number = query_value(query, name).map_or(Some(0), |text| whole_number(&text));
     let invalid = || vec![field_error(name, "invalid", "must be a whole number")].into();
@@ -66,7 +66,7 @@ pub(super) fn parse_query_number(query: &str, name: &'static str) -> Result<u64,
 }
 
 /// Parses the optional query parameter `link`.
-pub(super) fn parse_link(query: &str) -> Result<Option<LinkProof>, Problem> {
+pub(crate) fn parse_link(query: &str) -> Result<Option<LinkProof>, Problem> {
     let Some(text) = query_value(query, "link") else { return Ok(None) };
     let proof =
         URL_SAFE_NO_PAD.decode(&*text).ok().and_then(|bytes| LinkProof::decode(&bytes).ok());
@@ -75,7 +75,7 @@ pub(super) fn parse_link(query: &str) -> Result<Option<LinkProof>, Problem> {
     proof.map(Some).ok_or_else(invalid)
 }
 
-pub(super) fn parse_append(object: &JsonObject<'_>) -> Result<AppendRecords, Problem> {
+pub(crate) fn parse_append(object: &JsonObject<'_>) -> Result<AppendRecords, Problem> {
     Ok(validated!(AppendRecords {
         index: object.number::<u32>("index").map(|index| index as usize),
         records: parse_records(object),

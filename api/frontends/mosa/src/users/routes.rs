@@ -115,7 +115,7 @@ pub(crate) async fn look_up_users(
     Ok(Json(FoundUsers { users: found.collect() }))
 }
 
-fn parse_known_users(object: &JsonObject<'_>) -> Result<Vec<KnownUser>, FieldError> {
+pub(crate) fn parse_known_users(object: &JsonObject<'_>) -> Result<Vec<KnownUser>, FieldError> {
     let users = object.optional::<Vec<KnownUser>>("users", "must be an array of {user, digest}")?;
     match users.ok_or_else(|| missing_field("users"))? {
         users if users.len() <= MAX_LOOKUP_USERS => Ok(users),
