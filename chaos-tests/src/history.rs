@@ -588,6 +588,8 @@ pub struct NodeUsage {
     pub memory: u64,
     /// The disk space of the data directory, in bytes.
     pub disk: u64,
+    /// The part of `disk` that snapshots use. It is the size of the live rows.
+    pub snapshots: u64,
     /// The number of open file descriptors.
     pub open_fds: u64,
     /// The number of threads.
@@ -611,6 +613,7 @@ impl NodeUsage {
         Self {
             memory: choose(self.memory, other.memory),
             disk: choose(self.disk, other.disk),
+            snapshots: choose(self.snapshots, other.snapshots),
             open_fds: choose(self.open_fds, other.open_fds),
             threads: choose(self.threads, other.threads),
             tasks: choose(self.tasks, other.tasks),

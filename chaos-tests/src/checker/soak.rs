@@ -66,12 +66,13 @@ fn check_resources(history: &History, limits: SoakLimits, memory_slack: u64) -> 
             let situation = "a measurement of every node after every round";
             result.add_coverage_gap(CoverageGap::NotExercised { situation });
         }
-        let disk_limit = start.disk + limits.disk_slack + u64::from(*round) * limits.disk_per_round;
+        let permanent = u64::from(*round) * limits.disk_per_round;
         for &(node, _, usage) in nodes {
             result.checked_count += 1;
             for (resource, usage, limit) in [
                 ("bytes of memory", usage.memory, warm_limit),
-                ("bytes of disk space", usage.disk, disk_limit),
+                ("bytes of disk space", usage.disk, start.disk + limits.disk_slack + permanent),
+                ("bytes of snapshots", usage.snapshots, start.snapshots + permanent),
                 ("descriptors", usage.open_fds, start.open_fds + FD_SLACK),
                 ("threads", usage.threads, start.threads + THREAD_SLACK),
                 ("tasks", usage.tasks, start.tasks + TASK_SLACK),
@@ -171,8 +172,14 @@ mod tests {
     use crate::checker::{TestOutcome, test_histories::append_op};
 
     const MIB: u64 = 1 << 20;
-    const START: NodeUsage =
-        NodeUsage { memory: 40 * MIB, disk: 2 * MIB, open_fds: 30, threads: 10, tasks: 1 };
+    const START: NodeUsage = NodeUsage {
+        memory: 40 * MIB,
+        disk: 2 * MIB,
+        snapshots: 0,
+        open_fds: 30,
+        threads: 10,
+        tasks: 1,
+    };
     const WARM: NodeUsage = NodeUsage { memory: 80 * MIB, disk: 10 * MIB, ..START };
     const COUNTS: Maintenance =
         Maintenance { snapshots: 9, key_rotations: 2, scrubs: 2, expired_messages: 1 };
@@ -207,6 +214,7 @@ mod tests {
         for (usage, resource) in [
             (NodeUsage { memory: 137 * MIB, ..WARM }, "bytes of memory"),
             (NodeUsage { disk: 20 * MIB, ..WARM }, "bytes of disk space"),
+            (NodeUsage { snapshots: MIB + 1, ..WARM }, "bytes of snapshots"),
             (NodeUsage { open_fds: 47, ..WARM }, "descriptors"),
             (NodeUsage { threads: 43, ..WARM }, "threads"),
             (NodeUsage { tasks: 18, ..WARM }, "tasks"),

@@ -204,7 +204,7 @@ mod tests {
         }
         let measurements = timeline.finish(&MessageChecker::new(Mode::Live), week);
         let page = page::render(&Report::new("soak".to_owned(), Verdict::default(), measurements));
-        assert_eq!(page.matches("<path class=\"node-5\" d=\"M").count(), 5);
+        assert_eq!(page.matches("<path class=\"node-5\" d=\"M").count(), 6);
         assert!(page.len() < 200_000, "{}", page.len());
     }
 

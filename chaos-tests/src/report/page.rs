@@ -35,9 +35,10 @@ const NODE_KEYS: [Key<'_>; 5] = [
     Key { name: "Node 5", class: "node-5" },
 ];
 /// The title of each resource of a node, and the function that returns its value.
-const RESOURCES: [(&str, ResourceValue); 5] = [
+const RESOURCES: [(&str, ResourceValue); 6] = [
     ("Memory (MiB)", |usage| usage.memory as f64 / MIB),
     ("Disk (MiB)", |usage| usage.disk as f64 / MIB),
+    ("Snapshots (MiB)", |usage| usage.snapshots as f64 / MIB),
     ("Open files", |usage| usage.open_fds as f64),
     ("Tasks", |usage| usage.tasks as f64),
     ("Threads", |usage| usage.threads as f64),
@@ -229,7 +230,8 @@ fn node_tables(nodes: &BTreeMap<u16, NodeTotals>) -> String {
         let last = totals.at_rest.len().saturating_sub(1);
         let shown = totals.at_rest.iter().enumerate().filter(|(at, _)| *at <= 1 || *at == last);
         let cells = RESOURCES.map(|(_, value)| {
-            let values = shown.clone().map(|(_, usage)| format!("{:.0}", value(usage)));
+            let values =
+                shown.clone().map(|(_, usage)| format_number((value(usage) * 10.0).round() / 10.0));
             values.collect::<Vec<_>>().join(" → ")
         });
         format!("<td>{node}<td>{}", cells.join("<td>"))

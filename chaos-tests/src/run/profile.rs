@@ -161,7 +161,8 @@ pub struct SoakProfile {
     pub never_restarted: u16,
     /// The allowed growth of a node's data directory, in MiB.
     pub disk_slack_mib: u32,
-    /// The further growth that each round may cause with data that does not expire, in MiB.
+    /// The growth that each round may cause with data that does not expire, in MiB. Snapshots
+    /// contain only live rows, so they may grow by this much and no more.
     pub disk_mib_per_round: u32,
     /// The factor that slows down registrations, invitations, message credits and MLS groups. The
     /// first three leave data that does not expire.
@@ -534,6 +535,7 @@ impl Profile {
             !self.faulty_disks,
             "a soak test cannot use faulty-disks, which keep a copy of every deleted file"
         );
+        ensure!(self.faulty_clocks, "a soak test needs faulty-clocks = true");
         ensure!((1..=100).contains(&soak.slowdown), "slowdown must be between 1 and 100");
         ensure!(
             (1..self.nodes).contains(&soak.never_restarted),

@@ -198,7 +198,10 @@ async fn run_rounds(
         };
         let Some(soak) = soak.as_mut().filter(|_| end.abort_reason.is_none()) else { break };
         listener.on_step(&format!("round {round} of {rounds}: waiting for the data to expire"));
-        soak.rest(round, stop).await;
+        if let Err(error) = soak.rest(round, cluster, stop).await {
+            end.abort_reason = Some(error);
+            break;
+        }
         if round == rounds || stop.is_cancelled() {
             end.abort_reason = soak.probe_latency(cluster).await.err();
             break;

@@ -124,9 +124,13 @@ impl SampledNode {
         let metrics = response.body.as_str().context("the metrics are not text")?.to_owned();
         let (process, data_dir) = (process_usage(pid)?, self.data_dir.clone());
         let tasks = metric_sum(&metrics, "heliograph_node_tasks").context("no task count")?;
+        let measure =
+            move || [&data_dir, &data_dir.join("snapshots")].map(|dir| allocated_bytes(dir));
+        let [disk, snapshots] = spawn_blocking(measure).await?;
         let usage = NodeUsage {
             memory: process.anonymous_bytes,
-            disk: spawn_blocking(move || allocated_bytes(&data_dir)).await?,
+            disk,
+            snapshots,
             open_fds: process.open_fds,
             threads: process.threads,
             tasks: tasks as u64,

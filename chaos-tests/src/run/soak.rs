@@ -2,6 +2,9 @@
 //!
 //! All rounds use the same cluster, but each has new clients and its own history. The history is
 //! checked and dropped after the round, so this program's memory does not grow with the run.
+//!
+//! Most lifetimes are days or months, and cannot be configured. Each rest therefore moves the
+//! nodes' clocks past all of them, and then back.
 
 use std::{path::Path, time::Duration};
 
@@ -22,6 +25,16 @@ use crate::{
 const PROBE_DURATION: Duration = Duration::from_secs(10);
 /// The number of rounds whose history is saved because they did not pass. Each takes tens of MiB.
 const MAX_SAVED_HISTORIES: u32 = 5;
+/// The size of each clock jump during a rest, in seconds. It exceeds the longest lifetime of a row,
+/// which is the 400 days of a radio's reserved number.
+const JUMP_SECS: i64 = 500 * 24 * 60 * 60;
+/// The number of clock jumps in each rest. An expiry can start a new lifetime, as when a message
+/// expires and its sender gets a receipt. The longest such chain has three lifetimes.
+const JUMPS: i64 = 3;
+/// The time for the nodes to load a new clock offset, which libfaketime reads once a second.
+const CLOCK_RELOAD_DELAY: Duration = Duration::from_secs(3);
+/// The time for the cluster to delete the rows that have expired in one jump.
+const DELETION_TIME: Duration = Duration::from_secs(15);
 
 /// A running soak test.
 pub(super) struct Soak<'a> {
@@ -38,6 +51,10 @@ impl<'a> Soak<'a> {
         cluster: &LocalCluster,
         recorder: &Recorder,
     ) -> Result<Self> {
+        ensure!(
+            cluster.clock(1).is_ok(),
+            "a soak test moves the nodes' clocks, so install libfaketime"
+        );
         let (sampler, recorder) = (Sampler::spawn(cluster, recorder), recorder.clone());
         sampler.record_rest(0).await;
         let soak = Self { profile, recorder, sampler, saved_histories: 0 };
@@ -45,12 +62,27 @@ impl<'a> Soak<'a> {
         Ok(soak)
     }
 
-    /// Waits until the data of `round` has expired, and measures the nodes.
-    pub(super) async fn rest(&self, round: u32, stop: &CancellationToken) {
+    /// Lets the data of `round` expire, and measures the nodes.
+    pub(super) async fn rest(
+        &self,
+        round: u32,
+        cluster: &LocalCluster,
+        stop: &CancellationToken,
+    ) -> Result<()> {
+        if stop.is_cancelled() {
+            return Ok(());
+        }
+        for jump in 1..=JUMPS {
+            set_date(cluster, jump * JUMP_SECS, "confirm").await?;
+            sleep(DELETION_TIME).await;
+        }
+        // The clients and the certificates of the next round need the real date.
+        set_date(cluster, 0, "reset").await?;
         let rest = self.profile.soak.map(|soak| soak.rest).unwrap_or_default();
         if stop.run_until_cancelled(sleep(rest)).await.is_some() {
             self.sampler.record_rest(round).await;
         }
+        Ok(())
     }
 
     /// Records the median latency of the profile's senders alone.
@@ -93,4 +125,16 @@ impl<'a> Soak<'a> {
         }
         Ok(outcome)
     }
+}
+
+/// Offsets the clocks of all nodes, and makes the cluster adopt their date with the command
+/// `cluster clock ACTION`.
+async fn set_date(cluster: &LocalCluster, offset_secs: i64, action: &str) -> Result<()> {
+    for node in cluster.ids() {
+        cluster.clock(node)?.set_offset(offset_secs)?;
+    }
+    sleep(CLOCK_RELOAD_DELAY).await;
+    let output = cluster.run_admin(&["clock", action]).await?;
+    ensure!(output.is_success, "cluster clock {action} was {}", output.summary());
+    Ok(())
 }
