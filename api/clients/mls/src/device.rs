@@ -91,6 +91,7 @@ impl Device {
         record: Record,
         mut directory: Directory,
     ) -> Self {
+        directory.own_user = Some(record.addition.user());
         directory.insert(record.addition.clone());
         let (uploaded_backup, is_dirty) = (None, false);
         Self { key, codec, directory, record, uploaded_backup, is_dirty }

@@ -38,6 +38,8 @@ pub(crate) struct Directory {
     /// The latest users that have invited this device's user, oldest first. Their records are kept.
     inviters: VecDeque<Key>,
     #[serde(skip)]
+    pub(crate) own_user: Option<Key>,
+    #[serde(skip)]
     fetched_at_ms: BTreeMap<Key, u64>,
     #[serde(skip)]
     pub(crate) is_dirty: bool,
@@ -92,7 +94,8 @@ impl Directory {
     }
 
     /// Fetches the records of these users unless they are current, and uploads the records that the
-    /// relay has lost.
+    /// relay has lost. Of other users, it uploads only the removals of devices that the relay has,
+    /// because any member can invent records, whose storage this device would pay for.
     pub(crate) async fn refresh(
         &mut self,
         host: &mut impl Host,
@@ -118,8 +121,12 @@ impl Directory {
                     on_relay.insert(record.clone()).map_err(|_| Error::InvalidResponse)?;
                     self.insert(record);
                 }
-                let lost = self.records(&changed.user).filter(|record| on_relay.lacks(record));
-                let lost: Vec<_> = lost.cloned().collect();
+                let is_lost = |record: &&DeviceRecord| {
+                    on_relay.lacks(record)
+                        && (self.own_user == Some(changed.user)
+                            || on_relay.get(&record.key()).is_some())
+                };
+                let lost: Vec<_> = self.records(&changed.user).filter(is_lost).cloned().collect();
                 if !lost.is_empty() {
                     match Relay(host).put_devices(&changed.user, &lost).await {
                         // A banned user or a full quota must not stop this device's groups.

@@ -5,13 +5,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::HostError;
 
-/// The reason why a group cannot continue. The users need a new group.
+/// The reason why a group cannot continue. The relay may be wrong only for a while, so each sync
+/// asks again. The group continues once the relay has this device's roster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EndReason {
     /// The relay has another roster than this device. It was restored from a backup, or it lies.
     RosterConflict,
-    /// The relay has deleted the group, because no member used it for a long time.
+    /// The group has expired, the operator has deleted it, or the relay has lost its records.
     Expired,
 }
 
@@ -52,7 +53,7 @@ pub enum Error {
     /// The group cannot continue.
     #[error("the group has ended, because {}. Create a new group.", match .0 {
         EndReason::RosterConflict => "the relay and this device have conflicting lists of members",
-        EndReason::Expired => "it was not used for a long time",
+        EndReason::Expired => "the relay has deleted or lost its data",
     })]
     GroupEnded(EndReason),
     /// A device that was removed since has changed the group.

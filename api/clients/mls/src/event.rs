@@ -121,14 +121,14 @@ pub enum EventKind {
     },
     /// This device is no longer a member.
     Removed,
-    /// The group cannot continue.
+    /// The group cannot continue. [`Joined`](Self::Joined) follows if the relay recovers.
     Ended {
         /// The reason.
         reason: EndReason,
     },
     /// Some messages may be missing, because they expired or the group had to restart.
     Gap,
-    /// An entry of the log was discarded.
+    /// One or more entries of the log were discarded.
     Unreadable {
         /// `decryption_failed` or `invalid_commit`.
         reason: String,

@@ -292,6 +292,7 @@ impl<H: Host> Groups<H> {
         let minimum = if events.is_empty() { ACKNOWLEDGE_WHEN_IDLE } else { ACKNOWLEDGE_WHEN_BUSY };
         self.acknowledge_logs(minimum).await;
         for group in self.groups.values_mut() {
+            group.merged_events = 0;
             group.taken_seq =
                 group.waiting_events().last().map_or(group.taken_seq, |last| last.seq);
         }

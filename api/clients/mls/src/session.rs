@@ -5,12 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_roster::{Digest, Key, Roster};
+use heliograph_roster::{Digest, Key, MAX_DEVICES, Roster};
 use openmls::prelude::{
     Ciphersuite, DeserializeBytes as _, GroupId, KeyPackage, LeafNodeIndex, Lifetime,
     MIXED_PLAINTEXT_WIRE_FORMAT_POLICY, MlsGroup, MlsGroupJoinConfig, MlsMessageBodyIn,
     MlsMessageIn, MlsMessageOut, OpenMlsProvider, ProcessedMessage, ProcessedMessageContent,
-    Proposal, ProtocolVersion, Sender, SenderRatchetConfiguration, StagedWelcome, Welcome,
+    Proposal, ProtocolVersion, RatchetTreeIn, Sender, SenderRatchetConfiguration, Size,
+    StagedWelcome, Welcome,
 };
 use openmls_rust_crypto::{OpenMlsRustCrypto, RustCrypto};
 use serde::{Deserialize, Serialize, Serializer};
@@ -37,6 +38,13 @@ pub(crate) const MAX_PACKAGE_AGE_SECS: u64 = 37 * 24 * 60 * 60;
 const MAX_SKIPPED_MESSAGES: u32 = 10_000;
 /// Plaintexts are padded to a multiple of this size, which hides the length of short texts.
 const PADDING_BYTES: usize = 64;
+/// A device uploads each package that it adds twice. Ours have about 300 bytes, and the rest is for
+/// the capabilities of other libraries.
+const MAX_PACKAGE_BYTES: usize = 512;
+/// A tree's limit for each leaf: a package, a parent node, and an unmerged leaf on each level.
+const MAX_BYTES_PER_LEAF: usize = MAX_PACKAGE_BYTES + 128;
+/// The context of a group without extensions has 136 bytes. Each message repeats its group id.
+const MAX_CONTEXT_BYTES: usize = 256;
 
 /// The contents of an OpenMLS storage.
 pub(crate) type Values = Vec<(Bytes, Bytes)>;
@@ -73,6 +81,15 @@ fn parse(bytes: &[u8]) -> Option<MlsMessageIn> {
 
 fn serialize(message: &MlsMessageOut) -> Result<Bytes, Error> {
     Ok(message.to_bytes().map_err(|_| Error::Mls("encode an MLS message"))?.into())
+}
+
+/// Returns `true` if the size of a tree, which each message costs, is in proportion to its leaves.
+/// Commits only add leaves, so none is blank.
+fn is_compact(tree: &RatchetTreeIn) -> bool {
+    let (bytes, leaves) = (tree.tls_serialized_len(), tree.leaves().count());
+    // The rest is the length prefix of up to 4 bytes, and 1 byte for each node, blank or not.
+    let rest = bytes - tree.nodes().map(Size::tls_serialized_len).sum::<usize>();
+    leaves <= MAX_DEVICES && bytes <= leaves * MAX_BYTES_PER_LEAF && rest < 4 + 2 * leaves
 }
 
 /// A new key package of this device.
@@ -123,6 +140,7 @@ impl Candidate {
         let leaf = package.leaf_node();
         let identity = Identity::from_leaf(leaf.credential(), leaf.signature_key().as_slice())?;
         let is_usable = package.ciphersuite() == CIPHER_SUITE
+            && bytes.len() <= MAX_PACKAGE_BYTES
             && created_secs(&package)?.abs_diff(now_ms / 1000) <= MAX_PACKAGE_AGE_SECS;
         is_usable.then_some(Self { identity, package })
     }
@@ -210,6 +228,12 @@ impl Session {
         let provider = import_values(secrets);
         let builder =
             StagedWelcome::build_from_welcome(&provider, &join_config(), welcome.0).ok()?;
+        let info = builder.processed_welcome().unverified_group_info();
+        if info.group_context().tls_serialized_len() > MAX_CONTEXT_BYTES
+            || !is_compact(info.extensions().ratchet_tree()?.ratchet_tree())
+        {
+            return None;
+        }
         let staged = builder.skip_lifetime_validation().build().ok()?;
         let signer = staged.welcome_sender_index();
         let group = staged.into_group(&provider).ok()?;
@@ -313,7 +337,8 @@ impl Session {
         });
         self.group.merge_staged_commit(&self.provider, *staged).ok().filter(|()| only_adds)?;
         self.counters.clear();
-        (self.member(index) == Some(committer)).then_some(self)
+        let is_compact = is_compact(&self.group.export_ratchet_tree().into());
+        (is_compact && self.member(index) == Some(committer)).then_some(self)
     }
 
     /// Returns the generation and the MLS epoch, which order the sessions of one roster. Returns

@@ -9,7 +9,7 @@ use heliograph_roster::{Change, Key, Record, Roster};
 
 use super::{
     chain::{Signer, advance, authority},
-    state::{Fault, Group, GroupStatus, PendingCommit},
+    state::{Fault, Group, GroupStatus, MAX_WAITING_EVENTS, PendingCommit},
 };
 use crate::{
     content::{Header, Kind},
@@ -88,7 +88,11 @@ impl Group {
         self.status = Some(status);
         if let Err(error) = self.check_active() {
             self.fail_unsent(&error);
-            (self.session, self.pending, self.fault, self.is_paused) = (None, None, None, false);
+            (self.pending, self.is_paused) = (None, false);
+            // Only signed records delete keys. The relay's word may be wrong for a while.
+            if self.end_reason.is_none() && !self.is_refused {
+                (self.session, self.fault) = (None, None);
+            }
         }
         self.emit(event);
     }
@@ -151,9 +155,13 @@ impl Group {
     }
 
     /// Applies the records of the chain up to `length`, but none after this user's last removal.
-    pub(super) fn apply_records(&mut self, device: &Device, length: usize) {
+    /// Returns `false` if it has paused, because the app must take events first.
+    pub(super) fn apply_records(&mut self, device: &Device, length: usize, is_paced: bool) -> bool {
         let length = length.min(self.chain.len()).min(self.chain.accepted_until + 1);
         for index in self.applied_length()..length {
+            if is_paced && self.should_pause() {
+                return false;
+            }
             let (record, own) = (self.chain.record(index), device.identity());
             // A new device of a member does not replay what happened before it was listed.
             let before = self.applied.clone().filter(|before| own.is_listed(before));
@@ -169,10 +177,14 @@ impl Group {
                 self.session.take_if(has_unlisted_leaf);
             }
             (self.pending, self.is_dirty) = (None, true);
-            if let Some(before) = before {
+            // Leaving a group ends a flood of changes. Only the latest ones are still reported.
+            let until = self.chain.accepted_until;
+            let is_outdated = until < self.chain.len() && index + MAX_WAITING_EVENTS < until;
+            if let Some(before) = before.filter(|_| !is_outdated) {
                 self.report(device, &before, &record);
             }
         }
+        true
     }
 
     fn report(&mut self, device: &Device, before: &Roster, record: &Record) {

@@ -41,7 +41,7 @@ impl<H: Host> Reader<'_, H> {
         let mut needs_roster =
             depth == Depth::Roster || !self.group.has_log_to_read() || self.group.is_refused;
         for _ in 0..MAX_PAGES {
-            if needs_roster && self.group.end_reason.is_none() {
+            if needs_roster {
                 self.sync_roster().await?;
             }
             let past = self.device.directory.past_invitation(&self.group.id());
@@ -76,7 +76,9 @@ impl<H: Host> Reader<'_, H> {
             if page.roster.head != self.group.chain.head() {
                 self.sync_roster().await?;
             }
-            if self.group.end_reason.is_none() && self.apply_page(&page, known_length).await? {
+            if self.group.end_reason.is_none()
+                && self.apply_page(&page, known_length, depth).await?
+            {
                 self.update_status().await?;
                 return Ok(true);
             }
@@ -86,14 +88,22 @@ impl<H: Host> Reader<'_, H> {
     }
 
     /// Returns `true` if nothing is left to read. The chain had `known_length` before the request.
-    async fn apply_page(&mut self, page: &Page, known_length: usize) -> Result<bool, Error> {
+    async fn apply_page(
+        &mut self,
+        page: &Page,
+        known_length: usize,
+        depth: Depth,
+    ) -> Result<bool, Error> {
+        let is_paced = depth == Depth::Paced;
         let authors = self.group.authors(&page.entries);
         self.device.directory.refresh(self.host, authors).await?;
         for entry in &page.entries {
             if entry.position <= self.group.cursor || entry.roster_length > self.group.chain.len() {
                 return Err(Error::InvalidResponse);
             }
-            self.group.apply_records(self.device, entry.roster_length);
+            if !self.group.apply_records(self.device, entry.roster_length, is_paced) {
+                return Ok(false);
+            }
             if !self.group.has_log_to_read() {
                 return Ok(true);
             }
@@ -105,7 +115,7 @@ impl<H: Host> Reader<'_, H> {
         self.group.reach_end(page);
         // The page has all entries from before the records that this device knew when it asked. A
         // record that arrived since may follow entries that this device has not read.
-        self.group.apply_records(self.device, page.roster.length.max(known_length));
+        self.group.apply_records(self.device, page.roster.length.max(known_length), is_paced);
         self.group.is_dirty |= std::mem::take(&mut self.group.is_paused);
         Ok(self.group.applied_length() == self.group.chain.len() || !self.group.has_log_to_read())
     }
@@ -150,6 +160,7 @@ impl<H: Host> Reader<'_, H> {
             }
             if roster.head == self.group.chain.head() {
                 self.set_refused(false);
+                self.group.is_dirty |= self.group.end_reason.take().is_some();
                 return Ok(());
             } else if roster.length > self.group.chain.len() && has_records {
                 continue;
@@ -162,8 +173,10 @@ impl<H: Host> Reader<'_, H> {
             }
             uploaded_from = Some(roster.length);
             match self.upload(roster.length).await {
-                Err(error) if error.code() == GROUP_EXPIRED => return self.end(EndReason::Expired),
-                Err(error) if [STALE_ROSTER, INVALID_RECORD].contains(&error.code()) => {
+                Err(error) if [GROUP_EXPIRED, INVALID_RECORD].contains(&error.code()) => {
+                    return self.end(EndReason::Expired);
+                }
+                Err(error) if error.code() == STALE_ROSTER => {
                     return self.end(EndReason::RosterConflict);
                 }
                 result => result?,
@@ -173,9 +186,17 @@ impl<H: Host> Reader<'_, H> {
     }
 
     async fn upload(&mut self, from: usize) -> Result<(), Error> {
-        let (id, records) = (self.group.id(), &self.group.chain.records()[from..]);
-        for (number, records) in records.chunks(MAX_REQUEST_RECORDS).enumerate() {
-            Relay(self.host).append(&id, from + number * MAX_REQUEST_RECORDS, records).await?;
+        let (id, chain, own) = (self.group.id(), &self.group.chain, self.device.identity().device);
+        for (number, records) in chain.records()[from..].chunks(MAX_REQUEST_RECORDS).enumerate() {
+            let (start, end) = (from + number * MAX_REQUEST_RECORDS, chain.len());
+            let Err(error) = Relay(self.host).append(&id, start, records).await else { continue };
+            // If the receipts are no longer valid, the signers upload their records in turn.
+            let signed = (start..end).take_while(|index| chain.record(*index).signer() == own);
+            let count = signed.take(records.len()).count();
+            if error.code() == INVALID_RECORD && count > 0 {
+                Relay(self.host).append(&id, start, &records[..count]).await?;
+            }
+            return Err(error);
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// read the group until then. A shorter interval costs a group of 256 devices many commits.
 const KEY_UPDATE_INTERVAL_MS: u64 = 7 * DAY_MS;
 /// Reading pauses when the app has this many events to take, because each write stores them all.
-const MAX_WAITING_EVENTS: usize = 256;
+pub(super) const MAX_WAITING_EVENTS: usize = 256;
 /// A send must read the whole log first. It fails when the stored events reach these limits.
 const MAX_EVENTS: usize = 20_000;
 const MAX_EVENT_BYTES: usize = 32 << 20;
@@ -123,6 +123,9 @@ pub(crate) struct Group {
     pub(crate) session: Option<Session>,
     pub(super) fault: Option<Fault>,
     pub(super) restarted_at_ms: u64,
+    /// The number of restarts with nothing to send since the last message that was not silent.
+    #[serde(default)]
+    pub(super) idle_restarts: u32,
     pub(super) pending: Option<PendingCommit>,
     pub(super) unsent: VecDeque<Unsent>,
     /// Whether a removed device has used admin rights, and the app has not confirmed the members.
@@ -155,6 +158,9 @@ pub(crate) struct Group {
     /// The number of the last event that the app has taken since the store was opened.
     #[serde(skip)]
     pub(crate) taken_seq: u64,
+    /// The number of events that were merged into the waiting events.
+    #[serde(skip)]
+    pub(crate) merged_events: usize,
     /// The messages that this device has read, and those that it has sent, since it last tried to
     /// acknowledge the log.
     #[serde(skip)]
@@ -269,7 +275,7 @@ impl Group {
 
     /// Returns `true` if the group can change without a notice reaching this device.
     pub(crate) fn needs_sync(&self) -> bool {
-        self.end_reason.is_none() && (self.status != Some(GroupStatus::Removed) || self.is_refused)
+        self.status != Some(GroupStatus::Removed) || self.is_refused
     }
 
     /// Fails unless this device's user is a member and has accepted.
@@ -345,6 +351,9 @@ impl Group {
             if let Some(id) = message.id {
                 push_bounded(&mut self.accepted_ids, id_hash(&[], &id));
             }
+            if !message.is_silent {
+                self.idle_restarts = 0;
+            }
             self.last_sent = self.last_sent.max(position);
             (self.has_traffic, self.is_dirty) = (true, true);
         }
@@ -368,10 +377,13 @@ impl Group {
         is_new
     }
 
+    /// Adds an event, unless it repeats a loss and only other losses were reported since.
     pub(super) fn emit(&mut self, kind: EventKind) {
-        let is_repeated_gap = kind == EventKind::Gap
-            && self.waiting_events().last().is_some_and(|last| last.kind == kind);
-        if !is_repeated_gap {
+        let is_loss =
+            |event: &&Event| matches!(event.kind, EventKind::Gap | EventKind::Unreadable { .. });
+        if self.waiting_events().rev().take_while(is_loss).any(|event| event.kind == kind) {
+            self.merged_events += 1;
+        } else {
             self.last_seq += 1;
             self.events.push_back(Event { group_id: self.id(), seq: self.last_seq, kind });
         }
@@ -390,7 +402,9 @@ impl Group {
     }
 
     pub(crate) fn should_pause(&self) -> bool {
-        self.waiting_events().len() >= MAX_WAITING_EVENTS || self.is_backlog_full()
+        // Merged events count too, so that junk in one group does not hold up the others.
+        let waiting = self.waiting_events().len();
+        waiting > 0 && waiting + self.merged_events >= MAX_WAITING_EVENTS || self.is_backlog_full()
     }
 
     pub(super) fn is_backlog_full(&self) -> bool {

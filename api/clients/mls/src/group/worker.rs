@@ -39,6 +39,9 @@ const MAX_RESTARTS: usize = 8;
 /// A device with nothing to send waits this long between restarts, so that two devices cannot
 /// restart in turn without pause. A device also waits this long to add a skipped device again.
 const RETRY_INTERVAL_MS: u64 = 60 * 1000;
+/// Any member can cause a restart, and the restarting device pays for the commit's storage. The
+/// wait therefore doubles with each such restart, up to about 6 days.
+const MAX_RESTART_DOUBLINGS: u32 = 13;
 /// The relay's limits for one request with messages.
 const MAX_BATCH_MESSAGES: usize = 64;
 const MAX_BATCH_BYTES: usize = 256 * 1024;
@@ -259,7 +262,9 @@ impl<'a, H: Host> Worker<'a, H> {
 
     fn wants_restart(&self) -> bool {
         let last_ms = self.group.restarted_at_ms;
-        let is_waiting = (last_ms..last_ms + RETRY_INTERVAL_MS).contains(&self.host.now_ms());
+        let doublings = self.group.idle_restarts.saturating_sub(1).min(MAX_RESTART_DOUBLINGS);
+        let wait_ms = RETRY_INTERVAL_MS << doublings;
+        let is_waiting = (last_ms..last_ms + wait_ms).contains(&self.host.now_ms());
         self.group.fault.is_some() && !is_waiting
     }
 
@@ -316,6 +321,7 @@ impl<'a, H: Host> Worker<'a, H> {
         let (next, request) = session.commit(&self.device.key, candidates)?;
         if self.group.fault.is_some() {
             self.group.restarted_at_ms = self.host.now_ms();
+            self.group.idle_restarts += u32::from(!self.has_work());
         }
         self.set_pending(next, request, &devices);
         Ok(())

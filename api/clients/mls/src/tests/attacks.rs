@@ -259,8 +259,10 @@ fn replayed_welcome_brings_back_neither_old_messages_nor_those_of_another_group(
     alice.send(&group, "once");
     alice.send(&other, "elsewhere");
     let recorded = [other, group].map(|source| relay.lock().data.groups[&source].entries.clone());
-    replay(&relay, &group, &recorded.concat());
-    bob.try_receive().unwrap();
+    for entries in recorded {
+        replay(&relay, &group, &entries);
+        bob.try_receive().unwrap();
+    }
     let in_group = bob.events.iter().filter(|(id, _)| *id == group);
     assert_eq!(
         in_group.clone().filter(|(_, event)| matches!(event, EventKind::Message { .. })).count(),

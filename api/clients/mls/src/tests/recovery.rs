@@ -235,6 +235,51 @@ fn expired_group_cannot_be_created_again_with_an_old_roster() {
 }
 
 #[test]
+fn group_and_its_unread_messages_survive_a_start_of_the_relay_with_empty_disks() {
+    // The empty relay refuses the receipts of a young group, and the founding of an old one.
+    for days in [0, 181] {
+        let (relay, group, [mut alice, mut bob, _]) = trio();
+        alice.send(&group, "unread");
+        let real = std::mem::take(&mut relay.lock().data);
+        relay.lock().elapsed_ms = days * DAY_MS;
+        relay.lock().receipt_secret = 1;
+        run(bob.groups.sync()).unwrap();
+        bob = bob.copy();
+
+        relay.lock().data = real;
+        relay.lock().receipt_secret = 0;
+        run(bob.groups.sync()).unwrap();
+        assert_eq!(bob.texts(), ["unread"]);
+        assert_connected(&group, &mut [&mut alice, &mut bob]);
+    }
+}
+
+#[test]
+fn group_continues_when_the_relay_returns_from_a_fork() {
+    let (relay, group, [mut alice, mut bob, _]) = trio();
+    let backup = relay.lock().data.clone();
+    alice.remove(&group, "carol");
+    let real = std::mem::replace(&mut relay.lock().data, backup);
+    sign_record(&relay, &group, "carol", heliograph_roster::Change::Leave).unwrap();
+    run(alice.groups.sync()).unwrap();
+    assert_eq!(alice.info(&group).end_reason, Some(EndReason::RosterConflict));
+    relay.lock().data = real;
+    run(alice.groups.sync()).unwrap();
+    assert_connected(&group, &mut [&mut alice, &mut bob]);
+}
+
+#[test]
+fn signers_upload_their_own_records_if_the_receipts_are_no_longer_valid() {
+    let (relay, group, mut devices) = trio();
+    relay.lock().data.groups.clear();
+    relay.lock().receipt_secret = 1;
+    for index in [2, 1, 0].repeat(3) {
+        run(devices[index].groups.sync()).unwrap();
+    }
+    assert_connected(&group, &mut devices.each_mut());
+}
+
+#[test]
 fn device_without_a_recent_key_package_is_reported_and_returns_by_itself() {
     let (relay, group, [mut alice, mut bob, _]) = trio();
     relay.lock().elapsed_ms = 40 * DAY_MS;

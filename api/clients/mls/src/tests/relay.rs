@@ -60,6 +60,8 @@ pub(super) struct Relay {
     pub(super) hides_removals: bool,
     /// Whether the relay treats every reader of a group as a stranger.
     pub(super) refuses_reads: bool,
+    /// The secret on which the receipts depend.
+    pub(super) receipt_secret: u8,
     /// A hostile member's records. One arrives just before each request that appends records.
     pub(super) racing_records: VecDeque<Record>,
 }
@@ -72,10 +74,6 @@ fn refuse<T>(status: u16, code: &str) -> Result<T, HostError> {
 
 pub(super) fn field<T: DeserializeOwned>(value: &Value) -> T {
     serde_json::from_value(value.clone()).unwrap()
-}
-
-fn receipt(record: &Record) -> Bytes {
-    Bytes::sha256(&[b"receipt", &record.encode()])
 }
 
 impl Log {
@@ -206,6 +204,10 @@ impl Relay {
         Ok(response.to_string().into_bytes())
     }
 
+    fn receipt(&self, record: &Record) -> Bytes {
+        Bytes::sha256(&[&[self.receipt_secret], &record.encode()])
+    }
+
     fn record_of(&self, device: &str) -> Option<&DeviceRecord> {
         let key = key(device);
         self.data.users.values().find_map(|records| records.get(&key))
@@ -319,7 +321,7 @@ impl Relay {
         let records = log.records[..length].iter().skip(query[0].parse().unwrap()).take(5);
         let records = records.map(|record| SignedRecord {
             record: record.encode().into(),
-            receipt: Some(receipt(record)),
+            receipt: Some(self.receipt(record)),
         });
         Ok(json!({"records": records.collect::<Vec<_>>(), "roster": log.roster_end(length)}))
     }
@@ -343,9 +345,9 @@ impl Relay {
             (log.mailboxes(), Vec::new(), log.records.len());
         for (index, signed) in (index..).zip(field::<Vec<SignedRecord>>(&body["records"])) {
             let record = Record::decode(&signed.record).unwrap();
-            receipts.push(receipt(&record));
+            receipts.push(self.receipt(&record));
             let is_allowed =
-                record.signer() == key(caller) || signed.receipt == Some(receipt(&record));
+                record.signer() == key(caller) || signed.receipt == Some(self.receipt(&record));
             match record.change() {
                 _ if log.records.get(index) == Some(&record) => {}
                 _ if index != log.records.len() => return refuse(409, "stale_roster"),
