@@ -260,6 +260,58 @@ async function testDevices(browser) {
   }
 }
 
+// Opens the SDK in the page of `host` as `window[name]`, for a new user or the user with `phrase`.
+function openSdk(host, name, phrase) {
+  const open = async (modules, { name, phrase, invite }) => {
+    const { Client, MemoryGroupStore, MemoryStore, discoverRelay, loadMls } = modules;
+    const options = { invite, gatewayName: (await discoverRelay()).gatewayName };
+    const client = await Client.connect(location.origin, crypto.randomUUID(), new MemoryStore(), options);
+    window[name] = await client.openGroups(await loadMls(), new MemoryGroupStore());
+    await window[name].link(phrase ?? (await window[name].generatePhrase()));
+  };
+  return host.withModules(open, { name, phrase, invite: invitation.split("/").pop() });
+}
+
+// A thief makes an accomplice Anna's contact. The accomplice sends a malformed call, and adds Anna
+// to a group. A stranger then sends junk.
+async function testAccomplice(browser) {
+  const [anna, crowd] = [await invite(browser, "Anna"), await invite(browser, "Crowd")];
+  const { user } = await anna.storedAccount();
+  await anna.savePhrase();
+  await openSdk(crowd, "thief", anna.phrase);
+  await openSdk(crowd, "accomplice");
+  await crowd.root.evaluate(async () => (await thief.createDirect(accomplice.user)).send("Hello"));
+  await anna.root.locator("#chats a").filter({ hasText: "Hello" }).waitFor();
+  await crowd.root.evaluate(async (user) => {
+    const offer = { type: "offer", sdp: "", expiresAt: { toString: 1, valueOf: 1 } };
+    await (await accomplice.createDirect(user)).send(`\0${JSON.stringify(offer)}`);
+    await (await accomplice.create([user], { name: "Family" })).send("Welcome");
+  }, user);
+  await anna.chatRow("Family").filter({ hasText: "Welcome" }).waitFor();
+  await anna.root.locator("#open-account").click();
+  await anna.root.locator("#devices button").click();
+  await anna.enterPhrase(anna.phrase, "Remove");
+  await anna.root.locator("#remove-device").waitFor({ state: "hidden" });
+  await anna.root.keyboard.press("Escape");
+  await anna.openChat("Family");
+  await anna.root.locator("#request").waitFor();
+
+  await openSdk(crowd, "stranger");
+  await crowd.root.evaluate(async (user) => {
+    window.junk = await stranger.create([user]);
+    const { fetch } = window;
+    const corrupt = (body) => body.replace(/"content":"[^"]*"/g, '"content":"AAAA"');
+    window.fetch = (url, options) =>
+      fetch(url, String(url).endsWith("/messages") ? { ...options, body: corrupt(options.body) } : options);
+  }, user);
+  await eventually(() =>
+    crowd.root.evaluate(async () => {
+      await junk.send("junk");
+      return (await junk.info()).members.length === 1;
+    }),
+  );
+}
+
 // An invitation outlasts a failed write, a full device can still delete a chat, and a deleted chat
 // sends nothing.
 async function testFullStorage(browser) {
@@ -680,7 +732,9 @@ const PARTS = {
   link: testLinkAndRecovery,
   firefox: (browser) => testLinkAndRecovery(browser, () => {}),
   calls: async (browser) => testFailingCalls(...(await testNotifications(browser))),
-  devices: (browser) => testDevices(browser).then(() => testFullStorage(browser)),
+  async devices(browser) {
+    for (const test of [testDevices, testAccomplice, testFullStorage]) await test(browser);
+  },
   strangers: testStrangers,
   privacy: testPrivacy,
   async phones(browser) {

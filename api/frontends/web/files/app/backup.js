@@ -17,8 +17,8 @@ function describeDevice() {
 }
 
 // Returns the backup as JSON. If it would be too large, the names of group members and then the
-// newest chats are left out. The contacts and blocks from other devices may be a thief's, so they
-// are saved as unconfirmed.
+// newest chats are left out. The contacts, groups and blocks from other devices may be a thief's,
+// so they are saved as unconfirmed.
 export function encodeBackup({ account, chats, names }) {
   const backup = { name: account.name, device: describeDevice(), chats: [], unconfirmed: [], members: [] };
   let size = encoder.encode(JSON.stringify(backup)).length;
@@ -28,8 +28,11 @@ export function encodeBackup({ account, chats, names }) {
   for (const { user, group, name, status, isRenamed } of kept) {
     add(backup.chats, { user, group, name: user ? names.get(user) : name, status, isRenamed });
   }
-  for (const { user, source } of chats.values()) if (source) add(backup.unconfirmed, { user, name: names.get(user) });
-  const members = new Set(kept.flatMap(({ members }) => members ?? []));
+  const unconfirmed = [...chats.values()].filter(({ source }) => source);
+  for (const { user, group, name } of unconfirmed) {
+    add(backup.unconfirmed, { user, group, name: user ? names.get(user) : name });
+  }
+  const members = new Set([...kept, ...unconfirmed].flatMap(({ members }) => members ?? []));
   for (const { user } of kept) members.delete(user);
   for (const user of members) if (names.has(user)) add(backup.members, { user, name: names.get(user) });
   return JSON.stringify(backup);
@@ -48,6 +51,7 @@ export function restoreBackup(history, { device, data }, infos) {
   }
   const unconfirmed = entriesOf(backup.unconfirmed).map((entry) => ({
     user: entry?.user,
+    group: entry?.group,
     name: entry?.name,
     status: "request",
   }));
@@ -55,7 +59,11 @@ export function restoreBackup(history, { device, data }, infos) {
     const { user, group, status } = entry ?? {};
     const name = cleanName(entry?.name);
     const info = infos.find((info) => info.id === group && info.status === "active" && !info.isDirect);
-    if (info) history.updateChat(history.ensureChat(groupChatId(group), { group, name, status: "active" }), info);
+    if (info && history.chatOf(info)?.status !== "active") {
+      const chat = history.ensureChat(groupChatId(group), { group, name });
+      Object.assign(chat, { status: status === "active" ? "active" : "request", source: device });
+      history.updateChat(chat, info);
+    }
     if (!isUserId(user) || user === history.account.user || ![...STATUSES, "request"].includes(status)) continue;
     // The status and the name come from one backup: the first that is confirmed, or one with a
     // block.

@@ -5,6 +5,13 @@ import { baseUrl } from "../nodes.js";
 
 // Text never starts with this character, so other apps can exchange plain text with the messenger.
 const CONTROL_PREFIX = "\0";
+// The type of each field of a control message. Even a comparison can throw for another type.
+const CONTROL_FIELDS = {
+  string: ["type", "name", "to", "text", "emoji", "sdp", "reason"],
+  number: ["expiresAt"],
+  boolean: ["isAccepted"],
+  object: ["ids", "candidates"],
+};
 // The same limit as that of the name fields.
 const MAX_NAME_LENGTH = 40;
 // Spaces, the blank Braille pattern, and characters such as the Hangul filler that have no glyph.
@@ -50,8 +57,11 @@ export function findAddresses(text) {
 }
 
 // Returns the control message in `text`, `{}` if it is malformed, or `undefined` for ordinary text.
+// Leaves out unknown fields, and fields of the wrong type.
 export function decodeControl(text) {
-  return text.startsWith(CONTROL_PREFIX) ? parseObject(text.slice(1)) : undefined;
+  if (!text.startsWith(CONTROL_PREFIX)) return undefined;
+  const fields = Object.entries(parseObject(text.slice(1)));
+  return Object.fromEntries(fields.filter(([name, value]) => CONTROL_FIELDS[typeof value].includes(name)));
 }
 
 // Returns the fields of a JSON object from another device, or `{}` if the text is malformed.

@@ -9,9 +9,9 @@
 // - `chats`, by id. The `status` is `request`, `active`, `blocked`, `left` or `ended`.
 //   - A one-to-one chat has the other `user`, the `directGroup` that carries the messages, the
 //     `devices` that this group lists for the user, and the `authors` among them that have written.
-//     `isRenamed` marks a contact whose name is not the one that the user accepted. `source` is the
-//     user's other device from which the contact or block came.
+//     `isRenamed` marks a contact whose name is not the one that the user accepted.
 //   - A group chat has `group`, `name`, `members`, `isAdmin` and the invitation `link` made here.
+//   - `source` is the user's other device from which the contact, group or block came.
 //   - `needsProfile`, `controls` and `confirmedOrder` are the outbox's work besides messages.
 //   - Only this module changes `lastOrder`, `lastIncoming`, `last` and `pending`.
 // - A message is `{ id, chat, order, sender, isOwn, at, replyTo, reactions }`, and one of `text`,
@@ -35,6 +35,8 @@ const orderKey = ({ slot }, kind, order) => `${slot}/${kind}/${String(order).pad
 
 const isPending = ({ state, download, error, isRequested, sender, file }) =>
   state === "waiting" || Boolean(download && !error && (isRequested || (sender && file.size <= MAX_AUTOMATIC_BYTES)));
+
+const isOver = ({ status }) => status === "left" || status === "ended";
 
 export const directChatId = (user) => `user/${user}`;
 export const groupChatId = (group) => `group/${group}`;
@@ -100,10 +102,10 @@ export class History extends EventTarget {
     Object.assign(chat, { status, source: undefined, requestedBy: undefined });
   }
 
-  // Turns the contacts and blocks from a removed device of the user into requests, without saving.
-  // A thief may have made them.
+  // Turns the contacts, groups and blocks from a removed device of the user into requests, without
+  // saving. A thief may have made them.
   distrust(device) {
-    for (const chat of this.chats.values()) if (chat.source === device) chat.status = "request";
+    for (const chat of this.chats.values()) if (chat.source === device && !isOver(chat)) chat.status = "request";
   }
 
   // Returns the other member of a one-to-one group, unless one of the two users has left.
@@ -124,7 +126,7 @@ export class History extends EventTarget {
     if (status === "active") {
       chat.needsReview = needsReview;
       if (chat.user) return void Object.assign(chat, { directGroup: id, devices: this.peerOf(info)?.devices });
-      if (chat.status === "left") Object.assign(chat, { status: "request", announcedIn: undefined });
+      if (isOver(chat)) Object.assign(chat, { status: "request", announcedIn: undefined });
       chat.isAdmin = members.some(({ user, isAdmin }) => isAdmin && user === this.account.user);
       Object.assign(chat, { members: members.map(({ user }) => user), name: cleanName(name) || chat.name });
     } else if (chat.directGroup === id) {

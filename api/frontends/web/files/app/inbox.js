@@ -14,8 +14,10 @@ const [MAX_REQUESTS_PER_USER, MAX_REQUESTS] = [5, 1000];
 // The device stays in the groups of this many requests, because it reads each group at every start.
 // Older requests keep their messages, and an answer creates a new group.
 const MAX_JOINED_REQUESTS = 50;
-// The device leaves a request's group after this many characters. A message counts as at least 100.
-const [MAX_REQUEST_SIZE, MIN_MESSAGE_SIZE] = [100_000, 100];
+// The device leaves a request's group after this many characters. An event counts as at least 100.
+const [MAX_REQUEST_SIZE, MIN_EVENT_SIZE] = [100_000, 100];
+// Each lost entry makes this device pay for a restart of the group, so a request may have only 5.
+const LOSS_SIZE = MAX_REQUEST_SIZE / 5;
 // Two devices of a user can each create a group for the same one-to-one chat.
 const MAX_DIRECT_GROUPS = 2;
 // A group lists at most this many devices of one user.
@@ -32,13 +34,12 @@ const LOST_FILE_CODES = [
   "file_lost",
   "not_found",
   "not_a_member",
-  "group_not_found",
 ];
 const MEMBER_CHANGES = ["added", "joined_by_link", "removed", "left"];
 const CALL_SIGNALS = ["offer", "answer", "candidates", "hangup"];
 const DISCARDED_FILE = { download: undefined, error: { code: "file_discarded" } };
 
-// A request with a `source` is a former contact or block, which only the user can confirm.
+// A request with a `source` is a former contact, group or block, which only the user can confirm.
 const isNewRequest = ({ status, source }) => status === "request" && !source;
 // The limits apply to the chats that have `requestedBy`.
 const isFull = ({ requestedBy, requestSize }) => Boolean(requestedBy) && requestSize >= MAX_REQUEST_SIZE;
@@ -187,6 +188,16 @@ export class Inbox {
       await this.#addNotice(chat, { kind: change, user, sender, removedBy });
     }
     if (chat?.status !== "active") await this.#leaveIfAbandoned(info);
+    if (chat) await this.#countEvent(chat, info, ["gap", "unreadable"].includes(kind) ? LOSS_SIZE : 0);
+  }
+
+  // Counts an event of the group `info` toward the limit of a request.
+  async #countEvent(chat, { members }, size) {
+    if (!chat.requestedBy) return;
+    chat.requestSize = (chat.requestSize ?? 0) + Math.max(size, MIN_EVENT_SIZE);
+    const isMember = members.some(({ user }) => user === this.#history.account.user);
+    if (isFull(chat) && chat.status === "request" && isMember) await this.#leave(chat);
+    await this.#history.save();
   }
 
   // Marks the messages that no device of the recipient can receive anymore, so that the user can
@@ -255,8 +266,10 @@ export class Inbox {
       const isRenamed = chat.status === "request" || chat.isRenamed;
       history.decide(chat, "active");
       chat.needsProfile ||= !isOwn;
+      // A group is trusted only as long as the contact that has made it active.
+      chat.source = isOwn ? device : history.directChat(user).source;
       // This device does not know under which name the user has accepted the contact.
-      if (chat.user) Object.assign(chat, { source: device, isRenamed });
+      if (chat.user) chat.isRenamed = isRenamed;
     }
     // Leaving a group would also end the chat on the device on which the user has accepted it.
     if (isOwn) chat.requestedBy = undefined;
@@ -265,10 +278,7 @@ export class Inbox {
     origin.at = Math.min(event.sentAt.getTime(), Date.now());
     if (content) await this.#addMessage(chat, { ...origin, ...content, state: isOwn ? "sent" : undefined });
     else await this.#handleControl(chat, { ...origin, device, group: info.id }, control);
-    if (!chat.requestedBy) return;
-    chat.requestSize = (chat.requestSize ?? 0) + Math.max(event.text?.length ?? 0, MIN_MESSAGE_SIZE);
-    if (isFull(chat) && chat.status === "request" && (chat.group || chat.directGroup)) await this.#leave(chat);
-    await history.save();
+    await this.#countEvent(chat, info, event.text?.length ?? 0);
   }
 
   async #addMessage(chat, fields) {

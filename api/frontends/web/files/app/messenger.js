@@ -485,7 +485,9 @@ export class Messenger extends EventTarget {
 
   // Ends a review. `roster` identifies the members that the user has seen.
   async confirmMembers(chat, { id, roster }) {
-    await this.#recordMembers(chat, await (await this.groups()).get(id).confirm(roster));
+    const info = await (await this.groups()).get(id).confirm(roster);
+    if (chat.group) this.history.decide(chat, "active");
+    await this.#recordMembers(chat, info);
   }
 
   async groupInfo(chat) {

@@ -20,7 +20,7 @@ const STATUS_PREVIEWS = {
 
 function statusPreview(messenger, chat, message) {
   if (chat.status !== "request") return STATUS_PREVIEWS[chat.status];
-  if (chat.source) return translate("chat_restored");
+  if (chat.source && chat.user) return translate("chat_restored");
   // A request from a removed device must not appear as the wish of that device's user.
   return message && (message.removedBy ? authorLabel(messenger, message) : translate("chat_request"));
 }

@@ -30,6 +30,8 @@ function renderHeader(messenger, chat) {
   const { relay } = messenger.account;
   const isActive = chat.status === "active";
   const canWrite = isActive && !chat.needsReview;
+  // The review of a group from a removed device also answers its request.
+  const needsReview = chat.needsReview && (isActive || (chat.group && chat.source));
   const title = chatTitle(messenger, chat);
   // The dialog of the members has their ids.
   const members = (chat.members ?? []).flatMap((user) => [", ", $("bdi", userLabel(messenger, user))]).slice(1);
@@ -42,11 +44,11 @@ function renderHeader(messenger, chat) {
   $("#chat .message-list").ariaLabel = translate("messages_with", { peer: title.textContent });
   $("#start-call").hidden = !(relay.hasCalls && canWrite && chat.user);
   $("#open-invite").hidden = !(canWrite && chat.isAdmin);
-  $("#request").hidden = chat.status !== "request";
+  $("#request").hidden = chat.status !== "request" || Boolean(needsReview);
   $("#request p").replaceChildren(requestQuestion(messenger, chat));
   $("#restriction").textContent = restriction(chat);
   $("#restriction").hidden = !$("#restriction").textContent;
-  $("#review").hidden = !(isActive && chat.needsReview);
+  $("#review").hidden = !needsReview;
   $("#compose").hidden = !canWrite;
   $("#block").hidden = $("#block-request").hidden = !chat.user;
   $("#block").textContent = chat.status === "blocked" ? translate("unblock") : translate("block");
