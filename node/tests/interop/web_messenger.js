@@ -206,7 +206,10 @@ async function testFilesAndCalls(anna, ben) {
   // An unanswered call stops ringing: https://github.com/element-hq/element-android/issues/7837
   await anna.root.evaluate(() => {
     const realSetTimeout = window.setTimeout;
-    window.setTimeout = (action, ms) => realSetTimeout(action, ms === 45_000 ? 500 : ms);
+    window.setTimeout = (action, ms) => {
+      if (ms === 45_000) window.setTimeout = realSetTimeout;
+      return realSetTimeout(action, ms === 45_000 ? 500 : ms);
+    };
   });
   await anna.button("Call").click();
   await anna.root.getByText("Ben didn’t answer").waitFor();
