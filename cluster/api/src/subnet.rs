@@ -57,6 +57,12 @@ impl Subnet {
         }
     }
 
+    /// Returns the prefix length. An IPv4-mapped network counts as IPv4.
+    pub(crate) fn prefix_len(&self) -> u8 {
+        let is_mapped = self.address.to_canonical().is_ipv4() && self.prefix_len >= 96;
+        self.prefix_len - if is_mapped { 96 } else { 0 }
+    }
+
     /// Returns `true` if any of `subnets` contains `address`.
     pub fn any_contains(subnets: &[Self], address: IpAddr) -> bool {
         subnets.iter().any(|subnet| subnet.contains(address))

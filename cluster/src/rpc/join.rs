@@ -185,25 +185,27 @@ impl WaitReason {
                  `heliograph cluster apply`"
             }
             Self::Superseded => {
-                "the cluster has replaced the node's data directory: stop the process, or empty the \
-                 directory if the node's newer disk is gone"
+                "the cluster has replaced the node's data directory, but this one may contain \
+                 the only copy of messages: if nodes started without their volumes, stop all nodes \
+                 and mount the volumes; if the newer disk is gone, move this directory aside"
             }
             Self::UnknownData => {
-                "the node has old data that may contain the only copy of messages: save the data \
-                 directory if you need it, empty it, and restart the node"
+                "the node has old data that may contain the only copy of messages: move the data \
+                 directory aside, keep it, and restart the node"
             }
             Self::QuarantinedData => {
                 "the node has a saved copy of a diverged replica, which may contain the only copy \
-                 of messages: save the data directory if you need it, empty it, and restart the node"
+                 of messages: move the data directory aside, keep it, and restart the node"
             }
             Self::UnknownMembers => {
                 "no member that the node knows responds, and it takes no orders from other nodes: \
-                 start those members, or empty the data directory if the cluster is healthy without it"
+                 start those members, or move the data directory aside if the cluster is healthy \
+                 without it"
             }
             Self::OtherBackup => {
                 "the node was restored from a backup, but a cluster with other data is running: to \
-                 use the backup, stop the other nodes and empty their data directories, or else \
-                 empty this node's data directory"
+                 use the backup, stop the other nodes and move their data directories aside, or \
+                 else move this node's data directory aside"
             }
             Self::OtherCluster => {
                 "it belongs to another cluster with the same `cluster.id`, which may have the only \
@@ -211,8 +213,8 @@ impl WaitReason {
             }
             Self::SecondCluster => {
                 "the node created a second cluster after losing its disk, but its first cluster \
-                 still exists: take a backup if clients have used the node since then, empty its \
-                 data directory, and replace `cluster.members` with `cluster.seeds`"
+                 still exists: take a backup if clients have used the node since then, move its \
+                 data directory aside, and replace `cluster.members` with `cluster.seeds`"
             }
         }
     }

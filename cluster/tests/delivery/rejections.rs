@@ -47,6 +47,22 @@ fn sim_pipelined_messages_to_full_mailboxes_stay_out_of_the_log() {
 }
 
 #[test]
+fn sim_deleted_device_gets_the_quota_of_an_unregistered_id() {
+    simulate(5, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let (alice, relay) = (Device::register(&cluster, 0, "alice").await, cluster.relay(0));
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let send = |id| relay.send(message(&alice, "bob", id, 200_000), deadline());
+        send(0).await.unwrap();
+        relay.ban_all(std::slice::from_ref(&bob.id), deadline()).await.unwrap();
+        relay.delete_banned(&bob.id, deadline()).await.unwrap();
+        sleep(secs(1)).await;
+        send(1).await.unwrap();
+        assert_eq!(send(2).await, Err(RelayError::MailboxFull));
+    });
+}
+
+#[test]
 fn sim_duplicates_and_empty_acknowledgments_stay_out_of_the_log() {
     simulate(2, |seed| async move {
         let cluster = Cluster::start(seed).await;

@@ -531,9 +531,15 @@ fn sim_running_node_that_is_replaced_is_cut_off() {
 fn sim_leaders_stay_put_if_all_nodes_are_drained() {
     run(|seed| async move {
         let world = World::start(seed).await;
-        for node in 1..=3 {
-            world.run_admin_command(AdminCommand::Drain { node, until: DrainUntil::Undrain }).await;
+        let drain = |node| AdminCommand::Drain { node, until: DrainUntil::Undrain };
+        for node in 1..=2 {
+            world.run_admin_command(drain(node)).await;
         }
+        sleep(secs(1)).await;
+        let last = world.node(0).admin().execute(drain(3), Instant::now() + secs(10)).await;
+        assert_eq!(last, Err(AdminError::LastActiveNode(3)));
+        // A node still drains itself when it shuts down.
+        world.node(2).drain(secs(5)).await;
         let terms = async || {
             sleep(secs(5)).await;
             Vec::from_iter(world.status(0).await.groups.iter().map(|group| group.term))

@@ -3,18 +3,22 @@
 use std::time::Duration;
 
 use heliograph_cluster::model::ShardId;
-use heliograph_cluster_api::admin::{
-    AdminError,
-    AlarmKind::{DiskRollback, ReplicaDiverged},
-    ClusterHealth, PlanError,
-    SalvageAction::{Discard, Replay},
+use heliograph_cluster_api::{
+    Registration,
+    admin::{
+        AdminCommand, AdminError,
+        AlarmKind::{DiskRollback, ReplicaDiverged},
+        ClusterHealth, PlanError,
+        SalvageAction::{Discard, Replay},
+    },
+    model::DeviceId,
 };
 use heliograph_testkit::{eventually, secs};
 use rand::RngExt as _;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::{
-    for_each_seed,
+    clients, for_each_seed,
     seeds::seeds_or,
     simulate,
     world::{ClusterSpec, World},
@@ -181,6 +185,45 @@ fn sim_messages_of_diverged_replica_are_salvaged() {
             salvage_and_verify(&world).await;
             assert_eq!(world.health().await, ClusterHealth::Healthy, "seed {seed}");
         });
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn sim_node_with_diverged_replica_is_not_replaced() {
+    simulate(0, |seed| async move {
+        let mut world = start_forked_cluster(seed).await;
+        rejoin_diverged_node(&mut world).await;
+        for admin in [0, 1].map(|index| world.node(index).admin()) {
+            let result = admin.execute(AdminCommand::Replace { node: 1 }, Instant::now() + secs(9));
+            assert_eq!(result.await, Err(AdminError::HasDivergedReplica(1)));
+        }
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn sim_salvage_respects_later_deletions_and_bans() {
+    simulate(0, |seed| async move {
+        let mut world = start_forked_cluster(seed).await;
+        rejoin_diverged_node(&mut world).await;
+        let (relay, deadline) = (world.node(1).relay(), || Instant::now() + secs(30));
+        // The copy has 5 messages for each of these devices. A stranger takes the first id.
+        let deleted = [0, 1].map(clients::device);
+        relay.ban_all(&deleted, deadline()).await.unwrap();
+        for device in &deleted {
+            relay.delete_banned(device, deadline()).await.unwrap();
+        }
+        let stranger = Registration { public_key: [2; 32], ..clients::registration(0) };
+        relay.register(stranger, deadline()).await.unwrap();
+        let report = world.salvage(0, Replay).await.unwrap();
+        assert_eq!((report.salvaged, report.skipped, report.rejected), (17, 5, 5), "{report:?}");
+
+        // The second device returns, but the sender has been banned.
+        clients::register(relay.as_ref(), 1).await;
+        relay.ban_all(&[DeviceId::new("sender").unwrap()], deadline()).await.unwrap();
+        let report = world.salvage(0, Replay).await.unwrap();
+        assert_eq!((report.salvaged, report.rejected), (0, 0), "{report:?}");
     });
 }
 

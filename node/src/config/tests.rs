@@ -272,7 +272,7 @@ fn documented_values(definition: &Definition) -> Vec<(Value, Value)> {
             let limits = limits.map(|limit| json!([unit.format(limit), limit]));
             limits.chain(special.filter(|_| can_be_unlimited)).collect()
         }
-        Allowed::Networks(max) => {
+        Allowed::Networks(max, _) => {
             let (full, two) = (vec!["192.0.2.1/32"; max], ["203.0.113.0/24", "2001:db8::/32"]);
             json!([["none", []], [two.join(","), two], [full, full]])
         }

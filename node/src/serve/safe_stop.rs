@@ -141,6 +141,8 @@ mod tests {
             ("aal", Step::Wait),
             ("al-", Step::Wait),
             ("raa", Step::Wait),
+            ("daa", Step::Wait),
+            ("add", Step::Wait),
             ("ar-", Step::Undrain),
             // Two nodes have drained themselves at once.
             ("rra", Step::Undrain),

@@ -66,6 +66,15 @@ pub enum AdminError {
         /// The configured number of replicas of a shard.
         replicas: u8,
     },
+    /// All other nodes are drained, so no node would serve clients.
+    #[error("node {0} is the last node that is not drained: first undrain another node")]
+    LastActiveNode(NodeNumber),
+    /// The command would give up the data of a node that has the `replica-diverged` alarm.
+    #[error(
+        "node {0} has a diverged replica, which may hold the only copy of messages: first run \
+         `heliograph cluster salvage {0}`, and then run it with `--discard`"
+    )]
+    HasDivergedReplica(NodeNumber),
     /// The node still has a replica of this Raft group.
     #[error(
         "the node still holds a replica of group {0}: wait until the replica has moved to \

@@ -33,6 +33,9 @@ pub struct SalvageReport {
     pub already_present: u64,
     /// The number of messages that were not recovered because they have expired.
     pub expired: u64,
+    /// The number of messages that were not recovered because their sender is banned, or because
+    /// their recipient's id has a new owner.
+    pub skipped: u64,
     /// The number of messages that could not be recovered, because their mailbox rejected them or
     /// their content is unreadable. These messages stay in the saved replica copy.
     pub rejected: u64,

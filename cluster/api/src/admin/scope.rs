@@ -225,7 +225,7 @@ pub enum ScopeError {
     #[error(
         "node {0} is running, but its range would be removed permanently: check \
          `scope.removed-ranges` (Helm: `multiRegion.removedNodeIds`). To remove a working region, \
-         first run `heliograph cluster drain` for each of its nodes"
+         first run `heliograph cluster drain {0} --until-undrain`, and drain its other nodes too"
     )]
     RemovesRunningNode(NodeNumber),
     /// The owner has removed the range of the document or of the node.

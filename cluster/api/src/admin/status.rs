@@ -202,6 +202,13 @@ pub enum NodeState {
     Restarting,
 }
 
+impl NodeState {
+    /// Returns `true` if the node is drained, until a restart or until `undrain`.
+    pub fn is_drained(self) -> bool {
+        matches!(self, Self::Draining | Self::Restarting)
+    }
+}
+
 /// The reachability of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, Display)]
 #[serde(rename_all = "kebab-case")]
@@ -276,12 +283,10 @@ impl RaftGroupStatus {
     }
 
     /// Returns `true` if a majority of the voters would still be healthy after node `id` stops.
-    /// Those of `nodes` that are drained for a restart do not count, because they may stop at any
-    /// moment.
+    /// Those of `nodes` that are drained do not count, because they may stop at any moment.
     pub fn has_majority_without(&self, id: NodeNumber, nodes: &[NodeStatus]) -> bool {
-        let is_restarting =
-            |id| nodes.iter().any(|node| node.id == id && node.state == NodeState::Restarting);
-        let others = self.healthy().filter(|node| *node != id && !is_restarting(*node));
+        let is_drained = |id| nodes.iter().any(|node| node.id == id && node.state.is_drained());
+        let others = self.healthy().filter(|node| *node != id && !is_drained(*node));
         others.count() > self.voters.len() / 2
     }
 

@@ -7,7 +7,7 @@ use std::{fmt, time::Duration};
 
 use serde_json::{Value, json};
 
-use crate::Size;
+use crate::{Size, Subnet};
 
 /// The text for an empty list, or for a limit of 0, which means unlimited.
 const NONE: &str = "none";
@@ -34,8 +34,8 @@ pub enum Allowed {
         /// Whether 0 is also allowed and means unlimited.
         can_be_unlimited: bool,
     },
-    /// A list of at most this many IP networks.
-    Networks(usize),
+    /// A list of at most this many IP networks, each with at least this prefix length.
+    Networks(usize, u8),
     /// A list of STUN or TURN URLs that have this scheme or its TLS variant.
     Urls(&'static str),
 }
@@ -73,8 +73,8 @@ impl Allowed {
             (Self::OneOf(_), _) => Some(text.into()),
             (Self::Range { can_be_unlimited: true, .. }, NONE | "0") => Some(0.into()),
             (Self::Range { unit, .. }, _) => unit.parse(text).map(Value::from),
-            (Self::Networks(_) | Self::Urls(_), NONE) => Some(json!([])),
-            (Self::SomeOf(_) | Self::Networks(_) | Self::Urls(_), _) => {
+            (Self::Networks(..) | Self::Urls(_), NONE) => Some(json!([])),
+            (Self::SomeOf(_) | Self::Networks(..) | Self::Urls(_), _) => {
                 let split = |_| text.split(',').map(str::trim).collect();
                 Some(serde_json::from_str(text).unwrap_or_else(split))
             }
@@ -106,7 +106,11 @@ impl Allowed {
             Self::SomeOf(words) => {
                 !items.is_empty() && items.iter().all(|it| words.iter().any(|word| it == word))
             }
-            Self::Networks(max) => items.len() <= max,
+            Self::Networks(max, min_prefix_len) => {
+                let mut networks =
+                    items.iter().filter_map(|it| it.as_str()?.parse::<Subnet>().ok());
+                items.len() <= max && networks.all(|it| it.prefix_len() >= min_prefix_len)
+            }
             Self::Urls(scheme) => items.iter().all(|url| {
                 let rest = url.as_str().and_then(|url| url.strip_prefix(scheme));
                 let host = rest.and_then(|rest| rest.strip_prefix(':').or(rest.strip_prefix("s:")));
@@ -130,7 +134,7 @@ impl Allowed {
                 }
                 schema
             }
-            Self::Networks(max) => {
+            Self::Networks(max, _) => {
                 let mut schema = list(json!({ "type": "string" }));
                 schema["maxItems"] = max.into();
                 schema
@@ -163,11 +167,12 @@ impl fmt::Display for Allowed {
                 }
                 f.write_str(if can_be_unlimited { ", or 0 or `none` for no limit" } else { "" })
             }
-            Self::Networks(max) => {
-                write!(
-                    f,
-                    "networks such as 203.0.113.0/24,2001:db8::/32 (at most {max}), or `none`"
-                )
+            Self::Networks(max, min_prefix_len) => {
+                write!(f, "networks such as 203.0.113.0/24,2001:db8::/32 (at most {max}")?;
+                if min_prefix_len > 0 {
+                    write!(f, ", no wider than /{min_prefix_len}")?;
+                }
+                f.write_str("), or `none`")
             }
             Self::Urls(scheme) => {
                 write!(f, "addresses such as {scheme}:turn.example.org:3478, or `none`")

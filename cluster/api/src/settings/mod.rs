@@ -274,6 +274,9 @@ mod tests {
             ("device-bandwidth", json!(0), json!(1)),
             ("sender-share", json!(1), json!(0)),
             ("mailbox-messages", json!(100), json!(99)),
+            ("banned-networks", json!(["10.0.0.0/8"]), json!(["0.0.0.0/0"])),
+            ("banned-networks", json!(["2001:db8::/32"]), json!(["::/0"])),
+            ("banned-networks", json!(["::ffff:10.0.0.0/104"]), json!(["::ffff:0.0.0.0/96"])),
             ("shared-networks", json!(vec!["192.0.2.1"; 100]), json!(vec!["192.0.2.1"; 101])),
         ] {
             assert_eq!((validate(name, allowed), validate(name, rejected)), (Ok(()), Err(name)));

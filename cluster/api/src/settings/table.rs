@@ -290,13 +290,14 @@ settings! {
         name: "shared-networks",
         // This list and the next are limited in length, because every request searches them.
         default: Vec::new(),
-        allowed: Allowed::Networks(100),
+        allowed: Allowed::Networks(100, 0),
     }
     /// Networks from which clients cannot register or connect
     banned_networks: Vec<Subnet> {
         name: "banned-networks",
         default: Vec::new(),
-        allowed: Allowed::Networks(1_000),
+        // A wider network is probably a typo, and could lock out all clients.
+        allowed: Allowed::Networks(1_000, 8),
     }
     /// Maximum difference between a client's `X-MOSA-Timestamp` and the server's clock
     #[serde(with = "milliseconds")]

@@ -7,7 +7,10 @@ use heliograph_cluster_api::admin::{
 use heliograph_transport::NodeId;
 use tokio::time::{Instant, timeout_at};
 
-use super::execute::propose;
+use super::{
+    client::AdminClient,
+    execute::{check_not_diverged, propose},
+};
 use crate::{
     control::coordination::metadata_client::MetadataClient,
     metadata::{
@@ -16,22 +19,22 @@ use crate::{
         member::{ClusterMember, MemberState},
         topology::Topology,
     },
-    replication::membership::Membership,
 };
 
 /// Validates `state` and, unless `dry_run` is set, stores it in the metadata group.
 pub(super) async fn apply(
-    membership: &Membership,
+    client: &AdminClient,
     metadata: &MetadataClient,
     state: DesiredState,
     dry_run: bool,
     deadline: Instant,
 ) -> Result<ApplyReport, AdminError> {
+    let membership = &client.membership;
     let topology = membership.topology().ok_or(AdminError::NotBootstrapped)?;
     state.validate().map_err(AdminError::DesiredState)?;
     let mut changed = Topology::clone(&topology);
     desired::apply(&mut changed, &state).map_err(AdminError::DesiredState)?;
-    check_removed_nodes(membership, &topology, &changed)?;
+    check_removed_nodes(client, &topology, &changed, deadline).await?;
     // A setting also changes if `state` no longer lists it.
     let effect = DesiredState { settings: Some(changed.settings.all()), ..state.clone() };
     // The node list of a scope is only a part of the cluster's list.
@@ -55,25 +58,23 @@ pub(super) async fn apply(
 
 /// Fails if `changed` removes the range of a node that is running and has not been drained. The
 /// removal is permanent, and an operator could name the wrong region during an outage.
-fn check_removed_nodes(
-    membership: &Membership,
+async fn check_removed_nodes(
+    client: &AdminClient,
     topology: &Topology,
     changed: &Topology,
+    deadline: Instant,
 ) -> Result<(), AdminError> {
     let is_removed =
         |it: &Topology, node: NodeId| it.extensions.scopes.removed_range(node.0).is_some();
-    let is_affected = |member: &&ClusterMember| {
-        is_removed(changed, member.id)
-            && !is_removed(topology, member.id)
-            && !matches!(member.state, MemberState::Draining | MemberState::Leaving)
-            && (membership.is_live(member.id))
-    };
-    match topology.members.iter().find(is_affected) {
-        Some(member) => {
-            Err(AdminError::DesiredState(ScopeError::RemovesRunningNode(member.id.0).into()))
+    for &ClusterMember { id, state, .. } in &topology.members {
+        if is_removed(changed, id) && !is_removed(topology, id) && client.membership.is_live(id) {
+            if !matches!(state, MemberState::Draining | MemberState::Leaving) {
+                return Err(AdminError::DesiredState(ScopeError::RemovesRunningNode(id.0).into()));
+            }
+            check_not_diverged(client, id, deadline).await?;
         }
-        None => Ok(()),
     }
+    Ok(())
 }
 
 /// Returns `true` if applying `state` again would change nothing.

@@ -58,8 +58,15 @@ pub(super) async fn execute_command(
         // nothing to drain. A drain request, for example during an upgrade, must not cancel the
         // removal.
         AdminCommand::Drain { node, .. } if is_leaving(node) => return Ok(AdminOutcome::Done),
+        AdminCommand::Drain { node, .. } if is_last_active(&topology, NodeId(node)) => {
+            return Err(AdminError::LastActiveNode(node));
+        }
         AdminCommand::Replace { node } => {
+            check_not_diverged(client, NodeId(node), deadline).await?;
             check_replacement(client, &topology, NodeId(node), deadline).await?;
+        }
+        AdminCommand::Remove { node } if can_deregister(&topology, NodeId(node)) => {
+            check_not_diverged(client, NodeId(node), deadline).await?;
         }
         AdminCommand::Remove { node } if !is_leaving(node) => {
             check_removal(client, &topology, NodeId(node), deadline).await?;
@@ -116,6 +123,29 @@ pub(super) async fn propose(
             ProposeResult::NotApplied => return Err(AdminError::NoLeader),
             ProposeResult::Unknown => return Err(AdminError::OutcomeUnknown),
         }
+    }
+}
+
+/// Returns `true` if `node` is active, and the cluster has other nodes, all of which are drained.
+fn is_last_active(topology: &Topology, node: NodeId) -> bool {
+    let mut others = topology.members.iter().filter(|it| it.admitted && it.id != node).peekable();
+    topology.member(node).is_some_and(|it| it.state == MemberState::Active)
+        && others.peek().is_some()
+        && others
+            .all(|it| matches!(it.state, MemberState::Draining | MemberState::Restarting { .. }))
+}
+
+/// Checks that `node` reports no diverged replica. Every command that gives up a node's data must
+/// call this. A node that is down passes, because its disk may be lost.
+pub(super) async fn check_not_diverged(
+    client: &AdminClient,
+    node: NodeId,
+    deadline: Instant,
+) -> Result<(), AdminError> {
+    let report = client.fetch_report(node, deadline.min(Instant::now() + REPORT_TIMEOUT)).await;
+    match report.is_some_and(|it| it.has_diverged_replica()) {
+        true => Err(AdminError::HasDivergedReplica(node.0)),
+        false => Ok(()),
     }
 }
 

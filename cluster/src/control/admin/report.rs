@@ -6,7 +6,7 @@ use std::{
 };
 
 use heliograph_cluster_api::admin::{
-    Alarm, Backlog, CertificateExpiry, DiskUsage, RebalanceProgress,
+    Alarm, AlarmKind, Backlog, CertificateExpiry, DiskUsage, RebalanceProgress,
 };
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -51,6 +51,13 @@ pub(crate) struct NodeReport {
     pub(crate) lost_peers: Vec<NodeId>,
     /// The median round-trip time to each other zone that the node reaches, in microseconds.
     pub(crate) round_trips_us: BTreeMap<String, u64>,
+}
+
+impl NodeReport {
+    /// Returns `true` if the node has a diverged replica, or a saved copy of one.
+    pub(crate) fn has_diverged_replica(&self) -> bool {
+        self.alarms.iter().any(|it| it.kind == AlarmKind::ReplicaDiverged)
+    }
 }
 
 /// A node's report on one of its replicas.

@@ -145,7 +145,7 @@ impl ClusterAdmin for AdminService {
         dry_run: bool,
         deadline: Instant,
     ) -> AdminFuture<'_, ApplyReport> {
-        Box::pin(desired::apply(&self.client.membership, &self.metadata, state, dry_run, deadline))
+        Box::pin(desired::apply(&self.client, &self.metadata, state, dry_run, deadline))
     }
 
     fn rebalance(&self, deadline: Instant) -> AdminFuture<'_, ()> {

@@ -7,7 +7,6 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use heliograph_cluster_api::admin::AlarmKind;
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
@@ -132,7 +131,7 @@ impl VoterCheck {
             return false;
         }
         let report = self.client.fetch_report(node, Instant::now() + REPORT_TIMEOUT).await;
-        report.is_none_or(|it| it.alarms.iter().any(|it| it.kind == AlarmKind::ReplicaDiverged))
+        report.is_none_or(|it| it.has_diverged_replica())
     }
 
     /// Returns the members from which no live peer of this node receives heartbeats. Returns `None`
@@ -188,7 +187,7 @@ impl VoterCheck {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::admin::Alarm;
+    use heliograph_cluster_api::admin::{Alarm, AlarmKind};
 
     use super::*;
     use crate::control::admin::report::GroupReport;

@@ -101,15 +101,15 @@ fn obstacle(
                 continue;
             }
             Presence::Restored(backup) if *backup != restore.backup => {
-                "was restored from another backup: empty the data directory of the node with the \
-                 wrong backup"
+                "was restored from another backup: move aside the data directory of the node with \
+                 the wrong backup"
             }
             Presence::Restored(_) if node > local => continue,
             Presence::Restored(_) => "was restored too, and will start the cluster",
             Presence::InCluster | Presence::NoCluster(_) => {
                 "is already part of a cluster, and may have newer data than the backup: to keep \
                  that data, follow docs/guides/lost-quorum.md; to discard it, stop that node and \
-                 empty its data directory"
+                 move its data directory aside"
             }
         };
         return Some(format!("node {node} {problem}"));

@@ -68,8 +68,7 @@ pub(crate) async fn should_accept_rpc(
         // the new leader for the rest of the term, so the replica would never catch up. Therefore
         // treat this as a conflict, even if the replica and the new leader have applied the same
         // entries.
-        checker
-            .ask(peer, GetHistory { group: group.id, index: 0 })
+        ask_history(checker, peer, GetHistory { group: group.id, index: 0 })
             .await
             .map(|peer_history| conflict_verdict(&peer_history))
     } else {
@@ -120,7 +119,7 @@ pub(crate) async fn has_diverged(checker: &IntegrityChecker, group: GroupId) -> 
         if !checker.membership.is_live_peer(peer) {
             continue;
         }
-        let history = checker.ask(peer, GetHistory { group, index }).await;
+        let history = ask_history(checker, peer, GetHistory { group, index }).await;
         if let Some(leader) = history.filter(|history| history.confirmed_term.is_some()) {
             // The replica stopped before this request, so a leader that is confirmed now must have
             // all of its applied entries, even if the leader's term is lower.
@@ -141,8 +140,22 @@ async fn compare_with_peer(
     // that no entry in the summary was committed in a term later than `term`.
     let (local, term) = (log.history(), log.term());
     let Some(last) = local.last() else { return Some(Verdict::Contained) };
-    let peer_history = checker.ask(peer, GetHistory { group, index: last.index }).await?;
+    let peer_history = ask_history(checker, peer, GetHistory { group, index: last.index }).await?;
     Some(compare_histories(&local, term, &peer_history))
+}
+
+/// Sends `request` to `peer`. Returns `None` if the peer does not respond, or belongs to another
+/// cluster with the same id, such as one that formed on empty disks. Its log proves nothing.
+pub(super) async fn ask_history(
+    checker: &IntegrityChecker,
+    peer: NodeId,
+    request: GetHistory,
+) -> Option<PeerHistory> {
+    checker.ask(peer, request).await.filter(|it| it.is_comparable(instance_id(checker)))
+}
+
+fn instance_id(checker: &IntegrityChecker) -> Option<[u8; 16]> {
+    checker.membership.topology()?.instance_id()
 }
 
 /// Requests a summary of the log entries that a peer's replica has applied.
@@ -167,6 +180,15 @@ pub(crate) struct PeerHistory {
     /// The term of the peer's log entry at the requested index. Set only if the peer has that entry
     /// in its log but has not applied it yet.
     pub(crate) term_at_index: Option<u64>,
+    /// The instance id of the peer's cluster, if the peer knows it yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) instance_id: Option<[u8; 16]>,
+}
+
+impl PeerHistory {
+    fn is_comparable(&self, local_instance_id: Option<[u8; 16]>) -> bool {
+        self.instance_id.zip(local_instance_id).is_none_or(|(peer, local)| peer == local)
+    }
 }
 
 impl Request for GetHistory {
@@ -180,7 +202,8 @@ impl Request for GetHistory {
         let last_index = group.log.last_index().unwrap_or(0);
         let is_applied = history.last().is_some_and(|last| last.index >= index);
         let term_at_index = if is_applied { None } else { group.log.term_at(index).await.ok()? };
-        Some(PeerHistory { history, confirmed_term, last_index, term_at_index })
+        let instance_id = instance_id(checker);
+        Some(PeerHistory { history, confirmed_term, last_index, term_at_index, instance_id })
     }
 }
 
@@ -215,8 +238,21 @@ mod tests {
 
     fn verdict(applied: &[(u64, &str)], log: (u64, Option<u64>), lease: Option<u64>) -> Verdict {
         let (history, (last_index, term_at_index)) = (AppliedHistory::from_entries(applied), log);
-        let peer = PeerHistory { history, confirmed_term: lease, last_index, term_at_index };
+        let peer = PeerHistory {
+            history,
+            confirmed_term: lease,
+            last_index,
+            term_at_index,
+            instance_id: None,
+        };
         compare_histories(&AppliedHistory::from_entries(&LOCAL), 2, &peer)
+    }
+
+    #[test]
+    fn history_of_another_cluster_instance_is_not_compared() {
+        let peer = PeerHistory { instance_id: Some([1; 16]), ..PeerHistory::default() };
+        assert!(!peer.is_comparable(Some([2; 16])));
+        assert!(peer.is_comparable(Some([1; 16])) && peer.is_comparable(None));
     }
 
     #[test]

@@ -9,7 +9,10 @@ use std::sync::Arc;
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
-use super::{checker::IntegrityChecker, divergence::GetHistory};
+use super::{
+    checker::IntegrityChecker,
+    divergence::{GetHistory, ask_history},
+};
 use crate::{
     metadata::{
         group_ids::{METADATA_GROUP, is_reserved},
@@ -63,7 +66,8 @@ async fn has_whole_metadata_log(checker: &IntegrityChecker) -> Option<bool> {
         None => {
             let (leader, term) = (*metadata.checked_leader.lock())?;
             let history =
-                checker.ask(leader, GetHistory { group: METADATA_GROUP, index: 0 }).await?;
+                ask_history(checker, leader, GetHistory { group: METADATA_GROUP, index: 0 })
+                    .await?;
             (history.confirmed_term == Some(term)).then_some(history.last_index)?
         }
     };

@@ -24,10 +24,12 @@ use super::{
 };
 use crate::{
     machine::{
+        DeviceRow,
         entities::{RowType, row_type},
         queries::{self, StoredMessage},
     },
     messaging::{
+        devices::admin::GetDevice,
         entities::requests::start_epoch,
         messages::{large_content::LargeContent, replay},
         routing::ShardRouter,
@@ -312,15 +314,21 @@ impl Salvager {
     ) -> Result<(), BoxError> {
         let log = self.replicas.stores.log.as_ref();
         let rejected_before = report.rejected;
-        for page in copy.salvaged_pages + 1..=copy.pages {
+        // A device's row precedes its messages, but may be on a page that was recovered earlier.
+        let mut device = None;
+        for page in 1..=copy.pages {
+            let is_pending = page > copy.salvaged_pages;
             for (key, value) in quarantine::read_page(log, id, page).await? {
-                if let Some(message) = queries::decode_stored_message(&key, &value)? {
-                    self.replay_message(id, message, report, deadline).await?;
+                device = queries::decode_stored_device(&key, &value)?.or(device);
+                if is_pending && let Some(message) = queries::decode_stored_message(&key, &value)? {
+                    let recipient = device.as_ref().filter(|it| it.0 == message.mailbox);
+                    let recipient = recipient.map(|(_, row)| row);
+                    self.replay_message(id, message, recipient, report, deadline).await?;
                 }
             }
             // Mark this page as recovered only if the cluster has accepted all messages so far. The
             // next salvage command then retries from the first page that has a rejected message.
-            if report.rejected == rejected_before {
+            if is_pending && report.rejected == rejected_before {
                 copy.salvaged_pages = page;
                 write_record(log, id, &copy).await?;
             }
@@ -328,15 +336,18 @@ impl Salvager {
         Ok(())
     }
 
+    /// Recovers one message. `recipient` is the device that owns the mailbox in the copy.
     async fn replay_message(
         &self,
         copy: GroupId,
         mut message: StoredMessage,
+        recipient: Option<&DeviceRow>,
         report: &mut SalvageReport,
         deadline: Instant,
     ) -> Result<(), RelayError> {
         let topology = self.membership.topology().ok_or(RelayError::Unavailable)?;
-        let now_ms = self.shard_time.shard_time_ms(topology.shard_of(message.mailbox.slot()));
+        let shard = topology.shard_of(message.mailbox.slot());
+        let now_ms = self.shard_time.shard_time_ms(shard);
         let ttl_ms = message.expires_ms.saturating_sub(now_ms);
         if ttl_ms == 0 {
             report.expired += 1;
@@ -344,6 +355,26 @@ impl Salvager {
         }
         if replay::contains_message(&self.router, &message, deadline).await? {
             report.already_present += 1;
+            return Ok(());
+        }
+        let sender = GetDevice { mailbox: self.router.mailbox(&message.sender)? };
+        let mut is_skipped =
+            self.router.call(&sender, deadline).await?.is_some_and(|it| it.is_banned);
+        if !is_skipped && let Some(recipient) = recipient {
+            let request = GetDevice { mailbox: message.mailbox };
+            // The device was deleted, or its registration was lost. Anyone could register the id,
+            // so the message stays in the copy until the same device has registered again.
+            let Some(owner) = self.router.call(&request, deadline).await? else {
+                report.rejected += 1;
+                return Ok(());
+            };
+            let (replica, time_ms) = (self.replicas.shards.get(shard), recipient.registered_ms);
+            let registered_ms = replica.map_or(time_ms, |it| it.calendar().to_date_ms(time_ms));
+            is_skipped = owner.registered_ms != registered_ms
+                && owner.proven_key != Some(recipient.public_key);
+        }
+        if is_skipped {
+            report.skipped += 1;
             return Ok(());
         }
         if let Some(blob) = message.blob.take() {

@@ -8,8 +8,8 @@
 //! cluster, no second node can suspect the peer. That does no harm, because no election can succeed
 //! there without the peer.
 //!
-//! A node whose disk has failed or is full lists itself as a suspect. Its peers then treat it as
-//! dead at once, because it must not lead.
+//! A node whose disk has failed or stalled lists itself as a suspect. Its peers then treat it as
+//! dead at once, because it must not lead. A node that is only low on disk space does not.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

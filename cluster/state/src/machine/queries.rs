@@ -493,6 +493,15 @@ pub struct StoredMessage {
     pub blob: Option<Blob>,
 }
 
+/// Decodes a row that holds a device. Returns `None` for any other kind of row.
+pub fn decode_stored_device(
+    key: &[u8],
+    value: &[u8],
+) -> Result<Option<(MailboxKey, DeviceRow)>, storage::Error> {
+    let mailbox = layout::parse_mailbox(key).filter(|it| key == layout::device(it));
+    mailbox.map(|mailbox| Ok((mailbox, rows::decode(value)?))).transpose()
+}
+
 /// Decodes a row that holds a message. Returns `None` for any other kind of row.
 pub fn decode_stored_message(
     key: &[u8],

@@ -40,6 +40,10 @@ impl MetadataStateMachine {
         let parts = rows.scan(TOPOLOGY_KEY, &[TOPOLOGY_KEY, &[u8::MAX]].concat(), usize::MAX)?;
         let bytes: Vec<u8> = parts.iter().flat_map(|(_, part)| part.iter().copied()).collect();
         let topology = decode_versioned(TOPOLOGY_VERSION, &bytes);
+        if topology.is_none() && !parts.is_empty() {
+            let reason = "the topology cannot be decoded";
+            return Err(Error::Corruption { path: "rows".into(), offset: 0, reason });
+        }
         Ok(Self { topology })
     }
 

@@ -315,3 +315,13 @@ fn node_address_and_zone_can_change() {
     let member = harness.topology().member(A).unwrap();
     assert_eq!((&*member.address, &*member.zone), ("x:1", "east"));
 }
+
+#[test]
+fn undecodable_topology_is_corruption() {
+    use heliograph_storage::{Error, RowsWrite as _};
+
+    let mut rows = MemoryRows::default();
+    assert!(MetadataStateMachine::load(&rows).unwrap().topology().is_none());
+    rows.put(super::state_machine::TOPOLOGY_KEY, vec![2, 0xc1].into());
+    assert!(matches!(MetadataStateMachine::load(&rows), Err(Error::Corruption { .. })));
+}

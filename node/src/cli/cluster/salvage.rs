@@ -19,8 +19,8 @@ pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
     if report.rejected > 0 {
         return Err(exit_error!(
             Cluster,
-            "could not salvage {}, which the copy still holds. A mailbox may be full, unregistered \
-             or closed to the sender. Run the command again later",
+            "could not salvage {}, which the copy still holds. A mailbox may be full, \
+             unregistered, deleted or closed to the sender. Run the command again later",
             plural(report.rejected, "rejected message")
         ));
     }
@@ -28,13 +28,14 @@ pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
 }
 
 fn format_report(node: u16, action: SalvageAction, report: &SalvageReport) -> String {
-    let SalvageReport { copies, salvaged, already_present, expired, rejected } = *report;
+    let SalvageReport { copies, salvaged, already_present, expired, skipped, rejected } = *report;
     match action {
         _ if copies == 0 => format!("Node {node} has no quarantined copies."),
         SalvageAction::Replay => {
             let mut text = format!(
                 "Salvaged {} ({already_present} already present, {expired} \
-                 expired, {rejected} rejected).\nOnly messages in mailboxes are salvaged, not \
+                 expired, {skipped} from banned senders or for former owners of an id, {rejected} \
+                 rejected).\nOnly messages in mailboxes are salvaged, not \
                  group messages, files or other data. `heliograph backup` with `--diverged-node \
                  {node}` saves all of it. Repeat any key revocation, ban or setting change from \
                  the affected period, and ask users to do the same.",

@@ -188,12 +188,6 @@ fn is_active(node: &NodeStatus) -> bool {
     node.state == NodeState::Active
 }
 
-/// Returns `true` if node `id` was drained in preparation for a restart. Such a node may stop at
-/// any moment.
-fn is_restarting(status: &ClusterStatus, id: NodeNumber) -> bool {
-    status.nodes.iter().any(|node| node.id == id && node.state == NodeState::Restarting)
-}
-
 /// Returns a message that names a Raft group that would lose its majority if node `id` stopped.
 /// Returns `None` if the node only has to transfer its leaderships before it can stop.
 fn stop_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
@@ -202,10 +196,11 @@ fn stop_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
     };
     let group = status.groups.iter().find(is_at_risk)?;
     let mut others = group.voters.iter().map(|voter| voter.node).filter(|node| *node != id);
+    let is_drained = |id| status.nodes.iter().any(|it| it.id == id && it.state.is_drained());
     let cause = if let Some(replica) = group.unhealthy.iter().find(|replica| replica.node != id) {
         format!("On node {}, {}.", replica.node, replica.reason)
-    } else if let Some(node) = others.find(|node| is_restarting(status, *node)) {
-        format!("Node {node} is also drained. Restart or undrain that node first.")
+    } else if let Some(node) = others.find(|node| is_drained(*node)) {
+        format!("Node {node} is also drained. Finish its maintenance or undrain it first.")
     } else {
         "The group has too few voters.".to_owned()
     };
@@ -283,10 +278,12 @@ mod tests {
     }
 
     #[test]
-    fn drain_waits_while_another_voter_is_about_to_restart() {
-        let mut status = drained_status(&[]);
-        status.nodes[2].state = NodeState::Restarting;
-        assert_drain_waits(&status, "Node 3 is also drained.");
+    fn drain_waits_while_another_voter_is_drained() {
+        for state in [NodeState::Restarting, NodeState::Draining] {
+            let mut status = drained_status(&[]);
+            status.nodes[2].state = state;
+            assert_drain_waits(&status, "Node 3 is also drained.");
+        }
     }
 
     #[test]

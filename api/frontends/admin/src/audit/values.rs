@@ -82,7 +82,7 @@ pub(crate) async fn node_state(
 
 /// Returns `true` if the setting lists the addresses of clients, which must not reach a log.
 fn has_addresses(setting: &str) -> bool {
-    Definition::find(setting).is_ok_and(|it| matches!(it.allowed, Allowed::Networks(_)))
+    Definition::find(setting).is_ok_and(|it| matches!(it.allowed, Allowed::Networks(..)))
 }
 
 fn networks(text: &str) -> Vec<&str> {
