@@ -7,6 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use heliograph_storage::Keyring;
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -31,7 +32,7 @@ const RESTORE_MARKER_FILE: &str = "restoring";
 /// continues at the next start.
 const ERASE_MARKER_FILE: &str = "erasing";
 /// Name of the file that records which node and cluster own the directory.
-const IDENTITY_FILE: &str = "identity.json";
+pub(crate) const IDENTITY_FILE: &str = "identity.json";
 
 /// Error returned when a data directory cannot be opened or restored into.
 #[derive(Debug, thiserror::Error)]
@@ -73,7 +74,7 @@ pub(crate) enum DataDirError {
     #[error("{0} is not the data directory of a node")]
     Uninitialized(PathBuf),
     /// Restoring a backup into this data directory was interrupted, so the data is incomplete.
-    #[error("a restore into {0} was interrupted; run `heliograph restore` again")]
+    #[error("a restore into {0} failed or was interrupted; run `heliograph restore` again")]
     RestoreIncomplete(PathBuf),
     /// A backup cannot be restored into this data directory, because it already contains data.
     #[error(
@@ -151,15 +152,20 @@ pub(crate) struct DataDir {
 
 impl DataDir {
     /// Opens and locks the directory at `path`. An empty directory is initialized for `owner`.
+    /// `key_dir` is the value of `storage.key-dir`, whose keys a pending erasure also destroys.
     ///
     /// # Errors
     /// Fails if the directory is locked, inaccessible, partly restored, or owned by another node.
-    pub(crate) fn open(path: &Path, owner: DataDirOwner) -> Result<Self, DataDirError> {
+    pub(crate) fn open(
+        path: &Path,
+        owner: DataDirOwner,
+        key_dir: Option<&Path>,
+    ) -> Result<Self, DataDirError> {
         let lock = create_and_lock(path)?;
         if path.join(RESTORE_MARKER_FILE).exists() {
             return Err(DataDirError::RestoreIncomplete(path.to_owned()));
         }
-        Self::open_locked(path, owner, lock)
+        Self::open_locked(path, owner, key_dir, lock)
     }
 
     /// Opens the directory like [`DataDir::open`], and deletes what an interrupted restore has left
@@ -167,15 +173,24 @@ impl DataDir {
     ///
     /// # Errors
     /// Fails if the directory is locked, inaccessible, or owned by another node.
-    pub(crate) fn open_for_restore(path: &Path, owner: DataDirOwner) -> Result<Self, DataDirError> {
-        let dir = Self::open_locked(path, owner, create_and_lock(path)?)?;
+    pub(crate) fn open_for_restore(
+        path: &Path,
+        owner: DataDirOwner,
+        key_dir: Option<&Path>,
+    ) -> Result<Self, DataDirError> {
+        let dir = Self::open_locked(path, owner, key_dir, create_and_lock(path)?)?;
         if path.join(RESTORE_MARKER_FILE).exists() {
             dir.empty_stores().map_err(io_error(path))?;
         }
         Ok(dir)
     }
 
-    fn open_locked(path: &Path, owner: DataDirOwner, lock: File) -> Result<Self, DataDirError> {
+    fn open_locked(
+        path: &Path,
+        owner: DataDirOwner,
+        key_dir: Option<&Path>,
+        lock: File,
+    ) -> Result<Self, DataDirError> {
         let incarnation = match read_identity(path)? {
             Some(identity) => {
                 check_owner(path, &identity, owner)?;
@@ -185,7 +200,7 @@ impl DataDir {
         };
         let dir = Self { path: path.to_owned(), incarnation, _lock: lock };
         if path.join(ERASE_MARKER_FILE).exists() {
-            dir.erase().map_err(io_error(path))?;
+            dir.erase(key_dir).map_err(io_error(path))?;
         }
         Ok(dir)
     }
@@ -200,7 +215,8 @@ impl DataDir {
     }
 
     /// Empties the stores, and then removes the erase marker.
-    fn erase(&self) -> io::Result<()> {
+    fn erase(&self, key_dir: Option<&Path>) -> io::Result<()> {
+        key_dir.map_or(Ok(()), Keyring::erase).map_err(io::Error::other)?;
         self.empty_stores()?;
         std::fs::remove_file(self.path.join(ERASE_MARKER_FILE))?;
         File::open(&self.path)?.sync_all()
@@ -406,32 +422,32 @@ mod tests {
     fn incarnation_is_read_from_identity_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b");
-        assert_eq!(DataDir::open(&path, OWNER).unwrap().incarnation(), 1);
+        assert_eq!(DataDir::open(&path, OWNER, None).unwrap().incarnation(), 1);
         let identity = path.join(IDENTITY_FILE);
         let incremented =
             std::fs::read_to_string(&identity).unwrap().replace("n\": 1\n", "n\": 2\n");
         std::fs::write(&identity, incremented).unwrap();
-        assert_eq!(DataDir::open(&path, OWNER).unwrap().incarnation(), 2);
+        assert_eq!(DataDir::open(&path, OWNER, None).unwrap().incarnation(), 2);
     }
 
     #[test]
     fn second_open_fails_until_lock_is_released() {
         let dir = tempfile::tempdir().unwrap();
-        let first = DataDir::open(dir.path(), OWNER).unwrap();
-        let error = DataDir::open(dir.path(), OWNER).unwrap_err();
+        let first = DataDir::open(dir.path(), OWNER, None).unwrap();
+        let error = DataDir::open(dir.path(), OWNER, None).unwrap_err();
         assert!(matches!(error, DataDirError::Locked(_)), "{error}");
         drop(first);
-        DataDir::open(dir.path(), OWNER).unwrap();
+        DataDir::open(dir.path(), OWNER, None).unwrap();
     }
 
     #[test]
     fn open_rejects_different_node_or_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        drop(DataDir::open(dir.path(), OWNER).unwrap());
+        drop(DataDir::open(dir.path(), OWNER, None).unwrap());
         for expected in
             [DataDirOwner { node: 2, ..OWNER }, DataDirOwner { cluster_id: [8; 16], ..OWNER }]
         {
-            let error = DataDir::open(dir.path(), expected).unwrap_err();
+            let error = DataDir::open(dir.path(), expected, None).unwrap_err();
             assert!(matches!(error, DataDirError::OwnerMismatch { .. }), "{error}");
             assert!(error.to_string().contains("node 1 of cluster 0707"), "{error}");
         }
@@ -440,23 +456,23 @@ mod tests {
     #[test]
     fn incomplete_restore_blocks_open_and_existing_data_blocks_restore() {
         let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::open(dir.path(), OWNER).unwrap();
+        let data_dir = DataDir::open(dir.path(), OWNER, None).unwrap();
         data_dir.start_restore().unwrap();
         std::fs::create_dir_all(data_dir.log_dir().join("partial")).unwrap();
         drop(data_dir);
         // The second attempt is interrupted after it has deleted the files of the first one.
         for _ in 0..2 {
-            let error = DataDir::open(dir.path(), OWNER).unwrap_err();
+            let error = DataDir::open(dir.path(), OWNER, None).unwrap_err();
             assert!(matches!(error, DataDirError::RestoreIncomplete(_)), "{error}");
-            assert!(!DataDir::open_for_restore(dir.path(), OWNER).unwrap().has_data());
+            assert!(!DataDir::open_for_restore(dir.path(), OWNER, None).unwrap().has_data());
         }
-        let data_dir = DataDir::open_for_restore(dir.path(), OWNER).unwrap();
+        let data_dir = DataDir::open_for_restore(dir.path(), OWNER, None).unwrap();
         data_dir.start_restore().unwrap();
         data_dir.finish_restore().unwrap();
         std::fs::create_dir_all(data_dir.log_dir().join("complete")).unwrap();
         drop(data_dir);
-        DataDir::open(dir.path(), OWNER).unwrap();
-        let data_dir = DataDir::open_for_restore(dir.path(), OWNER).unwrap();
+        DataDir::open(dir.path(), OWNER, None).unwrap();
+        let data_dir = DataDir::open_for_restore(dir.path(), OWNER, None).unwrap();
         let error = data_dir.start_restore().unwrap_err();
         assert!(matches!(error, DataDirError::NotEmpty(_)), "{error}");
     }
@@ -464,17 +480,23 @@ mod tests {
     #[test]
     fn requested_erasure_deletes_only_the_stores_and_only_once() {
         let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::open(dir.path(), OWNER).unwrap();
+        let data_dir = DataDir::open(dir.path(), OWNER, None).unwrap();
         let (segment, config) =
             (data_dir.log_dir().join("a/b"), dir.path().join("heliograph.toml"));
         std::fs::create_dir_all(&segment).unwrap();
         std::fs::write(&config, "").unwrap();
         data_dir.erase_at_next_start().unwrap();
         drop(data_dir);
-        drop(DataDir::open(dir.path(), OWNER).unwrap());
+        let key_dir = dir.path().join("custom");
+        let [key, other] = ["00000001.key", "wrapping.key"].map(|name| key_dir.join(name));
+        std::fs::create_dir(&key_dir).unwrap();
+        std::fs::write(&key, "key").unwrap();
+        std::fs::write(&other, "key").unwrap();
+        drop(DataDir::open(dir.path(), OWNER, Some(&key_dir)).unwrap());
         assert!(!segment.exists() && config.exists());
+        assert!(!key.exists() && other.exists());
         std::fs::create_dir_all(&segment).unwrap();
-        drop(DataDir::open(dir.path(), OWNER).unwrap());
+        drop(DataDir::open(dir.path(), OWNER, None).unwrap());
         assert!(segment.exists());
     }
 
@@ -483,11 +505,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let identity = dir.path().join(IDENTITY_FILE);
         std::fs::write(&identity, "{\"format\":2,\"shape\":\"new\"}").unwrap();
-        let error = DataDir::open(dir.path(), OWNER).unwrap_err();
+        let error = DataDir::open(dir.path(), OWNER, None).unwrap_err();
         assert!(matches!(error, DataDirError::UnsupportedFormat { found: 2, .. }), "{error}");
         for content in ["", "{", "{\"format\":1}"] {
             std::fs::write(&identity, content).unwrap();
-            let error = DataDir::open(dir.path(), OWNER).unwrap_err();
+            let error = DataDir::open(dir.path(), OWNER, None).unwrap_err();
             assert!(matches!(error, DataDirError::CorruptIdentity { .. }), "{error}");
         }
     }
@@ -495,7 +517,7 @@ mod tests {
     #[test]
     fn identity_file_matches_documented_format() {
         let dir = tempfile::tempdir().unwrap();
-        drop(DataDir::open(dir.path(), OWNER).unwrap());
+        drop(DataDir::open(dir.path(), OWNER, None).unwrap());
         assert_eq!(
             std::fs::read_to_string(dir.path().join(IDENTITY_FILE)).unwrap(),
             "{\n  \"format\": 1,\n  \"cluster-id\": \"07070707070707070707070707070707\",\n  \

@@ -40,7 +40,7 @@ use std::process::ExitCode;
 use heliograph_cli::{clock, exit, fs_util, private_ca, signals};
 
 use crate::{
-    cli::{Command, dev::DevArgs, generate::ConfigCommand},
+    cli::{Command, dev::DevArgs},
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
@@ -91,7 +91,7 @@ fn run(command: Command) -> Result<(), ExitError> {
         Command::Mesh(command) => cli::mesh::run(&command),
         #[cfg(feature = "mosaic")]
         Command::Mosaic(command) => cli::mosaic::run(&command),
-        Command::Config(ConfigCommand::Schema) => {
+        Command::ConfigSchema => {
             cli::generate::print_config_schema();
             Ok(())
         }

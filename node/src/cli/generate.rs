@@ -3,7 +3,7 @@
 use std::{io, path::PathBuf};
 
 use anyhow::Context as _;
-use clap::{Args, Subcommand};
+use clap::Args;
 use clap_complete::Shell;
 
 use crate::{
@@ -24,13 +24,6 @@ pub(crate) struct CompletionsArgs {
 pub(crate) struct ManPagesArgs {
     /// Output directory, which receives one man page per command
     dir: PathBuf,
-}
-
-/// The subcommands of `config`.
-#[derive(Debug, Subcommand)]
-pub(crate) enum ConfigCommand {
-    /// Print the JSON Schema of the configuration file
-    Schema,
 }
 
 /// Prints the JSON Schema of the configuration file.

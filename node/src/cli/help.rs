@@ -14,7 +14,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 4] = [
         "Use a cluster as a client",
         &["send", "receive", "file", "contact", "recovery", "mosaic", "radio"],
     ),
-    ("Other commands", &["context", "config", "completions", "help"]),
+    ("Other commands", &["context", "config-schema", "completions", "help"]),
 ];
 
 /// Example command lines, without the program name. A command shows the lines that start with its
@@ -168,7 +168,7 @@ const EXAMPLES: &[&str] = &[
     "radio",
     "radio --no-auto-reply",
     "radio --name Echo --auto-reply 'Got it'",
-    "config schema > heliograph.schema.json",
+    "config-schema > heliograph.schema.json",
     "completions bash > /etc/bash_completion.d/heliograph",
     "kubernetes apply --namespace relay --statefulset heliograph --revision 5f0c6e1d",
     "kubernetes guard --namespace relay --statefulset heliograph",

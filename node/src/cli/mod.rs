@@ -38,7 +38,7 @@ use crate::{
         dev::DevArgs,
         devices::DevicesCommand,
         doctor::DoctorArgs,
-        generate::{CompletionsArgs, ConfigCommand, ManPagesArgs},
+        generate::{CompletionsArgs, ManPagesArgs},
         init_tls::InitTlsArgs,
         kubernetes::KubernetesCommand,
         state_digest::StateDigestArgs,
@@ -111,9 +111,8 @@ pub(crate) enum Command {
     /// Save and select the clusters that commands connect to
     #[command(subcommand)]
     Context(ContextCommand),
-    /// Describe the configuration file
-    #[command(subcommand)]
-    Config(ConfigCommand),
+    /// Print the JSON Schema of the configuration file
+    ConfigSchema,
     /// Print a shell completion script
     Completions(CompletionsArgs),
     /// Run a step of the Helm chart inside a pod

@@ -25,6 +25,9 @@ pub(crate) struct StateDigestArgs {
     /// Data directory of the stopped node
     #[arg(value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
+    /// The node's `storage.key-dir`, if its configuration sets one
+    #[arg(long, value_name = "DIR")]
+    pub(crate) key_dir: Option<PathBuf>,
     /// File with the key that encrypts the storage keys; needed only if the node's configuration
     /// sets `storage.wrapping-key-file`
     #[arg(long, value_name = "FILE", env = crate::serve::WRAPPING_KEY_VARIABLE)]
@@ -54,7 +57,8 @@ pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
             args.data_dir.display()
         ));
     }
-    let keys = serve::open_keyring(&args.data_dir.join("keys"), args.wrapping_key_file.as_deref())?;
+    let keys = serve::find_key_dir(&args.data_dir, args.key_dir.as_ref())?;
+    let keys = serve::open_keyring(&keys, args.wrapping_key_file.as_deref())?;
     let read = || {
         let opened = SledStore::open_encrypted(&dir, SledConfig::default(), &keys);
         let store: Arc<dyn StateStore> = opened.context("cannot open the state store")?.0;

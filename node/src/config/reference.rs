@@ -30,7 +30,7 @@ case, with `__` for each dot and `_` for each dash. Write a list as `[a, b]`.
 keys of the file must be the **same on every node**. The nodes compare hashes of these values, and
 report [configuration drift](../guides/configuration.md#configuration-drift).
 
-`heliograph config schema` prints the [JSON Schema](configuration.schema.json) of the file, which
+`heliograph config-schema` prints the [JSON Schema](configuration.schema.json) of the file, which
 editors can use for completion. To validate a file completely, run
 `heliograph serve --config FILE --check`.
 "#;

@@ -78,9 +78,11 @@ pub(crate) fn is_trusted(certificate: &[u8], roots: &[u8]) -> bool {
             Arc::new(store),
             Arc::new(default_provider()),
         );
-        let certificate = CertificateDer::from_pem_slice(certificate).ok()?;
+        let chain: Vec<_> =
+            CertificateDer::pem_slice_iter(certificate).collect::<Result<_, _>>().ok()?;
+        let (leaf, intermediates) = chain.split_first()?;
         let now = UnixTime::since_unix_epoch(clock::since_epoch());
-        verifier.build().ok()?.verify_client_cert(&certificate, &[], now).ok()
+        verifier.build().ok()?.verify_client_cert(leaf, intermediates, now).ok()
     };
     verify().is_some()
 }

@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use super::disk_limits::{DiskLimits, has_room, measure_disk};
+use super::{
+    disk_limits::{DiskLimits, has_room, measure_disk},
+    restart_check::RestartCheck,
+};
 use crate::config::Config;
 
 /// Number of files, and therefore of inodes. Startup creates about 10 files.
@@ -32,20 +35,21 @@ impl Ballast {
         Self { bytes: DiskLimits::new(&config.test_hooks, &data_dir).ballast_bytes, data_dir }
     }
 
-    /// Deletes the files if the disk is full, and creates them if it has room. Never returns.
-    pub(super) async fn maintain(self) {
-        let mut was_full = false;
+    /// Deletes the files if the disk is full, and creates them if it has room. Also runs `restart`
+    /// at the same interval. Never returns.
+    pub(super) async fn maintain(self, restart: RestartCheck) {
+        let (mut was_full, mut failures) = (false, 0);
         loop {
-            let ballast = self.clone();
+            let (ballast, restart) = (self.clone(), restart.clone());
             let check = tokio::task::spawn_blocking(move || {
                 if was_full {
                     ballast.release_if_full();
                 } else if let Err(error) = ballast.create_if_room() {
                     tracing::debug!(%error, "failed to create the ballast files, will retry");
                 }
-                ballast.is_disk_full()
+                (ballast.is_disk_full(), restart.run(failures))
             });
-            was_full = check.await.unwrap_or(false);
+            (was_full, failures) = check.await.unwrap_or((false, failures));
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }

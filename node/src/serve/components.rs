@@ -72,7 +72,8 @@ fn read_identity(config: &Config) -> anyhow::Result<Identity> {
 
 /// Opens the data directory.
 pub(crate) fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
-    DataDir::open(&config.node.data_dir, data_dir_owner(config)).or_exit(ExitReason::DataDirectory)
+    DataDir::open(&config.node.data_dir, data_dir_owner(config), config.storage.key_dir.as_deref())
+        .or_exit(ExitReason::DataDirectory)
 }
 
 /// Returns the node and the cluster to which the data directory must belong.

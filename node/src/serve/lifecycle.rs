@@ -18,7 +18,9 @@ use super::{
     certificate_renewal, components,
     disk_recovery::{self, DiskProbe},
     host::LocalHost,
-    join_status, safe_stop,
+    join_status,
+    restart_check::RestartCheck,
+    safe_stop,
     self_issued::{self, IssuerWatch},
     startup_events::{self, Observer},
     systemd,
@@ -192,12 +194,8 @@ async fn finish(
 }
 
 async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNode, ExitError> {
-    tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
-        node = config.node.id,
-        data_dir = %config.node.data_dir.display(),
-        "starting"
-    );
+    let (version, data_dir) = (env!("CARGO_PKG_VERSION"), config.node.data_dir.display());
+    tracing::info!(version, node = config.node.id, %data_dir, "starting");
     // Opening the stores can be slow. First run the quick steps that often fail, such as building
     // the frontends and binding the peer port, so that their errors appear early.
     let acme = frontends::build_acme(config);
@@ -233,13 +231,15 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
             .or_exit(ExitReason::Configuration)?;
     let (tracer, trace_exporter) = traces.unzip();
     cluster.tracer = tracer;
+    let keys = stores.keys.clone();
     let node = Node::start(cluster, stores, Arc::clone(&network) as _, config.test_hooks.env())
         .await
         .map_err(map_start_error)?;
     let tasks = Supervisor::new(shutdown.clone());
     let state = (Arc::clone(&certificates), node.alarms());
     tasks.spawn_restarting("certificate-monitor", state, |(monitor, alarms)| monitor.run(alarms));
-    tasks.spawn_restarting("ballast", Ballast::new(config), Ballast::maintain);
+    let state = (Ballast::new(config), RestartCheck::new(config, &data_dir, keys, node.alarms()));
+    tasks.spawn_restarting("ballast", state, |(ballast, restart)| ballast.maintain(restart));
     tasks.spawn_restarting("metrics-upkeep", recorder, telemetry::run_metrics_upkeep);
     let cluster = ClusterServices {
         alarms: node.alarms(),

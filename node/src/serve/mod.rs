@@ -14,6 +14,7 @@
 //! - [`join_status`]: tells `doctor` why the node cannot join.
 //! - [`parent_watch`]: shuts down when the parent process exits.
 //! - [`resource_limits`]: fits client limits to the available file descriptors and memory.
+//! - [`restart_check`]: checks that the node could start again from its disk.
 //! - [`runtime`]: the settings of the Tokio runtime.
 //! - [`safe_stop`]: postpones a shutdown while the cluster needs the node.
 //! - [`self_issued`]: the certificates that the node issues to itself.
@@ -35,6 +36,7 @@ mod join_status;
 mod lifecycle;
 mod parent_watch;
 mod resource_limits;
+mod restart_check;
 mod runtime;
 mod safe_stop;
 mod self_issued;
@@ -56,7 +58,7 @@ pub(crate) use join_status::join_blocked_reason;
 pub(crate) use resource_limits::max_client_connections;
 pub(crate) use startup_events::StartupEvent;
 pub(crate) use storage_keys::{
-    WRAPPING_KEY_VARIABLE, open_keyring, open_keyring_read_only, open_memory_keyring,
+    WRAPPING_KEY_VARIABLE, find_key_dir, open_keyring, open_keyring_read_only, open_memory_keyring,
 };
 
 use std::path::Path;

@@ -1,6 +1,9 @@
 //! Opens a node's storage keys, and loads the wrapping keys that protect them.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
 use anyhow::{Context as _, ensure};
 use heliograph_cluster_api::Env;
@@ -8,12 +11,24 @@ use heliograph_storage::{Error as StorageError, Keyring, MemoryKeyDisk, Wrapping
 use zeroize::Zeroizing;
 
 use crate::{
+    data_dir::KEYS_DIR,
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     random,
 };
 
 /// The environment variable of the configuration key `storage.wrapping-key-file`.
 pub(crate) const WRAPPING_KEY_VARIABLE: &str = "HELIOGRAPH_STORAGE__WRAPPING_KEY_FILE";
+
+/// Returns the key directory of a stopped node, given the value of `--key-dir`. Fails if it does not
+/// exist, because opening it would create a key that does not fit the data.
+pub(crate) fn find_key_dir(data_dir: &Path, flag: Option<&PathBuf>) -> Result<PathBuf, ExitError> {
+    let dir = flag.cloned().unwrap_or_else(|| data_dir.join(KEYS_DIR));
+    if !dir.is_dir() {
+        let dir = dir.display();
+        return Err(exit_error!(DataDirectory, "no keys in {dir}: specify them with --key-dir"));
+    }
+    Ok(dir)
+}
 
 /// Opens the keys in `dir` that encrypt data on disk. Also generates a new key, which this process
 /// uses for the data that it writes.
@@ -53,7 +68,7 @@ pub(super) fn check_wrapping_keys(dir: &Path, file: Option<&Path>) -> Result<(),
 }
 
 /// Loads the wrapping keys from `file`. Without a file, the storage keys are not wrapped.
-fn load_wrapping_keys(file: Option<&Path>) -> Result<WrappingKeys, ExitError> {
+pub(super) fn load_wrapping_keys(file: Option<&Path>) -> Result<WrappingKeys, ExitError> {
     let Some(path) = file else { return Ok(WrappingKeys::default()) };
     let load = || parse_wrapping_keys(&Zeroizing::new(fs::read_to_string(path)?));
     load()
@@ -91,6 +106,13 @@ fn to_exit_error(error: StorageError) -> ExitError {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_key_directory_asks_for_the_flag() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(find_key_dir(dir.path(), None).unwrap_err().to_string().contains("--key-dir"));
+        assert_eq!(find_key_dir(dir.path(), Some(&dir.path().into())).unwrap(), dir.path());
+    }
 
     #[test]
     fn empty_or_short_wrapping_key_is_rejected() {

@@ -17,7 +17,7 @@ pub(crate) fn omitted_protocols() -> Vec<&'static str> {
 #[test]
 fn commands_and_keys_exist_only_with_their_feature() {
     let help = utf8(&heliograph(&["--help"]).stdout);
-    let schema: Value = serde_json::from_slice(&heliograph(&["config", "schema"]).stdout).unwrap();
+    let schema: Value = serde_json::from_slice(&heliograph(&["config-schema"]).stdout).unwrap();
     for (feature, commands) in PROTOCOLS {
         let is_built = !omitted_protocols().contains(&feature);
         assert_eq!(schema["properties"][feature].is_object(), is_built, "{feature}");

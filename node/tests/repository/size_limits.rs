@@ -15,7 +15,7 @@ const MAX_PACKAGES: usize = 480;
 /// Words in the Markdown files that are not generated.
 const MAX_HAND_WRITTEN_WORDS: usize = 98_200;
 /// Commands of the `heliograph` binary, including those that only group other commands.
-const MAX_COMMANDS: usize = 136;
+const MAX_COMMANDS: usize = 135;
 /// Keys of the configuration file, including the cluster settings.
 const MAX_CONFIGURATION_KEYS: usize = 160;
 /// Values of the Helm chart.

@@ -42,6 +42,12 @@ pub(super) trait KeyDisk: Send + Sync {
     /// exist.
     fn destroy(&self, key_id: u32, filler: &[u8]) -> Result<(), Error>;
 
+    /// Writes a key file again if it was deleted or changed since this process read or wrote it.
+    /// Returns its content, or `None` if the disk keeps no copy.
+    fn repair(&self, _key_id: u32) -> Result<Option<Zeroizing<Vec<u8>>>, Error> {
+        Ok(None)
+    }
+
     /// Returns the path of a key file, for use in error messages.
     fn path(&self, key_id: u32) -> PathBuf;
 }
@@ -67,6 +73,8 @@ pub(super) fn load_into_memory(dir: &Path) -> Result<MemoryKeyDisk, Error> {
 /// A directory of key files that only the current user can read.
 pub(super) struct KeyDir {
     dir: PathBuf,
+    /// The content that each key file should have.
+    copies: Mutex<BTreeMap<u32, Zeroizing<Vec<u8>>>>,
     /// Exclusive lock that keeps other processes out of the directory.
     _lock: File,
 }
@@ -86,7 +94,7 @@ impl KeyDir {
         {
             sync_dir(ancestor)?;
         }
-        Ok(KeyDir { dir: dir.to_path_buf(), _lock: file })
+        Ok(KeyDir { dir: dir.to_path_buf(), copies: Mutex::default(), _lock: file })
     }
 }
 
@@ -109,22 +117,42 @@ impl KeyDisk for KeyDir {
         }
         // A process that was killed may have renamed a key file without syncing the directory.
         sync_dir(&self.dir)?;
+        self.copies.lock().extend(keys.iter().cloned());
         Ok(keys)
     }
 
     fn create(&self, key_id: u32, content: &[u8]) -> Result<(), Error> {
         let path = self.path(key_id);
         let temp_path = path.with_extension("key.new");
+        // An earlier attempt may have left the file. If it cannot be removed, the next call fails.
+        let _ = fs::remove_file(&temp_path);
         let mut options = OpenOptions::new();
         let file = options.write(true).create_new(true).mode(0o600).open(&temp_path);
         let mut file = file.map_err(|source| io_error("create", &temp_path, source))?;
         file.write_all(content).map_err(|source| io_error("write", &temp_path, source))?;
         file.sync_all().map_err(|source| io_error("fsync", &temp_path, source))?;
         fs::rename(&temp_path, &path).map_err(|source| io_error("rename", &temp_path, source))?;
+        self.copies.lock().insert(key_id, Zeroizing::new(content.to_vec()));
         sync_dir(&self.dir)
     }
 
+    fn repair(&self, key_id: u32) -> Result<Option<Zeroizing<Vec<u8>>>, Error> {
+        let Some(copy) = self.copies.lock().get(&key_id).cloned() else { return Ok(None) };
+        let path = self.path(key_id);
+        // Other read errors say nothing about the file, and the stores report a failing disk.
+        let is_lost = fs::read(&path).map_or_else(
+            |error| error.kind() == io::ErrorKind::NotFound,
+            |content| Zeroizing::new(content) != copy,
+        );
+        if is_lost {
+            self.create(key_id, &copy)?;
+            tracing::warn!(path = %path.display(), "storage key file was lost, wrote it again");
+        }
+        Ok(Some(copy))
+    }
+
     fn destroy(&self, key_id: u32, filler: &[u8]) -> Result<(), Error> {
+        self.copies.lock().remove(&key_id);
         let path = self.path(key_id);
         let file = match OpenOptions::new().write(true).open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return sync_dir(&self.dir),

@@ -323,6 +323,36 @@ impl Keyring {
         inner.destroy_below(first_id).map(RetirementProgress::Destroyed)
     }
 
+    /// Writes deleted or changed key files again from memory, and checks that the next start could
+    /// open them with `wrapping`. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if a file cannot be written, or [`Error::WrappingKeyMismatch`].
+    pub fn repair_files(&self, wrapping: &WrappingKeys) -> Result<(), Error> {
+        let Some(inner) = &self.inner else { return Ok(()) };
+        // The lock ensures that a destroyed key is never written again.
+        let _guard = inner.rotation_lock.lock();
+        let mut result = Ok(());
+        for &key_id in self.view().keys.keys() {
+            let file = inner.disk.repair(key_id)?;
+            if file.is_some_and(|file| KeyFile::decode(&file, wrapping).is_err()) {
+                result = Err(Error::WrappingKeyMismatch { path: inner.disk.path(key_id) });
+            }
+        }
+        result
+    }
+
+    /// Overwrites and deletes the key files in `dir`, and leaves its other files alone.
+    ///
+    /// # Errors
+    /// Returns [`Error::Io`] if a file cannot be destroyed, or another process holds the lock.
+    pub fn erase(dir: &Path) -> Result<(), Error> {
+        let disk = KeyDir::open(dir)?;
+        disk.list()?
+            .iter()
+            .try_for_each(|(key_id, file)| disk.destroy(*key_id, &vec![0; file.len()]))
+    }
+
     /// Updates the metric for the age of the oldest key, using the wall-clock time `now_ms`.
     pub fn record_metrics(&self, now_ms: u64) {
         if let Some(status) = self.status() {

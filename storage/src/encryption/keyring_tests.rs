@@ -278,3 +278,25 @@ fn replacing_wrapping_key_survives_power_loss_after_each_write() {
         assert!(matches!(open_wrapped(&disk, &[1], 6), Err(Error::WrappingKeyMismatch { .. })));
     }
 }
+
+#[test]
+fn lost_key_files_are_written_again_unless_they_were_destroyed() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = |id: u32| dir.path().join(format!("{id:08x}.key"));
+    let wrapping = |bytes: &[[u8; 32]]| WrappingKeys::new(bytes);
+    let keys = Keyring::open_wrapped(dir.path(), wrapping(&[[1; 32]]), entropy(1), 0).unwrap();
+    let old = keys.status().unwrap().current;
+    // The leftover of a failed write does not block the next rotation.
+    std::fs::write(path(old + 1).with_extension("key.new"), "partial").unwrap();
+    keys.rotate(1).unwrap();
+    let read = || [old, old + 1].map(|id| std::fs::read(path(id)).unwrap());
+    let original = read();
+    std::fs::remove_file(path(old)).unwrap();
+    std::fs::write(path(old + 1), "garbage").unwrap();
+    keys.repair_files(&wrapping(&[[2; 32], [1; 32]])).unwrap();
+    assert_eq!(read(), original);
+    assert_eq!(keys.retire_step().unwrap(), RetirementProgress::Destroyed(1));
+    let error = keys.repair_files(&wrapping(&[[2; 32]])).unwrap_err();
+    assert!(matches!(error, Error::WrappingKeyMismatch { .. }), "{error}");
+    assert!(!path(old).exists());
+}

@@ -46,9 +46,6 @@ pub(super) const TEMP_NAME: &str = "new snapshot";
 pub struct Snapshots<B> {
     pub(super) engine: Arc<SnapshotEngine>,
     pub(super) backend: Arc<B>,
-    /// The first I/O error that occurred while writing a snapshot. After such an error, the
-    /// snapshot store reports its health as failed.
-    first_error: Mutex<Option<Error>>,
 }
 
 impl<B> Snapshots<B> {
@@ -58,7 +55,7 @@ impl<B> Snapshots<B> {
     {
         let backend = Arc::new(backend);
         let engine = SnapshotEngine::open(backend.clone(), keys)?;
-        Ok(Self { engine, backend, first_error: Mutex::new(None) })
+        Ok(Self { engine, backend })
     }
 
     /// Writes a snapshot on a low-priority thread. Decrypting and re-encrypting all rows takes
@@ -70,15 +67,7 @@ impl<B> Snapshots<B> {
         if self.engine.backend.is_simulated() {
             return write();
         }
-        run_low_priority("snapshot", write).inspect_err(|error| self.record_io_error(error))
-    }
-
-    fn record_io_error(&self, error: &Error) {
-        // A snapshot that did not fit is deleted, and the previous snapshot stays valid.
-        if matches!(error, Error::Io { .. }) && !error.is_out_of_space() {
-            tracing::error!(%error, "failed to write snapshot, marking the disk as failed");
-            self.first_error.lock().get_or_insert(error.clone());
-        }
+        run_low_priority("snapshot", write).inspect_err(|error| self.engine.record_io_error(error))
     }
 }
 
@@ -111,7 +100,7 @@ impl<B: SnapshotBackend> SnapshotStore for Snapshots<B> {
         bytes: u64,
     ) -> Result<Box<dyn SnapshotReceiver>, Error> {
         BlockReceiver::start(&self.engine, group, applied, bytes)
-            .inspect_err(|error| self.record_io_error(error))
+            .inspect_err(|error| self.engine.record_io_error(error))
     }
 
     fn install(&self, state: &GroupState, info: &SnapshotInfo) -> Result<(), Error> {
@@ -157,7 +146,7 @@ impl<B: SnapshotBackend> SnapshotStore for Snapshots<B> {
     }
 
     fn health(&self) -> StoreHealth {
-        self.first_error.lock().clone().map_or(StoreHealth::Healthy, StoreHealth::FailSafe)
+        self.engine.first_error.lock().clone().map_or(StoreHealth::Healthy, StoreHealth::FailSafe)
     }
 }
 
@@ -166,6 +155,9 @@ pub(super) struct SnapshotEngine {
     keys: Keyring,
     groups: Mutex<BTreeMap<GroupId, GroupSnapshots>>,
     next_temp_id: AtomicU64,
+    /// The first I/O error that occurred while writing a snapshot. After such an error, the
+    /// snapshot store reports its health as failed.
+    first_error: Mutex<Option<Error>>,
 }
 
 /// The open snapshot files of one group.
@@ -205,11 +197,25 @@ pub(super) enum Pinning {
 }
 
 impl SnapshotEngine {
+    pub(super) fn record_io_error(&self, error: &Error) {
+        // A snapshot that did not fit is deleted, and the previous snapshot stays valid.
+        if matches!(error, Error::Io { .. }) && !error.is_out_of_space() {
+            tracing::error!(%error, "failed to write snapshot, marking the disk as failed");
+            self.first_error.lock().get_or_insert(error.clone());
+        }
+    }
+
     /// Opens each Raft group's newest snapshot and deletes its older ones. A snapshot file whose
     /// first or last block is corrupt is quarantined instead of being used.
     fn open(backend: Arc<dyn SnapshotBackend>, keys: Keyring) -> Result<Arc<Self>, Error> {
         let groups = Mutex::new(BTreeMap::new());
-        let engine = Arc::new(Self { backend, keys, groups, next_temp_id: AtomicU64::new(0) });
+        let engine = Arc::new(Self {
+            backend,
+            keys,
+            groups,
+            next_temp_id: AtomicU64::new(0),
+            first_error: Mutex::new(None),
+        });
         let mut snapshots: Vec<Snapshot> = Vec::new();
         for ListedFile { name, file } in engine.backend.list()? {
             let Some((group, id)) = parse_file_name(&name) else {

@@ -186,6 +186,22 @@ mod tests {
     use crate::{GroupState, MemoryStateDisk, MemoryStore, SnapshotStore, StoreHealth};
 
     #[test]
+    fn io_error_while_receiving_marks_store_as_failed() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = FileSnapshots::open(dir.path()).unwrap();
+        let store = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
+        let state = GroupState::open(store, GroupId(1)).unwrap();
+        let frozen = state.write().freeze().unwrap();
+        let info = snapshots.write(&state, frozen).unwrap();
+        let mut receiver = snapshots.receive(info.group, info.applied.clone(), info.bytes).unwrap();
+        receiver.append(0, snapshots.read_chunk(&info, 0, info.bytes as usize).unwrap()).unwrap();
+        // The final rename fails.
+        fs::remove_dir_all(dir.path()).unwrap();
+        assert!(matches!(receiver.finish(), Err(crate::Error::Io { .. })));
+        assert!(matches!(snapshots.health(), StoreHealth::FailSafe(_)));
+    }
+
+    #[test]
     fn snapshot_that_does_not_fit_leaves_store_healthy() {
         let dir = tempfile::tempdir().unwrap();
         let snapshots = FileSnapshots::open(dir.path()).unwrap();

@@ -81,27 +81,8 @@ impl BlockReceiver {
         self.block.clear();
         Ok(())
     }
-}
 
-impl SnapshotReceiver for BlockReceiver {
-    fn offset(&self) -> u64 {
-        self.offset
-    }
-
-    fn append(&mut self, offset: u64, chunk: Bytes) -> Result<(), Error> {
-        if offset != self.offset {
-            return Err(Error::OutOfOrder { expected: self.offset, actual: offset });
-        }
-        let end = offset + chunk.len() as u64;
-        if end > self.bytes {
-            return Err(Error::TooLarge { bytes: end as usize, max_bytes: self.bytes as usize });
-        }
-        self.write_bytes(&chunk)?;
-        self.offset = end;
-        Ok(())
-    }
-
-    fn finish(mut self: Box<Self>) -> Result<SnapshotInfo, Error> {
+    fn publish(mut self) -> Result<SnapshotInfo, Error> {
         if self.offset != self.bytes {
             return Err(Error::OutOfOrder { expected: self.offset, actual: self.bytes });
         }
@@ -118,5 +99,29 @@ impl SnapshotReceiver for BlockReceiver {
         let reader = self.engine.open_reader(&finished, TEMP_NAME)?;
         open_checked(&reader, self.group, &self.applied)?.verify()?;
         self.engine.publish(finished, self.group, self.applied, Pinning::UntilInstalled)
+    }
+}
+
+impl SnapshotReceiver for BlockReceiver {
+    fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    fn append(&mut self, offset: u64, chunk: Bytes) -> Result<(), Error> {
+        if offset != self.offset {
+            return Err(Error::OutOfOrder { expected: self.offset, actual: offset });
+        }
+        let end = offset + chunk.len() as u64;
+        if end > self.bytes {
+            return Err(Error::TooLarge { bytes: end as usize, max_bytes: self.bytes as usize });
+        }
+        self.write_bytes(&chunk).inspect_err(|error| self.engine.record_io_error(error))?;
+        self.offset = end;
+        Ok(())
+    }
+
+    fn finish(self: Box<Self>) -> Result<SnapshotInfo, Error> {
+        let engine = Arc::clone(&self.engine);
+        self.publish().inspect_err(|error| engine.record_io_error(error))
     }
 }

@@ -5,6 +5,10 @@ use std::time::Duration;
 use http::{HeaderMap, StatusCode, header};
 use serde::Deserialize;
 
+/// Upper limit for a server's `Retry-After`. A year is longer than any real delay, and adding it to
+/// an `Instant` cannot overflow.
+const MAX_RETRY_AFTER_SECS: u64 = 365 * 24 * 60 * 60;
+
 /// An error reported by a gateway, in an HTTP problem document or a WebSocket error frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -74,7 +78,9 @@ impl ApiError {
             code: document.code,
             detail,
             fields: fields.collect(),
-            retry_after: retry_after.or(document.retry_after).map(Duration::from_secs),
+            retry_after: retry_after
+                .or(document.retry_after)
+                .map(|secs| Duration::from_secs(secs.min(MAX_RETRY_AFTER_SECS))),
             server_time: document.server_time,
         }
     }

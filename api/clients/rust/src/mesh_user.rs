@@ -28,7 +28,7 @@ use serde_json::Value;
 
 use crate::{
     Client, ClientError,
-    rest::{parse, to_json},
+    rest::{escape, parse, to_json},
 };
 
 /// Maximum number of keys to try when creating a web user's Meshtastic identity. Each key
@@ -150,7 +150,7 @@ impl MeshUser {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `node_unknown` if the radio is not listed and has not written to this user.
     pub async fn radio(&self, node_id: &str) -> Result<RadioDetails, ClientError> {
-        self.request(Method::GET, &format!("nodes/{node_id}"), None).await
+        self.request(Method::GET, &format!("nodes/{}", escape(node_id)), None).await
     }
 
     /// Uses `public_key`, in Base64, for this user's further messages to a radio. Waiting messages
@@ -162,7 +162,7 @@ impl MeshUser {
     /// Returns a [`ClientError`] if the request fails or is rejected. The call is safe to retry.
     pub async fn accept_key(&self, node_id: &str, public_key: &str) -> Result<(), ClientError> {
         let body = to_json(&RadioKeyRequest { public_key: public_key.into() });
-        let path = format!("nodes/{node_id}/key");
+        let path = format!("nodes/{}/key", escape(node_id));
         self.request::<RadioDetails>(Method::PUT, &path, Some(&body)).await.map(drop)
     }
 
@@ -217,7 +217,8 @@ impl MeshUser {
         id: &str,
         data: &Data,
     ) -> Result<SendRequest, ClientError> {
-        let radio: Radio = self.request(Method::GET, &format!("nodes/{to}"), None).await?;
+        let radio: Radio =
+            self.request(Method::GET, &format!("nodes/{}", escape(to)), None).await?;
         let key = radio.public_key.and_then(|key| STANDARD.decode(key).ok()?.try_into().ok());
         let shared = key
             .and_then(|key| self.node_key.shared_key(&key).ok())

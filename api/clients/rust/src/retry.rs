@@ -92,6 +92,15 @@ mod tests {
     use crate::ClientConfig;
 
     #[tokio::test]
+    async fn huge_retry_after_ends_the_retries() {
+        let client = Client::new("http://127.0.0.1:1", &ClientConfig::default()).unwrap();
+        let error = || ClientError::Rejected(crate::ApiError::parse(503, b"", Some(u64::MAX)));
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let request = |_| async { Err::<(), _>(error()) };
+        retry_with_failover(&Nodes::new(vec![client]), deadline, request).await.unwrap_err();
+    }
+
+    #[tokio::test]
     async fn certificate_error_is_tried_once_on_each_node() {
         let client = |url| Client::new(url, &ClientConfig::default()).unwrap();
         let nodes = Nodes::new(vec![client("http://127.0.0.1:1"), client("http://127.0.0.1:2")]);

@@ -45,12 +45,13 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
         console::print_done(args.output, &format!("nothing was restored, because {reason}"));
         return Ok(());
     }
+    // Write the marker first, so that the node cannot start empty if the backup is unreadable.
+    let dir = open_data_dir(&config)?;
+    dir.start_restore().or_exit(ExitReason::DataDirectory)?;
     let source = OpenBackup::open(&args.source, args.scratch.as_deref())?;
     let (manifest, store, blobs) = (&source.manifest, &source.snapshots, source.blobs());
     let cluster = serve::cluster_config(&config)?;
     backup::validate_restore(manifest, &cluster).map_err(to_exit_error)?;
-    let dir = open_data_dir(&config)?;
-    dir.start_restore().or_exit(ExitReason::DataDirectory)?;
     let stores = serve::open_stores(&config.storage, &config.test_hooks, &dir)?;
     let template = "{spinner} {bar:30} {pos} of {len} groups {msg}";
     let bar = console::progress_bar(template, manifest.groups.len() as u64);
@@ -81,7 +82,8 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
 
 /// Opens the data directory, after deleting what an interrupted restore has left in it.
 fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
-    DataDir::open_for_restore(&config.node.data_dir, serve::data_dir_owner(config))
+    let key_dir = config.storage.key_dir.as_deref();
+    DataDir::open_for_restore(&config.node.data_dir, serve::data_dir_owner(config), key_dir)
         .or_exit(ExitReason::DataDirectory)
 }
 

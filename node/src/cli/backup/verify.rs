@@ -35,7 +35,7 @@ pub(super) fn run(args: &VerifyBackupArgs) -> Result<(), ExitError> {
     // A cluster of one node has a replica of every group, so the restore reads the whole backup.
     let member = InitialMember::new(NodeId(1), "localhost:7400".to_owned());
     let config = Config { replicas: 1, ..Config::new(NodeId(1), cluster_id, vec![member]) };
-    let dir = DataDir::open(scratch.path(), DataDirOwner { node: 1, cluster_id })
+    let dir = DataDir::open(scratch.path(), DataDirOwner { node: 1, cluster_id }, None)
         .or_exit(ExitReason::DataDirectory)?;
     // The storage keys stay in memory, so the data is unreadable if this process is killed.
     let keys = serve::open_memory_keyring(&MemoryKeyDisk::new()).context("cannot create a key")?;

@@ -472,6 +472,10 @@ pub(crate) struct RecoverQuorumArgs {
     /// node
     #[arg(long, value_name = "DIR", required = true)]
     pub(super) data_dir: Vec<PathBuf>,
+    /// The node's `storage.key-dir`, if its configuration sets one; repeat the flag in the order of
+    /// --data-dir
+    #[arg(long, value_name = "DIR")]
+    pub(super) key_dir: Vec<PathBuf>,
     /// File with the key that encrypts the storage keys; needed only if the node's configuration
     /// sets `storage.wrapping-key-file`
     #[arg(long, value_name = "FILE", env = crate::serve::WRAPPING_KEY_VARIABLE)]

@@ -16,7 +16,11 @@ use heliograph_cluster_api::{
 use indicatif::HumanBytes;
 
 use super::wait_condition::removal_blocker;
-use crate::{cli::console::plural, clock, pki::certificate::EXPIRY_WARNING_DAYS};
+use crate::{
+    cli::console::{plural, sanitize},
+    clock,
+    pki::certificate::EXPIRY_WARNING_DAYS,
+};
 
 /// The status lists every Raft group only if the cluster has at most this many groups. Otherwise it
 /// lists only unhealthy groups, so that problems do not scroll off the screen.
@@ -347,7 +351,8 @@ pub(super) fn format_table<'a>(
     rows: impl IntoIterator<Item = Vec<String>>,
 ) -> String {
     let header = header.into_iter().map(str::to_owned).collect();
-    let rows: Vec<Vec<String>> = once(header).chain(rows).collect();
+    let clean = |row: Vec<String>| Vec::from_iter(row.iter().map(|cell| sanitize(cell)));
+    let rows: Vec<Vec<String>> = once(header).chain(rows.into_iter().map(clean)).collect();
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max()
@@ -556,5 +561,10 @@ GROUP ";
         let group = |id| serde_json::from_value(group(id, "shard", Some(1), &[1, 2])).unwrap();
         sample.groups = (0..17).map(group).collect();
         assert_eq!(format_groups(&sample.groups), "17 of 17 groups have a leader and all voters\n");
+    }
+
+    #[test]
+    fn table_replaces_control_characters() {
+        assert_eq!(format_table(["A"], [vec!["a\u{1b}[2J".to_owned()]]), "A\na [2J\n");
     }
 }

@@ -25,7 +25,7 @@ use crate::{
         cluster::{AdminArgs, ClusterClient, listing::Listing},
         console::{
             OutputFormat, format_age, format_time_left, outln, plural, print_done, print_json,
-            print_result, progress_bar,
+            print_result, progress_bar, sanitize,
         },
         runtime::block_on,
     },
@@ -95,7 +95,11 @@ async fn list_invitations(args: &AdminArgs) -> Result<(), ExitError> {
     outln!("{:<32}  {:>11}  {:<12}  NOTE", "ID", "REGISTERED", "EXPIRES IN");
     for Invitation { id, registered, devices, expires, note, .. } in &invitations {
         let registered = format!("{registered} of {devices}");
-        outln!("{id:<32}  {registered:>11}  {:<12}  {note}", format_time_left(*expires));
+        outln!(
+            "{id:<32}  {registered:>11}  {:<12}  {}",
+            format_time_left(*expires),
+            sanitize(note)
+        );
     }
     Ok(())
 }

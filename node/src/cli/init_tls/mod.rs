@@ -62,6 +62,12 @@ pub(crate) enum InitTlsError {
     /// The same node id was given twice.
     #[error("node {0} is specified twice")]
     DuplicateNode(u16),
+    /// Retiring the old CAs would invalidate a node's certificate.
+    #[error(
+        "the certificate of node {0} is not valid under the new CA. Run --renew and install the \
+         new certificates before you retire the old CAs"
+    )]
+    NotRenewed(u16),
     /// `init-tls` cannot read or write a file.
     #[error("cannot access {path}")]
     Io {

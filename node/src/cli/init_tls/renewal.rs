@@ -69,8 +69,17 @@ pub(crate) fn rotate_cas(dir: &Path, now: Duration) -> Result<(), InitTlsError> 
 }
 
 /// Finishes replacing the CAs: removes the old CAs from each CA certificate file, and keeps only
-/// the newest CA.
+/// the newest CA. Changes nothing if a node certificate in `dir` still needs an old CA.
 pub(crate) fn retire_old_cas(dir: &Path) -> Result<(), InitTlsError> {
+    let read = |name: &str| read_file(&dir.join(format!("{name}.crt")));
+    let newest = certificate::first_pem_certificate(&read(CLUSTER_CA)?);
+    for id in list_node_ids(dir)? {
+        // A node's HTTPS certificate is always renewed together with its peer certificate.
+        let [peer, _] = node_file_stems(id);
+        if !certificate::is_trusted(read(&peer)?.as_bytes(), newest.as_bytes()) {
+            return Err(InitTlsError::NotRenewed(id));
+        }
+    }
     for file in [CLUSTER_CA, CLIENT_CA] {
         let path = dir.join(format!("{file}.crt"));
         let current = certificate::first_pem_certificate(&read_file(&path)?);

@@ -225,6 +225,8 @@ fn handshakes_succeed_at_every_ca_rotation_step() {
     // still succeed after each run.
     for _ in 0..2 {
         renewal::rotate_cas(dir.path(), clock::since_epoch()).unwrap();
+        let error = renewal::retire_old_cas(dir.path()).unwrap_err();
+        assert!(error.to_string().contains("Run --renew"), "{error}");
         assert_handshakes_succeed();
     }
     assert_eq!(renewal::renew(dir.path(), clock::since_epoch().into()).unwrap(), [1, 2]);

@@ -9,7 +9,8 @@ use crate::cli::console::OutputFormat;
 /// Arguments of `verify`.
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Exits with 0 if the data is intact and 9 if it is corrupt. DIR is never modified. If a \
+    after_help = "Exits with 0 if the data is intact and 9 if it is corrupt. Blobs are not checked. \
+     DIR is never modified. If a \
      node is running in DIR, the command fails without affecting the node."
 )]
 pub(crate) struct VerifyArgs {

@@ -182,8 +182,13 @@ struct FileOutput {
 }
 
 impl Report {
-    pub(super) fn new(dir: &Path, files: BTreeMap<PathBuf, u64>) -> Self {
-        Self { dir: dir.to_owned(), files, findings: Vec::new(), notes: Vec::new() }
+    pub(super) fn new(dir: &Path, mut files: BTreeMap<PathBuf, u64>) -> Self {
+        let count = files.len();
+        files.retain(|path, _| !path.starts_with("blobs"));
+        let note =
+            "the files in blobs/ were not checked: a running node checks each blob that it reads";
+        let notes = Vec::from_iter((files.len() < count).then(|| note.to_owned()));
+        Self { dir: dir.to_owned(), files, findings: Vec::new(), notes }
     }
 
     pub(super) fn add(&mut self, mut finding: Finding) {
@@ -232,7 +237,7 @@ impl Report {
             let _ = write!(text, ": {problem}\n  Impact: {impact}.\n  Action: {remedy}.\n");
         }
         let _ = match self.findings.len() {
-            0 => write!(text, "\nNo corruption found.\n"),
+            0 => write!(text, "\nNo corruption found in the listed files.\n"),
             count => write!(text, "\nFound corruption in {}.\n", plural(count, "place")),
         };
         text
@@ -240,5 +245,17 @@ impl Report {
 
     fn is_ok(&self, path: &Path) -> bool {
         !self.findings.iter().any(|finding| finding.path == path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unread_blobs_are_not_listed_as_ok() {
+        let files = ["blobs/a", "log/b"].map(|path| (PathBuf::from(path), 1));
+        let text = Report::new(Path::new("data"), files.into()).to_text();
+        assert!(!text.contains("blobs/a") && text.contains("blobs/ were not checked"), "{text}");
     }
 }

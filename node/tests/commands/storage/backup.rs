@@ -136,9 +136,6 @@ fn restore_cluster(
     assert_eq!(rejected.status.code(), Some(4));
     let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
     assert!(stderr.contains("already contains a node's data"), "{stderr}");
-    // `restore` must fail with another private key.
-    let rejected = run_restore(&BackupKey::generate(dir).private_file, &initial_nodes[0].config);
-    assert!(utf8(&rejected.stderr).contains("was not encrypted to a key in"), "{rejected:?}");
     // With `--only-on-node`, it must leave that data alone and succeed.
     let restore_only_node_1 = |config: &str| {
         let args = ["restore", "--from", from, "--private-key-file", keys, "--config", config];
@@ -151,6 +148,11 @@ fn restore_cluster(
     for node in &initial_nodes[1..] {
         assert!(restore_only_node_1(&node.config).contains("copies its data from node 1"));
     }
+    // `restore` must fail with another private key, and the node must not start empty.
+    let rejected = run_restore(&BackupKey::generate(dir).private_file, &initial_nodes[0].config);
+    assert!(utf8(&rejected.stderr).contains("was not encrypted to a key in"), "{rejected:?}");
+    let rejected = heliograph(&["serve", "--config", &initial_nodes[0].config]);
+    assert!(utf8(&rejected.stderr).contains("run `heliograph restore` again"), "{rejected:?}");
     let restored = initial_nodes.iter().step_by(2);
     let reports = restored.map(|node| parse_json(&run_restore(keys, &node.config)));
     let reports = reports.collect();

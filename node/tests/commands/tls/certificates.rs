@@ -34,6 +34,14 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
     };
     let connects_before = connects(&nodes);
 
+    // A node rejects a CA file that does not trust its own certificate.
+    let ca_file = dir.path().join("tls/cluster-ca.crt");
+    let trusted = std::fs::read(&ca_file).unwrap();
+    std::fs::copy(dir.path().join("tls/client-ca.crt"), &ca_file).unwrap();
+    nodes[0].process.signal(rustix::process::Signal::HUP);
+    nodes[0].process.wait_for_log("does not trust `peer.certificate-file`");
+    std::fs::write(&ca_file, trusted).unwrap();
+
     // Rotate the certificate authorities (CAs) in three steps: add new CAs, issue new certificates
     // from the new CAs, and remove the old CAs. The nodes reload their certificates after each
     // step.
@@ -71,6 +79,13 @@ fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
         utf8(&output.stdout)
     };
     assert!(cluster(&["certificates"]).contains("use --store-ca to renew"));
+    let other = tempfile::tempdir().unwrap();
+    support::init_tls(other.path());
+    let other = other.path().join("tls");
+    let store = ["cluster", "certificates", "--store-ca", other.to_str().unwrap()];
+    let target = ["--url", &url, "--token-file", token.to_str().unwrap()];
+    let rejected = support::heliograph(&[store, target].concat());
+    assert!(utf8(&rejected.stderr).contains("CA of another cluster"), "{rejected:?}");
     cluster(&["certificates", "--store-ca", tls.to_str().unwrap()]);
     for node in &nodes {
         eventually_blocking(secs(30), || match node.days_left("peer") {

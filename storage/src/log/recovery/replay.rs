@@ -40,7 +40,8 @@ const REASON_BEHIND_CHECKPOINT: &str =
     "the Raft log has fewer records than it had at the last checkpoint, so records were lost";
 const REASON_UNREADABLE_TAIL: &str = "the log is unreadable after this Raft group's last \
      known record, so the group may have lost later records";
-const REASON_MISSING_KEY: &str = "the storage key for this group's entries is missing";
+/// The [`Corruption::reason`] of log entries whose storage key is missing.
+pub const REASON_MISSING_KEY: &str = "the storage key for this group's entries is missing";
 const REASON_MALFORMED_BODY: &str = "a record's body is invalid for its type";
 
 /// Location of a log record: the sequence number of its segment, and its byte offset in that

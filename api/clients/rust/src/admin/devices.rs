@@ -76,7 +76,7 @@ impl AdminClient {
         include_ids: bool,
         after: Option<&str>,
     ) -> Result<DeviceList, ClientError> {
-        let after = after.map(|after| format!("&after={after}")).unwrap_or_default();
+        let after = after.map(|after| format!("&after={}", escape(after))).unwrap_or_default();
         self.client.get(&format!("/admin/v1/devices?names={include_ids}{after}")).await
     }
 

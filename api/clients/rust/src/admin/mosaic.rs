@@ -128,7 +128,7 @@ impl AdminClient {
             let MosaicBlocklist { hidden, next } = self.client.get(&path).await?;
             entries.extend(hidden);
             let Some(after) = next else { return Ok(entries) };
-            query = format!("?after={after}");
+            query = format!("?after={}", escape(&after));
         }
     }
 
@@ -163,7 +163,7 @@ impl AdminClient {
     /// `not_found` if Mosaic is not enabled.
     pub async fn moderate_record(&self, id: &str, approve: bool) -> Result<(), ClientError> {
         let verdict = if approve { "approve" } else { "decline" };
-        let path = format!("/admin/v1/mosaic/unapproved/{id}/{verdict}");
+        let path = format!("/admin/v1/mosaic/unapproved/{}/{verdict}", escape(id));
         self.client.send_empty(Method::POST, &path).await.map(drop)
     }
 
@@ -175,7 +175,7 @@ impl AdminClient {
     /// `not_found` if Mosaic is not enabled.
     pub async fn add_mosaic_user(&self, key: &str, until: Option<u64>) -> Result<(), ClientError> {
         let until = until.map(|until| format!("?until={until}")).unwrap_or_default();
-        let path = format!("/admin/v1/mosaic/users/{key}{until}");
+        let path = format!("/admin/v1/mosaic/users/{}{until}", escape(key));
         self.client.send_empty(Method::PUT, &path).await.map(drop)
     }
 
@@ -186,7 +186,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if Mosaic is not enabled.
     pub async fn remove_mosaic_user(&self, key: &str) -> Result<(), ClientError> {
-        let path = format!("/admin/v1/mosaic/users/{key}");
+        let path = format!("/admin/v1/mosaic/users/{}", escape(key));
         self.client.send_empty(Method::DELETE, &path).await.map(drop)
     }
 
@@ -196,13 +196,22 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the request fails or is rejected. The server responds with
     /// `not_found` if Mosaic is not enabled.
     pub async fn mosaic_users(&self, after: Option<&str>) -> Result<MosaicUserPage, ClientError> {
-        let after = after.map(|after| format!("?after={after}")).unwrap_or_default();
+        let after = after.map(|after| format!("?after={}", escape(after))).unwrap_or_default();
         self.client.get(&format!("/admin/v1/mosaic/users{after}")).await
     }
 }
 
 /// Returns the admin API path for the hidden Mosaic user, record or blob that `key` identifies.
-/// Such keys are alphanumeric, so they need no URL escaping.
 fn path(key: &str) -> String {
-    format!("/admin/v1/mosaic/hidden/{key}")
+    format!("/admin/v1/mosaic/hidden/{}", escape(key))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_is_percent_encoded() {
+        assert_eq!(path("a b/c"), "/admin/v1/mosaic/hidden/a%20b%2Fc");
+    }
 }
