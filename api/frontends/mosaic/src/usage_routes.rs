@@ -486,8 +486,9 @@ pub(crate) async fn prune_mosaic_data(
         tracing::info!(items = pruned.len(), "operator pruned Mosaic data");
     }
     let blobs: BTreeSet<_> = pruned.iter().flat_map(|item| &item.blobs).copied().collect();
-    let checks = blobs.into_iter().map(|hash| service.remaining_blob(&selector, hash));
-    let remaining = run_buffered(checks.collect()).await?;
+    // A page can link thousands of blobs, so create each future only when it runs.
+    let checks = stream::iter(blobs).map(|hash| service.remaining_blob(&selector, hash));
+    let remaining: Vec<_> = checks.buffered(CONCURRENCY).try_collect().await?;
     Ok(usage_response(&pruned, next, remaining.into_iter().flatten().collect()))
 }
 
