@@ -13,7 +13,7 @@ use crate::{
 /// Packages that `cargo run` compiles on Linux x86-64, including those of the workspace.
 const MAX_PACKAGES: usize = 480;
 /// Words in the Markdown files that are not generated.
-const MAX_HAND_WRITTEN_WORDS: usize = 98_200;
+const MAX_HAND_WRITTEN_WORDS: usize = 97_000;
 /// Commands of the `heliograph` binary, including those that only group other commands.
 const MAX_COMMANDS: usize = 135;
 /// Keys of the configuration file, including the cluster settings.
