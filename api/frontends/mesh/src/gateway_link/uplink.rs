@@ -358,7 +358,8 @@ impl UplinkHandler {
     }
 
     /// Executes a plaintext message as a command, or delivers it to its web users. `reply_target`
-    /// is the result of [`nodes::find_reply_target`].
+    /// is the result of [`nodes::find_reply_target`]. The radio gets a notice if the message
+    /// bypasses a link or reaches no web user.
     async fn route_text(
         &self,
         inbound: &InboundMessage,
@@ -390,37 +391,49 @@ impl UplinkHandler {
         let is_unclaimed = selected.is_empty() && reply.is_none();
         let partner = partner.or(last_author.and_then(deliverable).filter(|_| is_unclaimed));
         // Try every recipient, so that one unavailable account cannot delay the others.
-        let mut results = Vec::new();
+        let (mut results, mut taken_by) = (Vec::new(), None);
         if let Some(ReplyTarget { account, number, .. }) = partner {
-            results.push(self.deliver_to_account(account, number, inbound).await.map(|_| true));
+            let ack_id = self.deliver_to_account(account, number, inbound).await;
+            let result = ack_id.map(|ack_id| ack_id.is_some());
+            taken_by = is_taken(&result).then_some(number);
+            results.push(result);
         }
         for link in &selected {
-            results.push(self.deliver_to_link(link, inbound, response_hops).await);
+            results.push(self.deliver_to_link(link, taken_by, inbound, response_hops).await);
         }
-        if results.iter().all(|result| matches!(result, Ok(false))) {
+        if !results.iter().any(is_taken) {
             counter!(UNSTORED_TEXTS, "reason" => "no-recipient").increment(1);
+            if is_for_relay {
+                self.service_node.send_loss_notice(*from, response_hops).await?;
+            }
         }
         // A temporary error takes precedence, because the gateway then sends the text again.
         results.into_iter().filter_map(Result::err).max_by_key(is_temporary).map_or(Ok(()), Err)
     }
 
     /// Delivers a plaintext message to an account that has linked the radio. Returns `false` if the
-    /// link is not in effect.
+    /// message is not stored. `taken_by` is the web user who has the message as a reply.
     async fn deliver_to_link(
         &self,
         link: &RadioLink,
+        taken_by: Option<u32>,
         inbound: &InboundMessage,
         response_hops: u8,
     ) -> Result<bool, ClusterError> {
         let subscriber = subscribers::resolve(&self.services, inbound.from, link);
         let Some(subscriber) = subscriber.await? else { return Ok(false) };
+        if let Some(partner) = taken_by.filter(|_| !link.is_confirmed) {
+            let users = [partner, subscriber.number];
+            self.service_node.send_bypass_notice(inbound.from, users, response_hops).await?;
+            return Ok(false);
+        }
         let ack_id =
             self.deliver_to_account(link.account.clone(), subscriber.number, inbound).await?;
         if ack_id.is_some() && subscriber.needs_notice {
             let user = (link.account.as_str(), subscriber.number);
             self.service_node.send_link_notice(inbound.from, user, response_hops).await?;
         }
-        Ok(true)
+        Ok(ack_id.is_some())
     }
 
     /// Handles the gateway's report on whether a plaintext message reached the target radio.
@@ -451,6 +464,11 @@ impl UplinkHandler {
     async fn node_owner(&self, number: u32) -> Result<Option<String>, ClusterError> {
         self.cluster.read(&node_entity(number), read_owner).await
     }
+}
+
+/// Returns `true` if an account has stored a text, or may store it when the gateway sends it again.
+fn is_taken(result: &Result<bool, ClusterError>) -> bool {
+    result.as_ref().map_or_else(is_temporary, |is_stored| *is_stored)
 }
 
 #[cfg(test)]

@@ -8,7 +8,8 @@
 //!   gets a notice that names the account, and can end the link with STOP.
 //! - Any further link works only after the radio has confirmed it with LINK. That command also ends
 //!   an unconfirmed first link, which may be a stranger's.
-//! - Only a confirmed link receives a message that may be a reply to another web user.
+//! - An unconfirmed link does not receive a message that another web user stores as a reply. The
+//!   radio gets a notice that names both accounts.
 
 use std::time::Duration;
 
@@ -148,7 +149,7 @@ pub(crate) fn has_links(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
 }
 
 /// Returns the links that apply to one message of the radio. `reply_to` is the packet that the
-/// message refers to, and `partner` is the web user who already receives the message as a reply.
+/// message refers to, and `partner` is the web user who is offered the message as a reply.
 pub(crate) fn select(
     txn: &mut Transaction<'_>,
     reply_to: Option<u32>,
@@ -162,7 +163,7 @@ pub(crate) fn select(
         !link.account.is_empty()
             && (link.is_confirmed || !awaits_links)
             && addressee.as_ref().is_none_or(|author| author.account == link.account)
-            && partner.is_none_or(|partner| link.is_confirmed && partner.account != link.account)
+            && partner.is_none_or(|partner| partner.account != link.account)
     });
     Ok(links)
 }

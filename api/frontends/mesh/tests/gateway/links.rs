@@ -48,11 +48,17 @@ impl Site {
     async fn write_from_second(&mut self) -> Value {
         let message = json!({ "target_node_id": RADIO, "text": "hello", "message_id": "m" });
         assert_eq!(self.second.user.request("POST", "messages", message).await.0, 202);
+        let outbound = self.accept_outbound_with("Alice [web]: hello").await;
+        self.second.user.wait_for_state("m", "TRANSMITTED").await;
+        outbound["packet_id"].clone()
+    }
+
+    /// Accepts the relay's texts to the radio until one contains `words`, and returns its document.
+    async fn accept_outbound_with(&mut self, words: &str) -> Value {
         loop {
             let outbound = self.bridge.accept_outbound().await;
-            if outbound["text"] == "Alice [web]: hello" {
-                self.second.user.wait_for_state("m", "TRANSMITTED").await;
-                return outbound["packet_id"].clone();
+            if outbound["text"].as_str().unwrap().contains(words) {
+                return outbound;
             }
         }
     }
@@ -129,4 +135,34 @@ async fn reply_to_another_user_reaches_only_confirmed_links_and_only_if_it_names
     site.bridge.publish_inbound(&quote).await;
     assert_eq!(inbox(&site.first).await, ["help", "emergency"]);
     assert_eq!(inbox(&site.second).await, ["reply", "emergency", "quote"]);
+}
+
+#[tokio::test]
+async fn radio_is_told_once_that_a_reply_has_bypassed_its_link() {
+    let mut site = Site::start().await;
+    site.write_from_second().await;
+    let stop = format!("STOP {}", site.second.number);
+    for text in ["SOS", "SOS again", stop.as_str(), "broken leg"] {
+        site.write(text).await;
+    }
+    let notice = site.accept_outbound_with(&stop).await;
+    let text = notice["text"].as_str().unwrap();
+    assert!(text.contains(&format!("LINK {}", site.first.number)) && text.len() <= 200, "{text}");
+    let next = site.bridge.accept_outbound().await;
+    assert!(next["text"].as_str().unwrap().contains("Done"), "{next}");
+    assert_eq!(inbox(&site.first).await, ["help", "broken leg"]);
+}
+
+#[tokio::test]
+async fn text_that_partner_cannot_store_goes_to_the_link_or_is_reported_as_lost() {
+    let mut site = Site::start().await;
+    site.write_from_second().await;
+    assert_eq!(site.second.user.request("DELETE", "account", Value::Null).await.0, 200);
+    site.write("SOS").await;
+    assert_eq!(inbox(&site.first).await, ["help", "SOS"]);
+
+    let radio = json!({ "node_id": RADIO });
+    assert_eq!(site.first.user.request("POST", "blocks", radio).await.0, 200);
+    site.write("anybody?").await;
+    site.accept_outbound_with("reached no web user").await;
 }
