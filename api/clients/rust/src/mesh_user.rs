@@ -154,7 +154,7 @@ impl MeshUser {
     }
 
     /// Uses `public_key`, in Base64, for this user's further messages to a radio. Waiting messages
-    /// for the previous key fail and are refunded.
+    /// keep their key.
     ///
     /// Anyone with the channel key can announce a key, so first compare it with the radio's owner.
     ///

@@ -7,11 +7,7 @@
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
 use super::conversations;
-use crate::model::{
-    message::RxMetadata,
-    node::{NodeMessage, node_entity},
-    radio_keys::AcceptedKeysRow,
-};
+use crate::model::{message::RxMetadata, radio_keys::AcceptedKeysRow};
 
 /// Number of recent messages in a conversation that are searched for a message from the radio. An
 /// account that has replied also has an accepted key, so it does not depend on this search.
@@ -41,20 +37,15 @@ pub(super) fn accept_first_key(
     Ok(())
 }
 
-/// Accepts `key` for `radio` on the user's request. The account's waiting messages for another key
-/// fail.
+/// Accepts `key` for `radio` on the user's request. Waiting messages continue, because a sender who
+/// could make them fail would get a refund for messages that the radio reads.
 pub(crate) fn accept_key(
     txn: &mut Transaction<'_>,
     radio: u32,
     key: [u8; 32],
 ) -> Result<(), TxnError> {
     let (keys, now) = (AcceptedKeysRow::load(txn)?, txn.wall_clock()?);
-    let is_change = keys.get(radio) != Some(key);
     keys.store(txn, radio, key, now);
-    if is_change {
-        let account = txn.entity().key.as_str().to_owned();
-        txn.send_to_entity(&node_entity(radio), &NodeMessage::KeyAccepted(account, key));
-    }
     Ok(())
 }
 

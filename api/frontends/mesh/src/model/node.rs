@@ -299,6 +299,16 @@ impl DeliveryRequest {
         self.contents.iter().all(|content| content.is_encrypted)
     }
 
+    /// Returns `true` if one acknowledgment could refer to both messages. The other message would
+    /// then fail and be refunded, although the radio has shown it.
+    pub(crate) fn shares_packet_id(&self, other: &Self) -> bool {
+        let is_used = |id: u32| other.contents.iter().any(|copy| copy.packet_id == id);
+        // Radios see the gateway as the sender of all plaintext messages.
+        let are_plaintext = !self.is_encrypted() && !other.is_encrypted();
+        (are_plaintext || self.sender.number == other.sender.number)
+            && self.contents.iter().any(|copy| is_used(copy.packet_id))
+    }
+
     pub(crate) fn delivery_id(&self) -> DeliveryId {
         let packet_id = self.contents.first().map_or(0, |content| content.packet_id);
         DeliveryId(self.sender.number, packet_id, self.to)
@@ -358,8 +368,6 @@ pub(crate) enum NodeMessage {
     ExpireRadio,
     /// Resends the radio's next held message, if a resend is due. A timer sends this message.
     ResendHeld,
-    /// The account with this name has accepted this key for the radio.
-    KeyAccepted(String, [u8; 32]),
     /// No web user has recently written to this key of the radio. A timer sends this message.
     ExpireUsedKey([u8; 32]),
     /// The radio's weather measurements are too old. A timer sends this message.

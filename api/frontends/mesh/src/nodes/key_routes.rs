@@ -27,8 +27,7 @@ use crate::{
 /// Accepts a key for a radio, for this account only.
 ///
 /// Compare the key with the radio's owner first, because announcements can be forged. The key need
-/// not be in `announced_keys`. The account's waiting messages for the previous key fail with the
-/// reason `key_changed` and are refunded.
+/// not be in `announced_keys`. Messages that are already waiting keep their key.
 ///
 /// For a radio that is not listed, the radio's correct key makes the account a contact.
 #[utoipa::path(

@@ -3,6 +3,8 @@
 //! A message is queued at gateways that are in range of the radio. The first available gateway
 //! transmits the message. The message is sent again until the radio acknowledges it or the maximum
 //! number of attempts is reached. After that, [`held_messages`] holds it until it expires.
+//!
+//! A failed message is refunded, so its sender must have no way to end a delivery.
 
 use std::time::Duration;
 
@@ -83,6 +85,8 @@ const RETIRED_NUMBER_TTL: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 const PKI_UNKNOWN_KEY: u32 = 35;
 const DECRYPT_ERRORS: [u32; 2] = [6, 34];
 const MAX_RETRANSMIT: u32 = 5;
+/// The radio has read the packet, but has no response to it. A sender can ask for a response.
+const NO_RESPONSE: u32 = 8;
 /// The relay's own error code for a packet that the radio has received but may not have read.
 const UNCONFIRMED: u32 = u32::MAX - 1;
 
@@ -310,7 +314,7 @@ pub(crate) fn on_routing_status(
         PacketOrigin::Gateway(number) => (Some(number), number),
     };
     let Some(mut delivery) = find_delivery(txn, origin, packet_id)? else { return Ok(()) };
-    if error == 0 {
+    if error == 0 || (error == NO_RESPONSE && gateway.is_none()) {
         // Store which gateway received the radio's acknowledgment, so that the account can show it.
         delivery.last_gateway = Some(via_gateway);
         delivery.is_gateway_public = disclosure::is_public_gateway(txn, via_gateway)?;
@@ -416,7 +420,7 @@ fn on_delivery_request(
     node.recent_sends_ms.retain(|at| time_left(*at, RATE_LIMIT_WINDOW, now) > 0);
     let mut pending = list_deliveries(txn, "")?;
     let delivery_id = request.delivery_id();
-    let is_duplicate = pending.iter().any(|delivery| delivery.request.delivery_id() == delivery_id);
+    let is_duplicate = pending.iter().any(|delivery| delivery.request.shares_packet_id(&request));
     pending.retain(|delivery| delivery.phase != DeliveryPhase::Abandoned);
     let is_service_reply = request.account == SERVICE_ACCOUNT;
     let keys = RadioKeysRow::load(txn)?;
@@ -696,11 +700,6 @@ impl EntityHandler for NodeHandler {
             NodeMessage::Timeout(delivery_id) => on_timeout(txn, delivery_id)?,
             NodeMessage::Expired(delivery_id) => on_expired(txn, delivery_id)?,
             NodeMessage::ResendHeld => held_messages::resend_next(txn)?,
-            NodeMessage::KeyAccepted(account, key) => {
-                fail_deliveries(txn, FailureReason::KeyChanged, |request, used_key| {
-                    request.account == account && request.is_encrypted() && used_key != Some(key)
-                })?;
-            }
             NodeMessage::ExpireUsedKey(key) => used_keys::expire(txn, key)?,
             NodeMessage::Reserve(reservation, is_authenticated) => {
                 for delivery in renumbering::on_reserve(txn, &reservation, is_authenticated)? {

@@ -129,22 +129,21 @@ impl Mesh {
 }
 
 #[test]
-fn accepting_key_fails_and_refunds_only_own_waiting_messages() {
+fn accepting_key_neither_fails_nor_refunds_waiting_message() {
     let mut mesh = Mesh::new();
-    let (from_alice, from_bob) = (mesh.send(ALICE), mesh.send(BOB));
+    let waiting = mesh.send(ALICE);
     mesh.announce(NEW);
-    assert_eq!(mesh.message(ALICE, from_alice).state(), MessageState::Queued);
     mesh.accept(ALICE, NEW);
-    let failed = mesh.message(ALICE, from_alice);
-    assert_eq!((failed.reason, failed.radio_key), (Some(FailureReason::KeyChanged), Some(OLD)));
-    assert_eq!(mesh.message(BOB, from_bob).state(), MessageState::Queued);
+    let state = mesh.message(ALICE, waiting).state();
+    assert_eq!((state, mesh.used_quota(ALICE)), (MessageState::Queued, 1));
 
+    mesh.report_decryption_error(ALICE, waiting);
+    let failed = mesh.message(ALICE, waiting);
+    assert_eq!((failed.reason, failed.radio_key), (Some(FailureReason::KeyChanged), Some(OLD)));
     let resent = mesh.send(ALICE);
-    mesh.accept(ALICE, NEW);
     let resent = mesh.message(ALICE, resent);
     assert_eq!((resent.state(), resent.radio_key), (MessageState::Queued, Some(NEW)));
-    mesh.report_decryption_error(ALICE, from_alice);
-    assert_eq!((mesh.used_quota(ALICE), mesh.used_quota(BOB)), (1, 1));
+    assert_eq!(mesh.used_quota(ALICE), 1);
 }
 
 #[test]

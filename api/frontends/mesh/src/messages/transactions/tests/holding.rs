@@ -130,6 +130,23 @@ fn expired_message_is_refunded_once_and_late_ack_is_free() {
 }
 
 #[test]
+fn radio_without_requested_response_causes_no_refund() {
+    const NO_RESPONSE: u32 = 8;
+    let mut mesh = mesh_with_held_message(&[5]);
+    mesh.report_status(5, NO_RESPONSE);
+    assert_eq!((mesh.state("m"), mesh.used_quota()), (MessageState::Delivered, 1));
+}
+
+#[test]
+fn refunded_message_cannot_take_acknowledgment_of_later_message() {
+    let mut mesh = mesh_with_held_message(&[5, 6]);
+    mesh.0.advance(24 * HOUR);
+    assert_eq!(mesh.state("m"), MessageState::Failed);
+    mesh.send("n", &[6]).unwrap();
+    assert_eq!(mesh.message("n").reason, Some(FailureReason::PacketUsed));
+}
+
+#[test]
 fn expired_message_leaves_nothing_at_radio() {
     let mut mesh = mesh_with_held_message(&[5]);
     mesh.0.advance(49 * HOUR);
