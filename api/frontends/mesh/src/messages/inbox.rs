@@ -283,12 +283,21 @@ pub(crate) fn unlock_conversation(
     Ok(())
 }
 
-/// Deletes a text that the account cannot decrypt, and refunds it to the quota.
-pub(super) fn discard(txn: &mut Transaction<'_>, id: &str) -> Result<DeleteOutcome, TxnError> {
+/// Deletes a text that the account cannot decrypt, and refunds it to the quota. Refunds can at most
+/// double the quota.
+pub(super) fn discard(
+    txn: &mut Transaction<'_>,
+    plans: &PlanCatalog,
+    id: &str,
+) -> Result<DeleteOutcome, TxnError> {
     let row = get_message(txn, id)?.filter(|row| row.rx.is_some() && row.content.is_encrypted);
     if let Some(period) = row.and_then(|row| row.charged_period) {
-        update_row(txn, "", |account| quota::refund_inbound(account, period))?;
-        totals::record_refund(txn, 1);
+        let now = txn.now()?;
+        let is_refunded = update_row(txn, "", |account: &mut AccountRow| {
+            let limit = plans.for_account(account, now).and_then(|plan| plan.answers);
+            quota::refund_inbound(account, period, limit.unwrap_or_default())
+        })?;
+        totals::record_refund(txn, is_refunded.into());
     }
     deletion::delete_message(txn, id)
 }
@@ -387,6 +396,20 @@ mod tests {
         }
         alice.0.advance(2 * BILLING_MONTH);
         assert_eq!((alice.packet_ids(|_| true), alice.totals().expired), (vec![], 1));
+    }
+
+    #[test]
+    fn refunds_of_undecryptable_texts_at_most_double_the_quota() {
+        let mut alice = Account::new(9, 1);
+        for id in 1..=3 {
+            alice.receive(STRANGER, id, 1);
+        }
+        for id in 1..=2_u32 {
+            alice.run(open);
+            alice.run(|txn, plans| discard(txn, plans, &format!("{STRANGER:08x}{id:08x}")));
+        }
+        alice.run(open);
+        assert_eq!((alice.packet_ids(|row| row.is_locked), alice.totals().refunded), (vec![3], 1));
     }
 
     #[test]

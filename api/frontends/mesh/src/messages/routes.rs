@@ -298,12 +298,15 @@ pub(crate) async fn delete_message(
     Path(id): Path<String>,
 ) -> Result<Json<DeletedRadioMessage>, Problem> {
     let mut query = form_urlencoded::parse(query.as_deref().unwrap_or_default().as_bytes());
-    let delete = match query.find(|(name, _)| name == "reason") {
-        None => deletion::delete_message,
-        Some((_, reason)) if reason == "undecryptable" => inbox::discard,
+    let is_undecryptable = match query.find(|(name, _)| name == "reason") {
+        None => false,
+        Some((_, reason)) if reason == "undecryptable" => true,
         Some(_) => return Err(invalid_field("reason", "unknown_value", "must be undecryptable")),
     };
-    let delete = |txn: &mut Transaction<'_>| delete(txn, &id);
+    let delete = |txn: &mut Transaction<'_>| match is_undecryptable {
+        true => inbox::discard(txn, &services.plans, &id),
+        false => deletion::delete_message(txn, &id),
+    };
     match services.cluster.transact(&account_entity(&token.account), delete).await? {
         DeleteOutcome::Deleted => Ok(Json(DeletedRadioMessage { message_id: id })),
         DeleteOutcome::StillQueued => Err(codes::MESSAGE_PENDING.into()),

@@ -41,6 +41,8 @@ pub(crate) struct QuotaUsage {
     pub(crate) sent: u32,
     /// Number of messages that the account has opened from radios in this billing period.
     pub(crate) received: u32,
+    /// Number of messages from radios that were refunded as undecryptable.
+    pub(crate) discarded: u32,
     /// Number of radios that the account added to its allowlist in this billing period. The plan
     /// limits this number as well as the size of the allowlist. Otherwise a user could reach any
     /// number of radios by replacing entries in the allowlist.

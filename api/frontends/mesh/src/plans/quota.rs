@@ -88,11 +88,15 @@ pub(crate) fn refund_to_period(account: &mut AccountRow, period_start_ms: u64) {
     }
 }
 
-/// Like [`refund_to_period`], for a message from a radio.
-pub(crate) fn refund_inbound(account: &mut AccountRow, period_start_ms: u64) {
-    if let Some(usage) = find_period(account, period_start_ms) {
-        usage.received = usage.received.saturating_sub(1);
-    }
+/// Like [`refund_to_period`], for a message from a radio. Returns `false` if nothing is refunded.
+/// The relay cannot check that a message is undecryptable, so a month has at most `limit` refunds.
+pub(crate) fn refund_inbound(account: &mut AccountRow, period_start_ms: u64, limit: u32) -> bool {
+    let usage = find_period(account, period_start_ms);
+    let Some(usage) = usage.filter(|it| it.discarded < it.scaled_limit(limit)) else {
+        return false;
+    };
+    (usage.received, usage.discarded) = (usage.received.saturating_sub(1), usage.discarded + 1);
+    true
 }
 
 fn find_period(account: &mut AccountRow, period_start_ms: u64) -> Option<&mut QuotaUsage> {
