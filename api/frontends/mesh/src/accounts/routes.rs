@@ -20,6 +20,7 @@ use crate::{
     codes,
     model::{
         account::{AccountRow, VirtualNode, account_entity},
+        gateway::{PasswordHash, SharedLoginRow, gateway_entity},
         node::node_entity,
         suspension,
     },
@@ -118,11 +119,14 @@ pub(crate) async fn set_account_node(
         return Err(codes::NODE_ID_TAKEN.into());
     }
     let count_attempt = |txn: &mut Transaction<'_>| lifecycle::record_node_attempt(txn, number.0);
-    // The 3 transactions share one deadline.
+    // The following steps share one deadline.
     let (entities, deadline) = (&cluster.entities, cluster.deadline());
     if !entities.transact(&account, entities.new_idempotency_key(), deadline, count_attempt).await?
     {
         return Err(codes::TOO_MANY_KEY_CHANGES.into());
+    }
+    if entities.read(&gateway_entity(number.0), deadline, is_registered_gateway).await? {
+        return Err(codes::NODE_ID_TAKEN.into());
     }
     let claim =
         |txn: &mut Transaction<'_>| nodes::radio_delivery::claim_number(txn, &token.account);
@@ -132,6 +136,11 @@ pub(crate) async fn set_account_node(
     let set = |txn: &mut Transaction<'_>| lifecycle::set_node(txn, &node);
     entities.transact(&account, entities.new_idempotency_key(), deadline, set).await?;
     Ok(Json(NodeIdResponse { node_id: number }))
+}
+
+fn is_registered_gateway(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+    let has_password = txn.get::<PasswordHash>("")?.is_some();
+    Ok(has_password || txn.get::<SharedLoginRow>(SharedLoginRow::KEY)?.is_some())
 }
 
 /// Reserves unique packet ids for encrypting messages.

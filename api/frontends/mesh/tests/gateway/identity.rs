@@ -291,3 +291,18 @@ async fn contact_link_follows_changes_of_own_key() {
     let body = json!({ "public_key": STANDARD.encode([0; 32]), "name": "Ann" });
     assert_eq!(alice.user.request("PUT", "account/node", body).await.0, 422);
 }
+
+#[tokio::test]
+async fn account_cannot_claim_id_of_registered_gateway() {
+    let node = MeshTestNode::start(&fake_cluster());
+    let keys = [[8; 32], [9; 32]].map(|secret| SecretKey::new(secret).public_key());
+    let [login, admitted] = keys.map(|key| NodeNum::from_public_key(&key));
+    node.add_gateway(login).await;
+    assert_eq!(node.admit_gateway(admitted, login).await, 200);
+    let mallory = TestSender::register(node.client_addr, 1).await;
+    for key in keys {
+        let request = json!({ "public_key": STANDARD.encode(key), "name": "Mallory" });
+        let (_, problem) = mallory.user.request("PUT", "account/node", request).await;
+        assert_eq!(problem["code"], "node_id_taken");
+    }
+}
