@@ -14,7 +14,6 @@ mod file;
 mod inspect;
 #[cfg(feature = "test-util")]
 mod memory;
-mod receiver;
 mod rows;
 mod store;
 
