@@ -321,6 +321,12 @@ pub(crate) const DEV_OPERATOR: (&str, &str) = ("HELIOGRAPH_OPERATOR__NAME", "Sun
 /// loopback, and a developer's disk may be nearly full.
 pub(crate) const LIMITS_CONFIG: &str = "[test-hooks]\nnetwork-disk-share = 100\nregistrations-per-hour = 0\nconnections-per-address = 0\n";
 
+/// Prepares the data directory `dir` of an initial member, so that it takes part in a new cluster.
+pub(crate) fn allow_new_cluster(dir: &Path) {
+    std::fs::create_dir_all(dir).unwrap();
+    std::fs::write(dir.join("new-cluster"), "").unwrap();
+}
+
 /// Writes the configuration of a single-node cluster and returns its path.
 ///
 /// The node stores its data in `DIR/data`. `cluster` holds extra keys for the `[cluster]` section,
@@ -339,6 +345,7 @@ pub(crate) fn configure_single_node(dir: &Path, cluster: &str, sections: &str) -
         cluster_toml.replace("[cluster]", &format!("[cluster]\n{cluster}")),
         free_port()
     );
+    allow_new_cluster(&dir.join("data"));
     let path = tls.join("heliograph.toml");
     std::fs::write(&path, config).unwrap();
     path.to_str().unwrap().to_owned()

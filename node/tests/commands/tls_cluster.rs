@@ -55,6 +55,7 @@ impl TlsNode {
         let tls = dir.join("tls");
         let config = tls.join(format!("heliograph-{id}.toml"));
         fs::write(&config, text).unwrap();
+        support::allow_new_cluster(&dir.join(format!("data-{id}")));
         Self { process: NodeProcess::start(&config), tls, config, http, admin }
     }
 

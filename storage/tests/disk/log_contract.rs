@@ -1,6 +1,9 @@
 //! Contract tests for `LogStore`, run against the segment log and the in-memory fake.
 
-use std::sync::{Arc, Mutex, mpsc};
+use std::{
+    fs,
+    sync::{Arc, Mutex, mpsc},
+};
 
 use crate::support::{self, block_on, callback_channel, entry, read_all};
 use bytes::Bytes;
@@ -368,6 +371,26 @@ fn size_queries_count_only_retained_entries() {
         let after_purge: Vec<_> = (0..12u64).map(|index| bytes(9 - index.clamp(3, 9))).collect();
         assert_eq!(sizes(fixture.log()), (after_purge, [9, 9, 8, 7, 0, 0, 0]));
     });
+}
+
+#[test]
+fn write_to_deleted_or_replaced_segment_fails() {
+    for is_replaced in [false, true] {
+        let dir = crate::scratch::dir();
+        let log = open(&dir);
+        let files = fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
+        for path in files.collect::<Vec<_>>() {
+            let content = fs::read(&path).unwrap();
+            fs::remove_file(&path).unwrap();
+            if is_replaced {
+                fs::write(&path, content).unwrap();
+            }
+        }
+        let (done, result) = callback_channel();
+        log.append(A, vec![entry(A, 1, 1, 100)], done);
+        assert!(matches!(result.recv_timeout(support::TIMEOUT), Ok(Err(Error::Io { .. }))));
+        assert!(matches!(log.health(), StoreHealth::FailSafe(_)));
+    }
 }
 
 #[test]

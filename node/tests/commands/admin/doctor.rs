@@ -16,6 +16,7 @@ fn doctor_reports_port_conflict_and_missing_key_file() {
     };
     let doctor = |sections: &str| {
         let config = support::configure_single_node(dir.path(), "", sections);
+        fs::remove_dir_all(dir.path().join("data")).unwrap();
         let output = heliograph(&["doctor", "--config", &config]);
         (output.status.code(), utf8(&output.stdout))
     };
@@ -40,6 +41,7 @@ fn doctor_reports_checks_that_cannot_run_as_skipped() {
     support::init_tls(dir.path());
     let client = "[client]\nlisten = \"127.0.0.1:0\"\ntls = \"off\"\n";
     let config = support::configure_single_node(dir.path(), "", client);
+    fs::remove_dir_all(dir.path().join("data")).unwrap();
     // The node has never started, and `timedatectl` is not on the path.
     let doctor = |exit_code, skipped: &[&str]| {
         let args = ["doctor", "--config", &config, "--backups", "local-directory"];

@@ -1,8 +1,9 @@
-//! End-to-end tests of backup and restore, blob loss, wrapping keys and `heliograph verify`.
+//! End-to-end tests of backup and restore, lost files, wrapping keys and `heliograph verify`.
 
 mod backup;
 mod backup_verify;
 mod garage;
 mod lost_blobs;
+mod lost_directory;
 mod verify;
 mod wrapping_key;
