@@ -31,6 +31,9 @@ const RESTORE_MARKER_FILE: &str = "restoring";
 /// The name of a file that exists while the node's data is being erased. An interrupted erasure
 /// continues at the next start.
 const ERASE_MARKER_FILE: &str = "erasing";
+/// The name of a file with which the operator allows an initial member to create a cluster. It is
+/// in the data directory, so that it is missing if the path is wrong or the volume is not mounted.
+const NEW_CLUSTER_FILE: &str = "new-cluster";
 /// Name of the file that records which node and cluster own the directory.
 pub(crate) const IDENTITY_FILE: &str = "identity.json";
 
@@ -296,6 +299,20 @@ impl DataDir {
         let path = self.path.join(RESTORE_MARKER_FILE);
         let result = std::fs::remove_file(&path).and_then(|()| File::open(&self.path)?.sync_all());
         result.map_err(io_error(&path))
+    }
+
+    /// Returns `true` if the operator has prepared the directory for a new cluster.
+    pub(crate) fn allows_new_cluster(&self) -> bool {
+        self.path.join(NEW_CLUSTER_FILE).exists()
+    }
+
+    /// Withdraws the permission to create a cluster, once the node is part of one.
+    pub(crate) fn forbid_new_cluster(&self) {
+        if let Err(error) =
+            fs_util::if_exists(std::fs::remove_file(self.path.join(NEW_CLUSTER_FILE)))
+        {
+            tracing::warn!(%error, "failed to delete the file `new-cluster`");
+        }
     }
 
     /// Returns the version number of this node's disk, which distinguishes it from the node's

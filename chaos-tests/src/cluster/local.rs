@@ -138,6 +138,7 @@ impl LocalCluster {
         let ids = cluster.ids();
         for id in &ids {
             cluster.set_up_fault_injection(*id)?;
+            cluster.allow_new_cluster(*id)?;
         }
         if let Err(error) = cluster.start_nodes(&ids).await {
             cluster.keep_logs = true;
@@ -242,6 +243,17 @@ impl LocalCluster {
     /// Returns an error if the nodes connect to each other directly.
     pub fn links(&self) -> Result<&LinkProxies> {
         self.links.as_ref().context("links between nodes are not proxied")
+    }
+
+    /// Prepares the empty disk of node `id` for a new cluster.
+    ///
+    /// # Errors
+    /// Returns an error if the node is unknown or its disk cannot be written.
+    pub fn allow_new_cluster(&self, id: u16) -> Result<()> {
+        let small_disk = self.small_disks.get(&id).map(SmallDisk::path);
+        let dir = small_disk.as_ref().unwrap_or(&self.node(id)?.data_dir);
+        fs::create_dir_all(dir)?;
+        Ok(fs::write(dir.join("new-cluster"), "")?)
     }
 
     /// Deletes all data of node `id`, which must not be running.

@@ -248,6 +248,7 @@ async fn nightly_external_run_fails_wiped_cluster() -> Result<()> {
     cluster.kill(&[1, 2, 3]).await?;
     for node in [1, 2, 3] {
         cluster.wipe_disk(node)?;
+        cluster.allow_new_cluster(node)?;
     }
     cluster.restart(&[1, 2, 3])?;
     let (report, _) = run.finish(&CancellationToken::new()).await?;

@@ -148,6 +148,8 @@ pub struct Config {
     /// The initial members of the cluster. A node that is not in this list contacts them to join.
     /// If the list is empty, the node never creates a cluster without an operator's command.
     pub members: Vec<InitialMember>,
+    /// Whether this node may take part in creating a cluster. Otherwise it only joins one.
+    pub may_bootstrap: bool,
     /// The `host:port` names at which this node asks for admission without a join token.
     pub seeds: Vec<String>,
     /// The address at which peers reach this node. A new node needs it to join without a token.
@@ -215,6 +217,7 @@ impl Config {
             node,
             cluster_id,
             members,
+            may_bootstrap: true,
             seeds: Vec::new(),
             address: None,
             zone: String::new(),

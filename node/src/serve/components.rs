@@ -288,10 +288,17 @@ pub(crate) fn cluster_config(config: &Config) -> Result<cluster::Config, ExitErr
 }
 
 /// Builds the configuration like [`cluster_config`], but ignores the initial members if there are
-/// seeds. Such a node must never create a cluster by itself.
-pub(super) fn serving_cluster_config(config: &Config) -> Result<cluster::Config, ExitError> {
+/// seeds. Such a node creates a cluster only after `cluster init`.
+pub(super) fn serving_cluster_config(
+    config: &Config,
+    dir: &DataDir,
+) -> Result<cluster::Config, ExitError> {
     let mut cluster = cluster_config(config)?;
-    if !config.cluster.seeds.is_empty() {
+    if config.cluster.seeds.is_empty() {
+        // `dev` and `serve --domain` keep the configuration with the data, so it proves the path.
+        cluster.may_bootstrap =
+            dir.allows_new_cluster() || config.is_dev_node || ServerDir::of(config).is_some();
+    } else {
         cluster.members.clear();
     }
     Ok(cluster)

@@ -220,7 +220,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     self_issued::renew_https(config).or_exit(ExitReason::Configuration)?;
     let certificates = Arc::new(CertificateMonitor::new(acme.clone()));
     certificates.read(config).or_exit(ExitReason::Configuration)?;
-    let mut cluster = components::serving_cluster_config(config)?;
+    let mut cluster = components::serving_cluster_config(config, &data_dir)?;
     cluster.entity_handlers =
         frontends::entity_handlers(&frontends).or_exit(ExitReason::Configuration)?;
     cluster.host = Arc::new(LocalHost::new(&config.node.data_dir, Arc::clone(&certificates)));
@@ -279,8 +279,7 @@ async fn serve(
     let entities = running.node.entities();
     let next_renewal = || Box::pin(certificate_renewal::wait_for_change(config, &entities));
     let mut renewal = next_renewal();
-    let mut next_warning = Instant::now() + NOT_READY_LOG_INTERVAL;
-    let mut warnings = 0;
+    let (mut next_warning, mut warnings) = (Instant::now() + NOT_READY_LOG_INTERVAL, 0);
     let budget = components::ShutdownBudget::new(config.shutdown.timeout);
     let (mut is_draining, mut drain) = (false, None);
     loop {
@@ -308,6 +307,7 @@ async fn serve(
                 if let Err(failure) = ready {
                     return StopCause::Failed(failure);
                 }
+                running.data_dir.forbid_new_cluster();
                 tracing::info!(address = %running.server.local_addr(), "ready");
                 systemd::notify_ready("ready");
             }

@@ -101,7 +101,7 @@ export function errorVerdict(error, last) {
     findings: [{ severity: "critical", label, text, steps, runbook }],
   });
   if (error.code === "not_ready") {
-    const text = "The cluster bootstraps automatically once all its initial members are running with empty disks.";
+    const text = "Check that the data volumes are mounted. The log of each node says what the node is waiting for.";
     return critical(
       "The cluster has not been bootstrapped yet.",
       "the cluster is waiting for its initial members",

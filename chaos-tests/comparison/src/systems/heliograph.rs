@@ -72,6 +72,8 @@ impl HeliographCluster {
         for node in 0..NODES {
             let text = node_config(&directory, env.first_port, node, cluster_id);
             fs::write(directory.join(format!("node-{node}.toml")), text)?;
+            fs::create_dir_all(directory.join(format!("data-{node}")))?;
+            fs::write(directory.join(format!("data-{node}/new-cluster")), "")?;
         }
         let (first_port, programs) = (env.first_port, env.programs.to_owned());
         let mut cluster = Self { directory, first_port, programs, nodes: Vec::new() };

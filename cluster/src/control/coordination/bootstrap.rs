@@ -193,7 +193,8 @@ impl Bootstrap {
     /// by querying all initial members.
     ///
     /// If any member reports an existing cluster, this node joins it. If all members have empty
-    /// disks, the member with the lowest id bootstraps the cluster.
+    /// disks, the member with the lowest id bootstraps the cluster. Empty disks may also be volumes
+    /// that are not mounted, so every member needs [`Config::may_bootstrap`].
     ///
     /// The local metadata replica starts only after these queries. Otherwise a member that lost its
     /// disk would reuse its old Raft id, and could vote twice in one term.
@@ -225,6 +226,9 @@ impl Bootstrap {
                 Ok(ProbeResult::Forming) => all_empty = false,
                 Err(_) => (all_empty, all_unformed) = (false, false),
             }
+        }
+        if !self.process.config.may_bootstrap {
+            return Ok(());
         }
         let Some(metadata) = metadata else {
             if all_unformed {

@@ -132,6 +132,16 @@ impl Readiness {
             );
         }
         let Some(topology) = self.membership.topology() else {
+            if !self.process.config.may_bootstrap
+                && self.membership.is_initial_member()
+                && self.replicas.all_groups().is_empty()
+            {
+                return Some(
+                    "the data directory is empty, and no cluster was found: check `node.data-dir` \
+                     and its volume. To create a new cluster, create the file `new-cluster` in \
+                     each initial member's data directory, and restart the members",
+                );
+            }
             return Some(
                 "waiting to join a cluster, or for the other initial members of a new cluster",
             );

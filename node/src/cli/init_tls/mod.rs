@@ -332,7 +332,8 @@ fn print_created(dir: &Path, nodes: &[NodeSpec], days: u64) {
         "  1. copy only cluster-ca.crt, admin-token, node-{id}.* and node-{id}-https.* to the \
          node"
     );
-    outln!("  2. heliograph serve --config node-{id}.toml");
+    outln!("  2. create the empty file `new-cluster` in the data directory, on its mounted volume");
+    outln!("  3. heliograph serve --config node-{id}.toml");
     outln!("     (as root, unless you change `data-dir` in that file to a directory of your own)");
     outln!(
         "     or, with the Debian package, run this in the directory that holds the copied \
@@ -342,6 +343,8 @@ fn print_created(dir: &Path, nodes: &[NodeSpec], days: u64) {
         "     sudo install -g heliograph -m 640 -t /etc/heliograph cluster-ca.crt admin-token node-{id}.* node-{id}-https.*"
     );
     outln!("     sudo mv /etc/heliograph/node-{id}.toml /etc/heliograph/heliograph.toml");
+    outln!("     sudo install -d -o heliograph -g heliograph -m 700 /var/lib/heliograph");
+    outln!("     sudo touch /var/lib/heliograph/new-cluster");
     outln!("     sudo systemctl start heliograph");
     outln!(
         "\nThe node certificates are valid for {}, and the CAs for 10 years.",
