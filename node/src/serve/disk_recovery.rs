@@ -25,6 +25,7 @@ use super::{
 };
 use crate::{
     config::Config,
+    data_dir::DataDir,
     exit::{ExitError, ExitReason},
 };
 
@@ -86,7 +87,8 @@ pub(super) async fn open_when_healthy<T: Send + 'static>(
                 // Otherwise an operator's `systemctl start` would keep waiting, when the operator
                 // needs to repair the disk.
                 systemd::notify_ready("waiting for the disk to recover");
-                DiskProbe::new(config, attempts).wait_until_healthy().await;
+                let probe = DiskProbe { is_initialized: false, ..DiskProbe::new(config, attempts) };
+                probe.wait_until_healthy().await;
             }
             result => return result,
         }
@@ -100,6 +102,9 @@ pub(super) struct DiskProbe {
     dir: PathBuf,
     min_free_bytes: u64,
     attempts: u32,
+    /// Whether the directory must hold the node's files. A restart without them would abandon the
+    /// data, and `serve --domain` would set up a new server.
+    is_initialized: bool,
 }
 
 impl DiskProbe {
@@ -111,6 +116,7 @@ impl DiskProbe {
             dir: config.node.data_dir.clone(),
             min_free_bytes: MIN_FREE_SEGMENTS * limits.segment_bytes,
             attempts,
+            is_initialized: true,
         }
     }
 
@@ -133,6 +139,10 @@ impl DiskProbe {
     }
 
     fn check(&self) -> io::Result<()> {
+        if self.is_initialized && !DataDir::is_initialized(&self.dir) {
+            let text = "the node's files were deleted or moved: put them back, or replace the node";
+            return Err(io::Error::new(io::ErrorKind::NotFound, text));
+        }
         let disk = measure_disk(&self.dir)?;
         if !has_room(disk, self.min_free_bytes, MIN_FREE_INODES) {
             let text = format!(
@@ -198,7 +208,7 @@ mod tests {
     use super::*;
 
     fn probe(dir: &Path, min_free_bytes: u64) -> DiskProbe {
-        DiskProbe { dir: dir.to_owned(), min_free_bytes, attempts: 0 }
+        DiskProbe { dir: dir.to_owned(), min_free_bytes, attempts: 0, is_initialized: false }
     }
 
     #[test]

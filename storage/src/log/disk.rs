@@ -4,7 +4,7 @@ use std::{
     collections::HashMap,
     fs::{self, File, OpenOptions},
     io,
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, MetadataExt as _},
     path::{Path, PathBuf},
     sync::{Arc, Weak},
 };
@@ -41,6 +41,10 @@ pub(super) trait DiskFile: Send + Sync {
     }
     /// Returns the file's size in bytes.
     fn len(&self) -> io::Result<u64>;
+    /// Fails unless `path` still names this file, which [`Disk::create`] has returned.
+    fn check_path(&self, _path: &Path) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// The file system that stores the log, real or simulated.
@@ -103,6 +107,14 @@ impl DiskFile for File {
 
     fn len(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
+    }
+
+    fn check_path(&self, path: &Path) -> io::Result<()> {
+        let (open, named) = (self.metadata()?, fs::metadata(path)?);
+        if (open.dev(), open.ino()) != (named.dev(), named.ino()) {
+            return Err(io::Error::other("the file was replaced"));
+        }
+        Ok(())
     }
 }
 

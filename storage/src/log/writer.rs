@@ -185,6 +185,10 @@ impl Writer {
         if writes.iter().any(|write| matches!(write.op, WriteOp::Probe)) {
             self.probe()?;
         }
+        // A sync succeeds even if the file was deleted or moved, but the next start would not find
+        // the data.
+        let path = segment_path(&self.shared.config.dir, self.active.sequence);
+        self.active.file.check_path(&path).map_err(|source| io_error("write", &path, source))?;
         let idle =
             self.apply(&maintenance, &relocation_offsets, writes, &write_offsets, &encryptor);
         drop(encryptor);
