@@ -35,7 +35,7 @@ const ERASE_MARKER_FILE: &str = "erasing";
 /// in the data directory, so that it is missing if the path is wrong or the volume is not mounted.
 const NEW_CLUSTER_FILE: &str = "new-cluster";
 /// Name of the file that records which node and cluster own the directory.
-pub(crate) const IDENTITY_FILE: &str = "identity.json";
+const IDENTITY_FILE: &str = "identity.json";
 
 /// Error returned when a data directory cannot be opened or restored into.
 #[derive(Debug, thiserror::Error)]

@@ -10,10 +10,7 @@ use std::{
     time::Duration,
 };
 
-use super::{
-    disk_limits::{DiskLimits, has_room, measure_disk},
-    restart_check::RestartCheck,
-};
+use super::disk_limits::{DiskLimits, has_room, measure_disk};
 use crate::config::Config;
 
 /// Number of files, and therefore of inodes. Startup creates about 10 files.
@@ -35,21 +32,20 @@ impl Ballast {
         Self { bytes: DiskLimits::new(&config.test_hooks, &data_dir).ballast_bytes, data_dir }
     }
 
-    /// Deletes the files if the disk is full, and creates them if it has room. Also runs `restart`
-    /// at the same interval. Never returns.
-    pub(super) async fn maintain(self, restart: RestartCheck) {
-        let (mut was_full, mut failures) = (false, 0);
+    /// Deletes the files if the disk is full, and creates them if it has room. Never returns.
+    pub(super) async fn maintain(self) {
+        let mut was_full = false;
         loop {
-            let (ballast, restart) = (self.clone(), restart.clone());
+            let ballast = self.clone();
             let check = tokio::task::spawn_blocking(move || {
                 if was_full {
                     ballast.release_if_full();
                 } else if let Err(error) = ballast.create_if_room() {
                     tracing::debug!(%error, "failed to create the ballast files, will retry");
                 }
-                (ballast.is_disk_full(), restart.run(failures))
+                ballast.is_disk_full()
             });
-            (was_full, failures) = check.await.unwrap_or((false, failures));
+            was_full = check.await.unwrap_or(false);
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }

@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use heliograph_cluster::{Node, NodeFailure, StartError};
 use heliograph_cluster_api::ClusterServices;
 use heliograph_server::{Server, ServerStartError};
+use heliograph_storage::Keyring;
 use heliograph_tasks::Supervisor;
 use heliograph_transport::{Network as _, QuicNetwork};
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -18,9 +19,7 @@ use super::{
     certificate_renewal, components,
     disk_recovery::{self, DiskProbe},
     host::LocalHost,
-    join_status,
-    restart_check::RestartCheck,
-    safe_stop,
+    join_status, safe_stop,
     self_issued::{self, IssuerWatch},
     startup_events::{self, Observer},
     systemd,
@@ -50,6 +49,7 @@ struct RunningNode {
     network: Arc<QuicNetwork>,
     certificates: Arc<CertificateMonitor>,
     issuers: IssuerWatch,
+    keys: Keyring,
     server: Server,
     /// The token that tells the server and the background tasks to stop. It is canceled when the
     /// node shuts down.
@@ -238,8 +238,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     let tasks = Supervisor::new(shutdown.clone());
     let state = (Arc::clone(&certificates), node.alarms());
     tasks.spawn_restarting("certificate-monitor", state, |(monitor, alarms)| monitor.run(alarms));
-    let state = (Ballast::new(config), RestartCheck::new(config, &data_dir, keys, node.alarms()));
-    tasks.spawn_restarting("ballast", state, |(ballast, restart)| ballast.maintain(restart));
+    tasks.spawn_restarting("ballast", Ballast::new(config), Ballast::maintain);
     tasks.spawn_restarting("metrics-upkeep", recorder, telemetry::run_metrics_upkeep);
     let cluster = ClusterServices {
         alarms: node.alarms(),
@@ -257,6 +256,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
         network,
         certificates,
         issuers,
+        keys,
         server,
         shutdown,
         trace_exporter,
@@ -275,7 +275,7 @@ async fn serve(
 ) -> StopCause {
     let mut becoming_ready = Some(Box::pin(running.node.ready()));
     let mut disk_recovery = std::pin::pin!(wait_for_disk_recovery(running, config));
-    let mut drift = std::pin::pin!(super::drift::watch(&running.node, config));
+    let mut drift = std::pin::pin!(super::drift::watch(&running.node, config, &running.keys));
     let entities = running.node.entities();
     let next_renewal = || Box::pin(certificate_renewal::wait_for_change(config, &entities));
     let mut renewal = next_renewal();
@@ -407,6 +407,10 @@ impl RunningNode {
             self.shutdown.cancel();
             self.server.stopped().await;
             self.node.shutdown(budget.node_shutdown).await;
+            // This is the last chance to write lost key files from memory.
+            if let Some(drift) = super::drift::repair_keys(config, &self.keys).await {
+                tracing::error!(problem = drift.problem, "storage keys are unusable");
+            }
             if let Some(trace_exporter) = self.trace_exporter {
                 // Wait only briefly for the last traces to be exported, so that a trace collector
                 // that does not respond cannot delay the shutdown.

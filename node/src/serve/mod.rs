@@ -14,7 +14,6 @@
 //! - [`join_status`]: tells `doctor` why the node cannot join.
 //! - [`parent_watch`]: shuts down when the parent process exits.
 //! - [`resource_limits`]: fits client limits to the available file descriptors and memory.
-//! - [`restart_check`]: checks that the node could start again from its disk.
 //! - [`runtime`]: the settings of the Tokio runtime.
 //! - [`safe_stop`]: postpones a shutdown while the cluster needs the node.
 //! - [`self_issued`]: the certificates that the node issues to itself.
@@ -36,7 +35,6 @@ mod join_status;
 mod lifecycle;
 mod parent_watch;
 mod resource_limits;
-mod restart_check;
 mod runtime;
 mod safe_stop;
 mod self_issued;
