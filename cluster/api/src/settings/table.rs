@@ -15,6 +15,9 @@ const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
 const GIB: u64 = 1024 * MIB;
 const SECOND: u64 = 1000;
+/// The shortest configurable lifetime of undelivered data. It outlasts a restart or a brief outage,
+/// and rejects a wrong unit, such as `30m` for 30 months.
+const MIN_TTL_MS: u64 = 60 * 60 * SECOND;
 /// The longest time for which a cluster can keep a message, in milliseconds: one leap year.
 pub const MAX_TTL_MS: u64 = 366 * DAY;
 /// The time for which a message id is remembered, in milliseconds. Clients retry well within an
@@ -140,14 +143,14 @@ settings! {
         name: "default-ttl",
         // The MOSA specification prescribes this default.
         default: Duration::from_millis(30 * DAY),
-        allowed: Allowed::range(Milliseconds, SECOND, MAX_TTL_MS),
+        allowed: Allowed::range(Milliseconds, MIN_TTL_MS, MAX_TTL_MS),
     }
     /// Maximum time to live that a sender may request
     #[serde(with = "milliseconds")]
     max_ttl: Duration {
         name: "max-ttl",
         default: Duration::from_millis(90 * DAY),
-        allowed: Allowed::range(Milliseconds, 60 * SECOND, MAX_TTL_MS),
+        allowed: Allowed::range(Milliseconds, MIN_TTL_MS, MAX_TTL_MS),
     }
     /// Sustained rate limit for requests and frames, per device and node
     ///
@@ -337,7 +340,8 @@ settings! {
         name: "pong-retention",
         // Most users open the app again within a day.
         default: Duration::from_millis(DAY),
-        allowed: Allowed::range(Milliseconds, SECOND, MAX_TTL_MS),
+        // The messages were delivered. The minimum lets an app restart and fetch them again.
+        allowed: Allowed::range(Milliseconds, 60 * SECOND, MAX_TTL_MS),
     }
     /// Bandwidth limit per node for copying replicas between zones, in bytes per second
     ///
@@ -393,7 +397,7 @@ settings! {
         name: "mosaic-anonymous-retention",
         // The default is long enough for a recipient to return from a vacation.
         default: Duration::from_millis(30 * DAY),
-        allowed: Allowed::range(Milliseconds, SECOND, 3650 * DAY),
+        allowed: Allowed::range(Milliseconds, MIN_TTL_MS, 3650 * DAY),
     }
     /// Maximum total size of one sender's private Mosaic messages at one recipient
     mosaic_sender_size: u64 {

@@ -91,7 +91,7 @@ fn unsafe_document_changes_nothing() {
         DesiredState { settings: files_off, ..nodes(&[1, 2]) },
         DesiredState { replicas: Some(5), ..nodes(&[1, 2, 3, 4]) },
         zones(&[(5, "a")], nodes(&[1, 2, 3])),
-        DesiredState { replicas: Some(5), ..settings(&[("max-ttl", "1m")]) },
+        DesiredState { replicas: Some(5), ..settings(&[("max-ttl", "1h")]) },
     ] {
         assert_eq!(cluster.try_run(&apply(desired)), O::BadDesiredState);
         assert_eq!(*cluster.topology(), before);
@@ -122,12 +122,12 @@ fn only_lowering_to_one_replica_needs_a_confirmation_each_time() {
 fn document_is_applied_as_a_whole_and_only_once() {
     let mut cluster = Cluster::new();
     // The first setting alone would be invalid, because it is below the current default TTL.
-    let ttls = settings(&[("max-ttl", "2m"), ("default-ttl", "1m")]);
+    let ttls = settings(&[("max-ttl", "2h"), ("default-ttl", "1h")]);
     cluster.run(apply(DesiredState { replicas: Some(5), ..ttls.clone() }));
     let applied = cluster.topology().clone();
     assert_eq!(
         (applied.settings.replicas, applied.settings.current().default_ttl.as_secs()),
-        (5, 60)
+        (5, 3600)
     );
     cluster.run(apply(ttls));
     assert_eq!(*cluster.topology(), applied);
