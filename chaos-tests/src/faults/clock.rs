@@ -5,6 +5,7 @@ use std::{
     ffi::OsString,
     fs,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use anyhow::{Context as _, Result};
@@ -34,6 +35,10 @@ pub struct FaultyClock {
 }
 
 impl FaultyClock {
+    /// The time until a cluster uses a new offset. libfaketime reads the offset once a second, and
+    /// heartbeats then carry the new time to the other nodes.
+    pub(crate) const RELOAD_DELAY: Duration = Duration::from_secs(3);
+
     /// Creates a clock with no offset, controlled by a file in `node_dir`.
     ///
     /// # Errors
@@ -59,7 +64,7 @@ impl FaultyClock {
         ]
     }
 
-    /// Offsets the clock by `seconds`. The change takes effect within about 1 s.
+    /// Offsets the clock by `seconds`. The process sees the change within about 1 s.
     ///
     /// # Errors
     /// Returns an error if the control file cannot be written.

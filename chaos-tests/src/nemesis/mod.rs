@@ -26,7 +26,7 @@ use self::{
 use crate::{
     cluster::LocalCluster,
     faults::{
-        Build, CorruptionKind, Fault, Impairment,
+        Build, CorruptionKind, Fault, FaultyClock, Impairment,
         corruption::{self, FileSnapshot},
         netfilter::{self, DropRules},
         power_cut,
@@ -43,9 +43,6 @@ use crate::{
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for the cluster to become healthy after the last fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
-/// The time to wait after changing a node's clock offset, so that the node uses the new offset.
-/// libfaketime reloads the offset once a second, and this delay is twice as long.
-const CLOCK_RELOAD_DELAY: Duration = Duration::from_secs(2);
 /// The time for which a node with a slow link falls behind before the next fault.
 const BACKLOG_TIME: Duration = Duration::from_secs(10);
 /// The interval between checks of whether an injected fault has taken effect.
@@ -363,7 +360,7 @@ impl Nemesis {
             // the clock reaches that time again. So only wait until libfaketime has reloaded the
             // offset, which happens every second.
             _ => {
-                sleep(CLOCK_RELOAD_DELAY).await;
+                sleep(FaultyClock::RELOAD_DELAY).await;
                 return Ok(InjectionResult::Installed(Some(
                     "waited for the nodes to load the new clock offset".to_owned(),
                 )));

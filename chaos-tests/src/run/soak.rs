@@ -16,6 +16,7 @@ use super::{profile::Profile, sampler::Sampler};
 use crate::{
     checker::{self, Verdict, availability::latency::accept_latency},
     cluster::LocalCluster,
+    faults::FaultyClock,
     history::{NEMESIS_PROCESS, Operation, Phase},
     recorder::Recorder,
     workload::{Workload, WorkloadConfig},
@@ -31,8 +32,6 @@ const JUMP_SECS: i64 = 500 * 24 * 60 * 60;
 /// The number of clock jumps in each rest. An expiry can start a new lifetime, as when a message
 /// expires and its sender gets a receipt. The longest such chain has three lifetimes.
 const JUMPS: i64 = 3;
-/// The time for the nodes to load a new clock offset, which libfaketime reads once a second.
-const CLOCK_RELOAD_DELAY: Duration = Duration::from_secs(3);
 /// The time for the cluster to delete the rows that have expired in one jump.
 const DELETION_TIME: Duration = Duration::from_secs(15);
 
@@ -133,7 +132,7 @@ async fn set_date(cluster: &LocalCluster, offset_secs: i64, action: &str) -> Res
     for node in cluster.ids() {
         cluster.clock(node)?.set_offset(offset_secs)?;
     }
-    sleep(CLOCK_RELOAD_DELAY).await;
+    sleep(FaultyClock::RELOAD_DELAY).await;
     let output = cluster.run_admin(&["clock", action]).await?;
     ensure!(output.is_success, "cluster clock {action} was {}", output.summary());
     Ok(())
