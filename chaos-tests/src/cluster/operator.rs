@@ -30,10 +30,15 @@ pub(crate) struct CommandOutput {
 }
 
 impl CommandOutput {
-    /// Returns the last word of the output that starts with `prefix`, such as a plan id.
+    /// Returns the last word of the output that starts with `prefix`, such as a join token.
     pub(crate) fn find_word(&self, prefix: &str) -> Option<String> {
         let mut words = self.text.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c));
         words.rfind(|word| word.starts_with(prefix)).map(str::to_owned)
+    }
+
+    /// Returns the plan id that the command has printed, if any.
+    pub(crate) fn plan_id(&self) -> Option<String> {
+        self.find_word("plan-")
     }
 
     /// Describes the result in one line, for the report.
@@ -103,6 +108,19 @@ impl LocalCluster {
         let ready = self.ready_nodes().await;
         let ids = if ready.is_empty() { self.ids() } else { ready };
         run(self.cluster_command_via(&ids, args)?).await
+    }
+
+    /// Runs `cluster clock ACTION`, and confirms the plan if the command prints one.
+    ///
+    /// # Errors
+    /// Returns an error if the command fails.
+    pub async fn adjust_clock(&self, action: &str) -> Result<()> {
+        let mut output = self.run_admin(&["clock", action]).await?;
+        if let Some(id) = output.plan_id() {
+            output = self.run_admin(&["clock", action, "--confirm-plan", &id]).await?;
+        }
+        ensure!(output.is_success, "cluster clock {action} was {}", output.summary());
+        Ok(())
     }
 
     /// Returns the ids of the nodes that are ready.

@@ -133,7 +133,5 @@ async fn set_date(cluster: &LocalCluster, offset_secs: i64, action: &str) -> Res
         cluster.clock(node)?.set_offset(offset_secs)?;
     }
     sleep(FaultyClock::RELOAD_DELAY).await;
-    let output = cluster.run_admin(&["clock", action]).await?;
-    ensure!(output.is_success, "cluster clock {action} was {}", output.summary());
-    Ok(())
+    cluster.adjust_clock(action).await
 }

@@ -178,7 +178,9 @@ async fn nightly_operator_confirms_outage_and_resets_future_shard_time() -> Resu
     let new_files = fixture.send_files("during").await?;
     ensure!(fixture.pending_ids().await? == ["m-short", "m-long", "m-during"]);
 
-    fixture.cluster.run_cluster_command(&["clock", "confirm"]).await?;
+    let preview = fixture.cluster.run_cluster_command(&["clock", "confirm"]).await;
+    ensure!(preview.is_err_and(|error| format!("{error:#}").contains("--confirm-plan")));
+    fixture.cluster.adjust_clock("confirm").await?;
     fixture.wait_for_alarm(false).await;
     eventually("old messages and files expire", TIMEOUT, async || {
         fixture.pending_ids().await.unwrap() == ["m-long", "m-during"]

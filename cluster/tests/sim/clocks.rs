@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use heliograph_cluster_api::{
     FetchOptions, NewMessage,
-    admin::{AdminError, ClockAction, ClusterHealth},
+    admin::{AdminError, ClockAction, ClusterHealth, PlanError},
     model::{MessageId, Priority},
 };
 use tokio::time::{Instant, sleep, sleep_until};
@@ -79,7 +79,20 @@ async fn pending_messages(world: &World) -> (Vec<String>, Vec<u64>) {
 }
 
 async fn adjust_clock(world: &World, action: ClockAction) -> Result<u64, AdminError> {
-    world.running_node(2).admin().adjust_clock(action, deadline()).await
+    world.running_node(2).admin().adjust_clock(action, None, deadline()).await
+}
+
+/// Returns the plan id that confirms the current forward jump.
+async fn jump_plan(world: &World) -> String {
+    match adjust_clock(world, ClockAction::Confirm).await {
+        Err(AdminError::Plan(PlanError::NotConfirmed { id, .. })) => id,
+        other => panic!("the confirmation should need a plan id: {other:?}"),
+    }
+}
+
+async fn confirm_jump(world: &World, plan: &str) -> Result<u64, AdminError> {
+    let admin = world.running_node(2).admin();
+    admin.adjust_clock(ClockAction::Confirm, Some(plan.to_owned()), deadline()).await
 }
 
 /// Crashes all nodes and starts them with their clocks at `offset_ms` from the correct time.
@@ -148,9 +161,10 @@ fn sim_operator_confirms_clock_jump_and_later_resets_it() {
         world.wait_for_clock_alarms(true).await;
         let during_ms = send(&world, "during", HOUR).await;
         assert_eq!(adjust_clock(&world, ClockAction::Reset).await, Ok(0));
+        let plan = jump_plan(&world).await;
         assert_eq!(pending_messages(&world).await.0, ["short", "long", "during"]);
 
-        assert_eq!(adjust_clock(&world, ClockAction::Confirm).await, Ok(4));
+        assert_eq!(confirm_jump(&world, &plan).await, Ok(4));
         world.wait_for_clock_alarms(false).await;
         let (ids, dates) = pending_messages(&world).await;
         assert_eq!(ids, ["long", "during"]);
@@ -167,6 +181,26 @@ fn sim_operator_confirms_clock_jump_and_later_resets_it() {
         assert!(dates.is_sorted() && dates[2] < world.wall_ms() + 60_000, "{dates:?}");
         sleep(Duration::from_secs(30)).await;
         assert_eq!(pending_messages(&world).await.0, ["long", "during"]);
+    });
+}
+
+#[test]
+fn sim_plan_id_confirms_only_the_reviewed_jump_and_only_once() {
+    simulate(2, |seed| async move {
+        let world = wait_for_first_entries(World::start(seed).await).await;
+        send(&world, "before", HOUR).await;
+        let jump_to = async |days: i64| {
+            world.set_clocks(days * DAY_MS);
+            // Heartbeats carry the new time to the other nodes.
+            sleep(Duration::from_secs(3)).await;
+            jump_plan(&world).await
+        };
+        let (small, large) = (jump_to(10).await, jump_to(20).await);
+        let outdated = |id: &str| Err(AdminError::Plan(PlanError::Outdated(id.to_owned())));
+        assert_eq!(confirm_jump(&world, &small).await, outdated(&small));
+        assert_eq!(pending_messages(&world).await.0, ["before"]);
+        assert_eq!(confirm_jump(&world, &large).await, Ok(4));
+        assert_ne!(jump_to(40).await, large, "a second jump of 20 days needs another id");
     });
 }
 

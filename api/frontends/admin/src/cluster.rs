@@ -4,8 +4,8 @@ use std::{str::FromStr, sync::Arc};
 
 use axum::extract::{FromRequestParts, State};
 use heliograph_admin_wire::{
-    BlobLossRequest, ChangeResponse, CountOutcome, DrainRequest, NodeInviteRequest, QuotaRequest,
-    SalvageRequest,
+    ChangeResponse, ConfirmPlanRequest, CountOutcome, DrainRequest, NodeInviteRequest,
+    QuotaRequest, SalvageRequest,
 };
 use heliograph_cluster_api::{
     ClusterServices, SettingValues,
@@ -254,7 +254,7 @@ pub(crate) async fn drop_dead_letter(
 /// If any blob is lost, the request needs the plan id of exactly that loss.
 #[utoipa::path(
     post, path = "/admin/v1/blobs/accept-loss", operation_id = "acceptBlobLoss", tag = "cluster",
-    request_body = Option<BlobLossRequest>,
+    request_body = Option<ConfirmPlanRequest>,
     responses(
         (status = 200, description = "The number of blobs", body = CountOutcome),
         codes::BAD_JSON, ChangeProblems,
@@ -262,7 +262,7 @@ pub(crate) async fn drop_dead_letter(
 )]
 pub(crate) async fn accept_blob_loss(
     State(admin): Admin,
-    request: Option<Json<Option<BlobLossRequest>>>,
+    request: Option<Json<Option<ConfirmPlanRequest>>>,
 ) -> Result<Json<CountOutcome>, Problem> {
     let confirm_plan = request.and_then(|Json(request)| request?.confirm_plan);
     let deadline = Instant::now() + SNAPSHOT_TIMEOUT;
@@ -273,16 +273,21 @@ pub(crate) async fn accept_blob_loss(
 
 /// Move shard time forward to the wall clock.
 ///
-/// Data whose retention time has passed then expires.
+/// Data whose retention time has passed then expires, so the request needs the jump's plan id.
 #[utoipa::path(
     post, path = "/admin/v1/clock/confirm", operation_id = "confirmClock", tag = "cluster",
+    request_body = Option<ConfirmPlanRequest>,
     responses(
         (status = 200, description = "The number of changed shards", body = CountOutcome),
-        ChangeProblems,
+        codes::BAD_JSON, ChangeProblems,
     ),
 )]
-pub(crate) async fn confirm_clock(State(admin): Admin) -> Result<Json<CountOutcome>, Problem> {
-    adjust_clock(&*admin, ClockAction::Confirm).await
+pub(crate) async fn confirm_clock(
+    State(admin): Admin,
+    request: Option<Json<Option<ConfirmPlanRequest>>>,
+) -> Result<Json<CountOutcome>, Problem> {
+    let confirm_plan = request.and_then(|Json(request)| request?.confirm_plan);
+    adjust_clock(&*admin, ClockAction::Confirm, confirm_plan).await
 }
 
 /// Move shard time back to the wall clock.
@@ -294,7 +299,7 @@ pub(crate) async fn confirm_clock(State(admin): Admin) -> Result<Json<CountOutco
     ),
 )]
 pub(crate) async fn reset_clock(State(admin): Admin) -> Result<Json<CountOutcome>, Problem> {
-    adjust_clock(&*admin, ClockAction::Reset).await
+    adjust_clock(&*admin, ClockAction::Reset, None).await
 }
 
 /// Distribute replicas and leaders evenly over the nodes.
@@ -403,8 +408,9 @@ async fn resolve_dead_letters(
 async fn adjust_clock(
     admin: &dyn ClusterAdmin,
     action: ClockAction,
+    confirm_plan: Option<String>,
 ) -> Result<Json<CountOutcome>, Problem> {
-    let count = admin.adjust_clock(action, deadline()).await.map_err(to_problem)?;
+    let count = admin.adjust_clock(action, confirm_plan, deadline()).await.map_err(to_problem)?;
     tracing::info!(action = action.name(), count, "operator adjusted the confirmed date");
     Ok(Json(CountOutcome::done(count)))
 }

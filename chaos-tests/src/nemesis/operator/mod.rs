@@ -33,8 +33,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The interval between two looks at the cluster. It stays well within the admin API's rate limit.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The prefix of the id with which a command asks for a confirmation.
-const PLAN_PREFIX: &str = "plan-";
 
 /// A plan that a command has printed, and the loss that it describes.
 #[derive(Clone, Debug)]
@@ -365,7 +363,7 @@ impl Operator {
 
     /// Returns the plan that a command has printed, if the operator is handling an incident.
     fn read_plan(&self, output: &CommandOutput) -> Option<Plan> {
-        let (id, incident) = (output.find_word(PLAN_PREFIX)?, self.incident?.number);
+        let (id, incident) = (output.plan_id()?, self.incident?.number);
         Some(Plan { id, incident, scope: LossScope::Everything })
     }
 

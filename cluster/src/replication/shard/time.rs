@@ -26,6 +26,8 @@ use crate::{
 
 /// Time for which a peer's wall clock reading stays valid after its last heartbeat.
 const PEER_CLOCK_TTL: Duration = Duration::from_secs(5);
+/// The unit in which operators see the size of a jump.
+pub(crate) const HOUR_MS: u64 = 60 * 60 * 1000;
 
 component! {
     /// Provides the current shard time of a shard that this node leads.
@@ -169,8 +171,7 @@ impl ShardTime {
 /// Returns the text of the alarm for a wall clock jump. The size of the jump is rounded, so that
 /// all shards report the same text.
 fn describe_jump(skew_ms: i64) -> String {
-    const HOUR_MS: u64 = 60 * 60 * 1000;
-    let size = match (skew_ms.unsigned_abs() + HOUR_MS / 2) / HOUR_MS {
+    let size = match round_to_hours(skew_ms) {
         1 => "1 hour".to_owned(),
         hours @ ..48 => format!("{hours} hours"),
         hours => format!("{} days", (hours + 12) / 24),
@@ -189,6 +190,11 @@ fn describe_jump(skew_ms: i64) -> String {
          `heliograph cluster clock {}`.{hint}",
         action.name()
     )
+}
+
+/// Returns the size of a jump in either direction, rounded to the nearest hour.
+pub(crate) fn round_to_hours(skew_ms: i64) -> u64 {
+    (skew_ms.unsigned_abs() + HOUR_MS / 2) / HOUR_MS
 }
 
 fn millis(duration: Duration) -> u64 {

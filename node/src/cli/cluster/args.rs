@@ -44,7 +44,10 @@ pub(crate) enum ClusterCommand {
     #[command(subcommand)]
     DeadLetters(DeadLettersCommand),
     /// Accept that large messages and files (blobs) are lost on all replicas, and clear their alarm
-    AcceptBlobLoss(AcceptBlobLossArgs),
+    #[command(after_help = "A blob holds the content of a large message or a file. If a blob is \
+        lost, the recipient gets a notification about the loss instead of the content. See \
+        docs/runbooks/blobs-lost.md.")]
+    AcceptBlobLoss(ConfirmPlanArgs),
     /// Recover messages that one node still has but the majority of the nodes has lost
     Salvage(SalvageArgs),
     /// Show when certificates expire, or configure automatic renewal
@@ -82,9 +85,8 @@ pub(crate) enum ClockCommand {
     /// expired
     ///
     /// If the wall clock jumps ahead by more than 1 hour, the cluster delays the expiry of data. An
-    /// outage of more than 7 days also counts as a jump. Check the time on the nodes before you
-    /// confirm, because deleted data cannot be recovered.
-    Confirm(AdminArgs),
+    /// outage of more than 7 days also counts as a jump.
+    Confirm(ConfirmPlanArgs),
     /// Move the confirmed date back to the wall clock, if the confirmed date is in the future
     ///
     /// No data is deleted. Each message and file still expires after the time that it had left.
@@ -397,16 +399,10 @@ impl FromStr for DeadLetterSelector {
     }
 }
 
-/// Arguments of `cluster accept-blob-loss`.
+/// Arguments of `cluster accept-blob-loss` and `cluster clock confirm`.
 #[derive(Debug, Args)]
-#[command(
-    after_help = "A blob holds the content of a large message or a file. If a blob is lost, the \
-        recipient gets a notification about the loss instead of the content. See \
-        docs/runbooks/blobs-lost.md."
-)]
-pub(crate) struct AcceptBlobLossArgs {
-    /// Accept the loss with this id, which the command prints if you omit the flag; the id is valid
-    /// only while the same blobs are lost
+pub(crate) struct ConfirmPlanArgs {
+    /// Accept the loss with this id, which the command prints if you omit the flag
     #[arg(long, value_name = "ID")]
     pub(super) confirm_plan: Option<String>,
     /// Options for connecting to the admin API.

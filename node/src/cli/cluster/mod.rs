@@ -39,16 +39,15 @@ use heliograph_cluster_api::admin::{
     ClockAction, ClusterHealth, ClusterStatus, DrainUntil, NodeNumber,
 };
 
-use self::{
-    args::{
-        AcceptBlobLossArgs, ClockCommand, JoinArgs, NodeChangeArgs, RebalanceArgs, SetArgs,
-        SplitArgs,
-    },
-    wait_condition::WaitCondition,
-};
 pub(crate) use self::{
     args::{AdminArgs, ClusterCommand},
     client::ClusterClient,
+};
+use self::{
+    args::{
+        ClockCommand, ConfirmPlanArgs, JoinArgs, NodeChangeArgs, RebalanceArgs, SetArgs, SplitArgs,
+    },
+    wait_condition::WaitCondition,
 };
 use crate::{
     cli::{
@@ -136,7 +135,7 @@ async fn update_setting(args: &SetArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-async fn accept_blob_loss(args: &AcceptBlobLossArgs) -> Result<(), ExitError> {
+async fn accept_blob_loss(args: &ConfirmPlanArgs) -> Result<(), ExitError> {
     let plan = args.confirm_plan.as_deref();
     let count = args.admin.call_once(async |api| api.accept_blob_loss(plan).await).await?;
     let text =
@@ -153,11 +152,13 @@ async fn finish_upgrade(args: &AdminArgs) -> Result<(), ExitError> {
 }
 
 async fn adjust_clock(command: &ClockCommand) -> Result<(), ExitError> {
-    let (args, action, direction, position) = match command {
-        ClockCommand::Confirm(args) => (args, ClockAction::Confirm, "forward", "behind"),
-        ClockCommand::Reset(args) => (args, ClockAction::Reset, "back", "ahead of"),
+    let (args, plan, action, direction, position) = match command {
+        ClockCommand::Confirm(args) => {
+            (&args.admin, args.confirm_plan.as_deref(), ClockAction::Confirm, "forward", "behind")
+        }
+        ClockCommand::Reset(args) => (args, None, ClockAction::Reset, "back", "ahead of"),
     };
-    let count = args.call(async |api| api.adjust_clock(action).await).await?;
+    let count = args.call_once(async |api| api.adjust_clock(action, plan).await).await?;
     let shards = plural(count, "shard");
     let text = match count {
         0 => format!("nothing changed: no shard has a date that is {position} the wall clock"),

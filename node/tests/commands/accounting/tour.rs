@@ -133,11 +133,21 @@ impl Tour {
     }
 
     /// Runs an operator's command until it succeeds, and returns its output if that is JSON.
+    /// Confirms the plan if the command prints one.
     pub(super) fn operate(&self, line: &str) -> Value {
-        self.wait_for(|| {
+        let run = |flags: &[&str]| {
             let mut command = support::command();
-            command.args(line.split(' ')).args(["--url", self.admin_url.as_str(), "--token-file"]);
-            let output = command.arg(self.dir.path().join("secret")).output().unwrap();
+            command.args(line.split(' ')).args(flags);
+            command.args(["--url", self.admin_url.as_str(), "--token-file"]);
+            command.arg(self.dir.path().join("secret")).output().unwrap()
+        };
+        self.wait_for(|| {
+            let mut output = run(&[]);
+            let stderr = utf8(&output.stderr);
+            let mut words = stderr.split([' ', '.', '\n']);
+            if let Some(id) = words.find(|word| word.starts_with("plan-")) {
+                output = run(&["--confirm-plan", id]);
+            }
             match output.status.success() {
                 true => Ok(serde_json::from_slice(&output.stdout).unwrap_or_default()),
                 false => Err(format!("{line}: {}", utf8(&output.stderr))),

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_admin_wire::{
-    ApplyRequest, BlobLossRequest, ChangeResponse, CountOutcome, DivergedPartRequest, DrainRequest,
-    NodeInviteRequest, QuotaRequest, SalvageRequest, SnapshotChunkRequest,
+    ApplyRequest, ChangeResponse, ConfirmPlanRequest, CountOutcome, DivergedPartRequest,
+    DrainRequest, NodeInviteRequest, QuotaRequest, SalvageRequest, SnapshotChunkRequest,
 };
 use heliograph_cluster_api::{
     ApiKey, Quota, SettingValues,
@@ -130,7 +130,7 @@ impl AdminClient {
     /// Returns a [`ClientError`] if the node or a replica is unreachable, or if `confirm_plan` is
     /// not the id of the current loss. The error for `None` contains that id. A retry is safe.
     pub async fn accept_blob_loss(&self, confirm_plan: Option<&str>) -> Result<u64, ClientError> {
-        let request = BlobLossRequest { confirm_plan: confirm_plan.map(str::to_owned) };
+        let request = ConfirmPlanRequest { confirm_plan: confirm_plan.map(str::to_owned) };
         let path = "/admin/v1/blobs/accept-loss";
         parse_count(&self.call_json(Method::POST, path, &request, SNAPSHOT_TIMEOUT).await?)
     }
@@ -269,11 +269,19 @@ impl AdminClient {
     /// forward or back. Returns the number of shards whose date changed.
     ///
     /// # Errors
-    /// Fails if the nodes' clocks disagree, a shard has no leader, or an upgrade is unfinished. The
-    /// call is safe to retry.
-    pub async fn adjust_clock(&self, action: ClockAction) -> Result<u64, ClientError> {
+    /// Fails if the nodes' clocks disagree, a shard has no leader, or `confirm_plan` is not the id
+    /// of the current forward jump. The error for `None` contains that id. A retry is safe.
+    pub async fn adjust_clock(
+        &self,
+        action: ClockAction,
+        confirm_plan: Option<&str>,
+    ) -> Result<u64, ClientError> {
         let path = format!("/admin/v1/clock/{}", action.name());
-        parse_count(&self.client.send_empty(Method::POST, &path).await?)
+        let body =
+            confirm_plan.map(|id| to_json(&ConfirmPlanRequest { confirm_plan: Some(id.into()) }));
+        let call =
+            self.client.call_authenticated(Method::POST, &path, body.as_ref(), Duration::ZERO);
+        parse_count(&call.await?)
     }
 
     /// Creates the cluster from nodes that have seed addresses. Repeat the call until it returns

@@ -121,10 +121,10 @@ pub struct SalvageRequest {
     pub confirm_plan: Option<String>,
 }
 
-/// The confirmation that lost blobs are gone permanently.
+/// The confirmation of a permanent loss of data.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct BlobLossRequest {
+pub struct ConfirmPlanRequest {
     /// The plan id of the loss. Without it, the request fails with a `conflict` problem that
     /// describes the loss and ends with the id.
     #[serde(default)]
