@@ -125,6 +125,13 @@ function checkVerdicts() {
   drained.nodes[1].leads = 1;
   assert.match(summarize(drained).all, /Do not stop it yet: it still leads 1 shard/);
 
+  for (const state of ["draining", "leaving"]) {
+    const both = cluster(3);
+    both.nodes[1].state = "restarting";
+    both.nodes[2].state = state;
+    assert.doesNotMatch(summarize(both).all, /The node is safe to stop/);
+  }
+
   const leaving = cluster(4);
   leaving.nodes[3].state = "leaving";
   assert.match(summarize(leaving).all, /node 4 is leaving/);

@@ -294,6 +294,30 @@ fn restart_drain_ends_only_with_matching_boot_id() {
 }
 
 #[test]
+fn last_active_node_stays_in_service() {
+    let mut harness = Harness::new();
+    let set = |node, state| C::SetState { node, state };
+    assert_eq!(harness.apply(set(A, MemberState::Draining)), O::Done);
+    assert_eq!(harness.apply(set(B, MemberState::Leaving)), O::Done);
+    let restarting = MemberState::Restarting { boot_id: 1 };
+    for state in [MemberState::Draining, restarting, MemberState::Leaving] {
+        assert_ne!(harness.apply(set(C3, state)), O::Done, "{state:?}");
+    }
+    assert_eq!(harness.apply(set(A, restarting)), O::Done, "a drained node may be drained again");
+    assert_eq!(harness.apply(set(A, MemberState::Active)), O::Done);
+    assert_eq!(harness.apply(set(C3, MemberState::Draining)), O::Done);
+}
+
+#[test]
+fn drain_does_not_cancel_a_removal() {
+    let mut harness = Harness::new();
+    for state in [MemberState::Leaving, MemberState::Draining] {
+        assert_eq!(harness.apply(C::SetState { node: A, state }), O::Done);
+        assert_eq!(harness.topology().member(A).unwrap().state, MemberState::Leaving);
+    }
+}
+
+#[test]
 fn setting_changes_only_if_it_fits_the_other_settings() {
     let mut harness = Harness::new();
     let set = |name, text| C::Set { settings: SettingValues::parse(&[(name, text)]).unwrap() };

@@ -278,8 +278,8 @@ mod tests {
     }
 
     #[test]
-    fn drain_waits_while_another_voter_is_drained() {
-        for state in [NodeState::Restarting, NodeState::Draining] {
+    fn drain_waits_while_another_voter_is_drained_or_leaving() {
+        for state in [NodeState::Restarting, NodeState::Draining, NodeState::Leaving] {
             let mut status = drained_status(&[]);
             status.nodes[2].state = state;
             assert_drain_waits(&status, "Node 3 is also drained.");
