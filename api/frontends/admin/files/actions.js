@@ -12,8 +12,8 @@ const TOAST_MS = 8000;
 // The dialog text and the request path of each action. `warning` describes a risk. The
 // default `role` is admin, and the default `method` is POST.
 const ACTIONS = {
-  drain: ({ node }, { groups }) => {
-    const needed = groupsDependingOn(node, groups).length;
+  drain: ({ node }, { groups, nodes }) => {
+    const needed = groupsDependingOn(node, groups, nodes).length;
     return {
       label: "Drain",
       role: "operator",

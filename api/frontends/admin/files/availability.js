@@ -134,8 +134,8 @@ export function drained(status) {
   return [{ severity: "info", label, text: `Clients are not affected.${majorityWarning(status)}`, steps }, ...findings];
 }
 
-function describeDrained({ id, leads, state }, { groups }) {
-  const needed = groupsDependingOn(id, groups).length;
+function describeDrained({ id, leads, state }, { groups, nodes }) {
+  const needed = groupsDependingOn(id, groups, nodes).length;
   const afterward = state === "restarting" ? "Restarting it ends the drain." : "It stays drained until you undrain it.";
   const reason = leads
     ? `it still leads ${count(leads, "shard")}`

@@ -27,11 +27,14 @@ export function stateOf(group, moves) {
   return moves.some((move) => move.group === group.id) ? "moving" : "healthy";
 }
 
-// Returns the groups that would lose their majority without this node.
-export const groupsDependingOn = (node, groups) =>
+// Returns the groups that would lose their majority without this node. Those of `nodes` that are
+// drained or leaving do not count, because they may stop at any moment.
+export const groupsDependingOn = (node, groups, nodes = []) =>
   groups.filter((group) => {
     const voters = healthyVoters(group);
-    return group.leader !== null && voters.includes(node) && voters.length === majority(group);
+    const mayStop = (voter) => voter === node || nodes.some(({ id, state }) => id === voter && state !== "active");
+    const isAvailable = group.leader !== null && voters.length >= majority(group);
+    return isAvailable && voters.includes(node) && voters.filter((voter) => !mayStop(voter)).length < majority(group);
   });
 
 // Returns whether enough other nodes exist to take over this node's replicas.

@@ -203,9 +203,9 @@ pub enum NodeState {
 }
 
 impl NodeState {
-    /// Returns `true` if the node is drained, until a restart or until `undrain`.
-    pub fn is_drained(self) -> bool {
-        matches!(self, Self::Draining | Self::Restarting)
+    /// Returns `true` if the node is drained or leaving, so that it may stop at any moment.
+    pub fn may_stop(self) -> bool {
+        matches!(self, Self::Draining | Self::Restarting | Self::Leaving)
     }
 }
 
@@ -283,10 +283,10 @@ impl RaftGroupStatus {
     }
 
     /// Returns `true` if a majority of the voters would still be healthy after node `id` stops.
-    /// Those of `nodes` that are drained do not count, because they may stop at any moment.
+    /// Those of `nodes` that [may stop](NodeState::may_stop) do not count.
     pub fn has_majority_without(&self, id: NodeNumber, nodes: &[NodeStatus]) -> bool {
-        let is_drained = |id| nodes.iter().any(|node| node.id == id && node.state.is_drained());
-        let others = self.healthy().filter(|node| *node != id && !is_drained(*node));
+        let may_stop = |id| nodes.iter().any(|node| node.id == id && node.state.may_stop());
+        let others = self.healthy().filter(|node| *node != id && !may_stop(*node));
         others.count() > self.voters.len() / 2
     }
 

@@ -55,12 +55,8 @@ pub(super) async fn execute_command(
             quota.validate().map_err(AdminError::Setting)?
         }
         // A node that is being removed from the cluster already leads no groups, so there is
-        // nothing to drain. A drain request, for example during an upgrade, must not cancel the
-        // removal.
+        // nothing to drain, even if it is unreachable.
         AdminCommand::Drain { node, .. } if is_leaving(node) => return Ok(AdminOutcome::Done),
-        AdminCommand::Drain { node, .. } if is_last_active(&topology, NodeId(node)) => {
-            return Err(AdminError::LastActiveNode(node));
-        }
         AdminCommand::Replace { node } => {
             check_not_diverged(client, NodeId(node), deadline).await?;
             check_replacement(client, &topology, NodeId(node), deadline).await?;
@@ -124,15 +120,6 @@ pub(super) async fn propose(
             ProposeResult::Unknown => return Err(AdminError::OutcomeUnknown),
         }
     }
-}
-
-/// Returns `true` if `node` is active, and the cluster has other nodes, all of which are drained.
-fn is_last_active(topology: &Topology, node: NodeId) -> bool {
-    let mut others = topology.members.iter().filter(|it| it.admitted && it.id != node).peekable();
-    topology.member(node).is_some_and(|it| it.state == MemberState::Active)
-        && others.peek().is_some()
-        && others
-            .all(|it| matches!(it.state, MemberState::Draining | MemberState::Restarting { .. }))
 }
 
 /// Checks that `node` reports no diverged replica. Every command that gives up a node's data must
@@ -266,6 +253,7 @@ fn to_admin_error(outcome: MetadataOutcome) -> AdminError {
         O::RemovedByRecovery(node) => AdminError::RemovedByRecovery(node.0),
         O::RangeRemoved(range) => AdminError::DesiredState(ScopeError::Removed(range).into()),
         O::WrongSecretVersion(next) => AdminError::SecretVersion(WrongSecretVersion(next)),
+        O::LastActiveNode(node) => AdminError::LastActiveNode(node.0),
         O::BadState => AdminError::NotJoined,
         O::TooManyQuotas => AdminError::TooManyQuotas,
         O::SplitRejected(rejection) => AdminError::CannotSplit(match rejection {

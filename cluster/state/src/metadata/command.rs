@@ -260,6 +260,8 @@ pub enum MetadataOutcome {
     RemovedByRecovery(NodeId),
     /// The node's id is in this range, which the owner of the desired state has removed.
     RangeRemoved(heliograph_cluster_api::admin::NodeRange),
+    /// The node cannot be drained or removed, because no other node is in service.
+    LastActiveNode(NodeId),
 }
 
 impl MetadataCommand {

@@ -160,13 +160,12 @@ pub(super) fn follow_members(topology: &mut Topology, before: &Topology) {
 }
 
 /// Starts to move the replicas away from each of `nodes` that is still unwanted.
-pub(super) fn start_leaving(topology: &mut Topology, nodes: &[NodeId]) {
-    let wanted = wanted_nodes(topology);
-    for member in &mut topology.members {
-        if nodes.contains(&member.id) && must_start_leaving(member, &wanted) {
-            member.state = MemberState::Leaving;
-        }
-    }
+pub(super) fn start_leaving(
+    topology: &mut Topology,
+    nodes: &[NodeId],
+) -> Result<(), MetadataOutcome> {
+    let mut unwanted = nodes_to_evacuate(topology).into_iter().filter(|it| nodes.contains(it));
+    unwanted.try_for_each(|node| topology.set_state(node, MemberState::Leaving))
 }
 
 /// Returns the unwanted members whose replicas are not moving away yet.

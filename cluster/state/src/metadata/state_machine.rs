@@ -132,10 +132,7 @@ impl MetadataStateMachine {
             C::Apply(state) => {
                 desired::apply(topology, &state).map_err(|_| MetadataOutcome::BadDesiredState)
             }
-            C::StartLeaving { nodes } => {
-                desired::start_leaving(topology, &nodes);
-                Ok(())
-            }
+            C::StartLeaving { nodes } => desired::start_leaving(topology, &nodes),
             C::FinishLeaving { node } if !desired::is_removable(topology, node) => Ok(()),
             C::FinishLeaving { node } => topology.remove(node),
             C::Restarted { node, boot_id } => {
@@ -344,12 +341,26 @@ impl Topology {
         Ok(())
     }
 
-    fn set_state(&mut self, node: NodeId, state: MemberState) -> Result<(), MetadataOutcome> {
+    /// Changes a member's state. Every drain and removal must use this, so that simultaneous
+    /// requests cannot take the last of several nodes out of service.
+    pub(super) fn set_state(
+        &mut self,
+        node: NodeId,
+        state: MemberState,
+    ) -> Result<(), MetadataOutcome> {
+        use MemberState::{Active, Draining, Invited, Leaving, Restarting};
+        let mut others = self.members.iter().filter(|it| it.admitted && it.id != node).peekable();
+        let is_last = others.peek().is_some() && others.all(|it| it.state != Active);
         let member = self.member_mut(node)?;
-        if state == MemberState::Invited || member.state == MemberState::Invited {
-            return Err(MetadataOutcome::BadState);
+        match (member.state, state) {
+            (Invited, _) | (_, Invited) => return Err(MetadataOutcome::BadState),
+            // A drain, for example during an upgrade, must not cancel a removal.
+            (Leaving, Draining | Restarting { .. }) => {}
+            (Active, _) if is_last && state != Active => {
+                return Err(MetadataOutcome::LastActiveNode(node));
+            }
+            _ => member.state = state,
         }
-        member.state = state;
         Ok(())
     }
 

@@ -196,11 +196,11 @@ fn stop_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
     };
     let group = status.groups.iter().find(is_at_risk)?;
     let mut others = group.voters.iter().map(|voter| voter.node).filter(|node| *node != id);
-    let is_drained = |id| status.nodes.iter().any(|it| it.id == id && it.state.is_drained());
+    let may_stop = |id| status.nodes.iter().any(|it| it.id == id && it.state.may_stop());
     let cause = if let Some(replica) = group.unhealthy.iter().find(|replica| replica.node != id) {
         format!("On node {}, {}.", replica.node, replica.reason)
-    } else if let Some(node) = others.find(|node| is_drained(*node)) {
-        format!("Node {node} is also drained. Finish its maintenance or undrain it first.")
+    } else if let Some(node) = others.find(|node| may_stop(*node)) {
+        format!("Node {node} is also drained or leaving. Wait for it, or undrain it.")
     } else {
         "The group has too few voters.".to_owned()
     };
@@ -282,7 +282,7 @@ mod tests {
         for state in [NodeState::Restarting, NodeState::Draining, NodeState::Leaving] {
             let mut status = drained_status(&[]);
             status.nodes[2].state = state;
-            assert_drain_waits(&status, "Node 3 is also drained.");
+            assert_drain_waits(&status, "Node 3 is also drained or leaving.");
         }
     }
 
