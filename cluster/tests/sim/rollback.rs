@@ -11,7 +11,6 @@ use heliograph_cluster_api::{
         ClusterHealth, PlanError,
         SalvageAction::{Discard, Replay},
     },
-    model::DeviceId,
 };
 use heliograph_testkit::{eventually, secs};
 use rand::RngExt as _;
@@ -21,7 +20,7 @@ use crate::{
     clients, for_each_seed,
     seeds::seeds_or,
     simulate,
-    world::{ClusterSpec, World},
+    world::{ClusterSpec, MAILBOXES, World},
 };
 
 /// The default seeds. The nightly CI job runs more.
@@ -221,7 +220,28 @@ fn sim_salvage_respects_later_deletions_and_bans() {
 
         // The second device returns, but the sender has been banned.
         clients::register(relay.as_ref(), 1).await;
-        relay.ban_all(&[DeviceId::new("sender").unwrap()], deadline()).await.unwrap();
+        relay.ban_all(&[clients::device(MAILBOXES - 1)], deadline()).await.unwrap();
+        let report = world.salvage(0, Replay).await.unwrap();
+        assert_eq!((report.salvaged, report.rejected), (0, 0), "{report:?}");
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn sim_salvage_restores_no_messages_of_a_deleted_sender() {
+    simulate(0, |seed| async move {
+        let mut world = start_forked_cluster(seed).await;
+        rejoin_diverged_node(&mut world).await;
+        let (relay, deadline) = (world.node(1).relay(), || Instant::now() + secs(30));
+        let sender = clients::registration(MAILBOXES - 1);
+        relay.ban_all(std::slice::from_ref(&sender.device), deadline()).await.unwrap();
+        relay.delete_banned(&sender.device, deadline()).await.unwrap();
+        let report = world.salvage(0, Replay).await.unwrap();
+        assert!(report.salvaged == 0 && report.rejected >= 27, "{report:?}");
+
+        // A stranger takes the id, later than the clocks of two shards can differ.
+        sleep(secs(61)).await;
+        relay.register(Registration { public_key: [2; 32], ..sender }, deadline()).await.unwrap();
         let report = world.salvage(0, Replay).await.unwrap();
         assert_eq!((report.salvaged, report.rejected), (0, 0), "{report:?}");
     });

@@ -10,7 +10,7 @@ use heliograph_cluster::{
 use heliograph_cluster_api::{
     AckItem, FetchOptions, NewMessage, RelayError,
     admin::{AdminError, AlarmKind, ClusterHealth, SalvageAction, SalvageReport},
-    model::{DeviceId, MessageId, Priority},
+    model::{MessageId, Priority},
 };
 use heliograph_storage::{
     GroupId, GroupState, Keyring, LogStore as _, MemoryStore, RowsWrite as _,
@@ -130,11 +130,12 @@ impl World {
         state.commit(frozen).unwrap();
     }
 
-    /// Sends message `m-{number}` through the node. The number selects the mailbox.
+    /// Sends message `m-{number}` from the last device through the node. The number selects the
+    /// mailbox.
     pub(crate) async fn try_send(&self, index: usize, number: usize) -> Result<(), RelayError> {
         let (id, relay) = (format!("m-{number}"), self.relays.borrow()[index].clone().unwrap());
         let message = NewMessage {
-            sender: DeviceId::new("sender").unwrap(),
+            sender: clients::device(MAILBOXES - 1),
             is_new_device: false,
             auto_approves_contacts: false,
             recipient: clients::device(number % MAILBOXES),
