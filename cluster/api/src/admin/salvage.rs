@@ -34,10 +34,10 @@ pub struct SalvageReport {
     /// The number of messages that were not recovered because they have expired.
     pub expired: u64,
     /// The number of messages that were not recovered because their sender is banned, or because
-    /// their recipient's id has a new owner.
+    /// the id of their sender or recipient has a new owner.
     pub skipped: u64,
-    /// The number of messages that could not be recovered, because their mailbox rejected them or
-    /// their content is unreadable. These messages stay in the saved replica copy.
+    /// The number of messages that could not be recovered, because their mailbox rejected them,
+    /// their sender is unregistered or their content is unreadable. These messages stay in the copy.
     pub rejected: u64,
 }
 

@@ -1,7 +1,11 @@
 //! Recovers messages from the saved copies of diverged replicas by storing them in the cluster
 //! again. Also serves those copies for a backup, and deletes them when an operator requests it.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -24,7 +28,7 @@ use super::{
 };
 use crate::{
     machine::{
-        DeviceRow,
+        DeviceRow, JUMP_THRESHOLD_MS,
         entities::{RowType, row_type},
         queries::{self, StoredMessage},
     },
@@ -35,7 +39,7 @@ use crate::{
         routing::ShardRouter,
     },
     metadata::group_ids::shard_of,
-    model::Blob,
+    model::{Blob, MailboxKey},
     replication::{blobs::ShardTimeEstimator, membership::Membership, replicas::Replicas},
     rpc::{self, Call, Request},
     runtime::spawn_blocking,
@@ -48,6 +52,9 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 const STILL_COPYING: &str = "a diverged replica is still being copied. Retry in a moment";
+
+/// The mailbox and the public key of each device in a node's saved copies.
+type SavedDevices = BTreeSet<(MailboxKey, [u8; 32])>;
 
 /// Makes a node recover the messages in its saved copies of diverged replicas, or delete the
 /// copies.
@@ -162,9 +169,13 @@ impl Salvager {
             return Err(SalvageError::Failed(STILL_COPYING.to_owned()));
         }
         let copies = quarantine::list(self.replicas.stores.log.as_ref());
-        if action == SalvageAction::Discard {
-            self.check_discard(&copies, confirm_plan.as_deref()).await?;
-        }
+        let devices = match action {
+            SalvageAction::Replay => self.read_devices(&copies).await,
+            SalvageAction::Discard => {
+                self.check_discard(&copies, confirm_plan.as_deref()).await?;
+                SavedDevices::new()
+            }
+        };
         let mut report = SalvageReport { copies: copies.len() as u64, ..SalvageReport::default() };
         for (id, mut copy) in copies {
             self.start_epoch(id, &mut copy, deadline).await.map_err(|error| {
@@ -174,7 +185,9 @@ impl Salvager {
             })?;
             let result = match action {
                 SalvageAction::Replay if !is_pending(&copy) => Ok(()),
-                SalvageAction::Replay => self.replay((id, copy), &mut report, deadline).await,
+                SalvageAction::Replay => {
+                    self.replay((id, copy), &devices, &mut report, deadline).await
+                }
                 SalvageAction::Discard => {
                     self.replicas.drop_group(id).await.map_err(BoxError::from)
                 }
@@ -275,6 +288,21 @@ impl Salvager {
         Ok(Vec::from_iter(counts.iter().map(|(name, count)| format!("{name}: {count}"))).join(", "))
     }
 
+    /// Lists the devices in `copies`. Skips unreadable rows, because `replay` reports them.
+    async fn read_devices(&self, copies: &[(GroupId, CopyHeader)]) -> SavedDevices {
+        let mut devices = SavedDevices::new();
+        for (id, copy) in copies {
+            for page in 1..=copy.pages {
+                let rows = quarantine::read_page(&*self.replicas.stores.log, *id, page).await;
+                for (key, value) in rows.unwrap_or_default() {
+                    let device = queries::decode_stored_device(&key, &value).unwrap_or_default();
+                    devices.extend(device.map(|(mailbox, row)| (mailbox, row.public_key)));
+                }
+            }
+        }
+        devices
+    }
+
     /// Waits until the node has saved every copy that it needs to save. Returns `false` after a
     /// timeout.
     async fn wait_for_all_copies(&self) -> bool {
@@ -309,6 +337,7 @@ impl Salvager {
     async fn replay(
         &self,
         (id, mut copy): (GroupId, CopyHeader),
+        devices: &SavedDevices,
         report: &mut SalvageReport,
         deadline: Instant,
     ) -> Result<(), BoxError> {
@@ -323,7 +352,7 @@ impl Salvager {
                 if is_pending && let Some(message) = queries::decode_stored_message(&key, &value)? {
                     let recipient = device.as_ref().filter(|it| it.0 == message.mailbox);
                     let recipient = recipient.map(|(_, row)| row);
-                    self.replay_message(id, message, recipient, report, deadline).await?;
+                    self.replay_message(id, message, recipient, devices, report, deadline).await?;
                 }
             }
             // Mark this page as recovered only if the cluster has accepted all messages so far. The
@@ -342,6 +371,7 @@ impl Salvager {
         copy: GroupId,
         mut message: StoredMessage,
         recipient: Option<&DeviceRow>,
+        devices: &SavedDevices,
         report: &mut SalvageReport,
         deadline: Instant,
     ) -> Result<(), RelayError> {
@@ -357,20 +387,29 @@ impl Salvager {
             report.already_present += 1;
             return Ok(());
         }
-        let sender = GetDevice { mailbox: self.router.mailbox(&message.sender)? };
-        let mut is_skipped =
-            self.router.call(&sender, deadline).await?.is_some_and(|it| it.is_banned);
+        let replica = self.replicas.shards.get(shard);
+        let to_date = |ms: u64| replica.as_ref().map_or(ms, |it| it.calendar().to_date_ms(ms));
+        // A sender or recipient that is missing was deleted, or its registration was lost. The
+        // message stays in the copy until the same device has registered again.
+        let mailbox = self.router.mailbox(&message.sender)?;
+        let sender = self.router.call(&GetDevice { mailbox }, deadline).await?;
+        let mut is_skipped = sender.as_ref().is_some_and(|it| it.is_banned);
+        if let Some(sent_ms) = message.sent_ms {
+            let Some(sender) = sender else {
+                report.rejected += 1;
+                return Ok(());
+            };
+            // The two times come from different shards, whose clocks may differ slightly.
+            is_skipped |= sender.registered_ms > to_date(sent_ms) + JUMP_THRESHOLD_MS
+                && !sender.proven_key.is_some_and(|key| devices.contains(&(mailbox, key)));
+        }
         if !is_skipped && let Some(recipient) = recipient {
             let request = GetDevice { mailbox: message.mailbox };
-            // The device was deleted, or its registration was lost. Anyone could register the id,
-            // so the message stays in the copy until the same device has registered again.
             let Some(owner) = self.router.call(&request, deadline).await? else {
                 report.rejected += 1;
                 return Ok(());
             };
-            let (replica, time_ms) = (self.replicas.shards.get(shard), recipient.registered_ms);
-            let registered_ms = replica.map_or(time_ms, |it| it.calendar().to_date_ms(time_ms));
-            is_skipped = owner.registered_ms != registered_ms
+            is_skipped = owner.registered_ms != to_date(recipient.registered_ms)
                 && owner.proven_key != Some(recipient.public_key);
         }
         if is_skipped {

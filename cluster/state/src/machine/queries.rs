@@ -485,6 +485,9 @@ pub struct StoredMessage {
     pub message_id: MessageId,
     /// The fingerprint of the recipient and the message id.
     pub fingerprint: u128,
+    /// The shard time at which a registered device sent the message. `None` for a message that the
+    /// relay has created, such as a receipt.
+    pub sent_ms: Option<u64>,
     /// The shard time at which the message expires, in milliseconds.
     pub expires_ms: u64,
     /// The inline content. Empty if the content is in `blob`.
@@ -519,6 +522,7 @@ pub fn decode_stored_message(
         sender: DeviceId::new(row.sender).map_err(|_| rows::corruption("sender"))?,
         message_id,
         fingerprint: row.fingerprint,
+        sent_ms: row.is_counted.then_some(row.accepted_ms),
         expires_ms: row.expires_ms,
         content: value.slice_ref(row.content),
         blob: row.blob,

@@ -19,8 +19,8 @@ pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
     if report.rejected > 0 {
         return Err(exit_error!(
             Cluster,
-            "could not salvage {}, which the copy still holds. A mailbox may be full, \
-             unregistered, deleted or closed to the sender. Run the command again later",
+            "could not salvage {}, which the copy still holds. A sender or recipient may be \
+             unregistered or deleted, or a mailbox full or closed. Run the command again later",
             plural(report.rejected, "rejected message")
         ));
     }
