@@ -113,8 +113,13 @@ fn assert_backup_role_cannot_read_ca(node: &HttpClient, admin: &str, dir: &Path)
     };
     let output = backup("first");
     assert!(output.status.success(), "{output:?}");
-    let ca = r#"{"certificate":"a","key":"b"}"#;
-    assert_eq!(call(node, "PUT", "/admin/v1/authority", admin, ca).0, 200);
+    let store = |name: &str| {
+        let read = |extension| fs::read_to_string(dir.join(format!("tls/{name}.{extension}")));
+        let ca = json!({ "certificate": read("crt").unwrap(), "key": read("key").unwrap() });
+        call(node, "PUT", "/admin/v1/authority", admin, &ca.to_string()).0
+    };
+    assert_eq!(store("client-ca"), 409, "a CA that the nodes do not trust must be refused");
+    assert_eq!(store("cluster-ca"), 200);
     let output = backup("second");
     assert!(
         !output.status.success() && utf8(&output.stderr).contains("stores its CA"),

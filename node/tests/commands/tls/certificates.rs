@@ -65,6 +65,19 @@ fn certificate_and_ca_rotation_keeps_peers_connected() {
 }
 
 #[test]
+fn node_refuses_a_ca_file_that_does_not_trust_its_certificate() {
+    let dir = tempfile::tempdir().unwrap();
+    support::init_tls(dir.path());
+    let tls = dir.path().join("tls");
+    std::fs::copy(tls.join("client-ca.crt"), tls.join("cluster-ca.crt")).unwrap();
+    let mut serve = support::command();
+    serve.env("HELIOGRAPH_NODE__DATA_DIR", dir.path().join("data"));
+    serve.args(["serve", "--check", "--config"]).arg(tls.join("node-1.toml"));
+    let output = serve.output().unwrap();
+    assert!(utf8(&output.stderr).contains("does not trust `peer.certificate-file`"), "{output:?}");
+}
+
+#[test]
 #[ignore = "slow"]
 fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
     let dir = tempfile::tempdir().unwrap();
