@@ -15,21 +15,28 @@ use std::{
 use anyhow::{Context as _, bail};
 use heliograph_acme as acme;
 pub(crate) use heliograph_acme::{AcmeFrontend, CertificateState, OrderFailure};
-use heliograph_admin::{self as admin, AdminFrontend, AdminToken, AuditOutput, OidcConfig};
+use heliograph_admin::{
+    self as admin, AdminFrontend, AdminToken, AuditOutput, CaCheck, OidcConfig,
+};
 pub(crate) use heliograph_admin::{ClusterCa, METRICS};
 use heliograph_cluster_api::entities::{EntityHandler, HandlerRegistry};
 pub(crate) use heliograph_mosa::TurnSecret;
 use heliograph_mosa::{self as mosa, MosaFrontend};
 use heliograph_server::{Frontend, HealthFrontend, Security};
+use heliograph_transport::{NodeId, identity::node_dns_name};
 use heliograph_web::{MlsModule, WebConfig, WebFrontend};
 use metrics_exporter_prometheus::PrometheusHandle;
 use zeroize::Zeroizing;
 
 pub(crate) use self::address::client_url;
 use crate::{
+    clock,
     config::{Config, OidcSection},
     demo_kill,
-    pki::certificate,
+    pki::{
+        ca::{CertificateAuthority, CertifiedKeyPem},
+        certificate,
+    },
 };
 
 /// The frontends that are compiled only with the Cargo feature of the same name.
@@ -73,7 +80,8 @@ pub(crate) fn build(
         vec![Box::new(health), Box::new(build_mosa(config)?), Box::new(build_web_app(config)?)];
     if let Some(token) = load_admin_token(config)? {
         let output = AuditOutput { node: config.node.id, write_line: write_audit_line };
-        let admin = AdminFrontend::new(token).with_oidc(load_oidc(&config.admin.oidc)?);
+        let admin =
+            AdminFrontend::new(token, ca_check(config)).with_oidc(load_oidc(&config.admin.oidc)?);
         frontends.push(Box::new(admin.with_audit_output(output)));
     }
     if let Some(acme) = acme {
@@ -83,6 +91,22 @@ pub(crate) fn build(
         frontends.extend((optional.build)(config, security())?);
     }
     Ok(frontends)
+}
+
+/// Returns a check that signs a certificate for this node, and verifies it with the CA files.
+/// The check reads the files each time, because a CA rotation changes them.
+fn ca_check(config: &Config) -> CaCheck {
+    let name = node_dns_name(NodeId(config.node.id), config.cluster_id());
+    let files = [config.peer.ca_file.clone(), config.peer.issuer_certificate_file.clone()];
+    Arc::new(move |ca: &ClusterCa| {
+        let pair = CertifiedKeyPem { certificate: ca.certificate.clone(), key: ca.key.clone() };
+        let signed = CertificateAuthority::load(&pair)
+            .and_then(|ca| ca.sign_node(name.clone(), clock::since_epoch().into()));
+        let mut roots = files.iter().flatten().filter_map(|path| fs::read(path).ok());
+        signed.is_ok_and(|it| {
+            roots.any(|pem| certificate::is_trusted(it.certificate.as_bytes(), &pem))
+        })
+    })
 }
 
 /// Collects the handlers that apply changes to the frontends' replicated objects (entities), such

@@ -1,6 +1,6 @@
 //! Reads validity periods and host names from X.509 certificates.
 
-use std::{net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use rustls::{RootCertStore, crypto::ring::default_provider, server::WebPkiClientVerifier};
 use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject as _};
@@ -69,6 +69,16 @@ fn parse(der: &[u8]) -> Result<X509Certificate<'_>, ParseCertificateError> {
 
 /// Returns `true` if `certificate` is currently valid and signed by a CA in `roots`. Both are PEM.
 pub(crate) fn is_trusted(certificate: &[u8], roots: &[u8]) -> bool {
+    is_trusted_at(certificate, roots, clock::now_secs())
+}
+
+/// Like [`is_trusted`], but also accepts a certificate that has expired or is not valid yet. A
+/// wrong clock therefore cannot keep a node from starting.
+pub(crate) fn is_issued_by(certificate: &[u8], roots: &[u8]) -> bool {
+    earliest_expiry(certificate).is_ok_and(|expiry| is_trusted_at(certificate, roots, expiry))
+}
+
+fn is_trusted_at(certificate: &[u8], roots: &[u8], unix_secs: u64) -> bool {
     let verify = || {
         let mut store = RootCertStore::empty();
         for root in CertificateDer::pem_slice_iter(roots) {
@@ -81,8 +91,8 @@ pub(crate) fn is_trusted(certificate: &[u8], roots: &[u8]) -> bool {
         let chain: Vec<_> =
             CertificateDer::pem_slice_iter(certificate).collect::<Result<_, _>>().ok()?;
         let (leaf, intermediates) = chain.split_first()?;
-        let now = UnixTime::since_unix_epoch(clock::since_epoch());
-        verifier.build().ok()?.verify_client_cert(leaf, intermediates, now).ok()
+        let time = UnixTime::since_unix_epoch(Duration::from_secs(unix_secs));
+        verifier.build().ok()?.verify_client_cert(leaf, intermediates, time).ok()
     };
     verify().is_some()
 }

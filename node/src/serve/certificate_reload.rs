@@ -55,21 +55,6 @@ pub(crate) fn certificate_files(config: &Config) -> Vec<(Kind, PathBuf)> {
     files
 }
 
-/// Fails if `peer.ca-file` does not trust the node's own certificate. An expired certificate passes,
-/// so that it does not block the reload of the client certificate.
-fn check_peer_trust(config: &Config) -> anyhow::Result<()> {
-    let files = certificate_renewal::peer_certificate_files(config);
-    let Some(([chain, _], roots)) = files.zip(config.peer.ca_file.as_ref()) else { return Ok(()) };
-    let chain = fs::read(chain)?;
-    anyhow::ensure!(
-        certificate::is_trusted(&chain, &fs::read(roots)?)
-            || certificate::earliest_expiry(&chain)? <= clock::now_secs(),
-        "`peer.ca-file` does not trust `peer.certificate-file`. Install a certificate from the new \
-         CA, or put the old CA back, before you restart the node"
-    );
-    Ok(())
-}
-
 /// Tracks the expiry times of the node's certificates.
 #[derive(Debug, Default)]
 pub(super) struct CertificateMonitor {
@@ -126,7 +111,6 @@ impl CertificateMonitor {
         server: &Server,
     ) -> Result<(), ExitError> {
         let identity = components::load_identity(config)?;
-        check_peer_trust(config).or_exit(ExitReason::Configuration)?;
         let result = network.renew_identity(&identity).context("`peer.certificate-file`");
         result.or_exit(ExitReason::Configuration)?;
         self_issued::renew_https(config).or_exit(ExitReason::Configuration)?;

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use heliograph_cluster::{self as cluster, Stores};
 use heliograph_cluster_api::{Env, JoinToken};
 use heliograph_server::{self as server, ListenerConfig, PemSource, Security, TlsConfig};
@@ -31,7 +31,9 @@ use crate::{
     data_dir::{DataDir, DataDirOwner, KEYS_DIR},
     exit::{ExitError, ExitReason, OrExit as _},
     frontends::{self, AcmeFrontend},
-    fs_util, random,
+    fs_util,
+    pki::certificate,
+    random,
     server_dir::ServerDir,
 };
 
@@ -47,7 +49,7 @@ pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
 }
 
 /// Loads the certificate and key with which this node authenticates to other nodes. Checks that the
-/// certificate matches the configured node id and cluster id.
+/// certificate matches the configured node id, cluster id and CA.
 pub(crate) fn load_identity(config: &Config) -> Result<Identity, ExitError> {
     read_identity(config).or_exit(ExitReason::Configuration)
 }
@@ -67,6 +69,11 @@ fn read_identity(config: &Config) -> anyhow::Result<Identity> {
     let keys = "`peer.certificate-file`, `peer.private-key-file`, `peer.ca-file`";
     let identity = Identity::from_pem(&chain, &key, &roots).context(keys)?;
     identity.verify_node(NodeId(config.node.id), config.cluster_id()).context(keys)?;
+    ensure!(
+        certificate::is_issued_by(&chain, &roots),
+        "`peer.ca-file` does not trust `peer.certificate-file`. Install a certificate from the new \
+         CA, or put the old CA back"
+    );
     Ok(identity)
 }
 

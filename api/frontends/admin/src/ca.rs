@@ -2,7 +2,7 @@
 //!
 //! If an operator stores the CA, each node renews its own certificate well before it expires.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use axum::extract::State;
 use heliograph_admin_wire::{CaRequest, CaStatus, ChangeResponse};
@@ -14,10 +14,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     deadline::deadline,
-    error::{Accepted, ClusterProblems},
+    error::{Accepted, ChangeProblems, ClusterProblems},
 };
 
 pub(crate) const CLUSTER_CA: EntityKind = EntityKind(40);
+
+/// A function that returns `true` if this node would trust the certificates that a CA signs.
+pub type CaCheck = Arc<dyn Fn(&ClusterCa) -> bool + Send + Sync>;
 
 /// The certificate authority (CA) that signs node certificates. It is stored in the cluster as a
 /// replicated row, and all such rows are encrypted at rest.
@@ -73,13 +76,19 @@ pub(crate) async fn status(State(entities): State<Entities>) -> Result<Json<CaSt
 #[utoipa::path(
     put, path = "/admin/v1/authority", operation_id = "storeCa", tag = "certificates",
     request_body = CaRequest,
-    responses(Accepted, codes::BAD_JSON, ClusterProblems),
+    responses(Accepted, codes::BAD_JSON, ChangeProblems),
 )]
 pub(crate) async fn store(
-    State(entities): State<Entities>,
+    State((entities, is_trusted)): State<(Entities, CaCheck)>,
     Json(CaRequest { certificate, key }): Json<CaRequest>,
 ) -> Result<Json<ChangeResponse>, Problem> {
-    write(&entities, Some(&ClusterCa { certificate, key })).await
+    let ca = ClusterCa { certificate, key };
+    if !is_trusted(&ca) {
+        let detail = "This is the CA of another cluster, or it is invalid. To store a new CA, \
+                      first add it to `peer.ca-file` on every node.";
+        return Err(Problem::from(codes::CONFLICT).detail(detail));
+    }
+    write(&entities, Some(&ca)).await
 }
 
 /// Delete the stored CA, which stops automatic renewal.

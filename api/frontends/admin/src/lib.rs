@@ -20,7 +20,7 @@
 //! Serve the admin API for an in-memory cluster, and read the audit log with the token.
 //!
 //! ```
-//! use heliograph_admin::{AdminFrontend, AdminToken};
+//! use heliograph_admin::{AdminFrontend, AdminToken, CaCheck, ClusterCa};
 //! use heliograph_server::{Frontend, ListenerConfig, Port, Security, Server, ServerConfig};
 //! use tokio::{
 //!     io::{AsyncReadExt, AsyncWriteExt},
@@ -30,7 +30,9 @@
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let token = "6f1c0b7e9a2d4c58b3e7f0a19d64c2e5";
-//! let admin: Box<dyn Frontend> = Box::new(AdminFrontend::new(AdminToken::from_text(token)?));
+//! let ca_check: CaCheck = std::sync::Arc::new(|_: &ClusterCa| false);
+//! let admin = AdminFrontend::new(AdminToken::from_text(token)?, ca_check);
+//! let admin: Box<dyn Frontend> = Box::new(admin);
 //! let loopback = "127.0.0.1:0".parse()?;
 //! let config = ServerConfig {
 //!     client: ListenerConfig::new(loopback, Security::Plaintext),
@@ -76,7 +78,7 @@ mod secrets;
 mod token;
 
 pub use audit::AuditOutput;
-pub use ca::ClusterCa;
+pub use ca::{CaCheck, ClusterCa};
 pub use metrics::METRICS;
 pub use oidc::OidcConfig;
 pub use routes::{AdminFrontend, entity_handlers};

@@ -11,7 +11,7 @@ use crate::{
     audit::{self, AUDIT, AuditLog, AuditOutput},
     authorizer::Authorizer,
     backup,
-    ca::{self, CLUSTER_CA},
+    ca::{self, CLUSTER_CA, CaCheck},
     cluster, console,
     credentials::{CREDENTIALS, Credentials},
     desired, identity_routes as identity,
@@ -23,14 +23,16 @@ use crate::{
 /// The frontend that serves the admin API and the web console.
 pub struct AdminFrontend {
     token: AdminToken,
+    ca_check: CaCheck,
     oidc: Option<OidcConfig>,
     audit_output: Option<AuditOutput>,
 }
 
 impl AdminFrontend {
-    /// Creates a frontend that accepts `token` and the cluster's named tokens.
-    pub fn new(token: AdminToken) -> Self {
-        Self { token, oidc: None, audit_output: None }
+    /// Creates a frontend that accepts `token` and the cluster's named tokens. It stores only a CA
+    /// that passes `ca_check`.
+    pub fn new(token: AdminToken, ca_check: CaCheck) -> Self {
+        Self { token, ca_check, oidc: None, audit_output: None }
     }
 
     /// Lets users sign in to the console with OpenID Connect, if `oidc` is set.
@@ -106,11 +108,13 @@ impl Frontend for AdminFrontend {
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
         console::register(builder);
         let (admin, entities) = (&context.cluster.admin, &context.cluster.entities);
+        let ca_state = (entities.clone(), Arc::clone(&self.ca_check));
         self.register_access(context, builder);
         last_backup::spawn_watcher(context);
         builder
             .routes(Port::Admin)
-            .add("admin_authority", entities, routes!(ca::status, ca::store, ca::remove))
+            .add("admin_authority", entities, routes!(ca::status, ca::remove))
+            .add("admin_authority", &ca_state, routes!(ca::store))
             .add("admin_last_backup", entities, routes!(last_backup::read, last_backup::record))
             .add("admin_status", admin, routes!(cluster::status))
             .add("admin_apply", admin, routes!(desired::apply))

@@ -15,10 +15,10 @@ use super::{
 use crate::{
     cli::{
         console::{print_done, print_result},
-        init_tls::{CLUSTER_CA, read_cluster_file},
+        init_tls::CLUSTER_CA,
     },
     clock,
-    exit::{ExitError, ExitReason, OrExit as _, exit_error},
+    exit::{ExitError, ExitReason, OrExit as _},
     fs_util,
     pki::ca::{CertificateAuthority, CertifiedKeyPem},
 };
@@ -44,11 +44,6 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
     if let Some(dir) = &args.store_ca {
         let CertifiedKeyPem { certificate, key } =
             load_cluster_ca(dir).or_exit(ExitReason::Configuration)?;
-        let cluster_id = client.status().await?.cluster_id;
-        if read_cluster_file(dir).is_ok_and(|file| hex::encode(file.cluster_id) != cluster_id) {
-            let dir = dir.display();
-            return Err(exit_error!(Configuration, "{dir} holds the CA of another cluster"));
-        }
         client.call(async |api| api.store_ca(&certificate, &key).await).await?;
         print_done(
             output,
