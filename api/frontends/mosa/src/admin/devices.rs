@@ -54,14 +54,16 @@ async fn require_device(gateway: &Gateway, device: &DeviceId) -> Result<DeviceIn
 async fn ban(
     gateway: &Gateway,
     devices: &[DeviceId],
-    since_ms: u64,
+    since_ms: Option<u64>,
     deadline: Instant,
 ) -> Result<(BanOutcome, u64), Problem> {
     let others = for_each(devices, |device| async move {
-        match users::is_older_than(gateway, device, since_ms).await? {
-            true => Ok(Vec::new()),
-            false => users::set_banned(gateway, device, true).await,
+        if let Some(since_ms) = since_ms
+            && users::is_older_than(gateway, device, since_ms).await?
+        {
+            return Ok(Vec::new());
         }
+        users::set_banned(gateway, device, true).await
     });
     let all = BTreeSet::from_iter(others.await?.concat().into_iter().chain(devices.to_vec()));
     let all = Vec::from_iter(all);
@@ -216,7 +218,7 @@ pub(crate) async fn ban_device(
     audit.change(state(require_device(&gateway, &device).await?.is_banned), state(banned));
     let deadline = Instant::now() + BAN_TIMEOUT;
     if banned {
-        return Ok(Json(ban(&gateway, &[device], 0, deadline).await?.0));
+        return Ok(Json(ban(&gateway, &[device], None, deadline).await?.0));
     }
     for device in users::set_banned(&gateway, &device, false).await?.iter().chain([&device]) {
         gateway.relay.unban(device, deadline).await?;
@@ -308,7 +310,7 @@ pub(crate) async fn ban_network(
         next = page.next;
     }
     let (BanOutcome { messages, files, groups, .. }, devices) =
-        ban(&gateway, &devices, since_ms, deadline).await?;
+        ban(&gateway, &devices, Some(since_ms), deadline).await?;
     let next = next.map(|next| hex::encode(next.0));
     Ok(Json(NetworkBanOutcome { devices, messages, files, groups, next }))
 }
