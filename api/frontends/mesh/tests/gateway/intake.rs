@@ -216,6 +216,22 @@ async fn reply_to_one_of_two_unacknowledged_authors_does_not_reach_the_other() {
     assert_eq!(mallory.user.request("GET", "inbox", Value::Null).await.1["messages"], json!([]));
 }
 
+#[tokio::test]
+async fn stranger_who_writes_last_does_not_take_over_a_conversation() {
+    let mut site = Site::start().await;
+    site.send_plaintext().await;
+    site.bridge.publish_text("one", "hello Alice").await;
+    let mallory = TestSender::register(site.node.client_addr, 2).await.user;
+    let message = json!({ "target_node_id": RADIO, "text": "x", "message_id": "m" });
+    assert_eq!(mallory.request("POST", "messages", message).await.0, 202);
+    site.bridge.accept_outbound().await;
+    mallory.wait_for_state("m", "TRANSMITTED").await;
+    site.bridge.publish_text("two", "the key is under the mat").await;
+    site.bridge.publish_text("three", &format!("{}: at the hut", site.alice.number)).await;
+    assert_eq!(mallory.request("GET", "inbox", Value::Null).await.1["messages"], json!([]));
+    assert_eq!(site.inbox().await.len(), 2);
+}
+
 /// The documents are the examples in the specification of the Kosmo messaging gateway.
 #[tokio::test]
 async fn kosmo_examples_work_in_both_directions() {

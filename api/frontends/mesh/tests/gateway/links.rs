@@ -16,12 +16,12 @@ struct Site {
     bridge: JsonBridge,
     /// The first account that has linked the radio.
     first: TestSender,
-    /// The second account that has linked the radio.
+    /// An account that has no contact with the radio yet.
     second: TestSender,
 }
 
 impl Site {
-    /// Starts a node on which the radio has written `help` to the first of its two subscribers.
+    /// Starts a node on which the radio has written `help` to its subscriber.
     async fn start() -> Self {
         let plans = vec![Plan { name: "guardian".into(), nodes: Some(5), ..Plan::default() }];
         let config = MeshConfig { plans, ..MeshConfig::new(free_addr()) };
@@ -36,7 +36,6 @@ impl Site {
             inbox(&first).await == ["help"]
         })
         .await;
-        link(&second).await;
         Self { _node: node, bridge, first, second }
     }
 
@@ -46,10 +45,13 @@ impl Site {
 
     /// Lets the second account write to the radio, and returns the packet id of its message.
     async fn write_from_second(&mut self) -> Value {
+        // The plan allows messages only to linked radios.
+        link(&self.second).await;
         let message = json!({ "target_node_id": RADIO, "text": "hello", "message_id": "m" });
         assert_eq!(self.second.user.request("POST", "messages", message).await.0, 202);
         let outbound = self.accept_outbound_with("Alice [web]: hello").await;
         self.second.user.wait_for_state("m", "TRANSMITTED").await;
+        unlink(&self.second).await;
         outbound["packet_id"].clone()
     }
 
@@ -95,12 +97,12 @@ async fn linked_radio_that_writes_first_reaches_its_subscriber_and_is_told_so() 
 #[tokio::test]
 async fn further_subscriber_receives_texts_only_after_the_radio_confirms_it() {
     let mut site = Site::start().await;
-    site.write("private").await;
+    link(&site.second).await;
     site.write(&format!("LINK {}", site.second.number)).await;
     site.write("not to the unconfirmed link").await;
     site.write(&format!("LINK {}", site.first.number)).await;
     site.write("to both").await;
-    assert_eq!(inbox(&site.first).await, ["help", "private", "to both"]);
+    assert_eq!(inbox(&site.first).await, ["help", "to both"]);
     assert_eq!(inbox(&site.second).await, ["not to the unconfirmed link", "to both"]);
 }
 
@@ -122,10 +124,28 @@ async fn stopped_link_is_not_restored_by_a_new_key_or_by_linking_again() {
 }
 
 #[tokio::test]
-async fn reply_to_another_user_reaches_only_confirmed_links_and_only_if_it_names_no_message() {
+async fn squatter_loses_the_texts_when_another_account_links_the_radio() {
+    let mut site = Site::start().await;
+    link(&site.second).await;
+    let mut count = 0;
+    eventually("the relay withholds a text", TEST_TIMEOUT, async || {
+        count += 1;
+        let text = format!("text {count}");
+        site.write(&text).await;
+        !inbox(&site.first).await.contains(&text)
+    })
+    .await;
+    site.accept_outbound_with(&format!("{} (linked)", site.second.number)).await;
+    site.write(&format!("STOP {}", site.first.number)).await;
+    site.write("private").await;
+    assert_eq!(inbox(&site.second).await, ["private"]);
+}
+
+#[tokio::test]
+async fn stranger_who_writes_to_linked_radio_gets_only_texts_that_address_it() {
     let mut site = Site::start().await;
     let packet_id = site.write_from_second().await;
-    site.write("reply").await;
+    site.write("for either").await;
     site.write(&format!("LINK {}", site.first.number)).await;
     site.write("emergency").await;
     let quote = json!({
@@ -133,36 +153,35 @@ async fn reply_to_another_user_reaches_only_confirmed_links_and_only_if_it_names
         "text": "quote", "reply_to": packet_id, "received_at": "2026-04-12T09:25:00Z",
     });
     site.bridge.publish_inbound(&quote).await;
+    let named = format!("{} who are you?", site.second.number);
+    site.write(&named).await;
     assert_eq!(inbox(&site.first).await, ["help", "emergency"]);
-    assert_eq!(inbox(&site.second).await, ["reply", "emergency", "quote"]);
+    assert_eq!(inbox(&site.second).await, ["quote", named.as_str()]);
 }
 
 #[tokio::test]
-async fn radio_is_told_once_that_a_reply_has_bypassed_its_link() {
+async fn radio_is_told_once_that_its_text_is_ambiguous() {
     let mut site = Site::start().await;
     site.write_from_second().await;
-    let stop = format!("STOP {}", site.second.number);
-    for text in ["SOS", "SOS again", stop.as_str(), "broken leg"] {
+    let (first, second) = (site.first.number, site.second.number);
+    for text in ["SOS", "SOS again", format!("STOP {second}").as_str(), "broken leg"] {
         site.write(text).await;
     }
-    let notice = site.accept_outbound_with(&stop).await;
-    let text = notice["text"].as_str().unwrap();
-    assert!(text.contains(&format!("LINK {}", site.first.number)) && text.len() <= 200, "{text}");
+    site.accept_outbound_with(&format!("Not sent to {first} (linked), {second} (wrote)")).await;
     let next = site.bridge.accept_outbound().await;
     assert!(next["text"].as_str().unwrap().contains("Done"), "{next}");
     assert_eq!(inbox(&site.first).await, ["help", "broken leg"]);
+    assert!(inbox(&site.second).await.is_empty());
 }
 
 #[tokio::test]
-async fn text_that_partner_cannot_store_goes_to_the_link_or_is_reported_as_lost() {
+async fn text_that_an_account_cannot_store_is_reported_as_lost_and_not_passed_on() {
     let mut site = Site::start().await;
     site.write_from_second().await;
     assert_eq!(site.second.user.request("DELETE", "account", Value::Null).await.0, 200);
-    site.write("SOS").await;
-    assert_eq!(inbox(&site.first).await, ["help", "SOS"]);
-
-    let radio = json!({ "node_id": RADIO });
-    assert_eq!(site.first.user.request("POST", "blocks", radio).await.0, 200);
-    site.write("anybody?").await;
-    site.accept_outbound_with("reached no web user").await;
+    site.write(&format!("{} private", site.second.number)).await;
+    site.write("also private").await;
+    assert_eq!(inbox(&site.first).await, ["help"]);
+    let notice = site.accept_outbound_with("reached no web user").await;
+    assert!(!notice["text"].as_str().unwrap().contains("Not sent"), "{notice}");
 }
