@@ -9,18 +9,11 @@ use crate::{
         node::{RadioLink, node_entity},
         node_set::ALLOWED_NODES,
     },
+    nodes::reply_target::{Candidate, Relation},
     plans::shared_allowlist::linked_by_groups,
     radio_numbers::RadioNumbers,
     services::Services,
 };
-
-/// An account whose link to a radio is in effect.
-pub(super) struct Subscriber {
-    /// Node number of the account's virtual node.
-    pub(super) number: u32,
-    /// Whether the radio must be told that the account receives its messages.
-    pub(super) needs_notice: bool,
-}
 
 /// Returns the subscriber behind `link`. Returns `None` if the account has no virtual node, if
 /// `radio` is on neither its own nor its group's allowlist, or if the radio has blocked it.
@@ -28,7 +21,7 @@ pub(super) async fn resolve(
     Services { cluster, plans, .. }: &Services,
     radio: u32,
     link: &RadioLink,
-) -> Result<Option<Subscriber>, ClusterError> {
+) -> Result<Option<Candidate>, ClusterError> {
     let numbers = RadioNumbers::find(cluster, &link.account, radio).await?;
     let read = |txn: &mut Transaction<'_>| {
         let node = txn.get::<AccountRow>("")?.and_then(|account| account.node);
@@ -41,8 +34,11 @@ pub(super) async fn resolve(
     if !is_listed && !numbers.is_among(&linked_by_groups(cluster, plans, &link.account).await?) {
         return Ok(None);
     }
+    let relation =
+        if link.is_confirmed { Relation::ConfirmedLink } else { Relation::UnconfirmedLink };
     let check = |txn: &mut Transaction<'_>| {
-        let subscriber = Subscriber { number, needs_notice: link.needs_notice(number, txn.now()?) };
+        let (account, needs_notice) = (link.account.clone(), link.needs_notice(number, txn.now()?));
+        let subscriber = Candidate { account, number, relation, needs_notice };
         Ok::<_, TxnError>(link.is_allowed(txn, number)?.then_some(subscriber))
     };
     cluster.read(&node_entity(radio), check).await

@@ -11,7 +11,7 @@ use std::{
 
 use heliograph_cache::Cache;
 use heliograph_cluster_api::entities::{Transaction, TxnError};
-use heliograph_mesh_wire::{DEFAULT_HOPS, MAX_HOPS, plaintext, stream::KnownNode};
+use heliograph_mesh_wire::{DEFAULT_HOPS, MAX_HOPS, NodeNum, plaintext, stream::KnownNode};
 use metrics::counter;
 use tokio::time::Instant;
 
@@ -27,7 +27,7 @@ use crate::{
         audience::Audience,
         gateway::gateway_entity,
         message::{PacketContent, Reply, RxMetadata},
-        node::{NodeRow, NodeUser, RadioLink, ReplyTarget, node_entity, read_owner},
+        node::{NodeRow, NodeUser, node_entity, read_owner},
         node_set::ALLOWED_NODES,
         radio_keys::RadioTraits,
         suspension,
@@ -36,6 +36,7 @@ use crate::{
         self, disclosure, key_changes, links,
         radio_delivery::{PacketOrigin, on_duplicate_ack, on_routing_status},
         radio_keys::{self, KnownKeys},
+        reply_target::{self, Addressing, Candidate},
     },
     packets::{Uplink, UplinkPayload},
     plans::shared_allowlist::linked_by_groups,
@@ -320,11 +321,9 @@ impl UplinkHandler {
             if !reports_status {
                 nodes::radio_delivery::apply_implicit_ack(txn, self.number)?;
             }
-            let is_known = txn.get::<NodeRow>("")?.is_some_and(|node| node.user.is_some());
-            let target = nodes::find_reply_target(txn, self.number, text.reply_to)?;
-            Ok::<_, TxnError>((is_known, target))
+            Ok::<_, TxnError>(txn.get::<NodeRow>("")?.is_some_and(|node| node.user.is_some()))
         };
-        let (is_known, reply_target) = self.cluster.transact(&node_entity(from), lookup).await?;
+        let is_known = self.cluster.transact(&node_entity(from), lookup).await?;
         // Some bridges report only text messages, and never a radio's name. Register an unknown
         // radio without a name, so that web users who know its id can send to it.
         let payload = if is_known {
@@ -354,84 +353,71 @@ impl UplinkHandler {
         .await?;
         let inbound =
             InboundMessage { from, key: None, other_keys: Vec::new(), content, rx, reply };
-        self.route_text(&inbound, reply_target, response_hops).await
+        self.route_text(&inbound, response_hops).await
     }
 
-    /// Executes a plaintext message as a command, or delivers it to its web users. `reply_target`
-    /// is the result of [`nodes::find_reply_target`]. The radio gets a notice if the message
-    /// bypasses a link or reaches no web user.
-    async fn route_text(
-        &self,
-        inbound: &InboundMessage,
-        reply_target: Option<(ReplyTarget, bool)>,
-        response_hops: u8,
-    ) -> Result<(), ClusterError> {
+    /// Executes a plaintext message as a command, or delivers it to its web users. The radio gets a
+    /// notice if the message is ambiguous or reaches no web user.
+    async fn route_text(&self, inbound: &InboundMessage, hops: u8) -> Result<(), ClusterError> {
         let InboundMessage { from, content, reply, .. } = inbound;
-        let deliverable = |(target, is_deliverable): (_, bool)| is_deliverable.then_some(target);
-        let (has_reply_target, partner) =
-            (reply_target.is_some(), reply_target.and_then(deliverable));
         let read = |txn: &mut Transaction<'_>| {
-            let selected = links::select(txn, reply.map(|reply| reply.to), partner.as_ref())?;
-            let last_author = nodes::find_last_author(txn, self.number)?;
-            Ok::<_, TxnError>((links::has_links(txn)?, selected, last_author))
+            let has_contact =
+                links::has_links(txn)? || reply_target::has_authors(txn, self.number)?;
+            Ok::<_, TxnError>((has_contact, links::select(txn)?))
         };
-        let (has_links, selected, last_author) =
-            self.cluster.read(&node_entity(*from), read).await?;
+        let (has_contact, selected) = self.cluster.read(&node_entity(*from), read).await?;
         // If the radio has no contact with web users, its text is meant for the gateway's owner.
-        let is_for_relay = has_reply_target
-            || has_links
-            || last_author.is_some()
-            || ServiceNode::is_link_command(content);
-        if is_for_relay
-            && self.service_node.on_plaintext_command(*from, content, response_hops).await?
-        {
+        let is_for_relay = has_contact || ServiceNode::is_link_command(content);
+        if is_for_relay && self.service_node.on_plaintext_command(*from, content, hops).await? {
             return Ok(());
         }
-        // An unacknowledged message must not attract a text that is meant for another user.
-        let is_unclaimed = selected.is_empty() && reply.is_none();
-        let partner = partner.or(last_author.and_then(deliverable).filter(|_| is_unclaimed));
         // Try every recipient, so that one unavailable account cannot delay the others.
-        let (mut results, mut taken_by) = (Vec::new(), None);
-        if let Some(ReplyTarget { account, number, .. }) = partner {
-            let ack_id = self.deliver_to_account(account, number, inbound).await;
-            let result = ack_id.map(|ack_id| ack_id.is_some());
-            taken_by = is_taken(&result).then_some(number);
-            results.push(result);
-        }
+        let (mut linked, mut errors, mut is_lost) = (Vec::new(), Vec::new(), true);
         for link in &selected {
-            results.push(self.deliver_to_link(link, taken_by, inbound, response_hops).await);
-        }
-        if !results.iter().any(is_taken) {
-            counter!(UNSTORED_TEXTS, "reason" => "no-recipient").increment(1);
-            if is_for_relay {
-                self.service_node.send_loss_notice(*from, response_hops).await?;
+            match subscribers::resolve(&self.services, *from, link).await {
+                Ok(subscriber) => linked.extend(subscriber),
+                Err(error) => errors.push(error),
             }
         }
-        // A temporary error takes precedence, because the gateway then sends the text again.
-        results.into_iter().filter_map(Result::err).max_by_key(is_temporary).map_or(Ok(()), Err)
+        let named = content.as_text().and_then(|text| text.get(..9)?.parse::<NodeNum>().ok());
+        let text = Addressing {
+            gateway: self.number,
+            named: named.map(|user| user.0),
+            quoted: reply.map(|reply| reply.to),
+            links: linked,
+            has_unknown_link: !errors.is_empty(),
+        };
+        let choose = |txn: &mut Transaction<'_>| reply_target::choose_recipients(txn, &text);
+        let (chosen, withheld) = self.cluster.read(&node_entity(*from), choose).await?;
+        for user in &chosen {
+            match self.deliver_text(user, inbound, hops).await {
+                Ok(is_stored) => is_lost &= !is_stored,
+                Err(error) => errors.push(error),
+            }
+        }
+        // After a temporary error, the gateway sends the text again.
+        if let Some(index) = errors.iter().position(is_temporary) {
+            return Err(errors.swap_remove(index));
+        }
+        if is_lost {
+            counter!(UNSTORED_TEXTS, "reason" => "no-recipient").increment(1);
+        }
+        if is_for_relay && (is_lost || !withheld.is_empty()) {
+            self.service_node.send_loss_notice((*from, hops), is_lost, &withheld).await?;
+        }
+        errors.pop().map_or(Ok(()), Err)
     }
 
-    /// Delivers a plaintext message to an account that has linked the radio. Returns `false` if the
-    /// message is not stored. `taken_by` is the web user who has the message as a reply.
-    async fn deliver_to_link(
+    /// Delivers a plaintext message to `user`. Returns `false` if the message is not stored.
+    async fn deliver_text(
         &self,
-        link: &RadioLink,
-        taken_by: Option<u32>,
+        user: &Candidate,
         inbound: &InboundMessage,
-        response_hops: u8,
+        hops: u8,
     ) -> Result<bool, ClusterError> {
-        let subscriber = subscribers::resolve(&self.services, inbound.from, link);
-        let Some(subscriber) = subscriber.await? else { return Ok(false) };
-        if let Some(partner) = taken_by.filter(|_| !link.is_confirmed) {
-            let users = [partner, subscriber.number];
-            self.service_node.send_bypass_notice(inbound.from, users, response_hops).await?;
-            return Ok(false);
-        }
-        let ack_id =
-            self.deliver_to_account(link.account.clone(), subscriber.number, inbound).await?;
-        if ack_id.is_some() && subscriber.needs_notice {
-            let user = (link.account.as_str(), subscriber.number);
-            self.service_node.send_link_notice(inbound.from, user, response_hops).await?;
+        let ack_id = self.deliver_to_account(user.account.clone(), user.number, inbound).await?;
+        if ack_id.is_some() && user.needs_notice {
+            self.service_node.send_link_notice(inbound.from, user, hops).await?;
         }
         Ok(ack_id.is_some())
     }
@@ -464,11 +450,6 @@ impl UplinkHandler {
     async fn node_owner(&self, number: u32) -> Result<Option<String>, ClusterError> {
         self.cluster.read(&node_entity(number), read_owner).await
     }
-}
-
-/// Returns `true` if an account has stored a text, or may store it when the gateway sends it again.
-fn is_taken(result: &Result<bool, ClusterError>) -> bool {
-    result.as_ref().map_or_else(is_temporary, |is_stored| *is_stored)
 }
 
 #[cfg(test)]

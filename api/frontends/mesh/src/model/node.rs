@@ -40,15 +40,6 @@ pub(crate) struct NodeRow {
     /// Times of web users' messages to this radio in the last hour, in milliseconds since the Unix
     /// epoch.
     pub(crate) recent_sends_ms: Vec<u64>,
-    /// The web user who receives this radio's plaintext replies. It is the sender of the last
-    /// plaintext message that was delivered to the radio.
-    pub(crate) reply_target: Option<ReplyTarget>,
-    /// The sender of the last plaintext message that was transmitted to the radio, even if the
-    /// radio's acknowledgment is missing.
-    pub(crate) last_author: Option<ReplyTarget>,
-    /// The last transmission for an account other than that of `last_author`, in milliseconds since
-    /// the Unix epoch.
-    pub(crate) other_author_ms: Option<u64>,
 }
 impl Row for NodeRow {
     const POLICY: RowPolicy = RowPolicy::Client;
@@ -87,9 +78,8 @@ pub(crate) struct GatewaySighting {
     pub(crate) supports_text: bool,
 }
 
-/// The web user who receives a radio's plaintext replies. The radio addresses such a reply to the
-/// gateway and not to a user. The relay therefore remembers which web user last sent a plaintext
-/// message to the radio.
+/// The author of a plaintext message to a radio. The radio addresses its reply to the gateway and
+/// not to a user, so the relay remembers the authors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReplyTarget {
     /// The web user's account name.
@@ -322,8 +312,6 @@ pub(crate) struct Handover {
     pub(crate) renumbering: Renumbering,
     /// See [`NodeRow::recent_sends_ms`].
     pub(crate) recent_sends_ms: Vec<u64>,
-    /// See [`NodeRow::reply_target`].
-    pub(crate) reply_target: Option<ReplyTarget>,
     /// The packet id and author of the latest plaintext messages to the radio, newest first.
     pub(crate) authors: Vec<(u32, ReplyTarget)>,
     /// Node numbers of the web users that the radio has written to.

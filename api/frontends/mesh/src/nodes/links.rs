@@ -4,23 +4,21 @@
 //! radio by adding it to their allowlist. Any account can add any radio, so the radio's owner has
 //! the last word:
 //!
-//! - The first link works at once, because an emergency must not depend on a setup step. The radio
-//!   gets a notice that names the account, and can end the link with STOP.
-//! - Any further link works only after the radio has confirmed it with LINK. That command also ends
-//!   an unconfirmed first link, which may be a stranger's.
-//! - An unconfirmed link does not receive a message that another web user stores as a reply. The
-//!   radio gets a notice that names both accounts.
+//! - An unconfirmed link works at once, because an emergency must not depend on a setup step. It
+//!   gets no text that may be [meant for another account](super::reply_target). The radio gets a
+//!   notice that names the account, and can end the link with STOP.
+//! - After LINK, or after STOP for a link, further links work only once the radio has confirmed
+//!   them. LINK also ends all unconfirmed links, which may be strangers'.
 
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use super::reply_target;
 use crate::{
     model::{
         blocklist::{BLOCKED_NODES, is_blocked},
-        node::{RadioLink, ReplyTarget, read_owner},
+        node::{RadioLink, read_owner},
         renumbering::Reservation,
     },
     txn_helpers::{put_or_delete, time_left},
@@ -90,11 +88,20 @@ pub(super) fn take_over(
     Ok(())
 }
 
-/// Records that `account` has added the radio to its allowlist, unless the radio has a link.
+/// Records that `account` has added the radio to its allowlist, unless the radio has already
+/// confirmed or ended a link.
 pub(super) fn on_linked(txn: &mut Transaction<'_>, account: String) -> Result<(), TxnError> {
-    let is_radio = read_owner(txn)?.is_none();
-    if is_radio && load(txn)?.is_empty() {
-        store(txn, vec![RadioLink { account, ..RadioLink::default() }]);
+    let mut links = load(txn)?;
+    for link in &links {
+        let is_decided = link.is_confirmed || link.account.is_empty() || link.is_stopped(txn)?;
+        if is_decided || link.account == account {
+            return Ok(());
+        }
+    }
+    if read_owner(txn)?.is_none() {
+        links.push(RadioLink { account, ..RadioLink::default() });
+        // End all links if there is no room, so that squatters cannot crowd out the real link.
+        store(txn, if links.len() > MAX_LINKS { vec![RadioLink::default()] } else { links });
     }
     Ok(())
 }
@@ -148,22 +155,14 @@ pub(crate) fn has_links(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     Ok(!load(txn)?.is_empty())
 }
 
-/// Returns the links that apply to one message of the radio. `reply_to` is the packet that the
-/// message refers to, and `partner` is the web user who is offered the message as a reply.
-pub(crate) fn select(
-    txn: &mut Transaction<'_>,
-    reply_to: Option<u32>,
-    partner: Option<&ReplyTarget>,
-) -> Result<Vec<RadioLink>, TxnError> {
-    let addressee = reply_target::find_author(txn, reply_to)?;
-    let mut links = load(txn)?;
-    // Until the radio's old number has handed over, the first link may be stored there.
-    let awaits_links = Reservation::load(txn)?.is_some_and(|row| row.is_pinned);
-    links.retain(|link| {
-        !link.account.is_empty()
-            && (link.is_confirmed || !awaits_links)
-            && addressee.as_ref().is_none_or(|author| author.account == link.account)
-            && partner.is_none_or(|partner| partner.account != link.account)
-    });
+/// Returns `true` if links and authors may still be stored under the radio's old number.
+pub(super) fn awaits_handover(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+    Ok(Reservation::load(txn)?.is_some_and(|row| row.is_pinned))
+}
+
+/// Returns the links that may be in effect.
+pub(crate) fn select(txn: &mut Transaction<'_>) -> Result<Vec<RadioLink>, TxnError> {
+    let (mut links, awaits_links) = (load(txn)?, awaits_handover(txn)?);
+    links.retain(|link| !link.account.is_empty() && (link.is_confirmed || !awaits_links));
     Ok(links)
 }

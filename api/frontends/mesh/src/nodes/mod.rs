@@ -13,11 +13,10 @@ mod opt_out;
 pub(crate) mod radio_delivery;
 pub(crate) mod radio_keys;
 pub(crate) mod renumbering;
-mod reply_target;
+pub(crate) mod reply_target;
 pub(crate) mod routes;
 mod used_keys;
 
 #[cfg(test)]
 pub(crate) use opt_out::apply_command;
 pub(crate) use radio_delivery::NodeHandler;
-pub(crate) use reply_target::{find_last_author, find_reply_target};

@@ -38,7 +38,7 @@ use crate::{
         weather::WeatherRow,
     },
     packets::UplinkPayload,
-    txn_helpers::{put_or_delete, time_left, update_row},
+    txn_helpers::{put_or_delete, time_left},
 };
 
 /// Maximum messages to one radio from all web users within [`RATE_LIMIT_WINDOW`], to prevent
@@ -50,7 +50,7 @@ const MAX_PENDING_DELIVERIES: usize = 50;
 /// The share of [`MAX_PENDING_DELIVERIES`] that one sender can use. Without this limit, one sender
 /// could fill the queue of an absent radio for a day, and get all those messages refunded.
 const MAX_PENDING_PER_SENDER: usize = 20;
-/// Number of messages waiting for a radio at which the relay stops replying to that radio's STOP
+/// Number of replies waiting for a radio at which the relay stops replying to that radio's STOP
 /// and START commands. Without this limit, an attacker could fill the radio's queue with replies by
 /// forging commands.
 const MAX_PENDING_FOR_SERVICE_REPLY: usize = 3;
@@ -330,7 +330,6 @@ pub(crate) fn on_routing_status(
             for content in &delivery.request.contents {
                 super::reply_target::remember_author(txn, content.packet_id, &partner)?;
             }
-            update_row(txn, "", |node: &mut NodeRow| node.reply_target = Some(partner))?;
         }
         let request = &delivery.request;
         acknowledged_text::record(txn, (request.sender.number, packet_id), request.hops);
@@ -482,11 +481,11 @@ fn adopt_delivery(
 
 /// Returns `true` if the radio's `pending` messages leave no room for `request`.
 fn is_queue_full(pending: &[PendingDelivery], request: &DeliveryRequest) -> bool {
-    if request.account == SERVICE_ACCOUNT {
-        let active = pending.iter().filter(|delivery| delivery.hold != HoldState::Held);
-        return active.count() >= MAX_PENDING_FOR_SERVICE_REPLY;
-    }
     let of_sender = pending.iter().filter(|delivery| delivery.request.account == request.account);
+    if request.account == SERVICE_ACCOUNT {
+        // Web users' messages do not count, because a sender could then suppress a notice.
+        return of_sender.count() >= MAX_PENDING_FOR_SERVICE_REPLY;
+    }
     pending.len() >= MAX_PENDING_DELIVERIES || of_sender.count() >= MAX_PENDING_PER_SENDER
 }
 
@@ -513,7 +512,7 @@ fn on_transmitted(
     if !request.is_encrypted() && request.account != SERVICE_ACCOUNT {
         let (account, number) = (request.account.clone(), request.sender.number);
         let author = ReplyTarget { account, number, gateway, at_ms: txn.now()? };
-        super::reply_target::set_last_author(txn, author)?;
+        super::reply_target::remember_author(txn, packet_id, &author)?;
     }
     let ack_timeout =
         if delivery.request.is_encrypted() { ACK_TIMEOUT } else { PLAINTEXT_ACK_TIMEOUT };
@@ -949,9 +948,9 @@ mod tests {
         let reply = |world: &mut TestWorld, gateway| {
             let reply = |txn: &mut Transaction<'_>| {
                 apply_implicit_ack(txn, gateway)?;
-                crate::nodes::find_reply_target(txn, gateway, None)
+                crate::nodes::reply_target::tests::find_reply_target(txn, gateway)
             };
-            world.transact(&node_entity(8), reply).unwrap().map(|(target, _)| target.account)
+            world.transact(&node_entity(8), reply).unwrap()
         };
         assert_eq!(
             reply(&mut world, 9),

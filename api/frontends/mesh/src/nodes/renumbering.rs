@@ -127,7 +127,6 @@ pub(super) fn hand_over(
     let handover = Handover {
         renumbering,
         recent_sends_ms: node.recent_sends_ms,
-        reply_target: node.reply_target,
         authors: reply_target::list_authors(txn)?,
         correspondents: RadioKeysRow::load(txn)?.correspondents,
         links: links::load(txn)?,
@@ -163,7 +162,6 @@ pub(super) fn take_over(txn: &mut Transaction<'_>, handover: Handover) -> Result
     txn.put(Renumbering::KEY, &handover.renumbering);
     let mut node: NodeRow = txn.get("")?.unwrap_or_default();
     node.recent_sends_ms.extend(handover.recent_sends_ms);
-    node.reply_target = node.reply_target.or(handover.reply_target);
     txn.put("", &node);
     links::take_over(txn, handover.links)?;
     reply_target::add_older_authors(txn, handover.authors)?;

@@ -1,15 +1,24 @@
-//! Decides which web user receives a radio's plaintext reply. The radio sends such a reply to the
-//! gateway, so the reply names at most the packet that it refers to.
+//! Decides which web users receive a radio's plaintext text, which is addressed to a gateway.
+//!
+//! **Invariant:** an account receives a text only in one of these cases:
+//!
+//! 1. The text starts with the account's node id, or else quotes a message of that account.
+//! 2. The text addresses no account, and the radio has confirmed the account's [link](links).
+//! 3. The text addresses no account, and no other account can be meant.
+//!
+//! An account that cannot store the text can still be meant, so it passes the text to no other.
 
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
+use super::links;
 use crate::{
     model::{
-        blocklist::is_blocked,
-        node::{NodeRow, ReplyTarget},
+        account::SERVICE_ACCOUNT,
+        blocklist::{ALL_WEB_USERS, BLOCKED_NODES},
+        node::{ReplyTarget, list_deliveries},
     },
     txn_helpers::{time_left, update_row},
 };
@@ -17,25 +26,68 @@ use crate::{
 /// Time during which a radio's plaintext replies are delivered to a web user. The time starts when
 /// that user's plaintext message reaches the radio.
 const REPLY_WINDOW: Duration = Duration::from_secs(24 * 60 * 60);
-/// Number of delivered plaintext messages whose authors are remembered. A radio receives at most 10
-/// messages per hour, so this covers about `REPLY_WINDOW`.
+/// Time during which an author keeps unaddressed texts from other authors. It is longer than
+/// `REPLY_WINDOW`, because a radio's user may reply late without knowing that limit.
+const AMBIGUITY_WINDOW: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+/// Number of transmitted plaintext messages whose authors are remembered. A radio receives at most
+/// 10 messages per hour, so this covers about `REPLY_WINDOW`.
 const MAX_AUTHORS: usize = 240;
 const AUTHORS_KEY: &str = "authors";
 
-/// The packet id and author of the latest plaintext messages that reached the radio, newest first.
+/// An account that a radio's text may be meant for.
+#[derive(Clone)]
+pub(crate) struct Candidate {
+    pub(crate) account: String,
+    /// Node number of the account's virtual node.
+    pub(crate) number: u32,
+    pub(crate) relation: Relation,
+    /// Whether the radio must be told that the account has linked it.
+    pub(crate) needs_notice: bool,
+}
+
+/// The reason why a radio's text may be meant for an account.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Relation {
+    Author,
+    UnconfirmedLink,
+    ConfirmedLink,
+}
+
+/// The facts that select the recipients of one text.
+#[derive(Default)]
+pub(crate) struct Addressing {
+    /// Node number of the gateway that received the text.
+    pub(crate) gateway: u32,
+    /// The node number with which the text starts.
+    pub(crate) named: Option<u32>,
+    /// The packet id that the text quotes.
+    pub(crate) quoted: Option<u32>,
+    /// The accounts whose links are in effect.
+    pub(crate) links: Vec<Candidate>,
+    /// Whether a further link may be in effect, because its account could not be read.
+    pub(crate) has_unknown_link: bool,
+}
+
+/// The packet id and author of the latest plaintext messages to the radio, newest first.
 #[derive(Default, Serialize, Deserialize)]
 struct AuthorsRow(Vec<(u32, ReplyTarget)>);
 impl Row for AuthorsRow {
     const POLICY: RowPolicy = RowPolicy::Client;
 }
 
-/// Records who wrote the plaintext message `packet_id`, which has reached the radio.
+/// Records who wrote the plaintext message `packet_id`, which may have reached the radio.
 pub(super) fn remember_author(
     txn: &mut Transaction<'_>,
     packet_id: u32,
     author: &ReplyTarget,
 ) -> Result<(), TxnError> {
     update_row(txn, AUTHORS_KEY, |AuthorsRow(authors)| {
+        // One account gets at most half of the list, so that it cannot become the only author.
+        let mut count = 0;
+        authors.retain(|(id, old)| {
+            count += usize::from(old.account == author.account);
+            old.account != author.account || (*id != packet_id && count < MAX_AUTHORS / 2)
+        });
         authors.truncate(MAX_AUTHORS - 1);
         authors.insert(0, (packet_id, author.clone()));
     })
@@ -61,67 +113,129 @@ pub(super) fn forget_authors(txn: &mut Transaction<'_>) {
     txn.delete(AUTHORS_KEY);
 }
 
-/// Returns the author of the plaintext message `packet_id`, if that message reached the radio.
-pub(super) fn find_author(
-    txn: &mut Transaction<'_>,
-    packet_id: Option<u32>,
-) -> Result<Option<ReplyTarget>, TxnError> {
-    Ok(list_authors(txn)?.into_iter().find(|(id, _)| Some(*id) == packet_id).map(|found| found.1))
+/// Returns `true` if `gateway` has transmitted a web user's plaintext message to the radio.
+pub(crate) fn has_authors(txn: &mut Transaction<'_>, gateway: u32) -> Result<bool, TxnError> {
+    Ok(list_authors(txn)?.iter().any(|(_, author)| author.gateway == gateway))
 }
 
-/// Returns the web user who should receive this radio's plaintext reply through `gateway`. This is
-/// the author of the packet `reply_to`, or else the user whose plaintext message last reached the
-/// radio. Returns `None` if that message used another gateway.
-///
-/// The second value says whether the reply may be delivered. It is `false` if `REPLY_WINDOW` has
-/// passed or if the radio has blocked the user.
-pub(crate) fn find_reply_target(
+/// Returns the accounts that receive a text, and those that miss it because it is ambiguous.
+pub(crate) fn choose_recipients(
     txn: &mut Transaction<'_>,
-    gateway: u32,
-    reply_to: Option<u32>,
-) -> Result<Option<(ReplyTarget, bool)>, TxnError> {
-    let target = match find_author(txn, reply_to)? {
-        Some(author) => Some(author),
-        None => txn.get::<NodeRow>("")?.and_then(|node| node.reply_target),
+    text: &Addressing,
+) -> Result<(Vec<Candidate>, Vec<Candidate>), TxnError> {
+    let (now, authors, blocked) = (txn.now()?, list_authors(txn)?, BLOCKED_NODES.list(txn)?);
+    let is_within = |author: &ReplyTarget, window| time_left(author.at_ms, window, now) > 0;
+    let mut open: Vec<_> = authors.iter().map(|(_, author)| author).collect();
+    for (_, author) in &authors {
+        if blocked.contains(&author.number) || blocked.contains(&ALL_WEB_USERS) {
+            open.retain(|other| other.account != author.account);
+        }
+    }
+    let mut candidates = text.links.clone();
+    for author in &open {
+        let is_new = candidates.iter().all(|other| other.account != author.account);
+        if is_new && author.gateway == text.gateway && is_within(author, REPLY_WINDOW) {
+            let (account, number, relation) =
+                (author.account.clone(), author.number, Relation::Author);
+            candidates.push(Candidate { account, number, relation, needs_notice: false });
+        }
+    }
+    // The radio can reply to a waiting message before the gateway's report of it arrives here.
+    let mut waiting: Vec<_> = list_deliveries(txn, "")?.into_iter().map(|it| it.request).collect();
+    waiting.retain(|request| !request.is_encrypted() && request.account != SERVICE_ACCOUNT);
+    waiting.retain(|request| !blocked.contains(&request.sender.number));
+    let is_uncertain = text.has_unknown_link || links::awaits_handover(txn)?;
+    let is_alone = |account: &str, window| {
+        !is_uncertain
+            && text.links.iter().all(|link| link.account == account)
+            && waiting.iter().all(|request| request.account == account)
+            && open.iter().all(|author| author.account == account || !is_within(author, window))
     };
-    check_target(txn, gateway, target)
-}
-
-/// Records that a plaintext message of `author` was transmitted to the radio.
-pub(super) fn set_last_author(
-    txn: &mut Transaction<'_>,
-    author: ReplyTarget,
-) -> Result<(), TxnError> {
-    let mut node: NodeRow = txn.get("")?.unwrap_or_default();
-    let other = node.last_author.take().filter(|last| last.account != author.account);
-    node.other_author_ms = other.map(|other| other.at_ms).or(node.other_author_ms);
-    txn.put("", &NodeRow { last_author: Some(author), ..node });
-    Ok(())
-}
-
-/// Like [`find_reply_target`], for the user whose plaintext message was last transmitted to the
-/// radio. That message may have arrived although its acknowledgment was lost. A reply is not
-/// deliverable if it may be meant for another recent author.
-pub(crate) fn find_last_author(
-    txn: &mut Transaction<'_>,
-    gateway: u32,
-) -> Result<Option<(ReplyTarget, bool)>, TxnError> {
-    let NodeRow { last_author, other_author_ms, .. } = txn.get("")?.unwrap_or_default();
-    let now = txn.now()?;
-    let is_ambiguous = other_author_ms.is_some_and(|at_ms| time_left(at_ms, REPLY_WINDOW, now) > 0);
-    let target = check_target(txn, gateway, last_author)?;
-    Ok(target.map(|(target, is_deliverable)| (target, is_deliverable && !is_ambiguous)))
-}
-
-fn check_target(
-    txn: &mut Transaction<'_>,
-    gateway: u32,
-    target: Option<ReplyTarget>,
-) -> Result<Option<(ReplyTarget, bool)>, TxnError> {
-    let Some(target) = target.filter(|target| target.gateway == gateway) else {
-        return Ok(None);
+    // A sender can choose its packet id, so several accounts may have used the quoted id.
+    let quoted: Vec<_> = authors.iter().filter(|(id, _)| Some(*id) == text.quoted).collect();
+    let is_recipient = |it: &Candidate| match (text.named, it.relation) {
+        (Some(number), _) => it.number == number,
+        _ if !quoted.is_empty() => quoted.iter().all(|(_, author)| author.account == it.account),
+        (None, Relation::ConfirmedLink) => true,
+        (None, Relation::UnconfirmedLink) => is_alone(&it.account, REPLY_WINDOW),
+        (None, Relation::Author) => {
+            text.quoted.is_none() && is_alone(&it.account, AMBIGUITY_WINDOW)
+        }
     };
-    let is_recent = time_left(target.at_ms, REPLY_WINDOW, txn.now()?) > 0;
-    let is_deliverable = is_recent && !is_blocked(txn, target.number)?;
-    Ok(Some((target, is_deliverable)))
+    let (chosen, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(is_recipient);
+    let is_addressed = (text.named.is_some() || !quoted.is_empty()) && !chosen.is_empty();
+    Ok((chosen, if is_addressed { Vec::new() } else { others }))
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use heliograph_testkit::TestEntity;
+
+    use super::*;
+    use crate::{
+        model::{
+            message::PacketContent,
+            node::{DeliveryRequest, PendingDelivery, node_entity, store_delivery},
+            send_options::SendOptions,
+        },
+        test_world::TestWorld,
+    };
+
+    /// Returns the author who receives an unaddressed text through `gateway`.
+    pub(crate) fn find_reply_target(
+        txn: &mut Transaction<'_>,
+        gateway: u32,
+    ) -> Result<Option<String>, TxnError> {
+        let (mut chosen, _) =
+            choose_recipients(txn, &Addressing { gateway, ..Addressing::default() })?;
+        Ok(chosen.pop().map(|candidate| candidate.account))
+    }
+
+    fn write(txn: &mut Transaction<'_>, account: &str, packet_id: u32) -> Result<(), TxnError> {
+        let (account, at_ms) = (account.to_owned(), txn.now()?);
+        remember_author(txn, packet_id, &ReplyTarget { account, number: 7, gateway: 9, at_ms })
+    }
+
+    #[test]
+    fn flood_of_a_stranger_does_not_attract_a_late_reply() {
+        let (mut world, radio) = (TestWorld::default(), node_entity(8));
+        world.transact(&radio, |txn| write(txn, "alice", 1)).unwrap();
+        world.advance(2 * REPLY_WINDOW);
+        for packet_id in 2..300 {
+            world.transact(&radio, |txn| write(txn, "eve", packet_id)).unwrap();
+        }
+        assert_eq!(world.transact(&radio, |txn| find_reply_target(txn, 9)), Ok(None));
+        world.advance(AMBIGUITY_WINDOW);
+        world.transact(&radio, |txn| write(txn, "eve", 300)).unwrap();
+        assert_eq!(world.transact(&radio, |txn| find_reply_target(txn, 9)), Ok(Some("eve".into())));
+    }
+
+    #[test]
+    fn quote_of_a_copied_or_unknown_packet_id_reaches_no_author() {
+        let mut radio = TestEntity::new(node_entity(8));
+        let mut count_after = |account: &str, quoted| {
+            radio.transact(|txn| write(txn, account, 1)).unwrap();
+            let text = Addressing { gateway: 9, quoted: Some(quoted), ..Addressing::default() };
+            let ((chosen, _), _) = radio.transact(|txn| choose_recipients(txn, &text)).unwrap();
+            chosen.len()
+        };
+        assert_eq!(count_after("alice", 1), 1);
+        assert_eq!(count_after("alice", 2), 0);
+        assert_eq!(count_after("eve", 1), 0);
+    }
+
+    #[test]
+    fn reply_that_overtakes_the_report_of_a_transmission_reaches_no_earlier_author() {
+        let mut radio = TestEntity::new(node_entity(8));
+        let contents = vec![PacketContent::plaintext("m", "hi".into())];
+        let request =
+            DeliveryRequest { account: "alice".into(), contents, ..DeliveryRequest::default() };
+        let waiting = PendingDelivery::new(request, SendOptions::default());
+        let prepare = |txn: &mut Transaction<'_>| {
+            store_delivery(txn, &waiting);
+            write(txn, "eve", 1)
+        };
+        radio.transact(prepare).unwrap();
+        assert_eq!(radio.transact(|txn| find_reply_target(txn, 9)).unwrap().0, None);
+    }
 }

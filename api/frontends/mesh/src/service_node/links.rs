@@ -11,12 +11,17 @@ use crate::{
         message::PacketContent,
         node::{node_entity, read_user},
     },
-    nodes::links,
+    nodes::{
+        links,
+        reply_target::{Candidate, Relation},
+    },
 };
 
-/// A radio is told once per period that its texts reach no web user. The limit keeps a radio that
+/// A radio gets the same notice about lost texts once per period. The limit keeps a radio that
 /// responds to every text from starting an endless exchange.
 const LOSS_NOTICE_PERIOD_MS: u64 = 60 * 60 * 1000;
+/// Number of web users that a notice can name within the 200 bytes of a text.
+const MAX_NAMED_USERS: usize = 3;
 
 impl ServiceNode {
     /// Returns `true` if `content` is the plaintext command LINK.
@@ -33,46 +38,54 @@ impl ServiceNode {
         self.cluster.transact(&node_entity(radio), confirm).await
     }
 
-    /// Tells `radio` that `account`, whose node number is `number`, has received its message.
+    /// Tells `radio` that `subscriber` has received its message.
     pub(crate) async fn send_link_notice(
         &self,
         radio: u32,
-        (account, number): (&str, u32),
+        subscriber: &Candidate,
         hops: u8,
     ) -> Result<(), ClusterError> {
-        let user = NodeNum(number);
+        let user = NodeNum(subscriber.number);
         let text = format!(
             "Your text went to web user {user}, who has linked this radio. Send LINK {user} to \
              confirm the link, or STOP {user} to end it."
         );
         self.send_notice(self.cluster.entities.new_idempotency_key(), (radio, hops), text).await?;
-        let record = |txn: &mut Transaction<'_>| links::record_notice(txn, account, number);
+        self.record_notice(radio, subscriber).await
+    }
+
+    async fn record_notice(&self, radio: u32, user: &Candidate) -> Result<(), ClusterError> {
+        let record =
+            |txn: &mut Transaction<'_>| links::record_notice(txn, &user.account, user.number);
         self.cluster.transact(&node_entity(radio), record).await
     }
 
-    /// Tells `radio` that the first of `users` has received its message as a reply, instead of the
-    /// second user's unconfirmed link. The idempotency key suppresses a repetition for a day.
-    pub(crate) async fn send_bypass_notice(
+    /// Tells `radio` that no account has stored its message, if `is_lost`, and that the message was
+    /// too ambiguous for the `withheld` accounts.
+    pub(crate) async fn send_loss_notice(
         &self,
-        radio: u32,
-        users: [u32; 2],
-        hops: u8,
+        (radio, hops): (u32, u8),
+        is_lost: bool,
+        withheld: &[Candidate],
     ) -> Result<(), ClusterError> {
-        let [partner, user] = users.map(NodeNum);
-        let text = format!(
-            "Your text went to web user {partner}, who wrote last, but not to {user}, who has \
-             linked this radio. Send LINK {user} or STOP {partner}, then send it again."
+        let mut users = Vec::new();
+        for user in withheld.iter().take(MAX_NAMED_USERS) {
+            let relation = if user.relation == Relation::Author { "wrote" } else { "linked" };
+            users.push(format!("{} ({relation})", NodeNum(user.number)));
+            if user.needs_notice {
+                self.record_notice(radio, user).await?;
+            }
+        }
+        let loss = if is_lost { "Your text reached no web user." } else { "" };
+        let advice = format!(
+            "{loss} Not sent to {}: it may be for another user. Quote a message, or start with \
+             the !id. STOP !id blocks a user.",
+            users.join(", ")
         );
-        let name = format!("bypass {radio:08x} {partner} {user}");
+        let text = if users.is_empty() { loss } else { advice.trim_start() };
+        let name = format!("{radio:08x} {} {text}", self.cluster.now_ms() / LOSS_NOTICE_PERIOD_MS);
         let key = self.cluster.entities.derive_idempotency_key(SERVICE_ACCOUNT, &name)?;
-        self.send_notice(key, (radio, hops), text).await
-    }
-
-    /// Tells `radio` that no account has stored its message.
-    pub(crate) async fn send_loss_notice(&self, radio: u32, hops: u8) -> Result<(), ClusterError> {
-        let name = format!("loss {radio:08x} {}", self.cluster.now_ms() / LOSS_NOTICE_PERIOD_MS);
-        let key = self.cluster.entities.derive_idempotency_key(SERVICE_ACCOUNT, &name)?;
-        self.send_notice(key, (radio, hops), "Your text reached no web user.".to_owned()).await
+        self.send_notice(key, (radio, hops), text.to_owned()).await
     }
 
     async fn send_notice(

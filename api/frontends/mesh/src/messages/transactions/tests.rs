@@ -19,6 +19,7 @@ use crate::{
     nodes::{
         self,
         radio_delivery::{ClaimError, PacketOrigin},
+        reply_target::tests::find_reply_target,
     },
     packets::UplinkPayload,
     test_world::TestWorld,
@@ -647,19 +648,14 @@ fn delivered_plaintext_sets_reply_target() {
     let mut mesh = Fixture::new(&[]);
     mesh.hear_radio_with(8, true);
     let target = |mesh: &mut Fixture, gateway| {
-        let read = |txn: &mut Transaction<'_>| nodes::find_reply_target(txn, gateway, None);
-        let existing = mesh.0.transact(&node_entity(RADIO), read).unwrap();
-        existing.map(|(target, is_deliverable)| (target.account, is_deliverable))
+        let read = |txn: &mut Transaction<'_>| find_reply_target(txn, gateway);
+        mesh.0.transact(&node_entity(RADIO), read).unwrap()
     };
     mesh.send_contents("m", text("m", "hi")).unwrap();
+    assert_eq!(target(&mut mesh, 8), None, "a queued text should not set the reply target");
     let packet = mesh.transmit(8).unwrap();
-    assert_eq!(
-        target(&mut mesh, 8),
-        None,
-        "an unacknowledged text should not set the reply target"
-    );
     mesh.ack_text(8, packet);
-    assert_eq!(target(&mut mesh, 8), Some(("alice".into(), true)));
+    assert_eq!(target(&mut mesh, 8), Some("alice".into()));
     assert_eq!(
         target(&mut mesh, 9),
         None,
@@ -671,5 +667,5 @@ fn delivered_plaintext_sets_reply_target() {
         nodes::apply_command(txn, 1, Some(BlockChange::Block(WEB_USER)), true)
     };
     mesh.0.transact(&node_entity(RADIO), stop).unwrap();
-    assert_eq!(target(&mut mesh, 8), Some(("alice".into(), false)));
+    assert_eq!(target(&mut mesh, 8), None);
 }

@@ -17,11 +17,11 @@ use crate::{
         radio_keys::RadioTraits,
     },
     nodes::{
-        find_reply_target,
         key_changes::{
             apply_command, record_correspondent, record_packet, record_proof, replace_pinned_key,
         },
         radio_delivery::{ClaimError, PacketOrigin, claim_number, on_routing_status},
+        reply_target::tests::find_reply_target,
     },
     packets::UplinkPayload,
     plan_catalog::PlanCatalog,
@@ -345,14 +345,11 @@ fn reply_target_and_correspondents_follow_the_radio() {
     let id = mesh.send_as(OLD, false);
     mesh.on(OLD, |txn| on_routing_status(txn, PacketOrigin::Gateway(RX.gateway), id, 0));
     mesh.on(OLD, |txn| record_correspondent(txn, ALICE, (RX, true)));
-    let target = |mesh: &mut Mesh| {
-        let found = mesh.on(new(), |txn| find_reply_target(txn, RX.gateway, None));
-        found.map(|(target, is_deliverable)| (target.number, is_deliverable))
-    };
+    let target = |mesh: &mut Mesh| mesh.on(new(), |txn| find_reply_target(txn, RX.gateway));
     mesh.announce(new(), KEY);
     assert_eq!(target(&mut mesh), None);
     mesh.upgrade();
-    assert_eq!(target(&mut mesh), Some((ALICE, true)));
+    assert_eq!(target(&mut mesh), Some("alice".into()));
     assert_eq!(mesh.on(new(), reply_target::list_authors)[0].0, id);
     mesh.announce_with(new(), KEY, RadioTraits { is_unmessagable: true, is_licensed: false });
     assert_eq!(mesh.rejection(new()), None);
@@ -370,7 +367,7 @@ impl Mesh {
 
     /// Returns the accounts that get a plaintext message with which the radio writes first.
     fn linked_accounts(&mut self, number: u32) -> Vec<String> {
-        let links = self.on(number, |txn| links::select(txn, None, None));
+        let links = self.on(number, links::select);
         links.into_iter().map(|link| link.account).collect()
     }
 }
