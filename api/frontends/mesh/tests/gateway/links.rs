@@ -124,6 +124,21 @@ async fn stopped_link_is_not_restored_by_a_new_key_or_by_linking_again() {
 }
 
 #[tokio::test]
+async fn stopped_account_cannot_write_with_a_new_key() {
+    let mut site = Site::start().await;
+    site.write(&format!("STOP {}", site.first.number)).await;
+    let key = STANDARD.encode(SecretKey::new([77; 32]).public_key());
+    let node = json!({ "public_key": key, "name": "Mallory" });
+    assert_eq!(site.first.user.request("PUT", "account/node", node).await.0, 200);
+    let message = |id: &str| json!({ "target_node_id": RADIO, "text": "x", "message_id": id });
+    let (_, problem) = site.first.user.request("POST", "messages", message("a")).await;
+    assert_eq!(problem["code"], "blocked", "{problem}");
+
+    site.write(&format!("START {}", site.first.number)).await;
+    assert_eq!(site.first.user.request("POST", "messages", message("b")).await.0, 202);
+}
+
+#[tokio::test]
 async fn squatter_loses_the_texts_when_another_account_links_the_radio() {
     let mut site = Site::start().await;
     link(&site.second).await;
