@@ -72,6 +72,7 @@ pub(crate) fn set_node(
         // seen its id before.
         let [a, b, c, d, ..] = txn.generate_id();
         account.last_packet_id = u32::from_le_bytes([a, b, c, d]);
+        account.former_numbers.extend(account.node.as_ref().map(|old| old.number));
     }
     let previous = account.node.replace(node.clone());
     txn.put("", &account);

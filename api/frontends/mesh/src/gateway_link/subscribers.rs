@@ -24,13 +24,16 @@ pub(super) async fn resolve(
 ) -> Result<Option<Candidate>, ClusterError> {
     let numbers = RadioNumbers::find(cluster, &link.account, radio).await?;
     let read = |txn: &mut Transaction<'_>| {
-        let node = txn.get::<AccountRow>("")?.and_then(|account| account.node);
-        Ok::<_, TxnError>((node.map(|node| node.number), numbers.is_in(txn, &ALLOWED_NODES)?))
+        let AccountRow { node, former_numbers, .. } = txn.get("")?.unwrap_or_default();
+        let is_listed = numbers.is_in(txn, &ALLOWED_NODES)?;
+        Ok::<_, TxnError>((node.map(|node| node.number), former_numbers, is_listed))
     };
-    let (Some(number), is_listed) = cluster.read(&account_entity(&link.account), read).await?
+    let (Some(number), mut own_numbers, is_listed) =
+        cluster.read(&account_entity(&link.account), read).await?
     else {
         return Ok(None);
     };
+    own_numbers.push(number);
     if !is_listed && !numbers.is_among(&linked_by_groups(cluster, plans, &link.account).await?) {
         return Ok(None);
     }
@@ -39,7 +42,7 @@ pub(super) async fn resolve(
     let check = |txn: &mut Transaction<'_>| {
         let (account, needs_notice) = (link.account.clone(), link.needs_notice(number, txn.now()?));
         let subscriber = Candidate { account, number, relation, needs_notice };
-        Ok::<_, TxnError>(link.is_allowed(txn, number)?.then_some(subscriber))
+        Ok::<_, TxnError>(link.is_allowed(txn, &own_numbers)?.then_some(subscriber))
     };
     cluster.read(&node_entity(radio), check).await
 }

@@ -214,6 +214,7 @@ fn request_delivery(
         account: account_name.to_owned(),
         message_id: request.id.clone(),
         sender: SenderInfo { number, key, name, announcement_id },
+        former_numbers: account.former_numbers.clone(),
         contents: request.contents.clone(),
         hops: request.hops,
     };

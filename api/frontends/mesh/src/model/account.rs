@@ -39,6 +39,8 @@ pub(crate) struct AccountRow {
     pub(crate) inbound_count: u32,
     /// The mesh node numbers that the account has tried to reserve, one for each attempt.
     pub(crate) node_attempts: Vec<u32>,
+    /// The account's earlier node numbers. A radio's STOP for one of them blocks the account.
+    pub(crate) former_numbers: Vec<u32>,
     /// The plan that the account bought or was granted, if any.
     pub(crate) grant: Option<PlanGrant>,
     /// Plans that were paused because the account switched to another plan. When the current plan

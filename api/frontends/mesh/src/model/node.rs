@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     account::{AccountMessage, DELETED_ACCOUNT, SERVICE_ACCOUNT, account_entity},
     audience::PrivateNames,
+    blocklist::ALL_WEB_USERS,
     message::{PacketContent, RxMetadata},
     renumbering::{Renumbering, Reservation},
     send_options::SendOptions,
@@ -180,6 +181,8 @@ pub(crate) struct DeliveryRequest {
     pub(crate) message_id: String,
     /// The node number, name and public key under which radios see the sender.
     pub(crate) sender: SenderInfo,
+    /// The earlier node numbers of the sending account.
+    pub(crate) former_numbers: Vec<u32>,
     /// Alternative packets for the message. Each packet contains the whole message under a
     /// different packet id. The packets are tried in order, and the next packet is sent only if the
     /// previous packet cannot be decrypted or forwarded.
@@ -287,6 +290,14 @@ impl DeliveryRequest {
     /// Returns `true` if the message is end-to-end encrypted.
     pub(crate) fn is_encrypted(&self) -> bool {
         self.contents.iter().all(|content| content.is_encrypted)
+    }
+
+    /// Returns `true` if a radio's blocklist covers the sender under any of its node numbers. The
+    /// service node is exempt because it only sends replies.
+    pub(crate) fn is_blocked_by(&self, blocked: &[u32]) -> bool {
+        let current = [ALL_WEB_USERS, self.sender.number];
+        self.account != SERVICE_ACCOUNT
+            && current.iter().chain(&self.former_numbers).any(|user| blocked.contains(user))
     }
 
     /// Returns `true` if one acknowledgment could refer to both messages. The other message would

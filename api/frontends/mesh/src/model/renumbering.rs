@@ -5,8 +5,6 @@
 use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
 use serde::{Deserialize, Serialize};
 
-use super::blocklist::ALL_WEB_USERS;
-
 /// Holds a node number for the radio that will get the number with firmware 2.8. Stored in the
 /// entity of that future number.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,9 +34,9 @@ impl Reservation {
         txn.get(Self::KEY)
     }
 
-    /// Returns `true` if the radio has blocked the web user with node number `user`.
-    pub(crate) fn blocks(&self, user: u32) -> bool {
-        self.blocked.iter().any(|(blocked, _)| [ALL_WEB_USERS, user].contains(blocked))
+    /// Returns the node numbers in the radio's blocklist.
+    pub(crate) fn blocked_users(&self) -> Vec<u32> {
+        self.blocked.iter().map(|(user, _)| *user).collect()
     }
 }
 

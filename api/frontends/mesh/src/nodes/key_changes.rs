@@ -8,7 +8,7 @@ use heliograph_mesh_wire::api::FailureReason;
 use super::{
     opt_out,
     radio_delivery::{fail_deliveries, record_heard},
-    radio_keys::{blocks, find_entry, load_node, pinned_key, record_announcement},
+    radio_keys::{find_entry, load_node, pinned_key, record_announcement},
     renumbering, used_keys,
 };
 use crate::{
@@ -193,7 +193,7 @@ fn apply_command_for_key(
     }
     txn.put(RadioKeysRow::KEY, &row);
     fail_deliveries(txn, FailureReason::Blocked, |request, used_key| {
-        used_key == Some(key) && blocks(&entry, request)
+        used_key == Some(key) && request.is_blocked_by(&entry.blocked)
     })?;
     Ok(!entry.blocked.contains(&ALL_WEB_USERS))
 }

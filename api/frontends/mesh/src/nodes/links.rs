@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     model::{
-        blocklist::{BLOCKED_NODES, is_blocked},
+        blocklist::{ALL_WEB_USERS, BLOCKED_NODES},
         node::{RadioLink, read_owner},
         renumbering::Reservation,
     },
@@ -38,13 +38,14 @@ impl RadioLink {
         self.known_as.map_or(Ok(false), |number| BLOCKED_NODES.contains(txn, number))
     }
 
-    /// Returns `true` if the account, whose node number is now `number`, may receive a message.
+    /// Returns `true` if the account, which has had these node `numbers`, may receive a message.
     pub(crate) fn is_allowed(
         &self,
         txn: &mut Transaction<'_>,
-        number: u32,
+        numbers: &[u32],
     ) -> Result<bool, TxnError> {
-        Ok(!self.is_stopped(txn)? && !is_blocked(txn, number)?)
+        let is_own = |user: &u32| *user == ALL_WEB_USERS || numbers.contains(user);
+        Ok(!self.is_stopped(txn)? && !BLOCKED_NODES.list(txn)?.iter().any(is_own))
     }
 
     /// Returns `true` if the radio must be told that the web user `number` receives its messages.

@@ -23,7 +23,7 @@ use crate::{
     model::{
         account::{AccountMessage, DELETED_ACCOUNT, SERVICE_ACCOUNT},
         audience::Audience,
-        blocklist::{BLOCKED_NODES, is_blocked},
+        blocklist::BLOCKED_NODES,
         gateway::{GatewayMessage, gateway_entity},
         message::RxMetadata,
         node::{
@@ -138,13 +138,12 @@ fn retire_number(txn: &mut Transaction<'_>, account: &str) -> Result<(), TxnErro
     Ok(())
 }
 
-/// Returns `true` if the radio has blocked the sender. The service node is exempt because it only
-/// sends replies.
+/// Returns `true` if the radio has blocked the sender.
 pub(super) fn is_sender_blocked(
     txn: &mut Transaction<'_>,
     request: &DeliveryRequest,
 ) -> Result<bool, TxnError> {
-    Ok(request.account != SERVICE_ACCOUNT && is_blocked(txn, request.sender.number)?)
+    Ok(request.is_blocked_by(&BLOCKED_NODES.list(txn)?))
 }
 
 /// Records that a gateway received a packet from this radio. Returns `false` if the node number

@@ -20,7 +20,6 @@ use crate::{
     model::{
         account::SERVICE_ACCOUNT,
         audience::Audience,
-        blocklist::ALL_WEB_USERS,
         node::{DeliveryPhase, DeliveryRequest, NodeRow, PendingDelivery, list_deliveries},
         radio_keys::{AnnouncedKey, RadioKeysRow, RadioTraits},
         renumbering::{Reservation, reserved_key},
@@ -143,9 +142,9 @@ pub(super) fn check_admission(
     // The blocks of the pinned key apply to all users, because the relay cannot check which key a
     // message is really encrypted for.
     let mut is_blocked =
-        Reservation::load(txn)?.is_some_and(|row| row.blocks(request.sender.number));
+        Reservation::load(txn)?.is_some_and(|row| request.is_blocked_by(&row.blocked_users()));
     for key in accepted.into_iter().chain(pinned_key(txn)?) {
-        is_blocked |= blocks(&find_entry(txn, &row, key)?, request);
+        is_blocked |= request.is_blocked_by(&find_entry(txn, &row, key)?.blocked);
     }
     Ok(match () {
         () if is_blocked => Some(FailureReason::Blocked),
@@ -180,12 +179,6 @@ pub(super) fn record_use(
         used_keys::store(txn, &entry);
     }
     Ok(())
-}
-
-/// Returns `true` if the holder of the key has blocked the sender of `request`.
-pub(super) fn blocks(entry: &AnnouncedKey, request: &DeliveryRequest) -> bool {
-    request.account != SERVICE_ACCOUNT
-        && [ALL_WEB_USERS, request.sender.number].iter().any(|user| entry.blocked.contains(user))
 }
 
 /// Returns the reason to report for a message that the radio could not decrypt.

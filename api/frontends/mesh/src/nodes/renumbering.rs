@@ -95,9 +95,7 @@ pub(super) fn on_reserve(
     }
     txn.put(Reservation::KEY, reservation);
     txn.set_timer(Reservation::KEY, RESERVATION_TTL, &NodeMessage::ExpireReservation);
-    select_deliveries(txn, |request, _| {
-        request.account != SERVICE_ACCOUNT && reservation.blocks(request.sender.number)
-    })
+    select_deliveries(txn, |request, _| request.is_blocked_by(&reservation.blocked_users()))
 }
 
 /// Deletes the reservation, unless it still has to enforce a block.

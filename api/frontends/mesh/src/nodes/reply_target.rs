@@ -143,7 +143,7 @@ pub(crate) fn choose_recipients(
     // The radio can reply to a waiting message before the gateway's report of it arrives here.
     let mut waiting: Vec<_> = list_deliveries(txn, "")?.into_iter().map(|it| it.request).collect();
     waiting.retain(|request| !request.is_encrypted() && request.account != SERVICE_ACCOUNT);
-    waiting.retain(|request| !blocked.contains(&request.sender.number));
+    waiting.retain(|request| !request.is_blocked_by(&blocked));
     let is_uncertain = text.has_unknown_link || links::awaits_handover(txn)?;
     let is_alone = |account: &str, window| {
         !is_uncertain

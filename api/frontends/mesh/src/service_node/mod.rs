@@ -225,8 +225,9 @@ impl ServiceNode {
         sender: SenderInfo,
         contents: Vec<PacketContent>,
     ) -> Result<(), ClusterError> {
-        let (account, message_id) = (SERVICE_ACCOUNT.to_owned(), String::new());
-        let request = DeliveryRequest { to, account, message_id, sender, contents, hops };
+        let account = SERVICE_ACCOUNT.to_owned();
+        let request =
+            DeliveryRequest { to, account, sender, contents, hops, ..DeliveryRequest::default() };
         let message = NodeMessage::Deliver(request, SendOptions::default());
         let send = |txn: &mut Transaction<'_>| {
             txn.send_to_entity(&node_entity(to), &message);

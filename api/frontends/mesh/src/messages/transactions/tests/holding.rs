@@ -246,6 +246,7 @@ fn rejected_service_reply_leaves_no_row() {
         account: SERVICE_ACCOUNT.into(),
         message_id: String::new(),
         sender: SenderInfo { number: WEB_USER, key: [1; 32], name: "S".into(), announcement_id: 1 },
+        former_numbers: Vec::new(),
         contents: vec![PacketContent::encrypted(5, vec![7; 40])],
         hops: 3,
     };
