@@ -3,7 +3,11 @@
 use heliograph_mosaic_client::MosaicConnection;
 use heliograph_mosaic_wire::{Filter, FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode};
 
-use crate::{TestNode, draft, publish, query, user_key, with_timeout};
+use crate::{
+    TestNode,
+    blobs::{PICTURE, upload_picture},
+    draft, publish, query, user_key, with_timeout,
+};
 
 /// Number of queries to send. This is below the burst limit of 5,000 reads per IP address, so the
 /// number of queries alone does not exceed the rate limit.
@@ -55,6 +59,34 @@ async fn query_is_charged_for_records_read_but_not_returned() {
 async fn query_is_charged_for_filter_size() {
     let node = TestNode::start().await;
     assert!(is_rate_limited(&node.connect(None).await, &large_filter()).await);
+}
+
+#[tokio::test]
+async fn access_check_of_private_blob_reports_the_rate_limit() {
+    let node = TestNode::start_with_settings(&[("mosaic-roles", "encryption")]).await;
+    assert_eq!(upload_picture(&node, Some(1), PICTURE).await, ResultCode::ACCEPTED);
+    let connection = node.connect(None).await;
+    let get = MosaicMessage::BlobGet(blake3::hash(PICTURE).into());
+    // Repeat until the limit leaves room for the request, but not for its access check.
+    for _ in 0..QUERIES {
+        assert!(is_rate_limited(&connection, &large_filter()).await);
+        let mut stream = connection.request(&get).await.unwrap();
+        // The server closes the stream if there is no room for a request, so sending may fail.
+        for _ in 0..64 {
+            let _ = stream.send(&get).await;
+        }
+        for _ in 0..64 {
+            match with_timeout(stream.recv()).await {
+                Ok(MosaicMessage::BlobResult(ResultCode::NOT_FOUND, ..)) => {}
+                Ok(MosaicMessage::BlobResult(outcome, ..)) => {
+                    assert_eq!(outcome, ResultCode::TOO_FAST);
+                    return;
+                }
+                _ => break,
+            }
+        }
+    }
+    panic!("the access check should exceed the rate limit");
 }
 
 #[tokio::test]

@@ -170,7 +170,16 @@ async fn key_schedules_cannot_flood_full_disk() {
     for seed in 1..=10 {
         assert_eq!(store(&node, None, seed, Kind::KEY_SCHEDULE, 0).await, OK);
     }
-    assert_eq!(store(&node, None, 11, Kind::KEY_SCHEDULE, 0).await, FULL);
+    assert_eq!(store(&node, None, 11, Kind::KEY_SCHEDULE, 0).await, ResultCode::TOO_FAST);
+}
+
+#[tokio::test]
+async fn key_schedules_of_strangers_are_rate_limited() {
+    let node = TestNode::start_with_settings(&[("mosaic-users", "allowlist")]).await;
+    for seed in 1..=10 {
+        assert_eq!(store(&node, None, seed, Kind::KEY_SCHEDULE, 0).await, OK);
+    }
+    assert_eq!(store(&node, None, 11, Kind::KEY_SCHEDULE, 0).await, ResultCode::TOO_FAST);
 }
 
 #[tokio::test]
