@@ -104,10 +104,10 @@ impl StorageAdmission {
             // Accept a key schedule (a user's list of subkeys) even on a full disk, because it may
             // revoke a stolen subkey, even just by omitting it. A size limit and a rate limit keep
             // such records from filling the disk.
-            let is_revocation = kind == Kind::KEY_SCHEDULE && bytes <= MAX_SCHEDULE_BYTES;
-            if !(is_revocation && self.limiter.try_charge_schedule(&client.addr)) {
+            if kind != Kind::KEY_SCHEDULE || bytes > MAX_SCHEDULE_BYTES {
                 return Err(ResultCode::TEMPORARY_ERROR);
             }
+            self.limiter.charge_schedule(&client.addr)?;
         }
         let is_from_author =
             client.key.get().is_some_and(|key| [author, record.signer()].contains(key));

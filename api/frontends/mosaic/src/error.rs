@@ -58,13 +58,13 @@ impl From<EntityError> for MosaicError {
     }
 }
 
-/// Logs a failed submission and returns the result code for the client.
+/// Logs a failed request and returns the result code for the client.
 impl From<MosaicError> for ResultCode {
     fn from(error: MosaicError) -> Self {
         if matches!(error, MosaicError::RateLimited) {
             return Self::TOO_FAST;
         }
-        tracing::debug!(%error, "failed to process Mosaic submission");
+        tracing::debug!(%error, "failed to process Mosaic request");
         Self::TEMPORARY_ERROR
     }
 }

@@ -3,6 +3,8 @@
 use heliograph_server::{ClientAddr, Rate, RateLimiter};
 use tokio::time::Instant;
 
+use crate::error::MosaicError;
+
 /// Cost of reading one page of records, in the units of the read rate limit. One unit is roughly
 /// the CPU time needed to read 1 KiB from a shard.
 pub(crate) const WORK_PER_READ: u32 = 64;
@@ -75,9 +77,10 @@ impl WriteLimiter {
     }
 
     /// Counts one key schedule (a user's list of subkeys) toward the rate limit of the client's IP
-    /// address. Returns `false` if the limit is exceeded.
-    pub(crate) fn try_charge_schedule(&self, client_addr: &ClientAddr) -> bool {
+    /// address. Fails if the limit is exceeded.
+    pub(crate) fn charge_schedule(&self, client_addr: &ClientAddr) -> Result<(), MosaicError> {
         let now = Instant::now();
-        self.schedules.acquire_many(client_addr, SCHEDULE_COST, SCHEDULE_RATE, now).check().is_ok()
+        let result = self.schedules.acquire_many(client_addr, SCHEDULE_COST, SCHEDULE_RATE, now);
+        result.check().map_err(|_| MosaicError::RateLimited)
     }
 }

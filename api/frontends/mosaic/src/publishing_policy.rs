@@ -108,8 +108,10 @@ impl UserService {
         let is_schedule = record.kind() == Kind::KEY_SCHEDULE
             && record.bytes().len() <= MAX_INLINE_BYTES
             && record.tags().all(|tag| tag.as_subkey().is_some());
-        Ok((is_schedule && self.limiter.try_charge_schedule(client_addr))
-            .then_some(Audience::ByKind))
+        if is_schedule {
+            self.limiter.charge_schedule(client_addr)?;
+        }
+        Ok(is_schedule.then_some(Audience::ByKind))
     }
 
     /// Returns `true` if this server stores data for at least one of `users`.

@@ -131,11 +131,7 @@ impl StreamWriter {
             Err(MosaicError::Disconnected(error)) => return Err(error),
             Err(MosaicError::FilterTooBroad) => ResultCode::TOO_OPEN,
             Err(MosaicError::InvalidCursor) => ResultCode::INVALID,
-            Err(MosaicError::RateLimited) => ResultCode::TOO_FAST,
-            Err(error) => {
-                tracing::debug!(%error, "failed to read records for query");
-                ResultCode::TEMPORARY_ERROR
-            }
+            Err(error) => error.into(),
         };
         self.send(&MosaicMessage::QueryClosed(query_id, outcome)).await
     }

@@ -74,11 +74,7 @@ pub(crate) async fn start_blob_upload(
     if !writes.limiter.try_charge_volume(&client.addr, bytes) {
         return Err(ResultCode::TOO_FAST);
     }
-    let to_outcome = |error: MosaicError| {
-        tracing::debug!(%error, "failed to start blob upload");
-        ResultCode::TEMPORARY_ERROR
-    };
-    let owner = client.reader(&writes.stores).resolve_user().await.map_err(to_outcome)?;
+    let owner = client.reader(&writes.stores).resolve_user().await?;
     let (owner, settings) = (owner.unwrap_or(ANONYMOUS_OWNER), cluster.settings());
     if owner == ANONYMOUS_OWNER
         && (settings.mosaic_users == UserPolicy::Allowlist || !has_public_blobs(&settings))
@@ -94,13 +90,11 @@ pub(crate) async fn start_blob_upload(
     // Reject the blob if an operator has hidden it, or if the uploader is not a user of this
     // server. A record from another author can be accepted because it is addressed to a user of
     // this server. A blob has no recipients, so it gets no such exception.
-    if blocklist.blocks_blob(&hash)
-        || !writes.users.serves_any(&[owner]).await.map_err(to_outcome)?
-    {
+    if blocklist.blocks_blob(&hash) || !writes.users.serves_any(&[owner]).await? {
         return Err(ResultCode::UNAUTHORIZED);
     }
     let entity = blob_entity(&hash);
-    let current_owners = cluster.read(&entity, load_owners).await.map_err(to_outcome)?;
+    let current_owners = cluster.read(&entity, load_owners).await?;
     let retention = (owner == ANONYMOUS_OWNER).then(|| writes.storage.anonymous_retention());
     if !current_owners.contains(&owner) {
         check_space(writes, &entity, &owner, bytes).await?;
@@ -121,7 +115,7 @@ pub(crate) async fn start_blob_upload(
     }
     select_account(None);
     let start = || records.start_upload(&entity, bytes as u64);
-    let upload = current_owners.is_empty().then(start).transpose().map_err(to_outcome)?;
+    let upload = current_owners.is_empty().then(start).transpose()?;
     let (writes, hasher, chunks, bytes) = (JoinSet::new(), blake3::Hasher::new(), 0, 0);
     Ok(BlobUpload { hash, entity, owner, retention, writes, upload, hasher, chunks, bytes })
 }

@@ -35,14 +35,10 @@ pub(crate) async fn find_bootstrap(
     if permit.is_err() || client.reader(stores).charge_reads(LOOKUP_COST).is_err() {
         return Err(ResultCode::TOO_FAST);
     }
-    let failed = |error: MosaicError| {
-        tracing::debug!(%error, "DHT lookup failed");
-        ResultCode::TEMPORARY_ERROR
-    };
-    let remote = dht.get(kind, &key).await.map_err(|error| failed(error.into()))?;
+    let remote = dht.get(kind, &key).await.map_err(MosaicError::from)?;
     // Also consider this cluster's own copy of the entry. The DHT may have dropped the entry,
     // or may not have received it yet.
-    let local = publisher.load_publication(kind, key).await.map_err(failed)?;
+    let local = publisher.load_publication(kind, key).await?;
     let local = local.map(|local| (local.seq, Bytes::from(local.text)));
     let latest = remote.into_iter().chain(local).max_by_key(|(seq, _)| *seq);
     let latest = latest.map(|(_, text)| text);

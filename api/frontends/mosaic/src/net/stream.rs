@@ -211,13 +211,12 @@ impl StreamSession {
                 && let Err(error) =
                     write_blob_chunk(cluster, incoming, chunk, &self.client.budget).await
             {
-                tracing::debug!(%error, "failed to write blob chunk");
-                upload = Err(ResultCode::TEMPORARY_ERROR);
+                upload = Err(error.into());
             }
         }
         let outcome = match upload {
             Ok(incoming) => {
-                finish_blob_upload(writes, incoming).await.unwrap_or(ResultCode::TEMPORARY_ERROR)
+                finish_blob_upload(writes, incoming).await.unwrap_or_else(ResultCode::from)
             }
             Err(outcome) => outcome,
         };
@@ -315,7 +314,7 @@ impl StreamSession {
                     .await
             }
             found => {
-                let outcome = found.map_or(ResultCode::TEMPORARY_ERROR, |_| ResultCode::NOT_FOUND);
+                let outcome = found.map_or_else(ResultCode::from, |_| ResultCode::NOT_FOUND);
                 writer.send(&MosaicMessage::BlobResult(outcome, hash, Bytes::new())).await
             }
         }
