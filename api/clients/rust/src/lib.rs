@@ -46,7 +46,6 @@
 mod admin;
 mod contact;
 mod crypto;
-mod device_settings;
 mod endpoint;
 mod error;
 mod files;
@@ -110,7 +109,6 @@ pub use heliograph_mosa_wire::{
         InvitationList, KeptGroup, NetworkBanOutcome, NetworkBanRequest, NetworkInfo, NetworkList,
         RejectedImport, TakeoverList, TakeoverRequest,
     },
-    devices::PushKeys,
     files::UploadStatus,
     messages::{DeliveryReport, FileNotification, OutgoingMessage, ReceivedMessage, SendReceipt},
     status::{GatewayCapabilities, GatewayStatus},
