@@ -90,7 +90,7 @@ pub use mailbox_cursor::MailboxCursor;
 pub use mesh_user::{MeshUser, RadioMessage};
 pub use nodes::Nodes;
 pub use relay_device::RelayDevice;
-pub use replay::{Freshness, ReplayItem, ReplayRecord, SignalFilter};
+pub use replay::{Freshness, ReplayItem, ReplayRecord};
 pub use rest::{Client, ClientConfig};
 pub use retry::{retry_with_failover, send_until_accepted};
 pub use store::{EnvelopeStore, StoreError};

@@ -2,9 +2,6 @@
 //!
 //! `docs/reference/encryption.md` specifies the rules and the encoding of a record.
 
-use std::collections::HashMap;
-
-use heliograph_cluster_api::model::DeviceId;
 use ring::digest::{SHA256, digest};
 
 use crate::EnvelopeKind;
@@ -12,11 +9,6 @@ use crate::EnvelopeKind;
 /// Maximum number of items in a record. It exceeds the 2,500 messages that one sender may have in a
 /// mailbox, so an app can acknowledge them in any order.
 const MAX_ITEMS: usize = 4096;
-/// Maximum difference between the time of a signal and the local clock, in milliseconds. The relay
-/// allows each of the two devices a clock error of 5 minutes.
-const MAX_SIGNAL_AGE_MS: u64 = 10 * 60 * 1000;
-/// Maximum number of remembered signals. Setting up a call takes a few dozen signals.
-const MAX_SIGNALS: usize = 4096;
 
 /// The identity of one message or file in a [`ReplayRecord`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -93,26 +85,6 @@ impl ReplayRecord {
     }
 }
 
-/// The call signals that a device has recently received.
-#[derive(Debug, Default)]
-pub struct SignalFilter(HashMap<(DeviceId, String), u64>);
-
-impl SignalFilter {
-    /// Returns `true` if a decrypted signal is recent and has not been seen before. Times are in
-    /// Unix milliseconds. Returns `false` for all signals while the filter is full.
-    pub fn admit(&mut self, sender: &DeviceId, id: &str, sent_at_ms: u64, now_ms: u64) -> bool {
-        self.0.retain(|_, sent_at_ms| now_ms.saturating_sub(*sent_at_ms) <= MAX_SIGNAL_AGE_MS);
-        let key = (sender.clone(), id.to_owned());
-        let is_new = sent_at_ms.abs_diff(now_ms) <= MAX_SIGNAL_AGE_MS
-            && self.0.len() < MAX_SIGNALS
-            && !self.0.contains_key(&key);
-        if is_new {
-            self.0.insert(key, sent_at_ms);
-        }
-        is_new
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -122,25 +94,5 @@ mod tests {
         for length in 0..=40 {
             assert_eq!(ReplayRecord::from_bytes(&vec![0; length]).is_some(), length % 16 == 8);
         }
-    }
-
-    #[test]
-    fn signal_is_admitted_once_and_only_while_it_is_recent() {
-        let (mut filter, alice) = (SignalFilter::default(), DeviceId::new("alice").unwrap());
-        let (sent, age) = (10 * MAX_SIGNAL_AGE_MS, MAX_SIGNAL_AGE_MS);
-        assert!(!filter.admit(&alice, "s", sent, sent - age - 1));
-        assert!(filter.admit(&alice, "s", sent, sent - age));
-        for now in [sent, sent + age, sent + age + 1] {
-            assert!(!filter.admit(&alice, "s", sent, now));
-        }
-    }
-
-    #[test]
-    fn full_signal_filter_rejects_signals_until_entries_expire() {
-        let alice = DeviceId::new("alice").unwrap();
-        let entries = (0..MAX_SIGNALS).map(|id| ((alice.clone(), id.to_string()), 0));
-        let mut filter = SignalFilter(entries.collect());
-        assert!(!filter.admit(&alice, "s", 1, 1));
-        assert!(filter.admit(&alice, "s", 1, MAX_SIGNAL_AGE_MS + 1));
     }
 }
