@@ -508,15 +508,6 @@ fn start_epoch(
     Ok(())
 }
 
-/// Increments the counter of messages that the cluster generated itself but could not store, for
-/// example because the mailbox was full.
-pub(crate) fn count_rejected(target: &mut dyn RowsWrite) -> Result<(), storage::Error> {
-    let mut counts = rows::read_counts(target)?;
-    counts.rejected += 1;
-    rows::write(target, &layout::counts(), &counts);
-    Ok(())
-}
-
 /// Routes a message that does not come from an entity. `to` is the shard that held the recipient
 /// before any split, or `None` if that shard also held the sender.
 pub(crate) fn route(

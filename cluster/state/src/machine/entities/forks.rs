@@ -79,7 +79,7 @@ pub fn outbox_for(
 }
 
 /// Records the shard's own split. In the child, marks all queued messages as inherited.
-pub(super) fn record_split(
+pub(crate) fn record_split(
     target: &mut dyn RowsWrite,
     &Split { parent, child, child_first_slot, .. }: &Split,
     is_child: bool,

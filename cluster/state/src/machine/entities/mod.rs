@@ -22,11 +22,12 @@ pub use super::command::entities::{
 };
 
 pub(super) use apply::{
-    apply, change_rows_to_read, check_change, count_rejected, fire_skipped_timers, next_due,
-    process_due, route, stamp_timers,
+    apply, change_rows_to_read, check_change, fire_skipped_timers, next_due, process_due, route,
+    stamp_timers,
 };
 pub(super) use charges::charge_change;
 pub use charges::{WriteCost, change_costs};
+pub(super) use forks::record_split;
 pub use layout::{RowType, row_type};
 pub(super) use layout::{index_range, shard_wide_range};
 

@@ -20,9 +20,6 @@ pub(super) struct CountsRow {
     pub(super) inbox_len: u64,
     /// Number of stored idempotency keys.
     pub(super) idempotency_keys: u64,
-    /// Number of messages that the cluster generated itself but that the destination mailbox
-    /// rejected.
-    pub(super) rejected: u64,
     /// The generation (epoch) of sequence numbers for messages to other shards. It increases each
     /// time this shard resumes from a state that may be outdated.
     pub(super) epoch: u64,

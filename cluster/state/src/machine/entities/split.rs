@@ -6,12 +6,12 @@ use heliograph_cluster_api::entities::index::{self, IndexId};
 use heliograph_storage::{self as storage, RowsWrite};
 
 use super::{
-    EntityAddress, forks, layout,
+    EntityAddress, layout,
     outbox::Outbox,
-    rows::{self, CountsRow, DeadLetterRow},
+    rows::{CountsRow, DeadLetterRow},
 };
 use crate::{
-    machine::{Ownership, Split, rows as shard_rows},
+    machine::{Ownership, rows as shard_rows},
     model::Slot,
 };
 
@@ -79,19 +79,6 @@ impl EntityRows {
             }
         })
     }
-}
-
-/// Updates the shard-wide entity rows for a split.
-pub(crate) fn apply(
-    target: &mut dyn RowsWrite,
-    split: &Split,
-    is_child: bool,
-) -> Result<(), storage::Error> {
-    let counts = rows::read_counts(target)?;
-    if is_child && counts.rejected > 0 {
-        rows::write(target, &layout::counts(), &CountsRow { rejected: 0, ..counts });
-    }
-    forks::record_split(target, split, is_child)
 }
 
 /// Returns whether the shard needs a row of a secondary index, or `None` for any other row.

@@ -10,8 +10,7 @@ use heliograph_storage::{self as storage};
 use super::ShardStateMachine;
 use crate::machine::{
     CommandOutcome, Effect, Enqueue, MergedRows, MessageOrigin, NoticeTarget, RemovalReason,
-    SenderShares, apply_context::ApplyContext, entities, queries,
-    quota::mailbox_quota::MailboxQuota, rows,
+    SenderShares, apply_context::ApplyContext, queries, quota::mailbox_quota::MailboxQuota, rows,
 };
 
 /// Factor by which subscribed notices may exceed the quota of a mailbox. Other senders cannot take
@@ -27,16 +26,13 @@ impl ShardStateMachine {
     ) -> Result<(), storage::Error> {
         for enqueue in messages {
             let quota = self.mailbox_quota(&enqueue.mailbox);
-            let outcome = match enqueue.notice.as_deref() {
+            match enqueue.notice.as_deref() {
                 Some(target) => self.enqueue_notice(ctx, enqueue, target, quota)?,
                 None => {
                     let quota = MailboxQuota { shares: SenderShares::UNLIMITED, ..quota };
                     self.enqueue(ctx, enqueue, &quota)?
                 }
             };
-            if !matches!(outcome, CommandOutcome::Enqueued { .. }) {
-                entities::count_rejected(ctx.rows)?;
-            }
         }
         Ok(())
     }

@@ -141,7 +141,7 @@ impl ShardStateMachine {
         let row = OwnershipRow { shard, slots, original_shard, index_slot, hasher, cleanup };
         self.ownership = Ownership(Some(row));
         self.ownership.write(ctx.rows);
-        entities::split::apply(ctx.rows, split, is_child)?;
+        entities::record_split(ctx.rows, split, is_child)?;
         Ok(CommandOutcome::Split)
     }
 
