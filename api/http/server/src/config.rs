@@ -145,12 +145,6 @@ pub enum PemSource {
     Bytes(Vec<u8>),
 }
 
-impl From<PathBuf> for PemSource {
-    fn from(path: PathBuf) -> Self {
-        Self::File(path)
-    }
-}
-
 impl std::fmt::Debug for PemSource {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
