@@ -24,7 +24,7 @@ use crate::{
     error::{check_size, io_error},
     low_priority::run_low_priority,
     metrics,
-    state::{Digest, RowSource as _},
+    state::Digest,
 };
 
 /// Number of newer snapshots after which an old snapshot is closed if no peer has read from it in
@@ -106,7 +106,7 @@ impl<B: SnapshotBackend> SnapshotStore for Snapshots<B> {
         let snapshot = self.engine.find(info)?;
         open_checked(&snapshot.reader, info.group, &info.applied)?.verify()?;
         let mut rows = open_checked(&snapshot.reader, info.group, &info.applied)?;
-        state.replace_rows(&mut rows, info.applied.clone())?;
+        state.replace_rows(|| rows.next_row(), info.applied.clone())?;
         self.engine.set_pinned(&snapshot, false);
         metrics::snapshot_installed();
         Ok(())

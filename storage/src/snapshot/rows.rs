@@ -10,11 +10,7 @@
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::block::{BlockReader, BlockWriter};
-use crate::{
-    Error, GroupId, MAX_VALUE_BYTES,
-    error::check_size,
-    state::{MAX_KEY_BYTES, RowSource},
-};
+use crate::{Error, GroupId, MAX_VALUE_BYTES, error::check_size, state::MAX_KEY_BYTES};
 
 /// The first bytes of every snapshot.
 const MAGIC: [u8; 8] = *b"HELIOSNP";
@@ -190,10 +186,9 @@ impl RowReader {
         let block = self.next_block.saturating_sub(1);
         self.blocks.corruption_error(self.blocks.block_offset(block), reason)
     }
-}
 
-impl RowSource for RowReader {
-    fn next_row(&mut self) -> Result<Option<(Bytes, Bytes)>, Error> {
+    /// Returns the next row in ascending key order, or `None` at the end.
+    pub(super) fn next_row(&mut self) -> Result<Option<(Bytes, Bytes)>, Error> {
         if self.is_finished {
             return Ok(None);
         }

@@ -361,23 +361,24 @@ impl GroupState {
         Ok(PinnedRows { inner: &self.inner, generation, applied, committed })
     }
 
-    /// Atomically replaces all of the group's rows with the rows from `source`. The new rows are
-    /// loaded under a new key prefix, so a crash leaves either the old or the new rows.
+    /// Atomically replaces all of the group's rows with those that `next_row` returns, in ascending
+    /// key order. The new rows are loaded under a new key prefix, so a crash leaves either the old
+    /// or the new rows.
     pub(crate) fn replace_rows(
         &self,
-        source: &mut dyn RowSource,
+        next_row: impl FnMut() -> Result<Option<(Bytes, Bytes)>, Error>,
         applied: Bytes,
     ) -> Result<(), Error> {
         let mut committed = self.inner.committed.lock();
         self.inner.memtables.write().is_pinned = true;
-        let result = self.load_generation(source, applied, &mut committed);
+        let result = self.load_generation(next_row, applied, &mut committed);
         self.inner.memtables.write().is_pinned = false;
         result
     }
 
     fn load_generation(
         &self,
-        source: &mut dyn RowSource,
+        mut next_row: impl FnMut() -> Result<Option<(Bytes, Bytes)>, Error>,
         applied: Bytes,
         committed: &mut CommittedState,
     ) -> Result<(), Error> {
@@ -387,7 +388,7 @@ impl GroupState {
         let mut digest = Digest::default();
         let mut batch = Vec::new();
         let (mut batch_bytes, mut row_bytes) = (0, 0);
-        while let Some((key, value)) = source.next_row()? {
+        while let Some((key, value)) = next_row()? {
             batch_bytes += key.len() + value.len();
             digest.add(&key, &value);
             row_bytes += row_size(&key, Some(&value));
@@ -453,12 +454,6 @@ fn build_batch(generation: Generation, memtable: &Memtable) -> Vec<(Bytes, Optio
         batch.push((keys.split().freeze(), change.value().cloned()));
     }
     batch
-}
-
-/// A stream of rows in ascending key order.
-pub(crate) trait RowSource {
-    /// Returns the next row, or `None` at the end.
-    fn next_row(&mut self) -> Result<Option<(Bytes, Bytes)>, Error>;
 }
 
 /// A view of a Raft group's rows in the state store, used to write a snapshot. The stored rows

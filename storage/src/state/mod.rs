@@ -46,7 +46,6 @@ mod scrub_tests;
 
 pub(crate) use digest::Digest;
 pub use group_state::GroupState;
-pub(crate) use group_state::RowSource;
 pub use guards::{DiskRead, GroupReadGuard, GroupWriteGuard};
 pub use inspect::{GroupStateReport, StateInspection, inspect_state};
 #[cfg(any(test, fuzzing))]
