@@ -18,7 +18,7 @@ use super::{
     runner::{Next, Runner},
 };
 use crate::{
-    Feature, Secret, SecretName, Secrets,
+    Secret, SecretName, Secrets,
     storage::{self, Client, NetworkId, StorageOwner},
 };
 
@@ -104,11 +104,6 @@ impl Entities {
     /// Returns the backend that this client uses.
     pub fn backend(&self) -> Arc<dyn EntityBackend> {
         Arc::clone(&self.backend)
-    }
-
-    /// Returns `true` if the feature is enabled in the cluster and may be used.
-    pub fn has_feature(&self, feature: Feature) -> bool {
-        self.backend.features() & feature.bit() != 0
     }
 
     /// Returns the cluster's current secrets. The call is cheap enough to make for every request.

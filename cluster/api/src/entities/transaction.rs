@@ -24,7 +24,6 @@ use super::{
     row,
 };
 use crate::{
-    Feature,
     model::{Blob, UploadedBlob},
     storage::StorageOwner,
 };
@@ -63,12 +62,6 @@ impl Transaction<'_> {
     /// Returns the id of the transaction's entity.
     pub fn entity(&self) -> &EntityId {
         self.entity
-    }
-
-    /// Returns `true` if the cluster has enabled `feature`. Until then, a transaction must write
-    /// only data that the previous release can read.
-    pub fn has_feature(&self, feature: Feature) -> bool {
-        self.features & feature.bit() != 0
     }
 
     /// Charges all writes of this transaction to `owner`. See [`crate::storage`].

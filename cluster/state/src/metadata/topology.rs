@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use heliograph_cluster_api::{Feature, Quota, SettingValues, admin::DesiredState};
+use heliograph_cluster_api::{Quota, SettingValues, admin::DesiredState};
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
@@ -131,11 +131,6 @@ impl Topology {
     pub fn placements(&self) -> impl Iterator<Item = (GroupId, &Placement)> {
         let shards = self.shards().map(group_of).zip(&self.shards);
         std::iter::once((METADATA_GROUP, &self.metadata)).chain(shards)
-    }
-
-    /// Returns `true` if the feature is enabled in the cluster.
-    pub fn has_feature(&self, feature: Feature) -> bool {
-        self.features & feature.bit() != 0
     }
 
     /// Returns the placement of `shard`, or `None` if the shard does not exist.
