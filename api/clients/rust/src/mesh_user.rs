@@ -135,15 +135,6 @@ impl MeshUser {
         self.node_number.to_string()
     }
 
-    /// Returns the link that adds this user as a contact in the Meshtastic apps.
-    ///
-    /// # Errors
-    /// Returns a [`ClientError`] if the request fails or is rejected.
-    pub async fn contact_url(&self) -> Result<String, ClientError> {
-        let account: Account = self.request(Method::GET, "account", None).await?;
-        account.contact_url.ok_or(ClientError::InvalidResponse)
-    }
-
     /// Returns the radio with the id `node_id`. Its field `new_public_key` shows a key change.
     ///
     /// # Errors
