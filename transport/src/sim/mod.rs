@@ -220,14 +220,6 @@ impl SimFabric {
         self.inner.update(State::heal);
     }
 
-    /// Removes the partition between two nodes in both directions.
-    pub fn heal_between(&self, a: NodeId, b: NodeId) {
-        self.inner.update(|state| {
-            state.unblock(a, b);
-            state.unblock(b, a);
-        });
-    }
-
     /// Changes the configuration for packets that are sent from now on.
     pub fn reconfigure(&self, update: impl FnOnce(&mut SimConfig)) {
         self.inner.update(|state| update(&mut state.config));

@@ -315,7 +315,7 @@ impl State {
         }
     }
 
-    pub(crate) fn unblock(&mut self, from: NodeId, to: NodeId) {
+    fn unblock(&mut self, from: NodeId, to: NodeId) {
         if self.blocked.remove(&(from, to)).is_none() {
             return;
         }

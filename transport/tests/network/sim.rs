@@ -171,7 +171,7 @@ async fn full_lane_rejects_frames_until_drained() {
     let call = one.network.call(TWO, Lane::Urgent, bytes("too many"), test_deadline()).await;
     assert!(matches!(call, Err(CallError::Overloaded(TWO))));
     one.network.notify(TWO, Lane::Shared(0), bytes("other lane")).unwrap();
-    harness.fabric.heal_between(ONE, TWO);
+    harness.fabric.heal();
     for _ in 0..11 {
         wait_for(&mut two.observed, |observed| matches!(observed, Observed::Notification(..)))
             .await;
