@@ -283,6 +283,43 @@ fn removed_user_reads_no_record_after_its_removal() {
 }
 
 #[test]
+fn outsider_cannot_confirm_a_guess_of_the_roster() {
+    let mut group = Fixture::new(&["bob", "carol"]);
+    group.append("bob", [Change::Leave]).unwrap();
+    let readable = group.records.clone();
+    group.append("alice", invitation("dave")).unwrap();
+    let stored = group.records.clone();
+    let removal = Change::Device(addition("carol").removal(&user_secret("carol")).unwrap());
+    for name in ["bob", "stranger"] {
+        let proof = LinkProof::new(&secret("link"), &stored[0].digest(), &key(name));
+        let join = Change::Join { proof, device: addition(name) };
+        let signed = group.sign([(name, Change::Leave)]).into_iter();
+        let signed = signed.chain(group.sign([(name, removal.clone())]));
+        let signed = signed.chain(group.sign([(name, join)])).map(|record| (record, false));
+        for (record, has_receipt) in signed.chain([(stored[1].clone(), true)]) {
+            for index in readable.len()..stored.len() + 2 {
+                group.records = vec![record.clone(); index];
+                let result = group.upload(name, std::slice::from_ref(&record), has_receipt);
+                assert_eq!(result, Err(GroupError::NotAMember), "{name} at {index}");
+            }
+        }
+        group.records.clone_from(&stored);
+    }
+    group.records.clear();
+    assert_eq!(group.upload("bob", &readable, false), Ok(()), "a retry should succeed");
+}
+
+#[test]
+fn retry_does_not_show_a_removed_user_what_the_members_have_acknowledged() {
+    let mut group = Fixture::new(&["bob"]);
+    let [read, unread] = ["1", "2"].map(|id| group.send("bob", id).unwrap());
+    group.acknowledge("bob", read);
+    group.append("alice", [Change::Remove(user("bob"))]).unwrap();
+    assert_eq!(group.send("bob", "1"), Err(GroupError::NotAMember));
+    assert_eq!(group.send("bob", "2"), Ok(unread));
+}
+
+#[test]
 fn full_quotas_stop_neither_other_members_nor_removals() {
     let mut group = Fixture::new(&["bob", "carol", "mallory"]);
     group.set_stored_bytes("mallory", MAX_SENDER_BYTES, MAX_SENDER_BYTES);
