@@ -133,7 +133,7 @@ step = "Dana's client and the relay reject the same record";
 const comeback = signRecord(dana.roster, dana.device, Type.add, fromKey(dana.user));
 assert.throws(() => applyRecord(dana.roster, comeback), /not an admin/);
 assert.throws(() => applyRecord(dana.group.rosters[0], comeback), /does not follow/);
-await assert.rejects(dana.upload(comeback), { code: "invalid_record" });
+await assert.rejects(dana.upload(comeback), refused);
 comeback[70] ^= 1;
 assert.throws(() => applyRecord(dana.roster, comeback), /invalid signature/);
 

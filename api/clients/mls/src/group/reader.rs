@@ -176,7 +176,8 @@ impl<H: Host> Reader<'_, H> {
                 Err(error) if [GROUP_EXPIRED, INVALID_RECORD].contains(&error.code()) => {
                     return self.end(EndReason::Expired);
                 }
-                Err(error) if error.code() == STALE_ROSTER => {
+                // The relay does not tell an outsider why its records do not fit.
+                Err(error) if [STALE_ROSTER, NOT_A_MEMBER].contains(&error.code()) => {
                     return self.end(EndReason::RosterConflict);
                 }
                 result => result?,

@@ -343,19 +343,32 @@ impl Relay {
         };
         let (mut mailboxes, mut receipts, length) =
             (log.mailboxes(), Vec::new(), log.records.len());
-        for (index, signed) in (index..).zip(field::<Vec<SignedRecord>>(&body["records"])) {
+        let records: Vec<SignedRecord> = field(&body["records"]);
+        let is_outsider = log.roster.as_ref().is_some_and(|roster| {
+            let has_link = |signed: &SignedRecord| {
+                matches!(Record::decode(&signed.record).unwrap().change(),
+                    Change::Join { proof, .. } if roster.check_link(proof, &key(caller)).is_ok())
+            };
+            self.record_of(caller).is_none_or(|own| roster.member(&own.user()).is_none())
+                && !self.is_lenient
+                && !records.iter().any(has_link)
+        });
+        let reject = |status: u16, code: &str| -> Outcome {
+            if is_outsider { refuse(403, "not_a_member") } else { refuse(status, code) }
+        };
+        for (index, signed) in (index..).zip(records) {
             let record = Record::decode(&signed.record).unwrap();
             receipts.push(self.receipt(&record));
             let is_allowed =
                 record.signer() == key(caller) || signed.receipt == Some(self.receipt(&record));
             match record.change() {
                 _ if log.records.get(index) == Some(&record) => {}
-                _ if index != log.records.len() => return refuse(409, "stale_roster"),
+                _ if index != log.records.len() => return reject(409, "stale_roster"),
                 Change::Found { founded_ms, .. } if founded_ms + 180 * DAY_MS < self.now_ms() => {
                     return refuse(410, "group_expired");
                 }
                 _ if (is_allowed || self.is_lenient) && log.push(record.clone()).is_ok() => {}
-                _ => return refuse(422, "invalid_record"),
+                _ => return reject(422, "invalid_record"),
             }
         }
         if log.records.len() > length {

@@ -143,8 +143,12 @@ fn send(
         }
         known.push(row.map(|PositionRow(position)| position));
     }
-    if let Some(positions) = known.iter().copied().collect() {
-        return Ok(Outcome { positions, ..Outcome::default() });
+    if let Some(positions) = known.iter().copied().collect::<Option<Vec<u64>>>() {
+        // An earlier id would show a removed user when the members have acknowledged its message.
+        let access = group.access(txn, sender)?;
+        if access.is_member || positions.iter().all(|position| *position >= access.start) {
+            return Ok(Outcome { positions, ..Outcome::default() });
+        }
     }
     // The sender knows the entries that it repeats, even if it never got their positions.
     let last_sent =

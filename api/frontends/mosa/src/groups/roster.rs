@@ -2,6 +2,9 @@
 //!
 //! **Invariant:** only a valid record changes the members, and every new record was sent by the
 //! device that signed it.
+//!
+//! **Invariant:** a caller that may not read the current roster gets the same error for every
+//! rejected record. Digests have no nonce, so any difference would confirm a guess of a change.
 
 use std::collections::BTreeMap;
 
@@ -85,6 +88,34 @@ pub(super) fn check(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<Ch
         None if index == 0 => Group::new(),
         None => return Err(GroupError::NotFound),
     };
+    let (chunks, roster) = load_roster(txn)?;
+    let link = records.iter().find_map(|(record, _)| match record.change() {
+        Change::Join { proof, .. } if record.signer() == caller.key => Some(proof),
+        _ => None,
+    });
+    let is_outsider = roster.as_ref().is_some_and(|roster| !may_read_all(roster, caller, link));
+    match check_records(txn, append, group, (chunks, roster)) {
+        Err(error) if is_outsider && !matches!(error, GroupError::Txn(_)) => {
+            Err(GroupError::NotAMember)
+        }
+        result => result,
+    }
+}
+
+/// Returns `true` for any device of a member, and for a guest with an open link. Both must sign the
+/// next record before they are listed.
+fn may_read_all(roster: &Roster, caller: &UserDevice, link: Option<&LinkProof>) -> bool {
+    roster.member(&caller.user).is_some()
+        || link.is_some_and(|proof| roster.check_link(proof, &caller.key).is_ok())
+}
+
+fn check_records(
+    txn: &mut Transaction<'_>,
+    append: &Append<'_>,
+    group: Group,
+    (chunks, mut roster): (Chunks, Option<Roster>),
+) -> Result<Checked, GroupError> {
+    let Append { caller, index, records, .. } = *append;
     let overlap = group.head.roster_length.checked_sub(index).ok_or(GroupError::StaleRoster)?;
     let known = overlap.min(records.len());
     // Every record of the request gets a receipt, so the skipped records must be the stored ones.
@@ -97,7 +128,6 @@ pub(super) fn check(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<Ch
             return Err(GroupError::StaleRoster);
         }
     }
-    let (chunks, mut roster) = load_roster(txn)?;
     let (mut link_signers, mut departures) = (Vec::new(), BTreeMap::new());
     for (record, has_receipt) in &records[known..] {
         if !has_receipt {
@@ -160,7 +190,9 @@ fn check_sender(
         return Err(GroupError::ForeignRecord);
     }
     let (Change::Join { proof, .. }, Some(roster)) = (record.change(), roster) else {
-        return Ok(None);
+        // The roster lets any device sign a removal, but its success would confirm a guess.
+        let is_member = roster.is_none_or(|roster| may_read_all(roster, caller, None));
+        return if is_member { Ok(None) } else { Err(GroupError::NotAMember) };
     };
     let signer = roster.link(&proof.link).and_then(|link| roster.device(&link.signer));
     Ok(signer.map(|(member, device)| (member.user, device.key)))
@@ -294,9 +326,6 @@ fn update_members(
 }
 
 /// Returns the records from the number `from` that the caller may read, and the last such record.
-///
-/// A new device of a member and a guest with a link may read too, because they must sign the next
-/// record.
 pub(super) fn read(
     txn: &mut Transaction<'_>,
     caller: &UserDevice,
@@ -304,12 +333,8 @@ pub(super) fn read(
     link: Option<&LinkProof>,
 ) -> Result<(Vec<RecordRow>, (usize, RecordRow)), GroupError> {
     let group = Group::load(txn, [])?.ok_or(GroupError::NotFound)?;
-    let may_join = |roster: Roster| {
-        roster.member(&caller.user).is_some()
-            || link.is_some_and(|proof| roster.check_link(proof, &caller.key).is_ok())
-    };
     let length = match group.require_member(caller) {
-        Err(_) if !load_roster(txn)?.1.is_some_and(may_join) => {
+        Err(_) if !load_roster(txn)?.1.is_some_and(|it| may_read_all(&it, caller, link)) => {
             group.access(txn, caller)?.end.roster_length
         }
         _ => group.head.roster_length,

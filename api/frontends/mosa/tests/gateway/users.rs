@@ -126,7 +126,7 @@ async fn removed_device_loses_its_api_keys_its_rights_and_its_links() {
     let thief = Device::register(&server, "thief", secret("alice-2")).await;
     assert_fails(&thief.append_at(end, &add).await, 403, "no_user");
     thief.upload(&[record("mallory", "alice-2", "thief")]).await.expect_status(200);
-    assert_fails(&thief.append_at(end, &add).await, 422, "invalid_record");
+    assert_fails(&thief.append_at(end, &add).await, 403, "not_a_member");
     assert_fails(&thief.try_log(0).await, 403, "not_a_member");
     assert_fails(&thief.call(get(&path("roster"))).await, 403, "not_a_member");
     let returned = reassign(&server, "alice-2", "alice-2").await;

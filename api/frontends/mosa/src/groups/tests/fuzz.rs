@@ -3,7 +3,8 @@
 //! A fuzzer cannot sign, so the input is a script. Each step has 3 bytes, which select an action,
 //! the device that makes the request, and an argument. The target checks that:
 //!
-//! - The relay accepts exactly the records that the roster allows, and only listed devices write.
+//! - The relay accepts exactly the records of members and guests that the roster allows, and only
+//!   listed devices write.
 //! - A device reads no entry from before its addition or after its removal.
 //! - A listed device can read each message until it acknowledges the message, or the message expires.
 //! - The group's own timers finally delete all rows.
@@ -107,8 +108,13 @@ impl Model {
 
     fn change(&mut self, signer: &str, change: Change) {
         let removed = change.device().filter(|it| it.is_removal()).map(|it| it.id().to_owned());
+        let has_link = matches!(&change, Change::Join { proof, .. } if self.roster.link(&proof.link).is_some());
         let records = self.group.sign([(signer, change)]);
-        let expected = self.roster.apply(&records[0]).map_err(GroupError::InvalidRecord);
+        let expected = if has_link || self.roster.member(&user(signer)).is_some() {
+            self.roster.apply(&records[0]).map_err(GroupError::InvalidRecord)
+        } else {
+            Err(GroupError::NotAMember)
+        };
         assert_eq!(self.group.upload(signer, &records, false), expected);
         if let (Some(device), Ok(())) = (removed, expected) {
             self.readers.remove(&*device);
