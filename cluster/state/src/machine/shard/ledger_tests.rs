@@ -111,6 +111,36 @@ fn reserve_pays_only_for_growth_of_row_that_another_owner_wrote() {
 }
 
 #[test]
+fn writer_of_a_shared_row_pays_for_its_growth_and_raises_no_other_charge() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let mut request = 0;
+    let mut write = |bytes: Option<usize>, payer| {
+        request += 1;
+        let change = EntityChange {
+            cause: ChangeCause::Ensure(IdempotencyKey([request; 16])),
+            rows: vec![("members".into(), bytes.map(|bytes| vec![0; bytes].into()))],
+            ..write_row(request, None, payer)
+        };
+        apply(&mut shard, change);
+        shard.reload();
+        let accounts = ["a", "b", "c"].map(|user| LedgerAccount::user(sender_hash(user)));
+        let usage = shard.machine.usage(&shard.rows, &accounts).unwrap();
+        [0, 1, 2].map(|index| usage[index].disk_bytes)
+    };
+    let [cost, ..] = write(Some(30_000), payer("a"));
+    for _ in 0..2 {
+        assert_eq!(write(Some(30_000), payer("b")), [cost - 2048, 2048, 0]);
+    }
+    assert_eq!(write(Some(31_000), payer("b")), [cost - 2048, 5048, 0]);
+    let from_reserve = payer("c").map(|payer| Payer { uses_reserve: true, ..payer });
+    assert_eq!(write(Some(32_000), from_reserve), [cost - 2048, 5048, 3000]);
+    assert_eq!(write(Some(22_000), payer("b")), [cost - 32_048, 5048, 3000]);
+    assert_eq!(write(Some(0), payer("a")), [cost - 90_000, 0, 0], "a small row has one payer");
+    write(Some(30_000), payer("b"));
+    assert_eq!(write(None, None), [0; 3]);
+}
+
+#[test]
 fn search_finds_rows_and_requests_of_owner_and_deletion_leaves_no_row() {
     let mut shard = TestShard::new(ShardConfig::default());
     let keys =
