@@ -313,7 +313,7 @@ pub fn device_owner(
     rows: &dyn RowsRead,
     mailbox: &MailboxKey,
 ) -> Result<Option<StorageOwner>, storage::Error> {
-    Ok(rows::read_charge(rows, &layout::device(mailbox))?.map(|charge| charge.payer.owner))
+    Ok(rows::read_charges(rows, &layout::device(mailbox))?.first().map(|charge| charge.payer.owner))
 }
 
 /// Returns the number of senders that a mailbox has approved or blocked.

@@ -114,7 +114,8 @@ impl Row<'_> {
         let data_prefix = [prefix, &[1][..]].concat();
         let has_data = self.shard.keys().any(|key| key.starts_with(&data_prefix));
         let charge = self.shard.get(&[&self.key[..2], &[0x11][..], &self.key[2..]].concat()[..]);
-        let is_of_device = charge.is_some_and(|it| decode::<Charge>(it).payer.owner.is_device);
+        let is_of_device =
+            charge.is_some_and(|it| decode::<Vec<Charge>>(it)[0].payer.owner.is_device);
         let role = match suffix[0] {
             0 | 2 if has_data => return None,
             0 => "head/",
@@ -156,9 +157,10 @@ fn find_ledger_errors(shard: &BTreeMap<Bytes, Bytes>) -> Vec<String> {
             let account = LedgerAccount { is_network: *is_network == 1, id };
             used.insert(account, (usage.disk_bytes, usage.messages, usage.bytes));
         } else if key[0] != 0xff && (key[2] == 0x11 || key[2] == 0x01 && key[18] == 0x11) {
-            let charge: Charge = decode(value);
-            for account in charge.accounts() {
-                charged.entry(account).or_insert((0_u64, 0_u32, 0_u64)).0 += charge.disk_bytes;
+            for charge in decode::<Vec<Charge>>(value) {
+                for account in charge.accounts() {
+                    charged.entry(account).or_insert((0_u64, 0_u32, 0_u64)).0 += charge.disk_bytes;
+                }
             }
         }
     }

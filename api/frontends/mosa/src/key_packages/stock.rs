@@ -264,7 +264,7 @@ impl EntityHandler for KeyPackageHandler {
 
     fn on_deletion(&self) -> OnDeletion {
         OnDeletion::Run(|txn, deletion, _| match deletion {
-            // The latest claimer pays for the stock of another device.
+            // The latest claimer counts as the owner of another device's stock.
             _ if !deletion.selects_device(txn.entity().key.as_str()) => Ok(()),
             Deletion::Ban(_) => withdraw(txn),
             _ => erase(txn, None),

@@ -36,7 +36,7 @@ pub(crate) fn charge_device(
     };
     let key = layout::device(&mailbox);
     let Some(value) = ctx.rows.get(&key)? else {
-        return ledger.update_row_charge(ctx.rows, &key, |_| None);
+        return ledger.update_row_charges(ctx.rows, &key, |_| None);
     };
     let device: DeviceRow = rows::decode(&value)?;
     let row = cache::read_mailbox(&MergedRows::new(&*ctx.rows, &ctx.mailboxes), &mailbox)?;
@@ -47,12 +47,12 @@ pub(crate) fn charge_device(
     let new_owner = network
         .filter(|_| has_registered)
         .map(|network| StorageOwner::device(network, &device.device));
-    ledger.update_row_charge(ctx.rows, &key, |previous| {
-        let payer = new_owner.map(Into::into).or(previous.map(|charge| charge.payer))?;
-        Some(match device.ownership {
+    ledger.update_row_charges(ctx.rows, &key, |previous| {
+        let payer = new_owner.map(Into::into).or(previous.first().map(|charge| charge.payer))?;
+        Some(vec![match device.ownership {
             // A ban returns the device's share to the other users of its network.
             DeviceOwnership::Banned => Charge::new(payer, 0),
             _ => Charge { is_device: true, ..Charge::new(payer, cost) },
-        })
+        }])
     })
 }

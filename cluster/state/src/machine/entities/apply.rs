@@ -474,7 +474,7 @@ impl Outbox {
             match kind {
                 layout::DueKind::IdempotencyKey => {
                     self.counts.idempotency_keys -= 1;
-                    ledger.update_row_charge(target, key, |_| None)?;
+                    ledger.update_row_charges(target, key, |_| None)?;
                 }
                 // After a split, the timer fires only in the shard that owns the entity.
                 layout::DueKind::Timer(entity) if !ownership.owns(entity.slot) => {}

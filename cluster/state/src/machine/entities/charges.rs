@@ -1,6 +1,10 @@
 //! Charges the rows, blobs and idempotency keys of entities to their owners.
 //!
-//! Each row has its own charge, because several users can write to one entity.
+//! Several users can write to one row, so a row has a list of charges that add up to its cost. The
+//! latest writer is first, and counts as the row's owner in a deletion.
+//!
+//! **Invariant:** a write to a row without a blob charges its writer at most the row's growth or
+//! [`MIN_SHARE`], and raises no other owner's charge.
 
 use heliograph_cluster_api::{
     entities::{ChangeCause, CommitOutcome},
@@ -13,6 +17,11 @@ use crate::machine::{Charge, Payer, blob_cost, quota::ledger::Ledger, row_cost, 
 
 /// Maximum encoded size of a counter, in bytes.
 const COUNTER_BYTES: usize = 10;
+/// The part of a row's cost that a writer takes over, in bytes. A small row therefore moves to its
+/// writer, and the largest row has about 100 charges.
+const MIN_SHARE: u64 = 2048;
+/// The same for a writer that grows a row from its small reserve. It covers the stored charge.
+const MIN_RESERVE_SHARE: u64 = 256;
 
 /// One row that a change writes or deletes.
 struct RowWrite {
@@ -31,14 +40,36 @@ impl RowWrite {
         let cost = value_bytes.map(|bytes| row_cost(2 * key.len() + bytes));
         Self { key, cost, file_bytes, payer: None }
     }
+
+    /// Returns the row's charges after this write, or `None` if the row is deleted or has no payer.
+    fn charges(&self, old: &[Charge], writer: Option<Payer>) -> Option<Vec<Charge>> {
+        let file_bytes = self.file_bytes.or(old.first().map(|it| it.file_bytes)).unwrap_or(0);
+        // An overwritten row keeps its blob, and the uploader continues to pay for it.
+        let keeps_blob = self.file_bytes.is_none() && file_bytes > 0;
+        // A background task must not hide a row from the deletion of its owner.
+        let client = writer.filter(|it| it.owner != StorageOwner::UNATTRIBUTED && !keeps_blob);
+        let payer = client.or(old.first().map(|it| it.payer)).or(writer)?;
+        let mut left = self.cost? + blob_cost(file_bytes);
+        let has_blob = keeps_blob || self.file_bytes.is_some();
+        let own = if has_blob { left } else { share(old, payer, left) };
+        let own = Charge { file_bytes, ..Charge::new(payer, own) };
+        // The earliest writers get the refund, so a writer cannot pass its charge on to them.
+        let others = old.iter().copied().filter(|it| it.payer != payer);
+        let charges = [own].into_iter().chain(others).filter_map(|charge| {
+            let disk_bytes = charge.disk_bytes.min(left);
+            left -= disk_bytes;
+            (disk_bytes > 0).then_some(Charge { disk_bytes, ..charge })
+        });
+        Some(charges.collect())
+    }
 }
 
 /// The disk space that a change needs on behalf of one owner, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WriteCost {
-    /// The cost of all rows, blobs and messages that the owner writes.
+    /// The owner's share of all rows, blobs and messages that it writes.
     pub total: u64,
-    /// The part of `total` that the owner's reserve would pay. It excludes what is stored already.
+    /// The amount that the owner's reserve would pay instead. It excludes what is stored already.
     pub reserve: u64,
 }
 
@@ -67,16 +98,15 @@ pub fn change_costs(
     let (mut written, mut deleted) = (0, 0);
     for RowWrite { key, cost, file_bytes, payer } in data_writes(change) {
         let Some(Payer { owner, .. }) = payer.or(change.payer) else { continue };
-        let previous = rows::read_charge(source, &key)?;
+        let old = rows::read_charges(source, &key)?;
         let Some(cost) = cost.map(|cost| cost + file_bytes.map_or(0, blob_cost)) else {
-            deleted += previous.map_or(0, |old| old.disk_bytes);
+            deleted += old.iter().map(|it| it.disk_bytes).sum::<u64>();
             continue;
         };
-        let is_covered = |old: &Charge| {
-            old.payer == Payer { owner, uses_reserve: true } || keeps_payer(*old, owner, cost)
-        };
-        let covered = previous.filter(is_covered).map_or(0, |old| old.disk_bytes);
-        add(owner, cost, cost.saturating_sub(covered));
+        let old: &[Charge] = if file_bytes.is_some() { &[] } else { &old };
+        let reserve = Payer { owner, uses_reserve: true };
+        let reserve = share(old, reserve, cost).saturating_sub(paid(old, reserve));
+        add(owner, share(old, owner.into(), cost), reserve);
         written += if payer.is_none() { cost } else { 0 };
     }
     if let Some(Payer { owner, .. }) = change.payer {
@@ -92,10 +122,19 @@ pub fn change_costs(
     Ok(costs)
 }
 
-/// Returns `true` if a row keeps its payer when `writer` overwrites it from its reserve. A reserve
-/// is too small to take over the rows that a whole group shares.
-fn keeps_payer(old: Charge, writer: StorageOwner, cost: u64) -> bool {
-    !old.payer.uses_reserve && (old.payer.owner != writer || cost <= old.disk_bytes)
+fn paid(charges: &[Charge], payer: Payer) -> u64 {
+    charges.iter().find(|it| it.payer == payer).map_or(0, |it| it.disk_bytes)
+}
+
+/// Returns the part of a row's new `cost` that `writer` pays after it has overwritten the row.
+fn share(old: &[Charge], writer: Payer, cost: u64) -> u64 {
+    let growth = cost.saturating_sub(old.iter().map(|it| it.disk_bytes).sum());
+    let minimum = match (writer.uses_reserve, growth) {
+        (false, _) => MIN_SHARE,
+        (true, 0) => 0,
+        (true, _) => MIN_RESERVE_SHARE,
+    };
+    (paid(old, writer) + growth).max(minimum).min(cost)
 }
 
 /// Updates the ledger for a change that had the given outcome.
@@ -115,21 +154,8 @@ pub(crate) fn charge_change(
         forgotten.map(|key| RowWrite::new(layout::idempotency(&change.entity, *key), None, None));
     let writes = data_writes(change).chain(forgotten).filter(|_| has_written);
     for write in writes.chain(response_write(change)) {
-        ledger.update_row_charge(target, &write.key, |previous| {
-            let (payer, file_bytes) = match (previous, write.file_bytes) {
-                // An overwritten row keeps its blob, and the uploader continues to pay for it.
-                (Some(old), None) if old.file_bytes > 0 => (old.payer, old.file_bytes),
-                (_, bytes) => {
-                    let (writer, cost) = (write.payer.or(change.payer), write.cost?);
-                    let kept = previous.filter(|old| {
-                        // A background task must not hide a row from the deletion of its owner.
-                        let writer = writer.filter(|it| it.owner != StorageOwner::UNATTRIBUTED);
-                        writer.is_none_or(|it| it.uses_reserve && keeps_payer(*old, it.owner, cost))
-                    });
-                    (kept.map(|old| old.payer).or(writer)?, bytes.unwrap_or(0))
-                }
-            };
-            Some(Charge { file_bytes, ..Charge::new(payer, write.cost? + blob_cost(file_bytes)) })
+        ledger.update_row_charges(target, &write.key, |old| {
+            write.charges(old, write.payer.or(change.payer))
         })?;
     }
     Ok(())

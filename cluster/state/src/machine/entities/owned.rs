@@ -49,8 +49,8 @@ pub fn search(
     };
     let mut found = 0;
     for (key, value) in charges {
-        let charge: Charge = rows::decode(&value)?;
-        if !deletion.selects(charge.payer.owner) {
+        let shares: Vec<Charge> = rows::decode(&value)?;
+        if !shares.first().is_some_and(|it| deletion.selects(it.payer.owner)) {
             continue;
         }
         let (entity, row) = layout::parse_charged(&rows::layout::charged_row(&key))
@@ -62,7 +62,9 @@ pub fn search(
         let mut owned =
             last.unwrap_or(OwnedRows { entity, rows: Vec::new(), requests: Vec::new() });
         match row {
-            ChargedRow::Data(key) => owned.rows.push((key, charge.disk_bytes)),
+            ChargedRow::Data(key) => {
+                owned.rows.push((key, shares.iter().map(|it| it.disk_bytes).sum()))
+            }
             ChargedRow::Request(key) => owned.requests.push(key),
         }
         page.entities.push(owned);

@@ -149,22 +149,27 @@ impl Ledger {
         })
     }
 
-    /// Replaces the charge of the row at `key`. `replace` receives the previous charge.
-    pub(crate) fn update_row_charge(
+    /// Replaces the charges of the row at `key`. `replace` receives the previous charges.
+    pub(crate) fn update_row_charges(
         &mut self,
         target: &mut dyn RowsWrite,
         key: &[u8],
-        replace: impl FnOnce(Option<Charge>) -> Option<Charge>,
+        replace: impl FnOnce(&[Charge]) -> Option<Vec<Charge>>,
     ) -> Result<(), storage::Error> {
-        let previous = rows::read_charge(target, key)?;
-        let current = replace(previous);
-        match current {
+        let previous = rows::read_charges(target, key)?;
+        let current = replace(&previous).unwrap_or_default();
+        match current.len() {
             _ if current == previous => return Ok(()),
-            Some(charge) => target.put(&layout::charge(key), rows::encode(&charge, ROW_BYTES)),
-            None => target.delete(&layout::charge(key)),
+            0 => target.delete(&layout::charge(key)),
+            _ => target.put(&layout::charge(key), rows::encode(&current, ROW_BYTES)),
         }
-        self.refund(target, previous)?;
-        self.charge(target, current)
+        for charge in previous.iter().filter(|it| !current.contains(it)) {
+            self.refund(target, Some(*charge))?;
+        }
+        for charge in current.iter().filter(|it| !previous.contains(it)) {
+            self.charge(target, Some(*charge))?;
+        }
+        Ok(())
     }
 
     /// Returns one account's usage in this shard.

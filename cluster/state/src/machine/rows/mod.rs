@@ -77,12 +77,12 @@ pub(super) fn read_device(
     read(source, &layout::device(mailbox))
 }
 
-/// Reads the charge for the device or entity row at `key`.
-pub(super) fn read_charge(
+/// Reads the charges for the device or entity row at `key`. A device has at most one.
+pub(super) fn read_charges(
     source: &dyn RowsRead,
     key: &[u8],
-) -> Result<Option<Charge>, storage::Error> {
-    read(source, &layout::charge(key))
+) -> Result<Vec<Charge>, storage::Error> {
+    Ok(read(source, &layout::charge(key))?.unwrap_or_default())
 }
 
 /// Writes the row of the device that owns the mailbox.

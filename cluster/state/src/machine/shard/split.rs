@@ -27,7 +27,7 @@ use heliograph_storage::{self as storage, RowsWrite};
 use super::ShardStateMachine;
 use crate::{
     machine::{
-        Command, CommandOutcome, EntityCommand, Ownership, Split,
+        Charge, Command, CommandOutcome, EntityCommand, Ownership, Split,
         apply_context::ApplyContext,
         blobs::{blob_id, decode_entry},
         entities::{self, split::EntityRows},
@@ -216,7 +216,9 @@ impl ShardStateMachine {
                 self.ledger.remove_pending(target, messages, charge)?;
             }
         } else if layout::is_charge(key) {
-            self.ledger.refund(target, Some(rows::decode(value)?))?;
+            for charge in rows::decode::<Vec<Charge>>(value)? {
+                self.ledger.refund(target, Some(charge))?;
+            }
         } else if layout::row_kind(key) == Some(RowKind::Message) {
             self.ledger.refund(target, rows::decode::<MessageRow<'_>>(value)?.charge)?;
         }
