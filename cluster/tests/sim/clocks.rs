@@ -258,6 +258,28 @@ fn sim_ordinary_stops_raise_no_alarm_and_delete_nothing() {
 
 #[test]
 #[ignore = "slow"]
+fn sim_small_clock_jumps_do_not_add_up_across_restarts() {
+    for is_running in [false, true] {
+        simulate(4, |seed| async move {
+            let mut world = wait_for_first_entries(World::start(seed).await).await;
+            send(&world, "before", 2 * HOUR).await;
+            for offset_ms in [55, 110, 165].map(|minutes| minutes * 60_000) {
+                if is_running {
+                    world.set_clocks(offset_ms);
+                    sleep(Duration::from_secs(3)).await;
+                }
+                restart_with_clocks(&mut world, offset_ms).await;
+                if !is_running {
+                    assert_no_alarm(&world).await;
+                }
+            }
+            assert_eq!(pending_messages(&world).await.0, ["before"]);
+        });
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn sim_restore_of_an_older_backup_raises_no_alarm() {
     simulate(0, |seed| async move {
         let mut world = wait_for_first_entries(World::start(seed).await).await;

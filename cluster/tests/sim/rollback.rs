@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use heliograph_cluster::model::ShardId;
 use heliograph_cluster_api::{
-    Registration,
+    Registration, RegistrationProof,
     admin::{
         AdminCommand, AdminError,
         AlarmKind::{DiskRollback, ReplicaDiverged},
@@ -28,6 +28,10 @@ const SEEDS: std::ops::Range<u64> = 0..2;
 
 fn numbers(count: usize) -> Vec<usize> {
     (0..count).collect()
+}
+
+fn unsigned_registration(mailbox: usize) -> Registration {
+    Registration { proof: RegistrationProof::None, ..clients::registration(mailbox) }
 }
 
 /// Starts a cluster and gives its nodes two conflicting versions of the Raft log.
@@ -218,7 +222,12 @@ fn sim_salvage_respects_later_deletions_and_bans() {
         let report = world.salvage(0, Replay).await.unwrap();
         assert_eq!((report.salvaged, report.skipped, report.rejected), (17, 5, 5), "{report:?}");
 
-        // The second device returns, but the sender has been banned.
+        // An unsigned registration shows neither the same owner nor a new one.
+        relay.register(unsigned_registration(1), deadline()).await.unwrap();
+        let report = world.salvage(0, Replay).await.unwrap();
+        assert_eq!((report.salvaged, report.rejected), (0, 5), "{report:?}");
+
+        // The second device signs, but the sender has been banned.
         clients::register(relay.as_ref(), 1).await;
         relay.ban_all(&[clients::device(MAILBOXES - 1)], deadline()).await.unwrap();
         let report = world.salvage(0, Replay).await.unwrap();
@@ -239,8 +248,15 @@ fn sim_salvage_restores_no_messages_of_a_deleted_sender() {
         let report = world.salvage(0, Replay).await.unwrap();
         assert!(report.salvaged == 0 && report.rejected >= 27, "{report:?}");
 
-        // A stranger takes the id, later than the clocks of two shards can differ.
+        // The id is registered unsigned, later than the clocks of two shards can differ.
         sleep(secs(61)).await;
+        relay.register(unsigned_registration(MAILBOXES - 1), deadline()).await.unwrap();
+        let report = world.salvage(0, Replay).await.unwrap();
+        assert!(report.salvaged == 0 && report.rejected >= 27, "{report:?}");
+
+        // A stranger takes the id.
+        relay.ban_all(std::slice::from_ref(&sender.device), deadline()).await.unwrap();
+        relay.delete_banned(&sender.device, deadline()).await.unwrap();
         relay.register(Registration { public_key: [2; 32], ..sender }, deadline()).await.unwrap();
         let report = world.salvage(0, Replay).await.unwrap();
         assert_eq!((report.salvaged, report.rejected), (0, 0), "{report:?}");
