@@ -63,8 +63,8 @@ const EXPIRE_BATCH_SIZE: u32 = 128;
 /// Maximum time between two log entries of an idle shard. The leader writes these entries to
 /// advance the shard time.
 ///
-/// The value is far below 1 hour, so that the next leader does not mistake the idle time for a jump
-/// of the wall clock.
+/// The value is below 10 minutes, so that the next leader does not mistake the idle time for
+/// downtime.
 const IDLE_ENTRY_INTERVAL_MS: u64 = 5 * 60 * 1000;
 
 /// Messages for a shard actor.

@@ -15,11 +15,11 @@ use std::sync::Arc;
 use heliograph_cluster_api::{admin::ClockAction, entities::ClockOffsets};
 use serde::{Deserialize, Serialize};
 
-use super::clock::{JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS};
+use super::clock::{JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS, MAX_ELECTION_GAP_MS};
 use crate::model::Message;
 
 /// Maximum number of accepted wall clock jumps that a shard remembers. Each cluster outage of more
-/// than 1 hour counts as one jump. It is safe to forget the oldest jump, because that only changes
+/// than 10 minutes counts as one jump. It is safe to forget the oldest jump, because that only changes
 /// the dates that are shown for older data.
 const MAX_PERIODS: usize = 64;
 
@@ -187,7 +187,7 @@ impl Calendar {
         let is_large = |skew_ms: i64| skew_ms.unsigned_abs() > LARGE_JUMP_THRESHOLD_MS;
         let is_stop = step == Some(DowntimeStep::Record)
             && (0..=MAX_DOWNTIME_MS).contains(&skew_ms)
-            && is_large(skew_ms)
+            && skew_ms.unsigned_abs() > MAX_ELECTION_GAP_MS
             && !self.jump.is_some_and(|jump| is_large(jump.skew_ms));
         let tolerance_ms = JUMP_THRESHOLD_MS.cast_signed();
         if is_stop {

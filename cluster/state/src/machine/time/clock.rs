@@ -3,7 +3,8 @@
 //! The leader owns a [`ShardClock`] for its term. Shard time advances with the leader's monotonic
 //! clock. While shard time is within 1 minute of the wall clock, it runs slightly faster or slower
 //! to approach the wall clock. If the wall clock is up to 1 hour ahead and a majority of the nodes
-//! agrees, shard time jumps forward to it.
+//! agrees, shard time jumps forward to it. A new leader does not know the earlier jumps, so its limit
+//! starts at 10 minutes and grows to 1 hour.
 //!
 //! Shard time never follows a larger jump, because nodes that share a time server can all be wrong
 //! at once. The [`crate::machine::Calendar`] records such jumps.
@@ -15,10 +16,14 @@
 /// clock (hours or years).
 pub const JUMP_THRESHOLD_MS: u64 = 60_000;
 
-/// The largest jump of the wall clock that the shard time follows. One hour covers restarts and
+/// The largest jump of the wall clock that the shard time follows. One hour covers
 /// ordinary clock corrections. It is also short compared with the 30 days for which messages are
 /// stored by default.
 pub const LARGE_JUMP_THRESHOLD_MS: u64 = 60 * 60 * 1000;
+
+/// The largest gap that a new leader adds to the shard time. It covers an election after the 5
+/// minutes for which an idle shard writes no entry. A longer gap is recorded as downtime.
+pub(super) const MAX_ELECTION_GAP_MS: u64 = 10 * 60 * 1000;
 
 /// Limits how quickly the shard time is corrected toward the wall clock. The shard's clock runs at
 /// most 1/8 faster or slower than real time. Within a Raft term, a difference below
@@ -86,7 +91,9 @@ impl ShardClock {
     /// epoch would be wrong: all messages would expire when the clock later jumped to the real
     /// time.
     pub fn new(time_ms: u64, monotonic_ms: u64) -> Self {
-        Self { time_ms, monotonic_ms, is_new_term: true, stepped_ms: 0 }
+        // Earlier leaders may have used up the limit for forward jumps.
+        let stepped_ms = LARGE_JUMP_THRESHOLD_MS - MAX_ELECTION_GAP_MS;
+        Self { time_ms, monotonic_ms, is_new_term: true, stepped_ms }
     }
 
     /// Returns the timestamp that the leader last proposed for the shard time.
@@ -159,6 +166,21 @@ mod tests {
         ClockReadings { monotonic_ms, wall_ms, peers_wall_ms, node_count: 3, offset_ms: 0 }
     }
 
+    /// Returns a clock that has its whole limit for forward jumps, as it does late in a term.
+    fn settled_clock(time_ms: u64) -> ShardClock {
+        ShardClock { stepped_ms: 0, ..ShardClock::new(time_ms, 0) }
+    }
+
+    #[test]
+    fn new_leader_follows_only_the_gap_of_an_election() {
+        for (gap_ms, step_ms) in
+            [(MAX_ELECTION_GAP_MS, MAX_ELECTION_GAP_MS), (MAX_ELECTION_GAP_MS + 1, 0)]
+        {
+            let (mut clock, wall_ms) = (ShardClock::new(BASE_MS, 0), BASE_MS + gap_ms);
+            assert_eq!(clock.propose(readings(0, wall_ms, &[wall_ms])), BASE_MS + step_ms);
+        }
+    }
+
     #[test]
     fn advances_with_monotonic_clock() {
         let mut clock = ShardClock::new(BASE_MS, 500);
@@ -205,11 +227,11 @@ mod tests {
     #[test]
     fn majority_steps_time_forward_by_up_to_one_hour() {
         let previous_ms = BASE_MS - LARGE_JUMP_THRESHOLD_MS;
-        let mut clock = ShardClock::new(previous_ms, 0);
+        let mut clock = settled_clock(previous_ms);
         assert_eq!(clock.propose(readings(10, BASE_MS, &[])), previous_ms + 10);
         let two_of_three = [BASE_MS + JUMP_THRESHOLD_MS - 1, 5];
         assert_eq!(clock.propose(readings(20, BASE_MS, &two_of_three)), BASE_MS);
-        let mut clock = ShardClock::new(previous_ms, 0);
+        let mut clock = settled_clock(previous_ms);
         assert_eq!(
             clock.propose(readings(20, BASE_MS, &[BASE_MS + JUMP_THRESHOLD_MS, 5])),
             previous_ms + 20
@@ -218,7 +240,7 @@ mod tests {
 
     #[test]
     fn single_node_cluster_follows_own_clock() {
-        let mut clock = ShardClock::new(BASE_MS - LARGE_JUMP_THRESHOLD_MS, 0);
+        let mut clock = settled_clock(BASE_MS - LARGE_JUMP_THRESHOLD_MS);
         assert_eq!(
             clock.propose(ClockReadings { node_count: 1, ..readings(1, BASE_MS, &[]) }),
             BASE_MS
@@ -239,7 +261,7 @@ mod tests {
 
     #[test]
     fn repeated_small_steps_are_capped_at_one_hour() {
-        let mut clock = ShardClock::new(BASE_MS, 0);
+        let mut clock = settled_clock(BASE_MS);
         for step in 1..=100 {
             let wall_ms = BASE_MS + step * LARGE_JUMP_THRESHOLD_MS / 3;
             clock.propose(readings(step, wall_ms, &[wall_ms, wall_ms]));
