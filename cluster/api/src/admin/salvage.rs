@@ -37,7 +37,7 @@ pub struct SalvageReport {
     /// the id of their sender or recipient has a new owner.
     pub skipped: u64,
     /// The number of messages that could not be recovered, because their mailbox rejected them,
-    /// their sender is unregistered or their content is unreadable. These messages stay in the copy.
+    /// their sender or recipient is unproven or their content is unreadable. They stay in the copy.
     pub rejected: u64,
 }
 

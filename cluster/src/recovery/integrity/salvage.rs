@@ -389,30 +389,38 @@ impl Salvager {
         }
         let replica = self.replicas.shards.get(shard);
         let to_date = |ms: u64| replica.as_ref().map_or(ms, |it| it.calendar().to_date_ms(ms));
-        // A sender or recipient that is missing was deleted, or its registration was lost. The
-        // message stays in the copy until the same device has registered again.
         let mailbox = self.router.mailbox(&message.sender)?;
         let sender = self.router.call(&GetDevice { mailbox }, deadline).await?;
-        let mut is_skipped = sender.as_ref().is_some_and(|it| it.is_banned);
-        if let Some(sent_ms) = message.sent_ms {
-            let Some(sender) = sender else {
-                report.rejected += 1;
-                return Ok(());
-            };
+        let mut is_wanted = match (sender, message.sent_ms) {
+            (Some(sender), _) if sender.is_banned => Some(false),
+            (_, None) => Some(true),
+            (None, Some(_)) => None,
             // The two times come from different shards, whose clocks may differ slightly.
-            is_skipped |= sender.registered_ms > to_date(sent_ms) + JUMP_THRESHOLD_MS
-                && !sender.proven_key.is_some_and(|key| devices.contains(&(mailbox, key)));
+            (Some(sender), Some(sent_ms))
+                if sender.registered_ms > to_date(sent_ms) + JUMP_THRESHOLD_MS =>
+            {
+                let saved_key = devices.range((mailbox, [0; 32])..=(mailbox, [0xff; 32])).next();
+                saved_key.and(sender.proven_key).map(|key| devices.contains(&(mailbox, key)))
+            }
+            (Some(_), Some(_)) => Some(true),
+        };
+        if is_wanted == Some(true)
+            && let Some(recipient) = recipient
+        {
+            let owner = self.router.call(&GetDevice { mailbox: message.mailbox }, deadline).await?;
+            is_wanted = owner.and_then(|owner| {
+                let is_unchanged = owner.registered_ms == to_date(recipient.registered_ms);
+                let has_same_key = owner.proven_key.map(|key| key == recipient.public_key);
+                if is_unchanged { Some(true) } else { has_same_key }
+            });
         }
-        if !is_skipped && let Some(recipient) = recipient {
-            let request = GetDevice { mailbox: message.mailbox };
-            let Some(owner) = self.router.call(&request, deadline).await? else {
-                report.rejected += 1;
-                return Ok(());
-            };
-            is_skipped = owner.registered_ms != to_date(recipient.registered_ms)
-                && owner.proven_key != Some(recipient.public_key);
-        }
-        if is_skipped {
+        // Without a registration and a proven key, a lost registration looks like a deletion or a
+        // new owner. The message then stays in the copy until the device has signed a registration.
+        let Some(is_wanted) = is_wanted else {
+            report.rejected += 1;
+            return Ok(());
+        };
+        if !is_wanted {
             report.skipped += 1;
             return Ok(());
         }

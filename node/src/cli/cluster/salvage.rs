@@ -20,7 +20,8 @@ pub(super) async fn run(args: &SalvageArgs) -> Result<(), ExitError> {
         return Err(exit_error!(
             Cluster,
             "could not salvage {}, which the copy still holds. A sender or recipient may be \
-             unregistered or deleted, or a mailbox full or closed. Run the command again later",
+             deleted or need a signed registration, or a mailbox may be full or closed. Run the \
+             command again later",
             plural(report.rejected, "rejected message")
         ));
     }
