@@ -393,16 +393,16 @@ impl Salvager {
         let sender = self.router.call(&GetDevice { mailbox }, deadline).await?;
         let mut is_wanted = match (sender, message.sent_ms) {
             (Some(sender), _) if sender.is_banned => Some(false),
-            (_, None) => Some(true),
             (None, Some(_)) => None,
             // The two times come from different shards, whose clocks may differ slightly.
             (Some(sender), Some(sent_ms))
                 if sender.registered_ms > to_date(sent_ms) + JUMP_THRESHOLD_MS =>
             {
-                let saved_key = devices.range((mailbox, [0; 32])..=(mailbox, [0xff; 32])).next();
+                let saved_key =
+                    devices.range((mailbox, [u8::MIN; 32])..=(mailbox, [u8::MAX; 32])).next();
                 saved_key.and(sender.proven_key).map(|key| devices.contains(&(mailbox, key)))
             }
-            (Some(_), Some(_)) => Some(true),
+            _ => Some(true),
         };
         if is_wanted == Some(true)
             && let Some(recipient) = recipient

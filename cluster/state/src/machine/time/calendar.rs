@@ -19,8 +19,8 @@ use super::clock::{JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS, MAX_ELECTION_GAP_
 use crate::model::Message;
 
 /// Maximum number of accepted wall clock jumps that a shard remembers. Each cluster outage of more
-/// than 10 minutes counts as one jump. It is safe to forget the oldest jump, because that only changes
-/// the dates that are shown for older data.
+/// than 10 minutes counts as one jump. It is safe to forget the oldest jump, because that only
+/// changes the dates that are shown for older data.
 const MAX_PERIODS: usize = 64;
 
 /// The longest stop that needs no confirmation. A week covers a weekend or a vacation. A longer gap

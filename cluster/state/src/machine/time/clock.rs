@@ -3,8 +3,8 @@
 //! The leader owns a [`ShardClock`] for its term. Shard time advances with the leader's monotonic
 //! clock. While shard time is within 1 minute of the wall clock, it runs slightly faster or slower
 //! to approach the wall clock. If the wall clock is up to 1 hour ahead and a majority of the nodes
-//! agrees, shard time jumps forward to it. A new leader does not know the earlier jumps, so its limit
-//! starts at 10 minutes and grows to 1 hour.
+//! agrees, shard time jumps forward to it. A new leader does not know the earlier jumps, so its
+//! limit starts at 10 minutes and grows to 1 hour.
 //!
 //! Shard time never follows a larger jump, because nodes that share a time server can all be wrong
 //! at once. The [`crate::machine::Calendar`] records such jumps.
