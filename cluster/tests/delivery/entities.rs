@@ -3,7 +3,7 @@
 //!
 //! The simulation tests cover entities under random faults.
 
-use std::{cell::Cell, sync::Arc, time::Duration};
+use std::{cell::Cell, time::Duration};
 
 use futures_util::future::join_all;
 use heliograph_cluster::{
@@ -18,8 +18,8 @@ use heliograph_cluster_api::{
     },
     entities::{
         ChangeCause, ChangeError, Entities, EntityError, EntityHandler, EntityId, EntityKind,
-        EntityMessage, HandlerError, HandlerRegistry, IdempotencyKey, OnDeletion, Row, RowPolicy,
-        Since, Transaction, TxnError, encode,
+        HandlerRegistry, IdempotencyKey, OnDeletion, Row, RowPolicy, Since, Transaction, TxnError,
+        encode,
     },
     model::DeviceId,
 };
@@ -30,7 +30,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     simulate,
-    split_data::CounterHandler,
+    split_data::COUNTER_HANDLER,
     support::{
         cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
         device::Device,
@@ -39,45 +39,27 @@ use crate::{
 
 pub(crate) const LIST: EntityKind = EntityKind(1);
 
-/// Message value that makes `ListHandler` panic.
+/// Message value that makes `LIST_HANDLER` panic.
 const PANIC_VALUE: i64 = 666;
 
 /// A test handler for messages to an entity (a named set of rows). It stores each number that it
 /// receives in a row, and rejects negative numbers.
-struct ListHandler;
-
-impl EntityHandler for ListHandler {
-    fn kind(&self) -> EntityKind {
-        LIST
-    }
-
-    fn name(&self) -> &'static str {
-        "test rows"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::DeleteRows
-    }
-
-    fn on_message(
-        &self,
-        rows: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+const LIST_HANDLER: EntityHandler = EntityHandler {
+    kind: LIST,
+    name: "test rows",
+    is_large: false,
+    on_deletion: OnDeletion::DeleteRows,
+    on_message: |rows, message| {
         let number: i64 = message.decode()?;
         u64::try_from(number)?;
         assert_ne!(number, PANIC_VALUE);
         rows.put(number.to_be_bytes(), &number);
         Ok(())
-    }
-}
+    },
+};
 
 pub(crate) fn handlers() -> HandlerRegistry {
-    HandlerRegistry::new([
-        Arc::new(ListHandler) as Arc<dyn EntityHandler>,
-        Arc::new(CounterHandler),
-    ])
-    .unwrap()
+    HandlerRegistry::new([LIST_HANDLER, COUNTER_HANDLER]).unwrap()
 }
 
 pub(crate) fn list(name: &str) -> EntityId {

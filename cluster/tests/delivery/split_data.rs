@@ -9,8 +9,8 @@ use heliograph_cluster_api::{
     admin::AdminCommand,
     blobs::BlobError,
     entities::{
-        ChangeError, Entities, EntityError, EntityHandler, EntityId, EntityKind, EntityMessage,
-        HandlerError, OnDeletion, RowRange, Transaction, TxnError, index,
+        ChangeError, Entities, EntityError, EntityHandler, EntityId, EntityKind, OnDeletion,
+        RowRange, Transaction, TxnError, index,
     },
     model::{Blob, CHUNK_BYTES, Priority, UploadedBlob},
 };
@@ -33,26 +33,12 @@ const COUNTER: EntityKind = EntityKind(77);
 const COUNTERS: usize = 12;
 
 /// Counts the messages from each sender, and records whether each carried the next number.
-pub(crate) struct CounterHandler;
-
-impl EntityHandler for CounterHandler {
-    fn kind(&self) -> EntityKind {
-        COUNTER
-    }
-
-    fn name(&self) -> &'static str {
-        "test rows"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::DeleteRows
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const COUNTER_HANDLER: EntityHandler = EntityHandler {
+    kind: COUNTER,
+    name: "test rows",
+    is_large: false,
+    on_deletion: OnDeletion::DeleteRows,
+    on_message: |txn, message| {
         let key = format!("from/{}", message.from.key.as_str());
         let received = txn.get::<i64>(&key)?.unwrap_or_default() + 1;
         txn.put(key, &received);
@@ -60,8 +46,8 @@ impl EntityHandler for CounterHandler {
             txn.put("out-of-order", &received);
         }
         Ok(())
-    }
-}
+    },
+};
 
 fn counter(number: usize) -> EntityId {
     EntityId::new(COUNTER, &format!("counter-{}", number % COUNTERS)).unwrap()

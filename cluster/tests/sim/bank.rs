@@ -124,48 +124,36 @@ fn transfer(
 }
 
 /// The message handler for account entities.
-pub(crate) struct AccountHandler;
+pub(crate) const ACCOUNT_HANDLER: EntityHandler = EntityHandler {
+    kind: ACCOUNT,
+    name: "test rows",
+    is_large: false,
+    on_deletion: OnDeletion::DeleteRows,
+    on_message,
+};
 
-impl EntityHandler for AccountHandler {
-    fn kind(&self) -> EntityKind {
-        ACCOUNT
-    }
-
-    fn name(&self) -> &'static str {
-        "test rows"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::DeleteRows
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
-        match message.decode()? {
-            AccountMessage::ExpireRecord(transfer_id) => txn.delete(transfer_id),
-            AccountMessage::Credit(amount) => {
-                let mut balance: Balance = txn.get("")?.unwrap_or(INITIAL_BALANCE);
-                balance.amount += amount;
-                balance.received += 1;
-                txn.put("", &balance);
-                let subject = format!("{:?}", txn.generate_id());
-                txn.send_to_mailbox(MailboxMessage {
-                    recipient: auditor(),
-                    recipient_key: None,
-                    sender: DeviceId::new(message.from.key.as_str())?,
-                    rules: NoticeRules::Subscribed,
-                    priority: Default::default(),
-                    subject,
-                    nonce: 0,
-                    content: amount.to_string().into(),
-                });
-            }
+fn on_message(txn: &mut Transaction<'_>, message: &EntityMessage) -> Result<(), HandlerError> {
+    match message.decode()? {
+        AccountMessage::ExpireRecord(transfer_id) => txn.delete(transfer_id),
+        AccountMessage::Credit(amount) => {
+            let mut balance: Balance = txn.get("")?.unwrap_or(INITIAL_BALANCE);
+            balance.amount += amount;
+            balance.received += 1;
+            txn.put("", &balance);
+            let subject = format!("{:?}", txn.generate_id());
+            txn.send_to_mailbox(MailboxMessage {
+                recipient: auditor(),
+                recipient_key: None,
+                sender: DeviceId::new(message.from.key.as_str())?,
+                rules: NoticeRules::Subscribed,
+                priority: Default::default(),
+                subject,
+                nonce: 0,
+                content: amount.to_string().into(),
+            });
         }
-        Ok(())
     }
+    Ok(())
 }
 
 fn random_client(clients: &EntityClients, rng: &mut SmallRng) -> Option<(u64, Entities)> {

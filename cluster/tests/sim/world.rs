@@ -34,8 +34,7 @@ use heliograph_cluster::{
     Config, InitialMember, NodeFailure, RaftRole, SUPPORTED_FEATURES, ShardHandle, model::ShardId,
 };
 use heliograph_cluster_api::{
-    Clock as _, Feature, JoinToken, Principal,
-    entities::{EntityHandler, HandlerRegistry},
+    Clock as _, Feature, JoinToken, Principal, entities::HandlerRegistry,
 };
 use heliograph_testkit::eventually;
 use heliograph_transport::{Capabilities, SimFabric};
@@ -47,7 +46,7 @@ use tokio::{
 };
 
 use crate::{
-    bank::{self, AccountHandler, EntityClients, ObservedBalances, SharedTransferStats},
+    bank::{self, ACCOUNT_HANDLER, EntityClients, ObservedBalances, SharedTransferStats},
     checker::DeliveryChecker,
     clients::{self, Relays, SharedChecker},
     sim_node::{Disk, SimClock, SimNode, sim_env},
@@ -269,8 +268,7 @@ impl World {
         let features = SUPPORTED_FEATURES & !if is_old { Feature::Synthetic.bit() } else { 0 };
         let announcement = Capabilities::new(self.boot_count, features);
         config.features = announcement.features;
-        config.entity_handlers =
-            HandlerRegistry::new([Arc::new(AccountHandler) as Arc<dyn EntityHandler>]).unwrap();
+        config.entity_handlers = HandlerRegistry::new([ACCOUNT_HANDLER]).unwrap();
         let network = self.fabric.start_node_with(node_id(index), announcement);
         self.fabric.set_address(node_id(index), format!("node-{index}:1"));
         self.fabric.set_zone(node_id(index), self.spec.zones.get(index).unwrap_or(&&*config.zone));

@@ -50,7 +50,7 @@ const OPTIONAL_FRONTENDS: &[OptionalFrontend] = &[
 /// A frontend that a build can omit.
 struct OptionalFrontend {
     build: BuildFn,
-    entity_handlers: fn() -> Vec<Arc<dyn EntityHandler>>,
+    entity_handlers: fn() -> Vec<EntityHandler>,
     long_duration_histograms: &'static [&'static str],
 }
 
@@ -122,7 +122,7 @@ pub(crate) fn entity_handlers(frontends: &[Box<dyn Frontend>]) -> anyhow::Result
     for fallback in
         acme::entity_handlers().into_iter().chain(admin::entity_handlers()).chain(optional)
     {
-        if handlers.iter().all(|handler| handler.kind() != fallback.kind()) {
+        if handlers.iter().all(|handler| handler.kind != fallback.kind) {
             handlers.push(fallback);
         }
     }

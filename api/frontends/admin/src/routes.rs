@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::entities::{EntityHandler, NoopHandler, OnDeletion};
+use heliograph_cluster_api::entities::{EntityHandler, OnDeletion};
 use heliograph_server::{ClientContext, Frontend, FrontendContext, Port, ServerBuilder};
 use utoipa_axum::routes;
 
@@ -82,7 +82,7 @@ impl AdminFrontend {
 
 /// Returns this crate's entity handlers. Every node must register them, even if the admin port is
 /// disabled.
-pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
+pub fn entity_handlers() -> Vec<EntityHandler> {
     [
         (CLUSTER_CA, "cluster CA keys"),
         (AUDIT, "audit log entries"),
@@ -90,8 +90,7 @@ pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
         (CREDENTIALS, "admin tokens and sessions"),
     ]
     .map(|(kind, name)| {
-        Arc::new(NoopHandler(kind, name, OnDeletion::Keep("No client owns these rows")))
-            as Arc<dyn EntityHandler>
+        EntityHandler::without_messages(kind, name, OnDeletion::Keep("No client owns these rows"))
     })
     .into()
 }
@@ -101,7 +100,7 @@ impl Frontend for AdminFrontend {
         "admin"
     }
 
-    fn entity_handlers(&self) -> Vec<Arc<dyn EntityHandler>> {
+    fn entity_handlers(&self) -> Vec<EntityHandler> {
         entity_handlers()
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::entities::{EntityHandler, NoopHandler, OnDeletion};
+use heliograph_cluster_api::entities::{EntityHandler, OnDeletion};
 use heliograph_egress::{Dependency, EgressClient, EgressPolicy};
 use heliograph_push::PushClient;
 use heliograph_server::{Frontend, FrontendContext, Port, ServerBuilder, Subnet};
@@ -51,7 +51,7 @@ impl Frontend for MeshFrontend {
         "mesh"
     }
 
-    fn entity_handlers(&self) -> Vec<Arc<dyn EntityHandler>> {
+    fn entity_handlers(&self) -> Vec<EntityHandler> {
         entity_handlers()
     }
 
@@ -133,20 +133,20 @@ fn create_services(
 
 /// Returns the message handlers for all entities (replicated sets of rows) of the mesh frontend.
 /// Every cluster node must register the handlers, even a node on which the frontend is disabled.
-pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
+pub fn entity_handlers() -> Vec<EntityHandler> {
     vec![
-        Arc::new(accounts::AccountHandler),
-        Arc::new(nodes::NodeHandler),
-        Arc::new(NoopHandler(
+        accounts::ACCOUNT_HANDLER,
+        nodes::NODE_HANDLER,
+        EntityHandler::without_messages(
             billing::rows::ORDER_KIND,
             "orders",
             OnDeletion::Run(billing::delete_unpaid),
-        )),
-        Arc::new(billing::OpenOrdersHandler),
-        Arc::new(gateways::GatewayHandler),
-        Arc::new(gateways::GatewayListHandler),
-        Arc::new(posts::ChannelHandler),
-        Arc::new(webhooks::WebhookListHandler),
-        Arc::new(crate::totals::TotalsHandler),
+        ),
+        billing::OPEN_ORDERS_HANDLER,
+        gateways::GATEWAY_HANDLER,
+        gateways::GATEWAY_LIST_HANDLER,
+        posts::CHANNEL_HANDLER,
+        webhooks::WEBHOOK_LIST_HANDLER,
+        crate::totals::TOTALS_HANDLER,
     ]
 }

@@ -119,12 +119,12 @@ impl Maintenance {
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{EntityHandler, HandlerRegistry, TxnError};
+    use heliograph_cluster_api::entities::{HandlerRegistry, TxnError};
     use heliograph_testkit::InMemoryEntities;
 
     use super::*;
     use crate::{
-        gateways::{GatewayHandler, GatewayListHandler},
+        gateways::{GATEWAY_HANDLER, GATEWAY_LIST_HANDLER},
         model::{
             gateway::{GatewayMessage, TransmitJob, gateway_entity},
             message::PacketContent,
@@ -151,8 +151,7 @@ mod tests {
         const BUSY: u32 = PAGE_SIZE as u32 + 1;
         let mut rows_read = Vec::new();
         for gateways in [120, 1_200] {
-            let handlers: [Arc<dyn EntityHandler>; 2] =
-                [Arc::new(GatewayHandler), Arc::new(GatewayListHandler)];
+            let handlers = [GATEWAY_HANDLER, GATEWAY_LIST_HANDLER];
             let backend = Arc::new(InMemoryEntities::new(HandlerRegistry::new(handlers).unwrap()));
             let cluster = Arc::new(ClusterClient::in_memory(&backend));
             for number in 0..gateways {

@@ -73,9 +73,9 @@ impl TestWorld {
 
     fn deliver(&mut self, from: &EntityId, to: &EntityId, body: Bytes) {
         let handler =
-            crate::entity_handlers().into_iter().find(|handler| handler.kind() == to.kind).unwrap();
+            crate::entity_handlers().into_iter().find(|handler| handler.kind == to.kind).unwrap();
         let message = EntityMessage::new(from.clone(), body);
-        let result = self.entity(to).transact(|txn| message.handle(&*handler, txn));
+        let result = self.entity(to).transact(|txn| message.handle(&handler, txn));
         let ((), changes) = result.unwrap();
         self.schedule_effects(to, changes);
     }

@@ -2,8 +2,7 @@
 //! transaction that causes the event. A periodic task exports the counters as metrics.
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion, Row, RowPolicy,
-    Transaction, TxnError,
+    EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction, TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -48,31 +47,17 @@ pub(crate) fn record_refund(txn: &mut Transaction<'_>, messages: u32) {
 }
 
 /// Adds up the numbers that accounts report.
-pub(crate) struct TotalsHandler;
-
-impl EntityHandler for TotalsHandler {
-    fn kind(&self) -> EntityKind {
-        TOTALS_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "Meshtastic counters"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("One row")
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const TOTALS_HANDLER: EntityHandler = EntityHandler {
+    kind: TOTALS_KIND,
+    name: "Meshtastic counters",
+    is_large: false,
+    on_deletion: OnDeletion::Keep("One row"),
+    on_message: |txn, message| {
         let (added, mut totals): (Totals, _) = (message.decode()?, Totals::load(txn)?);
         totals.refunded += added.refunded;
         totals.evicted += added.evicted;
         totals.expired += added.expired;
         txn.put("", &totals);
         Ok(())
-    }
-}
+    },
+};

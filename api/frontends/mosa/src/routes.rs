@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use heliograph_cluster_api::entities::{EntityHandler, NoopHandler, OnDeletion};
+use heliograph_cluster_api::entities::{EntityHandler, OnDeletion};
 use heliograph_server::{Frontend, FrontendContext, Pacer, Port, Routes, ServerBuilder};
 use utoipa::{
     OpenApi,
@@ -66,37 +66,45 @@ impl Frontend for MosaFrontend {
         "mosa"
     }
 
-    fn entity_handlers(&self) -> Vec<Arc<dyn EntityHandler>> {
+    fn entity_handlers(&self) -> Vec<EntityHandler> {
         vec![
-            Arc::new(registration_limit::RegistrationLimitHandler),
-            Arc::new(invitations::InvitationHandler),
-            Arc::new(invitations::InvitationListHandler),
-            Arc::new(files::UnregisteredQuota),
-            Arc::new(files::FileHandler),
-            Arc::new(groups::GroupHandler),
-            Arc::new(files::FileUsageHandler),
-            Arc::new(files::SenderUploadsHandler),
-            Arc::new(files::SenderListHandler),
-            Arc::new(challenge::UsedChallengeHandler),
-            Arc::new(takeover_requests::TakeoverListHandler),
-            Arc::new(key_packages::KeyPackageHandler),
-            Arc::new(NoopHandler(users::USER_KIND, "users", OnDeletion::Run(users::delete_owned))),
-            Arc::new(NoopHandler(users::BINDING_KIND, "users", OnDeletion::DeleteWithDevice)),
-            Arc::new(NoopHandler(
+            registration_limit::REGISTRATION_LIMIT_HANDLER,
+            invitations::INVITATION_HANDLER,
+            invitations::INVITATION_LIST_HANDLER,
+            files::UNREGISTERED_QUOTA_HANDLER,
+            files::FILE_HANDLER,
+            groups::GROUP_HANDLER,
+            files::FILE_USAGE_HANDLER,
+            files::SENDER_UPLOADS_HANDLER,
+            files::SENDER_LIST_HANDLER,
+            challenge::USED_CHALLENGE_HANDLER,
+            takeover_requests::TAKEOVER_LIST_HANDLER,
+            key_packages::KEY_PACKAGE_HANDLER,
+            EntityHandler::without_messages(
+                users::USER_KIND,
+                "users",
+                OnDeletion::Run(users::delete_owned),
+            ),
+            EntityHandler::without_messages(
+                users::BINDING_KIND,
+                "users",
+                OnDeletion::DeleteWithDevice,
+            ),
+            EntityHandler::without_messages(
                 push::PUSH_SUBSCRIPTION_KIND,
                 "push subscriptions",
                 OnDeletion::DeleteWithDevice,
-            )),
-            Arc::new(NoopHandler(
+            ),
+            EntityHandler::without_messages(
                 heliograph_push::VAPID_KEY,
                 "push keys",
                 OnDeletion::Keep("No client owns the key"),
-            )),
-            Arc::new(NoopHandler(
+            ),
+            EntityHandler::without_messages(
                 confusables::SKELETON_KIND,
                 "reserved device ids",
                 OnDeletion::DeleteWithDevice,
-            )),
+            ),
         ]
     }
 

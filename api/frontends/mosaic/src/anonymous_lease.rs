@@ -17,8 +17,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{
-        Deadline, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion,
-        Row, RowPolicy, Transaction, TxnError,
+        Deadline, EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction,
+        TxnError,
     },
     storage::NetworkId,
 };
@@ -68,34 +68,16 @@ impl Row for UsageChange {
 }
 
 /// Handler that updates the size of anonymously submitted data.
-pub(crate) struct LedgerHandler;
-
-impl EntityHandler for LedgerHandler {
-    fn kind(&self) -> EntityKind {
-        LEDGER
-    }
-
-    fn name(&self) -> &'static str {
-        "quota counters"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("Each counter is deleted with the last lease of its network")
-    }
-
-    fn is_large(&self) -> bool {
-        true
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const LEDGER_HANDLER: EntityHandler = EntityHandler {
+    kind: LEDGER,
+    name: "quota counters",
+    is_large: true,
+    on_deletion: OnDeletion::Keep("Each counter is deleted with the last lease of its network"),
+    on_message: |txn, message| {
         let UsageChange(network, bytes) = message.decode()?;
         Ok(shared_quota::add(txn, network, bytes)?)
-    }
-}
+    },
+};
 
 /// Returns the id of the one entity that counts the bytes of all anonymously submitted data in the
 /// cluster.

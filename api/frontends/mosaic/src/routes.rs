@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::extract::State;
-use heliograph_cluster_api::entities::{EntityHandler, NoopHandler, OnDeletion};
+use heliograph_cluster_api::entities::{EntityHandler, OnDeletion};
 use heliograph_mosaic_wire::api::MosaicServerInfo;
 use heliograph_server::{
     Frontend, FrontendContext, Json, Port, Problem, Routes, Security, ServerBuilder, codes,
@@ -15,8 +15,8 @@ use utoipa_axum::routes;
 
 use crate::{
     admin_api::TAG,
-    anonymous_lease::{LedgerHandler, ledger_entity},
-    blobs::rows::BlobHandler,
+    anonymous_lease::{LEDGER_HANDLER, ledger_entity},
+    blobs::rows::BLOB_HANDLER,
     blocklist::rows::{MODERATION, moderation_entity},
     config::MosaicConfig,
     dht::{DHT_PUBLICATIONS, prune_publications},
@@ -27,10 +27,7 @@ use crate::{
     moderation::{approval, routes as moderation},
     net::{connection, websocket},
     publishing_policy::{self, USERS},
-    records::{
-        AuthorHandler, ListHandler,
-        rows::{self, INBOX},
-    },
+    records::{AUTHOR_HANDLER, INBOX_HANDLER, TAG_HANDLER},
     services::Services,
     usage_routes::{self, UsageService},
     write_services::WriteServices,
@@ -62,7 +59,7 @@ impl Frontend for MosaicFrontend {
         "mosaic"
     }
 
-    fn entity_handlers(&self) -> Vec<Arc<dyn EntityHandler>> {
+    fn entity_handlers(&self) -> Vec<EntityHandler> {
         entity_handlers()
     }
 
@@ -149,18 +146,18 @@ fn spawn_tasks(context: &FrontendContext, services: &Services, key_ready: Cancel
 
 /// Returns the handlers for Mosaic's entity kinds. Every node needs them, even if the Mosaic
 /// frontend is disabled.
-pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
+pub fn entity_handlers() -> Vec<EntityHandler> {
     let operator_rows = OnDeletion::Keep("Only operators add rows");
     let publications = OnDeletion::Run(prune_publications);
     vec![
-        Arc::new(AuthorHandler),
-        Arc::new(ListHandler(rows::TAG)),
-        Arc::new(ListHandler(INBOX)),
-        Arc::new(NoopHandler(MODERATION, "Mosaic moderation entries", operator_rows)),
-        Arc::new(BlobHandler),
-        Arc::new(LedgerHandler),
-        Arc::new(NoopHandler(USERS, "Mosaic users", operator_rows)),
-        Arc::new(NoopHandler(DHT_PUBLICATIONS, "Mosaic DHT publications", publications)),
+        AUTHOR_HANDLER,
+        TAG_HANDLER,
+        INBOX_HANDLER,
+        EntityHandler::without_messages(MODERATION, "Mosaic moderation entries", operator_rows),
+        BLOB_HANDLER,
+        LEDGER_HANDLER,
+        EntityHandler::without_messages(USERS, "Mosaic users", operator_rows),
+        EntityHandler::without_messages(DHT_PUBLICATIONS, "Mosaic DHT publications", publications),
     ]
 }
 

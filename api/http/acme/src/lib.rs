@@ -177,8 +177,8 @@ impl AcmeFrontend {
 }
 
 /// Returns this crate's entity handlers. Every node must register them, even if ACME is disabled.
-pub fn entity_handlers() -> Vec<Arc<dyn EntityHandler>> {
-    vec![Arc::new(renewal_state::HANDLER)]
+pub fn entity_handlers() -> Vec<EntityHandler> {
+    vec![renewal_state::HANDLER]
 }
 
 impl Frontend for AcmeFrontend {
@@ -186,7 +186,7 @@ impl Frontend for AcmeFrontend {
         "acme"
     }
 
-    fn entity_handlers(&self) -> Vec<Arc<dyn EntityHandler>> {
+    fn entity_handlers(&self) -> Vec<EntityHandler> {
         entity_handlers()
     }
 

@@ -4,7 +4,7 @@ use std::{fmt, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_cluster_api::entities::{
-    EntityId, EntityKind, NoopHandler, OnDeletion, Row, RowPolicy, Transaction, TxnError,
+    EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction, TxnError,
     time_until,
 };
 use serde::{Deserialize, Serialize};
@@ -256,8 +256,11 @@ pub(crate) fn certificate(txn: &mut Transaction<'_>) -> Result<Option<Certificat
 }
 
 /// Handler for the certificate entity, which receives no messages.
-pub(crate) const HANDLER: NoopHandler =
-    NoopHandler(CERTIFICATES, "certificates", OnDeletion::Keep("No client owns a certificate"));
+pub(crate) const HANDLER: EntityHandler = EntityHandler::without_messages(
+    CERTIFICATES,
+    "certificates",
+    OnDeletion::Keep("No client owns a certificate"),
+);
 
 #[cfg(test)]
 mod tests {

@@ -25,7 +25,7 @@ pub trait Frontend: Send + Sync + 'static {
     /// Returns one handler for each kind of entity that this frontend stores in the cluster. An
     /// entity is a named set of replicated rows, such as an account. This method is called before
     /// the cluster starts.
-    fn entity_handlers(&self) -> Vec<Arc<dyn EntityHandler>> {
+    fn entity_handlers(&self) -> Vec<EntityHandler> {
         Vec::new()
     }
 

@@ -325,12 +325,12 @@ impl Entities {
         };
         loop {
             let mut body =
-                |txn: &mut Transaction<'_>| owned.delete(txn, deletion, handler.on_deletion());
+                |txn: &mut Transaction<'_>| owned.delete(txn, deletion, handler.on_deletion);
             if is_dry_run {
                 return self.read(&owned.entity, deadline, body).await;
             }
             let (cause, rows) =
-                (ChangeCause::Ensure(self.new_idempotency_key()), ReadSet::new(handler.is_large()));
+                (ChangeCause::Ensure(self.new_idempotency_key()), ReadSet::new(handler.is_large));
             let runner = self.runner(&owned.entity, cause, deadline, rows);
             let mut runner = Runner { is_operator: true, is_repeatable: true, ..runner };
             let remaining = loop {
@@ -359,7 +359,7 @@ impl Entities {
         entity: &EntityId,
         number: u64,
         message: &EntityMessage,
-        handler: &dyn EntityHandler,
+        handler: &EntityHandler,
         deadline: Instant,
     ) -> Result<(), ChangeError<HandlerError>> {
         // Catch panics in the entity's message handler, so that a bug in the handler affects only
@@ -368,7 +368,7 @@ impl Entities {
             let result = AssertUnwindSafe(|| message.handle(handler, txn));
             catch_unwind(result).unwrap_or_else(|_| Err(HandlerPanicked.into()))
         };
-        let entities = if handler.is_large() { &self.for_large_entities() } else { self };
+        let entities = if handler.is_large { &self.for_large_entities() } else { self };
         let cause = ChangeCause::Message(number);
         let result = entities.run_transaction(entity, cause, deadline, body, |_| Ok(())).await;
         match (result, message.decode_error()) {

@@ -51,14 +51,14 @@ impl EntityMessage {
     /// Returns the handler's error.
     pub fn handle(
         &self,
-        handler: &dyn EntityHandler,
+        handler: &EntityHandler,
         txn: &mut Transaction<'_>,
     ) -> Result<(), HandlerError> {
         if let Some(owner) = self.owner {
             txn.charge_to(owner);
         }
         txn.is_handler = true;
-        handler.on_message(txn, self)
+        (handler.on_message)(txn, self)
     }
 
     /// Decodes the message body.
@@ -79,62 +79,46 @@ impl EntityMessage {
 }
 
 /// Processes the messages and timers of one entity kind.
-pub trait EntityHandler: Send + Sync + 'static {
-    /// Returns the entity kind that this handler serves.
-    fn kind(&self) -> EntityKind;
-
-    /// Returns a plural name for the rows of this kind, which operators see before they delete them.
-    fn name(&self) -> &'static str;
-
-    /// Returns `true` if entities of this kind can have thousands of rows. See
+#[derive(Clone, Copy, Debug)]
+pub struct EntityHandler {
+    /// The entity kind that this handler serves.
+    pub kind: EntityKind,
+    /// A plural name for the rows of this kind, which operators see before they delete them.
+    pub name: &'static str,
+    /// Whether entities of this kind can have thousands of rows. See
     /// [`Entities::for_large_entities`](super::Entities::for_large_entities).
-    fn is_large(&self) -> bool {
-        false
-    }
-
-    /// Returns what happens to rows of this kind when their owner's data is deleted.
-    fn on_deletion(&self) -> OnDeletion;
-
+    pub is_large: bool,
+    /// The treatment of rows of this kind when their owner's data is deleted.
+    pub on_deletion: OnDeletion,
     /// Processes a message.
     ///
-    /// The writes to `txn` and the removal of the message commit atomically, so each message takes
-    /// effect exactly once, even after a crash. An entity processes one message at a time.
+    /// The transaction's writes and the removal of the message commit atomically, so each message
+    /// takes effect exactly once, even after a crash. An entity processes one message at a time.
     ///
-    /// # Errors
-    /// If the handler returns an error, the message is retried several times and then
+    /// If the function returns an error, the message is retried several times and then
     /// dead-lettered.
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError>;
+    pub on_message: fn(&mut Transaction<'_>, &EntityMessage) -> Result<(), HandlerError>,
 }
 
-/// The handler for an entity kind that receives no messages. It rejects every message.
-#[derive(Clone, Copy, Debug)]
-pub struct NoopHandler(pub EntityKind, pub &'static str, pub OnDeletion);
-
-impl EntityHandler for NoopHandler {
-    fn kind(&self) -> EntityKind {
-        self.0
+impl EntityHandler {
+    /// Returns the handler for a kind of small entities that receive no messages. It rejects every
+    /// message.
+    pub const fn without_messages(
+        kind: EntityKind,
+        name: &'static str,
+        on_deletion: OnDeletion,
+    ) -> Self {
+        Self { kind, name, is_large: false, on_deletion, on_message: reject_message }
     }
+}
 
-    fn name(&self) -> &'static str {
-        self.1
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        self.2
-    }
-
-    fn on_message(&self, _: &mut Transaction<'_>, _: &EntityMessage) -> Result<(), HandlerError> {
-        Err("entities of this kind do not accept messages".into())
-    }
+fn reject_message(_: &mut Transaction<'_>, _: &EntityMessage) -> Result<(), HandlerError> {
+    Err("entities of this kind do not accept messages".into())
 }
 
 /// A node's entity handlers, by kind. Clones share the same handlers.
 #[derive(Clone, Default)]
-pub struct HandlerRegistry(Arc<BTreeMap<EntityKind, Arc<dyn EntityHandler>>>);
+pub struct HandlerRegistry(Arc<BTreeMap<EntityKind, EntityHandler>>);
 
 /// Two handlers were registered for the same entity kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -147,11 +131,11 @@ impl HandlerRegistry {
     /// # Errors
     /// Returns [`DuplicateKindError`] if two handlers serve the same kind.
     pub fn new(
-        handlers: impl IntoIterator<Item = Arc<dyn EntityHandler>>,
+        handlers: impl IntoIterator<Item = EntityHandler>,
     ) -> Result<Self, DuplicateKindError> {
         let mut by_kind = BTreeMap::new();
         for handler in handlers {
-            let kind = handler.kind();
+            let kind = handler.kind;
             if by_kind.insert(kind, handler).is_some() {
                 return Err(DuplicateKindError(kind));
             }
@@ -160,8 +144,8 @@ impl HandlerRegistry {
     }
 
     /// Returns the handler for an entity kind.
-    pub fn get(&self, kind: EntityKind) -> Option<&dyn EntityHandler> {
-        self.0.get(&kind).map(AsRef::as_ref)
+    pub fn get(&self, kind: EntityKind) -> Option<&EntityHandler> {
+        self.0.get(&kind)
     }
 }
 

@@ -39,7 +39,7 @@ pub use deletion::{DeleteRows, Deletion, MAX_OWNED_ROWS, OnDeletion, OwnedPage, 
 pub use epoch::Epoch;
 pub use handler::{
     DuplicateKindError, EntityHandler, EntityMessage, HandlerError, HandlerPanicked,
-    HandlerRegistry, NoopHandler,
+    HandlerRegistry,
 };
 pub use id::{ChangeCause, EntityId, EntityKind, IdempotencyKey};
 pub use read_set::{EntityView, RowRange};

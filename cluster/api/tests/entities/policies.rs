@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
     entities::{
-        ChangeError, Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError,
-        HandlerRegistry, OnDeletion, Row, RowPolicy, Transaction, TxnError,
+        ChangeError, Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerRegistry,
+        OnDeletion, Row, RowPolicy, Transaction, TxnError,
     },
     storage::{self, NetworkId, StorageOwner},
 };
@@ -29,42 +29,27 @@ impl Row for Nonce {
 }
 
 /// Stores the number that it receives, and sends itself the next lower one.
-struct Countdown;
-
-impl EntityHandler for Countdown {
-    fn kind(&self) -> EntityKind {
-        KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "test rows"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::DeleteRows
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+const COUNTDOWN_HANDLER: EntityHandler = EntityHandler {
+    kind: KIND,
+    name: "test rows",
+    is_large: false,
+    on_deletion: OnDeletion::DeleteRows,
+    on_message: |txn, message| {
         let number: i64 = message.decode()?;
         txn.put(number.to_string(), &number);
         if number > 1 {
             txn.send_to_entity(&entity(), &(number - 1));
         }
         Ok(())
-    }
-}
+    },
+};
 
 fn entity() -> EntityId {
     EntityId::new(KIND, "a").unwrap()
 }
 
 fn start() -> (Entities, Arc<InMemoryRelay>) {
-    let (relay, handlers) =
-        (Arc::default(), HandlerRegistry::new(vec![Arc::new(Countdown) as Arc<dyn EntityHandler>]));
+    let (relay, handlers) = (Arc::default(), HandlerRegistry::new(vec![COUNTDOWN_HANDLER]));
     (heliograph_testkit::cluster_with(Arc::clone(&relay), handlers.unwrap()).entities, relay)
 }
 
@@ -104,7 +89,7 @@ fn timer_is_charged_to_client_that_set_it() {
         Ok::<_, TxnError>(())
     });
     let message = EntityMessage::new(entity(), set.unwrap().1.timers.remove(0).schedule.unwrap().1);
-    let ((), change) = state.transact(|txn| message.handle(&Countdown, txn)).unwrap();
+    let ((), change) = state.transact(|txn| message.handle(&COUNTDOWN_HANDLER, txn)).unwrap();
     assert_eq!(change.owner, Some(CLIENT));
 }
 

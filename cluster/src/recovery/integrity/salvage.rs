@@ -278,7 +278,7 @@ impl Salvager {
                         None => "cluster settings and members",
                         Some(RowType::Builtin(name)) => name,
                         Some(RowType::Entity(kind)) => {
-                            handlers.get(kind).map_or("other", |it| it.name())
+                            handlers.get(kind).map_or("other", |it| it.name)
                         }
                     };
                     *counts.entry(name).or_default() += 1;

@@ -1,9 +1,7 @@
 //! Receives the internal messages that are sent to an account, and passes each to the module that
 //! handles it.
 
-use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
-};
+use heliograph_cluster_api::entities::{EntityHandler, OnDeletion, Transaction, TxnError};
 
 use crate::{
     messages::{
@@ -19,29 +17,15 @@ use crate::{
 };
 
 /// Handles messages sent to account entities.
-pub(crate) struct AccountHandler;
-
-impl EntityHandler for AccountHandler {
-    fn kind(&self) -> EntityKind {
-        ACCOUNT_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "Meshtastic accounts and texts"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Run(super::prune::delete_rows)
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const ACCOUNT_HANDLER: EntityHandler = EntityHandler {
+    kind: ACCOUNT_KIND,
+    name: "Meshtastic accounts and texts",
+    is_large: false,
+    on_deletion: OnDeletion::Run(super::prune::delete_rows),
+    on_message: |txn, message| {
         Ok(handle_message(txn, message.from.key.as_str(), message.decode()?)?)
-    }
-}
+    },
+};
 
 fn handle_message(
     txn: &mut Transaction<'_>,

@@ -8,5 +8,5 @@ pub(crate) mod routes;
 pub(crate) mod sign_in;
 pub(crate) mod suspension_routes;
 
-pub(crate) use entity_handler::AccountHandler;
+pub(crate) use entity_handler::ACCOUNT_HANDLER;
 pub(crate) use sign_in::SignInService;

@@ -18,6 +18,6 @@ pub(crate) mod rows;
 
 pub use btcpay::BillingConfig;
 pub(crate) use btcpay::BtcPayClient;
-pub(crate) use order_status::{OpenOrdersHandler, delete_unpaid};
+pub(crate) use order_status::{OPEN_ORDERS_HANDLER, delete_unpaid};
 pub(crate) use reconcile::OrderReconciler;
 pub(crate) use routes::BillingService;

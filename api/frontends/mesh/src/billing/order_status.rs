@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{
-    Deletion, EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction,
-    TxnError,
+    Deletion, EntityHandler, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
 };
 use heliograph_mesh_wire::api::OrderStatus;
 
@@ -207,46 +206,30 @@ pub(super) fn list_page(
 }
 
 /// Maintains the list of open orders from the messages that orders send.
-pub(crate) struct OpenOrdersHandler;
+pub(crate) const OPEN_ORDERS_HANDLER: EntityHandler = EntityHandler {
+    kind: OPEN_ORDERS_KIND,
+    name: "orders",
+    is_large: true,
+    on_deletion: OnDeletion::Keep(
+        "Each network has a limit of open orders, and finished orders leave the list",
+    ),
+    on_message,
+};
 
-impl EntityHandler for OpenOrdersHandler {
-    fn kind(&self) -> EntityKind {
-        OPEN_ORDERS_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "orders"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep(
-            "Each network has a limit of open orders, and finished orders leave the list",
-        )
-    }
-
-    fn is_large(&self) -> bool {
-        true
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
-        let IsOpen(is_open) = message.decode()?;
-        let id = message.from.key.as_str();
-        match (is_open, txn.get(id)?) {
-            (true, None) => {
-                let network = network_count::network_of(txn.owner());
-                txn.put(id, &OpenOrderRow(network));
-                network_count::add(txn, network, 1)?;
-            }
-            (false, Some(OpenOrderRow(network))) => {
-                txn.delete(id);
-                network_count::add(txn, network, -1)?;
-            }
-            _ => {}
+fn on_message(txn: &mut Transaction<'_>, message: &EntityMessage) -> Result<(), HandlerError> {
+    let IsOpen(is_open) = message.decode()?;
+    let id = message.from.key.as_str();
+    match (is_open, txn.get(id)?) {
+        (true, None) => {
+            let network = network_count::network_of(txn.owner());
+            txn.put(id, &OpenOrderRow(network));
+            network_count::add(txn, network, 1)?;
         }
-        Ok(())
+        (false, Some(OpenOrderRow(network))) => {
+            txn.delete(id);
+            network_count::add(txn, network, -1)?;
+        }
+        _ => {}
     }
+    Ok(())
 }

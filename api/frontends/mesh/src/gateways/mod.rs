@@ -13,4 +13,4 @@ pub(crate) mod routes;
 pub(crate) mod transactions;
 
 pub(crate) use routes::GatewayService;
-pub(crate) use transactions::{GatewayHandler, GatewayListHandler};
+pub(crate) use transactions::{GATEWAY_HANDLER, GATEWAY_LIST_HANDLER};

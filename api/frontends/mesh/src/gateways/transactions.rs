@@ -9,9 +9,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
-};
+use heliograph_cluster_api::entities::{EntityHandler, OnDeletion, Transaction, TxnError};
 
 use super::{
     announcements,
@@ -361,69 +359,37 @@ fn remove_job(txn: &mut Transaction<'_>, key: &[u8], id: DeliveryId) -> Result<(
 }
 
 /// Handles messages sent to gateway entities.
-pub(crate) struct GatewayHandler;
-
-impl EntityHandler for GatewayHandler {
-    fn kind(&self) -> EntityKind {
-        GATEWAY_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "radio gateways"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("Only operators admit gateways, and each has a bounded queue")
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const GATEWAY_HANDLER: EntityHandler = EntityHandler {
+    kind: GATEWAY_KIND,
+    name: "radio gateways",
+    is_large: false,
+    on_deletion: OnDeletion::Keep("Only operators admit gateways, and each has a bounded queue"),
+    on_message: |txn, message| {
         match message.decode()? {
             GatewayMessage::Transmit(job) => enqueue_job(txn, &job)?,
             GatewayMessage::Cancel(delivery_id) => cancel_job(txn, delivery_id)?,
             GatewayMessage::ExpireRow(key) => txn.delete(key),
         }
         Ok(())
-    }
-}
+    },
+};
 
 /// Maintains the cluster-wide list of gateways. The list receives a message each time a gateway
 /// logs in.
-pub(crate) struct GatewayListHandler;
-
-impl EntityHandler for GatewayListHandler {
-    fn kind(&self) -> EntityKind {
-        GATEWAY_LIST_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "radio gateways"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("Only operators admit gateways, and each has one row")
-    }
-
-    fn is_large(&self) -> bool {
-        true
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const GATEWAY_LIST_HANDLER: EntityHandler = EntityHandler {
+    kind: GATEWAY_LIST_KIND,
+    name: "radio gateways",
+    is_large: true,
+    on_deletion: OnDeletion::Keep("Only operators admit gateways, and each has one row"),
+    on_message: |txn, message| {
         let last_login: LastLoginRow = message.decode()?;
         let key = message.from.key.as_str();
         if last_login != LastLoginRow::NEVER || txn.get::<LastLoginRow>(key)?.is_none() {
             txn.put(key, &last_login);
         }
         Ok(())
-    }
-}
+    },
+};
 
 #[cfg(test)]
 mod tests {

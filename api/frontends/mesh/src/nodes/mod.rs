@@ -19,4 +19,4 @@ mod used_keys;
 
 #[cfg(test)]
 pub(crate) use opt_out::apply_command;
-pub(crate) use radio_delivery::NodeHandler;
+pub(crate) use radio_delivery::NODE_HANDLER;

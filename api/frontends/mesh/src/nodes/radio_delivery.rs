@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
+    EntityHandler, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
 };
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 
@@ -665,76 +665,64 @@ fn notify_state(
 }
 
 /// Handles messages sent to mesh node entities.
-pub(crate) struct NodeHandler;
+pub(crate) const NODE_HANDLER: EntityHandler = EntityHandler {
+    kind: NODE_KIND,
+    name: "radios",
+    is_large: false,
+    on_deletion: OnDeletion::Keep(
+        "Only gateways add radios. Deliveries expire, and an account's deletion frees its \
+         links and, within a year, its node numbers",
+    ),
+    on_message,
+};
 
-impl EntityHandler for NodeHandler {
-    fn kind(&self) -> EntityKind {
-        NODE_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "radios"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep(
-            "Only gateways add radios. Deliveries expire, and an account's deletion frees its \
-             links and, within a year, its node numbers",
-        )
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
-        let decoded = message.decode()?;
-        renumbering::copy_to_new_number(txn, &decoded)?;
-        match decoded {
-            NodeMessage::Deliver(request, options) => on_delivery_request(txn, request, options)?,
-            NodeMessage::Transmitted(delivery_id, gateway, packet_id) => {
-                on_transmitted(txn, delivery_id, gateway, packet_id)?
-            }
-            NodeMessage::Timeout(delivery_id) => on_timeout(txn, delivery_id)?,
-            NodeMessage::Expired(delivery_id) => on_expired(txn, delivery_id)?,
-            NodeMessage::ResendHeld => held_messages::resend_next(txn)?,
-            NodeMessage::ExpireUsedKey(key) => used_keys::expire(txn, key)?,
-            NodeMessage::Reserve(reservation, is_authenticated) => {
-                for delivery in renumbering::on_reserve(txn, &reservation, is_authenticated)? {
-                    abandon_delivery(txn, delivery, FailureReason::Blocked);
-                }
-            }
-            NodeMessage::ExpireReservation => renumbering::expire_reservation(txn)?,
-            NodeMessage::HandOver(key) => {
-                for mut delivery in renumbering::hand_over(txn, key)? {
-                    remove_delivery(txn, &mut delivery);
-                }
-            }
-            NodeMessage::TakeOver(handover) => renumbering::take_over(txn, handover)?,
-            NodeMessage::Adopt(delivery) => adopt_delivery(txn, delivery)?,
-            NodeMessage::ReleaseKey(key, old) => renumbering::on_release(txn, key, old)?,
-            NodeMessage::ExpireRadio => expire_radio(txn)?,
-            NodeMessage::ExpireListing => disclosure::expire_listing(txn)?,
-            NodeMessage::ExpireWeather => {
-                txn.delete(WeatherRow::KEY);
-                directory::update(txn)?;
-            }
-            NodeMessage::Linked(account) => super::links::on_linked(txn, account)?,
-            NodeMessage::Unlinked(account) => super::links::on_unlinked(txn, &account)?,
-            NodeMessage::SenderSuspended(account) => {
-                let is_own = |request: &DeliveryRequest, _| request.account == account;
-                fail_deliveries(txn, FailureReason::AccountSuspended, is_own)?;
-            }
-            NodeMessage::ExpireFormerOwner => super::attribution::forget_former_owner(txn),
-            NodeMessage::ReleaseNumber(account) => {
-                if read_owner(txn)? == Some(account) {
-                    txn.delete("");
-                }
-            }
-            NodeMessage::AccountDeleted => retire_number(txn, message.from.key.as_str())?,
+fn on_message(txn: &mut Transaction<'_>, message: &EntityMessage) -> Result<(), HandlerError> {
+    let decoded = message.decode()?;
+    renumbering::copy_to_new_number(txn, &decoded)?;
+    match decoded {
+        NodeMessage::Deliver(request, options) => on_delivery_request(txn, request, options)?,
+        NodeMessage::Transmitted(delivery_id, gateway, packet_id) => {
+            on_transmitted(txn, delivery_id, gateway, packet_id)?
         }
-        Ok(())
+        NodeMessage::Timeout(delivery_id) => on_timeout(txn, delivery_id)?,
+        NodeMessage::Expired(delivery_id) => on_expired(txn, delivery_id)?,
+        NodeMessage::ResendHeld => held_messages::resend_next(txn)?,
+        NodeMessage::ExpireUsedKey(key) => used_keys::expire(txn, key)?,
+        NodeMessage::Reserve(reservation, is_authenticated) => {
+            for delivery in renumbering::on_reserve(txn, &reservation, is_authenticated)? {
+                abandon_delivery(txn, delivery, FailureReason::Blocked);
+            }
+        }
+        NodeMessage::ExpireReservation => renumbering::expire_reservation(txn)?,
+        NodeMessage::HandOver(key) => {
+            for mut delivery in renumbering::hand_over(txn, key)? {
+                remove_delivery(txn, &mut delivery);
+            }
+        }
+        NodeMessage::TakeOver(handover) => renumbering::take_over(txn, handover)?,
+        NodeMessage::Adopt(delivery) => adopt_delivery(txn, delivery)?,
+        NodeMessage::ReleaseKey(key, old) => renumbering::on_release(txn, key, old)?,
+        NodeMessage::ExpireRadio => expire_radio(txn)?,
+        NodeMessage::ExpireListing => disclosure::expire_listing(txn)?,
+        NodeMessage::ExpireWeather => {
+            txn.delete(WeatherRow::KEY);
+            directory::update(txn)?;
+        }
+        NodeMessage::Linked(account) => super::links::on_linked(txn, account)?,
+        NodeMessage::Unlinked(account) => super::links::on_unlinked(txn, &account)?,
+        NodeMessage::SenderSuspended(account) => {
+            let is_own = |request: &DeliveryRequest, _| request.account == account;
+            fail_deliveries(txn, FailureReason::AccountSuspended, is_own)?;
+        }
+        NodeMessage::ExpireFormerOwner => super::attribution::forget_former_owner(txn),
+        NodeMessage::ReleaseNumber(account) => {
+            if read_owner(txn)? == Some(account) {
+                txn.delete("");
+            }
+        }
+        NodeMessage::AccountDeleted => retire_number(txn, message.from.key.as_str())?,
     }
+    Ok(())
 }
 
 #[cfg(test)]

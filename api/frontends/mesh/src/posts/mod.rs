@@ -12,4 +12,4 @@ pub(crate) mod submission;
 mod tests;
 pub(crate) mod timeline;
 
-pub(crate) use timeline::ChannelHandler;
+pub(crate) use timeline::CHANNEL_HANDLER;

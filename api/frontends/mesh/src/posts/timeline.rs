@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
+    EntityHandler, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
 };
 use heliograph_mesh_wire::{NodeNum, api::MessageState};
 use serde::{Deserialize, Serialize};
@@ -247,47 +247,37 @@ fn set_gateway(txn: &mut Transaction<'_>, gateway: u32, has_joined: bool) -> Res
 }
 
 /// Handles messages sent to channel entities.
-pub(crate) struct ChannelHandler;
+pub(crate) const CHANNEL_HANDLER: EntityHandler = EntityHandler {
+    kind: CHANNEL_KIND,
+    name: "channel posts",
+    is_large: false,
+    on_deletion: OnDeletion::Keep(
+        "Only operators add channels, and each keeps 500 posts for at most 7 days",
+    ),
+    on_message,
+};
 
-impl EntityHandler for ChannelHandler {
-    fn kind(&self) -> EntityKind {
-        CHANNEL_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "channel posts"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("Only operators add channels, and each keeps 500 posts for at most 7 days")
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
-        match message.decode()? {
-            ChannelMessage::Post(request) => on_web_post(txn, request)?,
-            ChannelMessage::Transmitted(id) => update(txn, id, |_, post| {
-                (post.state, post.charge) = (MessageState::Transmitted, None);
-            })?,
-            ChannelMessage::Timeout(id) => update(txn, id, |txn, post| {
-                stop_transmitting(txn, post);
-                if post.state == MessageState::Queued {
-                    post.state = MessageState::Failed;
-                }
-            })?,
-            ChannelMessage::Expire(id) => {
-                if let Some((seq, post)) = find(txn, id)? {
-                    remove(txn, seq, post);
-                }
+fn on_message(txn: &mut Transaction<'_>, message: &EntityMessage) -> Result<(), HandlerError> {
+    match message.decode()? {
+        ChannelMessage::Post(request) => on_web_post(txn, request)?,
+        ChannelMessage::Transmitted(id) => update(txn, id, |_, post| {
+            (post.state, post.charge) = (MessageState::Transmitted, None);
+        })?,
+        ChannelMessage::Timeout(id) => update(txn, id, |txn, post| {
+            stop_transmitting(txn, post);
+            if post.state == MessageState::Queued {
+                post.state = MessageState::Failed;
             }
-            ChannelMessage::GatewayJoined(gateway) => set_gateway(txn, gateway, true)?,
-            ChannelMessage::GatewayLeft(gateway) => set_gateway(txn, gateway, false)?,
+        })?,
+        ChannelMessage::Expire(id) => {
+            if let Some((seq, post)) = find(txn, id)? {
+                remove(txn, seq, post);
+            }
         }
-        Ok(())
+        ChannelMessage::GatewayJoined(gateway) => set_gateway(txn, gateway, true)?,
+        ChannelMessage::GatewayLeft(gateway) => set_gateway(txn, gateway, false)?,
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -11,8 +11,7 @@
 //! ```
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, Epoch, HandlerError, OnDeletion, RowRange,
-    Transaction, TxnError,
+    EntityHandler, EntityMessage, Epoch, HandlerError, OnDeletion, RowRange, Transaction, TxnError,
 };
 
 use super::rows::{
@@ -132,64 +131,48 @@ fn log_key(seq: u64) -> String {
 }
 
 /// Maintains the list from the updates that accounts send.
-pub(crate) struct WebhookListHandler;
+pub(crate) const WEBHOOK_LIST_HANDLER: EntityHandler = EntityHandler {
+    kind: WEBHOOK_LIST_KIND,
+    name: "webhooks",
+    is_large: true,
+    on_deletion: OnDeletion::Keep("Each entry is deleted with its webhook's account"),
+    on_message,
+};
 
-impl EntityHandler for WebhookListHandler {
-    fn kind(&self) -> EntityKind {
-        WEBHOOK_LIST_KIND
+fn on_message(txn: &mut Transaction<'_>, message: &EntityMessage) -> Result<(), HandlerError> {
+    let WebhookListUpdate(id, is_enabled) = message.decode()?;
+    let [enabled_key, disabled_key] =
+        [ENABLED_PREFIX, DISABLED_PREFIX].map(|prefix| format!("{prefix}{id}"));
+    let (mut counters, mut network) = (counters(txn)?, network_count::network_of(txn.owner()));
+    if let Some(WebhookOwnerRow(_, previous)) = txn.get(&enabled_key)? {
+        network = previous;
+        network_count::add(txn, network, -1)?;
+        counters.enabled -= 1;
     }
-
-    fn name(&self) -> &'static str {
-        "webhooks"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("Each entry is deleted with its webhook's account")
-    }
-
-    fn is_large(&self) -> bool {
-        true
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
-        let WebhookListUpdate(id, is_enabled) = message.decode()?;
-        let [enabled_key, disabled_key] =
-            [ENABLED_PREFIX, DISABLED_PREFIX].map(|prefix| format!("{prefix}{id}"));
-        let (mut counters, mut network) = (counters(txn)?, network_count::network_of(txn.owner()));
-        if let Some(WebhookOwnerRow(_, previous)) = txn.get(&enabled_key)? {
-            network = previous;
-            network_count::add(txn, network, -1)?;
-            counters.enabled -= 1;
+    txn.delete(&enabled_key);
+    txn.delete(&disabled_key);
+    let row = WebhookOwnerRow(message.from.key.as_str().to_owned(), network);
+    let is_full = counters.enabled >= MAX_ENABLED_WEBHOOKS
+        || network_count::get(txn, network)? >= MAX_WEBHOOKS_PER_NETWORK;
+    match is_enabled {
+        Some(true) if is_full => {
+            txn.send_to_entity(&message.from, &AccountMessage::DisableWebhook(id.clone()));
         }
-        txn.delete(&enabled_key);
-        txn.delete(&disabled_key);
-        let row = WebhookOwnerRow(message.from.key.as_str().to_owned(), network);
-        let is_full = counters.enabled >= MAX_ENABLED_WEBHOOKS
-            || network_count::get(txn, network)? >= MAX_WEBHOOKS_PER_NETWORK;
-        match is_enabled {
-            Some(true) if is_full => {
-                txn.send_to_entity(&message.from, &AccountMessage::DisableWebhook(id.clone()));
-            }
-            Some(true) => {
-                network_count::add(txn, network, 1)?;
-                counters.enabled += 1;
-                txn.put(enabled_key, &row);
-            }
-            Some(false) => txn.put(disabled_key, &row),
-            None => {}
+        Some(true) => {
+            network_count::add(txn, network, 1)?;
+            counters.enabled += 1;
+            txn.put(enabled_key, &row);
         }
-        counters.last_change += 1;
-        txn.put(log_key(counters.last_change), &WebhookChangeRow(id));
-        if let Some(oldest) = counters.last_change.checked_sub(MAX_LOGGED_CHANGES) {
-            txn.delete(log_key(oldest));
-        }
-        txn.put("", &counters);
-        Ok(())
+        Some(false) => txn.put(disabled_key, &row),
+        None => {}
     }
+    counters.last_change += 1;
+    txn.put(log_key(counters.last_change), &WebhookChangeRow(id));
+    if let Some(oldest) = counters.last_change.checked_sub(MAX_LOGGED_CHANGES) {
+        txn.delete(log_key(oldest));
+    }
+    txn.put("", &counters);
+    Ok(())
 }
 
 #[cfg(test)]
@@ -215,8 +198,8 @@ mod tests {
     async fn update_reads_only_changed_webhooks_while_log_has_them() {
         let mut rows_read = Vec::new();
         for webhooks in [40, 400] {
-            let handler: Arc<dyn EntityHandler> = Arc::new(WebhookListHandler);
-            let backend = Arc::new(InMemoryEntities::new(HandlerRegistry::new([handler]).unwrap()));
+            let handlers = HandlerRegistry::new([WEBHOOK_LIST_HANDLER]).unwrap();
+            let backend = Arc::new(InMemoryEntities::new(handlers));
             let cluster = ClusterClient::in_memory(&backend);
             for id in 0..webhooks {
                 update(&cluster, id, Some(true)).await;
@@ -253,7 +236,7 @@ mod tests {
         let mut enable = |id: &str| {
             let update = encode(&WebhookListUpdate(id.into(), Some(true)));
             let message = EntityMessage::new(account_entity("alice"), update);
-            list.transact(|txn| WebhookListHandler.on_message(txn, &message)).unwrap().1.outbox
+            list.transact(|txn| (WEBHOOK_LIST_HANDLER.on_message)(txn, &message)).unwrap().1.outbox
         };
         assert_eq!([enable("1"), enable("1")], [[], []]);
         let disable = encode(&AccountMessage::DisableWebhook("2".into()));

@@ -196,7 +196,7 @@ pub(super) fn record_attempt(
 #[cfg(test)]
 mod tests {
     use heliograph_cluster_api::{
-        entities::{EntityHandler as _, EntityMessage, encode},
+        entities::{EntityMessage, encode},
         storage::{NetworkId, StorageOwner},
     };
     use heliograph_testkit::TestEntity;
@@ -213,7 +213,7 @@ mod tests {
         plan_catalog::Plan,
         plans::grants::grant_plan,
         test_world::TestWorld,
-        webhooks::list::{WebhookListHandler, list_page},
+        webhooks::list::{WEBHOOK_LIST_HANDLER, list_page},
     };
 
     /// Returns the ids of all enabled webhooks, or of all disabled ones.
@@ -314,7 +314,7 @@ mod tests {
                 account_entity("alice"),
                 encode(&WebhookListUpdate(id.into(), is_enabled)),
             );
-            list.transact(|txn| WebhookListHandler.on_message(txn, &message)).unwrap();
+            list.transact(|txn| (WEBHOOK_LIST_HANDLER.on_message)(txn, &message)).unwrap();
             let ids = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
                 Ok([list_all(txn, true)?.concat(), list_all(txn, false)?.concat()])
             };

@@ -24,8 +24,7 @@ use axum::extract::{RawQuery, State};
 use heliograph_cluster_api::{
     SecretName,
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion, Row,
-        RowPolicy, Transaction, TxnError,
+        EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction, TxnError,
     },
     model::DeviceId,
 };
@@ -72,31 +71,17 @@ impl Row for UsedMarker {
 
 /// Timer handler that deletes the marker of a used authentication challenge. The timer fires after
 /// the challenge has expired, so the challenge cannot be replayed.
-pub(crate) struct UsedChallengeHandler;
-
-impl EntityHandler for UsedChallengeHandler {
-    fn kind(&self) -> EntityKind {
-        USED_CHALLENGE_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "used login challenges"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("The row prevents a replay, and expires within minutes")
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const USED_CHALLENGE_HANDLER: EntityHandler = EntityHandler {
+    kind: USED_CHALLENGE_KIND,
+    name: "used login challenges",
+    is_large: false,
+    on_deletion: OnDeletion::Keep("The row prevents a replay, and expires within minutes"),
+    on_message: |txn, message| {
         let UsedMarker = message.decode()?;
         txn.delete("");
         Ok(())
-    }
-}
+    },
+};
 
 /// Marks a challenge as used. Returns `true` if it had not been used before.
 fn mark_used(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use heliograph_cluster_api::{
     Settings,
     entities::{
-        ChangeError, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion,
-        Row, RowPolicy, Transaction, TxnError,
+        ChangeError, EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction,
+        TxnError,
     },
 };
 use heliograph_server::{ClientContext, Gcra, LimitPolicy, Problem, Rate};
@@ -101,31 +101,17 @@ fn consume(txn: &mut Transaction<'_>, rate: RegistrationRate) -> Result<(), Limi
 }
 
 /// Entity handler that deletes an address's registration counter once the limit has reset.
-pub(crate) struct RegistrationLimitHandler;
-
-impl EntityHandler for RegistrationLimitHandler {
-    fn kind(&self) -> EntityKind {
-        REGISTRATION_LIMIT_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "quota counters"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("The row enforces a rate limit, and expires with it")
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const REGISTRATION_LIMIT_HANDLER: EntityHandler = EntityHandler {
+    kind: REGISTRATION_LIMIT_KIND,
+    name: "quota counters",
+    is_large: false,
+    on_deletion: OnDeletion::Keep("The row enforces a rate limit, and expires with it"),
+    on_message: |txn, message| {
         let ResetTime(_) = message.decode()?;
         txn.delete("");
         Ok(())
-    }
-}
+    },
+};
 
 /// Counts one registration request toward the rate limit of the client's IP address, and fails
 /// if the limit is exceeded.
@@ -172,7 +158,7 @@ pub(crate) async fn count_new_device(
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::encode;
+    use heliograph_cluster_api::entities::{EntityMessage, encode};
     use heliograph_testkit::TestEntity;
 
     use super::*;
@@ -199,7 +185,7 @@ mod tests {
         assert_eq!(register(&mut state), Ok(()));
         assert!(register(&mut state).is_err());
         let expiry = EntityMessage::new(entity, encode(&ResetTime(0)));
-        state.transact(|state| RegistrationLimitHandler.on_message(state, &expiry)).unwrap();
+        state.transact(|state| (REGISTRATION_LIMIT_HANDLER.on_message)(state, &expiry)).unwrap();
         assert_eq!(register(&mut state), Ok(()), "expiry should reset the limit");
     }
 }

@@ -537,13 +537,13 @@ fn prefer_retryable(previous: Result<(), Problem>, problem: Problem) -> Result<(
 #[cfg(test)]
 mod tests {
     use crate::files::{
-        FileHandler, FileUsageHandler, SenderListHandler, SenderUploadsHandler, UploadMatcher,
-        incoming::FileAttributes, upload_matcher::chunked_file_id,
+        FILE_HANDLER, FILE_USAGE_HANDLER, SENDER_LIST_HANDLER, SENDER_UPLOADS_HANDLER,
+        UploadMatcher, incoming::FileAttributes, upload_matcher::chunked_file_id,
     };
     use futures_util::future::join_all;
     use heliograph_cluster_api::{
         ContactChange, ContactState, Contacts as _, Quota,
-        entities::{EntityHandler, HandlerRegistry},
+        entities::HandlerRegistry,
         model::{MessageId, Priority},
     };
     use heliograph_testkit::{InMemoryBlobs, InMemoryRelay};
@@ -597,12 +597,8 @@ mod tests {
             for name in ["alice", "bob"] {
                 relay.device(name);
             }
-            let handlers: [Arc<dyn EntityHandler>; 4] = [
-                Arc::new(FileHandler),
-                Arc::new(FileUsageHandler),
-                Arc::new(SenderUploadsHandler),
-                Arc::new(SenderListHandler),
-            ];
+            let handlers =
+                [FILE_HANDLER, FILE_USAGE_HANDLER, SENDER_UPLOADS_HANDLER, SENDER_LIST_HANDLER];
             let cluster = heliograph_testkit::cluster_with(
                 Arc::clone(&relay),
                 HandlerRegistry::new(handlers).unwrap(),

@@ -4,10 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{
-        Deletion, EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, RowRange,
-        Transaction, TxnError,
-    },
+    entities::{Deletion, EntityHandler, OnDeletion, RowRange, Transaction, TxnError},
     model::{Blob, DeviceId, MessageId, UploadedBlob},
 };
 use serde::{Deserialize, Serialize};
@@ -560,38 +557,24 @@ fn delete_owned(
 }
 
 /// Entity handler that deletes a file when it expires.
-pub(crate) struct FileHandler;
-
-impl EntityHandler for FileHandler {
-    fn kind(&self) -> EntityKind {
-        FILE_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "file records"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Run(delete_owned)
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const FILE_HANDLER: EntityHandler = EntityHandler {
+    kind: FILE_KIND,
+    name: "file records",
+    is_large: false,
+    on_deletion: OnDeletion::Run(delete_owned),
+    on_message: |txn, message| {
         let FileExpired = message.decode()?;
         if let Some(file) = txn.get("")? {
             delete_file(txn, file)?;
         }
         Ok(())
-    }
-}
+    },
+};
 
 #[cfg(test)]
 mod tests {
     use heliograph_cluster_api::{
-        entities::{ChangeSet, EntityId},
+        entities::{ChangeSet, EntityId, EntityMessage},
         model::Priority,
     };
     use heliograph_testkit::TestEntity;
@@ -859,7 +842,8 @@ mod tests {
                 entity(),
                 heliograph_cluster_api::entities::encode(&FileExpired),
             );
-            let ((), change) = file.transact(|txn| FileHandler.on_message(txn, &expiry)).unwrap();
+            let ((), change) =
+                file.transact(|txn| (FILE_HANDLER.on_message)(txn, &expiry)).unwrap();
             freed += chunk_delta(&change);
             change.timers.iter().any(|timer| timer.schedule.is_some())
         };
@@ -916,7 +900,7 @@ mod tests {
         assert!(!cancel(&mut file, &alice, &bob));
         let expiry =
             EntityMessage::new(entity(), heliograph_cluster_api::entities::encode(&FileExpired));
-        file.transact(|txn| FileHandler.on_message(txn, &expiry)).unwrap();
+        file.transact(|txn| (FILE_HANDLER.on_message)(txn, &expiry)).unwrap();
         assert_eq!(file.get::<FileRow>("").unwrap(), None);
 
         // The sender can also cancel a file that was uploaded without a recipient.

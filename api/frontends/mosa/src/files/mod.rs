@@ -20,11 +20,11 @@ mod upload_matcher;
 mod usage;
 
 pub(crate) use chunk_store::FileStore;
-pub(crate) use lifecycle::{FileHandler, MAX_FILE_BYTES};
-pub(crate) use sender_list::{SenderListHandler, sender_list_entity};
+pub(crate) use lifecycle::{FILE_HANDLER, MAX_FILE_BYTES};
+pub(crate) use sender_list::{SENDER_LIST_HANDLER, sender_list_entity};
 pub(crate) use sent_files::{cancel_file, file_count, file_status};
-pub(crate) use unaddressed::SenderUploadsHandler;
-pub(crate) use unregistered_quota::UnregisteredQuota;
+pub(crate) use unaddressed::SENDER_UPLOADS_HANDLER;
+pub(crate) use unregistered_quota::UNREGISTERED_QUOTA_HANDLER;
 pub(crate) use upload::{MAX_CHUNKS, MAX_UPLOAD_BYTES};
 pub(crate) use upload_matcher::{UploadMatcher, chunked_file_id};
-pub(crate) use usage::FileUsageHandler;
+pub(crate) use usage::FILE_USAGE_HANDLER;

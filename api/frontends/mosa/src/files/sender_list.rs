@@ -14,8 +14,8 @@ use std::collections::{HashMap, VecDeque};
 
 use heliograph_cache::TableMetrics;
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, EntityMessage, Epoch, HandlerError, OnDeletion, Row,
-    RowPolicy, RowRange, Transaction, TxnError,
+    EntityHandler, EntityId, EntityKind, Epoch, OnDeletion, Row, RowPolicy, RowRange, Transaction,
+    TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -91,34 +91,16 @@ fn add_sender(txn: &mut Transaction<'_>, sender: SenderKey, capacity: u64) -> Re
 }
 
 /// Handler that adds a device to the list.
-pub(crate) struct SenderListHandler;
-
-impl EntityHandler for SenderListHandler {
-    fn kind(&self) -> EntityKind {
-        SENDER_LIST_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "file lists"
-    }
-
-    fn is_large(&self) -> bool {
-        true
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("No client pays for the ring")
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const SENDER_LIST_HANDLER: EntityHandler = EntityHandler {
+    kind: SENDER_LIST_KIND,
+    name: "file lists",
+    is_large: true,
+    on_deletion: OnDeletion::Keep("No client pays for the ring"),
+    on_message: |txn, message| {
         let ListSender = message.decode()?;
         Ok(add_sender(txn, SenderKey::new(message.from.key.as_str()), CAPACITY)?)
-    }
-}
+    },
+};
 
 /// Consecutive entries of the list.
 pub(super) struct SenderPage {
@@ -194,7 +176,7 @@ impl ListedSenders {
 mod tests {
     use std::{collections::BTreeSet, sync::Arc};
 
-    use heliograph_cluster_api::entities::{Entities, HandlerRegistry, encode};
+    use heliograph_cluster_api::entities::{Entities, EntityMessage, HandlerRegistry, encode};
     use heliograph_testkit::{InMemoryEntities, TestEntity, secs};
 
     use super::*;
@@ -247,7 +229,7 @@ mod tests {
             let from = EntityId::new(EntityKind(17), &number.to_string()).unwrap();
             let message = EntityMessage::new(from, encode(&ListSender));
             let delivery =
-                entities.deliver_message(&list, number, &message, &SenderListHandler, deadline);
+                entities.deliver_message(&list, number, &message, &SENDER_LIST_HANDLER, deadline);
             delivery.await.unwrap();
             let page = large.read(&list, deadline, |txn| read_page(txn, copy.position())).await;
             copy.apply(&page.unwrap());

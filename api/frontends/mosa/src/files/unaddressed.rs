@@ -189,39 +189,27 @@ fn evict_oldest_if_full<T: Row>(
 
 /// Timer handler that forgets a sender's recent files and messages after the sender has been
 /// inactive for `IDLE_TTL`.
-pub(crate) struct SenderUploadsHandler;
-
-impl EntityHandler for SenderUploadsHandler {
-    fn kind(&self) -> EntityKind {
-        SENDER_UPLOADS_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "file lists"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Run(|txn, _, keys| {
-            keys.iter().for_each(|key| txn.delete(key));
-            txn.cancel_timer("");
-            Ok(())
-        })
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
-        let IdleTimeout = message.decode()?;
-        let files = txn.scan::<RecordedAt>(FILE_RANGE[0], FILE_RANGE[1], usize::MAX)?.into_iter();
-        let messages =
-            txn.scan::<SentMessageRow>(MESSAGE_RANGE[0], MESSAGE_RANGE[1], usize::MAX)?.into_iter();
-        let row_keys: Vec<_> =
-            files.map(|(row_key, _)| row_key).chain(messages.map(|(row_key, _)| row_key)).collect();
-        row_keys.iter().for_each(|row_key| txn.delete(row_key));
+pub(crate) const SENDER_UPLOADS_HANDLER: EntityHandler = EntityHandler {
+    kind: SENDER_UPLOADS_KIND,
+    name: "file lists",
+    is_large: false,
+    on_deletion: OnDeletion::Run(|txn, _, keys| {
+        keys.iter().for_each(|key| txn.delete(key));
+        txn.cancel_timer("");
         Ok(())
-    }
+    }),
+    on_message,
+};
+
+fn on_message(txn: &mut Transaction<'_>, message: &EntityMessage) -> Result<(), HandlerError> {
+    let IdleTimeout = message.decode()?;
+    let files = txn.scan::<RecordedAt>(FILE_RANGE[0], FILE_RANGE[1], usize::MAX)?.into_iter();
+    let messages =
+        txn.scan::<SentMessageRow>(MESSAGE_RANGE[0], MESSAGE_RANGE[1], usize::MAX)?.into_iter();
+    let row_keys: Vec<_> =
+        files.map(|(row_key, _)| row_key).chain(messages.map(|(row_key, _)| row_key)).collect();
+    row_keys.iter().for_each(|row_key| txn.delete(row_key));
+    Ok(())
 }
 
 #[cfg(test)]
@@ -259,7 +247,7 @@ mod tests {
 
         let idle_timeout =
             EntityMessage::new(uploads_entity(&device("alice")), encode(&IdleTimeout));
-        entity.transact(|txn| SenderUploadsHandler.on_message(txn, &idle_timeout)).unwrap();
+        entity.transact(|txn| (SENDER_UPLOADS_HANDLER.on_message)(txn, &idle_timeout)).unwrap();
         assert_eq!(entity.transact(|txn| register_file(txn, &id(2))).unwrap().0, (true, vec![]));
     }
 

@@ -9,8 +9,7 @@ use std::{collections::BTreeMap, time::Duration};
 use heliograph_cluster_api::{
     QuotaCheck, RelayError, Settings,
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion, Row,
-        RowPolicy, Transaction, TxnError,
+        EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction, TxnError,
     },
     settings::MAX_UNREGISTERED_BYTES,
 };
@@ -108,30 +107,16 @@ fn release(txn: &mut Transaction<'_>, file: &str) -> Result<(), TxnError> {
 
 /// Timer handler for the file quota of an unregistered device id. When a file expires, the handler
 /// stops counting the file toward that quota.
-pub(crate) struct UnregisteredQuota;
-
-impl EntityHandler for UnregisteredQuota {
-    fn kind(&self) -> EntityKind {
-        UNREGISTERED_QUOTA_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "quota counters"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("Several senders share the row, and it expires within a day")
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const UNREGISTERED_QUOTA_HANDLER: EntityHandler = EntityHandler {
+    kind: UNREGISTERED_QUOTA_KIND,
+    name: "quota counters",
+    is_large: false,
+    on_deletion: OnDeletion::Keep("Several senders share the row, and it expires within a day"),
+    on_message: |txn, message| {
         let FileExpired(file) = message.decode()?;
         Ok(release(txn, &file)?)
-    }
-}
+    },
+};
 
 impl FileStore {
     /// Counts a fully uploaded file toward its recipient's quota, for at most `ttl`. Does nothing

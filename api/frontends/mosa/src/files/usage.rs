@@ -4,8 +4,8 @@
 //! ledger counts the bytes.
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Row, RowPolicy, RowRange,
-    Transaction, TxnError,
+    EntityHandler, EntityMessage, HandlerError, OnDeletion, Row, RowPolicy, RowRange, Transaction,
+    TxnError,
 };
 use serde::{Deserialize, Serialize};
 
@@ -30,47 +30,31 @@ pub(super) fn count_files(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {
 }
 
 /// Entity handler that updates a device's list when one of its files is created or deleted.
-pub(crate) struct FileUsageHandler;
+pub(crate) const FILE_USAGE_HANDLER: EntityHandler = EntityHandler {
+    kind: FILE_USAGE_KIND,
+    name: "quota counters",
+    is_large: true,
+    on_deletion: OnDeletion::DeleteRows,
+    on_message,
+};
 
-impl EntityHandler for FileUsageHandler {
-    fn kind(&self) -> EntityKind {
-        FILE_USAGE_KIND
+fn on_message(txn: &mut Transaction<'_>, message: &EntityMessage) -> Result<(), HandlerError> {
+    let UsageUpdate { is_deleted } = message.decode()?;
+    let row_key = format!("f/{}", message.from.key.as_str());
+    txn.prefetch([row_key.as_str(), COUNT_KEY].map(RowRange::single))?;
+    if is_deleted != txn.get::<Marker>(&row_key)?.is_some() {
+        return Ok(());
     }
-
-    fn name(&self) -> &'static str {
-        "quota counters"
+    let count = count_files(txn)?.cast_signed();
+    match is_deleted {
+        true => txn.delete(row_key),
+        false => txn.put(row_key, &Marker),
     }
-
-    fn is_large(&self) -> bool {
-        true
+    match count + if is_deleted { -1 } else { 1 } {
+        ..=0 => txn.delete(COUNT_KEY),
+        count => txn.put(COUNT_KEY, &count),
     }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::DeleteRows
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
-        let UsageUpdate { is_deleted } = message.decode()?;
-        let row_key = format!("f/{}", message.from.key.as_str());
-        txn.prefetch([row_key.as_str(), COUNT_KEY].map(RowRange::single))?;
-        if is_deleted != txn.get::<Marker>(&row_key)?.is_some() {
-            return Ok(());
-        }
-        let count = count_files(txn)?.cast_signed();
-        match is_deleted {
-            true => txn.delete(row_key),
-            false => txn.put(row_key, &Marker),
-        }
-        match count + if is_deleted { -1 } else { 1 } {
-            ..=0 => txn.delete(COUNT_KEY),
-            count => txn.put(COUNT_KEY, &count),
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -95,7 +79,7 @@ mod tests {
             [(1, false, 1), (1, false, 1), (2, false, 2), (1, true, 1), (1, true, 1), (2, true, 0)];
         for (number, is_deleted, count) in updates {
             let message = EntityMessage::new(file(number), encode(&UsageUpdate { is_deleted }));
-            usage.transact(|txn| FileUsageHandler.on_message(txn, &message)).unwrap();
+            usage.transact(|txn| (FILE_USAGE_HANDLER.on_message)(txn, &message)).unwrap();
             assert_eq!(usage.transact(count_files).unwrap().0, count);
         }
         assert!(usage.is_empty());
@@ -114,7 +98,7 @@ mod tests {
                 &usage,
                 number as u64,
                 &message,
-                &FileUsageHandler,
+                &FILE_USAGE_HANDLER,
                 deadline,
             );
             delivery.await.unwrap();

@@ -5,8 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{
-    Deletion, EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, RowRange,
-    Transaction, TxnError,
+    Deletion, EntityHandler, OnDeletion, RowRange, Transaction, TxnError,
 };
 
 use super::{
@@ -30,37 +29,19 @@ const SWEEP_WRITES: usize = 500;
 const DELETED_GROUP_ROWS: usize = 48;
 
 /// Entity handler that processes the timers of a group.
-pub(crate) struct GroupHandler;
-
-impl EntityHandler for GroupHandler {
-    fn kind(&self) -> EntityKind {
-        GROUP_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "group messages and members"
-    }
-
-    fn is_large(&self) -> bool {
-        true
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Run(delete_owned)
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const GROUP_HANDLER: EntityHandler = EntityHandler {
+    kind: GROUP_KIND,
+    name: "group messages and members",
+    is_large: true,
+    on_deletion: OnDeletion::Run(delete_owned),
+    on_message: |txn, message| {
         match message.decode()? {
             Timer::Sweep => sweep(txn)?,
             Timer::ForgetIds(keys) => keys.iter().for_each(|key| txn.delete(key)),
         }
         Ok(())
-    }
-}
+    },
+};
 
 /// Deletes requests from a group, until the transaction is full.
 struct Sweeper {

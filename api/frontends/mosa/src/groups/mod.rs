@@ -22,7 +22,7 @@ mod service;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod tests;
 
-pub(crate) use expiry::GroupHandler;
+pub(crate) use expiry::GROUP_HANDLER;
 pub(crate) use parse::{GroupRequest, parse_frame, parse_group_id};
 pub(crate) use read::fellow_members;
 pub(crate) use rows::GROUP_KIND;

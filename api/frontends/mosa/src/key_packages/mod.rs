@@ -14,5 +14,5 @@ mod tests;
 pub(crate) use self::{
     allowance::Relation,
     routes::{claim, erase},
-    stock::{Claimed, KeyPackageHandler},
+    stock::{Claimed, KEY_PACKAGE_HANDLER},
 };

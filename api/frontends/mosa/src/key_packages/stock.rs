@@ -9,8 +9,8 @@ use bytes::Bytes;
 use heliograph_cluster_api::{
     Principal,
     entities::{
-        Deletion, EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, RowRange,
-        Transaction, TxnError,
+        Deletion, EntityHandler, EntityMessage, HandlerError, OnDeletion, RowRange, Transaction,
+        TxnError,
     },
     model::{DeviceId, Priority},
 };
@@ -251,38 +251,26 @@ pub(super) fn erase(txn: &mut Transaction<'_>, kept_owner_ms: Option<u64>) -> Re
 }
 
 /// Timer handler that deletes the packages of a device that no longer publishes.
-pub(crate) struct KeyPackageHandler;
+pub(crate) const KEY_PACKAGE_HANDLER: EntityHandler = EntityHandler {
+    kind: KEY_PACKAGES_KIND,
+    name: "key packages",
+    is_large: false,
+    on_deletion: OnDeletion::Run(|txn, deletion, _| match deletion {
+        // The latest claimer counts as the owner of another device's stock.
+        _ if !deletion.selects_device(txn.entity().key.as_str()) => Ok(()),
+        Deletion::Ban(_) => withdraw(txn),
+        _ => erase(txn, None),
+    }),
+    on_message,
+};
 
-impl EntityHandler for KeyPackageHandler {
-    fn kind(&self) -> EntityKind {
-        KEY_PACKAGES_KIND
+fn on_message(txn: &mut Transaction<'_>, message: &EntityMessage) -> Result<(), HandlerError> {
+    let PackagesExpired = message.decode()?;
+    // The device may have published between the firing of the timer and this call.
+    let expires = txn.get::<Stock>(STOCK_KEY)?.unwrap_or_default().expires;
+    match txn.time_left(expires)? {
+        Duration::ZERO => erase(txn, None)?,
+        left => txn.set_timer(EXPIRY_TIMER, left, &PackagesExpired),
     }
-
-    fn name(&self) -> &'static str {
-        "key packages"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Run(|txn, deletion, _| match deletion {
-            // The latest claimer counts as the owner of another device's stock.
-            _ if !deletion.selects_device(txn.entity().key.as_str()) => Ok(()),
-            Deletion::Ban(_) => withdraw(txn),
-            _ => erase(txn, None),
-        })
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
-        let PackagesExpired = message.decode()?;
-        // The device may have published between the firing of the timer and this call.
-        let expires = txn.get::<Stock>(STOCK_KEY)?.unwrap_or_default().expires;
-        match txn.time_left(expires)? {
-            Duration::ZERO => erase(txn, None)?,
-            left => txn.set_timer(EXPIRY_TIMER, left, &PackagesExpired),
-        }
-        Ok(())
-    }
+    Ok(())
 }

@@ -5,7 +5,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     Principal,
-    entities::{ClockOffsets, Deletion, EntityHandler as _, EntityMessage, OnDeletion, encode},
+    entities::{ClockOffsets, Deletion, EntityMessage, OnDeletion, encode},
     model::DeviceId,
     storage::device_hash,
 };
@@ -13,7 +13,7 @@ use heliograph_mosa_wire::key_packages::{Opaque, PublishKeyPackages};
 use heliograph_testkit::TestEntity;
 
 use super::{
-    Claimed, KeyPackageHandler,
+    Claimed, KEY_PACKAGE_HANDLER,
     Relation::{self, Approved, Member, Stranger},
     rows::{self, Digest, HISTORY_KEY, History, Package, PackagesExpired},
     stock::{self, Claim, MAX_HISTORY, PACKAGE_TTL, Preview, RESTOCK_INTERVAL_MS},
@@ -92,14 +92,14 @@ impl Target {
     }
 
     fn delete_owned(&mut self, deletion: &Deletion) {
-        let OnDeletion::Run(delete) = KeyPackageHandler.on_deletion() else { panic!() };
+        let OnDeletion::Run(delete) = KEY_PACKAGE_HANDLER.on_deletion else { panic!() };
         self.entity.transact(|txn| delete(txn, deletion, &[])).unwrap();
     }
 
     fn fire_timer(&mut self) {
         let message =
             EntityMessage::new(rows::entity(&self.owner.device), encode(&PackagesExpired));
-        self.entity.transact(|txn| message.handle(&KeyPackageHandler, txn)).unwrap();
+        self.entity.transact(|txn| message.handle(&KEY_PACKAGE_HANDLER, txn)).unwrap();
     }
 }
 

@@ -13,10 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{
-        Deletion, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion,
-        Transaction, TxnError,
-    },
+    entities::{Deletion, EntityHandler, EntityId, EntityKind, OnDeletion, Transaction, TxnError},
     model::{Blob, UploadedBlob},
 };
 use heliograph_mosaic_wire::PublicKey;
@@ -40,32 +37,18 @@ pub(super) const MAX_OWNERS: usize = 16;
 const LEASE_KEY: &[u8] = b"l";
 
 /// The entity handler that expires anonymous blobs when their timers fire.
-pub(crate) struct BlobHandler;
-
-impl EntityHandler for BlobHandler {
-    fn kind(&self) -> EntityKind {
-        BLOB
-    }
-
-    fn name(&self) -> &'static str {
-        "Mosaic blobs"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Run(prune_owners)
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const BLOB_HANDLER: EntityHandler = EntityHandler {
+    kind: BLOB,
+    name: "Mosaic blobs",
+    is_large: false,
+    on_deletion: OnDeletion::Run(prune_owners),
+    on_message: |txn, message| {
         if message.decode::<Expiry>()?.check_expired(txn)?.is_some() {
             remove_owners(txn, Some(&ANONYMOUS_OWNER))?;
         }
         Ok(())
-    }
-}
+    },
+};
 
 pub(crate) fn blob_entity(hash: &[u8; 32]) -> EntityId {
     EntityId::new(BLOB, &hex::encode(hash)).expect("64 hex digits are a valid entity key")
@@ -175,7 +158,9 @@ fn prune_owners(
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{ChangeSet, OutboxMessage, decode, encode};
+    use heliograph_cluster_api::entities::{
+        ChangeSet, EntityMessage, OutboxMessage, decode, encode,
+    };
     use heliograph_testkit::TestEntity;
 
     use super::*;
@@ -218,7 +203,7 @@ mod tests {
             let message =
                 EntityMessage::new(blob_entity(&[1; 32]), encode(&Expiry(LEASE_KEY.into())));
             let ((), change) =
-                self.0.transact(|txn| BlobHandler.on_message(txn, &message)).unwrap();
+                self.0.transact(|txn| (BLOB_HANDLER.on_message)(txn, &message)).unwrap();
             self.record_ledger_delta(&change);
             self.0.transact(load_owners).unwrap().0
         }

@@ -71,8 +71,8 @@ mod tests {
 
     use super::*;
     use crate::records::{
-        ListHandler,
-        rows::{AuthorKey, INBOX, RecordPosition, TagUpdate, author_entity, inbox_entity},
+        INBOX_HANDLER,
+        rows::{AuthorKey, RecordPosition, TagUpdate, author_entity, inbox_entity},
     };
 
     #[test]
@@ -81,7 +81,7 @@ mod tests {
         let (mut list, mut last_seq) = (TestEntity::new(inbox_entity(&user)), 0);
         let deliver = |list: &mut TestEntity, from, body| {
             let message = EntityMessage::new(from, body);
-            list.transact(|txn| message.handle(&ListHandler(INBOX), txn)).unwrap().1.timers
+            list.transact(|txn| message.handle(&INBOX_HANDLER, txn)).unwrap().1.timers
         };
         for is_ephemeral in [true, false, true] {
             let added =

@@ -746,16 +746,14 @@ pub(crate) fn positions_at_address(
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{
-        ChangeSet, EntityHandler as _, EntityMessage, OutboxMessage, decode,
-    };
+    use heliograph_cluster_api::entities::{ChangeSet, EntityMessage, OutboxMessage, decode};
     use heliograph_mosaic_wire::{Filter, FilterElement, RecordDraft, SecretKey, Timestamp};
     use heliograph_testkit::TestEntity;
 
     use super::*;
     use crate::{
         anonymous_lease::{UsageChange, ledger_entity},
-        records::{AuthorHandler, rows::author_entity, scan_plan::ScanPlan},
+        records::{AUTHOR_HANDLER, rows::author_entity, scan_plan::ScanPlan},
     };
 
     const UNIQUE: Kind = Kind(0b1100);
@@ -1020,7 +1018,7 @@ mod tests {
             self.entity.now_ms += after_ms;
             let (_, body) = earlier.timers[0].schedule.clone().unwrap();
             let message = EntityMessage::new(author_entity(&self.key.public_key()), body);
-            self.entity.transact(|txn| AuthorHandler.on_message(txn, &message)).unwrap().1
+            self.entity.transact(|txn| (AUTHOR_HANDLER.on_message)(txn, &message)).unwrap().1
         }
     }
 

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::{
-    entities::{
-        EntityHandler, EntityKind, EntityMessage, HandlerError, OnDeletion, Transaction, TxnError,
-    },
+    entities::{EntityHandler, OnDeletion, Transaction, TxnError},
     model::DeviceId,
 };
 
@@ -133,64 +131,36 @@ fn delete(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
 }
 
 /// Entity handler that deletes an invitation when it expires.
-pub(crate) struct InvitationHandler;
-
-impl EntityHandler for InvitationHandler {
-    fn kind(&self) -> EntityKind {
-        INVITATION_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "invitations"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("An operator limits the uses and the lifetime of an invitation")
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const INVITATION_HANDLER: EntityHandler = EntityHandler {
+    kind: INVITATION_KIND,
+    name: "invitations",
+    is_large: false,
+    on_deletion: OnDeletion::Keep("An operator limits the uses and the lifetime of an invitation"),
+    on_message: |txn, message| {
         let InvitationExpired = message.decode()?;
         Ok(delete(txn)?)
-    }
-}
+    },
+};
 
 /// Entity handler that applies updates from invitations to the invitation list.
-pub(crate) struct InvitationListHandler;
-
-impl EntityHandler for InvitationListHandler {
-    fn kind(&self) -> EntityKind {
-        INVITATION_LIST_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "invitations"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("An operator limits the uses and the lifetime of an invitation")
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const INVITATION_LIST_HANDLER: EntityHandler = EntityHandler {
+    kind: INVITATION_LIST_KIND,
+    name: "invitations",
+    is_large: false,
+    on_deletion: OnDeletion::Keep("An operator limits the uses and the lifetime of an invitation"),
+    on_message: |txn, message| {
         let id = message.from.key.as_str();
         match message.decode()? {
             ListUpdate(Some(invitation)) => txn.put(id, &invitation),
             ListUpdate(None) => txn.delete(id),
         }
         Ok(())
-    }
-}
+    },
+};
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::{EntityId, OutboxMessage};
+    use heliograph_cluster_api::entities::{EntityId, EntityMessage, OutboxMessage};
     use heliograph_testkit::TestEntity;
 
     use super::*;
@@ -296,7 +266,9 @@ mod tests {
                 assert_eq!(to, list_entity());
                 let from = EntityId::new(INVITATION_KIND, "ab12").unwrap();
                 let message = EntityMessage::new(from, body);
-                list_state.transact(|txn| InvitationListHandler.on_message(txn, &message)).unwrap();
+                list_state
+                    .transact(|txn| (INVITATION_LIST_HANDLER.on_message)(txn, &message))
+                    .unwrap();
             }
             list_state.transact(list_all).unwrap().0
         };

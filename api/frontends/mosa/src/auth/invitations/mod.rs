@@ -11,5 +11,5 @@ mod lifecycle;
 pub(crate) mod routes;
 mod rows;
 
-pub(crate) use lifecycle::{InvitationHandler, InvitationListHandler, redeem, undo_redemption};
+pub(crate) use lifecycle::{INVITATION_HANDLER, INVITATION_LIST_HANDLER, redeem, undo_redemption};
 pub(crate) use routes::invitation_for_token;

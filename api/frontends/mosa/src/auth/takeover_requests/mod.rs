@@ -6,5 +6,5 @@
 mod pending_list;
 pub(crate) mod routes;
 
-pub(crate) use pending_list::{TakeoverListHandler, list_entity};
+pub(crate) use pending_list::{TAKEOVER_LIST_HANDLER, list_entity};
 pub(crate) use routes::{reject_taken_id, update_takeover_gauge};

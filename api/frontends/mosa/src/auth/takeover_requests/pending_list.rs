@@ -4,8 +4,7 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::{
     entities::{
-        EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion, Row,
-        RowPolicy, Transaction, TxnError,
+        EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction, TxnError,
     },
     model::DeviceId,
 };
@@ -114,35 +113,21 @@ fn remove_request(txn: &mut Transaction<'_>, code: &str) {
 }
 
 /// Entity handler that deletes takeover requests when they expire.
-pub(crate) struct TakeoverListHandler;
-
-impl EntityHandler for TakeoverListHandler {
-    fn kind(&self) -> EntityKind {
-        TAKEOVER_LIST_KIND
-    }
-
-    fn name(&self) -> &'static str {
-        "takeover requests"
-    }
-
-    fn on_deletion(&self) -> OnDeletion {
-        OnDeletion::Keep("The list has a fixed size, and its entries expire")
-    }
-
-    fn on_message(
-        &self,
-        txn: &mut Transaction<'_>,
-        message: &EntityMessage,
-    ) -> Result<(), HandlerError> {
+pub(crate) const TAKEOVER_LIST_HANDLER: EntityHandler = EntityHandler {
+    kind: TAKEOVER_LIST_KIND,
+    name: "takeover requests",
+    is_large: false,
+    on_deletion: OnDeletion::Keep("The list has a fixed size, and its entries expire"),
+    on_message: |txn, message| {
         let RequestExpired(code) = message.decode()?;
         txn.delete(code);
         Ok(())
-    }
-}
+    },
+};
 
 #[cfg(test)]
 mod tests {
-    use heliograph_cluster_api::entities::encode;
+    use heliograph_cluster_api::entities::{EntityMessage, encode};
     use heliograph_testkit::TestEntity;
 
     use super::*;
@@ -198,7 +183,7 @@ mod tests {
         entity.transact(put).unwrap();
         assert_eq!(add(&mut entity, MAX_REQUESTS + 1)[1], ("00000002".to_owned(), bob));
         let expiry = EntityMessage::new(list_entity(), encode(&RequestExpired("00000002".into())));
-        entity.transact(|txn| TakeoverListHandler.on_message(txn, &expiry)).unwrap();
+        entity.transact(|txn| (TAKEOVER_LIST_HANDLER.on_message)(txn, &expiry)).unwrap();
         assert_eq!(entity.transact(list_requests).unwrap().0.len(), MAX_REQUESTS - 1);
     }
 }

@@ -9,9 +9,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use heliograph_cluster_api::{
-    entities::{
-        ChangeSet, EntityHandler as _, EntityId, EntityMessage, OutboxMessage, TxnError, encode,
-    },
+    entities::{ChangeSet, EntityId, EntityMessage, OutboxMessage, TxnError, encode},
     model::{DeviceId, MessageId},
     storage::{NetworkId, StorageOwner},
 };
@@ -21,7 +19,7 @@ use heliograph_testkit::TestEntity;
 
 use crate::{
     groups::{
-        GroupHandler,
+        GROUP_HANDLER,
         commit::{self, NewObject},
         group::{GROUP_TTL, GroupError, Retention},
         operations::{Action, Operation, Outcome, apply},
@@ -263,7 +261,8 @@ impl Fixture {
     pub(super) fn fire(&mut self, delay_ms: u64, body: Bytes) -> Option<u64> {
         self.entity.now_ms += delay_ms;
         let message = EntityMessage::new(group_entity(&self.records[0]), body);
-        self.change = self.entity.transact(|txn| GroupHandler.on_message(txn, &message)).unwrap().1;
+        self.change =
+            self.entity.transact(|txn| (GROUP_HANDLER.on_message)(txn, &message)).unwrap().1;
         self.next_sweep()
     }
 

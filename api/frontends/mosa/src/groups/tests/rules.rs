@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::entities::{
-    ChangeSet, ClockOffsets, Deletion, EntityHandler as _, MAX_OWNED_ROWS, OnDeletion, TxnError,
+    ChangeSet, ClockOffsets, Deletion, MAX_OWNED_ROWS, OnDeletion, TxnError,
 };
 use heliograph_roster::{Change, DeviceRecord, LinkProof};
 use heliograph_testkit::TestEntity;
 
 use super::fixture::*;
 use crate::groups::{
-    GroupHandler,
+    GROUP_HANDLER,
     batcher::Request as _,
     expiry::take_down,
     group::{GroupError, MAX_GROUP_BYTES, MAX_SENDER_BYTES},
@@ -222,7 +222,7 @@ fn ban_deletes_the_largest_requests_within_the_limits() {
     let kept = vec![group.epoch, group.send("alice", "1").unwrap()];
     let usage = group.usage("bob");
     let keys = Vec::from_iter(group.send_largest("bob", 8));
-    let OnDeletion::Run(delete) = GroupHandler.on_deletion() else { panic!() };
+    let OnDeletion::Run(delete) = GROUP_HANDLER.on_deletion else { panic!() };
     let ban = Deletion::ban(&[device("bob")]);
     // The last 250 keys are the 8 requests, and ids that mostly belong to other requests.
     let owned = &keys[keys.len() - MAX_OWNED_ROWS..];
