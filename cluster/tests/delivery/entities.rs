@@ -19,7 +19,7 @@ use heliograph_cluster_api::{
     entities::{
         ChangeCause, ChangeError, Entities, EntityError, EntityHandler, EntityId, EntityKind,
         HandlerRegistry, IdempotencyKey, OnDeletion, Row, RowPolicy, Since, Transaction, TxnError,
-        encode,
+        encode, impl_row,
     },
     model::DeviceId,
 };
@@ -365,9 +365,7 @@ const LIMITS: u64 = Feature::Synthetic.bit();
 struct OldCard {
     uses: i64,
 }
-impl Row for OldCard {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(OldCard, Operator);
 
 /// A test row in the format of the new release, which adds the `limit` field.
 #[derive(Serialize, Deserialize)]

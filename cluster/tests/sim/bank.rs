@@ -17,7 +17,7 @@ use heliograph_cluster_api::{
     FetchOptions, Relay,
     entities::{
         ChangeError, Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError,
-        MailboxMessage, NoticeRules, OnDeletion, Row, RowPolicy, Transaction, TxnError,
+        MailboxMessage, NoticeRules, OnDeletion, Transaction, TxnError, impl_row,
     },
     model::DeviceId,
 };
@@ -73,9 +73,7 @@ pub(crate) struct Balance {
     sent: u64,
     received: u64,
 }
-impl Row for Balance {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(Balance, Operator);
 
 const INITIAL_BALANCE: Balance = Balance { amount: OPENING_BALANCE, sent: 0, received: 0 };
 
@@ -87,9 +85,7 @@ enum AccountMessage {
     /// Tells the account to delete its record of the money transfer with this id.
     ExpireRecord([u8; 16]),
 }
-impl Row for AccountMessage {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(AccountMessage, Message);
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 enum TransferError {

@@ -51,6 +51,11 @@ fn unowned_and_indirect_policies_are_found() {
         impl Row for Charged { const POLICY: RowPolicy = RowPolicy::Client; }
         impl Row for Free { const POLICY: RowPolicy = RowPolicy::Cluster { bound: "" }; }
         mod nested { impl entities::Row for Indirect { const POLICY: RowPolicy = Free::POLICY; } }
+        impl_row!(ShortCharged, Client);
+        entities::impl_row!(ShortFree, Cluster { bound: "" });
     "#;
-    assert_eq!(unenforced(parse_row_types("api/src/lib.rs", source)), ["api Free", "api Indirect"]);
+    assert_eq!(
+        unenforced(parse_row_types("api/src/lib.rs", source)),
+        ["api Free", "api Indirect", "api ShortFree"]
+    );
 }

@@ -7,7 +7,7 @@ use std::{fmt, sync::Arc};
 use axum::extract::State;
 use heliograph_admin_wire::{CaRequest, CaStatus, ChangeResponse};
 use heliograph_cluster_api::entities::{
-    Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError,
+    Entities, EntityId, EntityKind, Transaction, TxnError, impl_row,
 };
 use heliograph_server::{Json, Problem, codes};
 use serde::{Deserialize, Serialize};
@@ -32,9 +32,7 @@ pub struct ClusterCa {
     /// The CA's private key in PEM format.
     pub key: String,
 }
-impl Row for ClusterCa {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(ClusterCa, Operator);
 
 impl fmt::Debug for ClusterCa {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -14,7 +14,7 @@ use heliograph_admin_wire::{Caller, Role, TokenInfo};
 use heliograph_cluster_api::{
     ClusterServices, Env,
     entities::{
-        ChangeError, Entities, EntityId, EntityKind, Epoch, Row, RowPolicy, Transaction, TxnError,
+        ChangeError, Entities, EntityId, EntityKind, Epoch, Transaction, TxnError, impl_row,
     },
 };
 use heliograph_server::{Problem, codes};
@@ -120,9 +120,7 @@ struct CredentialRow {
     credential: Credential,
     epoch: Epoch,
 }
-impl Row for CredentialRow {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(CredentialRow, Operator);
 
 impl CredentialRow {
     fn valid_in(self, epoch: Epoch) -> Option<Credential> {

@@ -9,7 +9,7 @@ use axum::extract::State;
 use heliograph_admin_wire::{BackupReport, ChangeResponse, CompletedBackup, LastBackup};
 use heliograph_cluster_api::{
     admin::AlarmKind,
-    entities::{Entities, EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError},
+    entities::{Entities, EntityId, EntityKind, Transaction, TxnError, impl_row},
 };
 use heliograph_server::{AuditDetails, FrontendContext, Json, Problem, codes};
 use serde::{Deserialize, Serialize};
@@ -36,9 +36,7 @@ struct BackupRow {
     /// The location of an earlier cluster's newest backup.
     foreign_backup: Option<String>,
 }
-impl Row for BackupRow {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(BackupRow, Operator);
 
 fn entity_id() -> EntityId {
     EntityId::new(LAST_BACKUP, "last").expect("the constant is a valid entity key")

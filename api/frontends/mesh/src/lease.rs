@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row, time_until};
 use serde::{Deserialize, Serialize};
 
 /// Key of the row that stores which cluster node holds the lease. The same entity may also contain
@@ -15,9 +15,7 @@ const LEASE_KEY: &str = "~turn";
 /// that node. The second is the lease's expiry time in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Lease(u64, u64);
-impl Row for Lease {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row per periodic job" };
-}
+impl_row!(Lease, Cluster { bound: "One row per periodic job" });
 
 /// Acquires or renews the lease for `ttl`. Returns `true` if `node` now holds it.
 pub(crate) fn try_acquire(

@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use axum::{Extension, extract::State};
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use heliograph_mesh_wire::api::{Success, WebPushServerKey, WebPushSubscription};
 use heliograph_push::{
     InvalidSubscription, Notification, PushClient, PushSender, PushSubscription, Recipient,
@@ -32,16 +32,12 @@ pub(crate) const RETRY_KEY: &str = "push-retry";
 /// messages on any node deletes the row, which ends the retries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RetryRow;
-impl Row for RetryRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(RetryRow, Client);
 
 /// A stored Web Push subscription.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct SubscriptionRow(PushSubscription);
-impl Row for SubscriptionRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(SubscriptionRow, Client);
 
 /// Returns the key that a browser needs to subscribe to push notifications.
 #[utoipa::path(

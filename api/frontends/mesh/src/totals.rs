@@ -2,7 +2,7 @@
 //! transaction that causes the event. A periodic task exports the counters as metrics.
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction, TxnError,
+    EntityHandler, EntityId, EntityKind, OnDeletion, Transaction, TxnError, impl_row,
 };
 use serde::{Deserialize, Serialize};
 
@@ -20,9 +20,7 @@ pub(crate) struct Totals {
     /// Texts from radios that expired before their account opened them.
     pub(crate) expired: u64,
 }
-impl Row for Totals {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
-}
+impl_row!(Totals, Cluster { bound: "One row" });
 
 impl Totals {
     /// Returns the sums. `txn` is a transaction on [`totals_entity`].

@@ -17,8 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     entities::{
-        Deadline, EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction,
-        TxnError,
+        Deadline, EntityHandler, EntityId, EntityKind, OnDeletion, Transaction, TxnError, impl_row,
     },
     storage::NetworkId,
 };
@@ -48,24 +47,18 @@ pub(crate) struct Lease {
     /// Mosaic address (nonce, kind and author) of the record that expires. Empty if a blob expires.
     pub(crate) address: Bytes,
 }
-impl Row for Lease {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(Lease, ClientWithTimer);
 
 /// Timer message that fires when an anonymously submitted record or blob is due to expire. Holds
 /// the key of its `Lease` row.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Expiry(pub(crate) Bytes);
-impl Row for Expiry {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(Expiry, Message);
 
 /// Message that adds a number of bytes, which may be negative, to a network's anonymous data.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct UsageChange(NetworkId, pub(crate) i64);
-impl Row for UsageChange {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(UsageChange, Message);
 
 /// Handler that updates the size of anonymously submitted data.
 pub(crate) const LEDGER_HANDLER: EntityHandler = EntityHandler {

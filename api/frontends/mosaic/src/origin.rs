@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::{
-    entities::{Deletion, Row, RowPolicy, Transaction, TxnError},
+    entities::{Deletion, Transaction, TxnError, impl_row},
     storage::NetworkId,
 };
 use serde::{Deserialize, Serialize};
@@ -19,9 +19,7 @@ pub(crate) struct Origin {
     /// The time of the first submission, in milliseconds since the Unix epoch.
     pub(crate) first_seen_ms: u64,
 }
-impl Row for Origin {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(Origin, Client);
 
 /// An operator's conditions for an [`Origin`].
 #[derive(Clone, Copy)]

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use axum::extract::State;
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction},
+    entities::{EntityId, EntityKind, RowRange, Transaction, impl_row},
     settings::{InboxPolicy, UserPolicy},
 };
 use heliograph_mosaic_wire::{
@@ -44,9 +44,7 @@ struct MembershipRow {
     /// Unix epoch. `None` means never.
     until_ms: Option<u64>,
 }
-impl Row for MembershipRow {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(MembershipRow, Operator);
 
 fn users_entity() -> EntityId {
     EntityId::new(USERS, "all").expect("a constant ASCII word is a valid entity key")

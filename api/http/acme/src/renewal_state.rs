@@ -4,8 +4,7 @@ use std::{fmt, time::Duration};
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction, TxnError,
-    time_until,
+    EntityHandler, EntityId, EntityKind, OnDeletion, Transaction, TxnError, impl_row, time_until,
 };
 use serde::{Deserialize, Serialize};
 
@@ -57,9 +56,7 @@ pub(crate) struct CertificateRow {
     /// The version of the cluster secret `acme` when the key was created.
     pub(crate) secret_version: u32,
 }
-impl Row for CertificateRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
-}
+impl_row!(CertificateRow, Cluster { bound: "One row" });
 
 impl fmt::Debug for CertificateRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -97,9 +94,7 @@ pub(crate) struct AccountRow {
     /// The credentials of the accounts that this account replaces, until they are deactivated.
     pub(crate) replaced: Vec<String>,
 }
-impl Row for AccountRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
-}
+impl_row!(AccountRow, Cluster { bound: "One row" });
 
 /// The response to an ACME challenge. Only the account's owner can compute it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,9 +104,7 @@ pub(crate) enum ChallengeResponse {
     /// Key authorization for HTTP-01, stored by token.
     Http(String),
 }
-impl Row for ChallengeResponse {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row per configured name" };
-}
+impl_row!(ChallengeResponse, Cluster { bound: "One row per configured name" });
 
 /// A time-limited lock that lets only one node order a certificate. It also counts the attempts to
 /// order since the last success.
@@ -120,9 +113,7 @@ struct RenewalLease {
     expires_at_ms: u64,
     attempts: u32,
 }
-impl Row for RenewalLease {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
-}
+impl_row!(RenewalLease, Cluster { bound: "One row" });
 
 /// Returns the id of the entity (a group of replicated rows) that stores all ACME state.
 pub(crate) fn entity_id() -> EntityId {

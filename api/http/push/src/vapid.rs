@@ -6,7 +6,7 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use heliograph_cache::Cache;
 use heliograph_cluster_api::{
     SecretCache, SecretName,
-    entities::{ChangeError, Entities, EntityId, EntityKind, Row, RowPolicy, TxnError},
+    entities::{ChangeError, Entities, EntityId, EntityKind, TxnError, impl_row},
 };
 use http::Uri;
 use ring::{
@@ -41,9 +41,7 @@ type TokenKey = (String, Option<String>);
 /// The stored VAPID private key in PKCS #8 format.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 struct KeyRow(#[serde(with = "serde_bytes")] Vec<u8>);
-impl Row for KeyRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row per version of the secret" };
-}
+impl_row!(KeyRow, Cluster { bound: "One row per version of the secret" });
 
 /// A node's copy of the cluster's current [`VapidKey`].
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Row, RowPolicy, decode, encode};
+use super::{decode, encode, impl_row};
 use crate::model::EntityKey;
 
 /// The key of the row that stores the next sequence number of an index's feed (its ordered event
@@ -38,9 +38,7 @@ pub struct IndexEntry {
     pub entity: EntityKey,
 }
 
-impl Row for IndexEntry {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "Deleted with its charged row" };
-}
+impl_row!(IndexEntry, Cluster { bound: "Deleted with its charged row" });
 
 /// An entry that an entity appended to the feed (the ordered event log) of a secondary index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,9 +53,7 @@ pub struct FeedEntry {
     pub payload: Bytes,
 }
 
-impl Row for FeedEntry {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "A ring of fixed size" };
-}
+impl_row!(FeedEntry, Cluster { bound: "A ring of fixed size" });
 
 impl IndexUpdate {
     /// Returns `true` if this update changes nothing in the secondary index.

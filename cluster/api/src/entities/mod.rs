@@ -48,3 +48,5 @@ pub use time::{ClockOffsets, Deadline, time_until};
 pub use transaction::{Transaction, run_locally};
 pub use txn_error::TxnError;
 pub use watch::EntityWatch;
+
+pub use crate::impl_row;

@@ -22,6 +22,26 @@ pub trait Row: Serialize + DeserializeOwned {
     const ADDITIONS: &'static [Since] = &[];
 }
 
+/// Implements [`Row`] for a type that has no [`Row::ADDITIONS`]. The second argument is a variant
+/// of [`RowPolicy`].
+///
+/// ```
+/// use heliograph_cluster_api::entities::impl_row;
+///
+/// #[derive(serde::Serialize, serde::Deserialize)]
+/// struct Balance(u64);
+///
+/// impl_row!(Balance, Client);
+/// ```
+#[macro_export]
+macro_rules! impl_row {
+    ($row:ty, $($policy:tt)+) => {
+        impl $crate::entities::Row for $row {
+            const POLICY: $crate::entities::RowPolicy = $crate::entities::RowPolicy::$($policy)+;
+        }
+    };
+}
+
 /// The creator, the owner and the bound of a type of row. Transactions enforce the policy when they
 /// create a row. A write counts as a creation unless the transaction has fetched an existing row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster_api::{
     entities::{
         ChangeError, Entities, EntityHandler, EntityId, EntityKind, EntityMessage, HandlerRegistry,
-        OnDeletion, Row, RowPolicy, Transaction, TxnError,
+        OnDeletion, Transaction, TxnError, impl_row,
     },
     storage::{self, NetworkId, StorageOwner},
 };
@@ -18,15 +18,11 @@ const CLIENT: StorageOwner = StorageOwner { network: NetworkId(7), user: 8, is_d
 
 #[derive(Serialize, Deserialize)]
 struct Ban;
-impl Row for Ban {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(Ban, Operator);
 
 #[derive(Serialize, Deserialize)]
 struct Nonce;
-impl Row for Nonce {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(Nonce, ClientWithTimer);
 
 /// Stores the number that it receives, and sends itself the next lower one.
 const COUNTDOWN_HANDLER: EntityHandler = EntityHandler {

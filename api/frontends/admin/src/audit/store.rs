@@ -9,8 +9,8 @@
 
 use heliograph_admin_wire::{AuditCategory, AuditEntry, AuditQuery};
 use heliograph_cluster_api::entities::{
-    ChangeError, Entities, EntityId, EntityKind, Epoch, IdempotencyKey, Row, RowPolicy,
-    Transaction, TxnError,
+    ChangeError, Entities, EntityId, EntityKind, Epoch, IdempotencyKey, Transaction, TxnError,
+    impl_row,
 };
 use serde::{Deserialize, Serialize};
 
@@ -29,16 +29,12 @@ const MAX_PAGE_ENTRIES: u16 = 500;
 struct EntryRow {
     json: String,
 }
-impl Row for EntryRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "A ring of fixed size" };
-}
+impl_row!(EntryRow, Cluster { bound: "A ring of fixed size" });
 
 /// A number of entries, or the position of an entry.
 #[derive(Default, Serialize, Deserialize)]
 struct RingCounter(u64);
-impl Row for RingCounter {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "A ring of fixed size" };
-}
+impl_row!(RingCounter, Cluster { bound: "A ring of fixed size" });
 
 /// Stores an entry. Safe to retry with the same `key`.
 pub(super) async fn append(

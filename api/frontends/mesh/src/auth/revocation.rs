@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 use super::token::{TOKEN_TTL_SECS, TokenOrigin, VerifiedToken};
@@ -26,9 +26,7 @@ struct Tombstone {
     /// again, the new value is always higher than the previous one.
     deleted_at: u64,
 }
-impl Row for Tombstone {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(Tombstone, Client);
 
 /// Returns when the account was last deleted, in seconds since the Unix epoch, or 0.
 pub(crate) fn last_deletion(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {

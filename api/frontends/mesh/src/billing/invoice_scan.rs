@@ -4,7 +4,7 @@
 //! way to find the payments that a restore has lost. The scan only lists the affected orders as
 //! open. The polling of open orders then updates them.
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction};
+use heliograph_cluster_api::entities::{Transaction, impl_row};
 use heliograph_server::Problem;
 use serde::{Deserialize, Serialize};
 
@@ -28,9 +28,7 @@ struct InvoiceScanRow {
     /// The number of invoices that are already compared, or `None` if the scan is complete.
     position: Option<usize>,
 }
-impl Row for InvoiceScanRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
-}
+impl_row!(InvoiceScanRow, Cluster { bound: "One row" });
 
 /// Starts a scan if any shard has a new epoch, and continues an incomplete scan.
 ///

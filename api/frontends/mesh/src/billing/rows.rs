@@ -1,7 +1,7 @@
 //! The stored data of customers' orders for plans.
 
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row, RowPolicy},
+    entities::{EntityId, EntityKind, impl_row},
     storage::NetworkId,
 };
 use heliograph_mesh_wire::api::OrderStatus;
@@ -41,24 +41,18 @@ pub(crate) struct OrderRow {
     /// Creation time in milliseconds since the Unix epoch.
     pub(crate) created_at_ms: u64,
 }
-impl Row for OrderRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(OrderRow, Client);
 
 /// An internal message that updates the list of open orders, whose payment status the cluster
 /// polls. An order sends `true` to add itself to the list, and `false` to remove itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct IsOpen(pub(super) bool);
-impl Row for IsOpen {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(IsOpen, Message);
 
 /// An entry in the list of open orders, with the network that placed the order.
 #[derive(Serialize, Deserialize)]
 pub(super) struct OpenOrderRow(pub(super) NetworkId);
-impl Row for OpenOrderRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(OpenOrderRow, Client);
 
 /// Returns the entity id of an order, or `None` if `id` is malformed.
 pub(crate) fn order_entity(id: &str) -> Option<EntityId> {

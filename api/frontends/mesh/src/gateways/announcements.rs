@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -25,9 +25,7 @@ const MAX_ANNOUNCEMENTS: usize = 500;
 /// Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ReconnectRow(u64);
-impl Row for ReconnectRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(ReconnectRow, Client);
 
 impl ReconnectRow {
     const KEY: &str = "reconnected";

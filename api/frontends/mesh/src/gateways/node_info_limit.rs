@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 use crate::{model::gateway::GatewayMessage, txn_helpers::time_left};
@@ -23,9 +23,7 @@ const ROW_KEY: &str = "node-info";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RecentResponsesRow(Vec<Response>);
-impl Row for RecentResponsesRow {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(RecentResponsesRow, ClientWithTimer);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Response {

@@ -8,7 +8,7 @@ use std::{cmp::Reverse, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{Row, RowPolicy, Transaction, TxnError},
+    entities::{Transaction, TxnError, impl_row},
     model::Priority,
 };
 use serde::{Deserialize, Serialize};
@@ -29,9 +29,7 @@ struct ExpressTurnRow {
     /// Whether the gateway's last message went ahead, so that a regular turn is next.
     is_used: bool,
 }
-impl Row for ExpressTurnRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(ExpressTurnRow, Client);
 
 impl ExpressTurnRow {
     const KEY: &str = "express";

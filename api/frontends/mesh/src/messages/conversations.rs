@@ -4,7 +4,7 @@
 //! `t/{node}{inverted sequence number}` holds the id of one message. The sequence number is
 //! inverted so that a scan returns the newest message first.
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -28,9 +28,7 @@ struct ConversationRow {
     /// most recent conversations first.
     last_seq: u64,
 }
-impl Row for ConversationRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(ConversationRow, Client);
 
 fn conversation_key(node: u32) -> String {
     format!("p/{node:08x}")

@@ -1,6 +1,6 @@
 //! The stored data of an account, and the internal messages that update it.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Epoch, Row, RowPolicy};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Epoch, impl_row};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
@@ -58,9 +58,7 @@ pub(crate) struct AccountRow {
     /// The epoch in which `last_packet_id` was allocated.
     pub(crate) packet_id_epoch: Epoch,
 }
-impl Row for AccountRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(AccountRow, Client);
 
 impl AccountRow {
     /// Returns the plan that applies to the account at `now_ms`. The account's own unexpired plan
@@ -102,9 +100,7 @@ pub(crate) struct VirtualNode {
 /// Marks a sign-in challenge as used. Stored under `s/{nonce}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UsedChallengeRow;
-impl Row for UsedChallengeRow {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(UsedChallengeRow, ClientWithTimer);
 
 /// Returns the entity id of an account.
 pub(crate) fn account_entity(name: &str) -> EntityId {
@@ -161,6 +157,4 @@ pub(crate) enum AccountMessage {
     /// Withdraws the next batch of a suspended account's waiting messages and posts.
     WithdrawTraffic,
 }
-impl Row for AccountMessage {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(AccountMessage, Message);

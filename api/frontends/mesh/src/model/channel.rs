@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, RowPolicy};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, impl_row};
 use heliograph_mesh_wire::api::MessageState;
 use serde::{Deserialize, Serialize};
 
@@ -30,9 +30,7 @@ pub(crate) struct ChannelRow {
     /// milliseconds since the Unix epoch, the author's node number and the airtime in milliseconds.
     pub(crate) recent_posts: Vec<(u64, u32, u64)>,
 }
-impl Row for ChannelRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(ChannelRow, Client);
 
 /// Identifies a post by its author's node number and its packet id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,16 +72,12 @@ pub(crate) struct PostRow {
     /// The post that a radio's post replies or reacts to.
     pub(crate) reply: Option<Reply>,
 }
-impl Row for PostRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(PostRow, Client);
 
 /// Holds the sequence number of a post. Its row key is `i/{post id}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PostSeqRow(pub(crate) u64);
-impl Row for PostSeqRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(PostSeqRow, Client);
 
 /// A web user's post that the user's account has accepted and paid for.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -120,6 +114,4 @@ pub(crate) enum ChannelMessage {
     /// The gateway with this node number can no longer transmit on the channel.
     GatewayLeft(u32),
 }
-impl Row for ChannelMessage {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(ChannelMessage, Message);

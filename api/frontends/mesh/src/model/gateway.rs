@@ -1,6 +1,6 @@
 //! The stored data of a gateway, and the internal messages that update it.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, RowPolicy};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, impl_row};
 use heliograph_mesh_wire::NodeNum;
 use serde::{Deserialize, Serialize};
 
@@ -19,16 +19,12 @@ pub(crate) const GATEWAY_LIST_KIND: EntityKind = EntityKind(24);
 /// Hash of a gateway's MQTT password. It is stored in the gateway's entity under the empty row key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PasswordHash(#[serde(with = "serde_bytes")] pub(crate) [u8; 32]);
-impl Row for PasswordHash {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(PasswordHash, Operator);
 
 /// The other gateways that the operator has admitted on this gateway's MQTT login.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AdmittedRow(pub(crate) Vec<u32>);
-impl Row for AdmittedRow {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(AdmittedRow, Operator);
 
 impl AdmittedRow {
     /// Key of the row in the entity of the gateway that has the password.
@@ -38,9 +34,7 @@ impl AdmittedRow {
 /// The node number of the gateway on whose MQTT login this gateway is admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SharedLoginRow(pub(crate) u32);
-impl Row for SharedLoginRow {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(SharedLoginRow, Operator);
 
 impl SharedLoginRow {
     /// Key of the row in the entity of the admitted gateway.
@@ -50,9 +44,7 @@ impl SharedLoginRow {
 /// Marks a gateway as paused by an operator: it receives but does not transmit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PausedRow;
-impl Row for PausedRow {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(PausedRow, Operator);
 
 impl PausedRow {
     /// Key of the row that exists while an operator has paused the gateway.
@@ -64,9 +56,7 @@ impl PausedRow {
 /// epoch.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AirtimeLog(pub(crate) Vec<(u64, u32)>);
-impl Row for AirtimeLog {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(AirtimeLog, Client);
 
 impl AirtimeLog {
     /// Key of the row that records how long the gateway transmitted in the last hour.
@@ -94,9 +84,7 @@ pub(crate) struct TransmitJob {
     /// The options that the sender chose for the message.
     pub(crate) options: SendOptions,
 }
-impl Row for TransmitJob {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(TransmitJob, Client);
 
 impl TransmitJob {
     /// Returns the channel if the job is a post to a channel. A post is addressed to all radios,
@@ -110,9 +98,7 @@ impl TransmitJob {
 /// senders in turn, and uses this number to choose the next sender.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastSenderRow(pub(crate) u32);
-impl Row for LastSenderRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(LastSenderRow, Client);
 
 impl LastSenderRow {
     /// Key of the row that stores whose message the gateway transmitted last.
@@ -123,9 +109,7 @@ impl LastSenderRow {
 /// delivery id. This row is stored under `w/{delivery id}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct JobKeyRow(pub(crate) String);
-impl Row for JobKeyRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(JobKeyRow, Client);
 
 /// Records a gateway's recent activity for one web user. Stored under `a/{node number}`.
 ///
@@ -134,9 +118,7 @@ impl Row for JobKeyRow {
 /// epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AnnouncementRow(pub(crate) u64, pub(crate) u64);
-impl Row for AnnouncementRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(AnnouncementRow, Client);
 
 impl AnnouncementRow {
     /// Returns the row key for the web user with node number `number`.
@@ -156,17 +138,13 @@ pub(crate) struct NeighborRow {
     /// The channel on which the gateway received the radio's announcement, if known.
     pub(crate) channel: Option<ChannelNumber>,
 }
-impl Row for NeighborRow {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(NeighborRow, ClientWithTimer);
 
 /// A gateway's last login time in milliseconds since the Unix epoch. Stored in the gateway list
 /// under its node number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LastLoginRow(pub(crate) u64);
-impl Row for LastLoginRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(LastLoginRow, Client);
 
 impl LastLoginRow {
     /// The value for a gateway that has a password but has never logged in.
@@ -195,9 +173,7 @@ pub(crate) enum GatewayMessage {
     /// Deletes the gateway's row with this key. A timer sends this request when the row expires.
     ExpireRow(String),
 }
-impl Row for GatewayMessage {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(GatewayMessage, Message);
 
 /// Hashes a gateway password for storage.
 pub(crate) fn hash_password(password: &str) -> PasswordHash {

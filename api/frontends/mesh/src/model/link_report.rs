@@ -1,7 +1,7 @@
 //! The stored observations about a gateway's MQTT connection, from which any cluster node can
 //! diagnose the gateway.
 
-use heliograph_cluster_api::entities::{Row, RowPolicy};
+use heliograph_cluster_api::entities::impl_row;
 use serde::{Deserialize, Serialize};
 
 use super::gateway::PasswordHash;
@@ -58,9 +58,7 @@ pub(crate) struct LinkReport {
     /// Some of the gateways that published on this gateway's login without being admitted.
     pub(crate) unadmitted: Vec<u32>,
 }
-impl Row for LinkReport {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(LinkReport, Client);
 
 impl LinkReport {
     /// Key of the row in the gateway's entity.
@@ -73,9 +71,7 @@ impl LinkReport {
 /// Marks a gateway whose last login attempt had a wrong password.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FailedLoginRow;
-impl Row for FailedLoginRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row per gateway password" };
-}
+impl_row!(FailedLoginRow, Cluster { bound: "One row per gateway password" });
 
 impl FailedLoginRow {
     /// Key of the row in the gateway's entity.
@@ -86,6 +82,4 @@ impl FailedLoginRow {
 /// milliseconds since the Unix epoch. Stored in the gateway list under `~process/{id}`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct HeartbeatRow(pub(crate) u64);
-impl Row for HeartbeatRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row per running node" };
-}
+impl_row!(HeartbeatRow, Cluster { bound: "One row per running node" });

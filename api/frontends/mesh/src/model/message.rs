@@ -7,7 +7,7 @@
 
 use std::fmt;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
 
@@ -139,9 +139,7 @@ pub(crate) struct MessageRow {
     /// Ids of the later messages from the radio with the same packet id, which cost nothing extra.
     pub(crate) copies: Vec<String>,
 }
-impl Row for MessageRow {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(MessageRow, ClientWithTimer);
 
 impl MessageRow {
     /// Creates a message to or from the radio `node`. The message has no delivery states yet.
@@ -194,9 +192,7 @@ impl InboxClass {
 /// A row that holds only the id of a message. The account's indexes consist of such rows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MessageIdRow(pub(crate) String);
-impl Row for MessageIdRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(MessageIdRow, Client);
 
 /// Returns a message's row key. The id is hashed because row keys may be stored unencrypted.
 pub(crate) fn message_key(id: &str) -> String {

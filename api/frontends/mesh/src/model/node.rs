@@ -1,9 +1,7 @@
 //! The stored data of a mesh node (a radio or a web user's virtual node), and the internal messages
 //! that update it.
 
-use heliograph_cluster_api::entities::{
-    EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError,
-};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -42,9 +40,7 @@ pub(crate) struct NodeRow {
     /// epoch.
     pub(crate) recent_sends_ms: Vec<u64>,
 }
-impl Row for NodeRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(NodeRow, Client);
 
 impl NodeRow {
     /// Returns `true` if the node is a radio that consents to being listed.
@@ -249,9 +245,7 @@ pub(crate) struct PendingDelivery {
     /// Orders the radio's messages by their time of arrival.
     pub(crate) position: u64,
 }
-impl Row for PendingDelivery {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(PendingDelivery, Client);
 
 impl PendingDelivery {
     /// Creates the state of a message that no gateway has queued yet.
@@ -387,9 +381,7 @@ pub(crate) enum NodeMessage {
     /// An operator has forgotten this key, so the key no longer belongs to this old number.
     ReleaseKey([u8; 32], u32),
 }
-impl Row for NodeMessage {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(NodeMessage, Message);
 
 /// Returns the account that owns the node's number. It may be the service account, or the
 /// placeholder for a deleted account.

@@ -1,16 +1,14 @@
 //! Stored sets of mesh node numbers, such as blocklists. Each number is one row, whose key contains
 //! the number as 8 hexadecimal digits.
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 /// An empty row that marks a mesh node number as a member of a `NodeSet`. The node number is part
 /// of the row's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct MemberRow;
-impl Row for MemberRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(MemberRow, Client);
 
 /// A stored set of mesh node numbers, such as a blocklist. The field is a key prefix. Each number
 /// in the set has one row, whose key is the prefix followed by the number.

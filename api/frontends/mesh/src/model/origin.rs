@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::{
-    entities::{Deletion, Row, RowPolicy, Transaction, TxnError},
+    entities::{Deletion, Transaction, TxnError, impl_row},
     storage::NetworkId,
 };
 use serde::{Deserialize, Serialize};
@@ -20,9 +20,7 @@ pub(crate) struct OriginRow {
     /// Milliseconds since the Unix epoch.
     created_ms: u64,
 }
-impl Row for OriginRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(OriginRow, Client);
 
 /// Returns the account's origin.
 pub(crate) fn load(txn: &mut Transaction<'_>) -> Result<Option<OriginRow>, TxnError> {

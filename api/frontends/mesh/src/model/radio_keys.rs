@@ -1,6 +1,6 @@
 //! The stored public keys of radios, and what radios say about themselves.
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use heliograph_mesh_wire::User;
 use serde::{Deserialize, Serialize};
 
@@ -39,9 +39,7 @@ pub(crate) struct RadioKeysRow {
     /// signature.
     pub(crate) signing_key: Option<[u8; 32]>,
 }
-impl Row for RadioKeysRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(RadioKeysRow, Client);
 
 impl RadioKeysRow {
     /// Key of this row.
@@ -86,9 +84,7 @@ pub(crate) struct AnnouncedKey {
 /// The key that an account uses for each radio, oldest first. Stored in the account's entity.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AcceptedKeysRow(Vec<AcceptedKey>);
-impl Row for AcceptedKeysRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(AcceptedKeysRow, Client);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct AcceptedKey {

@@ -2,7 +2,7 @@
 //!
 //! `nodes::renumbering` explains how these rows are created.
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 /// Holds a node number for the radio that will get the number with firmware 2.8. Stored in the
@@ -21,9 +21,7 @@ pub(crate) struct Reservation {
     /// Whether the radio has proved the key under the reserved number.
     pub(crate) is_proved: bool,
 }
-impl Row for Reservation {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(Reservation, Client);
 
 impl Reservation {
     /// The row's key, and the name of the timer that deletes the row.
@@ -54,9 +52,7 @@ pub(crate) struct Renumbering {
     /// Whether every account could look up the radio under its old number.
     pub(crate) was_public: bool,
 }
-impl Row for Renumbering {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(Renumbering, Client);
 
 impl Renumbering {
     /// Key of this row.

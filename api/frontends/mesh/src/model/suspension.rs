@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -28,9 +28,7 @@ const WITHDRAWAL_BATCH_SIZE: usize = 200;
 /// The time at which the account was suspended, in milliseconds since the Unix epoch.
 #[derive(Serialize, Deserialize)]
 struct SuspensionRow(u64);
-impl Row for SuspensionRow {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(SuspensionRow, Operator);
 
 /// A place at which the account's traffic may wait for transmission. Its row key starts with `d/`.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -40,9 +38,7 @@ pub(crate) enum Destination {
     /// One post on the channel with this number.
     Post(u32, PostId),
 }
-impl Row for Destination {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(Destination, ClientWithTimer);
 
 /// Returns when the account was suspended, in milliseconds since the Unix epoch.
 pub(crate) fn suspended_at_ms(txn: &mut Transaction<'_>) -> Result<Option<u64>, TxnError> {

@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy};
+use heliograph_cluster_api::entities::impl_row;
 use heliograph_mesh_wire::Environment;
 use serde::{Deserialize, Serialize};
 
@@ -20,9 +20,7 @@ pub(crate) struct WeatherRow {
     pub(crate) wind_gust: Option<f32>,
     pub(crate) rainfall: Option<f32>,
 }
-impl Row for WeatherRow {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(WeatherRow, ClientWithTimer);
 
 impl WeatherRow {
     /// Key of this row, and name of the timer that deletes it.

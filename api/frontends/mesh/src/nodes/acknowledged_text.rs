@@ -3,15 +3,13 @@
 //! The radio repeats its acknowledgment until the relay acknowledges it in turn. That response
 //! needs the text's hop limit, although the text's delivery is already finished.
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 /// The sender's node number, the packet id and the hop limit of the text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct AcknowledgedTextRow(u32, u32, u8);
-impl Row for AcknowledgedTextRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(AcknowledgedTextRow, Client);
 
 const KEY: &str = "acknowledged";
 

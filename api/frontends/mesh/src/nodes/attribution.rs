@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 use super::reply_target;
@@ -19,9 +19,7 @@ const FORMER_OWNER_KEY: &str = "former-owner";
 /// The name of the deleted account that owned this node number.
 #[derive(Serialize, Deserialize)]
 struct FormerOwnerRow(String);
-impl Row for FormerOwnerRow {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(FormerOwnerRow, ClientWithTimer);
 
 /// Records that the deleted `account` owned this node number.
 pub(super) fn remember_former_owner(txn: &mut Transaction<'_>, account: &str) {

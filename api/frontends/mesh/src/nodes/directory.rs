@@ -13,7 +13,7 @@
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cache::Cache;
-use heliograph_cluster_api::entities::{Row, RowPolicy, RowRange, Transaction, TxnError};
+use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::OnceCell, time::Instant};
 
@@ -53,9 +53,7 @@ struct ListingRow {
     long_name: String,
     measured_at_ms: Option<u64>,
 }
-impl Row for ListingRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(ListingRow, Client);
 
 impl ListingRow {
     fn index_keys(&self, radio: &str) -> Vec<String> {

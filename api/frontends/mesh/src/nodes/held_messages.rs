@@ -17,7 +17,7 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError, time_until};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row, time_until};
 use serde::{Deserialize, Serialize};
 
 use super::gateway_selection::{assign_next_gateway, recent_sightings, request_announcement};
@@ -65,9 +65,7 @@ struct ResendRow {
     /// The web user whose message the radio has just acknowledged. The radio has that user's key.
     acknowledged_sender: Option<u32>,
 }
-impl Row for ResendRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(ResendRow, Client);
 
 impl ResendRow {
     /// The row's key, and the name of the timer that starts the next resend.

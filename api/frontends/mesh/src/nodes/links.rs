@@ -12,7 +12,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -60,9 +60,7 @@ impl RadioLink {
 /// emergencies may be silent for a long time.
 #[derive(Default, Serialize, Deserialize)]
 struct LinksRow(Vec<RadioLink>);
-impl Row for LinksRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(LinksRow, Client);
 
 pub(super) fn load(txn: &mut Transaction<'_>) -> Result<Vec<RadioLink>, TxnError> {
     Ok(txn.get::<LinksRow>(LINKS_KEY)?.unwrap_or_default().0)

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 use super::links;
@@ -71,9 +71,7 @@ pub(crate) struct Addressing {
 /// The packet id and author of the latest plaintext messages to the radio, newest first.
 #[derive(Default, Serialize, Deserialize)]
 struct AuthorsRow(Vec<(u32, ReplyTarget)>);
-impl Row for AuthorsRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(AuthorsRow, Client);
 
 /// Records who wrote the plaintext message `packet_id`, which may have reached the radio.
 pub(super) fn remember_author(

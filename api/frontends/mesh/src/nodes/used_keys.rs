@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 use crate::model::{node::NodeMessage, radio_keys::AnnouncedKey};
@@ -17,9 +17,7 @@ const USED_KEY_TTL: Duration = Duration::from_secs(31 * 24 * 60 * 60);
 
 #[derive(Serialize, Deserialize)]
 struct UsedKeyRow(AnnouncedKey);
-impl Row for UsedKeyRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(UsedKeyRow, Client);
 
 /// Returns the row's key, which is also the name of its timer.
 fn row_key(key: [u8; 32]) -> String {

@@ -1,7 +1,7 @@
 //! Plans that an organization shares with other accounts (its members). Each member gets the plan's
 //! full quota, and each member's usage is counted separately.
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -22,9 +22,7 @@ pub(crate) const MAX_MEMBERS: u32 = 200;
 /// add the member, such as a node id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct MemberRow(String);
-impl Row for MemberRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(MemberRow, Client);
 
 /// Returns the account name and label of every member.
 pub(crate) fn list(txn: &mut Transaction<'_>) -> Result<Vec<(String, String)>, TxnError> {

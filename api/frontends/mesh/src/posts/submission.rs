@@ -1,6 +1,6 @@
 //! The account's part of a web user's post: the rate limit, the quota and the refund.
 
-use heliograph_cluster_api::entities::{Row, RowPolicy, Transaction, TxnError};
+use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use heliograph_mesh_wire::{Data, NodeNum};
 use serde::{Deserialize, Serialize};
 
@@ -33,9 +33,7 @@ const MAX_RECENT_POSTS: usize = 32;
 /// cluster's own idempotency check cannot do that, because it follows these checks.
 #[derive(Default, Serialize, Deserialize)]
 struct RecentPostsRow(Vec<([u8; 16], PostId)>);
-impl Row for RecentPostsRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(RecentPostsRow, Client);
 
 /// Returns the id of the post that the account has already submitted with this idempotency key.
 pub(super) fn find_submitted(

@@ -1,7 +1,7 @@
 //! Stored rows of webhooks.
 
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row, RowPolicy},
+    entities::{EntityId, EntityKind, impl_row},
     storage::NetworkId,
 };
 use serde::{Deserialize, Serialize};
@@ -30,25 +30,19 @@ pub(crate) struct WebhookRow {
     /// Whether delivery is disabled because all retries failed or the endpoint returned 410 Gone.
     pub(super) is_disabled: bool,
 }
-impl Row for WebhookRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(WebhookRow, Client);
 
 /// Message from an account to the webhook list: the webhook id and whether it is enabled, or `None`
 /// if it was removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WebhookListUpdate(pub(super) String, pub(super) Option<bool>);
-impl Row for WebhookListUpdate {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(WebhookListUpdate, Message);
 
 /// The name of the account that owns a webhook, and the network that enabled the webhook. This row
 /// is part of the cluster-wide list of webhooks, and its key contains the webhook's id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WebhookOwnerRow(pub(super) String, pub(super) NetworkId);
-impl Row for WebhookOwnerRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(WebhookOwnerRow, Client);
 
 /// The counters of the cluster-wide list of webhooks, under the empty row key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -58,16 +52,12 @@ pub(super) struct WebhookCountersRow {
     /// Sequence number of the list's latest change.
     pub(super) last_change: u64,
 }
-impl Row for WebhookCountersRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "One row" };
-}
+impl_row!(WebhookCountersRow, Cluster { bound: "One row" });
 
 /// The id of the webhook that a recent change of the list affected. Stored under `log/{seq}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct WebhookChangeRow(pub(super) String);
-impl Row for WebhookChangeRow {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "A ring of fixed size" };
-}
+impl_row!(WebhookChangeRow, Cluster { bound: "A ring of fixed size" });
 
 /// Returns the id of the entity that stores the lease for delivering webhooks. The lease decides
 /// which cluster node does this work. It is not stored with the list of webhooks, because each

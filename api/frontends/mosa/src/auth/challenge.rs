@@ -23,9 +23,7 @@ use ::base64::{Engine as _, engine::general_purpose::STANDARD};
 use axum::extract::{RawQuery, State};
 use heliograph_cluster_api::{
     SecretName,
-    entities::{
-        EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction, TxnError,
-    },
+    entities::{EntityHandler, EntityId, EntityKind, OnDeletion, Transaction, TxnError, impl_row},
     model::DeviceId,
 };
 use heliograph_mosa_wire::auth::Challenge;
@@ -65,9 +63,7 @@ const USED_CHALLENGE_KIND: EntityKind = EntityKind(6);
 /// Marker row for a used challenge. Also serves as the timer message that deletes the row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct UsedMarker;
-impl Row for UsedMarker {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(UsedMarker, ClientWithTimer);
 
 /// Timer handler that deletes the marker of a used authentication challenge. The timer fires after
 /// the challenge has expired, so the challenge cannot be replayed.

@@ -8,7 +8,7 @@ use std::{collections::BTreeSet, iter::once};
 
 use futures_util::future::{join3, try_join_all};
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError, time_until},
+    entities::{EntityId, EntityKind, Transaction, TxnError, impl_row, time_until},
     model::DeviceId,
     storage::StorageOwner,
 };
@@ -40,17 +40,13 @@ const ENCLOSED_ALPHABETS: [char; 3] = ['\u{1f150}', '\u{1f170}', '\u{1f1e6}'];
 /// share.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Owner(DeviceId);
-impl Row for Owner {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(Owner, Client);
 
 /// Time at which a device reserved the normalized form (skeleton) of its id, in milliseconds since
 /// the Unix epoch. Stored under the row key `since`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ReservedAt(u64);
-impl Row for ReservedAt {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(ReservedAt, Client);
 
 /// Reserves one skeleton (a normalized form of a device id) for `device`. Returns `true` on
 /// success, and `false` if another device owns the skeleton.

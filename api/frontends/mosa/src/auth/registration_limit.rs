@@ -9,8 +9,8 @@ use std::time::Duration;
 use heliograph_cluster_api::{
     Settings,
     entities::{
-        ChangeError, EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction,
-        TxnError,
+        ChangeError, EntityHandler, EntityId, EntityKind, OnDeletion, Transaction, TxnError,
+        impl_row,
     },
 };
 use heliograph_server::{ClientContext, Gcra, LimitPolicy, Problem, Rate};
@@ -33,9 +33,7 @@ const HOUR_MS: u64 = 60 * 60 * 1000;
 /// the Unix epoch.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct ResetTime(u64);
-impl Row for ResetTime {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(ResetTime, ClientWithTimer);
 
 /// Number of registrations allowed per IP address: a sustained hourly rate and a burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use heliograph_cluster_api::{
     ContactChange, WakeReason, WakeUp,
-    entities::{EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError},
+    entities::{EntityId, EntityKind, Transaction, TxnError, impl_row},
     model::DeviceId,
 };
 use heliograph_mosa_wire::devices::{
@@ -35,9 +35,7 @@ use crate::{
 /// Entity kind of a device's push subscription, which is stored separately from its mailbox.
 pub(crate) const PUSH_SUBSCRIPTION_KIND: EntityKind = EntityKind(9);
 
-impl Row for SubscriptionRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(SubscriptionRow, Client);
 /// Row that stores a device's push subscription.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 struct SubscriptionRow(PushSubscription);

@@ -1,7 +1,7 @@
 //! Stored rows, entity messages and row keys for files.
 
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row, RowPolicy},
+    entities::{EntityId, EntityKind, impl_row},
     model::{Blob, DeviceId, MessageId, Priority},
 };
 use http::HeaderMap;
@@ -55,9 +55,7 @@ pub(super) struct FileRow {
     #[serde(default)]
     pub(super) announcement: String,
 }
-impl Row for FileRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(FileRow, Client);
 
 /// The attempts to upload one file. See [`super::attempts`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -139,9 +137,7 @@ pub(super) struct ChunkRow {
     #[serde(with = "serde_bytes")]
     pub(super) hash: [u8; 16],
 }
-impl Row for ChunkRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(ChunkRow, Client);
 
 /// Row for one recipient of a file. Its key is `r/` followed by a hash of the device id, because
 /// row keys may be stored unencrypted.
@@ -158,9 +154,7 @@ pub(super) struct RecipientRow {
     /// Byte ranges that the recipient has downloaded. They are sorted and never overlap or touch.
     pub(super) downloaded_ranges: Vec<(u64, u64)>,
 }
-impl Row for RecipientRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(RecipientRow, Client);
 
 impl RecipientRow {
     pub(super) fn new(device: DeviceId) -> Self {
@@ -172,9 +166,7 @@ impl RecipientRow {
 /// Entity message that triggers the deletion of an expired file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct FileExpired;
-impl Row for FileExpired {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(FileExpired, Message);
 
 /// Message from a file to its sender's usage entity, reporting that the file exists or is deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -182,9 +174,7 @@ pub(super) struct UsageUpdate {
     /// Whether the file has been deleted completely.
     pub(super) is_deleted: bool,
 }
-impl Row for UsageUpdate {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(UsageUpdate, Message);
 
 /// Key range of all chunk rows.
 pub(super) const CHUNK_RANGE: [&str; 2] = ["c", "d"];

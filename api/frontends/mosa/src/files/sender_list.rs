@@ -14,8 +14,8 @@ use std::collections::{HashMap, VecDeque};
 
 use heliograph_cache::TableMetrics;
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, Epoch, OnDeletion, Row, RowPolicy, RowRange, Transaction,
-    TxnError,
+    EntityHandler, EntityId, EntityKind, Epoch, OnDeletion, RowRange, Transaction, TxnError,
+    impl_row,
 };
 use serde::{Deserialize, Serialize};
 
@@ -31,9 +31,7 @@ pub(super) const PAGE_SIZE: usize = 1_000;
 /// A hash of a sender's device id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(super) struct SenderKey(#[serde(with = "serde_bytes")] [u8; 16]);
-impl Row for SenderKey {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "A ring of fixed size" };
-}
+impl_row!(SenderKey, Cluster { bound: "A ring of fixed size" });
 
 impl SenderKey {
     pub(super) fn new(sender: &str) -> Self {
@@ -49,16 +47,12 @@ impl SenderKey {
 /// The sequence number under which a sender is listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct SenderEntry(u64);
-impl Row for SenderEntry {
-    const POLICY: RowPolicy = RowPolicy::Cluster { bound: "A ring of fixed size" };
-}
+impl_row!(SenderEntry, Cluster { bound: "A ring of fixed size" });
 
 /// Internal message that adds the device whose entity sends it to the list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ListSender;
-impl Row for ListSender {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(ListSender, Message);
 
 /// Returns the id of the entity that stores the list.
 pub(crate) fn sender_list_entity() -> EntityId {

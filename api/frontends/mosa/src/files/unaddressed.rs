@@ -12,7 +12,7 @@ use std::time::Duration;
 use heliograph_cluster_api::{
     entities::{
         EntityHandler, EntityId, EntityKind, EntityMessage, HandlerError, OnDeletion, Row,
-        RowPolicy, Transaction, TxnError,
+        Transaction, TxnError, impl_row,
     },
     model::DeviceId,
 };
@@ -42,9 +42,7 @@ const MESSAGE_RANGE: [&str; 2] = ["m/", "m0"];
 /// milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RecordedAt(u64);
-impl Row for RecordedAt {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(RecordedAt, Client);
 
 /// Row that remembers a sent message, in case its sender uploads a file with the same id and no
 /// recipient.
@@ -56,9 +54,7 @@ struct SentMessageRow {
     ciphertext: Vec<u8>,
     recorded_at: RecordedAt,
 }
-impl Row for SentMessageRow {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(SentMessageRow, ClientWithTimer);
 
 /// Encrypts a message's recipient before the recipient is stored. The encryption key is derived
 /// from a file id, which is in turn derived from the message id. The file id is stored only once
@@ -113,9 +109,7 @@ impl RecipientCipher {
 /// Timer message that deletes the rows of an inactive sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct IdleTimeout;
-impl Row for IdleTimeout {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(IdleTimeout, Message);
 
 /// Returns the id of the entity that stores a sender's recent messages and the files that it
 /// uploaded without a recipient.

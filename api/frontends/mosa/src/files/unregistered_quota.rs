@@ -8,9 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::{
     QuotaCheck, RelayError, Settings,
-    entities::{
-        EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction, TxnError,
-    },
+    entities::{EntityHandler, EntityId, EntityKind, OnDeletion, Transaction, TxnError, impl_row},
     settings::MAX_UNREGISTERED_BYTES,
 };
 use heliograph_server::Problem;
@@ -43,9 +41,7 @@ struct Charge {
 /// The files that count toward the quota of one unregistered device id, by file id.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ChargedFiles(BTreeMap<String, Charge>);
-impl Row for ChargedFiles {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(ChargedFiles, Client);
 
 impl ChargedFiles {
     /// Returns the total size of the sender's files including `new`, or `None` if `new` does not fit.
@@ -71,9 +67,7 @@ impl ChargedFiles {
 /// the file id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct FileExpired(String);
-impl Row for FileExpired {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(FileExpired, Message);
 
 /// Counts a file toward the quota of its unregistered recipient, for the duration of `retention`.
 ///

@@ -4,8 +4,8 @@
 //! ledger counts the bytes.
 
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityMessage, HandlerError, OnDeletion, Row, RowPolicy, RowRange, Transaction,
-    TxnError,
+    EntityHandler, EntityMessage, HandlerError, OnDeletion, RowRange, Transaction, TxnError,
+    impl_row,
 };
 use serde::{Deserialize, Serialize};
 
@@ -20,9 +20,7 @@ const COUNT_KEY: &str = "files";
 /// Empty row that shows that a file is counted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Marker;
-impl Row for Marker {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(Marker, Client);
 
 /// Returns the number of files that a device has stored.
 pub(super) fn count_files(txn: &mut Transaction<'_>) -> Result<u64, TxnError> {

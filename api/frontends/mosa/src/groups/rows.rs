@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{Deadline, EntityId, EntityKind, Row, RowPolicy, RowRange},
+    entities::{Deadline, EntityId, EntityKind, RowRange, impl_row},
     model::{Blob, DeviceId, MessageId},
 };
 use heliograph_roster::{Digest, Key};
@@ -219,42 +219,18 @@ pub(super) enum Timer {
     ForgetIds(Vec<Bytes>),
 }
 
-impl Row for HeadRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
-impl Row for MembersRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
-impl Row for DeviceRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
-impl Row for DeletedRow {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
-impl Row for FormerMembersRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
-impl Row for EntryRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
-impl Row for RosterChunk {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
-impl Row for RecordRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
-impl Row for PositionRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
-impl Row for UsageRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
-impl Row for ExpiryRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
-impl Row for Timer {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(HeadRow, Client);
+impl_row!(MembersRow, Client);
+impl_row!(DeviceRow, Client);
+impl_row!(DeletedRow, Operator);
+impl_row!(FormerMembersRow, Client);
+impl_row!(EntryRow, Client);
+impl_row!(RosterChunk, Client);
+impl_row!(RecordRow, Client);
+impl_row!(PositionRow, Client);
+impl_row!(UsageRow, Client);
+impl_row!(ExpiryRow, Client);
+impl_row!(Timer, Message);
 
 /// Returns the entity of a group, or `None` if the group id is malformed.
 pub(super) fn group_entity(id: &str) -> Option<EntityId> {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{Deadline, EntityId, EntityKind, Epoch, Row, RowPolicy},
+    entities::{Deadline, EntityId, EntityKind, Epoch, impl_row},
     model::DeviceId,
 };
 use serde::{Deserialize, Serialize};
@@ -58,27 +58,19 @@ pub(super) struct Stock {
     pub(super) is_notified: bool,
     pub(super) allowances: Allowances,
 }
-impl Row for Stock {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(Stock, ClientWithTimer);
 
 /// One key package.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Package(pub(super) Bytes);
-impl Row for Package {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(Package, ClientWithTimer);
 
 /// The single-use packages that were stored most recently, oldest first. They are not stored again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct History(pub(super) Vec<Digest>);
-impl Row for History {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(History, ClientWithTimer);
 
 /// Timer message that fires when the device has not published for a long time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PackagesExpired;
-impl Row for PackagesExpired {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(PackagesExpired, Message);

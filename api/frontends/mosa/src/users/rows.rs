@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{Deletion, EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction, TxnError},
+    entities::{Deletion, EntityId, EntityKind, RowRange, Transaction, TxnError, impl_row},
     model::{DeviceId, Priority},
 };
 use heliograph_roster::{DeviceRecord, Digest, Key, MAX_DEVICE_RECORDS, UserDevices};
@@ -39,9 +39,7 @@ struct UserRow {
     /// The users that count against this user's allowance.
     guests: Vec<Key>,
 }
-impl Row for UserRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(UserRow, Client);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct DeviceRow {
@@ -51,9 +49,7 @@ struct DeviceRow {
     /// Whether a registration has ever confirmed the record, even if it was deleted since.
     was_bound: bool,
 }
-impl Row for DeviceRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(DeviceRow, Client);
 
 impl DeviceRow {
     fn is_current(&self) -> bool {
@@ -63,9 +59,7 @@ impl DeviceRow {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct BackupRow(Bytes);
-impl Row for BackupRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(BackupRow, Client);
 
 /// The user of a device id. It applies only while the id is registered with `device`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,9 +67,7 @@ pub(super) struct Binding {
     pub(super) user: Key,
     pub(super) device: Key,
 }
-impl Row for Binding {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(Binding, Client);
 
 /// Whether a new binding may replace the binding of another key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

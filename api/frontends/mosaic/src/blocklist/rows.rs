@@ -6,7 +6,7 @@
 //! ```
 
 use heliograph_cluster_api::entities::{
-    EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction, TxnError,
+    EntityId, EntityKind, RowRange, Transaction, TxnError, impl_row,
 };
 use heliograph_mosaic_wire::api::{ModerationAction, ModerationLogEntry};
 use serde::{Deserialize, Serialize};
@@ -34,9 +34,7 @@ pub(crate) struct BlocklistRow {
     /// hiding it.
     pub(crate) is_removed: bool,
 }
-impl Row for BlocklistRow {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(BlocklistRow, Operator);
 
 /// An entry of the moderation log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,9 +47,7 @@ struct LogEntryRow {
     key: String,
     reason: String,
 }
-impl Row for LogEntryRow {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(LogEntryRow, Operator);
 
 /// Applies a moderator's action to the list of hidden users, records and blobs, and adds it to the
 /// moderation log.

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{Deletion, EntityId, EntityKind, Row, RowPolicy, RowRange, Transaction, TxnError},
+    entities::{Deletion, EntityId, EntityKind, RowRange, Transaction, TxnError, impl_row},
     storage::NetworkId,
 };
 use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey};
@@ -50,9 +50,7 @@ pub(crate) fn publications_entity() -> EntityId {
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct DueRow(bool);
-impl Row for DueRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(DueRow, Client);
 
 #[derive(Clone, Serialize, Deserialize)]
 struct PublicationRow {
@@ -69,9 +67,7 @@ struct PublicationRow {
     /// The network whose share of `MAX_PUBLICATIONS` the entry uses.
     network: NetworkId,
 }
-impl Row for PublicationRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(PublicationRow, Client);
 
 /// Returns the byte that represents the kind of a DHT entry in row keys: 0 for a server and 1 for a
 /// user. The cluster's own entry therefore sorts first.

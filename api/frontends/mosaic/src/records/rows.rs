@@ -57,7 +57,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{EntityId, EntityKind, Row, RowPolicy, RowRange},
+    entities::{EntityId, EntityKind, RowRange, impl_row},
     model::Blob,
 };
 use heliograph_mosaic_wire::{Kind, PublicKey, ReadAccess, Record, Reference, Tag, Timestamp};
@@ -245,9 +245,7 @@ pub(crate) struct CountersRow {
     /// The origin of an author's records. `None` in a tag list or an inbox.
     pub(crate) origin: Option<Origin>,
 }
-impl Row for CountersRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(CountersRow, Client);
 
 /// A stored record with its metadata.
 #[derive(Clone, Serialize, Deserialize)]
@@ -275,9 +273,7 @@ pub(crate) struct RecordRow {
     /// The bytes that a private message counts toward its sender's quota at each recipient.
     pub(crate) quota_bytes: u32,
 }
-impl Row for RecordRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(RecordRow, Client);
 
 /// The public key of a recipient of a private message.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -322,9 +318,7 @@ impl RecordRow {
 /// The key that signed a record, or `None` if the author signed it.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct SignerRow(#[serde(with = "serde_bytes")] pub(crate) Option<[u8; 32]>);
-impl Row for SignerRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(SignerRow, Client);
 
 impl SignerRow {
     pub(crate) fn from_record(record: &Record) -> Self {
@@ -364,9 +358,7 @@ pub(crate) enum RecordContent {
 /// A row without content, used where only the existence of its key matters.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct MarkerRow(pub(crate) bool);
-impl Row for MarkerRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(MarkerRow, Client);
 
 /// One entry in the list that orders an author's or a tag's records by when they were stored.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -375,9 +367,7 @@ pub(crate) struct ArrivalRow {
     pub(crate) kind: u64,
     pub(crate) is_ephemeral: bool,
 }
-impl Row for ArrivalRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(ArrivalRow, Client);
 
 /// The public key of a record's author.
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -400,9 +390,7 @@ pub(crate) enum TagUpdate {
         tag_hashes: Vec<u64>,
     },
 }
-impl Row for TagUpdate {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(TagUpdate, Message);
 
 /// Row that holds the sort key of a record. The row has two uses:
 ///
@@ -410,17 +398,13 @@ impl Row for TagUpdate {
 /// - It stores a user's deletion request, as the sort key of the newest record to delete.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct PositionRow(pub(crate) RecordPosition);
-impl Row for PositionRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(PositionRow, Client);
 
 /// Row that holds the Mosaic timestamp until which a user's subkey may sign records. See
 /// [`heliograph_mosaic_wire::subkeys`].
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct SubkeyRow(pub(crate) u64);
-impl Row for SubkeyRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(SubkeyRow, Client);
 
 impl SubkeyRow {
     /// Returns `true` if the subkey was valid both at the record's creation time and when the
@@ -441,6 +425,4 @@ pub(crate) fn timestamp_from_ms(ms: u64) -> Timestamp {
 /// The timer message that expires the ephemeral record with this id.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct EphemeralExpiry(#[serde(with = "serde_bytes")] pub(crate) [u8; 48]);
-impl Row for EphemeralExpiry {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(EphemeralExpiry, Message);

@@ -1,6 +1,6 @@
 //! The row types that store invitations, and the internal messages that update or expire them.
 
-use heliograph_cluster_api::entities::{EntityId, EntityKind, Row, RowPolicy};
+use heliograph_cluster_api::entities::{EntityId, EntityKind, impl_row};
 use serde::{Deserialize, Serialize};
 
 /// Entity kind of an invitation. The key is the invitation id: the first half of the token's hash,
@@ -22,9 +22,7 @@ pub(super) struct InvitationRow {
     /// The operator's free-text note, such as the name of the invitee.
     pub(super) note: String,
 }
-impl Row for InvitationRow {
-    const POLICY: RowPolicy = RowPolicy::Operator;
-}
+impl_row!(InvitationRow, Operator);
 
 /// Row that records that a device has redeemed the invitation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,24 +33,18 @@ pub(super) struct RedemptionRow {
     /// Whether this device id has used the invitation in more than one registration attempt.
     pub(super) is_repeated: bool,
 }
-impl Row for RedemptionRow {
-    const POLICY: RowPolicy = RowPolicy::Client;
-}
+impl_row!(RedemptionRow, Client);
 
 /// Timer message that fires when an invitation expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct InvitationExpired;
-impl Row for InvitationExpired {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(InvitationExpired, Message);
 
 /// Internal message that updates one entry in the list of all invitations. Holds the invitation's
 /// current state, or `None` if the invitation was deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ListUpdate(pub(super) Option<InvitationRow>);
-impl Row for ListUpdate {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(ListUpdate, Message);
 
 /// Returns the id of the entity that lists all invitations.
 pub(super) fn list_entity() -> EntityId {

@@ -3,9 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use heliograph_cluster_api::{
-    entities::{
-        EntityHandler, EntityId, EntityKind, OnDeletion, Row, RowPolicy, Transaction, TxnError,
-    },
+    entities::{EntityHandler, EntityId, EntityKind, OnDeletion, Transaction, TxnError, impl_row},
     model::DeviceId,
 };
 use serde::{Deserialize, Serialize};
@@ -35,17 +33,13 @@ pub(super) struct TakeoverRequest {
     /// Time of the request in milliseconds since the Unix epoch.
     pub(super) requested_ms: u64,
 }
-impl Row for TakeoverRequest {
-    const POLICY: RowPolicy = RowPolicy::ClientWithTimer;
-}
+impl_row!(TakeoverRequest, ClientWithTimer);
 
 /// Timer message that fires when a request to take over a device id expires. Holds the numeric code
 /// that identifies the request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RequestExpired(String);
-impl Row for RequestExpired {
-    const POLICY: RowPolicy = RowPolicy::Message;
-}
+impl_row!(RequestExpired, Message);
 
 /// Returns the id of the entity that lists all takeover requests.
 pub(crate) fn list_entity() -> EntityId {
