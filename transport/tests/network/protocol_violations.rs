@@ -1,7 +1,7 @@
 //! Tests that a misbehaving peer is disconnected with the right close code, and that other peers
 //! are not affected.
 
-use std::time::Duration;
+use std::{net::Ipv4Addr, time::Duration};
 
 use crate::support::{
     Harness, Observed, QuicHarness, TEST_TIMEOUT,
@@ -11,12 +11,13 @@ use crate::support::{
     test_deadline, wait_for,
 };
 use bytes::Bytes;
+use futures_util::future::join_all;
 use heliograph_transport::{Lane, NodeId, PeerEvent, identity::node_dns_name};
 use quinn::ConnectionError;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
+    net::{TcpSocket, TcpStream},
     time::timeout,
 };
 
@@ -371,4 +372,40 @@ async fn unauthenticated_tripwire_connections_are_dropped() {
     late.network.shutdown().await;
     fixture.target.wait_for_event(PeerEvent::TripwireBroken(late.id)).await;
     fixture.assert_honest_peer_unaffected().await;
+}
+
+/// Stalls a QUIC handshake and a tripwire handshake from each of `sources`, and then asserts that
+/// `victim` can connect. Each value is the last byte of a loopback address. 8 is a member's.
+async fn assert_connects_despite_stalled_handshakes(sources: Vec<u8>, victim: u8) {
+    let fixture = Fixture::new().await;
+    let honest = (fixture.honest.id, fixture.harness.address(fixture.honest.id));
+    fixture.target.network.set_peers(vec![honest, (NodeId(ATTACKER), "127.0.0.8:9".to_owned())]);
+    let identity = fixture.harness.ca().issue_for_node(NodeId(ATTACKER), CLUSTER);
+    let address = fixture.harness.socket_address(TARGET);
+    let ip = |last_byte: u8| Ipv4Addr::new(127, 0, 0, last_byte);
+    let quic =
+        |source: u8| RawPeer::connect_from(ip(source), &identity, Some(&identity), TARGET, address);
+    let tcp = |source: u8| {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind((ip(source), 0).into()).unwrap();
+        socket.connect(address)
+    };
+    let _stalled_quic = join_all(sources.iter().copied().map(quic)).await;
+    let _stalled_tcp = join_all(sources.iter().copied().map(tcp)).await;
+
+    let raw = quic(victim).await.expect("a handshake slot should be free");
+    let token = raw.handshake(ATTACKER).await;
+    let mut tripwire = tcp(victim).await.unwrap();
+    tripwire.write_all(&[b"HGTW\x01", &token[..]].concat()).await.unwrap();
+    assert_eq!(tripwire.read_u8().await.unwrap(), b'K');
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_handshakes_of_one_address_leave_slots_for_unknown_nodes() {
+    assert_connects_despite_stalled_handshakes(vec![9; 80], 10).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_handshakes_of_many_addresses_leave_slots_for_members() {
+    assert_connects_despite_stalled_handshakes((100..180).collect(), 8).await;
 }

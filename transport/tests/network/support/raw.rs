@@ -2,7 +2,10 @@
 //!
 //! It implements the wire format independently, without using this crate's frame encoder.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
 
 use heliograph_transport::{Identity, NodeId, identity::node_dns_name};
 use quinn::{
@@ -80,6 +83,17 @@ impl RawPeer {
         target: NodeId,
         address: SocketAddr,
     ) -> Result<Self, ConnectionError> {
+        Self::connect_from(Ipv4Addr::LOCALHOST, roots, identity, target, address).await
+    }
+
+    /// Like [`Self::connect`], from the IP address `source`.
+    pub async fn connect_from(
+        source: Ipv4Addr,
+        roots: &Identity,
+        identity: Option<&Identity>,
+        target: NodeId,
+        address: SocketAddr,
+    ) -> Result<Self, ConnectionError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut store = RootCertStore::empty();
         for root in &roots.roots {
@@ -97,7 +111,7 @@ impl RawPeer {
         };
         config.alpn_protocols = vec![b"heliograph/2".to_vec()];
         let config = ClientConfig::new(Arc::new(QuicClientConfig::try_from(config).unwrap()));
-        let endpoint = Endpoint::client("127.0.0.1:0".parse().unwrap()).unwrap();
+        let endpoint = Endpoint::client((source, 0).into()).unwrap();
         let name = node_dns_name(target, CLUSTER);
         let connection = endpoint.connect_with(config, address, &name).unwrap().await?;
         Ok(Self { connection, _endpoint: endpoint })
