@@ -63,6 +63,7 @@ mod fixture_tests;
 mod frame;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+mod handshake_slots;
 pub mod identity;
 pub mod metrics;
 mod network;

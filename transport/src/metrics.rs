@@ -80,9 +80,11 @@ pub const HISTOGRAMS: &[(&str, &str)] = &[(
 /// Label values for the outcome of a call.
 const OUTCOMES: [&str; 7] =
     ["ok", "not_connected", "overloaded", "too_large", "lost", "deadline", "rejected"];
-/// Values of the `reason` label on the metric for rejected handshakes. Each value is the reason
-/// text of a `CloseCode`.
-const REJECTION_REASONS: [&str; 7] = [
+/// The reason for a handshake that was refused because no slot was free for its address.
+pub(crate) const TOO_MANY_HANDSHAKES: &str = "too many handshakes";
+/// Values of the `reason` label on the metric for rejected handshakes.
+const REJECTION_REASONS: [&str; 8] = [
+    TOO_MANY_HANDSHAKES,
     CloseCode::NotAPeer.reason(),
     CloseCode::UnknownHandshakeVersion.reason(),
     CloseCode::ClusterMismatch.reason(),

@@ -21,10 +21,12 @@ use subtle::ConstantTimeEq;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpSocket, TcpStream},
-    sync::{Semaphore, mpsc},
+    sync::mpsc,
     time::timeout,
 };
 use tokio_util::sync::CancellationToken;
+
+use crate::handshake_slots::HandshakePermit;
 
 /// The first bytes that a node sends on a new tripwire (the TCP connection for crash detection).
 /// The last of these bytes is the protocol version. The node sends its authentication token next.
@@ -41,10 +43,6 @@ const BYE: u8 = b'B';
 /// Timeout for opening and authenticating a tripwire (the TCP connection for crash detection). 2 s
 /// is enough for two round trips on any cluster network.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Maximum concurrent unauthenticated connections. Further ones are dropped. 64 is several times
-/// the number of nodes that reconnect at once.
-pub(crate) const MAX_PENDING_HANDSHAKES: usize = 64;
 
 /// Interval between TCP keepalive packets. 30 s is short enough to prevent firewalls from closing
 /// the idle connection.
@@ -153,7 +151,6 @@ impl Drop for Tripwire {
 pub(crate) struct Listener {
     listener: TcpListener,
     expected: Mutex<Vec<(Token, mpsc::Sender<Tripwire>)>>,
-    handshake_permits: Arc<Semaphore>,
 }
 
 /// Receives the tripwires (TCP connections for crash detection) that authenticate with one token.
@@ -175,11 +172,7 @@ impl Listener {
         }
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
-        Ok(Self {
-            listener: socket.listen(BACKLOG)?,
-            expected: Mutex::default(),
-            handshake_permits: Arc::new(Semaphore::new(MAX_PENDING_HANDSHAKES)),
-        })
+        Ok(Self { listener: socket.listen(BACKLOG)?, expected: Mutex::default() })
     }
 
     /// Registers `token`, so that a peer can use it to authenticate a tripwire (the TCP connection
@@ -191,14 +184,18 @@ impl Listener {
         TokenRegistration { listener: Arc::clone(self), token, streams }
     }
 
-    /// Accepts and authenticates connections on tasks that `tasks` owns. Never returns.
-    pub(crate) async fn run(self: Arc<Self>, tasks: Supervisor, shutdown: CancellationToken) {
+    /// Accepts and authenticates connections on tasks that `tasks` owns. Drops a connection if
+    /// `admit` returns no permit for its address. Never returns.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        tasks: Supervisor,
+        shutdown: CancellationToken,
+        mut admit: impl FnMut(SocketAddr) -> Option<HandshakePermit>,
+    ) {
         loop {
             match self.listener.accept().await {
-                Ok((stream, _)) => {
-                    let Ok(permit) = Arc::clone(&self.handshake_permits).try_acquire_owned() else {
-                        continue;
-                    };
+                Ok((stream, source)) => {
+                    let Some(permit) = admit(source) else { continue };
                     let (listener, shutdown) = (Arc::clone(&self), shutdown.clone());
                     tasks.spawn("tripwire-handshake", async move {
                         let handshake = listener.authenticate(stream, &shutdown);
@@ -316,7 +313,8 @@ mod tests {
     {
         let listener = Arc::new(Listener::bind(([127, 0, 0, 1], 0).into()).unwrap());
         let address = listener.listener.local_addr().unwrap();
-        tokio::spawn(Arc::clone(&listener).run(Supervisor::default(), CancellationToken::new()));
+        let (tasks, shutdown) = (Supervisor::default(), CancellationToken::new());
+        tokio::spawn(Arc::clone(&listener).run(tasks, shutdown, |_| Some(Arc::new(()))));
         let token = Token::random().unwrap();
         let mut registration = listener.register(token.clone());
         let client = open(address, &token).await.unwrap();

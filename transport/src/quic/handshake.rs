@@ -103,6 +103,7 @@ pub(super) async fn dial(
     let connect = |address: String| async move {
         let addresses = tokio::net::lookup_host(address).await.map_err(HandshakeError::Resolve)?;
         connect_either_family(shared.local_addr, addresses, |address| async move {
+            peer.record_dial(address.ip());
             let name = node_dns_name(peer.node, shared.cluster_id);
             let client = shared.client_config.read().clone();
             Ok(shared.endpoint.connect_with(client, address, &name)?.await?)

@@ -39,7 +39,7 @@ use parking_lot::{Mutex, RwLock};
 use quinn::{ClientConfig, Endpoint, Incoming, VarInt};
 use rand::rngs::StdRng;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    sync::{Semaphore, watch},
     time::{Duration, Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
@@ -57,8 +57,9 @@ use self::{
 };
 use crate::{
     close_code::CloseCode,
+    handshake_slots::{HandshakePermit, HandshakeSlots, MAX_HANDSHAKES},
     identity::Identity,
-    metrics::Metrics,
+    metrics::{Metrics, TOO_MANY_HANDSHAKES},
     network::{
         BoxFuture, CallError, GuestCallError, Handler, Lane, MAX_FRAME_BYTES, Network, NodeId,
         NotifyError, RoundTripTime,
@@ -68,7 +69,7 @@ use crate::{
 };
 
 /// Timeout for establishing a connection to a peer, from the first packet until all of its QUIC
-/// streams are open. 3 s is enough for four round trips and two TLS signatures on a busy machine.
+/// streams are open. 3 s is enough for five round trips and two TLS signatures on a busy machine.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Returns the maximum number of sockets that a node needs for the given number of peers.
@@ -80,12 +81,8 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 ///   being replaced.
 /// - The incoming TCP connections that are not authenticated yet.
 pub const fn max_file_descriptors(peers: usize) -> usize {
-    2 + 2 * peers + tripwire::MAX_PENDING_HANDSHAKES
+    2 + 2 * peers + MAX_HANDSHAKES
 }
-
-/// Maximum number of incoming QUIC handshakes in progress. Further connection attempts are refused.
-/// 64 is several times the number of nodes that normally reconnect at the same time.
-const MAX_CONCURRENT_HANDSHAKES: usize = 64;
 
 /// Maximum time that a shutdown waits for peers to receive the connection close.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -162,8 +159,9 @@ impl QuicNetwork {
             rng: Mutex::new(rand::make_rng()),
             metrics: Arc::new(Metrics::new()),
         });
+        let (tasks, admit) = (shared.tasks.clone(), shared.handshake_limiter());
         let accept_tripwires =
-            Arc::clone(&shared.tripwires).run(shared.tasks.clone(), shared.shutdown.clone());
+            Arc::clone(&shared.tripwires).run(tasks, shared.shutdown.clone(), admit);
         shared.tasks.spawn_permanent("tripwire-accept", accept_tripwires);
         shared.tasks.spawn_permanent("peer-accept", accept_loop(Arc::clone(&shared)));
         Ok(Arc::new(Self { shared }))
@@ -325,6 +323,23 @@ impl Shared {
         self.peers.read().get(&node).cloned()
     }
 
+    /// Returns the function that assigns the handshake slots of one listener, and counts refusals.
+    fn handshake_limiter(
+        self: &Arc<Self>,
+    ) -> impl FnMut(SocketAddr) -> Option<HandshakePermit> + Send + use<> {
+        let (shared, mut slots) = (Arc::clone(self), HandshakeSlots::default());
+        move |source: SocketAddr| {
+            let ip = source.ip().to_canonical();
+            let is_member = ip == shared.local_addr.ip()
+                || shared.peers.read().values().any(|peer| peer.dialed_ips.lock().contains(&ip));
+            let permit = slots.try_acquire(ip, is_member);
+            if permit.is_none() {
+                shared.metrics.record_rejected_handshake(TOO_MANY_HANDSHAKES);
+            }
+            permit
+        }
+    }
+
     fn hello(&self, kind: LinkKind, tripwire: Option<(u16, Token)>) -> Hello {
         let (cluster_id, node, incarnation) = (self.cluster_id, self.node, self.incarnation);
         let capabilities = self.capabilities.clone();
@@ -397,33 +412,26 @@ impl Shared {
 
 /// Accepts incoming connections until the network shuts down.
 async fn accept_loop(shared: Arc<Shared>) {
-    let handshakes = Arc::new(Semaphore::new(MAX_CONCURRENT_HANDSHAKES));
+    let mut admit = shared.handshake_limiter();
     while let Some(incoming) = shared.endpoint.accept().await {
-        let permit = Arc::clone(&handshakes).try_acquire_owned();
-        let is_serving = shared.handler.borrow().is_some();
-        let (Ok(permit), true) = (permit, is_serving) else {
+        if shared.handler.borrow().is_none() {
             incoming.refuse();
-            continue;
-        };
-        // If more than half of the allowed handshakes are in progress, make the peer prove that it
-        // owns its IP address. This defends against floods of connection attempts from spoofed
-        // addresses.
-        if handshakes.available_permits() < MAX_CONCURRENT_HANDSHAKES / 2
-            && !incoming.remote_address_validated()
-        {
-            // Send a QUIC Retry packet to validate the peer's address. The result is ignored,
-            // because `retry` fails only if the address is already validated.
+        } else if !incoming.remote_address_validated() {
+            // Slots are assigned by address, so a QUIC Retry packet first makes the peer prove that
+            // its address is not spoofed. `retry` fails only if the address is already validated.
             let _ = incoming.retry();
-            continue;
+        } else if let Some(permit) = admit(incoming.remote_address()) {
+            let task_shared = Arc::clone(&shared);
+            shared.tasks.spawn("peer-handshake", async move {
+                accept_connection(&task_shared, incoming, permit).await;
+            });
+        } else {
+            incoming.refuse();
         }
-        let task_shared = Arc::clone(&shared);
-        shared.tasks.spawn("peer-handshake", async move {
-            accept_connection(&task_shared, incoming, permit).await;
-        });
     }
 }
 
-async fn accept_connection(shared: &Shared, incoming: Incoming, permit: OwnedSemaphorePermit) {
+async fn accept_connection(shared: &Shared, incoming: Incoming, permit: HandshakePermit) {
     let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
     let result = match handshake::accept_tls(incoming, deadline).await {
         Ok(connection) if guest::is_guest_call(&connection) => {

@@ -6,6 +6,7 @@
 
 use std::{
     collections::BTreeSet,
+    net::IpAddr,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -29,6 +30,10 @@ use crate::{
 /// Capacity of a peer actor's command queue. It can be small, because all senders wait for space.
 const COMMAND_QUEUE_CAPACITY: usize = 16;
 
+/// Maximum number of IP addresses that are remembered for a peer. A peer has at most a few host
+/// names, and one address per IP family is dialed for each.
+const MAX_DIALED_IPS: usize = 16;
+
 /// The address and connections of one peer.
 pub(super) struct Peer {
     pub(super) node: NodeId,
@@ -36,6 +41,8 @@ pub(super) struct Peer {
     pub(super) removed: CancellationToken,
     /// The `host:port` addresses at which the peer may listen. Never empty.
     addresses: Mutex<BTreeSet<String>>,
+    /// The IP addresses at which this node has recently dialed the peer.
+    pub(super) dialed_ips: Mutex<BTreeSet<IpAddr>>,
     /// Notified when the addresses change, to start a new connection attempt immediately.
     pub(super) redial: Notify,
     incarnation: AtomicU32,
@@ -68,6 +75,7 @@ impl Peer {
             node,
             removed,
             addresses: Mutex::new(addresses),
+            dialed_ips: Mutex::default(),
             redial: Notify::new(),
             incarnation: AtomicU32::new(0),
             control: RwLock::default(),
@@ -91,6 +99,15 @@ impl Peer {
             *current = addresses;
             self.redial.notify_waiters();
         }
+    }
+
+    /// Records that one of the peer's addresses has resolved to `ip`.
+    pub(super) fn record_dial(&self, ip: IpAddr) {
+        let mut ips = self.dialed_ips.lock();
+        if ips.len() == MAX_DIALED_IPS {
+            ips.clear();
+        }
+        ips.insert(ip.to_canonical());
     }
 
     /// Reserves the only connection of this kind, for an incoming or an outgoing handshake. Returns
