@@ -228,12 +228,22 @@ impl Recipient for Phone<'_> {
 type NewNotification = fn() -> Notification;
 
 /// Starts `hanging` for 100 recipients whose endpoints hang, at the hosts that `host` returns.
-/// Then sends `victim` to `victim_host`, and returns `true` if the request starts without a delay.
+/// Then sends `victim` to `victim_host`, and returns `true` if no request is delayed.
 async fn is_undisturbed(
+    hanging: (NewNotification, fn(usize) -> String),
+    victim: (NewNotification, &str),
+) -> bool {
+    victim_request_times(100, hanging, victim).await == [1, 3]
+}
+
+/// Like [`is_undisturbed`], for `count` recipients. Returns the times of the victim's requests, of
+/// which the first fails.
+async fn victim_request_times(
+    count: usize,
     (hanging, host): (NewNotification, fn(usize) -> String),
     (victim, victim_host): (NewNotification, &str),
-) -> bool {
-    let mut fixture = Fixture::new(&[(201, None)]);
+) -> Vec<u64> {
+    let mut fixture = Fixture::new(&[(503, None), (201, None)]);
     let respond = Arc::clone(&fixture.sender.client.transport);
     // The transport has the same two pools of permits as the egress client.
     let pools = Arc::new([Semaphore::new(32), Semaphore::new(64)]);
@@ -249,20 +259,29 @@ async fn is_undisturbed(
     });
     let fixture = Arc::new(fixture);
     let mut tasks = tokio::task::JoinSet::new();
+    let keys = subscription("");
     let mut start = |id: String, endpoint: String, notification| {
-        let fixture = Arc::clone(&fixture);
+        let (fixture, keys) = (Arc::clone(&fixture), keys.clone());
         tasks.spawn(async move {
-            let phone = Phone(&fixture, PushSubscription { endpoint, ..subscription("") });
+            let phone = Phone(&fixture, PushSubscription { endpoint, ..keys });
             fixture.sender.notify(&id, &phone, notification).await;
         });
     };
-    for number in 0..100 {
+    for number in 0..count {
         start(number.to_string(), format!("https://{}/hang", host(number)), hanging());
     }
     sleep(Duration::from_secs(1)).await;
     start("victim".into(), format!("https://{victim_host}/ok"), victim());
-    sleep(Duration::from_secs(1)).await;
-    fixture.times() == [1]
+    sleep(Duration::from_secs(4)).await;
+    fixture.times()
+}
+
+#[tokio::test(start_paused = true)]
+async fn hanging_endpoints_leave_room_in_table_for_major_services() {
+    let host: fn(usize) -> String = |_| "down.example".into();
+    let message: NewNotification = Notification::message;
+    let times = victim_request_times(MAX_PENDING, (message, host), (message, "fcm.googleapis.com"));
+    assert_eq!(times.await, [1, 3]);
 }
 
 #[tokio::test(start_paused = true)]
