@@ -6,12 +6,13 @@ use heliograph_cache::{KeyHash, LimitTable, TableMetrics};
 use heliograph_cluster_api::Env;
 use parking_lot::Mutex;
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::{Semaphore, SemaphorePermit, watch},
     time::Instant,
 };
 
 use crate::{
-    Notification, PushClient, PushError, PushSubscription, Topic, VapidKey, limits::ServiceLimits,
+    Notification, PushClient, PushError, PushSubscription, Topic, VapidKey,
+    limits::{ServiceLimits, is_major_service},
 };
 
 /// Delay before the first retry. It is short, so that a call gets several attempts.
@@ -25,11 +26,15 @@ const MAX_CONCURRENT_LOOKUPS: usize = 64;
 /// Time in a push service's queue after which a notification may no longer be needed, so the
 /// subscription is looked up again.
 const MAX_LOOKUP_AGE: Duration = Duration::from_secs(1);
-/// Number of unfinished notifications above which failed ones are not retried. Endpoints that
-/// always fail therefore cannot take the space that first attempts need.
-const MAX_RETRYING: usize = 32_768;
 /// Maximum number of unfinished notifications. Further notifications are dropped.
-const MAX_PENDING: usize = 2 * MAX_RETRYING;
+const MAX_PENDING: usize = 65_536;
+/// Maximum number of unfinished notifications for hosts that are not major services. Such hosts can
+/// hang for a day, so they must not take the space that the major services need.
+const MAX_PENDING_OTHER_HOSTS: usize = MAX_PENDING / 2;
+/// Number of unfinished notifications above which failed ones are not retried. The major services
+/// and the other hosts are counted separately. Endpoints that always fail therefore cannot take the
+/// space that first attempts need.
+const MAX_RETRYING: usize = MAX_PENDING_OTHER_HOSTS / 2;
 
 /// The stored state of the device or account that a notification is for.
 pub trait Recipient: Sync {
@@ -67,6 +72,7 @@ pub struct PushSender {
     /// The unfinished notifications. Dropping an entry ends the notification's retries.
     pending: Mutex<HashMap<(String, Topic), watch::Sender<()>>>,
     pending_metrics: TableMetrics,
+    other_host_permits: Semaphore,
     /// The time until which a push service has asked not to be called, by the endpoint's hash.
     ///
     /// The pause does not apply to the whole service. Otherwise one user who exhausts the rate
@@ -79,6 +85,8 @@ struct PendingEntry<'a> {
     sender: &'a PushSender,
     key: (String, Topic),
     replaced: watch::Receiver<()>,
+    /// Held if the latest attempt was for a host that is not a major service.
+    other_host: Option<SemaphorePermit<'a>>,
 }
 
 impl Drop for PendingEntry<'_> {
@@ -110,6 +118,7 @@ impl PushSender {
             limits: ServiceLimits::new(),
             pending: Mutex::default(),
             pending_metrics: TableMetrics::new("push_notifications", MAX_PENDING),
+            other_host_permits: Semaphore::new(MAX_PENDING_OTHER_HOSTS),
             pauses: LimitTable::new("push_pauses", MAX_PENDING),
         }
     }
@@ -141,7 +150,7 @@ impl PushSender {
             // Add up to 25%, so that the retries after an outage do not arrive all at once.
             let jitter = backoff * (self.env.random_u64() % 256) as u32 / 1024;
             let retry_at = earliest.max(Instant::now() + backoff) + jitter;
-            if retry_at >= notification.expires_at || self.pending.lock().len() > MAX_RETRYING {
+            if retry_at >= notification.expires_at || !self.may_retry(&entry) {
                 return;
             }
             recipient.before_retry().await;
@@ -163,7 +172,13 @@ impl PushSender {
         let previous = pending.insert(key.clone(), sender);
         self.pending_metrics.record_lookup(previous.is_some());
         self.pending_metrics.set_len(pending.len());
-        Some(PendingEntry { sender: self, key, replaced })
+        Some(PendingEntry { sender: self, key, replaced, other_host: None })
+    }
+
+    fn may_retry(&self, entry: &PendingEntry<'_>) -> bool {
+        let others = MAX_PENDING_OTHER_HOSTS - self.other_host_permits.available_permits();
+        let major = self.pending.lock().len().saturating_sub(others);
+        MAX_RETRYING >= if entry.other_host.is_some() { others } else { major }
     }
 
     async fn look_up<R: Recipient>(
@@ -190,6 +205,14 @@ impl PushSender {
         let vapid_key = recipient.vapid_key().await?;
         let (uri, queued_at) =
             (subscription.endpoint().parse().unwrap_or_default(), Instant::now());
+        if is_major_service(&uri) {
+            entry.other_host = None;
+        } else if entry.other_host.is_none() {
+            let Ok(permit) = entry.sender.other_host_permits.try_acquire() else {
+                return Ok(Attempt::Finished);
+            };
+            entry.other_host = Some(permit);
+        }
         let _permit = tokio::select! {
             biased; // A notification that does not have to wait is always sent.
             permit = self.limits.acquire(&uri, notification.topic) => permit,

@@ -8,7 +8,7 @@ use http::{HeaderMap, Response};
 use tokio::time::sleep;
 
 use super::*;
-use crate::{EgressPolicy, MESSAGE_TTL, limits::is_major_service};
+use crate::{EgressPolicy, MESSAGE_TTL};
 
 /// The wall clock's start, which is Fri, 15 Jan 2027 08:00:00 GMT.
 const START_MS: u64 = 1_800_000_000_000;
