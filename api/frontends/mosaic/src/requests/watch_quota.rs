@@ -111,6 +111,21 @@ mod tests {
     }
 
     #[test]
+    fn one_ipv6_provider_cannot_exhaust_watch_quota() {
+        let quota = Arc::new(WatchQuota::default());
+        let acquire = |provider: u16, network: u16, count| {
+            quota
+                .try_acquire(IpAddr::from([0x2001, provider, network, 0, 0, 0, 0, 1]).into(), count)
+        };
+        let permits: Vec<_> =
+            (0..1_000).filter_map(|network| acquire(0xdb8, network, 100)).collect();
+        assert!((100..200).contains(&permits.len()), "{}", permits.len());
+        assert!(acquire(0xdb9, 0, 2_000).is_some());
+        drop(permits);
+        assert!(quota.0.lock().by_client.is_empty());
+    }
+
+    #[test]
     fn many_clients_cannot_exceed_watch_quota() {
         let quota = Arc::new(WatchQuota::default());
         let acquire = |number: u32| quota.try_acquire(IpAddr::from(number.to_be_bytes()).into(), 1);
