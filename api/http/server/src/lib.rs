@@ -107,7 +107,7 @@ pub use http::{
 };
 pub use limits::{
     bandwidth::{BandwidthBucket, BandwidthLimiter, Throttle, TrafficDirection},
-    connections::ClientAddr,
+    connections::{AddressGroup, ClientAddr},
     cpu,
     gcra::Gcra,
     memory::{MemoryBudget, MemoryExhausted, MemoryReservation},

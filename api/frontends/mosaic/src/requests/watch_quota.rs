@@ -6,7 +6,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use heliograph_cache::TableMetrics;
-use heliograph_server::ClientAddr;
+use heliograph_server::{AddressGroup, ClientAddr};
 use parking_lot::Mutex;
 
 /// Maximum number of authors, tags and shards that the subscriptions from one IP address may follow
@@ -18,7 +18,7 @@ const MAX_WATCHES_PER_CLIENT: u32 = 2_000;
 const MAX_WATCHES: usize = 40_000;
 
 /// Counts the authors, tags and shards that subscriptions on this node follow, in total and per
-/// client IP address.
+/// network and IPv6 provider.
 pub(crate) struct WatchQuota(Mutex<WatchCounts>, TableMetrics);
 
 impl Default for WatchQuota {
@@ -30,7 +30,7 @@ impl Default for WatchQuota {
 #[derive(Default)]
 struct WatchCounts {
     total: usize,
-    by_client: HashMap<ClientAddr, usize>,
+    by_client: HashMap<AddressGroup, usize>,
 }
 
 /// Permit for one subscription to follow a number of authors, tags and shards. That number counts
@@ -43,26 +43,29 @@ pub(crate) struct WatchPermit {
 
 impl WatchQuota {
     /// Returns a permit for a subscription to follow `count` authors, tags or shards. Returns
-    /// `None` if the client's IP address would then follow more than its quota allows.
+    /// `None` if the client's network or provider would then follow more than its quota allows.
     pub(crate) fn try_acquire(
         self: &Arc<Self>,
         client_addr: ClientAddr,
         count: usize,
     ) -> Option<WatchPermit> {
         let mut counts = self.0.lock();
-        let held = counts.by_client.get(&client_addr).copied();
-        self.1.record_lookup(held.is_some());
-        let client_count = held.unwrap_or_default() + count;
-        // Lower the limit per IP address as the node gets closer to `MAX_WATCHES`. One client then
+        let held = |group| counts.by_client.get(&group).copied().unwrap_or_default();
+        let network_count = held(AddressGroup::Network(client_addr));
+        self.1.record_lookup(network_count > 0);
+        // The share shrinks as the node gets closer to `MAX_WATCHES`. One network or provider then
         // cannot take all of the node's remaining capacity for subscriptions.
         let free = MAX_WATCHES.saturating_sub(counts.total);
-        let limit = client_addr.scale_limit(MAX_WATCHES_PER_CLIENT) as usize;
-        if client_count > limit.min(free * free / MAX_WATCHES) {
+        if network_count + count > client_addr.scale_limit(MAX_WATCHES_PER_CLIENT) as usize
+            || client_addr.groups().any(|group| held(group) + count > free * free / MAX_WATCHES)
+        {
             return None;
         }
         counts.total += count;
         self.1.set_len(counts.total);
-        counts.by_client.insert(client_addr, client_count);
+        for group in client_addr.groups() {
+            *counts.by_client.entry(group).or_default() += count;
+        }
         Some(WatchPermit { quota: Arc::clone(self), client_addr, count })
     }
 }
@@ -72,11 +75,12 @@ impl Drop for WatchPermit {
         let mut counts = self.quota.0.lock();
         counts.total -= self.count;
         self.quota.1.set_len(counts.total);
-        let client_count = counts.by_client.get_mut(&self.client_addr);
-        let client_count = client_count.expect("a permit's address is always in the map");
-        *client_count -= self.count;
-        if *client_count == 0 {
-            counts.by_client.remove(&self.client_addr);
+        for group in self.client_addr.groups() {
+            let held = counts.by_client.entry(group).or_default();
+            *held -= self.count;
+            if *held == 0 {
+                counts.by_client.remove(&group);
+            }
         }
     }
 }

@@ -44,8 +44,10 @@ pub struct ClientAddr {
 
 /// The addresses that share a limit at one level of a [`ClientAddr`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum AddressGroup {
+pub enum AddressGroup {
+    /// An IPv6 /32 prefix.
     Provider(u32),
+    /// An IPv4 address or an IPv6 /48 prefix.
     Network(ClientAddr),
 }
 
@@ -98,7 +100,7 @@ impl ClientAddr {
     }
 
     /// Returns the client's provider, if it has one, and its network.
-    fn groups(self) -> impl Iterator<Item = AddressGroup> {
+    pub fn groups(self) -> impl Iterator<Item = AddressGroup> {
         self.provider().into_iter().chain([AddressGroup::Network(self)])
     }
 
