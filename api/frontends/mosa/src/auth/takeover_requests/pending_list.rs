@@ -5,6 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 use heliograph_cluster_api::{
     entities::{EntityHandler, EntityId, EntityKind, OnDeletion, Transaction, TxnError, impl_row},
     model::DeviceId,
+    storage::NetworkId,
 };
 use serde::{Deserialize, Serialize};
 
@@ -15,8 +16,8 @@ const TAKEOVER_LIST_KIND: EntityKind = EntityKind(5);
 /// Lifetime of a request to move a device id to a new key (a takeover request). A day is long
 /// enough for the user to contact the operator.
 const REQUEST_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-/// Maximum number of pending requests to take over a device id. When the list is full, the device
-/// id with the most requests loses its oldest request.
+/// Maximum number of pending requests to take over a device id. When the list is full, the network
+/// with the most requests loses one.
 pub(super) const MAX_REQUESTS: usize = 1_000;
 /// Exclusive upper bound of the row keys in the list of device takeover requests. Each row key is a
 /// numeric code, and ':' sorts after all digits in ASCII.
@@ -32,6 +33,8 @@ pub(super) struct TakeoverRequest {
     pub(super) public_key: [u8; 32],
     /// Time of the request in milliseconds since the Unix epoch.
     pub(super) requested_ms: u64,
+    /// The network from which the request first came.
+    pub(super) network: NetworkId,
 }
 impl_row!(TakeoverRequest, ClientWithTimer);
 
@@ -53,8 +56,11 @@ pub(super) fn add_request(
     code: &str,
     device: &DeviceId,
     public_key: &[u8; 32],
+    network: NetworkId,
 ) -> Result<(), TxnError> {
     let mut others = list_requests(txn)?;
+    // An attacker who repeats a request must not move it to a network that has many requests.
+    let network = txn.get::<TakeoverRequest>(code)?.map_or(network, |first| first.network);
     others.retain(|(other, _)| other != code);
     if others.len() >= MAX_REQUESTS
         && let Some(evicted) = eviction_candidate(&others)
@@ -62,20 +68,29 @@ pub(super) fn add_request(
         remove_request(txn, evicted);
     }
     let requested_ms = txn.now()?;
-    let request = TakeoverRequest { device: device.clone(), public_key: *public_key, requested_ms };
+    let request =
+        TakeoverRequest { device: device.clone(), public_key: *public_key, requested_ms, network };
     txn.put(code, &request);
     txn.set_timer(code, REQUEST_TTL, &RequestExpired(code.to_owned()));
     Ok(())
 }
 
-/// Returns the code of the oldest request for the device id that has the most requests. Many
-/// requests for one id therefore cannot evict the requests for other ids.
+/// Returns the code of the oldest request of the IPv6 provider, the network and then the device id
+/// that has the most requests. The only request of a provider or an IPv4 address is therefore
+/// evicted only if the list holds requests from [`MAX_REQUESTS`] of them.
 fn eviction_candidate(requests: &[(String, TakeoverRequest)]) -> Option<&str> {
-    let mut counts: BTreeMap<&DeviceId, usize> = BTreeMap::new();
+    let mut networks: BTreeMap<NetworkId, usize> = BTreeMap::new();
+    let mut devices: BTreeMap<&DeviceId, usize> = BTreeMap::new();
     for (_, request) in requests {
-        *counts.entry(&request.device).or_default() += 1;
+        for level in request.network.provider().into_iter().chain([request.network]) {
+            *networks.entry(level).or_default() += 1;
+        }
+        *devices.entry(&request.device).or_default() += 1;
     }
-    let rank = |request: &TakeoverRequest| (counts[&request.device], Reverse(request.requested_ms));
+    let rank = |request: &TakeoverRequest| {
+        let levels = [request.network.provider().unwrap_or(request.network), request.network];
+        (levels.map(|id| networks[&id]), devices[&request.device], Reverse(request.requested_ms))
+    };
     requests.iter().max_by_key(|(_, request)| rank(request)).map(|(code, _)| code.as_str())
 }
 
@@ -127,12 +142,37 @@ mod tests {
     use super::*;
 
     #[test]
+    fn flood_from_few_addresses_or_one_provider_evicts_only_its_own_requests() {
+        let few_addresses: fn(u64) -> u64 = |number| 2 + number % 50;
+        let one_provider: fn(u64) -> u64 = |number| (1 << 63) | number;
+        for attacker in [few_addresses, one_provider] {
+            let mut entity = TestEntity::new(list_entity());
+            let mut add = |number: u64, network: u64| {
+                let (code, network) = (format!("{number:08}"), NetworkId(network));
+                let device = DeviceId::new(format!("device-{number}").as_str()).unwrap();
+                entity.now_ms += 1;
+                entity.transact(|txn| add_request(txn, &code, &device, &[1; 32], network)).unwrap();
+            };
+            add(0, 1);
+            // The attacker repeats the victim's request, and then overfills the list.
+            add(0, attacker(1));
+            for number in 1..MAX_REQUESTS as u64 + 10 {
+                add(number, attacker(number));
+            }
+            let requests = entity.transact(list_requests).unwrap().0;
+            assert_eq!((requests.len(), requests[0].0.as_str()), (MAX_REQUESTS, "00000000"));
+        }
+    }
+
+    #[test]
     fn full_list_evicts_oldest_request_of_most_requested_id() {
         let mut entity = TestEntity::new(list_entity());
-        let alice = DeviceId::new("alice").unwrap();
+        let (alice, network) = (DeviceId::new("alice").unwrap(), NetworkId(1));
         let add = |entity: &mut TestEntity, number: usize| {
             entity
-                .transact(|txn| add_request(txn, &format!("{number:08}"), &alice, &[1; 32]))
+                .transact(|txn| {
+                    add_request(txn, &format!("{number:08}"), &alice, &[1; 32], network)
+                })
                 .unwrap();
             entity.transact(list_requests).unwrap().0
         };
@@ -141,6 +181,7 @@ mod tests {
                 device: alice.clone(),
                 public_key: [1; 32],
                 requested_ms: number as u64,
+                network,
             };
             let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
                 let code = format!("{number:08}");
@@ -168,6 +209,7 @@ mod tests {
             device: DeviceId::new("bob").unwrap(),
             public_key: [2; 32],
             requested_ms: 0,
+            network,
         };
         let put = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
             txn.put("00000002", &bob);

@@ -39,9 +39,8 @@ pub(crate) async fn reject_taken_id(
     if rate_limit.check().is_err() {
         return problem;
     }
-    let op = |txn: &mut Transaction<'_>| {
-        add_request(txn, &code, &registration.device, &registration.public_key)
-    };
+    let Registration { device, public_key, network, .. } = registration;
+    let op = |txn: &mut Transaction<'_>| add_request(txn, &code, device, public_key, *network);
     if gateway.transact(&list_entity(), deadline, op).await.is_err() {
         return problem;
     }
