@@ -190,9 +190,7 @@ impl From<WireError> for Failure {
                     | (_, "overloaded" | "not_ready" | "connection_limit") => {
                         FailureKind::Retryable
                     }
-                    (500.., _) | (_, "unavailable" | "storage_failed") => {
-                        FailureKind::Indeterminate
-                    }
+                    (500.., _) | (_, "unavailable") => FailureKind::Indeterminate,
                     _ => FailureKind::Rejected,
                 };
                 (kind, Some(code.to_owned()))

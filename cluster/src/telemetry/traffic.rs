@@ -275,7 +275,7 @@ mod tests {
             TooLarge,
             NoSpace,
             Overloaded,
-            Storage,
+            Unavailable,
         ];
         assert_eq!(errors.each_ref().map(rejection_reason), metrics::REJECTION_REASONS);
     }

@@ -28,7 +28,7 @@ problems!(pub(crate) HeaderProblems:
 );
 problems!(pub(crate) KeyProblems:
     codes::TOKEN_MISSING, codes::TOKEN_INVALID, codes::DEVICE_BANNED, codes::RATE_LIMITED,
-    codes::UNAVAILABLE, codes::STORAGE_FAILED,
+    codes::UNAVAILABLE,
 );
 problems!(pub(crate) BodyProblems:
     codes::BAD_JSON, codes::VALIDATION_FAILED, codes::LENGTH_REQUIRED,

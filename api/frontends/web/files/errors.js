@@ -15,7 +15,7 @@ const STORAGE_FULL_CODES = [
 const MESSAGES_BY_CODE = [
   [
     translate("error_unavailable"),
-    ["unavailable", "overloaded", "storage_failed", "connection_limit", "internal", "unreachable"],
+    ["unavailable", "overloaded", "connection_limit", "internal", "unreachable"],
   ],
   [translate("error_rate_limited"), ["rate_limited", "too_many_registrations"]],
   [translate("error_too_large"), ["content_too_large", "body_too_large"]],

@@ -89,9 +89,8 @@ crate::codes! {
     /// The client's network has used its share of the disks. The request had no effect.
     NETWORK_FULL = 507 "network_quota_exceeded", "The storage quota of your network is used up", "Clients with the same IP address share a storage quota. Retry after recipients have fetched \
          your messages and files, or ask the operator to raise the setting network-disk-share.";
-    /// A disk failed. The outcome of the request is unknown.
-    STORAGE_FAILED = 503 "storage_failed", "A node's storage failed", "The outcome of the request is unknown. Repeat the same request, on another node \
-         if possible. A message must keep its message_id.";
+    /// A node could not write a backup snapshot. Only the admin API sends this code.
+    STORAGE_FAILED = 503 "storage_failed", "A node's storage failed", "The node cannot write a backup snapshot. Check its disk, and retry.";
     /// The node has reached its connection limit.
     CONNECTION_LIMIT = 503 "connection_limit", "The node has too many connections", "Connect to another node, or retry after the time given in Retry-After.";
     /// The node is not ready to serve requests.

@@ -54,9 +54,6 @@ pub enum RelayError {
     /// same message id.
     #[error("timed out waiting for a quorum, retry with the same message id")]
     Unavailable,
-    /// A disk failed during the request, so the request may or may not have been applied.
-    #[error("a node's storage failed, try again with the same message id")]
-    Storage,
 }
 
 impl RelayError {
@@ -66,7 +63,6 @@ impl RelayError {
             self,
             Self::Overloaded
                 | Self::Unavailable
-                | Self::Storage
                 | Self::MailboxFull
                 | Self::SenderQuotaExceeded
                 | Self::NetworkQuotaExceeded

@@ -198,7 +198,7 @@ impl Attempt<'_> {
         codes::INVITATION_INVALID, codes::GUESTS_FULL, codes::RECOVERY_INVALID,
         codes::DEVICE_BANNED, codes::DEVICE_TAKEN, codes::INVALID_RECORD, codes::DEVICE_REMOVED,
         codes::DEVICES_FULL, codes::FORBIDDEN, codes::RATE_LIMITED, codes::REGISTRATIONS_MAX,
-        codes::UNAVAILABLE, codes::STORAGE_FAILED, codes::NO_SPACE, codes::NETWORK_FULL,
+        codes::UNAVAILABLE, codes::NO_SPACE, codes::NETWORK_FULL,
     ),
 )]
 pub(crate) async fn register(

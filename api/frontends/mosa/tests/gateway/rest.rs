@@ -379,7 +379,6 @@ async fn relay_errors_map_to_http_statuses() {
         (RelayError::Unavailable, 503, "unavailable", true),
         (RelayError::NoSpace, 507, "no_space", false),
         (RelayError::NetworkQuotaExceeded, 507, "network_quota_exceeded", false),
-        (RelayError::Storage, 503, "storage_failed", true),
         (RelayError::MessageConflict, 409, "message_conflict", false),
     ];
     for (error, status, code, retries) in cases {

@@ -132,7 +132,6 @@ impl From<&RelayError> for ProblemCode {
             RelayError::TooManyContacts => codes::CONTACTS_FULL,
             RelayError::Overloaded => codes::OVERLOADED,
             RelayError::NoSpace => codes::NO_SPACE,
-            RelayError::Storage => codes::STORAGE_FAILED,
             // Report all other relay errors as "unavailable". This tells the client that the
             // request may or may not have taken effect.
             _ => codes::UNAVAILABLE,
