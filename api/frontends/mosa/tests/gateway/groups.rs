@@ -844,3 +844,20 @@ async fn concurrent_sends_share_a_transaction_that_a_full_quota_does_not_fail() 
     devices[2].log(0).await;
     assert_eq!(proposals.load(SeqCst), before, "a read should not write");
 }
+
+#[tokio::test]
+async fn fetched_rows_count_toward_client_memory_even_if_the_response_is_small() {
+    let server = start_server();
+    let ([alice, ..], epoch) = trio(&server).await;
+    alice.send(epoch, &["a", "b"], 48 * 1024).await.expect_status(200);
+    let mallory = Device::new(&server, "mallory").await;
+    let mut config = test_config();
+    config.port.limits.max_memory_bytes = 64 * 1024;
+    let small = server_builder(config).relay(Arc::clone(&server.relay));
+    let small = small.start_with(|_| server.cluster.clone());
+    let read = |after: u64| {
+        get(&path(&format!("log?after={after}"))).bearer(&mallory.key).send(small.address)
+    };
+    assert_fails(&read(0).await, 503, "overloaded");
+    assert_fails(&read(epoch + 2).await, 403, "not_a_member");
+}
