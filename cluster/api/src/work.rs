@@ -32,6 +32,10 @@ thread_local! {
     static ACCOUNT: RefCell<Option<Arc<dyn WorkAccount>>> = const { RefCell::new(None) };
 }
 
+tokio::task_local! {
+    static MEMORY: Memory;
+}
+
 /// An amount of work inside the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Work {
@@ -96,6 +100,32 @@ impl Drop for Permit {
         if let Some((account, ticket)) = self.0.take() {
             account.finish(ticket);
         }
+    }
+}
+
+/// Reserved memory, which is released when this value is dropped.
+pub type Reserved = Box<dyn Send + Sync>;
+type ReserveFn = dyn Fn(usize) -> Option<Reserved> + Send + Sync;
+
+/// A client's memory budget, which pays for the rows of its transactions. The default is unlimited.
+#[derive(Clone, Default)]
+pub struct Memory(pub Option<Arc<ReserveFn>>);
+
+impl Memory {
+    /// Returns the budget of the enclosing [`Memory::scope`].
+    pub fn current() -> Self {
+        MEMORY.try_with(Clone::clone).unwrap_or_default()
+    }
+
+    /// Runs `future` with this budget. Tasks that `future` spawns do not inherit the budget.
+    pub fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+        MEMORY.scope(self, future)
+    }
+
+    /// Reserves `bytes`, or returns `None` if they do not fit. Waiting instead could deadlock.
+    pub fn reserve(&self, bytes: usize) -> Option<Reserved> {
+        let Some(reserve) = &self.0 else { return Some(Box::new(())) };
+        reserve(bytes)
     }
 }
 

@@ -433,6 +433,7 @@ impl Entities {
             is_repeatable: false,
             permit: None,
             read_set,
+            memory: None,
             fetches: 0,
             outcome: None,
             response: None,

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::{
     storage::StorageOwner,
-    work::{self, Lane, MAX_CALL_TIME, Permit, Work},
+    work::{self, Lane, MAX_CALL_TIME, Memory, Permit, Reserved, Work},
 };
 
 /// The work for which a transaction holds a place: a few reads and a commit.
@@ -47,6 +47,8 @@ pub(super) struct Runner<'a> {
     pub(super) is_repeatable: bool,
     pub(super) permit: Option<Permit>,
     pub(super) read_set: ReadSet,
+    /// The client's memory that `read_set` uses.
+    pub(super) memory: Option<Reserved>,
     pub(super) fetches: u32,
     /// The outcome of the last call of the closure, until the next step takes it.
     pub(super) outcome: Option<RunOutcome>,
@@ -174,9 +176,12 @@ impl Runner<'_> {
     ) -> Result<(), EntityError> {
         self.read_set.merge(self.backend.read(self.entity, ranges, lock_for, self.deadline).await?);
         self.fetches += 1;
-        if self.read_set.bytes() > MAX_READ_BYTES {
+        let bytes = self.read_set.bytes();
+        if bytes > MAX_READ_BYTES {
             return Err(EntityError::TooLarge);
         }
+        drop(self.memory.take());
+        self.memory = Some(Memory::current().reserve(bytes).ok_or(EntityError::Overloaded)?);
         Ok(())
     }
 }

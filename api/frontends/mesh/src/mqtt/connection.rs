@@ -91,7 +91,8 @@ pub(super) fn run_connection(
         stalled_since: None,
         is_write_closed: false,
     };
-    storage::with_client(peer.client_addr.network(), async move {
+    let (network, budget) = (peer.client_addr.network(), reservation.budget().clone());
+    let serve = async move {
         // Put the handshake future on the heap, so that its memory is freed after the handshake
         // instead of when the connection closes.
         let accepted =
@@ -105,7 +106,8 @@ pub(super) fn run_connection(
         }
         // Ignore errors, because the client may already be gone.
         let _ = timeout(CLOSE_TIMEOUT, socket.close()).await;
-    })
+    };
+    storage::with_client(network, budget.scope(serve))
 }
 
 /// The state of an authenticated gateway connection.

@@ -15,7 +15,7 @@ use std::{
 
 use heliograph_cluster_api::{
     entities::{ChangeError, EntityError, EntityId, Transaction},
-    work::{self, Work, WorkAccount},
+    work::{self, Memory, Work, WorkAccount},
 };
 use heliograph_mosa_wire::groups::GroupSend;
 use heliograph_mosa_wire::groups::MAX_SEND_BYTES;
@@ -62,6 +62,7 @@ pub(super) struct Waiting<R: Request> {
     request: R,
     /// The client that has made the request.
     account: Option<Arc<dyn WorkAccount>>,
+    memory: Memory,
     reply: oneshot::Sender<Result<R::Response, Problem>>,
 }
 
@@ -98,7 +99,8 @@ impl<R: Request> Batcher<R> {
         // The batch may run as another member, which must not make this request free.
         work::charge(request.work());
         let (reply, result) = oneshot::channel();
-        let waiting = Waiting { request, account: work::account(), reply };
+        let waiting =
+            Waiting { request, account: work::account(), memory: Memory::current(), reply };
         let is_idle = match self.queues.lock().entry(key.clone()) {
             Entry::Occupied(queue) if queue.get().len() >= MAX_WAITING => {
                 return Err(codes::OVERLOADED.into());
@@ -229,6 +231,7 @@ impl Request for Read {
         let body = |txn: &mut Transaction<'_>| read_logs(txn, &readers, *after);
         let result = gateway.large_entities.read(group, gateway.deadline(), body);
         // The first reader pays, because it decides which page is read.
+        let result = batch[0].memory.clone().scope(result);
         let results = match work::scope(batch[0].account.clone(), result).await {
             Ok(pages) => pages.into_iter().map(Ok).collect(),
             Err(error) => vec![Err(Problem::from(error)); batch.len()],

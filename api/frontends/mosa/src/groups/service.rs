@@ -7,7 +7,7 @@ use heliograph_cluster_api::{
     blobs::BlobError,
     entities::{ChangeError, EntityError, EntityId, Transaction, TxnError},
     model::{DeviceId, MessageId},
-    work,
+    work::{self, Memory},
 };
 use heliograph_mosa_wire::groups::{
     AppendRecords, GroupCommit, GroupCommitted, GroupEntry, GroupEntryType, GroupLog, GroupSend,
@@ -154,6 +154,9 @@ impl GroupService {
         let device = &users::authorize(&self.gateway, caller).await?;
         let Page { entries: rows, more, end, roster_head, last_sent, needs_renewal } =
             self.read_page(group, device, after).await?;
+        // The page stays in memory while its blobs wait for their turn.
+        let bytes = rows.iter().map(|row| row.body.bytes() as usize).sum();
+        let _memory = Memory::current().reserve(bytes).ok_or(codes::OVERLOADED)?;
         let mut entries = Vec::with_capacity(rows.len());
         for row in rows {
             entries.push(load_entry(&self.gateway, group, row, &device.key).await?);

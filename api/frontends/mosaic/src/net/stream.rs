@@ -72,8 +72,9 @@ pub(crate) async fn serve(
         subscriptions: Arc::default(),
         subscription_tasks: JoinSet::new(),
     };
+    let (network, budget) = (session.client.addr.network(), session.client.budget.clone());
     // Ignore I/O errors, because they cannot be reported on a broken stream.
-    let _ = storage::with_client(session.client.addr.network(), session.run()).await;
+    let _ = storage::with_client(network, budget.scope(session.run())).await;
     session.cancel_subscriptions().await;
     let _ = writer.shutdown().await;
 }
@@ -379,7 +380,7 @@ impl StreamSession {
                 let _ = writer.close_query(query_id, result).await;
             }
         };
-        let task = cpu::inherit(task);
+        let task = cpu::inherit(self.client.budget.clone().scope(task));
         let broken = self.writer.broken.clone();
         self.subscription_tasks.spawn(async move {
             let _stopped = stopped.drop_guard();

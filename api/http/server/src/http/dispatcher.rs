@@ -86,10 +86,11 @@ impl Dispatcher {
     /// Handles one request, whose extensions must contain a [`ClientContext`].
     pub(crate) async fn handle(&self, mut request: Request) -> Response {
         collapse_slashes(&mut request);
-        let network = ClientContext::of(request.extensions()).addr().network();
+        let client = ClientContext::of(request.extensions());
+        let (network, budget) = (client.addr().network(), client.budget().clone());
         let response = self.router.clone().oneshot(request);
         let Ok(response) = match self.policy.is_client_port {
-            true => storage::with_client(network, response).await,
+            true => storage::with_client(network, budget.scope(response)).await,
             false => storage::with_operator(response).await,
         };
         response

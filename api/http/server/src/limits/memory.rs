@@ -26,6 +26,7 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, task::AtomicWaker};
+use heliograph_cluster_api::work::{Memory, Reserved};
 use metrics::counter;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -312,6 +313,16 @@ impl MemoryBudget {
     /// Creates an empty reservation.
     pub fn reservation(&self) -> MemoryReservation {
         MemoryReservation { budget: self.clone(), bytes: 0 }
+    }
+
+    /// Runs `future`, and charges the rows that its entity transactions hold to this budget.
+    pub fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+        let reserve = move |bytes: usize| -> Option<Reserved> {
+            let mut reservation = self.reservation();
+            reservation.try_resize(bytes).ok()?;
+            Some(Box::new(reservation))
+        };
+        Memory(Some(Arc::new(reserve))).scope(future)
     }
 
     /// Returns the handle of the connection that this budget belongs to.
