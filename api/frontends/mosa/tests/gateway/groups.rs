@@ -15,7 +15,7 @@ use base64::{
     engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
 };
 use ed25519_dalek::SigningKey;
-use futures_util::future::join_all;
+use futures_util::future::{join_all, select_all};
 use heliograph_cluster_api::{
     AcceptPolicy, ApiKey, Auth as _, BoxFuture, ClusterServices, ContactChange, ContactState,
     Contacts as _, Messaging as _, Registration, RegistrationProof, Secrets, WakeReason, WakeUp,
@@ -860,4 +860,50 @@ async fn fetched_rows_count_toward_client_memory_even_if_the_response_is_small()
     };
     assert_fails(&read(0).await, 503, "overloaded");
     assert_fails(&read(epoch + 2).await, 403, "not_a_member");
+}
+
+#[tokio::test]
+async fn requests_of_non_members_take_neither_a_place_in_the_queue_nor_a_write_lock() {
+    let (server, pause, _) = start_gated(EntityError::Overloaded);
+    let ([alice, bob, _], epoch) = trio(&server).await;
+    let mallory = Device::new(&server, "mallory").await;
+    let sent = bob.send(epoch, &["early"], 1).await.expect_status(200).json();
+    alice.append(&[Change::Remove(user("bob"))]).await;
+    // This node learns of the removal from Bob's next request, even though that request succeeds.
+    bob.acknowledge(epoch).await.expect_status(200);
+    let mut ws = WsClient::open(server.address, &alice.key).await;
+    // The queue now stands still, and so does every transaction that has taken a lock.
+    let _paused = pause.write().await;
+    queue_sends(&mut ws, (epoch, alice.roster_end().await.head), 0).await;
+    with_timeout(async {
+        for device in [&bob, &mallory] {
+            assert_fails(&device.send(epoch, &["m"], 1).await, 403, "not_a_member");
+            assert_fails(&device.try_commit("c", epoch, json!({})).await, 403, "not_a_member");
+            let replay = roster_request(0, std::slice::from_ref(&*FOUNDING));
+            device.call(post(&path("roster"), &replay)).await.expect_status(200);
+            device.upload(&[addition("alice")]).await.expect_status(200);
+        }
+        assert_eq!(bob.send(epoch, &["early"], 1).await.json(), sent);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn one_member_cannot_fill_the_queue() {
+    let (server, pause, _) = start_gated(EntityError::Overloaded);
+    server.relay.update_settings(|settings| settings.connections_per_address = 0);
+    let ([alice, bob, _], epoch) = trio(&server).await;
+    let state = (epoch, alice.roster_end().await.head);
+    let mut first = WsClient::open(server.address, &alice.key).await;
+    let mut ws = WsClient::open(server.address, &bob.key).await;
+    let paused = pause.write().await;
+    queue_sends(&mut first, state, 0).await;
+    let flood = (0..65).map(|_| Box::pin(alice.send(epoch, &["m"], 1)));
+    let (rejected, _, _waiting) = with_timeout(select_all(flood)).await;
+    assert_fails(&rejected, 503, "overloaded");
+    queue_sends(&mut ws, state, 0).await;
+    drop(paused);
+    for _ in 0..10 {
+        assert_eq!(next_reply(&mut ws).await["type"], "group_result");
+    }
 }
