@@ -19,6 +19,9 @@ use crate::{bandwidth::DeviceBandwidth, config::MosaConfig, public_urls::PublicU
 /// With 8 GiB of memory, the cache holds about 100,000 devices.
 const BOUND_DEVICES: TableSpec =
     TableSpec { name: "bound_devices", memory_divisor: 512, entry_bytes: 160 };
+/// With 8 GiB of memory, the cache holds about 60,000 memberships.
+const GROUP_MEMBERS: TableSpec =
+    TableSpec { name: "group_members", memory_divisor: 512, entry_bytes: 280 };
 
 /// The state of the MOSA frontend on one node.
 pub(crate) struct Gateway {
@@ -43,6 +46,9 @@ pub(crate) struct Gateway {
     pub(crate) code_attempts: RateLimiter<(DeviceId, ClientAddr)>,
     /// The user of each API key, by device and key id.
     pub(crate) bound_devices: Cache<(DeviceId, u64), Key>,
+    /// The devices that were members of a group at their last operation. An entry only admits a
+    /// device to the group's queue, and the transaction checks the membership again.
+    pub(crate) group_members: Cache<(EntityId, DeviceId, Key, Key), ()>,
     /// The most recently computed public URLs, cached because most clients get the same ones.
     latest_urls: Mutex<Arc<PublicUrls>>,
 }
@@ -64,6 +70,7 @@ impl Gateway {
             takeovers: RateLimiter::new(),
             code_attempts: RateLimiter::new(),
             bound_devices: Cache::new(BOUND_DEVICES),
+            group_members: Cache::new(GROUP_MEMBERS),
             latest_urls: Mutex::default(),
         }
     }

@@ -6,6 +6,9 @@
 //!
 //! Reads are combined in the same way, because all online members read each new entry at once. A
 //! request never joins a transaction that has started, so each read is current.
+//!
+//! **Invariant:** only members enter a group's queue of operations, or take its write lock. A
+//! removed device enters until its next batch removes it from `Gateway::group_members`.
 
 use std::{
     collections::{HashMap, VecDeque, hash_map::Entry},
@@ -19,6 +22,7 @@ use heliograph_cluster_api::{
 };
 use heliograph_mosa_wire::groups::GroupSend;
 use heliograph_mosa_wire::groups::MAX_SEND_BYTES;
+use heliograph_roster::Key;
 use heliograph_server::Problem;
 use heliograph_tasks::Supervisor;
 use parking_lot::Mutex;
@@ -34,6 +38,8 @@ use crate::{codes, gateway::Gateway, metrics, users::UserDevice};
 
 /// Maximum number of requests that wait for one group on one node. It allows 4 for each member.
 const MAX_WAITING: usize = 1024;
+/// Maximum number of those requests from one user. It allows 4 busy WebSocket connections.
+const MAX_WAITING_PER_USER: usize = 64;
 /// Maximum number of messages, files and acknowledgments in a transaction. Each needs up to 5 rows,
 /// which leaves room for a notice to every member. The same number of readers can share a read.
 const MAX_BATCH_ITEMS: usize = 140;
@@ -60,6 +66,7 @@ pub(super) trait Request: Sized + Send + Sync + 'static {
 
 pub(super) struct Waiting<R: Request> {
     request: R,
+    user: Key,
     /// The client that has made the request.
     account: Option<Arc<dyn WorkAccount>>,
     memory: Memory,
@@ -94,15 +101,20 @@ impl<R: Request> Batcher<R> {
     pub(super) async fn run(
         self: &Arc<Self>,
         key: &R::Key,
+        user: Key,
         request: R,
     ) -> Result<R::Response, Problem> {
         // The batch may run as another member, which must not make this request free.
         work::charge(request.work());
         let (reply, result) = oneshot::channel();
-        let waiting =
-            Waiting { request, account: work::account(), memory: Memory::current(), reply };
+        let (account, memory) = (work::account(), Memory::current());
+        let waiting = Waiting { request, user, account, memory, reply };
+        let is_full = |queue: &VecDeque<Waiting<R>>| {
+            queue.len() >= MAX_WAITING
+                || queue.iter().filter(|other| other.user == user).count() >= MAX_WAITING_PER_USER
+        };
         let is_idle = match self.queues.lock().entry(key.clone()) {
-            Entry::Occupied(queue) if queue.get().len() >= MAX_WAITING => {
+            Entry::Occupied(queue) if is_full(queue.get()) => {
                 return Err(codes::OVERLOADED.into());
             }
             Entry::Occupied(queue) => {
@@ -203,6 +215,11 @@ impl Request for Operation {
                 }
                 Err(error) => vec![Err(Problem::from(error)); batch.len()],
             };
+            for (waiting, result) in batch.iter().zip(&results) {
+                if !matches!(result, Ok(Outcome { is_former_member: false, .. })) {
+                    gateway.group_members.remove(&waiting.request.membership(group));
+                }
+            }
             reply(batch, results);
         }
     }

@@ -5,11 +5,12 @@
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{RowRange, Transaction, TxnError},
-    model::Priority,
+    entities::{EntityId, RowRange, Transaction, TxnError},
+    model::{DeviceId, Priority},
     storage::StorageOwner,
 };
 use heliograph_mosa_wire::groups::GroupSend;
+use heliograph_roster::Key;
 
 use super::{
     expiry::MIN_SWEEP_INTERVAL,
@@ -42,15 +43,22 @@ pub(super) enum Action {
     Acknowledge(u64),
 }
 
-/// The result of an operation. Only [`Action::Send`] fills the fields.
+/// The result of an operation. Only [`Action::Send`] has positions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Outcome {
     pub(super) positions: Vec<u64>,
     /// Number of messages that were not stored before.
     pub(super) appended: u32,
+    /// Whether the operation has succeeded without effect for a device that is not a member.
+    pub(super) is_former_member: bool,
 }
 
 impl Operation {
+    /// Returns the key of the device's entry in `Gateway::group_members`.
+    pub(super) fn membership(&self, group: &EntityId) -> (EntityId, DeviceId, Key, Key) {
+        (group.clone(), self.device.id.clone(), self.device.key, self.device.user)
+    }
+
     /// Returns the keys that the operation reads, apart from those of [`Group`].
     fn keys(&self) -> Vec<Bytes> {
         match &self.action {
@@ -147,7 +155,7 @@ fn send(
         // An earlier id would show a removed user when the members have acknowledged its message.
         let access = group.access(txn, sender)?;
         if access.is_member || positions.iter().all(|position| *position >= access.start) {
-            return Ok(Outcome { positions, ..Outcome::default() });
+            return Ok(Outcome { positions, appended: 0, is_former_member: !access.is_member });
         }
     }
     // The sender knows the entries that it repeats, even if it never got their positions.
@@ -195,7 +203,7 @@ fn acknowledge(
     position: u64,
 ) -> Result<Outcome, GroupError> {
     if !group.access(txn, device)?.is_member {
-        return Ok(Outcome::default());
+        return Ok(Outcome { is_former_member: true, ..Outcome::default() });
     }
     if needs_renewal(txn, group)? {
         group.head.expires = txn.deadline(GROUP_TTL)?;

@@ -23,8 +23,8 @@ use tokio::time::{Instant, timeout};
 use super::{
     batcher::{Batcher, Read},
     commit::{self, Checked, NewObject},
-    group::{GroupError, Retention},
-    operations::{Action, Operation, Outcome},
+    group::{Group, GroupError, Retention},
+    operations::{Action, Operation, Outcome, apply},
     parse::GroupRequest,
     read::{self, Page},
     roster::{self, Append},
@@ -100,7 +100,7 @@ impl GroupService {
         group: &EntityId,
         request: GroupSend,
     ) -> Result<GroupSent, Problem> {
-        let Outcome { positions, appended } =
+        let Outcome { positions, appended, .. } =
             self.run(caller, group, Action::Send(request)).await?;
         metrics::record_group_entries("message", appended);
         Ok(GroupSent { positions })
@@ -125,13 +125,23 @@ impl GroupService {
         let is_new_device = principal.is_new_device(self.gateway.now_ms());
         let append = Append { caller, is_new_device, index, records: &records };
 
-        let checked = read_group(&self.gateway, group, |txn| roster::check(txn, &append)).await?;
-        if checked.creates_group() {
+        // Keep only a summary, because no budget pays for the roster after the read.
+        let check = |txn: &mut Transaction<'_>| -> Result<_, GroupError> {
+            let checked = roster::check(txn, &append)?;
+            let length = txn.get::<HeadRow>(HEAD_KEY)?.map_or(0, |head| head.roster_length);
+            Ok((length, checked.creates_group(), checked.link_signers))
+        };
+        let (length, creates_group, link_signers) = read_group(&self.gateway, group, check).await?;
+        // Any device can replay stored records, which must not take the group's write lock.
+        if index + records.len() <= length {
+            return Ok(RecordsAppended { receipts });
+        }
+        if creates_group {
             self.creations
                 .acquire_many(&caller.id, CREATION_COST, CREATIONS, Instant::now())
                 .check()?;
         }
-        for signer in &checked.link_signers {
+        for signer in &link_signers {
             if !may_sign_links(&self.gateway, signer).await? {
                 return Err(signed::invalid_record(heliograph_roster::Error::LinkEnded));
             }
@@ -187,7 +197,7 @@ impl GroupService {
             return alone.await;
         }
         let key = (group.clone(), after);
-        let mut shared = pin!(self.reads.run(&key, Read(device.clone())));
+        let mut shared = pin!(self.reads.run(&key, device.user, Read(device.clone())));
         match timeout(MAX_SHARED_READ_WAIT, &mut shared).await {
             Ok(Ok(Some(result))) => Ok(result?),
             Ok(_) => alone.await,
@@ -218,7 +228,7 @@ impl GroupService {
         Ok(file_id)
     }
 
-    /// Runs an operation in the next batch of the group.
+    /// Runs an operation in the next batch of the group, if the caller is a member.
     pub(super) async fn run(
         &self,
         caller: &Principal,
@@ -228,7 +238,21 @@ impl GroupService {
         let (device, owner) =
             (users::authorize(&self.gateway, caller).await?, caller.storage_owner());
         let is_new_device = caller.is_new_device(self.gateway.now_ms());
-        self.batcher.run(group, Operation { device, owner, is_new_device, action }).await
+        let operation = Operation { device, owner, is_new_device, action };
+        let (gateway, membership) = (&self.gateway, operation.membership(group));
+        if gateway.group_members.get(&membership).is_none() {
+            let retention = Retention::current(&*gateway.relay);
+            // The operation of a non-member writes nothing, so this read gives its result.
+            let check = |txn: &mut Transaction<'_>| match Group::load(txn, [])? {
+                Some(state) if state.require_member(&operation.device).is_ok() => Ok(None),
+                _ => apply(txn, &[&operation], retention)?.pop().transpose(),
+            };
+            if let Some(outcome) = read_group(gateway, group, check).await? {
+                return Ok(outcome);
+            }
+            gateway.group_members.insert(membership, ());
+        }
+        self.batcher.run(group, operation.device.user, operation).await
     }
 }
 
@@ -240,16 +264,14 @@ pub(super) async fn commit(
 ) -> Result<GroupCommitted, Problem> {
     let (sender, body) = (&users::authorize(gateway, caller).await?, commit::encode_body(request));
     let bytes = body.len() as u64;
-    // Check a large commit first, so that a stranger or the loser of a race uploads nothing.
-    let mut _reservation = None;
-    if body.len() > MAX_INLINE_BYTES {
-        if let Checked::Duplicate(position) =
-            read_group(gateway, group, |txn| commit::check(txn, sender, request, bytes)).await?
-        {
-            return Ok(GroupCommitted { position, duplicate: true });
-        }
-        _reservation = Some(gateway.relay.reserve_upload(caller.storage_owner(), bytes)?);
+    // Check first, so that a stranger or the loser of a race takes no lock and uploads nothing.
+    if let Checked::Duplicate(position) =
+        read_group(gateway, group, |txn| commit::check(txn, sender, request, bytes)).await?
+    {
+        return Ok(GroupCommitted { position, duplicate: true });
     }
+    let reserve = || gateway.relay.reserve_upload(caller.storage_owner(), bytes);
+    let _reservation = (body.len() > MAX_INLINE_BYTES).then(reserve).transpose()?;
     let (blobs, mut upload, mut is_attached) = (&gateway.cluster.blobs, None, false);
     let attempt = async {
         let body = if body.len() <= MAX_INLINE_BYTES {

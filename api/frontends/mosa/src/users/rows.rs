@@ -267,12 +267,13 @@ pub(super) fn add_guest(
 
 /// Merges records into the user's set, and tells the user's other devices if the set has changed.
 /// `bound` is the key of the caller, if the caller has just been bound to this user.
+/// Returns `true` if the user's records have changed.
 pub(super) fn put_records(
     txn: &mut Transaction<'_>,
     records: &[DeviceRecord],
     caller: &DeviceId,
     bound: Option<Key>,
-) -> Result<(), UserError> {
+) -> Result<bool, UserError> {
     let (mut user, stored) = (load_user(txn)?, load_devices(txn)?);
     if let Some(key) = &bound {
         check_id(txn, caller, key)?;
@@ -306,7 +307,7 @@ pub(super) fn put_records(
             send_notice(txn, (&id, Some(key)), (caller, NoticeRules::Subscribed), notice);
         }
     }
-    Ok(())
+    Ok(user != before)
 }
 
 /// Bans a user or lifts the ban. Returns the ids of its current devices.

@@ -149,6 +149,7 @@ async fn store(
     own: Option<(Key, Rebinding)>,
 ) -> Result<(), Problem> {
     let own_key = own.map(|(key, _)| key);
+    let put = |txn: &mut Transaction<'_>| rows::put_records(txn, records, caller, own_key);
     if let Some((device, rebinding)) = own {
         let check = |txn: &mut Transaction<'_>| {
             rows::check_device(txn, &device)?;
@@ -157,9 +158,11 @@ async fn store(
         read_user(gateway, &user, check).await?;
         let binding = Binding { user, device };
         ensure(gateway, &binding_entity(caller), |txn| rows::bind(txn, binding, rebinding)).await?;
+    } else if !read_user(gateway, &user, put).await? {
+        // Any device can replay a user's records, which must not take the user's write lock.
+        return Ok(());
     }
-    ensure(gateway, &user_entity(&user), |txn| rows::put_records(txn, records, caller, own_key))
-        .await
+    ensure(gateway, &user_entity(&user), put).await.map(drop)
 }
 
 /// Takes its mailbox and its API keys away from a removed device, for good.
