@@ -138,9 +138,7 @@ async fn attacker_with_many_identities_cannot_drain_packages() {
     bob.publish(32).await;
     for number in 0..20 {
         let attacker = Device::new(&server, &format!("mallory{number}"));
-        let claimed = attacker.claim_with(json!({ "devices": vec!["bob"; 8] })).await.json();
-        let claimed = claimed["key_packages"].as_array().unwrap();
-        assert!(claimed.iter().all(|claim| claim["key_package"] == bob.package("last")));
+        assert_eq!(attacker.claim("bob").await["key_package"], bob.package("last"));
     }
     assert_eq!(bob.call("GET", PACKAGES).await.json()["single_use"], 32);
     assert!(bob.mailbox().await.is_empty());
@@ -181,7 +179,9 @@ async fn invalid_requests_name_their_fields() {
     let alice = Device::new(&server, "alice");
     let body = json!({ "single_use": [STANDARD.encode([0; 4097])], "last_resort": "" });
     assert_eq!(alice.put(PACKAGES, body).await.error_fields(), ["single_use", "last_resort"]);
-    for body in [json!({}), json!({ "devices": vec!["bob"; 257] }), json!({ "devices": [""] })] {
+    let too_many: Vec<_> = (0..257).map(|number| format!("device{number}")).collect();
+    let lists = [json!(too_many), json!([""]), json!(["bob", "carol", "bob"])];
+    for body in lists.map(|devices| json!({ "devices": devices })).into_iter().chain([json!({})]) {
         assert_eq!(alice.claim_with(body).await.error_fields(), ["devices"]);
     }
 }

@@ -63,7 +63,11 @@ async fn any_device_uploads_and_looks_up_records_and_changes_cause_notices() {
         set.insert(addition(name)).unwrap();
     }
     let known = json!({ "user": user("alice"), "digest": set.digest() });
-    let users = json!({ "users": [known, { "user": user("alice") }, { "user": user("unknown") }] });
+    let unchanged = bob.call(post(LOOKUP, &json!({ "users": [known] }))).await;
+    assert_eq!(unchanged.json()["users"], json!([]));
+    let twice = json!({ "users": [known, { "user": user("alice") }] });
+    assert_eq!(bob.call(post(LOOKUP, &twice)).await.error_fields(), ["users"]);
+    let users = json!({ "users": [{ "user": user("alice") }, { "user": user("unknown") }] });
     let found = bob.call(post(LOOKUP, &users)).await;
     assert_described(&spec, "post", LOOKUP, &found);
     let records: Vec<_> = set.iter().map(|record| STANDARD.encode(record.encode())).collect();
@@ -332,4 +336,23 @@ async fn recovery_code_does_not_move_the_device_of_a_user_to_another_key() {
     assert_eq!(register(&server, &recovery).await.unwrap_err(), "recovery_invalid");
     assert_fails(&set_code().await, 403, "recovery_invalid");
     stolen.mailbox().await.expect_status(200);
+}
+
+#[tokio::test]
+async fn each_item_of_a_lookup_or_claim_counts_toward_the_rate_limit() {
+    let server = start_server();
+    server.relay.update_settings(|settings| settings.requests_per_second = 1);
+    let names = ["a", "b", "c", "d", "e", "f"];
+    let lookup = json!({ "users": names.map(|name| json!({ "user": user(name) })) });
+    let claim = json!({ "devices": names });
+    for (name, path, body) in
+        [("alice", LOOKUP, lookup), ("bob", "/api/v1/key-packages/claim", claim)]
+    {
+        let key = server.relay.device(name);
+        let call = || post(path, &body).bearer(&key).send(server.address);
+        // A list that is longer than the burst of 5 must still be possible.
+        call().await.expect_status(200);
+        call().await;
+        assert_fails(&call().await, 429, "rate_limited");
+    }
 }
