@@ -181,6 +181,10 @@ def before_call(context, case, kwargs):
     if case.path.endswith("{group_id}/messages"):
         for message in case.body["messages"]:
             message["id"] = secrets.token_hex(8)
+    if case.path.endswith("key-packages/claim"):
+        case.body["devices"] = list(dict.fromkeys(case.body["devices"]))
+    if case.path.endswith("users/lookup"):
+        case.body["users"] = list({known["user"]: known for known in case.body["users"]}.values())
     if case.path.endswith("chunk"):
         case.body["chunk_index"] = min(case.body["chunk_index"], case.body["total_chunks"])
 

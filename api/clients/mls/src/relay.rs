@@ -1,5 +1,7 @@
 //! Requests to the relay's Delivery Service. `docs/reference/groups.md` specifies them.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use heliograph_roster::{DeviceRecord, Digest, Key, LinkProof};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -212,14 +214,18 @@ impl<H: Host> Relay<'_, H> {
         group: &Digest,
         devices: &[String],
     ) -> Result<Vec<Claimed>, Error> {
-        let mut claimed = Vec::new();
-        for devices in devices.chunks(MAX_CLAIMED_DEVICES) {
-            let body = json!({"devices": devices, "group_id": group});
+        // A member can state the id of another device, and the relay rejects a repeated id.
+        let distinct = Vec::from_iter(BTreeSet::from_iter(devices));
+        let mut claimed = BTreeMap::new();
+        for ids in distinct.chunks(MAX_CLAIMED_DEVICES) {
+            let body = json!({"devices": ids, "group_id": group});
             let response =
                 Relay(&mut *self.0).call("POST", "key-packages/claim".into(), Some(body));
-            claimed.extend(parse_list(&response.await?, "key_packages", Some(devices.len()))?);
+            let results: Vec<Claimed> =
+                parse_list(&response.await?, "key_packages", Some(ids.len()))?;
+            claimed.extend(ids.iter().copied().zip(results));
         }
-        Ok(claimed)
+        Ok(devices.iter().map(|id| claimed[id].clone()).collect())
     }
 
     /// Returns the device records of those users for which the relay has another digest.

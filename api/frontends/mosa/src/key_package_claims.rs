@@ -90,7 +90,8 @@ async fn claim(
 /// Claim one MLS key package of each device.
 ///
 /// A single-use package is handed out at most once. A stranger, and a caller that has used up
-/// its allowance for a device, get the last-resort package.
+/// its allowance for a device, get the last-resort package. Each device counts as one request for
+/// the rate limit.
 #[utoipa::path(
     post, path = "/api/v1/key-packages/claim", tag = "MOSA", security(("key" = [])),
     params(Timestamp),
@@ -111,6 +112,7 @@ pub(crate) async fn claim_key_packages(
         group_id: object.text("group_id"),
     })?;
     let group = group_id.as_deref().map(|id| groups::parse_group_id(Some(id))).transpose()?;
+    gateway.charge_items(&caller.device, &client, "devices", &devices)?;
     let _memory = client.reserve_memory(devices.len() * MAX_OPAQUE_BYTES)?;
     let (claimer, deadline) = (&caller.device, gateway.deadline());
     let members = fellow_members(&gateway, &caller, group, deadline).await?;

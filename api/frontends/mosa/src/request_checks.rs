@@ -1,13 +1,13 @@
 //! Extractors for the checks that run before a handler: request headers, API key and per-device
 //! rate limit.
 
-use std::{convert::Infallible, sync::Arc};
+use std::{collections::BTreeSet, convert::Infallible, sync::Arc};
 
 use axum::extract::{FromRef, FromRequest, FromRequestParts, RawPathParams, Request};
 use bytes::Bytes;
 use heliograph_cluster_api::{Principal, model::DeviceId, storage};
 use heliograph_server::{
-    ClientContext, FieldError, Problem, RateLimitStatus, RequestBody, bearer_token,
+    ClientContext, FieldError, Problem, Rate, RateLimitStatus, RequestBody, bearer_token,
     check_content_length, cpu, has_body, problems,
 };
 use http::{HeaderMap, Method, request::Parts};
@@ -94,6 +94,25 @@ impl Gateway {
         storage::identify_client(principal.storage_owner());
         self.bandwidth.apply_throttle(client, &principal.device);
         Ok(principal)
+    }
+
+    /// Rejects duplicates in the list `name`, and counts each item after the first as one more
+    /// request. The charge is at most 50% of the burst, so that a low limit forbids no list.
+    pub(crate) fn charge_items<T: Ord>(
+        &self,
+        device: &DeviceId,
+        client: &ClientContext,
+        name: &'static str,
+        items: &[T],
+    ) -> Result<(), Problem> {
+        if items.iter().collect::<BTreeSet<_>>().len() < items.len() {
+            return Err(vec![field_error(name, "invalid", "must not contain an id twice")].into());
+        }
+        let rate: Rate = self.relay.settings().as_ref().into();
+        let count = (items.len().saturating_sub(1) as u32).min(rate.burst / 2);
+        let rate_limit = self.requests.acquire_many(device, count, rate, Instant::now());
+        rate_limit.write_headers(&mut client.response_headers());
+        rate_limit.check()
     }
 
     /// Counts one request against the device's rate limit.

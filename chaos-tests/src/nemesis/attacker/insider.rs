@@ -191,9 +191,11 @@ pub(super) async fn late_failures(client: &HostileClient) -> Result<()> {
     // Only the last record belongs to another user.
     let records = [devices[1..].to_vec(), new_user(client, 0..0, 1)?].concat();
     let records = json!({"records": encode(&records)});
-    let ids: Vec<_> = (0..MAX_DEVICES).map(|number| devices[number % MEMBERS].id()).collect();
+    // The registered devices and the known user come last.
+    let ids: Vec<_> = devices[..MAX_DEVICES].iter().rev().map(DeviceRecord::id).collect();
     let claim = json!({"devices": ids, "group_id": group.id});
-    let lookup = json!({"users": vec![json!({"user": user}); MAX_LOOKUP_USERS]});
+    let users = devices[1..MAX_LOOKUP_USERS].iter().map(DeviceRecord::key).chain([user]);
+    let lookup = json!({"users": users.map(|user| json!({"user": user})).collect::<Vec<_>>()});
     // Each request has its expected error code, or a pointer to the last item of its response.
     let requests = [
         (chain.path("roster"), Some(roster), "invalid_record"),

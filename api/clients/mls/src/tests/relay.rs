@@ -246,6 +246,8 @@ impl Relay {
             }
         };
         let devices: Vec<String> = field(&body["devices"]);
+        let is_repeated = |index: usize| devices[..index].contains(&devices[index]);
+        assert!(!(0..devices.len()).any(is_repeated), "the relay rejects a repeated id");
         json!({"key_packages": devices.into_iter().map(claim).collect::<Vec<_>>()})
     }
 

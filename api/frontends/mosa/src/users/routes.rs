@@ -101,9 +101,11 @@ pub(crate) async fn put_device_records(
 pub(crate) async fn look_up_users(
     State(gateway): State<Arc<Gateway>>,
     client: ClientContext,
-    AuthorizedBody(_caller, body): AuthorizedBody,
+    AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<FoundUsers>, Problem> {
     let users = parse_known_users(&JsonObject::parse(&body)?).map_err(|error| vec![error])?;
+    let keys: Vec<_> = users.iter().map(|known| known.user).collect();
+    gateway.charge_items(&caller.device, &client, "users", &keys)?;
     let _memory = client.reserve_memory(users.len() * USER_RECORDS_BYTES)?;
     let lookups = users
         .iter()

@@ -44,7 +44,7 @@ pub struct KeyPackageStock {
 /// A request for one key package of each device.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ClaimKeyPackages {
-    /// The devices whose packages the caller needs.
+    /// The devices whose packages the caller needs, without duplicates.
     #[schema(max_items = 256)]
     pub devices: Vec<DeviceId>,
     /// A group of the caller. The sender policies of the members who have accepted that group are not

@@ -33,7 +33,7 @@ pub struct UserChanged {
 /// A request for the device records of several users.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct LookUpUsers {
-    /// The users.
+    /// The users, without duplicates.
     #[schema(max_items = 32)]
     pub users: Vec<KnownUser>,
 }
