@@ -159,3 +159,31 @@ fn flood_of_records_is_reported_in_portions_until_the_user_leaves() {
     bob.try_receive().unwrap();
     assert!(bob.events.len() < 600 && bob.has_event(&EventKind::Removed));
 }
+
+/// Returns a group in which Bob has paused his reading, because 300 changes wait for his app.
+fn group_with_paused_reader() -> (Digest, Device, Device) {
+    let (relay, group, [_, mut bob, carol]) = group_of(["mallory", "bob", "carol"]);
+    let link = key("link");
+    for _ in 0..150 {
+        for change in [Change::CreateLink { link, uses: 1 }, Change::CancelLink(link)] {
+            sign_record(&relay, &group, "mallory", change).unwrap();
+        }
+    }
+    bob.events.clear();
+    run(bob.groups.handle_notice(&Notice::Group { group_id: group })).unwrap();
+    (group, bob, carol)
+}
+
+#[test]
+fn paused_reading_resumes_after_a_restart_without_another_notice() {
+    let (_, mut bob, _) = group_with_paused_reader();
+    bob = bob.copy();
+    assert_eq!([bob.take_events(), bob.take_events()], [Ok(256), Ok(44)]);
+}
+
+#[test]
+fn device_sends_although_its_reading_has_paused() {
+    let (group, mut bob, mut carol) = group_with_paused_reader();
+    bob.send(&group, "hello");
+    assert_eq!(carol.texts(), ["hello"]);
+}
