@@ -44,3 +44,33 @@ fn sim_lagging_follower_is_unhealthy_and_not_ready_until_it_catches_up() {
         assert_eq!(observe().await, (ClusterHealth::Healthy, vec![]));
     });
 }
+
+#[test]
+fn sim_restarted_follower_is_catching_up_until_it_has_the_entries_that_it_missed() {
+    simulate(4, |seed| async move {
+        let faults = BulkLaneFaults::default();
+        let mut cluster = Cluster::start_with(seed, CheckpointConfig::default(), &faults).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let leader = cluster.wait_for_leader(&bob.id).await;
+        let slow = (leader + 1) % NODES;
+        cluster.stop(slow).await;
+        let mut message = bob.message(&bob, "large", Priority::Normal);
+        message.content = vec![7; 4096].into();
+        cluster.relay(leader).send(message, deadline()).await.unwrap();
+
+        faults.set_slow_node(Some(node_id(slow)));
+        cluster.start_node(slow).await;
+        let group_id = u32::from(cluster.shard_of(&bob.id).0) + 1;
+        let problems = async || {
+            let status = cluster.node(leader).admin().status(deadline()).await.unwrap();
+            let group = status.groups.into_iter().find(|group| group.id == group_id).unwrap();
+            Vec::from_iter(group.unhealthy.into_iter().map(|replica| replica.reason))
+        };
+        sleep(secs(5)).await;
+        assert_eq!(problems().await, ["a replica is catching up with its leader"]);
+
+        faults.set_slow_node(None);
+        sleep(secs(15)).await;
+        assert_eq!(problems().await, Vec::<String>::new());
+    });
+}

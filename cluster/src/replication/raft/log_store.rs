@@ -540,6 +540,8 @@ impl RaftLogStorage<TypeConfig> for GroupLog {
 
 #[cfg(test)]
 mod tests {
+    use heliograph_storage::{MemoryLog, MemoryLogDisk};
+
     use super::*;
 
     #[test]
@@ -549,5 +551,21 @@ mod tests {
         let record = encode_record(&vote, 7, &history);
         assert_eq!(decode_record(&record).unwrap(), (vote, 7, history));
         assert!(decode_record(&[0xC1]).is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn history_within_one_term_is_saved_once_per_interval() {
+        let store = Arc::new(MemoryLog::new(MemoryLogDisk::new(), Box::new(|| {})));
+        let open = || GroupLog::new(store.clone(), GroupId(0), 0);
+        let log = open();
+        log.record.lock().vote = Some(Vote::new(1, 1));
+        let saved_after_applying = |index| {
+            log.record_applied(&log_id(LogPosition { term: 1, index }), None);
+            store.sync();
+            open().last_applied().unwrap().index
+        };
+        assert_eq!([1, 2].map(saved_after_applying), [1, 1]);
+        tokio::time::advance(HISTORY_SAVE_INTERVAL).await;
+        assert_eq!([3, 4].map(saved_after_applying), [3, 3]);
     }
 }

@@ -6,8 +6,8 @@ use std::{
 };
 
 use heliograph_storage::{
-    GroupId, GroupState, LogStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk, MemorySnapshots,
-    MemoryStateDisk, MemoryStore, SnapshotInfo, SnapshotStore,
+    BlobId, GroupId, GroupState, LogStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
+    MemorySnapshots, MemoryStateDisk, MemoryStore, SnapshotInfo, SnapshotStore,
 };
 use openraft::{EntryPayload, entry::RaftEntry};
 use parking_lot::Mutex;
@@ -24,7 +24,7 @@ use super::{
 use crate::{
     machine::{
         Command, CommandBatch, Effect, MailboxCounts, ShardConfig, queries,
-        test_support::{mailbox, message},
+        test_support::{mailbox, message, with_blob},
     },
     model::ShardId,
     runtime::watch,
@@ -245,6 +245,22 @@ async fn apply_is_throttled_while_checkpoints_lag() {
         write_stall.delay().is_none(),
         "dropping the replica should remove its unflushed bytes"
     );
+}
+
+/// Without this list, blob repair would have to scan the whole shard after each new blob.
+#[tokio::test(start_paused = true)]
+async fn acquired_blob_is_listed_for_repair() {
+    let observer = Arc::new(NoopObserver) as Arc<dyn ShardObserver>;
+    let kind = GroupKind::Shard { shard: ShardId(0), limits: ShardConfig::default(), observer };
+    let Replica { state, .. } = replica_with_kind(kind, 0).await;
+    assert_eq!(state.take_acquired(), None);
+    let enqueue = with_blob(message(1, "sender", "1", "content"), 50, 500_000);
+    let id = BlobId(enqueue.blob.as_ref().unwrap().blob.id);
+    let data = CommandBatch { time_ms: 1, commands: vec![Command::Enqueue(enqueue)] }.encode();
+    let log_id = LogId { leader_id: CommittedLeaderId::new(1), index: 1 };
+    let entry = Entry::new(log_id, EntryPayload::Normal(EntryData(data)));
+    state.apply(entry, Proposer::Local).unwrap();
+    assert_eq!(state.take_acquired(), Some(vec![id]));
 }
 
 struct NoopObserver;

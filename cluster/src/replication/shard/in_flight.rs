@@ -121,3 +121,31 @@ impl InFlightEntries {
         commands.filter(|it| Scope::of(it).is_some_and(|scope| scopes.contains(&scope))).collect()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::machine::ClockCommand;
+
+    #[test]
+    fn only_pipelining_shard_has_several_entries_in_flight() {
+        for (is_pipelined, limit) in [(false, 1), (true, MAX_ENTRIES)] {
+            let mut entries = InFlightEntries { is_pipelined, ..InFlightEntries::default() };
+            for _ in 0..limit {
+                assert!(entries.has_room());
+                entries.push(vec![Command::Expire { limit: 1 }]);
+            }
+            assert!(!entries.has_room());
+            entries.complete(1);
+            assert!(entries.has_room());
+        }
+    }
+
+    #[test]
+    fn no_entry_follows_a_clock_command_in_flight() {
+        let mut entries = InFlightEntries { is_pipelined: true, ..InFlightEntries::default() };
+        let clock = ClockCommand { wall_ms: 1, action: None, downtime: None };
+        entries.push(vec![Command::Clock(clock)]);
+        assert!(!entries.has_room());
+    }
+}

@@ -439,6 +439,17 @@ mod tests {
     }
 
     #[test]
+    fn jump_must_be_recorded_again_only_if_it_changes_or_ends() {
+        let mut calendar = Calendar::default();
+        let recorded = |calendar: &Calendar| {
+            [0, DAY, DAY + HOUR].map(|skew_ms| calendar.has_recorded(BASE_MS, BASE_MS + skew_ms))
+        };
+        assert_eq!(recorded(&calendar), [true, false, false]);
+        calendar.observe(BASE_MS, BASE_MS + DAY);
+        assert_eq!(recorded(&calendar), [false, true, false]);
+    }
+
+    #[test]
     fn calendar_stays_bounded_and_keeps_recent_dates() {
         let mut calendar = Calendar::default();
         for outage in 1..=1_000 {

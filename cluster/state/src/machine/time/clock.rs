@@ -189,6 +189,15 @@ mod tests {
     }
 
     #[test]
+    fn advancing_moves_clock_only_forward() {
+        let mut clock = ShardClock::new(BASE_MS, 0);
+        for time_ms in [BASE_MS + 500, BASE_MS + 100] {
+            clock.advance_to(time_ms);
+            assert_eq!(clock.time_ms(), BASE_MS + 500);
+        }
+    }
+
+    #[test]
     fn slews_toward_wall_clock() {
         let mut clock = ShardClock::new(BASE_MS, 0);
         // The wall clock is 100 ms ahead of the shard's clock. After 80 ms, the shard's clock must
