@@ -402,6 +402,28 @@ mod tests {
     }
 
     #[test]
+    fn blob_is_accepted_once_exactly_at_deadline() {
+        let mut shard = shard(&[&[1, 2, 3]]);
+        shard.advance_to(50);
+        let enqueue = with_blob(message(1, "a", "1", "x"), 50, 1);
+        let copy = Enqueue { blob: enqueue.blob.clone(), ..message(1, "a", "2", "") };
+        assert!(matches!(send(&mut shard, enqueue), CommandOutcome::Enqueued { .. }));
+        acknowledge(&mut shard, 1);
+        assert_eq!(send(&mut shard, copy), CommandOutcome::NotUploaded);
+    }
+
+    #[test]
+    fn digest_covers_blob_rows_and_tombstones() {
+        let mut rows = storage::MemoryRows::default();
+        let id = blob_id(50, 1);
+        for key in [layout::blob(id).to_vec(), layout::blob_tombstone(id).to_vec()] {
+            let before = queries::digest(&rows).unwrap();
+            rows.put(&key, KEY_ONLY);
+            assert_ne!(queries::digest(&rows).unwrap(), before);
+        }
+    }
+
+    #[test]
     fn blob_over_content_limit_is_rejected() {
         let mut shard = shard(&[&[1, 2, 3]]);
         let max_bytes = MAX_CONTENT_BYTES as u64;

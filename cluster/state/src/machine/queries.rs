@@ -558,3 +558,35 @@ pub fn digest(rows: &dyn RowsRead) -> Result<[u8; 32], storage::Error> {
     }
     Ok(*hasher.finalize().as_bytes())
 }
+
+#[cfg(test)]
+mod tests {
+    use crate::{
+        machine::{
+            Command, ContactsChange, Enqueue, ShardConfig, UpdateContacts,
+            test_support::{TestShard, mailbox, message, register},
+        },
+        model::Priority,
+    };
+
+    #[test]
+    fn push_is_needed_only_if_enabled_and_message_above_low_priority_is_pending() {
+        let mut shard = TestShard::new(ShardConfig::default());
+        let set_push = |is_enabled| {
+            let change = ContactsChange::SetPushEnabled(is_enabled);
+            let update = UpdateContacts { mailbox: mailbox(1), change, key_id: None };
+            Command::UpdateContacts(update.into())
+        };
+        let low = Enqueue { priority: Priority::Low, ..message(1, "a", "1", "x") };
+        for (command, expected) in [
+            (Command::Register(register(1, 7, 1)), false),
+            (set_push(true), false),
+            (Command::Enqueue(low), false),
+            (Command::Enqueue(message(1, "a", "2", "x")), true),
+            (set_push(false), false),
+        ] {
+            shard.apply_one(command);
+            assert_eq!(super::needs_push(&shard.merged_rows(), &mailbox(1)).unwrap(), expected);
+        }
+    }
+}

@@ -2,8 +2,8 @@ use bytes::Bytes;
 use heliograph_cluster_api::{
     admin::{DeadLetter, DeadLetterAction, DeadLetterId, IssueKind},
     entities::{
-        ChangeCause, CommitOutcome, EntityId, EntityKind, IdempotencyKey, Increment, RowRange,
-        TimerUpdate, encode, index,
+        ChangeCause, CommitOutcome, EntityId, EntityKind, IdempotencyKey, Increment, MAX_ROW_BYTES,
+        RowRange, TimerUpdate, encode, index,
     },
 };
 use heliograph_storage::RowsRead;
@@ -18,7 +18,7 @@ use crate::{
         queries::digest,
         test_support::{TestShard, mailbox, message},
     },
-    model::{Blob, ShardId, Slot, UploadedBlob},
+    model::{Blob, SLOT_COUNT, ShardId, Slot, UploadedBlob},
 };
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
@@ -356,6 +356,55 @@ fn dead_letters_can_be_listed_retried_and_dropped() {
         EntityCommand::ResolveDeadLetters { seqs: vec![seq], resolution: DeadLetterAction::Drop };
     assert_eq!(apply(&mut shard, drop), EntityOutcome::Resolved { count: 1 });
     assert_eq!((counts(&shard), list_dead_letters(&shard).len()), ((0, [0, 0]), 0));
+}
+
+#[test]
+fn dead_letter_list_skips_slots_of_other_shard_and_respects_limit() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let mut seqs = Vec::new();
+    for (number, slot) in (1..).zip([5, SLOT_COUNT - 1, 5, 5]) {
+        let entity = EntityAddress { slot: Slot(slot), ..address("y") };
+        let (to, from) = (entity.clone(), address("x").id);
+        let messages = vec![(None, RoutedMessage::Entity { to, from, body: "bad".into() })];
+        apply_change(&mut shard, EntityChange { messages, ..change("x", number) });
+        let (seq, _) = queries::first_inbox_message(&shard.rows, &entity).unwrap().unwrap();
+        let (reason, detail) = (IssueKind::MessageFaulty, "why".into());
+        apply(&mut shard, EntityCommand::DeadLetter { entity, seq, attempts: 6, reason, detail });
+        seqs.push(seq);
+    }
+    shard.split_in_half();
+    let listed = queries::list_dead_letters(&shard.rows, ShardId(0), 0, 2).unwrap();
+    let listed: Vec<_> = listed.iter().map(|letter| letter.id.number).collect();
+    assert_eq!(listed, [seqs[0], seqs[2]]);
+}
+
+#[test]
+fn change_with_message_larger_than_row_is_rejected() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let content = "x".repeat(MAX_ROW_BYTES + 1);
+    let to_mailbox = RoutedMessage::Mailbox(message(7, "a", "1", &content));
+    let to_entity =
+        RoutedMessage::Entity { to: address("y"), from: address("x").id, body: content.into() };
+    for (number, oversized) in [(1, to_mailbox), (2, to_entity)] {
+        let change = EntityChange { messages: vec![(None, oversized)], ..change("x", number) };
+        assert_eq!(apply_change(&mut shard, change), CommitOutcome::TooLarge);
+    }
+}
+
+/// The leader uses this size to limit the size of a Raft entry.
+#[test]
+fn command_size_includes_response_rows_timers_and_messages() {
+    let content = "x".repeat(1000);
+    let payload = Bytes::from(content.clone());
+    let change = EntityChange {
+        response: Some(payload.clone()),
+        rows: vec![("a".into(), Some(payload.clone()))],
+        timers: vec![TimerUpdate { name: "b".into(), schedule: Some((1, payload)) }],
+        messages: vec![(None, RoutedMessage::Mailbox(message(7, "a", "1", &content)))],
+        ..change("x", 1)
+    };
+    let bytes = Command::Entities(Box::new(EntityCommand::Change(change))).content_bytes();
+    assert!((4000..4200).contains(&bytes), "{bytes}");
 }
 
 #[test]

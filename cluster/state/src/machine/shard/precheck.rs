@@ -306,6 +306,17 @@ mod tests {
         );
     }
 
+    #[test]
+    fn deletion_is_a_change_only_if_the_row_exists() {
+        let mut rows = MemoryRows::default();
+        rows.put(b"stored", Bytes::from_static(b"value"));
+        let mut detector = ChangeDetector { rows: &rows, is_changed: false };
+        detector.delete(b"missing");
+        assert!(!detector.is_changed);
+        detector.delete(b"stored");
+        assert!(detector.is_changed);
+    }
+
     fn client_command() -> impl Strategy<Value = Command> {
         (0..8u8, 1..3u8, 0..3u8, 0..6u64).prop_map(|(kind, to, other, number)| {
             let mailbox = mailbox(to);
