@@ -2,6 +2,7 @@
 //! groups, and never return data that was not written.
 
 use std::{
+    cell::Cell,
     collections::{BTreeMap, BTreeSet},
     path::{Path, PathBuf},
     sync::Arc,
@@ -204,6 +205,44 @@ fn corruption_found_by_scrub_affects_only_owning_group() {
     let (log, report) = open(&disk).expect("opening should succeed");
     assert!(report.corrupt_groups.is_empty(), "{report:?}");
     assert_eq!(read_group(&log, B).expect("readable").entries.len(), 1);
+}
+
+/// Flips a bit in the oldest copy of `text`, and scrubs the whole log in steps of 1 KiB.
+fn corrupt_and_scrub(disk: &SimDisk, log: &SegmentLog, text: &[u8]) {
+    // Stall the writer thread, so that it cannot delete the corrupt segment during the scrub.
+    disk.block_syncs();
+    let is_flipped = Cell::new(false);
+    disk.mutate_files(|bytes| {
+        if let Some(offset) = bytes.windows(text.len()).position(|window| window == text)
+            && !is_flipped.replace(true)
+        {
+            bytes[offset] ^= 4;
+        }
+    });
+    while !log.scrub(1 << 10).expect("no disk fault is injected").is_last {}
+    disk.unblock_syncs();
+}
+
+#[test]
+fn scrub_continues_after_corrupt_record_larger_than_its_step() {
+    let disk = SimDisk::new(1);
+    let log = open_unencrypted(&disk);
+    append(&log, A, 1, 2, 3000);
+    append(&log, B, 1, 2, 200);
+    corrupt_and_scrub(&disk, &log, b"1/0/1;1/0/1;");
+    assert!(log.corruption(A).is_some() && log.corruption(B).is_none());
+}
+
+/// Only the summary at the start of the next segment shows that the group lost its last record.
+#[test]
+fn scrub_detects_loss_of_last_record_of_group_in_sealed_segment() {
+    let disk = SimDisk::new(1);
+    let log = open_unencrypted(&disk);
+    vote(&log, A, "latest vote");
+    (1..=20).for_each(|index| append(&log, B, index, index + 1, 1000));
+    assert_eq!(segments(&disk.contents()).count(), 2);
+    corrupt_and_scrub(&disk, &log, b"latest vote");
+    assert!(log.corruption(A).is_some() && log.corruption(B).is_none());
 }
 
 #[test]
@@ -641,4 +680,12 @@ fn record_from_different_history_breaks_checksum_chain() {
         64 + 96,
         "the third record should break the checksum chain: {scanned:?}"
     );
+}
+
+#[test]
+fn complete_record_without_padding_is_not_torn_write() {
+    let (header, bytes) = segment_with_votes(b"8 bytes.");
+    let second_end = 64 + 96;
+    assert!(!scan(&bytes[..second_end], &header, 0).is_torn);
+    assert!(scan(&bytes[..second_end + 8], &header, 0).is_torn);
 }

@@ -225,6 +225,31 @@ fn callback_can_write_when_queue_is_full() {
 }
 
 #[test]
+fn busy_log_delays_next_sync_until_it_is_closed() {
+    let mut log_config = config(std::path::Path::new("/log"));
+    log_config.min_sync_interval = 10 * TIMEOUT;
+    let (log, _) = SegmentLog::open_with_disk(Arc::new(SimDisk::new(1)), log_config)
+        .expect("opening should succeed");
+    let log = Arc::new(log);
+    let (batch_done, batch_result) = callback_channel();
+    let nested_log = log.clone();
+    // A callback runs on the writer thread, so all of its writes form one batch.
+    let write_batch = Box::new(move |_: Result<(), Error>| {
+        for _ in 0..50 {
+            nested_log.save_vote(A, Bytes::from_static(b"1"), Box::new(|_| ()));
+        }
+        nested_log.save_vote(A, Bytes::from_static(b"2"), batch_done);
+    });
+    log.save_vote(A, Bytes::from_static(b"0"), write_batch);
+    assert!(matches!(batch_result.recv_timeout(TIMEOUT), Ok(Ok(()))));
+    let (done, result) = callback_channel();
+    log.save_vote(A, Bytes::from_static(b"3"), done);
+    assert!(result.recv_timeout(Duration::from_millis(100)).is_err(), "the sync should wait");
+    log.close();
+    assert!(matches!(result.recv_timeout(TIMEOUT), Ok(Ok(()))));
+}
+
+#[test]
 fn open_syncs_all_files_before_returning() {
     let disk = SimDisk::new(10);
     let log = open_intact(&disk);
