@@ -233,6 +233,22 @@ fn scrub_continues_after_corrupt_record_larger_than_its_step() {
     assert!(log.corruption(A).is_some() && log.corruption(B).is_none());
 }
 
+#[test]
+fn failed_read_during_scrub_marks_no_group_corrupt() {
+    let disk = SimDisk::new(1);
+    let log = open_unencrypted(&disk);
+    (1..=30).for_each(|index| append(&log, A, index, index + 1, 1000));
+    let scrub = || log.scrub(1 << 10);
+    let steps = 1 + (0..1000).position(|_| scrub().unwrap().is_last).unwrap();
+    for failing_step in 0..steps {
+        (0..failing_step).for_each(|_| assert!(!scrub().unwrap().is_last));
+        disk.fail_after(0);
+        assert!(scrub().is_err());
+        assert!((0..1000).any(|_| scrub().unwrap().is_last));
+        assert!(log.corruption(A).is_none(), "step {failing_step} failed");
+    }
+}
+
 /// Only the summary at the start of the next segment shows that the group lost its last record.
 #[test]
 fn scrub_detects_loss_of_last_record_of_group_in_sealed_segment() {
