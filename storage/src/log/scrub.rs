@@ -82,7 +82,9 @@ impl LogScrubber {
                 }
             },
         };
-        let bytes_read = cursor.read(shared, max_bytes, &mut self.groups)?;
+        // After an error, the segment is read again from its start, whose numbers are older.
+        let read = cursor.read(shared, max_bytes, &mut self.groups);
+        let bytes_read = read.inspect_err(|_| self.groups.record_numbers = None)?;
         let mut step = ScrubStep { bytes: bytes_read, ..ScrubStep::default() };
         if cursor.offset < cursor.limit {
             self.current = Some(cursor);
