@@ -479,7 +479,8 @@ impl RaftGroup {
         match kind {
             RpcKind::Append => {
                 let request: rpc::AppendRequest = rpc::decode(&body)?;
-                let committed = request.leader_commit.map_or(0, |log_id| log_id.index);
+                // A probe has no commit index, so it says nothing about the backlog.
+                let committed = request.leader_commit.map_or(NO_INDEX, |log_id| log_id.index);
                 let has_entries = !request.entries.is_empty();
                 if has_entries {
                     self.check_follower_space(body.len() as u64).await?;
