@@ -47,6 +47,16 @@ fn sim_lagging_follower_is_unhealthy_and_not_ready_until_it_catches_up() {
 
 #[test]
 fn sim_restarted_follower_is_catching_up_until_it_has_the_entries_that_it_missed() {
+    check_catch_up(4 << 10);
+}
+
+/// The leader sends an empty probe before a large append.
+#[test]
+fn sim_probe_does_not_end_the_catch_up_of_a_restarted_follower() {
+    check_catch_up(24 << 10);
+}
+
+fn check_catch_up(message_bytes: usize) {
     simulate(4, |seed| async move {
         let faults = BulkLaneFaults::default();
         let mut cluster = Cluster::start_with(seed, CheckpointConfig::default(), &faults).await;
@@ -55,8 +65,12 @@ fn sim_restarted_follower_is_catching_up_until_it_has_the_entries_that_it_missed
         let slow = (leader + 1) % NODES;
         cluster.stop(slow).await;
         let mut message = bob.message(&bob, "large", Priority::Normal);
-        message.content = vec![7; 4096].into();
+        message.content = vec![7; message_bytes].into();
         cluster.relay(leader).send(message, deadline()).await.unwrap();
+        // A restarted leader no longer knows where the follower's log ends.
+        cluster.stop(leader).await;
+        cluster.start_node(leader).await;
+        let leader = cluster.wait_for_leader(&bob.id).await;
 
         faults.set_slow_node(Some(node_id(slow)));
         cluster.start_node(slow).await;
