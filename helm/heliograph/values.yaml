@@ -322,7 +322,7 @@ persistence:
   # Storage class. Defaults to the Kubernetes cluster's default class. Local disks work best,
   # because Heliograph replicates the data itself.
   storageClass: ""
-  # Secret whose key `wrapping-key` encrypts the storage keys, so that a stolen volume is unreadable.
+  # Secret whose key `wrapping-key` encrypts the storage keys, so a stolen volume reveals no content.
   # Once it is set, the nodes do not start without it. See docs/guides/secrets.md.
   wrappingKeySecretName: ""
 

@@ -22,8 +22,8 @@ pub(crate) struct StorageSection {
     /// Directory for the keys that encrypt the node's data on disk. It may be on a separate disk.
     /// Each node needs its own directory. Defaults to a subdirectory of the data directory.
     pub(crate) key_dir: Option<PathBuf>,
-    /// File with a key that encrypts the node's storage keys, so that a stolen data disk is
-    /// unreadable. Keep the file on another disk. The key has 64 hexadecimal digits. To replace the
+    /// File with a key that encrypts the node's storage keys, so that a stolen data disk reveals no
+    /// content. Keep the file on another disk. The key has 64 hexadecimal digits. To replace the
     /// key, put the new key on the first line and the old key on the second, and restart the node.
     /// Once a node has used a wrapping key, it does not start without that key.
     pub(crate) wrapping_key_file: Option<PathBuf>,
