@@ -227,6 +227,30 @@ fn sim_shards_of_crashed_leader_fail_over_within_one_second() {
     });
 }
 
+/// A vote then takes longer than the heartbeat interval, at which leaderless groups campaign.
+#[test]
+fn sim_leaders_are_elected_although_every_sync_is_slow() {
+    for_each_seed(0..2, |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = World::start(seed).await;
+            world.wait_until_balanced().await;
+            let is_done = |world: &World| {
+                (1..world::NODES).map(|index| world.leader_count(index)).sum::<usize>()
+                    >= usize::from(world.shard_count())
+            };
+            world.crash(0);
+            let start = tokio::time::Instant::now();
+            while !is_done(&world) {
+                assert!(start.elapsed() < Duration::from_secs(20), "seed {seed}: no leader");
+                for index in 1..world::NODES {
+                    world.stall_disk(index, Duration::from_millis(600));
+                }
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        });
+    });
+}
+
 /// Two nodes must never deliver from the same mailbox at once. An isolated leader must lose its
 /// lease before its successor gains one, even if it still considers itself the leader.
 #[test]

@@ -366,7 +366,7 @@ impl World {
         leader.expect("the shard should have a leader")
     }
 
-    fn leader_count(&self, index: usize) -> usize {
+    pub(crate) fn leader_count(&self, index: usize) -> usize {
         let Some(running) = &self.running[index] else { return 0 };
         let shards = running.node.shards().all();
         shards.iter().filter(|shard| shard.fence().is_some()).count()
