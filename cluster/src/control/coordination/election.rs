@@ -186,7 +186,9 @@ impl Elections {
             return;
         }
         let Some(rank) = self.rank(&group, None) else { return };
-        tokio::time::sleep(FIRST_CAMPAIGN_DELAY + self.delays().per_rank() * rank).await;
+        let last_led = group.log.state().last.map_or(0, |last| last.term);
+        let failed_terms = leadership.term.saturating_sub(last_led);
+        tokio::time::sleep(self.delays().leaderless(rank, failed_terms)).await;
         if group.current_leadership() == leadership && !self.process.stopping.is_cancelled() {
             ::metrics::counter!(metrics::ELECTIONS_TOTAL).increment(1);
             group.trigger_election().await;

@@ -9,6 +9,10 @@ pub(super) const FIRST_CAMPAIGN_DELAY: Duration = Duration::from_millis(15);
 /// Time between the campaigns of successive followers on a LAN. It covers the disk syncs of a vote
 /// on a busy machine.
 const DELAY_PER_RANK: Duration = Duration::from_millis(150);
+/// Number of failed terms before campaigns back off. A split vote or a lost message can cost two.
+const TERMS_BEFORE_BACKOFF: u64 = 2;
+/// Maximum number of times that the backoff doubles. It then exceeds Raft's election timeout.
+const MAX_DOUBLINGS: u64 = 4;
 /// Time that a leadership transfer may take on a LAN, where it normally takes a few milliseconds.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(700);
 
@@ -32,6 +36,18 @@ impl ElectionDelays {
     /// lets the first two followers take turns.
     pub(super) fn retry(self) -> Duration {
         self.per_rank() * 2
+    }
+
+    /// Returns the delay before a voter of a leaderless group campaigns. `failed_terms` is the number
+    /// of terms that have begun since the voter last heard from a leader.
+    ///
+    /// On slow disks or a busy machine, a vote takes longer than the normal delay, so each campaign
+    /// would depose the winner of the previous one. The delay therefore grows exponentially.
+    pub(super) fn leaderless(self, rank: u32, failed_terms: u64) -> Duration {
+        match failed_terms.saturating_sub(TERMS_BEFORE_BACKOFF).min(MAX_DOUBLINGS) {
+            0 => FIRST_CAMPAIGN_DELAY + self.per_rank() * rank,
+            doublings => self.retry() * (rank + 1) * (1 << doublings),
+        }
     }
 
     /// Returns the time until a voter learns the result of an election that has reached it. That
