@@ -330,6 +330,8 @@ fn sim_download_uses_local_replica_or_else_nearest_replica() {
             .await;
             let blobs = cluster.node(node).blobs();
             let read = async || blobs.read(&album, &uploaded.blob, 0..1, deadline()).await.unwrap();
+            let capacity = read().await.try_into_mut().map(|part| part.capacity());
+            assert_eq!(capacity, Ok(1), "a part should not keep its chunk in memory");
             assert_takes(0, "the local read", async |_| drop(read().await)).await;
             let read_remotely = async |_| {
                 cluster.delete_chunks(node);

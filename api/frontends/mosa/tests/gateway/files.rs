@@ -12,7 +12,7 @@ use super::{
     support::{
         TEST_TIMEOUT, TestServer,
         http::{Response, get, post, raw, request},
-        start_server, with_timeout,
+        server_builder, start_server, test_config, with_timeout,
     },
 };
 
@@ -80,6 +80,20 @@ async fn announcement_is_passed_on_to_the_recipient() {
     let announcements: Vec<_> = messages.iter().map(|entry| entry.get("announcement")).collect();
     assert_eq!(announcements, [Some(&json!("aGVsbG8=")), None]);
     assert_eq!(messages[0]["upload_id"], "video");
+}
+
+#[tokio::test]
+async fn whole_chunk_counts_toward_client_memory_even_if_the_range_is_small() {
+    let server = start_server();
+    let [alice, bob] = ["alice", "bob"].map(|name| server.relay.device(name));
+    let upload = post(SEND, &file(&content(1 << 20))).bearer(&alice);
+    let sent = upload.send(server.address).await.expect_status(202).json();
+    let mut config = test_config();
+    config.port.limits.max_memory_bytes = 64 * 1024;
+    let small = server_builder(config).start_with(|_| server.cluster.clone());
+    let url = format!("http://gateway.test/api/v1/files/{}", sent["file_id"].as_str().unwrap());
+    download(&server, &bob, &url, "bytes=0-9").await.expect_status(206);
+    download(&small, &bob, &url, "bytes=0-9").await.expect_status(503);
 }
 
 #[tokio::test]

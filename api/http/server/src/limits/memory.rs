@@ -622,6 +622,20 @@ mod tests {
         assert_eq!(reservation.try_grow(usize::MAX), Err(MemoryExhausted));
     }
 
+    #[test]
+    fn small_reservations_of_one_connection_are_counted_together() {
+        let pool = MemoryPool::new(64 * MIB);
+        let budget = reservation(&pool, 0).budget().clone();
+        let mut small: Vec<_> = (0..768).map(|_| holding(budget.reservation(), 8000)).collect();
+        assert!(pool.used.load(Relaxed) + 32 * 1024 >= 768 * 8000);
+        for reservation in &mut small {
+            reservation.shrink(1);
+        }
+        drop(small);
+        let _untracked = holding(budget.reservation(), 8000);
+        assert_eq!(pool.used.load(Relaxed), 0);
+    }
+
     proptest! {
         #[test]
         fn usage_never_exceeds_capacity_and_returns_to_zero(

@@ -132,6 +132,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn event_holds_memory_until_dropped() {
+        let budget = MemoryBudget::standalone(8 * MIB);
+        let events = stream::iter((0..2).map(|_| Ok(Bytes::from(vec![7; 3 * MIB]))));
+        let response = with_reservation(crate::sse_response(events), budget.reservation());
+        let mut events = response.unwrap().into_body().into_data_stream();
+        let first = events.next().await.unwrap().unwrap();
+        assert!(events.next().await.unwrap().is_err());
+        drop(first);
+        assert!(budget.reservation().try_resize(4 * MIB).is_ok());
+    }
+
+    #[tokio::test]
     async fn streamed_body_reserves_only_buffered_bytes() {
         let budget = MemoryBudget::standalone(8 * MIB);
         let chunks = stream::iter((0..64).map(|_| Ok(Bytes::from(vec![7; MIB]))));

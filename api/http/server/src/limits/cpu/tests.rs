@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, future::join_all};
+use heliograph_cluster_api::work::Memory;
 use heliograph_tasks::Supervisor;
 use tokio::{
     sync::Mutex,
@@ -21,7 +22,7 @@ use super::{
     task::{CpuBudget, inherit_in_job, start_request},
     turn,
 };
-use crate::{ClientAddr, Pacer};
+use crate::{ClientAddr, MemoryBudget, Pacer};
 
 /// The cost of one request of a busy client.
 const STEP: Duration = Duration::from_millis(1);
@@ -246,4 +247,11 @@ async fn proxied_request_is_charged_to_a_device_only_with_its_verified_credentia
     proxy.await.unwrap();
     let used = [Anonymous, Authenticated].map(|class| node.budget.usage(class, addr(HONEST)).time);
     assert_eq!(used, [5 * STEP, 2 * STEP]);
+}
+
+#[tokio::test]
+async fn spawned_task_inherits_the_memory_budget() {
+    let reserve = async { Memory::current().reserve(1 << 20).is_some() };
+    let spawn = async { tokio::spawn(inherit(reserve)).await.unwrap() };
+    assert!(!MemoryBudget::standalone(0).scope(spawn).await);
 }
