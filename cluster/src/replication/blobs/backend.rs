@@ -284,7 +284,9 @@ impl BlobService for ClusterBlobs {
                 // Limit the range to the chunk's real length, which can be less than the size that
                 // the uploader declared.
                 Ok(chunk) => {
-                    Ok(chunk.slice(part.start.min(chunk.len())..part.end.min(chunk.len())))
+                    let part = &chunk[part.start.min(chunk.len())..part.end.min(chunk.len())];
+                    // A slice would keep the whole chunk in memory while a client is slow to read.
+                    Ok(if part.len() < chunk.len() { Bytes::copy_from_slice(part) } else { chunk })
                 }
                 Err(BlobReadError::NotFound) => Err(BlobError::Gone),
                 Err(BlobReadError::Lost | BlobReadError::WrittenOff) => Err(BlobError::Lost),
