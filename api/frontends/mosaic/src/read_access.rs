@@ -4,9 +4,12 @@
 use std::sync::OnceLock;
 
 use heliograph_cache::Cache;
-use heliograph_cluster_api::entities::{RowRange, Transaction};
+use heliograph_cluster_api::{
+    entities::{RowRange, Transaction},
+    work::Memory,
+};
 use heliograph_mosaic_wire::{PublicKey, Tag};
-use heliograph_server::ClientAddr;
+use heliograph_server::{ClientAddr, MemoryExhausted};
 use tokio::sync::OnceCell;
 
 use crate::{
@@ -98,6 +101,8 @@ impl<'a> ReaderContext<'a> {
     /// Returns `true` if the reader is allowed to read the record.
     pub(crate) async fn can_read(&self, stored: &StoredRecord) -> Result<bool, MosaicError> {
         let StoredRecord { record, received_ms, .. } = stored;
+        // The record stays in memory while the lookups below wait for the cluster.
+        let _memory = Memory::current().reserve(record.bytes().len()).ok_or(MemoryExhausted)?;
         if self.stores.blocklist.blocks_record(record) || !self.is_in_audience(stored).await? {
             return Ok(false);
         }

@@ -110,7 +110,7 @@ pub use limits::{
     connections::{AddressGroup, ClientAddr},
     cpu,
     gcra::Gcra,
-    memory::{MemoryBudget, MemoryExhausted, MemoryReservation},
+    memory::{EvictionGuard, MemoryBudget, MemoryExhausted, MemoryReservation},
     pacer::Pacer,
     rate::{LimitPolicy, Rate, RateLimitStatus, RateLimiter},
 };

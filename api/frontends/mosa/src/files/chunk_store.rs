@@ -213,7 +213,10 @@ impl FileStore {
         reservation: MemoryReservation,
     ) -> Result<UploadProgress, Problem> {
         let store = self.charged_to(incoming.network, &incoming.sender);
+        // An eviction would count the chunk as freed, although the task still holds it.
+        let guard = reservation.budget().prevent_eviction().or(Err(codes::OVERLOADED))?;
         let task = cpu::inherit(async move {
+            let _guard = guard;
             let sender = incoming.sender.clone();
             let progress = store.persist_chunk(&file, incoming, data.into()).await?;
             drop(reservation);

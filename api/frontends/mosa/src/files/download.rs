@@ -19,6 +19,7 @@ use heliograph_cluster_api::{
     blobs::BlobError,
     entities::EntityId,
     model::{Blob, CHUNK_BYTES, DeviceId},
+    work::{Memory, Reserved},
 };
 use heliograph_mosa_wire::files::FileContent;
 use heliograph_server::{BodyError, HttpResponse, Problem, cpu, stream_response};
@@ -46,6 +47,9 @@ async fn read_first_part(
 ) -> Result<Option<Bytes>, Problem> {
     let read = async |part: Option<(Blob, Range<u64>, u64)>| {
         let Some((blob, part, _)) = part else { return Ok(None) };
+        // The whole chunk is read, however small the part is.
+        let bytes = usize::try_from(blob.bytes).unwrap_or(CHUNK_BYTES).min(CHUNK_BYTES);
+        let _memory = Memory::current().reserve(bytes).ok_or(Problem::from(codes::OVERLOADED))?;
         match store.blobs.read(entity, &blob, part, store.deadline()).await {
             Err(BlobError::Lost) => Err(Problem::from(codes::FILE_LOST)),
             read => Ok(read.ok()),
@@ -135,6 +139,7 @@ pub(crate) async fn serve_file(
         true => Arc::default(),
         false => store.file_blobs(&entity, &file).await?,
     };
+    let memory = Memory::current().reserve(size_of_val(&*blobs)).ok_or(codes::OVERLOADED)?;
     let mut first = read_first_part(store, &entity, &blobs, &range).await?;
     let download = Arc::new(Download {
         store: store.clone(),
@@ -143,6 +148,7 @@ pub(crate) async fn serve_file(
         start: range.start,
         entity,
         end: AtomicU64::new(range.start),
+        _memory: memory,
     });
     // Read the file one chunk at a time, so that a slow client does not hold memory that other
     // clients need.
@@ -258,6 +264,8 @@ struct Download {
     start: u64,
     /// File offset up to which chunks have been passed to the response body.
     end: AtomicU64,
+    /// Memory reserved for the file's list of blobs.
+    _memory: Reserved,
 }
 
 impl Download {

@@ -14,6 +14,7 @@ use backon::{ExponentialBuilder, Retryable as _};
 use heliograph_cluster_api::{
     entities::{Entities, Transaction},
     model::{DeviceId, MessageId},
+    work::Memory,
 };
 use heliograph_server::{Problem, cpu};
 use heliograph_tasks::catch_panic;
@@ -88,8 +89,9 @@ impl PendingMatches {
         let notify = Arc::<Notify>::default();
         pending.insert(sender.clone(), ([message].into(), Arc::clone(&notify)));
         let (this, sender) = (Arc::clone(self), sender.clone());
-        let matching =
-            cpu::inherit(Arc::clone(self).process_sender(store.clone(), sender.clone(), notify));
+        let matching = Arc::clone(self).process_sender(store.clone(), sender.clone(), notify);
+        // The task serves all connections of the sender, so it must survive the eviction of one.
+        let matching = cpu::inherit(Memory::default().scope(matching));
         store.tasks.spawn("match-uploads", async move {
             if catch_panic("match-uploads", matching).await.is_none() {
                 // Remove the sender's queue, so that the sender's next message starts a new task.

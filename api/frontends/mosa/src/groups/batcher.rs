@@ -193,7 +193,11 @@ impl Request for Operation {
             // One client pays for the batch. If possible, it is one whose calls need not wait.
             let accounts = batch.iter().filter_map(|waiting| waiting.account.as_ref());
             let payer = accounts.min_by_key(|account| account.is_backlogged()).cloned();
+            // The first client that has enough memory pays for the rows.
+            let budgets: Vec<_> = batch.iter().map(|waiting| waiting.memory.clone()).collect();
+            let reserve = move |bytes: usize| budgets.iter().find_map(|it| it.reserve(bytes));
             let result = gateway.large_entities.ensure(group, gateway.deadline(), body);
+            let result = Memory(Some(Arc::new(reserve))).scope(result);
             let result = work::scope(payer, result).await;
             metrics::record_group_batch();
             let results: Vec<_> = match result {

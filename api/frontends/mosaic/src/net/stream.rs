@@ -380,7 +380,7 @@ impl StreamSession {
                 let _ = writer.close_query(query_id, result).await;
             }
         };
-        let task = cpu::inherit(self.client.budget.clone().scope(task));
+        let task = cpu::inherit(task);
         let broken = self.writer.broken.clone();
         self.subscription_tasks.spawn(async move {
             let _stopped = stopped.drop_guard();

@@ -289,6 +289,15 @@ impl RecordRow {
         }
     }
 
+    /// Returns the approximate memory that the row uses, in bytes.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let prefixes = self.index_prefixes.iter().map(|prefix| size_of::<Bytes>() + prefix.len());
+        // The key of an entity is a public key or a hash, which takes up to 64 bytes as text.
+        let lists = self.lists.as_ref().map_or(0, Vec::len) * (size_of::<EntityId>() + 64);
+        let recipients = self.recipients.as_deref().map_or(0, size_of_val);
+        size_of::<Self>() + self.inline_bytes() + prefixes.sum::<usize>() + lists + recipients
+    }
+
     /// Returns the hashes of the blobs that a record in its author's entity links to. See
     /// [`blob_link_prefix`].
     pub(crate) fn linked_blobs(&self) -> impl Iterator<Item = [u8; 32]> {

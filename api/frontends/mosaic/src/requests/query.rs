@@ -358,7 +358,7 @@ impl SourceCursor {
     }
 
     fn buffered_bytes(&self) -> usize {
-        self.buffered.iter().map(|(_, row)| row.inline_bytes()).sum()
+        self.buffered.iter().map(|(_, row)| row.memory_bytes()).sum()
     }
 }
 

@@ -205,6 +205,9 @@ async fn send_new_records(
     let arrivals = query.stores.cluster.read(&cursor.entity, arrivals).await?;
     let (arrivals, next_seq) = arrivals.ok_or(MosaicError::FilterTooBroad)?;
     reader.charge_bytes(arrivals.iter().map(|(_, row)| row.inline_bytes()).sum());
+    // The page stays in memory while its records wait for the writer.
+    let mut page = query.client.budget.reservation();
+    page.try_resize(arrivals.iter().map(|(_, row)| row.memory_bytes()).sum())?;
     for (position, row) in arrivals {
         cpu::turn().await;
         let (seq, candidate) = (row.seq, (&cursor.entity, position, row));

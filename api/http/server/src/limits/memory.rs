@@ -13,13 +13,14 @@
 //!   Many small holders therefore cannot block an upload that is larger than each of them.
 //!
 //! Evicted memory counts as free at once, although it is freed only when its task runs again.
+//! A connection is therefore not evicted while it has an [`EvictionGuard`].
 
 use std::{
     collections::HashMap,
     future::poll_fn,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed},
     },
     task::Poll,
     time::Duration,
@@ -38,9 +39,11 @@ use crate::{
 };
 
 /// Memory reservations are rounded down to a multiple of this size before they are counted. Most
-/// requests and frames are smaller, so they never update the shared usage counter. Ignoring such
-/// amounts is safe, because the connection itself uses at least as much memory.
+/// requests and frames are smaller, so they never update the shared usage counter.
 const GRANULARITY_BYTES: usize = 8 * 1024;
+/// Maximum memory that rounding down may hide on one connection. Further reservations are rounded
+/// up. It allows for the four reservations that an ordinary request has at most.
+const MAX_UNCOUNTED_BYTES: usize = 4 * GRANULARITY_BYTES;
 /// Time after which a holder can be evicted for a client that holds more memory. A 1 MiB upload
 /// finishes within this time on a 2 Mbit/s link.
 const LONG_HOLD_TIME: Duration = Duration::from_secs(5);
@@ -75,6 +78,8 @@ impl MemoryPool {
         ConnectionMemory(Arc::new(ConnectionState {
             pool: Arc::clone(self),
             is_evicted: AtomicBool::new(false),
+            guards: AtomicU32::new(0),
+            uncounted: AtomicUsize::new(0),
             task: AtomicWaker::new(),
         }))
     }
@@ -99,6 +104,10 @@ struct ConnectionState {
     pool: Arc<MemoryPool>,
     /// Changes only while the pool is locked.
     is_evicted: AtomicBool,
+    /// Number of [`EvictionGuard`]s. Increases only while the pool is locked.
+    guards: AtomicU32,
+    /// Reserved bytes that the pool does not count, because they were rounded down.
+    uncounted: AtomicUsize,
     task: AtomicWaker,
 }
 
@@ -187,7 +196,7 @@ struct Holder {
 impl Holder {
     /// Frees the memory of a holder that was removed from [`Holders`], and closes its connection.
     fn evict(self) {
-        let ConnectionState { pool, is_evicted, task } = &*self.connection.0;
+        let ConnectionState { pool, is_evicted, task, .. } = &*self.connection.0;
         pool.subtract(self.bytes);
         is_evicted.store(true, Relaxed);
         task.wake();
@@ -264,7 +273,7 @@ impl Holders {
         Some(holder)
     }
 
-    /// Returns the holder with the highest rank that does not belong to `connection`.
+    /// Returns the evictable holder with the highest rank that does not belong to `connection`.
     fn largest_except(&self, connection: usize, only_long_held: bool) -> Option<(Rank, &Holder)> {
         let now = Instant::now();
         let mut largest: Option<(Rank, &Holder)> = None;
@@ -277,7 +286,9 @@ impl Holders {
                 for (id, holder) in &network.holders {
                     let is_long_held = now.duration_since(holder.since) >= LONG_HOLD_TIME;
                     let rank = Rank { totals, is_long_held, bytes: holder.bytes };
-                    let is_candidate = *id != connection && (is_long_held || !only_long_held);
+                    let is_candidate = *id != connection
+                        && (is_long_held || !only_long_held)
+                        && holder.connection.0.guards.load(Relaxed) == 0;
                     if is_candidate && largest.is_none_or(|(highest, _)| rank > highest) {
                         largest = Some((rank, holder));
                     }
@@ -312,7 +323,7 @@ impl MemoryBudget {
 
     /// Creates an empty reservation.
     pub fn reservation(&self) -> MemoryReservation {
-        MemoryReservation { budget: self.clone(), bytes: 0 }
+        MemoryReservation { budget: self.clone(), bytes: 0, counted: 0 }
     }
 
     /// Runs `future`, and charges the rows that its entity transactions hold to this budget.
@@ -323,6 +334,20 @@ impl MemoryBudget {
             Some(Box::new(reservation))
         };
         Memory(Some(Arc::new(reserve))).scope(future)
+    }
+
+    /// Keeps the connection's memory counted during work that continues after a disconnect. The
+    /// work must end by a deadline, and must not wait for the client.
+    ///
+    /// # Errors
+    /// Returns [`MemoryExhausted`] if the connection is already evicted.
+    pub fn prevent_eviction(&self) -> Result<EvictionGuard, MemoryExhausted> {
+        let _holders = self.connection.0.pool.holders.lock();
+        if self.connection.is_evicted() {
+            return Err(MemoryExhausted);
+        }
+        self.connection.0.guards.fetch_add(1, Relaxed);
+        Ok(EvictionGuard(self.connection.clone()))
     }
 
     /// Returns the handle of the connection that this budget belongs to.
@@ -362,11 +387,23 @@ impl MemoryBudget {
     }
 }
 
+/// A guard that prevents the eviction of a connection until it is dropped.
+#[derive(Debug)]
+pub struct EvictionGuard(ConnectionMemory);
+
+impl Drop for EvictionGuard {
+    fn drop(&mut self) {
+        self.0.0.guards.fetch_sub(1, Relaxed);
+    }
+}
+
 /// Memory reserved from a [`MemoryBudget`]. It is released on drop.
 #[derive(Debug)]
 pub struct MemoryReservation {
     budget: MemoryBudget,
     bytes: usize,
+    /// The amount that the pool counts, which is `bytes` after rounding.
+    counted: usize,
 }
 
 impl MemoryReservation {
@@ -381,14 +418,22 @@ impl MemoryReservation {
     /// Returns [`MemoryExhausted`] if the budget has too little memory. The reservation is then
     /// unchanged.
     pub fn try_resize(&mut self, bytes: usize) -> Result<(), MemoryExhausted> {
-        let (before, after) = (tracked_bytes(self.bytes), tracked_bytes(bytes));
+        let uncounted = &self.budget.connection.0.uncounted;
+        let (old_rest, rest) = (self.bytes.saturating_sub(self.counted), bytes % GRANULARITY_BYTES);
+        // The first condition ensures that shrinking never needs more memory.
+        let rounds_down =
+            rest <= old_rest || uncounted.load(Relaxed) + rest <= MAX_UNCOUNTED_BYTES + old_rest;
+        let padding = if rounds_down { 0 } else { GRANULARITY_BYTES };
+        let (before, after) = (self.counted, tracked_bytes(bytes).saturating_add(padding));
         if after > before {
             let acquired = self.budget.acquire(before, after - before);
             acquired.inspect_err(|_| counter!(MEMORY_REJECTIONS).increment(1))?;
         } else if after < before {
             self.budget.release(before - after);
         }
-        self.bytes = bytes;
+        // The addition wraps around if the connection's sum decreases.
+        uncounted.fetch_add(bytes.saturating_sub(after).wrapping_sub(old_rest), Relaxed);
+        (self.bytes, self.counted) = (bytes, after);
         Ok(())
     }
 
@@ -422,10 +467,9 @@ impl MemoryReservation {
         self.try_resize(remaining).expect("shrinking a reservation always succeeds");
     }
 
-    /// Returns `true` if this reservation is below 8 KiB and therefore does not count toward the
-    /// memory budget.
+    /// Returns `true` if this reservation is too small to count toward the memory budget.
     pub(crate) fn is_untracked(&self) -> bool {
-        tracked_bytes(self.bytes) == 0
+        self.counted == 0
     }
 
     /// Releases all reserved memory.
@@ -522,6 +566,17 @@ mod tests {
         let recent = holding(reservation(&pool, 100), 2 * MIB);
         assert_eq!(reservation(&pool, 101).try_resize(3 * MIB), Ok(()));
         assert_eq!((count_evicted(&hoard), is_evicted(&recent)), (3, false));
+    }
+
+    #[test]
+    fn guarded_connection_is_not_evicted() {
+        let pool = MemoryPool::new(64 * MIB);
+        let largest = holding(reservation(&pool, 0), 32 * MIB);
+        let guard = largest.budget().prevent_eviction().unwrap();
+        assert_eq!(reservation(&pool, 1).try_resize(20 * MIB), Err(MemoryExhausted));
+        drop(guard);
+        assert_eq!(reservation(&pool, 1).try_resize(20 * MIB), Ok(()));
+        assert!(largest.budget().prevent_eviction().is_err());
     }
 
     #[test]

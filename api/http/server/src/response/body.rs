@@ -79,8 +79,17 @@ pub(crate) fn with_reservation(
     response: Response,
     mut reservation: MemoryReservation,
 ) -> Result<Response, MemoryExhausted> {
-    let max_buffered = response.extensions().get::<MaxBuffered>().map_or(0, |bytes| bytes.0);
-    let bytes = response.body().size_hint().exact().unwrap_or(max_buffered);
+    let max_buffered = response.extensions().get::<MaxBuffered>().map(|bytes| bytes.0);
+    let Some(bytes) = response.body().size_hint().exact().or(max_buffered) else {
+        // An event stream has no known size. It ends if an event does not fit.
+        let reserve = move |event: Result<Bytes, axum::Error>| {
+            let (bytes, mut held) = (event?, reservation.budget().reservation());
+            held.try_resize(bytes.len()).map_err(axum::Error::new)?;
+            let event = ReservedBytes { bytes, _reservation: Arc::new(held) };
+            Ok::<_, axum::Error>(Bytes::from_owner(event))
+        };
+        return Ok(response.map(|body| Body::from_stream(body.into_data_stream().map(reserve))));
+    };
     reservation.try_resize(usize::try_from(bytes).unwrap_or(usize::MAX))?;
     if reservation.is_untracked() {
         return Ok(response);

@@ -13,8 +13,8 @@ pub type HttpResponse = Response<Body>;
 /// unless the charset is named.
 pub const JSON_CONTENT_TYPE: &str = "application/json; charset=utf-8";
 
-/// Builds a Server-Sent Events response (WHATWG HTML, section 9.2). The caller must account for the
-/// memory of the events.
+/// Builds a Server-Sent Events response (WHATWG HTML, section 9.2). Each event counts toward the
+/// client's memory from when `events` yields it until it is sent.
 pub fn sse_response(
     events: impl futures_util::Stream<Item = Result<Bytes, BodyError>> + Send + 'static,
 ) -> HttpResponse {

@@ -211,9 +211,11 @@ pub fn identify(identity: impl Hash) {
     });
 }
 
-/// Wraps a task that is about to be spawned, so that it is charged to the current client.
+/// Wraps a task that is about to be spawned, so that the current client pays for its CPU time and
+/// for the memory of its transactions.
 pub fn inherit<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    Metered { task: ClientTask::fork_current(), future: Box::pin(future) }
+    let future = Box::pin(work::Memory::current().scope(future));
+    Metered { task: ClientTask::fork_current(), future }
 }
 
 /// Runs a computation on a blocking thread, and charges it to the current client. `work` must not
