@@ -173,7 +173,7 @@ pub(crate) mod tests {
     use crate::{
         model::{
             message::PacketContent,
-            node::{DeliveryRequest, PendingDelivery, node_entity, store_delivery},
+            node::{DeliveryRequest, PendingDelivery, RadioLink, node_entity, store_delivery},
             send_options::SendOptions,
         },
         test_world::TestWorld,
@@ -206,6 +206,80 @@ pub(crate) mod tests {
         world.advance(AMBIGUITY_WINDOW);
         world.transact(&radio, |txn| write(txn, "eve", 300)).unwrap();
         assert_eq!(world.transact(&radio, |txn| find_reply_target(txn, 9)), Ok(Some("eve".into())));
+    }
+
+    /// Applies one event of the model. The node number of Mom is 1, and that of Eve is 2.
+    fn apply(txn: &mut Transaction<'_>, event: &str) -> Result<(), TxnError> {
+        match event {
+            "mom" | "eve" => links::on_linked(txn, event.into()),
+            "flood" => (0..16).try_for_each(|index| links::on_linked(txn, format!("s{index}"))),
+            "ebb" => (0..16).try_for_each(|index| links::on_unlinked(txn, &format!("s{index}"))),
+            "confirm" => links::confirm(txn, "mom", 1),
+            "stop" => {
+                links::record_notice(txn, "eve", 2)?;
+                BLOCKED_NODES.insert(txn, 2, 1).map(drop)
+            }
+            "unlink" => {
+                links::record_notice(txn, "mom", 1)?;
+                links::on_unlinked(txn, "mom")
+            }
+            _ => {
+                let link = RadioLink { account: "stranger".into(), ..RadioLink::default() };
+                links::take_over(txn, vec![link])
+            }
+        }
+    }
+
+    #[test]
+    fn stranger_gets_no_unaddressed_text_after_any_events_that_include_a_real_link() {
+        let all = ["mom", "eve", "flood", "ebb", "confirm", "stop", "unlink", "renumber"];
+        for code in 0..8_usize.pow(4) {
+            let events = [0, 3, 6, 9].map(|shift| all[(code >> shift) % 8]);
+            if !events.contains(&"mom") && !events.contains(&"confirm") {
+                continue;
+            }
+            let mut radio = TestEntity::new(node_entity(8));
+            for event in events {
+                radio.transact(|txn| apply(txn, event)).unwrap();
+            }
+            radio.transact(|txn| write(txn, "stranger", 1)).unwrap();
+            // No link resolves, as after the deletion of its account. This is the worst case.
+            radio.transact(|txn| links::record_notice(txn, "mom", 1)).unwrap();
+            let (target, _) = radio.transact(|txn| find_reply_target(txn, 9)).unwrap();
+            assert_eq!(target, None, "{events:?}");
+
+            radio.transact(|txn| apply(txn, "confirm")).unwrap();
+            let (selected, _) = radio.transact(links::select).unwrap();
+            assert!(selected.iter().map(|link| link.account.as_str()).eq(["mom"]), "{events:?}");
+            radio.transact(|txn| BLOCKED_NODES.insert(txn, 1, 2)).unwrap();
+            let (target, _) = radio.transact(|txn| find_reply_target(txn, 9)).unwrap();
+            assert_eq!(target, Some("stranger".into()), "{events:?}");
+        }
+    }
+
+    #[test]
+    fn flood_of_several_strangers_does_not_evict_an_author() {
+        let mut radio = TestEntity::new(node_entity(8));
+        radio.transact(|txn| write(txn, "alice", 1)).unwrap();
+        for packet_id in 2..300 {
+            radio.transact(|txn| write(txn, &format!("s{}", packet_id % 3), packet_id)).unwrap();
+        }
+        let (authors, _) = radio.transact(list_authors).unwrap();
+        assert_eq!((authors.len(), authors.last().unwrap().0), (MAX_AUTHORS, 1));
+    }
+
+    #[test]
+    fn quote_of_a_copied_packet_id_reaches_a_confirmed_link() {
+        let mut radio = TestEntity::new(node_entity(8));
+        for account in ["mom", "eve"] {
+            radio.transact(|txn| write(txn, account, 1)).unwrap();
+        }
+        let (account, relation) = ("mom".to_owned(), Relation::ConfirmedLink);
+        let links = vec![Candidate { account, number: 1, relation, needs_notice: false }];
+        let text = Addressing { gateway: 9, quoted: Some(1), links, ..Addressing::default() };
+        let ((chosen, withheld), _) = radio.transact(|txn| choose_recipients(txn, &text)).unwrap();
+        assert!(chosen.iter().map(|user| user.account.as_str()).eq(["mom"]));
+        assert_eq!(withheld.len(), 1);
     }
 
     #[test]
