@@ -9,6 +9,7 @@
 //!   notice that names the account, and can end the link with STOP.
 //! - After LINK, or after STOP for a link, further links work only once the radio has confirmed
 //!   them. LINK also ends all unconfirmed links, which may be strangers'.
+//! - A link that is refused or dropped may be the real one, so it leaves a marker until LINK.
 
 use std::time::Duration;
 
@@ -66,7 +67,15 @@ pub(super) fn load(txn: &mut Transaction<'_>) -> Result<Vec<RadioLink>, TxnError
     Ok(txn.get::<LinksRow>(LINKS_KEY)?.unwrap_or_default().0)
 }
 
-fn store(txn: &mut Transaction<'_>, links: Vec<RadioLink>) {
+/// Stores the newest `links`. Adds the marker of a lost link if `is_lost`. The marker has no
+/// account, and stands for all web users.
+fn store(txn: &mut Transaction<'_>, mut links: Vec<RadioLink>, mut is_lost: bool) {
+    is_lost |= links.iter().any(|link| link.account.is_empty());
+    links.retain(|link| !link.account.is_empty());
+    links.drain(..links.len().saturating_sub(MAX_LINKS));
+    links.extend(
+        is_lost.then(|| RadioLink { known_as: Some(ALL_WEB_USERS), ..RadioLink::default() }),
+    );
     put_or_delete(txn, LINKS_KEY, (!links.is_empty()).then_some(LinksRow(links)));
 }
 
@@ -77,44 +86,47 @@ pub(super) fn take_over(
     mut links: Vec<RadioLink>,
 ) -> Result<(), TxnError> {
     if !links.is_empty() {
-        for newer in load(txn)?.into_iter().filter(|link| link.is_confirmed) {
-            links.retain(|link| link.account != newer.account);
-            links.push(newer);
+        let mut is_lost = false;
+        for newer in load(txn)? {
+            if newer.is_confirmed {
+                links.retain(|link| link.account != newer.account);
+                links.push(newer);
+            } else {
+                is_lost |= links.iter().all(|link| link.account != newer.account);
+            }
         }
-        links.drain(..links.len().saturating_sub(MAX_LINKS));
-        store(txn, links);
+        is_lost |= links.len() > MAX_LINKS;
+        store(txn, links, is_lost);
     }
     Ok(())
 }
 
-/// Records that `account` has added the radio to its allowlist, unless the radio has already
-/// confirmed or ended a link.
+/// Records that `account` has added the radio to its allowlist. Refuses the link if there is no
+/// room, or if the radio has already confirmed or stopped a link.
 pub(super) fn on_linked(txn: &mut Transaction<'_>, account: String) -> Result<(), TxnError> {
     let mut links = load(txn)?;
+    if read_owner(txn)?.is_some() || links.iter().any(|link| link.account == account) {
+        return Ok(());
+    }
+    let mut is_refused = links.len() >= MAX_LINKS;
     for link in &links {
-        let is_decided = link.is_confirmed || link.account.is_empty() || link.is_stopped(txn)?;
-        if is_decided || link.account == account {
-            return Ok(());
-        }
+        is_refused |= link.is_confirmed || link.account.is_empty() || link.is_stopped(txn)?;
     }
-    if read_owner(txn)?.is_none() {
+    if !is_refused {
         links.push(RadioLink { account, ..RadioLink::default() });
-        // End all links if there is no room, so that squatters cannot crowd out the real link.
-        store(txn, if links.len() > MAX_LINKS { vec![RadioLink::default()] } else { links });
     }
+    store(txn, links, is_refused);
     Ok(())
 }
 
-/// Removes the link of `account`. A link that the radio has stopped stays, so that its owner cannot
-/// become the first link again with another key or account.
+/// Removes the link of `account`, unless the radio knows it. Such a link receives nothing without
+/// an allowlist entry, but the radio may still mean it, or may have stopped it.
 pub(super) fn on_unlinked(txn: &mut Transaction<'_>, account: &str) -> Result<(), TxnError> {
     let mut links = load(txn)?;
-    if let Some(index) = links.iter().position(|link| link.account == account) {
-        match links[index].is_stopped(txn)? {
-            true => links[index].account.clear(),
-            false => drop(links.remove(index)),
-        }
-        store(txn, links);
+    if let Some(index) = links.iter().position(|it| it.account == account && it.known_as.is_none())
+    {
+        links.remove(index);
+        store(txn, links, false);
     }
     Ok(())
 }
@@ -126,12 +138,9 @@ pub(crate) fn confirm(
     number: u32,
 ) -> Result<(), TxnError> {
     let (mut links, account) = (load(txn)?, account.to_owned());
-    links.retain(|link| link.account != account);
-    // Keep the ended link's entry, so that no account can become the first link again.
-    links.iter_mut().filter(|link| !link.is_confirmed).for_each(|link| link.account.clear());
+    links.retain(|link| link.is_confirmed && link.account != account);
     links.push(RadioLink { account, known_as: Some(number), is_confirmed: true, notified_ms: 0 });
-    links.drain(..links.len().saturating_sub(MAX_LINKS));
-    store(txn, links);
+    store(txn, links, false);
     Ok(())
 }
 
@@ -144,7 +153,7 @@ pub(crate) fn record_notice(
     let mut links = load(txn)?;
     if let Some(link) = links.iter_mut().find(|link| link.account == account) {
         (link.known_as, link.notified_ms) = (Some(number), txn.now()?);
-        store(txn, links);
+        store(txn, links, false);
     }
     Ok(())
 }

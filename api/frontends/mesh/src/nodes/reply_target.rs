@@ -2,11 +2,13 @@
 //!
 //! **Invariant:** an account receives a text only in one of these cases:
 //!
-//! 1. The text starts with the account's node id, or else quotes a message of that account.
+//! 1. The text starts with the account's node id, or else quotes an id that only it has used.
 //! 2. The text addresses no account, and the radio has confirmed the account's [link](links).
 //! 3. The text addresses no account, and no other account can be meant.
 //!
 //! An account that cannot store the text can still be meant, so it passes the text to no other.
+//! The same holds for a link that was refused or dropped, and for a link that the radio knows but
+//! that is no longer in effect. Only the radio ends this, with LINK or STOP.
 
 use std::time::Duration;
 
@@ -86,9 +88,21 @@ pub(super) fn remember_author(
             count += usize::from(old.account == author.account);
             old.account != author.account || (*id != packet_id && count < MAX_AUTHORS / 2)
         });
-        authors.truncate(MAX_AUTHORS - 1);
         authors.insert(0, (packet_id, author.clone()));
+        trim(authors);
     })
+}
+
+/// Shortens `authors` to `MAX_AUTHORS`. An account loses its last entry only to that many newer
+/// accounts, which is more than a radio can block.
+fn trim(authors: &mut Vec<(u32, ReplyTarget)>) {
+    while authors.len() > MAX_AUTHORS {
+        let has_newer = |&index: &usize| {
+            authors[..index].iter().any(|it| it.1.account == authors[index].1.account)
+        };
+        let index = (0..authors.len()).rfind(has_newer).unwrap_or(MAX_AUTHORS);
+        authors.remove(index);
+    }
 }
 
 /// Returns the packet id and author of the latest plaintext messages, newest first.
@@ -101,7 +115,8 @@ pub(super) fn add_older_authors(
     txn: &mut Transaction<'_>,
     older: Vec<(u32, ReplyTarget)>,
 ) -> Result<(), TxnError> {
-    let authors = list_authors(txn)?.into_iter().chain(older).take(MAX_AUTHORS).collect();
+    let mut authors: Vec<_> = list_authors(txn)?.into_iter().chain(older).collect();
+    trim(&mut authors);
     txn.put(AUTHORS_KEY, &AuthorsRow(authors));
     Ok(())
 }
@@ -143,17 +158,22 @@ pub(crate) fn choose_recipients(
     waiting.retain(|request| !request.is_encrypted() && request.account != SERVICE_ACCOUNT);
     waiting.retain(|request| !request.is_blocked_by(&blocked));
     let is_uncertain = text.has_unknown_link || links::awaits_handover(txn)?;
+    let mut known = links::load(txn)?;
+    known.retain(|link| link.known_as.is_some_and(|number| !blocked.contains(&number)));
     let is_alone = |account: &str, window| {
         !is_uncertain
+            && known.iter().all(|link| link.account == account)
             && text.links.iter().all(|link| link.account == account)
             && waiting.iter().all(|request| request.account == account)
             && open.iter().all(|author| author.account == account || !is_within(author, window))
     };
     // A sender can choose its packet id, so several accounts may have used the quoted id.
     let quoted: Vec<_> = authors.iter().filter(|(id, _)| Some(*id) == text.quoted).collect();
+    let is_copied = quoted.iter().any(|(_, author)| author.account != quoted[0].1.account);
     let is_recipient = |it: &Candidate| match (text.named, it.relation) {
         (Some(number), _) => it.number == number,
-        _ if !quoted.is_empty() => quoted.iter().all(|(_, author)| author.account == it.account),
+        (None, relation) if is_copied => relation == Relation::ConfirmedLink,
+        _ if !quoted.is_empty() => quoted[0].1.account == it.account,
         (None, Relation::ConfirmedLink) => true,
         (None, Relation::UnconfirmedLink) => is_alone(&it.account, REPLY_WINDOW),
         (None, Relation::Author) => {
@@ -161,7 +181,8 @@ pub(crate) fn choose_recipients(
         }
     };
     let (chosen, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(is_recipient);
-    let is_addressed = (text.named.is_some() || !quoted.is_empty()) && !chosen.is_empty();
+    let is_addressed =
+        (text.named.is_some() || !quoted.is_empty() && !is_copied) && !chosen.is_empty();
     Ok((chosen, if is_addressed { Vec::new() } else { others }))
 }
 

@@ -78,8 +78,8 @@ impl ServiceNode {
         }
         let loss = if is_lost { "Your text reached no web user." } else { "" };
         let advice = format!(
-            "{loss} Not sent to {}: it may be for another user. Quote a message, or start with \
-             the !id. STOP !id blocks a user.",
+            "{loss} Not sent to {}: it may be for another user. Quote or start with the !id. \
+             LINK !id confirms, STOP !id blocks.",
             users.join(", ")
         );
         let text = if users.is_empty() { loss } else { advice.trim_start() };
