@@ -124,6 +124,8 @@ function checkVerdicts() {
   assert.match(summarize(drained).all, /The node is safe to stop/);
   drained.nodes[1].leads = 1;
   assert.match(summarize(drained).all, /Do not stop it yet: it still leads 1 shard/);
+  drained.alarms = [{ node: 2, kind: "cannot-restart", detail: "The keys are lost." }];
+  assert.match(summarize(drained).all, /Do not stop it yet: it could not start again/);
 
   for (const state of ["draining", "leaving"]) {
     const both = cluster(3);

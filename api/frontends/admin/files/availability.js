@@ -134,13 +134,15 @@ export function drained(status) {
   return [{ severity: "info", label, text: `Clients are not affected.${majorityWarning(status)}`, steps }, ...findings];
 }
 
-function describeDrained({ id, leads, state }, { groups, nodes }) {
+function describeDrained({ id, leads, state }, { groups, nodes, alarms = [] }) {
+  const cannotRestart = alarms.some(({ node, kind }) => node === id && kind === "cannot-restart");
   const needed = groupsDependingOn(id, groups, nodes).length;
   const afterward = state === "restarting" ? "Restarting it ends the drain." : "It stays drained until you undrain it.";
-  const reason = leads
-    ? `it still leads ${count(leads, "shard")}`
-    : `${count(needed, "shard")} would lose the majority`;
-  const text = leads || needed ? `Do not stop it yet: ${reason}.` : `The node is safe to stop. ${afterward}`;
+  const reason =
+    (cannotRestart && "it could not start again") ||
+    (leads && `it still leads ${count(leads, "shard")}`) ||
+    (needed && `${count(needed, "shard")} would lose the majority`);
+  const text = reason ? `Do not stop it yet: ${reason}.` : `The node is safe to stop. ${afterward}`;
   const steps = [{ instruction: "To return the node to service:", action: { type: "undrain", node: id } }];
   return { severity: "info", label: `node ${id} is drained`, text, steps };
 }
