@@ -1,11 +1,18 @@
 //! Tests a node whose data directory is not where the configuration says.
 
-use std::fs;
+use std::{fs, path::Path};
 
 use heliograph_testkit::{eventually_blocking, secs};
+use rustix::process::Signal;
 
-use super::backup::{fetch_pending, send};
-use crate::node_process::SingleNode;
+use super::{
+    backup::{fetch_pending, send},
+    verify::read_all_files,
+};
+use crate::{
+    node_process::SingleNode,
+    support::{self, heliograph, utf8},
+};
 
 /// Starts a node that has accepted the message `m1` for Alice. Also returns Alice's API key.
 fn start_with_message() -> (SingleNode, String) {
@@ -57,15 +64,62 @@ fn running_node_accepts_nothing_until_its_data_directory_returns() {
 
 #[test]
 #[ignore = "slow"]
-fn lost_keys_are_reported_as_drift_and_written_again_at_shutdown() {
+fn mismatched_data_and_key_directories_are_refused_and_unchanged() {
+    let (mut node, alice) = start_with_message();
+    node.process.stop();
+    let root = node.dir.path().to_owned();
+    let [data, empty, stale] = ["data", "empty", "stale"].map(|name| root.join(name));
+    fs::create_dir(&stale).unwrap();
+    for (path, content) in read_all_files(&data.join("keys")) {
+        fs::write(stale.join(path.file_name().unwrap()), content).unwrap();
+    }
+    node.process.restart();
+    assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
+    node.process.stop();
+
+    let assert_refused = |key_dir: &Path| {
+        let client = "[client]\nlisten = \"127.0.0.1:1\"\ntls = \"off\"";
+        let sections = format!("{client}\n[storage]\nkey-dir = \"{}\"\n", key_dir.display());
+        let config = support::configure_single_node(&root, "shards = 1", &sections);
+        let before = read_all_files(&root);
+        let serve = ["serve", "--config", &config, "--check"];
+        for args in [&serve[..], &serve[..3], &serve[..3]] {
+            let output = heliograph(args);
+            assert_eq!(output.status.code(), Some(4), "{output:?}");
+            assert!(utf8(&output.stderr).contains("does not match"), "{output:?}");
+        }
+        assert_eq!(read_all_files(&root), before);
+    };
+    assert_refused(&empty);
+    assert_refused(&stale);
+    swap_data_dir(&node, "real", "empty");
+    assert_refused(&root.join("real/keys"));
+}
+
+#[test]
+#[ignore = "slow"]
+fn node_cannot_restart_until_its_keys_are_written_again() {
     let (mut node, alice) = start_with_message();
     let keys = node.dir.path().join("data/keys");
+    node.process.signal(Signal::STOP);
     fs::remove_dir_all(&keys).unwrap();
-    node.process.wait_for_log("could not read its data after a restart");
-    node.process.wait_for_log("config-drift");
+    fs::create_dir_all(keys.join("foreign")).unwrap();
+    node.process.signal(Signal::CONT);
+    node.process.wait_for_log("cannot-restart");
+    assert_eq!(fs::read_dir(&keys).unwrap().count(), 1);
+    assert_eq!(node.client.get("/readyz", "").unwrap().0, 200);
 
-    fs::create_dir(&keys).unwrap();
+    fs::remove_dir(keys.join("foreign")).unwrap();
     node.process.stop();
     node.process.restart();
     assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn node_cannot_restart_after_a_rejected_certificate_reload() {
+    let (node, _) = start_with_message();
+    fs::write(node.dir.path().join("tls/cluster-ca.crt"), "garbage").unwrap();
+    node.process.signal(Signal::HUP);
+    node.process.wait_for_log("cannot-restart");
 }
