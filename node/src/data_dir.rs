@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use heliograph_storage::Keyring;
+use heliograph_storage::{KEY_RECORD_FILE, Keyring, keys_match};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -24,7 +24,7 @@ pub(crate) const LOCK_FILE: &str = "lock";
 /// A newly created data directory has this value.
 const INITIAL_INCARNATION: u32 = 1;
 /// Default subdirectory for the storage keys.
-pub(crate) const KEYS_DIR: &str = "keys";
+const KEYS_DIR: &str = "keys";
 /// The name of a file that exists in the data directory only while a backup is being restored into
 /// it.
 const RESTORE_MARKER_FILE: &str = "restoring";
@@ -97,6 +97,13 @@ pub(crate) enum DataDirError {
         /// The node and cluster that should own the data directory, according to the configuration.
         expected: DataDirOwner,
     },
+    /// The key directory is empty, outdated, or belongs to another data directory.
+    #[error(
+        "the key directory {0} does not match the data directory {1}; check `node.data-dir`, \
+         `storage.key-dir` (or --key-dir) and that their volumes are mounted. Only if one of them \
+         is lost for good, empty both, and then replace the node or restore a backup"
+    )]
+    KeyMismatch(PathBuf, PathBuf),
     /// The data directory has a layout version that this release does not support.
     #[error(
         "the data directory {path} has format {found}, but this version of heliograph supports \
@@ -155,7 +162,7 @@ pub(crate) struct DataDir {
 
 impl DataDir {
     /// Opens and locks the directory at `path`. An empty directory is initialized for `owner`.
-    /// `key_dir` is the value of `storage.key-dir`, whose keys a pending erasure also destroys.
+    /// `key_dir` is the value of `storage.key-dir`. Nothing is written unless its keys match.
     ///
     /// # Errors
     /// Fails if the directory is locked, inaccessible, partly restored, or owned by another node.
@@ -164,6 +171,7 @@ impl DataDir {
         owner: DataDirOwner,
         key_dir: Option<&Path>,
     ) -> Result<Self, DataDirError> {
+        check_keys(path, key_dir)?;
         let lock = create_and_lock(path)?;
         if path.join(RESTORE_MARKER_FILE).exists() {
             return Err(DataDirError::RestoreIncomplete(path.to_owned()));
@@ -181,9 +189,10 @@ impl DataDir {
         owner: DataDirOwner,
         key_dir: Option<&Path>,
     ) -> Result<Self, DataDirError> {
+        check_keys(path, key_dir)?;
         let dir = Self::open_locked(path, owner, key_dir, create_and_lock(path)?)?;
         if path.join(RESTORE_MARKER_FILE).exists() {
-            dir.empty_stores().map_err(io_error(path))?;
+            dir.empty_stores(key_dir).map_err(io_error(path))?;
         }
         Ok(dir)
     }
@@ -219,21 +228,16 @@ impl DataDir {
 
     /// Empties the stores, and then removes the erase marker.
     fn erase(&self, key_dir: Option<&Path>) -> io::Result<()> {
-        key_dir.map_or(Ok(()), Keyring::erase).map_err(io::Error::other)?;
-        self.empty_stores()?;
+        self.empty_stores(key_dir)?;
         std::fs::remove_file(self.path.join(ERASE_MARKER_FILE))?;
         File::open(&self.path)?.sync_all()
     }
 
-    /// Empties the directories of the stores, which may be mount points.
-    fn empty_stores(&self) -> io::Result<()> {
-        let stores = [
-            self.log_dir(),
-            self.state_dir(),
-            self.snapshots_dir(),
-            self.blobs_dir(),
-            self.keys_dir(),
-        ];
+    /// Destroys the keys, and empties the directories of the stores, which may be mount points.
+    fn empty_stores(&self, key_dir: Option<&Path>) -> io::Result<()> {
+        let key_dir = resolve_key_dir(&self.path, key_dir);
+        Keyring::erase(&key_dir, &self.path).map_err(io::Error::other)?;
+        let stores = [self.log_dir(), self.state_dir(), self.snapshots_dir(), self.blobs_dir()];
         for dir in stores.iter().filter(|dir| dir.exists()) {
             for entry in std::fs::read_dir(dir)? {
                 let entry = entry?;
@@ -331,9 +335,9 @@ impl DataDir {
         self.path.join("state")
     }
 
-    /// Returns the default directory of the storage keys.
-    pub(crate) fn keys_dir(&self) -> PathBuf {
-        self.path.join(KEYS_DIR)
+    /// Returns the path of the directory.
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Returns the directory of the snapshot files.
@@ -345,6 +349,22 @@ impl DataDir {
     pub(crate) fn blobs_dir(&self) -> PathBuf {
         self.path.join("blobs")
     }
+}
+
+/// Returns `key_dir`, or the default key directory of the data directory `dir`.
+pub(crate) fn resolve_key_dir(dir: &Path, key_dir: Option<&Path>) -> PathBuf {
+    key_dir.map_or_else(|| dir.join(KEYS_DIR), Path::to_owned)
+}
+
+/// Checks that the keys belong to the data directory `dir`, without changing either directory.
+pub(crate) fn check_keys(dir: &Path, key_dir: Option<&Path>) -> Result<(), DataDirError> {
+    let key_dir = resolve_key_dir(dir, key_dir);
+    let record = fs_util::if_exists(std::fs::read(dir.join(KEY_RECORD_FILE)));
+    let record = record.map_err(io_error(dir))?;
+    let log = fs_util::list_if_exists(&dir.join("log")).unwrap_or_default();
+    let has_log = log.iter().any(|file| file.extension().is_some_and(|it| it == "log"));
+    let is_match = keys_match(&key_dir, record.as_deref(), has_log).map_err(io_error(&key_dir))?;
+    if is_match { Ok(()) } else { Err(DataDirError::KeyMismatch(key_dir, dir.to_owned())) }
 }
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
@@ -509,6 +529,9 @@ mod tests {
         std::fs::create_dir(&key_dir).unwrap();
         std::fs::write(&key, "key").unwrap();
         std::fs::write(&other, "key").unwrap();
+        let error = DataDir::open(dir.path(), OWNER, Some(&key_dir)).unwrap_err();
+        assert!(matches!(error, DataDirError::KeyMismatch(..)) && key.exists(), "{error}");
+        std::fs::write(dir.path().join(KEY_RECORD_FILE), "00000001").unwrap();
         drop(DataDir::open(dir.path(), OWNER, Some(&key_dir)).unwrap());
         assert!(!segment.exists() && config.exists());
         assert!(!key.exists() && other.exists());

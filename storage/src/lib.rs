@@ -74,13 +74,14 @@ pub use blobs::{
     checksum_of, compute_root_checksum,
 };
 pub use encryption::{
-    KeyEntropy, KeyStatus, Keyring, MemoryKeyDisk, RetirementProgress, WrappingKeys,
+    KEY_RECORD_FILE, KeyEntropy, KeyStatus, Keyring, MemoryKeyDisk, RetirementProgress,
+    WrappingKeys, keys_match,
 };
 pub use error::{Error, is_disk_failure};
 pub use log::{
     Corruption, DEFAULT_SEGMENT_BYTES, LogExpectations, MAX_APPEND_BYTES, MAX_SEGMENT_BYTES,
-    MAX_VOTE_BYTES, MIN_SEGMENT_BYTES, REASON_MISSING_KEY, RecoveryReport, SegmentLog,
-    SegmentLogConfig, TornWrite, inspect_log,
+    MAX_VOTE_BYTES, MIN_SEGMENT_BYTES, RecoveryReport, SegmentLog, SegmentLogConfig, TornWrite,
+    inspect_log,
     store::{GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback},
 };
 pub use rows::{MAX_VALUE_BYTES, MemoryRows, RowsRead, RowsWrite};

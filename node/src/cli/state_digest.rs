@@ -58,7 +58,7 @@ pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
         ));
     }
     let keys = serve::find_key_dir(&args.data_dir, args.key_dir.as_ref())?;
-    let keys = serve::open_keyring(&keys, args.wrapping_key_file.as_deref())?;
+    let keys = serve::open_keyring(&keys, &args.data_dir, args.wrapping_key_file.as_deref())?;
     let read = || {
         let opened = SledStore::open_encrypted(&dir, SledConfig::default(), &keys);
         let store: Arc<dyn StateStore> = opened.context("cannot open the state store")?.0;

@@ -28,7 +28,7 @@ use heliograph_transport::{
 use super::{certificate_renewal, disk_limits::DiskLimits, self_issued, storage_keys};
 use crate::{
     config::{ClientTls, Config, StorageSection, TestHooks},
-    data_dir::{DataDir, DataDirOwner, KEYS_DIR},
+    data_dir::{DataDir, DataDirError, DataDirOwner, check_keys, resolve_key_dir},
     exit::{ExitError, ExitReason, OrExit as _},
     frontends::{self, AcmeFrontend},
     fs_util,
@@ -42,8 +42,13 @@ pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
     load_identity(config)?;
     self_issued::issue_https(config).or_exit(ExitReason::Configuration)?;
     load_join_token(config)?;
-    let key_dir = config.storage.key_dir.clone();
-    let key_dir = key_dir.unwrap_or_else(|| config.node.data_dir.join(KEYS_DIR));
+    let key_dir = resolve_key_dir(&config.node.data_dir, config.storage.key_dir.as_deref());
+    // Other errors do not count, because this user may lack access to the directories.
+    if let Err(error @ DataDirError::KeyMismatch(..)) =
+        check_keys(&config.node.data_dir, Some(&key_dir))
+    {
+        return Err(ExitError::new(ExitReason::DataDirectory, error));
+    }
     storage_keys::check_wrapping_keys(&key_dir, config.storage.wrapping_key_file.as_deref())?;
     frontends::validate_config(config).or_exit(ExitReason::Configuration)
 }
@@ -95,8 +100,9 @@ pub(crate) fn open_stores(
     hooks: &TestHooks,
     dir: &DataDir,
 ) -> Result<Stores, ExitError> {
-    let key_dir = config.key_dir.clone().unwrap_or_else(|| dir.keys_dir());
-    let keys = storage_keys::open_keyring(&key_dir, config.wrapping_key_file.as_deref())?;
+    let key_dir = resolve_key_dir(dir.path(), config.key_dir.as_deref());
+    let keys =
+        storage_keys::open_keyring(&key_dir, dir.path(), config.wrapping_key_file.as_deref())?;
     open_stores_with_keys(hooks, dir, keys).or_exit(ExitReason::DataDirectory)
 }
 

@@ -11,7 +11,7 @@ use heliograph_storage::{Error as StorageError, Keyring, MemoryKeyDisk, Wrapping
 use zeroize::Zeroizing;
 
 use crate::{
-    data_dir::KEYS_DIR,
+    data_dir::{check_keys, resolve_key_dir},
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     random,
 };
@@ -20,13 +20,14 @@ use crate::{
 pub(crate) const WRAPPING_KEY_VARIABLE: &str = "HELIOGRAPH_STORAGE__WRAPPING_KEY_FILE";
 
 /// Returns the key directory of a stopped node, given the value of `--key-dir`. Fails if it does not
-/// exist, because opening it would create a key that does not fit the data.
+/// exist or does not match the data.
 pub(crate) fn find_key_dir(data_dir: &Path, flag: Option<&PathBuf>) -> Result<PathBuf, ExitError> {
-    let dir = flag.cloned().unwrap_or_else(|| data_dir.join(KEYS_DIR));
+    let dir = resolve_key_dir(data_dir, flag.map(PathBuf::as_path));
     if !dir.is_dir() {
         let dir = dir.display();
         return Err(exit_error!(DataDirectory, "no keys in {dir}: specify them with --key-dir"));
     }
+    check_keys(data_dir, Some(&dir)).or_exit(ExitReason::DataDirectory)?;
     Ok(dir)
 }
 
@@ -34,11 +35,14 @@ pub(crate) fn find_key_dir(data_dir: &Path, flag: Option<&PathBuf>) -> Result<Pa
 /// uses for the data that it writes.
 pub(crate) fn open_keyring(
     dir: &Path,
+    data_dir: &Path,
     wrapping_key_file: Option<&Path>,
 ) -> Result<Keyring, ExitError> {
+    check_keys(data_dir, Some(dir)).or_exit(ExitReason::DataDirectory)?;
     let (wrapping, now_ms) =
         (load_wrapping_keys(wrapping_key_file)?, Env::system().clock.wall_ms());
-    Keyring::open_wrapped(dir, wrapping, Box::new(random::fill), now_ms).map_err(to_exit_error)
+    Keyring::open_wrapped(dir, Some(data_dir), wrapping, Box::new(random::fill), now_ms)
+        .map_err(to_exit_error)
 }
 
 /// Opens the keys that encrypt a stopped node's data on disk, without modifying their directory.

@@ -1,10 +1,14 @@
 //! Storage backends for key files: a directory, or memory.
+//!
+//! The *key record* in the data directory holds the id of the newest key. Key ids start at a random
+//! value, so an empty, foreign or outdated key directory lacks that key. A key is recorded after it
+//! is durable and before it is used, so every power loss leaves a matching pair of directories.
 
 use std::{
     collections::BTreeMap,
     fs::{self, File, OpenOptions},
     io::{self, Write},
-    os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -27,6 +31,11 @@ const LOCK_FILE: &str = "lock";
 /// not be loaded into memory.
 const MAX_READ_BYTES: u64 = 4096;
 
+/// Name of the key record in the data directory.
+pub const KEY_RECORD_FILE: &str = "newest-key";
+/// Ends the key record while no data needs a key, so that the key directory may also be empty.
+const UNUSED: &str = " unused";
+
 /// A key id and the raw contents of its file.
 pub(super) type RawKeyFile = (u32, Zeroizing<Vec<u8>>);
 
@@ -48,8 +57,28 @@ pub(super) trait KeyDisk: Send + Sync {
         Ok(None)
     }
 
+    /// Durably replaces the key record, if the disk has one.
+    fn record(&self, _key_id: u32, _is_used: bool) -> Result<(), Error> {
+        Ok(())
+    }
+
     /// Returns the path of a key file, for use in error messages.
     fn path(&self, key_id: u32) -> PathBuf;
+}
+
+/// Returns whether the keys in `dir` belong to the data directory with the key record `record`.
+/// Without a record, keys must exist exactly if the data directory has a log.
+///
+/// # Errors
+/// Fails if `dir` exists and cannot be listed.
+pub fn keys_match(dir: &Path, record: Option<&[u8]>, has_log: bool) -> io::Result<bool> {
+    let ids: Vec<u32> = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        entries => entries?.flatten().filter_map(|it| key_id(it.file_name().to_str()?)).collect(),
+    };
+    let Some(record) = record else { return Ok(ids.is_empty() != has_log) };
+    let has_key = ids.iter().any(|id| record.starts_with(format!("{id:08x}").as_bytes()));
+    Ok(has_key || (ids.is_empty() && record.ends_with(UNUSED.as_bytes())))
 }
 
 /// Copies a stopped node's key files into memory without modifying the directory.
@@ -75,12 +104,51 @@ pub(super) struct KeyDir {
     dir: PathBuf,
     /// The content that each key file should have.
     copies: Mutex<BTreeMap<u32, Zeroizing<Vec<u8>>>>,
-    /// Exclusive lock that keeps other processes out of the directory.
-    _lock: File,
+    /// The open directory, and the exclusive lock that keeps other processes out of it.
+    handles: Mutex<[File; 2]>,
+    parent_id: Option<FileId>,
+    /// The data directory, which holds the key record.
+    data_dir: Option<(PathBuf, Option<FileId>)>,
+}
+
+/// The device and inode numbers of a file.
+type FileId = (u64, u64);
+
+fn file_id(metadata: io::Result<fs::Metadata>) -> Option<FileId> {
+    metadata.ok().map(|metadata| (metadata.dev(), metadata.ino()))
+}
+
+fn replaced_error(dir: &Path) -> Error {
+    io_error("write", dir, io::Error::other("the directory was replaced or unmounted"))
 }
 
 impl KeyDir {
-    pub(super) fn open(dir: &Path) -> Result<KeyDir, Error> {
+    pub(super) fn open(dir: &Path, data_dir: Option<&Path>) -> Result<KeyDir, Error> {
+        let handles = Mutex::new(Self::create_and_lock(dir)?);
+        let parent_id = file_id(fs::metadata(dir.join("..")));
+        let data_dir = data_dir.map(|path| (path.to_owned(), file_id(fs::metadata(path))));
+        Ok(KeyDir { dir: dir.to_owned(), copies: Mutex::default(), handles, parent_id, data_dir })
+    }
+
+    /// Fails unless the path still leads to the directory that was opened. Creates a deleted
+    /// directory again, but only in the same parent directory and on the same volume.
+    fn ensure_own_dir(&self) -> Result<(), Error> {
+        let mut handles = self.handles.lock();
+        let own = file_id(handles[0].metadata());
+        if file_id(fs::metadata(&self.dir)) == own {
+            return Ok(());
+        }
+        let parent = self.dir.parent().and_then(|parent| file_id(fs::metadata(parent)));
+        let is_same_place = parent == self.parent_id && parent.unzip().0 == own.unzip().0;
+        // `remove_dir` fails for a mount point, and for a directory with files.
+        if !is_same_place || (self.dir.exists() && fs::remove_dir(&self.dir).is_err()) {
+            return Err(replaced_error(&self.dir));
+        }
+        *handles = Self::create_and_lock(&self.dir)?;
+        Ok(())
+    }
+
+    fn create_and_lock(dir: &Path) -> Result<[File; 2], Error> {
         let result = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
         result.map_err(|source| io_error("create", dir, source))?;
         let path = dir.join(LOCK_FILE);
@@ -94,8 +162,21 @@ impl KeyDir {
         {
             sync_dir(ancestor)?;
         }
-        Ok(KeyDir { dir: dir.to_path_buf(), copies: Mutex::default(), _lock: file })
+        Ok([File::open(dir).map_err(|source| io_error("open", dir, source))?, file])
     }
+}
+
+/// Atomically replaces a file. The caller must sync the directory.
+fn replace_file(path: &Path, content: &[u8]) -> Result<(), Error> {
+    let temp_path = path.with_added_extension("new");
+    // An earlier attempt may have left the file. If it cannot be removed, the next call fails.
+    let _ = fs::remove_file(&temp_path);
+    let mut options = OpenOptions::new();
+    let file = options.write(true).create_new(true).mode(0o600).open(&temp_path);
+    let mut file = file.map_err(|source| io_error("create", &temp_path, source))?;
+    file.write_all(content).map_err(|source| io_error("write", &temp_path, source))?;
+    file.sync_all().map_err(|source| io_error("fsync", &temp_path, source))?;
+    fs::rename(&temp_path, path).map_err(|source| io_error("rename", &temp_path, source))
 }
 
 impl KeyDisk for KeyDir {
@@ -122,18 +203,20 @@ impl KeyDisk for KeyDir {
     }
 
     fn create(&self, key_id: u32, content: &[u8]) -> Result<(), Error> {
-        let path = self.path(key_id);
-        let temp_path = path.with_extension("key.new");
-        // An earlier attempt may have left the file. If it cannot be removed, the next call fails.
-        let _ = fs::remove_file(&temp_path);
-        let mut options = OpenOptions::new();
-        let file = options.write(true).create_new(true).mode(0o600).open(&temp_path);
-        let mut file = file.map_err(|source| io_error("create", &temp_path, source))?;
-        file.write_all(content).map_err(|source| io_error("write", &temp_path, source))?;
-        file.sync_all().map_err(|source| io_error("fsync", &temp_path, source))?;
-        fs::rename(&temp_path, &path).map_err(|source| io_error("rename", &temp_path, source))?;
+        self.ensure_own_dir()?;
+        replace_file(&self.path(key_id), content)?;
         self.copies.lock().insert(key_id, Zeroizing::new(content.to_vec()));
         sync_dir(&self.dir)
+    }
+
+    fn record(&self, key_id: u32, is_used: bool) -> Result<(), Error> {
+        let Some((dir, id)) = &self.data_dir else { return Ok(()) };
+        if file_id(fs::metadata(dir)) != *id {
+            return Err(replaced_error(dir));
+        }
+        let record = format!("{key_id:08x}{}", if is_used { "" } else { UNUSED });
+        replace_file(&dir.join(KEY_RECORD_FILE), record.as_bytes())?;
+        sync_dir(dir)
     }
 
     fn repair(&self, key_id: u32) -> Result<Option<Zeroizing<Vec<u8>>>, Error> {
@@ -152,6 +235,7 @@ impl KeyDisk for KeyDir {
     }
 
     fn destroy(&self, key_id: u32, filler: &[u8]) -> Result<(), Error> {
+        self.ensure_own_dir()?;
         self.copies.lock().remove(&key_id);
         let path = self.path(key_id);
         let file = match OpenOptions::new().write(true).open(&path) {

@@ -131,22 +131,23 @@ impl Keyring {
     /// Returns [`Error::Io`] if the files cannot be read or written, or another process holds the
     /// lock. Returns [`Error::UnsupportedVersion`] if a newer build wrote a key file.
     pub fn open(dir: &Path, entropy: KeyEntropy, now_ms: u64) -> Result<Keyring, Error> {
-        Keyring::open_wrapped(dir, WrappingKeys::default(), entropy, now_ms)
+        Keyring::open_wrapped(dir, None, WrappingKeys::default(), entropy, now_ms)
     }
 
     /// Opens the keyring like [`Keyring::open`], but encrypts all key files with the first key of
-    /// `wrapping`, including the files that already exist.
+    /// `wrapping`, including the files that already exist. Records each new key in `data_dir`.
     ///
     /// # Errors
     /// Returns the errors of [`Keyring::open`]. Returns [`Error::WrappingKeyMissing`] or
     /// [`Error::WrappingKeyMismatch`] if a key file cannot be unwrapped. No key file is changed then.
     pub fn open_wrapped(
         dir: &Path,
+        data_dir: Option<&Path>,
         wrapping: WrappingKeys,
         entropy: KeyEntropy,
         now_ms: u64,
     ) -> Result<Keyring, Error> {
-        Keyring::open_with_disk(Box::new(KeyDir::open(dir)?), wrapping, entropy, now_ms)
+        Keyring::open_with_disk(Box::new(KeyDir::open(dir, data_dir)?), wrapping, entropy, now_ms)
     }
 
     /// Loads a stopped node's keys for reading its data, without modifying `dir`.
@@ -226,6 +227,9 @@ impl Keyring {
                 u32::from_le_bytes(random) % MAX_FIRST_KEY_ID + 1
             }
         };
+        if last_id.is_none() {
+            disk.record(key_id, false)?;
+        }
         let current = generate_key(&*disk, &wrapping, &entropy, key_id, epoch)?;
         keys.insert(key_id, current.clone());
         epochs.insert(key_id, epoch);
@@ -346,11 +350,12 @@ impl Keyring {
     ///
     /// # Errors
     /// Returns [`Error::Io`] if a file cannot be destroyed, or another process holds the lock.
-    pub fn erase(dir: &Path) -> Result<(), Error> {
-        let disk = KeyDir::open(dir)?;
-        disk.list()?
-            .iter()
-            .try_for_each(|(key_id, file)| disk.destroy(*key_id, &vec![0; file.len()]))
+    pub fn erase(dir: &Path, data_dir: &Path) -> Result<(), Error> {
+        let disk = KeyDir::open(dir, Some(data_dir))?;
+        let files = BTreeMap::from_iter(disk.list()?);
+        // The recorded key is destroyed last, so that an interrupted erasure can continue.
+        files.keys().next_back().map_or(Ok(()), |newest| disk.record(*newest, false))?;
+        files.iter().try_for_each(|(key_id, file)| disk.destroy(*key_id, &vec![0; file.len()]))
     }
 
     /// Updates the metric for the age of the oldest key, using the wall-clock time `now_ms`.
@@ -453,6 +458,7 @@ fn generate_key(
     entropy(&mut secret[..]);
     let file = KeyFile { id: key_id, epoch: epoch.number, epoch_start_ms: epoch.start_ms, secret };
     disk.create(key_id, &file.encode(wrapping, entropy))?;
+    disk.record(key_id, true)?;
     Ok(Arc::new(StorageKey::new(key_id, &file.secret)))
 }
 

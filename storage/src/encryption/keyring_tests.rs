@@ -284,7 +284,8 @@ fn lost_key_files_are_written_again_unless_they_were_destroyed() {
     let dir = tempfile::tempdir().unwrap();
     let path = |id: u32| dir.path().join(format!("{id:08x}.key"));
     let wrapping = |bytes: &[[u8; 32]]| WrappingKeys::new(bytes);
-    let keys = Keyring::open_wrapped(dir.path(), wrapping(&[[1; 32]]), entropy(1), 0).unwrap();
+    let keys =
+        Keyring::open_wrapped(dir.path(), None, wrapping(&[[1; 32]]), entropy(1), 0).unwrap();
     let old = keys.status().unwrap().current;
     // The leftover of a failed write does not block the next rotation.
     std::fs::write(path(old + 1).with_extension("key.new"), "partial").unwrap();
@@ -299,4 +300,25 @@ fn lost_key_files_are_written_again_unless_they_were_destroyed() {
     let error = keys.repair_files(&wrapping(&[[2; 32]])).unwrap_err();
     assert!(matches!(error, Error::WrappingKeyMismatch { .. }), "{error}");
     assert!(!path(old).exists());
+}
+
+#[test]
+fn key_record_follows_rotation_and_erasure() {
+    let data = tempfile::tempdir().unwrap();
+    let [dir, stale] = ["keys", "stale"].map(|name| data.path().join(name));
+    let matches = |dir: &std::path::Path| {
+        let record = std::fs::read(data.path().join(crate::KEY_RECORD_FILE)).unwrap();
+        crate::keys_match(dir, Some(&record), true).unwrap()
+    };
+    let wrapping = WrappingKeys::default;
+    let keys = Keyring::open_wrapped(&dir, Some(data.path()), wrapping(), entropy(1), 0).unwrap();
+    assert!(matches(&dir) && !matches(&stale));
+    std::fs::rename(&dir, &stale).unwrap();
+    keys.repair_files(&wrapping()).unwrap();
+    assert!(matches(&dir) && matches(&stale));
+    keys.rotate(1).unwrap();
+    assert!(matches(&dir) && !matches(&stale));
+    drop(keys);
+    Keyring::erase(&dir, data.path()).unwrap();
+    assert!(matches(&dir) && !matches(&stale));
 }

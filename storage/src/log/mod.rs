@@ -53,7 +53,7 @@ pub use config::{
     DEFAULT_SEGMENT_BYTES, LogExpectations, MAX_APPEND_BYTES, MAX_SEGMENT_BYTES, MAX_VOTE_BYTES,
     MIN_SEGMENT_BYTES, SegmentLogConfig,
 };
-pub use recovery::{inspect::inspect_log, replay::REASON_MISSING_KEY};
+pub use recovery::inspect::inspect_log;
 pub use report::{Corruption, RecoveryReport, TornWrite};
 
 use self::{

@@ -2,8 +2,6 @@
 //! permanently. The command works on the data directories of the surviving nodes, which must be
 //! stopped.
 
-use std::path::Path;
-
 use super::{
     args::RecoverQuorumArgs,
     render::{format_list, format_table, or_dash},
@@ -21,7 +19,6 @@ use heliograph_cluster::{
     quorum_recovery::{self, GroupPlan, RecoveryError, RecoveryPlan, Survivor},
 };
 use heliograph_cluster_api::admin::{self, check_plan};
-use heliograph_storage::{LogExpectations, REASON_MISSING_KEY, inspect_log};
 use serde::Serialize;
 
 /// The JSON output of `cluster recover`.
@@ -108,37 +105,13 @@ fn open_survivors(
         // configuration file. The default limits are sufficient, because quorum recovery writes
         // only a few bytes.
         let wrapping_key_file = args.wrapping_key_file.clone();
-        let key_dir = serve::find_key_dir(path, args.key_dir.get(index))?;
-        if !args.key_dir.is_empty() {
-            check_keys_fit(args, &dir, &key_dir)?;
-        }
-        let key_dir = Some(key_dir);
+        let key_dir = Some(serve::find_key_dir(path, args.key_dir.get(index))?);
         let storage = StorageSection { key_dir, wrapping_key_file, ..StorageSection::default() };
         let stores = serve::open_stores(&storage, &TestHooks::default(), &dir)?;
         survivors.push(Survivor { node, stores });
         locks.push(dir);
     }
     Ok((survivors, hex::encode(cluster_id.context("no data directory was specified")?), locks))
-}
-
-/// Fails if the keys in `key_dir` cannot decrypt the log in `dir`. Opening the stores with the keys
-/// of another node would discard the data as corrupt.
-fn check_keys_fit(
-    args: &RecoverQuorumArgs,
-    dir: &DataDir,
-    key_dir: &Path,
-) -> Result<(), ExitError> {
-    let keys = serve::open_keyring_read_only(key_dir, args.wrapping_key_file.as_deref())?;
-    let log = inspect_log(&dir.log_dir(), &LogExpectations::default(), &keys);
-    let log = log.or_exit(ExitReason::DataDirectory)?;
-    if log.corruptions.iter().any(|corruption| corruption.reason == REASON_MISSING_KEY) {
-        let key_dir = key_dir.display();
-        return Err(exit_error!(
-            Configuration,
-            "{key_dir} lacks keys: check the order of --key-dir"
-        ));
-    }
-    Ok(())
 }
 
 fn to_exit_error(error: RecoveryError) -> ExitError {

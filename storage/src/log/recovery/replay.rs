@@ -41,7 +41,7 @@ const REASON_BEHIND_CHECKPOINT: &str =
 const REASON_UNREADABLE_TAIL: &str = "the log is unreadable after this Raft group's last \
      known record, so the group may have lost later records";
 /// The [`Corruption::reason`] of log entries whose storage key is missing.
-pub const REASON_MISSING_KEY: &str = "the storage key for this group's entries is missing";
+const REASON_MISSING_KEY: &str = "the storage key for this group's entries is missing";
 const REASON_MALFORMED_BODY: &str = "a record's body is invalid for its type";
 
 /// Location of a log record: the sequence number of its segment, and its byte offset in that
