@@ -16,7 +16,7 @@ groups:
       #   reads count too.
       - alert: HeliographAlarmCritical
         expr: >-
-          heliograph_cluster_alarms{kind=~"blobs-lost|certificate-missing|replica-diverged"} > 0
+          heliograph_cluster_alarms{kind=~"blobs-lost|cannot-restart|certificate-missing|replica-diverged"} > 0
           or min by (namespace, job, kind) (heliograph_cluster_alarms{kind="quorum-lost"}) > 0
           or max by (namespace, job, kind) (heliograph_cluster_alarms{kind=~"clock-jump|foreign-backups"}) > 0
           or max_over_time(heliograph_cluster_alarms{kind="disk-space"}[3m]) > 0
@@ -39,7 +39,7 @@ groups:
       - alert: HeliographAlarmWarning
         expr: >-
           heliograph_cluster_alarms{
-          kind!~"blobs-lost|certificate-missing|clock-jump|disk-space|foreign-backups|quorum-lost|replica-diverged",
+          kind!~"blobs-lost|cannot-restart|certificate-missing|clock-jump|disk-space|foreign-backups|quorum-lost|replica-diverged",
           kind!~"blobs-missing|disk-rollback|disk-stalled|node-blocked"} > 0
           or max by (namespace, job, kind) (heliograph_cluster_alarms{kind="node-blocked"}) > 0
           or max_over_time(heliograph_cluster_alarms{kind=~"disk-rollback|disk-stalled"}[30m]) > 0

@@ -63,11 +63,13 @@ pub(super) struct CertificateMonitor {
     /// The ACME component that obtains the certificate that the node presents to clients. `None` if
     /// ACME is not used.
     acme: Option<AcmeFrontend>,
+    /// Why the last reload failed. A start would fail for the same reason.
+    pub(super) reload_error: Mutex<Option<String>>,
 }
 
 impl CertificateMonitor {
     pub(super) fn new(acme: Option<AcmeFrontend>) -> Self {
-        Self { read: Mutex::default(), acme }
+        Self { acme, ..Self::default() }
     }
 
     /// Returns the ACME component, if the node uses ACME.

@@ -9,7 +9,7 @@ use heliograph_cluster_api::admin::{AlarmKind, Alarms};
 use heliograph_storage::Keyring;
 use tokio::time::Instant;
 
-use super::storage_keys::load_wrapping_keys;
+use super::{certificate_reload::CertificateMonitor, storage_keys::load_wrapping_keys};
 use crate::{
     config::{
         Config,
@@ -20,9 +20,9 @@ use crate::{
 
 /// The interval at which the node checks whether the cluster's metadata has changed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval at which the node reads its key files. They rarely change, and the node reads them
-/// again when it stops.
-const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval at which the node reads its key files. It is short, because a drain relies on the
+/// result. The node reads them again when it stops.
+const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time to wait for the node to become ready before first comparing its configuration with
 /// the cluster's values.
 ///
@@ -31,18 +31,30 @@ const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 const READY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Compares the node's configuration with the settings in the cluster's metadata, and reports the
-/// differences. Repeats the comparison whenever the metadata changes.
-pub(super) async fn watch(node: &Node, config: &Config, keys: &Keyring) -> Infallible {
+/// differences. Repeats the comparison whenever the metadata changes. Also raises `cannot-restart`.
+pub(super) async fn watch(
+    node: &Node,
+    config: &Config,
+    keys: &Keyring,
+    certificates: &CertificateMonitor,
+) -> Infallible {
     let data_dir = config.node.data_dir.clone();
     let loaded = tokio::task::spawn_blocking(move || EffectiveConfig::load(&data_dir)).await;
     let mut saved = loaded.ok().flatten().unwrap_or_default();
     let _ = tokio::time::timeout(READY_TIMEOUT, node.ready()).await;
     let (mut version, mut reported, mut peers) = (None, Vec::new(), ConfigDifferences::default());
-    let (mut key_drift, mut next_key_check) = (None, Instant::now());
+    let (mut key_error, mut next_key_check) = (None, Instant::now());
     loop {
         if Instant::now() >= next_key_check {
-            key_drift = repair_keys(config, keys).await;
+            key_error = repair_keys(config, keys).await;
             next_key_check = Instant::now() + KEY_CHECK_INTERVAL;
+        }
+        if let Some(error) = key_error.clone().or_else(|| certificates.reload_error.lock().clone())
+        {
+            let detail = format!("The node could not start again: {error}. Do not stop it.");
+            node.alarms().raise(AlarmKind::CannotRestart, None, detail);
+        } else {
+            node.alarms().clear(AlarmKind::CannotRestart, None);
         }
         if let Some(topology) = node.topology()
             && version.replace(topology.version) != Some(topology.version)
@@ -59,7 +71,7 @@ pub(super) async fn watch(node: &Node, config: &Config, keys: &Keyring) -> Infal
         }
         node.compare_config(&mut peers).await;
         let mut drift = if version.is_some() { saved.drift(config) } else { Vec::new() };
-        drift.extend(peers.by_key().into_iter().map(peer_drift).chain(key_drift.clone()));
+        drift.extend(peers.by_key().into_iter().map(peer_drift));
         if drift != reported {
             report(&node.alarms(), &drift, &reported);
             reported = drift;
@@ -68,20 +80,15 @@ pub(super) async fn watch(node: &Node, config: &Config, keys: &Keyring) -> Infal
     }
 }
 
-/// Writes lost storage keys again from memory. Returns the difference if the configured files still
+/// Writes lost storage keys again from memory. Returns the error if the configured files still
 /// do not hold the keys that the node uses.
-pub(super) async fn repair_keys(config: &Config, keys: &Keyring) -> Option<Drift> {
+pub(super) async fn repair_keys(config: &Config, keys: &Keyring) -> Option<String> {
     let (file, keys) = (config.storage.wrapping_key_file.clone(), keys.clone());
     let repair = move || {
         let wrapping = load_wrapping_keys(file.as_deref()).map_err(|error| error.to_string())?;
         keys.repair_files(&wrapping).map_err(|error| error.to_string())
     };
-    let error = tokio::task::spawn_blocking(repair).await.ok()?.err()?;
-    Some(Drift {
-        key: "storage".to_owned(),
-        problem: format!("The node could not read its data after a restart: {error}."),
-        fix: "Do not stop the node. Take a backup, then put the file or directory back.".into(),
-    })
+    tokio::task::spawn_blocking(repair).await.ok()?.err()
 }
 
 fn peer_drift((key, nodes): (&str, Vec<NodeId>)) -> Drift {

@@ -264,6 +264,17 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     })
 }
 
+/// Reports why the node is not ready. `warnings` counts the reports, including this one.
+fn report_not_ready(node: &Node, warnings: u32) {
+    let reason = node.not_ready_reason().unwrap_or("almost ready");
+    tracing::warn!(reason, "not ready yet");
+    if warnings == WARNINGS_BEFORE_NOTIFY_READY {
+        systemd::notify_ready(reason);
+    } else {
+        systemd::notify_status(reason);
+    }
+}
+
 /// Runs the node's main loop. The loop handles signals and requests to drain the node, reloads
 /// renewed certificates, and reports when the node is ready.
 async fn serve(
@@ -275,7 +286,8 @@ async fn serve(
 ) -> StopCause {
     let mut becoming_ready = Some(Box::pin(running.node.ready()));
     let mut disk_recovery = std::pin::pin!(wait_for_disk_recovery(running, config));
-    let mut drift = std::pin::pin!(super::drift::watch(&running.node, config, &running.keys));
+    let drift = super::drift::watch(&running.node, config, &running.keys, &running.certificates);
+    let mut drift = std::pin::pin!(drift);
     let entities = running.node.entities();
     let next_renewal = || Box::pin(certificate_renewal::wait_for_change(config, &entities));
     let mut renewal = next_renewal();
@@ -334,14 +346,8 @@ async fn serve(
             }
             () = tokio::time::sleep_until(next_warning), if becoming_ready.is_some() => {
                 next_warning = Instant::now() + NOT_READY_LOG_INTERVAL;
-                let reason = running.node.not_ready_reason().unwrap_or("almost ready");
-                tracing::warn!(reason, "not ready yet");
                 warnings += 1;
-                if warnings == WARNINGS_BEFORE_NOTIFY_READY {
-                    systemd::notify_ready(reason);
-                } else {
-                    systemd::notify_status(reason);
-                }
+                report_not_ready(&running.node, warnings);
             }
         }
     }
@@ -372,7 +378,9 @@ impl RunningNode {
     /// Reloads the node's TLS certificates. New connections use the reloaded certificates, and
     /// existing connections stay open.
     fn reload_certificates(&self, config: &Config) {
-        match self.certificates.reload(config, &self.network, &self.server) {
+        let result = self.certificates.reload(config, &self.network, &self.server);
+        *self.certificates.reload_error.lock() = result.as_ref().err().map(ToString::to_string);
+        match result {
             Ok(()) => tracing::info!("reloaded certificates"),
             Err(failure) => {
                 tracing::error!(%failure, "failed to reload certificate, keeping the previous one")
@@ -408,8 +416,8 @@ impl RunningNode {
             self.server.stopped().await;
             self.node.shutdown(budget.node_shutdown).await;
             // This is the last chance to write lost key files from memory.
-            if let Some(drift) = super::drift::repair_keys(config, &self.keys).await {
-                tracing::error!(problem = drift.problem, "storage keys are unusable");
+            if let Some(problem) = super::drift::repair_keys(config, &self.keys).await {
+                tracing::error!(problem, "storage keys are unusable");
             }
             if let Some(trace_exporter) = self.trace_exporter {
                 // Wait only briefly for the last traces to be exported, so that a trace collector

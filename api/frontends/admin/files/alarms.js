@@ -15,9 +15,17 @@ const CRITICAL = [
   "clock-jump",
   "disk-space",
   "foreign-backups",
+  "cannot-restart",
 ];
 // The alarms that also make their node unready, or its replicas unhealthy or corrupt.
-const IMPAIRING = ["disk-stalled", "disk-rollback", "replica-diverged", "blobs-missing", "certificate-missing"];
+const IMPAIRING = [
+  "disk-stalled",
+  "disk-rollback",
+  "replica-diverged",
+  "blobs-missing",
+  "certificate-missing",
+  "cannot-restart",
+];
 
 // The steps that the console offers for an alarm. An action must be safe: it deletes nothing. Fixes
 // such as `clock confirm` and `accept-blob-loss` delete data, so they are left to the runbook.

@@ -34,9 +34,9 @@ const PAGES: &[(&str, &str)] = pages! {
         "HeliographSendLatencyHigh" "HeliographShardsUnderReplicated"
         "HeliographShardsWithoutLeader" "HeliographTakeoverRequestsPending"
         "HeliographUserEndpointsFailing" "HeliographZoneLossNotSurvivable"
-        "blobs-lost" "blobs-missing" "certificate-missing" "clock-jump" "config-drift"
-        "disk-rollback" "disk-space" "disk-stalled" "foreign-backups" "handler-missing"
-        "mosaic-storage-full" "node-blocked" "quorum-lost" "replica-diverged"
+        "blobs-lost" "blobs-missing" "cannot-restart" "certificate-missing" "clock-jump"
+        "config-drift" "disk-rollback" "disk-space" "disk-stalled" "foreign-backups"
+        "handler-missing" "mosaic-storage-full" "node-blocked" "quorum-lost" "replica-diverged"
     ]
 };
 

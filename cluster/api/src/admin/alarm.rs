@@ -63,6 +63,8 @@ pub enum AlarmKind {
     /// The backup location holds the backups of an earlier cluster, and this cluster was not
     /// restored from a backup. It may be an empty replacement of a lost cluster.
     ForeignBackups,
+    /// The node could not start again, because its key or certificate files are unusable.
+    CannotRestart,
     /// An alarm kind that was added in a newer release, so this release does not know it.
     #[serde(other)]
     Unknown,
@@ -80,7 +82,10 @@ impl AlarmKind {
     /// Returns `true` if this alarm means that the affected replica may not hold a complete,
     /// durable copy of the data.
     pub fn impairs_replica(self) -> bool {
-        matches!(self, Self::DiskRollback | Self::DiskStalled | Self::BlobsMissing)
+        matches!(
+            self,
+            Self::DiskRollback | Self::DiskStalled | Self::BlobsMissing | Self::CannotRestart
+        )
     }
 
     /// Returns `true` if this alarm needs no immediate action from an operator, because its

@@ -534,6 +534,7 @@ mod tests {
             healthy_voters(&status(|observations| report_mut(observations, 3).alarms.push(alarm)))
         };
         assert_eq!(healthy(AlarmKind::DiskStalled, None), [[1, 2], [1, 2]]);
+        assert_eq!(healthy(AlarmKind::CannotRestart, None), [[1, 2], [1, 2]]);
         assert_eq!(healthy(AlarmKind::BlobsMissing, Some(1)), [vec![1, 2, 3], vec![1, 2]]);
         assert_eq!(healthy(AlarmKind::ConfigDrift, None), [[1, 2, 3], [1, 2, 3]]);
     }

@@ -220,7 +220,9 @@ impl Readiness {
         alarms.retain(|alarm| {
             let is_checked =
                 alarm.group.is_some_and(|id| self.health.has_checked_blobs(GroupId(id)));
-            !(alarm.kind == AlarmKind::BlobsMissing && is_checked)
+            // A node that cannot restart still serves, and one bad file can affect every node.
+            alarm.kind != AlarmKind::CannotRestart
+                && (alarm.kind != AlarmKind::BlobsMissing || !is_checked)
         });
         let disk_failed = !self.replicas.is_storage_healthy();
         let node = NodeCondition { disk_failed, sync_pending: false, alarms: &alarms };

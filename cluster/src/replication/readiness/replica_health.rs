@@ -33,6 +33,7 @@ impl HealthProblem {
             Self::Alarm(AlarmKind::DiskStalled) => "the disk is stalled",
             Self::Alarm(AlarmKind::DiskRollback) => "the disk was rolled back to an older state",
             Self::Alarm(AlarmKind::BlobsMissing) => "a replica is missing blobs",
+            Self::Alarm(AlarmKind::CannotRestart) => "the node could not start again",
             Self::Alarm(_) => "an active alarm affects a replica",
             Self::SyncPending => "a disk sync has not returned yet",
             Self::Corrupt => "a replica is corrupt",

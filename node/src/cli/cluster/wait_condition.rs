@@ -2,7 +2,8 @@
 //! removing a node, has finished. This module performs no I/O.
 
 use heliograph_cluster_api::admin::{
-    ClusterStatus, Liveness, MoveStatus, NodeNumber, NodeState, NodeStatus, RaftGroupStatus,
+    AlarmKind, ClusterStatus, Liveness, MoveStatus, NodeNumber, NodeState, NodeStatus,
+    RaftGroupStatus,
 };
 
 /// The cluster state that a command waits for when it is run with `--wait`.
@@ -53,7 +54,11 @@ impl WaitCondition {
                 let is_blocking =
                     |group: &&RaftGroupStatus| !stays_available(group) && !group.always_needs(id);
                 let blocking = status.groups.iter().filter(is_blocking).count();
-                (u64::from(is_still_active) + blocking as u64, "groups")
+                (
+                    u64::from(is_still_active || restart_blocker(status, id).is_some())
+                        + blocking as u64,
+                    "groups",
+                )
             }
             Self::Active(id) => (u64::from(!find(id).is_some_and(is_serving)), "node"),
             Self::FullyReplicated(id) => {
@@ -113,7 +118,9 @@ impl WaitCondition {
     /// moment. Returns `None` if no reason is known.
     pub(super) fn blocker(self, status: &ClusterStatus) -> Option<String> {
         match self {
-            Self::SafeToStop(id) => stop_blocker(status, id),
+            Self::SafeToStop(id) => {
+                restart_blocker(status, id).or_else(|| stop_blocker(status, id))
+            }
             Self::Removed(id) => removal_blocker(status, id),
             Self::FullyReplicated(_)
             | Self::Active(_)
@@ -186,6 +193,12 @@ pub(super) fn removal_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<
 
 fn is_active(node: &NodeStatus) -> bool {
     node.state == NodeState::Active
+}
+
+/// Returns the text of the alarm with which node `id` reports that it could not start again.
+fn restart_blocker(status: &ClusterStatus, id: NodeNumber) -> Option<String> {
+    let mut alarms = status.alarms.iter().filter(|alarm| alarm.kind == AlarmKind::CannotRestart);
+    alarms.find(|alarm| alarm.node == id).map(|alarm| alarm.detail.clone())
 }
 
 /// Returns a message that names a Raft group that would lose its majority if node `id` stopped.
@@ -275,6 +288,14 @@ mod tests {
             assert_eq!(WaitCondition::SafeToStop(2).remaining_work(&status).count, 0);
             assert_eq!(WaitCondition::SafeToStop(2).blocker(&status), None);
         }
+    }
+
+    #[test]
+    fn drain_waits_while_the_node_cannot_restart() {
+        let mut status = drained_status(&[2]);
+        let alarm = json!({"node": 2, "kind": "cannot-restart", "detail": "Do not stop it."});
+        status.alarms.push(serde_json::from_value(alarm).unwrap());
+        assert_drain_waits(&status, "Do not stop it.");
     }
 
     #[test]
