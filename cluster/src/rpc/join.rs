@@ -141,8 +141,8 @@ impl WaitReason {
                  `cluster.id`, and run this release"
             }
             Self::NoCluster => {
-                "no reachable node is part of a cluster: start the existing members, or create a \
-                 new cluster with `heliograph cluster init`"
+                "no reachable node is part of a cluster: check `node.data-dir` and its volume, and \
+                 start the existing members. Only for a new cluster, run `heliograph cluster init`"
             }
             Self::NoLeader => {
                 "the cluster cannot admit the node without a metadata leader: start the missing \

@@ -4,10 +4,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use futures_util::future::{join_all, try_join_all};
-use heliograph_cluster_api::{
-    admin::{AdminError, ClockAction, check_plan, plan_id},
-    settings::Unit,
-};
+use heliograph_cluster_api::admin::{AdminError, ClockAction, check_plan, plan_id};
 use heliograph_storage::BlobId;
 use heliograph_transport::Lane;
 use serde::{Deserialize, Serialize};
@@ -19,7 +16,7 @@ use crate::{
     messaging::leader::led_shards::propose,
     metadata::group_ids::{METADATA_GROUP, group_of},
     model::ShardId,
-    replication::shard::time::{HOUR_MS, WallClocks, round_to_hours},
+    replication::shard::time::{WallClocks, describe_hours, round_to_hours},
     rpc::{Call, Request},
 };
 
@@ -130,7 +127,7 @@ pub(super) async fn adjust_clock(
         let warning = format!(
             "this permanently deletes all messages and files that were due to expire within {}, \
              which is how far the wall clock is ahead. First check the date on the nodes",
-            Unit::Milliseconds.format(hours * HOUR_MS)
+            describe_hours(hours)
         );
         check_plan(plan_id(&(topology.instance_id(), &gaps)), confirm_plan.as_deref(), warning)?;
     }

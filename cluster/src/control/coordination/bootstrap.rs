@@ -194,7 +194,7 @@ impl Bootstrap {
     ///
     /// If any member reports an existing cluster, this node joins it. If all members have empty
     /// disks, the member with the lowest id bootstraps the cluster. Empty disks may also be volumes
-    /// that are not mounted, so every member needs [`Config::may_bootstrap`].
+    /// that are not mounted, so that member and a majority need [`Config::may_bootstrap`].
     ///
     /// The local metadata replica starts only after these queries. Otherwise a member that lost its
     /// disk would reuse its old Raft id, and could vote twice in one term.

@@ -168,14 +168,19 @@ impl ShardTime {
     }
 }
 
+/// Formats the size of a clock jump for people.
+pub(crate) fn describe_hours(hours: u64) -> String {
+    match hours {
+        1 => "1 hour".to_owned(),
+        hours if hours < 48 => format!("{hours} hours"),
+        _ => format!("{} days", (hours + 12) / 24),
+    }
+}
+
 /// Returns the text of the alarm for a wall clock jump. The size of the jump is rounded, so that
 /// all shards report the same text.
 fn describe_jump(skew_ms: i64) -> String {
-    let size = match round_to_hours(skew_ms) {
-        1 => "1 hour".to_owned(),
-        hours @ ..48 => format!("{hours} hours"),
-        hours => format!("{} days", (hours + 12) / 24),
-    };
+    let size = describe_hours(round_to_hours(skew_ms));
     let (direction, action) = match skew_ms > 0 {
         true => ("ahead of", ClockAction::Confirm),
         false => ("behind", ClockAction::Reset),
