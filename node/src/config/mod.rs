@@ -301,9 +301,9 @@ pub(crate) struct ClusterSection {
     #[schemars(extend("x-allowed" = "a list of host:port, such as relay-1.example.org:7400"))]
     pub(crate) seeds: Vec<String>,
     /// The initial nodes of the cluster, as an alternative to `cluster.seeds`. They form a new
-    /// cluster if all data directories are empty, and a majority that includes the lowest id has the
-    /// file `new-cluster` there. If `cluster.seeds` is set, only `heliograph restore` reads this
-    /// list.
+    /// cluster if all data directories are empty, and a majority that includes the lowest id has
+    /// the file `new-cluster` there. If `cluster.seeds` is set, only `heliograph restore` reads
+    /// this list.
     #[serde(default)]
     pub(crate) members: Vec<MemberSection>,
     /// Number of shards with which a new cluster starts. You need not set it, because the cluster

@@ -54,11 +54,8 @@ impl WaitCondition {
                 let is_blocking =
                     |group: &&RaftGroupStatus| !stays_available(group) && !group.always_needs(id);
                 let blocking = status.groups.iter().filter(is_blocking).count();
-                (
-                    u64::from(is_still_active || restart_blocker(status, id).is_some())
-                        + blocking as u64,
-                    "groups",
-                )
+                let is_blocked = is_still_active || restart_blocker(status, id).is_some();
+                (u64::from(is_blocked) + blocking as u64, "groups")
             }
             Self::Active(id) => (u64::from(!find(id).is_some_and(is_serving)), "node"),
             Self::FullyReplicated(id) => {
