@@ -123,3 +123,33 @@ fn node_cannot_restart_after_a_rejected_certificate_reload() {
     node.process.signal(Signal::HUP);
     node.process.wait_for_log("cannot-restart");
 }
+
+#[test]
+#[ignore = "slow"]
+fn single_server_refuses_a_lost_older_key_but_not_a_corrupt_key_record() {
+    let (mut node, alice) = start_with_message();
+    node.process.stop();
+    node.process.restart();
+    assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
+    node.process.stop();
+
+    let root = node.dir.path().to_owned();
+    let files = read_all_files(&root.join("data/keys")).into_iter();
+    let keys = files.filter(|(path, _)| path.extension().is_some_and(|it| it == "key"));
+    let (oldest, content) = keys.min().unwrap();
+    let oldest = root.join("data/keys").join(oldest.file_name().unwrap());
+    let config = root.join("tls/heliograph.toml");
+    let assert_refused = || {
+        let output = heliograph(&["serve", "--config", config.to_str().unwrap()]);
+        assert!(utf8(&output.stderr).contains("is missing or corrupt"), "{output:?}");
+    };
+    fs::write(&oldest, "corrupt").unwrap();
+    assert_refused();
+    fs::remove_file(&oldest).unwrap();
+    assert_refused();
+
+    fs::write(&oldest, content).unwrap();
+    fs::write(root.join("data/newest-key"), "corrupt data").unwrap();
+    node.process.restart();
+    assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
+}
