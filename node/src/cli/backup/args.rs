@@ -79,7 +79,8 @@ pub(super) struct CreateArgs {
         required = true,
         value_delimiter = ',',
         value_parser = PublicKeyParser,
-        env = "HELIOGRAPH_BACKUP_PUBLIC_KEY"
+        env = "HELIOGRAPH_BACKUP_PUBLIC_KEY",
+        hide_env_values = true
     )]
     pub(crate) public_key: Vec<PublicKey>,
     /// Directory with client-ca.crt and client-ca.key, to include in the backup (default: the CA of

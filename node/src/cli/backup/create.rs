@@ -89,6 +89,7 @@ async fn create_in_directory(
     client: &ClusterClient,
 ) -> Result<(Manifest, String), ExitError> {
     let to = args.to.as_deref().context("either --to or --into is required")?;
+    S3Location::check_scheme(to)?;
     if S3Location::is_s3_url(to) {
         return Err(exit_error!(
             Configuration,

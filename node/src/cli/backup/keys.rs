@@ -85,6 +85,7 @@ impl BackupKeys {
 
     /// Decrypts the age file `encrypted` with the private keys in the file `private_key_file`.
     pub(super) fn decrypt(encrypted: &[u8], private_key_file: &Path) -> Result<Self, ExitError> {
+        reject_key_as_path(private_key_file)?;
         let path = private_key_file.display();
         let identities = read_private_keys(private_key_file)
             .with_context(|| format!("--private-key-file: cannot read a private key from {path}"))
@@ -117,6 +118,14 @@ impl BackupKeys {
     }
 }
 
+/// Fails if `path` is a private key, which later messages would print.
+fn reject_key_as_path(path: &Path) -> Result<(), ExitError> {
+    if path.to_string_lossy().to_ascii_uppercase().contains("AGE-SECRET-KEY-1") {
+        return Err(exit_error!(Configuration, "--private-key-file takes a path, not the key"));
+    }
+    Ok(())
+}
+
 fn read_private_keys(path: &Path) -> anyhow::Result<Vec<Box<dyn age::Identity>>> {
     let content = Zeroizing::new(fs::read(path)?);
     Ok(IdentityFile::from_buffer(&content[..])?.into_identities()?)
@@ -124,6 +133,7 @@ fn read_private_keys(path: &Path) -> anyhow::Result<Vec<Box<dyn age::Identity>>>
 
 /// Runs `heliograph backup keygen`, which writes the private key to `path`.
 pub(super) fn generate(path: &Path) -> Result<(), ExitError> {
+    reject_key_as_path(path)?;
     let identity = Identity::generate();
     let (public_key, private_key) = (identity.to_public(), identity.to_string());
     // This is the layout that `age-keygen` writes.
@@ -143,6 +153,12 @@ pub(super) fn generate(path: &Path) -> Result<(), ExitError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn private_key_is_rejected_as_path_without_being_printed() {
+        let error = BackupKeys::decrypt(b"", Path::new("AGE-SECRET-KEY-1ABC")).err().unwrap();
+        assert!(!error.to_string().contains("1ABC"));
+    }
 
     #[test]
     fn private_key_is_rejected_as_public_key_without_being_printed() {

@@ -77,6 +77,7 @@ impl S3Location {
     }
 
     fn with_retries(url: &Path, retries: RetryConfig) -> Result<Option<Self>, ExitError> {
+        Self::check_scheme(url)?;
         let Some(url) = url.to_str().filter(|_| Self::is_s3_url(url)) else {
             return Ok(None);
         };
@@ -91,6 +92,17 @@ impl S3Location {
             Key::parse(prefix).context(url.to_owned()).or_exit(ExitReason::Configuration)?;
         let url = url.trim_end_matches('/').to_owned();
         Ok(Some(Self { store, url, prefix }))
+    }
+
+    /// Fails if `url` starts with `NAME:/` but not with `s3://`, so that it is not used as a path.
+    pub(super) fn check_scheme(url: &Path) -> Result<(), ExitError> {
+        let text = url.to_string_lossy();
+        match text.split_once('/') {
+            Some((name, _)) if name.ends_with(':') && !Self::is_s3_url(url) => {
+                Err(exit_error!(Configuration, "`{name}/` is not supported: use s3:// or a path"))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns `true` if `url` starts with `s3://`.
@@ -275,5 +287,20 @@ impl HttpService for EgressConnector {
             HttpError::new(kind, error)
         })?;
         Ok(response.map(Into::into))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_url_schemes_are_not_local_paths() {
+        for url in ["S3://bucket/x", "s3:/bucket", "gs://bucket", "https://host/x"] {
+            assert!(S3Location::parse(Path::new(url)).is_err(), "{url}");
+        }
+        for path in ["backups", "/srv/a:/b", "./s3:/x"] {
+            assert!(matches!(S3Location::parse(Path::new(path)), Ok(None)), "{path}");
+        }
     }
 }
