@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use heliograph_storage::{KEY_RECORD_FILE, Keyring, keys_match};
+use heliograph_storage::{KEY_RECORD_FILE, Keyring, find_lost_key, keys_match};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -77,7 +77,10 @@ pub(crate) enum DataDirError {
     #[error("{0} is not the data directory of a node")]
     Uninitialized(PathBuf),
     /// Restoring a backup into this data directory was interrupted, so the data is incomplete.
-    #[error("a restore into {0} failed or was interrupted; run `heliograph restore` again")]
+    #[error(
+        "a restore into {0} failed or was interrupted; run `heliograph restore` again, or empty \
+         the directory and any `storage.key-dir` to rejoin the existing cluster"
+    )]
     RestoreIncomplete(PathBuf),
     /// A backup cannot be restored into this data directory, because it already contains data.
     #[error(
@@ -104,6 +107,12 @@ pub(crate) enum DataDirError {
          is lost for good, empty both, and then replace the node or restore a backup"
     )]
     KeyMismatch(PathBuf, PathBuf),
+    /// A key that the data needs is unusable, and no other replica can repair the data.
+    #[error(
+        "the storage key {0} is missing or corrupt; put the file back. Only if it is lost for \
+         good, empty the data and key directories, and restore a backup"
+    )]
+    KeyLost(PathBuf),
     /// The data directory has a layout version that this release does not support.
     #[error(
         "the data directory {path} has format {found}, but this version of heliograph supports \
@@ -367,6 +376,15 @@ pub(crate) fn check_keys(dir: &Path, key_dir: Option<&Path>) -> Result<(), DataD
     if is_match { Ok(()) } else { Err(DataDirError::KeyMismatch(key_dir, dir.to_owned())) }
 }
 
+/// Checks that every key that the data in `dir` needs is intact. Opening the stores without one of
+/// them discards data for good, which is safe only if another replica can repair it.
+pub(crate) fn check_no_key_lost(dir: &Path, key_dir: Option<&Path>) -> Result<(), DataDirError> {
+    let record = fs_util::if_exists(std::fs::read(dir.join(KEY_RECORD_FILE)));
+    let record = record.map_err(io_error(dir))?.unwrap_or_default();
+    let lost = find_lost_key(&resolve_key_dir(dir, key_dir), &record);
+    lost.map_or(Ok(()), |path| Err(DataDirError::KeyLost(path)))
+}
+
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     let path = path.to_owned();
     move |source| match source.kind() {
@@ -531,7 +549,7 @@ mod tests {
         std::fs::write(&other, "key").unwrap();
         let error = DataDir::open(dir.path(), OWNER, Some(&key_dir)).unwrap_err();
         assert!(matches!(error, DataDirError::KeyMismatch(..)) && key.exists(), "{error}");
-        std::fs::write(dir.path().join(KEY_RECORD_FILE), "00000001").unwrap();
+        std::fs::write(dir.path().join("log/1.log"), "").unwrap();
         drop(DataDir::open(dir.path(), OWNER, Some(&key_dir)).unwrap());
         assert!(!segment.exists() && config.exists());
         assert!(!key.exists() && other.exists());

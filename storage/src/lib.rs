@@ -75,7 +75,7 @@ pub use blobs::{
 };
 pub use encryption::{
     KEY_RECORD_FILE, KeyEntropy, KeyStatus, Keyring, MemoryKeyDisk, RetirementProgress,
-    WrappingKeys, keys_match,
+    WrappingKeys, find_lost_key, keys_match,
 };
 pub use error::{Error, is_disk_failure};
 pub use log::{

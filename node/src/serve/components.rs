@@ -27,8 +27,10 @@ use heliograph_transport::{
 
 use super::{certificate_renewal, disk_limits::DiskLimits, self_issued, storage_keys};
 use crate::{
-    config::{ClientTls, Config, StorageSection, TestHooks},
-    data_dir::{DataDir, DataDirError, DataDirOwner, check_keys, resolve_key_dir},
+    config::{ClientTls, Config, StorageSection, TestHooks, drift::EffectiveConfig},
+    data_dir::{
+        DataDir, DataDirError, DataDirOwner, check_keys, check_no_key_lost, resolve_key_dir,
+    },
     exit::{ExitError, ExitReason, OrExit as _},
     frontends::{self, AcmeFrontend},
     fs_util,
@@ -44,8 +46,8 @@ pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
     load_join_token(config)?;
     let key_dir = resolve_key_dir(&config.node.data_dir, config.storage.key_dir.as_deref());
     // Other errors do not count, because this user may lack access to the directories.
-    if let Err(error @ DataDirError::KeyMismatch(..)) =
-        check_keys(&config.node.data_dir, Some(&key_dir))
+    if let Err(error @ (DataDirError::KeyMismatch(..) | DataDirError::KeyLost(_))) =
+        check_keys(&config.node.data_dir, Some(&key_dir)).and_then(|()| check_sole_copy(config))
     {
         return Err(ExitError::new(ExitReason::DataDirectory, error));
     }
@@ -85,7 +87,16 @@ fn read_identity(config: &Config) -> anyhow::Result<Identity> {
 /// Opens the data directory.
 pub(crate) fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
     DataDir::open(&config.node.data_dir, data_dir_owner(config), config.storage.key_dir.as_deref())
+        .and_then(|dir| check_sole_copy(config).map(|()| dir))
         .or_exit(ExitReason::DataDirectory)
+}
+
+/// Fails if a key is lost, unless the node can be re-seeded from other replicas.
+fn check_sole_copy(config: &Config) -> Result<(), DataDirError> {
+    if EffectiveConfig::has_other_replicas(config) {
+        return Ok(());
+    }
+    check_no_key_lost(&config.node.data_dir, config.storage.key_dir.as_deref())
 }
 
 /// Returns the node and the cluster to which the data directory must belong.

@@ -1,8 +1,12 @@
 //! Storage backends for key files: a directory, or memory.
 //!
-//! The *key record* in the data directory holds the id of the newest key. Key ids start at a random
-//! value, so an empty, foreign or outdated key directory lacks that key. A key is recorded after it
-//! is durable and before it is used, so every power loss leaves a matching pair of directories.
+//! The *key record* in the data directory lists the keys that the data may need. Key ids start at a
+//! random value, so an empty, foreign or outdated key directory lacks the newest one. A key is
+//! recorded after it is durable and before it is used, and leaves the record before it is
+//! destroyed, so every power loss leaves a matching pair of directories.
+//!
+//! The record consists of little-endian `u32` values: 1 if any data needs a key and otherwise 0,
+//! the key ids in ascending order, and a CRC-32C.
 
 use std::{
     collections::BTreeMap,
@@ -16,6 +20,10 @@ use std::{
 use parking_lot::Mutex;
 use zeroize::Zeroizing;
 
+use super::{
+    key_file::{KeyFile, KeyFileError},
+    wrapping::WrappingKeys,
+};
 use crate::{
     Error,
     error::{io_error, list_dir, sync_dir},
@@ -33,8 +41,6 @@ const MAX_READ_BYTES: u64 = 4096;
 
 /// Name of the key record in the data directory.
 pub const KEY_RECORD_FILE: &str = "newest-key";
-/// Ends the key record while no data needs a key, so that the key directory may also be empty.
-const UNUSED: &str = " unused";
 
 /// A key id and the raw contents of its file.
 pub(super) type RawKeyFile = (u32, Zeroizing<Vec<u8>>);
@@ -58,7 +64,7 @@ pub(super) trait KeyDisk: Send + Sync {
     }
 
     /// Durably replaces the key record, if the disk has one.
-    fn record(&self, _key_id: u32, _is_used: bool) -> Result<(), Error> {
+    fn record(&self, _key_ids: &[u32], _is_used: bool) -> Result<(), Error> {
         Ok(())
     }
 
@@ -67,7 +73,7 @@ pub(super) trait KeyDisk: Send + Sync {
 }
 
 /// Returns whether the keys in `dir` belong to the data directory with the key record `record`.
-/// Without a record, keys must exist exactly if the data directory has a log.
+/// Without a valid record, keys must exist exactly if the data directory has a log.
 ///
 /// # Errors
 /// Fails if `dir` exists and cannot be listed.
@@ -76,9 +82,38 @@ pub fn keys_match(dir: &Path, record: Option<&[u8]>, has_log: bool) -> io::Resul
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         entries => entries?.flatten().filter_map(|it| key_id(it.file_name().to_str()?)).collect(),
     };
-    let Some(record) = record else { return Ok(ids.is_empty() != has_log) };
-    let has_key = ids.iter().any(|id| record.starts_with(format!("{id:08x}").as_bytes()));
-    Ok(has_key || (ids.is_empty() && record.ends_with(UNUSED.as_bytes())))
+    let Some((needed, is_used)) = record.and_then(decode_record) else {
+        if record.is_some() {
+            tracing::warn!(file = KEY_RECORD_FILE, "key record is corrupt, ignoring it");
+        }
+        return Ok(ids.is_empty() != has_log);
+    };
+    Ok(needed.last().is_some_and(|newest| ids.contains(newest)) || (ids.is_empty() && !is_used))
+}
+
+/// Returns the path of a key in `dir` that the key record lists, but that is missing or corrupt.
+pub fn find_lost_key(dir: &Path, record: &[u8]) -> Option<PathBuf> {
+    let (needed, _) = decode_record(record).filter(|(_, is_used)| *is_used)?;
+    needed.into_iter().find_map(|id| {
+        let path = dir.join(format!("{id:08x}{SUFFIX}"));
+        // Opening the keyring fails for the other errors, before it changes any data.
+        let is_lost = match read_key_file(&path) {
+            Ok(content) => match KeyFile::decode(&content, &WrappingKeys::default()) {
+                Ok((file, _)) => file.id != id,
+                Err(error) => matches!(error, KeyFileError::Invalid | KeyFileError::Destroyed),
+            },
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
+        is_lost.then_some(path)
+    })
+}
+
+/// Returns the key ids in a valid key record, and whether any data needs them.
+fn decode_record(record: &[u8]) -> Option<(Vec<u32>, bool)> {
+    let (content, crc) = record.split_last_chunk::<4>()?;
+    let mut values = content.as_chunks::<4>().0.iter().copied().map(u32::from_le_bytes);
+    let is_used = values.next()? != 0;
+    (crc32c::crc32c(content) == u32::from_le_bytes(*crc)).then(|| (values.collect(), is_used))
 }
 
 /// Copies a stopped node's key files into memory without modifying the directory.
@@ -209,13 +244,15 @@ impl KeyDisk for KeyDir {
         sync_dir(&self.dir)
     }
 
-    fn record(&self, key_id: u32, is_used: bool) -> Result<(), Error> {
+    fn record(&self, key_ids: &[u32], is_used: bool) -> Result<(), Error> {
         let Some((dir, id)) = &self.data_dir else { return Ok(()) };
         if file_id(fs::metadata(dir)) != *id {
             return Err(replaced_error(dir));
         }
-        let record = format!("{key_id:08x}{}", if is_used { "" } else { UNUSED });
-        replace_file(&dir.join(KEY_RECORD_FILE), record.as_bytes())?;
+        let mut record = u32::from(is_used).to_le_bytes().to_vec();
+        record.extend(key_ids.iter().copied().flat_map(u32::to_le_bytes));
+        record.extend(crc32c::crc32c(&record).to_le_bytes());
+        replace_file(&dir.join(KEY_RECORD_FILE), &record)?;
         sync_dir(dir)
     }
 

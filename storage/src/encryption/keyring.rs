@@ -228,9 +228,9 @@ impl Keyring {
             }
         };
         if last_id.is_none() {
-            disk.record(key_id, false)?;
+            disk.record(&[key_id], false)?;
         }
-        let current = generate_key(&*disk, &wrapping, &entropy, key_id, epoch)?;
+        let current = generate_key(&*disk, &wrapping, &entropy, &keys, key_id, epoch)?;
         keys.insert(key_id, current.clone());
         epochs.insert(key_id, epoch);
         metrics::storage_keys(keys.len());
@@ -275,7 +275,9 @@ impl Keyring {
             let epoch = state.epochs[&current].number.saturating_add(1);
             (last_id + 1, Epoch { number: epoch, start_ms: now_ms })
         };
-        let key = generate_key(&*inner.disk, &inner.wrapping, &inner.entropy, key_id, epoch)?;
+        let older = inner.state.read().keys.clone();
+        let key =
+            generate_key(&*inner.disk, &inner.wrapping, &inner.entropy, &older, key_id, epoch)?;
         let mut state = inner.state.write();
         Arc::make_mut(&mut state.keys).insert(key_id, key.clone());
         state.epochs.insert(key_id, epoch);
@@ -354,7 +356,7 @@ impl Keyring {
         let disk = KeyDir::open(dir, Some(data_dir))?;
         let files = BTreeMap::from_iter(disk.list()?);
         // The recorded key is destroyed last, so that an interrupted erasure can continue.
-        files.keys().next_back().map_or(Ok(()), |newest| disk.record(*newest, false))?;
+        files.keys().next_back().map_or(Ok(()), |newest| disk.record(&[*newest], false))?;
         files.iter().try_for_each(|(key_id, file)| disk.destroy(*key_id, &vec![0; file.len()]))
     }
 
@@ -428,6 +430,8 @@ impl Inner {
             let stale_files = state.stale_files.range(..first_id).copied();
             stale_files.chain(state.keys.range(..first_id).map(|(key_id, _)| *key_id)).collect()
         };
+        let kept: Vec<u32> = self.state.read().keys.range(first_id..).map(|(id, _)| *id).collect();
+        self.disk.record(&kept, true)?;
         let mut destroyed = 0;
         for key_id in to_destroy {
             let mut filler = Zeroizing::new(vec![0; KeyFile::encoded_bytes(&self.wrapping)]);
@@ -446,11 +450,12 @@ impl Inner {
     }
 }
 
-/// Generates a random key and writes it durably to disk.
+/// Generates a random key, writes it durably to disk, and records it after the `older` keys.
 fn generate_key(
     disk: &dyn KeyDisk,
     wrapping: &WrappingKeys,
     entropy: &KeyEntropy,
+    older: &BTreeMap<u32, Arc<StorageKey>>,
     key_id: u32,
     epoch: Epoch,
 ) -> Result<Arc<StorageKey>, Error> {
@@ -458,7 +463,7 @@ fn generate_key(
     entropy(&mut secret[..]);
     let file = KeyFile { id: key_id, epoch: epoch.number, epoch_start_ms: epoch.start_ms, secret };
     disk.create(key_id, &file.encode(wrapping, entropy))?;
-    disk.record(key_id, true)?;
+    disk.record(&older.keys().copied().chain([key_id]).collect::<Vec<_>>(), true)?;
     Ok(Arc::new(StorageKey::new(key_id, &file.secret)))
 }
 

@@ -318,6 +318,11 @@ fn key_record_follows_rotation_and_erasure() {
     assert!(matches(&dir) && matches(&stale));
     keys.rotate(1).unwrap();
     assert!(matches(&dir) && !matches(&stale));
+    keys.retire_step().unwrap();
+    let record = std::fs::read(data.path().join(crate::KEY_RECORD_FILE)).unwrap();
+    assert_eq!(keys.status().unwrap().key_count, 1);
+    assert_eq!(crate::find_lost_key(&dir, &record), None);
+    assert!(crate::find_lost_key(&stale, &record).is_some());
     drop(keys);
     Keyring::erase(&dir, data.path()).unwrap();
     assert!(matches(&dir) && !matches(&stale));
