@@ -190,6 +190,19 @@ async fn radio_is_told_once_that_its_text_is_ambiguous() {
 }
 
 #[tokio::test]
+async fn loss_notice_does_not_suggest_linking_an_author() {
+    let mut site = Site::start().await;
+    site.write(&format!("STOP {}", site.first.number)).await;
+    site.accept_outbound_with("Done").await;
+    // The link is refused, so the notice can name the second account only as an author.
+    link(&site.second).await;
+    site.write_from_second().await;
+    site.write("SOS").await;
+    let notice = site.accept_outbound_with("(wrote)").await;
+    assert!(!notice["text"].as_str().unwrap().contains("LINK"), "{notice}");
+}
+
+#[tokio::test]
 async fn text_that_an_account_cannot_store_is_reported_as_lost_and_not_passed_on() {
     let mut site = Site::start().await;
     site.write_from_second().await;

@@ -908,6 +908,21 @@ mod tests {
         assert!(cancel(&mut file, &alice, &bob));
     }
 
+    #[test]
+    fn no_recipient_id_can_cancel_or_unfreeze_a_file_of_a_group() {
+        let mut file = TestEntity::new(entity());
+        upload(&mut file, &incoming_chunk(0, 1, None)).unwrap();
+        file.transact(|txn| keep_for_group(txn, DOWNLOADED_TTL)).unwrap();
+        for name in [" groups", "bob"] {
+            assert!(!try_cancel(&mut file, &device("alice"), &device(name)).0);
+            upload(&mut file, &incoming_chunk(0, 1, Some(name))).unwrap();
+            assert!(try_cancel(&mut file, &device("alice"), &device(name)).0);
+            file.transact(|txn| remove_rejecting_recipient(txn, &device(name))).unwrap();
+            let row = file.get::<FileRow>("").unwrap().unwrap();
+            assert!(row.is_complete() && !row.is_unaddressed, "{name}");
+        }
+    }
+
     fn try_cancel(
         file: &mut TestEntity,
         sender: &DeviceId,

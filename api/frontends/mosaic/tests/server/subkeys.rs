@@ -103,3 +103,16 @@ async fn subkey_revocation_applies_by_time_of_receipt() {
     // although its timestamp is older.
     publish(&connection, &profile(now().0), &master).await;
 }
+
+#[tokio::test]
+async fn subkey_that_is_attested_for_two_users_cannot_upload() {
+    for (attester, expected) in [(3, ResultCode::ACCEPTED), (2, ResultCode::UNAUTHORIZED)] {
+        let node = TestNode::start().await;
+        let connection = node.connect(None).await;
+        for (master, attester) in [(1, 2), (3, attester)] {
+            let schedule = schedule(&user_key(master), 1, (0, 0), &user_key(attester));
+            assert_eq!(submit(&connection, &schedule).await, ResultCode::ACCEPTED);
+        }
+        assert_eq!(upload_picture(&node, Some(2), PICTURE).await, expected);
+    }
+}

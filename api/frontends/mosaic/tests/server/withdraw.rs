@@ -227,3 +227,17 @@ async fn early_tombstones_need_a_known_author_disk_space_and_rate_limit() {
     }
     panic!("2,000 early tombstones should exceed the rate limit");
 }
+
+#[tokio::test]
+async fn withdrawal_keeps_blob_from_after_its_timestamp() {
+    let (node, author) = (TestNode::start().await, user_key(1));
+    let connection = node.connect(None).await;
+    let minute_ago = now().0 - 60_000_000_000;
+    assert_eq!(upload_picture(&node, Some(1), PICTURE).await, ResultCode::ACCEPTED);
+    let by_hash = [&node.key.0[..], &[0xff; 16], blake3::hash(PICTURE).as_bytes()].concat();
+    for payload in [&node.key.0[..], &by_hash[..]] {
+        let request = RecordDraft { kind: Kind::WITHDRAWAL, ..draft(&author, minute_ago, payload) };
+        submit(&connection, &request.sign(&author).unwrap()).await;
+        assert!(can_download_picture(&node, None).await);
+    }
+}
