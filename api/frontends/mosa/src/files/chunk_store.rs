@@ -156,14 +156,14 @@ impl FileStore {
     }
 
     /// Returns a complete file if the device with this id and registration time may download it, and
-    /// whether that download is pending.
+    /// whether that download is pending. `None` stands for a group.
     ///
     /// The same read fills the cache of [`Self::file_blobs`] for a small file, which saves a round
     /// trip to the leader.
     pub(super) async fn find_download(
         &self,
         entity: &EntityId,
-        device: (&DeviceId, u64),
+        device: Option<(&DeviceId, u64)>,
     ) -> Result<Option<(rows::FileRow, bool)>, Problem> {
         let find = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
             let found = find_downloadable(txn, device)?;
@@ -655,7 +655,8 @@ mod tests {
             assert_eq!(start.elapsed(), 3 * ROUND_TRIP);
         }
         let (start, store) = (Instant::now(), &fixture.store);
-        let (row, _) = store.find_download(&file(1), (&device("bob"), 0)).await.unwrap().unwrap();
+        let (row, _) =
+            store.find_download(&file(1), Some((&device("bob"), 0))).await.unwrap().unwrap();
         assert_eq!(store.file_blobs(&file(1), &row).await.unwrap().len(), 2);
         assert_eq!(start.elapsed(), ROUND_TRIP);
     }

@@ -114,10 +114,7 @@ pub(crate) async fn serve_file(
     request_headers: &HeaderMap,
 ) -> Result<HttpResponse, Problem> {
     let entity = rows::file_entity(file_id).ok_or_else(file_not_found)?;
-    let reader = match is_group_file {
-        true => (&rows::group_recipient(), 0),
-        false => (&principal.device, principal.registered_ms),
-    };
+    let reader = (!is_group_file).then_some((&principal.device, principal.registered_ms));
     let (file, is_pending) =
         store.find_download(&entity, reader).await?.ok_or_else(file_not_found)?;
     // A complete file is immutable, so it can have a strong ETag.
@@ -143,7 +140,7 @@ pub(crate) async fn serve_file(
     let mut first = read_first_part(store, &entity, &blobs, &range).await?;
     let download = Arc::new(Download {
         store: store.clone(),
-        recipient: (is_pending && !is_group_file).then(|| principal.device.clone()),
+        recipient: is_pending.then(|| principal.device.clone()),
         principal,
         start: range.start,
         entity,

@@ -158,6 +158,7 @@ fn new_file_row(
         wants_receipt: false,
         is_unaddressed: true,
         attempts: Attempts::default(),
+        is_shared: false,
     })
 }
 
@@ -269,13 +270,10 @@ pub(super) fn keep_for_group(txn: &mut Transaction<'_>, ttl: Duration) -> Result
     let Some(mut file) = txn.get::<FileRow>("")?.filter(FileRow::is_complete) else {
         return Ok(false);
     };
-    let recipient =
-        RecipientRow { is_notified: true, ..RecipientRow::new(rows::group_recipient()) };
-    txn.put(recipient_key(&recipient.device), &recipient);
     // The upload's own time to live counts only if the file has other recipients.
     let earliest_ms = if file.is_unaddressed { 0 } else { file.expires_ms };
     file.expires_ms = earliest_ms.max(txn.shard_time()? + ttl.as_millis() as u64);
-    file.is_unaddressed = false;
+    (file.is_unaddressed, file.is_shared) = (false, true);
     txn.put("", &file);
     let remaining = remaining_ttl(txn, &file)?;
     txn.set_timer("over", remaining, &FileExpired);
@@ -292,7 +290,7 @@ pub(super) fn remove_rejecting_recipient(
     let Some(file) = live_file(txn)? else {
         return Ok(());
     };
-    if list_recipients(txn)?.is_empty() {
+    if !file.is_shared && list_recipients(txn)?.is_empty() {
         let remaining = remaining_ttl(txn, &file)?;
         txn.set_timer("over", UNADDRESSED_TTL.min(remaining), &FileExpired);
         txn.put("", &FileRow { is_unaddressed: true, ..file });
@@ -390,13 +388,16 @@ pub(super) fn missing_chunks(
     Ok(missing.take(MAX_REPORTED_MISSING).collect())
 }
 
-/// Returns the file if it is fully uploaded and `device` may download it. The returned `bool` is
-/// `true` if `device` is a recipient that has not downloaded the file yet.
+/// Returns the file if it is fully uploaded and `reader` may download it. `None` stands for a
+/// group. The returned `bool` is `true` if `reader` is a recipient that has not downloaded it yet.
 pub(super) fn find_downloadable(
     txn: &mut Transaction<'_>,
-    (device, registered_ms): (&DeviceId, u64),
+    reader: Option<(&DeviceId, u64)>,
 ) -> Result<Option<(FileRow, bool)>, TxnError> {
     let Some(file) = txn.get::<FileRow>("")?.filter(FileRow::is_complete) else { return Ok(None) };
+    let Some((device, registered_ms)) = reader else {
+        return Ok(file.is_shared.then_some((file, false)));
+    };
     let row = txn.get::<RecipientRow>(recipient_key(device))?;
     let row = row.filter(|row| row.registered_ms.is_none_or(|own| registered_ms <= own));
     let can_download = row.is_some() || file.sender == *device;
@@ -426,7 +427,10 @@ pub(super) fn record_download(
     }
     let has_downloaded = ranges == [(0, file.bytes)];
     txn.put(&row_key, &RecipientRow { has_downloaded, downloaded_ranges: ranges, ..found });
-    if has_downloaded && list_recipients(txn)?.iter().all(|row| row.has_downloaded) {
+    if has_downloaded
+        && !file.is_shared
+        && list_recipients(txn)?.iter().all(|row| row.has_downloaded)
+    {
         let remaining = remaining_ttl(txn, &file)?;
         txn.set_timer("over", DOWNLOADED_TTL.min(remaining), &FileExpired);
     }
@@ -467,13 +471,13 @@ pub(super) fn cancel_for_recipient(
     let file = live_file(txn)?.filter(|file| file.sender == *sender);
     let Some(mut file) = file else { return Ok(false) };
     let mut remaining_recipients = list_recipients(txn)?;
-    let has_no_recipients = remaining_recipients.is_empty();
+    let has_no_recipients = !file.is_shared && remaining_recipients.is_empty();
     remaining_recipients.retain(|other| other.device != *recipient);
     if !has_no_recipients && txn.get::<RecipientRow>(recipient_key(recipient))?.is_none() {
         return Ok(false);
     }
     txn.delete(recipient_key(recipient));
-    if remaining_recipients.is_empty() {
+    if !file.is_shared && remaining_recipients.is_empty() {
         end_attempt(txn, &mut file, sent_at)?;
         let ttl_ms = u64::try_from(dedup_window.max(MIN_TOMBSTONE_TTL).as_millis());
         let expires_ms = txn.shard_time()?.saturating_add(ttl_ms.unwrap_or(u64::MAX));
@@ -794,7 +798,7 @@ mod tests {
     fn only_sender_and_recipients_can_download_complete_file() {
         let mut file = TestEntity::new(entity());
         let find = |file: &mut TestEntity, name: &str| {
-            file.transact(|txn| super::find_downloadable(txn, (&device(name), 0))).unwrap().0
+            file.transact(|txn| super::find_downloadable(txn, Some((&device(name), 0)))).unwrap().0
         };
         upload(&mut file, &incoming_chunk(1, 2, Some("bob"))).unwrap();
         assert!(find(&mut file, "bob").is_none());

@@ -54,6 +54,10 @@ pub(super) struct FileRow {
     /// Encrypted description provided by the sender, or empty if there is none.
     #[serde(default)]
     pub(super) announcement: String,
+    /// Whether the file is shared with a group. No change of its recipients then deletes the file,
+    /// shortens its lifetime or allows another upload.
+    #[serde(default)]
+    pub(super) is_shared: bool,
 }
 impl_row!(FileRow, Client);
 
@@ -195,13 +199,6 @@ pub(super) fn parse_chunk_key(key: &[u8]) -> Option<u32> {
 pub(super) fn recipient_key(device: &DeviceId) -> String {
     let hash = blake3::hash(device.as_str().as_bytes()).to_hex();
     format!("{}{}", RECIPIENT_RANGE[0], &hash[..32])
-}
-
-/// Returns the recipient that stands for all groups with which a file is shared. Its downloads are
-/// never recorded, so the file does not expire early. No device can register an id with a leading
-/// space.
-pub(super) fn group_recipient() -> DeviceId {
-    DeviceId::new(" groups").expect("the constant is a valid device id")
 }
 
 /// Binary form of a file id.
