@@ -15,12 +15,14 @@ use crate::{
 /// message to `upload_matcher`, in case its sender uploads a file with the same id.
 pub(crate) fn build_message(
     gateway: &Gateway,
-    upload_matcher: &UploadMatcher,
+    upload_matcher: Option<&UploadMatcher>,
     sender: &Principal,
     request: MessageRequest,
 ) -> NewMessage {
     let MessageRequest { message, extra_fields } = request;
-    upload_matcher.on_message_sent(&sender.device, (&message.message_id, &message.recipient));
+    if let Some(matcher) = upload_matcher {
+        matcher.on_message_sent(&sender.device, (&message.message_id, &message.recipient));
+    }
     let metadata = MessageMetadata { extra_fields: extra_fields.into(), ..Default::default() };
     let (content, metadata_bytes) = metadata.prepend_to(message.content);
     let receipt = message.request_report.then(|| metadata::build_receipts(&message.message_id));

@@ -118,7 +118,7 @@ pub(crate) async fn send_message(
         return Err(vec![missing_field("message_id")].into());
     }
     let message_id = request.message.message_id.clone();
-    let message = build_message(&gateway, &upload_matcher, &caller, request);
+    let message = build_message(&gateway, Some(&*upload_matcher), &caller, request);
     let result = gateway.relay.send(message, gateway.deadline()).await;
     let accepted = result.map_err(|error| send_error_to_problem(&gateway, error))?;
     let receipt = send_receipt(accepted.accepted_ms, accepted.duplicate);

@@ -388,6 +388,8 @@ impl ConnectionActor {
             .as_ref()
             .map_or(&self.principal, |attached_sender| &attached_sender.attached.principal);
         let SocketService { gateway, upload_matcher, .. } = &*self.service;
+        // A delegation excludes files, so its messages must not add recipients to an upload.
+        let upload_matcher = attached_sender.is_none().then_some(&**upload_matcher);
         let message = build_message(gateway, upload_matcher, principal, request);
         let (sender, session) = match attached_sender {
             Some(Attachment { attached, session }) => (Some(attached.device().clone()), session),
