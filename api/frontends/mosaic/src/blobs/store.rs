@@ -4,14 +4,14 @@ use heliograph_cluster_api::{
     entities::{EntityId, RowRange, Transaction},
     model::Blob,
 };
-use heliograph_mosaic_wire::PublicKey;
+use heliograph_mosaic_wire::{PublicKey, Timestamp};
 
 use crate::{
-    blobs::rows::{ANONYMOUS_OWNER, BLOB, blob_entity, load_owners, remove_owners},
+    blobs::rows::{ANONYMOUS_OWNER, BLOB, blob_entity, load_owners, owner_origin, remove_owners},
     config::has_public_blobs,
     error::MosaicError,
     read_access::ReaderContext,
-    records::rows::{AUTHOR, RecordPosition, blob_link_prefix},
+    records::rows::{AUTHOR, RecordPosition, blob_link_prefix, timestamp_from_ms},
     stores::Stores,
 };
 
@@ -85,35 +85,39 @@ pub(crate) async fn remove_blob(stores: &Stores, hash: &[u8; 32]) -> Result<(), 
     stores.cluster.transact(&blob_entity(hash), |txn| remove_owners(txn, None)).await
 }
 
-/// Removes the user from the blob's owners, and deletes the blob if no other owner remains.
-/// Returns `true` if the user was an owner.
+/// Removes the user from the blob's owners, unless the user uploaded it after `until`. Deletes the
+/// blob if no other owner remains. Returns `true` if the user was removed.
 pub(crate) async fn withdraw_blob(
     stores: &Stores,
-    hash: &[u8; 32],
+    blob: &EntityId,
     user: &PublicKey,
+    until: Timestamp,
 ) -> Result<bool, MosaicError> {
-    let is_owner = owners(stores, hash).await?.contains(user);
-    if is_owner {
-        stores.cluster.transact(&blob_entity(hash), |txn| remove_owners(txn, Some(user))).await?;
-    }
-    Ok(is_owner)
+    let withdraw = |txn: &mut Transaction<'_>| {
+        let origin = owner_origin(txn, user)?;
+        if origin.is_none_or(|origin| timestamp_from_ms(origin.first_seen_ms) > until) {
+            return Ok(false);
+        }
+        remove_owners(txn, Some(user)).map(|()| true)
+    };
+    stores.cluster.transact(blob, withdraw).await
 }
 
-/// Removes the user from the owners of every blob, and deletes the blobs that have no other
-/// owner. Returns `true` if the user owned any blob.
+/// Applies [`withdraw_blob`] to every blob of the user. Returns `true` if any blob was withdrawn.
 pub(crate) async fn remove_user_blobs(
     stores: &Stores,
     user: &PublicKey,
+    until: Timestamp,
 ) -> Result<bool, MosaicError> {
-    let (ranges, mut removed_any) = ([RowRange::with_prefix(&user.0, INDEX_PAGE_SIZE)], false);
+    let (mut ranges, mut removed_any) = ([RowRange::with_prefix(&user.0, INDEX_PAGE_SIZE)], false);
     loop {
-        let entries = stores.records.scan_indexes(BLOB, &ranges).await?;
-        if entries.is_empty() {
-            return Ok(removed_any);
-        }
+        let mut entries = stores.records.scan_indexes(BLOB, &ranges).await?;
+        // Each shard returns its own page, so only the first page of the merged list has no gaps.
+        entries.truncate(INDEX_PAGE_SIZE);
+        let Some((last, _)) = entries.last() else { return Ok(removed_any) };
+        ranges[0].from = [&last[..], &[0]].concat().into();
         for (_, entity) in entries {
-            stores.cluster.transact(&entity, |txn| remove_owners(txn, Some(user))).await?;
+            removed_any |= withdraw_blob(stores, &entity, user, until).await?;
         }
-        removed_any = true;
     }
 }

@@ -6,7 +6,8 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::entities::Transaction;
 use heliograph_mosaic_wire::{
-    Bootstrap, BootstrapKind, PublicKey, Record, ResultCode, ServerUsage, format_server_urls,
+    Bootstrap, BootstrapKind, PublicKey, Record, ResultCode, ServerUsage, Timestamp,
+    format_server_urls,
 };
 use heliograph_server::Rate;
 use tokio::time::sleep;
@@ -109,16 +110,15 @@ impl DhtPublisher {
         Ok(ResultCode::ACCEPTED)
     }
 
-    /// Stops publishing a user's server list. Returns `true` if the list was being published.
+    /// Stops publishing a user's server list, unless it was submitted after `until`. Returns `true`
+    /// if the list was removed.
     pub(crate) async fn unpublish_user_servers(
         &self,
         user: PublicKey,
+        until: Timestamp,
     ) -> Result<bool, MosaicError> {
-        let was_published = self.load_publication(BootstrapKind::User, user).await?.is_some();
-        if was_published {
-            self.remove_publication(BootstrapKind::User, user, None).await?;
-        }
-        Ok(was_published)
+        let withdraw = |txn: &mut Transaction<'_>| rows::withdraw(txn, &user, until);
+        self.stores.cluster.transact(&publications_entity(), withdraw).await
     }
 
     /// Returns the DHT entry that the cluster publishes for a key, if any.

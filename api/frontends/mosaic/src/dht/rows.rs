@@ -17,11 +17,12 @@ use heliograph_cluster_api::{
     entities::{Deletion, EntityId, EntityKind, RowRange, Transaction, TxnError, impl_row},
     storage::NetworkId,
 };
-use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey};
+use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey, Timestamp};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     origin::{Origin, OriginFilter},
+    records::rows::timestamp_from_ms,
     shared_quota,
 };
 
@@ -246,6 +247,19 @@ pub(super) fn remove(
     Ok(())
 }
 
+/// Removes a user's entry, unless it was requested after `until`. Returns `true` if it was removed.
+pub(super) fn withdraw(
+    txn: &mut Transaction<'_>,
+    user: &PublicKey,
+    until: Timestamp,
+) -> Result<bool, TxnError> {
+    let row = txn.get::<PublicationRow>(publication_key(BootstrapKind::User, user))?;
+    if row.is_none_or(|row| timestamp_from_ms(row.requested_ms) > until) {
+        return Ok(false);
+    }
+    remove(txn, BootstrapKind::User, user, None).map(|()| true)
+}
+
 /// Deletes the entries of users among `keys`, if `deletion` selects the network of their first
 /// request and the time of their last request.
 pub(crate) fn prune_publications(
@@ -327,6 +341,16 @@ mod tests {
             "removing an older sequence number should keep the entry"
         );
         assert!(!remove(Some(server.seq)));
+    }
+
+    #[test]
+    fn withdrawal_keeps_entry_from_after_its_timestamp() {
+        let mut entity = TestEntity::new(publications_entity());
+        let list = Bootstrap::sign(&SecretKey::new(&[1; 32]), BootstrapKind::User, 1, "U".into());
+        entity.transact(|txn| schedule(txn, &list)).unwrap();
+        let is_removed = [Timestamp(0), Timestamp::MAX, Timestamp::MAX]
+            .map(|until| entity.transact(|txn| withdraw(txn, &list.key, until)).unwrap().0);
+        assert_eq!(is_removed, [false, true, false]);
     }
 
     #[test]

@@ -9,7 +9,10 @@ use heliograph_cluster_api::entities::Transaction;
 use heliograph_mosaic_wire::{PublicKey, Record, Reference, ResultCode};
 
 use crate::{
-    blobs::store::{remove_user_blobs, withdraw_blob},
+    blobs::{
+        rows::blob_entity,
+        store::{remove_user_blobs, withdraw_blob},
+    },
     connected_client::Client,
     error::MosaicError,
     records::{
@@ -61,7 +64,8 @@ pub(crate) async fn handle_withdrawal(
         // A user may delete only their own data. A tombstone is stored with the user's records,
         // so it cannot affect another author. For a blob, only remove the user from its owners.
         if let Some(hash) = reference.as_blob_hash().filter(|hash| *hash != user.0) {
-            removed_any |= withdraw_blob(stores, &hash, &user).await?;
+            removed_any |=
+                withdraw_blob(stores, &blob_entity(&hash), &user, request.timestamp()).await?;
         } else if reference.as_address().is_none_or(|address| address.author == user) {
             let tombstone = Tombstone::for_reference(&reference, request.timestamp());
             has_tombstones = true;
@@ -93,8 +97,8 @@ async fn withdraw_everything(
 ) -> Result<ResultCode, ResultCode> {
     let stores = &*writes.stores;
     let (user, tombstone) = (request.author(), Tombstone::for_author(request.timestamp()));
-    let was_published = writes.publisher.unpublish_user_servers(user).await?;
-    let had_blobs = remove_user_blobs(stores, &user).await?;
+    let was_published = writes.publisher.unpublish_user_servers(user, request.timestamp()).await?;
+    let had_blobs = remove_user_blobs(stores, &user, request.timestamp()).await?;
     if !write_unless_early(stores, &user, &tombstone).await? {
         write_early(writes, client, &user, vec![&tombstone]).await?;
     }
