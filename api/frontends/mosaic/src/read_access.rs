@@ -29,9 +29,9 @@ use crate::{
 /// Maximum number of subkeys whose revocation status is cached during one request. This is more
 /// than the number of signing keys in one page of records.
 const MAX_CACHED_REVOCATIONS: usize = 64;
-/// Maximum number of key schedules (users' lists of subkeys) to read when looking for the user who
-/// owns a subkey. A small number is enough, because a legitimate subkey belongs to only one user.
-const MAX_SCHEDULE_LOOKUPS: usize = 4;
+/// Number of key schedules (users' lists of subkeys) at which a subkey's user counts as ambiguous,
+/// because a further schedule may be another user's. A subkey is normally in only one.
+const MAX_SCHEDULE_LOOKUPS: usize = 64;
 /// Number of bytes read from a shard that cost one unit of a client's read rate limit.
 const BYTES_PER_WORK: usize = 1024;
 /// Number of single-key shard lookups that count as one read toward a client's rate limit. One read
@@ -51,7 +51,7 @@ pub(crate) struct ReaderContext<'a> {
     addr: ClientAddr,
     /// The master key of the user on whose behalf the client reads. The client's own key may be a
     /// subkey of that user. Looked up on first use.
-    user: OnceCell<PublicKey>,
+    user: OnceCell<Option<PublicKey>>,
     /// Created on first use, because most requests read no record that a subkey has signed.
     revocations: OnceLock<Box<Revocations>>,
 }
@@ -124,7 +124,7 @@ impl<'a> ReaderContext<'a> {
     }
 
     /// Returns the master key of the user on whose behalf the client reads, or `None` if the client
-    /// is not authenticated.
+    /// is not authenticated, or if its key claims to belong to several users.
     ///
     /// A subkey represents a user if the user has authorized it and the subkey has signed a
     /// statement that it belongs to that user. Any other key is treated as a user's master key.
@@ -135,16 +135,22 @@ impl<'a> ReaderContext<'a> {
             let Stores { cluster, records, .. } = self.stores;
             let range = RowRange::with_prefix(&attestation_prefix(key), MAX_SCHEDULE_LOOKUPS);
             let schedules = records.scan_indexes(AUTHOR, &[range]).await?;
-            for (_, user) in schedules.iter().take(MAX_SCHEDULE_LOOKUPS) {
+            if let Some((_, user)) = schedules.first() {
+                // Only a holder of the subkey can cause this, and one of the users may be a thief.
+                if schedules.len() >= MAX_SCHEDULE_LOOKUPS
+                    || schedules.iter().any(|(_, other)| other != user)
+                {
+                    return Ok(None);
+                }
                 let subkey = cluster.read(user, |txn| txn.get(subkey_key(key))).await?;
                 let now = timestamp_from_ms(cluster.env.clock.wall_ms());
                 if subkey.is_some_and(|SubkeyRow(valid_until)| now.0 < valid_until) {
-                    return Ok(user.key.as_str().parse().unwrap_or(*key));
+                    return Ok(Some(user.key.as_str().parse().unwrap_or(*key)));
                 }
             }
-            Ok::<_, MosaicError>(*key)
+            Ok::<_, MosaicError>(Some(*key))
         };
-        Ok(Some(*self.user.get_or_try_init(resolve).await?))
+        Ok(*self.user.get_or_try_init(resolve).await?)
     }
 
     async fn is_in_audience(&self, stored: &StoredRecord) -> Result<bool, MosaicError> {

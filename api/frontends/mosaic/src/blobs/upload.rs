@@ -75,6 +75,9 @@ pub(crate) async fn start_blob_upload(
         return Err(ResultCode::TOO_FAST);
     }
     let owner = client.reader(&writes.stores).resolve_user().await?;
+    if owner.is_none() && client.key.get().is_some() {
+        return Err(ResultCode::UNAUTHORIZED);
+    }
     let (owner, settings) = (owner.unwrap_or(ANONYMOUS_OWNER), cluster.settings());
     if owner == ANONYMOUS_OWNER
         && (settings.mosaic_users == UserPolicy::Allowlist || !has_public_blobs(&settings))
