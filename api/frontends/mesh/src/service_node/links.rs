@@ -68,18 +68,22 @@ impl ServiceNode {
         is_lost: bool,
         withheld: &[Candidate],
     ) -> Result<(), ClusterError> {
-        let mut users = Vec::new();
+        let (mut users, mut link_advice) = (Vec::new(), "");
         for user in withheld.iter().take(MAX_NAMED_USERS) {
             let relation = if user.relation == Relation::Author { "wrote" } else { "linked" };
             users.push(format!("{} ({relation})", NodeNum(user.number)));
+            // LINK also works for an author, who may be a stranger.
+            if user.relation == Relation::UnconfirmedLink {
+                link_advice = " LINK a linked !id you know.";
+            }
             if user.needs_notice {
                 self.record_notice(radio, user).await?;
             }
         }
         let loss = if is_lost { "Your text reached no web user." } else { "" };
         let advice = format!(
-            "{loss} Not sent to {}: it may be for another user. Quote or start with the !id. \
-             LINK !id confirms, STOP !id blocks.",
+            "{loss} Not sent to {}: maybe for another user. Quote or start with !id. \
+             STOP !id blocks.{link_advice}",
             users.join(", ")
         );
         let text = if users.is_empty() { loss } else { advice.trim_start() };
