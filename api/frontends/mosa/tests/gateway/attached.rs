@@ -5,14 +5,16 @@ use std::time::Duration;
 use heliograph_client::{Client, ClientConfig, DeviceEncryptionKey, DeviceKey};
 use heliograph_cluster_api::{ApiKey, Auth as _, Env, RevokeScope, model::DeviceId};
 use heliograph_mosa_wire::delegation::Delegation;
+use heliograph_testkit::eventually;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
+    files::{CHUNK, chunk, download, receive_messages},
     socket::message,
     support::{
-        TestServer,
-        http::{get, request},
+        TEST_TIMEOUT, TestServer,
+        http::{get, post, request},
         start_server,
         ws::WsClient,
     },
@@ -356,4 +358,24 @@ async fn client_signs_tokens_offline_with_either_key_and_revokes_them() {
         uplink.send(&frame).await;
         assert_eq!(uplink.next_json().await["code"], "token_invalid");
     }
+}
+
+#[tokio::test]
+async fn message_of_attached_device_does_not_address_its_upload() {
+    let server = start_server();
+    let mut uplink = open_uplink(&server, &["anna"]).await;
+    let [anna, bob, eve] = ["anna", "bob", "eve"].map(|name| server.relay.device(name));
+    let upload = post(CHUNK, &chunk(0, 1, b"private")).bearer(&anna).send(server.address).await;
+    assert_eq!(upload.status, 200, "{upload:?}");
+    uplink.send(&with_sender("anna", message("eve", "video"))).await;
+    assert_eq!(uplink.next_json().await["type"], "accepted");
+    // Messages are matched in order, so the first one has had its effect once Bob has the file.
+    let own = json!({ "recipient_id": "bob", "message_id": "video", "content": "aGk=" });
+    post("/api/v1/messages/send", &own).bearer(&anna).send(server.address).await;
+    eventually("the file is announced", TEST_TIMEOUT, async || {
+        receive_messages(&server, &bob).await.len() == 2
+    })
+    .await;
+    let url = receive_messages(&server, &bob).await[1]["url"].clone();
+    assert_eq!(download(&server, &eve, url.as_str().unwrap(), "").await.status, 404);
 }
