@@ -194,8 +194,7 @@ async fn loss_notice_does_not_suggest_linking_an_author() {
     let mut site = Site::start().await;
     site.write(&format!("STOP {}", site.first.number)).await;
     site.accept_outbound_with("Done").await;
-    // The link is refused, so the notice can name the second account only as an author.
-    link(&site.second).await;
+    // The second account's link is refused, so the notice can name it only as an author.
     site.write_from_second().await;
     site.write("SOS").await;
     let notice = site.accept_outbound_with("(wrote)").await;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use axum::extract::State;
 use heliograph_cluster_api::entities::Transaction;
 use heliograph_mosaic_wire::{
-    PublicKey, Reference,
+    PublicKey, Reference, Timestamp,
     api::{
         BlocklistEntry, HideRequest, HideResponse, ModerationAction, ModerationLogPage,
         MosaicBlocklist, MosaicOutcome,
@@ -77,7 +77,7 @@ async fn remove_target(stores: &Stores, target: &ModerationTarget) -> Result<(),
         ModerationTarget::User(user) => {
             stores.records.erase_user_records(user, RecordPosition::NEWEST).await?;
             remove_signed_records(stores, user).await?;
-            remove_user_blobs(stores, user, heliograph_mosaic_wire::Timestamp::MAX).await?;
+            remove_user_blobs(stores, user, Timestamp::MAX).await?;
         }
         ModerationTarget::Blob(hash) => remove_blob(stores, hash).await?,
         ModerationTarget::Record(id) => {
