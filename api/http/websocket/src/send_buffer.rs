@@ -316,3 +316,18 @@ impl Drop for SendBuffer {
         self.report_queued_bytes(0);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn almost_written_message_holds_little_more_memory_than_is_counted() {
+        let mut out = SendBuffer::new(0);
+        out.push_binary(&vec![7; 8 << 20]);
+        while out.pending_bytes() > 100_000 {
+            out.advance(out.next_chunk().len().min(50_000));
+        }
+        assert!(out.bytes.capacity() < 4 * out.pending_bytes(), "{}", out.bytes.capacity());
+    }
+}
