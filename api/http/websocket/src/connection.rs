@@ -209,7 +209,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
     /// Updates the connection's memory reservation to the number of buffered bytes. If there is not
     /// enough memory, starts closing the connection and returns `true`.
     fn update_memory_usage(&mut self) -> bool {
-        let bytes = self.decoder.buffered_bytes() + self.undecoded.len() + self.out.pending_bytes();
+        let bytes = self.decoder.buffered_bytes() + self.undecoded.len() + self.out.held_bytes();
         let is_rejected = !self.host.try_reserve(bytes) && matches!(self.state, State::Open(_));
         if is_rejected {
             self.out.close(CloseCode::TryAgainLater);

@@ -243,6 +243,11 @@ impl SendBuffer {
         self.bytes.len() - self.written + self.pongs.len()
     }
 
+    /// Returns the number of bytes in memory, including written bytes that were not removed yet.
+    pub(super) fn held_bytes(&self) -> usize {
+        self.bytes.len() + self.pongs.len()
+    }
+
     fn is_writing_pongs(&self) -> bool {
         !self.pongs.is_empty() && self.written == self.frame_end
     }
@@ -281,6 +286,7 @@ impl SendBuffer {
         // the larger one, which copies each byte at most once on average.
         if self.written >= HIGH_WATER_BYTES.max(self.pending_bytes()) {
             self.bytes.drain(..self.written);
+            self.bytes.shrink_to(2 * HIGH_WATER_BYTES);
             self.frame_end -= std::mem::take(&mut self.written);
         }
         if self.reported_bytes > 0 {

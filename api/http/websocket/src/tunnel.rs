@@ -30,6 +30,8 @@ pub struct Tunnel {
     pipe: DuplexStream,
     /// Received bytes that have not been written to the pipe yet.
     input: BytesMut,
+    /// Size of the allocation behind `input`, which is freed only when `input` is empty.
+    input_bytes: usize,
     /// Handler output that does not form a complete message yet.
     output: BytesMut,
     message_len: MessageLenFn,
@@ -54,6 +56,7 @@ impl Tunnel {
             task: Some(Box::pin(serve(inner_end))),
             pipe,
             input: BytesMut::new(),
+            input_bytes: 0,
             output: BytesMut::new(),
             message_len,
             try_reserve: Box::new(try_reserve),
@@ -81,7 +84,8 @@ impl Tunnel {
             Poll::Pending => return false,
         }
         if self.input.is_empty() {
-            self.input = BytesMut::new();
+            (self.input, self.input_bytes) = (BytesMut::new(), 0);
+            (self.try_reserve)(self.output.len());
         }
         true
     }
@@ -93,15 +97,19 @@ impl Tunnel {
         match Pin::new(&mut self.pipe).poll_read(cx, &mut read_buf) {
             Poll::Ready(Ok(())) if !read_buf.filled().is_empty() => {
                 self.output.extend_from_slice(read_buf.filled());
-                if !(self.try_reserve)(self.input.len() + self.output.len()) {
+                if !(self.try_reserve)(self.input_bytes + self.output.len()) {
                     out.close(CloseCode::TryAgainLater);
                     return false;
                 }
+                let mut has_sent = false;
                 while let Some(length) = (self.message_len)(&self.output) {
                     out.push_binary(&self.output.split_to(length));
+                    has_sent = true;
                 }
-                if self.output.is_empty() {
-                    self.output = BytesMut::new();
+                if has_sent {
+                    // Copy the rest, which would keep the allocation of the whole message.
+                    self.output = BytesMut::from(&self.output[..]);
+                    (self.try_reserve)(self.input_bytes + self.output.len());
                 }
                 true
             }
@@ -116,7 +124,8 @@ impl Tunnel {
 
 impl Protocol for Tunnel {
     fn on_binary(&mut self, bytes: &[u8], out: &mut SendBuffer, _: &mut Context<'_>) -> Flow {
-        if (self.try_reserve)(self.input.len() + bytes.len() + self.output.len()) {
+        if (self.try_reserve)(self.input_bytes + bytes.len() + self.output.len()) {
+            self.input_bytes += bytes.len();
             self.input.extend_from_slice(bytes);
         } else {
             out.close(CloseCode::TryAgainLater);
