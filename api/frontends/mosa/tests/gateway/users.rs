@@ -317,25 +317,47 @@ async fn device_that_was_removed_during_a_ban_cannot_register_after_the_ban() {
     assert_eq!(register(&server, &sign_in).await.unwrap_err(), "device_removed");
 }
 
+const OWNER_CODE: &str = "0123456789abcdef0123456789abcdef";
+
+/// Sets a recovery code of the device id `alice`, with a signature by the key of `alice`.
+async fn set_code(server: &TestServer, device: &Device<'_>, code: &str) -> Response {
+    let mut body = signed(server, "alice", &secret("alice")).await;
+    body["new_code"] = code.into();
+    device.call(request("PUT", "/api/v1/auth/recovery").json(body)).await
+}
+
+/// Returns a request that moves the device id `alice` to the key of `owner`.
+async fn recovery(server: &TestServer, owner: &str, code: &str) -> Value {
+    let mut body = signed(server, "alice", &secret(owner)).await;
+    body["recovery_code"] = code.into();
+    body
+}
+
 #[tokio::test]
 async fn recovery_code_does_not_move_the_device_of_a_user_to_another_key() {
-    const CODE: &str = "0123456789abcdef0123456789abcdef";
+    let server = start_server();
+    let stolen = Device::new(&server, "alice").await;
+    // With a new key, a thief would escape the removal of the device and the ban of its user.
+    assert_fails(&set_code(&server, &stolen, OWNER_CODE).await, 403, "recovery_invalid");
+    let takeover = recovery(&server, "thief", OWNER_CODE).await;
+    assert_eq!(register(&server, &takeover).await.unwrap_err(), "recovery_invalid");
+    stolen.mailbox().await.expect_status(200);
+}
+
+#[tokio::test]
+async fn thief_cannot_disable_a_recovery_code_with_device_records() {
+    const THIEF_CODE: &str = "fedcba9876543210fedcba9876543210";
     let server = start_server();
     let stolen = Device::register(&server, "alice", secret("alice")).await;
-    let set_code = async || {
-        let mut body = signed(&server, "alice", &secret("alice")).await;
-        body["new_code"] = CODE.into();
-        stolen.call(request("PUT", "/api/v1/auth/recovery").json(body)).await
-    };
-    set_code().await.expect_status(200);
-    stolen.upload(&[addition("alice")]).await.expect_status(200);
+    set_code(&server, &stolen, OWNER_CODE).await.expect_status(200);
+    assert_fails(&stolen.upload(&[addition("alice")]).await, 403, "forbidden");
+    stolen.upload(&[removal("alice")]).await.expect_status(200);
 
-    // With a new key, a thief would escape the removal of the device and the ban of its user.
-    let mut recovery = signed(&server, "alice", &secret("thief")).await;
-    recovery["recovery_code"] = CODE.into();
-    assert_eq!(register(&server, &recovery).await.unwrap_err(), "recovery_invalid");
-    assert_fails(&set_code().await, 403, "recovery_invalid");
-    stolen.mailbox().await.expect_status(200);
+    set_code(&server, &stolen, THIEF_CODE).await.expect_status(200);
+    register(&server, &recovery(&server, "thief", THIEF_CODE).await).await.unwrap();
+    let moved = Device::register(&server, "alice", secret("thief")).await;
+    assert_fails(&moved.upload(&[record("thief", "thief", "alice")]).await, 403, "forbidden");
+    register(&server, &recovery(&server, "owner", OWNER_CODE).await).await.unwrap();
 }
 
 #[tokio::test]
