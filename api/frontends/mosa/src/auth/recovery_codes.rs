@@ -109,6 +109,11 @@ pub(crate) async fn set_recovery_code(
         // The challenge was signed with a key other than the device's registered key.
         Err(RelayError::DeviceTaken) => Err(codes::SIGNATURE_INVALID.into()),
         Err(error) => Err(error.into()),
-        Ok(()) => Ok(Json(DeviceChanged { success: true, device_id: device })),
+        Ok(()) => {
+            users::set_recoverable(&gateway, &device, true).await?;
+            // A concurrent request may have bound the device since the first check.
+            users::check_recoverable(&gateway, &device).await?;
+            Ok(Json(DeviceChanged { success: true, device_id: device }))
+        }
     }
 }

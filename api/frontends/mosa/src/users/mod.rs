@@ -6,6 +6,9 @@
 //! **Invariant:** while registration requires invitations, each user was invited by the operator,
 //! or counts against the guest allowance of such a user.
 //!
+//! **Invariant:** a device id has either a user or recovery codes, whichever came first. No code
+//! moves a user's device, and no device record disables a code.
+//!
 //! `rows` has the rows and transactions, `service` combines them with the cluster's device
 //! registry, and `routes` has the handlers.
 
@@ -17,6 +20,6 @@ pub(crate) use self::{
     rows::{BINDING_KIND, USER_KIND, delete_owned},
     service::{
         UserDevice, add_guest, admit, authorize, check_device, check_recoverable,
-        check_registration, is_known, is_older_than, set_banned, unbind,
+        check_registration, is_known, is_older_than, set_banned, set_recoverable, unbind,
     },
 };

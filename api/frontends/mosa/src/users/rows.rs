@@ -24,6 +24,7 @@ pub(crate) const BINDING_KIND: EntityKind = EntityKind(54);
 /// Maximum number of backups of a user, which is the number of its devices in a group.
 const MAX_BACKUPS: usize = heliograph_roster::MAX_USER_DEVICES;
 const MAIN_KEY: &str = "";
+const RECOVERABLE_KEY: &str = "r";
 const DEVICE_RANGE: [&str; 2] = ["d", "e"];
 
 /// The small row that answers most questions about a user.
@@ -69,6 +70,12 @@ pub(super) struct Binding {
 }
 impl_row!(Binding, Client);
 
+/// Marks a device id that has set a recovery code. It is in the entity of the binding, so that the
+/// two exclude each other. It outlives a recovery, because older codes can stay valid.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct RecoverableRow(bool);
+impl_row!(RecoverableRow, Client);
+
 /// Whether a new binding may replace the binding of another key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Rebinding {
@@ -95,6 +102,8 @@ pub(super) enum UserError {
     Full,
     #[error("another key has the device id")]
     IdTaken,
+    #[error("the device has set a recovery code")]
+    Recoverable,
     #[error("the user may bring no more guests")]
     GuestsFull,
     #[error(transparent)]
@@ -108,6 +117,10 @@ impl From<UserError> for Problem {
                 .detail("This device belongs to another user. Register a new device."),
             UserError::OtherId => Self::from(codes::FORBIDDEN)
                 .detail("The user has added this key with another device id. Use a new key."),
+            UserError::Recoverable => Self::from(codes::FORBIDDEN).detail(
+                "This device id has set a recovery code, so it cannot belong to a user. Register \
+                 another device id for groups.",
+            ),
             UserError::Unlinked => codes::NO_USER.into(),
             UserError::Removed => codes::DEVICE_REMOVED.into(),
             UserError::Banned => codes::DEVICE_BANNED.into(),
@@ -139,6 +152,19 @@ pub(super) fn read_binding(txn: &mut Transaction<'_>) -> Result<Option<Binding>,
     txn.get(MAIN_KEY)
 }
 
+pub(super) fn is_recoverable(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+    Ok(txn.get::<RecoverableRow>(RECOVERABLE_KEY)?.is_some())
+}
+
+pub(super) fn set_recoverable(txn: &mut Transaction<'_>, has_code: bool) -> Result<(), UserError> {
+    match (is_recoverable(txn)?, has_code) {
+        (false, true) => txn.put(RECOVERABLE_KEY, &RecoverableRow(true)),
+        (true, false) => txn.delete(RECOVERABLE_KEY),
+        _ => {}
+    }
+    Ok(())
+}
+
 /// Binds a device id to a user. The binding of one key is permanent, so that a user cannot escape
 /// a ban or multiply an invitation through a second user.
 pub(super) fn bind(
@@ -150,6 +176,7 @@ pub(super) fn bind(
         Some(old) if old == binding => {}
         Some(old) if old.device == binding.device => return Err(UserError::OtherUser),
         Some(_) if rebinding == Rebinding::Refuse => return Err(UserError::IdTaken),
+        _ if is_recoverable(txn)? => return Err(UserError::Recoverable),
         _ => txn.put(MAIN_KEY, &binding),
     }
     Ok(())

@@ -96,6 +96,15 @@ pub(crate) async fn check_recoverable(gateway: &Gateway, device: &DeviceId) -> R
     }
 }
 
+/// Records whether the device id has recovery codes, which prevent its binding to a user.
+pub(crate) async fn set_recoverable(
+    gateway: &Gateway,
+    id: &DeviceId,
+    has_code: bool,
+) -> Result<(), Problem> {
+    ensure(gateway, &binding_entity(id), |txn| rows::set_recoverable(txn, has_code)).await
+}
+
 /// Returns `true` if a device of the user has registered, even if it was removed since.
 pub(crate) async fn is_known(gateway: &Gateway, user: &Key) -> Result<bool, Problem> {
     read_user(gateway, user, rows::is_known).await
@@ -174,9 +183,13 @@ async fn revoke(gateway: &Gateway, removal: &DeviceRecord) -> Result<(), Problem
     if info.is_none_or(|info| info.proven_key != Some(removal.key().0)) {
         return Ok(());
     }
-    // A thief can add a stolen key to another user. That user's removal must not count.
-    let binding = read_binding(gateway, &id, deadline).await?;
-    if binding.is_some_and(|it| it.device == removal.key() && it.user != removal.user()) {
+    // A thief can add a stolen key to another user. That user's removal must not count, whether
+    // the owner relies on a user or on a recovery code.
+    let is_protected = |txn: &mut Transaction<'_>| match rows::read_binding(txn)? {
+        Some(binding) if binding.device == removal.key() => Ok(binding.user != removal.user()),
+        _ => rows::is_recoverable(txn),
+    };
+    if gateway.large_entities.read(&binding_entity(&id), deadline, is_protected).await? {
         return Ok(());
     }
     match gateway.relay.reassign_device(&id, UNUSABLE_KEY, gateway.now_ms(), deadline).await {

@@ -106,6 +106,10 @@ pub(crate) async fn approve_takeover(
     let TakeoverRequest { public_key, requested_ms, .. } = request;
     gateway.relay.reassign_device(&device, public_key, requested_ms, gateway.deadline()).await?;
     after_takeover(&gateway, &device, gateway.deadline()).await?;
+    // A reassignment deletes the API keys and the recovery codes. An outdated request does not.
+    if gateway.relay.device(&device, gateway.deadline()).await?.is_some_and(|it| it.api_keys == 0) {
+        crate::users::set_recoverable(&gateway, &device, false).await?;
+    }
     let remove = |txn: &mut Transaction<'_>| remove_for_device(txn, &device);
     gateway.transact(&list_entity(), gateway.deadline(), remove).await?;
     tracing::info!("operator approved the takeover of a device id by a new key");
