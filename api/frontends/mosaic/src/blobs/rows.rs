@@ -17,6 +17,7 @@ use heliograph_cluster_api::{
     model::{Blob, UploadedBlob},
 };
 use heliograph_mosaic_wire::PublicKey;
+use serde::{Deserialize, Serialize};
 
 use crate::{
     anonymous_lease::{Expiry, Lease, blob_cost},
@@ -78,20 +79,32 @@ fn owner_keys(txn: &Transaction<'_>, PublicKey(owner): &PublicKey) -> (Vec<u8>, 
     ([b"o", &owner[..]].concat(), [owner, txn.entity().key.as_str().as_bytes()].concat())
 }
 
-/// Records an uploader as an owner of a blob. Returns `Some(true)` if the blob is new, and
-/// `Some(false)` if it already existed.
-///
-/// An upload stores no data if the blob exists when the upload starts. If that blob has been
-/// deleted since then, the function returns `None`.
+/// The outcome of [`add_owner`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum AddOutcome {
+    Created,
+    Existed,
+    /// The upload stored no data because the blob existed, but the blob has been deleted since.
+    Deleted,
+    /// The blob is private and has [`MAX_OWNERS`] owners. The placeholder would give no access.
+    Full,
+}
+
+/// Records an uploader as an owner of a blob.
 pub(super) fn add_owner(
     txn: &mut Transaction<'_>,
     owner: PublicKey,
     retention: Option<Duration>,
     uploaded: Option<&UploadedBlob>,
-) -> Result<Option<bool>, TxnError> {
+    is_public: bool,
+) -> Result<AddOutcome, TxnError> {
     let owners = load_owners(txn)?;
+    let has_own_row = owners.len() < MAX_OWNERS || owners.contains(&owner);
+    if !has_own_row && !is_public {
+        return Ok(AddOutcome::Full);
+    }
     if owners.is_empty() {
-        let Some(uploaded) = uploaded else { return Ok(None) };
+        let Some(uploaded) = uploaded else { return Ok(AddOutcome::Deleted) };
         txn.put_blob("", uploaded, |blob| blob);
     }
     if let Some(retention) = retention {
@@ -102,13 +115,12 @@ pub(super) fn add_owner(
             let blob = txn.get::<Blob>("")?.ok_or(TxnError::Malformed)?;
             Lease::new(blob_cost(blob.bytes), Bytes::new()).grant(txn, LEASE_KEY, retention)?;
         }
-    } else if owners.len() >= MAX_OWNERS && !owners.contains(&owner) {
+    } else if !has_own_row {
         // The blob already has the maximum number of owners, so the shared placeholder
         // `ANONYMOUS_OWNER` is stored instead of this user. The placeholder's ownership normally
         // expires, but a user's upload must not, so remove the expiry time.
         Lease::release(txn, LEASE_KEY)?;
     }
-    let has_own_row = owners.len() < MAX_OWNERS || owners.contains(&owner);
     let (row_key, index_key) = owner_keys(txn, if has_own_row { &owner } else { &ANONYMOUS_OWNER });
     let origin = match txn.get::<Origin>(&row_key)? {
         Some(origin) => origin.updated(txn),
@@ -118,7 +130,7 @@ pub(super) fn add_owner(
         }
     };
     txn.put(row_key, &origin);
-    Ok(Some(owners.is_empty()))
+    Ok(if owners.is_empty() { AddOutcome::Created } else { AddOutcome::Existed })
 }
 
 /// Removes the user `only` from the blob's owners, or removes all owners if `only` is `None`.
@@ -191,7 +203,7 @@ mod tests {
             let blob =
                 UploadedBlob { blob, root: [0; 32], replicas: Vec::new(), child_shard: None };
             let (_, change) =
-                self.0.transact(|txn| add_owner(txn, owner, retention, Some(&blob))).unwrap();
+                self.0.transact(|txn| add_owner(txn, owner, retention, Some(&blob), true)).unwrap();
             assert!(change.timers.iter().all(|timer| timer.name == LEASE_KEY));
             self.record_ledger_delta(&change);
         }
@@ -232,6 +244,18 @@ mod tests {
             blob.upload(ANONYMOUS_OWNER, Some(DAY));
             assert_eq!((blob.owners_after(DAY_MS), blob.1), (vec![owner], 0));
         }
+    }
+
+    #[test]
+    fn private_blob_refuses_owner_beyond_limit() {
+        let mut blob = TestBlob::new();
+        (1..=16).for_each(|seed| blob.upload(PublicKey([seed; 32]), None));
+        for (seed, expected) in [(17, AddOutcome::Full), (16, AddOutcome::Existed)] {
+            let owner = PublicKey([seed; 32]);
+            let added = blob.0.transact(|txn| add_owner(txn, owner, None, None, false));
+            assert_eq!(added.unwrap().0, expected);
+        }
+        assert_eq!(blob.0.transact(load_owners).unwrap().0.len(), MAX_OWNERS);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 
 use crate::{
     anonymous_lease::blob_cost,
-    blobs::rows::{ANONYMOUS_OWNER, MAX_OWNERS, add_owner, blob_entity, load_owners},
+    blobs::rows::{ANONYMOUS_OWNER, AddOutcome, MAX_OWNERS, add_owner, blob_entity, load_owners},
     cluster::Cluster,
     config::has_public_blobs,
     connected_client::Client,
@@ -174,11 +174,15 @@ pub(crate) async fn finish_blob_upload(
     let Stores { cluster, blocklist, records, .. } = &*writes.stores;
     incoming.wait_for_writes(0).await?;
     let BlobUpload { hash, entity, owner, retention, upload, hasher, bytes, .. } = incoming;
-    let to_outcome = |is_new| match is_new {
-        Some(true) => ResultCode::ACCEPTED,
-        Some(false) => ResultCode::DUPLICATE,
-        None => ResultCode::TEMPORARY_ERROR,
+    let to_outcome = |added| match added {
+        AddOutcome::Created => ResultCode::ACCEPTED,
+        AddOutcome::Existed => ResultCode::DUPLICATE,
+        AddOutcome::Deleted => ResultCode::TEMPORARY_ERROR,
+        AddOutcome::Full => ResultCode::UNAUTHORIZED,
     };
+    let is_public = has_public_blobs(&cluster.settings());
+    let is_served =
+        (is_public || owner != ANONYMOUS_OWNER) && writes.users.serves_any(&[owner]).await?;
     // Check the quota for anonymous data again. Many concurrent uploads may have passed the
     // check when they started.
     let quota = match (retention, &upload) {
@@ -187,21 +191,22 @@ pub(crate) async fn finish_blob_upload(
     };
     let outcome = match (upload, quota) {
         _ if *hasher.finalize().as_bytes() != hash => ResultCode::INVALID,
-        // An operator may have blocked the blob or its owner during the upload.
-        _ if blocklist.blocks_blob(&hash) || blocklist.blocks_user(&owner) => {
+        // An operator may have blocked the blob, or stopped serving its owner, during the upload.
+        _ if !is_served || blocklist.blocks_blob(&hash) || blocklist.blocks_user(&owner) => {
             ResultCode::UNAUTHORIZED
         }
         (_, Err(outcome)) => outcome,
         (Some(mut pending), Ok(())) => {
             let add_owner = |txn: &mut Transaction<'_>, blob: &UploadedBlob| {
-                add_owner(txn, owner, retention, Some(blob))
+                add_owner(txn, owner, retention, Some(blob), is_public)
             };
-            let is_new = records.commit_upload(&mut pending, None, add_owner).await?;
-            pending.may_be_attached = is_new == Some(true);
-            to_outcome(is_new)
+            let added = records.commit_upload(&mut pending, None, add_owner).await?;
+            pending.may_be_attached = added == AddOutcome::Created;
+            to_outcome(added)
         }
         (None, Ok(())) => {
-            let add_owner = |txn: &mut Transaction<'_>| add_owner(txn, owner, retention, None);
+            let add_owner =
+                |txn: &mut Transaction<'_>| add_owner(txn, owner, retention, None, is_public);
             to_outcome(cluster.transact(&entity, add_owner).await?)
         }
     };

@@ -6,7 +6,9 @@ use std::{
     time::Duration,
 };
 
-use heliograph_cluster_api::{admin::AlarmKind, model::CHUNK_BYTES, storage::StorageOwner};
+use heliograph_cluster_api::{
+    admin::AlarmKind, model::CHUNK_BYTES, settings::UserPolicy, storage::StorageOwner,
+};
 use heliograph_mosaic::{InProcessServer, MosaicConfig};
 use heliograph_mosaic_client::MessageStream;
 use heliograph_mosaic_wire::{FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode, Tag};
@@ -278,6 +280,23 @@ async fn abandoned_upload_leaves_no_chunks() {
     eventually("a chunk is written", secs(20), async || node.blobs.total_bytes() > 0).await;
     connection.abort();
     eventually("the chunk is deleted", secs(20), async || node.blobs.total_bytes() == 0).await;
+}
+
+#[tokio::test]
+async fn upload_fails_if_the_allowlist_excludes_its_owner_before_it_finishes() {
+    let (node, mut request) = (TestNode::start().await, bytes::BytesMut::new());
+    blob_submission(7, CHUNK_BYTES + 1).encode(&mut request);
+    let (mut client, stream) = tokio::io::duplex(request.len());
+    let (start, end) = request.split_at(request.len() - 1);
+    client.write_all(start).await.unwrap();
+    let server =
+        InProcessServer::open(&MosaicConfig::new(node.address), node.server.cluster.clone()).await;
+    tokio::spawn(server.serve(Box::new(stream), node.address.ip()));
+    eventually("a chunk is written", secs(20), async || node.blobs.total_bytes() > 0).await;
+    node.server.relay.update_settings(|settings| settings.mosaic_users = UserPolicy::Allowlist);
+    client.write_all(end).await.unwrap();
+    let result = with_timeout(MessageStream::new(client).recv()).await.unwrap();
+    assert!(matches!(result, MosaicMessage::BlobSubmissionResult(ResultCode::UNAUTHORIZED, _)));
 }
 
 fn prune_loopback(node: &TestNode, seconds: u64) -> String {
