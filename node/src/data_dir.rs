@@ -4,6 +4,7 @@
 use std::{
     fs::{File, OpenOptions, TryLockError},
     io,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
@@ -103,14 +104,15 @@ pub(crate) enum DataDirError {
     /// The key directory is empty, outdated, or belongs to another data directory.
     #[error(
         "the key directory {0} does not match the data directory {1}; check `node.data-dir`, \
-         `storage.key-dir` (or --key-dir) and that their volumes are mounted. Only if one of them \
-         is lost for good, empty both, and then replace the node or restore a backup"
+         `storage.key-dir` (or --key-dir) and that their volumes are mounted. If there are copies, \
+         use the two that were last used together. Only if one of them is lost for good, empty \
+         both, and then replace the node or restore a backup"
     )]
     KeyMismatch(PathBuf, PathBuf),
-    /// A key that the data needs is unusable, and no other replica can repair the data.
+    /// A key that the data needs is missing, or is corrupt and no other replica has the data.
     #[error(
         "the storage key {0} is missing or corrupt; put the file back. Only if it is lost for \
-         good, empty the data and key directories, and restore a backup"
+         good, empty the data and key directories, and then replace the node or restore a backup"
     )]
     KeyLost(PathBuf),
     /// The data directory has a layout version that this release does not support.
@@ -376,13 +378,26 @@ pub(crate) fn check_keys(dir: &Path, key_dir: Option<&Path>) -> Result<(), DataD
     if is_match { Ok(()) } else { Err(DataDirError::KeyMismatch(key_dir, dir.to_owned())) }
 }
 
-/// Checks that every key that the data in `dir` needs is intact. Opening the stores without one of
-/// them discards data for good, which is safe only if another replica can repair it.
-pub(crate) fn check_no_key_lost(dir: &Path, key_dir: Option<&Path>) -> Result<(), DataDirError> {
+/// Checks that every key that the data in `dir` needs is intact, because opening the stores without
+/// one discards data for good. If the node `can_reseed`, the files only have to exist: one mistake
+/// can remove a file on every node, but disks fail independently.
+pub(crate) fn check_no_key_lost(
+    dir: &Path,
+    key_dir: Option<&Path>,
+    can_reseed: bool,
+) -> Result<(), DataDirError> {
     let record = fs_util::if_exists(std::fs::read(dir.join(KEY_RECORD_FILE)));
     let record = record.map_err(io_error(dir))?.unwrap_or_default();
-    let lost = find_lost_key(&resolve_key_dir(dir, key_dir), &record);
+    let lost = find_lost_key(&resolve_key_dir(dir, key_dir), &record, can_reseed);
     lost.map_or(Ok(()), |path| Err(DataDirError::KeyLost(path)))
+}
+
+/// Fails if root would write to another user's directory, who could not read the new files.
+pub(crate) fn check_user(dir: &Path) -> Result<(), DataDirError> {
+    if rustix::process::geteuid().is_root() && dir.metadata().is_ok_and(|it| it.uid() != 0) {
+        return Err(DataDirError::PermissionDenied(dir.to_owned()));
+    }
+    Ok(())
 }
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
@@ -398,6 +413,7 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
 /// # Errors
 /// Fails if the directory is locked or inaccessible.
 pub(crate) fn create_and_lock(dir: &Path) -> Result<File, DataDirError> {
+    check_user(dir)?;
     fs_util::create_private_dir(dir).map_err(io_error(dir))?;
     acquire_lock(dir)
 }
@@ -493,6 +509,17 @@ mod tests {
         assert!(matches!(error, DataDirError::Locked(_)), "{error}");
         drop(first);
         DataDir::open(dir.path(), OWNER, None).unwrap();
+    }
+
+    #[test]
+    fn root_cannot_open_directory_of_another_user() {
+        let dir = tempfile::tempdir().unwrap();
+        // Only root can give a directory away.
+        if std::os::unix::fs::chown(dir.path(), Some(54_321), None).is_ok() {
+            let error = DataDir::open(dir.path(), OWNER, None).unwrap_err();
+            assert!(matches!(error, DataDirError::PermissionDenied(_)), "{error}");
+            assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+        }
     }
 
     #[test]

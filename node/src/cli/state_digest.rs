@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::{
     cli::console::format_json,
-    data_dir::check_no_key_lost,
+    data_dir::{check_no_key_lost, check_user},
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     serve,
 };
@@ -58,8 +58,9 @@ pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
             args.data_dir.display()
         ));
     }
+    check_user(&args.data_dir).or_exit(ExitReason::DataDirectory)?;
     let keys = serve::find_key_dir(&args.data_dir, args.key_dir.as_ref())?;
-    check_no_key_lost(&args.data_dir, Some(&keys)).or_exit(ExitReason::DataDirectory)?;
+    check_no_key_lost(&args.data_dir, Some(&keys), false).or_exit(ExitReason::DataDirectory)?;
     let keys = serve::open_keyring(&keys, &args.data_dir, args.wrapping_key_file.as_deref())?;
     let read = || {
         let opened = SledStore::open_encrypted(&dir, SledConfig::default(), &keys);

@@ -47,7 +47,7 @@ pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
     let key_dir = resolve_key_dir(&config.node.data_dir, config.storage.key_dir.as_deref());
     // Other errors do not count, because this user may lack access to the directories.
     if let Err(error @ (DataDirError::KeyMismatch(..) | DataDirError::KeyLost(_))) =
-        check_keys(&config.node.data_dir, Some(&key_dir)).and_then(|()| check_sole_copy(config))
+        check_keys(&config.node.data_dir, Some(&key_dir)).and_then(|()| check_key_files(config))
     {
         return Err(ExitError::new(ExitReason::DataDirectory, error));
     }
@@ -87,16 +87,14 @@ fn read_identity(config: &Config) -> anyhow::Result<Identity> {
 /// Opens the data directory.
 pub(crate) fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
     DataDir::open(&config.node.data_dir, data_dir_owner(config), config.storage.key_dir.as_deref())
-        .and_then(|dir| check_sole_copy(config).map(|()| dir))
+        .and_then(|dir| check_key_files(config).map(|()| dir))
         .or_exit(ExitReason::DataDirectory)
 }
 
-/// Fails if a key is lost, unless the node can be re-seeded from other replicas.
-fn check_sole_copy(config: &Config) -> Result<(), DataDirError> {
-    if EffectiveConfig::has_other_replicas(config) {
-        return Ok(());
-    }
-    check_no_key_lost(&config.node.data_dir, config.storage.key_dir.as_deref())
+/// Fails if a key is missing, or is corrupt and the node cannot be re-seeded from other replicas.
+fn check_key_files(config: &Config) -> Result<(), DataDirError> {
+    let can_reseed = EffectiveConfig::has_other_replicas(config);
+    check_no_key_lost(&config.node.data_dir, config.storage.key_dir.as_deref(), can_reseed)
 }
 
 /// Returns the node and the cluster to which the data directory must belong.

@@ -1,12 +1,12 @@
 //! Storage backends for key files: a directory, or memory.
 //!
-//! The *key record* in the data directory lists the keys that the data may need. Key ids start at a
-//! random value, so an empty, foreign or outdated key directory lacks the newest one. A key is
-//! recorded after it is durable and before it is used, and leaves the record before it is
-//! destroyed, so every power loss leaves a matching pair of directories.
+//! The *key record* in the data directory lists the keys, and marks those that the data needs. A
+//! key is listed before it is created, marked after it is durable and before it is used, and
+//! unmarked before it is destroyed. Every power loss therefore leaves a matching pair of
+//! directories.
 //!
-//! The record consists of little-endian `u32` values: 1 if any data needs a key and otherwise 0,
-//! the key ids in ascending order, and a CRC-32C.
+//! The record consists of little-endian `u32` values: the id, the writer id and the mark (0 or 1)
+//! of each key, and then a CRC-32C.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use zeroize::Zeroizing;
 
 use super::{
-    key_file::{KeyFile, KeyFileError},
+    key_file::{KeyFile, KeyFileError, UNKNOWN_WRITER},
     wrapping::WrappingKeys,
 };
 use crate::{
@@ -63,8 +63,9 @@ pub(super) trait KeyDisk: Send + Sync {
         Ok(None)
     }
 
-    /// Durably replaces the key record, if the disk has one.
-    fn record(&self, _key_ids: &[u32], _is_used: bool) -> Result<(), Error> {
+    /// Durably replaces the key record, if the disk has one. It lists the existing keys, and the
+    /// `pending` key that is about to be created.
+    fn record(&self, _needed: &[u32], _pending: Option<&KeyFile>) -> Result<(), Error> {
         Ok(())
     }
 
@@ -82,22 +83,31 @@ pub fn keys_match(dir: &Path, record: Option<&[u8]>, has_log: bool) -> io::Resul
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         entries => entries?.flatten().filter_map(|it| key_id(it.file_name().to_str()?)).collect(),
     };
-    let Some((needed, is_used)) = record.and_then(decode_record) else {
+    let Some(keys) = record.and_then(decode_record) else {
         if record.is_some() {
             tracing::warn!(file = KEY_RECORD_FILE, "key record is corrupt, ignoring it");
         }
         return Ok(ids.is_empty() != has_log);
     };
-    Ok(needed.last().is_some_and(|newest| ids.contains(newest)) || (ids.is_empty() && !is_used))
+    let newest = keys.iter().filter(|(_, key)| key.is_needed).map(|(id, _)| *id).max();
+    let belongs = |id: &u32| {
+        // An unlisted older key is being destroyed. A newer one belongs to another copy of the data.
+        let Some(key) = keys.get(id) else { return Some(*id) < newest };
+        let content = read_key_file(&key_path(dir, *id)).unwrap_or_default();
+        let writers = [key.writer_id, KeyFile::read_writer_id(&content)];
+        writers[0] == writers[1] || writers.contains(&UNKNOWN_WRITER)
+    };
+    Ok(newest.is_none_or(|newest| ids.contains(&newest)) && ids.iter().all(belongs))
 }
 
-/// Returns the path of a key in `dir` that the key record lists, but that is missing or corrupt.
-pub fn find_lost_key(dir: &Path, record: &[u8]) -> Option<PathBuf> {
-    let (needed, _) = decode_record(record).filter(|(_, is_used)| *is_used)?;
-    needed.into_iter().find_map(|id| {
-        let path = dir.join(format!("{id:08x}{SUFFIX}"));
+/// Returns the path of a key in `dir` that the data needs, but that is missing or corrupt. A
+/// corrupt file does not count if the node `can_reseed` its data from other replicas.
+pub fn find_lost_key(dir: &Path, record: &[u8], can_reseed: bool) -> Option<PathBuf> {
+    decode_record(record)?.into_iter().filter(|(_, key)| key.is_needed).find_map(|(id, _)| {
+        let path = key_path(dir, id);
         // Opening the keyring fails for the other errors, before it changes any data.
         let is_lost = match read_key_file(&path) {
+            Ok(_) if can_reseed => false,
             Ok(content) => match KeyFile::decode(&content, &WrappingKeys::default()) {
                 Ok((file, _)) => file.id != id,
                 Err(error) => matches!(error, KeyFileError::Invalid | KeyFileError::Destroyed),
@@ -108,12 +118,20 @@ pub fn find_lost_key(dir: &Path, record: &[u8]) -> Option<PathBuf> {
     })
 }
 
-/// Returns the key ids in a valid key record, and whether any data needs them.
-fn decode_record(record: &[u8]) -> Option<(Vec<u32>, bool)> {
+/// An entry of the key record.
+struct RecordedKey {
+    writer_id: u32,
+    is_needed: bool,
+}
+
+/// Returns the entries of a valid key record by key id.
+fn decode_record(record: &[u8]) -> Option<BTreeMap<u32, RecordedKey>> {
     let (content, crc) = record.split_last_chunk::<4>()?;
-    let mut values = content.as_chunks::<4>().0.iter().copied().map(u32::from_le_bytes);
-    let is_used = values.next()? != 0;
-    (crc32c::crc32c(content) == u32::from_le_bytes(*crc)).then(|| (values.collect(), is_used))
+    let entries = content.as_chunks::<4>().0.as_chunks::<3>().0.iter().map(|entry| {
+        let [id, writer_id, mark] = entry.map(u32::from_le_bytes);
+        (id, RecordedKey { writer_id, is_needed: mark != 0 })
+    });
+    (crc32c::crc32c(content) == u32::from_le_bytes(*crc)).then(|| entries.collect())
 }
 
 /// Copies a stopped node's key files into memory without modifying the directory.
@@ -244,13 +262,19 @@ impl KeyDisk for KeyDir {
         sync_dir(&self.dir)
     }
 
-    fn record(&self, key_ids: &[u32], is_used: bool) -> Result<(), Error> {
+    fn record(&self, needed: &[u32], pending: Option<&KeyFile>) -> Result<(), Error> {
         let Some((dir, id)) = &self.data_dir else { return Ok(()) };
         if file_id(fs::metadata(dir)) != *id {
             return Err(replaced_error(dir));
         }
-        let mut record = u32::from(is_used).to_le_bytes().to_vec();
-        record.extend(key_ids.iter().copied().flat_map(u32::to_le_bytes));
+        let mut record = Vec::new();
+        for (key_id, content) in &*self.copies.lock() {
+            let entry = [*key_id, KeyFile::read_writer_id(content), needed.contains(key_id).into()];
+            record.extend(entry.into_iter().flat_map(u32::to_le_bytes));
+        }
+        if let Some(file) = pending {
+            record.extend([file.id, file.writer_id, 0].into_iter().flat_map(u32::to_le_bytes));
+        }
         record.extend(crc32c::crc32c(&record).to_le_bytes());
         replace_file(&dir.join(KEY_RECORD_FILE), &record)?;
         sync_dir(dir)
@@ -286,8 +310,12 @@ impl KeyDisk for KeyDir {
     }
 
     fn path(&self, key_id: u32) -> PathBuf {
-        self.dir.join(format!("{key_id:08x}{SUFFIX}"))
+        key_path(&self.dir, key_id)
     }
+}
+
+fn key_path(dir: &Path, key_id: u32) -> PathBuf {
+    dir.join(format!("{key_id:08x}{SUFFIX}"))
 }
 
 fn key_id(name: &str) -> Option<u32> {

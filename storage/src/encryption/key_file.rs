@@ -1,7 +1,7 @@
 //! The key file format. Integers are little-endian.
 //!
 //! ```text
-//! header:   8 bytes magic │ u32 version │ u32 key id │ u32 epoch │ u32 zero │ u64 epoch start
+//! header:   8 bytes magic │ u32 version │ u32 key id │ u32 epoch │ u32 writer id │ u64 epoch start
 //! HELIOKEY: header │ 32 bytes key │ u32 CRC-32C
 //! HELIOWRP: header │ 12 bytes nonce │ 32 bytes encrypted key │ 16 bytes tag │ u32 CRC-32C
 //! ```
@@ -23,10 +23,13 @@ const KEY_FILE_BYTES: usize = KEY_OFFSET + KEY_BYTES + CRC_BYTES;
 const WRAPPED_FILE_BYTES: usize = KEY_OFFSET + WRAPPED_KEY_BYTES + CRC_BYTES;
 /// Magic bytes of a key file that has been overwritten but not yet deleted.
 pub(super) const DESTROYED_MAGIC: [u8; 8] = *b"HELIOGON";
+/// The writer id that stands for a key file that is not intact.
+pub(super) const UNKNOWN_WRITER: u32 = 0;
 
 const MAGIC: [u8; 8] = *b"HELIOKEY";
 const WRAPPED_MAGIC: [u8; 8] = *b"HELIOWRP";
 const VERSION: u32 = 1;
+const WRITER_OFFSET: usize = 20;
 const KEY_OFFSET: usize = 32;
 const CRC_BYTES: usize = 4;
 
@@ -38,6 +41,9 @@ pub(super) struct KeyFile {
     /// Number of the key epoch in which this key was generated. A key epoch is the period between
     /// two key rotations.
     pub(super) epoch: u32,
+    /// A random value that the keyring chooses each time it is opened. It distinguishes keys with
+    /// the same id in two copies of a key directory.
+    pub(super) writer_id: u32,
     /// Unix time in milliseconds of the last key rotation before this key was generated, according
     /// to this node's clock. If there was no rotation, this is the time when the keyring was
     /// created.
@@ -78,7 +84,7 @@ impl KeyFile {
         out.extend_from_slice(&VERSION.to_le_bytes());
         out.extend_from_slice(&self.id.to_le_bytes());
         out.extend_from_slice(&self.epoch.to_le_bytes());
-        out.extend_from_slice(&[0; 4]);
+        out.extend_from_slice(&self.writer_id.to_le_bytes());
         out.extend_from_slice(&self.epoch_start_ms.to_le_bytes());
         let wrapped = wrapping.wrap(&out, &self.secret, entropy);
         out.extend_from_slice(wrapped.as_deref().unwrap_or(&self.secret[..]));
@@ -122,9 +128,18 @@ impl KeyFile {
             secret.copy_from_slice(key);
             (secret, !wrapping.is_empty())
         };
-        let (id, epoch, _zero) = (fields.get_u32_le(), fields.get_u32_le(), fields.get_u32_le());
+        let (id, epoch, writer_id) =
+            (fields.get_u32_le(), fields.get_u32_le(), fields.get_u32_le());
         let epoch_start_ms = fields.get_u64_le();
-        Ok((KeyFile { id, epoch, epoch_start_ms, secret }, needs_wrapping))
+        Ok((KeyFile { id, epoch, writer_id, epoch_start_ms, secret }, needs_wrapping))
+    }
+
+    /// Returns the writer id of an encoded file, which requires no wrapping key.
+    pub(super) fn read_writer_id(bytes: &[u8]) -> u32 {
+        match Self::decode(bytes, &WrappingKeys::default()) {
+            Ok(_) | Err(KeyFileError::CannotUnwrap) => (&bytes[WRITER_OFFSET..]).get_u32_le(),
+            Err(_) => UNKNOWN_WRITER,
+        }
     }
 }
 
@@ -135,7 +150,7 @@ mod tests {
     fn file() -> KeyFile {
         let mut secret = Zeroizing::new([0; KEY_BYTES]);
         secret.iter_mut().zip(0xa0..).for_each(|(byte, value)| *byte = value);
-        KeyFile { id: 7, epoch: 3, epoch_start_ms: 1_700_000_000_000, secret }
+        KeyFile { id: 7, epoch: 3, writer_id: 0, epoch_start_ms: 1_700_000_000_000, secret }
     }
 
     /// Returns no wrapping key, and one wrapping key.

@@ -55,6 +55,8 @@ struct Inner {
     rotation_lock: Mutex<()>,
     /// Whether the key directory was empty when the keyring was opened.
     is_new: bool,
+    /// The writer id of all new keys, so that a repeated rotation matches its first attempt.
+    writer_id: u32,
 }
 
 struct State {
@@ -219,18 +221,14 @@ impl Keyring {
         }
         let epoch = epochs.values().copied().max_by_key(|epoch: &Epoch| epoch.number);
         let epoch = epoch.unwrap_or(Epoch { number: 1, start_ms: now_ms });
-        let key_id = match last_id {
-            Some(last_id) => last_id + 1,
-            None => {
-                let mut random = [0; 4];
-                entropy(&mut random);
-                u32::from_le_bytes(random) % MAX_FIRST_KEY_ID + 1
-            }
+        let random = || {
+            let mut bytes = [0; 4];
+            entropy(&mut bytes);
+            u32::from_le_bytes(bytes)
         };
-        if last_id.is_none() {
-            disk.record(&[key_id], false)?;
-        }
-        let current = generate_key(&*disk, &wrapping, &entropy, &keys, key_id, epoch)?;
+        let key_id = last_id.unwrap_or_else(|| random() % MAX_FIRST_KEY_ID) + 1;
+        let writer_id = random();
+        let current = generate_key(&*disk, &wrapping, &entropy, &keys, key_id, epoch, writer_id)?;
         keys.insert(key_id, current.clone());
         epochs.insert(key_id, epoch);
         metrics::storage_keys(keys.len());
@@ -238,7 +236,8 @@ impl Keyring {
         let (state, stores) = (RwLock::new(state), Mutex::new(Vec::new()));
         let is_new = last_id.is_none();
         let rotation_lock = Mutex::new(());
-        let inner = Inner { disk, wrapping, entropy, state, stores, rotation_lock, is_new };
+        let inner =
+            Inner { disk, wrapping, entropy, state, stores, rotation_lock, is_new, writer_id };
         Ok(Keyring { inner: Some(Arc::new(inner)) })
     }
 
@@ -276,8 +275,8 @@ impl Keyring {
             (last_id + 1, Epoch { number: epoch, start_ms: now_ms })
         };
         let older = inner.state.read().keys.clone();
-        let key =
-            generate_key(&*inner.disk, &inner.wrapping, &inner.entropy, &older, key_id, epoch)?;
+        let Inner { disk, wrapping, entropy, writer_id, .. } = &**inner;
+        let key = generate_key(&**disk, wrapping, entropy, &older, key_id, epoch, *writer_id)?;
         let mut state = inner.state.write();
         Arc::make_mut(&mut state.keys).insert(key_id, key.clone());
         state.epochs.insert(key_id, epoch);
@@ -355,8 +354,8 @@ impl Keyring {
     pub fn erase(dir: &Path, data_dir: &Path) -> Result<(), Error> {
         let disk = KeyDir::open(dir, Some(data_dir))?;
         let files = BTreeMap::from_iter(disk.list()?);
-        // The recorded key is destroyed last, so that an interrupted erasure can continue.
-        files.keys().next_back().map_or(Ok(()), |newest| disk.record(&[*newest], false))?;
+        // No key is needed from now on, so that an interrupted erasure can continue.
+        disk.record(&[], None)?;
         files.iter().try_for_each(|(key_id, file)| disk.destroy(*key_id, &vec![0; file.len()]))
     }
 
@@ -431,7 +430,7 @@ impl Inner {
             stale_files.chain(state.keys.range(..first_id).map(|(key_id, _)| *key_id)).collect()
         };
         let kept: Vec<u32> = self.state.read().keys.range(first_id..).map(|(id, _)| *id).collect();
-        self.disk.record(&kept, true)?;
+        self.disk.record(&kept, None)?;
         let mut destroyed = 0;
         for key_id in to_destroy {
             let mut filler = Zeroizing::new(vec![0; KeyFile::encoded_bytes(&self.wrapping)]);
@@ -458,12 +457,17 @@ fn generate_key(
     older: &BTreeMap<u32, Arc<StorageKey>>,
     key_id: u32,
     epoch: Epoch,
+    writer_id: u32,
 ) -> Result<Arc<StorageKey>, Error> {
     let mut secret = Zeroizing::new([0; KEY_BYTES]);
     entropy(&mut secret[..]);
-    let file = KeyFile { id: key_id, epoch: epoch.number, epoch_start_ms: epoch.start_ms, secret };
+    let Epoch { number, start_ms } = epoch;
+    let file = KeyFile { id: key_id, epoch: number, writer_id, epoch_start_ms: start_ms, secret };
+    let mut needed: Vec<u32> = older.keys().copied().collect();
+    disk.record(&needed, Some(&file))?;
     disk.create(key_id, &file.encode(wrapping, entropy))?;
-    disk.record(&older.keys().copied().chain([key_id]).collect::<Vec<_>>(), true)?;
+    needed.push(key_id);
+    disk.record(&needed, None)?;
     Ok(Arc::new(StorageKey::new(key_id, &file.secret)))
 }
 

@@ -321,9 +321,65 @@ fn key_record_follows_rotation_and_erasure() {
     keys.retire_step().unwrap();
     let record = std::fs::read(data.path().join(crate::KEY_RECORD_FILE)).unwrap();
     assert_eq!(keys.status().unwrap().key_count, 1);
-    assert_eq!(crate::find_lost_key(&dir, &record), None);
-    assert!(crate::find_lost_key(&stale, &record).is_some());
+    assert_eq!(crate::find_lost_key(&dir, &record, false), None);
+    assert!(crate::find_lost_key(&stale, &record, false).is_some());
     drop(keys);
     Keyring::erase(&dir, data.path()).unwrap();
     assert!(matches(&dir) && !matches(&stale));
+}
+
+/// Starts and stops a keyring in `data/keys` with one wrapping key for each byte of `wrapping`.
+/// Returns the path of the new key and the key record.
+fn run_once(data: &std::path::Path, wrapping: &[u8], seed: u64) -> (std::path::PathBuf, Vec<u8>) {
+    let wrapping = Vec::from_iter(wrapping.iter().map(|byte| [*byte; 32]));
+    let (dir, wrapping) = (data.join("keys"), WrappingKeys::new(&wrapping));
+    let keys = Keyring::open_wrapped(&dir, Some(data), wrapping, entropy(seed), 0).unwrap();
+    let path = dir.join(format!("{:08x}.key", keys.status().unwrap().current));
+    (path, std::fs::read(data.join(crate::KEY_RECORD_FILE)).unwrap())
+}
+
+#[test]
+fn key_record_rejects_newer_key_and_other_key_with_same_id() {
+    let data = tempfile::tempdir().unwrap();
+    let dir = data.path().join("keys");
+    let matches = |record: &[u8]| crate::keys_match(&dir, Some(record), true).unwrap();
+    let (_, old) = run_once(data.path(), &[], 1);
+    let (path, live) = run_once(data.path(), &[1], 2);
+    assert!(matches(&live) && !matches(&old));
+    std::fs::remove_file(&path).unwrap();
+    assert!(matches(&old), "wrapping a key should not change its identity");
+    let (other_path, other) = run_once(data.path(), &[2, 1], 3);
+    assert_eq!(other_path, path);
+    assert!(matches(&other) && !matches(&live));
+}
+
+#[test]
+fn missing_older_key_is_lost_even_if_node_can_reseed() {
+    let data = tempfile::tempdir().unwrap();
+    let (oldest, _) = run_once(data.path(), &[], 1);
+    let (_, record) = run_once(data.path(), &[], 2);
+    let is_lost =
+        |can_reseed| crate::find_lost_key(&data.path().join("keys"), &record, can_reseed).is_some();
+    std::fs::write(&oldest, "corrupt").unwrap();
+    assert!(is_lost(false) && !is_lost(true));
+    std::fs::remove_file(&oldest).unwrap();
+    assert!(is_lost(false) && is_lost(true));
+}
+
+#[test]
+fn key_record_matches_before_and_after_pending_key_is_created() {
+    let data = tempfile::tempdir().unwrap();
+    let dir = data.path().join("keys");
+    let read_record = || std::fs::read(data.path().join(crate::KEY_RECORD_FILE)).unwrap();
+    let wrapping = WrappingKeys::default();
+    let keys = Keyring::open_wrapped(&dir, Some(data.path()), wrapping, entropy(1), 0).unwrap();
+    let obstacle = dir.join(format!("{:08x}.key.new", keys.status().unwrap().current + 1));
+    std::fs::create_dir(&obstacle).unwrap();
+    keys.rotate(1).unwrap_err();
+    let pending = read_record();
+    assert!(crate::keys_match(&dir, Some(&pending), true).unwrap());
+    assert_eq!(crate::find_lost_key(&dir, &pending, false), None);
+    std::fs::remove_dir(&obstacle).unwrap();
+    keys.rotate(2).unwrap();
+    assert!(crate::keys_match(&dir, Some(&pending), true).unwrap());
 }

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     cli::console::{OutputFormat, outln, plural, print_result},
     config::{StorageSection, TestHooks},
-    data_dir::{DataDir, check_no_key_lost},
+    data_dir::{DataDir, check_no_key_lost, check_user},
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     serve,
 };
@@ -86,6 +86,7 @@ fn open_survivors(
         return Err(exit_error!(Configuration, "specify one --key-dir for each --data-dir"));
     }
     for (index, path) in args.data_dir.iter().enumerate() {
+        check_user(path).or_exit(ExitReason::DataDirectory)?;
         let (dir, owner) = DataDir::open_existing(path).or_exit(ExitReason::DataDirectory)?;
         if *cluster_id.get_or_insert(owner.cluster_id) != owner.cluster_id {
             return Err(exit_error!(
@@ -106,7 +107,7 @@ fn open_survivors(
         // only a few bytes.
         let wrapping_key_file = args.wrapping_key_file.clone();
         let key_dir = Some(serve::find_key_dir(path, args.key_dir.get(index))?);
-        check_no_key_lost(path, key_dir.as_deref()).or_exit(ExitReason::DataDirectory)?;
+        check_no_key_lost(path, key_dir.as_deref(), false).or_exit(ExitReason::DataDirectory)?;
         let storage = StorageSection { key_dir, wrapping_key_file, ..StorageSection::default() };
         let stores = serve::open_stores(&storage, &TestHooks::default(), &dir)?;
         survivors.push(Survivor { node, stores });
