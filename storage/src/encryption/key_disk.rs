@@ -40,7 +40,7 @@ const LOCK_FILE: &str = "lock";
 const MAX_READ_BYTES: u64 = 4096;
 
 /// Name of the key record in the data directory.
-pub const KEY_RECORD_FILE: &str = "newest-key";
+pub const KEY_RECORD_FILE: &str = "key-record";
 
 /// A key id and the raw contents of its file.
 pub(super) type RawKeyFile = (u32, Zeroizing<Vec<u8>>);

@@ -149,7 +149,7 @@ fn single_server_refuses_a_lost_older_key_but_not_a_corrupt_key_record() {
     assert_refused();
 
     fs::write(&oldest, content).unwrap();
-    fs::write(root.join("data/newest-key"), "corrupt data").unwrap();
+    fs::write(root.join("data/key-record"), "corrupt data").unwrap();
     node.process.restart();
     assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
 }
