@@ -173,7 +173,8 @@ pub(crate) struct DataDir {
 
 impl DataDir {
     /// Opens and locks the directory at `path`. An empty directory is initialized for `owner`.
-    /// `key_dir` is the value of `storage.key-dir`. Nothing is written unless its keys match.
+    /// `key_dir` is the value of `storage.key-dir`. The directory is neither initialized nor erased
+    /// unless its keys match.
     ///
     /// # Errors
     /// Fails if the directory is locked, inaccessible, partly restored, or owned by another node.
@@ -182,7 +183,9 @@ impl DataDir {
         owner: DataDirOwner,
         key_dir: Option<&Path>,
     ) -> Result<Self, DataDirError> {
-        check_keys(path, key_dir)?;
+        if !Self::is_initialized(path) {
+            check_keys(path, key_dir, true)?;
+        }
         let lock = create_and_lock(path)?;
         if path.join(RESTORE_MARKER_FILE).exists() {
             return Err(DataDirError::RestoreIncomplete(path.to_owned()));
@@ -200,7 +203,7 @@ impl DataDir {
         owner: DataDirOwner,
         key_dir: Option<&Path>,
     ) -> Result<Self, DataDirError> {
-        check_keys(path, key_dir)?;
+        check_keys(path, key_dir, true)?;
         let dir = Self::open_locked(path, owner, key_dir, create_and_lock(path)?)?;
         if path.join(RESTORE_MARKER_FILE).exists() {
             dir.empty_stores(key_dir).map_err(io_error(path))?;
@@ -223,6 +226,7 @@ impl DataDir {
         };
         let dir = Self { path: path.to_owned(), incarnation, _lock: lock };
         if path.join(ERASE_MARKER_FILE).exists() {
+            check_keys(path, key_dir, true)?;
             dir.erase(key_dir).map_err(io_error(path))?;
         }
         Ok(dir)
@@ -367,28 +371,25 @@ pub(crate) fn resolve_key_dir(dir: &Path, key_dir: Option<&Path>) -> PathBuf {
     key_dir.map_or_else(|| dir.join(KEYS_DIR), Path::to_owned)
 }
 
-/// Checks that the keys belong to the data directory `dir`, without changing either directory.
-pub(crate) fn check_keys(dir: &Path, key_dir: Option<&Path>) -> Result<(), DataDirError> {
+/// Checks that the keys belong to the data directory `dir`, and that every key that the data needs
+/// is intact. Changes neither directory.
+///
+/// If the node `can_reseed`, the key files only have to exist: one mistake can remove a file on
+/// every node, but disks fail independently.
+pub(crate) fn check_keys(
+    dir: &Path,
+    key_dir: Option<&Path>,
+    can_reseed: bool,
+) -> Result<(), DataDirError> {
     let key_dir = resolve_key_dir(dir, key_dir);
     let record = fs_util::if_exists(std::fs::read(dir.join(KEY_RECORD_FILE)));
     let record = record.map_err(io_error(dir))?;
     let log = fs_util::list_if_exists(&dir.join("log")).unwrap_or_default();
     let has_log = log.iter().any(|file| file.extension().is_some_and(|it| it == "log"));
-    let is_match = keys_match(&key_dir, record.as_deref(), has_log).map_err(io_error(&key_dir))?;
-    if is_match { Ok(()) } else { Err(DataDirError::KeyMismatch(key_dir, dir.to_owned())) }
-}
-
-/// Checks that every key that the data in `dir` needs is intact, because opening the stores without
-/// one discards data for good. If the node `can_reseed`, the files only have to exist: one mistake
-/// can remove a file on every node, but disks fail independently.
-pub(crate) fn check_no_key_lost(
-    dir: &Path,
-    key_dir: Option<&Path>,
-    can_reseed: bool,
-) -> Result<(), DataDirError> {
-    let record = fs_util::if_exists(std::fs::read(dir.join(KEY_RECORD_FILE)));
-    let record = record.map_err(io_error(dir))?.unwrap_or_default();
-    let lost = find_lost_key(&resolve_key_dir(dir, key_dir), &record, can_reseed);
+    if !keys_match(&key_dir, record.as_deref(), has_log).map_err(io_error(&key_dir))? {
+        return Err(DataDirError::KeyMismatch(key_dir, dir.to_owned()));
+    }
+    let lost = record.and_then(|record| find_lost_key(&key_dir, &record, can_reseed));
     lost.map_or(Ok(()), |path| Err(DataDirError::KeyLost(path)))
 }
 

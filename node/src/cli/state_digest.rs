@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::{
     cli::console::format_json,
-    data_dir::{check_no_key_lost, check_user},
+    data_dir::check_user,
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     serve,
 };
@@ -60,8 +60,8 @@ pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
     }
     check_user(&args.data_dir).or_exit(ExitReason::DataDirectory)?;
     let keys = serve::find_key_dir(&args.data_dir, args.key_dir.as_ref())?;
-    check_no_key_lost(&args.data_dir, Some(&keys), false).or_exit(ExitReason::DataDirectory)?;
-    let keys = serve::open_keyring(&keys, &args.data_dir, args.wrapping_key_file.as_deref())?;
+    let keys =
+        serve::open_keyring(&keys, &args.data_dir, args.wrapping_key_file.as_deref(), false)?;
     let read = || {
         let opened = SledStore::open_encrypted(&dir, SledConfig::default(), &keys);
         let store: Arc<dyn StateStore> = opened.context("cannot open the state store")?.0;

@@ -28,9 +28,7 @@ use heliograph_transport::{
 use super::{certificate_renewal, disk_limits::DiskLimits, self_issued, storage_keys};
 use crate::{
     config::{ClientTls, Config, StorageSection, TestHooks, drift::EffectiveConfig},
-    data_dir::{
-        DataDir, DataDirError, DataDirOwner, check_keys, check_no_key_lost, resolve_key_dir,
-    },
+    data_dir::{DataDir, DataDirError, DataDirOwner, check_keys, resolve_key_dir},
     exit::{ExitError, ExitReason, OrExit as _},
     frontends::{self, AcmeFrontend},
     fs_util,
@@ -45,9 +43,10 @@ pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
     self_issued::issue_https(config).or_exit(ExitReason::Configuration)?;
     load_join_token(config)?;
     let key_dir = resolve_key_dir(&config.node.data_dir, config.storage.key_dir.as_deref());
+    let can_reseed = EffectiveConfig::has_other_replicas(config);
     // Other errors do not count, because this user may lack access to the directories.
     if let Err(error @ (DataDirError::KeyMismatch(..) | DataDirError::KeyLost(_))) =
-        check_keys(&config.node.data_dir, Some(&key_dir)).and_then(|()| check_key_files(config))
+        check_keys(&config.node.data_dir, Some(&key_dir), can_reseed)
     {
         return Err(ExitError::new(ExitReason::DataDirectory, error));
     }
@@ -87,14 +86,7 @@ fn read_identity(config: &Config) -> anyhow::Result<Identity> {
 /// Opens the data directory.
 pub(crate) fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
     DataDir::open(&config.node.data_dir, data_dir_owner(config), config.storage.key_dir.as_deref())
-        .and_then(|dir| check_key_files(config).map(|()| dir))
         .or_exit(ExitReason::DataDirectory)
-}
-
-/// Fails if a key is missing, or is corrupt and the node cannot be re-seeded from other replicas.
-fn check_key_files(config: &Config) -> Result<(), DataDirError> {
-    let can_reseed = EffectiveConfig::has_other_replicas(config);
-    check_no_key_lost(&config.node.data_dir, config.storage.key_dir.as_deref(), can_reseed)
 }
 
 /// Returns the node and the cluster to which the data directory must belong.
@@ -103,15 +95,16 @@ pub(crate) fn data_dir_owner(config: &Config) -> DataDirOwner {
 }
 
 /// Opens the log, state, snapshot and blob stores. Blocks, possibly for a long time on a large data
-/// directory.
+/// directory. A corrupt storage key is an error unless the node `can_reseed` from other replicas.
 pub(crate) fn open_stores(
     config: &StorageSection,
     hooks: &TestHooks,
     dir: &DataDir,
+    can_reseed: bool,
 ) -> Result<Stores, ExitError> {
     let key_dir = resolve_key_dir(dir.path(), config.key_dir.as_deref());
-    let keys =
-        storage_keys::open_keyring(&key_dir, dir.path(), config.wrapping_key_file.as_deref())?;
+    let wrapping_key_file = config.wrapping_key_file.as_deref();
+    let keys = storage_keys::open_keyring(&key_dir, dir.path(), wrapping_key_file, can_reseed)?;
     open_stores_with_keys(hooks, dir, keys).or_exit(ExitReason::DataDirectory)
 }
 

@@ -25,7 +25,7 @@ use super::{
     systemd,
 };
 use crate::{
-    config::{Config, ShutdownSection},
+    config::{Config, ShutdownSection, drift::EffectiveConfig},
     data_dir::DataDir,
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     frontends,
@@ -213,8 +213,9 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     let issuers = IssuerWatch::new(config);
     let network = components::bind_network(config, &data_dir)?;
     let (storage, hooks, dir) = (config.storage.clone(), config.test_hooks, Arc::clone(&data_dir));
+    let can_reseed = EffectiveConfig::has_other_replicas(config);
     let stores = disk_recovery::open_when_healthy(config, move || {
-        components::open_stores(&storage, &hooks, &dir)
+        components::open_stores(&storage, &hooks, &dir, can_reseed)
     })
     .await?;
     self_issued::renew_https(config).or_exit(ExitReason::Configuration)?;

@@ -20,25 +20,28 @@ use crate::{
 pub(crate) const WRAPPING_KEY_VARIABLE: &str = "HELIOGRAPH_STORAGE__WRAPPING_KEY_FILE";
 
 /// Returns the key directory of a stopped node, given the value of `--key-dir`. Fails if it does not
-/// exist or does not match the data.
+/// exist.
 pub(crate) fn find_key_dir(data_dir: &Path, flag: Option<&PathBuf>) -> Result<PathBuf, ExitError> {
     let dir = resolve_key_dir(data_dir, flag.map(PathBuf::as_path));
     if !dir.is_dir() {
         let dir = dir.display();
         return Err(exit_error!(DataDirectory, "no keys in {dir}: specify them with --key-dir"));
     }
-    check_keys(data_dir, Some(&dir)).or_exit(ExitReason::DataDirectory)?;
     Ok(dir)
 }
 
 /// Opens the keys in `dir` that encrypt data on disk. Also generates a new key, which this process
 /// uses for the data that it writes.
+///
+/// Fails unless [`check_keys`] accepts the keys, because the stores treat data without its key as
+/// corrupt, and discard that data for good.
 pub(crate) fn open_keyring(
     dir: &Path,
     data_dir: &Path,
     wrapping_key_file: Option<&Path>,
+    can_reseed: bool,
 ) -> Result<Keyring, ExitError> {
-    check_keys(data_dir, Some(dir)).or_exit(ExitReason::DataDirectory)?;
+    check_keys(data_dir, Some(dir), can_reseed).or_exit(ExitReason::DataDirectory)?;
     let (wrapping, now_ms) =
         (load_wrapping_keys(wrapping_key_file)?, Env::system().clock.wall_ms());
     Keyring::open_wrapped(dir, Some(data_dir), wrapping, Box::new(random::fill), now_ms)
@@ -46,10 +49,13 @@ pub(crate) fn open_keyring(
 }
 
 /// Opens the keys that encrypt a stopped node's data on disk, without modifying their directory.
+/// Accepts a corrupt key file, so that the caller can report which data is affected.
 pub(crate) fn open_keyring_read_only(
     dir: &Path,
+    data_dir: &Path,
     wrapping_key_file: Option<&Path>,
 ) -> Result<Keyring, ExitError> {
+    check_keys(data_dir, Some(dir), true).or_exit(ExitReason::DataDirectory)?;
     let wrapping = load_wrapping_keys(wrapping_key_file)?;
     Keyring::inspect(dir, wrapping, Box::new(random::fill)).map_err(to_exit_error)
 }
@@ -116,6 +122,27 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert!(find_key_dir(dir.path(), None).unwrap_err().to_string().contains("--key-dir"));
         assert_eq!(find_key_dir(dir.path(), Some(&dir.path().into())).unwrap(), dir.path());
+    }
+
+    /// Opens the keyring in `data/keys`, and returns the path of the new key.
+    fn open(data: &Path, can_reseed: bool) -> Result<PathBuf, String> {
+        let dir = data.join("keys");
+        let keys = open_keyring(&dir, data, None, can_reseed).map_err(|it| it.to_string())?;
+        Ok(dir.join(format!("{:08x}.key", keys.status().unwrap().current)))
+    }
+
+    #[test]
+    fn keyring_opens_without_an_older_key_only_if_it_is_corrupt_and_node_can_reseed() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path();
+        let [oldest, _] = [(); 2].map(|()| open(data, false).unwrap());
+        fs::remove_file(&oldest).unwrap();
+        assert!(open(data, true).unwrap_err().contains("is missing or corrupt"));
+        open_keyring_read_only(&data.join("keys"), data, None).unwrap_err();
+        fs::write(&oldest, "corrupt").unwrap();
+        assert!(open(data, false).unwrap_err().contains("is missing or corrupt"));
+        open_keyring_read_only(&data.join("keys"), data, None).unwrap();
+        open(data, true).unwrap();
     }
 
     #[test]

@@ -52,7 +52,7 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     let (manifest, store, blobs) = (&source.manifest, &source.snapshots, source.blobs());
     let cluster = serve::cluster_config(&config)?;
     backup::validate_restore(manifest, &cluster).map_err(to_exit_error)?;
-    let stores = serve::open_stores(&config.storage, &config.test_hooks, &dir)?;
+    let stores = serve::open_stores(&config.storage, &config.test_hooks, &dir, false)?;
     let template = "{spinner} {bar:30} {pos} of {len} groups {msg}";
     let bar = console::progress_bar(template, manifest.groups.len() as u64);
     block_on(async {

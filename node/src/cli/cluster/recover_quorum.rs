@@ -9,7 +9,7 @@ use super::{
 use crate::{
     cli::console::{OutputFormat, outln, plural, print_result},
     config::{StorageSection, TestHooks},
-    data_dir::{DataDir, check_no_key_lost, check_user},
+    data_dir::{DataDir, check_user},
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     serve,
 };
@@ -107,9 +107,8 @@ fn open_survivors(
         // only a few bytes.
         let wrapping_key_file = args.wrapping_key_file.clone();
         let key_dir = Some(serve::find_key_dir(path, args.key_dir.get(index))?);
-        check_no_key_lost(path, key_dir.as_deref(), false).or_exit(ExitReason::DataDirectory)?;
         let storage = StorageSection { key_dir, wrapping_key_file, ..StorageSection::default() };
-        let stores = serve::open_stores(&storage, &TestHooks::default(), &dir)?;
+        let stores = serve::open_stores(&storage, &TestHooks::default(), &dir, false)?;
         survivors.push(Survivor { node, stores });
         locks.push(dir);
     }

@@ -41,7 +41,7 @@ pub(crate) fn run(args: &VerifyArgs) -> Result<(), ExitError> {
     let files = fs_util::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
     let progress = new_progress_bar(&files);
     let keys = serve::find_key_dir(dir, args.key_dir.as_ref())?;
-    let keys = serve::open_keyring_read_only(&keys, args.wrapping_key_file.as_deref())?;
+    let keys = serve::open_keyring_read_only(&keys, dir, args.wrapping_key_file.as_deref())?;
     let report = Verifier { dir, scratch: args.scratch.as_deref(), keys, progress: &progress };
     let report = report.verify(files)?;
     progress.finish_and_clear();
