@@ -146,6 +146,19 @@ mod tests {
     }
 
     #[test]
+    fn data_of_any_store_is_refused_without_keys_and_key_record() {
+        for file in ["log/1.log", "state/db", "snapshots/2-1.snapshot"] {
+            let data = tempfile::tempdir().unwrap();
+            let file = data.path().join(file);
+            fs::create_dir_all(file.with_file_name("lost+found")).unwrap();
+            fs::write(&file, "encrypted").unwrap();
+            assert!(open(data.path(), true).unwrap_err().contains("does not match"));
+            fs::remove_file(&file).unwrap();
+            open(data.path(), true).unwrap();
+        }
+    }
+
+    #[test]
     fn empty_or_short_wrapping_key_is_rejected() {
         let key = "ab".repeat(32);
         parse_wrapping_keys(&format!("{key}\r\n\n{key}\n")).unwrap();
