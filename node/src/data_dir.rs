@@ -384,9 +384,10 @@ pub(crate) fn check_keys(
     let key_dir = resolve_key_dir(dir, key_dir);
     let record = fs_util::if_exists(std::fs::read(dir.join(KEY_RECORD_FILE)));
     let record = record.map_err(io_error(dir))?;
-    let log = fs_util::list_if_exists(&dir.join("log")).unwrap_or_default();
-    let has_log = log.iter().any(|file| file.extension().is_some_and(|it| it == "log"));
-    if !keys_match(&key_dir, record.as_deref(), has_log).map_err(io_error(&key_dir))? {
+    // Subdirectories do not count, because an empty volume can contain `lost+found`.
+    let list = |store: &str| fs_util::list_if_exists(&dir.join(store)).unwrap_or_default();
+    let has_data = ["log", "state", "snapshots"].into_iter().flat_map(list).any(|it| it.is_file());
+    if !keys_match(&key_dir, record.as_deref(), has_data).map_err(io_error(&key_dir))? {
         return Err(DataDirError::KeyMismatch(key_dir, dir.to_owned()));
     }
     let lost = record.and_then(|record| find_lost_key(&key_dir, &record, can_reseed));

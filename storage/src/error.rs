@@ -77,16 +77,6 @@ pub enum Error {
         /// Byte offset of the rejected chunk, or the snapshot's length if finishing failed.
         actual: u64,
     },
-    /// The data is encrypted but the key directory was empty. The likely cause is an unmounted
-    /// volume, so this is not treated as corruption.
-    #[error(
-        "{path} is encrypted, but no storage key was found: restore the key directory, or \
-         rejoin this node with an empty data directory"
-    )]
-    KeysMissing {
-        /// Path of the encrypted data.
-        path: PathBuf,
-    },
     /// A key file is intact, but it is wrapped and no wrapping key was given.
     #[error("{path} is encrypted with a wrapping key, but no wrapping key was given")]
     WrappingKeyMissing {

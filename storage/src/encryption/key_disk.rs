@@ -74,11 +74,11 @@ pub(super) trait KeyDisk: Send + Sync {
 }
 
 /// Returns whether the keys in `dir` belong to the data directory with the key record `record`.
-/// Without a valid record, keys must exist exactly if the data directory has a log.
+/// Without a valid record, keys must exist exactly if the data directory `has_data`.
 ///
 /// # Errors
 /// Fails if `dir` exists and cannot be listed.
-pub fn keys_match(dir: &Path, record: Option<&[u8]>, has_log: bool) -> io::Result<bool> {
+pub fn keys_match(dir: &Path, record: Option<&[u8]>, has_data: bool) -> io::Result<bool> {
     let ids: Vec<u32> = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         entries => entries?.flatten().filter_map(|it| key_id(it.file_name().to_str()?)).collect(),
@@ -87,7 +87,7 @@ pub fn keys_match(dir: &Path, record: Option<&[u8]>, has_log: bool) -> io::Resul
         if record.is_some() {
             tracing::warn!(file = KEY_RECORD_FILE, "key record is corrupt, ignoring it");
         }
-        return Ok(ids.is_empty() != has_log);
+        return Ok(ids.is_empty() != has_data);
     };
     let newest = keys.iter().filter(|(_, key)| key.is_needed).map(|(id, _)| *id).max();
     let belongs = |id: &u32| {

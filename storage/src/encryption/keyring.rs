@@ -53,8 +53,6 @@ struct Inner {
     stores: Mutex<Vec<Weak<dyn EncryptedStore>>>,
     /// Ensures that only one thread at a time rotates the storage key or retires old keys.
     rotation_lock: Mutex<()>,
-    /// Whether the key directory was empty when the keyring was opened.
-    is_new: bool,
     /// The writer id of all new keys, so that a repeated rotation matches its first attempt.
     writer_id: u32,
 }
@@ -234,10 +232,8 @@ impl Keyring {
         metrics::storage_keys(keys.len());
         let state = State { keys: Arc::new(keys), current, epochs, stale_files };
         let (state, stores) = (RwLock::new(state), Mutex::new(Vec::new()));
-        let is_new = last_id.is_none();
         let rotation_lock = Mutex::new(());
-        let inner =
-            Inner { disk, wrapping, entropy, state, stores, rotation_lock, is_new, writer_id };
+        let inner = Inner { disk, wrapping, entropy, state, stores, rotation_lock, writer_id };
         Ok(Keyring { inner: Some(Arc::new(inner)) })
     }
 
@@ -364,12 +360,6 @@ impl Keyring {
         if let Some(status) = self.status() {
             metrics::oldest_key_age(now_ms.saturating_sub(status.oldest_epoch_start_ms));
         }
-    }
-
-    /// Returns `true` if no keys existed when the keyring was opened. Existing encrypted data then
-    /// indicates missing keys, not corruption.
-    pub(crate) fn is_new(&self) -> bool {
-        self.inner.as_ref().is_none_or(|inner| inner.is_new)
     }
 
     /// Registers a store that must re-encrypt its data before old keys are destroyed.

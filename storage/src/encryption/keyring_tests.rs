@@ -212,7 +212,7 @@ fn unencrypted_keyring_passes_bytes_through() {
 fn inspect_decrypts_without_modifying_files() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("keys");
-    assert!(Keyring::inspect(&path, WrappingKeys::default(), entropy(9)).unwrap().is_new());
+    Keyring::inspect(&path, WrappingKeys::default(), entropy(9)).unwrap();
     assert!(!path.exists());
     let files = || {
         let entries = std::fs::read_dir(&path).unwrap().map(|entry| entry.unwrap().path());
@@ -223,7 +223,7 @@ fn inspect_decrypts_without_modifying_files() {
     drop(keyring);
     let before = files();
     let keyring = Keyring::inspect(&path, WrappingKeys::default(), entropy(9)).unwrap();
-    assert!(can_decrypt(&keyring, &encrypted) && !keyring.is_new());
+    assert!(can_decrypt(&keyring, &encrypted));
     assert_eq!(files(), before);
 }
 

@@ -167,10 +167,7 @@ impl BlockReader {
         let available_keys = keys.view();
         reader.keys = available_keys.restrict_to(reader.key_id());
         if !available_keys.contains(reader.key_id()) {
-            return Err(match keys.is_new() {
-                true => Error::KeysMissing { path: reader.path },
-                false => reader.corruption_error(0, KEY_MISSING),
-            });
+            return Err(reader.corruption_error(0, KEY_MISSING));
         }
         Ok(reader)
     }

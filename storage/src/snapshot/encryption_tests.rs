@@ -196,17 +196,12 @@ fn unfinished_receive_does_not_block_key_retirement() {
 }
 
 #[test]
-fn missing_key_quarantines_snapshot_and_missing_keyring_fails_open() {
+fn missing_key_quarantines_snapshot() {
     let key_disk = MemoryKeyDisk::new();
     let disk = MemorySnapshotDisk::new();
     let snapshots = MemorySnapshots::open_encrypted(&disk, keys(&key_disk, 7)).unwrap();
     write(&snapshots, &source(9, "secret"));
     drop(snapshots);
-    for other in [Keyring::unencrypted(), keys(&MemoryKeyDisk::new(), 9)] {
-        let result = MemorySnapshots::open_encrypted(&disk, other).map(|_| ());
-        assert!(matches!(result, Err(Error::KeysMissing { .. })), "{result:?}");
-        assert!(disk.files().contains_key(FILE_NAME), "the snapshot should not be quarantined");
-    }
     let key_id = key_disk.files().into_keys().next().unwrap();
     drop(keys(&key_disk, 8));
     key_disk.remove(key_id);

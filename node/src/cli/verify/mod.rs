@@ -179,23 +179,14 @@ impl Verifier<'_> {
     }
 }
 
-/// Returns `true` if the error means that data is corrupt, as opposed to an I/O error, missing keys
-/// or an unsupported version.
+/// Returns `true` if the error means that data is corrupt, as opposed to an I/O error or an
+/// unsupported version.
 fn is_corruption(error: &Error) -> bool {
-    !matches!(
-        error,
-        Error::UnsupportedVersion { .. } | Error::KeysMissing { .. } | Error::Io { .. }
-    )
+    !matches!(error, Error::UnsupportedVersion { .. } | Error::Io { .. })
 }
 
 fn read_error(error: Error) -> ExitError {
-    let hint = match error {
-        Error::KeysMissing { .. } => {
-            "cannot decrypt the data: specify the key directory with --key-dir"
-        }
-        _ => "cannot read the data",
-    };
-    ExitError::new(ExitReason::DataDirectory, error).context(hint)
+    ExitError::new(ExitReason::DataDirectory, error).context("cannot read the data")
 }
 
 /// Copies a directory tree to a temporary directory, which is deleted when the returned value is

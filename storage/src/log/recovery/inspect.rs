@@ -17,8 +17,8 @@ use crate::{
 /// anything. The caller must ensure that the node is stopped.
 ///
 /// # Errors
-/// Returns [`Error::Io`] if the files cannot be read, [`Error::UnsupportedVersion`] if their format
-/// is not supported, or [`Error::KeysMissing`] if the log is encrypted and there are no keys.
+/// Returns [`Error::Io`] if the files cannot be read, or [`Error::UnsupportedVersion`] if their
+/// format is not supported.
 pub fn inspect_log(
     dir: &Path,
     expectations: &LogExpectations,

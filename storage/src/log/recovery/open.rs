@@ -103,9 +103,6 @@ pub(crate) fn open(
     }
     check_missing_first_segments(sequences, &mut replay);
     let replayed = replay.finish(&config.expectations, &config.keys.view());
-    if config.keys.is_new() && replayed.missing_keys > 0 {
-        return Err(Error::KeysMissing { path: dir.clone() });
-    }
     // Save in the new segment which groups are corrupt, so that this is still known after the
     // corrupt segments are deleted.
     for summary in &mut summaries {
@@ -271,9 +268,6 @@ pub(crate) fn inspect_segments(
     }
     check_missing_first_segments(sequences, &mut replay);
     let replayed = replay.finish(expectations, &keys.view());
-    if keys.is_new() && replayed.missing_keys > 0 {
-        return Err(Error::KeysMissing { path: dir.to_path_buf() });
-    }
     Ok(report(&replayed, &recovered, sequences.len(), recovered.epoch))
 }
 

@@ -94,9 +94,6 @@ pub(crate) struct ReplayOutput {
     pub(crate) usage: SegmentUsage,
     /// All corrupt locations found.
     pub(crate) corruptions: Vec<Corruption>,
-    /// Number of Raft groups that have log entries that cannot be decrypted because a storage key
-    /// is missing.
-    pub(crate) missing_keys: usize,
     /// Number of records replayed.
     pub(crate) records: u64,
 }
@@ -200,14 +197,13 @@ impl Replay {
             }
             groups.insert(id, group.written);
         }
-        let (records, count) = (self.records, missing_keys.len());
         let corruption = self
             .corruptions
             .into_iter()
             .map(|(_, corruption)| corruption)
             .chain(missing_keys)
             .collect();
-        ReplayOutput { groups, usage, corruptions: corruption, missing_keys: count, records }
+        ReplayOutput { groups, usage, corruptions: corruption, records: self.records }
     }
 
     /// Adds `group` with an empty log, unless replay already knows the group. Call this for a group

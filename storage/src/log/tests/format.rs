@@ -12,8 +12,7 @@ use super::{
     support::{config, keys, read_all_groups, write_and_wait},
 };
 use crate::{
-    Error, GroupId, Keyring, LogEntry, LogPosition, LogStore, MemoryKeyDisk, RecoveryReport,
-    SegmentLog,
+    Error, GroupId, LogEntry, LogPosition, LogStore, MemoryKeyDisk, RecoveryReport, SegmentLog,
     log::{
         format::{CrcChain, Record, RecordHeader, RecordKind, SegmentHeader, decode_record},
         segment::segment_path,
@@ -132,16 +131,6 @@ fn payloads_are_encrypted_and_unreadable_without_key() {
         assert!(![&b"first"[..], b"second"].iter().any(|text| contains(bytes, text)));
     }
     disk.power_cut();
-    let mut config = config(Path::new("/log"));
-    config.keys = keys(&MemoryKeyDisk::new(), 9);
-    let rejected = SegmentLog::open_with_disk(Arc::new(disk.clone()), config.clone()).map(|_| ());
-    assert!(
-        matches!(rejected, Err(Error::KeysMissing { .. })),
-        "the open should fail instead of marking groups corrupt: {rejected:?}"
-    );
-    config.keys = Keyring::unencrypted();
-    let rejected = SegmentLog::open_with_disk(Arc::new(disk.clone()), config).map(|_| ());
-    assert!(matches!(rejected, Err(Error::KeysMissing { .. })), "{rejected:?}");
     // Check that the log opens if its original storage key is available. Open a copy of the disk,
     // because compaction could re-encrypt the entries, and the check below needs them to use the
     // original key.

@@ -224,13 +224,7 @@ fn random_index_with_valid_checksum_does_not_panic() {
         let crc = crc32c::crc32c(&bytes[..end]);
         bytes[end..].copy_from_slice(&crc.to_le_bytes());
         let disk = SimDisk::with_files(&files, seed);
-        let (log, report) = match open(&disk) {
-            Ok(opened) => opened,
-            // Accept a missing key as an outcome, because the random changes may have replaced a
-            // key id in the index file with an id that does not exist.
-            Err(Error::KeysMissing { .. }) => continue,
-            Err(error) => panic!("seed {seed}: {error}"),
-        };
+        let (log, report) = open(&disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         used += usize::from(report.indexed_segments == index_paths.len());
         for group in log.groups() {
             // The changed index file may give wrong entry locations. Reading such entries must

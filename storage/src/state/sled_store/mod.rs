@@ -233,8 +233,7 @@ impl SledStore {
         let version = version
             .map_err(|_| self.corruption_error("the format version has an invalid length"))?;
         match version {
-            VERSION if self.keys.is_new() => Err(Error::KeysMissing { path: self.dir.clone() }),
-            VERSION => Ok(()),
+            VERSION if has_keys => Ok(()),
             VERSION_UNENCRYPTED if !has_keys => Ok(()),
             // The database was written without encryption, but encryption is now enabled. Store the
             // format version of encrypted databases, because the data written from now on cannot be

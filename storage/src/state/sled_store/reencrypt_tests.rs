@@ -100,10 +100,8 @@ fn plaintext_rows_are_readable_and_get_encrypted() {
     assert_eq!(encryption_key_id(&page.0, &stored), Ok(keys.status().unwrap().current));
     assert_eq!(all_rows(&store), to_rows(rows(0..40)));
     drop(store);
-    for other in [Keyring::unencrypted(), open_keyring(&MemoryKeyDisk::new())] {
-        let result = SledStore::open_with(dir.path(), SledConfig::default(), &other).map(|_| ());
-        assert!(matches!(result, Err(Error::KeysMissing { .. })), "{result:?}");
-    }
+    let result = SledStore::open(dir.path(), SledConfig::default()).map(|_| ());
+    assert!(matches!(result, Err(Error::UnsupportedVersion { .. })), "{result:?}");
 }
 
 #[test]
