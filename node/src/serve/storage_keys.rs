@@ -159,6 +159,28 @@ mod tests {
     }
 
     #[test]
+    fn corrupt_key_record_hides_no_lost_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path();
+        let [oldest, _] = [(); 2].map(|()| open(data, false).unwrap());
+        fs::create_dir(data.join("log")).unwrap();
+        fs::write(data.join("log/1.log"), "").unwrap();
+        let records = ["key-record", "key-record-copy"].map(|name| data.join(name));
+        // Each successful start repairs the record for the next round.
+        for record in &records {
+            fs::write(record, "corrupt data").unwrap();
+            fs::rename(&oldest, data.join("moved")).unwrap();
+            assert!(open(data, true).unwrap_err().contains("is missing or corrupt"));
+            fs::rename(data.join("moved"), &oldest).unwrap();
+            open(data, false).unwrap();
+        }
+        records.iter().for_each(|record| fs::write(record, "").unwrap());
+        assert!(open(data, true).unwrap_err().contains("key record"));
+        records.iter().for_each(|record| fs::remove_file(record).unwrap());
+        open(data, false).unwrap();
+    }
+
+    #[test]
     fn empty_or_short_wrapping_key_is_rejected() {
         let key = "ab".repeat(32);
         parse_wrapping_keys(&format!("{key}\r\n\n{key}\n")).unwrap();
