@@ -8,7 +8,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use heliograph_storage::{KEY_RECORD_FILE, Keyring, find_lost_key, keys_match};
+use heliograph_storage::{Keyring, find_lost_key, keys_match, read_key_record};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -115,6 +115,12 @@ pub(crate) enum DataDirError {
          good, empty the data and key directories, and then replace the node or restore a backup"
     )]
     KeyLost(PathBuf),
+    /// No copy of the list of needed keys is intact, so the keys cannot be checked.
+    #[error(
+        "the key record in {0} is corrupt; make sure that the key directory is the right one and \
+         is complete, and then delete the files `key-record` and `key-record-copy`"
+    )]
+    CorruptKeyRecord(PathBuf),
     /// The data directory has a layout version that this release does not support.
     #[error(
         "the data directory {path} has format {found}, but this version of heliograph supports \
@@ -382,12 +388,14 @@ pub(crate) fn check_keys(
     can_reseed: bool,
 ) -> Result<(), DataDirError> {
     let key_dir = resolve_key_dir(dir, key_dir);
-    let record = fs_util::if_exists(std::fs::read(dir.join(KEY_RECORD_FILE)));
-    let record = record.map_err(io_error(dir))?;
+    let record = read_key_record(dir).map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => DataDirError::CorruptKeyRecord(dir.to_owned()),
+        _ => io_error(dir)(error),
+    })?;
     // Subdirectories do not count, because an empty volume can contain `lost+found`.
     let list = |store: &str| fs_util::list_if_exists(&dir.join(store)).unwrap_or_default();
     let has_data = ["log", "state", "snapshots"].into_iter().flat_map(list).any(|it| it.is_file());
-    if !keys_match(&key_dir, record.as_deref(), has_data).map_err(io_error(&key_dir))? {
+    if !keys_match(&key_dir, record.as_ref(), has_data).map_err(io_error(&key_dir))? {
         return Err(DataDirError::KeyMismatch(key_dir, dir.to_owned()));
     }
     let lost = record.and_then(|record| find_lost_key(&key_dir, &record, can_reseed));

@@ -74,8 +74,8 @@ pub use blobs::{
     checksum_of, compute_root_checksum,
 };
 pub use encryption::{
-    KEY_RECORD_FILE, KeyEntropy, KeyStatus, Keyring, MemoryKeyDisk, RetirementProgress,
-    WrappingKeys, find_lost_key, keys_match,
+    KeyEntropy, KeyRecord, KeyStatus, Keyring, MemoryKeyDisk, RetirementProgress, WrappingKeys,
+    find_lost_key, keys_match, read_key_record,
 };
 pub use error::{Error, is_disk_failure};
 pub use log::{

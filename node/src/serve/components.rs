@@ -44,9 +44,9 @@ pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
     load_join_token(config)?;
     let key_dir = resolve_key_dir(&config.node.data_dir, config.storage.key_dir.as_deref());
     let can_reseed = EffectiveConfig::has_other_replicas(config);
-    // Other errors do not count, because this user may lack access to the directories.
-    if let Err(error @ (DataDirError::KeyMismatch(..) | DataDirError::KeyLost(_))) =
-        check_keys(&config.node.data_dir, Some(&key_dir), can_reseed)
+    // Access errors do not count, because this user may differ from the node's user.
+    if let Err(error) = check_keys(&config.node.data_dir, Some(&key_dir), can_reseed)
+        && !matches!(error, DataDirError::Io { .. } | DataDirError::PermissionDenied(_))
     {
         return Err(ExitError::new(ExitReason::DataDirectory, error));
     }

@@ -39,8 +39,9 @@ const LOCK_FILE: &str = "lock";
 /// not be loaded into memory.
 const MAX_READ_BYTES: u64 = 4096;
 
-/// Name of the key record in the data directory.
-pub const KEY_RECORD_FILE: &str = "key-record";
+/// Names of the key record in the data directory. There are two copies, so that one corrupt file
+/// neither prevents the start nor weakens the checks.
+const KEY_RECORD_FILES: [&str; 2] = ["key-record", "key-record-copy"];
 
 /// A key id and the raw contents of its file.
 pub(super) type RawKeyFile = (u32, Zeroizing<Vec<u8>>);
@@ -74,21 +75,16 @@ pub(super) trait KeyDisk: Send + Sync {
 }
 
 /// Returns whether the keys in `dir` belong to the data directory with the key record `record`.
-/// Without a valid record, keys must exist exactly if the data directory `has_data`.
+/// Without a record, keys must exist exactly if the data directory `has_data`.
 ///
 /// # Errors
 /// Fails if `dir` exists and cannot be listed.
-pub fn keys_match(dir: &Path, record: Option<&[u8]>, has_data: bool) -> io::Result<bool> {
+pub fn keys_match(dir: &Path, record: Option<&KeyRecord>, has_data: bool) -> io::Result<bool> {
     let ids: Vec<u32> = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         entries => entries?.flatten().filter_map(|it| key_id(it.file_name().to_str()?)).collect(),
     };
-    let Some(keys) = record.and_then(decode_record) else {
-        if record.is_some() {
-            tracing::warn!(file = KEY_RECORD_FILE, "key record is corrupt, ignoring it");
-        }
-        return Ok(ids.is_empty() != has_data);
-    };
+    let Some(KeyRecord(keys)) = record else { return Ok(ids.is_empty() != has_data) };
     let newest = keys.iter().filter(|(_, key)| key.is_needed).map(|(id, _)| *id).max();
     let belongs = |id: &u32| {
         // An unlisted older key is being destroyed. A newer one belongs to another copy of the data.
@@ -102,8 +98,8 @@ pub fn keys_match(dir: &Path, record: Option<&[u8]>, has_data: bool) -> io::Resu
 
 /// Returns the path of a key in `dir` that the data needs, but that is missing or corrupt. A
 /// corrupt file does not count if the node `can_reseed` its data from other replicas.
-pub fn find_lost_key(dir: &Path, record: &[u8], can_reseed: bool) -> Option<PathBuf> {
-    decode_record(record)?.into_iter().filter(|(_, key)| key.is_needed).find_map(|(id, _)| {
+pub fn find_lost_key(dir: &Path, record: &KeyRecord, can_reseed: bool) -> Option<PathBuf> {
+    record.0.iter().filter(|(_, key)| key.is_needed).find_map(|(&id, _)| {
         let path = key_path(dir, id);
         // Opening the keyring fails for the other errors, before it changes any data.
         let is_lost = match read_key_file(&path) {
@@ -118,10 +114,33 @@ pub fn find_lost_key(dir: &Path, record: &[u8], can_reseed: bool) -> Option<Path
     })
 }
 
+/// The entries of a valid key record by key id.
+pub struct KeyRecord(BTreeMap<u32, RecordedKey>);
+
 /// An entry of the key record.
 struct RecordedKey {
     writer_id: u32,
     is_needed: bool,
+}
+
+/// Returns the first intact copy of the key record in `data_dir`, or `None` if no copy exists.
+///
+/// # Errors
+/// Fails if no existing copy is intact. The kind is [`io::ErrorKind::InvalidData`] for corruption.
+pub fn read_key_record(data_dir: &Path) -> io::Result<Option<KeyRecord>> {
+    let mut result = Ok(None);
+    for file in KEY_RECORD_FILES {
+        let read = fs::read(data_dir.join(file));
+        match read.and_then(|it| decode_record(&it).ok_or(io::ErrorKind::InvalidData.into())) {
+            Ok(keys) => return Ok(Some(KeyRecord(keys))),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => {
+                tracing::warn!(file, %error, "key record is corrupt or unreadable");
+                result = Err(error);
+            }
+        }
+    }
+    result
 }
 
 /// Returns the entries of a valid key record by key id.
@@ -276,7 +295,7 @@ impl KeyDisk for KeyDir {
             record.extend([file.id, file.writer_id, 0].into_iter().flat_map(u32::to_le_bytes));
         }
         record.extend(crc32c::crc32c(&record).to_le_bytes());
-        replace_file(&dir.join(KEY_RECORD_FILE), &record)?;
+        KEY_RECORD_FILES.iter().try_for_each(|file| replace_file(&dir.join(file), &record))?;
         sync_dir(dir)
     }
 

@@ -307,7 +307,7 @@ fn key_record_follows_rotation_and_erasure() {
     let data = tempfile::tempdir().unwrap();
     let [dir, stale] = ["keys", "stale"].map(|name| data.path().join(name));
     let matches = |dir: &std::path::Path| {
-        let record = std::fs::read(data.path().join(crate::KEY_RECORD_FILE)).unwrap();
+        let record = crate::read_key_record(data.path()).unwrap().unwrap();
         crate::keys_match(dir, Some(&record), true).unwrap()
     };
     let wrapping = WrappingKeys::default;
@@ -319,7 +319,7 @@ fn key_record_follows_rotation_and_erasure() {
     keys.rotate(1).unwrap();
     assert!(matches(&dir) && !matches(&stale));
     keys.retire_step().unwrap();
-    let record = std::fs::read(data.path().join(crate::KEY_RECORD_FILE)).unwrap();
+    let record = crate::read_key_record(data.path()).unwrap().unwrap();
     assert_eq!(keys.status().unwrap().key_count, 1);
     assert_eq!(crate::find_lost_key(&dir, &record, false), None);
     assert!(crate::find_lost_key(&stale, &record, false).is_some());
@@ -330,19 +330,23 @@ fn key_record_follows_rotation_and_erasure() {
 
 /// Starts and stops a keyring in `data/keys` with one wrapping key for each byte of `wrapping`.
 /// Returns the path of the new key and the key record.
-fn run_once(data: &std::path::Path, wrapping: &[u8], seed: u64) -> (std::path::PathBuf, Vec<u8>) {
+fn run_once(
+    data: &std::path::Path,
+    wrapping: &[u8],
+    seed: u64,
+) -> (std::path::PathBuf, crate::KeyRecord) {
     let wrapping = Vec::from_iter(wrapping.iter().map(|byte| [*byte; 32]));
     let (dir, wrapping) = (data.join("keys"), WrappingKeys::new(&wrapping));
     let keys = Keyring::open_wrapped(&dir, Some(data), wrapping, entropy(seed), 0).unwrap();
     let path = dir.join(format!("{:08x}.key", keys.status().unwrap().current));
-    (path, std::fs::read(data.join(crate::KEY_RECORD_FILE)).unwrap())
+    (path, crate::read_key_record(data).unwrap().unwrap())
 }
 
 #[test]
 fn key_record_rejects_newer_key_and_other_key_with_same_id() {
     let data = tempfile::tempdir().unwrap();
     let dir = data.path().join("keys");
-    let matches = |record: &[u8]| crate::keys_match(&dir, Some(record), true).unwrap();
+    let matches = |record: &crate::KeyRecord| crate::keys_match(&dir, Some(record), true).unwrap();
     let (_, old) = run_once(data.path(), &[], 1);
     let (path, live) = run_once(data.path(), &[1], 2);
     assert!(matches(&live) && !matches(&old));
@@ -370,7 +374,7 @@ fn missing_older_key_is_lost_even_if_node_can_reseed() {
 fn key_record_matches_before_and_after_pending_key_is_created() {
     let data = tempfile::tempdir().unwrap();
     let dir = data.path().join("keys");
-    let read_record = || std::fs::read(data.path().join(crate::KEY_RECORD_FILE)).unwrap();
+    let read_record = || crate::read_key_record(data.path()).unwrap().unwrap();
     let wrapping = WrappingKeys::default();
     let keys = Keyring::open_wrapped(&dir, Some(data.path()), wrapping, entropy(1), 0).unwrap();
     let obstacle = dir.join(format!("{:08x}.key.new", keys.status().unwrap().current + 1));

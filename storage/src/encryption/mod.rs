@@ -30,7 +30,7 @@ mod reencrypt;
 mod wrapping;
 
 pub(crate) use cipher::{CIPHERTEXT_OFFSET, ENCRYPTION_OVERHEAD_BYTES, aes_256_gcm};
-pub use key_disk::{KEY_RECORD_FILE, MemoryKeyDisk, find_lost_key, keys_match};
+pub use key_disk::{KeyRecord, MemoryKeyDisk, find_lost_key, keys_match, read_key_record};
 pub(crate) use keyring::{Encryptor, KeyView};
 pub use keyring::{KeyEntropy, KeyStatus, Keyring, RetirementProgress};
 pub(crate) use reencrypt::{EncryptedStore, ReencryptProgress};
