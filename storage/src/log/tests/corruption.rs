@@ -25,7 +25,7 @@ use crate::{
             CrcChain, FORMAT_VERSION, RecordHeader, RecordKind, SegmentHeader,
             body::{self, GroupSummary},
         },
-        recovery::scan::scan,
+        recovery::scan::{ScanItem, scan},
         segment::segment_path,
     },
     test_rng::TestRng,
@@ -229,6 +229,27 @@ fn scrub_continues_after_corrupt_record_larger_than_its_step() {
     let log = open_unencrypted(&disk);
     append(&log, A, 1, 2, 3000);
     append(&log, B, 1, 2, 200);
+    corrupt_and_scrub(&disk, &log, b"1/0/1;1/0/1;");
+    assert!(log.corruption(A).is_some() && log.corruption(B).is_none());
+}
+
+#[test]
+fn scrub_finds_record_that_follows_corruption_and_ends_in_next_step() {
+    let disk = SimDisk::new(1);
+    let log = open_unencrypted(&disk);
+    append(&log, A, 1, 2, 200);
+    append(&log, B, 1, 2, 3000);
+    // A sync mark can lie between the two records. Corrupt it too.
+    disk.mutate_files(|bytes| {
+        let Ok(header) = SegmentHeader::decode(bytes) else { return };
+        let start = scan(bytes, &header, 0).items.iter().find_map(|item| match item {
+            ScanItem::Record(offset, record) if record.header.group == B => Some(*offset),
+            _ => None,
+        });
+        if let Some(start) = start {
+            bytes[start - 8..start].fill(0xff);
+        }
+    });
     corrupt_and_scrub(&disk, &log, b"1/0/1;1/0/1;");
     assert!(log.corruption(A).is_some() && log.corruption(B).is_none());
 }
