@@ -60,6 +60,9 @@ struct SegmentCursor {
     limit: u64,
     offset: u64,
     chain: Option<CrcChain>,
+    /// Whether the bytes before the cursor are corrupt. The next valid record then restarts the
+    /// checksum chain.
+    is_in_gap: bool,
     /// Byte offset of the first corrupt data that the scrubber found in this log segment, if any.
     first_corrupt_offset: Option<u64>,
     /// For each Raft group, the number of its last log record before the byte offset `limit`. If
@@ -119,6 +122,7 @@ impl LogScrubber {
             limit: segment.bytes,
             offset: 0,
             chain: None,
+            is_in_gap: false,
             first_corrupt_offset: None,
             record_numbers: is_active.then(|| written().collect()),
         })
@@ -188,8 +192,9 @@ impl SegmentCursor {
         let mut offset = if base == 0 { SEGMENT_HEADER_BYTES } else { 0 };
         while offset < bytes.len() {
             let found = decode_record(bytes, offset, chain.seed)
-                .filter(|next| next.previous_crc == chain.last_crc);
+                .filter(|next| self.is_in_gap || next.previous_crc == chain.last_crc);
             if let Some(record) = found {
+                self.is_in_gap = false;
                 chain.last_crc = record.crc;
                 offset = record.next_offset;
                 groups.record(self.sequence, &record);
@@ -203,28 +208,8 @@ impl SegmentCursor {
                 break;
             }
             self.report_corruption(shared, base + offset as u64);
-            let last = bytes.len().saturating_sub(RECORD_HEADER_BYTES);
-            let next =
-                (offset + RECORD_ALIGNMENT..=last).step_by(RECORD_ALIGNMENT).find_map(|offset| {
-                    decode_record(bytes, offset, chain.seed).map(|record| (offset, record))
-                });
-            match next {
-                Some((found, record)) => {
-                    chain.last_crc = record.previous_crc;
-                    offset = found;
-                }
-                // The buffer has no valid record after the corrupt data. However, a valid record
-                // may start in the last bytes of the buffer, so let the next scrub step read those
-                // bytes again.
-                None => {
-                    offset = if is_last {
-                        bytes.len()
-                    } else {
-                        last.max(offset + RECORD_ALIGNMENT) / RECORD_ALIGNMENT * RECORD_ALIGNMENT
-                    };
-                    break;
-                }
-            }
+            self.is_in_gap = true;
+            offset += RECORD_ALIGNMENT;
         }
         self.chain = Some(chain);
         base + offset as u64
