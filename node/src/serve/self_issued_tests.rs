@@ -2,6 +2,7 @@
 
 use std::{fs, path::Path, time::Duration};
 
+use clap::{Args as _, FromArgMatches as _};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use tokio::time::timeout;
@@ -10,7 +11,11 @@ use super::{
     components::load_identity,
     self_issued::{IssuerWatch, issue_https},
 };
-use crate::{config::Config, pki::certificate};
+use crate::{
+    cli::init_tls::{self, InitTlsArgs},
+    config::Config,
+    pki::certificate,
+};
 
 fn ca_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
@@ -53,6 +58,55 @@ fn node_trusts_its_intermediate_ca_but_not_the_root_above_it() {
     let https = issue_https(&config).unwrap().unwrap();
     assert_eq!(certificate::hosts(https.as_bytes()).unwrap(), ["relay.example", "fd00::7"]);
     assert_eq!(CertificateDer::pem_slice_iter(https.as_bytes()).count(), 3);
+}
+
+#[test]
+fn replacing_the_cas_of_a_shared_configuration_leaves_no_old_ca() {
+    let (tls, node) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (tls, node) = (tls.path(), node.path());
+    let run = |flag: &str| {
+        let command = InitTlsArgs::augment_args(clap::Command::new("init-tls"));
+        let matches = command.get_matches_from(["init-tls", "--dir", tls.to_str().unwrap(), flag]);
+        init_tls::run(&InitTlsArgs::from_arg_matches(&matches).unwrap())
+    };
+    let names = || fs::read_dir(tls).unwrap().map(|entry| entry.unwrap().file_name());
+    let newest = |name: &str| {
+        certificate::first_pem_certificate(&fs::read_to_string(tls.join(name)).unwrap())
+    };
+    let der = |pem: &str| CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
+    run("--seed=seed.example").unwrap();
+    for name in names() {
+        fs::copy(tls.join(&name), node.join(&name)).unwrap();
+    }
+    let path = node.join("heliograph.toml");
+    let own_keys = "[node]\nid = 7\naddress = '[fd00::7]:7400'\n";
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("[node]\n", own_keys)).unwrap();
+    let config = crate::config::load(&path, []).unwrap();
+    // Returns the CAs that the node then trusts, and the CA that issues its HTTPS certificate.
+    let install = |extension: &str| {
+        for name in ["cluster-ca", "client-ca"].map(|stem| format!("{stem}.{extension}")) {
+            fs::copy(tls.join(&name), node.join(&name)).unwrap();
+        }
+        let https = issue_https(&config).unwrap().unwrap();
+        let issuer = CertificateDer::pem_slice_iter(https.as_bytes()).nth(1).unwrap().unwrap();
+        (load_identity(&config).unwrap().roots, issuer)
+    };
+    let old = ["cluster-ca.crt", "client-ca.crt"].map(newest);
+    run("--rotate-ca").unwrap();
+    let new = ["cluster-ca.crt", "client-ca.crt"].map(newest);
+    for (extension, client_ca) in [("crt", &old[1]), ("key", &new[1])] {
+        let (roots, issuer) = install(extension);
+        assert!(roots.contains(&der(&old[0])) && roots.contains(&der(&new[0])), "{extension}");
+        assert_eq!(issuer, der(client_ca), "{extension}");
+    }
+    run("--renew").unwrap_err();
+    run("--retire-old-ca").unwrap();
+    let (roots, issuer) = install("crt");
+    assert!(roots.iter().all(|root| *root == der(&new[0])) && issuer == der(&new[1]));
+    for name in names() {
+        let text = fs::read_to_string(tls.join(&name)).unwrap();
+        assert!(!old.iter().any(|ca| text.contains(ca.trim())), "{}", name.display());
+    }
 }
 
 #[test]
