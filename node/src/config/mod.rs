@@ -396,7 +396,7 @@ pub(crate) struct PeerSection {
     /// contain both the old and the new CA. Required unless `peer.issuer-key-file` is set.
     pub(crate) ca_file: Option<PathBuf>,
     /// PEM file with the certificate of a CA with which the node issues and renews its own
-    /// certificate. The node trusts the first certificate in the file, but not the CAs above it.
+    /// certificate. The node trusts the certificate that matches the key, but not its parent CAs.
     /// See [Certificates](../guides/certificates.md#let-nodes-issue-their-own-certificates).
     pub(crate) issuer_certificate_file: Option<PathBuf>,
     /// PEM file with the RSA, ECDSA or Ed25519 private key for `peer.issuer-certificate-file`.

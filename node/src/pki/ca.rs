@@ -32,6 +32,16 @@ pub(crate) struct CertifiedKeyPem {
     pub(crate) key: String,
 }
 
+impl CertifiedKeyPem {
+    /// Returns the PEM text from the CA that belongs to the key onward, or all of it if no CA does.
+    /// While a CA is replaced, a node has the new CA's certificate before it has the new key.
+    pub(crate) fn issuer_chain(&self) -> &str {
+        let pem = self.certificate.as_str();
+        let mut chains = pem.match_indices("-----BEGIN").map(|(start, _)| &pem[start..]);
+        chains.find(|chain| CaKey::load(chain, &self.key).is_ok()).unwrap_or(pem)
+    }
+}
+
 /// The validity period of a certificate.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Validity {
@@ -74,15 +84,13 @@ impl CertificateAuthority {
         Ok((Self::load(&pair)?, pair))
     }
 
-    /// Loads an existing CA from its PEM certificate and key. The PEM text may also contain older
-    /// CAs, so only its first certificate is used.
+    /// Loads the CA that belongs to the key. The PEM text may also contain other CAs.
     pub(crate) fn load(pair: &CertifiedKeyPem) -> Result<Self, rcgen::Error> {
-        let key = CaKey::load(&pair.certificate, &pair.key)?;
-        let not_after = certificate::earliest_expiry(
-            certificate::first_pem_certificate(&pair.certificate).as_bytes(),
-        );
+        let pem = certificate::first_pem_certificate(pair.issuer_chain());
+        let key = CaKey::load(&pem, &pair.key)?;
+        let not_after = certificate::earliest_expiry(pem.as_bytes());
         let not_after = not_after.map_err(|_| rcgen::Error::CouldNotParseCertificate)?;
-        let issuer = Issuer::from_ca_cert_pem(&pair.certificate, key)?;
+        let issuer = Issuer::from_ca_cert_pem(&pem, key)?;
         Ok(Self { issuer, not_after: Duration::from_secs(not_after) })
     }
 

@@ -133,7 +133,7 @@ data-dir = "/var/lib/heliograph"
 [peer]
 issuer-certificate-file = "cluster-ca.crt"
 issuer-key-file = "cluster-ca.key"
-ca-file = "trusted-cas.crt"
+ca-file = "cluster-ca.crt"
 
 [client]
 issuer-certificate-file = "client-ca.crt"

@@ -80,14 +80,14 @@ pub(super) fn renew_https(config: &Config) -> anyhow::Result<()> {
     fs_util::write(&path, pem, FileMode::Private)
 }
 
-/// Loads a CA. Also returns the content of its certificate file.
+/// Loads a CA. Also returns its certificate and the rest of its certificate file.
 fn load_ca(files: IssuerFiles<'_>) -> anyhow::Result<(CertificateAuthority, String)> {
     let pair =
         CertifiedKeyPem { certificate: read_text(files.certificate)?, key: read_text(files.key)? };
     let ca = CertificateAuthority::load(&pair).with_context(|| {
         format!("cannot use {} and {} as a CA", files.certificate.display(), files.key.display())
     })?;
-    Ok((ca, pair.certificate))
+    Ok((ca, pair.issuer_chain().to_owned()))
 }
 
 /// Detects when the node must issue new certificates.

@@ -34,9 +34,6 @@ use crate::{
 pub(crate) const CLUSTER_FILE: &str = "cluster.toml";
 /// The configuration file that all nodes share if the cluster has seeds.
 const SHARED_CONFIG_FILE: &str = "heliograph.toml";
-/// The CAs that nodes with a shared configuration trust. It is a separate file, because all nodes must
-/// trust a new CA before any node issues a certificate with it.
-const TRUSTED_CAS_FILE: &str = "trusted-cas.crt";
 /// The file that holds the token for the admin API.
 const ADMIN_TOKEN_FILE: &str = "admin-token";
 /// The file name, without `.crt` or `.key`, of the CA that signs the certificates for connections
@@ -68,6 +65,9 @@ pub(crate) enum InitTlsError {
          new certificates before you retire the old CAs"
     )]
     NotRenewed(u16),
+    /// `--renew` found no node certificates.
+    #[error("{0} has no node certificates. Nodes with the CAs' keys renew their own certificates")]
+    NothingToRenew(PathBuf),
     /// `init-tls` cannot read or write a file.
     #[error("cannot access {path}")]
     Io {
@@ -107,7 +107,10 @@ fn execute(args: &InitTlsArgs) -> Result<(), InitTlsError> {
     let dir = &args.dir;
     let validity = Validity { start: clock::since_epoch(), days: args.days };
     if args.renew {
-        renewal::print_renewed(dir, &renewal::renew(dir, validity)?);
+        match renewal::renew(dir, validity)?.as_slice() {
+            [] => return Err(InitTlsError::NothingToRenew(dir.clone())),
+            nodes => renewal::print_renewed(dir, nodes),
+        }
     } else if args.rotate_ca {
         renewal::rotate_cas(dir, validity.start)?;
         renewal::print_rotated(dir);
@@ -181,8 +184,6 @@ fn write_shared_config(dir: &Path, cluster: &ClusterFile, name: &str) -> Result<
     let path = dir.join(CLUSTER_FILE);
     fs_util::write_atomic(&path, cluster.to_toml(name).as_bytes(), FileMode::Public)
         .map_err(io_error(&path))?;
-    let ca = read_file(&dir.join(format!("{CLUSTER_CA}.crt")))?;
-    create_file(&dir.join(TRUSTED_CAS_FILE), ca.as_bytes(), FileMode::Public)?;
     create_file(&dir.join(SHARED_CONFIG_FILE), cluster.shared_config().as_bytes(), FileMode::Public)
 }
 
@@ -367,7 +368,6 @@ fn print_created_shared(dir: &Path) {
     outln!("  heliograph.toml          configuration of every node");
     outln!("  cluster.toml             cluster id and seeds, for later runs of init-tls");
     outln!("  cluster-ca.crt, .key     CA with which each node issues its peer certificate");
-    outln!("  trusted-cas.crt          CAs whose peer certificates the nodes accept");
     outln!("  client-ca.crt, .key      CA for HTTPS certificates; clients must trust the .crt");
     outln!("  admin-token              token for the admin API");
     outln!("\nNext steps:");

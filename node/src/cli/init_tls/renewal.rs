@@ -19,6 +19,10 @@ use crate::{
     },
 };
 
+/// The step that follows every change of the CA certificate files.
+const INSTALL_CAS: &str = "copy cluster-ca.crt and client-ca.crt to every node and send it SIGHUP;\n     \
+                           give client-ca.crt to clients";
+
 /// Renews the certificates of every node that has a certificate in `dir`. The host names stay the
 /// same. Returns the ids of those nodes.
 pub(crate) fn renew(dir: &Path, validity: Validity) -> Result<Vec<u16>, InitTlsError> {
@@ -130,16 +134,15 @@ pub(crate) fn print_renewed(dir: &Path, nodes: &[u16]) {
 pub(crate) fn print_rotated(dir: &Path) {
     outln!("Created new CAs in {}. The old CAs are still trusted.", dir.display());
     outln!("\nComplete each of these steps on all nodes before starting the next:");
-    outln!(
-        "  1. copy cluster-ca.crt to every node and send it SIGHUP; give client-ca.crt to \
-         clients"
-    );
+    outln!("  1. {INSTALL_CAS}");
     let dir = shell_word(&dir.to_string_lossy());
-    outln!("  2. run `heliograph init-tls --dir {dir} --renew` and follow its instructions");
+    outln!("  2. if a node has cluster-ca.key or client-ca.key, replace them and send it SIGHUP;");
+    outln!("     for other nodes, run `heliograph init-tls --dir {dir} --renew`");
     outln!("  3. run `heliograph init-tls --dir {dir} --retire-old-ca`");
 }
 
 pub(crate) fn print_retired(dir: &Path) {
     outln!("Removed the old CAs from the CA files in {}.", dir.display());
-    outln!("\nNext, copy cluster-ca.crt to every node and send SIGHUP to the node.");
+    outln!("\nNodes and clients still trust the old CAs. Next:\n  1. {INSTALL_CAS}");
+    outln!("  2. check that `heliograph cluster status` shows no alarm");
 }
