@@ -177,3 +177,41 @@ fn read_applied(stores: &Stores, group: GroupId) -> io::Result<(AppliedState, Ap
     let decode = |bytes: Option<Bytes>| bytes.map(|bytes| AppliedState::decode(&bytes)).transpose();
     Ok((decode(rows)?.unwrap_or_default(), decode(snapshot)?.unwrap_or_default()))
 }
+
+#[cfg(test)]
+mod tests {
+    use heliograph_storage::{
+        Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
+        MemorySnapshots, MemoryStateDisk, MemoryStore,
+    };
+
+    use super::*;
+    use crate::replication::raft::{forced_membership, raft_id};
+
+    #[tokio::test]
+    async fn replica_that_has_applied_nothing_is_a_voter_by_its_first_entry() {
+        let store = Arc::new(MemoryLog::new(MemoryLogDisk::new(), Box::new(|| {})));
+        let stores = Stores {
+            log: store.clone(),
+            state: Arc::new(MemoryStore::open(&MemoryStateDisk::new())),
+            snapshots: Arc::new(MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap()),
+            blobs: Arc::new(MemoryBlobStore::open(&MemoryBlobDisk::new())),
+            keys: Keyring::unencrypted(),
+        };
+        let (node, voter) = (NodeId(1), raft_id(NodeId(1), 0));
+        let membership = forced_membership(&BTreeSet::from([voter]), &BTreeSet::new());
+        let log = GroupLog::new(Arc::clone(&stores.log), METADATA_GROUP, 0);
+        let entries = vec![EntryPayload::Membership(membership)];
+        let mut append = Box::pin(log.force_append(voter, 1, entries));
+        loop {
+            tokio::select! {
+                biased; // Check whether the append has finished before syncing the log again.
+                result = &mut append => break result.unwrap(),
+                () = tokio::task::yield_now() => { store.sync(); }
+            }
+        }
+        let report = inspect_replica(&Survivor { node, stores }, METADATA_GROUP).await;
+        let report = report.unwrap().unwrap();
+        assert!(report.last_index == 0 && report.is_voter(), "{report:?}");
+    }
+}
