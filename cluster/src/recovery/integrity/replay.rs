@@ -68,7 +68,7 @@ pub(crate) async fn replay(
 ) -> io::Result<()> {
     let mut log = state.log().clone();
     let end = log.last_index().map_or(0, |last| last + 1);
-    let mut next = state.applied().log_id.map_or(0, |applied| applied.index + 1);
+    let mut next = state.applied().next_index();
     while next < end {
         let entries = log.limited_get_log_entries(next, end).await?;
         let last = entries.last();

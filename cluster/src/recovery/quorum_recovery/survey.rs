@@ -137,7 +137,7 @@ async fn inspect_replica(survivor: &Survivor, group: GroupId) -> io::Result<Opti
     let applied = if snapshot.log_id > rows.log_id { snapshot } else { rows };
     let vote = log.read_vote().await?;
     let mut membership = applied.membership.membership().clone();
-    for entry in log.try_get_log_entries(applied.index() + 1..).await? {
+    for entry in log.try_get_log_entries(applied.next_index()..).await? {
         if let EntryPayload::Membership(newer) = entry.payload {
             membership = newer;
         }

@@ -35,6 +35,11 @@ impl AppliedState {
         self.log_id.map_or(0, |log_id| log_id.index)
     }
 
+    /// Returns the index of the first entry that is not applied. A log starts at index 0.
+    pub(crate) fn next_index(&self) -> u64 {
+        self.log_id.map_or(0, |log_id| log_id.index + 1)
+    }
+
     pub(crate) fn snapshot_meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.log_id, last_membership: self.membership.clone() }
     }
