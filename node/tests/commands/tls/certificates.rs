@@ -132,3 +132,35 @@ fn nodes_renew_peer_certificates_once_cluster_stores_ca() {
         days => Err(days),
     });
 }
+
+#[test]
+#[ignore = "slow"]
+fn stored_ca_that_nodes_do_not_trust_is_reported_until_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = tls_cluster::start(dir.path(), 2);
+    nodes.iter().for_each(TlsNode::wait_until_ready);
+    let url = format!("http://127.0.0.1:{}", nodes[0].admin);
+    let (token, tls) = (dir.path().join("token"), dir.path().join("tls"));
+    let cluster = |command: &[&str]| {
+        let target = ["--url", &url, "--token-file", token.to_str().unwrap()];
+        utf8(&support::heliograph(&[&["cluster"], command, &target].concat()).stdout)
+    };
+    let wait_for = |command: &str, text: &str| {
+        eventually_blocking(secs(150), || match cluster(&[command]) {
+            output if output.contains(text) => Ok(()),
+            output => Err(output),
+        });
+    };
+    let store_ca = || {
+        cluster(&["certificates", "--store-ca", tls.to_str().unwrap()]);
+        wait_for("certificates", "nodes renew their peer certificates automatically");
+    };
+    store_ca();
+    for step in ["--rotate-ca", "--renew", "--retire-old-ca"] {
+        init_tls(dir.path(), &[step]);
+        nodes.iter().for_each(TlsNode::reload);
+    }
+    wait_for("certificates", "use --store-ca to renew");
+    wait_for("status", "config-drift");
+    store_ca();
+}
