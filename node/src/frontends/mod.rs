@@ -95,7 +95,7 @@ pub(crate) fn build(
 
 /// Returns a check that signs a certificate for this node, and verifies it with the CA files.
 /// The check reads the files each time, because a CA rotation changes them.
-fn ca_check(config: &Config) -> CaCheck {
+pub(crate) fn ca_check(config: &Config) -> CaCheck {
     let name = node_dns_name(NodeId(config.node.id), config.cluster_id());
     let files = [config.peer.ca_file.clone(), config.peer.issuer_certificate_file.clone()];
     Arc::new(move |ca: &ClusterCa| {

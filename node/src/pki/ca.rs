@@ -22,6 +22,9 @@ pub(crate) const RENEWAL_WINDOW_SECS: u64 = LEAF_VALIDITY_DAYS / 3 * SECS_PER_DA
 /// A new certificate's validity starts this long before the current time, so that machines whose
 /// clocks are behind accept it.
 const BACKDATE: Duration = Duration::from_secs(3_600);
+/// The text with which the alarm `config-drift` reports a stored CA that the node cannot use.
+pub(crate) const UNTRUSTED_CA_PROBLEM: &str =
+    "The node does not trust the CA that the cluster stores, so that CA renews no certificates.";
 
 /// A certificate and its private key, in PEM format.
 #[derive(Clone, Serialize, Deserialize)]

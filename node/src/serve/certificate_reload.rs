@@ -3,7 +3,12 @@
 //! Expiry times appear in a metric and in the cluster status. Log warnings start 30 days before a
 //! certificate expires.
 
-use std::{fs, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fs,
+    path::PathBuf,
+    sync::{Arc, atomic::AtomicBool},
+    time::Duration,
+};
 
 use anyhow::Context as _;
 use heliograph_cluster_api::admin::{
@@ -65,6 +70,8 @@ pub(super) struct CertificateMonitor {
     acme: Option<AcmeFrontend>,
     /// Why the last reload failed. A start would fail for the same reason.
     pub(super) reload_error: Mutex<Option<String>>,
+    /// Whether the cluster stores a CA that this node does not trust.
+    pub(super) is_ca_untrusted: AtomicBool,
 }
 
 impl CertificateMonitor {

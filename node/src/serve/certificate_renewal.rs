@@ -4,6 +4,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    sync::atomic::{AtomicBool, Ordering},
     time::{Duration, SystemTime},
 };
 
@@ -15,7 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::{
     clock::{self, SECS_PER_DAY},
     config::Config,
-    frontends::ClusterCa,
+    frontends::{ClusterCa, ca_check},
     fs_util::{self, FileMode},
     pki::{
         ca::{self, CertifiedKeyPem, LEAF_VALIDITY_DAYS, RENEWAL_WINDOW_SECS, Validity},
@@ -57,10 +58,15 @@ pub(super) fn peer_certificate_files(config: &Config) -> Option<[PathBuf; 2]> {
 }
 
 /// Waits until the certificates must be reloaded, because the node renewed its certificate or the
-/// files changed.
-pub(super) async fn wait_for_change(config: &Config, entities: &Entities) {
+/// files changed. Meanwhile, keeps `is_ca_untrusted` up to date for the stored CA.
+pub(super) async fn wait_for_change(
+    config: &Config,
+    entities: &Entities,
+    is_ca_untrusted: &AtomicBool,
+) {
+    let (entity_id, is_usable) = (ClusterCa::entity_id(), ca_check(config));
     let mut watch = loop {
-        match entities.watch(&ClusterCa::entity_id()) {
+        match entities.watch(&entity_id) {
             Ok(watch) => break watch,
             Err(_) => sleep(WATCH_RETRY_DELAY).await,
         }
@@ -70,11 +76,17 @@ pub(super) async fn wait_for_change(config: &Config, entities: &Entities) {
         // Wait until the CA stored in the cluster changes or `CHECK_INTERVAL` passes. In both
         // cases, check the certificates next.
         let _ = timeout(CHECK_INTERVAL, watch.changed()).await;
+        let ca = entities.read(&entity_id, Instant::now() + REQUEST_TIMEOUT, ClusterCa::load).await;
+        if let Ok(ca) = &ca {
+            is_ca_untrusted.store(ca.as_ref().is_some_and(|ca| !is_usable(ca)), Ordering::Relaxed);
+        }
         if renew_with_local_ca(config) || certificate_mtimes(config) != initial_mtimes {
             return;
         }
-        let Some([current, _]) = peer_certificate_files(config) else { continue };
-        match renew_if_due(config, &current, entities).await {
+        let (Some([current, _]), Ok(Some(ca))) = (peer_certificate_files(config), ca) else {
+            continue;
+        };
+        match renew_if_due(config, &current, ca) {
             Ok(true) => return,
             Ok(false) => {}
             Err(error) => {
@@ -111,25 +123,14 @@ fn certificate_mtimes(config: &Config) -> Vec<(PathBuf, Option<SystemTime>)> {
 
 /// Renews the node's certificate, whose file is at `current`, if it expires soon. Returns `true` if
 /// a new certificate was written.
-async fn renew_if_due(
-    config: &Config,
-    current: &Path,
-    entities: &Entities,
-) -> anyhow::Result<bool> {
+fn renew_if_due(config: &Config, current: &Path, stored_ca: ClusterCa) -> anyhow::Result<bool> {
     let current = fs::read(current)?;
     let not_after = certificate::earliest_expiry(&current)?;
     let now = clock::since_epoch();
     if not_after.saturating_sub(now.as_secs()) > RENEWAL_WINDOW_SECS {
         return Ok(false);
     }
-    let entity_id = ClusterCa::entity_id();
-    let stored_ca =
-        entities.read(&entity_id, Instant::now() + REQUEST_TIMEOUT, ClusterCa::load).await;
-    let Some(ClusterCa { certificate, key }) =
-        stored_ca.context("cannot read the stored CA from the cluster")?
-    else {
-        return Ok(false);
-    };
+    let ClusterCa { certificate, key } = stored_ca;
     // Give the new certificate the same start time as the current certificate. If this node's clock
     // is ahead, a start time of "now" would be in the future for other nodes, and they would reject
     // the certificate.

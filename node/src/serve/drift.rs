@@ -2,7 +2,7 @@
 //! actually uses, or from those of its peers. A running node raises an alarm for these differences,
 //! logs them, and counts them in a metric.
 
-use std::{convert::Infallible, time::Duration};
+use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
 
 use heliograph_cluster::{ConfigDifferences, Node, NodeId};
 use heliograph_cluster_api::admin::{AlarmKind, Alarms};
@@ -15,6 +15,7 @@ use crate::{
         Config,
         drift::{Drift, EffectiveConfig},
     },
+    pki::ca::UNTRUSTED_CA_PROBLEM,
     telemetry::metrics::CONFIG_DRIFT,
 };
 
@@ -72,6 +73,11 @@ pub(super) async fn watch(
         node.compare_config(&mut peers).await;
         let mut drift = if version.is_some() { saved.drift(config) } else { Vec::new() };
         drift.extend(peers.by_key().into_iter().map(peer_drift));
+        drift.extend(certificates.is_ca_untrusted.load(Ordering::Relaxed).then(|| Drift {
+            key: "peer.ca-file".into(),
+            problem: UNTRUSTED_CA_PROBLEM.into(),
+            fix: "Run `heliograph cluster certificates` with --store-ca or --delete-ca.".into(),
+        }));
         if drift != reported {
             report(&node.alarms(), &drift, &reported);
             reported = drift;

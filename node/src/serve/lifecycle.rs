@@ -289,8 +289,9 @@ async fn serve(
     let mut disk_recovery = std::pin::pin!(wait_for_disk_recovery(running, config));
     let drift = super::drift::watch(&running.node, config, &running.keys, &running.certificates);
     let mut drift = std::pin::pin!(drift);
-    let entities = running.node.entities();
-    let next_renewal = || Box::pin(certificate_renewal::wait_for_change(config, &entities));
+    let (entities, untrusted) = (running.node.entities(), &running.certificates.is_ca_untrusted);
+    let next_renewal =
+        || Box::pin(certificate_renewal::wait_for_change(config, &entities, untrusted));
     let mut renewal = next_renewal();
     let (mut next_warning, mut warnings) = (Instant::now() + NOT_READY_LOG_INTERVAL, 0);
     let budget = components::ShutdownBudget::new(config.shutdown.timeout);

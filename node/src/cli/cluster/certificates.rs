@@ -20,7 +20,7 @@ use crate::{
     clock,
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util,
-    pki::ca::{CertificateAuthority, CertifiedKeyPem},
+    pki::ca::{CertificateAuthority, CertifiedKeyPem, UNTRUSTED_CA_PROBLEM},
 };
 
 /// The JSON output of `cluster certificates`.
@@ -71,7 +71,9 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
             rows.push(row("-".into(), "unknown".into()));
         }
     }
-    let advice = match has_ca {
+    let are_renewed =
+        has_ca && !status.alarms.iter().any(|alarm| alarm.detail.contains(UNTRUSTED_CA_PROBLEM));
+    let advice = match are_renewed {
         true => "nodes renew their peer certificates automatically",
         false => {
             "renew the certificates with `heliograph init-tls --dir . --renew` in the directory \
@@ -82,7 +84,7 @@ pub(super) async fn run(args: &CertificatesArgs) -> Result<(), ExitError> {
     let text = format_table(["NODE", "CERTIFICATE", "EXPIRY"], rows) + advice;
     let nodes = status.nodes.into_iter();
     let nodes = nodes.map(|it| NodeCertificates { node: it.id, certificates: it.certificates });
-    print_result(output, &CertificatesOutput { nodes: nodes.collect(), are_renewed: has_ca }, text);
+    print_result(output, &CertificatesOutput { nodes: nodes.collect(), are_renewed }, text);
     Ok(())
 }
 
