@@ -188,4 +188,14 @@ mod tests {
             parse_wrapping_keys(text).unwrap_err();
         }
     }
+
+    #[test]
+    fn root_cannot_open_key_directory_of_another_user() {
+        let (data, keys) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        // Only root can give a directory away.
+        if std::os::unix::fs::chown(keys.path(), Some(54_321), None).is_ok() {
+            assert!(open_keyring(keys.path(), data.path(), None, false).is_err());
+            assert_eq!(fs::read_dir(keys.path()).unwrap().count(), 0);
+        }
+    }
 }
