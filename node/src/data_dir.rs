@@ -58,8 +58,8 @@ pub(crate) enum DataDirError {
     },
     /// The user that runs the process may not access the data directory.
     #[error(
-        "this user may not access {0}; run the command as the user that owns the data \
-         directory, or choose another data directory"
+        "{0} belongs to another user or is not accessible; run the command as its owner (with \
+         `sudo -u`), or choose another directory"
     )]
     PermissionDenied(PathBuf),
     /// `identity.json`, which records the node and cluster that own the data directory, cannot be

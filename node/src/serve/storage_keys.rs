@@ -11,7 +11,7 @@ use heliograph_storage::{Error as StorageError, Keyring, MemoryKeyDisk, Wrapping
 use zeroize::Zeroizing;
 
 use crate::{
-    data_dir::{check_keys, resolve_key_dir},
+    data_dir::{check_keys, check_user, resolve_key_dir},
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     random,
 };
@@ -41,6 +41,7 @@ pub(crate) fn open_keyring(
     wrapping_key_file: Option<&Path>,
     can_reseed: bool,
 ) -> Result<Keyring, ExitError> {
+    check_user(dir).or_exit(ExitReason::DataDirectory)?;
     check_keys(data_dir, Some(dir), can_reseed).or_exit(ExitReason::DataDirectory)?;
     let (wrapping, now_ms) =
         (load_wrapping_keys(wrapping_key_file)?, Env::system().clock.wall_ms());
