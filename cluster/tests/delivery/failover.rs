@@ -200,7 +200,9 @@ fn sim_graceful_shutdown_closes_connections_and_transfers_leadership() {
 
 #[test]
 fn sim_partitioned_node_does_not_accept_revoked_key() {
-    for seed in 90..95 {
+    /// Enough for a commit, but shorter than the rest of the isolated node's lease.
+    const FIRST_TRY: Duration = Duration::from_millis(200);
+    for seed in 90..98 {
         simulate(seed, |seed| async move {
             let cluster = Cluster::start(seed).await;
             let bob = Device::register(&cluster, 0, "bob").await;
@@ -214,7 +216,15 @@ fn sim_partitioned_node_does_not_accept_revoked_key() {
             cluster.fabric.isolate(NodeId(u16::try_from(isolated + 1).unwrap()));
             let started = Instant::now();
             let relay = cluster.relay(leader);
-            relay.revoke_keys(&principal, RevokeScope::ThisKey, deadline()).await.unwrap();
+            if seed < 95 {
+                relay.revoke_keys(&principal, RevokeScope::ThisKey, deadline()).await.unwrap();
+            } else {
+                // The first attempt revokes the key and times out, so the retry must wait.
+                let reassign =
+                    relay.reassign_device(&bob.id, [9; 32], u64::MAX, started + FIRST_TRY);
+                assert_eq!(reassign.await, Err(RelayError::Unavailable), "seed {seed}");
+                assert_eq!(relay.reserve_device(&bob.id, [9; 32], deadline()).await, Ok(false));
+            }
             assert!(started.elapsed() < Duration::from_secs(3), "{:?}", started.elapsed());
             let short_deadline = Instant::now() + Duration::from_millis(200);
             let result = cluster.relay(isolated).authenticate(&bob.key, short_deadline).await;
