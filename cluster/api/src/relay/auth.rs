@@ -30,7 +30,8 @@ pub trait Auth: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<ApiKey, RelayError>>;
 
     /// Assigns a device id to a new public key, even if the id already has an owner. Also revokes
-    /// all API keys of the device.
+    /// all API keys of the device, and returns once no node accepts them. A repeated call waits
+    /// too, and so does [`Self::reserve_device`] with the same key.
     ///
     /// `since_ms` is the time at which the reassignment was requested, in milliseconds since the
     /// Unix epoch. The call does nothing if the device was registered after that time.

@@ -10,7 +10,7 @@ use super::admin::{Purge, purge};
 use crate::{
     machine::{
         ApiKeyRow, Ban, Calendar, Command, DeviceRow, queries,
-        typed::{self, TypedCommand},
+        typed::{self, Revocation},
     },
     messaging::{
         leader::{
@@ -280,16 +280,17 @@ impl ShardRequest for Ban {
 
 /// Proposes a command that revokes credentials, and waits until no node accepts them. `requested` is
 /// announced even if the command changes nothing, because an earlier attempt may not have finished.
-async fn revoke(
+pub(super) async fn revoke<T>(
     leader: &Leader,
     mailbox: MailboxKey,
-    command: TypedCommand<Vec<u64>>,
+    Revocation(command): Revocation<T>,
     requested: Option<KeyEvent>,
     deadline: Instant,
-) -> LeaderResult<()> {
+) -> LeaderResult<T> {
     let (shard, fence) = leader.shards.require_slot_leader(mailbox.slot())?;
     let leader_since = leader.grantor.enter_term(fence);
-    let key_ids = propose(&shard, command, deadline).await?;
+    let (result, key_ids) = propose(&shard, command, deadline).await?;
+    let Some(key_ids) = key_ids else { return Ok(result) };
     let others = key_ids
         .into_iter()
         .map(|id| KeyEvent::Revoked(Some(id)))
@@ -298,5 +299,5 @@ async fn revoke(
         .chain(requested)
         .map(|event| leader.key_holders.notify_key_holders(mailbox, event, deadline));
     try_join_all(notifications).await?;
-    wait_for_previous_leases(leader_since, deadline).await
+    wait_for_previous_leases(leader_since, deadline).await.map(|()| result)
 }

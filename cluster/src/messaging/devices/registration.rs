@@ -1,18 +1,17 @@
 //! The requests that issue API keys, set recovery codes, or give a device to a new owner.
 
-use futures_util::future::try_join_all;
 use heliograph_cluster_api::RelayError;
 use serde::{Deserialize, Serialize};
 
+use super::credentials::revoke;
 use crate::{
     machine::{
         Register, ReleaseDevice, RotateKey, SetRecoveryCode,
-        typed::{self, NewKeyStatus, Redeemed},
+        typed::{self, NewKeyStatus},
     },
     messaging::{
         leader::{
             Leader,
-            lease_grantor::wait_for_previous_leases,
             led_shards::{LeaderResult, propose},
             notifier::KeyEvent,
         },
@@ -20,6 +19,10 @@ use crate::{
     },
     rpc::Call,
 };
+
+/// Announces a new owner of a device id, and makes nodes drop the id's cached API keys. A delayed
+/// revocation of all keys could close the connections of the new owner.
+const NEW_OWNER: Option<KeyEvent> = Some(KeyEvent::Changed);
 
 /// Registers a device or issues it another API key.
 impl ShardRequest for Register {
@@ -68,8 +71,7 @@ impl ShardRequest for ReleaseDevice {
     }
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
-        let shard = leader.shards.replica(self.mailbox.slot())?;
-        propose(&shard, typed::release_device(self), call.deadline).await
+        revoke(leader, self.mailbox, typed::release_device(self), NEW_OWNER, call.deadline).await
     }
 }
 
@@ -113,21 +115,7 @@ impl ShardRequest for Recover {
         let Some(_admitted) = leader.quotas.admit_device(&mut register)? else {
             return Ok(Err(RelayError::NetworkQuotaExceeded));
         };
-        let mailbox = register.mailbox;
-        let (shard, fence) = leader.shards.require_slot_leader(mailbox.slot())?;
-        let leader_since = leader.grantor.enter_term(fence);
-        let result = propose(&shard, typed::redeem_recovery_code(code, register), deadline).await?;
-        if let Ok(Redeemed { revoked_key_ids: Some(key_ids), .. }) = &result {
-            // Notify the nodes of each revoked API key by its id, instead of revoking all of the
-            // device's keys. A delayed notification for all keys could close connections that use
-            // the device's new key.
-            let notifications = key_ids.iter().map(|key_id| {
-                let event = KeyEvent::Revoked(Some(*key_id));
-                leader.key_holders.notify_key_holders(mailbox, event, deadline)
-            });
-            try_join_all(notifications).await?;
-            wait_for_previous_leases(leader_since, deadline).await?;
-        }
-        Ok(result.map(|redeemed| redeemed.status))
+        let (mailbox, command) = (register.mailbox, typed::redeem_recovery_code(code, register));
+        revoke(leader, mailbox, command, NEW_OWNER, deadline).await
     }
 }

@@ -38,14 +38,13 @@ pub enum NewKeyStatus {
     IdTaken,
 }
 
-/// The result of redeeming a recovery code.
+/// A command that revokes credentials. It is a separate type, so that a leader cannot propose it
+/// without waiting for the nodes that have cached them.
+///
+/// Its result comes with the ids of the revoked credentials, which a retry finds empty. The ids are
+/// `None` if there is nothing to wait for, because the command was rejected or the id was free.
 #[derive(Debug)]
-pub struct Redeemed {
-    /// Whether the new API key was stored.
-    pub status: NewKeyStatus,
-    /// The ids of the revoked API keys, or `None` if this command did not move the device.
-    pub revoked_key_ids: Option<Vec<u64>>,
-}
+pub struct Revocation<T>(pub TypedCommand<(T, Option<Vec<u64>>)>);
 
 /// The result of storing a message.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -148,31 +147,34 @@ fn issue_key(command: Command) -> TypedCommand<Result<NewKeyStatus, RelayError>>
     })
 }
 
-/// Builds [`Command::RevokeKey`]. The result lists the ids of the revoked API keys.
-pub fn revoke_key(mailbox: MailboxKey, key_id: Option<u64>) -> TypedCommand<Vec<u64>> {
-    typed!(Command::RevokeKey { mailbox, key_id }, { Outcome::KeysRevoked { key_ids } => key_ids })
+/// Builds [`Command::RevokeKey`].
+pub fn revoke_key(mailbox: MailboxKey, key_id: Option<u64>) -> Revocation<()> {
+    revoke(Command::RevokeKey { mailbox, key_id })
 }
 
-/// Builds [`Command::RevokeDelegations`]. The result has the id of the gateways' sessions.
-pub fn revoke_delegations(mailbox: MailboxKey, until_ms: u64) -> TypedCommand<Vec<u64>> {
-    let command = Command::RevokeDelegations { mailbox, until_ms };
-    typed!(command, { Outcome::KeysRevoked { key_ids } => key_ids })
+/// Builds [`Command::RevokeDelegations`], which revokes the id of the gateways' sessions.
+pub fn revoke_delegations(mailbox: MailboxKey, until_ms: u64) -> Revocation<()> {
+    revoke(Command::RevokeDelegations { mailbox, until_ms })
 }
 
-/// Builds [`Command::Ban`]. The result lists the ids of the revoked API keys.
-pub fn ban(ban: Ban) -> TypedCommand<Vec<u64>> {
-    typed!(Command::Ban(ban.into()), { Outcome::KeysRevoked { key_ids } => key_ids })
+/// Builds [`Command::Ban`].
+pub fn ban(ban: Ban) -> Revocation<()> {
+    revoke(Command::Ban(ban.into()))
+}
+
+fn revoke(command: Command) -> Revocation<()> {
+    Revocation(typed!(command, { Outcome::KeysRevoked { key_ids } => ((), Some(key_ids)) }))
 }
 
 /// Builds [`Command::ReleaseDevice`]. The result is `true` if the device id was free, and is now
 /// reserved for the new owner.
-pub fn release_device(release: ReleaseDevice) -> TypedCommand<Result<bool, RelayError>> {
-    typed!(Command::ReleaseDevice(release), {
-        Outcome::Registered => Ok(true),
-        Outcome::KeysRevoked { .. } => Ok(false),
-        Outcome::DeviceTaken => Err(RelayError::DeviceTaken),
-        Outcome::Banned => Err(RelayError::Banned),
-    })
+pub fn release_device(release: ReleaseDevice) -> Revocation<Result<bool, RelayError>> {
+    Revocation(typed!(Command::ReleaseDevice(release), {
+        Outcome::Registered => (Ok(true), None),
+        Outcome::KeysRevoked { key_ids } => (Ok(false), Some(key_ids)),
+        Outcome::DeviceTaken => (Err(RelayError::DeviceTaken), None),
+        Outcome::Banned => (Err(RelayError::Banned), None),
+    }))
 }
 
 /// Builds [`RecoveryCommand::Set`].
@@ -190,16 +192,14 @@ pub fn set_recovery_code(set: SetRecoveryCode) -> TypedCommand<Result<(), RelayE
 pub fn redeem_recovery_code(
     code: [u8; 32],
     register: Register,
-) -> TypedCommand<Result<Redeemed, RelayError>> {
-    typed!(Command::Recovery(RecoveryCommand::Redeem { code, register }.into()), {
-        Outcome::Recovered { key_ids } => {
-            Ok(Redeemed { status: NewKeyStatus::Stored, revoked_key_ids: Some(key_ids) })
-        },
-        Outcome::Registered => Ok(Redeemed { status: NewKeyStatus::Stored, revoked_key_ids: None }),
-        Outcome::KeyIdTaken => Ok(Redeemed { status: NewKeyStatus::IdTaken, revoked_key_ids: None }),
-        Outcome::RecoveryInvalid => Err(RelayError::InvalidRecoveryCode),
-        Outcome::Banned => Err(RelayError::Banned),
-    })
+) -> Revocation<Result<NewKeyStatus, RelayError>> {
+    Revocation(typed!(Command::Recovery(RecoveryCommand::Redeem { code, register }.into()), {
+        Outcome::Recovered { key_ids } => (Ok(NewKeyStatus::Stored), Some(key_ids)),
+        Outcome::Registered => (Ok(NewKeyStatus::Stored), Some(Vec::new())),
+        Outcome::KeyIdTaken => (Ok(NewKeyStatus::IdTaken), None),
+        Outcome::RecoveryInvalid => (Err(RelayError::InvalidRecoveryCode), None),
+        Outcome::Banned => (Err(RelayError::Banned), None),
+    }))
 }
 
 /// Builds [`Command::UpdateContacts`].
