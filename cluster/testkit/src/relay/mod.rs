@@ -593,7 +593,7 @@ impl Auth for InMemoryRelay {
         since_ms: u64,
         _: Instant,
     ) -> Reply<'_, ()> {
-        self.call(|state| {
+        self.faulty_call(|state| {
             if state.devices.reassign(device, public_key, since_ms)? {
                 state.mailbox(device).reset_preferences();
             }
@@ -954,7 +954,7 @@ impl DeviceAdmin for InMemoryRelay {
     }
 
     fn ban_all(&self, devices: &[DeviceId], _: Instant) -> Reply<'_, u64> {
-        self.call(|state| {
+        self.faulty_call(|state| {
             for device in devices {
                 state.devices.ban(device);
             }

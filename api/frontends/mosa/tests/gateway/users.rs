@@ -2,7 +2,7 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use futures_util::future::join_all;
-use heliograph_cluster_api::{Auth as _, RegistrationPolicy, model::DeviceId};
+use heliograph_cluster_api::{Auth as _, RegistrationPolicy, RelayError, model::DeviceId};
 use heliograph_roster::{Change, DeviceRecord, LinkProof, UserDevices};
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -243,6 +243,62 @@ async fn open_link_registers_guests_within_the_allowance_of_an_invited_user() {
     assert_eq!(guest("dave", "open").await, "registration_closed");
 }
 
+#[tokio::test]
+async fn guest_whose_registration_was_interrupted_still_needs_a_link() {
+    let server = start_server();
+    let alice = Device::new(&server, "alice").await;
+    alice.found().await;
+    alice.append(&[Change::CreateLink { link: key("open"), uses: 1 }]).await;
+    set_registration_policy(&server, RegistrationPolicy::Invite);
+    server.relay.update_settings(|settings| settings.guests_per_user = 1);
+    server.relay.fail_next([RelayError::Unavailable]);
+    assert_ne!(register_guest(&server, "bob", "open", "bob").await, "registered");
+    assert_eq!(register_guest(&server, "bob-2", "unknown", "bob-2").await, "invitation_invalid");
+    assert_eq!(register_guest(&server, "bob", "open", "bob").await, "registered");
+}
+
+#[tokio::test]
+async fn user_with_too_many_devices_does_not_hold_another_id() {
+    let server = start_server();
+    let (alice, _bob) = (Device::new(&server, "alice").await, Device::new(&server, "bob").await);
+    let records: Vec<_> = (0..255).map(|number| addition(&format!("alice-{number}"))).collect();
+    for records in records.chunks(128) {
+        alice.upload(records).await.expect_status(200);
+    }
+    set_registration_policy(&server, RegistrationPolicy::Invite);
+    let link = async |user: &str, device: &str| {
+        let mut body = signed(&server, "tablet", &secret(device)).await;
+        body["device_record"] = STANDARD.encode(record(user, device, "tablet").encode()).into();
+        register(&server, &body).await
+    };
+    assert_eq!(link("alice", "alice-255").await.unwrap_err(), "too_many_devices");
+    link("bob", "bob-2").await.unwrap();
+}
+
+#[tokio::test]
+async fn removal_is_not_stored_before_the_api_keys_are_revoked() {
+    let server = start_server();
+    let (alice, stolen) =
+        (Device::new(&server, "alice").await, Device::new(&server, "alice-2").await);
+    let users = json!({ "users": [{ "user": user("alice") }] });
+    let before = alice.call(post(LOOKUP, &users)).await.json();
+    server.relay.fail_next([RelayError::Unavailable]);
+    alice.upload(&[removal("alice-2")]).await.expect_status(503);
+    assert_eq!(alice.call(post(LOOKUP, &users)).await.json(), before);
+    alice.upload(&[removal("alice-2")]).await.expect_status(200);
+    stolen.mailbox().await.expect_status(401);
+}
+
+#[tokio::test]
+async fn interrupted_deletion_does_not_free_a_device_from_its_user() {
+    let server = start_server();
+    let alice = Device::new(&server, "alice").await;
+    server.relay.fail_next([RelayError::Unavailable]);
+    let delete = request("DELETE", "/admin/v1/devices/by-id/alice");
+    delete.send(server.admin_addr()).await.expect_status(503);
+    assert_fails(&alice.upload(&[record("mallory", "alice", "alice")]).await, 403, "forbidden");
+}
+
 /// A key that registers without its binding could start a second user, with a second allowance.
 #[tokio::test]
 async fn concurrent_registrations_of_one_id_leave_no_device_without_a_user() {
@@ -342,6 +398,20 @@ async fn recovery_code_does_not_move_the_device_of_a_user_to_another_key() {
     let takeover = recovery(&server, "thief", OWNER_CODE).await;
     assert_eq!(register(&server, &takeover).await.unwrap_err(), "recovery_invalid");
     stolen.mailbox().await.expect_status(200);
+}
+
+#[tokio::test]
+async fn id_is_marked_before_its_recovery_code_is_set_but_only_by_its_key() {
+    let server = start_server();
+    let alice = Device::register(&server, "alice", secret("alice")).await;
+    server.relay.fail_next([RelayError::Unavailable]);
+    set_code(&server, &alice, OWNER_CODE).await.expect_status(503);
+    assert_fails(&alice.upload(&[addition("alice")]).await, 403, "forbidden");
+
+    let server = start_server();
+    let bob = Device::register(&server, "alice", secret("bob")).await;
+    assert_eq!(set_code(&server, &bob, OWNER_CODE).await.problem_code(), "signature_invalid");
+    bob.upload(&[record("bob", "bob", "alice")]).await.expect_status(200);
 }
 
 #[tokio::test]
