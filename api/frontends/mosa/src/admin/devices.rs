@@ -249,8 +249,11 @@ pub(crate) async fn delete_device(
     require_device(&gateway, &device).await?;
     let deadline = Instant::now() + BAN_TIMEOUT;
     let files = files::file_count(&gateway, &device).await?;
+    // The ban comes first, because a device without a binding could start another user.
+    let messages = gateway.relay.ban_all(std::slice::from_ref(&device), deadline).await?;
     users::unbind(&gateway, &device, None).await?;
-    let deleted = gateway.cluster.delete_device::<Problem>(&device, deadline).await?;
+    let mut deleted = gateway.cluster.delete_device::<Problem>(&device, deadline).await?;
+    deleted.messages += messages;
     outcome(&gateway, deleted, files).await.map(Json)
 }
 

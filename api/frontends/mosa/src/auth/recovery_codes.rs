@@ -90,7 +90,7 @@ pub(crate) async fn set_recovery_code(
         public_key: object.text("public_key"),
         proof: parse_proof(&object),
     })?;
-    let device = caller.device;
+    let (device, deadline) = (caller.device, gateway.deadline());
     users::check_recoverable(&gateway, &device).await?;
     let proof = match request.recovery_code {
         Some(current_code) => {
@@ -101,19 +101,27 @@ pub(crate) async fn set_recovery_code(
             let public_key = request.public_key.ok_or_else(|| vec![missing_field("public_key")])?;
             let verified =
                 key_proof::verify_key_ownership(&gateway, &device, &public_key, &request.proof);
-            RecoveryProof::PublicKey(verified.await?)
-        }
-    };
-    let deadline = gateway.deadline();
-    match gateway.relay.set_recovery_code(&device, &request.new_code, &proof, deadline).await {
-        // The challenge was signed with a key other than the device's registered key.
-        Err(RelayError::DeviceTaken) => Err(codes::SIGNATURE_INVALID.into()),
-        Err(error) => Err(error.into()),
-        Ok(()) => {
+            let key = verified.await?;
+            if caller.proven_key != Some(key) {
+                // The id is registered, so this only compares the key with the device's key.
+                gateway.relay.reserve_device(&device, key, deadline).await.map_err(proof_error)?;
+            }
+            // The mark precedes an id's first code, so that no id can both recover and bind.
             users::set_recoverable(&gateway, &device, true).await?;
             // A concurrent request may have bound the device since the first check.
             users::check_recoverable(&gateway, &device).await?;
-            Ok(Json(DeviceChanged { success: true, device_id: device }))
+            RecoveryProof::PublicKey(key)
         }
+    };
+    let set = gateway.relay.set_recovery_code(&device, &request.new_code, &proof, deadline);
+    set.await.map_err(proof_error)?;
+    Ok(Json(DeviceChanged { success: true, device_id: device }))
+}
+
+fn proof_error(error: RelayError) -> Problem {
+    match error {
+        // The challenge was signed with a key other than the device's registered key.
+        RelayError::DeviceTaken => codes::SIGNATURE_INVALID.into(),
+        error => error.into(),
     }
 }

@@ -9,6 +9,9 @@
 //! **Invariant:** a device id has either a user or recovery codes, whichever came first. No code
 //! moves a user's device, and no device record disables a code.
 //!
+//! **Invariant:** a request can stop after any write, so it withdraws rights first and grants them
+//! last. A retry completes the rest.
+//!
 //! `rows` has the rows and transactions, `service` combines them with the cluster's device
 //! registry, and `routes` has the handlers.
 

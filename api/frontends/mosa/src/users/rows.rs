@@ -246,20 +246,17 @@ pub(super) fn check_bound(txn: &mut Transaction<'_>, device: &Key) -> Result<(),
 
 /// Fails if the user has added the key with another id. A user has one record for each key, so
 /// further ids would escape the limit of records and the user's ban.
-pub(super) fn check_id(
-    txn: &mut Transaction<'_>,
-    id: &DeviceId,
-    key: &Key,
-) -> Result<(), UserError> {
+fn check_id(txn: &mut Transaction<'_>, id: &DeviceId, key: &Key) -> Result<(), UserError> {
     match txn.get::<DeviceRow>(device_row_key(key))? {
         Some(row) if row.record.id() != id.as_str() => Err(UserError::OtherId),
         _ => Ok(()),
     }
 }
 
-/// Returns `true` if a device of the user has registered, even if it was removed since.
-pub(super) fn is_known(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
-    Ok(load_devices(txn)?.iter().any(|row| row.is_bound))
+/// Returns the ids that are bound to the user, including those of removed devices.
+pub(super) fn bound_ids(txn: &mut Transaction<'_>) -> Result<Vec<DeviceId>, TxnError> {
+    let bound = load_devices(txn)?.into_iter().filter(|row| row.is_bound);
+    Ok(bound.filter_map(|row| DeviceId::new(row.record.id()).ok()).collect())
 }
 
 pub(super) fn sponsor(txn: &mut Transaction<'_>) -> Result<Option<Key>, TxnError> {

@@ -105,9 +105,15 @@ pub(crate) async fn set_recoverable(
     ensure(gateway, &binding_entity(id), |txn| rows::set_recoverable(txn, has_code)).await
 }
 
-/// Returns `true` if a device of the user has registered, even if it was removed since.
+/// Returns `true` if a device of the user has registered, even if it was removed since. A binding
+/// alone does not count, because it precedes the registration, and no operator can see or ban it.
 pub(crate) async fn is_known(gateway: &Gateway, user: &Key) -> Result<bool, Problem> {
-    read_user(gateway, user, rows::is_known).await
+    for id in read_user(gateway, user, rows::bound_ids).await? {
+        if owner(gateway, &id).await? == Some(*user) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Counts a new user against the guest allowance of `host`, or of the sponsor of `host`.
@@ -143,8 +149,14 @@ pub(super) async fn put_records(
             && record.id() == caller.device.as_str()
     });
     let own = own.map(|record| (record.key(), Rebinding::Allow));
+    // Clients stop uploading a removal once it is stored, so the revocation comes first.
+    let removals: Vec<_> = records.iter().filter(|record| record.is_removal()).collect();
+    for removal in &removals {
+        revoke(gateway, removal).await?;
+    }
     store(gateway, user, records, &caller.device, own).await?;
-    for removal in records.iter().filter(|record| record.is_removal()) {
+    // Until the removal was stored, a device that had no API key could still register.
+    for removal in removals {
         revoke(gateway, removal).await?;
     }
     Ok(())
@@ -160,9 +172,10 @@ async fn store(
     let own_key = own.map(|(key, _)| key);
     let put = |txn: &mut Transaction<'_>| rows::put_records(txn, records, caller, own_key);
     if let Some((device, rebinding)) = own {
+        // A record that the user cannot store must not leave a binding behind.
         let check = |txn: &mut Transaction<'_>| {
             rows::check_device(txn, &device)?;
-            rows::check_id(txn, caller, &device)
+            put(txn)
         };
         read_user(gateway, &user, check).await?;
         let binding = Binding { user, device };
@@ -179,8 +192,12 @@ async fn revoke(gateway: &Gateway, removal: &DeviceRecord) -> Result<(), Problem
     let (Ok(id), deadline) = (DeviceId::new(removal.id()), gateway.deadline()) else {
         return Ok(());
     };
-    let info = gateway.relay.device(&id, deadline).await?;
-    if info.is_none_or(|info| info.proven_key != Some(removal.key().0)) {
+    let Some(info) = gateway.relay.device(&id, deadline).await? else { return Ok(()) };
+    let has_key = info.proven_key == Some(removal.key().0);
+    // An earlier attempt may have reassigned the id without waiting for all nodes.
+    let is_unfinished = (info.proven_key, info.api_keys) == (None, 0)
+        && read_user(gateway, &removal.user(), rows::device_ids).await?.contains(&id);
+    if !has_key && !is_unfinished {
         return Ok(());
     }
     // A thief can add a stolen key to another user. That user's removal must not count, whether
@@ -192,8 +209,13 @@ async fn revoke(gateway: &Gateway, removal: &DeviceRecord) -> Result<(), Problem
     if gateway.large_entities.read(&binding_entity(&id), deadline, is_protected).await? {
         return Ok(());
     }
-    match gateway.relay.reassign_device(&id, UNUSABLE_KEY, gateway.now_ms(), deadline).await {
-        Ok(()) | Err(RelayError::Banned) => Ok(()),
+    let revoked = match has_key {
+        true => gateway.relay.reassign_device(&id, UNUSABLE_KEY, gateway.now_ms(), deadline).await,
+        // A reservation waits in the same way, but never takes the id from a new owner.
+        false => gateway.relay.reserve_device(&id, UNUSABLE_KEY, deadline).await.map(drop),
+    };
+    match revoked {
+        Ok(()) | Err(RelayError::Banned | RelayError::DeviceTaken) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
