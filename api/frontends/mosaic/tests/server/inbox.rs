@@ -1,6 +1,7 @@
 //! Tests for inbox policies, which control who can read replies from authors who are not users of
 //! the server.
 
+use heliograph_cluster_api::settings::InboxPolicy;
 use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, Record, RecordDraft, ResultCode, Tag,
 };
@@ -63,6 +64,38 @@ async fn private_inbox_is_visible_only_to_participants() {
         records[..2],
         "the record should be public once its author is a user"
     );
+}
+
+#[tokio::test]
+async fn reply_that_is_resubmitted_to_a_public_inbox_stays_private() {
+    let (node, records) = start_with_replies("private").await;
+    node.server.relay.update_settings(|settings| settings.mosaic_inbox = InboxPolicy::Public);
+    assert_eq!(submit(&node.connect(None).await, &records[1]).await, ResultCode::DUPLICATE);
+    assert_eq!(visible_records(&node, None, &records).await, records[..1]);
+}
+
+#[tokio::test]
+async fn key_schedule_of_a_stranger_authorizes_a_subkey_but_is_not_public() {
+    let (node, _) = start_with_replies("moderated").await;
+    let (connection, stranger, subkey) = (node.connect(None).await, user_key(3), user_key(2));
+    let schedule = crate::subkeys::schedule(&stranger, 1, (0, 0), &subkey);
+    assert_eq!(submit(&connection, &schedule).await, ResultCode::ACCEPTED);
+    assert!(get(&connection, &[schedule.id()]).await.0.is_empty());
+    let tags = &Tag::notify(&user_key(1).public_key());
+    let reply = RecordDraft { tags, ..draft(&stranger, 5, b"hi") }.sign(&subkey).unwrap();
+    assert_eq!(submit(&connection, &reply).await, ResultCode::ACCEPTED);
+}
+
+#[tokio::test]
+async fn queue_shows_tags_and_marks_truncated_text() {
+    let (node, _) = start_with_replies("moderated").await;
+    let link = [&[20, 0, 0x24, 0, 0, 0, 0, 0][..], b"spam.example"].concat();
+    let tags = &[Tag::notify(&user_key(1).public_key()), link].concat();
+    let (author, text) = (user_key(2), [b' '; 2001]);
+    let reply = RecordDraft { tags, ..draft(&author, 5, &text) };
+    publish(&node.connect(None).await, &reply, &author).await;
+    let queue = node.admin_request("GET unapproved", "").await;
+    assert!(queue.contains("spam.example") && queue.contains("[truncated]"), "{queue}");
 }
 
 #[tokio::test]
