@@ -102,14 +102,15 @@ impl UserService {
         }
         // Accept a small key schedule (list of subkeys) even if its author is not a user of this
         // server. Without it, the server could not verify replies that the author signs with a
-        // subkey.
+        // subkey. Its payload is arbitrary, so only a public inbox serves it.
         let is_schedule = record.kind() == Kind::KEY_SCHEDULE
             && record.bytes().len() <= MAX_INLINE_BYTES
             && record.tags().all(|tag| tag.as_subkey().is_some());
         if is_schedule {
             self.limiter.charge_schedule(client_addr)?;
         }
-        Ok(is_schedule.then_some(Audience::ByKind))
+        let is_public = settings.mosaic_inbox == InboxPolicy::Public;
+        Ok(is_schedule.then_some(if is_public { Audience::ByKind } else { Audience::Participants }))
     }
 
     /// Returns `true` if this server stores data for at least one of `users`.

@@ -109,8 +109,11 @@ pub(super) async fn list_unapproved(admin: &AdminArgs) -> Result<(), ExitError> 
     if records.is_empty() {
         outln!("no records await moderation");
     }
-    for UnapprovedRecord { id, author, since, bytes, text, .. } in records {
+    for UnapprovedRecord { id, author, since, bytes, text, tags } in records {
         outln!("{id}\n  by {author}, {} ago, {bytes} bytes", format_age(since));
+        for line in tags.lines() {
+            outln!("  tag: {}", sanitize(line));
+        }
         for line in text.iter().flat_map(|text| text.lines()) {
             outln!("  > {}", sanitize(line));
         }

@@ -126,18 +126,27 @@ pub(crate) async fn list_unapproved_mosaic_records(
     for (entity, position) in scan_unapproved(&stores, Duration::ZERO).await? {
         let stored = stores.records.load_record(&entity, &position).await?;
         let Some(StoredRecord { record, received_ms, .. }) = stored else { continue };
-        let text = record.is_plain_text().then(|| {
-            String::from_utf8_lossy(record.payload()).chars().take(MAX_PREVIEW_CHARS).collect()
+        let tags = record.tags().map(|tag| match tag.as_notify() {
+            Some(user) => format!("notify {user}\n"),
+            None => format!("{}\n", tag.bytes().escape_ascii()),
         });
         records.push(UnapprovedRecord {
             id: record.id().to_string(),
             author: record.author().to_string(),
             since: received_ms / 1000,
             bytes: record.payload().len(),
-            text,
+            text: record
+                .is_plain_text()
+                .then(|| preview(&String::from_utf8_lossy(record.payload()))),
+            tags: preview(&tags.collect::<String>()),
         });
     }
     Ok(Json(UnapprovedRecords { records }))
+}
+
+fn preview(text: &str) -> String {
+    let end = text.char_indices().nth(MAX_PREVIEW_CHARS);
+    end.map_or_else(|| text.to_owned(), |(end, _)| format!("{}\n[truncated]", &text[..end]))
 }
 
 /// Make a Mosaic reply public

@@ -123,14 +123,6 @@ impl RecordStore {
             }
             _ => vec![Box::pin(self.store_as_blob(&entity, first, options)).await?],
         };
-        for ((record, StoreOptions { audience, .. }), results) in records.iter().zip(&results) {
-            // The record was stored earlier with restricted access, because its author was not a
-            // user of this server at that time. The server now accepts the record without that
-            // restriction, so make the stored record public.
-            if *results == StoreResult::DuplicateRestricted && *audience == Audience::ByKind {
-                Box::pin(self.set_audience(record, *audience)).await?;
-            }
-        }
         // A list gets one author's records in order, so only the last record needs a check.
         let mut last_records = BTreeMap::new();
         let new = records.iter().zip(&results).filter(|(_, result)| **result == StoreResult::New);

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use heliograph_mosaic_wire::{InvalidRecord, Kind, MosaicMessage, Record, ResultCode};
+use heliograph_mosaic_wire::{InvalidRecord, Kind, MosaicMessage, Record, ResultCode, ServerRole};
 use metrics::counter;
 
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
     disk_admission::select_account,
     metrics::SUBMISSIONS,
     records::{
-        rows::timestamp_from_ms,
+        rows::{Audience, timestamp_from_ms},
         store::{MAX_INLINE_BYTES, store_options},
         transactions::{EPHEMERAL_TTL, MAX_TAGS, StoreOptions, StoreResult, tag_entities},
     },
@@ -90,13 +90,28 @@ async fn process(
     let store = &writes.stores.records;
     let stored =
         join_all(by_author.values().map(|(_, records)| store.store_records(records))).await;
-    for ((indexes, _), results) in by_author.values().zip(stored) {
+    for ((indexes, records), results) in by_author.values().zip(stored) {
         let results = results.map_err(ResultCode::from).unwrap_or_default();
-        for (index, result) in indexes.iter().zip(results) {
-            outcomes[*index] = to_outcome(result);
+        for ((index, (record, _)), result) in indexes.iter().zip(records).zip(results) {
+            let published = match result {
+                StoreResult::DuplicateRestricted => Box::pin(publish_own(writes, record)).await,
+                _ => Ok(()),
+            };
+            outcomes[*index] = published.err().unwrap_or(to_outcome(result));
         }
     }
     outcomes
+}
+
+/// Makes a restricted record public if an operator has since added its author to the outbox. A
+/// change of a setting never publishes a stored record.
+async fn publish_own(writes: &WriteServices, record: &Record) -> Result<(), ResultCode> {
+    let users = &writes.users;
+    if users.roles().contains(&ServerRole::Outbox) && users.is_any_added(&[record.author()]).await?
+    {
+        writes.stores.records.set_audience(record, Audience::ByKind).await?;
+    }
+    Ok(())
 }
 
 /// Validates a submitted record. Returns the record and the options for storing it. If the

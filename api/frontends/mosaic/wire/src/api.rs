@@ -161,9 +161,12 @@ pub struct UnapprovedRecord {
     /// The payload size in bytes.
     #[schema(example = 5)]
     pub bytes: usize,
-    /// The first 2,000 characters of the payload. Null if the payload is not text.
+    /// The payload, if it is text. `[truncated]` replaces everything after 2,000 characters.
     #[schema(required, example = "hello")]
     pub text: Option<String>,
+    /// One line per tag, with binary data escaped. It is truncated like `text`.
+    #[schema(example = "notify mopub0…")]
+    pub tags: String,
 }
 
 /// One page of the users that operators have added to the Mosaic server.
