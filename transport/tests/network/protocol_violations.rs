@@ -1,7 +1,11 @@
 //! Tests that a misbehaving peer is disconnected with the right close code, and that other peers
 //! are not affected.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::{
+    net::{Ipv4Addr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
 use crate::support::{
     Harness, Observed, QuicHarness, TEST_TIMEOUT,
@@ -17,8 +21,8 @@ use quinn::ConnectionError;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpSocket, TcpStream},
-    time::timeout,
+    net::{TcpSocket, TcpStream, UdpSocket},
+    time::{sleep, timeout},
 };
 
 /// The id of the node to which the tests send invalid traffic.
@@ -408,4 +412,38 @@ async fn stalled_handshakes_of_one_address_leave_slots_for_unknown_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_handshakes_of_many_addresses_leave_slots_for_members() {
     assert_connects_despite_stalled_handshakes((100..180).collect(), 8).await;
+}
+
+/// Forwards datagrams between one client and `node`, and delays those of the client by 400 ms.
+async fn forward_slowly(socket: Arc<UdpSocket>, node: SocketAddr) {
+    let (mut client, mut buffer) = (node, vec![0; 8192]);
+    while let Ok((bytes, from)) = socket.recv_from(&mut buffer).await {
+        client = if from == node { client } else { from };
+        let (to, delay_ms) = if from == node { (client, 0) } else { (node, 400) };
+        let (socket, datagram) = (Arc::clone(&socket), buffer[..bytes].to_vec());
+        tokio::spawn(async move {
+            sleep(Duration::from_millis(delay_ms)).await;
+            let _ = socket.send_to(&datagram, to).await;
+        });
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_handshake_holds_its_slot_until_the_connection_is_freed() {
+    let fixture = Fixture::new().await;
+    let identity = &fixture.harness.ca().issue_for_node(NodeId(ATTACKER), CLUSTER);
+    let (source, address) = (Ipv4Addr::new(127, 0, 0, 9), fixture.harness.socket_address(TARGET));
+    // With this round-trip time, quinn keeps each closed connection for over 3 s.
+    let fail_handshake = |_| async move {
+        let proxy = Arc::new(UdpSocket::bind((source, 0)).await.unwrap());
+        let proxy_address = proxy.local_addr().unwrap();
+        tokio::spawn(forward_slowly(proxy, address));
+        if let Ok(raw) = RawPeer::connect(identity, None, TARGET, proxy_address).await {
+            raw.connection.closed().await;
+        }
+    };
+    timeout(TEST_TIMEOUT, join_all((0..8).map(fail_handshake))).await.unwrap();
+    let connect = || RawPeer::connect_from(source, identity, Some(identity), TARGET, address);
+    assert!(connect().await.is_err(), "the closed connections should still count");
+    timeout(TEST_TIMEOUT, async { while connect().await.is_err() {} }).await.unwrap();
 }

@@ -568,6 +568,20 @@ mod tests {
         assert_eq!((count_evicted(&hoard), is_evicted(&recent)), (3, false));
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn large_network_does_not_evict_small_long_held_memory() {
+        let pool = MemoryPool::new(64 * MIB);
+        let subscriber = holding(reservation(&pool, 0), MIB / 8);
+        tokio::time::advance(LONG_HOLD_TIME).await;
+        let mut flood = Vec::new();
+        for client in (1..=9).cycle().take(900) {
+            let mut reservation = reservation(&pool, client);
+            let _ = reservation.try_resize(MIB / 8);
+            flood.push(reservation);
+        }
+        assert!(!is_evicted(&subscriber));
+    }
+
     #[test]
     fn guarded_connection_is_not_evicted() {
         let pool = MemoryPool::new(64 * MIB);

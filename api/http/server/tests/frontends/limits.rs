@@ -126,7 +126,7 @@ async fn forward_partial_handshake(
 }
 
 #[tokio::test]
-async fn incomplete_quic_handshake_releases_connection_slot() {
+async fn incomplete_quic_handshake_holds_connection_slot_until_it_is_freed() {
     let node = start_single_connection_node();
     let proxy = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = proxy.local_addr().unwrap();
@@ -134,7 +134,11 @@ async fn incomplete_quic_handshake_releases_connection_slot() {
     let proxy_task = tokio::spawn(forward_partial_handshake(proxy, node.dedicated_addr, sender));
     let half_open = node.quic_endpoint("echo").connect(address, SERVER_NAME).unwrap();
     with_timeout(forwarded).await.unwrap();
-    with_timeout(async { while node.connect_quic("echo").await.is_err() {} }).await;
+    let start = tokio::time::Instant::now();
+    eventually("the slot is released", secs(20), async || node.connect_quic("echo").await.is_ok())
+        .await;
+    // Without a measured round-trip time, quinn keeps a closed connection for 3 s.
+    assert!(start.elapsed() > secs(2), "the closed connection should still count");
     drop(half_open);
     proxy_task.abort();
 }
