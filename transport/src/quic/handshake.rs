@@ -10,10 +10,11 @@
 //! Either node may dial, so one working address is enough for a pair of nodes. If both dial at once,
 //! the node with the lower id keeps the connection that reaches it first (see [`Peer::claim`]).
 
-use std::{io, net::SocketAddr, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc, time::SystemTime};
 
 use futures_util::future::select_ok;
-use quinn::{Connection, Incoming, RecvStream};
+use parking_lot::Mutex;
+use quinn::{Connection, Incoming, RecvStream, StdSystemTime, TimeSource};
 use rustls_pki_types::CertificateDer;
 use tokio::{
     sync::OwnedSemaphorePermit,
@@ -27,6 +28,7 @@ use super::{
     peer::Peer,
 };
 use crate::{
+    handshake_slots::HandshakePermit,
     identity::{node_dns_name, node_id_from_certificate},
     network::NodeId,
     protocol::{PeerInfo, ProtocolMismatch},
@@ -116,12 +118,31 @@ pub(super) async fn dial(
     close_on_error(shared, &connection, with_deadline(deadline, handshake).await)
 }
 
-/// Performs the TLS handshake for an incoming connection.
+/// The permit of an unauthenticated connection. quinn keeps a closed connection for a time that the
+/// client controls. As the connection's time source, this value is dropped only when quinn frees it.
+struct Unauthenticated(Mutex<Option<HandshakePermit>>);
+
+impl TimeSource for Unauthenticated {
+    fn now(&self) -> SystemTime {
+        StdSystemTime.now()
+    }
+}
+
+/// Performs the TLS handshake for an incoming connection. If the handshake fails, the slot of
+/// `permit` stays occupied until the connection is freed.
 pub(super) async fn accept_tls(
+    shared: &Shared,
     incoming: Incoming,
+    permit: &HandshakePermit,
     deadline: Instant,
 ) -> Result<Connection, HandshakeError> {
-    with_deadline(deadline, async { Ok(incoming.accept()?.await?) }).await
+    let holder = Arc::new(Unauthenticated(Mutex::new(Some(Arc::clone(permit)))));
+    let mut config = shared.server_config.read().clone();
+    config.time_source(Arc::<Unauthenticated>::clone(&holder));
+    let connecting = incoming.accept_with(Arc::new(config))?;
+    let connection = with_deadline(deadline, async { Ok(connecting.await?) }).await?;
+    *holder.0.lock() = None;
+    Ok(connection)
 }
 
 /// Completes the handshake for an incoming peer connection, and returns the peer and the

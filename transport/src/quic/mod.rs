@@ -36,7 +36,7 @@ use std::{
 use bytes::Bytes;
 use heliograph_tasks::Supervisor;
 use parking_lot::{Mutex, RwLock};
-use quinn::{ClientConfig, Endpoint, Incoming, VarInt};
+use quinn::{ClientConfig, Endpoint, Incoming, ServerConfig, VarInt};
 use rand::rngs::StdRng;
 use tokio::{
     sync::{Semaphore, watch},
@@ -101,6 +101,7 @@ pub(crate) struct Shared {
     capabilities: Capabilities,
     local_addr: SocketAddr,
     endpoint: Endpoint,
+    server_config: RwLock<ServerConfig>,
     /// QUIC and TLS configuration for outgoing connections.
     client_config: RwLock<ClientConfig>,
     /// QUIC and TLS configuration for outgoing guest calls.
@@ -133,7 +134,7 @@ impl QuicNetwork {
         let (udp, tripwires, local_addr) = socket::bind(config.listen, &config.limits)?;
         let endpoint = Endpoint::new(
             settings.endpoint,
-            Some(settings.server),
+            Some(settings.server.clone()),
             udp,
             Arc::new(quinn::TokioRuntime),
         )
@@ -147,6 +148,7 @@ impl QuicNetwork {
             capabilities: config.capabilities,
             local_addr,
             endpoint,
+            server_config: RwLock::new(settings.server),
             client_config: RwLock::new(settings.client),
             guest_config: RwLock::new(guest_config),
             guest_permits: Semaphore::new(guest::MAX_CONCURRENT_CALLS),
@@ -180,7 +182,7 @@ impl QuicNetwork {
         let guest_config = tls::any_node_client(identity, shared.cluster_id, tls::GUEST_ALPN)?;
         *shared.guest_config.write() = guest_config;
         *shared.client_config.write() = settings.client;
-        shared.endpoint.set_server_config(Some(settings.server));
+        *shared.server_config.write() = settings.server;
         Ok(())
     }
 
@@ -433,7 +435,7 @@ async fn accept_loop(shared: Arc<Shared>) {
 
 async fn accept_connection(shared: &Shared, incoming: Incoming, permit: HandshakePermit) {
     let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-    let result = match handshake::accept_tls(incoming, deadline).await {
+    let result = match handshake::accept_tls(shared, incoming, &permit, deadline).await {
         Ok(connection) if guest::is_guest_call(&connection) => {
             // Guest calls have their own limit, so that they never keep peers from connecting.
             drop(permit);

@@ -5,12 +5,13 @@ use std::{
     panic::AssertUnwindSafe,
     pin::pin,
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
 use metrics::counter;
-use quinn::{Endpoint, TransportConfig, VarInt, crypto::rustls::QuicServerConfig};
+use parking_lot::Mutex;
+use quinn::{Endpoint, Incoming, TransportConfig, VarInt, crypto::rustls::QuicServerConfig};
 use rustls_pki_types::CertificateDer;
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -21,6 +22,7 @@ use crate::{
         admission::{AdmissionPermit, ListenerState},
         drain::DrainController,
     },
+    limits::connections::{ConnectionLimiter, ConnectionPermit, per_client_limit},
     limits::cpu::{
         self, Class,
         io::{BudgetedRecv, BudgetedRuntime},
@@ -43,6 +45,21 @@ const MAX_STREAMS: u32 = 16;
 /// Keep-alive interval for idle connections. It is half of the idle timeout and below the NAT
 /// timeout of home routers.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// Maximum bytes buffered for all waiting handshakes, enough for the second packet of 3,000.
+const MAX_INCOMING_BYTES: u64 = 4 * 1024 * 1024;
+
+/// The permits and memory of a connection. quinn keeps a closed connection for a time that the
+/// client controls. As the connection's time source, this value is dropped only when quinn frees it.
+struct Admission {
+    _permits: (AdmissionPermit, ConnectionPermit),
+    window_memory: MemoryReservation,
+}
+
+impl quinn::TimeSource for Admission {
+    fn now(&self) -> SystemTime {
+        quinn::StdSystemTime.now()
+    }
+}
 
 /// A client's QUIC connection.
 #[derive(Clone, Debug)]
@@ -74,6 +91,8 @@ pub(crate) struct QuicListenerSpec {
 pub(crate) struct QuicListener {
     spec: QuicListenerSpec,
     endpoint: Endpoint,
+    config: Mutex<quinn::ServerConfig>,
+    limiter: Arc<ConnectionLimiter>,
     state: Arc<ListenerState>,
     drain: Arc<DrainController>,
     connections: TaskTracker,
@@ -88,11 +107,14 @@ impl QuicListener {
         drain: &Arc<DrainController>,
     ) -> Result<Arc<Self>, ServerStartError> {
         let QuicListenerSpec { protocol, address, .. } = spec;
-        let endpoint = bind_endpoint(config(&spec)?, address)
+        let config = config(&spec)?;
+        let endpoint = bind_endpoint(config.clone(), address)
             .map_err(|source| ServerStartError::Listen { address, source })?;
         let (state, drain) = (Arc::clone(state), Arc::clone(drain));
         let (connections, kill) = (TaskTracker::new(), CancellationToken::new());
-        let this = Arc::new(Self { spec, endpoint, state, drain, connections, kill });
+        let (config, limiter) = (Mutex::new(config), Arc::default());
+        let this =
+            Arc::new(Self { spec, endpoint, config, limiter, state, drain, connections, kill });
         let accept = this.spec.security.after_cert_ready(accept_loop(Arc::clone(&this)));
         this.drain.tasks.spawn_permanent("quic-accept", this.connections.track_future(accept));
         tracing::info!(local_addr = %address, "{protocol} port open");
@@ -101,7 +123,7 @@ impl QuicListener {
 
     /// Reloads the TLS certificate for new connections.
     pub(crate) fn reload_tls(&self) -> Result<(), TlsError> {
-        self.endpoint.set_server_config(Some(config(&self.spec)?));
+        *self.config.lock() = config(&self.spec)?;
         Ok(())
     }
 
@@ -140,7 +162,9 @@ fn config(spec: &QuicListenerSpec) -> Result<quinn::ServerConfig, TlsError> {
         .datagram_receive_buffer_size(None)
         .keep_alive_interval(Some(KEEP_ALIVE_INTERVAL));
     let mut server_config = quinn::ServerConfig::with_crypto(Arc::new(tls));
-    server_config.transport_config(Arc::new(transport));
+    server_config
+        .transport_config(Arc::new(transport))
+        .incoming_buffer_size_total(MAX_INCOMING_BYTES);
     Ok(server_config)
 }
 
@@ -155,19 +179,14 @@ async fn accept_loop(listener: Arc<QuicListener>) {
             continue;
         }
         let address = incoming.remote_address().ip().to_canonical();
-        let Some((admission, window_memory)) = admit(&listener.state, address) else {
+        let Some(admission) = admit(&listener, address) else {
             counter!(CONNECTIONS_REJECTED).increment(1);
             incoming.refuse();
             continue;
         };
         let shared = Arc::clone(&listener);
         listener.connections.spawn(shared.kill.clone().run_until_cancelled_owned(async move {
-            let _admission = admission;
-            let budget = window_memory.budget().clone();
-            let (client_addr, round) =
-                (shared.state.client_addr_for_ip(address), shared.drain.current());
-            let conn = ConnectionContext { address, client_addr, budget, round, certificate: None };
-            let task = pin!(serve(incoming, conn, &shared));
+            let task = pin!(serve(incoming, admission, address, &shared));
             let task =
                 shared.state.cpu.meter(Class::Anonymous, shared.state.cpu_client(address), task);
             let task = AssertUnwindSafe(task).catch_unwind();
@@ -181,32 +200,38 @@ async fn accept_loop(listener: Arc<QuicListener>) {
 
 /// Counts a new QUIC connection toward the connection limits, and reserves memory for its flow
 /// control windows. Returns `None` if the address is banned or a limit is reached.
-fn admit(state: &ListenerState, address: IpAddr) -> Option<(AdmissionPermit, MemoryReservation)> {
+fn admit(listener: &QuicListener, address: IpAddr) -> Option<Admission> {
+    let (state, client) = (&listener.state, listener.state.client_addr_for_ip(address));
     if state.is_banned(address) {
         return None;
     }
-    let admission = state.admit(address)?;
-    let budget = state.memory.connection().budget(state.client_addr_for_ip(address));
-    let mut window_memory = budget.reservation();
+    // An evicted connection leaves the memory budget before quinn frees it. All connections
+    // together may therefore have windows of twice the budget, and no more.
+    let capacity = state.limits.max_memory_bytes / WINDOW_BYTES as usize;
+    let free = capacity.checked_sub(listener.endpoint.open_connections() + 1)?;
+    let share = per_client_limit(free, capacity);
+    let permits = (state.admit(address)?, listener.limiter.try_acquire(client, share, share)?);
+    let mut window_memory = state.memory.connection().budget(client).reservation();
     window_memory.try_resize(2 * WINDOW_BYTES as usize).ok()?;
-    Some((admission, window_memory))
+    Some(Admission { _permits: permits, window_memory })
 }
 
-/// Waits for CPU time and then performs the handshake. Each step may take `time_limit`.
-async fn connect(incoming: quinn::Incoming, time_limit: Duration) -> Option<quinn::Connection> {
-    timeout(time_limit, cpu::turn()).await.ok()?;
-    timeout(time_limit, incoming).await.ok()?.ok()
-}
-
-async fn serve(incoming: quinn::Incoming, mut conn: ConnectionContext, shared: &QuicListener) {
+async fn serve(incoming: Incoming, admission: Admission, address: IpAddr, shared: &QuicListener) {
     let _gauge = GaugeGuard::new(CONNECTIONS);
-    let memory = conn.budget.connection().clone();
-    let connecting = Box::pin(connect(incoming, shared.state.limits.tls_timeout));
+    let budget = admission.window_memory.budget().clone();
+    let (client_addr, round) = (shared.state.client_addr_for_ip(address), shared.drain.current());
+    let (memory, time_limit) = (budget.connection().clone(), shared.state.limits.tls_timeout);
+    let connecting = Box::pin(async move {
+        timeout(time_limit, cpu::turn()).await.ok()?;
+        let mut config = shared.config.lock().clone();
+        config.time_source(Arc::new(admission));
+        timeout(time_limit, incoming.accept_with(Arc::new(config)).ok()?).await.ok()?.ok()
+    });
     let Some(Some(connection)) = memory.clone().run_until_evicted(connecting).await else { return };
-    let peer_certs = connection.peer_identity();
-    let peer_certs = peer_certs
-        .and_then(|peer_certs| peer_certs.downcast::<Vec<CertificateDer<'static>>>().ok());
-    conn.certificate = peer_certs.and_then(|peer_certs| peer_certs.into_iter().next());
+    let chain = connection.peer_identity();
+    let chain = chain.and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
+    let certificate = chain.and_then(|chain| chain.into_iter().next());
+    let conn = ConnectionContext { address, client_addr, budget, round, certificate };
     let _drain_token = shared.drain.track_connection();
     // The handshake has already rejected clients that do not offer the protocol through ALPN.
     let task = (shared.spec.serve)(QuicConnection(connection.clone()), conn);
