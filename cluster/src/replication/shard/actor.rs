@@ -12,14 +12,11 @@ use heliograph_storage::{DiskRead, RowsRead};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::BoxFuture;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
-    time::Instant,
-};
+use tokio::{sync::oneshot, time::Instant};
 
 use super::{
     in_flight::InFlightEntries,
-    inbox::{PendingCommand, ShardInbox},
+    inbox::{PendingCommand, QueuePermit, ShardInbox},
     rounds::{ProposalRounds, Turn},
     time::ShardTime,
 };
@@ -39,12 +36,6 @@ use crate::{
     telemetry::{metrics, traces::Tracer},
 };
 
-/// Maximum number of commands per shard that are queued or being replicated. Further commands are
-/// rejected as overloaded.
-///
-/// The value equals four full Raft entries. That is twice the space needed for one entry in flight
-/// and one being filled.
-const MAX_QUEUED_COMMANDS: usize = 16 * 1024;
 /// Maximum number of commands per Raft entry. Applying 4,096 takes a few milliseconds on each
 /// replica.
 const MAX_ENTRY_COMMANDS: usize = 4096;
@@ -274,7 +265,7 @@ impl ShardState {
             // Put the command that records the wall clock jump first in the batch, so that the
             // other commands count as written after the jump.
             commands.insert(0, Command::Clock(clock));
-            responders.insert(0, detached_responder());
+            responders.insert(0, (oneshot::channel().0, QueuePermit::default()));
         }
         let batch = CommandBatch { time_ms, commands };
         let (data, proposed_at) = (batch.encode(), Instant::now());
@@ -412,7 +403,7 @@ impl ShardState {
         if !std::mem::take(&mut self.is_expiry_check_due) || !self.needs_expire_command() {
             return;
         }
-        let ((reply, outcome), (_, permit)) = (oneshot::channel(), detached_responder());
+        let ((reply, outcome), permit) = (oneshot::channel(), QueuePermit::default());
         self.expiry = Some((outcome, Instant::now()));
         self.push(PendingCommand {
             command: Command::Expire { limit: EXPIRE_BATCH_SIZE },
@@ -442,14 +433,7 @@ impl ShardState {
     }
 }
 
-type Responder = (oneshot::Sender<Result<CommandOutcome, ProposeError>>, OwnedSemaphorePermit);
-
-/// Returns a `Responder` that discards the outcome, for a command that the shard actor proposes
-/// itself.
-fn detached_responder() -> Responder {
-    let permit = Arc::new(Semaphore::new(1)).try_acquire_owned();
-    (oneshot::channel().0, permit.expect("a new semaphore has its permit"))
-}
+type Responder = (oneshot::Sender<Result<CommandOutcome, ProposeError>>, QueuePermit);
 
 /// Sends the outcome of each command in a completed Raft entry to the command's caller. Returns the
 /// message for the shard actor, which is `completed` unless the response does not match the entry.
@@ -492,7 +476,6 @@ pub(crate) struct RaftShard {
     time: Arc<ShardTime>,
     inbox: Arc<ShardInbox>,
     actor: ActorRef<ShardMessage>,
-    permits: Arc<Semaphore>,
 }
 
 impl RaftShard {
@@ -505,8 +488,7 @@ impl RaftShard {
         inbox: Arc<ShardInbox>,
         actor: ActorRef<ShardMessage>,
     ) -> Self {
-        let permits = Arc::new(Semaphore::new(MAX_QUEUED_COMMANDS));
-        Self { shard, health, membership, tracer, group, time, inbox, actor, permits }
+        Self { shard, health, membership, tracer, group, time, inbox, actor }
     }
 }
 
@@ -532,7 +514,7 @@ impl ShardBackend for RaftShard {
         {
             return Box::pin(std::future::ready(Err(ProposeError::Overloaded)));
         }
-        let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
+        let permit @ Some(_) = self.inbox.try_reserve(&command) else {
             return Box::pin(std::future::ready(Err(ProposeError::Overloaded)));
         };
         // A command that references a blob must not overlap with a change of voters. Hold

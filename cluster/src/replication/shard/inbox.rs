@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::{
-    sync::{OwnedSemaphorePermit, oneshot},
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     time::Instant,
 };
 
@@ -17,14 +17,23 @@ use crate::{
     replication::raft::ProposeError,
 };
 
+/// Maximum number of commands per shard that are queued or being replicated. Further commands are
+/// rejected as overloaded.
+///
+/// The value equals four full Raft entries. That is twice the space needed for one entry in flight
+/// and one being filled.
+const MAX_QUEUED_COMMANDS: usize = 16 * 1024;
+
+/// A command's share of the queue limits. It is `None` for the shard actor's own commands.
+pub(crate) type QueuePermit = Option<[OwnedSemaphorePermit; 3]>;
+
 /// A queued command and the channel for its outcome.
 pub(crate) struct PendingCommand {
     pub(crate) command: Command,
     pub(crate) urgency: Urgency,
     pub(crate) deadline: Instant,
     pub(crate) reply: oneshot::Sender<Result<CommandOutcome, ProposeError>>,
-    /// The semaphore permit that bounds the number of queued and in-flight commands.
-    pub(crate) permit: OwnedSemaphorePermit,
+    pub(crate) permit: QueuePermit,
 }
 
 impl PendingCommand {
@@ -65,12 +74,25 @@ struct State {
 pub(crate) struct ShardInbox {
     state: Mutex<State>,
     rounds: Arc<ProposalRounds>,
+    free_commands: Arc<Semaphore>,
+    free_bytes: Arc<Semaphore>,
 }
 
 impl ShardInbox {
     /// Creates an empty inbox that reports new commands to the node's `rounds`.
     pub(crate) fn new(rounds: Arc<ProposalRounds>) -> Self {
-        Self { state: Mutex::default(), rounds }
+        let free_commands = Arc::new(Semaphore::new(MAX_QUEUED_COMMANDS));
+        let free_bytes = Arc::new(Semaphore::new(super::rounds::MAX_QUEUED_BYTES / 2));
+        Self { state: Mutex::default(), rounds, free_commands, free_bytes }
+    }
+
+    /// Reserves room for `command`, which stays queued even if its caller goes away. Only new data
+    /// counts toward the byte limits, so that it cannot block commands that free space.
+    pub(crate) fn try_reserve(&self, command: &Command) -> Option<[OwnedSemaphorePermit; 3]> {
+        let bytes = if command.adds_data() { command.content_bytes().try_into().ok()? } else { 0 };
+        let take = |free: &Arc<_>, n| Semaphore::try_acquire_many_owned(Arc::clone(free), n).ok();
+        let (shard, node) = (take(&self.free_bytes, bytes)?, take(&self.rounds.free_bytes, bytes)?);
+        Some([take(&self.free_commands, 1)?, shard, node])
     }
 
     /// Queues a command for the shard actor. Calls `wake` if this is the first command since the
@@ -102,20 +124,35 @@ impl ShardInbox {
 mod tests {
     use std::cell::Cell;
 
-    use tokio::sync::Semaphore;
-
     use super::*;
+    use crate::{machine::Enqueue, tests::samples};
 
     fn pending(limit: u32) -> PendingCommand {
-        let permit = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
         let (reply, _) = oneshot::channel();
         PendingCommand {
             command: Command::Expire { limit },
             urgency: Urgency::Urgent,
             deadline: Instant::now(),
             reply,
-            permit,
+            permit: None,
         }
+    }
+
+    #[test]
+    fn new_data_is_limited_per_shard_and_node_and_does_not_block_acknowledgments() {
+        let rounds = Arc::<ProposalRounds>::default();
+        let inboxes = [(); 3].map(|()| ShardInbox::new(Arc::clone(&rounds)));
+        let enqueue = Enqueue { content: vec![0; 64 * 1024].into(), ..samples::enqueue() };
+        let ack = Command::Acknowledge { mailbox: enqueue.mailbox, items: Vec::new() };
+        let send = Command::Enqueue(enqueue);
+        let fill = |inbox: &ShardInbox| -> Vec<_> {
+            std::iter::from_fn(|| inbox.try_reserve(&send)).collect()
+        };
+        let held = inboxes.each_ref().map(fill);
+        assert_eq!(held.each_ref().map(Vec::len), [512, 512, 0]);
+        assert!(inboxes.iter().all(|inbox| inbox.try_reserve(&ack).is_some()));
+        drop(held);
+        assert!(inboxes[2].try_reserve(&send).is_some());
     }
 
     #[test]

@@ -10,8 +10,9 @@
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
+use smart_default::SmartDefault;
 use tokio::{
-    sync::{Notify, mpsc},
+    sync::{Notify, Semaphore, mpsc},
     time::{Instant, sleep_until, timeout},
 };
 
@@ -30,6 +31,10 @@ const MIN_COMMANDS_TO_WAIT: usize = 8;
 /// 5% of that latency on average.
 const ROUNDS_PER_LATENCY: u32 = 10;
 
+/// Maximum bytes of new data that are queued or being replicated in all shards of a node. One shard
+/// may use half, which is enough for the maximum number of full pipelined entries.
+pub(super) const MAX_QUEUED_BYTES: usize = 64 * 1024 * 1024;
+
 /// Permission to propose one entry. The round is complete when all its turns have been dropped.
 pub(crate) struct Turn {
     _round: mpsc::Sender<()>,
@@ -47,8 +52,10 @@ struct State {
 }
 
 /// The schedule of proposals that all shard actors of a node share.
-#[derive(Default)]
+#[derive(SmartDefault)]
 pub(crate) struct ProposalRounds {
+    #[default(Arc::new(Semaphore::new(MAX_QUEUED_BYTES)))]
+    pub(super) free_bytes: Arc<Semaphore>,
     state: Mutex<State>,
     /// Signaled when the next round gets its first shard, and when the round is full.
     changed: Notify,
