@@ -80,6 +80,7 @@ pub(crate) async fn commit_to_group(
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<GroupCommitted>, Problem> {
     let (group, request) = (group?, parse_commit(&JsonObject::parse(&body)?)?);
+    drop(body);
     commit(&service.gateway, &caller, &group, &request).await.map(Json)
 }
 
@@ -102,6 +103,7 @@ pub(crate) async fn send_to_group(
     AuthorizedBody(caller, body): AuthorizedBody,
 ) -> Result<Json<GroupSent>, Problem> {
     let (group, request) = (group?, parse_send(&JsonObject::parse(&body)?)?);
+    drop(body);
     service.send(&caller, &group, request).await.map(Json)
 }
 

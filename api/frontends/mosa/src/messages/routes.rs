@@ -117,6 +117,9 @@ pub(crate) async fn send_message(
     if !object.has("message_id") {
         return Err(vec![missing_field("message_id")].into());
     }
+    // The memory budget counts the request once, so keep only one copy during the wait.
+    drop(object);
+    drop(body);
     let message_id = request.message.message_id.clone();
     let message = build_message(&gateway, Some(&*upload_matcher), &caller, request);
     let result = gateway.relay.send(message, gateway.deadline()).await;
