@@ -165,8 +165,8 @@ impl ConnectionMemory {
             let top_level = if is_same_provider { top_level } else { top_level + bytes };
             if victim.0.totals <= (top_level, network + bytes) {
                 // A large holder that keeps reconnecting must not protect the long-held memory of
-                // other networks.
-                if victim.1.client != client {
+                // other networks. Only a small network may evict that memory in its place.
+                if victim.1.client != client && network <= pool.max_bytes / SMALL_HOLDER_DIVISOR {
                     victim = holders.largest_except(self.id(), true).unwrap_or(victim);
                 }
                 if !(victim.0.is_long_held && is_small) {
