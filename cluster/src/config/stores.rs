@@ -5,7 +5,8 @@ use std::sync::Arc;
 use heliograph_storage::{BlobStore, Keyring, LogStore, SnapshotStore, StateStore, StoreHealth};
 
 /// The storage backends of a node.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Stores")]
 pub struct Stores {
     /// The Raft log of all groups.
     pub log: Arc<dyn LogStore>,
@@ -29,11 +30,5 @@ impl Stores {
             StoreHealth::Healthy => None,
             StoreHealth::FailSafe(error) => Some(error.to_string().into()),
         })
-    }
-}
-
-impl std::fmt::Debug for Stores {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Stores")
     }
 }

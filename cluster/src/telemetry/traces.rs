@@ -9,17 +9,12 @@ use heliograph_cluster_api::{Accepted, AttributeValue, RelayError, Span, TraceSi
 use tokio::time::Instant;
 
 /// Records traces for a sample of all messages.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Tracer")]
 pub struct Tracer {
     sink: Arc<dyn TraceSink>,
     /// A message is sampled if the low 64 bits of its fingerprint do not exceed this value.
     sample_threshold: u64,
-}
-
-impl fmt::Debug for Tracer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Tracer")
-    }
 }
 
 impl Tracer {

@@ -41,18 +41,14 @@ const PACKETS_PER_MESSAGE: u32 = 4;
 
 /// A user who is signed in to one Heliograph server in order to exchange messages with Meshtastic
 /// radios over the Internet.
+#[derive(derive_more::Debug)]
+#[debug("MeshUser(…)")]
 pub struct MeshUser {
     client: Client,
     account_key: SigningKey,
     node_key: SecretKey,
     node_number: NodeNum,
     token: Mutex<ApiKey>,
-}
-
-impl std::fmt::Debug for MeshUser {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("MeshUser(…)")
-    }
 }
 
 /// A message that a web user sent to or received from a Meshtastic radio, with its current delivery

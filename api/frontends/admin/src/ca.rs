@@ -2,7 +2,7 @@
 //!
 //! If an operator stores the CA, each node renews its own certificate well before it expires.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use axum::extract::State;
 use heliograph_admin_wire::{CaRequest, CaStatus, ChangeResponse};
@@ -24,8 +24,9 @@ pub type CaCheck = Arc<dyn Fn(&ClusterCa) -> bool + Send + Sync>;
 
 /// The certificate authority (CA) that signs node certificates. It is stored in the cluster as a
 /// replicated row, and all such rows are encrypted at rest.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(deny_unknown_fields)]
+#[debug("ClusterCa")]
 pub struct ClusterCa {
     /// The CA certificate in PEM format.
     pub certificate: String,
@@ -33,12 +34,6 @@ pub struct ClusterCa {
     pub key: String,
 }
 impl_row!(ClusterCa, Operator);
-
-impl fmt::Debug for ClusterCa {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ClusterCa")
-    }
-}
 
 impl ClusterCa {
     /// Returns the id of the entity (a group of replicated rows) that stores the cluster's

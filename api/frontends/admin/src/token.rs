@@ -1,7 +1,5 @@
 //! The admin token, which is read from a file and kept in memory only as a hash.
 
-use std::fmt;
-
 use subtle::ConstantTimeEq as _;
 
 /// Minimum token length. 32 hexadecimal digits hold 128 bits.
@@ -25,14 +23,9 @@ pub enum AdminTokenError {
 }
 
 /// The bearer token for the admin API. Only its hash is kept in memory.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("AdminToken(…)")]
 pub struct AdminToken(blake3::Hash);
-
-impl fmt::Debug for AdminToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("AdminToken(…)")
-    }
-}
 
 impl AdminToken {
     /// Parses the contents of a token file, ignoring surrounding whitespace.

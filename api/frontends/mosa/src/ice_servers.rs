@@ -2,7 +2,7 @@
 //!
 //! The servers are listed in the format that `RTCPeerConnection` accepts.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_mosa_wire::status::IceServer;
@@ -23,7 +23,8 @@ pub(crate) struct IceServers<'a> {
 }
 
 /// Secret shared between the nodes and the TURN servers. It is never logged.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("TurnSecret(…)")]
 pub struct TurnSecret(hmac::Key);
 
 impl TurnSecret {
@@ -37,12 +38,6 @@ impl TurnSecret {
     /// The scheme is draft-uberti-behave-turn-rest-00, which coturn calls `use-auth-secret`.
     pub fn password(&self, username: &str) -> String {
         STANDARD.encode(hmac::sign(&self.0, username.as_bytes()))
-    }
-}
-
-impl fmt::Debug for TurnSecret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("TurnSecret(…)")
     }
 }
 

@@ -10,15 +10,10 @@ use crate::{machine::CommandOutcome, metadata::MetadataOutcome};
 
 /// The payload of one Raft log entry: an encoded batch of commands that Raft does not interpret.
 /// Clones share the same bytes.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[serde(transparent)]
+#[debug("EntryData({} bytes)", self.0.len())]
 pub(crate) struct EntryData(pub(crate) Bytes);
-
-impl fmt::Debug for EntryData {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "EntryData({} bytes)", self.0.len())
-    }
-}
 
 impl fmt::Display for EntryData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

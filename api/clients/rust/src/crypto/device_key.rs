@@ -22,14 +22,9 @@ pub enum KeyFileError {
 }
 
 /// An Ed25519 key pair. The secret key is zeroized on drop.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("DeviceKey(…)")]
 pub struct DeviceKey(SigningKey);
-
-impl std::fmt::Debug for DeviceKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("DeviceKey(…)")
-    }
-}
 
 impl DeviceKey {
     /// Generates a random key pair.

@@ -68,16 +68,12 @@ pub struct Decrypted {
 }
 
 /// A device's X25519 key pair for authenticated encryption, derived from its [`DeviceKey`].
+#[derive(derive_more::Debug)]
+#[debug("DeviceEncryptionKey(…)")]
 pub struct DeviceEncryptionKey {
     contact: Contact,
     private: <X25519Kem as Kem>::PrivateKey,
     public: <X25519Kem as Kem>::PublicKey,
-}
-
-impl std::fmt::Debug for DeviceEncryptionKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("DeviceEncryptionKey(…)")
-    }
 }
 
 impl DeviceEncryptionKey {

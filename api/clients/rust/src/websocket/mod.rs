@@ -51,17 +51,12 @@ pub enum EphemeralKind {
 ///
 /// If the connected node shuts down, the client reconnects to another node. It then resends the
 /// messages that the server has not confirmed yet. The server discards duplicates.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("MessageSender")]
 pub struct MessageSender {
     commands: mpsc::Sender<Vec<u8>>,
     shared: Arc<Shared>,
     timeout: Duration,
-}
-
-impl std::fmt::Debug for MessageSender {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("MessageSender")
-    }
 }
 
 impl MessageSender {

@@ -1,8 +1,6 @@
 //! The stored posts of a channel that is open to web users, and the internal messages that update
 //! them.
 
-use std::fmt;
-
 use heliograph_cluster_api::entities::{EntityId, EntityKind, impl_row};
 use heliograph_mesh_wire::api::MessageState;
 use serde::{Deserialize, Serialize};
@@ -33,25 +31,15 @@ pub(crate) struct ChannelRow {
 impl_row!(ChannelRow, Client);
 
 /// Identifies a post by its author's node number and its packet id.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+#[display("{:08x}{:08x}", self.0, self.1)]
 pub(crate) struct PostId(pub(crate) u32, pub(crate) u32);
 
-impl fmt::Display for PostId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:08x}{:08x}", self.0, self.1)
-    }
-}
-
 /// The text of a post.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+// `Debug` omits the text to keep it out of logs.
+#[debug("PostText(…)")]
 pub(crate) struct PostText(pub(crate) String);
-
-/// Omits the text to keep it out of logs.
-impl fmt::Debug for PostText {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PostText(…)")
-    }
-}
 
 /// A post. Its row key is `p/{sequence number of its latest change}`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

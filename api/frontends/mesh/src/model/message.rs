@@ -5,8 +5,6 @@
 //! message whose latest change has that sequence number. The row `i/{class}{sequence number}` holds
 //! the id of a message from a radio; see [`InboxClass`].
 
-use std::fmt;
-
 use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use heliograph_mesh_wire::api::{FailureReason, MessageState};
 use serde::{Deserialize, Serialize};
@@ -18,7 +16,9 @@ pub(crate) const MAX_MESSAGES: u32 = 10_000;
 pub(crate) const MAX_INBOUND_MESSAGES: u32 = 8_000;
 
 /// The id and payload of one mesh packet.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+// `Debug` omits the payload to keep message content out of logs.
+#[debug("PacketContent({:08x}, …)", self.packet_id)]
 pub(crate) struct PacketContent {
     /// The Meshtastic packet id.
     pub(crate) packet_id: u32,
@@ -48,13 +48,6 @@ impl PacketContent {
     /// Returns the text, or `None` if the payload is encrypted.
     pub(crate) fn as_text(&self) -> Option<&str> {
         str::from_utf8(&self.payload).ok().filter(|_| !self.is_encrypted)
-    }
-}
-
-/// Omits the payload to keep message content out of logs.
-impl fmt::Debug for PacketContent {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "PacketContent({:08x}, …)", self.packet_id)
     }
 }
 

@@ -271,14 +271,9 @@ impl PendingDelivery {
 
 /// Identifies a message that is being delivered to a radio. The fields are the sender's node
 /// number, the id of the message's first packet, and the radio's node number.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+#[display("{:08x}{:08x}{:08x}", self.0, self.1, self.2)]
 pub(crate) struct DeliveryId(pub(crate) u32, pub(crate) u32, pub(crate) u32);
-
-impl std::fmt::Display for DeliveryId {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{:08x}{:08x}{:08x}", self.0, self.1, self.2)
-    }
-}
 
 impl DeliveryRequest {
     /// Returns `true` if the message is end-to-end encrypted.

@@ -1,7 +1,7 @@
 //! The traits and types through which the MQTT server passes logins and messages to the rest of the
 //! mesh frontend.
 
-use std::{fmt, net::IpAddr, sync::Arc};
+use std::{net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -12,6 +12,9 @@ use zeroize::Zeroizing;
 use super::topics::TopicFilters;
 
 /// Credentials from a gateway's CONNECT packet.
+#[derive(derive_more::Debug)]
+// `Debug` omits all fields to keep identities and credentials out of logs.
+#[debug("Login(…)")]
 pub(crate) struct Login {
     /// The MQTT client id. It is the node id, with extra text if a phone connects for the radio.
     pub(crate) client_id: String,
@@ -63,13 +66,6 @@ pub(super) fn find_node_id(text: &str) -> Option<NodeNum> {
         let node: Option<NodeNum> = text.get(index..index + 9)?.parse().ok();
         node.filter(|node| is_terminated && node.is_unicast())
     })
-}
-
-/// Omits all fields to keep identities and credentials out of logs.
-impl fmt::Debug for Login {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Login(…)")
-    }
 }
 
 /// The reason why a gateway's login is rejected.

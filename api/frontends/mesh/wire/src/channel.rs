@@ -2,8 +2,6 @@
 //!
 //! Any holder of the key can read all traffic on the channel and impersonate any sender.
 
-use std::fmt;
-
 use aes::{Aes128, Aes256};
 use ctr::{
     Ctr32BE,
@@ -25,7 +23,9 @@ const DEFAULT_KEY: [u8; 16] = [
 pub struct KeyTooLong;
 
 /// A Meshtastic channel, consisting of a name and a shared key.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+// `Debug` redacts the channel to keep its key out of logs.
+#[debug("Channel(…)")]
 pub struct Channel {
     name: String,
     /// The AES key of 16 or 32 bytes, or empty if the channel is unencrypted.
@@ -106,13 +106,6 @@ impl Channel {
                 .expect("the key and IV lengths match the cipher")
                 .apply_keystream(bytes),
         }
-    }
-}
-
-/// Redacts the channel to keep its key out of logs.
-impl fmt::Debug for Channel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Channel(…)")
     }
 }
 

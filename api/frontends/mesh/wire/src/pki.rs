@@ -3,8 +3,6 @@
 //! The sender is authenticated only if its public key is trusted. There is no forward secrecy:
 //! either secret key can decrypt all past messages between the two nodes.
 
-use std::fmt;
-
 use aes::Aes256;
 use ccm::{
     Ccm, Nonce,
@@ -26,7 +24,8 @@ const EXTRA_NONCE_BYTES: usize = 4;
 type Cipher = Ccm<Aes256, U8, U13>;
 
 /// A node's X25519 secret key.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("SecretKey(…)")]
 pub struct SecretKey(StaticSecret);
 
 /// The error returned for a low-order public key, which would produce a predictable shared secret.
@@ -74,7 +73,8 @@ pub fn is_weak_key(key: &[u8; PUBLIC_KEY_BYTES]) -> bool {
 }
 
 /// The symmetric key for messages between two nodes.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("SharedKey(…)")]
 pub struct SharedKey(Zeroizing<[u8; 32]>);
 
 impl SharedKey {
@@ -124,16 +124,4 @@ fn nonce(from: NodeNum, id: u32, extra_nonce: u32) -> Nonce<U13> {
     nonce[4..8].copy_from_slice(&extra_nonce.to_le_bytes());
     nonce[8..12].copy_from_slice(&from.0.to_le_bytes());
     nonce.into()
-}
-
-impl fmt::Debug for SecretKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretKey(…)")
-    }
-}
-
-impl fmt::Debug for SharedKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SharedKey(…)")
-    }
 }

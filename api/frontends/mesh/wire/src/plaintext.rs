@@ -2,8 +2,6 @@
 //!
 //! In this mode, the gateway radio sends and receives texts under its own identity.
 
-use std::fmt;
-
 use serde::{Deserialize, Deserializer, Serialize, de::IgnoredAny};
 
 use crate::{DEFAULT_HOPS, NodeNum};
@@ -17,7 +15,9 @@ pub const INBOUND_TOPIC: &str = "kosmo/mesh/inbound";
 pub const STATUS_TOPIC: &str = "kosmo/mesh/status";
 
 /// A text that the gateway radio should send to a mesh node.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+// `Debug` redacts all fields to keep texts and identities out of logs.
+#[debug("OutboundText(…)")]
 pub struct OutboundText {
     /// The relay's id for the message.
     #[serde(default)]
@@ -83,7 +83,9 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
 /// A text that a mesh node sent to the gateway radio.
 ///
 /// The bridge has the only copy of the text, so an optional field that is invalid counts as absent.
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Serialize, Deserialize, derive_more::Debug)]
+// `Debug` redacts all fields to keep texts and identities out of logs.
+#[debug("InboundText(…)")]
 pub struct InboundText {
     /// The sender's node number followed by the packet id, as 8 hexadecimal digits each. Stays the
     /// same on redelivery.
@@ -120,7 +122,9 @@ pub struct InboundText {
 }
 
 /// The delivery result of an [`OutboundText`].
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+// `Debug` shows only the error code, to keep identities out of logs.
+#[debug("TextStatus({})", self.error)]
 pub struct TextStatus {
     /// Node number of the recipient.
     pub target_node_id: NodeNum,
@@ -131,27 +135,6 @@ pub struct TextStatus {
     /// 0 if the text was delivered. Otherwise a [`RoutingError`](crate::RoutingError) value, or an
     /// unknown error code.
     pub error: i32,
-}
-
-/// Redacts all fields to keep texts and identities out of logs.
-impl fmt::Debug for OutboundText {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OutboundText(…)")
-    }
-}
-
-/// Redacts all fields to keep texts and identities out of logs.
-impl fmt::Debug for InboundText {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("InboundText(…)")
-    }
-}
-
-/// Shows only the error code, to keep identities out of logs.
-impl fmt::Debug for TextStatus {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "TextStatus({})", self.error)
-    }
 }
 
 #[cfg(test)]

@@ -7,7 +7,8 @@ use crate::{ParsePrintableError, printable};
 const PREFIX: &str = "mocursor0";
 
 /// An opaque position in the results of a query. Only the server that issued it can decode it.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
+#[debug("Cursor(…)")]
 pub struct Cursor(pub [u8; Self::BYTES]);
 
 impl Cursor {
@@ -20,12 +21,6 @@ impl Cursor {
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&printable::encode(PREFIX, &self.0))
-    }
-}
-
-impl fmt::Debug for Cursor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Cursor(…)")
     }
 }
 

@@ -1,6 +1,6 @@
 //! Filters that select records in queries and subscriptions.
 
-use std::{collections::BTreeSet, fmt};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -13,7 +13,9 @@ const HEADER_BYTES: usize = 8;
 
 /// A set of conditions that a record must all meet. If a condition that must be unique is repeated,
 /// only the first is used.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+// `Debug` shows only the size, to keep a client's interests out of logs.
+#[debug("Filter({} bytes)", self.bytes.len())]
 pub struct Filter {
     bytes: Bytes,
     elements: Vec<FilterElement>,
@@ -277,13 +279,6 @@ impl<'a> FilterMatcher<'a> {
             }
         }
         !is_met.contains(&false)
-    }
-}
-
-/// Shows only the size, to keep a client's interests out of logs.
-impl fmt::Debug for Filter {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Filter({} bytes)", self.bytes.len())
     }
 }
 

@@ -14,7 +14,9 @@ const SERVER_PREFIX: &str = "mosrv0";
 const SECRET_PREFIX: &str = "mosec0";
 
 /// The public key of a server, or a user's master key or subkey.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+// `Debug` redacts the key, because identities must not appear in logs.
+#[debug("PublicKey(…)")]
 pub struct PublicKey(pub [u8; 32]);
 
 impl PublicKey {
@@ -59,13 +61,6 @@ impl fmt::Display for PublicKey {
     }
 }
 
-/// Redacts the key, because identities must not appear in logs.
-impl fmt::Debug for PublicKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PublicKey(…)")
-    }
-}
-
 impl FromStr for PublicKey {
     type Err = ParsePrintableError;
 
@@ -76,7 +71,8 @@ impl FromStr for PublicKey {
 }
 
 /// An Ed25519 secret key, zeroized on drop.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("SecretKey(…)")]
 pub struct SecretKey(pub(crate) SigningKey);
 
 impl SecretKey {
@@ -98,12 +94,6 @@ impl SecretKey {
     /// Returns the secret key in its `mosec0` text form.
     pub fn to_printable(&self) -> Zeroizing<String> {
         Zeroizing::new(printable::encode(SECRET_PREFIX, &*self.to_bytes()))
-    }
-}
-
-impl fmt::Debug for SecretKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SecretKey(…)")
     }
 }
 

@@ -1,7 +1,5 @@
 //! Mosaic records, which are signed payloads with an author, an address and tags.
 
-use std::fmt;
-
 use bytes::Bytes;
 
 use crate::{
@@ -57,7 +55,9 @@ pub enum InvalidRecord {
 }
 
 /// A record with a valid structure. Clones share the underlying bytes.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+// `Debug` shows only the size, to keep record content out of logs.
+#[debug("Record({} bytes)", self.0.len())]
 pub struct Record(Bytes);
 
 impl Record {
@@ -230,13 +230,6 @@ impl Record {
         let signature = payload + padded_len(self.payload_len());
         let end = signature + padded_len(self.signature_len());
         [HEADER_BYTES..payload, payload..signature, signature..end]
-    }
-}
-
-/// Shows only the size, to keep record content out of logs.
-impl fmt::Debug for Record {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Record({} bytes)", self.0.len())
     }
 }
 

@@ -10,7 +10,10 @@ const PREFIX: &str = "moref0";
 ///
 /// An id is a timestamp and 40 bytes of the record's hash. An address is an 8-byte nonce, a kind
 /// and the author's key, and refers to all records stored there.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+// `Debug` redacts the reference, because an id lets its holder fetch the record, and an address
+// contains the author's key.
+#[debug("Reference(…)")]
 pub struct Reference(pub [u8; 48]);
 
 /// The fields of a record address.
@@ -57,14 +60,6 @@ impl Reference {
 impl fmt::Display for Reference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&printable::encode(PREFIX, &self.0))
-    }
-}
-
-/// Redacts the reference, because an id lets its holder fetch the record, and an address contains
-/// the author's key.
-impl fmt::Debug for Reference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Reference(…)")
     }
 }
 
