@@ -61,7 +61,7 @@ pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
     check_user(&args.data_dir).or_exit(ExitReason::DataDirectory)?;
     let keys = serve::find_key_dir(&args.data_dir, args.key_dir.as_ref())?;
     let keys =
-        serve::open_keyring(&keys, &args.data_dir, args.wrapping_key_file.as_deref(), false)?;
+        serve::open_keyring_offline(&keys, &args.data_dir, args.wrapping_key_file.as_deref())?;
     let read = || {
         let opened = SledStore::open_encrypted(&dir, SledConfig::default(), &keys);
         let store: Arc<dyn StateStore> = opened.context("cannot open the state store")?.0;

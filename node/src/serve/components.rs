@@ -103,8 +103,8 @@ pub(crate) fn open_stores(
     can_reseed: bool,
 ) -> Result<Stores, ExitError> {
     let key_dir = resolve_key_dir(dir.path(), config.key_dir.as_deref());
-    let wrapping_key_file = config.wrapping_key_file.as_deref();
-    let keys = storage_keys::open_keyring(&key_dir, dir.path(), wrapping_key_file, can_reseed)?;
+    let wrapping = storage_keys::load_wrapping_keys(config.wrapping_key_file.as_deref())?;
+    let keys = storage_keys::open_keyring(&key_dir, dir.path(), wrapping, can_reseed)?;
     open_stores_with_keys(hooks, dir, keys).or_exit(ExitReason::DataDirectory)
 }
 

@@ -56,7 +56,8 @@ pub(crate) use join_status::join_blocked_reason;
 pub(crate) use resource_limits::max_client_connections;
 pub(crate) use startup_events::StartupEvent;
 pub(crate) use storage_keys::{
-    WRAPPING_KEY_VARIABLE, find_key_dir, open_keyring, open_keyring_read_only, open_memory_keyring,
+    WRAPPING_KEY_VARIABLE, find_key_dir, open_keyring_offline, open_keyring_read_only,
+    open_memory_keyring,
 };
 
 use std::path::Path;

@@ -35,18 +35,31 @@ pub(crate) fn find_key_dir(data_dir: &Path, flag: Option<&PathBuf>) -> Result<Pa
 ///
 /// Fails unless [`check_keys`] accepts the keys, because the stores treat data without its key as
 /// corrupt, and discard that data for good.
-pub(crate) fn open_keyring(
+pub(super) fn open_keyring(
     dir: &Path,
     data_dir: &Path,
-    wrapping_key_file: Option<&Path>,
+    wrapping: WrappingKeys,
     can_reseed: bool,
 ) -> Result<Keyring, ExitError> {
     check_user(dir).or_exit(ExitReason::DataDirectory)?;
     check_keys(data_dir, Some(dir), can_reseed).or_exit(ExitReason::DataDirectory)?;
-    let (wrapping, now_ms) =
-        (load_wrapping_keys(wrapping_key_file)?, Env::system().clock.wall_ms());
+    let now_ms = Env::system().clock.wall_ms();
     Keyring::open_wrapped(dir, Some(data_dir), wrapping, Box::new(random::fill), now_ms)
         .map_err(to_exit_error)
+}
+
+/// Opens a stopped node's keys like [`open_keyring`], but keeps their current wrapping key, or none.
+/// The file may also list the keys of other nodes, with which this node could not start.
+pub(crate) fn open_keyring_offline(
+    dir: &Path,
+    data_dir: &Path,
+    wrapping_key_file: Option<&Path>,
+) -> Result<Keyring, ExitError> {
+    let listed = read_wrapping_keys(wrapping_key_file)?;
+    let current = std::iter::once(&listed[..0]).chain(listed.chunks(1)).find(|keys| {
+        Keyring::inspect(dir, WrappingKeys::new(*keys), Box::new(random::fill)).is_ok()
+    });
+    open_keyring(dir, data_dir, WrappingKeys::new(current.unwrap_or(&listed)), false)
 }
 
 /// Opens the keys that encrypt a stopped node's data on disk, without modifying their directory.
@@ -80,14 +93,18 @@ pub(super) fn check_wrapping_keys(dir: &Path, file: Option<&Path>) -> Result<(),
 
 /// Loads the wrapping keys from `file`. Without a file, the storage keys are not wrapped.
 pub(super) fn load_wrapping_keys(file: Option<&Path>) -> Result<WrappingKeys, ExitError> {
-    let Some(path) = file else { return Ok(WrappingKeys::default()) };
+    Ok(WrappingKeys::new(read_wrapping_keys(file)?.iter()))
+}
+
+fn read_wrapping_keys(file: Option<&Path>) -> Result<Zeroizing<Vec<[u8; 32]>>, ExitError> {
+    let Some(path) = file else { return Ok(Zeroizing::default()) };
     let load = || parse_wrapping_keys(&Zeroizing::new(fs::read_to_string(path)?));
     load()
         .with_context(|| format!("cannot read the wrapping key in {}", path.display()))
         .or_exit(ExitReason::Configuration)
 }
 
-fn parse_wrapping_keys(text: &str) -> anyhow::Result<WrappingKeys> {
+fn parse_wrapping_keys(text: &str) -> anyhow::Result<Zeroizing<Vec<[u8; 32]>>> {
     let words = Vec::from_iter(text.split_whitespace());
     let mut keys = Zeroizing::new(vec![[0; 32]; words.len()]);
     let mut pairs = words.iter().zip(keys.iter_mut());
@@ -95,7 +112,7 @@ fn parse_wrapping_keys(text: &str) -> anyhow::Result<WrappingKeys> {
         !words.is_empty() && pairs.all(|(word, key)| hex::decode_to_slice(word, key).is_ok()),
         "expected 64 hexadecimal digits on each line, such as the output of `openssl rand -hex 32`"
     );
-    Ok(WrappingKeys::new(keys.iter()))
+    Ok(keys)
 }
 
 fn to_exit_error(error: StorageError) -> ExitError {
@@ -128,7 +145,8 @@ mod tests {
     /// Opens the keyring in `data/keys`, and returns the path of the new key.
     fn open(data: &Path, can_reseed: bool) -> Result<PathBuf, String> {
         let dir = data.join("keys");
-        let keys = open_keyring(&dir, data, None, can_reseed).map_err(|it| it.to_string())?;
+        let keys = open_keyring(&dir, data, WrappingKeys::default(), can_reseed);
+        let keys = keys.map_err(|it| it.to_string())?;
         Ok(dir.join(format!("{:08x}.key", keys.status().unwrap().current)))
     }
 
@@ -182,6 +200,20 @@ mod tests {
     }
 
     #[test]
+    fn offline_command_keeps_the_wrapping_key_of_each_node() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, format!("{}\n{}", "01".repeat(32), "02".repeat(32))).unwrap();
+        for own in [&[][..], &[[1; 32]], &[[2; 32]]] {
+            let data = tempfile::tempdir().unwrap();
+            let (data, keys) = (data.path(), data.path().join("keys"));
+            let start = || open_keyring(&keys, data, WrappingKeys::new(own), false).map(drop);
+            start().unwrap();
+            open_keyring_offline(&keys, data, Some(file.path())).unwrap();
+            start().unwrap();
+        }
+    }
+
+    #[test]
     fn empty_or_short_wrapping_key_is_rejected() {
         let key = "ab".repeat(32);
         parse_wrapping_keys(&format!("{key}\r\n\n{key}\n")).unwrap();
@@ -195,7 +227,7 @@ mod tests {
         let (data, keys) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         // Only root can give a directory away.
         if std::os::unix::fs::chown(keys.path(), Some(54_321), None).is_ok() {
-            assert!(open_keyring(keys.path(), data.path(), None, false).is_err());
+            assert!(open_keyring_offline(keys.path(), data.path(), None).is_err());
             assert_eq!(fs::read_dir(keys.path()).unwrap().count(), 0);
         }
     }

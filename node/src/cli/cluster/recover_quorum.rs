@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     cli::console::{OutputFormat, outln, plural, print_result},
-    config::{StorageSection, TestHooks},
+    config::TestHooks,
     data_dir::{DataDir, check_user},
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     serve,
@@ -105,10 +105,10 @@ fn open_survivors(
         // Open the node's stores with the default storage settings, without reading its
         // configuration file. The default limits are sufficient, because quorum recovery writes
         // only a few bytes.
-        let wrapping_key_file = args.wrapping_key_file.clone();
-        let key_dir = Some(serve::find_key_dir(path, args.key_dir.get(index))?);
-        let storage = StorageSection { key_dir, wrapping_key_file, ..StorageSection::default() };
-        let stores = serve::open_stores(&storage, &TestHooks::default(), &dir, false)?;
+        let keys = serve::find_key_dir(path, args.key_dir.get(index))?;
+        let keys = serve::open_keyring_offline(&keys, path, args.wrapping_key_file.as_deref())?;
+        let stores = serve::open_stores_with_keys(&TestHooks::default(), &dir, keys);
+        let stores = stores.or_exit(ExitReason::DataDirectory)?;
         survivors.push(Survivor { node, stores });
         locks.push(dir);
     }
