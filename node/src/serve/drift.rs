@@ -6,7 +6,7 @@ use std::{convert::Infallible, sync::atomic::Ordering, time::Duration};
 
 use heliograph_cluster::{ConfigDifferences, Node, NodeId};
 use heliograph_cluster_api::admin::{AlarmKind, Alarms};
-use heliograph_storage::Keyring;
+use heliograph_storage::{Error as StorageError, Keyring};
 use tokio::time::Instant;
 
 use super::{certificate_reload::CertificateMonitor, storage_keys::load_wrapping_keys};
@@ -92,7 +92,12 @@ pub(super) async fn repair_keys(config: &Config, keys: &Keyring) -> Option<Strin
     let (file, keys) = (config.storage.wrapping_key_file.clone(), keys.clone());
     let repair = move || {
         let wrapping = load_wrapping_keys(file.as_deref()).map_err(|error| error.to_string())?;
-        keys.repair_files(&wrapping).map_err(|error| error.to_string())
+        keys.repair_files(&wrapping).map_err(|error| match error {
+            StorageError::WrappingKeyMismatch { .. } => {
+                format!("{error}. Put that key back into `storage.wrapping-key-file`")
+            }
+            error => error.to_string(),
+        })
     };
     tokio::task::spawn_blocking(repair).await.ok()?.err()
 }
