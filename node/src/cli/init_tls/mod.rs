@@ -19,6 +19,7 @@ pub(crate) use self::{args::InitTlsArgs, renewal::replace_client_ca};
 use crate::{
     cli::console::{outln, plural, shell_word},
     clock,
+    data_dir::check_user,
     exit::{ExitError, ExitReason, OrExit as _},
     fs_util::{self, FileMode},
     pki::{
@@ -100,6 +101,7 @@ pub(crate) fn node_file_stems(id: u16) -> [String; 2] {
 
 /// Runs `heliograph init-tls`.
 pub(crate) fn run(args: &InitTlsArgs) -> Result<(), ExitError> {
+    check_user(&args.dir.join(format!("{CLUSTER_CA}.key"))).or_exit(ExitReason::Configuration)?;
     execute(args).or_exit(ExitReason::Configuration)
 }
 
