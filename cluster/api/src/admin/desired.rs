@@ -78,6 +78,9 @@ pub enum DesiredStateError {
     /// A node's zone name is too long or contains spaces or control characters.
     #[error("the zone of node {0} must have at most 64 bytes and no spaces or control characters")]
     ZoneName(NodeNumber),
+    /// Two zone names differ only in case, so one zone would count as two.
+    #[error("the zones {0:?} and {1:?} differ only in case: spell each zone in one way")]
+    ZoneSpelling(String, String),
     /// The list of leader zones is too long, or contains an invalid name.
     #[error(
         "`leader-zones` must have at most {MAX_LEADER_ZONES} names, each with 1 to \
@@ -134,6 +137,12 @@ impl DesiredState {
         }
         if let Some((node, _)) = self.zones.iter().flatten().find(|(_, zone)| !is_zone_name(zone)) {
             return Err(DesiredStateError::ZoneName(*node));
+        }
+        let (leader_zones, mut seen) = (self.leader_zones.iter().flatten(), BTreeMap::new());
+        for zone in self.zones.iter().flat_map(BTreeMap::values).chain(leader_zones) {
+            if let Some(other) = seen.insert(zone.to_lowercase(), zone).filter(|it| *it != zone) {
+                return Err(DesiredStateError::ZoneSpelling(other.clone(), zone.clone()));
+            }
         }
         validate_leader_zones(self.leader_zones.as_deref().unwrap_or_default())
     }
@@ -314,6 +323,8 @@ mod tests {
             assert_eq!(validate(json!({ "nodes": nodes })), Some(E::NodeList));
         }
         assert_eq!(validate(json!({"zones": {"2": "a\n"}})), Some(E::ZoneName(2)));
+        let zones = json!({"zones": {"1": "east", "2": "east", "3": "East"}});
+        assert_eq!(validate(zones), Some(E::ZoneSpelling("east".into(), "East".into())));
         for settings in [json!({"sender-share": 0}), json!({"color": "red"})] {
             assert!(matches!(validate(json!({ "settings": settings })), Some(E::Setting(_))));
         }
