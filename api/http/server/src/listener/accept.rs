@@ -26,7 +26,10 @@ use tokio_util::task::TaskTracker;
 
 use crate::{
     Subnet,
-    connection::{admission::AdmissionPermit, stream::Stream},
+    connection::{
+        admission::AdmissionPermit,
+        stream::{Stream, Tls},
+    },
     limits::{
         cpu::{self, Class},
         memory::ConnectionMemory,
@@ -286,7 +289,7 @@ impl TlsPolicy {
         let turn = shared.shutdown.run_until_cancelled(timeout(time_limit, cpu::turn())).await;
         turn.and_then(Result::ok)
             .ok_or_else(|| io::Error::other("node is overloaded or stopping"))?;
-        Ok(Stream::Right(Box::new(timeout(time_left, tls.accept(tcp.into())).await??)))
+        Ok(Stream::Right(timeout(time_left, Tls::accept(tls, tcp)).await??))
     }
 }
 
@@ -321,7 +324,7 @@ async fn handshake_and_serve(
         tracing::debug!(%error, "TLS handshake failed");
     });
     match stream.ok()? {
-        Stream::Right(tls) if tls.get_ref().1.alpn_protocol() == Some(ALPN_ACME_TLS) => None,
+        Stream::Right(tls) if tls.0.get_ref().1.alpn_protocol() == Some(ALPN_ACME_TLS) => None,
         stream => Some(serve(stream, peer, memory, shared)),
     }
 }

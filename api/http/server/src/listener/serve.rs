@@ -109,7 +109,7 @@ impl Shared {
         let (client_addr, round) = (self.state.client_addr_for_ip(address), self.drain.current());
         let budget = memory.budget(client_addr);
         let peer_certs = match stream {
-            Stream::Right(tls) => tls.get_ref().1.peer_certificates(),
+            Stream::Right(tls) => tls.0.get_ref().1.peer_certificates(),
             Stream::Left(_) => None,
         };
         let certificate = peer_certs.and_then(|peer_certs| peer_certs.first()).cloned();

@@ -15,6 +15,7 @@ use heliograph_http_testkit::{Request, with_timeout};
 use heliograph_server::ListenerLimits;
 use heliograph_testkit::{eventually, secs};
 use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpStream, UdpSocket},
     sync::oneshot,
 };
@@ -170,4 +171,24 @@ async fn unread_quic_data_is_bounded_by_flow_control() {
         is_blocked
     })
     .await;
+}
+
+#[tokio::test]
+async fn incomplete_tls_message_of_32_kib_closes_the_connection() {
+    let node =
+        TestNode::with_limits(ListenerLimits { tls_timeout: secs(600), ..Default::default() });
+    let mut tcp = TcpStream::connect(node.dedicated_addr).await.unwrap();
+    // Each record has 16,000 bytes. The first starts a ClientHello of 65,000 bytes.
+    let mut record = [&[22, 3, 1, 0x3e, 0x80, 1, 0, 0xfd, 0xe8][..], &[0; 15_996]].concat();
+    record.extend_from_within(..);
+    let _ = tcp.write_all(&record).await;
+    let _ = with_timeout(tcp.read_to_end(&mut Vec::new())).await;
+}
+
+#[tokio::test]
+async fn large_body_is_accepted_over_tls() {
+    let node = TestNode::start();
+    let body = "x".repeat(1 << 20);
+    let response = node.send(Request::new("PUT", "/upload/201").body(body.clone())).await;
+    assert!(response.expect_status(200).text() == body);
 }

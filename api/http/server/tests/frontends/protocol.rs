@@ -42,6 +42,7 @@ async fn upload(Path(status): Path<u16>, body: RequestBody) -> Result<Bytes, Pro
         401 => Err(codes::TOKEN_INVALID)?,
         429 => Err(codes::RATE_LIMITED)?,
         503 => Err(codes::UNAVAILABLE)?,
+        201 => body.bytes(1 << 20).await?,
         _ => body.bytes(1000).await?,
     };
     sleep(Duration::from_millis(50)).await;

@@ -23,11 +23,13 @@ pub(crate) struct BudgetedTcp {
     tcp: TcpStream,
     /// A socket stays readable after the end of its input, but such reads need no turn.
     has_input_ended: bool,
+    /// The number of bytes that may still be read. A read beyond that fails.
+    pub(crate) read_allowance: usize,
 }
 
 impl From<TcpStream> for BudgetedTcp {
     fn from(tcp: TcpStream) -> Self {
-        Self { tcp, has_input_ended: false }
+        Self { tcp, has_input_ended: false, read_allowance: usize::MAX }
     }
 }
 
@@ -44,6 +46,8 @@ impl AsyncRead for BudgetedTcp {
         let space = buf.remaining();
         ready!(Pin::new(&mut self.tcp).poll_read(cx, buf))?;
         self.has_input_ended = space > 0 && buf.remaining() == space;
+        let allowance = self.read_allowance.checked_sub(space - buf.remaining());
+        self.read_allowance = allowance.ok_or(io::ErrorKind::QuotaExceeded)?;
         Poll::Ready(Ok(()))
     }
 }
