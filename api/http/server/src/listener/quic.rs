@@ -45,6 +45,8 @@ const MAX_STREAMS: u32 = 16;
 /// Keep-alive interval for idle connections. It is half of the idle timeout and below the NAT
 /// timeout of home routers.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// Time for sending the close frames at shutdown. A client can delay the end of the close by 49 s.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum bytes buffered for all waiting handshakes, enough for the second packet of 3,000.
 const MAX_INCOMING_BYTES: u64 = 4 * 1024 * 1024;
 
@@ -136,7 +138,7 @@ impl QuicListener {
         self.endpoint.set_server_config(None);
         wait_for_connections(&self.connections, &self.kill, self.state.limits.drain_timeout).await;
         self.endpoint.close(VarInt::from_u32(0), b"node is shutting down");
-        self.endpoint.wait_idle().await;
+        let _ = timeout(CLOSE_TIMEOUT, self.endpoint.wait_idle()).await;
     }
 }
 
@@ -164,6 +166,8 @@ fn config(spec: &QuicListenerSpec) -> Result<quinn::ServerConfig, TlsError> {
     let mut server_config = quinn::ServerConfig::with_crypto(Arc::new(tls));
     server_config
         .transport_config(Arc::new(transport))
+        // Each small packet from a new, possibly forged address would cause two large probes.
+        .migration(false)
         .incoming_buffer_size_total(MAX_INCOMING_BYTES);
     Ok(server_config)
 }

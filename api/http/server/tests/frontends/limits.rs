@@ -192,3 +192,16 @@ async fn large_body_is_accepted_over_tls() {
     let response = node.send(Request::new("PUT", "/upload/201").body(body.clone())).await;
     assert!(response.expect_status(200).text() == body);
 }
+
+#[tokio::test]
+async fn quic_connection_sends_nothing_to_a_new_address() {
+    let node = TestNode::start();
+    let client = node.quic_endpoint("echo");
+    let connection = client.connect(node.dedicated_addr, SERVER_NAME).unwrap().await.unwrap();
+    let (send, recv) = connection.open_bi().await.unwrap();
+    let mut stream = tokio::io::join(recv, send);
+    assert_echoes(&mut stream).await;
+    client.rebind(std::net::UdpSocket::bind("127.0.0.2:0").unwrap()).unwrap();
+    stream.write_all(b"moved").await.unwrap();
+    assert!(tokio::time::timeout(secs(1), stream.read_u8()).await.is_err());
+}
