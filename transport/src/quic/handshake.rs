@@ -105,7 +105,7 @@ pub(super) async fn dial(
     let connect = |address: String| async move {
         let addresses = tokio::net::lookup_host(address).await.map_err(HandshakeError::Resolve)?;
         connect_either_family(shared.local_addr, addresses, |address| async move {
-            peer.record_dial(address.ip());
+            peer.record_ip(address.ip());
             let name = node_dns_name(peer.node, shared.cluster_id);
             let client = shared.client_config.read().clone();
             Ok(shared.endpoint.connect_with(client, address, &name)?.await?)
@@ -276,6 +276,7 @@ async fn server_handshake(
     let hello = read_hello(connection, &mut recv).await?;
     validate_hello(shared, &hello, node)?;
     let peer = shared.peer(node).ok_or(CloseCode::NotAPeer)?;
+    peer.record_ip(connection.remote_address().ip());
     let info = PeerInfo::negotiate(&shared.capabilities, hello.capabilities)?;
     peer.admit(hello.incarnation, &info.capabilities)?;
     let claim = claim(shared, &peer, hello.kind)?;

@@ -333,7 +333,7 @@ impl Shared {
         move |source: SocketAddr| {
             let ip = source.ip().to_canonical();
             let is_member = ip == shared.local_addr.ip()
-                || shared.peers.read().values().any(|peer| peer.dialed_ips.lock().contains(&ip));
+                || shared.peers.read().values().any(|peer| peer.known_ips.lock().contains(&ip));
             let permit = slots.try_acquire(ip, is_member);
             if permit.is_none() {
                 shared.metrics.record_rejected_handshake(TOO_MANY_HANDSHAKES);

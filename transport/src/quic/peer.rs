@@ -32,7 +32,7 @@ const COMMAND_QUEUE_CAPACITY: usize = 16;
 
 /// Maximum number of IP addresses that are remembered for a peer. A peer has at most a few host
 /// names, and one address per IP family is dialed for each.
-const MAX_DIALED_IPS: usize = 16;
+const MAX_KNOWN_IPS: usize = 16;
 
 /// The address and connections of one peer.
 pub(super) struct Peer {
@@ -41,8 +41,8 @@ pub(super) struct Peer {
     pub(super) removed: CancellationToken,
     /// The `host:port` addresses at which the peer may listen. Never empty.
     addresses: Mutex<BTreeSet<String>>,
-    /// The IP addresses at which this node has recently dialed the peer.
-    pub(super) dialed_ips: Mutex<BTreeSet<IpAddr>>,
+    /// The IP addresses at which the peer was recently dialed, or from which it has connected.
+    pub(super) known_ips: Mutex<BTreeSet<IpAddr>>,
     /// Notified when the addresses change, to start a new connection attempt immediately.
     pub(super) redial: Notify,
     incarnation: AtomicU32,
@@ -75,7 +75,7 @@ impl Peer {
             node,
             removed,
             addresses: Mutex::new(addresses),
-            dialed_ips: Mutex::default(),
+            known_ips: Mutex::default(),
             redial: Notify::new(),
             incarnation: AtomicU32::new(0),
             control: RwLock::default(),
@@ -101,10 +101,10 @@ impl Peer {
         }
     }
 
-    /// Records that one of the peer's addresses has resolved to `ip`.
-    pub(super) fn record_dial(&self, ip: IpAddr) {
-        let mut ips = self.dialed_ips.lock();
-        if ips.len() == MAX_DIALED_IPS {
+    /// Records an address of the peer. Behind NAT, it sends from another address than it listens on.
+    pub(super) fn record_ip(&self, ip: IpAddr) {
+        let mut ips = self.known_ips.lock();
+        if ips.len() == MAX_KNOWN_IPS {
             ips.clear();
         }
         ips.insert(ip.to_canonical());

@@ -379,7 +379,8 @@ async fn unauthenticated_tripwire_connections_are_dropped() {
 }
 
 /// Stalls a QUIC handshake and a tripwire handshake from each of `sources`, and then asserts that
-/// `victim` can connect. Each value is the last byte of a loopback address. 8 is a member's.
+/// `victim` can connect. Each value is the last byte of a loopback address. 8 is a member's,
+/// and the same member has earlier connected from 7.
 async fn assert_connects_despite_stalled_handshakes(sources: Vec<u8>, victim: u8) {
     let fixture = Fixture::new().await;
     let honest = (fixture.honest.id, fixture.harness.address(fixture.honest.id));
@@ -394,6 +395,7 @@ async fn assert_connects_despite_stalled_handshakes(sources: Vec<u8>, victim: u8
         socket.bind((ip(source), 0).into()).unwrap();
         socket.connect(address)
     };
+    quic(7).await.unwrap().handshake(ATTACKER).await;
     let _stalled_quic = join_all(sources.iter().copied().map(quic)).await;
     let _stalled_tcp = join_all(sources.iter().copied().map(tcp)).await;
 
@@ -412,6 +414,11 @@ async fn stalled_handshakes_of_one_address_leave_slots_for_unknown_nodes() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_handshakes_of_many_addresses_leave_slots_for_members() {
     assert_connects_despite_stalled_handshakes((100..180).collect(), 8).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_handshakes_of_many_addresses_leave_slots_for_members_behind_nat() {
+    assert_connects_despite_stalled_handshakes((100..180).collect(), 7).await;
 }
 
 /// Forwards datagrams between one client and `node`, and delays those of the client by 400 ms.
