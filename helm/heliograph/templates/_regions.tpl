@@ -97,6 +97,9 @@ removed-ranges = {{ toJson (.removedNodeIds | default list) }}
 {{- if and .Values.networkPolicy.enabled (not $values.networks) -}}
 {{- fail "networkPolicy.enabled would block the other regions: set multiRegion.networks to the networks from which their nodes connect" -}}
 {{- end -}}
+{{- if and ($values.podServices).enabled (ne ($values.podServices).type "ClusterIP") (not $values.networks) -}}
+{{- fail "multiRegion.podServices would open port 7400 to everyone, who could then keep restarted nodes from reconnecting: set multiRegion.networks to the networks from which the nodes connect" -}}
+{{- end -}}
 {{- if .Values.restore.from -}}
 {{- fail "restore.from cannot be combined with multiRegion: restore the backup in one region, and then add the other regions" -}}
 {{- end -}}

@@ -135,6 +135,7 @@ fn interop_chart_rejects_values_that_would_not_form_one_cluster() {
         (json!({ "multiRegion.removedNodeIds": ["1-99"] }), "delete a removed region"),
         (json!({ "leaderZones": ["eats"] }), "leaderZones contains eats"),
         (json!({ "multiRegion.networks": [] }), "would block the other regions"),
+        (json!({ "multiRegion.networks": [], "networkPolicy.enabled": false }), "open port 7400"),
         (json!({ "removedNodes": [101, 102] }), "without nodes"),
         (json!({ "quorumRecovery.survivors": [1] }), "starting at id 101"),
         (json!({ "tls.certManager.enabled": true }), "another CA"),
