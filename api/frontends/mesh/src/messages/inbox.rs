@@ -74,13 +74,21 @@ pub(crate) struct ReceiveOutcome {
     pub(crate) should_push: bool,
 }
 
+/// The party that has linked a radio to an account, which makes the radio's texts free.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LinkedBy {
+    /// The account itself.
+    Account,
+    /// The owner of a shared plan. It needs no consent, so its radios get no right to evict texts.
+    PlanOwner,
+}
+
 /// Stores a message that a radio sent to this account. `to` is the mesh node number that the radio
-/// addressed, and `is_linked` says whether the account has linked the radio. A duplicate is
-/// acknowledged again, but stored only once.
+/// addressed. A duplicate is acknowledged again, but stored only once.
 pub(crate) fn receive(
     txn: &mut Transaction<'_>,
     plans: &PlanCatalog,
-    (to, is_linked): (u32, bool),
+    (to, link): (u32, Option<LinkedBy>),
     inbound: &InboundMessage,
 ) -> Result<ReceiveOutcome, TxnError> {
     let AccountRow { node, inbound_count, .. } = txn.get("")?.unwrap_or_default();
@@ -100,7 +108,7 @@ pub(crate) fn receive(
     let (is_new, mut row) = (get_message(txn, &id)?.is_none(), inbound_row(txn, inbound)?);
     let is_contact =
         !inbound.content.is_encrypted || accepted_keys::accepted_key(txn, inbound.from)?.is_some();
-    let class = match (is_linked, is_contact) {
+    let class = match (link == Some(LinkedBy::Account), is_contact) {
         (true, _) => InboxClass::Linked,
         (false, true) => InboxClass::Contact,
         (false, false) => InboxClass::Stranger,
@@ -117,7 +125,7 @@ pub(crate) fn receive(
     if is_new {
         // Without a limit, reading must not depend on a write, which a full disk would refuse.
         let has_limit = plans.for_account(&account, now).is_some_and(|plan| plan.answers.is_some());
-        (row.inbox_class, row.is_locked) = (Some(class), has_limit && !is_linked);
+        (row.inbox_class, row.is_locked) = (Some(class), has_limit && link.is_none());
         if row.is_locked && id != first_id {
             share_charge(txn, &first_id, (&id, &mut row))?;
         }
@@ -325,6 +333,7 @@ mod tests {
     };
 
     const USER: u32 = 0x580e_288e;
+    const SHARED: u32 = 10;
     const LINKED: u32 = 11;
     const CONTACT: u32 = 12;
     const STRANGER: u32 = 13;
@@ -358,7 +367,12 @@ mod tests {
             let rx = RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 };
             let inbound =
                 InboundMessage { from, key: None, other_keys: vec![], content, rx, reply: None };
-            self.run(|txn, plans| receive(txn, plans, (USER, from == LINKED), &inbound))
+            let link = match from {
+                LINKED => Some(LinkedBy::Account),
+                SHARED => Some(LinkedBy::PlanOwner),
+                _ => None,
+            };
+            self.run(|txn, plans| receive(txn, plans, (USER, link), &inbound))
         }
 
         /// Returns the sorted packet ids of the texts that `filter` selects.
@@ -431,6 +445,16 @@ mod tests {
             assert_eq!(alice.packet_ids(|_| true), expected);
         }
         assert_eq!(alice.totals().evicted, 5);
+    }
+
+    #[test]
+    fn texts_from_the_radio_of_a_plan_owner_are_free_but_evict_no_contact() {
+        let mut alice = Account::new(3, 0);
+        for (id, from) in (1..).zip([CONTACT, LINKED, SHARED, SHARED, SHARED]) {
+            alice.receive(from, id, 1);
+        }
+        assert_eq!(alice.packet_ids(|_| true), [1, 2, 5]);
+        assert_eq!(alice.packet_ids(|row| row.is_locked), [1]);
     }
 
     #[test]
