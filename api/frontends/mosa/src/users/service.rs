@@ -151,6 +151,11 @@ pub(super) async fn put_records(
     let own = own.map(|record| (record.key(), Rebinding::Allow));
     // Clients stop uploading a removal once it is stored, so the revocation comes first.
     let removals: Vec<_> = records.iter().filter(|record| record.is_removal()).collect();
+    if !removals.is_empty() {
+        // A request that will be rejected must revoke nothing, because no device would be told.
+        read_user(gateway, &user, |txn| rows::put_records(txn, records, &caller.device, None))
+            .await?;
+    }
     for removal in &removals {
         revoke(gateway, removal).await?;
     }

@@ -276,6 +276,18 @@ async fn user_with_too_many_devices_does_not_hold_another_id() {
 }
 
 #[tokio::test]
+async fn rejected_records_revoke_nothing() {
+    let server = start_server();
+    let (alice, other) =
+        (Device::new(&server, "alice").await, Device::new(&server, "alice-2").await);
+    let mut records: Vec<_> = (3..260).map(|number| addition(&format!("alice-{number}"))).collect();
+    records.push(removal("alice-2"));
+    alice.upload(&records[..128]).await.expect_status(200);
+    assert_eq!(alice.upload(&records[128..]).await.problem_code(), "too_many_devices");
+    other.mailbox().await.expect_status(200);
+}
+
+#[tokio::test]
 async fn removal_is_not_stored_before_the_api_keys_are_revoked() {
     let server = start_server();
     let (alice, stolen) =
