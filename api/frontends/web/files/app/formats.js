@@ -5,6 +5,8 @@ import { baseUrl } from "../nodes.js";
 
 // Text never starts with this character, so other apps can exchange plain text with the messenger.
 const CONTROL_PREFIX = "\0";
+// An invitation has 20 characters.
+const MAX_INVITATION_LENGTH = 64;
 // The type of each field of a control message. Even a comparison can throw for another type.
 const CONTROL_FIELDS = {
   string: ["type", "name", "to", "text", "emoji", "sdp", "reason"],
@@ -121,7 +123,10 @@ export function parseLink(text) {
   if (isUserId(link)) return { user: link };
   const [address, fragment] = link.split("#");
   const invited = address.match(/\/invited\/([^/?]+)/)?.[1];
-  return { invited, ...Object.fromEntries(new URLSearchParams(fragment)) };
+  const fields = { invited, ...Object.fromEntries(new URLSearchParams(fragment)) };
+  // The app sends its invitation with every sign-in, so a huge one would keep it offline.
+  if (fields.invited?.length > MAX_INVITATION_LENGTH) fields.invited = undefined;
+  return fields;
 }
 
 // Converts between the SDK's link to a group and the field `join`, which needs no escaping.
