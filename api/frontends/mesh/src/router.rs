@@ -125,6 +125,7 @@ impl HttpServices {
             .add("mesh_plans", shared, routes!(list_plans))
             .add("mesh_plans", shared, auth.protect(routes!(list_members, add_member)))
             .add("mesh_plans", shared, auth.protect(routes!(remove_member)))
+            .add("mesh_plans", shared, auth.protect(routes!(set_plan_owner)))
             .add("mesh_plans", billing, auth.protect(routes!(get_subscription)))
             .add("mesh_billing", billing, auth.protect(routes!(create_order)))
             .add("mesh_billing", billing, auth.protect(routes!(get_order)))

@@ -159,6 +159,7 @@ fn exercise_plan(tour: &Tour, member: &Account) {
     });
     tour.operate(&format!("mesh grant --plan team --account {number}"));
     tour.call(token, "POST mesh/account/nodes", json!({"node_id": RADIO}));
+    tour.call(&member.token, "PUT mesh/account/plan-owner", json!({"account": number}));
     tour.call(token, "POST mesh/members", json!({"account": member.number}));
     tour.get(token, "GET mesh/members");
     tour.get(token, &format!("DELETE mesh/members/{}", member.number));

@@ -12,7 +12,7 @@ use crate::{
         account::{ACCOUNT_KIND, AccountMessage},
         suspension,
     },
-    plans::{self, grants},
+    plans::{grants, members},
     posts, webhooks,
 };
 
@@ -61,12 +61,17 @@ fn handle_message(
         AccountMessage::DisableWebhook(id) => webhooks::transactions::disable(txn, id),
         AccountMessage::WithdrawTraffic => suspension::withdraw_traffic(txn),
         AccountMessage::ResumePlan => grants::resume_if_expired(txn),
+        AccountMessage::PlanShared(_) if !members::is_owner(txn, source)? => Ok(()),
+        AccountMessage::UnlockTexts(..)
+            if source != txn.entity().key.as_str() && !members::is_owner(txn, source)? =>
+        {
+            Ok(())
+        }
         AccountMessage::UnlockTexts(radio, before_seq) => {
             inbox::unlock_conversation(txn, radio, before_seq)
         }
-        AccountMessage::PlanShared(owner, grant) => {
-            plans::quota::set_shared_grant(txn, owner, grant)
-        }
+        AccountMessage::PlanShared(grant) => members::set_shared_grant(txn, grant),
+        AccountMessage::MemberLeft => members::remove(txn, source),
         AccountMessage::SweepMessages(until_seq) => deletion::sweep_messages(txn, until_seq),
         AccountMessage::DeleteConversation(node, before_seq) => {
             deletion::delete_conversation(txn, node, before_seq)

@@ -114,6 +114,7 @@ pub(super) fn delete_rows(txn: &mut Transaction<'_>, may_sweep: bool) -> Result<
     }
     txn.delete(ORIGIN_KEY);
     plans::members::remove_all(txn)?;
+    plans::members::set_owner(txn, None)?;
     webhooks::transactions::remove_all(txn)?;
     txn.delete(AcceptedKeysRow::KEY);
     txn.delete(push::SUBSCRIPTION_KEY);

@@ -105,7 +105,7 @@ pub(super) fn delete_rows(
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let has_plan = account.grant.is_some()
         || !account.suspended_grants.is_empty()
-        || !account.shared_grants.is_empty();
+        || account.shared_grant.is_some();
     if has_plan || !keys.iter().any(|key| key == ORIGIN_KEY) || !origin::is_selected(txn, deletion)?
     {
         return Ok(());

@@ -279,11 +279,8 @@ impl UplinkHandler {
             if radio.is_blocked(txn)? {
                 return Ok(ReceiveOutcome::default());
             }
-            let link = match radio.is_in(txn, &ALLOWED_NODES)? {
-                true => Some(inbox::LinkedBy::Account),
-                false => radio.is_among(&shared).then_some(inbox::LinkedBy::PlanOwner),
-            };
-            inbox::receive(txn, &self.services.plans, (to, link), inbound)
+            let is_linked = radio.is_among(&shared) || radio.is_in(txn, &ALLOWED_NODES)?;
+            inbox::receive(txn, &self.services.plans, (to, is_linked), inbound)
         };
         let received = self.cluster.transact(&account_entity(&owner), store).await?;
         if received.should_push {

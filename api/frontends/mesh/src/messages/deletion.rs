@@ -58,9 +58,9 @@ pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Resul
     Ok(())
 }
 
-/// Returns `true` if a deleted account has got neither a new node nor a plan since.
+/// Returns `true` if a deleted account has got no new node, plan or plan owner since.
 fn is_unused(account: &AccountRow) -> bool {
-    account.node.is_none() && account.grant.is_none() && account.shared_grants.is_empty()
+    account.node.is_none() && account.grant.is_none() && account.plan_owner.is_none()
 }
 
 fn remove_from_indexes(txn: &mut Transaction<'_>, row: &MessageRow) -> Result<(), TxnError> {

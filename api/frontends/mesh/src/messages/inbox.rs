@@ -74,21 +74,13 @@ pub(crate) struct ReceiveOutcome {
     pub(crate) should_push: bool,
 }
 
-/// The party that has linked a radio to an account, which makes the radio's texts free.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LinkedBy {
-    /// The account itself.
-    Account,
-    /// The owner of a shared plan. It needs no consent, so its radios get no right to evict texts.
-    PlanOwner,
-}
-
 /// Stores a message that a radio sent to this account. `to` is the mesh node number that the radio
-/// addressed. A duplicate is acknowledged again, but stored only once.
+/// addressed, and `is_linked` says whether the account has linked the radio. A duplicate is
+/// acknowledged again, but stored only once.
 pub(crate) fn receive(
     txn: &mut Transaction<'_>,
     plans: &PlanCatalog,
-    (to, link): (u32, Option<LinkedBy>),
+    (to, is_linked): (u32, bool),
     inbound: &InboundMessage,
 ) -> Result<ReceiveOutcome, TxnError> {
     let AccountRow { node, inbound_count, .. } = txn.get("")?.unwrap_or_default();
@@ -108,7 +100,7 @@ pub(crate) fn receive(
     let (is_new, mut row) = (get_message(txn, &id)?.is_none(), inbound_row(txn, inbound)?);
     let is_contact =
         !inbound.content.is_encrypted || accepted_keys::accepted_key(txn, inbound.from)?.is_some();
-    let class = match (link == Some(LinkedBy::Account), is_contact) {
+    let class = match (is_linked, is_contact) {
         (true, _) => InboxClass::Linked,
         (false, true) => InboxClass::Contact,
         (false, false) => InboxClass::Stranger,
@@ -125,7 +117,7 @@ pub(crate) fn receive(
     if is_new {
         // Without a limit, reading must not depend on a write, which a full disk would refuse.
         let has_limit = plans.for_account(&account, now).is_some_and(|plan| plan.answers.is_some());
-        (row.inbox_class, row.is_locked) = (Some(class), has_limit && link.is_none());
+        (row.inbox_class, row.is_locked) = (Some(class), has_limit && !is_linked);
         if row.is_locked && id != first_id {
             share_charge(txn, &first_id, (&id, &mut row))?;
         }
@@ -333,7 +325,6 @@ mod tests {
     };
 
     const USER: u32 = 0x580e_288e;
-    const SHARED: u32 = 10;
     const LINKED: u32 = 11;
     const CONTACT: u32 = 12;
     const STRANGER: u32 = 13;
@@ -367,12 +358,7 @@ mod tests {
             let rx = RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 };
             let inbound =
                 InboundMessage { from, key: None, other_keys: vec![], content, rx, reply: None };
-            let link = match from {
-                LINKED => Some(LinkedBy::Account),
-                SHARED => Some(LinkedBy::PlanOwner),
-                _ => None,
-            };
-            self.run(|txn, plans| receive(txn, plans, (USER, link), &inbound))
+            self.run(|txn, plans| receive(txn, plans, (USER, from == LINKED), &inbound))
         }
 
         /// Returns the sorted packet ids of the texts that `filter` selects.
@@ -448,16 +434,6 @@ mod tests {
     }
 
     #[test]
-    fn texts_from_the_radio_of_a_plan_owner_are_free_but_evict_no_contact() {
-        let mut alice = Account::new(3, 0);
-        for (id, from) in (1..).zip([CONTACT, LINKED, SHARED, SHARED, SHARED]) {
-            alice.receive(from, id, 1);
-        }
-        assert_eq!(alice.packet_ids(|_| true), [1, 2, 5]);
-        assert_eq!(alice.packet_ids(|row| row.is_locked), [1]);
-    }
-
-    #[test]
     fn flood_does_not_erase_history_of_account_that_polls() {
         let mut alice = Account::new(3, 99);
         for id in 1..=9 {
@@ -468,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn link_of_group_unlocks_earlier_texts_of_member() {
+    fn link_of_group_unlocks_earlier_texts_only_with_consent() {
         let (mut alice, club) = (Account::new(9, 0), account_entity("club"));
         let plan =
             Plan { name: "club".into(), nodes: Some(2), members: Some(1), ..Plan::default() };
@@ -477,6 +453,10 @@ mod tests {
         alice.receive(STRANGER, 2, 1);
         alice.0.transact(&club, |txn| grants::grant_plan(txn, "club", 1)).unwrap();
         alice.0.transact(&club, |txn| quota::allow_node(txn, &plans, CONTACT)).unwrap();
+        alice.0.transact(&club, |txn| members::add(txn, &plans, ("alice", "Alice"))).unwrap();
+        assert_eq!(alice.packet_ids(|row| row.is_locked), [1, 2]);
+        assert_eq!(alice.run(|txn, _| txn.get::<AccountRow>("")).unwrap().shared_grant, None);
+        alice.run(|txn, _| members::set_owner(txn, Some("club")));
         alice.0.transact(&club, |txn| members::add(txn, &plans, ("alice", "Alice"))).unwrap();
         assert_eq!(alice.packet_ids(|row| row.is_locked), [2]);
         alice.0.transact(&club, |txn| quota::allow_node(txn, &plans, STRANGER)).unwrap();

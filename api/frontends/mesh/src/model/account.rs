@@ -49,8 +49,10 @@ pub(crate) struct AccountRow {
     /// Records which part of a plan's duration each paid order bought. If a payment is reversed,
     /// that part is removed from the plan.
     pub(crate) paid_periods: Vec<PaidPeriod>,
-    /// Plans that other accounts share with this account, with each owner's name.
-    pub(crate) shared_grants: Vec<(String, PlanGrant)>,
+    /// The only account that may share its plan and its allowlist with this account.
+    pub(crate) plan_owner: Option<String>,
+    /// The plan that `plan_owner` shares with this account.
+    pub(crate) shared_grant: Option<PlanGrant>,
     /// Quota usage in the current billing period.
     pub(crate) usage: QuotaUsage,
     /// Time of the last push notification, in milliseconds since the Unix epoch.
@@ -62,10 +64,9 @@ impl_row!(AccountRow, Client);
 
 impl AccountRow {
     /// Returns the plan that applies to the account at `now_ms`. The account's own unexpired plan
-    /// comes first. Otherwise returns the first unexpired plan that another account shares with it.
+    /// comes first. Otherwise returns the unexpired plan that another account shares with it.
     pub(crate) fn active_grant(&self, now_ms: u64) -> Option<&PlanGrant> {
-        let shared = self.shared_grants.iter().map(|(_, grant)| grant);
-        self.grant.iter().chain(shared).find(|grant| grant.is_active(now_ms))
+        self.grant.iter().chain(&self.shared_grant).find(|grant| grant.is_active(now_ms))
     }
 
     /// Allocates the id for the account's next mesh packet. Never returns 0, which is not a valid
@@ -136,9 +137,10 @@ pub(crate) enum AccountMessage {
     /// Unlocks the next batch of messages from a radio that the account has linked. Holds the
     /// radio's node number, and the sequence number before which the messages were created.
     UnlockTexts(u32, u64),
-    /// Another account started or stopped sharing its plan with this account. Holds the name of the
-    /// other account and the plan, which is `None` if sharing stopped.
-    PlanShared(String, Option<PlanGrant>),
+    /// The sender shares this plan with the account, or has stopped sharing if it is `None`.
+    PlanShared(Option<PlanGrant>),
+    /// The sender no longer names this account as its plan owner.
+    MemberLeft,
     /// Deletes the next batch of messages of an account that was deleted. Holds a sequence number.
     /// Messages that changed after that sequence number are kept.
     SweepMessages(u64),

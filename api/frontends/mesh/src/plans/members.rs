@@ -1,5 +1,7 @@
 //! Plans that an organization shares with other accounts (its members). Each member gets the plan's
 //! full quota, and each member's usage is counted separately.
+//!
+//! An owner's plan and allowlist affect an account only while that account names the owner.
 
 use heliograph_cluster_api::entities::{Transaction, TxnError, impl_row};
 use serde::{Deserialize, Serialize};
@@ -23,6 +25,34 @@ pub(crate) const MAX_MEMBERS: u32 = 200;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct MemberRow(String);
 impl_row!(MemberRow, Client);
+
+/// Names the account that may share its plan with this account, and leaves any other owner's plan.
+pub(crate) fn set_owner(txn: &mut Transaction<'_>, owner: Option<&str>) -> Result<(), TxnError> {
+    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
+    if account.plan_owner.as_deref() != owner {
+        if let Some(former) = &account.plan_owner {
+            txn.send_to_entity(&account_entity(former), &AccountMessage::MemberLeft);
+        }
+        (account.plan_owner, account.shared_grant) = (owner.map(str::to_owned), None);
+        txn.put("", &account);
+    }
+    Ok(())
+}
+
+/// Returns `true` if this account has named the account `name` as its plan owner.
+pub(crate) fn is_owner(txn: &mut Transaction<'_>, name: &str) -> Result<bool, TxnError> {
+    Ok(txn.get::<AccountRow>("")?.is_some_and(|row| row.plan_owner.as_deref() == Some(name)))
+}
+
+/// Stores or removes the plan that the plan owner shares with this account.
+pub(crate) fn set_shared_grant(
+    txn: &mut Transaction<'_>,
+    shared_grant: Option<PlanGrant>,
+) -> Result<(), TxnError> {
+    let account: AccountRow = txn.get("")?.unwrap_or_default();
+    txn.put("", &AccountRow { shared_grant, ..account });
+    Ok(())
+}
 
 /// Returns the account name and label of every member.
 pub(crate) fn list(txn: &mut Transaction<'_>) -> Result<Vec<(String, String)>, TxnError> {
@@ -86,8 +116,7 @@ pub(crate) fn remove_all(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
 }
 
 fn notify_member(txn: &mut Transaction<'_>, name: &str, grant: Option<PlanGrant>) {
-    let owner = txn.entity().key.as_str().to_owned();
-    txn.send_to_entity(&account_entity(name), &AccountMessage::PlanShared(owner, grant));
+    txn.send_to_entity(&account_entity(name), &AccountMessage::PlanShared(grant));
 }
 
 fn member_key(name: &str) -> String {

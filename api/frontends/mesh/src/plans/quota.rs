@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     model::{
         account::{AccountMessage, AccountRow, account_entity},
-        grant::{BILLING_MONTH, PlanGrant, QuotaUsage},
+        grant::{BILLING_MONTH, QuotaUsage},
         node::{NodeMessage, node_entity},
         node_set::ALLOWED_NODES,
     },
@@ -156,33 +156,6 @@ pub(crate) fn disallow_node(txn: &mut Transaction<'_>, node: u32) {
     txn.send_to_entity(&node_entity(node), &unlinked);
 }
 
-/// Maximum number of shared plans that one account can be a member of.
-const MAX_SHARED_GRANTS: usize = 8;
-
-/// Adds or updates the plan that the account `owner` shares with this account. If `grant` is
-/// `None`, removes the shared plan.
-pub(crate) fn set_shared_grant(
-    txn: &mut Transaction<'_>,
-    owner: String,
-    grant: Option<PlanGrant>,
-) -> Result<(), TxnError> {
-    let mut account: AccountRow = txn.get("")?.unwrap_or_default();
-    let index = account.shared_grants.iter().position(|(index, _)| *index == owner);
-    match (grant, index) {
-        // Update the shared plan in place, without moving it to the end of the list. The account
-        // uses the first valid plan in the list, so a move would give priority to a plan that was
-        // shared later.
-        (Some(grant), Some(index)) => account.shared_grants[index].1 = grant,
-        (Some(grant), None) if account.shared_grants.len() < MAX_SHARED_GRANTS => {
-            account.shared_grants.push((owner, grant));
-        }
-        (None, Some(index)) => drop(account.shared_grants.remove(index)),
-        _ => {}
-    }
-    txn.put("", &account);
-    Ok(())
-}
-
 /// Refunds up to `messages` messages to the current period at an operator's request.
 pub(crate) fn refund_messages(txn: &mut Transaction<'_>, messages: u32) -> Result<(), TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
@@ -199,6 +172,7 @@ mod tests {
 
     use super::*;
     use crate::{
+        model::grant::PlanGrant,
         plans::{grants::grant_plan, members},
         test_world::TestWorld,
     };
@@ -301,6 +275,8 @@ mod tests {
         let scouts = Plan { members: Some(1), ..plan("scouts", Some(9), None) };
         let plans = PlanCatalog(vec![plan("free", Some(0), None), scouts]);
         let add_member = |world: &mut TestWorld, name: &str| {
+            let consent = |txn: &mut Transaction<'_>| members::set_owner(txn, Some("club"));
+            world.transact(&account_entity(name), consent).unwrap();
             world.transact(&club, |txn| members::add(txn, &plans, (name, name))).unwrap()
         };
         assert!(
@@ -340,23 +316,16 @@ mod tests {
         let mut alice = TestEntity::new(account_entity("alice"));
         let now = alice.now_ms;
         let grant = PlanGrant { plan: "wanderer".into(), period_ms: (now - 1000, now + MONTH_MS) };
-        let share = |alice: &mut TestEntity, owner: &str, grant: Option<&PlanGrant>| {
-            alice.transact(|txn| set_shared_grant(txn, owner.into(), grant.cloned())).unwrap();
+        let share = |alice: &mut TestEntity, grant: Option<&PlanGrant>| {
+            alice.transact(|txn| members::set_shared_grant(txn, grant.cloned())).unwrap();
         };
-        share(&mut alice, "club", Some(&grant));
+        share(&mut alice, Some(&grant));
         assert!(charge_one(&mut alice, 7).is_ok() && charge_one(&mut alice, 7).is_ok());
-        share(&mut alice, "club", None);
+        share(&mut alice, None);
         assert_eq!(charge_one(&mut alice, 7), Err(QuotaError::NoPlan));
         let later = PlanGrant { period_ms: (now + 1, now + MONTH_MS), ..grant };
-        share(&mut alice, "club", Some(&later));
+        share(&mut alice, Some(&later));
         assert!(matches!(charge_one(&mut alice, 7), Err(QuotaError::Exhausted(_))));
-        // Mallory shares a plan with Alice and then stops sharing it. Neither step may affect the
-        // plan that the club shares with Alice.
-        let free = PlanGrant { plan: "free".into(), ..later.clone() };
-        share(&mut alice, "mallory", Some(&free));
-        share(&mut alice, "mallory", None);
-        let account = alice.get::<AccountRow>("").unwrap().unwrap();
-        assert_eq!(account.active_grant(now + 2), Some(&later));
     }
 
     #[test]

@@ -8,7 +8,7 @@ use heliograph_mesh_wire::{
     NodeNum,
     api::{
         GrantRequest, GrantResponse, MeshOutcome, NodeIdRequest, NodeIdResponse, PlanInfo,
-        PlanList, PlanMember, PlanMemberList, RefundRequest,
+        PlanList, PlanMember, PlanMemberList, PlanOwner, RefundRequest,
     },
 };
 use heliograph_server::{AuditDetails, IdempotencyHeader, Json, Path, Problem};
@@ -90,6 +90,26 @@ pub(crate) async fn remove_allowed_node(
     Ok(Json(NodeIdResponse { node_id: NodeNum(node) }))
 }
 
+/// Names the account that may add this account to its plan, and leaves any other shared plan.
+#[utoipa::path(
+    put, path = "/api/v1/mesh/account/plan-owner", tag = "Mesh", operation_id = "set_plan_owner",
+    request_body = PlanOwner,
+    responses((status = 200, description = "The owner was set", body = PlanOwner), BodyProblems),
+)]
+pub(crate) async fn set_plan_owner(
+    State(services): State<Arc<Services>>,
+    Extension(token): Extension<VerifiedToken>,
+    Json(request): Json<PlanOwner>,
+) -> Result<Json<PlanOwner>, Problem> {
+    let owner = match &request.account {
+        Some(label) => Some(services.accounts.resolve_account(label).await?),
+        None => None,
+    };
+    let set = |txn: &mut Transaction<'_>| members::set_owner(txn, owner.as_deref());
+    services.cluster.transact(&account_entity(&token.account), set).await?;
+    Ok(Json(request))
+}
+
 /// Lists the other accounts (members) that share this account's plan.
 #[utoipa::path(
     get, path = "/api/v1/mesh/members", tag = "Mesh", operation_id = "list_members",
@@ -104,7 +124,7 @@ pub(crate) async fn list_members(
     Ok(Json(PlanMemberList { members }))
 }
 
-/// Shares the account's plan with another account.
+/// Shares the account's plan with an account that has named it as its plan owner.
 #[utoipa::path(
     post, path = "/api/v1/mesh/members", tag = "Mesh", operation_id = "add_member",
     request_body = PlanMember,
@@ -119,6 +139,11 @@ pub(crate) async fn add_member(
     Json(PlanMember { account: label }): Json<PlanMember>,
 ) -> Result<Json<PlanMember>, Problem> {
     let member = services.accounts.resolve_account(&label).await?;
+    let has_consent = |txn: &mut Transaction<'_>| members::is_owner(txn, &token.account);
+    if !services.cluster.read(&account_entity(&member), has_consent).await? {
+        let detail = "must first name you with PUT /api/v1/mesh/account/plan-owner";
+        return Err(invalid_field("account", "invalid", detail));
+    }
     let add = |txn: &mut Transaction<'_>| members::add(txn, &services.plans, (&member, &label));
     match services.cluster.transact(&account_entity(&token.account), add).await? {
         // Respond with the text that the caller sent, not the resolved account name. Otherwise

@@ -29,7 +29,7 @@ pub(crate) async fn shared_nodes(
     }
 }
 
-/// Returns the radios that are linked to `account` through its groups. Like the account's own links,
+/// Returns the radios that are linked to `account` through its group. Like the account's own links,
 /// these outlast the plan.
 pub(crate) async fn linked_by_groups(
     cluster: &ClusterClient,
@@ -40,9 +40,10 @@ pub(crate) async fn linked_by_groups(
         return Ok(Vec::new());
     }
     let row = cluster.get::<AccountRow>(&account_entity(account)).await?;
-    let grants = row.unwrap_or_default().shared_grants;
-    let owners = grants.iter().map(|(owner, _)| account_entity(owner)).collect();
-    Ok(cluster.read_each(owners, |txn| ALLOWED_NODES.list(txn)).await?.concat())
+    match row.and_then(|row| row.shared_grant.and(row.plan_owner)) {
+        Some(owner) => cluster.read(&account_entity(&owner), |txn| ALLOWED_NODES.list(txn)).await,
+        None => Ok(Vec::new()),
+    }
 }
 
 fn has_shared_allowlists(plans: &PlanCatalog) -> bool {
@@ -55,6 +56,6 @@ fn find_owner(txn: &mut Transaction<'_>, plans: &PlanCatalog) -> Result<Option<S
     let now = txn.now()?;
     let has_own_plan = account.grant.as_ref().is_some_and(|grant| grant.is_active(now));
     let has_allowlist = plans.for_account(&account, now).is_some_and(|plan| plan.nodes.is_some());
-    let shared = account.shared_grants.into_iter().find(|(_, grant)| grant.is_active(now));
-    Ok(shared.filter(|_| has_allowlist && !has_own_plan).map(|(owner, _)| owner))
+    let is_shared = account.shared_grant.is_some_and(|grant| grant.is_active(now));
+    Ok(account.plan_owner.filter(|_| is_shared && has_allowlist && !has_own_plan))
 }

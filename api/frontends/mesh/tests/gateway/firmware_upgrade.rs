@@ -120,6 +120,7 @@ async fn linked_radio_follows_proof_but_not_announcements() {
     assert_eq!(site.node.admin_post("grants", grant).await.0, 200);
     site.change("POST", "account/nodes", Some(OLD)).await;
     let member = TestSender::register(site.node.client_addr, 2).await;
+    member.user.request("PUT", "account/plan-owner", json!({ "account": site.alice.number })).await;
     site.alice.user.request("POST", "members", json!({ "account": member.number })).await;
 
     for from in [STRANGER, site.new] {

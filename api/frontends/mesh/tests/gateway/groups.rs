@@ -52,7 +52,14 @@ async fn members_send_to_radios_on_owners_allowlist() {
     grant(&owner, "club").await;
     as_owner("POST", "account/nodes", json!({ "node_id": HUT })).await;
     assert!(!may_send(&ann, HUT).await);
+    let name_owner = async |member: &TestSender, account: Value| {
+        let body = json!({ "account": account });
+        assert_eq!(member.user.request("PUT", "account/plan-owner", body).await.0, 200);
+    };
     for member in [&ann, &bob] {
+        let refused = owner.user.request("POST", "members", json!({ "account": member.number }));
+        assert_eq!(refused.await.0, 422, "the account has not named the owner");
+        name_owner(member, json!(owner.number)).await;
         as_owner("POST", "members", json!({ "account": member.number })).await;
         wait_for_shared_nodes(member, json!([HUT])).await;
     }
@@ -72,4 +79,15 @@ async fn members_send_to_radios_on_owners_allowlist() {
         wait_for_shared_nodes(former_member, json!([])).await;
         assert!(!may_send(former_member, BOAT).await);
     }
+
+    // A member that withdraws loses the list at once, and frees its seat.
+    as_owner("POST", "members", json!({ "account": ann.number })).await;
+    wait_for_shared_nodes(&ann, json!([BOAT])).await;
+    name_owner(&ann, Value::Null).await;
+    assert!(!may_send(&ann, BOAT).await);
+    eventually("the seat is free", TEST_TIMEOUT, async || {
+        let (_, list) = owner.user.request("GET", "members", Value::Null).await;
+        if list["members"] == json!([bob.number]) { Ok(()) } else { Err(list) }
+    })
+    .await;
 }

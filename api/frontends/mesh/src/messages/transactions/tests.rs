@@ -324,7 +324,7 @@ fn reply_ids_are_stored() {
         rx: RxMetadata { gateway: 9, hops: 2, rssi: -100, snr: 1.0 },
         reply: Reply::new(Some(6), true),
     };
-    let receive = |txn: &mut Transaction<'_>| receive(txn, &mesh.1, (WEB_USER, None), &inbound);
+    let receive = |txn: &mut Transaction<'_>| receive(txn, &mesh.1, (WEB_USER, false), &inbound);
     mesh.0.transact(&account_entity("alice"), receive).unwrap();
     assert_eq!(mesh.message("55b552b400000001").reply, inbound.reply);
 }
@@ -424,7 +424,7 @@ fn block_by_either_side_stops_messages() {
         reply: None,
     };
     let receive = |txn: &mut Transaction<'_>| {
-        receive(txn, &PlanCatalog::default(), (WEB_USER, None), &inbound)
+        receive(txn, &PlanCatalog::default(), (WEB_USER, false), &inbound)
     };
     assert_eq!(mesh.0.transact(&alice, receive).unwrap(), ReceiveOutcome::default());
 }

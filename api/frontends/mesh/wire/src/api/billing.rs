@@ -49,6 +49,14 @@ pub struct PlanMember {
     pub account: String,
 }
 
+/// The account that may share its plan with the caller.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct PlanOwner {
+    /// The owner's account id, such as `!a1b2c3d4`, or `null` for no owner.
+    #[schema(format = "account-id")]
+    pub account: Option<String>,
+}
+
 /// The other accounts that share an account's plan.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PlanMemberList {

@@ -164,6 +164,9 @@ fn member_of_shared_plan_is_refunded_for_rejected_message() {
     mesh.1 = PlanCatalog(vec![free, club]);
     let owner = account_entity("owner");
     mesh.0.transact(&owner, |txn| grant_plan(txn, "club", 1)).unwrap();
+    mesh.0
+        .transact(&account_entity("alice"), |txn| members::set_owner(txn, Some("owner")))
+        .unwrap();
     assert!(mesh.0.transact(&owner, |txn| members::add(txn, &mesh.1, ("alice", "A"))).unwrap());
     mesh.send("m", &[5]).unwrap();
     mesh.transmit(9);
