@@ -29,13 +29,14 @@ use heliograph_cluster_api::{
 };
 use heliograph_mosa_wire::groups::{GroupLog, RosterEnd};
 use heliograph_roster::{Change, DeviceRecord, Digest, Key, LinkProof, Record};
+use heliograph_testkit::{InMemoryBlobs, eventually};
 use serde_json::{Value, json};
 use tokio::{sync::RwLock, time::Instant};
 
 use super::{
     openapi::assert_described,
     support::{
-        TestServer, approve_contact,
+        TEST_TIMEOUT, TestServer, approve_contact,
         http::{Request, Response, get, post, request},
         server_builder, start_server, test_config, unix_seconds, with_timeout,
         ws::WsClient,
@@ -782,6 +783,33 @@ pub(super) fn start_gated(
         ClusterServices { entities: Entities::new(Arc::new(gate)), ..cluster }
     });
     (server, pause, proposals)
+}
+
+#[tokio::test]
+async fn large_commit_is_stored_if_client_disconnects_during_upload() {
+    let blobs = Arc::<InMemoryBlobs>::default();
+    let server = server_builder(test_config())
+        .start_with(|cluster| ClusterServices { blobs: blobs.clone(), ..cluster });
+    let ([alice, ..], epoch) = trio(&server).await;
+    let paused = blobs.write_gate.write().await;
+    let upload = eventually("the upload starts", TEST_TIMEOUT, async || {
+        if blobs.writes() > 0 { Ok(()) } else { Err("no write") }
+    });
+    tokio::select! {
+        biased; // An early response is a failure.
+        response = alice.try_commit("cut", epoch, json!({ "commit": filler(60_000) })) => {
+            panic!("the commit ended early with status {}", response.status)
+        }
+        () = upload => {}
+    }
+    // This request gives the server time to notice the closed connection.
+    alice.log(0).await;
+    drop(paused);
+    eventually("the commit is stored", TEST_TIMEOUT, async || {
+        let current = alice.log(0).await.epoch;
+        if current > epoch { Ok(()) } else { Err(current) }
+    })
+    .await;
 }
 
 #[tokio::test]
