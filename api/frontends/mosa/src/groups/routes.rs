@@ -81,7 +81,7 @@ pub(crate) async fn commit_to_group(
 ) -> Result<Json<GroupCommitted>, Problem> {
     let (group, request) = (group?, parse_commit(&JsonObject::parse(&body)?)?);
     drop(body);
-    commit(&service.gateway, &caller, &group, &request).await.map(Json)
+    commit(&service, &caller, &group, request).await.map(Json)
 }
 
 /// Append messages to a group's log.

@@ -2,6 +2,7 @@
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use heliograph_cluster_api::{
     Principal, SecretName,
     blobs::BlobError,
@@ -15,7 +16,7 @@ use heliograph_mosa_wire::groups::{
 };
 use heliograph_mosa_wire::key_packages::Opaque;
 use heliograph_roster::{Digest, Key, LinkProof, Record};
-use heliograph_server::{Problem, Rate, RateLimiter};
+use heliograph_server::{Problem, Rate, RateLimiter, cpu};
 use serde::Serialize;
 use subtle::ConstantTimeEq as _;
 use tokio::time::{Instant, timeout};
@@ -88,7 +89,7 @@ impl GroupService {
         Ok(match request {
             GroupRequest::Send(send) => GroupResponse::Sent(self.send(caller, group, send).await?),
             GroupRequest::Commit(request) => {
-                GroupResponse::Committed(commit(&self.gateway, caller, group, &request).await?)
+                GroupResponse::Committed(commit(self, caller, group, request).await?)
             }
             GroupRequest::Read(after) => GroupResponse::Log(self.log(caller, group, after).await?),
         })
@@ -257,21 +258,41 @@ impl GroupService {
 }
 
 pub(super) async fn commit(
-    gateway: &Gateway,
+    GroupService { gateway, files, .. }: &GroupService,
     caller: &Principal,
     group: &EntityId,
-    request: &GroupCommit,
+    request: GroupCommit,
 ) -> Result<GroupCommitted, Problem> {
-    let (sender, body) = (&users::authorize(gateway, caller).await?, commit::encode_body(request));
-    let bytes = body.len() as u64;
+    let (sender, body) = (users::authorize(gateway, caller).await?, commit::encode_body(&request));
+    let (length, bytes) = (body.len(), body.len() as u64);
     // Check first, so that a stranger or the loser of a race takes no lock and uploads nothing.
     if let Checked::Duplicate(position) =
-        read_group(gateway, group, |txn| commit::check(txn, sender, request, bytes)).await?
+        read_group(gateway, group, |txn| commit::check(txn, &sender, &request, bytes)).await?
     {
         return Ok(GroupCommitted { position, duplicate: true });
     }
-    let reserve = || gateway.relay.reserve_upload(caller.storage_owner(), bytes);
-    let _reservation = (body.len() > MAX_INLINE_BYTES).then(reserve).transpose()?;
+    if length <= MAX_INLINE_BYTES {
+        return store_commit(gateway, (caller, &sender), group, (&request, body)).await;
+    }
+    // The task outlives a request that is cut off, so that the blob is always charged or deleted.
+    let reservation = gateway.relay.reserve_upload(caller.storage_owner(), bytes)?;
+    let memory = Memory::current().reserve(2 * length).ok_or(codes::OVERLOADED)?;
+    let (gateway, caller, group) = (Arc::clone(gateway), caller.clone(), group.clone());
+    let task = cpu::inherit(async move {
+        let _reserved = (reservation, memory);
+        store_commit(&gateway, (&caller, &sender), &group, (&request, body)).await
+    });
+    let task = files.tasks.spawn("store-commit", task);
+    task.await.ok().flatten().unwrap_or_else(|| Err(codes::INTERNAL.into()))
+}
+
+async fn store_commit(
+    gateway: &Gateway,
+    (caller, sender): (&Principal, &UserDevice),
+    group: &EntityId,
+    (request, body): (&GroupCommit, Bytes),
+) -> Result<GroupCommitted, Problem> {
+    let bytes = body.len() as u64;
     let (blobs, mut upload, mut is_attached) = (&gateway.cluster.blobs, None, false);
     let attempt = async {
         let body = if body.len() <= MAX_INLINE_BYTES {
