@@ -135,18 +135,13 @@ pub(crate) enum DataDirError {
 }
 
 /// The node and cluster that own a data directory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+#[display("node {node} of cluster {}", hex::encode(cluster_id))]
 pub(crate) struct DataDirOwner {
     /// The node id.
     pub(crate) node: u16,
     /// The cluster id.
     pub(crate) cluster_id: [u8; 16],
-}
-
-impl std::fmt::Display for DataDirOwner {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "node {} of cluster {}", self.node, hex::encode(self.cluster_id))
-    }
 }
 
 /// The content of `identity.json`.

@@ -1,6 +1,6 @@
 //! The name under which clients reach a single server.
 
-use std::{fmt, net::IpAddr, str::FromStr};
+use std::{net::IpAddr, str::FromStr};
 
 use crate::config::{is_host, without_brackets};
 
@@ -9,7 +9,7 @@ use crate::config::{is_host, without_brackets};
 const PRIVATE_SUFFIXES: [&str; 5] = [".localhost", ".local", ".test", ".home.arpa", ".internal"];
 
 /// The value of `serve --domain`: a DNS name in lower case, or an IP address.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub(crate) struct Domain(String);
 
 /// Error returned when the value of `--domain` is not a host name.
@@ -56,12 +56,6 @@ impl FromStr for Domain {
         // Use the canonical spelling of an address, as it is read back from a certificate.
         let name = name.parse::<IpAddr>().map_or(name, |address| address.to_string());
         if is_host(&name) { Ok(Self(name)) } else { Err(ParseDomainError) }
-    }
-}
-
-impl fmt::Display for Domain {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

@@ -4,7 +4,6 @@
 //! records only.
 
 use std::{
-    fmt,
     sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
@@ -54,7 +53,8 @@ pub enum FailurePolicy {
 }
 
 /// The key that signs requests to the admission webhook.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("WebhookSecret(…)")]
 pub struct WebhookSecret(hmac::Key);
 
 impl WebhookSecret {
@@ -64,12 +64,6 @@ impl WebhookSecret {
         let text = text.trim();
         let bytes = STANDARD.decode(text.strip_prefix("whsec_").unwrap_or(text)).ok()?;
         (bytes.len() >= MIN_SECRET_BYTES).then(|| Self(hmac::Key::new(hmac::HMAC_SHA256, &bytes)))
-    }
-}
-
-impl fmt::Debug for WebhookSecret {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("WebhookSecret(…)")
     }
 }
 

@@ -41,7 +41,7 @@ mod proxy;
 mod request_tests;
 mod trust;
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode, Uri, header::PROXY_AUTHORIZATION};
@@ -96,16 +96,11 @@ pub struct RequestLimits {
 
 /// HTTP client for one [`Dependency`] that enforces an [`EgressPolicy`]. Clones share the
 /// underlying client.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("EgressClient")]
 pub struct EgressClient {
     client: Client<HttpsConnector<Connector>, Full<Bytes>>,
     connector: Connector,
-}
-
-impl fmt::Debug for EgressClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("EgressClient")
-    }
 }
 
 impl EgressClient {

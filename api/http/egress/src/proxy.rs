@@ -5,7 +5,6 @@
 
 use std::{
     collections::BTreeSet,
-    fmt,
     net::IpAddr,
     sync::{Arc, LazyLock, Mutex, PoisonError},
 };
@@ -56,12 +55,15 @@ pub struct Proxies {
 }
 
 /// The proxy for one scheme.
+#[derive(derive_more::Debug)]
 struct Rule {
     /// The setting or the environment variable that names the proxy.
+    #[debug(skip)]
     source: &'static str,
     /// The proxy's host and port. `None` if its URL is unusable.
     address: Option<String>,
     /// `None` if the URL cannot be parsed.
+    #[debug(skip)]
     matcher: Option<Matcher>,
 }
 
@@ -124,12 +126,6 @@ impl Rule {
         let proxy = parse_url(url);
         let matcher = proxy.as_ref().map(|_| Matcher::builder().all(url).no(no_proxy).build());
         Self { source, address: proxy.as_ref().and_then(http_address), matcher }
-    }
-}
-
-impl fmt::Debug for Rule {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Rule").field("address", &self.address).finish_non_exhaustive()
     }
 }
 

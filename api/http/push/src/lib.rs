@@ -37,7 +37,6 @@ mod sender;
 mod vapid;
 
 use std::{
-    fmt,
     sync::Arc,
     time::{Duration, UNIX_EPOCH},
 };
@@ -65,7 +64,8 @@ const REQUEST_LIMITS: RequestLimits =
 const MAX_ENDPOINT_BYTES: usize = 2048;
 
 /// A device's push subscription, as issued by its browser or UnifiedPush distributor.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("PushSubscription(…)")]
 pub struct PushSubscription {
     /// The device's URL at the push service. It is a secret, because it allows notifying the
     /// device.
@@ -74,12 +74,6 @@ pub struct PushSubscription {
     key: Vec<u8>,
     /// The device's authentication secret (16 bytes).
     secret: Vec<u8>,
-}
-
-impl fmt::Debug for PushSubscription {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PushSubscription(…)")
-    }
 }
 
 /// The field that makes a [`PushSubscription`] invalid.

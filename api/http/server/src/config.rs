@@ -137,21 +137,13 @@ pub struct TlsConfig {
 }
 
 /// A source of PEM data.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
 pub enum PemSource {
     /// A file that is read at startup and on every reload.
     File(PathBuf),
     /// PEM data held in memory.
+    #[debug("Bytes(…)")]
     Bytes(Vec<u8>),
-}
-
-impl std::fmt::Debug for PemSource {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::File(path) => f.debug_tuple("File").field(path).finish(),
-            Self::Bytes(_) => f.write_str("Bytes(…)"),
-        }
-    }
 }
 
 /// Smallest allowed memory budget for all clients together. A client may reserve memory only if the

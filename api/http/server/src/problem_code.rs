@@ -1,14 +1,13 @@
 //! Stable error codes, each with an HTTP status, a title and a default detail text.
 
-use std::fmt;
-
 use http::StatusCode;
 
 /// An error code that clients receive in an HTTP response or an error frame.
 ///
 /// Codes are part of the public API, so clients can match on them. A frontend defines its own with
 /// [`codes!`](crate::codes!).
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, derive_more::Debug)]
+#[debug("{}", self.0.code)]
 pub struct ProblemCode(&'static ProblemCodeInfo);
 
 /// The static data behind a [`ProblemCode`].
@@ -71,12 +70,6 @@ impl PartialEq for ProblemCode {
 }
 
 impl Eq for ProblemCode {}
-
-impl fmt::Debug for ProblemCode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0.code)
-    }
-}
 
 /// Defines a frontend's problem codes as constants, plus an `ALL` list that tests compare with the
 /// documentation.

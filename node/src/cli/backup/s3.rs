@@ -1,7 +1,7 @@
 //! Transfers backups to and from an S3-compatible object store.
 
 use std::{
-    fmt, fs,
+    fs,
     io::{Read as _, Write as _},
     path::{Path, PathBuf},
     sync::Arc,
@@ -46,7 +46,8 @@ const REQUEST_LIMITS: RequestLimits =
 
 /// A location in an S3 bucket that is used like a directory: all objects whose keys have a common
 /// prefix.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Display)]
+#[display("{url}")]
 pub(super) struct S3Location {
     store: Arc<dyn ObjectStore>,
     /// The `s3://` URL of this location, which is shown in output and error messages.
@@ -245,12 +246,6 @@ impl S3Location {
         }
         bar.finish_and_clear();
         Ok(())
-    }
-}
-
-impl fmt::Display for S3Location {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.url)
     }
 }
 

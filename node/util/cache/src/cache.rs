@@ -1,9 +1,6 @@
 //! A concurrent cache with metrics, built on `quick_cache`.
 
-use std::{
-    fmt,
-    hash::{Hash, RandomState},
-};
+use std::hash::{Hash, RandomState};
 
 use quick_cache::{Equivalent, OptionsBuilder, Weighter, sync::DefaultLifecycle};
 
@@ -18,6 +15,8 @@ const HOT_SHARE: f64 = 0.8;
 ///
 /// Eviction depends only on the order of the operations. It uses no clock and no background thread,
 /// so a simulation that uses a cache stays reproducible.
+#[derive(derive_more::Debug)]
+#[debug("Cache {{ .. }}")]
 pub struct Cache<K, V> {
     entries: quick_cache::sync::Cache<K, V, Weigher<K, V>, RandomState>,
     metrics: TableMetrics,
@@ -131,12 +130,6 @@ impl<K: Eq + Hash, V: Clone> Cache<K, V> {
     /// Returns the number of entries of typical size that the cache can hold.
     pub fn capacity(&self) -> usize {
         self.metrics.capacity()
-    }
-}
-
-impl<K, V> fmt::Debug for Cache<K, V> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Cache").finish_non_exhaustive()
     }
 }
 

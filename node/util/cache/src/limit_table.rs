@@ -8,7 +8,6 @@
 
 use std::{
     collections::HashMap,
-    fmt,
     hash::{BuildHasher, Hash, RandomState},
     sync::atomic::{AtomicUsize, Ordering},
 };
@@ -35,6 +34,8 @@ type Sets<V> = HashMap<u64, Vec<(KeyHash, V)>>;
 ///
 /// The hasher `S` decides which entries compete for space. A simulation needs a hasher without a
 /// random seed, which is safe only if the keys are keyed hashes already.
+#[derive(derive_more::Debug)]
+#[debug("LimitTable {{ .. }}")]
 pub struct LimitTable<V, S = RandomState> {
     hasher: S,
     set_count: u64,
@@ -114,12 +115,6 @@ impl<V: Clone, S: BuildHasher + Default> LimitTable<V, S> {
     fn lock_set(&self, key: KeyHash) -> (MutexGuard<'_, Sets<V>>, u64) {
         let number = key.0 % self.set_count;
         (self.stripes[number as usize % STRIPES].lock(), number)
-    }
-}
-
-impl<V, S> fmt::Debug for LimitTable<V, S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LimitTable").finish_non_exhaustive()
     }
 }
 

@@ -1,7 +1,5 @@
 //! The targets of moderation actions: users, records, kinds and blobs.
 
-use std::fmt;
-
 use axum::extract::FromRequestParts;
 use heliograph_mosaic_wire::{Kind, PublicKey, Reference};
 use heliograph_server::{Path, Problem};
@@ -12,13 +10,15 @@ use utoipa::IntoParams;
 use crate::admin_api::{invalid, parse_kind};
 
 /// The target of a moderation action: a key, a record id, an address, a kind or a blob hash.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, derive_more::Display)]
 pub(crate) enum ModerationTarget {
     User(PublicKey),
     Record(Reference),
     /// All past and future versions at a record address.
     Address(Reference),
+    #[display("{:016x}", _0.0)]
     Kind(Kind),
+    #[display("{}", hex::encode(_0))]
     Blob([u8; 32]),
 }
 
@@ -50,16 +50,5 @@ impl<S: Send + Sync> FromRequestParts<S> for ModerationTarget {
         let detail = "must be a public key (mopub0…), a record id or address (moref0…), a record \
                       kind (16 hexadecimal digits) or a blob hash (64 hexadecimal digits)";
         Self::parse(&key).ok_or_else(|| invalid("key", detail))
-    }
-}
-
-impl fmt::Display for ModerationTarget {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::User(key) => key.fmt(f),
-            Self::Record(reference) | Self::Address(reference) => reference.fmt(f),
-            Self::Kind(Kind(kind)) => write!(f, "{kind:016x}"),
-            Self::Blob(hash) => f.write_str(&hex::encode(hash)),
-        }
     }
 }

@@ -11,7 +11,6 @@
 
 use std::{
     collections::HashMap,
-    fmt,
     net::{IpAddr, Ipv6Addr},
     sync::Arc,
 };
@@ -32,7 +31,9 @@ use crate::Rate;
 ///
 /// A limit that is a share of a pool applies at both levels. A fixed limit, such as a rate, applies
 /// only to the network, because a provider can be a whole mobile carrier.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
+// `Debug` hides the IP address, because addresses are personal data and must not be logged.
+#[debug("ClientAddr(…)")]
 pub struct ClientAddr {
     network: IpAddr,
     /// Whether the operator has marked the address as shared by many users.
@@ -43,11 +44,14 @@ pub struct ClientAddr {
 }
 
 /// The addresses that share a limit at one level of a [`ClientAddr`].
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
+// `Debug` hides the prefix, for the same reason as in `ClientAddr`.
 pub enum AddressGroup {
     /// An IPv6 /32 prefix.
+    #[debug("AddressGroup(…)")]
     Provider(u32),
     /// An IPv4 address or an IPv6 /48 prefix.
+    #[debug("AddressGroup(…)")]
     Network(ClientAddr),
 }
 
@@ -130,20 +134,6 @@ impl ClientAddr {
     /// multiplied by 100 if the operator has marked the address as shared by many users.
     pub fn scale_rate(&self, Rate { per_second, burst }: Rate) -> Rate {
         Rate { per_second: self.scale_limit(per_second), burst: self.scale_limit(burst) }
-    }
-}
-
-/// Hides the IP address, because addresses are personal data and must not be logged.
-impl fmt::Debug for ClientAddr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ClientAddr(…)")
-    }
-}
-
-/// Hides the prefix, for the same reason as in [`ClientAddr`].
-impl fmt::Debug for AddressGroup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("AddressGroup(…)")
     }
 }
 
