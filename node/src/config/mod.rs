@@ -452,8 +452,7 @@ pub(crate) struct ClientSection {
     /// other header, because a proxy passes it on from the client.
     pub(crate) forwarding_header: ForwardingHeader,
     /// Maximum number of concurrent client connections. Further clients get status 503. The node
-    /// uses a lower limit if the process's resource limits require it.
-    // Each TLS connection uses about 10 KB of memory, so the default uses 500 MB.
+    /// uses a lower limit unless it has a file descriptor and 128 KiB of memory for each connection.
     #[default(50_000)]
     #[schemars(range(min = 1))]
     pub(crate) max_connections: usize,

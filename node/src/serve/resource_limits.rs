@@ -22,12 +22,10 @@ const BASE_DESCRIPTORS: u64 = 32;
 /// The open file limit must allow at least this many client connections, or the node does not
 /// start.
 const MIN_CLIENT_CONNECTIONS: u64 = 16;
-/// Estimated memory that an idle client connection uses: typically 10 KiB, plus a buffer for a
-/// partly received TLS record.
-const CONNECTION_BYTES: u64 = 16 << 10;
-/// The available memory is divided by this number to get two limits: 25% for client buffers, and
-/// 25% for idle connections. The rest is for recent Raft log entries, application state and
-/// replication.
+/// The memory that each client connection requires. A connection typically uses 10 KiB. A hostile
+/// one can fill its TLS buffers and use 64 KiB, so all connections use at most 50% of the memory.
+const CONNECTION_BYTES: u64 = 128 << 10;
+/// Client buffers may use 25% of the memory.
 const CLIENT_MEMORY_DIVISOR: u64 = 4;
 /// The smallest amount of memory that the node reserves for serving clients. With less, the node
 /// would reject every request as overloaded.
@@ -54,8 +52,7 @@ pub(super) fn apply_to_config(mut config: Config) -> Result<Config, ExitError> {
     let memory = config.node.memory.map(|size| size.0).or_else(memory_limit);
     memory.into_iter().for_each(heliograph_cache::set_node_memory);
     let configured = config.client.max_connections as u64;
-    let memory_capacity =
-        memory.map_or(u64::MAX, |bytes| bytes / CLIENT_MEMORY_DIVISOR / CONNECTION_BYTES);
+    let memory_capacity = memory.map_or(u64::MAX, |bytes| bytes / CONNECTION_BYTES);
     let connections = configured.min(capacity).min(memory_capacity.max(MIN_CLIENT_CONNECTIONS));
     let is_default = config.client.max_connections == ClientSection::default().max_connections;
     if is_default && connections < configured.min(capacity) {

@@ -207,3 +207,10 @@ pub struct ListenerLimits {
     #[default(Duration::from_secs(10))]
     pub drain_timeout: Duration,
 }
+
+impl ListenerLimits {
+    /// Returns the maximum size of an HTTP connection's read buffer, which must hold a whole head.
+    pub(crate) fn read_buffer_bytes(&self) -> usize {
+        self.max_head_bytes.saturating_mul(2).max(16 * 1024)
+    }
+}

@@ -98,6 +98,8 @@ pub(crate) struct ActivityStream<T> {
     pub(crate) stream: T,
     /// The bytes read since the last write, which belong to a request in progress.
     pub(crate) request_memory: Arc<Mutex<MemoryReservation>>,
+    /// hyper's read buffer, which keeps the size of the largest request until the connection closes.
+    pub(crate) buffer_memory: MemoryReservation,
     /// The timer for the write timeout. It exists only while a write is pending.
     pub(crate) stall_timer: Option<Pin<Box<Sleep>>>,
     pub(crate) activity: Arc<Activity>,
@@ -203,7 +205,13 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for ActivityStream<T> {
     ) -> Poll<io::Result<usize>> {
         let poll = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         if poll.is_ready() {
+            let request = self.request_memory.lock().bytes();
             self.request_memory.lock().clear();
+            let buffer = request.min(self.listener.limits.read_buffer_bytes());
+            if buffer > self.buffer_memory.bytes() {
+                // The request has just released at least this much.
+                let _ = self.buffer_memory.try_resize(buffer);
+            }
         }
         let poll = self.limit_stall(cx, poll);
         if poll.is_ready() && self.activity.input_closed.is_cancelled() {

@@ -20,6 +20,8 @@ use crate::{ConnectionContext, limits::cpu::io::BudgetedTcp};
 /// Maximum bytes that a client may send without completing the TLS handshake or any plaintext. It
 /// is enough for the largest record (18 KiB) and the rest of a read (4 KiB).
 const MAX_TLS_BUFFER_BYTES: usize = 23 * 1024;
+/// Maximum encrypted bytes that wait for a client that does not read. It is one record.
+const SEND_BUFFER_BYTES: usize = 16 * 1024;
 
 /// A client's connection: TCP, with or without TLS.
 pub(crate) type Stream = Either<BudgetedTcp, Box<Tls>>;
@@ -32,7 +34,8 @@ impl Tls {
     pub(crate) async fn accept(acceptor: TlsAcceptor, tcp: TcpStream) -> io::Result<Box<Self>> {
         let mut tcp = BudgetedTcp::from(tcp);
         tcp.read_allowance = MAX_TLS_BUFFER_BYTES;
-        let mut stream = acceptor.accept(tcp).await?;
+        let mut stream =
+            acceptor.accept_with(tcp, |tls| tls.set_buffer_limit(Some(SEND_BUFFER_BYTES))).await?;
         stream.get_mut().0.read_allowance = MAX_TLS_BUFFER_BYTES;
         Ok(Box::new(Self(stream)))
     }

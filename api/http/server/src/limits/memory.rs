@@ -412,6 +412,10 @@ impl MemoryReservation {
         &self.budget
     }
 
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Resizes the reservation to `bytes`. Shrinking always succeeds.
     ///
     /// # Errors

@@ -326,6 +326,7 @@ async fn serve_http(
     let io = TokioIo::new(ActivityStream {
         stream,
         request_memory: Arc::clone(&http.request_memory),
+        buffer_memory: http.head_budget.reservation(),
         stall_timer: None,
         activity: Arc::clone(&http.activity),
         listener: Arc::clone(&shared.state),
@@ -343,7 +344,7 @@ async fn serve_http(
         // This timeout starts when the previous response ends. `ActivityStream` limits the head.
         .header_read_timeout(limits.keep_alive_timeout.max(limits.head_timeout))
         .max_headers(HYPER_MAX_HEADERS.max(limits.max_headers * 2))
-        .max_buf_size(limits.max_head_bytes.saturating_mul(2).max(16 * 1024))
+        .max_buf_size(limits.read_buffer_bytes())
         .serve_connection(io, service);
     let result = {
         let mut shutdown = pin!(shared.shutdown.cancelled());

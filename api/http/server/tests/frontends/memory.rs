@@ -267,3 +267,20 @@ async fn evicted_quic_connection_is_closed() {
     eventually("a hoarder is closed", secs(20), async || held[..2].iter().any(is_closed)).await;
     assert!(!held[2..].iter().any(is_closed));
 }
+
+#[tokio::test]
+async fn read_buffers_of_idle_connections_count_toward_their_client() {
+    let mut port = TestServer::plaintext();
+    (port.limits.max_memory_bytes, port.trusted_proxies) = (MAX_MEMORY_BYTES, Vec::new());
+    let server = TestServer::builder().client_port(port).frontend(MemoryFrontend).start();
+    let probe = async || Request::get("/probe").send(server.address).await.status;
+    assert_eq!(probe().await, 200);
+    let request = Request::new("PUT", "/upload").body(vec![0; 64 << 10]).to_bytes();
+    let mut idle = Vec::new();
+    for _ in 0..HELD_BYTES / (64 << 10) {
+        let mut stream = raw::send(server.address, request.clone()).await;
+        assert_eq!(read_status(&mut stream).await, 200);
+        idle.push(stream);
+    }
+    assert_eq!(probe().await, 503);
+}
