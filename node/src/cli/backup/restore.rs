@@ -7,6 +7,7 @@ use serde::Serialize;
 use super::{args::RestoreArgs, client_ca, source::OpenBackup};
 use crate::{
     cli::{
+        cluster::UNDONE,
         console::{self, format_timestamp, plural, print_result},
         runtime::block_on,
     },
@@ -15,16 +16,6 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
     serve,
 };
-
-/// The changes since the backup that a restore undoes, apart from those to messages and API keys.
-const UNDONE: [&str; 6] = [
-    "bans, users' block lists and radios' opt-outs",
-    "revocations of invitations and gateway passwords, and uses of invitations",
-    "new and deleted accounts and files",
-    "new, hidden and withdrawn Mosaic records",
-    "changes to settings and quotas, and plans that an operator granted",
-    "replacements of cluster secrets",
-];
 
 /// The JSON output of `restore`.
 #[derive(Serialize)]

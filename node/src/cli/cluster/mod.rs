@@ -39,6 +39,7 @@ use heliograph_cluster_api::admin::{
     ClockAction, ClusterHealth, ClusterStatus, DrainUntil, NodeNumber,
 };
 
+pub(crate) use self::recover_quorum::UNDONE;
 pub(crate) use self::{
     args::{AdminArgs, ClusterCommand},
     client::ClusterClient,

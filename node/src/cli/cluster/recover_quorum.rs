@@ -21,6 +21,16 @@ use heliograph_cluster::{
 use heliograph_cluster_api::admin::{self, check_plan};
 use serde::Serialize;
 
+/// The changes that a restore or a quorum recovery can undo, apart from those to messages and API keys.
+pub(crate) const UNDONE: [&str; 6] = [
+    "bans, users' block lists and radios' opt-outs",
+    "revocations of invitations and gateway passwords, and uses of invitations",
+    "new and deleted accounts and files",
+    "new, hidden and withdrawn Mosaic records",
+    "changes to settings and quotas, and plans that an operator granted",
+    "replacements of cluster secrets",
+];
+
 /// The JSON output of `cluster recover`.
 #[derive(Serialize)]
 struct PlanOutput<'a> {
@@ -57,6 +67,8 @@ async fn recover(
     quorum_recovery::apply(&plan, survivors, wall_ms).await.map_err(to_exit_error)?;
     if args.output == OutputFormat::Text {
         outln!("Recovery applied. Start all surviving nodes, then replace the lost nodes.");
+        outln!("Before clients connect, repeat these changes if the survivors missed them:");
+        outln!("  - revocations of API keys\n  - {}", UNDONE.join("\n  - "));
         outln!("Named admin tokens may have ended. Check `heliograph cluster tokens list`.");
     }
     Ok(())
