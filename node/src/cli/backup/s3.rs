@@ -95,11 +95,13 @@ impl S3Location {
         Ok(Some(Self { store, url, prefix }))
     }
 
-    /// Fails if `url` starts with `NAME:/` but not with `s3://`, so that it is not used as a path.
+    /// Fails if `url` starts with `NAME:/` or `s3:` but not with `s3://`, so that it is no path.
     pub(super) fn check_scheme(url: &Path) -> Result<(), ExitError> {
         let text = url.to_string_lossy();
         match text.split_once('/') {
-            Some((name, _)) if name.ends_with(':') && !Self::is_s3_url(url) => {
+            Some((name, _))
+                if (name.ends_with(':') || name.starts_with("s3:")) && !Self::is_s3_url(url) =>
+            {
                 Err(exit_error!(Configuration, "`{name}/` is not supported: use s3:// or a path"))
             }
             _ => Ok(()),
@@ -291,7 +293,7 @@ mod tests {
 
     #[test]
     fn other_url_schemes_are_not_local_paths() {
-        for url in ["S3://bucket/x", "s3:/bucket", "gs://bucket", "https://host/x"] {
+        for url in ["S3://bucket/x", "s3:/bucket", "s3:bucket/x", "gs://bucket", "https://host/x"] {
             assert!(S3Location::parse(Path::new(url)).is_err(), "{url}");
         }
         for path in ["backups", "/srv/a:/b", "./s3:/x"] {
