@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use heliograph_cache::TableMetrics;
+use heliograph_cache::{TableMetrics, node_memory};
 use heliograph_server::{AddressGroup, ClientAddr};
 use parking_lot::Mutex;
 
@@ -16,14 +16,17 @@ const MAX_WATCHES_PER_CLIENT: u32 = 2_000;
 /// follow. Following one of them takes one watch (a registration for change notifications). This
 /// limit is less than half of the watches that a node supports.
 const MAX_WATCHES: usize = 40_000;
+/// The node's memory for each watch. A subscription to one author uses 9 KiB, or 7% of this.
+const MEMORY_PER_WATCH: u64 = 128 << 10;
 
 /// Counts the authors, tags and shards that subscriptions on this node follow, in total and per
-/// network and IPv6 provider.
-pub(crate) struct WatchQuota(Mutex<WatchCounts>, TableMetrics);
+/// network and IPv6 provider. The last field is the node's limit.
+pub(crate) struct WatchQuota(Mutex<WatchCounts>, TableMetrics, usize);
 
 impl Default for WatchQuota {
     fn default() -> Self {
-        Self(Mutex::default(), TableMetrics::new("mosaic_watches", MAX_WATCHES))
+        let max = (node_memory() / MEMORY_PER_WATCH).min(MAX_WATCHES as u64) as usize;
+        Self(Mutex::default(), TableMetrics::new("mosaic_watches", max), max)
     }
 }
 
@@ -53,11 +56,11 @@ impl WatchQuota {
         let held = |group| counts.by_client.get(&group).copied().unwrap_or_default();
         let network_count = held(AddressGroup::Network(client_addr));
         self.1.record_lookup(network_count > 0);
-        // The share shrinks as the node gets closer to `MAX_WATCHES`. One network or provider then
+        // The share shrinks as the node gets closer to its limit. One network or provider then
         // cannot take all of the node's remaining capacity for subscriptions.
-        let free = MAX_WATCHES.saturating_sub(counts.total);
+        let free = self.2.saturating_sub(counts.total);
         if network_count + count > client_addr.scale_limit(MAX_WATCHES_PER_CLIENT) as usize
-            || client_addr.groups().any(|group| held(group) + count > free * free / MAX_WATCHES)
+            || client_addr.groups().any(|group| held(group) + count > free * free / self.2)
         {
             return None;
         }
@@ -91,9 +94,21 @@ mod tests {
 
     use super::*;
 
+    fn large_node_quota() -> Arc<WatchQuota> {
+        Arc::new(WatchQuota { 2: MAX_WATCHES, ..WatchQuota::default() })
+    }
+
+    #[test]
+    fn node_with_1_gib_allows_8192_watches() {
+        let quota = Arc::new(WatchQuota::default());
+        let acquire = |number: u32| quota.try_acquire(IpAddr::from(number.to_be_bytes()).into(), 1);
+        let permits: Vec<_> = (0..MAX_WATCHES as u32).filter_map(acquire).collect();
+        assert!((8000..=8192).contains(&permits.len()), "{}", permits.len());
+    }
+
     #[test]
     fn one_client_cannot_exhaust_watch_quota() {
-        let quota = Arc::new(WatchQuota::default());
+        let quota = large_node_quota();
         let client_addr = |last_octet: u8| IpAddr::from([192, 0, 2, last_octet]).into();
         let permits: Vec<_> =
             (0..30).map_while(|_| quota.try_acquire(client_addr(1), 100)).collect();
@@ -116,7 +131,7 @@ mod tests {
 
     #[test]
     fn one_ipv6_provider_cannot_exhaust_watch_quota() {
-        let quota = Arc::new(WatchQuota::default());
+        let quota = large_node_quota();
         let acquire = |provider: u16, network: u16, count| {
             quota
                 .try_acquire(IpAddr::from([0x2001, provider, network, 0, 0, 0, 0, 1]).into(), count)
@@ -131,7 +146,7 @@ mod tests {
 
     #[test]
     fn many_clients_cannot_exceed_watch_quota() {
-        let quota = Arc::new(WatchQuota::default());
+        let quota = large_node_quota();
         let acquire = |number: u32| quota.try_acquire(IpAddr::from(number.to_be_bytes()).into(), 1);
         let permits: Vec<_> = (0..4 * MAX_WATCHES as u32).filter_map(acquire).collect();
         assert!((MAX_WATCHES * 99 / 100..=MAX_WATCHES).contains(&permits.len()));
