@@ -67,6 +67,8 @@ use crate::{
 /// Maximum number of request headers that hyper accepts. It is higher than the server's own limit,
 /// so that the server rejects the request first and can send an error with a JSON body.
 const HYPER_MAX_HEADERS: usize = 128;
+/// Maximum size of a response's headers. hyper keeps their buffer, which no budget counts.
+const MAX_RESPONSE_HEAD_BYTES: usize = 8 * 1024;
 /// Timeout for writing an error response after hyper has given up on a connection.
 const RAW_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -171,6 +173,10 @@ impl HttpConnection {
         let request = request.map(SharedBody::new);
         let body = request.body().clone();
         let mut response = match self.dispatch(request.map(Body::new)).await {
+            // Only text that is repeated from the request makes a head this large.
+            Ok(response) if fields_len(response.headers()) > MAX_RESPONSE_HEAD_BYTES => {
+                self.handler.reject(codes::HEAD_TOO_LARGE.into())
+            }
             Ok(response) => response,
             Err(problem) => self.handler.reject(problem),
         };
@@ -184,7 +190,11 @@ impl HttpConnection {
         self.linger.store(must_close, Ordering::Relaxed);
         // A new connection lets a load balancer choose another node.
         let is_cut_off = self.shared.state.check_not_cut_off().is_err();
-        if must_close || is_cut_off || self.shared.drain.is_draining() {
+        // Idle connections must not fill the budget with the read buffers of large requests.
+        let holds_memory = !self.is_proxied
+            && self.head_budget.is_under_pressure()
+            && !self.request_memory.lock().is_untracked();
+        if must_close || is_cut_off || holds_memory || self.shared.drain.is_draining() {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         if self.is_proxied {
@@ -240,12 +250,15 @@ impl HttpConnection {
     }
 }
 
+fn fields_len(headers: &http::HeaderMap) -> usize {
+    headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum()
+}
+
 fn check_head(limits: &ListenerLimits, request: &Request<Body>) -> Result<(), Problem> {
     let headers = request.headers();
     let line = request.method().as_str().len() + request.uri().path().len();
     let query = request.uri().query().map_or(0, str::len);
-    let fields: usize =
-        headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
+    let fields = fields_len(headers);
     if headers.len() > limits.max_headers || line + query + fields > limits.max_head_bytes {
         return Err(Problem::from(codes::HEAD_TOO_LARGE).detail(format!(
             "Send at most {} headers, and at most {} bytes for the request line and headers.",

@@ -284,3 +284,32 @@ async fn read_buffers_of_idle_connections_count_toward_their_client() {
     }
     assert_eq!(probe().await, 503);
 }
+
+#[tokio::test]
+async fn large_request_header_is_not_repeated_in_the_response() {
+    let server = start();
+    for (bytes, status) in [(100, 204), (20_000, 431)] {
+        let request = Request::new("OPTIONS", "/upload");
+        let request = request.header("access-control-request-headers", "x".repeat(bytes));
+        request.send(server.address).await.expect_status(status);
+    }
+}
+
+#[tokio::test]
+async fn large_request_closes_its_connection_if_memory_is_short() {
+    let (server, mut held) = (start(), Vec::new());
+    let upload = async || {
+        let request = Request::new("PUT", "/upload").body(vec![0; 64 << 10]);
+        let request = proxy_protocol(request, HONEST);
+        let response = raw::read_response(&mut raw::send(server.address, request).await).await;
+        response.unwrap().expect_status(200).header("connection") == Some("close")
+    };
+    assert!(!upload().await);
+    for hoarder in ["198.18.0.1", "198.18.0.2", "198.18.0.3"] {
+        let request = forwarding_header(upgrade("/session"), hoarder);
+        let mut stream = raw::send(server.address, request).await;
+        assert_eq!(read_status(&mut stream).await, 101);
+        held.push(stream);
+    }
+    assert!(upload().await);
+}
