@@ -40,6 +40,8 @@ use crate::{
 /// Time after which a TCP or WebSocket client is disconnected if it sends nothing and has no
 /// subscriptions.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// The measured memory of a subscription's task. Once the task has watches, their limit covers it.
+const TASK_BYTES: usize = 8 * 1024;
 
 /// The result of reading the next message from a stream.
 enum Incoming {
@@ -351,7 +353,10 @@ impl StreamSession {
         while self.subscription_tasks.try_join_next().is_some() {}
         let permit = Arc::clone(&self.client.subscription_permits).try_acquire_owned();
         let is_duplicate = self.subscriptions.lock().contains_key(&query_id);
-        let Some(permit) = permit.ok().filter(|_| !is_duplicate) else {
+        // A refused subscription holds no permit while its response waits for a slow client.
+        let mut memory = self.client.budget.reservation();
+        let fits = memory.try_resize(TASK_BYTES + 2 * filter.bytes().len()).is_ok();
+        let Some(permit) = permit.ok().filter(|_| fits && !is_duplicate) else {
             let outcome = if is_duplicate { ResultCode::INVALID } else { ResultCode::TOO_FAST };
             return self.writer.send(&MosaicMessage::QueryClosed(query_id, outcome)).await;
         };
@@ -369,7 +374,7 @@ impl StreamSession {
                 id: query_id,
                 cancel: &cancel,
             };
-            let result = handle_subscribe(&query, watch_quota, limit, &filter).await;
+            let result = handle_subscribe(&query, watch_quota, limit, &filter, &mut memory).await;
             drop(permit);
             // If the server ended the subscription, free its query id for reuse and tell the
             // client. If the subscription was cancelled, no further response is needed.

@@ -64,6 +64,7 @@ pub(crate) async fn handle_subscribe(
     watch_quota: &Arc<WatchQuota>,
     limit: u16,
     filter: &Filter,
+    reservation: &mut MemoryReservation,
 ) -> Result<Option<ResultCode>, MosaicError> {
     let (client, cluster, reader) = (query.client, &query.stores.cluster, query.reader());
     let mut plan = QueryPlan::build(&reader, filter).await?;
@@ -71,8 +72,8 @@ pub(crate) async fn handle_subscribe(
         return Ok(Some(ResultCode::TOO_FAST));
     };
     let _gauge = GaugeGuard::new(SUBSCRIPTIONS);
-    let mut reservation = client.budget.reservation();
-    reservation.try_resize(filter.bytes().len() + plan.matcher.heap_bytes())?;
+    // A parsed filter has a second copy of its keys and ids.
+    reservation.try_resize(2 * filter.bytes().len() + plan.matcher.heap_bytes())?;
     let Ok(watches) = timeout(WATCH_SETUP_TIMEOUT, start_watches(cluster, &mut plan)).await else {
         return Ok(Some(ResultCode::TEMPORARY_ERROR));
     };

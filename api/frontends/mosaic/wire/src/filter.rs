@@ -10,6 +10,9 @@ use crate::{Cursor, Kind, MalformedMessage, PublicKey, Record, Tag, Tags, Timest
 pub const MAX_FILTER_BYTES: usize = 65_528;
 /// Size of the filter header: a 2-byte length and 6 zero bytes. Element headers have the same size.
 const HEADER_BYTES: usize = 8;
+/// Maximum number of conditions, each of which needs 88 bytes of memory even if it is empty. 33
+/// full conditions already fill the largest filter.
+const MAX_ELEMENTS: usize = 64;
 
 /// A set of conditions that a record must all meet. If a condition that must be unique is repeated,
 /// only the first is used.
@@ -147,7 +150,8 @@ impl Filter {
     /// Parses an encoded filter.
     ///
     /// # Errors
-    /// Returns [`MalformedMessage`] if the filter is malformed or has an unknown element type.
+    /// Returns [`MalformedMessage`] if the filter is malformed, has an unknown element type, or has
+    /// more than 64 conditions.
     pub fn parse(bytes: Bytes) -> Result<Self, MalformedMessage> {
         let length = bytes.first_chunk().map(|length| usize::from(u16::from_le_bytes(*length)));
         if length != Some(bytes.len())
@@ -160,7 +164,7 @@ impl Filter {
         let mut seen = BTreeSet::new();
         while !rest.is_empty() {
             let (kind, length) = (rest[0], usize::from(rest[1]) * 8);
-            if length == 0 || length > rest.len() {
+            if length == 0 || length > rest.len() || elements.len() == MAX_ELEMENTS {
                 return Err(MalformedMessage);
             }
             let element = FilterElement::parse(kind, rest.split_to(length).slice(HEADER_BYTES..))?;
@@ -304,6 +308,12 @@ mod tests {
 
     use super::*;
     use crate::{RecordDraft, SecretKey, array_at};
+
+    #[test]
+    fn filter_has_at_most_64_conditions() {
+        let filter = |count| Filter::new(&vec![FilterElement::ExcludedTags(Bytes::new()); count]);
+        assert!(filter(64).is_ok() && filter(65).is_err());
+    }
 
     #[test]
     fn each_element_matches_and_rejects_records() {
