@@ -28,6 +28,9 @@ use crate::{
     wire::{fields::JsonObject, message::parse_received},
 };
 
+/// A token beyond this length, which is far more than any API key has, is treated as empty.
+const MAX_TOKEN_BYTES: usize = 4096;
+
 enum ConnectionState {
     /// The connection is waiting for the client's `auth` frame.
     AwaitingAuth { deadline: Instant },
@@ -103,7 +106,8 @@ impl DeviceProtocol {
                 Some(Err(rejection)) => object.encoded("token").map_err(|_| rejection)?,
                 None => object.encoded("token").map_err(|error| vec![error])?,
             };
-        let key = ApiKey::from_text(&token);
+        // No budget counts the key while it waits in the queue of logins.
+        let key = ApiKey::from_text(if token.len() > MAX_TOKEN_BYTES { "" } else { &token });
         let service = Arc::clone(&self.service);
         let future = Box::pin(async move {
             // The request timeout starts after the wait, so that a long queue still makes progress.
