@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use heliograph_cache::{KeyHash, LimitTable, TableMetrics};
+use heliograph_cache::{KeyHash, LimitTable, TableMetrics, node_memory};
 use heliograph_cluster_api::Env;
 use parking_lot::Mutex;
 use tokio::{
@@ -28,13 +28,17 @@ const MAX_CONCURRENT_LOOKUPS: usize = 64;
 const MAX_LOOKUP_AGE: Duration = Duration::from_secs(1);
 /// Maximum number of unfinished notifications. Further notifications are dropped.
 const MAX_PENDING: usize = 65_536;
-/// Maximum number of unfinished notifications for hosts that are not major services. Such hosts can
-/// hang for a day, so they must not take the space that the major services need.
-const MAX_PENDING_OTHER_HOSTS: usize = MAX_PENDING / 2;
-/// Number of unfinished notifications above which failed ones are not retried. The major services
-/// and the other hosts are counted separately. Endpoints that always fail therefore cannot take the
-/// space that first attempts need.
-const MAX_RETRYING: usize = MAX_PENDING_OTHER_HOSTS / 2;
+/// The node's memory for each notification to another host, which uses up to 6 KiB.
+const MEMORY_PER_OTHER_HOST: u64 = 32 << 10;
+
+/// Returns the limit of unfinished notifications for hosts that are not major services. Such hosts
+/// can hang for a day, so they must not take the space that the major services need.
+///
+/// Above half of this number, failed notifications are not retried. The major services and the other
+/// hosts are counted separately, so endpoints that always fail leave space for first attempts.
+fn max_other_hosts() -> usize {
+    (node_memory() / MEMORY_PER_OTHER_HOST).min(MAX_PENDING as u64 / 2) as usize
+}
 
 /// The stored state of the device or account that a notification is for.
 pub trait Recipient: Sync {
@@ -118,7 +122,7 @@ impl PushSender {
             limits: ServiceLimits::new(),
             pending: Mutex::default(),
             pending_metrics: TableMetrics::new("push_notifications", MAX_PENDING),
-            other_host_permits: Semaphore::new(MAX_PENDING_OTHER_HOSTS),
+            other_host_permits: Semaphore::new(max_other_hosts()),
             pauses: LimitTable::new("push_pauses", MAX_PENDING),
         }
     }
@@ -176,9 +180,9 @@ impl PushSender {
     }
 
     fn may_retry(&self, entry: &PendingEntry<'_>) -> bool {
-        let others = MAX_PENDING_OTHER_HOSTS - self.other_host_permits.available_permits();
+        let others = max_other_hosts() - self.other_host_permits.available_permits();
         let major = self.pending.lock().len().saturating_sub(others);
-        MAX_RETRYING >= if entry.other_host.is_some() { others } else { major }
+        max_other_hosts() / 2 >= if entry.other_host.is_some() { others } else { major }
     }
 
     async fn look_up<R: Recipient>(
