@@ -160,6 +160,9 @@ def before_call(context, case, kwargs):
     if case.path.startswith(MESH):
         if case.path.endswith("token"):
             case.body["public_key"] = next(ACCOUNTS)[1]
+        if case.path.endswith("plan-owner") and case.body.get("account") is not None:
+            # Schemathesis ignores the custom format of a nullable string.
+            case.body["account"] = base64.urlsafe_b64encode(bytes(32)).decode().rstrip("=")
         if case.method == "POST" and case.path.startswith(f"{MESH}/messages"):
             for message in case.body["messages"] if case.path.endswith("bulk") else [case.body]:
                 make_message_valid(message)

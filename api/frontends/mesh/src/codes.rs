@@ -36,6 +36,9 @@ heliograph_server::codes! {
     /// The account has blocked the radio, or the radio has blocked the account.
     BLOCKED = 403 "blocked", "Messages between you and this radio are blocked", "Either you have blocked this radio, or the radio's owner has blocked you. To remove \
          your own block, call DELETE /api/v1/mesh/blocks/….";
+    /// The account has not named the caller as the owner of its plan.
+    CONSENT_MISSING = 403 "consent_missing", "The account has not agreed to join your plan",
+        "Ask its user to name you with PUT /api/v1/mesh/account/plan-owner.";
     /// The plan's member limit is reached.
     TOO_MANY_MEMBERS = 409 "too_many_members", "The plan's member limit is reached",
         "Members are the other accounts that share your plan. Remove one with DELETE \

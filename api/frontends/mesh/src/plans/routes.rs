@@ -130,7 +130,7 @@ pub(crate) async fn list_members(
     request_body = PlanMember,
     responses(
         (status = 200, description = "The member was added", body = PlanMember),
-        BodyProblems, codes::TOO_MANY_MEMBERS,
+        BodyProblems, codes::CONSENT_MISSING, codes::TOO_MANY_MEMBERS,
     ),
 )]
 pub(crate) async fn add_member(
@@ -141,8 +141,7 @@ pub(crate) async fn add_member(
     let member = services.accounts.resolve_account(&label).await?;
     let has_consent = |txn: &mut Transaction<'_>| members::is_owner(txn, &token.account);
     if !services.cluster.read(&account_entity(&member), has_consent).await? {
-        let detail = "must first name you with PUT /api/v1/mesh/account/plan-owner";
-        return Err(invalid_field("account", "invalid", detail));
+        return Err(codes::CONSENT_MISSING.into());
     }
     let add = |txn: &mut Transaction<'_>| members::add(txn, &services.plans, (&member, &label));
     match services.cluster.transact(&account_entity(&token.account), add).await? {

@@ -58,7 +58,7 @@ async fn members_send_to_radios_on_owners_allowlist() {
     };
     for member in [&ann, &bob] {
         let refused = owner.user.request("POST", "members", json!({ "account": member.number }));
-        assert_eq!(refused.await.0, 422, "the account has not named the owner");
+        assert_eq!(refused.await.0, 403, "the account has not named the owner");
         name_owner(member, json!(owner.number)).await;
         as_owner("POST", "members", json!({ "account": member.number })).await;
         wait_for_shared_nodes(member, json!([HUT])).await;
