@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-/// Runs `feed` on each file of a target's corpus.
+/// Runs `feed` on each named input of a target, and on each line of its minimized corpus.
 pub(crate) fn run(target: &str, feed: impl Fn(&[u8])) {
     let above = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
     let mut found = above
@@ -17,5 +17,10 @@ pub(crate) fn run(target: &str, feed: impl Fn(&[u8])) {
     for file in files {
         println!("{}", file.display());
         feed(&fs::read(&file).unwrap());
+    }
+    for line in fs::read_to_string(dir.with_extension("hex")).unwrap().lines() {
+        println!("{line}");
+        let byte = |at| u8::from_str_radix(&line[at..at + 2], 16).unwrap();
+        feed(&(0..line.len()).step_by(2).map(byte).collect::<Vec<_>>());
     }
 }
