@@ -1,6 +1,6 @@
 //! Tests for a radio that has no Internet access and connects through `heliograph-bridge`.
 
-use std::fs;
+use std::{fs, future::pending};
 
 use clap::Parser as _;
 use heliograph_bridge::{Args, run};
@@ -24,6 +24,8 @@ struct BridgedRadio {
     radio: RadioSimHandle,
     bridge: JoinHandle<Result<(), heliograph_bridge::BridgeError>>,
     shutdown: CancellationToken,
+    /// The bridge's command line.
+    args: Vec<String>,
     dir: TempDir,
 }
 
@@ -58,12 +60,13 @@ impl BridgedRadio {
             ["--backlog", backlog.to_str().unwrap()],
         ];
         let args = ["heliograph-bridge"].into_iter().chain(args.into_iter().flatten());
-        let args = Args::parse_from(args.chain(flags.iter().copied()));
+        let args = Vec::from_iter(args.chain(flags.iter().copied()).map(String::from));
         let shutdown = CancellationToken::new();
-        let bridge = tokio::spawn(run(args, shutdown.clone().cancelled_owned()));
-        Self { radio, bridge, shutdown, dir }
+        let bridge = tokio::spawn(run(Args::parse_from(&args), shutdown.clone().cancelled_owned()));
+        Self { radio, bridge, shutdown, args, dir }
     }
 
+    /// Stops the bridge, and checks that no message stays in its backlog for good.
     async fn shutdown(self) {
         self.shutdown.cancel();
         timeout(TEST_TIMEOUT, self.bridge)
@@ -71,8 +74,15 @@ impl BridgedRadio {
             .expect("the bridge should shut down")
             .unwrap()
             .unwrap();
+        // The bridge saves a packet that the radio sends during the shutdown, such as the ACK of
+        // the last text. The next bridge must forward that packet.
         let backlog = self.dir.path().join("backlog");
-        assert_eq!(fs::metadata(backlog).unwrap().len(), 0, "the bridge's backlog should be empty");
+        let is_empty = async || fs::metadata(&backlog).unwrap().len() == 0;
+        let emptied = eventually("the bridge's backlog is empty", TEST_TIMEOUT, is_empty);
+        tokio::select! {
+            () = emptied => {}
+            result = run(Args::parse_from(&self.args), pending()) => panic!("{result:?}"),
+        }
     }
 }
 
