@@ -138,7 +138,12 @@ mod tests {
     use heliograph_testkit::TestEntity;
 
     use super::*;
-    use crate::model::account::account_entity;
+    use crate::{
+        model::{account::account_entity, blocklist::MAX_BLOCKED_NODES},
+        plan_catalog::{Plan, PlanCatalog},
+        plans::{grants::grant_plan, members},
+        test_world::TestWorld,
+    };
 
     fn node(key: u8) -> VirtualNode {
         VirtualNode { number: key.into(), key: [key; 32], name: "Alice".into() }
@@ -173,6 +178,32 @@ mod tests {
         let allowed = (1..100)
             .filter(|number| account.transact(|txn| record_node_attempt(txn, *number)).unwrap().0);
         assert_eq!(allowed.count(), 32);
+    }
+
+    #[test]
+    fn owner_with_full_lists_can_delete_its_account() {
+        let (nodes, members) = (Some(200), Some(members::MAX_MEMBERS));
+        let club = Plan { name: "club".into(), nodes, members, ..Plan::default() };
+        let (plans, owner) = (PlanCatalog(vec![club]), account_entity("owner"));
+        let mut world = TestWorld::default();
+        world.transact(&owner, |txn| grant_plan(txn, "club", 1)).unwrap();
+        world.transact(&account_entity("0"), |txn| members::set_owner(txn, Some("owner"))).unwrap();
+        for name in (0..members::MAX_MEMBERS).map(|number| number.to_string()) {
+            assert!(world.transact(&owner, |txn| members::add(txn, &plans, (&name, ""))).unwrap());
+        }
+        for number in 1..=200 {
+            let fill = |txn: &mut Transaction<'_>| {
+                ALLOWED_NODES.insert(txn, number, 200)?;
+                BLOCKED_NODES.insert(txn, number, MAX_BLOCKED_NODES)
+            };
+            assert!(world.transact(&owner, fill).unwrap());
+        }
+
+        world.transact(&owner, delete_account).unwrap();
+        let member = world.transact(&account_entity("0"), |txn| txn.get::<AccountRow>(""));
+        assert_eq!(member.unwrap().unwrap().shared_grant, None);
+        world.advance(2 * crate::model::grant::BILLING_MONTH);
+        assert!(world.is_empty(&owner));
     }
 
     #[test]
