@@ -21,7 +21,7 @@ use crate::{
 /// Time after which a sign-in challenge expires.
 pub(crate) const CHALLENGE_TTL: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of blocked, linked and own nodes that fit in one transaction with a batch of
-/// messages and a full list of plan members.
+/// messages.
 const MAX_NODES_BESIDE_SWEEP: usize = 25;
 
 /// Marks a challenge as used. Returns `false` if it was used before.
@@ -91,12 +91,13 @@ pub(crate) fn allocate_packet_ids(
     Ok(ids)
 }
 
-/// Deletes the account and all of its data. Messages are deleted in batches. A suspension stays.
+/// Deletes the account and all of its data. The sweep removes plan members and messages. A
+/// suspension stays.
 pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     delete_rows(txn, true)
 }
 
-/// Like [`delete_account`]. Unless `may_sweep` is set, leaves all messages to later transactions.
+/// Like [`delete_account`]. Unless `may_sweep` is set, leaves the sweep to later transactions.
 pub(super) fn delete_rows(txn: &mut Transaction<'_>, may_sweep: bool) -> Result<(), TxnError> {
     let account: AccountRow = txn.get("")?.unwrap_or_default();
     let mut numbers: BTreeSet<_> = account.node_attempts.iter().copied().collect();
@@ -113,7 +114,6 @@ pub(super) fn delete_rows(txn: &mut Transaction<'_>, may_sweep: bool) -> Result<
         plans::quota::disallow_node(txn, number);
     }
     txn.delete(ORIGIN_KEY);
-    plans::members::remove_all(txn)?;
     plans::members::set_owner(txn, None)?;
     webhooks::transactions::remove_all(txn)?;
     txn.delete(AcceptedKeysRow::KEY);

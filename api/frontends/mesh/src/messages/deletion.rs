@@ -7,9 +7,12 @@ use heliograph_mesh_wire::api::MessageState;
 use serde::{Deserialize, Serialize};
 
 use super::conversations;
-use crate::model::{
-    account::{AccountMessage, AccountRow},
-    message::{MessageIdRow, MessageRow, change_key, get_message, message_key},
+use crate::{
+    model::{
+        account::{AccountMessage, AccountRow},
+        message::{MessageIdRow, MessageRow, change_key, get_message, message_key},
+    },
+    plans::members,
 };
 
 /// Maximum number of messages that one transaction deletes. Deleting a message takes 6 operations
@@ -28,12 +31,18 @@ pub(crate) enum DeleteOutcome {
     NotFound,
 }
 
-/// Deletes the next batch of messages of an account that was deleted. Sets a timer for the
-/// following batch.
+/// Removes the plan members of an account that was deleted, or else the next batch of its messages.
+/// Both would not fit in one transaction. Sets a timer for the following batch.
 ///
 /// A message is deleted only if the sequence number of its latest change is at most `until_seq`.
 /// Messages that were created after the account's deletion are therefore kept.
 pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Result<(), TxnError> {
+    // If the account has got a new plan since, that grant has removed the former members.
+    let has_plan = txn.get::<AccountRow>("")?.is_some_and(|account| account.grant.is_some());
+    if !has_plan && !members::list(txn)?.is_empty() {
+        schedule_sweep(txn, Duration::ZERO, until_seq);
+        return members::remove_all(txn);
+    }
     let batch =
         txn.scan::<MessageIdRow>("c/", change_key(until_seq.saturating_add(1)), DELETE_BATCH_SIZE)?;
     for (key, MessageIdRow(id)) in &batch {
