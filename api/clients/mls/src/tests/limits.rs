@@ -30,18 +30,37 @@ fn padded_package(device: &str, bytes: usize) -> KeyPackage {
     bundle.unwrap().into_key_package()
 }
 
+/// Returns an MLS group of Mallory alone, with padding in its id and in her leaf.
+fn padded_group(
+    relay: &SharedRelay,
+    group: &Digest,
+    id_bytes: usize,
+    leaf_bytes: usize,
+) -> (OpenMlsRustCrypto, DeviceKey, MlsGroup) {
+    let (provider, signer) = (OpenMlsRustCrypto::default(), DeviceKey(secret("mallory")));
+    let generation = relay.lock().data.groups[group].head.to_be_bytes();
+    let id = [&group.0[..], &generation, &vec![0; 16 + id_bytes]].concat();
+    let builder = MlsGroup::builder().with_group_id(GroupId::from_slice(&id));
+    let builder = builder.use_ratchet_tree_extension(true);
+    let builder = builder.with_leaf_node_extensions(padding(leaf_bytes)).unwrap();
+    let mls = builder.build(&provider, &signer, identity("mallory").to_credential()).unwrap();
+    (provider, signer, mls)
+}
+
+fn last_resort_package(relay: &SharedRelay, device: &str) -> KeyPackage {
+    let package: Bytes = field(&relay.lock().data.packages[device].1);
+    let package = MlsMessageIn::tls_deserialize_exact_bytes(&package).unwrap().extract();
+    let MlsMessageBodyIn::KeyPackage(package) = package else { unreachable!() };
+    package.validate(&RustCrypto::default(), ProtocolVersion::Mls10).unwrap()
+}
+
 /// Lets Mallory restart the group with Bob, and then replace her leaf. Returns whether Bob still
 /// has a session. The numbers are the blank leaves, and the padding of the MLS group id, of
 /// Mallory's first leaf and of her second leaf.
 fn bob_follows([blanks, id_bytes, first_bytes, second_bytes]: [usize; 4]) -> bool {
     let (relay, group, [_, mut bob, _]) = group_of(["alice", "bob", "mallory"]);
-    let (provider, signer) = (OpenMlsRustCrypto::default(), DeviceKey(secret("mallory")));
-    let generation = relay.lock().data.groups[&group].head.to_be_bytes();
-    let id = [&group.0[..], &generation, &vec![0; 16 + id_bytes]].concat();
-    let builder = MlsGroup::builder().with_group_id(GroupId::from_slice(&id));
-    let builder = builder.use_ratchet_tree_extension(true);
-    let builder = builder.with_leaf_node_extensions(padding(first_bytes)).unwrap();
-    let mut mls = builder.build(&provider, &signer, identity("mallory").to_credential()).unwrap();
+    let (provider, signer, mut mls) = padded_group(&relay, &group, id_bytes, first_bytes);
+    let id = mls.group_id().to_vec();
 
     // Alice's leaf keeps the tree wide, and Bob takes the first of the blank leaves.
     let names = (0..=blanks).map(|number| format!("eve-{number}")).chain(["alice".into()]);
@@ -51,10 +70,7 @@ fn bob_follows([blanks, id_bytes, first_bytes, second_bytes]: [usize; 4]) -> boo
     let removed: Vec<_> = (1..=blanks as u32 + 1).map(LeafNodeIndex::new).collect();
     mls.remove_members(&provider, &signer, &removed).unwrap();
     mls.merge_pending_commit(&provider).unwrap();
-    let package: Bytes = field(&relay.lock().data.packages["bob"].1);
-    let package = MlsMessageIn::tls_deserialize_exact_bytes(&package).unwrap().extract();
-    let MlsMessageBodyIn::KeyPackage(package) = package else { unreachable!() };
-    let package = package.validate(&RustCrypto::default(), ProtocolVersion::Mls10).unwrap();
+    let package = last_resort_package(&relay, "bob");
     let (_, welcome, _) = mls.add_members(&provider, &signer, &[package]).unwrap();
     mls.merge_pending_commit(&provider).unwrap();
     // A Welcome's MLS epoch must not be above its position.
@@ -74,6 +90,32 @@ fn bob_follows([blanks, id_bytes, first_bytes, second_bytes]: [usize; 4]) -> boo
 fn welcome_or_commit_that_inflates_the_session_is_refused() {
     let cases = [[0; 4], [8, 0, 0, 0], [0, 4000, 0, 0], [0, 0, 4000, 0], [0, 0, 0, 4000]];
     assert_eq!(cases.map(bob_follows), [true, false, false, false, false]);
+}
+
+#[test]
+fn tree_that_is_padded_to_the_limit_loses_no_message() {
+    let is_joined = |bytes: usize| {
+        let (relay, group, [mut alice, mut bob, _]) = group_of(["alice", "bob", "mallory"]);
+        let (provider, signer, mut mls) = padded_group(&relay, &group, 0, bytes);
+        let packages = ["alice", "bob"].map(|device| last_resort_package(&relay, device));
+        let (_, welcome, _) =
+            mls.add_members_without_update(&provider, &signer, &packages).unwrap();
+        let welcome = Some(welcome.to_bytes().unwrap().into());
+        let request =
+            CommitRequest { add: vec![key("alice"), key("bob")], welcome, ..Default::default() };
+        post_commit(&relay, &group, "mallory", request);
+        bob.try_receive().unwrap();
+        let id = session_of(&mut bob, &group).map(|session| session.export().0.to_vec());
+        // Bob first replaces his last-resort key, which adds about 100 bytes of parent nodes.
+        bob.send(&group, "hello");
+        assert_eq!(alice.texts(), ["hello"], "{bytes} bytes of padding");
+        id == Some(mls.group_id().to_vec())
+    };
+    let joined: Vec<_> = (1000..=1500).step_by(50).map(is_joined).collect();
+    assert!(
+        joined.contains(&true) && joined.contains(&false),
+        "the padding should cross the limit"
+    );
 }
 
 #[test]
