@@ -280,6 +280,13 @@ impl Session {
         let builder = builder.build(provider.rand(), provider.crypto(), key, |_| true);
         let bundle = builder.map_err(|_| FAILED)?.stage_commit(&provider).map_err(|_| FAILED)?;
         group.merge_pending_commit(&provider).map_err(|_| FAILED)?;
+        // A member can pad the group up to the limits, so that the others would reject this commit
+        // or its Welcome. The caller then restarts the group.
+        if group.public_group().group_context().tls_serialized_len() > MAX_CONTEXT_BYTES
+            || !is_compact(&group.export_ratchet_tree().into())
+        {
+            return Err(FAILED);
+        }
         let (commit, welcome, _) = bundle.into_messages();
         let request = CommitRequest {
             commit: serialize(&commit)?,

@@ -294,7 +294,7 @@ impl<'a, H: Host> Worker<'a, H> {
         let Some(session) = &self.group.session else { return Ok(false) };
         match session.commit(&self.device.key, candidates) {
             Ok((next, request)) => self.set_pending(next, request, &missing),
-            // A member's leaf has a key to which nothing can be encrypted.
+            // A member's leaf has a key to which nothing can be encrypted, or too much padding.
             Err(_) if has_work && Rule::RestartOnFailure.is_on() => self.restart().await?,
             Err(error) if has_work => return Err(error),
             Err(_) => return Ok(false),
