@@ -83,9 +83,8 @@ pub(super) async fn wait_for_change(
         if renew_with_local_ca(config) || certificate_mtimes(config) != initial_mtimes {
             return;
         }
-        let (Some([current, _]), Ok(Some(ca))) = (peer_certificate_files(config), ca) else {
-            continue;
-        };
+        let Some([current, _]) = peer_certificate_files(config) else { continue };
+        let ca = ca.context("cannot read the stored CA from the cluster");
         match renew_if_due(config, &current, ca) {
             Ok(true) => return,
             Ok(false) => {}
@@ -122,15 +121,19 @@ fn certificate_mtimes(config: &Config) -> Vec<(PathBuf, Option<SystemTime>)> {
 }
 
 /// Renews the node's certificate, whose file is at `current`, if it expires soon. Returns `true` if
-/// a new certificate was written.
-fn renew_if_due(config: &Config, current: &Path, stored_ca: ClusterCa) -> anyhow::Result<bool> {
+/// a new certificate was written. A failed read of `stored_ca` is an error only if renewal is due.
+fn renew_if_due(
+    config: &Config,
+    current: &Path,
+    stored_ca: anyhow::Result<Option<ClusterCa>>,
+) -> anyhow::Result<bool> {
     let current = fs::read(current)?;
     let not_after = certificate::earliest_expiry(&current)?;
     let now = clock::since_epoch();
     if not_after.saturating_sub(now.as_secs()) > RENEWAL_WINDOW_SECS {
         return Ok(false);
     }
-    let ClusterCa { certificate, key } = stored_ca;
+    let Some(ClusterCa { certificate, key }) = stored_ca? else { return Ok(false) };
     // Give the new certificate the same start time as the current certificate. If this node's clock
     // is ahead, a start time of "now" would be in the future for other nodes, and they would reject
     // the certificate.
