@@ -2,7 +2,7 @@
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
-use heliograph_cache::{KeyHash, LimitTable, TableMetrics, node_memory};
+use heliograph_cache::{KeyHash, LimitTable, TableMetrics, TableSpec};
 use heliograph_cluster_api::Env;
 use parking_lot::Mutex;
 use tokio::{
@@ -28,8 +28,9 @@ const MAX_CONCURRENT_LOOKUPS: usize = 64;
 const MAX_LOOKUP_AGE: Duration = Duration::from_secs(1);
 /// Maximum number of unfinished notifications. Further notifications are dropped.
 const MAX_PENDING: usize = 65_536;
-/// The node's memory for each notification to another host, which uses up to 6 KiB.
-const MEMORY_PER_OTHER_HOST: u64 = 32 << 10;
+/// One notification to another host per 32 KiB of the node's memory. Each uses up to 6 KiB.
+const OTHER_HOSTS: TableSpec =
+    TableSpec { name: "push_notifications", memory_divisor: 4, entry_bytes: 8 << 10 };
 
 /// Returns the limit of unfinished notifications for hosts that are not major services. Such hosts
 /// can hang for a day, so they must not take the space that the major services need.
@@ -37,7 +38,7 @@ const MEMORY_PER_OTHER_HOST: u64 = 32 << 10;
 /// Above half of this number, failed notifications are not retried. The major services and the other
 /// hosts are counted separately, so endpoints that always fail leave space for first attempts.
 fn max_other_hosts() -> usize {
-    (node_memory() / MEMORY_PER_OTHER_HOST).min(MAX_PENDING as u64 / 2) as usize
+    OTHER_HOSTS.capacity().min(MAX_PENDING / 2)
 }
 
 /// The stored state of the device or account that a notification is for.

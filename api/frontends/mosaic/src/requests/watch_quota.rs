@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, sync::Arc};
 
-use heliograph_cache::{TableMetrics, node_memory};
+use heliograph_cache::{TableMetrics, TableSpec};
 use heliograph_server::{AddressGroup, ClientAddr};
 use parking_lot::Mutex;
 
@@ -16,8 +16,9 @@ const MAX_WATCHES_PER_CLIENT: u32 = 2_000;
 /// follow. Following one of them takes one watch (a registration for change notifications). This
 /// limit is less than half of the watches that a node supports.
 const MAX_WATCHES: usize = 40_000;
-/// The node's memory for each watch. A subscription to one author uses 9 KiB, or 7% of this.
-const MEMORY_PER_WATCH: u64 = 128 << 10;
+/// One watch per 128 KiB of the node's memory. A subscription to one author uses 9 KiB.
+const WATCHES: TableSpec =
+    TableSpec { name: "mosaic_watches", memory_divisor: 8, entry_bytes: 16 << 10 };
 
 /// Counts the authors, tags and shards that subscriptions on this node follow, in total and per
 /// network and IPv6 provider. The last field is the node's limit.
@@ -25,8 +26,8 @@ pub(crate) struct WatchQuota(Mutex<WatchCounts>, TableMetrics, usize);
 
 impl Default for WatchQuota {
     fn default() -> Self {
-        let max = (node_memory() / MEMORY_PER_WATCH).min(MAX_WATCHES as u64) as usize;
-        Self(Mutex::default(), TableMetrics::new("mosaic_watches", max), max)
+        let max = WATCHES.capacity().min(MAX_WATCHES);
+        Self(Mutex::default(), TableMetrics::new(WATCHES.name, max), max)
     }
 }
 
