@@ -35,7 +35,9 @@ use std::{
 use heliograph_cluster::ClusterSettings;
 use heliograph_cluster_api::SettingValues;
 pub(crate) use heliograph_cluster_api::Size;
-use heliograph_server::{ListenerLimits, MIN_MEMORY_BYTES, ProxyProtocolConfig, Subnet};
+use heliograph_server::{
+    ForwardingHeader, ListenerLimits, MIN_MEMORY_BYTES, ProxyProtocolConfig, Subnet,
+};
 use heliograph_web::OperatorInfo;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -481,26 +483,6 @@ pub(crate) enum ClientTls {
     Required,
     /// Clients connect without TLS. This is allowed only if the node listens on a loopback address.
     Off,
-}
-
-/// The header that trusted proxies set.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum ForwardingHeader {
-    /// `X-Forwarded-For`, with the URL in `X-Forwarded-Proto` and `X-Forwarded-Host`.
-    #[default]
-    XForwardedFor,
-    /// `Forwarded` (RFC 7239), with the URL in its parameters `proto` and `host`.
-    Forwarded,
-}
-
-impl From<ForwardingHeader> for heliograph_server::ForwardingHeader {
-    fn from(header: ForwardingHeader) -> Self {
-        match header {
-            ForwardingHeader::XForwardedFor => Self::XForwardedFor,
-            ForwardingHeader::Forwarded => Self::Forwarded,
-        }
-    }
 }
 
 /// Settings for the admin API.

@@ -332,12 +332,12 @@ pub(super) fn server_config(config: &Config, acme: Option<&AcmeFrontend>) -> ser
     client_listener.limits.drain_timeout =
         ShutdownBudget::new(config.shutdown.timeout).request_drain;
     client_listener.trusted_proxies.clone_from(&client.trusted_proxies);
-    client_listener.forwarding_header = client.forwarding_header.into();
+    client_listener.forwarding_header = client.forwarding_header;
     client_listener.proxy_protocol = config.proxy_protocol_config();
     let admin_listener = config.admin.token_file.as_ref().map(|_| ListenerConfig {
         proxy_protocol: config.proxy_protocol_config(),
         trusted_proxies: config.admin.trusted_proxies.clone(),
-        forwarding_header: config.admin.forwarding_header.into(),
+        forwarding_header: config.admin.forwarding_header,
         ..ListenerConfig::internal(config.admin.listen, admin_security(config, acme))
     });
     server::ServerConfig {

@@ -3,6 +3,8 @@
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use rustls::server::ResolvesServerCert;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use smart_default::SmartDefault;
 use tokio_util::sync::CancellationToken;
 
@@ -19,15 +21,15 @@ pub struct ServerConfig {
     pub health: Option<SocketAddr>,
 }
 
-/// The one header in which trusted proxies report the client's address.
-///
-/// A proxy passes on the headers that it does not set, so the other header may be forged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// The header that trusted proxies set.
+// A proxy passes on the headers that it does not set, so the other header may be forged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
 pub enum ForwardingHeader {
-    /// `X-Forwarded-For`, with the origin in `X-Forwarded-Proto` and `X-Forwarded-Host`.
+    /// `X-Forwarded-For`, with the URL in `X-Forwarded-Proto` and `X-Forwarded-Host`.
     #[default]
     XForwardedFor,
-    /// `Forwarded` (RFC 7239), which also contains the origin.
+    /// `Forwarded` (RFC 7239), with the URL in its parameters `proto` and `host`.
     Forwarded,
 }
 
