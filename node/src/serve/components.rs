@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use heliograph_cluster::{self as cluster, Stores};
 use heliograph_cluster_api::{Env, JoinToken};
-use heliograph_server::{self as server, ListenerConfig, PemSource, Security, TlsConfig};
+use heliograph_server::{self as server, ListenerConfig, Security, TlsConfig};
 use heliograph_storage::{
     Error as StorageError, FileBlobStore, FileSnapshots, Keyring, RecoveryReport, SegmentLog,
     SegmentLogConfig, SledConfig, SledStore, StateOpenOutcome, log_expectations,
@@ -357,8 +357,7 @@ pub(super) fn admin_security(config: &Config, acme: Option<&AcmeFrontend>) -> Se
         // connections between nodes, which is always available.
         Security::Plaintext | Security::Acme(_) => {
             let [certificate, key] = certificate_renewal::peer_certificate_files(config)
-                .expect("a node without an issuer has certificate files")
-                .map(PemSource::File);
+                .expect("a node without an issuer has certificate files");
             Security::Tls(TlsConfig { certificate, key })
         }
         tls => tls,
@@ -406,10 +405,9 @@ pub(super) fn client_security(config: &Config, acme: Option<&AcmeFrontend>) -> S
         return Security::Acme(acme.cert_resolver());
     }
     match (client.tls, &client.certificate_file, &client.private_key_file) {
-        (ClientTls::Required, Some(certificate), Some(key)) => Security::Tls(TlsConfig {
-            certificate: PemSource::File(certificate.clone()),
-            key: PemSource::File(key.clone()),
-        }),
+        (ClientTls::Required, Some(certificate), Some(key)) => {
+            Security::Tls(TlsConfig { certificate: certificate.clone(), key: key.clone() })
+        }
         (ClientTls::Required, ..) => self_issued_security(config)
             .expect("the configuration was validated when it was loaded"),
         (ClientTls::Off, ..) => Security::Plaintext,
@@ -418,7 +416,7 @@ pub(super) fn client_security(config: &Config, acme: Option<&AcmeFrontend>) -> S
 
 /// Returns the TLS settings for the HTTPS certificate that the node issues itself, if it does so.
 fn self_issued_security(config: &Config) -> Option<Security> {
-    let file = PemSource::File(self_issued::https_file(config)?);
+    let file = self_issued::https_file(config)?;
     Some(Security::Tls(TlsConfig { certificate: file.clone(), key: file }))
 }
 
@@ -448,7 +446,7 @@ mod tests {
     }
 
     fn certificate_file_name(security: &Security) -> Option<String> {
-        let Security::Tls(TlsConfig { certificate: PemSource::File(path), .. }) = security else {
+        let Security::Tls(TlsConfig { certificate: path, .. }) = security else {
             return None;
         };
         Some(path.file_name()?.to_str()?.to_owned())

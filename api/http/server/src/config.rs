@@ -129,23 +129,13 @@ impl Security {
     }
 }
 
-/// The server's TLS certificate and private key.
+/// The server's TLS certificate and private key. The files are read at startup and on every reload.
 #[derive(Debug, Clone)]
 pub struct TlsConfig {
-    /// Certificate chain in PEM format, leaf certificate first.
-    pub certificate: PemSource,
-    /// Private key in PEM format (PKCS #8, PKCS #1 or SEC1).
-    pub key: PemSource,
-}
-
-/// A source of PEM data.
-#[derive(Clone, derive_more::Debug)]
-pub enum PemSource {
-    /// A file that is read at startup and on every reload.
-    File(PathBuf),
-    /// PEM data held in memory.
-    #[debug("Bytes(…)")]
-    Bytes(Vec<u8>),
+    /// File with the certificate chain in PEM format, leaf certificate first.
+    pub certificate: PathBuf,
+    /// File with the private key in PEM format (PKCS #8, PKCS #1 or SEC1).
+    pub key: PathBuf,
 }
 
 /// Smallest allowed memory budget for all clients together. A client may reserve memory only if the

@@ -79,8 +79,8 @@ mod server;
 
 pub use builder::{Port, ServerBuilder};
 pub use config::{
-    ForwardingHeader, ListenerConfig, ListenerLimits, MIN_MEMORY_BYTES, PemSource,
-    ProxyProtocolConfig, Security, ServerConfig, TlsConfig,
+    ForwardingHeader, ListenerConfig, ListenerLimits, MIN_MEMORY_BYTES, ProxyProtocolConfig,
+    Security, ServerConfig, TlsConfig,
 };
 pub use connection::{
     drain::{ConnectionContext, DrainController, LongPoll},

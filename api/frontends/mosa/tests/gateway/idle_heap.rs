@@ -13,7 +13,7 @@ use std::{
 
 use allocation_counter::measure;
 use heliograph_cluster_api::ApiKey;
-use heliograph_server::{PemSource, Security, TlsConfig};
+use heliograph_http_testkit::TlsFiles;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tokio::sync::oneshot;
 
@@ -107,10 +107,8 @@ fn idle_plain_connection_stays_within_heap_budget() {
 fn idle_tls_connection_stays_within_heap_budget() {
     let certified = rcgen::generate_simple_self_signed(vec![SERVER_NAME.to_owned()]).unwrap();
     let mut config = test_config();
-    config.port.security = Security::Tls(TlsConfig {
-        certificate: PemSource::Bytes(certified.cert.pem().into_bytes()),
-        key: PemSource::Bytes(certified.signing_key.serialize_pem().into_bytes()),
-    });
+    let files = TlsFiles::new(&certified.cert.pem(), &certified.signing_key.serialize_pem());
+    config.port.security = files.security();
     let mut roots = RootCertStore::empty();
     roots.add(certified.cert.der().clone()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());

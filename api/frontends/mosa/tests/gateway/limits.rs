@@ -2,7 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_server::{PemSource, Security, TlsConfig};
+use heliograph_http_testkit::TlsFiles;
+use heliograph_server::Security;
 use heliograph_testkit::eventually;
 use serde_json::json;
 use tokio::{
@@ -258,19 +259,16 @@ async fn client_disconnect_cancels_long_poll() {
 async fn tls_reload_switches_certificate() {
     let tls = |name: &str| {
         let certified = rcgen::generate_simple_self_signed(vec![name.to_owned()]).unwrap();
-        let config = TlsConfig {
-            certificate: PemSource::Bytes(certified.cert.pem().into_bytes()),
-            key: PemSource::Bytes(certified.signing_key.serialize_pem().into_bytes()),
-        };
-        (config, certified.cert.der().clone())
+        let files = TlsFiles::new(&certified.cert.pem(), &certified.signing_key.serialize_pem());
+        (files, certified.cert.der().clone())
     };
     let (first, first_root) = tls("gateway.test");
     let mut config = test_config();
-    config.port.security = Security::Tls(first);
+    config.port.security = first.security();
     let server = start_server_with(config);
     assert_eq!(tls_status(&server, first_root.clone()).await, Some(200));
     let (second, second_root) = tls("gateway.test");
-    server.inner().reload_tls(&Security::Tls(second), &Security::Plaintext).unwrap();
+    server.inner().reload_tls(&second.security(), &Security::Plaintext).unwrap();
     assert_eq!(tls_status(&server, second_root).await, Some(200));
     assert_eq!(tls_status(&server, first_root).await, None);
     // Plaintext HTTP on the TLS port gets an error.
@@ -308,10 +306,8 @@ async fn tls_status(
 async fn invalid_certificate_fails_startup() {
     for (certificate, key) in [("", ""), ("garbage", "garbage")] {
         let mut config = test_config();
-        config.port.security = Security::Tls(TlsConfig {
-            certificate: PemSource::Bytes(certificate.into()),
-            key: PemSource::Bytes(key.into()),
-        });
+        let files = TlsFiles::new(certificate, key);
+        config.port.security = files.security();
         server_builder(config).start_error();
     }
 }

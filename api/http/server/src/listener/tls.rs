@@ -1,6 +1,6 @@
 //! Builds the TLS configuration for listeners.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use rustls::{
     crypto::CryptoProvider,
@@ -10,7 +10,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 
 use crate::{
-    config::{PemSource, Security, TlsConfig},
+    config::{Security, TlsConfig},
     listener::client_cert::AnyClientCertVerifier,
 };
 
@@ -47,13 +47,8 @@ pub enum TlsError {
     KeyMismatch(#[from] rustls::Error),
 }
 
-fn read_pem(pem: &PemSource) -> Result<Vec<u8>, TlsError> {
-    match pem {
-        PemSource::Bytes(bytes) => Ok(bytes.clone()),
-        PemSource::File(path) => {
-            std::fs::read(path).map_err(|source| TlsError::Read { path: path.clone(), source })
-        }
-    }
+fn read_pem(path: &Path) -> Result<Vec<u8>, TlsError> {
+    std::fs::read(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })
 }
 
 /// Builds the TLS configuration for the given ALPN protocol, or returns `None` for plaintext.

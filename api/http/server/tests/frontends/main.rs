@@ -15,10 +15,9 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use echo::EchoFrontend;
 use futures_util::{SinkExt as _, StreamExt as _};
 use heliograph_cluster_api::Connectivity;
-use heliograph_http_testkit::{Request, Response, TestServer, with_timeout};
+use heliograph_http_testkit::{Request, Response, TestServer, TlsFiles, with_timeout};
 use heliograph_server::{
-    HealthFrontend, ListenerConfig, ListenerLimits, PemSource, Security, ServerStartError, Subnet,
-    TlsConfig, TlsError,
+    HealthFrontend, ListenerConfig, ListenerLimits, Security, ServerStartError, Subnet, TlsError,
 };
 use heliograph_testkit::free_addr;
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -40,6 +39,7 @@ struct TestNode {
     server: TestServer,
     root: CertificateDer<'static>,
     dedicated_addr: SocketAddr,
+    _files: TlsFiles,
 }
 
 impl TestNode {
@@ -49,14 +49,11 @@ impl TestNode {
 
     fn with_limits(limits: ListenerLimits) -> Self {
         let generated = rcgen::generate_simple_self_signed(vec![SERVER_NAME.to_owned()]).unwrap();
-        let tls = TlsConfig {
-            certificate: PemSource::Bytes(generated.cert.pem().into_bytes()),
-            key: PemSource::Bytes(generated.signing_key.serialize_pem().into_bytes()),
-        };
+        let files = TlsFiles::new(&generated.cert.pem(), &generated.signing_key.serialize_pem());
         let dedicated_addr = free_addr();
         let metrics = PrometheusBuilder::new().build_recorder().handle();
         let health = HealthFrontend::new(metrics, Subnet::private());
-        let tls = Security::Tls(tls);
+        let tls = files.security();
         let server = TestServer::builder()
             .client_port(ListenerConfig {
                 limits,
@@ -68,7 +65,7 @@ impl TestNode {
             .frontend(routing::RoutingFrontend)
             .frontend(protocol::ProtocolFrontend)
             .start();
-        Self { server, root: generated.cert.der().clone(), dedicated_addr }
+        Self { server, root: generated.cert.der().clone(), dedicated_addr, _files: files }
     }
 
     fn client_tls_config(&self, protocol: &str) -> rustls::ClientConfig {
