@@ -27,6 +27,6 @@ async fn proposal_that_fails_in_remote_leaders_raft_has_unknown_outcome() {
     metadata(leader).raft.shutdown().await.unwrap();
 
     let follower = &nodes[(leader + 1) % nodes.len()].components.metadata;
-    let command = MetadataCommand::SetZone { node: ids[0], zone: "east".into() };
+    let command = MetadataCommand::SetAddress { node: ids[0], address: "elsewhere:7400".into() };
     assert_eq!(follower.propose(&command, Instant::now() + secs(1)).await, ProposeResult::Unknown);
 }

@@ -178,7 +178,6 @@ fn metadata_commands() -> Vec<MetadataCommand> {
         C::SetState { node, state: MemberState::Draining },
         C::Remove { node },
         C::SetAddress { node, address: "elsewhere:7400".into() },
-        C::SetZone { node, zone: "east".into() },
         C::Recover {
             removed: vec![node],
             groups: vec![(group, vec![Replica { node: NodeId(1), incarnation: 2 }])],

@@ -110,13 +110,6 @@ pub enum MetadataCommand {
         /// The new address at which peers reach the node.
         address: String,
     },
-    /// Changes a node's availability zone.
-    SetZone {
-        /// The node's id.
-        node: NodeId,
-        /// The node's new zone.
-        zone: String,
-    },
     /// Forces new voter sets after a loss of quorum. Only the offline quorum recovery
     /// writes this command.
     Recover {

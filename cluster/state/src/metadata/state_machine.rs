@@ -112,10 +112,6 @@ impl MetadataStateMachine {
             C::Recover { removed, groups } => topology.recover(&removed, groups),
             C::Enroll(enrollment) => topology.enroll(enrollment),
             C::SetAddress { node, address } => topology.set_address(node, address),
-            C::SetZone { node, zone } => {
-                topology.member_mut(node)?.zone = zone;
-                Ok(())
-            }
             C::ActivateFeatures { features } => {
                 topology.features |= features;
                 Ok(())

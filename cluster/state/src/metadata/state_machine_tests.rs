@@ -329,15 +329,13 @@ fn setting_changes_only_if_it_fits_the_other_settings() {
 }
 
 #[test]
-fn node_address_and_zone_can_change() {
+fn node_address_can_change() {
     let mut harness = Harness::new();
     let moved = |node, address: &str| C::SetAddress { node, address: address.into() };
     assert_eq!(harness.apply(moved(A, "node-2:7400")), O::Done);
     assert_eq!(harness.apply(moved(D, "x:1")), O::UnknownNode(D));
     assert_eq!(harness.apply(moved(A, "x:1")), O::Done);
-    assert_eq!(harness.apply(C::SetZone { node: A, zone: "east".into() }), O::Done);
-    let member = harness.topology().member(A).unwrap();
-    assert_eq!((&*member.address, &*member.zone), ("x:1", "east"));
+    assert_eq!(harness.topology().member(A).unwrap().address, "x:1");
 }
 
 #[test]
