@@ -15,7 +15,7 @@
 //! use heliograph_cluster_api::{Env, Registration, RegistrationProof, model::DeviceId};
 //! use heliograph_storage::{
 //!     Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
-//!     MemorySnapshots, MemoryStateDisk, MemoryStore,
+//!     MemoryStateDisk, MemoryStore, SnapshotStore,
 //! };
 //! use heliograph_transport::SimFabric;
 //! use tokio::time::{Instant, sleep};
@@ -26,7 +26,7 @@
 //! let stores = Stores {
 //!     log: log.clone(),
 //!     state: Arc::new(MemoryStore::open(&MemoryStateDisk::new())),
-//!     snapshots: Arc::new(MemorySnapshots::open(&MemorySnapshotDisk::new())?),
+//!     snapshots: Arc::new(SnapshotStore::open_memory(&MemorySnapshotDisk::new())?),
 //!     blobs: Arc::new(MemoryBlobStore::open(&MemoryBlobDisk::new())),
 //!     keys: Keyring::unencrypted(),
 //! };

@@ -9,8 +9,8 @@
 use std::{fs, path::Path, sync::Arc};
 
 use crate::{
-    FileSnapshots, GroupId, GroupState, LogStore, MemoryStateDisk, MemoryStore, SegmentLog,
-    SegmentLogConfig, SnapshotStore, StateStore,
+    GroupId, GroupState, LogStore, MemoryStateDisk, MemoryStore, SegmentLog, SegmentLogConfig,
+    SnapshotStore, StateStore,
 };
 
 /// Makes the segment header valid and fixes the checksums of as many records as fit in the input.
@@ -108,7 +108,7 @@ pub fn snapshot_reader(dir: &Path, input: &[u8]) {
     let file = fix_snapshot_checksums(input);
     fs::write(dir.join(format!("{}-1.snapshot", GROUP.0)), &file)
         .expect("the test directory should be writable");
-    let snapshots = match FileSnapshots::open(dir) {
+    let snapshots = match SnapshotStore::open(dir) {
         // Stop if the input looks like a snapshot from a newer release. The store must reject such
         // a file with this error instead of treating it as corrupt.
         Err(crate::Error::UnsupportedVersion { .. }) => return,

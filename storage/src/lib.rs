@@ -87,8 +87,8 @@ pub use log::{
 pub use rows::{MAX_VALUE_BYTES, MemoryRows, RowsRead, RowsWrite};
 pub use scrub::ScrubStep;
 pub use snapshot::{
-    FileSnapshots, MAX_SNAPSHOT_CHUNK_BYTES, SnapshotBuilder, SnapshotInfo, SnapshotReceiver,
-    SnapshotReport, SnapshotStore, inspect_snapshots,
+    MAX_SNAPSHOT_CHUNK_BYTES, SnapshotBuilder, SnapshotInfo, SnapshotReceiver, SnapshotReport,
+    SnapshotStore, inspect_snapshots,
 };
 pub use state::{
     DiskRead, GroupReadGuard, GroupState, GroupStateReport, GroupWriteGuard, MAX_BATCH_BYTES,
@@ -99,7 +99,7 @@ pub use state::{
 pub use {
     blobs::{MemoryBlobDisk, MemoryBlobStore},
     log::memory::{MemoryLog, MemoryLogDisk, WriteNotifier},
-    snapshot::{MemorySnapshotDisk, MemorySnapshots},
+    snapshot::MemorySnapshotDisk,
     state::{CrashOutcome, MemoryStateDisk, MemoryStore},
 };
 

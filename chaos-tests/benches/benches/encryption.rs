@@ -9,7 +9,7 @@ use std::sync::{Arc, mpsc};
 use bytes::Bytes;
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use heliograph_storage::{
-    FileSnapshots, GroupId, GroupState, Keyring, LogEntry, LogStore, MemoryKeyDisk,
+    GroupId, GroupState, Keyring, LogEntry, LogStore, MemoryKeyDisk,
     MemoryStateDisk, MemoryStore, LogPosition, RowsWrite, SegmentLog, SegmentLogConfig, SnapshotStore,
 };
 use tempfile::TempDir;
@@ -85,7 +85,7 @@ fn snapshot(criterion: &mut Criterion) {
     group.throughput(Throughput::Bytes(u64::from(ROWS) * VALUE_BYTES as u64)).sample_size(10);
     for (name, keys) in keyrings() {
         let dir = bench_dir();
-        let snapshots = FileSnapshots::open_encrypted(dir.path(), keys).expect("failed to open the snapshot store");
+        let snapshots = SnapshotStore::open_encrypted(dir.path(), keys).expect("failed to open the snapshot store");
         group.bench_function(BenchmarkId::from_parameter(name), |bencher| {
             bencher.iter(|| {
                 let frozen = state.write().freeze().expect("no other checkpoint is in progress");

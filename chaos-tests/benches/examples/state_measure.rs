@@ -18,7 +18,7 @@ use std::{env, fs, path::Path, process::ExitCode, sync::Arc, time::Duration, tim
 
 use bytes::{BufMut, Bytes, BytesMut};
 use heliograph_storage::{
-    Error, FileSnapshots, GroupId, GroupState, RowsRead, RowsWrite, SledConfig, SledStore,
+    Error, GroupId, GroupState, RowsRead, RowsWrite, SledConfig, SledStore,
     SnapshotStore, StateStore,
 };
 use rand_xoshiro::{
@@ -252,7 +252,7 @@ fn random_bytes(seed: u64) -> [u8; 8] {
 
 fn snapshot(dir: &Path) -> Result<(), Error> {
     let node = Node::open(dir)?;
-    let snapshots = FileSnapshots::open(&dir.join("snapshots"))?;
+    let snapshots = SnapshotStore::open(&dir.join("snapshots"))?;
     for (number, state) in node.groups.iter().enumerate().take(2) {
         let frozen = state.write().freeze().expect("no other checkpoint is in progress");
         let started = now();

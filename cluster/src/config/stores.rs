@@ -13,7 +13,7 @@ pub struct Stores {
     /// The state store, which holds the rows of all groups.
     pub state: Arc<dyn StateStore>,
     /// The snapshot files of all groups.
-    pub snapshots: Arc<dyn SnapshotStore>,
+    pub snapshots: Arc<SnapshotStore>,
     /// The blob chunks of all groups.
     pub blobs: Arc<dyn BlobStore>,
     /// The encryption keys for the log, state and snapshot stores.

@@ -14,7 +14,7 @@ use heliograph_cluster_api::{
 };
 use heliograph_storage::{
     Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
-    MemorySnapshots, MemoryStateDisk, MemoryStore,
+    MemoryStateDisk, MemoryStore, SnapshotStore,
 };
 use heliograph_transport::{NodeId, SimFabric};
 use tokio::time::{sleep, timeout};
@@ -51,7 +51,7 @@ pub(super) async fn start_node(config: Config, fabric: &SimFabric) -> Node {
     let stores = Stores {
         log: log.clone(),
         state: Arc::new(MemoryStore::open(&MemoryStateDisk::new())),
-        snapshots: Arc::new(MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap()),
+        snapshots: Arc::new(SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap()),
         blobs: Arc::new(MemoryBlobStore::open(&MemoryBlobDisk::new())),
         keys: Keyring::unencrypted(),
     };

@@ -48,8 +48,8 @@ mod tests {
     use std::{path::Path, sync::Arc};
 
     use heliograph_storage::{
-        FileBlobStore, FileSnapshots, Keyring, LogExpectations, SegmentLog, SegmentLogConfig,
-        SledConfig, SledStore,
+        FileBlobStore, Keyring, LogExpectations, SegmentLog, SegmentLogConfig, SledConfig,
+        SledStore, SnapshotStore,
     };
 
     use super::*;
@@ -59,7 +59,7 @@ mod tests {
         config.expectations = expectations;
         let (log, _) = SegmentLog::open(config).unwrap();
         let (state, _) = SledStore::open(&dir.join("state"), SledConfig::default()).unwrap();
-        let snapshots = FileSnapshots::open(&dir.join("snapshots")).unwrap();
+        let snapshots = SnapshotStore::open(&dir.join("snapshots")).unwrap();
         let keys = Keyring::unencrypted();
         Stores {
             log: Arc::new(log),

@@ -10,7 +10,7 @@ use heliograph_cluster::{Config, Node, Stores};
 use heliograph_cluster_api::{Clock, Entropy, Env};
 use heliograph_storage::{
     Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryKeyDisk, MemoryLog, MemoryLogDisk,
-    MemorySnapshotDisk, MemorySnapshots, MemoryStateDisk, MemoryStore,
+    MemorySnapshotDisk, MemoryStateDisk, MemoryStore, SnapshotStore,
 };
 use heliograph_transport::{Network, NodeId, SimFabric};
 use parking_lot::Mutex;
@@ -113,7 +113,7 @@ impl Disk {
         let wake = Arc::clone(&queued);
         let log = MemoryLog::new(Arc::clone(&self.log), Box::new(move || wake.notify_one()));
         let (log, state) = (Arc::new(log), Arc::new(MemoryStore::open(&self.state)));
-        let snapshots = MemorySnapshots::open_encrypted(&self.snapshots, keys.clone());
+        let snapshots = SnapshotStore::open_memory_encrypted(&self.snapshots, keys.clone());
         let snapshots = Arc::new(snapshots.expect("the snapshots should be readable"));
         let blobs = Arc::new(MemoryBlobStore::open(&self.blobs));
         let stores = Stores {
@@ -134,7 +134,7 @@ pub(crate) struct OpenDisk {
     pub(crate) stores: Stores,
     pub(crate) log: Arc<MemoryLog>,
     state: Arc<MemoryStore>,
-    snapshots: Arc<MemorySnapshots>,
+    snapshots: Arc<SnapshotStore>,
     blobs: Arc<MemoryBlobStore>,
     /// Notified when the log has writes to sync.
     queued: Arc<Notify>,

@@ -16,8 +16,8 @@ use heliograph_cluster::{self as cluster, Stores};
 use heliograph_cluster_api::{Env, JoinToken};
 use heliograph_server::{self as server, ListenerConfig, Security, TlsConfig};
 use heliograph_storage::{
-    Error as StorageError, FileBlobStore, FileSnapshots, Keyring, RecoveryReport, SegmentLog,
-    SegmentLogConfig, SledConfig, SledStore, StateOpenOutcome, log_expectations,
+    Error as StorageError, FileBlobStore, Keyring, RecoveryReport, SegmentLog, SegmentLogConfig,
+    SledConfig, SledStore, SnapshotStore, StateOpenOutcome, log_expectations,
 };
 use heliograph_transport::{
     Capabilities, NodeId,
@@ -114,7 +114,7 @@ pub(crate) fn open_stores_with_keys(
     dir: &DataDir,
     keys: Keyring,
 ) -> anyhow::Result<Stores> {
-    let snapshots = FileSnapshots::open_encrypted(&dir.snapshots_dir(), keys.clone())
+    let snapshots = SnapshotStore::open_encrypted(&dir.snapshots_dir(), keys.clone())
         .context("cannot open the snapshot files")?;
     let blobs = FileBlobStore::open(&dir.blobs_dir()).context("cannot open the blob store")?;
     let mut log = SegmentLogConfig::new(dir.log_dir(), u64::from_le_bytes(random::bytes()));

@@ -44,6 +44,10 @@ pub(super) trait SnapshotBackend: Send + Sync + 'static {
         false
     }
 
+    /// Makes later writes to a simulated disk fail. Has no effect on real files.
+    #[cfg(feature = "test-util")]
+    fn crash(&self) {}
+
     /// Lists the published snapshot files.
     fn list(&self) -> Result<Vec<ListedFile>, Error>;
 

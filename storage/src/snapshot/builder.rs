@@ -5,9 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    engine::{Pinning, SnapshotEngine},
+    engine::{Pinning, SnapshotEngine, SnapshotInfo},
     rows::RowWriter,
-    store::SnapshotInfo,
 };
 use crate::{Error, GroupId};
 

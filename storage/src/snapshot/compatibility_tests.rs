@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use self::compat::Format;
-use super::{MemorySnapshotDisk, MemorySnapshots, SnapshotStore};
+use super::{MemorySnapshotDisk, SnapshotStore};
 use crate::{
     GroupId, GroupState, Keyring, MemoryKeyDisk, MemoryStateDisk, MemoryStore, RowsRead, RowsWrite,
 };
@@ -38,14 +38,14 @@ fn file(keys: Keyring) -> Vec<u8> {
     let frozen = write.freeze().unwrap();
     drop(write);
     let disk = MemorySnapshotDisk::new();
-    MemorySnapshots::open_encrypted(&disk, keys).unwrap().write(&state, frozen).unwrap();
+    SnapshotStore::open_memory_encrypted(&disk, keys).unwrap().write(&state, frozen).unwrap();
     disk.files()[FILE_NAME].to_vec()
 }
 
 fn is_readable(file: &[u8], keys: Keyring) -> bool {
     let disk = MemorySnapshotDisk::new();
     disk.overwrite(FILE_NAME, Bytes::copy_from_slice(file));
-    let snapshots = MemorySnapshots::open_encrypted(&disk, keys).unwrap();
+    let snapshots = SnapshotStore::open_memory_encrypted(&disk, keys).unwrap();
     let Some(info) = snapshots.current(GROUP) else { return false };
     let state = state();
     snapshots.install(&state, &info).unwrap();

@@ -35,12 +35,12 @@ fn source(rows: u32, marker: &str) -> GroupState {
     state
 }
 
-fn write(snapshots: &dyn SnapshotStore, state: &GroupState) -> SnapshotInfo {
+fn write(snapshots: &SnapshotStore, state: &GroupState) -> SnapshotInfo {
     let frozen = state.write().freeze().unwrap();
     snapshots.write(state, frozen).unwrap()
 }
 
-fn content(from: &dyn SnapshotStore, info: &SnapshotInfo, chunk: usize) -> Vec<u8> {
+fn content(from: &SnapshotStore, info: &SnapshotInfo, chunk: usize) -> Vec<u8> {
     let mut out = Vec::new();
     while (out.len() as u64) < info.bytes {
         out.extend_from_slice(&from.read_chunk(info, out.len() as u64, chunk).unwrap());
@@ -59,10 +59,11 @@ fn all_rows(state: &GroupState) -> Vec<(Bytes, Bytes)> {
 #[test]
 fn encrypted_snapshot_hides_plaintext_and_streams_decrypted_bytes() {
     let source = source(300, "secret");
-    let plain = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+    let plain = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
     let expected = write(&plain, &source);
     let disk = MemorySnapshotDisk::new();
-    let encrypted = MemorySnapshots::open_encrypted(&disk, keys(&MemoryKeyDisk::new(), 7)).unwrap();
+    let encrypted =
+        SnapshotStore::open_memory_encrypted(&disk, keys(&MemoryKeyDisk::new(), 7)).unwrap();
     let info = write(&encrypted, &source);
     assert_eq!(info.bytes, expected.bytes);
     assert!(info.bytes > 5 * 65_536);
@@ -75,7 +76,7 @@ fn encrypted_snapshot_hides_plaintext_and_streams_decrypted_bytes() {
 
     let dir = tempfile::tempdir().unwrap();
     let local = keys(&MemoryKeyDisk::new(), 9);
-    let peer = FileSnapshots::open_encrypted(dir.path(), local).unwrap();
+    let peer = SnapshotStore::open_encrypted(dir.path(), local).unwrap();
     let mut receiver = peer.receive(GROUP, info.applied.clone(), info.bytes).unwrap();
     for (index, chunk) in bytes.chunks(50_001).enumerate() {
         receiver.append(index as u64 * 50_001, Bytes::copy_from_slice(chunk)).unwrap();
@@ -94,7 +95,7 @@ fn encrypted_snapshot_hides_plaintext_and_streams_decrypted_bytes() {
 fn corrupt_truncated_or_swapped_block_is_rejected() {
     let key_disk = MemoryKeyDisk::new();
     let disk = MemorySnapshotDisk::new();
-    let snapshots = MemorySnapshots::open_encrypted(&disk, keys(&key_disk, 7)).unwrap();
+    let snapshots = SnapshotStore::open_memory_encrypted(&disk, keys(&key_disk, 7)).unwrap();
     write(&snapshots, &source(90, "older"));
     let older = disk.files()[FILE_NAME].to_vec();
     snapshots.remove(GROUP);
@@ -119,7 +120,7 @@ fn corrupt_truncated_or_swapped_block_is_rejected() {
     for (case, content) in cases.into_iter().enumerate() {
         disk.wipe();
         disk.overwrite(FILE_NAME, content.into());
-        let reopened = MemorySnapshots::open_encrypted(&disk, keys(&key_disk, 7)).unwrap();
+        let reopened = SnapshotStore::open_memory_encrypted(&disk, keys(&key_disk, 7)).unwrap();
         let Some(found) = reopened.current(GROUP) else { continue };
         let result = reopened.install(&state(), &found);
         assert!(matches!(result, Err(Error::Corruption { .. })), "{case}: {result:?} {info:?}");
@@ -127,7 +128,7 @@ fn corrupt_truncated_or_swapped_block_is_rejected() {
     // Check that a scrub reports the exact file offset of the block that came from another
     // snapshot.
     disk.overwrite(FILE_NAME, swapped.into());
-    let reopened = MemorySnapshots::open_encrypted(&disk, keys(&key_disk, 7)).unwrap();
+    let reopened = SnapshotStore::open_memory_encrypted(&disk, keys(&key_disk, 7)).unwrap();
     let found = reopened.current(GROUP).unwrap();
     assert!(reopened.scrub(&found, 0, 65_536).is_ok());
     let scrubbed = reopened.scrub(&found, 65_536, 65_536);
@@ -142,13 +143,13 @@ fn retire_old_keys(keys: &Keyring) {
 fn snapshot_stays_readable_while_reencrypted_with_new_key() {
     let dir = tempfile::tempdir().unwrap();
     let source = source(200, "secret");
-    let info = write(&FileSnapshots::open(dir.path()).unwrap(), &source);
+    let info = write(&SnapshotStore::open(dir.path()).unwrap(), &source);
     let file = dir.path().join(FILE_NAME);
     assert!(contains(&std::fs::read(&file).unwrap(), b"secret"));
 
     let key_disk = MemoryKeyDisk::new();
     let keyring = keys(&key_disk, 7);
-    let snapshots = FileSnapshots::open_encrypted(dir.path(), keyring.clone()).unwrap();
+    let snapshots = SnapshotStore::open_encrypted(dir.path(), keyring.clone()).unwrap();
     assert_eq!(
         snapshots.current(GROUP),
         Some(info.clone()),
@@ -167,7 +168,7 @@ fn snapshot_stays_readable_while_reencrypted_with_new_key() {
         assert_eq!([&head[..], &rest[..]].concat(), bytes);
     }
     drop(snapshots);
-    let snapshots = FileSnapshots::open_encrypted(dir.path(), keys(&key_disk, 8)).unwrap();
+    let snapshots = SnapshotStore::open_encrypted(dir.path(), keys(&key_disk, 8)).unwrap();
     let target = state();
     snapshots.install(&target, &info).unwrap();
     assert_eq!(all_rows(&target), all_rows(&source));
@@ -175,13 +176,13 @@ fn snapshot_stays_readable_while_reencrypted_with_new_key() {
 
 #[test]
 fn unfinished_receive_does_not_block_key_retirement() {
-    let plain = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+    let plain = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
     let info = write(&plain, &source(50, "secret"));
     let bytes = Bytes::from(content(&plain, &info, 1 << 20));
     let key_disk = MemoryKeyDisk::new();
     let keyring = keys(&key_disk, 7);
     let local =
-        MemorySnapshots::open_encrypted(&MemorySnapshotDisk::new(), keyring.clone()).unwrap();
+        SnapshotStore::open_memory_encrypted(&MemorySnapshotDisk::new(), keyring.clone()).unwrap();
     let receive = || local.receive(GROUP, info.applied.clone(), info.bytes).unwrap();
     let mut early = receive();
     early.append(0, bytes.clone()).unwrap();
@@ -199,13 +200,13 @@ fn unfinished_receive_does_not_block_key_retirement() {
 fn missing_key_quarantines_snapshot() {
     let key_disk = MemoryKeyDisk::new();
     let disk = MemorySnapshotDisk::new();
-    let snapshots = MemorySnapshots::open_encrypted(&disk, keys(&key_disk, 7)).unwrap();
+    let snapshots = SnapshotStore::open_memory_encrypted(&disk, keys(&key_disk, 7)).unwrap();
     write(&snapshots, &source(9, "secret"));
     drop(snapshots);
     let key_id = key_disk.files().into_keys().next().unwrap();
     drop(keys(&key_disk, 8));
     key_disk.remove(key_id);
-    let snapshots = MemorySnapshots::open_encrypted(&disk, keys(&key_disk, 8)).unwrap();
+    let snapshots = SnapshotStore::open_memory_encrypted(&disk, keys(&key_disk, 8)).unwrap();
     assert_eq!(snapshots.current(GROUP), None);
     assert!(disk.files().contains_key("2-1.damaged"));
 }
@@ -213,7 +214,8 @@ fn missing_key_quarantines_snapshot() {
 #[test]
 fn encrypted_format_is_stable() {
     let disk = MemorySnapshotDisk::new();
-    let snapshots = MemorySnapshots::open_encrypted(&disk, keys(&MemoryKeyDisk::new(), 7)).unwrap();
+    let snapshots =
+        SnapshotStore::open_memory_encrypted(&disk, keys(&MemoryKeyDisk::new(), 7)).unwrap();
     let source = state();
     let mut rows = source.write();
     rows.put(&Bytes::from_static(b"a"), Bytes::from_static(b"1"));

@@ -16,7 +16,6 @@ use super::{
     block::{BlockReader, BlockWriter, FinishedFile},
     checksum::{BLOCK_BYTES, CRC_BYTES, has_valid_crc},
     rows::{MAX_APPLIED_BYTES, RowReader, RowWriter},
-    store::{MAX_SNAPSHOT_CHUNK_BYTES, SnapshotInfo, SnapshotReceiver, SnapshotStore},
 };
 use crate::{
     Error, GroupId, GroupState, Keyring, PendingCheckpoint, ScrubStep, StoreHealth,
@@ -26,6 +25,10 @@ use crate::{
     metrics,
     state::Digest,
 };
+
+/// Maximum bytes returned by one [`SnapshotStore::read_chunk`] call. This is a few frames on the
+/// bulk connection between nodes.
+pub const MAX_SNAPSHOT_CHUNK_BYTES: usize = 4 * 1024 * 1024;
 
 /// Number of newer snapshots after which an old snapshot is closed if no peer has read from it in
 /// the meantime.
@@ -41,20 +44,28 @@ const SCAN_BATCH_ROWS: usize = 256;
 /// The name of an unpublished snapshot file in error messages.
 pub(super) const TEMP_NAME: &str = "new snapshot";
 
-/// A snapshot store whose files are in the backend `B`.
-pub struct Snapshots<B> {
-    pub(super) engine: Arc<SnapshotEngine>,
-    pub(super) backend: Arc<B>,
+/// Metadata of a complete snapshot on this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotInfo {
+    /// The Raft group that the snapshot belongs to.
+    pub group: GroupId,
+    /// Node-local snapshot id, which increases with each snapshot. Peers assign their own ids to
+    /// their copies.
+    pub id: u64,
+    /// Position of the last Raft log entry that the snapshot includes, as opaque bytes.
+    pub applied: Bytes,
+    /// Size of the snapshot in bytes, as sent to peers.
+    pub bytes: u64,
 }
 
-impl<B> Snapshots<B> {
-    pub(super) fn new(backend: B, keys: Keyring) -> Result<Self, Error>
-    where
-        B: SnapshotBackend,
-    {
-        let backend = Arc::new(backend);
-        let engine = SnapshotEngine::open(backend.clone(), keys)?;
-        Ok(Self { engine, backend })
+/// Stores the latest complete snapshot of each group on a node. All methods block.
+pub struct SnapshotStore {
+    pub(super) engine: Arc<SnapshotEngine>,
+}
+
+impl SnapshotStore {
+    pub(super) fn new(backend: impl SnapshotBackend, keys: Keyring) -> Result<Self, Error> {
+        Ok(Self { engine: SnapshotEngine::open(Arc::new(backend), keys)? })
     }
 
     /// Writes a snapshot on a low-priority thread. Decrypting and re-encrypting all rows takes
@@ -68,22 +79,47 @@ impl<B> Snapshots<B> {
         }
         run_low_priority("snapshot", write).inspect_err(|error| self.engine.record_io_error(error))
     }
-}
 
-impl<B: SnapshotBackend> SnapshotStore for Snapshots<B> {
-    fn current(&self, group: GroupId) -> Option<SnapshotInfo> {
+    /// Returns the group's newest complete snapshot.
+    pub fn current(&self, group: GroupId) -> Option<SnapshotInfo> {
         self.engine.groups.lock().get(&group).map(|files| files.current.info.clone())
     }
 
-    fn write(&self, state: &GroupState, frozen: PendingCheckpoint) -> Result<SnapshotInfo, Error> {
+    /// Writes the pending row changes in `frozen` to the state store, then writes a snapshot of the
+    /// group's rows at exactly that log position.
+    ///
+    /// Once durable, the new snapshot replaces the previous one. No other checkpoint of the group
+    /// can start during this call. On failure, the current snapshot is unchanged.
+    pub fn write(
+        &self,
+        state: &GroupState,
+        frozen: PendingCheckpoint,
+    ) -> Result<SnapshotInfo, Error> {
         self.run_write(|| self.engine.write(state, frozen))
     }
 
-    fn copy(&self, info: &SnapshotInfo, to: GroupId) -> Result<SnapshotInfo, Error> {
+    /// Durably copies a snapshot and makes the copy the current snapshot of group `to`.
+    ///
+    /// # Errors
+    /// Returns [`Error::SnapshotSuperseded`] if the snapshot is no longer available, or
+    /// [`Error::Corruption`] if a block is corrupt.
+    pub fn copy(&self, info: &SnapshotInfo, to: GroupId) -> Result<SnapshotInfo, Error> {
         self.run_write(|| self.engine.copy(info, to))
     }
 
-    fn read_chunk(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<Bytes, Error> {
+    /// Reads and verifies up to `len` bytes at `offset`, capped at [`MAX_SNAPSHOT_CHUNK_BYTES`].
+    /// Returns an empty chunk at the end.
+    ///
+    /// A partly read snapshot stays readable after it is replaced, until one of these happens:
+    ///
+    /// - It is read to the end.
+    /// - It is not read during several more replacements.
+    /// - A newer snapshot that is also being read is replaced.
+    ///
+    /// # Errors
+    /// Returns [`Error::SnapshotSuperseded`] if the snapshot is no longer available, or
+    /// [`Error::Corruption`] if a block is corrupt.
+    pub fn read_chunk(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<Bytes, Error> {
         let snapshot = self.engine.find(info)?;
         snapshot.idle_replacements.store(0, Ordering::Relaxed);
         let chunk = snapshot.reader.read_chunk(offset, len.min(MAX_SNAPSHOT_CHUNK_BYTES))?;
@@ -92,17 +128,23 @@ impl<B: SnapshotBackend> SnapshotStore for Snapshots<B> {
         Ok(chunk)
     }
 
-    fn receive(
+    /// Starts receiving a snapshot of `bytes` bytes from a peer.
+    pub fn receive(
         &self,
         group: GroupId,
         applied: Bytes,
         bytes: u64,
-    ) -> Result<Box<dyn SnapshotReceiver>, Error> {
-        BlockReceiver::start(&self.engine, group, applied, bytes)
+    ) -> Result<SnapshotReceiver, Error> {
+        SnapshotReceiver::start(&self.engine, group, applied, bytes)
             .inspect_err(|error| self.engine.record_io_error(error))
     }
 
-    fn install(&self, state: &GroupState, info: &SnapshotInfo) -> Result<(), Error> {
+    /// Verifies the snapshot, then atomically replaces the group's rows with its contents.
+    ///
+    /// The new rows are loaded in batches under a new key prefix, and one final write switches the
+    /// group to that prefix. A crash therefore leaves either the old or the new rows. Row changes
+    /// that are only in memory are discarded. The caller must not write rows during this call.
+    pub fn install(&self, state: &GroupState, info: &SnapshotInfo) -> Result<(), Error> {
         let snapshot = self.engine.find(info)?;
         open_checked(&snapshot.reader, info.group, &info.applied)?.verify()?;
         let mut rows = open_checked(&snapshot.reader, info.group, &info.applied)?;
@@ -112,12 +154,15 @@ impl<B: SnapshotBackend> SnapshotStore for Snapshots<B> {
         Ok(())
     }
 
-    fn verify(&self, info: &SnapshotInfo) -> Result<(), Error> {
+    /// Verifies every byte of a snapshot.
+    pub fn verify(&self, info: &SnapshotInfo) -> Result<(), Error> {
         let snapshot = self.engine.find(info)?;
         open_checked(&snapshot.reader, info.group, &info.applied)?.verify()
     }
 
-    fn scrub(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<ScrubStep, Error> {
+    /// Verifies about `len` bytes at `offset` from disk, capped at [`MAX_SNAPSHOT_CHUNK_BYTES`]. To
+    /// continue, advance `offset` by the returned byte count.
+    pub fn scrub(&self, info: &SnapshotInfo, offset: u64, len: usize) -> Result<ScrubStep, Error> {
         let reader = &self.engine.find(info)?.reader;
         reader.evict_cache(offset, len as u64);
         let bytes = reader.read_chunk(offset, len.min(MAX_SNAPSHOT_CHUNK_BYTES))?.len() as u64;
@@ -125,7 +170,12 @@ impl<B: SnapshotBackend> SnapshotStore for Snapshots<B> {
         Ok(ScrubStep { bytes, is_last, ..ScrubStep::default() })
     }
 
-    fn for_each_row(
+    /// Verifies a snapshot and calls `visit` for each row in ascending key order.
+    ///
+    /// # Errors
+    /// Returns [`Error::Corruption`] if the file is corrupt. Rows before the corruption may already
+    /// have been visited.
+    pub fn for_each_row(
         &self,
         info: &SnapshotInfo,
         visit: &mut dyn FnMut(&[u8], &[u8]),
@@ -138,19 +188,22 @@ impl<B: SnapshotBackend> SnapshotStore for Snapshots<B> {
         Ok(())
     }
 
-    fn remove(&self, group: GroupId) {
+    /// Deletes the group's snapshot when its replica is removed from this node.
+    pub fn remove(&self, group: GroupId) {
         if let Some(files) = self.engine.groups.lock().remove(&group) {
-            self.backend.remove(&file_name(&files.current.info));
+            self.engine.backend.remove(&file_name(&files.current.info));
         }
     }
 
-    fn health(&self) -> StoreHealth {
+    /// Returns the store's health, which is failed after a snapshot write or sync error. A lack of
+    /// space is not a failure.
+    pub fn health(&self) -> StoreHealth {
         self.engine.first_error.lock().clone().map_or(StoreHealth::Healthy, StoreHealth::FailSafe)
     }
 }
 
 pub(super) struct SnapshotEngine {
-    backend: Arc<dyn SnapshotBackend>,
+    pub(super) backend: Arc<dyn SnapshotBackend>,
     keys: Keyring,
     groups: Mutex<BTreeMap<GroupId, GroupSnapshots>>,
     next_temp_id: AtomicU64,
@@ -431,7 +484,8 @@ impl EncryptedStore for SnapshotEngine {
 }
 
 /// Receives a snapshot from a peer, verifies each block and writes it to a temporary file.
-struct BlockReceiver {
+/// Dropping it before `finish` deletes the file.
+pub struct SnapshotReceiver {
     engine: Arc<SnapshotEngine>,
     group: GroupId,
     applied: Bytes,
@@ -445,7 +499,7 @@ struct BlockReceiver {
     is_corrupt: bool,
 }
 
-impl BlockReceiver {
+impl SnapshotReceiver {
     /// Starts receiving a snapshot of `group` at position `applied` that is `bytes` bytes long.
     ///
     /// # Errors
@@ -456,14 +510,14 @@ impl BlockReceiver {
         group: GroupId,
         applied: Bytes,
         bytes: u64,
-    ) -> Result<Box<dyn SnapshotReceiver>, Error> {
+    ) -> Result<Self, Error> {
         check_size(applied.len(), MAX_APPLIED_BYTES)?;
         let mut writer = engine.create_writer()?;
         // Allow the snapshot file's storage key to be destroyed during the transfer. Otherwise a
         // peer that never finishes the transfer would prevent the destruction of an old key
         // forever.
         writer.pause();
-        Ok(Box::new(BlockReceiver {
+        Ok(Self {
             engine: Arc::clone(engine),
             group,
             applied,
@@ -473,7 +527,7 @@ impl BlockReceiver {
             block: Vec::with_capacity(BLOCK_BYTES),
             block_index: 0,
             is_corrupt: false,
-        }))
+        })
     }
 
     fn write_bytes(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
@@ -517,14 +571,15 @@ impl BlockReceiver {
         open_checked(&reader, self.group, &self.applied)?.verify()?;
         self.engine.publish(finished, self.group, self.applied, Pinning::UntilInstalled)
     }
-}
 
-impl SnapshotReceiver for BlockReceiver {
-    fn offset(&self) -> u64 {
+    /// Returns the number of bytes received, which is the offset of the next chunk.
+    pub fn offset(&self) -> u64 {
         self.offset
     }
 
-    fn append(&mut self, offset: u64, chunk: Bytes) -> Result<(), Error> {
+    /// Appends a chunk, whose `offset` must equal [`SnapshotReceiver::offset`]. Any other offset,
+    /// such as a duplicate chunk's, fails with [`Error::OutOfOrder`] and has no effect.
+    pub fn append(&mut self, offset: u64, chunk: Bytes) -> Result<(), Error> {
         if offset != self.offset {
             return Err(Error::OutOfOrder { expected: self.offset, actual: offset });
         }
@@ -537,7 +592,12 @@ impl SnapshotReceiver for BlockReceiver {
         Ok(())
     }
 
-    fn finish(self: Box<Self>) -> Result<SnapshotInfo, Error> {
+    /// Verifies and syncs the received snapshot, and makes it the group's current one.
+    ///
+    /// # Errors
+    /// Returns [`Error::SnapshotSuperseded`] if the storage key was rotated during the transfer,
+    /// which must then be repeated. Returns [`Error::Corruption`] if verification fails.
+    pub fn finish(self) -> Result<SnapshotInfo, Error> {
         let engine = Arc::clone(&self.engine);
         self.publish().inspect_err(|error| engine.record_io_error(error))
     }

@@ -14,24 +14,21 @@ use bytes::Bytes;
 use super::{
     backend::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
     builder::SnapshotBuilder,
-    engine::Snapshots,
+    engine::SnapshotStore,
 };
 use crate::{
     Error, GroupId, Keyring,
     error::{io_error, list_dir, sync_dir},
 };
 
-/// A snapshot store that keeps its files in one directory.
-pub type FileSnapshots = Snapshots<FileBackend>;
-
-impl FileSnapshots {
+impl SnapshotStore {
     /// Opens an unencrypted store in `dir`, creating the directory if needed. Deletes partial files
     /// from an earlier run and syncs the complete ones.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         Self::open_encrypted(dir, Keyring::unencrypted())
     }
 
-    /// Opens the store like [`FileSnapshots::open`], but encrypts new snapshots with `keys`.
+    /// Opens the store like [`SnapshotStore::open`], but encrypts new snapshots with `keys`.
     pub fn open_encrypted(dir: &Path, keys: Keyring) -> Result<Self, Error> {
         fs::create_dir_all(dir).map_err(|error| io_error("create", dir, error))?;
         Self::new(FileBackend { dir: dir.to_path_buf(), is_read_only: false }, keys)
@@ -49,8 +46,8 @@ impl FileSnapshots {
     }
 }
 
-/// The directory of a [`FileSnapshots`].
-pub struct FileBackend {
+/// The directory of a [`SnapshotStore`].
+struct FileBackend {
     dir: PathBuf,
     is_read_only: bool,
 }
@@ -183,12 +180,12 @@ pub(super) fn open(path: &Path) -> io::Result<OpenFile> {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use super::*;
-    use crate::{GroupState, MemoryStateDisk, MemoryStore, SnapshotStore, StoreHealth};
+    use crate::{GroupState, MemoryStateDisk, MemoryStore, StoreHealth};
 
     #[test]
     fn io_error_while_receiving_marks_store_as_failed() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = FileSnapshots::open(dir.path()).unwrap();
+        let snapshots = SnapshotStore::open(dir.path()).unwrap();
         let store = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
         let state = GroupState::open(store, GroupId(1)).unwrap();
         let frozen = state.write().freeze().unwrap();
@@ -204,7 +201,7 @@ mod tests {
     #[test]
     fn snapshot_that_does_not_fit_leaves_store_healthy() {
         let dir = tempfile::tempdir().unwrap();
-        let snapshots = FileSnapshots::open(dir.path()).unwrap();
+        let snapshots = SnapshotStore::open(dir.path()).unwrap();
         std::os::unix::fs::symlink("/dev/full", dir.path().join("0.part")).unwrap();
         let store = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
         let state = GroupState::open(store, GroupId(1)).unwrap();

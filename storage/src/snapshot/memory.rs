@@ -16,11 +16,11 @@ use parking_lot::Mutex;
 
 use super::{
     backend::{ListedFile, PendingFile, ReadAt, SnapshotBackend},
-    engine::Snapshots,
+    engine::SnapshotStore,
 };
 use crate::{Error, Keyring};
 
-/// Simulated disk that outlives a [`MemorySnapshots`]. Tests can inspect, corrupt and reopen it.
+/// Simulated disk that outlives a [`SnapshotStore`]. Tests can inspect, corrupt and reopen it.
 #[derive(Clone, Debug, Default)]
 pub struct MemorySnapshotDisk {
     files: Arc<Mutex<BTreeMap<String, Bytes>>>,
@@ -48,29 +48,26 @@ impl MemorySnapshotDisk {
     }
 }
 
-/// In-memory fake of `FileSnapshots`.
-pub type MemorySnapshots = Snapshots<MemoryBackend>;
-
-impl MemorySnapshots {
+impl SnapshotStore {
     /// Opens an unencrypted store backed by `disk`.
-    pub fn open(disk: &MemorySnapshotDisk) -> Result<Self, Error> {
-        Self::open_encrypted(disk, Keyring::unencrypted())
+    pub fn open_memory(disk: &MemorySnapshotDisk) -> Result<Self, Error> {
+        Self::open_memory_encrypted(disk, Keyring::unencrypted())
     }
 
-    /// Opens the store like [`MemorySnapshots::open`], but encrypts new snapshots with `keys`.
-    pub fn open_encrypted(disk: &MemorySnapshotDisk, keys: Keyring) -> Result<Self, Error> {
+    /// Like [`SnapshotStore::open_memory`], but encrypts new snapshots with `keys`.
+    pub fn open_memory_encrypted(disk: &MemorySnapshotDisk, keys: Keyring) -> Result<Self, Error> {
         Self::new(MemoryBackend { disk: disk.clone(), is_crashed: Arc::default() }, keys)
     }
 
-    /// Simulates a crash. Later writes fail with [`Error::Closed`]. Completed snapshot files remain
-    /// on the simulated disk.
+    /// Simulates a crash of an in-memory store. Later writes fail with [`Error::Closed`]. Completed
+    /// snapshot files remain on the simulated disk.
     pub fn crash(&self) {
-        self.backend.is_crashed.store(true, Ordering::SeqCst);
+        self.engine.backend.crash();
     }
 }
 
-/// The simulated directory of a [`MemorySnapshots`].
-pub struct MemoryBackend {
+/// The simulated directory of a [`SnapshotStore`].
+struct MemoryBackend {
     disk: MemorySnapshotDisk,
     is_crashed: Arc<AtomicBool>,
 }
@@ -78,6 +75,10 @@ pub struct MemoryBackend {
 impl SnapshotBackend for MemoryBackend {
     fn is_simulated(&self) -> bool {
         true
+    }
+
+    fn crash(&self) {
+        self.is_crashed.store(true, Ordering::SeqCst);
     }
 
     fn list(&self) -> Result<Vec<ListedFile>, Error> {

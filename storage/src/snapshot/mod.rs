@@ -15,7 +15,6 @@ mod inspect;
 #[cfg(feature = "test-util")]
 mod memory;
 mod rows;
-mod store;
 
 #[cfg(test)]
 mod compatibility_tests;
@@ -25,8 +24,7 @@ mod encryption_tests;
 mod tests;
 
 pub use builder::SnapshotBuilder;
-pub use file::FileSnapshots;
+pub use engine::{MAX_SNAPSHOT_CHUNK_BYTES, SnapshotInfo, SnapshotReceiver, SnapshotStore};
 pub use inspect::{SnapshotReport, inspect_snapshots};
 #[cfg(feature = "test-util")]
-pub use memory::{MemorySnapshotDisk, MemorySnapshots};
-pub use store::{MAX_SNAPSHOT_CHUNK_BYTES, SnapshotInfo, SnapshotReceiver, SnapshotStore};
+pub use memory::MemorySnapshotDisk;

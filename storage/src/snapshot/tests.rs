@@ -27,7 +27,7 @@ fn put_rows(state: &GroupState, rows: std::ops::Range<u32>, applied: &str) {
     write.set_applied(bytes(applied));
 }
 
-fn write(snapshots: &dyn SnapshotStore, state: &GroupState) -> SnapshotInfo {
+fn write(snapshots: &SnapshotStore, state: &GroupState) -> SnapshotInfo {
     let frozen = state.write().freeze().unwrap();
     snapshots.write(state, frozen).unwrap()
 }
@@ -37,9 +37,9 @@ fn all_rows(state: &GroupState) -> Vec<(Bytes, Bytes)> {
 }
 
 fn transfer_snapshot(
-    from: &dyn SnapshotStore,
+    from: &SnapshotStore,
     info: &SnapshotInfo,
-    to: &dyn SnapshotStore,
+    to: &SnapshotStore,
 ) -> SnapshotInfo {
     let mut receiver = to.receive(info.group, info.applied.clone(), info.bytes).unwrap();
     while receiver.offset() < info.bytes {
@@ -52,7 +52,7 @@ fn transfer_snapshot(
     receiver.finish().unwrap()
 }
 
-fn assert_installed_snapshot_replaces_all_rows(from: &dyn SnapshotStore, to: &dyn SnapshotStore) {
+fn assert_installed_snapshot_replaces_all_rows(from: &SnapshotStore, to: &SnapshotStore) {
     let source = state(&MemoryStateDisk::new());
     put_rows(&source, 0..700, "at 7");
     let info = write(from, &source);
@@ -79,30 +79,30 @@ fn assert_installed_snapshot_replaces_all_rows(from: &dyn SnapshotStore, to: &dy
 
 #[test]
 fn installing_streamed_memory_snapshot_replaces_all_rows() {
-    let open = || MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+    let open = || SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
     assert_installed_snapshot_replaces_all_rows(&open(), &open());
 }
 
 #[test]
 fn installing_streamed_file_snapshot_replaces_all_rows() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-    let [from, to] = dirs.each_ref().map(|dir| FileSnapshots::open(dir.path()).unwrap());
+    let [from, to] = dirs.each_ref().map(|dir| SnapshotStore::open(dir.path()).unwrap());
     assert_installed_snapshot_replaces_all_rows(&from, &to);
 }
 
 /// A snapshot store under test, with its temporary directory if it has one.
 struct TestBackend {
-    snapshots: Box<dyn SnapshotStore>,
+    snapshots: SnapshotStore,
     _dir: Option<tempfile::TempDir>,
 }
 
 fn backends() -> [TestBackend; 2] {
     let dir = tempfile::tempdir().unwrap();
-    let files = FileSnapshots::open(dir.path()).unwrap();
-    let memory = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+    let files = SnapshotStore::open(dir.path()).unwrap();
+    let memory = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
     [
-        TestBackend { snapshots: Box::new(files), _dir: Some(dir) },
-        TestBackend { snapshots: Box::new(memory), _dir: None },
+        TestBackend { snapshots: files, _dir: Some(dir) },
+        TestBackend { snapshots: memory, _dir: None },
     ]
 }
 
@@ -141,7 +141,7 @@ fn empty_snapshot_is_written_and_installed() {
     for TestBackend { snapshots, .. } in backends() {
         let source = state(&MemoryStateDisk::new());
         source.write().set_applied(bytes("at 1"));
-        let info = write(&*snapshots, &source);
+        let info = write(&snapshots, &source);
         let target = state(&MemoryStateDisk::new());
         put_rows(&target, 0..3, "at 0");
         snapshots.install(&target, &info).unwrap();
@@ -155,17 +155,17 @@ fn replaced_snapshot_stays_readable_until_fully_read() {
     for TestBackend { snapshots, .. } in backends() {
         let source = state(&MemoryStateDisk::new());
         put_rows(&source, 0..100, "at 1");
-        let first = write(&*snapshots, &source);
+        let first = write(&snapshots, &source);
         let head = snapshots.read_chunk(&first, 0, 100).unwrap();
         assert_eq!(head.len(), 100);
         put_rows(&source, 100..200, "at 2");
-        let second = write(&*snapshots, &source);
+        let second = write(&snapshots, &source);
         assert_eq!(snapshots.current(GROUP), Some(second.clone()));
         snapshots.read_chunk(&first, 100, usize::MAX).unwrap();
         let result = snapshots.read_chunk(&first, 0, 100);
         assert!(matches!(result, Err(Error::SnapshotSuperseded)), "{result:?}");
         put_rows(&source, 200..300, "at 3");
-        write(&*snapshots, &source);
+        write(&snapshots, &source);
         let result = snapshots.read_chunk(&second, 0, 100);
         assert!(
             matches!(result, Err(Error::SnapshotSuperseded)),
@@ -179,12 +179,12 @@ fn received_snapshot_installs_after_newer_snapshot_is_written() {
     for TestBackend { snapshots, .. } in backends() {
         let source = state(&MemoryStateDisk::new());
         put_rows(&source, 0..50, "at 9");
-        let peer = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+        let peer = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
         let info = write(&peer, &source);
         let target = state(&MemoryStateDisk::new());
         put_rows(&target, 0..5, "at 3");
-        let received = transfer_snapshot(&peer, &info, &*snapshots);
-        write(&*snapshots, &target);
+        let received = transfer_snapshot(&peer, &info, &snapshots);
+        write(&snapshots, &target);
         snapshots.install(&target, &received).unwrap();
         assert_eq!(all_rows(&target), all_rows(&source));
     }
@@ -195,7 +195,7 @@ fn memtable_frozen_before_install_is_discarded_on_commit() {
     for TestBackend { snapshots, .. } in backends() {
         let source = state(&MemoryStateDisk::new());
         put_rows(&source, 0..50, "at 9");
-        let info = write(&*snapshots, &source);
+        let info = write(&snapshots, &source);
         let disk = MemoryStateDisk::new();
         let target = state(&disk);
         put_rows(&target, 60..70, "at 3");
@@ -213,7 +213,7 @@ fn memtable_frozen_before_install_is_discarded_on_commit() {
 /// must be repeatable.
 #[test]
 fn crash_during_install_leaves_old_or_new_rows() {
-    let snapshots = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+    let snapshots = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
     let source = state(&MemoryStateDisk::new());
     let mut write_rows = source.write();
     for row in 0..300_u32 {
@@ -257,7 +257,7 @@ fn crash_during_install_leaves_old_or_new_rows() {
 
 #[test]
 fn failed_install_preserves_rows_and_allows_checkpoints() {
-    let snapshots = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+    let snapshots = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
     let source = state(&MemoryStateDisk::new());
     put_rows(&source, 0..50, "at 9");
     let info = write(&snapshots, &source);
@@ -274,7 +274,7 @@ fn failed_install_preserves_rows_and_allows_checkpoints() {
 #[test]
 fn crash_during_snapshot_write_preserves_previous_snapshot() {
     let disk = MemorySnapshotDisk::new();
-    let snapshots = MemorySnapshots::open(&disk).unwrap();
+    let snapshots = SnapshotStore::open_memory(&disk).unwrap();
     let source = state(&MemoryStateDisk::new());
     put_rows(&source, 0..50, "at 1");
     let first = write(&snapshots, &source);
@@ -282,7 +282,7 @@ fn crash_during_snapshot_write_preserves_previous_snapshot() {
     put_rows(&source, 50..60, "at 2");
     let frozen = source.write().freeze().unwrap();
     assert!(matches!(snapshots.write(&source, frozen), Err(Error::Closed)));
-    let reopened = MemorySnapshots::open(&disk).unwrap();
+    let reopened = SnapshotStore::open_memory(&disk).unwrap();
     assert_eq!(reopened.current(GROUP), Some(first));
 }
 
@@ -296,7 +296,7 @@ fn open_finds_latest_snapshot_and_removes_stale_files() {
         names.sort();
         names
     };
-    let snapshots = FileSnapshots::open(dir.path()).unwrap();
+    let snapshots = SnapshotStore::open(dir.path()).unwrap();
     let source = state(&MemoryStateDisk::new());
     put_rows(&source, 0..50, "at 1");
     write(&snapshots, &source);
@@ -312,7 +312,7 @@ fn open_finds_latest_snapshot_and_removes_stale_files() {
     std::fs::write(dir.path().join("2-1.snapshot"), old).unwrap();
     std::fs::write(dir.path().join("7.part"), b"half").unwrap();
     std::fs::write(dir.path().join("note.txt"), b"not ours").unwrap();
-    let snapshots = FileSnapshots::open(dir.path()).unwrap();
+    let snapshots = SnapshotStore::open(dir.path()).unwrap();
     assert_eq!(names(), ["2-2.snapshot", "note.txt"]);
     assert_eq!(snapshots.current(GROUP), Some(second.clone()));
     assert_eq!(snapshots.current(GroupId(9)), None);
@@ -325,7 +325,7 @@ fn open_finds_latest_snapshot_and_removes_stale_files() {
 #[test]
 fn corrupt_or_truncated_snapshot_is_rejected() {
     let disk = MemorySnapshotDisk::new();
-    let snapshots = MemorySnapshots::open(&disk).unwrap();
+    let snapshots = SnapshotStore::open_memory(&disk).unwrap();
     let source = state(&MemoryStateDisk::new());
     put_rows(&source, 0..120, "at 1");
     let info = write(&snapshots, &source);
@@ -349,7 +349,7 @@ fn corrupt_or_truncated_snapshot_is_rejected() {
     for content in cases {
         disk.wipe();
         disk.overwrite(name, content.clone().into());
-        let reopened = MemorySnapshots::open(&disk).unwrap();
+        let reopened = SnapshotStore::open_memory(&disk).unwrap();
         let Some(found) = reopened.current(GROUP) else {
             assert!(disk.files().contains_key("2-1.damaged"));
             continue;
@@ -361,7 +361,7 @@ fn corrupt_or_truncated_snapshot_is_rejected() {
         assert_eq!(all_rows(&target).len(), 3);
         assert_eq!(target.applied(), Some(bytes("at 0")));
 
-        let peer = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+        let peer = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
         let bytes = content.len() as u64;
         let mut receiver = peer.receive(GROUP, info.applied.clone(), bytes).unwrap();
         receiver.append(0, content.into()).unwrap();
@@ -373,14 +373,14 @@ fn corrupt_or_truncated_snapshot_is_rejected() {
 #[test]
 fn read_chunk_fails_on_corrupt_block() {
     let disk = MemorySnapshotDisk::new();
-    let snapshots = MemorySnapshots::open(&disk).unwrap();
+    let snapshots = SnapshotStore::open_memory(&disk).unwrap();
     let source = state(&MemoryStateDisk::new());
     put_rows(&source, 0..120, "at 1");
     write(&snapshots, &source);
     let mut content = disk.files()["2-1.snapshot"].to_vec();
     content[70_000] ^= 1;
     disk.overwrite("2-1.snapshot", content.into());
-    let snapshots = MemorySnapshots::open(&disk).unwrap();
+    let snapshots = SnapshotStore::open_memory(&disk).unwrap();
     let info = snapshots.current(GROUP).unwrap();
     assert!(matches!(snapshots.verify(&info), Err(Error::Corruption { offset: 65_536, .. })));
     assert_eq!(snapshots.read_chunk(&info, 0, 65_536).unwrap().len(), 65_536);
@@ -391,7 +391,7 @@ fn read_chunk_fails_on_corrupt_block() {
 
 #[test]
 fn received_snapshot_with_mismatched_metadata_is_rejected() {
-    let peer = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+    let peer = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
     let source = state(&MemoryStateDisk::new());
     put_rows(&source, 0..20, "at 1");
     let info = write(&peer, &source);
@@ -424,7 +424,7 @@ fn to_bytes(text: &str) -> Bytes {
 #[test]
 fn remove_deletes_snapshot_file() {
     let dir = tempfile::tempdir().unwrap();
-    let snapshots = FileSnapshots::open(dir.path()).unwrap();
+    let snapshots = SnapshotStore::open(dir.path()).unwrap();
     let source = state(&MemoryStateDisk::new());
     put_rows(&source, 0..20, "at 1");
     let info = write(&snapshots, &source);
@@ -438,7 +438,7 @@ fn remove_deletes_snapshot_file() {
 #[test]
 fn format_is_stable() {
     let disk = MemorySnapshotDisk::new();
-    let snapshots = MemorySnapshots::open(&disk).unwrap();
+    let snapshots = SnapshotStore::open_memory(&disk).unwrap();
     let source = state(&MemoryStateDisk::new());
     let mut rows = source.write();
     rows.put(&bytes("a"), bytes("1"));

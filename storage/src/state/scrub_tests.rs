@@ -5,9 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{contract_tests::bytes, *};
-use crate::{
-    Error, GroupId, MemorySnapshotDisk, MemorySnapshots, RowsRead, RowsWrite, SnapshotStore,
-};
+use crate::{Error, GroupId, MemorySnapshotDisk, RowsRead, RowsWrite, SnapshotStore};
 
 const GROUP: GroupId = GroupId(3);
 const ROWS: u32 = 40;
@@ -101,7 +99,7 @@ fn snapshot_write_fails_on_stale_rows() {
         let (store_key, value) = stale_writes(&disk)[kind].clone();
         disk.overwrite(&store_key, value);
         let files = MemorySnapshotDisk::new();
-        let snapshots = MemorySnapshots::open(&files).unwrap();
+        let snapshots = SnapshotStore::open_memory(&files).unwrap();
         let frozen = state.write().freeze().unwrap();
         let result = snapshots.write(&state, frozen);
         assert!(matches!(result, Err(Error::Corruption { .. })), "kind {kind}: {result:?}");

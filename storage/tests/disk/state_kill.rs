@@ -15,8 +15,8 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_storage::{
-    FileSnapshots, GroupId, GroupState, MemoryStateDisk, MemoryStore, RowsRead, RowsWrite,
-    SledConfig, SledStore, SnapshotStore, StateOpenOutcome, StateStore,
+    GroupId, GroupState, MemoryStateDisk, MemoryStore, RowsRead, RowsWrite, SledConfig, SledStore,
+    SnapshotStore, StateOpenOutcome, StateStore,
 };
 
 /// Name of the state store. Like `SNAPSHOTS`, it is used as a directory name and in the lines that
@@ -63,10 +63,10 @@ fn all_rows(state: &GroupState) -> Vec<(Bytes, Bytes)> {
     state.read().scan(b"", &[0xff], usize::MAX).unwrap()
 }
 
-fn open(dir: &Path) -> (Arc<SledStore>, FileSnapshots) {
+fn open(dir: &Path) -> (Arc<SledStore>, SnapshotStore) {
     let (store, opened) = SledStore::open(&dir.join("state"), SledConfig::default()).unwrap();
     assert_eq!(opened, StateOpenOutcome::Opened);
-    (Arc::new(store), FileSnapshots::open(&dir.join("snapshots")).unwrap())
+    (Arc::new(store), SnapshotStore::open(&dir.join("snapshots")).unwrap())
 }
 
 #[test]

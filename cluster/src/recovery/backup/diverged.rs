@@ -59,10 +59,7 @@ impl DivergedCopy {
 ///
 /// # Errors
 /// Returns a [`RestoreError`] if a snapshot is missing or unreadable.
-pub fn has_consistent_shards(
-    backup: &dyn SnapshotStore,
-    shards: usize,
-) -> Result<bool, RestoreError> {
+pub fn has_consistent_shards(backup: &SnapshotStore, shards: usize) -> Result<bool, RestoreError> {
     let Some(metadata) = backup.current(METADATA_GROUP) else { return Ok(false) };
     let topology = read_topology(backup, &metadata)?;
     for shard in topology.shards() {

@@ -48,7 +48,7 @@ const TERM_OFFSET_BITS: u32 = 24;
 /// [`RestoreError::Storage`] if a read or write fails.
 pub async fn restore(
     manifest: &Manifest,
-    backup: &dyn SnapshotStore,
+    backup: &SnapshotStore,
     blobs: Option<&dyn BlobStore>,
     config: &Config,
     stores: &Stores,
@@ -141,7 +141,7 @@ struct RestorePlan {
 impl RestorePlan {
     fn new(
         manifest: &Manifest,
-        backup: &dyn SnapshotStore,
+        backup: &SnapshotStore,
         config: &Config,
     ) -> Result<Self, RestoreError> {
         let shards = usize::from(manifest.shards);
@@ -199,7 +199,7 @@ impl RestorePlan {
         &self,
         entry: &ManifestGroup,
         placement: &Placement,
-        (backup, blobs): (&dyn SnapshotStore, Option<&dyn BlobStore>),
+        (backup, blobs): (&SnapshotStore, Option<&dyn BlobStore>),
         stores: &Stores,
         wall_ms: u64,
     ) -> Result<(), RestoreError> {
@@ -247,7 +247,7 @@ impl RestorePlan {
 
 /// Reads the topology from a snapshot of the metadata group.
 pub(super) fn read_topology(
-    backup: &dyn SnapshotStore,
+    backup: &SnapshotStore,
     info: &SnapshotInfo,
 ) -> Result<Topology, RestoreError> {
     let mut rows = MemoryRows::default();
@@ -264,7 +264,7 @@ pub(super) fn read_topology(
 /// manifest.
 fn find_snapshot(
     entry: &ManifestGroup,
-    backup: &dyn SnapshotStore,
+    backup: &SnapshotStore,
 ) -> Result<SnapshotInfo, RestoreError> {
     let group = GroupId(entry.snapshot.group);
     let info = backup
@@ -278,7 +278,7 @@ fn find_snapshot(
 
 fn verify_digest(
     entry: &ManifestGroup,
-    backup: &dyn SnapshotStore,
+    backup: &SnapshotStore,
     info: &SnapshotInfo,
 ) -> Result<(), RestoreError> {
     let mut hasher = blake3::Hasher::new();
@@ -307,7 +307,7 @@ mod tests {
     use heliograph_cluster_api::admin::BackupSnapshot;
     use heliograph_storage::{
         Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
-        MemorySnapshots, MemoryStateDisk, MemoryStore, RowsRead as _,
+        MemoryStateDisk, MemoryStore, RowsRead as _, SnapshotStore,
     };
     use heliograph_transport::NodeId;
 
@@ -325,8 +325,8 @@ mod tests {
     }
 
     /// Returns a backup of a single-node cluster with two shards of one row each.
-    fn sample_backup() -> (Manifest, MemorySnapshots) {
-        let store = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+    fn sample_backup() -> (Manifest, SnapshotStore) {
+        let store = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
         let rows = Arc::new(MemoryStore::open(&MemoryStateDisk::new()));
         let topology = Topology {
             version: 9,
@@ -401,7 +401,7 @@ mod tests {
         let stores = Stores {
             log: log.clone(),
             state: Arc::new(MemoryStore::open(&MemoryStateDisk::new())),
-            snapshots: Arc::new(MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap()),
+            snapshots: Arc::new(SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap()),
             blobs: Arc::new(MemoryBlobStore::open(&MemoryBlobDisk::new())),
             keys: Keyring::unencrypted(),
         };
@@ -411,7 +411,7 @@ mod tests {
     /// Runs a restore into in-memory stores whose log syncs immediately.
     async fn run_restore(
         manifest: &Manifest,
-        store: &MemorySnapshots,
+        store: &SnapshotStore,
         config: &Config,
     ) -> Result<Stores, RestoreError> {
         let (stores, log) = new_stores();

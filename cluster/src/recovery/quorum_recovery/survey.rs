@@ -182,7 +182,7 @@ fn read_applied(stores: &Stores, group: GroupId) -> io::Result<(AppliedState, Ap
 mod tests {
     use heliograph_storage::{
         Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
-        MemorySnapshots, MemoryStateDisk, MemoryStore,
+        MemoryStateDisk, MemoryStore, SnapshotStore,
     };
 
     use super::*;
@@ -194,7 +194,7 @@ mod tests {
         let stores = Stores {
             log: store.clone(),
             state: Arc::new(MemoryStore::open(&MemoryStateDisk::new())),
-            snapshots: Arc::new(MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap()),
+            snapshots: Arc::new(SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap()),
             blobs: Arc::new(MemoryBlobStore::open(&MemoryBlobDisk::new())),
             keys: Keyring::unencrypted(),
         };

@@ -66,7 +66,7 @@ pub(crate) struct RaftGroup {
     /// The replica's Raft term and last log position at startup. `has_participated` compares them
     /// with the current values.
     at_start: (u64, Option<LogPosition>),
-    snapshots: Arc<dyn SnapshotStore>,
+    snapshots: Arc<SnapshotStore>,
     network: Arc<dyn Network>,
     lease: Arc<LeaderLease>,
     read_index: Arc<ReadIndex>,

@@ -64,7 +64,7 @@ pub(crate) struct GroupNetworkFactory {
     pub(crate) group: GroupId,
     pub(crate) topology: watch::Receiver<Option<Arc<Topology>>>,
     pub(crate) log: GroupLog,
-    pub(crate) snapshots: Arc<dyn SnapshotStore>,
+    pub(crate) snapshots: Arc<SnapshotStore>,
     /// Limits the number of snapshots that the node sends at a time.
     pub(crate) snapshot_transfers: Arc<SnapshotTransfers>,
     pub(crate) log_holds: Arc<LogHolds>,
@@ -395,7 +395,7 @@ mod tests {
 
     use bytes::Bytes;
     use futures_util::FutureExt as _;
-    use heliograph_storage::{MemoryLog, MemoryLogDisk, MemorySnapshotDisk, MemorySnapshots};
+    use heliograph_storage::{MemoryLog, MemoryLogDisk, MemorySnapshotDisk, SnapshotStore};
     use heliograph_transport::{Handler, NotifyError, PeerInfo};
     use openraft::{EntryPayload, entry::RaftEntry as _};
 
@@ -494,7 +494,7 @@ mod tests {
                 GroupId(1),
                 0,
             ),
-            snapshots: Arc::new(MemorySnapshots::open(&disk).unwrap()),
+            snapshots: Arc::new(SnapshotStore::open_memory(&disk).unwrap()),
             snapshot_transfers: SnapshotTransfers::new(&limiter, 1),
             log_holds: Arc::default(),
             follower_acks: Arc::default(),

@@ -90,7 +90,7 @@ pub(crate) struct ReplicaState {
     group: GroupId,
     kind: GroupKind,
     store: GroupState,
-    snapshots: Arc<dyn SnapshotStore>,
+    snapshots: Arc<SnapshotStore>,
     log: GroupLog,
     inner: Mutex<Inner>,
     applied_term: watch::Sender<u64>,
@@ -193,7 +193,7 @@ impl ReplicaState {
         kind: GroupKind,
         store: GroupState,
         group: GroupId,
-        snapshots: Arc<dyn SnapshotStore>,
+        snapshots: Arc<SnapshotStore>,
         log: GroupLog,
         write_stall: Arc<WriteStall>,
     ) -> io::Result<Self> {

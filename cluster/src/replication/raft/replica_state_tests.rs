@@ -7,7 +7,7 @@ use std::{
 
 use heliograph_storage::{
     BlobId, GroupId, GroupState, LogStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
-    MemorySnapshots, MemoryStateDisk, MemoryStore, SnapshotInfo, SnapshotStore,
+    MemoryStateDisk, MemoryStore, SnapshotInfo, SnapshotStore,
 };
 use openraft::{EntryPayload, entry::RaftEntry};
 use parking_lot::Mutex;
@@ -36,7 +36,7 @@ const GROUP: GroupId = GroupId(0);
 struct Replica {
     state: Arc<ReplicaState>,
     log: GroupLog,
-    snapshots: Arc<MemorySnapshots>,
+    snapshots: Arc<SnapshotStore>,
     write_stall: Arc<WriteStall>,
 }
 
@@ -59,7 +59,7 @@ async fn replica_with_kind(kind: GroupKind, index: u64) -> Replica {
     });
     let store = MemoryStore::open(&MemoryStateDisk::new());
     let store = GroupState::open(Arc::new(store), GROUP).unwrap();
-    let snapshots = Arc::new(MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap());
+    let snapshots = Arc::new(SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap());
     let log = GroupLog::new(log as Arc<dyn LogStore>, GROUP, 0);
     let write_stall = Arc::new(WriteStall::new(MAX_UNFLUSHED_BYTES));
     let state = ReplicaState::open(

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// A partly received snapshot file, and the disk space for the whole file.
-pub(super) type PartialFile = (Box<dyn SnapshotReceiver>, Reservation);
+pub(super) type PartialFile = (SnapshotReceiver, Reservation);
 
 /// The snapshot that a replica is receiving, if any.
 #[derive(Default)]
@@ -103,7 +103,7 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt as _;
-    use heliograph_storage::{GroupId, MemorySnapshotDisk, MemorySnapshots, SnapshotStore as _};
+    use heliograph_storage::{GroupId, MemorySnapshotDisk, SnapshotStore};
 
     use super::*;
     use crate::health::disk_space::{DiskSpace, WriteKind};
@@ -113,7 +113,7 @@ mod tests {
     /// Starts or resumes the transfer of a snapshot of 30 bytes.
     fn begin(incoming: &IncomingSnapshot) -> Option<u64> {
         incoming.begin(&APPLIED, || {
-            let store = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+            let store = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
             let space = Arc::<DiskSpace>::default().reserve(WriteKind::Maintenance, 30)?;
             Some((store.receive(GroupId(1), APPLIED, 30).unwrap(), space))
         })

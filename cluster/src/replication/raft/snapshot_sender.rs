@@ -90,7 +90,7 @@ impl SnapshotTransfers {
 /// Sends one group's snapshot to one replica.
 pub(super) struct SnapshotSender<'a> {
     pub(super) network: &'a dyn Network,
-    pub(super) snapshots: &'a Arc<dyn SnapshotStore>,
+    pub(super) snapshots: &'a Arc<SnapshotStore>,
     pub(super) transfers: &'a SnapshotTransfers,
     pub(super) holds: &'a LogHolds,
     pub(super) disk_stalled: &'a AtomicBool,

@@ -11,9 +11,9 @@ use super::{
 use crate::runtime::watch;
 use futures_util::Stream;
 use heliograph_storage::{
-    FileSnapshots, GroupId, GroupState, LogStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
-    MemorySnapshots, MemoryStateDisk, MemoryStore, SegmentLog, SegmentLogConfig, SledConfig,
-    SledStore, SnapshotInfo, SnapshotStore, StateStore,
+    GroupId, GroupState, LogStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk, MemoryStateDisk,
+    MemoryStore, SegmentLog, SegmentLogConfig, SledConfig, SledStore, SnapshotInfo, SnapshotStore,
+    StateStore,
 };
 use openraft::{
     Snapshot, StorageError,
@@ -25,11 +25,11 @@ use tempfile::TempDir;
 
 /// All snapshot stores created by a suite run. The suite passes snapshots between state machines,
 /// so the test copies the bytes in place of the network.
-type SnapshotStores = Arc<Mutex<Vec<Arc<dyn SnapshotStore>>>>;
+type SnapshotStores = Arc<Mutex<Vec<Arc<SnapshotStore>>>>;
 
 struct TestStateMachine {
     inner: GroupStateMachine,
-    snapshot_store: Arc<dyn SnapshotStore>,
+    snapshot_store: Arc<SnapshotStore>,
     all_stores: SnapshotStores,
 }
 
@@ -82,7 +82,7 @@ impl RaftStateMachine<TypeConfig> for TestStateMachine {
 async fn build_stores(
     log: Arc<dyn LogStore>,
     state: Arc<dyn StateStore>,
-    snapshot_store: Arc<dyn SnapshotStore>,
+    snapshot_store: Arc<SnapshotStore>,
     all_stores: &SnapshotStores,
 ) -> (GroupLog, TestStateMachine) {
     let group = GroupId(0);
@@ -117,7 +117,7 @@ impl StoreBuilder<TypeConfig, GroupLog, TestStateMachine, TempDir> for DiskStore
         };
         let (log, _) = SegmentLog::open(config).unwrap();
         let (state, _) = SledStore::open(&dir.path().join("state"), SledConfig::default()).unwrap();
-        let snapshots = FileSnapshots::open(&dir.path().join("snapshots")).unwrap();
+        let snapshots = SnapshotStore::open(&dir.path().join("snapshots")).unwrap();
         let (log, machine) =
             build_stores(Arc::new(log), Arc::new(state), Arc::new(snapshots), &self.0).await;
         Ok((dir, log, machine))
@@ -142,7 +142,7 @@ impl StoreBuilder<TypeConfig, GroupLog, TestStateMachine> for MemoryStoreBuilder
             }
         });
         let state = MemoryStore::open(&MemoryStateDisk::new());
-        let snapshots = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+        let snapshots = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
         let (log, machine) = build_stores(log, Arc::new(state), Arc::new(snapshots), &self.0).await;
         Ok(((), log, machine))
     }

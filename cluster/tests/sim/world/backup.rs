@@ -7,7 +7,7 @@ use heliograph_cluster::{
     group_name,
 };
 use heliograph_cluster_api::admin::ClusterAdmin;
-use heliograph_storage::{GroupId, MemorySnapshotDisk, MemorySnapshots, SnapshotStore as _};
+use heliograph_storage::{GroupId, MemorySnapshotDisk, SnapshotStore};
 use heliograph_testkit::eventually;
 use heliograph_transport::SimConfig;
 use rand::{RngExt, SeedableRng, rngs::SmallRng};
@@ -29,7 +29,7 @@ const RESTORED_CLUSTER_ID: [u8; 16] = [8; 16];
 /// An in-memory equivalent of the output of `heliograph backup`.
 pub(crate) struct Backup {
     manifest: Manifest,
-    groups: MemorySnapshots,
+    groups: SnapshotStore,
 }
 
 impl World {
@@ -151,7 +151,7 @@ impl World {
 async fn take_backup(admins: &[Arc<dyn ClusterAdmin>]) -> Backup {
     let deadline = Instant::now() + SETTLE_TIMEOUT;
     for admin in admins.iter().cycle() {
-        let groups = MemorySnapshots::open(&MemorySnapshotDisk::new()).unwrap();
+        let groups = SnapshotStore::open_memory(&MemorySnapshotDisk::new()).unwrap();
         if let Some(entries) = download_snapshots(&**admin, &groups).await {
             let manifest = Manifest {
                 format: BACKUP_FORMAT,
@@ -175,7 +175,7 @@ async fn take_backup(admins: &[Arc<dyn ClusterAdmin>]) -> Backup {
 
 async fn download_snapshots(
     admin: &dyn ClusterAdmin,
-    store: &MemorySnapshots,
+    store: &SnapshotStore,
 ) -> Option<Vec<ManifestGroup>> {
     let deadline = || Instant::now() + Duration::from_secs(30);
     let mut groups = Vec::new();

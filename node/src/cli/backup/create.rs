@@ -15,9 +15,7 @@ use heliograph_cluster::{
 use heliograph_cluster_api::admin::{
     AlarmKind, BackupSnapshot, BlobChunkRef, ClusterStatus, PendingSnapshot,
 };
-use heliograph_storage::{
-    BlobStore as _, FileBlobStore, FileSnapshots, GroupId, SnapshotStore as _,
-};
+use heliograph_storage::{BlobStore as _, FileBlobStore, GroupId, SnapshotStore};
 use indicatif::HumanBytes;
 
 use super::{
@@ -292,7 +290,7 @@ async fn download_group(
 /// is no longer available.
 async fn download_snapshot(
     client: &ClusterClient,
-    store: &FileSnapshots,
+    store: &SnapshotStore,
     name: &str,
     snapshot: &BackupSnapshot,
 ) -> Result<Option<String>, ExitError> {
@@ -386,7 +384,7 @@ async fn download_blobs(
 /// Reads a downloaded Raft snapshot from disk. Returns statistics about its content, and the blobs
 /// (large messages and files) that it refers to.
 fn scan_snapshot(
-    store: &FileSnapshots,
+    store: &SnapshotStore,
     group: u32,
     name: &str,
 ) -> Result<(BackupStats, Vec<ReferencedBlob>), ExitError> {

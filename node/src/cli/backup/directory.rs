@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use heliograph_cluster::backup::Manifest;
-use heliograph_storage::{FileBlobStore, FileSnapshots, MemoryKeyDisk};
+use heliograph_storage::{FileBlobStore, MemoryKeyDisk, SnapshotStore};
 use tempfile::TempDir;
 
 use super::keys::{BackupKeys, PublicKey};
@@ -40,7 +40,7 @@ pub(super) struct BackupWriter {
     /// The storage keys, which never reach the disk unencrypted.
     keys: MemoryKeyDisk,
     /// The part of the backup that stores one snapshot file per Raft group.
-    pub(super) snapshots: FileSnapshots,
+    pub(super) snapshots: SnapshotStore,
     /// The store for the blobs that the snapshots reference.
     pub(super) blobs: FileBlobStore,
     dir: LockedDir,
@@ -71,7 +71,7 @@ impl BackupWriter {
         let keys = MemoryKeyDisk::new();
         let open = || -> Result<_, heliograph_storage::Error> {
             let keyring = serve::open_memory_keyring(&keys)?;
-            let snapshots = FileSnapshots::open_encrypted(&dir.path.join(GROUPS_DIR), keyring)?;
+            let snapshots = SnapshotStore::open_encrypted(&dir.path.join(GROUPS_DIR), keyring)?;
             Ok((snapshots, FileBlobStore::open(&dir.path.join(BLOBS_DIR))?))
         };
         let (snapshots, blobs) =

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use heliograph_cluster::backup::{DivergedCopy, has_consistent_shards};
 use heliograph_cluster_api::admin::{BackupSnapshot, DivergedPart};
-use heliograph_storage::{FileSnapshots, GroupId, MAX_SNAPSHOT_CHUNK_BYTES, SnapshotStore as _};
+use heliograph_storage::{GroupId, MAX_SNAPSHOT_CHUNK_BYTES, SnapshotStore};
 
 use crate::{
     cli::cluster::ClusterClient,
@@ -40,7 +40,7 @@ impl DivergedNode {
     pub(super) async fn download(
         &self,
         client: &ClusterClient,
-        store: &FileSnapshots,
+        store: &SnapshotStore,
         (group, copy): (GroupId, &DivergedCopy),
     ) -> Result<(BackupSnapshot, String), ExitError> {
         let write_error = |error| {
@@ -85,7 +85,7 @@ impl DivergedNode {
     /// Checks that the copies and the cluster's other shards fit together.
     pub(super) fn check_shards(
         &self,
-        store: &FileSnapshots,
+        store: &SnapshotStore,
         shards: usize,
     ) -> Result<(), ExitError> {
         if has_consistent_shards(store, shards).or_exit(ExitReason::DataDirectory)? {

@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 use anyhow::Context as _;
 use heliograph_cluster::backup::{BACKUP_FORMAT, Manifest, RestoreError};
-use heliograph_storage::{BlobStore, FileBlobStore, FileSnapshots};
+use heliograph_storage::{BlobStore, FileBlobStore, SnapshotStore};
 use serde::Deserialize;
 use tempfile::TempDir;
 
@@ -34,7 +34,7 @@ pub(super) struct OpenBackup {
     /// The manifest, which matches the hash in the backup's keys.
     pub(super) manifest: Manifest,
     /// One snapshot per Raft group.
-    pub(super) snapshots: FileSnapshots,
+    pub(super) snapshots: SnapshotStore,
     /// The CA that the clients of the backed-up cluster trust.
     pub(super) client_ca: Option<CertifiedKeyPem>,
     /// `None` if the backup has no `blobs/` directory. Object stores and some archive tools do not
@@ -54,7 +54,7 @@ impl OpenBackup {
         };
         let download = S3Location::parse(&args.from)?.map(download).transpose()?;
         let dir = download.as_ref().map_or(args.from.as_path(), TempDir::path);
-        let snapshots = FileSnapshots::open_read_only(&dir.join(GROUPS_DIR), keys.keyring()?)
+        let snapshots = SnapshotStore::open_read_only(&dir.join(GROUPS_DIR), keys.keyring()?)
             .context("cannot open the backup's snapshots")
             .or_exit(ExitReason::DataDirectory)?;
         let blobs = dir.join(BLOBS_DIR);

@@ -12,8 +12,8 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_storage::{
-    FileSnapshots, Keyring, LogStore, SegmentLog, SegmentLogConfig, SledConfig, SledStore,
-    SnapshotStore, StateStore,
+    Keyring, LogStore, SegmentLog, SegmentLogConfig, SledConfig, SledStore, SnapshotStore,
+    StateStore,
 };
 use heliograph_testkit::{eventually_blocking, secs};
 use rustix::process::Signal;
@@ -189,7 +189,7 @@ impl DiskCopy {
         let rows = self.row_keys.iter().flat_map(|key| store.get(key)).flatten();
         let in_rows = rows.filter(|value| has_needle(value)).count();
 
-        let snapshots = FileSnapshots::open_encrypted(&dir.join("snapshots"), keys).unwrap();
+        let snapshots = SnapshotStore::open_encrypted(&dir.join("snapshots"), keys).unwrap();
         let infos = log.groups().into_iter().flat_map(|group| snapshots.current(group));
         let chunks = infos.flat_map(|info| snapshots.read_chunk(&info, 0, 1 << 22));
         [in_log, in_rows, chunks.filter(|chunk| has_needle(chunk)).count()]

@@ -9,9 +9,9 @@ use std::{
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use heliograph_storage::{
-    Error, FileSnapshots, GroupId, GroupState, Keyring, LogEntry, LogPosition, LogStore, RowsRead,
-    RowsWrite, SegmentLog, SegmentLogConfig, SledConfig, SledStore, SnapshotStore, StateStore,
-    StoreHealth, log_expectations,
+    Error, GroupId, GroupState, Keyring, LogEntry, LogPosition, LogStore, RowsRead, RowsWrite,
+    SegmentLog, SegmentLogConfig, SledConfig, SledStore, SnapshotStore, StateStore, StoreHealth,
+    log_expectations,
 };
 
 use crate::{
@@ -45,7 +45,7 @@ pub(crate) enum RecoveredGroup {
 pub(crate) struct TestNode {
     log: SegmentLog,
     state: Arc<dyn StateStore>,
-    snapshots: FileSnapshots,
+    snapshots: SnapshotStore,
     groups: BTreeMap<GroupId, GroupState>,
     pub(crate) expected: BTreeMap<GroupId, GroupData>,
 }
@@ -99,7 +99,7 @@ impl TestNode {
         let (state, _) = SledStore::open_encrypted(&dir.join("state"), config, &keys).unwrap();
         let state: Arc<dyn StateStore> = state;
         let log = open_log(dir, &*state, &keys).unwrap();
-        let snapshots = FileSnapshots::open_encrypted(&dir.join("snapshots"), keys).unwrap();
+        let snapshots = SnapshotStore::open_encrypted(&dir.join("snapshots"), keys).unwrap();
         let open = |group| (group, GroupState::open(Arc::clone(&state), group).unwrap());
         let groups = GROUPS.into_iter().map(open).collect();
         Self { log, state, snapshots, groups, expected }
@@ -243,7 +243,7 @@ fn recover_once(dir: &Path) -> Result<(BTreeMap<GroupId, RecoveredGroup>, StoreH
     let (state, _) = SledStore::open_encrypted(&dir.join("state"), config, &keys)?;
     let state: Arc<dyn StateStore> = state;
     let log = open_log(dir, &*state, &keys)?;
-    let snapshots = FileSnapshots::open_encrypted(&dir.join("snapshots"), keys)?;
+    let snapshots = SnapshotStore::open_encrypted(&dir.join("snapshots"), keys)?;
     let groups = GROUPS.into_iter().map(|group| {
         let recovered = match recover_group(&log, &state, &snapshots, group) {
             Ok(expected) => RecoveredGroup::Intact(expected),
@@ -258,7 +258,7 @@ fn recover_once(dir: &Path) -> Result<(BTreeMap<GroupId, RecoveredGroup>, StoreH
 fn recover_group(
     log: &SegmentLog,
     store: &Arc<dyn StateStore>,
-    snapshots: &FileSnapshots,
+    snapshots: &SnapshotStore,
     group: GroupId,
 ) -> Result<GroupData, Error> {
     if let Some(corruption) = log.corruption(group) {
