@@ -458,6 +458,14 @@ mod tests {
         assert!(queue.state.lock().pending.is_none());
     }
 
+    #[test]
+    fn almost_empty_queue_frees_its_spare_capacity() {
+        let mut queues = PriorityQueues::default();
+        (0..1000).for_each(|seq| queues.push(message(Priority::Low, seq)));
+        assert_eq!(std::iter::from_fn(|| queues.pop()).take(999).count(), 999);
+        assert!(queues.0.iter().all(|queue| queue.capacity() <= 16));
+    }
+
     fn new_queue() -> SendQueue {
         SendQueue::new(MemoryBudget::standalone(1 << 20).reservation())
     }

@@ -288,6 +288,21 @@ async fn approved_sender_gets_one_unavailable_notice_per_second() {
 }
 
 #[tokio::test]
+async fn unacknowledged_messages_count_toward_client_memory() {
+    let mut config = test_config();
+    config.port.limits.max_memory_bytes = 256 * 1024;
+    let server = start_server_with(config);
+    let key = server.relay.device("bob");
+    let received: Vec<_> = (1..=1000).map(|n| json!({"priority": "low", "seq": n})).collect();
+    let mut bob = WsClient::connect(server.address).await;
+    let auth =
+        json!({"type": "auth", "token": key.expose(), "ack": "explicit", "received": received});
+    bob.send(&auth).await;
+    assert_eq!(bob.next_json().await["type"], "auth_success");
+    assert_eq!(bob.wait_for_close().await, 1013);
+}
+
+#[tokio::test]
 async fn skipped_range_is_sent_to_client() {
     let server = start_server();
     let mut bob = WsClient::open(server.address, &server.relay.device("bob")).await;

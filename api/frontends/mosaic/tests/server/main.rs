@@ -36,7 +36,9 @@ use std::{
 };
 
 use heliograph_cluster_api::{ClusterServices, Env, entities::Entities};
-use heliograph_http_testkit::{NoAdminAuth, Request, Response, TestServer, with_timeout};
+use heliograph_http_testkit::{
+    NoAdminAuth, Request, Response, TestServer, TestServerBuilder, with_timeout,
+};
 use heliograph_mosaic::{InProcessServer, MosaicConfig, MosaicFrontend};
 use heliograph_mosaic_client::{MessageStream, MosaicConnection};
 use heliograph_mosaic_wire::{
@@ -80,8 +82,16 @@ impl TestNode {
         configure: impl FnOnce(MosaicConfig) -> MosaicConfig,
         wrap: impl FnOnce(Entities) -> Entities,
     ) -> Self {
+        Self::start_from(TestServer::builder(), configure, wrap).await
+    }
+
+    pub(crate) async fn start_from(
+        builder: TestServerBuilder,
+        configure: impl FnOnce(MosaicConfig) -> MosaicConfig,
+        wrap: impl FnOnce(Entities) -> Entities,
+    ) -> Self {
         let (address, blobs) = (free_addr(), Arc::<InMemoryBlobs>::default());
-        let server = TestServer::builder()
+        let server = builder
             .admin_port()
             .frontend(MosaicFrontend(configure(MosaicConfig::new(address))))
             .frontend(NoAdminAuth)

@@ -1,6 +1,7 @@
 //! Tests for clients that open many subscriptions over time.
 
-use heliograph_mosaic_wire::{Filter, FilterElement, MosaicMessage, ResultCode};
+use heliograph_http_testkit::TestServer;
+use heliograph_mosaic_wire::{Filter, FilterElement, MosaicMessage, Reference, ResultCode};
 
 use crate::{TestNode, draft, expect_record, publish, subscribe, user_key, with_timeout};
 
@@ -30,6 +31,29 @@ async fn closed_subscription_frees_its_slot_for_the_next_request() {
         ] {
             assert_eq!(with_timeout(stream.recv()).await.unwrap(), expected);
         }
+    }
+}
+
+/// A client may hold 64 KiB here, which fits the 48 KB of each request, but not a copy.
+#[tokio::test]
+async fn parsed_requests_count_toward_client_memory() {
+    let mut port = TestServer::plaintext();
+    port.limits.max_memory_bytes = 128 * 1024;
+    let builder = TestServer::builder().client_port(port);
+    let node = TestNode::start_from(builder, |config| config, |entities| entities).await;
+    let mut elements = vec![FilterElement::ExcludedIds(vec![[0; 32]; 63]); 24];
+    elements.push(FilterElement::Authors(vec![user_key(1).public_key()]));
+    let (id, filter) = ([1, 0], Filter::new(&elements).unwrap());
+    let connection = node.connect_tcp(None).await;
+    let subscription = MosaicMessage::Subscribe(id, 0, filter.clone());
+    let mut stream = connection.request(&subscription).await.unwrap();
+    let closed = |code| MosaicMessage::QueryClosed(id, code);
+    assert_eq!(with_timeout(stream.recv()).await.unwrap(), closed(ResultCode::TOO_FAST));
+    let references = vec![Reference([0; 48]); 1000];
+    for request in [MosaicMessage::Query(id, 0, filter), MosaicMessage::Get(id, references)] {
+        stream.send(&request).await.unwrap();
+        let response = with_timeout(stream.recv()).await.unwrap();
+        assert_eq!(response, closed(ResultCode::TEMPORARY_ERROR));
     }
 }
 
