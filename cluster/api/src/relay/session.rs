@@ -42,6 +42,11 @@ pub trait Session: Send + Sync + 'static {
     /// notification is sent for the call. The call returns immediately.
     fn confirm_call_offer(&self);
 
+    /// Returns the number of unacknowledged or retained messages that use memory in the session.
+    fn tracked_count(&self) -> usize {
+        0
+    }
+
     /// Retries the rejected pushes and resumes delivery after `delay`.
     fn resume_after(&self, delay: Duration);
 

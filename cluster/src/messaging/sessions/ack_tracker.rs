@@ -410,6 +410,7 @@ impl SessionState {
             && self.by_id.get(&message_id) == Some(position)
         {
             self.by_id.remove(&message_id);
+            self.by_id.shrink_to(2 * self.by_id.len());
         }
     }
 
@@ -420,6 +421,7 @@ impl SessionState {
         if self.items.len() > limit && std::mem::take(&mut self.has_retained) {
             self.items.retain(|_, item| item.stage != Stage::Retained);
             self.by_id.retain(|_, position| self.items.contains_key(position));
+            self.by_id.shrink_to_fit();
         }
         while self.items.len() > limit {
             let is_written =

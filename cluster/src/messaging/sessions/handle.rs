@@ -82,6 +82,10 @@ impl Session for SessionHandle {
         self.entry.on_written(items);
     }
 
+    fn tracked_count(&self) -> usize {
+        self.entry.with_state(|state| state.tracked_count())
+    }
+
     fn acknowledge(&self, items: &[AckItem]) -> u32 {
         if self.entry.is_revoked.load(Ordering::Relaxed) {
             return 0;

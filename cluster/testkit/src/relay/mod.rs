@@ -532,6 +532,11 @@ impl Session for SessionHandle {
         self.session.delivered.lock().extend_from_slice(items);
     }
 
+    /// Counts only the messages from an earlier connection, because `offered` never shrinks.
+    fn tracked_count(&self) -> usize {
+        self.session.offered.lock().values().filter(|id| id.is_none()).count()
+    }
+
     fn acknowledge(&self, items: &[AckItem]) -> u32 {
         let FakeSession { device, key_id, offered, .. } = &*self.session;
         let mut state = self.relay.state.lock();

@@ -24,8 +24,8 @@ pub(super) const MAX_ATTACHED_DEVICES: usize = 1_000;
 const ATTACHED_WINDOW: DeliveryWindow = DeliveryWindow { messages: 16, bytes: 64 * 1024 };
 /// Estimated memory use of one attached device, in bytes.
 const ATTACHMENT_BYTES: usize = 2 * 1024;
-/// Estimated memory use of tracking one unacknowledged message, in bytes.
-const UNACKED_ENTRY_BYTES: usize = 192;
+/// Estimated memory use of tracking one unacknowledged message with the longest id, in bytes.
+pub(super) const UNACKED_ENTRY_BYTES: usize = 384;
 /// Batch size (in devices) and delay between batches for restarting message delivery. Delivery to a
 /// device is paused when the connection's send queue is full.
 const RESUME_BATCH: (usize, Duration) = (16, Duration::from_millis(250));
@@ -194,6 +194,8 @@ impl AttachedDevices {
     pub(super) fn detach(&mut self, device: &DeviceId) {
         if let Some(removed) = self.devices.remove(device) {
             self.reservation.shrink(ATTACHMENT_BYTES + removed.unacked * UNACKED_ENTRY_BYTES);
+            self.devices.shrink_to(2 * self.devices.len());
+            self.active_senders = HashSet::new();
         }
     }
 

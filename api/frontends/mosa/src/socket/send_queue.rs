@@ -78,7 +78,7 @@ impl PriorityQueues {
     }
 
     fn pop(&mut self) -> Option<ConnectionMessage> {
-        self.0.iter_mut().rev().find_map(VecDeque::pop_front)
+        self.0.iter_mut().rev().find_map(pop_and_shrink)
     }
 
     fn push(&mut self, push: Push) {
@@ -149,7 +149,7 @@ impl FairQueue {
         if !self.last_was_ephemeral {
             return self.pop_stored();
         }
-        let (_, frame) = self.ephemeral.pop_front()?;
+        let (_, frame) = pop_and_shrink(&mut self.ephemeral)?;
         self.ephemeral_bytes -= frame.len();
         Some((None, ConnectionMessage::Ephemeral(frame)))
     }
@@ -161,7 +161,7 @@ impl FairQueue {
             self.own_count -= 1;
             return Some((None, self.own.pop()?));
         }
-        let (attached, mut queues) = self.attached_queues.pop_front()?;
+        let (attached, mut queues) = pop_and_shrink(&mut self.attached_queues)?;
         let item = queues.pop()?;
         self.attached_bytes -= item.bytes();
         if !queues.is_empty() {
@@ -381,6 +381,12 @@ impl QueueState {
         }
         Err(push)
     }
+}
+
+/// Removes the first item. Frees spare capacity, which no reservation counts.
+fn pop_and_shrink<T>(queue: &mut VecDeque<T>) -> Option<T> {
+    queue.shrink_to(4 * queue.len().next_power_of_two());
+    queue.pop_front()
 }
 
 /// Returns a push's estimated memory use in bytes.

@@ -17,12 +17,13 @@ use heliograph_cluster_api::{
     model::{Message, Priority},
 };
 use heliograph_server::{
-    BodyError, ClientContext, HttpResponse, metrics::GaugeGuard, sse_response,
+    BodyError, ClientContext, HttpResponse, MemoryReservation, metrics::GaugeGuard, sse_response,
 };
 use http::HeaderMap;
 use tokio::time::{Interval, interval};
 
 use super::{
+    attached::UNACKED_ENTRY_BYTES,
     frames,
     send_queue::{ConnectionMessage, SendQueue},
 };
@@ -67,6 +68,7 @@ pub(crate) async fn stream_messages(
         principal: caller,
         urls: gateway.public_urls(client.origin()),
         session,
+        tracked: client.budget().reservation(),
         send_queue,
         cursor: last_event_id.and_then(Cursor::parse).unwrap_or_default(),
         last_yielded: None,
@@ -80,6 +82,7 @@ struct EventStream {
     principal: Principal,
     urls: Arc<PublicUrls>,
     session: Arc<dyn Session>,
+    tracked: MemoryReservation,
     send_queue: Arc<SendQueue>,
     cursor: Cursor,
     /// Mailbox position of the last message that the event stream returned. That message is marked
@@ -126,8 +129,11 @@ impl Stream for EventStream {
             self.session.mark_delivered(&[position]);
             metrics::record_delivered(1);
         }
+        let bytes = self.session.tracked_count() * UNACKED_ENTRY_BYTES;
+        let is_closed = self.send_queue.poll_close(cx).is_some();
+        let must_close = is_closed || self.tracked.try_resize(bytes).is_err();
         // End the stream. The device will reconnect, to another node if this one is draining.
-        if self.send_queue.poll_close(cx).is_some() || self.draining.as_mut().poll(cx).is_ready() {
+        if must_close || self.draining.as_mut().poll(cx).is_ready() {
             return Poll::Ready(None);
         }
         while let Some((_, item)) = self.send_queue.poll_pop(cx) {

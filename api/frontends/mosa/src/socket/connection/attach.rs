@@ -58,7 +58,7 @@ impl ConnectionActor {
         let (token, uplink) = (token.into_owned(), self.principal.device.clone());
         let (gateway, deadline) =
             (Arc::clone(&self.service.gateway), self.service.gateway.deadline());
-        let bytes = self.reserve_memory(size_of_val(&received[..]))?;
+        let bytes = self.reserve_memory(token.len() + size_of_val(&received[..]))?;
         self.attached_devices_mut().pending_attaches += 1;
         let future = Box::pin(async move {
             let result = delegation::verify(&gateway, &token, &uplink, deadline).await;

@@ -35,7 +35,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::notice_limit::{NoticeLimiter, Pair};
 use super::{
-    attached::{AttachedDevices, Attachment},
+    attached::{AttachedDevices, Attachment, UNACKED_ENTRY_BYTES},
     frames::{self, AuthMethod, ErrorContext},
     send_queue::{AttachedDevice, ConnectionMessage, SendQueue},
     signals,
@@ -80,6 +80,8 @@ const MAX_PENDING_PINGS: usize = 16;
 const MAX_GROUP_REQUESTS: usize = 16;
 /// Memory to reserve for a read of a group's log, which is about one full page in Base64.
 const GROUP_READ_BYTES: usize = 1536 * 1024;
+/// Estimated memory of an unfinished request's future and queue entries, without its content.
+const REQUEST_BYTES: usize = 2 * 1024;
 
 /// Result of a request that the connection made to the cluster.
 enum Completion {
@@ -171,6 +173,8 @@ pub(super) struct ConnectionActor {
     request_window: usize,
     /// Memory reserved for this connection's unfinished requests to the cluster.
     reservation: MemoryReservation,
+    /// Memory reserved for the messages that `session` and `unacknowledged` track.
+    tracked: MemoryReservation,
     /// `None` until the connection sends its first `unavailable` frame.
     unavailable_notices: Option<Box<NoticeLimiter>>,
     /// The additional devices that share this connection. `None` until the client sends its first
@@ -195,7 +199,6 @@ impl ConnectionActor {
         received: &[(Priority, u64)],
     ) -> Self {
         let send_queue = Arc::new(SendQueue::new(budget.reservation()));
-        let reservation = budget.reservation();
         let gateway = &service.gateway;
         let window = gateway.config.socket.delivery_window();
         let session = gateway.relay.connect(&principal, received, window, send_queue.handle(None));
@@ -232,7 +235,8 @@ impl ConnectionActor {
             offer_ping: None,
             unwritten: Vec::new(),
             in_flight: None,
-            reservation,
+            reservation: budget.reservation(),
+            tracked: budget.reservation(),
             unavailable_notices: None,
             attached_devices: None,
             key_check,
@@ -502,8 +506,8 @@ impl ConnectionActor {
     }
 
     fn reserve_memory(&mut self, bytes: usize) -> Result<usize, Problem> {
-        self.reservation.try_grow(bytes).map_err(|_exhausted| codes::OVERLOADED)?;
-        Ok(bytes)
+        self.reservation.try_grow(REQUEST_BYTES + bytes).map_err(|_exhausted| codes::OVERLOADED)?;
+        Ok(REQUEST_BYTES + bytes)
     }
 
     /// Starts a cluster request by polling its future immediately. The cluster orders messages by
@@ -589,6 +593,10 @@ impl ConnectionActor {
                 out.close(close_code(reason));
                 return;
             }
+        }
+        let tracked = self.session.tracked_count().max(self.unacknowledged.items.len());
+        if self.tracked.try_resize(tracked * UNACKED_ENTRY_BYTES).is_err() {
+            return out.close(CloseCode::TryAgainLater);
         }
         self.detach_closed(out);
         self.poll_key_check(out, cx);
@@ -731,12 +739,9 @@ impl ConnectionActor {
             }
         }
         unacked.acked_count = covered_count;
-        if unacked.items.is_empty() {
-            // All messages are confirmed. Free the memory of the two empty queues, so that idle
-            // connections stay small.
-            unacked.items = VecDeque::new();
-            unacked.pings = VecDeque::new();
-        }
+        // Free the spare capacity, which no reservation counts.
+        unacked.items.shrink_to_fit();
+        unacked.pings.shrink_to_fit();
         self.session.acknowledge(&acknowledged);
         self.session.retain(&retained);
     }

@@ -1,7 +1,8 @@
 //! Rate limit for the `unavailable` frames of one connection.
 
 use std::{
-    collections::{HashSet, VecDeque},
+    collections::VecDeque,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
     time::Duration,
 };
 
@@ -11,44 +12,37 @@ use tokio::time::Instant;
 
 /// Minimum interval between `unavailable` frames about the same recipient.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of `unavailable` frames per connection within [`INTERVAL`].
-const CAPACITY: usize = 256;
+/// Maximum number of `unavailable` frames per connection within [`INTERVAL`]. It uses 1.5 KiB.
+const CAPACITY: usize = 64;
 
 /// The attached device that sent a frame, if any, and the frame's recipient.
 pub(super) type Pair = (Option<DeviceId>, DeviceId);
 
 /// Remembers the pairs that got a notice within [`INTERVAL`]. A full table allows no notice.
 pub(super) struct NoticeLimiter {
-    pairs: HashSet<Pair>,
-    /// The entries of `pairs` with their times, oldest first.
-    order: VecDeque<(Instant, Pair)>,
+    /// The time of each notice and the hash of its pair.
+    sent: VecDeque<(Instant, u64)>,
     metrics: TableMetrics,
 }
 
 impl Default for NoticeLimiter {
     fn default() -> Self {
-        let metrics = TableMetrics::new("unavailable_notices", CAPACITY);
-        Self { pairs: HashSet::new(), order: VecDeque::new(), metrics }
+        Self { sent: VecDeque::new(), metrics: TableMetrics::new("unavailable_notices", CAPACITY) }
     }
 }
 
 impl NoticeLimiter {
     /// Returns `true` if the sender may be told again that the recipient is unavailable.
     pub(super) fn try_acquire(&mut self, pair: &Pair, now: Instant) -> bool {
-        while let Some((sent_at, oldest)) = self.order.front()
-            && now >= *sent_at + INTERVAL
-        {
-            self.pairs.remove(oldest);
-            self.order.pop_front();
-        }
-        let is_recent = self.pairs.contains(pair);
-        let is_allowed = !is_recent && self.pairs.len() < CAPACITY;
+        self.sent.retain(|(sent_at, _)| now < *sent_at + INTERVAL);
+        let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(pair);
+        let is_recent = self.sent.iter().any(|(_, other)| *other == hash);
+        let is_allowed = !is_recent && self.sent.len() < CAPACITY;
         if is_allowed {
-            self.pairs.insert(pair.clone());
-            self.order.push_back((now, pair.clone()));
+            self.sent.push_back((now, hash));
         }
         self.metrics.record_lookup(is_recent);
-        self.metrics.set_len(self.pairs.len());
+        self.metrics.set_len(self.sent.len());
         is_allowed
     }
 }
