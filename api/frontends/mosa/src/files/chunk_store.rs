@@ -541,7 +541,9 @@ fn prefer_retryable(previous: Result<(), Problem>, problem: Problem) -> Result<(
 mod tests {
     use crate::files::{
         FILE_HANDLER, FILE_USAGE_HANDLER, SENDER_LIST_HANDLER, SENDER_UPLOADS_HANDLER,
-        UploadMatcher, incoming::FileAttributes, upload_matcher::chunked_file_id,
+        UploadMatcher,
+        incoming::FileAttributes,
+        upload_matcher::{PendingMatches, chunked_file_id},
     };
     use futures_util::future::join_all;
     use heliograph_cluster_api::{
@@ -814,6 +816,17 @@ mod tests {
         assert_eq!(fixture.relay.pending("nobody"), 0);
         fixture.relay.device("nobody");
         fixture.relay.wait_until(|relay| relay.pending("nobody") == 1).await;
+    }
+
+    #[tokio::test]
+    async fn many_senders_start_a_limited_number_of_matching_tasks() {
+        let (fixture, pending) = (Fixture::new(), Arc::<PendingMatches>::default());
+        let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
+        let (before, id) = (tasks(), MessageId::new("m").unwrap());
+        for number in 0..2000 {
+            pending.add(&fixture.store, &device(&format!("d{number}")), (&id, &device("bob")));
+        }
+        assert_eq!(tasks() - before, 682, "1/32 of 1 GiB should hold 682 senders");
     }
 
     #[test]

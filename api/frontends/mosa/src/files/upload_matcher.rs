@@ -11,6 +11,7 @@
 use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 
 use backon::{ExponentialBuilder, Retryable as _};
+use heliograph_cache::TableSpec;
 use heliograph_cluster_api::{
     entities::{Entities, Transaction},
     model::{DeviceId, MessageId},
@@ -29,6 +30,8 @@ use super::{
     unaddressed::MAX_TRACKED_PER_SENDER,
 };
 
+/// The senders that have a task. An entry allows for two full queues and for one task that retries.
+const SPEC: TableSpec = TableSpec { name: "uploads", memory_divisor: 32, entry_bytes: 48 << 10 };
 /// Total time for which the node retries adding a recipient to a file that was uploaded without
 /// one.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -66,10 +69,10 @@ pub(crate) struct UploadMatcher {
 /// One task per sender records the messages in batches, which avoids conflicting transactions. If a
 /// sender's queue is full, its oldest message is dropped. The cluster would drop that message too.
 #[derive(Default)]
-struct PendingMatches(Mutex<BTreeMap<DeviceId, (MatchCandidates, Arc<Notify>)>>);
+pub(super) struct PendingMatches(Mutex<BTreeMap<DeviceId, (MatchCandidates, Arc<Notify>)>>);
 
 impl PendingMatches {
-    fn add(
+    pub(super) fn add(
         self: &Arc<Self>,
         store: &FileStore,
         sender: &DeviceId,
@@ -84,6 +87,9 @@ impl PendingMatches {
             }
             queue.push_back(message);
             notify.notify_one();
+            return;
+        }
+        if pending.len() >= SPEC.capacity() {
             return;
         }
         let notify = Arc::<Notify>::default();
@@ -130,11 +136,15 @@ impl PendingMatches {
             }
             let matches = retry_with_backoff(|| store.match_messages(&sender, &messages)).await;
             for (file, recipients) in matches.unwrap_or_default() {
-                if tasks.len() >= MAX_TRACKED_PER_SENDER {
-                    tasks.join_next().await;
+                // Every task holds a reference. Retries thus leave most entries to new senders.
+                let is_busy = Arc::strong_count(&self) > SPEC.capacity();
+                if is_busy || tasks.len() >= MAX_TRACKED_PER_SENDER {
+                    let _ = store.assign_recipients(&file, &recipients).await;
+                    continue;
                 }
-                let store = store.clone();
+                let (store, slot) = (store.clone(), Arc::clone(&self));
                 tasks.spawn(cpu::inherit(catch_panic("assign-recipients", async move {
+                    let _slot = slot;
                     retry_with_backoff(|| store.assign_recipients(&file, &recipients)).await
                 })));
             }
