@@ -63,7 +63,11 @@ pub(crate) async fn serve(
     io_timeout: Duration,
 ) {
     let (read_half, write_half) = tokio::io::split(stream);
-
+    // Each QUIC stream has a task of its own, which the connection's allowance does not cover.
+    let mut task_memory = client.budget.reservation();
+    if !client.is_single_stream && task_memory.try_resize(TASK_BYTES).is_err() {
+        return;
+    }
     let writer = Arc::new(StreamWriter::new(write_half, io_timeout));
     let mut session = StreamSession {
         reservation: client.budget.reservation(),

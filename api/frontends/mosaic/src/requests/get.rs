@@ -19,7 +19,8 @@ pub(crate) async fn handle_get(
     references: &[Reference],
 ) -> Result<ResultCode, MosaicError> {
     let (mut outcome, mut reservation) = (ResultCode::NOT_FOUND, query.client.budget.reservation());
-    let mut seen = BTreeSet::new();
+    let (mut seen, mut seen_memory) = (BTreeSet::new(), query.client.budget.reservation());
+    seen_memory.try_resize(2 * size_of_val(references))?;
     for reference in references.iter().filter(|reference| seen.insert(**reference)) {
         // If the address belongs to a private kind of record, require authentication before
         // looking it up. An unauthenticated client must not learn whether such a record exists.

@@ -83,7 +83,7 @@ impl<'a> QueryPlan<'a> {
         filter: &'a Filter,
     ) -> Result<Self, MosaicError> {
         reader.charge_work(filter.bytes().len() / FILTER_BYTES_PER_WORK)?;
-        let (scan, matcher) = (ScanPlan::from_filter(filter), FilterMatcher::new(filter));
+        let scan = ScanPlan::from_filter(filter);
         let after = match filter.cursor().filter(|cursor| **cursor != Cursor::START) {
             Some(cursor) => {
                 let position = reader.stores.identity.keys()?.cursor_cipher.decrypt(*cursor);
@@ -121,6 +121,7 @@ impl<'a> QueryPlan<'a> {
             }
             _ => return Err(MosaicError::FilterTooBroad),
         };
+        let matcher = FilterMatcher::new(filter);
         Ok(Self { matcher, scan, sources, has_explicit_sources, after, received_since })
     }
 
@@ -276,8 +277,8 @@ impl<'a> MergeCursor<'a> {
         if self.fill_buffers().await? {
             let buffered_bytes: usize = self.cursors.iter().map(SourceCursor::buffered_bytes).sum();
             let candidate_bytes = self.candidates.as_deref().map_or(0, size_of_val);
-            self.reservation
-                .try_resize(buffered_bytes + candidate_bytes + self.plan.matcher.heap_bytes())?;
+            let cursor_bytes = 2 * size_of_val(&self.cursors[..]);
+            self.reservation.try_resize(buffered_bytes + candidate_bytes + cursor_bytes)?;
         }
         let front_position =
             |source: &&mut SourceCursor| source.buffered.front().map(|(position, _)| *position);
@@ -415,9 +416,11 @@ pub(crate) async fn handle_query(
     filter: &Filter,
 ) -> Result<ResultCode, MosaicError> {
     let (client, reader) = (query.client, query.reader());
+    let (mut parsed, mut reservation) = (client.budget.reservation(), client.budget.reservation());
+    parsed.try_resize(filter.bytes().len())?; // The stream counts only the encoded filter.
     let plan = QueryPlan::build(&reader, filter).await?;
+    parsed.try_grow(plan.matcher.heap_bytes())?;
     let mut cursor = MergeCursor::new(&reader, &plan, client.budget.reservation(), |_| u64::MAX);
-    let mut reservation = client.budget.reservation();
     let mut remaining = if limit == 0 { usize::MAX } else { limit.into() };
     let outcome = loop {
         if remaining == 0 {
