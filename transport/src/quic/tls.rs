@@ -78,7 +78,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 64 * 1024 * 1024;
 /// 25 ms, and leaves room for the other lanes when one lane has filled its window.
 const SEND_WINDOW_BYTES: u64 = 32 * 1024 * 1024;
 
-/// Maximum incoming connections that quinn queues before they are accepted.
+/// Maximum incoming connections that quinn queues before they are accepted, with 16 KiB each.
 const MAX_INCOMING: usize = 256;
 
 /// The endpoint, server and client configurations for quinn.
@@ -104,7 +104,7 @@ pub(super) fn build_configs(
     let mut server = ServerConfig::with_crypto(Arc::new(server));
     server.transport_config(Arc::clone(&transport));
     server.migration(false);
-    server.max_incoming(MAX_INCOMING);
+    server.max_incoming(MAX_INCOMING).incoming_buffer_size_total((MAX_INCOMING as u64) << 14);
 
     let mut client = client_crypto(identity, roots, provider)?;
     client.alpn_protocols = vec![ALPN.to_vec()];

@@ -42,8 +42,8 @@ use crate::{
 /// requests and frames are smaller, so they never update the shared usage counter.
 const GRANULARITY_BYTES: usize = 8 * 1024;
 /// Maximum memory that rounding down may hide on one connection. Further reservations are rounded
-/// up. It allows for the four reservations that an ordinary request has at most.
-const MAX_UNCOUNTED_BYTES: usize = 4 * GRANULARITY_BYTES;
+/// up. It is part of the connection's allowance, most of which the TLS buffers can use.
+const MAX_UNCOUNTED_BYTES: usize = 2 * GRANULARITY_BYTES;
 /// Time after which a holder can be evicted for a client that holds more memory. A 1 MiB upload
 /// finishes within this time on a 2 Mbit/s link.
 const LONG_HOLD_TIME: Duration = Duration::from_secs(5);

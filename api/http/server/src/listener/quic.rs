@@ -39,16 +39,15 @@ pub(crate) type QuicHandler =
 /// cannot measure how much of this memory is in use, so each connection reserves both windows in
 /// full from the memory budget.
 const WINDOW_BYTES: u32 = 64 * 1024;
-/// Maximum concurrent streams per QUIC connection. This also bounds the small amount of memory that
-/// a frontend uses per stream, which is not charged to the memory budget.
+/// Maximum concurrent streams per QUIC connection.
 const MAX_STREAMS: u32 = 16;
 /// Keep-alive interval for idle connections. It is half of the idle timeout and below the NAT
 /// timeout of home routers.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Time for sending the close frames at shutdown. A client can delay the end of the close by 49 s.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum bytes buffered for all waiting handshakes, enough for the second packet of 3,000.
-const MAX_INCOMING_BYTES: u64 = 4 * 1024 * 1024;
+/// Maximum waiting handshakes, each with room for a second packet. quinn allows 65,536.
+const MAX_INCOMING: usize = 3_000;
 
 /// The permits and memory of a connection. quinn keeps a closed connection for a time that the
 /// client controls. As the connection's time source, this value is dropped only when quinn frees it.
@@ -168,7 +167,8 @@ fn config(spec: &QuicListenerSpec) -> Result<quinn::ServerConfig, TlsError> {
         .transport_config(Arc::new(transport))
         // Each small packet from a new, possibly forged address would cause two large probes.
         .migration(false)
-        .incoming_buffer_size_total(MAX_INCOMING_BYTES);
+        .max_incoming(MAX_INCOMING)
+        .incoming_buffer_size_total(MAX_INCOMING as u64 * 1_400);
     Ok(server_config)
 }
 
