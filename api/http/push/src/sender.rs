@@ -26,11 +26,14 @@ const MAX_CONCURRENT_LOOKUPS: usize = 64;
 /// Time in a push service's queue after which a notification may no longer be needed, so the
 /// subscription is looked up again.
 const MAX_LOOKUP_AGE: Duration = Duration::from_secs(1);
-/// Maximum number of unfinished notifications. Further notifications are dropped.
-const MAX_PENDING: usize = 65_536;
-/// One notification to another host per 32 KiB of the node's memory. Each uses up to 6 KiB.
-const OTHER_HOSTS: TableSpec =
+/// One unfinished notification per 32 KiB of the node's memory. Each uses up to 6 KiB.
+const PENDING: TableSpec =
     TableSpec { name: "push_notifications", memory_divisor: 4, entry_bytes: 8 << 10 };
+
+/// Returns the maximum number of unfinished notifications. Further notifications are dropped.
+fn max_pending() -> usize {
+    PENDING.capacity().min(65_536)
+}
 
 /// Returns the limit of unfinished notifications for hosts that are not major services. Such hosts
 /// can hang for a day, so they must not take the space that the major services need.
@@ -38,7 +41,7 @@ const OTHER_HOSTS: TableSpec =
 /// Above half of this number, failed notifications are not retried. The major services and the other
 /// hosts are counted separately, so endpoints that always fail leave space for first attempts.
 fn max_other_hosts() -> usize {
-    OTHER_HOSTS.capacity().min(MAX_PENDING / 2)
+    max_pending() / 2
 }
 
 /// The stored state of the device or account that a notification is for.
@@ -122,9 +125,9 @@ impl PushSender {
             lookup_permits: Semaphore::new(MAX_CONCURRENT_LOOKUPS),
             limits: ServiceLimits::new(),
             pending: Mutex::default(),
-            pending_metrics: TableMetrics::new("push_notifications", MAX_PENDING),
+            pending_metrics: TableMetrics::new(PENDING.name, max_pending()),
             other_host_permits: Semaphore::new(max_other_hosts()),
-            pauses: LimitTable::new("push_pauses", MAX_PENDING),
+            pauses: LimitTable::new("push_pauses", max_pending()),
         }
     }
 
@@ -170,7 +173,7 @@ impl PushSender {
 
     fn register(&self, key: (String, Topic)) -> Option<PendingEntry<'_>> {
         let mut pending = self.pending.lock();
-        if pending.len() >= MAX_PENDING {
+        if pending.len() >= max_pending() {
             return None;
         }
         let (sender, replaced) = watch::channel(());

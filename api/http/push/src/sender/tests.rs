@@ -280,7 +280,8 @@ async fn victim_request_times(
 async fn hanging_endpoints_leave_room_in_table_for_major_services() {
     let host: fn(usize) -> String = |_| "down.example".into();
     let message: NewNotification = Notification::message;
-    let times = victim_request_times(MAX_PENDING, (message, host), (message, "fcm.googleapis.com"));
+    let times =
+        victim_request_times(max_pending(), (message, host), (message, "fcm.googleapis.com"));
     assert_eq!(times.await, [1, 3]);
 }
 
@@ -318,7 +319,7 @@ async fn flood_of_short_pauses_does_not_end_long_pause() {
     let sender = Fixture::new(&[(201, None)]).sender;
     let patient = sender.pauses.hash("patient");
     let until = sender.pause(patient, MAX_BACKOFF);
-    for endpoint in 0..3 * MAX_PENDING {
+    for endpoint in 0..3 * max_pending() {
         sender.pause(sender.pauses.hash(endpoint), FIRST_BACKOFF);
     }
     assert_eq!(sender.pauses.get(patient), Some(until));
@@ -328,8 +329,8 @@ async fn flood_of_short_pauses_does_not_end_long_pause() {
 async fn full_table_of_notifications_has_room_again_when_they_finish() {
     let sender = Fixture::new(&[(201, None)]).sender;
     let register = |recipient: usize| sender.register((recipient.to_string(), Topic::Message));
-    let mut entries: Vec<_> = (0..3 * MAX_PENDING).filter_map(register).collect();
-    assert_eq!(entries.len(), MAX_PENDING);
+    let mut entries: Vec<_> = (0..3 * max_pending()).filter_map(register).collect();
+    assert_eq!(entries.len(), max_pending());
     entries.pop();
     assert!(register(usize::MAX).is_some());
 }
