@@ -818,6 +818,31 @@ mod tests {
         fixture.relay.wait_until(|relay| relay.pending("nobody") == 1).await;
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn senders_with_many_retries_do_not_end_the_retries_of_others() {
+        let (fixture, pending) = (Fixture::new(), Arc::<PendingMatches>::default());
+        let (store, id) = (&fixture.store, MessageId::new("large").unwrap());
+        for number in 0..=8 {
+            let sender = device(&format!("d{number}"));
+            fixture.relay.device(sender.as_str());
+            let file = chunked_file_id(&store.entities, &sender, &id).unwrap();
+            let file = rows::file_entity(&hex::encode(file)).unwrap();
+            let mut incoming = IncomingChunk { total_chunks: 1, ..chunk("bob", 2 << 20) };
+            (incoming.sender, incoming.attributes.recipient) = (sender.clone(), None);
+            store.persist_chunk(&file, incoming, vec![7; 2 << 20].into()).await.unwrap();
+            store.match_unaddressed_file(&file, &sender).await.unwrap();
+            // The file exceeds the quota of an unregistered id, so each match is retried.
+            let (recipient, count) = if number < 8 { ("nobody", 100) } else { ("late", 1) };
+            for _ in 0..count {
+                pending.add(store, &sender, (&id, &device(recipient)));
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        }
+        fixture.relay.device("late");
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        assert_eq!(fixture.relay.pending("late"), 1);
+    }
+
     #[tokio::test]
     async fn many_senders_start_a_limited_number_of_matching_tasks() {
         let (fixture, pending) = (Fixture::new(), Arc::<PendingMatches>::default());

@@ -136,8 +136,10 @@ impl PendingMatches {
             }
             let matches = retry_with_backoff(|| store.match_messages(&sender, &messages)).await;
             for (file, recipients) in matches.unwrap_or_default() {
-                // Every task holds a reference. Retries thus leave most entries to new senders.
-                let is_busy = Arc::strong_count(&self) > SPEC.capacity();
+                // Every task holds a reference, so retries leave some entries to new senders. A
+                // sender's first retry has a higher limit, which a few senders cannot exhaust.
+                let limit = SPEC.capacity() * if tasks.is_empty() { 2 } else { 1 };
+                let is_busy = Arc::strong_count(&self) > limit;
                 if is_busy || tasks.len() >= MAX_TRACKED_PER_SENDER {
                     let _ = store.assign_recipients(&file, &recipients).await;
                     continue;
