@@ -77,6 +77,17 @@ impl OfferedMessages {
         self.by_id.get_or_init(|| all().collect()).get(id).copied()
     }
 
+    /// Frees the index by id. If there are more than `limit` messages, also forgets them all and
+    /// returns `true`.
+    pub(super) fn trim(&mut self, limit: usize) -> bool {
+        self.by_id.take();
+        let is_over_limit = self.by_position.len() > limit;
+        if is_over_limit {
+            self.by_position.clear();
+        }
+        is_over_limit
+    }
+
     pub(super) fn contains(&self, position: (Priority, u64)) -> bool {
         self.by_position.contains_key(&position)
     }

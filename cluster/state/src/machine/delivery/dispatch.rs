@@ -17,6 +17,9 @@ use crate::{
     model::{Message, Priority},
 };
 
+/// The number of offered messages that a mailbox may keep without a budget. They use about 4 KiB.
+const UNCOUNTED_OFFERS: usize = 16;
+
 impl DeliveryState {
     /// Creates the delivery state of a mailbox. `counts` must have been read during the current
     /// leader's term.
@@ -47,8 +50,7 @@ impl DeliveryState {
         let mut outputs = Vec::new();
         match input {
             DeliveryInput::Enqueued(message) => {
-                let limits = self.limits;
-                self.queue_mut(message.priority).on_enqueued(message, &limits);
+                self.queue_mut(message.priority).on_enqueued(message)
             }
             DeliveryInput::Removed { items, reason } => self.on_removed(&items, reason),
             DeliveryInput::ReadCompleted { read_id, priority, page } => {
@@ -77,7 +79,19 @@ impl DeliveryState {
             DeliveryInput::Tick => {}
         }
         self.dispatch(now_ms, &mut outputs);
+        if !self.queues.iter().any(PriorityQueue::is_reading) {
+            self.queues.iter_mut().for_each(PriorityQueue::rewind);
+        }
         outputs
+    }
+
+    /// Forgets which messages were given to the device, as a new leader would, if they far outnumber
+    /// the unacknowledged messages of the subscriptions. Only those count toward a memory budget.
+    pub fn trim_offers(&mut self, now_ms: u64) {
+        let counted: usize = self.subscriptions.values().map(|it| it.outstanding().0).sum();
+        if self.offers.trim(counted + UNCOUNTED_OFFERS) {
+            self.offers_complete_since_ms = now_ms + 1;
+        }
     }
 
     /// Records that these messages were returned to the client over REST. A client may acknowledge
@@ -264,7 +278,11 @@ impl DeliveryState {
                     // messages. Those messages must be delivered first, so push no messages of
                     // lower priorities until the read completes.
                     QueueHead::ReadPending => break 'queues,
+                    QueueHead::NeedsRead if !subscription.fits_window(queue.next_bytes) => {
+                        break 'queues;
+                    }
                     QueueHead::NeedsRead => {
+                        let (free_messages, free_bytes) = subscription.free_window();
                         self.last_read_id += 1;
                         let from = queue.start_read(self.last_read_id);
                         outputs.extend(take_push(id, &mut batch));
@@ -272,8 +290,8 @@ impl DeliveryState {
                             read_id: self.last_read_id,
                             priority,
                             from,
-                            limit: self.limits.max_read_messages,
-                            max_bytes: self.limits.max_read_bytes,
+                            limit: self.limits.max_read_messages.min(free_messages),
+                            max_bytes: self.limits.max_read_bytes.min(free_bytes),
                         });
                         break 'queues;
                     }
@@ -391,8 +409,71 @@ mod tests {
         }
     }
 
+    fn summary(accepted_ms: u64) -> MessageSummary {
+        MessageSummary {
+            is_counted: true,
+            priority: NORMAL,
+            seq: 1,
+            sender: DeviceId::new("s").unwrap(),
+            message_id: MessageId::new("x").unwrap(),
+            accepted_ms,
+            is_retained: false,
+        }
+    }
+
     fn empty_state() -> DeliveryState {
         DeliveryState::new(DeliveryLimits::default(), &MailboxCounts::default(), 0)
+    }
+
+    /// Handles `input`, and serves each read with one message, as if every message were pending.
+    fn handle_with_reads(
+        delivery: &mut DeliveryState,
+        input: DeliveryInput,
+    ) -> Vec<DeliveryOutput> {
+        let mut outputs = delivery.handle(input, 0);
+        while let Some(&DeliveryOutput::Read { read_id, priority, from, .. }) = outputs.last() {
+            outputs.pop();
+            let items = vec![item(priority, from)];
+            let page = QueuePage { from, end: from + 1, items, gaps: vec![] };
+            outputs.extend(
+                delivery.handle(DeliveryInput::ReadCompleted { read_id, priority, page }, 0),
+            );
+        }
+        outputs
+    }
+
+    #[test]
+    fn stalled_subscription_keeps_no_content_and_causes_no_reads() {
+        let mut delivery =
+            DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(9), 0);
+        let outputs = delivery.handle(subscribe(1, DeliveryWindow { messages: 9, bytes: 150 }), 0);
+        let (read_id, live) = (expect_read(&outputs, 1), item(Priority::Low, 1));
+        let stored = Vec::from_iter((1..9).map(|seq| item(NORMAL, seq)));
+        let outputs = delivery.handle(read_completed(read_id, 1, 9, stored.clone(), vec![]), 0);
+        assert_eq!(outputs, [push(1, &[(NORMAL, 1)])]);
+        assert_eq!(delivery.handle(DeliveryInput::Enqueued(live.clone()), 0), []);
+        assert!(stored[1..].iter().chain([&live]).all(|message| Arc::strong_count(message) == 1));
+        let written = DeliveryInput::Written { id: id(1), items: vec![(NORMAL, 1)] };
+        expect_read(&delivery.handle(written, 0), 2);
+    }
+
+    #[test]
+    fn mailbox_without_subscription_keeps_no_content() {
+        let (mut delivery, message) = (empty_state(), item(NORMAL, 1));
+        delivery.handle(DeliveryInput::Enqueued(message.clone()), 0);
+        assert_eq!(Arc::strong_count(&message), 1);
+    }
+
+    #[test]
+    fn many_uncounted_offers_are_forgotten_but_can_be_acknowledged() {
+        let mut delivery = empty_state();
+        delivery.record_offers(&Vec::from_iter((1..=16).map(|seq| item(NORMAL, seq))));
+        delivery.trim_offers(10);
+        assert!(delivery.is_delivered((NORMAL, 1)));
+        delivery.record_offers(&[item(NORMAL, 17)]);
+        delivery.trim_offers(10);
+        assert!(delivery.is_idle());
+        assert_eq!(delivery.resolve_untracked_ack(&summary(10)), Some((NORMAL, 1)));
     }
 
     #[test]
@@ -443,8 +524,10 @@ mod tests {
         let mut order = Vec::new();
         let mut last = (NORMAL, 1);
         for _ in 0..3 {
-            let outputs =
-                delivery.handle(DeliveryInput::Written { id: id(1), items: vec![last] }, 0);
+            let outputs = handle_with_reads(
+                &mut delivery,
+                DeliveryInput::Written { id: id(1), items: vec![last] },
+            );
             let [DeliveryOutput::Push { messages, .. }] = outputs.as_slice() else {
                 panic!("{outputs:?}")
             };
@@ -462,8 +545,10 @@ mod tests {
             delivery.handle(DeliveryInput::Enqueued(item(NORMAL, seq)), 0);
         }
         assert_eq!(delivery.outstanding(id(1)), Some((2, 2)));
-        let outputs =
-            delivery.handle(DeliveryInput::Written { id: id(1), items: vec![(NORMAL, 1)] }, 0);
+        let outputs = handle_with_reads(
+            &mut delivery,
+            DeliveryInput::Written { id: id(1), items: vec![(NORMAL, 1)] },
+        );
         assert_eq!(outputs, [push(1, &[(NORMAL, 3)])]);
         // Send two invalid reports of messages written to the socket: a second report for message
         // 1, and a report for an unknown message. These reports must not free space in the flow
@@ -492,7 +577,8 @@ mod tests {
             delivery.handle(DeliveryInput::Written { id: id(1), items: vec![(NORMAL, seq)] }, 0);
         }
         assert_eq!(delivery.outstanding(id(1)), Some((2, 0)));
-        let outputs = delivery.handle(removed(&[(NORMAL, 1)], RemovalReason::Acknowledged), 0);
+        let outputs =
+            handle_with_reads(&mut delivery, removed(&[(NORMAL, 1)], RemovalReason::Acknowledged));
         assert_eq!(outputs, [push(1, &[(NORMAL, 3)])]);
     }
 
@@ -602,23 +688,6 @@ mod tests {
     }
 
     #[test]
-    fn expired_buffered_messages_merge_into_one_gap() {
-        let mut delivery = empty_state();
-        delivery.handle(subscribe(1, DeliveryWindow { messages: 1, bytes: 1_000 }), 0);
-        for seq in 1..=5 {
-            delivery.handle(DeliveryInput::Enqueued(item(NORMAL, seq)), 0);
-        }
-        for seq in [2, 4, 3] {
-            delivery.handle(removed(&[(NORMAL, seq)], RemovalReason::Expired), 0);
-        }
-        let outputs = delivery.handle(removed(&[(NORMAL, 1)], RemovalReason::Acknowledged), 0);
-        let reason = RemovalReason::Expired;
-        let skipped =
-            DeliveryOutput::Skipped { id: id(1), priority: NORMAL, from: 2, to: 4, reason };
-        assert_eq!(outputs, [skipped, push(1, &[(NORMAL, 5)])]);
-    }
-
-    #[test]
     fn message_past_ttl_is_not_pushed() {
         let mut delivery = empty_state();
         let mut expired = item(NORMAL, 1);
@@ -628,8 +697,11 @@ mod tests {
         let mut expired = item(NORMAL, 1);
         Arc::make_mut(&mut expired).expires_ms = 50;
         assert_eq!(delivery.handle(read_completed(read_id, 1, 2, vec![expired], vec![]), 60), []);
-        delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 2)), 60);
-        let outputs = delivery.handle(removed(&[(NORMAL, 1)], RemovalReason::Expired), 60);
+        let read_id =
+            expect_read(&delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 2)), 60), 1);
+        assert_eq!(delivery.handle(removed(&[(NORMAL, 1)], RemovalReason::Expired), 60), []);
+        let items = vec![item(NORMAL, 1), item(NORMAL, 2)];
+        let outputs = delivery.handle(read_completed(read_id, 1, 3, items, vec![]), 60);
         let reason = RemovalReason::Expired;
         let skipped =
             DeliveryOutput::Skipped { id: id(1), priority: NORMAL, from: 1, to: 1, reason };
@@ -745,15 +817,6 @@ mod tests {
     fn untracked_ack_resolves_only_messages_from_earlier_terms() {
         let delivery =
             DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(9), 1_000);
-        let summary = |accepted_ms| MessageSummary {
-            is_counted: true,
-            priority: NORMAL,
-            seq: 1,
-            sender: DeviceId::new("s").unwrap(),
-            message_id: MessageId::new("x").unwrap(),
-            accepted_ms,
-            is_retained: false,
-        };
         assert_eq!(delivery.resolve_untracked_ack(&summary(999)), Some((NORMAL, 1)));
         assert_eq!(delivery.resolve_untracked_ack(&summary(1_000)), None);
     }

@@ -56,16 +56,14 @@ pub struct DeliveryLimits {
     /// one sender's default share of the largest mailbox.
     #[default(32_768)]
     pub max_unacknowledged: usize,
-    /// Maximum number of messages in one read from storage. The same limit applies to the
-    /// read-ahead buffer of each priority.
+    /// Maximum number of messages in one read from storage.
     ///
     /// The default of 128 is 1/8 of a connection's flow control window. This limit matters only for
     /// small messages, because reads of larger messages reach `max_read_bytes` first.
     #[default(128)]
     pub max_read_messages: usize,
-    /// Maximum number of bytes in one storage read, and in the read-ahead buffer of each priority.
-    /// The default of 1 MiB holds at least 16 messages of the largest size that is stored directly
-    /// in a row.
+    /// Maximum number of bytes in one storage read. The default of 1 MiB holds at least 16 messages
+    /// of the largest size that is stored directly in a row.
     #[default(1024 * 1024)]
     pub max_read_bytes: usize,
     /// Maximum number of subscriptions per mailbox, above which the oldest is evicted. The default

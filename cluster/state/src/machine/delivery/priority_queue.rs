@@ -1,8 +1,11 @@
 //! Read-ahead buffer for one priority of a mailbox.
+//!
+//! The buffer holds messages only until they are pushed or flow control stops them. No budget counts
+//! this memory, so a connection that does not read must not be able to keep it in use.
 
 use std::{collections::VecDeque, sync::Arc};
 
-use super::{DeliveryLimits, QueuePage};
+use super::QueuePage;
 use crate::{
     machine::{Gap, RemovalReason},
     model::{Message, Priority},
@@ -62,14 +65,21 @@ pub(super) struct PriorityQueue {
     /// to be delivered are already in `buffer`.
     buffered_until: u64,
     buffer: VecDeque<Entry>,
-    /// Total size of the message contents in `buffer`, in bytes.
-    bytes: usize,
+    /// The size of the next message if [`PriorityQueue::rewind`] has discarded it, and otherwise 0.
+    /// Reading again is useless until the message fits in the connection's window.
+    pub(super) next_bytes: usize,
     pending_read: Option<PendingRead>,
 }
 
 impl PriorityQueue {
     pub(super) fn new(tail: u64) -> Self {
-        Self { tail, buffered_until: tail, buffer: VecDeque::new(), bytes: 0, pending_read: None }
+        Self {
+            tail,
+            buffered_until: tail,
+            buffer: VecDeque::new(),
+            next_bytes: 0,
+            pending_read: None,
+        }
     }
 
     /// Returns the sequence number that the next accepted message will get.
@@ -90,12 +100,28 @@ impl PriorityQueue {
     /// the next new message will get.
     pub(super) fn restart(&mut self, next_seq: Option<u64>) {
         self.buffer.clear();
-        self.bytes = 0;
+        self.next_bytes = 0;
         self.pending_read = None;
         self.buffered_until = next_seq.unwrap_or(self.tail);
     }
 
-    pub(super) fn on_enqueued(&mut self, message: Arc<Message>, limits: &DeliveryLimits) {
+    /// Frees the buffered entries. A later read from storage returns them again.
+    pub(super) fn rewind(&mut self) {
+        if let Some(entry) = self.buffer.front() {
+            self.buffered_until = entry.first_seq();
+            if let Entry::Message(message) = entry {
+                self.next_bytes = message.content_bytes();
+            }
+        }
+        self.buffer.clear();
+        self.buffer.shrink_to(4); // The smallest allocation stays, for the next live message.
+    }
+
+    pub(super) fn is_reading(&self) -> bool {
+        self.pending_read.is_some()
+    }
+
+    pub(super) fn on_enqueued(&mut self, message: Arc<Message>) {
         let seq = message.seq;
         if seq < self.tail {
             // Ignore this notification about a new message, because a read from storage has already
@@ -104,11 +130,9 @@ impl PriorityQueue {
         }
         let is_contiguous = self.buffered_until == seq && self.pending_read.is_none();
         self.tail = seq + 1;
-        let has_capacity =
-            self.buffer.len() < limits.max_read_messages && self.bytes < limits.max_read_bytes;
-        if is_contiguous && has_capacity {
+        if is_contiguous && self.buffer.is_empty() {
             self.buffered_until = self.tail;
-            self.push(Entry::Message(message));
+            self.buffer.push_back(Entry::Message(message));
         }
     }
 
@@ -128,9 +152,9 @@ impl PriorityQueue {
         if let Ok(index) = self.buffer.binary_search_by_key(&seq, Entry::first_seq)
             && let Entry::Message(_) = self.buffer[index]
         {
-            self.remove_at(index);
+            self.buffer.remove(index);
             if reason.skip_reason().is_some() {
-                self.insert_skip(index, Gap { from: seq, to: seq, reason });
+                self.buffer.insert(index, Entry::Skip(Gap { from: seq, to: seq, reason }));
             }
         }
     }
@@ -160,12 +184,13 @@ impl PriorityQueue {
     /// Removes the first entry of the read-ahead buffer, which is the entry that
     /// [`PriorityQueue::peek`] returned.
     pub(super) fn pop(&mut self) {
-        self.remove_at(0);
+        self.buffer.pop_front();
     }
 
     /// Records that a read from storage has started. Returns the sequence number of the first
     /// message to read.
     pub(super) fn start_read(&mut self, read_id: u64) -> u64 {
+        self.next_bytes = 0;
         self.pending_read =
             Some(PendingRead { read_id, from: self.buffered_until, removed: Vec::new() });
         self.buffered_until
@@ -185,12 +210,12 @@ impl PriorityQueue {
         let mut gaps = page.gaps.into_iter().peekable();
         for item in page.items {
             while let Some(gap) = gaps.next_if(|gap| gap.from < item.seq) {
-                self.push(Entry::Skip(gap));
+                self.buffer.push_back(Entry::Skip(gap));
             }
-            self.push(Entry::Message(item));
+            self.buffer.push_back(Entry::Message(item));
         }
         for gap in gaps {
-            self.push(Entry::Skip(gap));
+            self.buffer.push_back(Entry::Skip(gap));
         }
         self.buffered_until = page.end;
         // The storage read may have returned new messages before their `Enqueued` events arrived.
@@ -200,40 +225,5 @@ impl PriorityQueue {
         for (seq, reason) in pending_read.removed {
             self.remove_buffered(seq, reason);
         }
-    }
-
-    fn push(&mut self, entry: Entry) {
-        if let Entry::Message(message) = &entry {
-            self.bytes += message.content_bytes();
-        }
-        self.buffer.push_back(entry);
-    }
-
-    fn remove_at(&mut self, index: usize) {
-        if let Some(Entry::Message(message)) = self.buffer.remove(index) {
-            self.bytes -= message.content_bytes();
-        }
-    }
-
-    /// Inserts a range of skipped sequence numbers into the read-ahead buffer at `index`. Merges it
-    /// with adjacent ranges that were skipped for the same reason.
-    fn insert_skip(&mut self, mut index: usize, mut gap: Gap) {
-        if let Some(Entry::Skip(after)) = self.buffer.get(index)
-            && after.reason == gap.reason
-            && after.from == gap.to + 1
-        {
-            gap.to = after.to;
-            self.buffer.remove(index);
-        }
-        if index > 0
-            && let Entry::Skip(before) = &self.buffer[index - 1]
-            && before.reason == gap.reason
-            && before.to + 1 == gap.from
-        {
-            gap.from = before.from;
-            index -= 1;
-            self.buffer.remove(index);
-        }
-        self.buffer.insert(index, Entry::Skip(gap));
     }
 }

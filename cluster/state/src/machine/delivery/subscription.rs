@@ -81,6 +81,12 @@ impl Subscription {
         self.in_flight == 0 || after <= u64::from(self.window.bytes)
     }
 
+    /// Returns the number of messages and bytes that still fit in the flow control window.
+    pub(super) fn free_window(&self) -> (usize, usize) {
+        let bytes = u64::from(self.window.bytes).saturating_sub(self.in_flight_bytes);
+        (self.window.messages.saturating_sub(self.in_flight) as usize, bytes as usize)
+    }
+
     pub(super) fn on_pushed(&mut self, position: (Priority, u64), bytes: usize) {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         let previous = self.unacked.insert(position, UnackedState::InFlight(bytes));
