@@ -206,6 +206,9 @@ impl MailboxState {
         if matches!(self.lease_state(), LeaseState::Held) && self.handle.try_claim() {
             self.process_batch()?;
         }
+        if let Some(delivery) = &mut self.delivery {
+            delivery.trim_offers(self.shard.time_ms());
+        }
         if !self.was_active && self.try_passivate() {
             // ractor handles a stop before any queued message. This actor therefore never takes
             // events that are meant for the mailbox's next actor.
@@ -307,7 +310,9 @@ impl MailboxState {
                 // available to them.
                 self.serve_waiters()
             }
-            MailboxEvent::Subscribe { id, generation, connected_ms, window, resume } => {
+            MailboxEvent::Subscribe { id, generation, connected_ms, window, mut resume } => {
+                self.retain_stored(&mut resume.delivered);
+                self.retain_stored(&mut resume.unconfirmed);
                 self.subscriptions.insert(id, SubscriptionCursor { generation, delivery_no: 0 });
                 // Discard the acknowledgements that `handle_input` returns for a new subscription.
                 // They need not be committed here, because the connection reports them again in its
@@ -350,6 +355,17 @@ impl MailboxState {
                 Ok(())
             }
         }
+    }
+
+    /// Drops the positions at which the mailbox has no message. A client can invent positions, and
+    /// no removal would ever free them. A later read reports a storage error.
+    fn retain_stored(&self, positions: &mut Vec<MessagePosition>) {
+        let mailbox = &self.handle.mailbox;
+        positions.retain(|&(priority, seq)| {
+            let found =
+                self.shard.read(|rows| queries::find_by_position(rows, mailbox, priority, seq));
+            !matches!(found, Ok(None))
+        });
     }
 
     /// Returns the messages in `acked` that are *retained*. A retained message was confirmed only

@@ -22,8 +22,8 @@ pub(super) const MAX_ATTACHED_DEVICES: usize = 1_000;
 /// Limit on the unwritten messages and bytes for each device on a shared WebSocket connection. The
 /// limit is small, so that a device with many waiting messages does not delay the other devices.
 const ATTACHED_WINDOW: DeliveryWindow = DeliveryWindow { messages: 16, bytes: 64 * 1024 };
-/// Estimated memory use of one attached device, in bytes.
-const ATTACHMENT_BYTES: usize = 2 * 1024;
+/// Estimated memory use of one attached device, including its mailbox actor, in bytes.
+const ATTACHMENT_BYTES: usize = 8 * 1024;
 /// Estimated memory use of tracking one unacknowledged message with the longest id, in bytes.
 pub(super) const UNACKED_ENTRY_BYTES: usize = 384;
 /// Batch size (in devices) and delay between batches for restarting message delivery. Delivery to a
