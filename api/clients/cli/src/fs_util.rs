@@ -13,19 +13,10 @@ use anyhow::Context as _;
 /// The permissions of a new file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileMode {
-    /// The file is readable by all users (mode 0644).
-    Public,
-    /// The file is readable only by its owner (mode 0600).
-    Private,
-}
-
-impl FileMode {
-    fn mode(self) -> u32 {
-        match self {
-            Self::Public => 0o644,
-            Self::Private => 0o600,
-        }
-    }
+    /// The file is readable by all users.
+    Public = 0o644,
+    /// The file is readable only by its owner.
+    Private = 0o600,
 }
 
 /// Creates a file, writes `content` and syncs it to disk.
@@ -34,7 +25,7 @@ impl FileMode {
 /// Returns [`io::ErrorKind::AlreadyExists`] if the file exists, or any other I/O error.
 pub fn create_new(path: &Path, content: &[u8], access: FileMode) -> io::Result<()> {
     let mut file =
-        OpenOptions::new().write(true).create_new(true).mode(access.mode()).open(path)?;
+        OpenOptions::new().write(true).create_new(true).mode(access as u32).open(path)?;
     file.write_all(content)?;
     file.sync_all()
 }

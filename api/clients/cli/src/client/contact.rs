@@ -130,8 +130,9 @@ fn open_local(
 ) -> Result<(DeviceEncryptionKey, ContactStore, Option<String>), ExitError> {
     let (device, url) = LocalDevice::from_args(device_args).or_exit(ExitReason::Configuration)?;
     let key = device.load_key().or_exit(ExitReason::Configuration)?;
-    let (encryption_key, contacts) = contact_store::open(&device.id, &key, &device.key_file)?;
-    Ok((encryption_key, contacts, url))
+    let contacts =
+        ContactStore::for_key_file(&device.key_file).or_exit(ExitReason::Configuration)?;
+    Ok((DeviceEncryptionKey::new(device.id, &key), contacts, url))
 }
 
 /// Returns the device's own link, and saves the link beside the key file.

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
-use heliograph_client::{Contact, ContactLink, DeviceEncryptionKey, DeviceKey, EnvelopeStore};
+use heliograph_client::{Contact, ContactLink, EnvelopeStore};
 use heliograph_cluster_api::model::DeviceId;
 
 use crate::{
@@ -169,17 +169,6 @@ pub(super) fn parse_link_argument(argument: &str) -> Result<ContactLink, ExitErr
         Ok(Some(link)) => Ok(link),
         _ => argument.parse::<ContactLink>().or_exit(ExitReason::Configuration),
     }
-}
-
-/// Returns the device's encryption key, and the store that holds the public keys of other devices.
-pub(super) fn open(
-    device: &DeviceId,
-    key: &DeviceKey,
-    key_file: &Path,
-) -> Result<(DeviceEncryptionKey, ContactStore), ExitError> {
-    let encryption_key = DeviceEncryptionKey::new(device.clone(), key);
-    let contacts = ContactStore::for_key_file(key_file).or_exit(ExitReason::Configuration)?;
-    Ok((encryption_key, contacts))
 }
 
 #[cfg(test)]

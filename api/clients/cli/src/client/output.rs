@@ -16,14 +16,6 @@ use serde::Serialize;
 use super::args::{GatewayArgs, ShellFlags};
 use crate::console::{OutputFormat, format_json, format_timestamp, shell_word};
 
-/// The JSON output of a command that lists or changes a device.
-#[derive(Serialize)]
-pub(super) struct DeviceOutput<'a> {
-    pub(super) device_id: &'a DeviceId,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) outcome: Option<&'static str>,
-}
-
 /// Prints a confirmation that the cluster accepted a message.
 pub(super) fn print_sent(
     output: OutputFormat,

@@ -134,9 +134,10 @@ async fn fetch_pending(
 ) -> Result<(), ReceiveError> {
     wait_for_message(session, args.wait).await?;
     let mut options = ReceiveOptions { limit: PAGE_SIZE, ..ReceiveOptions::default() };
-    let mut printer = Printer::new(args, session);
+    let (mut printer, device) = (Printer::new(args, session), session.device.clone());
     loop {
-        let page = fetch_page(session, options).await?;
+        let receive = async |nodes: &Nodes| nodes.try_each(|it| it.receive(&device, options)).await;
+        let page = with_valid_key(session, receive).await?;
         let mut acks = Vec::new();
         for message in &page {
             if printer.print(session, message)? {
@@ -172,15 +173,6 @@ async fn wait_for_message(session: &mut DeviceSession, wait: Duration) -> Result
         cursor.advance(&page)?;
     }
     Ok(())
-}
-
-async fn fetch_page(
-    session: &mut DeviceSession,
-    options: ReceiveOptions,
-) -> Result<Vec<ReceivedMessage>, ReceiveError> {
-    let device = session.device.clone();
-    with_valid_key(session, async |nodes| nodes.try_each(|it| it.receive(&device, options)).await)
-        .await
 }
 
 /// Sends `request`. If a node rejects the API key, registers the device again and repeats the

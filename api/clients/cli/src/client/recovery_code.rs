@@ -8,10 +8,10 @@ use clap::{Args, Subcommand};
 use heliograph_client::RecoveryCode;
 use heliograph_cluster_api::Env;
 use serde::Serialize;
+use serde_json::json;
 
 use super::{
     args::GatewayArgs,
-    output::DeviceOutput,
     session::{DeviceSession, call_with_retry},
 };
 use crate::{
@@ -124,7 +124,6 @@ async fn recover_device(gateway: &GatewayArgs, code: RecoveryCode) -> Result<(),
          with `heliograph recovery create`. Your contacts will encrypt for the old key until \
          you give them the output of `heliograph contact show`."
     );
-    let output = DeviceOutput { device_id: &session.device, outcome: Some("done") };
-    print_result(gateway.output, &output, text);
+    print_result(gateway.output, &json!({ "device_id": session.device, "outcome": "done" }), text);
     Ok(())
 }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::{
     args::GatewayArgs,
-    contact_store::{self, ContactStore},
+    contact_store::ContactStore,
     remote_error,
     target::{LocalDevice, Target},
 };
@@ -109,7 +109,8 @@ impl DeviceSession {
     fn new(Target { device, clients, context }: Target) -> Result<Self, ExitError> {
         let key = device.load_key().or_exit(ExitReason::Configuration)?;
         let LocalDevice { id: device, key_file } = device;
-        let (encryption_key, contacts) = contact_store::open(&device, &key, &key_file)?;
+        let encryption_key = DeviceEncryptionKey::new(device.clone(), &key);
+        let contacts = ContactStore::for_key_file(&key_file).or_exit(ExitReason::Configuration)?;
         let api_key_path = key_file.with_added_extension("api-key");
         let relay =
             RelayUrl::of(clients.clients()[0].endpoint()).or_exit(ExitReason::Configuration)?;
