@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use heliograph_client::NodeChange;
-use heliograph_cluster_api::admin::{ClusterStatus, NodeNumber, NodeState};
+use heliograph_cluster_api::admin::{ClusterStatus, NodeState};
 use indicatif::ProgressBar;
 use tokio::time::Instant;
 
@@ -38,8 +38,10 @@ async fn poll_until(
     condition: WaitCondition,
 ) -> Result<ClusterStatus, ExitError> {
     let bar = console::progress_bar("{spinner} {bar:30} {pos} of {len} {msg} ({elapsed})", 0);
-    let (mut last_response, mut removal) = (Instant::now(), RemovalTracker::default());
-    let mut reporter = BlockerReporter::default();
+    let (mut last_response, mut reporter) = (Instant::now(), BlockerReporter::default());
+    // The version of the cluster's metadata in which the node to remove was first seen leaving. A
+    // status with an older version comes from a node that is behind, and is ignored.
+    let mut leaving_since: Option<u64> = None;
     loop {
         match client.status().await {
             Ok(status) => {
@@ -50,8 +52,15 @@ async fn poll_until(
                     return Ok(status);
                 }
                 update_progress(&bar, remaining.count, remaining.unit);
-                if let Some(node) = condition.leaving_node() {
-                    removal.check_not_canceled(&status, node)?;
+                if let Some(id) = condition.leaving_node() {
+                    if status.nodes.iter().any(|it| it.id == id && it.state == NodeState::Leaving) {
+                        leaving_since.get_or_insert(status.topology_version);
+                    } else if leaving_since.is_some_and(|since| status.topology_version > since) {
+                        return Err(exit_error!(
+                            Remote,
+                            "the removal of node {id} was canceled: see `heliograph cluster audit`"
+                        ));
+                    }
                 }
                 reporter.update(condition.blocker(&status), &bar);
                 if let Some(node) = condition.removable_node(&status) {
@@ -67,37 +76,6 @@ async fn poll_until(
             Err(_) => bar.set_message("(no node is reachable)"),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Detects whether an operator cancels the removal of a node while `cluster remove --wait` is
-/// waiting for that removal.
-#[derive(Default)]
-struct RemovalTracker {
-    /// The version of the cluster's metadata in which the node was first seen leaving. A status
-    /// with an older version comes from a node that is behind, and is ignored.
-    leaving_since_version: Option<u64>,
-}
-
-impl RemovalTracker {
-    /// Returns an error if the removal of node `id` was canceled.
-    fn check_not_canceled(
-        &mut self,
-        status: &ClusterStatus,
-        id: NodeNumber,
-    ) -> Result<(), ExitError> {
-        if status.nodes.iter().any(|node| node.id == id && node.state == NodeState::Leaving) {
-            self.leaving_since_version.get_or_insert(status.topology_version);
-        } else if self
-            .leaving_since_version
-            .is_some_and(|leaving_since_version| status.topology_version > leaving_since_version)
-        {
-            return Err(exit_error!(
-                Remote,
-                "the removal of node {id} was canceled: see `heliograph cluster audit`"
-            ));
-        }
-        Ok(())
     }
 }
 

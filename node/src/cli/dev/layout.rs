@@ -113,16 +113,6 @@ impl NodeLayout {
         format!("http://{}", self.admin)
     }
 
-    /// Returns the MQTT URL for Meshtastic radios.
-    pub(super) fn mqtt_url(&self) -> String {
-        format!("mqtt://{}", self.mqtt)
-    }
-
-    /// Returns the URL for Mosaic clients.
-    pub(super) fn mosaic_url(&self) -> String {
-        format!("mosaic://{}", self.mosaic)
-    }
-
     /// Opens the node's log file for appending, rotating it first if it is too large.
     pub(super) fn open_log(&self) -> io::Result<fs::File> {
         let path = self.log_path();

@@ -17,41 +17,19 @@ const LIMITS: RequestLimits =
 /// long because Raft leader elections are slow on a busy machine.
 const MOSAIC_KEY_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The result of the latest request to a node's `/readyz` endpoint.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Readiness {
-    /// The node reported that it is ready to serve requests.
-    Ready,
-    /// The node reported that it cannot serve requests yet. The string gives the reason.
-    NotReady(String),
-    /// The node did not respond to the readiness probe.
-    Unreachable,
-}
-
-/// Polls the node at `address` until it is ready. Returns the last response if `deadline` passes
-/// first.
-pub(super) async fn wait_until_ready(address: SocketAddr, deadline: Instant) -> Readiness {
-    let mut last = Readiness::Unreachable;
+/// Polls the node at `address` until it is ready. If `deadline` passes first, returns the last
+/// reason that the node gave for not being ready, or "no response".
+pub(super) async fn wait_until_ready(address: SocketAddr, deadline: Instant) -> Result<(), String> {
+    let mut reason = "no response".to_owned();
     while Instant::now() < deadline {
-        if let Some(readiness) = probe(address).await {
-            if readiness == Readiness::Ready {
-                return readiness;
-            }
-            last = readiness;
+        match http_get(address, "/readyz").await {
+            Some((StatusCode::OK, _)) => return Ok(()),
+            Some((_, body)) => reason = String::from_utf8_lossy(&body).trim().into(),
+            None => {}
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    last
-}
-
-/// Sends one request to the `/readyz` endpoint of the node at `address`. Returns `None` if the
-/// request fails.
-async fn probe(address: SocketAddr) -> Option<Readiness> {
-    let (status, body) = http_get(address, "/readyz").await?;
-    Some(match status {
-        StatusCode::OK => Readiness::Ready,
-        _ => Readiness::NotReady(String::from_utf8_lossy(&body).trim().to_owned()),
-    })
+    Err(reason)
 }
 
 /// Waits for the Mosaic server's public key. Returns `None` on timeout.
@@ -118,17 +96,14 @@ mod tests {
     async fn wait_retries_until_node_is_ready() {
         let address = spawn_server(vec![NOT_READY, "garbage\r\n\r\n", READY]).await;
         let deadline = Instant::now() + Duration::from_secs(20);
-        assert_eq!(wait_until_ready(address, deadline).await, Readiness::Ready);
+        assert_eq!(wait_until_ready(address, deadline).await, Ok(()));
     }
 
     #[tokio::test]
     async fn wait_returns_last_response_at_deadline() {
         let address = spawn_server(vec![NOT_READY]).await;
         let deadline = Instant::now() + Duration::from_secs(1);
-        assert_eq!(
-            wait_until_ready(address, deadline).await,
-            Readiness::NotReady("why".to_owned())
-        );
+        assert_eq!(wait_until_ready(address, deadline).await, Err("why".to_owned()));
     }
 
     #[tokio::test]
@@ -137,6 +112,6 @@ mod tests {
         let address = listener.local_addr().unwrap();
         drop(listener);
         let deadline = Instant::now() + Duration::from_millis(300);
-        assert_eq!(wait_until_ready(address, deadline).await, Readiness::Unreachable);
+        assert_eq!(wait_until_ready(address, deadline).await, Err("no response".to_owned()));
     }
 }

@@ -21,8 +21,7 @@ use tokio::{
 use super::{
     layout::{DevLayout, NODE_SHUTDOWN_TIMEOUT, NodeLayout},
     node_process::{DesiredState, NodeProcess, tail_log},
-    quickstart,
-    readiness::{self, Readiness},
+    quickstart, readiness,
 };
 use crate::{
     cli::console::{self, outln, plural},
@@ -167,7 +166,7 @@ impl Supervisor<'_> {
                     Some(readiness) => {
                         let (index, readiness) = readiness.context("the readiness probe task failed")?;
                         let node = &self.layout.nodes[index];
-                        ensure_ready(node, readiness)?;
+                        readiness.map_err(|reason| not_ready_error(node, &reason))?;
                         bar.inc(1);
                     }
                 },
@@ -292,8 +291,8 @@ impl Supervisor<'_> {
             pid: self.pids.get(&node.id).copied().unwrap_or_default(),
             http_url: node.http_url(),
             admin_url: node.admin_url(),
-            mqtt_url: node.mqtt_url(),
-            mosaic_url: node.mosaic_url(),
+            mqtt_url: format!("mqtt://{}", node.mqtt),
+            mosaic_url: format!("mosaic://{}", node.mosaic),
             data_dir: node.data_dir(),
             config: node.config_path(),
             log: node.log_path(),
@@ -311,19 +310,11 @@ impl Supervisor<'_> {
     }
 }
 
-fn ensure_ready(node: &NodeLayout, readiness: Readiness) -> Result<(), ExitError> {
-    let reason = match readiness {
-        Readiness::Ready => return Ok(()),
-        Readiness::NotReady(reason) => reason,
-        Readiness::Unreachable => "no response".to_owned(),
-    };
+fn not_ready_error(node: &NodeLayout, reason: &str) -> ExitError {
     let log = node.log_path();
     print_tail(&log);
     let (id, seconds, log) = (node.id, READY_TIMEOUT.as_secs(), log.display());
-    Err(exit_error!(
-        Cluster,
-        "node {id} was not ready after {seconds} seconds: {reason}; see {log}"
-    ))
+    exit_error!(Cluster, "node {id} was not ready after {seconds} seconds: {reason}; see {log}")
 }
 
 fn format_exit_status(status: &io::Result<ExitStatus>) -> String {

@@ -24,11 +24,17 @@ use crate::{
 /// The printed total also counts the omitted rows.
 const MAX_PRUNE_ROWS: usize = 20;
 
-/// The pages of a storage report, combined.
+/// The pages of a storage report, combined. It is also the JSON output.
+#[derive(Serialize)]
 struct Report {
     /// The total for each user and type of data, largest first.
-    rows: Vec<MosaicUsage>,
+    usage: Vec<MosaicUsage>,
+    /// The number of smaller rows that `usage` leaves out. `items` and `bytes` include them.
+    omitted: usize,
+    items: u64,
+    bytes: u64,
     /// The hashes of the related blobs that pruning leaves in place.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     remaining: BTreeSet<String>,
 }
 
@@ -39,8 +45,8 @@ pub(super) async fn usage(
     top: usize,
 ) -> Result<(), ExitError> {
     let selector = MosaicSelector::from(selector);
-    let usage = collect_usage(admin, async |api, cursor| api.mosaic_usage(&selector, cursor).await);
-    print_usage(admin.output, usage.await?, top, "Total");
+    let usage = collect(admin, top, async |api, cursor| api.mosaic_usage(&selector, cursor).await);
+    print_usage(admin.output, usage.await?, "Total");
     Ok(())
 }
 
@@ -51,11 +57,11 @@ pub(super) async fn prune(
     dry_run: bool,
 ) -> Result<(), ExitError> {
     let selector = MosaicSelector::from(selector);
-    let usage = collect_usage(admin, async |api, cursor| {
+    let usage = collect(admin, MAX_PRUNE_ROWS, async |api, cursor| {
         api.prune_mosaic(&selector, dry_run, cursor).await
     });
     let label = if dry_run { "Would remove" } else { "Removed" };
-    print_usage(admin.output, usage.await?, MAX_PRUNE_ROWS, label);
+    print_usage(admin.output, usage.await?, label);
     Ok(())
 }
 
@@ -71,9 +77,10 @@ impl From<&SelectorArgs> for MosaicSelector {
     }
 }
 
-/// Fetches all pages of a Mosaic storage report.
-async fn collect_usage(
+/// Fetches all pages of a Mosaic storage report. Keeps the `top` largest rows, or all if it is 0.
+async fn collect(
     admin: &AdminArgs,
+    top: usize,
     fetch: impl AsyncFn(&AdminClient, Option<&str>) -> Result<MosaicUsagePage, ClientError>,
 ) -> Result<Report, ExitError> {
     let (client, mut remaining) = (ClusterClient::from_args(admin)?, BTreeSet::new());
@@ -94,27 +101,18 @@ async fn collect_usage(
     let mut rows: Vec<_> =
         rows.map(|((key, kind), (items, bytes))| MosaicUsage { key, kind, items, bytes }).collect();
     rows.sort_by_key(|row| Reverse(row.bytes));
-    Ok(Report { rows, remaining })
-}
-
-fn print_usage(output: OutputFormat, report: Report, top: usize, label: &str) {
-    #[derive(Serialize)]
-    struct Output {
-        usage: Vec<MosaicUsage>,
-        omitted: usize,
-        items: u64,
-        bytes: u64,
-        #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-        remaining: BTreeSet<String>,
-    }
-    let Report { mut rows, remaining } = report;
     let items: u64 = rows.iter().map(|row| row.items).sum();
     let bytes: u64 = rows.iter().map(|row| row.bytes).sum();
     let omitted = if top == 0 { 0 } else { rows.len().saturating_sub(top) };
     rows.truncate(rows.len() - omitted);
+    Ok(Report { usage: rows, omitted, items, bytes, remaining })
+}
+
+fn print_usage(output: OutputFormat, report: Report, label: &str) {
     if output == OutputFormat::Json {
-        return print_json(&Output { usage: rows, omitted, items, bytes, remaining });
+        return print_json(&report);
     }
+    let Report { usage: rows, omitted, items, bytes, remaining } = report;
     if !rows.is_empty() {
         outln!("{:<58}  {:<16}  {:>8}  {:>11}", "KEY", "KIND", "ITEMS", "SIZE");
     }
