@@ -8,8 +8,9 @@ use std::time::Duration;
 use heliograph_mesh_wire::{Channel, Data, KeyTooLong, Packet, PortNum};
 use serde::{Deserialize, Serialize};
 
-/// The settings of one Meshtastic channel.
-#[derive(Clone)]
+/// The settings of one Meshtastic channel. `Debug` omits the key to keep it out of logs.
+#[derive(Clone, derive_more::Debug)]
+#[debug("ChannelConfig {{ id: {id:?}, .. }}")]
 pub struct ChannelConfig {
     /// The name by which operators and web users refer to the channel. It must be unique.
     pub id: String,
@@ -43,13 +44,6 @@ impl ChannelConfig {
             web_access: WebAccess::None,
             post_airtime: Self::DEFAULT_POST_AIRTIME,
         }
-    }
-}
-
-/// Omits the key to keep it out of logs.
-impl std::fmt::Debug for ChannelConfig {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ChannelConfig").field("id", &self.id).finish_non_exhaustive()
     }
 }
 

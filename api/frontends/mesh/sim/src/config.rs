@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use heliograph_mesh_wire::{Channel, limits::MAX_LONG_NAME_BYTES};
+use smart_default::SmartDefault;
 
 /// Maximum number of radios in one simulated mesh.
 const MAX_NODES: usize = 50;
@@ -11,23 +12,29 @@ const MAX_NODES: usize = 50;
 const MAX_NAME_BYTES: usize = MAX_LONG_NAME_BYTES - " 50".len();
 
 /// Settings for a simulated gateway radio and its mesh.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, SmartDefault)]
 pub struct RadioSimConfig {
     /// Name of the gateway radio. The other radios append a number to it.
+    #[default("Radio".to_owned())]
     pub name: String,
     /// Number of radios. The first radio is the gateway.
+    #[default(1)]
     pub nodes: usize,
     /// The channel shared by all radios. Its key encrypts acknowledgments and node info.
+    #[default(Channel::new("LongFast", &[1]).expect("a 1-byte key is within the length limit"))]
     pub channel: Channel,
     /// Prefix of the gateway's MQTT topics.
+    #[default("msh/EU_868".to_owned())]
     pub root_topic: String,
     /// MQTT username. Defaults to the gateway's node id if only a password is set.
     pub username: String,
     /// MQTT password, at most 31 bytes.
     pub password: String,
     /// Delay before reconnecting after all servers have been tried.
+    #[default(Duration::from_secs(30))]
     pub reconnect_delay: Duration,
     /// MQTT keep-alive interval in seconds. The firmware always uses 15.
+    #[default(15)]
     pub keep_alive_secs: u16,
     /// Whether a connected application acts as the radio's MQTT proxy.
     pub proxy_enabled: bool,
@@ -37,33 +44,13 @@ pub struct RadioSimConfig {
     /// Whether the MQTT server has a private IP address. To a public address, the gateway does not
     /// publish the channel packets of other radios that have "OK to MQTT" off, which include their
     /// node info and acknowledgments.
+    #[default(true)]
     pub is_server_private: bool,
     /// Whether the proxy application uses a serial cable, which stays connected during a restart.
     pub is_serial: bool,
     /// Whether the radios start with firmware 2.7, whose node numbers are not derived from their
     /// keys. See [`RadioSim::upgrade_firmware`](crate::RadioSim::upgrade_firmware).
     pub has_old_firmware: bool,
-}
-
-impl Default for RadioSimConfig {
-    fn default() -> Self {
-        Self {
-            name: "Radio".into(),
-            nodes: 1,
-            channel: Channel::new("LongFast", &[1])
-                .expect("a 1-byte key is within the length limit"),
-            root_topic: "msh/EU_868".into(),
-            username: String::new(),
-            password: String::new(),
-            reconnect_delay: Duration::from_secs(30),
-            keep_alive_secs: 15,
-            proxy_enabled: false,
-            ignores_mqtt: false,
-            is_server_private: true,
-            is_serial: false,
-            has_old_firmware: false,
-        }
-    }
 }
 
 /// An invalid value in the simulator configuration.

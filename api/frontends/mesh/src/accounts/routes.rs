@@ -18,9 +18,10 @@ use super::lifecycle;
 use crate::{
     auth::{VerifiedToken, revocation},
     codes,
+    gateways::former_id,
     model::{
         account::{AccountRow, VirtualNode, account_entity},
-        gateway::{PasswordHash, SharedLoginRow, gateway_entity},
+        gateway::gateway_entity,
         node::node_entity,
         suspension,
     },
@@ -125,7 +126,7 @@ pub(crate) async fn set_account_node(
     {
         return Err(codes::TOO_MANY_KEY_CHANGES.into());
     }
-    if entities.read(&gateway_entity(number.0), deadline, is_registered_gateway).await? {
+    if entities.read(&gateway_entity(number.0), deadline, former_id::is_added).await? {
         return Err(codes::NODE_ID_TAKEN.into());
     }
     let claim =
@@ -136,11 +137,6 @@ pub(crate) async fn set_account_node(
     let set = |txn: &mut Transaction<'_>| lifecycle::set_node(txn, &node);
     entities.transact(&account, entities.new_idempotency_key(), deadline, set).await?;
     Ok(Json(NodeIdResponse { node_id: number }))
-}
-
-fn is_registered_gateway(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
-    let has_password = txn.get::<PasswordHash>("")?.is_some();
-    Ok(has_password || txn.get::<SharedLoginRow>(SharedLoginRow::KEY)?.is_some())
 }
 
 /// Reserves unique packet ids for encrypting messages.

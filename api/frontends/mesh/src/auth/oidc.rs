@@ -1,7 +1,7 @@
 //! Verifies tokens from external issuers, such as OpenID Connect providers. They grant the same
 //! access as the cluster's own tokens.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
@@ -27,7 +27,8 @@ const JWKS_CACHE_TTL: Duration = Duration::from_secs(60 * 60);
 const MIN_JWKS_FETCH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An external identity provider whose tokens are accepted.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ExternalIssuer {{ issuer: {issuer:?}, .. }}")]
 pub struct ExternalIssuer {
     /// The required value of the `iss` claim.
     pub issuer: String,
@@ -44,12 +45,6 @@ pub enum IssuerKeys {
     Url(String),
     /// A shared secret, for HS256.
     Secret(Zeroizing<String>),
-}
-
-impl fmt::Debug for ExternalIssuer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ExternalIssuer").field("issuer", &self.issuer).finish_non_exhaustive()
-    }
 }
 
 /// All configured external issuers and their cached keys.

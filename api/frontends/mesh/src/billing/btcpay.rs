@@ -2,7 +2,7 @@
 //!
 //! Reference: `https://docs.btcpayserver.org/API/Greenfield/v1/`.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use heliograph_egress::{Dependency, EgressClient, EgressPolicy, RequestError, RequestLimits};
 use heliograph_server::Problem;
@@ -24,7 +24,8 @@ const REQUEST_LIMITS: RequestLimits =
 const SIGNATURE_PREFIX: &str = "sha256=";
 
 /// Connection settings for the BTCPay server.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("BillingConfig {{ url: {url:?}, .. }}")]
 pub struct BillingConfig {
     /// Base URL of the BTCPay server, such as `https://pay.example.org`.
     pub url: String,
@@ -45,12 +46,6 @@ impl BillingConfig {
     /// Returns the reason that the request failed. The request is read-only and safe to retry.
     pub async fn check(self) -> Result<(), RequestError> {
         BtcPayClient::new(self).list_page(0, 1).await.map(drop).map_err(|error| error.0)
-    }
-}
-
-impl fmt::Debug for BillingConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BillingConfig").field("url", &self.url).finish_non_exhaustive()
     }
 }
 

@@ -1,6 +1,6 @@
 //! Authenticates gateways that connect over MQTT.
 
-use std::{net::IpAddr, sync::Arc};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use heliograph_cluster_api::storage;
@@ -84,11 +84,6 @@ impl GatewayAuthenticator {
         self.login_limiter.record_success(client_addr, number);
         Ok(gateway)
     }
-
-    fn is_trusted(&self, address: Option<IpAddr>) -> bool {
-        let networks = &self.trusted_networks;
-        address.is_some_and(|address| networks.iter().any(|network| network.contains(address)))
-    }
 }
 
 impl Authenticator for GatewayAuthenticator {
@@ -98,7 +93,10 @@ impl Authenticator for GatewayAuthenticator {
     ) -> BoxFuture<'_, Result<Arc<dyn GatewayLink>, LoginError>> {
         Box::pin(async move {
             let radio = login.node_number().ok_or(LoginError::BadCredentials)?.0;
-            let is_trusted = self.is_trusted(login.peer.address);
+            let is_trusted = login
+                .peer
+                .address
+                .is_some_and(|ip| Subnet::any_contains(&self.trusted_networks, ip));
             let presented_hash = (!is_trusted).then(|| hash_password(&login.password));
             let number = match presented_hash {
                 Some(hash) => self.check_password(radio, hash, login.peer.client_addr).await?,

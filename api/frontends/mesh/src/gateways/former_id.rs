@@ -52,6 +52,7 @@ pub(super) async fn resolve(cluster: &ClusterClient, number: u32) -> Result<u32,
     Ok(former.map_or(number, |former| former.number))
 }
 
-fn is_added(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+/// Returns `true` if the gateway has a password or a shared login.
+pub(crate) fn is_added(txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
     Ok(txn.get::<PasswordHash>("")?.is_some() || shared_login(txn)?.is_some())
 }
