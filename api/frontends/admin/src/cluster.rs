@@ -4,14 +4,15 @@ use std::{str::FromStr, sync::Arc};
 
 use axum::extract::{FromRequestParts, State};
 use heliograph_admin_wire::{
-    ChangeResponse, ConfirmPlanRequest, CountOutcome, DrainRequest, NodeInviteRequest,
-    QuotaRequest, SalvageRequest,
+    ApplyRequest, ChangeResponse, ConfirmPlanRequest, CountOutcome, DrainRequest,
+    NodeInviteRequest, QuotaRequest, SalvageRequest,
 };
 use heliograph_cluster_api::{
     ClusterServices, SettingValues,
     admin::{
-        AdminCommand, AdminOutcome, ClockAction, ClusterAdmin, ClusterStatus, DeadLetterAction,
-        DeadLetterId, DesiredState, DrainUntil, NodeState, PendingIssues, SalvageReport,
+        AdminCommand, AdminOutcome, ApplyReport, ClockAction, ClusterAdmin, ClusterStatus,
+        DeadLetterAction, DeadLetterId, DesiredState, DrainUntil, NodeState, PendingIssues,
+        SalvageReport,
     },
     model::DeviceId,
 };
@@ -76,6 +77,34 @@ pub(crate) async fn init(
 ) -> Result<Json<ChangeResponse>, Problem> {
     values::desired_state(&audit, &initial, false);
     execute(&*admin, AdminCommand::Init { initial }).await
+}
+
+/// Declare the nodes, replica count, zones and settings that the cluster should have.
+///
+/// The cluster accepts or rejects the request as a whole, and the request is safe to repeat. The
+/// field `desired` of the cluster status shows the progress.
+#[utoipa::path(
+    post, path = "/admin/v1/apply", operation_id = "applyDesiredState", tag = "cluster",
+    request_body = ApplyRequest,
+    responses(
+        (status = 200, description = "The values that change", body = ApplyReport),
+        codes::BAD_JSON, codes::VALIDATION_FAILED, ChangeProblems,
+    ),
+)]
+pub(crate) async fn apply(
+    State(admin): Admin,
+    audit: AuditDetails,
+    Json(ApplyRequest { desired, dry_run }): Json<ApplyRequest>,
+) -> Result<Json<ApplyReport>, Problem> {
+    values::desired_state(&audit, &desired, dry_run);
+    let report = admin.apply(desired, dry_run, deadline()).await.map_err(to_problem)?;
+    values::applied_changes(&audit, &report.changes);
+    if report.stored {
+        // Log no values, because some settings contain the addresses of clients.
+        let changed = Vec::from_iter(report.changes.iter().map(|change| &change.key));
+        tracing::info!(action = "apply", ?changed, "admin command accepted");
+    }
+    Ok(Json(report))
 }
 
 /// Allow a new node to join.

@@ -66,7 +66,6 @@ mod console;
 mod cookies;
 mod credentials;
 mod deadline;
-mod desired;
 mod error;
 mod identity_routes;
 mod last_backup;

@@ -14,7 +14,7 @@ use crate::{
     ca::{self, CLUSTER_CA, CaCheck},
     cluster, console,
     credentials::{CREDENTIALS, Credentials},
-    desired, identity_routes as identity,
+    identity_routes as identity,
     last_backup::{self, LAST_BACKUP},
     oidc::{self, OidcConfig},
     secrets,
@@ -116,7 +116,7 @@ impl Frontend for AdminFrontend {
             .add("admin_authority", &ca_state, routes!(ca::store))
             .add("admin_last_backup", entities, routes!(last_backup::read, last_backup::record))
             .add("admin_status", admin, routes!(cluster::status))
-            .add("admin_apply", admin, routes!(desired::apply))
+            .add("admin_apply", admin, routes!(cluster::apply))
             .add("admin_init", admin, routes!(cluster::init))
             .add("admin_invite", admin, routes!(cluster::invite))
             .add("admin_replace", admin, routes!(cluster::replace))
