@@ -93,6 +93,38 @@ fn sim_restored_node_accepts_no_data_until_the_others_have_copies() {
 
 #[test]
 #[ignore = "slow"]
+fn sim_majority_that_joined_after_the_last_checkpoint_survives_a_power_cut() {
+    run(|seed| async move {
+        let [backup] = take_backups(seed).await;
+        let mut world = World::for_restore(seed, ClusterSpec::THREE_NODES);
+        world.configure = |config| {
+            use_only_seeds(config);
+            config.checkpoint.max_age = secs(3600);
+            config.checkpoint.max_snapshot_age = secs(3600);
+            config.key_rotation_interval = secs(3600);
+        };
+        world.restore(2, &backup).await;
+        start(&mut world, 0..3).await;
+        let desired = DesiredState { nodes: Some((1..=3).collect()), ..Default::default() };
+        eventually("the nodes are listed", secs(60), async || world.try_apply(2, &desired).await)
+            .await;
+        check_restored(&mut world).await;
+        world.wait_until_replicated().await;
+
+        // The new nodes have saved only the snapshot that they received, which lists neither.
+        for restarted in [0..2, 1..3, 0..3] {
+            (0..3).for_each(|index| world.crash(index));
+            world.start_node(restarted.start).await;
+            assert_eq!(world.topology().members.len(), 1, "the checkpoint should be outdated");
+            start(&mut world, restarted.skip(1)).await;
+            world.wait_until_ready().await;
+        }
+        check_restored(&mut world).await;
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn sim_nodes_restored_from_different_backups_wait_for_the_operator() {
     run(|seed| async move {
         let [older, newer] = take_backups(seed).await;
