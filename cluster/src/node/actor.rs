@@ -29,7 +29,7 @@ use crate::{
     process::NodeFailure,
     recovery::integrity::{self},
     replication::{
-        raft::{GroupLog, RaftGroup, RaftRole, ShardObserver as _, raft_id},
+        raft::{GroupLog, RaftGroup, RaftRole, ShardObserver as _, position, raft_id},
         replicas::{QuarantineReason, ReplicaRequest},
         shard::{
             actor::{RaftShard, ShardActor, ShardMessage, ShardState},
@@ -148,13 +148,13 @@ impl NodeState {
         &mut self,
         myself: &ActorRef<ReplicaRequest>,
     ) -> Result<(), NodeFailure> {
+        let metadata = self.node.replicas.group(METADATA_GROUP);
+        if let Some(applied) = metadata.as_ref().and_then(|it| it.state.applied().log_id) {
+            self.node.membership.on_metadata_applied(position(&applied));
+        }
         // Check this before reading the topology, because the metadata may catch up in between. A
         // stale topology that counts as current would start empty replicas under old Raft ids.
-        let is_current = self
-            .node
-            .replicas
-            .group(METADATA_GROUP)
-            .is_some_and(|metadata| metadata.is_up_to_date());
+        let is_current = metadata.is_some_and(|metadata| metadata.is_up_to_date());
         let Some(topology) = self.node.membership.topology() else { return Ok(()) };
         if !topology.member(self.node.membership.local_id()).is_some_and(|member| member.admitted) {
             // Run no replicas until the cluster has admitted this node and recorded the id of its

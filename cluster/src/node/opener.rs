@@ -1,22 +1,27 @@
 //! Opens the stored state of a local replica and starts its Raft instance.
 
-use std::{io, sync::Arc};
+use std::{collections::BTreeSet, io, sync::Arc};
 
-use heliograph_storage::{GroupId, GroupState};
-use heliograph_transport::BoxFuture;
+use heliograph_storage::{GroupId, GroupState, MemoryRows};
+use heliograph_transport::{BoxFuture, NodeId};
+use openraft::{EntryPayload, RaftLogReader as _};
 
 use crate::{
     control::splits::StateOpener,
     messaging::leader::Leader,
-    metadata::group_ids::{METADATA_GROUP, group_of},
+    metadata::{
+        Enrollment, MetadataCommand, MetadataStateMachine,
+        group_ids::{METADATA_GROUP, group_of},
+        topology::Topology,
+    },
     model::ShardId,
     process::{NodeFailure, Process},
     recovery::integrity::IntegrityChecker,
     replication::{
         membership::Membership,
         raft::{
-            GroupKind, GroupLog, GroupNetworkFactory, RaftGroup, ReplicaIntegrity, ReplicaState,
-            RevertedReplicas, SnapshotTransfers, WriteStall, raft_id,
+            GroupKind, GroupLog, GroupNetworkFactory, Payload, RaftGroup, ReplicaIntegrity,
+            ReplicaState, RevertedReplicas, SnapshotTransfers, WriteStall, node_of, raft_id,
         },
         replicas::Replicas,
     },
@@ -64,8 +69,16 @@ impl ReplicaOpener {
         incarnation: u32,
     ) -> Result<Arc<RaftGroup>, OpenError> {
         let kind = GroupKind::Meta(self.membership.topology.clone());
-        self.start_group(METADATA_GROUP, self.open_state(METADATA_GROUP, kind, incarnation).await)
-            .await
+        let open = async {
+            let state = self.open_state(METADATA_GROUP, kind, incarnation).await?;
+            let (mut log, next) = (state.log().clone(), state.applied().next_index());
+            let payloads = log.try_get_log_entries(next..).await?.into_iter().map(|it| it.payload);
+            let machine = MetadataStateMachine::load(&state.store().read());
+            let logged = replay_topology(machine.map_err(io::Error::other)?, payloads);
+            *self.membership.logged_topology.lock() = log.state().last.zip(logged.map(Arc::new));
+            io::Result::Ok(state)
+        };
+        self.start_group(METADATA_GROUP, open.await).await
     }
 
     /// Starts the Raft instance of a group with the result of opening its state.
@@ -171,5 +184,75 @@ impl StateOpener for ReplicaOpener {
             let kind = GroupKind::Shard { shard, limits, observer };
             self.open_state(group_of(shard), kind, incarnation).await
         })
+    }
+}
+
+/// Returns the topology after applying log entries that may be uncommitted. A new member counts
+/// only if a later Raft membership names it, which proves that its admission was committed.
+fn replay_topology(
+    mut machine: MetadataStateMachine,
+    payloads: impl Iterator<Item = Payload>,
+) -> Option<Topology> {
+    use MetadataCommand::{Enroll, Invite};
+    let (mut unproven, mut rows) = (BTreeSet::<NodeId>::new(), MemoryRows::default());
+    for payload in payloads {
+        if let EntryPayload::Membership(membership) = &payload {
+            unproven.retain(|node| membership.nodes().all(|(id, _)| node_of(*id) != *node));
+        } else if let EntryPayload::Normal(data) = &payload {
+            let command = MetadataCommand::decode(&data.0)?;
+            if let Invite { node, .. } | Enroll(Enrollment { node, .. }) = &command {
+                unproven.extend(machine.topology()?.member(*node).is_none().then_some(*node));
+            }
+            machine.apply(&mut rows, command);
+        }
+    }
+    let mut topology = machine.topology()?.clone();
+    topology.members.retain(|member| !unproven.contains(&member.id));
+    Some(topology)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        metadata::{
+            group_placement::Placement, member::ClusterMember, settings::ClusterSettings,
+            topology::Extensions,
+        },
+        replication::raft::{EntryData, forced_membership},
+    };
+
+    #[test]
+    fn removed_node_is_logged_as_a_member_again_only_if_its_admission_was_committed() {
+        let (first, node) = (NodeId(1), NodeId(2));
+        let member = |id| ClusterMember::initial(id, format!("old-{id}:1"), String::new());
+        let checkpoint = Topology {
+            version: 1,
+            members: vec![member(first), member(node)],
+            metadata: Placement::initial(&[first]),
+            shards: vec![Placement::initial(&[first])],
+            settings: ClusterSettings::default(),
+            features: 0,
+            extensions: Extensions::default(),
+        };
+        let mut rows = MemoryRows::default();
+        MetadataStateMachine::overwrite(&mut rows, &checkpoint);
+        let addresses_after = |count| {
+            let (address, zone) = ("new:1".to_owned(), String::new());
+            let commands = [
+                MetadataCommand::SetAddress { node, address: "moved:1".into() },
+                MetadataCommand::Remove { node },
+                MetadataCommand::Invite { node, address, zone, token_hash: None },
+            ];
+            let commands = commands.map(|it| EntryPayload::Normal(EntryData(it.encode())));
+            let [voters, learners] = [first, node].map(|id| BTreeSet::from([raft_id(id, 0)]));
+            let membership = EntryPayload::Membership(forced_membership(&voters, &learners));
+            let payloads = commands.into_iter().chain([membership]).take(count);
+            let topology =
+                replay_topology(MetadataStateMachine::load(&rows).unwrap(), payloads).unwrap();
+            topology.member(node).map(|member| member.address.clone())
+        };
+        let addresses = [1, 2, 3, 4].map(addresses_after);
+        assert_eq!(addresses, [Some("moved:1".into()), None, None, Some("new:1".to_owned())]);
     }
 }

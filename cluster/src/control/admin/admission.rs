@@ -96,7 +96,7 @@ impl Request for Applicant {
     type Response = JoinResponse;
 
     async fn handle(self, admission: &Admission, call: Call) -> Option<JoinResponse> {
-        let Some(topology) = admission.membership.topology() else {
+        let Some(topology) = admission.membership.newest_topology() else {
             admission.add_candidate(call.from, self);
             return Some(JoinResponse::NoCluster(admission.candidates()));
         };

@@ -19,6 +19,7 @@ use std::{
 };
 
 use heliograph_cluster_api::{Connectivity, Secrets};
+use heliograph_storage::LogPosition;
 use heliograph_transport::{Network, NodeId};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -52,6 +53,9 @@ component! {
         pub(crate) network: Arc<dyn Network>,
     } state {
         pub(crate) topology: watch::Sender<Option<Arc<Topology>>>,
+        /// The topology at the end of the metadata log at startup, with the position of that end.
+        /// The voters may have changed since the checkpoint, and only a leader can apply the log.
+        pub(crate) logged_topology: Mutex<Option<(LogPosition, Arc<Topology>)>>,
         /// Paces the transfers of snapshots and missing blobs between this node and its peers.
         pub(crate) catch_up: Arc<CatchUpLimiter> =
             CatchUpLimiter::new(network, &topology.subscribe()),
@@ -101,6 +105,20 @@ impl Membership {
         self.topology.borrow().clone()
     }
 
+    /// Returns the newer of the applied and the logged topology. It may be uncommitted, so use it
+    /// only to find peers.
+    pub(crate) fn newest_topology(&self) -> Option<Arc<Topology>> {
+        let logged = self.logged_topology.lock().clone().map(|(_, topology)| topology);
+        logged.into_iter().chain(self.topology()).max_by_key(|topology| topology.version)
+    }
+
+    /// Forgets the logged topology once its entries are applied, or replaced in a later term.
+    pub(crate) fn on_metadata_applied(&self, applied: LogPosition) {
+        if self.logged_topology.lock().take_if(|(end, _)| *end <= applied).is_some() {
+            self.connect_peers();
+        }
+    }
+
     /// Returns the cluster's secrets, or `None` if this node has none or a peer has newer secrets.
     pub(crate) fn secrets(&self) -> Option<Secrets> {
         let secrets = self.topology.borrow().as_ref()?.settings.secrets.clone();
@@ -121,7 +139,7 @@ impl Membership {
         }
         let initial = self.initial_members().into_iter();
         let mut peers: BTreeMap<_, _> = initial.map(|it| (it.id, it.address)).collect();
-        if let Some(topology) = self.topology() {
+        if let Some(topology) = self.newest_topology() {
             for member in &topology.members {
                 peers.entry(member.id).or_insert_with(|| member.address.clone());
             }
@@ -137,7 +155,7 @@ impl Membership {
     pub(crate) fn connect_peers(&self) {
         let mut addresses = self.peers();
         let peers = BTreeSet::from_iter(addresses.iter().map(|(node, _)| *node));
-        let topology = self.topology();
+        let topology = self.newest_topology();
         let members = topology.iter().flat_map(|topology| &topology.members);
         let others = members.map(|it| (it.id, it.address.clone())).chain(self.address_hints());
         addresses.extend(others.filter(|(node, _)| peers.contains(node)));
