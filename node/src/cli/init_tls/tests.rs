@@ -10,7 +10,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem:
 
 use heliograph_transport::{NodeId, identity::node_dns_name};
 
-use super::{InitTlsError, add_nodes, create, renewal};
+use super::{CLIENT_CA, InitTlsError, add_nodes, create, read_pair, renewal};
 use crate::{
     clock,
     pki::{NodeSpec, cluster_file::ClusterFile},
@@ -233,6 +233,22 @@ fn handshakes_succeed_at_every_ca_rotation_step() {
     assert_handshakes_succeed();
     renewal::retire_old_cas(dir.path()).unwrap();
     assert_handshakes_succeed();
+}
+
+#[test]
+fn replaced_client_ca_is_kept() {
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    init_pki(dir.path());
+    init_pki(other.path());
+    let key_of = |name: &str| read_pair(dir.path(), name).unwrap().key;
+    let (old_key, now) = (key_of(CLIENT_CA), clock::since_epoch());
+    let restored = read_pair(other.path(), CLIENT_CA).unwrap();
+    // A repeated call must not overwrite the CA that the first call has kept.
+    for _ in 0..2 {
+        renewal::replace_client_ca(dir.path(), &restored, now).unwrap();
+        assert_eq!(key_of(CLIENT_CA), restored.key);
+        assert_eq!(key_of(&format!("replaced-client-ca-{}", now.as_secs())), old_key);
+    }
 }
 
 #[test]

@@ -116,9 +116,13 @@ fn backup_is_restored_into_a_new_server_that_clients_still_trust() {
 
     let ca_file = site.dir.path().join("relay/tls/client-ca.crt");
     let trusted_ca = std::fs::read_to_string(&ca_file).unwrap();
+    let source = "--from backup --private-key-file backup.key";
+    succeed(&mut site.heliograph("init-tls --dir relay/tls --rotate-ca"));
+    let mut restore_ca = site.heliograph(&format!("backup restore-ca {source} --dir relay/tls"));
+    let error = utf8(&restore_ca.output().unwrap().stderr);
+    assert!(error.contains("belongs to the cluster that the backup was taken from"), "{error}");
     std::fs::remove_dir_all(site.dir.path().join("relay")).unwrap();
     succeed(&mut site.heliograph(&format!("{SERVE} --check")));
-    let source = "--from backup --private-key-file backup.key";
     succeed(&mut site.heliograph(&format!("restore {source} --config relay/heliograph.toml")));
     let _server = site.serve();
     assert_eq!(std::fs::read_to_string(&ca_file).unwrap(), trusted_ca);
