@@ -154,8 +154,8 @@ pub(super) struct VerifyBackupArgs {
 /// Arguments of `backup restore-ca`.
 #[derive(Debug, Args)]
 #[command(after_help = "Replaces the client CA in the directory, and issues the nodes' \
-    certificates again. A server of `serve --domain` does not need this command, because \
-    `heliograph restore` restores its CA.")]
+    certificates again. Keeps the previous CA as replaced-client-ca-TIME. For a server of \
+    `serve --domain`, `heliograph restore` does this.")]
 pub(super) struct RestoreCaArgs {
     /// The backup that contains the CA.
     #[command(flatten)]

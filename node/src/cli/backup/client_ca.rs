@@ -11,11 +11,12 @@ use super::{
 use crate::{
     cli::{
         console::{self, outln},
-        init_tls::{self, CLIENT_CA},
+        init_tls::{self, CLIENT_CA, CLUSTER_CA},
     },
     clock,
     config::Config,
-    exit::{ExitError, ExitReason, OrExit as _},
+    data_dir::check_user,
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     pki::ca::{CertificateAuthority, CertifiedKeyPem},
     server_dir::ServerDir,
 };
@@ -64,7 +65,7 @@ pub(super) fn restore_for_server(
 
 /// Runs `heliograph backup restore-ca`.
 pub(super) fn restore(args: &RestoreCaArgs) -> Result<(), ExitError> {
-    let (_, keys) = source::read_manifest_and_keys(&args.source)?;
+    let (manifest, keys) = source::read_manifest_and_keys(&args.source)?;
     let client_ca = keys
         .client_ca
         .context(
@@ -72,12 +73,24 @@ pub(super) fn restore(args: &RestoreCaArgs) -> Result<(), ExitError> {
              the new client-ca.crt to the clients",
         )
         .or_exit(ExitReason::Configuration)?;
+    // The backed-up cluster may have rotated its CA since, and its clients then reject the old CA.
+    let cluster = init_tls::read_cluster_file(&args.dir).or_exit(ExitReason::Configuration)?;
+    let key_file = args.dir.join(format!("{CLIENT_CA}.key"));
+    if hex::encode(cluster.cluster_id) == manifest.cluster_id && key_file.exists() {
+        return Err(exit_error!(
+            Configuration,
+            "{} belongs to the cluster that the backup was taken from, and may be newer than the \
+             backup. Choose the --dir of the new cluster, or move that file away",
+            key_file.display()
+        ));
+    }
     install(&args.dir, &client_ca)?;
-    outln!("Restored the client CA in {}. Clients need no change.", args.dir.display());
+    outln!("Restored the CA in {}. Clients that trust this CA need no change.", args.dir.display());
     Ok(())
 }
 
 fn install(dir: &Path, client_ca: &CertifiedKeyPem) -> Result<(), ExitError> {
+    check_user(&dir.join(format!("{CLUSTER_CA}.key"))).or_exit(ExitReason::Configuration)?;
     init_tls::replace_client_ca(dir, client_ca, clock::since_epoch())
         .with_context(|| format!("cannot restore the client CA in {}", dir.display()))
         .or_exit(ExitReason::Configuration)

@@ -7,7 +7,7 @@ use std::{fs, path::Path, time::Duration};
 
 use super::{
     CLIENT_CA, CLUSTER_CA, InitTlsError, io_error, node_file_stems, read_cluster_file, read_file,
-    sign_with_existing_cas,
+    read_pair, sign_with_existing_cas, write_pair,
 };
 use crate::{
     cli::console::{outln, plural, shell_word},
@@ -32,6 +32,7 @@ pub(crate) fn renew(dir: &Path, validity: Validity) -> Result<Vec<u16>, InitTlsE
 }
 
 /// Replaces the client CA in `dir` with `client_ca`, and renews the nodes' certificates with it. The
+/// replaced CA is kept under another name, because `dir` may have the only copy of its key. The
 /// call can be repeated if it is interrupted.
 pub(crate) fn replace_client_ca(
     dir: &Path,
@@ -40,6 +41,11 @@ pub(crate) fn replace_client_ca(
 ) -> Result<(), InitTlsError> {
     // Change nothing in a directory that `init-tls` did not create.
     read_cluster_file(dir)?;
+    let key_file = dir.join(format!("{CLIENT_CA}.key"));
+    if key_file.exists() && read_file(&key_file)? != client_ca.key {
+        let name = format!("replaced-{CLIENT_CA}-{}", now.as_secs());
+        write_pair(dir, &name, &read_pair(dir, CLIENT_CA)?)?;
+    }
     replace_pair(dir, CLIENT_CA, client_ca)?;
     renew(dir, now.into()).map(drop)
 }
