@@ -1,4 +1,4 @@
-//! Quorum recovery at each stage of a shard split.
+//! Quorum recovery at each stage of a shard split, and after a disk replacement.
 
 use std::time::Duration;
 
@@ -166,4 +166,30 @@ fn sim_quorum_of_some_shards_is_recovered_during_a_split() {
             }
         });
     });
+}
+
+#[test]
+fn sim_replaced_disk_is_not_a_survivor() {
+    for has_rejoined in [false, true] {
+        simulate(0, |seed| async move {
+            let mut world = World::start(seed).await;
+            sleep(Duration::from_secs(1)).await;
+            world.crash(1);
+            let old_disk = world.snapshot_disk(1);
+            world.replace_node(1).await;
+            world.wipe_disk(1);
+            if has_rejoined {
+                world.start_node(1).await;
+                world.wait_until_ready().await;
+                world.wait_until_replicated().await;
+            }
+            sleep(Duration::from_secs(1)).await;
+            (0..3).for_each(|index| world.crash(index));
+            assert_eq!(world.survey_error(&[0, 1]).await, None, "the new disk is accepted");
+            world.restore_disk(1, old_disk);
+            let error = world.survey_error(&[0, 1]).await.expect("the old disk is rejected");
+            assert!(error.contains("node 2 was replaced"), "{error}");
+            assert_eq!(world.survey_error(&[1]).await, None, "the last copy is accepted");
+        });
+    }
 }

@@ -109,6 +109,12 @@ impl World {
         quorum_recovery::apply(&plan, &survivors, self.wall_ms()).await.unwrap();
     }
 
+    /// Returns the error with which a recovery rejects the disks of these stopped nodes, if any.
+    pub(crate) async fn survey_error(&self, indexes: &[usize]) -> Option<String> {
+        let survivors = Vec::from_iter(indexes.iter().map(|index| self.open_survivor(*index)));
+        quorum_recovery::survey(&survivors).await.err().map(|error| error.to_string())
+    }
+
     fn open_survivor(&self, index: usize) -> Survivor {
         let disk = &self.disks[index];
         let keys = Keyring::open_memory(&disk.keys, Box::new(|bytes| bytes.fill(1)), 0).unwrap();
