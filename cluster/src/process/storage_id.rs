@@ -19,11 +19,7 @@ pub(crate) const STORAGE_ID_GROUPS: [GroupId; 2] = [GroupId(0xF_FFFF), GroupId(0
 /// Loads the storage id, or generates one for a new disk. The id is durable when this function
 /// returns.
 pub(crate) async fn load_or_create(stores: &Stores, env: &Env) -> Result<[u8; 16], Error> {
-    let read_id = |group| {
-        let vote = stores.log.group(group).vote;
-        vote.and_then(|bytes| <[u8; 16]>::try_from(bytes.as_ref()).ok())
-    };
-    let id = STORAGE_ID_GROUPS.into_iter().find_map(read_id).unwrap_or_else(|| {
+    let id = load(stores).unwrap_or_else(|| {
         let mut id = [0; 16];
         env.entropy.fill(&mut id);
         id
@@ -35,12 +31,21 @@ pub(crate) async fn load_or_create(stores: &Stores, env: &Env) -> Result<[u8; 16
         if stores.log.corruption(group).is_some() {
             write_durably(log, |log, done| log.drop_group(group, done)).await?;
         }
-        if read_id(group) != Some(id) {
+        if read_copy(stores, group) != Some(id) {
             let bytes = id.to_vec().into();
             write_durably(log, |log, done| log.save_vote(group, bytes, done)).await?;
         }
     }
     Ok(id)
+}
+
+/// Returns the storage id, or `None` for a new disk.
+pub(crate) fn load(stores: &Stores) -> Option<[u8; 16]> {
+    STORAGE_ID_GROUPS.into_iter().find_map(|group| read_copy(stores, group))
+}
+
+fn read_copy(stores: &Stores, group: GroupId) -> Option<[u8; 16]> {
+    stores.log.group(group).vote.and_then(|bytes| <[u8; 16]>::try_from(bytes.as_ref()).ok())
 }
 
 #[cfg(test)]

@@ -65,6 +65,9 @@ pub enum RecoveryError {
     /// One of the survivors is not a member according to the cluster metadata.
     #[error("node {0} is not a member of the cluster: leave out its data directory")]
     UnknownNode(NodeId),
+    /// One of the data directories is from before the replacement of its node's disk.
+    #[error("the disk of node {0} was replaced: leave out its old data directory")]
+    ReplacedDisk(NodeId),
     /// No survivor has any cluster metadata.
     #[error(
         "these nodes were never part of a bootstrapped cluster, so there is nothing to recover"

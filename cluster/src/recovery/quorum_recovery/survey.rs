@@ -18,6 +18,7 @@ use crate::{
     Stores, Topology,
     metadata::group_ids::{METADATA_GROUP, is_reserved, shard_of},
     model::ShardId,
+    process::storage_id,
     recovery::integrity::{
         inspect::group_name,
         replay::{OnSplit, open_stopped, replay},
@@ -79,7 +80,8 @@ pub struct Survey {
 /// make.
 ///
 /// # Errors
-/// Returns [`RecoveryError::Storage`] if a store cannot be read, and
+/// Returns [`RecoveryError::Storage`] if a store cannot be read,
+/// [`RecoveryError::ReplacedDisk`] if the cluster no longer accepts a survivor's disk, and
 /// [`RecoveryError::NotBootstrapped`] if no survivor has cluster metadata.
 pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
     let mut groups: BTreeMap<GroupId, Vec<ReplicaReport>> = BTreeMap::new();
@@ -117,7 +119,25 @@ pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
         let progress = SplitProgress::read(stores, &topology, shard).await;
         splits.insert(shard, progress.map_err(|error| storage_error(best.node, *group, &error))?);
     }
-    Ok(Survey { groups, topology, splits })
+    let survey = Survey { groups, topology, splits };
+    let replaced = survivors.iter().find(|survivor| is_replaced(survivor, &survey));
+    replaced.map_or(Ok(survey), |survivor| Err(RecoveryError::ReplacedDisk(survivor.node)))
+}
+
+/// Returns `true` if the survivor's replicas are on a disk that the cluster has replaced. The node
+/// cannot join with that disk, so its replicas must not count toward a quorum.
+fn is_replaced(Survivor { node, stores }: &Survivor, survey: &Survey) -> bool {
+    let Some(member) = survey.topology.member(*node) else { return false };
+    let mut groups = Vec::from_iter(survey.groups.values());
+    groups.retain(|reports| reports.iter().any(|it| it.node == *node));
+    let is_other_voter = |report: &ReplicaReport| report.node != *node && report.is_voter();
+    let is_replaced = match member.storage_id {
+        Some(admitted) => storage_id::load(stores).is_some_and(|id| id != admitted),
+        // Until a new disk joins, a join token can admit the old disk again. Accept the old disk
+        // only if a group has no other voter.
+        None => member.incarnation > 0 && groups.iter().all(|it| it.iter().any(is_other_voter)),
+    };
+    is_replaced && !groups.is_empty()
 }
 
 pub(super) fn find_survivor(survivors: &[Survivor], node: NodeId) -> &Survivor {
