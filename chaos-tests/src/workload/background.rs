@@ -33,8 +33,11 @@ const RECONNECT_BACKOFF: Duration = Duration::from_millis(100);
 const EXCHANGE_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of one exchange, which has several requests and is not retried.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The size of each chunk of a file, which is large enough to be stored as a blob.
-const CHUNK_BYTES: usize = 64 * 1024;
+/// The chunk sizes of a small and a large file. The large chunks are stored as blobs.
+const CHUNK_BYTES: [usize; 2] = [2 * 1024, 64 * 1024];
+/// One of this many files is large. Files stay until the end of the round, so the 1,200 files of a
+/// round must fit in the sender's quota, which is 16 MiB in the profile `soak`.
+const LARGE_FILE_INTERVAL: usize = 21;
 /// The number of chunks of a file.
 const CHUNKS: usize = 2;
 /// A public, replaceable kind of record. Mosaic records do not expire, so each replaces the last.
@@ -227,10 +230,11 @@ impl ExchangeWorkload {
 
     /// Uploads a file to one node and downloads it from the next. The file is left to expire.
     async fn transfer_file(&self, number: usize) -> Result<Integrity> {
-        let mut content = vec![0u8; CHUNKS * CHUNK_BYTES];
+        let chunk_bytes = CHUNK_BYTES[usize::from(number.is_multiple_of(LARGE_FILE_INTERVAL))];
+        let mut content = vec![0u8; CHUNKS * chunk_bytes];
         rand::fill(&mut content[..]);
         let (mut rest, mut reply) = (self.from.rest_client(self.node(number)), Value::Null);
-        for (index, chunk) in content.chunks(CHUNK_BYTES).enumerate() {
+        for (index, chunk) in content.chunks(chunk_bytes).enumerate() {
             let body = json!({"message_id": format!("file-{number}"), "recipient_id": self.to.id,
                 "chunk_index": index, "total_chunks": CHUNKS, "chunk_data": BASE64.encode(chunk)});
             let response = rest.post_raw("/api/v1/files/chunk", body.to_string(), EXCHANGE_TIMEOUT);
