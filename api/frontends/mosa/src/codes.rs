@@ -69,7 +69,7 @@ heliograph_server::codes! {
     RANGE_NOT_THERE = 416 "range_not_satisfiable", "The requested range is outside the file", "Request a range that starts before the end of the file. The Content-Range header \
          contains the file size.";
     /// The sender has exceeded its file storage quota.
-    FILES_FULL = 429 "file_quota_exceeded", "File storage quota exceeded", "Retry after some of your files have been downloaded or have expired.";
+    FILES_FULL = 429 "file_quota_exceeded", "File storage quota exceeded", "Retry after some of your files have expired. A downloaded file expires within a week.";
     /// The group never existed, has expired or was lost in a restore.
     GROUP_NOT_FOUND = 404 "group_not_found", "Group not found",
         "Check the group id. If the group was lost in a restore, upload its roster again.";
