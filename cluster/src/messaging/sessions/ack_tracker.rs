@@ -242,7 +242,9 @@ impl SessionState {
                     let position = message.position();
                     let level = usize::from(position.0.level());
                     self.last_seqs[level] = self.last_seqs[level].max(position.1);
-                    if self.items.contains_key(&position) {
+                    // The leader pushes to a position that the client only reported if the mailbox
+                    // had no such message at that time. This message is therefore new.
+                    if self.items.get(&position).is_some_and(|item| item.message_id.is_some()) {
                         return false;
                     }
                     let bytes = u32::try_from(message.content_bytes()).unwrap_or(u32::MAX);
@@ -520,6 +522,13 @@ mod tests {
             Some(other) => panic!("expected messages, got {other:?}"),
         };
         (order, pushed)
+    }
+
+    #[test]
+    fn new_message_at_a_position_that_the_client_reported_is_pushed() {
+        let mut state = SessionState::with_received(&[message(1).position()]);
+        state.subscribe(&mut entry());
+        assert_eq!(deliver(&mut state, 1, &[1, 2]), (DeliveryOrder::InOrder, vec![1, 2]));
     }
 
     #[test]

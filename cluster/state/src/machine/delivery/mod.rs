@@ -14,6 +14,7 @@
 //!   the socket. [`DeliveryLimits::max_unacknowledged`] limits how many may wait for an
 //!   acknowledgement.
 //! - A message can be acknowledged only after it was pushed to the device or returned over REST.
+//!   A message that is older than the record of such offers counts as offered.
 //!
 //! This file defines the state, inputs and outputs. The rules are in `dispatch`.
 
