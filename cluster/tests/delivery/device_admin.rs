@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use futures_util::future::try_join_all;
 use heliograph_cluster_api::{
-    DeviceCursor, NewMessage, Registration, RegistrationProof, RelayError,
-    model::{DeviceId, Priority},
+    DeviceCursor, MessageRef, NewMessage, Registration, RegistrationProof, RelayError,
+    model::{DeviceId, MessageId, Priority},
 };
 
 use crate::{
@@ -50,6 +50,31 @@ fn sim_device_listing_returns_every_device_once() {
             assert!(bob.bytes > 0 && bob.pseudonym != alice.pseudonym);
         }
         drop(connection);
+    });
+}
+
+#[test]
+fn sim_device_that_returns_soon_after_its_deletion_receives_messages() {
+    simulate(3, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let alice = Device::register(&cluster, 0, "alice").await;
+        let (bob, relay) = (Device::register(&cluster, 0, "bob").await, cluster.relay(0));
+        // The long poll starts the mailbox's actor, which outlives the device.
+        bob.receive(&cluster, 0, std::time::Duration::from_millis(100)).await;
+        relay.ban_all(std::slice::from_ref(&bob.id), deadline()).await.unwrap();
+        relay.delete_banned(&bob.id, deadline()).await.unwrap();
+        // Canceling the only message deletes the mailbox, with its sequence numbers.
+        alice.send(&cluster, 0, &bob, "canceled").await.unwrap();
+        let (sender, recipient) = (alice.id.clone(), bob.id.clone());
+        let message_id = MessageId::new("canceled").unwrap();
+        relay.cancel(MessageRef { sender, recipient, message_id }, deadline()).await.unwrap();
+
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let mut connection = bob.connect_with_retry(&cluster, 0).await;
+        tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+        alice.send(&cluster, 0, &bob, "new").await.unwrap();
+        connection.wait_for_messages(1).await;
+        assert_eq!(connection.ids(), ["new"]);
     });
 }
 

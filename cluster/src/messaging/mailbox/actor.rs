@@ -101,6 +101,9 @@ pub(crate) struct MailboxState {
 enum MailboxError {
     #[error("failed to read mailbox rows")]
     Storage(#[from] storage::Error),
+    /// The mailbox of a deleted device can restart its sequence numbers while its actor runs.
+    #[error("the mailbox was deleted and created again")]
+    Recreated,
 }
 
 impl Actor for MailboxActor {
@@ -423,6 +426,9 @@ impl MailboxState {
                     let page = self.shard.read(|rows| {
                         queries::read_queue(rows, &mailbox, priority, from, limit, max_bytes)
                     })?;
+                    if page.end == from {
+                        return Err(MailboxError::Recreated);
+                    }
                     let input = DeliveryInput::ReadCompleted { read_id, priority, page };
                     outputs.extend(self.delivery()?.handle(input, now_ms));
                 }
