@@ -1,6 +1,6 @@
 //! The requests that read, change and watch entities, and that carry messages between shards.
 
-use std::{pin::pin, time::Duration};
+use std::time::Duration;
 
 use heliograph_cluster_api::{
     RelayError,
@@ -281,26 +281,14 @@ impl ShardRequest for WatchEntities {
         let Some(notify) = registry.update(from, fence, &update, Instant::now()) else {
             return Ok(None);
         };
-        let mut long_poll = update.long_poll;
-        let mut poll_timeout = pin!(tokio::time::sleep(WATCH_POLL_TIMEOUT));
-        loop {
-            // Register for notification before checking, so that no change is missed between the
-            // check and the wait.
-            let mut notified = pin!(notify.notified());
-            notified.as_mut().enable();
-            match registry.unacked(from, shard, update.lease) {
-                None => return Ok(None),
-                Some(changes) if !long_poll || !changes.entities.is_empty() => {
-                    return Ok(Some(changes));
-                }
-                Some(_) => {}
-            }
-            tokio::select! {
-                biased; // Handle an entity change even if the long poll has also timed out.
-                () = notified => {}
-                () = &mut poll_timeout => long_poll = false,
-            }
+        // Register for notification before checking, so that no change is missed between the check
+        // and the wait.
+        let notified = notify.notified();
+        let unacked = || registry.unacked(from, shard, update.lease);
+        if update.long_poll && unacked().is_some_and(|changes| changes.entities.is_empty()) {
+            let _ = tokio::time::timeout(WATCH_POLL_TIMEOUT, notified).await;
         }
+        Ok(unacked())
     }
 
     fn class(&self) -> RequestClass {

@@ -121,6 +121,9 @@ impl WatchRegistry {
         let Watchers { watchers, by_entity } = &mut *watchers;
         let watcher = watchers.get_mut(&key)?;
         watcher.renewed_at = now;
+        // End the node's previous long poll. The node has abandoned it, but it still uses one of the
+        // calls that the node may have in flight.
+        watcher.notify.notify_waiters();
         let unacked = watcher.unacked.split_off(&(request.acked_seq + 1));
         for entity in std::mem::replace(&mut watcher.unacked, unacked).into_values() {
             watcher.watched.insert(entity, 0);
@@ -237,6 +240,15 @@ mod tests {
         let changes = registry.unacked(NODE, FENCE.shard, 7)?;
         let keys = changes.entities.iter().map(|entity| entity.id.key.as_str().to_owned());
         Some((changes.last_seq, keys.collect()))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn newer_request_ends_the_abandoned_long_poll() {
+        let (registry, now) = (WatchRegistry::default(), Instant::now());
+        let notify = registry.update(NODE, FENCE, &request(true, 0, &["a"], &[]), now).unwrap();
+        let abandoned = notify.notified();
+        registry.update(NODE, FENCE, &request(false, 0, &["b"], &[]), now);
+        tokio::time::timeout(Duration::from_secs(1), abandoned).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
