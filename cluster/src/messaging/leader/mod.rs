@@ -30,12 +30,13 @@ pub(crate) mod quotas;
 pub(crate) mod watch_registry;
 mod write_queue;
 
-use std::{ops::Range, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::Env;
 use heliograph_tasks::Supervisor;
+use heliograph_transport::NodeId;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 
 use self::{
     call_forwarder::CallForwarder,
@@ -79,6 +80,8 @@ pub(crate) struct Leader {
     pub(crate) recipients: RecipientCache,
     pub(crate) write_queue: WriteQueue,
     pub(crate) watch_registry: WatchRegistry,
+    /// Limits the waiting long polls of each node.
+    pub(crate) polls: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
     pub(crate) dispatch_signal: Arc<DispatchSignal>,
     traffic: Arc<TrafficCounters>,
 }
@@ -100,6 +103,7 @@ impl Leader {
             quotas: SenderQuotas::new(&shards, &notifier),
             recipients: RecipientCache::default(),
             write_queue: WriteQueue::default(),
+            polls: Mutex::default(),
             watch_registry: WatchRegistry::default(),
             dispatch_signal: Arc::default(),
             traffic: Arc::clone(traffic),

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster_api::{AckItem, work::Work};
 use serde::{Deserialize, Serialize};
 use tokio::{
-    sync::oneshot,
+    sync::{Semaphore, oneshot},
     time::{Instant, sleep_until, timeout_at},
 };
 
@@ -19,7 +19,7 @@ use crate::{
         mailbox::event::{
             FetchMode, MESSAGE_FIELDS_BYTES, MailboxEvent, MessagePosition, PendingFetch,
         },
-        routing::{READ_WORK, RequestClass, ShardRequest, Target},
+        routing::{MAX_LONG_POLLS, READ_WORK, RequestClass, ShardRequest, Target},
     },
     model::{MailboxKey, Message},
     rpc::Call,
@@ -63,6 +63,12 @@ impl ShardRequest for Receive {
         leader.push_triggers.queue.on_mailbox_read(&self.mailbox);
         let wait = Duration::from_millis(self.wait_ms.into());
         if !wait.is_zero() {
+            // The calling node limits its long polls too, but stops counting one when its client
+            // disconnects. Such polls must not use up the calls that Raft needs.
+            let new_permits = || Arc::new(Semaphore::new(MAX_LONG_POLLS));
+            let permits =
+                Arc::clone(leader.polls.lock().entry(call.from).or_insert_with(new_permits));
+            let _permit = permits.try_acquire().map_err(|_| LeaderError::Overloaded)?;
             let wait_deadline = call.deadline.min(Instant::now() + wait.min(MAX_RECEIVE_WAIT));
             match timeout_at(wait_deadline, self.fetch(leader, FetchMode::LongPoll)).await {
                 Ok(Ok(Some(messages))) => return Ok(messages),

@@ -46,7 +46,7 @@ use crate::{
 const MAX_IN_FLIGHT_REQUESTS: usize = 8192;
 /// Maximum number of concurrent long polls per node. Long polls are cheap, so the limit is higher
 /// than for other requests.
-const MAX_LONG_POLLS: usize = 16_384;
+pub(crate) const MAX_LONG_POLLS: usize = 16_384;
 // Check that this node's own request limits add up to at most 75% of the transport's limit on
 // concurrent calls per peer. That matters because all requests may go to the same peer.
 const _: () = assert!(MAX_IN_FLIGHT_REQUESTS + MAX_LONG_POLLS <= MAX_CALLS_PER_PEER / 4 * 3);
