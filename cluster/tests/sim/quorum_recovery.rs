@@ -169,6 +169,29 @@ fn sim_quorum_of_some_shards_is_recovered_during_a_split() {
 }
 
 #[test]
+#[ignore = "slow"]
+fn sim_lost_node_that_returns_after_a_recovery_does_not_harm_the_survivors() {
+    let seeds = World::seeds_with_movable_mailbox(seeds_or(0..2), ClusterSpec::FIVE_NODES);
+    for_each_seed(seeds, |seed| {
+        simulate(seed, |seed| async move {
+            let (mut world, shard) = start(seed, ClusterSpec::FIVE_NODES).await;
+            let replicas = world.topology().replicas(shard).to_vec();
+            let lost = [0, 1].map(|index| usize::from(replicas[index].0) - 1);
+            let survivors = Vec::from_iter((0..5).filter(|index| !lost.contains(index)));
+            (0..5).for_each(|index| world.crash(index));
+            world.recover_from_all(&survivors).await;
+            for index in [&lost[..1], &survivors].concat() {
+                world.start_node(index).await;
+            }
+            sleep(Duration::from_secs(10)).await;
+            world.crash(lost[0]);
+            world.wait_until_ready().await;
+            assert_eq!(world.receive_all(survivors[0]).await, Vec::from_iter(0..MESSAGES));
+        });
+    });
+}
+
+#[test]
 fn sim_replaced_disk_is_not_a_survivor() {
     for has_rejoined in [false, true] {
         simulate(0, |seed| async move {

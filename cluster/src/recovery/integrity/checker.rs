@@ -117,15 +117,20 @@ impl IntegrityChecker {
     }
 }
 
-/// Deletes a stopped node's counters for detecting disk rollbacks. Called when an operator has
+/// Resets a stopped node's counters for detecting disk rollbacks. Called when an operator has
 /// accepted the current contents of the node's disk.
-pub(crate) async fn clear_counters(log: &dyn LogStore) -> Result<(), Error> {
+///
+/// The node's own counter moves to at least `wall_ms`, which exceeds the values that peers remember.
+/// A lost node that returns therefore cannot make this disk look rolled back.
+pub(crate) async fn reset_counters(log: &dyn LogStore, wall_ms: u64) -> Result<(), Error> {
+    let old: LocalRecord = read_record(log, LOCAL_COUNTER_GROUP).unwrap_or_default();
     for group in [LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP] {
         if log.groups().contains(&group) {
             write_durably(log, |log, done| log.drop_group(group, done)).await?;
         }
     }
-    Ok(())
+    let own = LocalRecord { counter: old.counter.max(wall_ms), ..LocalRecord::default() };
+    write_record(log, LOCAL_COUNTER_GROUP, &own).await
 }
 
 /// Reads a record that `write_record` saved in the log store. Such records are stored in place of

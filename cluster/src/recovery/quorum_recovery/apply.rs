@@ -34,8 +34,8 @@ pub async fn apply(
     wall_ms: u64,
 ) -> Result<(), RecoveryError> {
     for Survivor { node, stores } in survivors {
-        let cleared = integrity::clear_counters(stores.log.as_ref()).await;
-        cleared.map_err(|error| storage_error(*node, METADATA_GROUP, &error))?;
+        let reset = integrity::reset_counters(stores.log.as_ref(), wall_ms).await;
+        reset.map_err(|error| storage_error(*node, METADATA_GROUP, &error))?;
     }
     for group in plan.lost_groups().filter(|group| group.group != METADATA_GROUP) {
         if group.rebuilt_from.is_some()
