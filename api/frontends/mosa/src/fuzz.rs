@@ -91,8 +91,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fuzz_corpus_passes() {
+    fn mosa_corpus_passes() {
         corpus::run("mosa", request);
+    }
+
+    #[test]
+    fn group_corpus_passes() {
         corpus::run("group", group);
     }
 }

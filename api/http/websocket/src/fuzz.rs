@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn websocket_fuzz_corpus_passes() {
+    fn websocket_corpus_passes() {
         corpus::run("websocket", frames);
     }
 }
