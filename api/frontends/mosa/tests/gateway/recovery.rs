@@ -7,11 +7,14 @@ use heliograph_client::{
 use heliograph_cluster_api::{Env, RegistrationPolicy, model::DeviceId};
 use serde_json::json;
 
-use super::support::{
-    TestServer,
-    http::{post, request},
-    set_registration_policy, start_server,
-    ws::WsClient,
+use super::{
+    files::{CHUNK, chunk, receive_messages},
+    support::{
+        TestServer,
+        http::{post, request},
+        set_registration_policy, start_server,
+        ws::WsClient,
+    },
 };
 
 const ALICE: &str = "alice";
@@ -71,6 +74,44 @@ async fn recovery_transfers_id_and_messages_and_revokes_old_keys() {
         error_code(gateway.recover(&alice, &another, &owner_code).await),
         "recovery_invalid"
     );
+}
+
+#[tokio::test]
+async fn uploads_and_messages_of_earlier_owner_do_not_apply_after_recovery() {
+    let server = start_server();
+    let (alice, _, stolen, owner_code) = register_alice(&server).await;
+    let [bob, _] = ["bob", "mallory"].map(|name| server.relay.device(name));
+    let upload = async |key: &ApiKey, id: &str, (index, total), recipient: Option<&str>| {
+        let mut body = chunk(index, total, b"data");
+        body["message_id"] = json!(id);
+        if let Some(recipient) = recipient {
+            body["recipient_id"] = json!(recipient);
+        }
+        post(CHUNK, &body).bearer(key).send(server.address).await.expect_status(200);
+    };
+    let send = async |key: &ApiKey, id: &str, recipient: &str| {
+        let body = json!({
+            "recipient_id": recipient, "message_id": id, "content": "aGk=", "timestamp": 7,
+        });
+        let message = post("/api/v1/messages/send", &body).bearer(key);
+        message.send(server.address).await.expect_status(202);
+    };
+    send(&stolen, "photo", "mallory").await;
+    upload(&stolen, "text", (0, 1), None).await;
+    upload(&stolen, "video", (0, 2), Some("mallory")).await;
+
+    let owner = client(&server).recover(&alice, &DeviceKey::generate(), &owner_code).await.unwrap();
+    upload(&owner, "video", (0, 2), Some("bob")).await;
+    upload(&owner, "video", (1, 2), Some("bob")).await;
+    upload(&owner, "photo", (0, 1), None).await;
+    send(&owner, "text", "bob").await;
+    send(&owner, "photo", "bob").await;
+
+    server.relay.wait_until(|relay| relay.pending("bob") >= 4).await;
+    let messages = receive_messages(&server, &bob).await;
+    let files: Vec<_> = messages.iter().filter_map(|it| it["upload_id"].as_str()).collect();
+    assert_eq!(files, ["video", "photo"]);
+    assert_eq!(server.relay.pending("mallory"), 1, "mallory should have only her own message");
 }
 
 #[tokio::test]
