@@ -547,7 +547,7 @@ mod tests {
     };
     use futures_util::future::join_all;
     use heliograph_cluster_api::{
-        ContactChange, ContactState, Contacts as _, Quota,
+        ContactChange, ContactState, Contacts as _, Principal, Quota,
         entities::HandlerRegistry,
         model::{MessageId, Priority},
     };
@@ -565,6 +565,18 @@ mod tests {
 
     fn device(name: &str) -> DeviceId {
         DeviceId::new(name).unwrap()
+    }
+
+    fn principal(device: &DeviceId) -> Principal {
+        Principal {
+            device: device.clone(),
+            key_id: 0,
+            secret_version: 0,
+            registered_ms: 0,
+            auto_approves_contacts: false,
+            network: NetworkId::default(),
+            proven_key: None,
+        }
     }
 
     fn file(number: u8) -> EntityId {
@@ -748,7 +760,7 @@ mod tests {
         let store = &fixture.store;
         let upload = |name: &str| {
             let id = MessageId::new(name).unwrap();
-            let file = chunked_file_id(&store.entities, &alice, &id).unwrap();
+            let file = chunked_file_id(&store.entities, &principal(&alice), &id).unwrap();
             (id, rows::file_entity(&hex::encode(file)).unwrap())
         };
         let upload_unaddressed = async |file: &EntityId| {
@@ -765,11 +777,11 @@ mod tests {
         assert_eq!(fixture.relay.pending("bob"), 0);
         let matcher = UploadMatcher::new(store.clone());
         matcher.refresh_senders().await;
-        matcher.on_message_sent(&alice, (&first_id, &bob));
+        matcher.on_message_sent(&principal(&alice), (&first_id, &bob));
         fixture.relay.wait_until(|relay| relay.pending("bob") == 1).await;
 
         let (second_id, second) = upload("second");
-        matcher.on_message_sent(&alice, (&second_id, &bob));
+        matcher.on_message_sent(&principal(&alice), (&second_id, &bob));
         let read = |txn: &mut Transaction<'_>| register_file(txn, second.key.as_str());
         while store
             .entities
@@ -793,7 +805,7 @@ mod tests {
         let store = &fixture.store;
         let uploads = ["large", "small"].map(|name| {
             let id = MessageId::new(name).unwrap();
-            let file = chunked_file_id(&store.entities, &alice, &id).unwrap();
+            let file = chunked_file_id(&store.entities, &principal(&alice), &id).unwrap();
             (id, rows::file_entity(&hex::encode(file)).unwrap())
         });
         for ((_, file), bytes) in uploads.iter().zip([2 << 20, 10]) {
@@ -808,9 +820,9 @@ mod tests {
         // Send the 2 MiB file to an unregistered device id. The file exceeds the quota for
         // unregistered ids, so it cannot be delivered yet. The small file for carol must still be
         // delivered without delay.
-        matcher.on_message_sent(&alice, (&uploads[0].0, &device("nobody")));
+        matcher.on_message_sent(&principal(&alice), (&uploads[0].0, &device("nobody")));
         tokio::time::sleep(Duration::from_secs(10)).await;
-        matcher.on_message_sent(&alice, (&uploads[1].0, &device("carol")));
+        matcher.on_message_sent(&principal(&alice), (&uploads[1].0, &device("carol")));
         fixture.relay.wait_until(|relay| relay.pending("carol") == 1).await;
         assert!(start.elapsed() < Duration::from_secs(60), "{:?}", start.elapsed());
         assert_eq!(fixture.relay.pending("nobody"), 0);
@@ -825,8 +837,8 @@ mod tests {
         for number in 0..=8 {
             let sender = device(&format!("d{number}"));
             fixture.relay.device(sender.as_str());
-            let file = chunked_file_id(&store.entities, &sender, &id).unwrap();
-            let file = rows::file_entity(&hex::encode(file)).unwrap();
+            let file_id = chunked_file_id(&store.entities, &principal(&sender), &id).unwrap();
+            let file = rows::file_entity(&hex::encode(file_id)).unwrap();
             let mut incoming = IncomingChunk { total_chunks: 1, ..chunk("bob", 2 << 20) };
             (incoming.sender, incoming.attributes.recipient) = (sender.clone(), None);
             store.persist_chunk(&file, incoming, vec![7; 2 << 20].into()).await.unwrap();
@@ -834,7 +846,7 @@ mod tests {
             // The file exceeds the quota of an unregistered id, so each match is retried.
             let (recipient, count) = if number < 8 { ("nobody", 100) } else { ("late", 1) };
             for _ in 0..count {
-                pending.add(store, &sender, (&id, &device(recipient)));
+                pending.add(store, &sender, (file_id, device(recipient)));
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
@@ -847,9 +859,9 @@ mod tests {
     async fn many_senders_start_a_limited_number_of_matching_tasks() {
         let (fixture, pending) = (Fixture::new(), Arc::<PendingMatches>::default());
         let tasks = || tokio::runtime::Handle::current().metrics().num_alive_tasks();
-        let (before, id) = (tasks(), MessageId::new("m").unwrap());
+        let before = tasks();
         for number in 0..2000 {
-            pending.add(&fixture.store, &device(&format!("d{number}")), (&id, &device("bob")));
+            pending.add(&fixture.store, &device(&format!("d{number}")), ([0; 16], device("bob")));
         }
         assert_eq!(tasks() - before, 682, "1/32 of 1 GiB should hold 682 senders");
     }

@@ -6,10 +6,10 @@ use std::{
 };
 
 use heliograph_cache::{TableMetrics, TableSpec};
-use heliograph_cluster_api::model::{DeviceId, MessageId};
+use heliograph_cluster_api::model::DeviceId;
 use tokio::time::Instant;
 
-use super::sender_list::SenderKey;
+use super::{rows::FileId, sender_list::SenderKey};
 
 /// With 8 GiB of memory, the buffer holds about 100,000 messages.
 const SPEC: TableSpec =
@@ -17,8 +17,8 @@ const SPEC: TableSpec =
 /// Age at which a message is no longer matched with a file. Clients start the upload much sooner.
 const TTL: Duration = Duration::from_secs(10 * 60);
 
-/// The sender, the id and the recipient of a message.
-pub(super) type SentMessage = (DeviceId, MessageId, DeviceId);
+/// The sender of a message, the file id derived from its id, and its recipient.
+pub(super) type SentMessage = (DeviceId, FileId, DeviceId);
 
 /// The most recent messages. A full buffer drops its oldest message, which a cache would not
 /// guarantee.
@@ -69,9 +69,8 @@ mod tests {
     fn full_buffer_keeps_newest_messages_until_they_expire() {
         let (mut recent, now) = (RecentMessages::new(), Instant::now());
         let (capacity, device) = (SPEC.capacity(), DeviceId::new("alice").unwrap());
-        let message = |number: usize| {
-            (device.clone(), MessageId::new(&number.to_string()).unwrap(), device.clone())
-        };
+        let message =
+            |number: usize| (device.clone(), (number as u128).to_be_bytes(), device.clone());
         // Each sender sends two messages.
         let sender = |number: usize| SenderKey::new(&(number / 2).to_string());
         let total = 4 * capacity;

@@ -1,7 +1,7 @@
 //! Operations on a sender's files: status queries, cancellation and usage.
 
 use heliograph_cluster_api::{
-    MessageRef, MessageStatus,
+    MessageRef, MessageStatus, Principal,
     entities::{EntityId, Transaction},
     model::{DeviceId, MessageId},
 };
@@ -19,8 +19,8 @@ use crate::gateway::Gateway;
 
 /// Returns the files that a message id may refer to, either as a file id or as the sender's
 /// upload id.
-fn candidate_files(gateway: &Gateway, message: &MessageRef) -> Vec<EntityId> {
-    let MessageRef { sender, recipient, message_id } = message;
+fn candidate_files(gateway: &Gateway, sender: &Principal, message: &MessageRef) -> Vec<EntityId> {
+    let MessageRef { recipient, message_id, .. } = message;
     let derived = [
         single_upload_file_id(&gateway.entities, sender, recipient, message_id),
         chunked_file_id(&gateway.entities, sender, message_id),
@@ -42,9 +42,10 @@ async fn find_file(
 /// Returns the delivery status of the message that announces a file.
 pub(crate) async fn file_status(
     gateway: &Gateway,
+    caller: &Principal,
     message: &MessageRef,
 ) -> Result<Option<MessageStatus>, Problem> {
-    for file in candidate_files(gateway, message) {
+    for file in candidate_files(gateway, caller, message) {
         let row = find_file(gateway, &file, &message.sender).await?;
         // A file that has expired has no row, but the relay may still know the announcement.
         let message_id = row.map_or_else(
@@ -64,6 +65,7 @@ pub(crate) async fn file_status(
 /// works only until the recipient has received the message that announces the file.
 pub(crate) async fn cancel_file(
     gateway: &Gateway,
+    caller: &Principal,
     message: &MessageRef,
     headers: &HeaderMap,
 ) -> Result<Option<MessageStatus>, Problem> {
@@ -72,7 +74,7 @@ pub(crate) async fn cancel_file(
     let dedup_window = gateway.relay.dedup_window();
     let cancellation = Cancellation { sender, recipient, sent_at, dedup_window };
     let mut result = None;
-    for file in candidate_files(gateway, message) {
+    for file in candidate_files(gateway, caller, message) {
         let Some(row) = find_file(gateway, &file, sender).await? else { continue };
         let announcement = MessageRef { message_id: row.message_id, ..message.clone() };
         let cancel = || gateway.relay.cancel(announcement.clone(), gateway.deadline());

@@ -24,7 +24,7 @@ use super::{
     incoming::{FileAttributes, FileError, IncomingChunk},
     lifecycle::UploadProgress,
     rows::{self, FileId, RequestTime},
-    upload_matcher::chunked_file_id,
+    upload_matcher::{chunked_file_id, derive_file_id},
 };
 use crate::{
     codes::{self, SendProblems},
@@ -152,7 +152,7 @@ pub(crate) async fn send_file(
     let upload = Upload::read(&gateway, &client, body, parse_file).await?;
     let message_id = upload.chunk.metadata.message_id.clone();
     let id = upload.chunk.recipient_id.as_ref().and_then(|recipient| {
-        single_upload_file_id(&gateway.entities, &upload.sender.device, recipient, &message_id)
+        single_upload_file_id(&gateway.entities, &upload.sender, recipient, &message_id)
     });
     let (id, progress) = upload.store(&gateway, &store, &client, id).await?;
     let receipt = send_receipt(gateway.now_ms(), progress.is_duplicate);
@@ -184,7 +184,7 @@ pub(crate) async fn send_chunk(
 ) -> Result<Json<UploadStatus>, Problem> {
     let upload = Upload::read(&gateway, &client, body, parse_chunk).await?;
     let Chunk { total_chunks, chunk_index, is_last, ref metadata, .. } = upload.chunk;
-    let id = chunked_file_id(&gateway.entities, &upload.sender.device, &metadata.message_id);
+    let id = chunked_file_id(&gateway.entities, &upload.sender, &metadata.message_id);
     let (id, progress) = upload.store(&gateway, &store, &client, id).await?;
     // A file with all of its chunks is incomplete only if the last chunk must be sent again.
     if (is_last || progress.received_chunks == total_chunks) && !progress.is_complete {
@@ -209,12 +209,12 @@ fn expect_file_entity(id: &str) -> EntityId {
 /// sender encrypts the file separately for each one.
 pub(super) fn single_upload_file_id(
     entities: &Entities,
-    sender: &DeviceId,
+    sender: &Principal,
     recipient: &DeviceId,
     message_id: &MessageId,
 ) -> Option<FileId> {
     let name = format!("file\n{}\n{}", recipient.as_str(), message_id.as_str());
-    entities.derive_idempotency_key(sender.as_str(), &name).ok().map(|id| id.0)
+    derive_file_id(entities, sender, &name)
 }
 
 fn parse_file(object: &JsonObject<'_>, settings: &Settings) -> Result<Chunk, Problem> {

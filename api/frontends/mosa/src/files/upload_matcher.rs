@@ -13,6 +13,7 @@ use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 use backon::{ExponentialBuilder, Retryable as _};
 use heliograph_cache::TableSpec;
 use heliograph_cluster_api::{
+    Principal,
     entities::{Entities, Transaction},
     model::{DeviceId, MessageId},
     work::Memory,
@@ -42,14 +43,24 @@ const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_max_delay(Duration::from_secs(60))
     .without_max_times();
 
-/// Derives the id of a chunked file from its sender and upload id. All nodes derive the same id.
+/// Derives the id of a sender's file. All nodes derive the same id. It depends on the sender's
+/// proven key, so the uploads and messages of a device id's earlier owner refer to other files.
+pub(super) fn derive_file_id(
+    entities: &Entities,
+    sender: &Principal,
+    name: &str,
+) -> Option<FileId> {
+    let name = format!("{}\n{name}", sender.proven_key.map(hex::encode).unwrap_or_default());
+    entities.derive_idempotency_key(sender.device.as_str(), &name).ok().map(|id| id.0)
+}
+
+/// Derives the id of a chunked file from its sender and upload id.
 pub(crate) fn chunked_file_id(
     entities: &Entities,
-    sender: &DeviceId,
+    sender: &Principal,
     upload_id: &MessageId,
 ) -> Option<FileId> {
-    let name = format!("chunks\n{}", upload_id.as_str());
-    entities.derive_idempotency_key(sender.as_str(), &name).ok().map(|id| id.0)
+    derive_file_id(entities, sender, &format!("chunks\n{}", upload_id.as_str()))
 }
 
 /// Finds the recipient of each file that was uploaded without a recipient. The file goes to the
@@ -76,10 +87,8 @@ impl PendingMatches {
         self: &Arc<Self>,
         store: &FileStore,
         sender: &DeviceId,
-        (message_id, recipient): (&MessageId, &DeviceId),
+        message: (FileId, DeviceId),
     ) {
-        let Some(file) = chunked_file_id(&store.entities, sender, message_id) else { return };
-        let message = (file, recipient.clone());
         let mut pending = self.0.lock();
         if let Some((queue, notify)) = pending.get_mut(sender) {
             if queue.len() == MAX_TRACKED_PER_SENDER {
@@ -187,15 +196,16 @@ impl UploadMatcher {
     /// Records a sent message, so that a file uploaded with the same id goes to the same recipient.
     pub(crate) fn on_message_sent(
         &self,
-        sender: &DeviceId,
+        sender: &Principal,
         (message_id, recipient): (&MessageId, &DeviceId),
     ) {
-        let key = SenderKey::new(sender.as_str());
+        let Some(file) = chunked_file_id(&self.store.entities, sender, message_id) else { return };
+        let key = SenderKey::new(sender.device.as_str());
         let (listed, recent) = &mut *self.senders.lock();
         if listed.contains(key) {
-            return self.pending.add(&self.store, sender, (message_id, recipient));
+            return self.pending.add(&self.store, &sender.device, (file, recipient.clone()));
         }
-        recent.push(key, (sender.clone(), message_id.clone(), recipient.clone()), Instant::now());
+        recent.push(key, (sender.device.clone(), file, recipient.clone()), Instant::now());
     }
 
     /// Reads the new entries in the list of devices that upload files without naming a recipient,
@@ -214,8 +224,8 @@ impl UploadMatcher {
             let (listed, recent) = &mut *self.senders.lock();
             listed.apply(&page);
             for (_, key) in &page.entries {
-                for (sender, message_id, recipient) in recent.take(*key, Instant::now()) {
-                    self.pending.add(&self.store, &sender, (&message_id, &recipient));
+                for (sender, file, recipient) in recent.take(*key, Instant::now()) {
+                    self.pending.add(&self.store, &sender, (file, recipient));
                 }
             }
             if page.entries.len() < sender_list::PAGE_SIZE {

@@ -218,7 +218,7 @@ impl GroupService {
         upload_id: &MessageId,
     ) -> Result<String, Problem> {
         let gateway = &self.gateway;
-        let file_id = chunked_file_id(&gateway.entities, &caller.device, upload_id);
+        let file_id = chunked_file_id(&gateway.entities, caller, upload_id);
         let file_id = hex::encode(file_id.ok_or(codes::UNAVAILABLE)?);
         let device = &users::authorize(gateway, caller).await?;
         if !read_group(gateway, group, |txn| read::has_file(txn, device, &file_id, true)).await? {

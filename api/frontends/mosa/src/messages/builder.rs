@@ -21,7 +21,7 @@ pub(crate) fn build_message(
 ) -> NewMessage {
     let MessageRequest { message, extra_fields } = request;
     if let Some(matcher) = upload_matcher {
-        matcher.on_message_sent(&sender.device, (&message.message_id, &message.recipient));
+        matcher.on_message_sent(sender, (&message.message_id, &message.recipient));
     }
     let metadata = MessageMetadata { extra_fields: extra_fields.into(), ..Default::default() };
     let (content, metadata_bytes) = metadata.prepend_to(message.content);

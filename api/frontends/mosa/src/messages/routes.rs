@@ -231,9 +231,9 @@ pub(crate) async fn get_message_status(
     id: LastParam,
     RawQuery(query): RawQuery,
 ) -> Result<Json<DeliveryStatus>, Problem> {
-    let message = parse_message_ref(caller.device, &id, query.as_deref())?;
+    let message = parse_message_ref(caller.device.clone(), &id, query.as_deref())?;
     let status = match gateway.relay.message_status(message.clone(), gateway.deadline()).await? {
-        None => files::file_status(&gateway, &message).await?,
+        None => files::file_status(&gateway, &caller, &message).await?,
         status => status,
     };
     delivery_status(message, status)
@@ -263,9 +263,9 @@ pub(crate) async fn cancel_message(
     RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Result<Json<DeliveryStatus>, Problem> {
-    let message = parse_message_ref(caller.device, &id, query.as_deref())?;
+    let message = parse_message_ref(caller.device.clone(), &id, query.as_deref())?;
     let status = gateway.relay.cancel(message.clone(), gateway.deadline()).await?;
-    let file_status = files::cancel_file(&gateway, &message, &headers).await?;
+    let file_status = files::cancel_file(&gateway, &caller, &message, &headers).await?;
     delivery_status(message, status.or(file_status))
 }
 

@@ -147,7 +147,7 @@ struct Unacknowledged {
 /// - The client reconnected with a short-lived token, so the API key has not been verified yet.
 /// - The API key was revoked, and the connection needs to know why.
 struct KeyCheck {
-    future: BoxFuture<'static, Result<(), RelayError>>,
+    future: BoxFuture<'static, Result<Principal, RelayError>>,
     /// Messages that the client reported as received on an earlier connection. They are
     /// acknowledged once the API key has been verified.
     implicit_acks: Vec<AckItem>,
@@ -218,8 +218,7 @@ impl ConnectionActor {
             AuthMethod::Ticket => {
                 let (relay, principal, deadline) =
                     (Arc::clone(&gateway.relay), principal.clone(), gateway.deadline());
-                let check =
-                    async move { relay.verify_principal(&principal, deadline).await.map(drop) };
+                let check = async move { relay.verify_principal(&principal, deadline).await };
                 Some(Box::new(KeyCheck { future: Box::pin(check), implicit_acks }))
             }
         };
@@ -768,7 +767,11 @@ impl ConnectionActor {
         let implicit_acks = std::mem::take(&mut key_check.implicit_acks);
         self.key_check = None;
         match result {
-            Ok(()) => drop(self.session.acknowledge(&implicit_acks)),
+            Ok(verified) => {
+                // File ids depend on the proven key, which a resume ticket does not contain.
+                self.principal.proven_key = verified.proven_key;
+                self.session.acknowledge(&implicit_acks);
+            }
             Err(RelayError::Unauthenticated) => out.close(CloseCode::KeyRevoked),
             Err(RelayError::Banned) => out.close(CloseCode::Forbidden),
             Err(_) => out.close(CloseCode::TryAgainLater),
