@@ -412,6 +412,9 @@ fn sim_wanted_node_that_refuses_to_erase_its_data_degrades_the_status() {
     run(|seed| async move {
         let mut world = start_five_nodes(seed, with_rare_checkpoints).await;
         remove_stopped_nodes(&mut world).await;
+        // Wait until the leader has stopped replicating to the removed nodes. Node 5 finds the
+        // members in its log, and would otherwise learn of its removal from that leader.
+        tokio::time::sleep(secs(5)).await;
         // With a single known address that responds, the node cannot verify the order.
         world.lose_checkpoints(4);
         world.configure = |config| {
