@@ -58,8 +58,22 @@ const LIST_HANDLER: EntityHandler = EntityHandler {
     },
 };
 
+/// A kind without a handler, so its messages stay in the inbox.
+const STALLED: EntityKind = EntityKind(78);
+
+/// A test handler that sends the requested number of messages to one entity of kind `STALLED`.
+const FORWARD_HANDLER: EntityHandler = EntityHandler {
+    kind: EntityKind(79),
+    on_message: |rows, message| {
+        let (count, to) = (message.decode::<i64>()?, EntityId::new(STALLED, "stalled")?);
+        (0..count).for_each(|number| rows.send_to_entity(&to, &number));
+        Ok(())
+    },
+    ..LIST_HANDLER
+};
+
 pub(crate) fn handlers() -> HandlerRegistry {
-    HandlerRegistry::new([LIST_HANDLER, COUNTER_HANDLER]).unwrap()
+    HandlerRegistry::new([LIST_HANDLER, COUNTER_HANDLER, FORWARD_HANDLER]).unwrap()
 }
 
 pub(crate) fn list(name: &str) -> EntityId {
@@ -473,6 +487,62 @@ async fn post_and_wait(cluster: &Cluster, from: &str, to: &str, number: i64) {
         read_numbers(&entities, &list(to)).await == [number]
     })
     .await;
+}
+
+/// Sends `count` copies of `number` from entity `from` to entity `to`, in one request.
+async fn post_copies(
+    cluster: &Cluster,
+    (from, to): (&str, &EntityId),
+    (count, number): (usize, i64),
+) -> Result<(), ChangeError<TxnError>> {
+    let entities = cluster.node(0).entities();
+    let post = |rows: &mut Transaction<'_>| {
+        (0..count).for_each(|_| rows.send_to_entity(to, &number));
+        Ok::<_, TxnError>(())
+    };
+    entities.transact(&list(from), entities.new_idempotency_key(), deadline(), post).await
+}
+
+/// Makes 20 requests that each leave 1,000 messages in an inbox. Checks that every shard then
+/// rejects messages to the `flooded` kind, and that the shard of `stalled` accepts other messages.
+async fn assert_flood_blocks_only_its_kind(
+    cluster: &Cluster,
+    flooded: EntityKind,
+    copies: (usize, i64),
+) {
+    let shard = |name: &str| cluster.shard_of(&DeviceId::new(name).unwrap());
+    let names = || (0..).map(|number| format!("name-{number}"));
+    for name in names().filter(|name| shard(name) == shard("stalled")).take(20) {
+        let to = EntityId::new(flooded, &name).unwrap();
+        post_copies(cluster, ("stalled", &to), copies).await.unwrap();
+    }
+    let remote = names().find(|name| shard(name) != shard("stalled")).unwrap();
+    let to = EntityId::new(flooded, "another").unwrap();
+    for from in ["stalled", remote.as_str()] {
+        eventually("the flooded kind is rejected", secs(20), async || {
+            post_copies(cluster, (from, &to), (1, 0)).await
+                == Err(ChangeError::Failed(EntityError::Overloaded))
+        })
+        .await;
+    }
+    post_and_wait(cluster, "stalled", &remote, 1).await;
+    post_and_wait(cluster, &remote, "stalled", 2).await;
+}
+
+#[test]
+fn sim_backlog_of_many_entities_blocks_only_their_kind() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        assert_flood_blocks_only_its_kind(&cluster, STALLED, (1_000, 0)).await;
+    });
+}
+
+#[test]
+fn sim_backlog_fed_by_handlers_blocks_only_kind_that_feeds_it() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        assert_flood_blocks_only_its_kind(&cluster, FORWARD_HANDLER.kind, (1, 1_000)).await;
+    });
 }
 
 /// Checks that messages from one shard to another still arrive when the two shards disagree about
