@@ -1,4 +1,4 @@
-//! Quorum recovery at each stage of a shard split, and after a disk replacement.
+//! Quorum recovery during a shard split, after a disk replacement, and after an operator's mistakes.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::{
     for_each_seed,
     seeds::seeds_or,
     simulate,
-    world::{ClusterSpec, DiskSnapshot, World},
+    world::{ClusterSpec, DiskSnapshot, World, add_seeds},
 };
 
 const METADATA: GroupId = GroupId(0);
@@ -187,6 +187,72 @@ fn sim_lost_node_that_returns_after_a_recovery_does_not_harm_the_survivors() {
             world.crash(lost[0]);
             world.wait_until_ready().await;
             assert_eq!(world.receive_all(survivors[0]).await, Vec::from_iter(0..MESSAGES));
+        });
+    });
+}
+
+/// Stops only the survivors, recovers the cluster, and starts the survivors in the given order. Each
+/// has time to contact the lost nodes before the next one starts.
+async fn recover_beside_lost_nodes(world: &mut World, survivors: &[usize]) {
+    survivors.iter().for_each(|index| world.crash(*index));
+    sleep(Duration::from_secs(5)).await;
+    world.recover_from_all(survivors).await;
+    for index in survivors {
+        world.start_node(*index).await;
+        sleep(Duration::from_secs(15)).await;
+    }
+}
+
+/// Node 2 is alone in its zone, so it has a replica of every shard. Only one survivor's metadata log
+/// gets the recovery's entries, so the test tries both orders.
+#[test]
+#[ignore = "slow"]
+fn sim_lost_nodes_that_keep_running_do_not_undo_recoveries() {
+    for_each_seed(seeds_or(0..2), |seed| {
+        for survivors in [[0, 2], [2, 0]] {
+            simulate(seed, |seed| async move {
+                let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
+                world.configure = add_seeds;
+                world.send_all(2, 0..10).await;
+                sleep(Duration::from_secs(5)).await;
+                recover_beside_lost_nodes(&mut world, &survivors).await;
+                world.send_all(2, 10..20).await;
+                sleep(Duration::from_secs(5)).await;
+                recover_beside_lost_nodes(&mut world, &[2]).await;
+                world.send_all(2, 20..30).await;
+                for index in [2, 0, 1, 3, 4] {
+                    world.crash(index);
+                    world.start_node(index).await;
+                }
+                sleep(Duration::from_secs(15)).await;
+                assert!(!world.has_alarm(2, AlarmKind::ReplicaDiverged), "seed {seed}");
+                assert_eq!(world.receive_all(2).await, Vec::from_iter(0..30), "seed {seed}");
+            });
+        }
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn sim_recovery_is_repeated_after_a_survivor_gets_its_old_data_back() {
+    for_each_seed(seeds_or(0..2), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
+            world.send_all(2, 0..10).await;
+            sleep(Duration::from_secs(5)).await;
+            (0..5).for_each(|index| world.crash(index));
+            let old_disk = world.snapshot_disk(0);
+            recover_beside_lost_nodes(&mut world, &[0, 2]).await;
+            world.send_all(2, 10..20).await;
+            sleep(Duration::from_secs(5)).await;
+            world.crash(0);
+            world.restore_disk(0, old_disk);
+            world.start_node(0).await;
+            world.wait_for_alarm(0, AlarmKind::DiskRollback).await;
+            sleep(Duration::from_secs(5)).await;
+            recover_beside_lost_nodes(&mut world, &[0, 2]).await;
+            world.wait_until_ready().await;
+            assert_eq!(world.receive_all(2).await, Vec::from_iter(0..20), "seed {seed}");
         });
     });
 }

@@ -365,6 +365,28 @@ mod tests {
     }
 
     #[test]
+    fn replica_that_awaits_a_reseed_is_no_part_of_a_quorum_but_keeps_its_log() {
+        let meta = [1, 2, 4].map(|id| replica_report(id, (4, 9), &ALL_NODES)).to_vec();
+        let shard =
+            vec![replica_report(2, (7, 50), &[1, 2, 3]), replica_report(1, (7, 49), &[1, 2, 3])];
+        let mut survey = survey(meta, shard);
+        survey.topology.shards[0].reseed(node(2)).unwrap();
+        let plan = plan(&survey, &[1, 2, 4].map(node)).unwrap();
+        assert!(plan.groups[1].lost_quorum);
+        assert_eq!(plan.groups[1].source_node, node(2));
+    }
+
+    #[test]
+    fn node_that_an_earlier_recovery_declared_lost_is_not_a_survivor() {
+        let meta = [1, 2].map(|id| replica_report(id, (4, 9), &ALL_NODES)).to_vec();
+        let mut survey = survey(meta, vec![replica_report(1, (7, 50), &[1, 2, 3])]);
+        survey.topology.members[1].token_hash = Some([0; 32]);
+        assert!(survey.topology.members[1].is_barred());
+        let rejected = plan(&survey, &[node(1), node(2)]);
+        assert!(matches!(rejected, Err(RecoveryError::UnknownNode(NodeId(2)))), "{rejected:?}");
+    }
+
+    #[test]
     fn non_voter_is_not_chosen_as_source() {
         let meta = vec![replica_report(1, (4, 8), &ALL_NODES)];
         let shard =

@@ -7,7 +7,7 @@ use super::{
     Enrollment, MetadataCommand as C, MetadataOutcome as O, MetadataStateMachine,
     group_ids::METADATA_GROUP,
     group_placement::{Placement, Replica},
-    member::ClusterMember,
+    member::{ClusterMember, MemberState},
     settings::ClusterSettings,
     topology::Topology,
 };
@@ -120,6 +120,15 @@ fn id_that_recovery_removed_gets_no_token_but_can_be_wanted_again() {
     assert!(!cluster.0.topology().unwrap().was_decommissioned(NodeId(2), [2; 16]));
     cluster.want(3);
     assert_eq!(cluster.enroll(2, 20, None), O::Done);
+}
+
+#[test]
+fn removal_of_a_lost_node_cannot_be_canceled() {
+    let (mut cluster, node) = (Cluster::new(), NodeId(3));
+    assert_eq!(cluster.apply(C::Recover { removed: vec![node], groups: Vec::new() }), O::Done);
+    let set = |state| C::SetState { node, state };
+    assert_eq!(cluster.apply(set(MemberState::Active)), O::RemovedByRecovery(node));
+    assert_eq!(cluster.apply(set(MemberState::Leaving)), O::Done);
 }
 
 #[test]
