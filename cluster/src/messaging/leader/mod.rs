@@ -153,9 +153,7 @@ impl ShardObserver for Leader {
                     }
                     (mailbox, MailboxEvent::Enqueued(message))
                 }
-                Effect::Removed { mailbox, items, reason } => {
-                    (mailbox, MailboxEvent::Removed { items, reason })
-                }
+                Effect::Removed { mailbox, items, .. } => (mailbox, MailboxEvent::Removed(items)),
                 // Notify the nodes that cache the revoked API keys, in the background. An explicit
                 // revocation request notifies those nodes itself, but other commands can also
                 // revoke keys as a side effect.

@@ -677,7 +677,7 @@ async fn removal_wakes_actor_only_when_window_is_full() {
     }
     assert_eq!(fixture.drain_notices().await, ((first..last).collect(), 0));
     let items = vec![(Priority::Normal, first)];
-    let event = MailboxEvent::Removed { items, reason: RemovalReason::Expired };
+    let event = MailboxEvent::Removed(items);
     assert!(handle.try_send(event).is_ok());
     assert_eq!(fixture.drain_notices().await, (vec![last], 0));
     let all: Vec<u64> = (first + 1..=last).collect();
@@ -695,7 +695,7 @@ async fn deferred_removals_are_bounded() {
     let handle = fixture.leader.mailboxes.registry.get(&fixture.mailbox).unwrap();
     for count in 1..=MAX_DEFERRED_EVENTS + 1 {
         let items = vec![(Priority::Normal, 100)];
-        let event = MailboxEvent::Removed { items, reason: RemovalReason::Expired };
+        let event = MailboxEvent::Removed(items);
         assert!(handle.try_send(event).is_ok());
         fixture.drain_notices().await;
         assert_eq!(handle.queued_events(), if count > MAX_DEFERRED_EVENTS { 0 } else { count });

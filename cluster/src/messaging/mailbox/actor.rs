@@ -280,7 +280,7 @@ impl MailboxState {
     fn process_batch(&mut self) -> Result<(), MailboxError> {
         let mut batch = self.handle.take_batch();
         while let Some(event) = batch.pop_front() {
-            self.was_active |= !matches!(event, MailboxEvent::Removed { .. });
+            self.was_active |= !matches!(event, MailboxEvent::Removed(_));
             self.has_traffic |=
                 !matches!(event, MailboxEvent::Subscribe { .. } | MailboxEvent::Unsubscribe(_));
             self.handle_event(event)?;
@@ -307,8 +307,8 @@ impl MailboxState {
                 self.handle_input(DeliveryInput::Enqueued(message))?;
                 self.serve_waiters()
             }
-            MailboxEvent::Removed { items, reason } => {
-                self.handle_input(DeliveryInput::Removed { items, reason })?;
+            MailboxEvent::Removed(items) => {
+                self.handle_input(DeliveryInput::Removed(items))?;
                 // Check the waiting long polls again, because this removal may make another message
                 // available to them.
                 self.serve_waiters()
@@ -422,14 +422,14 @@ impl MailboxState {
                 DeliveryOutput::Skipped { id, priority, from, to, reason } => {
                     self.deliver(id, DeliveryPayload::Skipped { priority, from, to, reason });
                 }
-                DeliveryOutput::Read { read_id, priority, from, limit, max_bytes } => {
+                DeliveryOutput::Read { priority, from, limit, max_bytes } => {
                     let page = self.shard.read(|rows| {
                         queries::read_queue(rows, &mailbox, priority, from, limit, max_bytes)
                     })?;
                     if page.end == from {
                         return Err(MailboxError::Recreated);
                     }
-                    let input = DeliveryInput::ReadCompleted { read_id, priority, page };
+                    let input = DeliveryInput::ReadCompleted { priority, page };
                     outputs.extend(self.delivery()?.handle(input, now_ms));
                 }
                 DeliveryOutput::Acknowledge { items, .. } => accepted_acks.extend(items),

@@ -26,13 +26,8 @@ pub(crate) type MessagePosition = (Priority, u64);
 pub(crate) enum MailboxEvent {
     /// A message was accepted into the mailbox.
     Enqueued(Arc<Message>),
-    /// Messages were removed from the mailbox.
-    Removed {
-        /// Positions of the removed messages.
-        items: Vec<MessagePosition>,
-        /// The reason that the messages were removed.
-        reason: RemovalReason,
-    },
+    /// The messages at these positions were removed from the mailbox.
+    Removed(Vec<MessagePosition>),
     /// A connection subscribes to the mailbox.
     Subscribe {
         /// Identifies the connection by its node and its session id.

@@ -161,7 +161,7 @@ impl MailboxHandle {
         if inbox.events.len() >= MAX_INBOX_EVENTS {
             return Err((TrySendError::Full, Box::new(event)));
         }
-        let is_deferred = matches!(event, MailboxEvent::Removed { .. })
+        let is_deferred = matches!(event, MailboxEvent::Removed(_))
             && inbox.removal_policy == RemovalPolicy::Defer
             && inbox.passivated.is_none()
             && inbox.events.len() < MAX_DEFERRED_EVENTS;

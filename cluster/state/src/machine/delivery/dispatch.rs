@@ -9,11 +9,11 @@ use super::{
     DeliveryInput, DeliveryLimits, DeliveryOutput, DeliveryState, SubscriptionId,
     SubscriptionResume,
     ack_lookup::OfferedMessages,
-    priority_queue::{PriorityQueue, QueueHead},
+    queue_cursor::{QueueCursor, QueueHead},
     subscription::Subscription,
 };
 use crate::{
-    machine::{MailboxCounts, MessageSummary, QueuePage, RemovalReason},
+    machine::{MailboxCounts, MessageSummary, QueuePage},
     model::{Message, Priority},
 };
 
@@ -36,11 +36,10 @@ impl DeliveryState {
         Self {
             limits,
             offers_complete_since_ms,
-            queues: std::array::from_fn(|level| PriorityQueue::new(counts.queues[level].next_seq)),
+            queues: std::array::from_fn(|level| QueueCursor::new(counts.queues[level].next_seq)),
             subscriptions: BTreeMap::new(),
             active: None,
             offers: OfferedMessages::new(limits.max_offers),
-            last_read_id: 0,
         }
     }
 
@@ -52,9 +51,9 @@ impl DeliveryState {
             DeliveryInput::Enqueued(message) => {
                 self.queue_mut(message.priority).on_enqueued(message)
             }
-            DeliveryInput::Removed { items, reason } => self.on_removed(&items, reason),
-            DeliveryInput::ReadCompleted { read_id, priority, page } => {
-                self.on_read_completed(read_id, priority, page)
+            DeliveryInput::Removed(items) => self.on_removed(&items),
+            DeliveryInput::ReadCompleted { priority, page } => {
+                self.on_read_completed(priority, page)
             }
             DeliveryInput::Subscribe { id, connected_ms, window, resume } => {
                 self.subscribe(id, connected_ms, window, resume, &mut outputs);
@@ -76,11 +75,10 @@ impl DeliveryState {
                     }
                 }
             }
-            DeliveryInput::Tick => {}
         }
         self.dispatch(now_ms, &mut outputs);
-        if !self.queues.iter().any(PriorityQueue::is_reading) {
-            self.queues.iter_mut().for_each(PriorityQueue::rewind);
+        if !matches!(outputs.last(), Some(DeliveryOutput::Read { .. })) {
+            self.queues.iter_mut().for_each(QueueCursor::rewind);
         }
         outputs
     }
@@ -158,9 +156,9 @@ impl DeliveryState {
             || self.subscriptions.values().any(|subscription| subscription.has_written(position))
     }
 
-    /// Returns `true` if any messages are still buffered or waiting to be read from storage.
+    /// Returns `true` if any messages are waiting to be read from storage.
     pub fn has_backlog(&self) -> bool {
-        !self.queues.iter().all(PriorityQueue::is_idle)
+        !self.queues.iter().all(QueueCursor::is_idle)
     }
 
     /// Returns `true` if no connection is subscribed to the mailbox and no message is recorded as
@@ -169,40 +167,30 @@ impl DeliveryState {
         self.subscriptions.is_empty() && self.offers.is_empty()
     }
 
-    /// Returns the subscription that currently receives messages.
-    pub fn active(&self) -> Option<SubscriptionId> {
-        self.active
-    }
-
     /// Returns the subscription's number of unacknowledged messages, and how many of those are not
     /// yet written to the socket.
     pub fn outstanding(&self, id: SubscriptionId) -> Option<(usize, usize)> {
         self.subscriptions.get(&id).map(Subscription::outstanding)
     }
 
-    fn queue_mut(&mut self, priority: Priority) -> &mut PriorityQueue {
+    fn queue_mut(&mut self, priority: Priority) -> &mut QueueCursor {
         &mut self.queues[usize::from(priority.level())]
     }
 
-    fn on_removed(&mut self, items: &[(Priority, u64)], reason: RemovalReason) {
+    fn on_removed(&mut self, items: &[(Priority, u64)]) {
         for &position in items {
             self.offers.remove(position);
             for subscription in self.subscriptions.values_mut() {
                 subscription.on_removed(position);
             }
-            self.queue_mut(position.0).on_removed(position.1, reason);
         }
     }
 
-    fn on_read_completed(&mut self, read_id: u64, priority: Priority, page: QueuePage) {
-        let Some(active) = self.active.and_then(|id| self.subscriptions.get_mut(&id)) else {
-            return;
-        };
-        let queue = &mut self.queues[usize::from(priority.level())];
-        if queue.is_current_read(read_id) {
+    fn on_read_completed(&mut self, priority: Priority, page: QueuePage) {
+        if let Some(active) = self.active.and_then(|id| self.subscriptions.get_mut(&id)) {
             active.retain_pending(priority, &page);
-            queue.on_read_completed(page);
         }
+        self.queue_mut(priority).on_read_completed(page);
     }
 
     fn subscribe(
@@ -223,9 +211,8 @@ impl DeliveryState {
             self.subscriptions.remove(&oldest);
             outputs.push(DeliveryOutput::Evicted(oldest));
         }
-        // `select_active` resets the read-ahead buffers only if the active subscription changes.
-        // Set `active` to `None` first, so that the buffers are also reset when the same
-        // subscription is selected again.
+        // `select_active` moves the cursors only if the active subscription changes. They must also
+        // move when the same subscription is selected again.
         self.active = None;
         self.select_active();
     }
@@ -253,7 +240,7 @@ impl DeliveryState {
     }
 
     /// Pushes as many messages as flow control allows to the connection that currently receives
-    /// messages. Requests a storage read when a read-ahead buffer is empty.
+    /// messages. Requests a storage read when the next message is not buffered.
     fn dispatch(&mut self, now_ms: u64, outputs: &mut Vec<DeliveryOutput>) {
         let Some(id) = self.active else { return };
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
@@ -274,22 +261,15 @@ impl DeliveryState {
                 }
                 match queue.peek(now_ms) {
                     QueueHead::Empty => break,
-                    // A storage read for this priority is still in progress and may return
-                    // messages. Those messages must be delivered first, so push no messages of
-                    // lower priorities until the read completes.
-                    QueueHead::ReadPending => break 'queues,
                     QueueHead::NeedsRead if !subscription.fits_window(queue.next_bytes) => {
                         break 'queues;
                     }
                     QueueHead::NeedsRead => {
                         let (free_messages, free_bytes) = subscription.free_window();
-                        self.last_read_id += 1;
-                        let from = queue.start_read(self.last_read_id);
                         outputs.extend(take_push(id, &mut batch));
                         outputs.push(DeliveryOutput::Read {
-                            read_id: self.last_read_id,
                             priority,
-                            from,
+                            from: queue.read_from(),
                             limit: self.limits.max_read_messages.min(free_messages),
                             max_bytes: self.limits.max_read_bytes.min(free_bytes),
                         });
@@ -334,7 +314,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        machine::{Gap, QueueCounts},
+        machine::{Gap, QueueCounts, RemovalReason},
         model::{DeviceId, MessageId},
     };
 
@@ -370,40 +350,26 @@ mod tests {
         DeliveryInput::Subscribe { id: id(number), connected_ms: number, window, resume }
     }
 
-    fn removed(items: &[(Priority, u64)], reason: RemovalReason) -> DeliveryInput {
-        DeliveryInput::Removed { items: items.to_vec(), reason }
-    }
-
     fn push(number: u64, seqs: &[(Priority, u64)]) -> DeliveryOutput {
         let messages = seqs.iter().map(|&(priority, seq)| item(priority, seq)).collect();
         DeliveryOutput::Push { id: id(number), messages }
     }
 
-    /// Asserts that the only output is a normal-priority read starting at `from`, and returns its
-    /// id.
-    fn expect_read(outputs: &[DeliveryOutput], from: u64) -> u64 {
-        match outputs {
-            [
-                DeliveryOutput::Read {
-                    read_id, priority: Priority::Normal, from: read_from, ..
-                },
-            ] => {
-                assert_eq!(*read_from, from);
-                *read_id
-            }
-            other => panic!("expected exactly one read, got {other:?}"),
-        }
+    /// Asserts that the only output is a normal-priority read starting at `from`.
+    fn expect_read(outputs: &[DeliveryOutput], from: u64) {
+        let [DeliveryOutput::Read { priority, from: read_from, .. }] = outputs else {
+            panic!("expected exactly one read, got {outputs:?}")
+        };
+        assert_eq!((*priority, *read_from), (NORMAL, from));
     }
 
     fn read_completed(
-        read_id: u64,
         from: u64,
         end: u64,
         items: Vec<Arc<Message>>,
         gaps: Vec<Gap>,
     ) -> DeliveryInput {
         DeliveryInput::ReadCompleted {
-            read_id,
             priority: NORMAL,
             page: QueuePage { from, end, items, gaps },
         }
@@ -431,13 +397,11 @@ mod tests {
         input: DeliveryInput,
     ) -> Vec<DeliveryOutput> {
         let mut outputs = delivery.handle(input, 0);
-        while let Some(&DeliveryOutput::Read { read_id, priority, from, .. }) = outputs.last() {
+        while let Some(&DeliveryOutput::Read { priority, from, .. }) = outputs.last() {
             outputs.pop();
             let items = vec![item(priority, from)];
             let page = QueuePage { from, end: from + 1, items, gaps: vec![] };
-            outputs.extend(
-                delivery.handle(DeliveryInput::ReadCompleted { read_id, priority, page }, 0),
-            );
+            outputs.extend(delivery.handle(DeliveryInput::ReadCompleted { priority, page }, 0));
         }
         outputs
     }
@@ -447,9 +411,10 @@ mod tests {
         let mut delivery =
             DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(9), 0);
         let outputs = delivery.handle(subscribe(1, DeliveryWindow { messages: 9, bytes: 150 }), 0);
-        let (read_id, live) = (expect_read(&outputs, 1), item(Priority::Low, 1));
+        expect_read(&outputs, 1);
+        let live = item(Priority::Low, 1);
         let stored = Vec::from_iter((1..9).map(|seq| item(NORMAL, seq)));
-        let outputs = delivery.handle(read_completed(read_id, 1, 9, stored.clone(), vec![]), 0);
+        let outputs = delivery.handle(read_completed(1, 9, stored.clone(), vec![]), 0);
         assert_eq!(outputs, [push(1, &[(NORMAL, 1)])]);
         assert_eq!(delivery.handle(DeliveryInput::Enqueued(live.clone()), 0), []);
         assert!(stored[1..].iter().chain([&live]).all(|message| Arc::strong_count(message) == 1));
@@ -488,7 +453,7 @@ mod tests {
         let outputs =
             delivery.handle(DeliveryInput::Acked { id: id(1), items: vec![(NORMAL, 1)] }, 0);
         assert_eq!(outputs, [DeliveryOutput::Acknowledge { id: id(1), items: vec![(NORMAL, 1)] }]);
-        delivery.handle(removed(&[(NORMAL, 1)], RemovalReason::Acknowledged), 0);
+        delivery.handle(DeliveryInput::Removed(vec![(NORMAL, 1)]), 0);
         assert_eq!(delivery.outstanding(id(1)), Some((0, 0)));
     }
 
@@ -496,21 +461,12 @@ mod tests {
     fn backlog_is_pushed_before_new_messages() {
         let mut delivery =
             DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(3), 0);
-        let read_id = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
-        // Message 3 arrives while older messages are being read from storage. It must not be pushed
-        // until that read completes.
-        assert_eq!(delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 3)), 0), []);
-        let outputs = delivery.handle(
-            read_completed(
-                read_id,
-                1,
-                4,
-                vec![item(NORMAL, 1), item(NORMAL, 2), item(NORMAL, 3)],
-                vec![],
-            ),
-            0,
-        );
+        expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
+        // The read returns message 3 before its event arrives. It must be pushed only once.
+        let items = (1..4).map(|seq| item(NORMAL, seq)).collect();
+        let outputs = delivery.handle(read_completed(1, 4, items, vec![]), 0);
         assert_eq!(outputs, [push(1, &[(NORMAL, 1), (NORMAL, 2), (NORMAL, 3)])]);
+        assert_eq!(delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 3)), 0), []);
     }
 
     #[test]
@@ -577,8 +533,7 @@ mod tests {
             delivery.handle(DeliveryInput::Written { id: id(1), items: vec![(NORMAL, seq)] }, 0);
         }
         assert_eq!(delivery.outstanding(id(1)), Some((2, 0)));
-        let outputs =
-            handle_with_reads(&mut delivery, removed(&[(NORMAL, 1)], RemovalReason::Acknowledged));
+        let outputs = handle_with_reads(&mut delivery, DeliveryInput::Removed(vec![(NORMAL, 1)]));
         assert_eq!(outputs, [push(1, &[(NORMAL, 3)])]);
     }
 
@@ -587,10 +542,9 @@ mod tests {
         let mut delivery = empty_state();
         delivery.handle(subscribe(1, LARGE_WINDOW), 0);
         delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 1)), 0);
-        let read_id = expect_read(&delivery.handle(subscribe(2, LARGE_WINDOW), 0), 1);
-        assert_eq!(delivery.active(), Some(id(2)));
-        let outputs =
-            delivery.handle(read_completed(read_id, 1, 2, vec![item(NORMAL, 1)], vec![]), 0);
+        expect_read(&delivery.handle(subscribe(2, LARGE_WINDOW), 0), 1);
+        assert_eq!(delivery.active, Some(id(2)));
+        let outputs = delivery.handle(read_completed(1, 2, vec![item(NORMAL, 1)], vec![]), 0);
         assert_eq!(outputs, [push(2, &[(NORMAL, 1)])]);
         assert_eq!(
             delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 2)), 0),
@@ -602,74 +556,26 @@ mod tests {
         let older =
             DeliveryInput::Subscribe { id: id(9), connected_ms: 0, window: LARGE_WINDOW, resume };
         delivery.handle(older, 0);
-        assert_eq!(delivery.active(), Some(id(2)));
+        assert_eq!(delivery.active, Some(id(2)));
         // After connection 2 unsubscribes, delivery must switch back to connection 1. Connection 1
         // already has message 1, so delivery must continue with message 2.
-        let read_id = expect_read(&delivery.handle(DeliveryInput::Unsubscribe(id(2)), 0), 2);
-        let outputs =
-            delivery.handle(read_completed(read_id, 2, 3, vec![item(NORMAL, 2)], vec![]), 0);
+        expect_read(&delivery.handle(DeliveryInput::Unsubscribe(id(2)), 0), 2);
+        let outputs = delivery.handle(read_completed(2, 3, vec![item(NORMAL, 2)], vec![]), 0);
         assert_eq!(outputs, [push(1, &[(NORMAL, 2)])]);
-    }
-
-    #[test]
-    fn stale_read_response_is_ignored() {
-        let mut delivery =
-            DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(2), 0);
-        let old = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
-        let new = expect_read(&delivery.handle(subscribe(2, LARGE_WINDOW), 0), 1);
-        assert_eq!(
-            delivery.handle(read_completed(old, 1, 2, vec![item(NORMAL, 1)], vec![]), 0),
-            []
-        );
-        let outputs = delivery.handle(read_completed(new, 1, 2, vec![item(NORMAL, 1)], vec![]), 0);
-        assert_eq!(outputs, [push(2, &[(NORMAL, 1)])]);
-    }
-
-    #[test]
-    fn message_removed_during_read_is_not_pushed() {
-        let mut delivery =
-            DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(4), 0);
-        let read_id = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
-        delivery.handle(removed(&[(NORMAL, 1)], RemovalReason::Acknowledged), 0);
-        delivery.handle(removed(&[(NORMAL, 2)], RemovalReason::Expired), 0);
-        let items = vec![item(NORMAL, 1), item(NORMAL, 2), item(NORMAL, 3)];
-        let outputs = delivery.handle(read_completed(read_id, 1, 4, items, vec![]), 0);
-        let reason = RemovalReason::Expired;
-        let skipped =
-            DeliveryOutput::Skipped { id: id(1), priority: NORMAL, from: 2, to: 2, reason };
-        assert_eq!(outputs, [skipped, push(1, &[(NORMAL, 3)])]);
-    }
-
-    #[test]
-    fn too_many_removals_during_read_restart_it() {
-        let mut delivery =
-            DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(2_002), 0);
-        let read_id = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
-        let items: Vec<_> = (1..=2_000).map(|seq| (NORMAL, seq)).collect();
-        let retry_id =
-            expect_read(&delivery.handle(removed(&items, RemovalReason::Acknowledged), 0), 1);
-        assert_ne!(read_id, retry_id);
-        assert_eq!(
-            delivery.handle(read_completed(read_id, 1, 2_002, vec![item(NORMAL, 1)], vec![]), 0),
-            []
-        );
-        let outputs = delivery
-            .handle(read_completed(retry_id, 1, 2_002, vec![item(NORMAL, 2_001)], vec![]), 0);
-        assert_eq!(outputs, [push(1, &[(NORMAL, 2_001)])]);
     }
 
     #[test]
     fn gaps_are_reported_in_sequence_order() {
         let mut delivery =
             DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(7), 0);
-        let read_id = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
+        expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 0), 1);
         let gaps = vec![
             Gap { from: 1, to: 2, reason: RemovalReason::Expired },
             Gap { from: 4, to: 4, reason: RemovalReason::Cancelled },
             Gap { from: 6, to: 6, reason: RemovalReason::Expired },
         ];
         let items = vec![item(NORMAL, 3), item(NORMAL, 5)];
-        let outputs = delivery.handle(read_completed(read_id, 1, 7, items, gaps), 0);
+        let outputs = delivery.handle(read_completed(1, 7, items, gaps), 0);
         let skipped = |from, to, reason| DeliveryOutput::Skipped {
             id: id(1),
             priority: NORMAL,
@@ -693,16 +599,14 @@ mod tests {
         let mut expired = item(NORMAL, 1);
         Arc::make_mut(&mut expired).expires_ms = 50;
         delivery.handle(DeliveryInput::Enqueued(expired), 0);
-        let read_id = expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 60), 1);
+        expect_read(&delivery.handle(subscribe(1, LARGE_WINDOW), 60), 1);
         let mut expired = item(NORMAL, 1);
         Arc::make_mut(&mut expired).expires_ms = 50;
-        assert_eq!(delivery.handle(read_completed(read_id, 1, 2, vec![expired], vec![]), 60), []);
-        let read_id =
-            expect_read(&delivery.handle(DeliveryInput::Enqueued(item(NORMAL, 2)), 60), 1);
-        assert_eq!(delivery.handle(removed(&[(NORMAL, 1)], RemovalReason::Expired), 60), []);
-        let items = vec![item(NORMAL, 1), item(NORMAL, 2)];
-        let outputs = delivery.handle(read_completed(read_id, 1, 3, items, vec![]), 60);
+        assert_eq!(delivery.handle(read_completed(1, 2, vec![expired], vec![]), 60), []);
+        expect_read(&delivery.handle(DeliveryInput::Removed(vec![(NORMAL, 1)]), 60), 1);
         let reason = RemovalReason::Expired;
+        let gaps = vec![Gap { from: 1, to: 1, reason }];
+        let outputs = delivery.handle(read_completed(1, 3, vec![item(NORMAL, 2)], gaps), 60);
         let skipped =
             DeliveryOutput::Skipped { id: id(1), priority: NORMAL, from: 1, to: 1, reason };
         assert_eq!(outputs, [skipped, push(1, &[(NORMAL, 2)])]);
@@ -723,11 +627,11 @@ mod tests {
         let acknowledge = DeliveryOutput::Acknowledge { id: id(1), items: vec![(NORMAL, 4)] };
         assert_eq!(outputs[0], acknowledge);
         assert_eq!(delivery.outstanding(id(1)), Some((4, 1)));
-        let read_id = expect_read(&outputs[1..], 1);
+        expect_read(&outputs[1..], 1);
         // The storage read does not return message 1, because the shard has already deleted that
         // message after an acknowledgement.
         let items = (2..6).map(|seq| item(NORMAL, seq)).collect();
-        let outputs = delivery.handle(read_completed(read_id, 1, 6, items, vec![]), 0);
+        let outputs = delivery.handle(read_completed(1, 6, items, vec![]), 0);
         assert_eq!(outputs, [push(1, &[(NORMAL, 5)])]);
         assert_eq!(delivery.outstanding(id(1)), Some((4, 2)));
     }
@@ -764,7 +668,7 @@ mod tests {
             delivery.handle(subscribe(3, LARGE_WINDOW), 0),
             [DeliveryOutput::Evicted(id(1))]
         );
-        assert_eq!(delivery.active(), Some(id(3)));
+        assert_eq!(delivery.active, Some(id(3)));
     }
 
     fn by_id(name: &str) -> AckItem {
@@ -782,7 +686,7 @@ mod tests {
         assert_eq!(unknown, [by_id("normal-4")]);
         assert!(!delivery.is_idle());
         for message in offered {
-            delivery.handle(removed(&[message.position()], RemovalReason::Acknowledged), 0);
+            delivery.handle(DeliveryInput::Removed(vec![message.position()]), 0);
         }
         assert!(delivery.is_idle());
         assert_eq!(delivery.resolve_acks(&[by_id("normal-2")]).0, []);
@@ -809,7 +713,7 @@ mod tests {
             // first.
             delivery.record_offers(std::slice::from_ref(&copy));
             assert_eq!(delivery.resolve_acks(&[by_id("normal-1")]).0, [(NORMAL, seq)]);
-            delivery.handle(removed(&[(NORMAL, seq)], RemovalReason::Acknowledged), 0);
+            delivery.handle(DeliveryInput::Removed(vec![(NORMAL, seq)]), 0);
         }
     }
 

@@ -23,7 +23,7 @@ mod dispatch;
 #[cfg(test)]
 mod model_tests;
 mod passivation;
-mod priority_queue;
+mod queue_cursor;
 mod subscription;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -31,7 +31,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use ack_lookup::OfferedMessages;
 use heliograph_cluster_api::DeliveryWindow;
 pub use passivation::PassivatedDelivery;
-use priority_queue::PriorityQueue;
+use queue_cursor::QueueCursor;
 use smart_default::SmartDefault;
 use subscription::Subscription;
 
@@ -98,18 +98,10 @@ pub struct SubscriptionResume {
 pub enum DeliveryInput {
     /// A message was accepted (`Effect::Enqueued`).
     Enqueued(Arc<Message>),
-    /// Messages were removed from the mailbox (`Effect::Removed`).
-    Removed {
-        /// The priority and sequence number of each message.
-        items: Vec<(Priority, u64)>,
-        /// The reason for the removal.
-        reason: RemovalReason,
-    },
-    /// The result of a [`DeliveryOutput::Read`]. The `queries::read_queue` call must run after the
-    /// read was requested.
+    /// The messages at these positions were removed from the mailbox (`Effect::Removed`).
+    Removed(Vec<(Priority, u64)>),
+    /// The result of a [`DeliveryOutput::Read`].
     ReadCompleted {
-        /// The id of the read request.
-        read_id: u64,
         /// The priority that was read.
         priority: Priority,
         /// The result of the storage read: the pending messages, and the sequence numbers of
@@ -146,8 +138,6 @@ pub enum DeliveryInput {
         /// The priority and sequence number of each message.
         items: Vec<(Priority, u64)>,
     },
-    /// Time has advanced without any other event.
-    Tick,
 }
 
 /// An action that the task in charge of a mailbox must perform. The task must perform the actions
@@ -174,10 +164,9 @@ pub enum DeliveryOutput {
         /// Whether the skipped messages expired or were canceled.
         reason: RemovalReason,
     },
-    /// Read messages from storage and pass the result back as [`DeliveryInput::ReadCompleted`].
+    /// Read messages from storage. This is always the last action, and the next input must be its
+    /// result, as [`DeliveryInput::ReadCompleted`].
     Read {
-        /// The id of this storage read. The result must be reported with the same id.
-        read_id: u64,
         /// The priority to read.
         priority: Priority,
         /// The first sequence number to read.
@@ -201,8 +190,8 @@ pub enum DeliveryOutput {
     Evicted(SubscriptionId),
 }
 
-/// The delivery state of one mailbox. It holds the subscribed connections, the messages read ahead
-/// from storage, and the list of messages that the device was given but has not acknowledged.
+/// The delivery state of one mailbox. It holds the subscribed connections, the delivery position,
+/// and the list of messages that the device was given but has not acknowledged.
 #[derive(Debug)]
 pub struct DeliveryState {
     limits: DeliveryLimits,
@@ -210,11 +199,9 @@ pub struct DeliveryState {
     /// to the device. A message that was accepted earlier may have been given to the device without
     /// being recorded.
     offers_complete_since_ms: u64,
-    /// Messages read ahead from storage for the connection that currently receives messages. There
-    /// is one buffer per priority level.
-    queues: [PriorityQueue; PRIORITY_COUNT],
+    /// One cursor per priority level, for the connection that currently receives messages.
+    queues: [QueueCursor; PRIORITY_COUNT],
     subscriptions: BTreeMap<SubscriptionId, Subscription>,
     active: Option<SubscriptionId>,
     offers: OfferedMessages,
-    last_read_id: u64,
 }

@@ -53,10 +53,6 @@ enum Action {
         lost: bool,
     },
     Confirm(usize),
-    /// Executes a requested storage read. The delivery state receives the result only at a later
-    /// `CompleteRead` action.
-    PerformRead,
-    CompleteRead,
     AcknowledgeElsewhere(usize),
     AdvanceTime {
         ms: u64,
@@ -86,8 +82,6 @@ fn arb_action() -> impl Strategy<Value = Action> {
             .prop_map(|(connection, skip, count)| Action::Acknowledge { connection, skip, count }),
         6 => any::<u8>().prop_map(|chance| Action::ApplyProposal { lost: chance < 40 }),
         2 => (0..4usize).prop_map(Action::Confirm),
-        4 => Just(Action::PerformRead),
-        6 => Just(Action::CompleteRead),
         1 => (0..8usize).prop_map(Action::AcknowledgeElsewhere),
         2 => (1..40u64).prop_map(|ms| Action::AdvanceTime { ms }),
         2 => (1..4u32).prop_map(|limit| Action::Expire { limit }),
@@ -129,9 +123,6 @@ struct Simulation {
     delivery: DeliveryState,
     connections: BTreeMap<SubscriptionId, Connection>,
     next_connection: u64,
-    /// The storage reads that the delivery state has requested. Once a read has been executed, its
-    /// result is stored next to it.
-    reads: VecDeque<(DeliveryOutput, Option<DeliveryInput>)>,
     proposals: VecDeque<Vec<(Priority, u64)>>,
     acknowledged: BTreeSet<(Priority, u64)>,
     /// The priority and sequence number of every message that the device has tried to acknowledge,
@@ -152,7 +143,6 @@ impl Simulation {
             delivery: DeliveryState::new(LIMITS, &counts, 0),
             connections: BTreeMap::new(),
             next_connection: 0,
-            reads: VecDeque::new(),
             proposals: VecDeque::new(),
             acknowledged: BTreeSet::new(),
             named_in_acks: BTreeSet::new(),
@@ -193,7 +183,19 @@ impl Simulation {
                     }
                     self.record_received(id, priority, from, to, false);
                 }
-                read @ DeliveryOutput::Read { .. } => self.reads.push_back((read, None)),
+                DeliveryOutput::Read { priority, from, limit, max_bytes } => {
+                    let page = queries::read_queue(
+                        &self.shard.merged_rows(),
+                        &mailbox(1),
+                        priority,
+                        from,
+                        limit,
+                        max_bytes,
+                    )
+                    .unwrap();
+                    assert!(page.items.len() <= limit);
+                    self.handle_input(DeliveryInput::ReadCompleted { priority, page });
+                }
                 DeliveryOutput::Acknowledge { items, .. } => self.proposals.push_back(items),
                 DeliveryOutput::Evicted(id) => {
                     self.connections.remove(&id).expect("a connection is evicted only once");
@@ -236,7 +238,7 @@ impl Simulation {
 
     fn on_pushed(&mut self, id: SubscriptionId, position: (Priority, u64), bytes: u32) {
         assert_eq!(
-            self.delivery.active(),
+            self.delivery.active,
             Some(id),
             "only the active subscription should receive messages"
         );
@@ -283,11 +285,13 @@ impl Simulation {
 
     fn apply(&mut self, command: Command) {
         let applied = self.shard.apply(0, vec![command]);
+        // A read sees all effects of the command, so record them before handling the first.
+        let mut inputs = Vec::new();
         for effect in applied.effects {
             match effect {
                 Effect::Enqueued { message, .. } => {
                     self.accepted.insert(message.position());
-                    self.handle_input(DeliveryInput::Enqueued(message));
+                    inputs.push(DeliveryInput::Enqueued(message));
                 }
                 Effect::Removed { items, reason, .. } => {
                     let removed = match reason {
@@ -301,10 +305,13 @@ impl Simulation {
                             connection.delivered.remove(position);
                         }
                     }
-                    self.handle_input(DeliveryInput::Removed { items, reason });
+                    inputs.push(DeliveryInput::Removed(items));
                 }
                 other => panic!("{other:?}"),
             }
+        }
+        for input in inputs {
+            self.handle_input(input);
         }
     }
 
@@ -332,32 +339,7 @@ impl Simulation {
         self.connections.keys().rev().nth(index).copied()
     }
 
-    fn perform_read(&mut self) {
-        let request = self.reads.iter_mut().find(|(_, response)| response.is_none());
-        let Some((DeliveryOutput::Read { read_id, priority, from, limit, max_bytes }, response)) =
-            request
-        else {
-            return;
-        };
-        let (read_id, priority) = (*read_id, *priority);
-        let (rows, mailbox) = (&self.shard.merged_rows(), mailbox(1));
-        let read = queries::read_queue(rows, &mailbox, priority, *from, *limit, *max_bytes);
-        let page = read.unwrap();
-        assert!(page.items.len() <= *limit);
-        *response = Some(DeliveryInput::ReadCompleted { read_id, priority, page });
-    }
-
-    fn complete_read(&mut self) {
-        if self.reads.front().is_some_and(|(_, response)| response.is_none()) {
-            self.perform_read();
-        }
-        if let Some((_, Some(response))) = self.reads.pop_front() {
-            self.handle_input(response);
-        }
-    }
-
     fn change_leader(&mut self, lost_pushes: usize) {
-        self.reads.clear();
         self.proposals.clear();
         self.shard.reload();
         let counts = queries::mailbox_counts(&self.shard.merged_rows(), &mailbox(1)).unwrap();
@@ -438,8 +420,6 @@ impl Simulation {
                 let connection = self.connections.get_mut(&id).unwrap();
                 connection.unconfirmed.retain(|position| !removed.contains(position));
             }
-            Action::PerformRead => self.perform_read(),
-            Action::CompleteRead => self.complete_read(),
             Action::AcknowledgeElsewhere(index) => {
                 if let Some(item) = self.pending().get(index) {
                     self.acknowledge(vec![item.position()]);
@@ -448,7 +428,6 @@ impl Simulation {
             Action::AdvanceTime { ms } => {
                 let time_ms = self.shard.machine.time_ms() + ms;
                 self.shard.advance_to(time_ms);
-                self.handle_input(DeliveryInput::Tick);
             }
             Action::Expire { limit } => self.apply(Command::Expire { limit }),
             Action::ChangeLeader { lost_pushes } => self.change_leader(lost_pushes),
@@ -466,15 +445,12 @@ impl Simulation {
             while !self.proposals.is_empty() {
                 self.run_action(Action::ApplyProposal { lost: false });
             }
-            while !self.reads.is_empty() {
-                self.complete_read();
-            }
             if self.pending().is_empty() {
                 break;
             }
         }
         assert_eq!(self.pending(), [], "all messages should eventually be delivered");
-        let id = self.delivery.active().expect("the draining connection is subscribed");
+        let id = self.delivery.active.expect("the draining connection is subscribed");
         assert_eq!(self.delivery.outstanding(id), Some((0, 0)));
         let is_drained = |id: &SubscriptionId| self.delivery.outstanding(*id) == Some((0, 0));
         // Check whether all connections are free of unacknowledged messages. An older connection no

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use heliograph_cluster_api::DeliveryWindow;
 
 use super::{
-    DeliveryLimits, DeliveryState, OfferedMessages, PriorityQueue, Subscription, SubscriptionId,
+    DeliveryLimits, DeliveryState, OfferedMessages, QueueCursor, Subscription, SubscriptionId,
 };
 use crate::model::PRIORITY_COUNT;
 
@@ -25,7 +25,6 @@ struct PassivatedSubscription {
 #[derive(Clone, Debug)]
 pub struct PassivatedDelivery {
     offers_complete_since_ms: u64,
-    last_read_id: u64,
     /// The next sequence number to be assigned, indexed by priority level.
     tails: [u64; PRIORITY_COUNT],
     subscriptions: Box<[PassivatedSubscription]>,
@@ -34,7 +33,7 @@ pub struct PassivatedDelivery {
 impl DeliveryState {
     /// Returns the compact form of the delivery state.
     ///
-    /// Returns `None` if there are no subscriptions, or if any message or read is outstanding.
+    /// Returns `None` if there are no subscriptions, or if any message is outstanding.
     pub fn passivate(&self) -> Option<PassivatedDelivery> {
         let is_idle = !self.subscriptions.is_empty()
             && self.offers.is_empty()
@@ -42,7 +41,6 @@ impl DeliveryState {
             && self.subscriptions.values().all(Subscription::is_idle);
         is_idle.then(|| PassivatedDelivery {
             offers_complete_since_ms: self.offers_complete_since_ms,
-            last_read_id: self.last_read_id,
             tails: std::array::from_fn(|level| self.queues[level].tail()),
             subscriptions: self
                 .subscriptions
@@ -63,13 +61,11 @@ impl DeliveryState {
             limits,
             offers_complete_since_ms: passivated.offers_complete_since_ms,
             // The newest connection has already received every message, so there is nothing to read
-            // from storage. Start each read-ahead buffer at the sequence number that the next new
-            // message will get.
-            queues: passivated.tails.map(PriorityQueue::new),
+            // from storage. Start each cursor at the next new message.
+            queues: passivated.tails.map(QueueCursor::new),
             subscriptions,
             active: None,
             offers: OfferedMessages::new(limits.max_offers),
-            last_read_id: passivated.last_read_id,
         };
         delivery.active = delivery.newest();
         delivery
