@@ -486,6 +486,31 @@ async fn subscription_receives_backlog_and_new_messages() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn resumed_subscription_keeps_only_pending_positions() {
+    let fixture = Fixture::new().await;
+    fixture.send().await;
+    fixture.send().await;
+    // Only message 1 exists among these positions. The invented ones would fill the window.
+    let entry = SubscribeEntry {
+        session_id: 1,
+        generation: 1,
+        mailbox: fixture.mailbox,
+        key_id: KEY_ID,
+        connected_ms: 1,
+        window: WINDOW,
+        in_flight: (100..200).map(|seq| (Priority::Normal, seq, 1)).collect(),
+        delivered: vec![(Priority::Normal, 1), (Priority::Normal, 1_000)],
+        unconfirmed: vec![(Priority::Low, 1_000)],
+    };
+    fixture.call(Subscribe { boot_id: 1, shard: SHARD, entries: vec![entry] }).await.unwrap();
+    assert_eq!(fixture.drain_notices().await, (vec![2], 0));
+    assert_eq!(fixture.update(1, &[1, 2]).await, UpdateResult::Confirmed);
+    fixture.drain_notices().await;
+    tokio::time::sleep(IDLE_PERIOD).await;
+    assert!(fixture.is_passivated(), "invented positions should not keep the actor running");
+}
+
+#[tokio::test(start_paused = true)]
 async fn subscription_with_invalid_key_is_rejected() {
     let fixture = Fixture::new().await;
     assert_eq!(fixture.subscribe(1, KEY_ID + 1).await, SubscribeResult::Revoked);

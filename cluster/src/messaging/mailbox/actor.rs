@@ -39,7 +39,7 @@ use crate::{
         DeliveryInput, DeliveryLimits, DeliveryOutput, DeliveryState, DeviceRow, MessageSummary,
         SubscriptionId, queries,
     },
-    model::{MailboxKey, Message, MessageId},
+    model::{MailboxKey, Message, MessageId, Priority},
     telemetry::metrics,
 };
 
@@ -314,12 +314,10 @@ impl MailboxState {
                 self.serve_waiters()
             }
             MailboxEvent::Subscribe { id, generation, connected_ms, window, mut resume } => {
-                self.retain_stored(&mut resume.delivered);
-                self.retain_stored(&mut resume.unconfirmed);
+                // A client can invent positions, and no removal would ever free them.
+                resume.delivered.retain(|&(priority, seq)| self.is_pending(priority, seq));
+                resume.in_flight.retain(|&(priority, seq, _)| self.is_pending(priority, seq));
                 self.subscriptions.insert(id, SubscriptionCursor { generation, delivery_no: 0 });
-                // Discard the acknowledgements that `handle_input` returns for a new subscription.
-                // They need not be committed here, because the connection reports them again in its
-                // next update request.
                 self.handle_input(DeliveryInput::Subscribe { id, connected_ms, window, resume })
                     .map(drop)
             }
@@ -360,15 +358,14 @@ impl MailboxState {
         }
     }
 
-    /// Drops the positions at which the mailbox has no message. A client can invent positions, and
-    /// no removal would ever free them. A later read reports a storage error.
-    fn retain_stored(&self, positions: &mut Vec<MessagePosition>) {
+    /// Returns `true` if the mailbox has a pending message at this position, or if the read fails.
+    /// A later read reports the storage error.
+    fn is_pending(&self, priority: Priority, seq: u64) -> bool {
         let mailbox = &self.handle.mailbox;
-        positions.retain(|&(priority, seq)| {
-            let found =
-                self.shard.read(|rows| queries::find_by_position(rows, mailbox, priority, seq));
-            !matches!(found, Ok(None))
-        });
+        match self.shard.read(|rows| queries::find_by_position(rows, mailbox, priority, seq)) {
+            Ok(found) => found.is_some_and(|found| !found.is_retained),
+            Err(_) => true,
+        }
     }
 
     /// Returns the messages in `acked` that are *retained*. A retained message was confirmed only

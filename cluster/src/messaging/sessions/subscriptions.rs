@@ -153,8 +153,7 @@ fn subscribe_one(
         window: entry.window,
         resume: SubscriptionResume {
             in_flight: entry.in_flight,
-            delivered: entry.delivered,
-            unconfirmed: entry.unconfirmed,
+            delivered: [entry.delivered, entry.unconfirmed].concat(),
         },
     };
     let mailbox = entry.mailbox;

@@ -13,7 +13,7 @@ use super::{
     subscription::Subscription,
 };
 use crate::{
-    machine::{MailboxCounts, MessageSummary, QueuePage},
+    machine::{MailboxCounts, MessageSummary},
     model::{Message, Priority},
 };
 
@@ -53,7 +53,7 @@ impl DeliveryState {
             }
             DeliveryInput::Removed(items) => self.on_removed(&items),
             DeliveryInput::ReadCompleted { priority, page } => {
-                self.on_read_completed(priority, page)
+                self.queue_mut(priority).on_read_completed(page)
             }
             DeliveryInput::Subscribe { id, connected_ms, window, resume } => {
                 self.subscribe(id, connected_ms, window, resume, &mut outputs);
@@ -186,13 +186,6 @@ impl DeliveryState {
         }
     }
 
-    fn on_read_completed(&mut self, priority: Priority, page: QueuePage) {
-        if let Some(active) = self.active.and_then(|id| self.subscriptions.get_mut(&id)) {
-            active.retain_pending(priority, &page);
-        }
-        self.queue_mut(priority).on_read_completed(page);
-    }
-
     fn subscribe(
         &mut self,
         id: SubscriptionId,
@@ -201,9 +194,6 @@ impl DeliveryState {
         resume: SubscriptionResume,
         outputs: &mut Vec<DeliveryOutput>,
     ) {
-        if !resume.unconfirmed.is_empty() {
-            outputs.push(DeliveryOutput::Acknowledge { id, items: resume.unconfirmed.clone() });
-        }
         self.subscriptions.insert(id, Subscription::new(connected_ms, window, resume));
         if self.subscriptions.len() > self.limits.max_subscriptions
             && let Some((_, oldest)) = self.connection_times().min()
@@ -314,7 +304,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        machine::{Gap, QueueCounts, RemovalReason},
+        machine::{Gap, QueueCounts, QueuePage, RemovalReason},
         model::{DeviceId, MessageId},
     };
 
@@ -618,16 +608,13 @@ mod tests {
             DeliveryState::new(DeliveryLimits::default(), &counts_with_next_seq(6), 0);
         let resume = SubscriptionResume {
             in_flight: vec![(NORMAL, 3, 100)],
-            delivered: vec![(NORMAL, 2), (NORMAL, 1)],
-            unconfirmed: vec![(NORMAL, 4)],
+            delivered: vec![(NORMAL, 4), (NORMAL, 2)],
         };
         let window = DeliveryWindow { messages: 2, bytes: 1_000 };
         let input = DeliveryInput::Subscribe { id: id(1), connected_ms: 1, window, resume };
         let outputs = delivery.handle(input, 0);
-        let acknowledge = DeliveryOutput::Acknowledge { id: id(1), items: vec![(NORMAL, 4)] };
-        assert_eq!(outputs[0], acknowledge);
-        assert_eq!(delivery.outstanding(id(1)), Some((4, 1)));
-        expect_read(&outputs[1..], 1);
+        assert_eq!(delivery.outstanding(id(1)), Some((3, 1)));
+        expect_read(&outputs, 1);
         // The storage read does not return message 1, because the shard has already deleted that
         // message after an acknowledgement.
         let items = (2..6).map(|seq| item(NORMAL, seq)).collect();

@@ -85,12 +85,8 @@ pub struct SubscriptionResume {
     /// Messages pushed but not yet written to the socket, as (priority, sequence number, content
     /// bytes).
     pub in_flight: Vec<(Priority, u64, u32)>,
-    /// The messages that the connection has written to its socket, but that the device has not
-    /// acknowledged yet.
+    /// Messages written to the socket, whose acknowledgement the shard has not confirmed.
     pub delivered: Vec<(Priority, u64)>,
-    /// Messages that the device acknowledged, but whose acknowledgement the shard has not yet
-    /// confirmed.
-    pub unconfirmed: Vec<(Priority, u64)>,
 }
 
 /// An event passed to [`DeliveryState::handle`].
@@ -118,7 +114,7 @@ pub enum DeliveryInput {
         /// The connection's flow control window.
         window: DeliveryWindow,
         /// The messages that the connection already received before it subscribed again. They are
-        /// not pushed a second time.
+        /// not pushed a second time. All must be pending, because only a removal frees them.
         resume: SubscriptionResume,
     },
     /// A connection closed or unsubscribed.

@@ -321,15 +321,17 @@ impl Simulation {
     }
 
     fn subscribe(&mut self, id: SubscriptionId) {
+        // The mailbox actor passes on only pending positions. `apply` prunes the other two lists.
+        let pending: BTreeSet<_> = self.pending().iter().map(|item| item.position()).collect();
         let connection = self.connections.entry(id).or_default();
+        let unconfirmed = connection.unconfirmed.intersection(&pending);
         let resume = SubscriptionResume {
             in_flight: connection
                 .in_flight
                 .iter()
                 .map(|(candidate, bytes)| (candidate.0, candidate.1, *bytes))
                 .collect(),
-            delivered: connection.delivered.iter().copied().collect(),
-            unconfirmed: connection.unconfirmed.iter().copied().collect(),
+            delivered: connection.delivered.iter().chain(unconfirmed).copied().collect(),
         };
         let connected_ms = id.number;
         self.handle_input(DeliveryInput::Subscribe { id, connected_ms, window: WINDOW, resume });
@@ -450,18 +452,10 @@ impl Simulation {
             }
         }
         assert_eq!(self.pending(), [], "all messages should eventually be delivered");
-        let id = self.delivery.active.expect("the draining connection is subscribed");
-        assert_eq!(self.delivery.outstanding(id), Some((0, 0)));
-        let is_drained = |id: &SubscriptionId| self.delivery.outstanding(*id) == Some((0, 0));
-        // Check whether all connections are free of unacknowledged messages. An older connection no
-        // longer receives messages, so it may still list messages that were removed before the last
-        // leader change.
-        let is_done = self.connections.keys().all(is_drained);
-        assert_eq!(
-            self.delivery.passivate().is_some(),
-            is_done,
-            "passivation should succeed exactly when all subscriptions are drained"
-        );
+        for id in self.connections.keys() {
+            assert_eq!(self.delivery.outstanding(*id), Some((0, 0)));
+        }
+        assert!(self.delivery.passivate().is_some(), "a drained mailbox should passivate");
         let removed: BTreeSet<_> = self.acknowledged.union(&self.skipped).copied().collect();
         assert_eq!(removed, self.accepted, "accepted = acknowledged + expired");
         assert!(self.acknowledged.is_disjoint(&self.skipped));

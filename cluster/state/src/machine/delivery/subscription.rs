@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use heliograph_cluster_api::DeliveryWindow;
 
-use super::{QueuePage, SubscriptionResume};
+use super::SubscriptionResume;
 use crate::model::{PRIORITY_COUNT, Priority};
 
 /// The state of a message that was pushed to a connection but not yet acknowledged.
@@ -36,9 +36,9 @@ impl Subscription {
         window: DeliveryWindow,
         resume: SubscriptionResume,
     ) -> Self {
-        let mut unacked = BTreeMap::new();
-        let delivered = resume.delivered.into_iter().chain(resume.unconfirmed);
-        unacked.extend(delivered.map(|position| (position, UnackedState::Delivered)));
+        let delivered = resume.delivered.into_iter();
+        let mut unacked: BTreeMap<_, _> =
+            delivered.map(|position| (position, UnackedState::Delivered)).collect();
         for (priority, seq, bytes) in resume.in_flight {
             unacked.entry((priority, seq)).or_insert(UnackedState::InFlight(bytes));
         }
@@ -116,25 +116,6 @@ impl Subscription {
     pub(super) fn on_removed(&mut self, position: (Priority, u64)) {
         if let Some(state) = self.unacked.remove(&position) {
             self.release_window(state);
-        }
-    }
-
-    /// Removes messages from this connection's list of unacknowledged messages if they are no
-    /// longer in the mailbox. `page` is the result of a storage read, and shows which messages
-    /// still exist.
-    ///
-    /// The list can contain deleted messages if the connection has subscribed again after a leader
-    /// change.
-    pub(super) fn retain_pending(&mut self, priority: Priority, page: &QueuePage) {
-        let range = (priority, page.from)..(priority, page.end);
-        let stale: Vec<_> = self
-            .unacked
-            .range(range)
-            .map(|(position, _)| *position)
-            .filter(|(_, seq)| page.items.binary_search_by_key(seq, |item| item.seq).is_err())
-            .collect();
-        for position in stale {
-            self.on_removed(position);
         }
     }
 
