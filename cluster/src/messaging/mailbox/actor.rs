@@ -98,7 +98,7 @@ pub(crate) struct MailboxState {
 /// A fatal error in a mailbox actor. The supervisor cancels the mailbox's subscriptions, and the
 /// connections resubscribe.
 #[derive(Debug, thiserror::Error)]
-enum MailboxError {
+pub(super) enum MailboxError {
     #[error("failed to read mailbox rows")]
     Storage(#[from] storage::Error),
     /// The mailbox of a deleted device can restart its sequence numbers while its actor runs.

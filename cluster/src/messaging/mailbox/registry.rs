@@ -11,7 +11,7 @@ use parking_lot::RwLock;
 use ractor::{Actor, ActorId, ActorProcessingErr, ActorRef, ActorRuntime, SupervisionEvent};
 
 use super::{
-    actor::{MailboxActor, MailboxArguments},
+    actor::{MailboxActor, MailboxArguments, MailboxError},
     event::MailboxEvent,
     handle::{MailboxHandle, MailboxHost, PassivatedMailbox, TrySendError},
 };
@@ -230,7 +230,12 @@ impl Actor for MailboxSupervisor {
         if let SupervisionEvent::ActorFailed(actor, error) = event
             && let Some(host) = host.upgrade()
         {
-            report_failure("mailbox-actor", error);
+            match error.downcast_ref::<MailboxError>() {
+                Some(MailboxError::Recreated) => {
+                    tracing::debug!("mailbox was created again, restarting its actor");
+                }
+                _ => report_failure("mailbox-actor", error),
+            }
             host.on_actor_failed(actor.get_id());
         }
         Ok(())
