@@ -55,7 +55,7 @@ mod rest {
     //! Tests of reads and acknowledgements over REST.
 
     use heliograph_cluster_api::AckItem;
-    use tokio::task::JoinSet;
+    use tokio::{sync::Semaphore, task::JoinSet};
 
     use super::*;
 
@@ -96,6 +96,23 @@ mod rest {
         }
         assert_eq!(immediate, POLLS / 2);
         assert!(started.elapsed() < Duration::from_millis(9_100), "{:?}", started.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leader_limits_the_long_polls_of_each_node() {
+        let fixture = Fixture::new().await;
+        fixture.leader.polls.lock().insert(LOCAL, Arc::new(Semaphore::new(1)));
+        let poll = |from, wait_ms| {
+            let call = Call { from, deadline: Instant::now() + Duration::from_secs(60) };
+            let request = Receive { mailbox: fixture.mailbox, limit: 9, wait_ms, after: None };
+            request.handle(&fixture.leader, call)
+        };
+        let (first, second, immediate, other_node) =
+            tokio::join!(poll(LOCAL, 500), poll(LOCAL, 500), poll(LOCAL, 0), poll(NodeId(2), 500));
+        assert_eq!(second, Err(LeaderError::Overloaded));
+        for response in [first, immediate, other_node, poll(LOCAL, 500).await] {
+            assert_eq!(response, Ok(Vec::new()));
+        }
     }
 
     #[tokio::test(start_paused = true)]
