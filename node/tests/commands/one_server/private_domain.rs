@@ -121,6 +121,13 @@ fn backup_is_restored_into_a_new_server_that_clients_still_trust() {
     let mut restore_ca = site.heliograph(&format!("backup restore-ca {source} --dir relay/tls"));
     let error = utf8(&restore_ca.output().unwrap().stderr);
     assert!(error.contains("belongs to the cluster that the backup was taken from"), "{error}");
+    // Only root can give a file away, and root must then leave the directory alone.
+    let tls = site.dir.path().join("relay/tls");
+    if std::os::unix::fs::chown(tls.join("cluster-ca.key"), Some(54_321), None).is_ok() {
+        std::fs::remove_file(tls.join("client-ca.key")).unwrap();
+        let error = utf8(&restore_ca.output().unwrap().stderr);
+        assert!(error.contains("belongs to another user"), "{error}");
+    }
     std::fs::remove_dir_all(site.dir.path().join("relay")).unwrap();
     succeed(&mut site.heliograph(&format!("{SERVE} --check")));
     succeed(&mut site.heliograph(&format!("restore {source} --config relay/heliograph.toml")));
