@@ -429,7 +429,7 @@ impl MailboxState {
                     let input = DeliveryInput::ReadCompleted { priority, page };
                     outputs.extend(self.delivery()?.handle(input, now_ms));
                 }
-                DeliveryOutput::Acknowledge { items, .. } => accepted_acks.extend(items),
+                DeliveryOutput::Acknowledge(items) => accepted_acks.extend(items),
                 DeliveryOutput::Evicted(id) => {
                     if let Some(subscription) = self.subscriptions.remove(&id) {
                         self.host.on_subscription_dropped(id, subscription.generation);

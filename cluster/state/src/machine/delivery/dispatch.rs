@@ -71,7 +71,7 @@ impl DeliveryState {
                 if let Some(subscription) = self.subscriptions.get_mut(&id) {
                     let items = subscription.on_acked(&items);
                     if !items.is_empty() {
-                        outputs.push(DeliveryOutput::Acknowledge { id, items });
+                        outputs.push(DeliveryOutput::Acknowledge(items));
                     }
                 }
             }
@@ -442,7 +442,7 @@ mod tests {
         assert_eq!(delivery.outstanding(id(1)), Some((1, 0)));
         let outputs =
             delivery.handle(DeliveryInput::Acked { id: id(1), items: vec![(NORMAL, 1)] }, 0);
-        assert_eq!(outputs, [DeliveryOutput::Acknowledge { id: id(1), items: vec![(NORMAL, 1)] }]);
+        assert_eq!(outputs, [DeliveryOutput::Acknowledge(vec![(NORMAL, 1)])]);
         delivery.handle(DeliveryInput::Removed(vec![(NORMAL, 1)]), 0);
         assert_eq!(delivery.outstanding(id(1)), Some((0, 0)));
     }
@@ -634,10 +634,7 @@ mod tests {
         // each acknowledgement must cause a new `Acknowledge` proposal.
         for _ in 0..2 {
             let outputs = delivery.handle(acked(1), 0);
-            assert_eq!(
-                outputs,
-                [DeliveryOutput::Acknowledge { id: id(1), items: vec![(NORMAL, 1)] }]
-            );
+            assert_eq!(outputs, [DeliveryOutput::Acknowledge(vec![(NORMAL, 1)])]);
         }
         assert_eq!(
             delivery.handle(DeliveryInput::Acked { id: id(7), items: vec![(NORMAL, 1)] }, 0),

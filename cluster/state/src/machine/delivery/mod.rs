@@ -172,15 +172,9 @@ pub enum DeliveryOutput {
         /// Maximum number of bytes to read. The first message is returned even if it is larger.
         max_bytes: usize,
     },
-    /// Propose `Command::Acknowledge` to the shard, because the device has acknowledged messages.
-    /// The connection receives a confirmation once the command is applied.
-    Acknowledge {
-        /// The connection's subscription id.
-        id: SubscriptionId,
-        /// The priority and sequence number of each acknowledged message. All of these messages
-        /// were pushed to the connection.
-        items: Vec<(Priority, u64)>,
-    },
+    /// Propose `Command::Acknowledge` for these positions, which were pushed to the connection that
+    /// acknowledged them. The connection receives a confirmation once the command is applied.
+    Acknowledge(Vec<(Priority, u64)>),
     /// Close the connection of this subscription. It was evicted as the oldest because the mailbox
     /// has too many subscriptions.
     Evicted(SubscriptionId),

@@ -196,7 +196,7 @@ impl Simulation {
                     assert!(page.items.len() <= limit);
                     self.handle_input(DeliveryInput::ReadCompleted { priority, page });
                 }
-                DeliveryOutput::Acknowledge { items, .. } => self.proposals.push_back(items),
+                DeliveryOutput::Acknowledge(items) => self.proposals.push_back(items),
                 DeliveryOutput::Evicted(id) => {
                     self.connections.remove(&id).expect("a connection is evicted only once");
                 }
