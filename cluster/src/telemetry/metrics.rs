@@ -170,8 +170,7 @@ metric_table! {
     REQUESTS_IN_FLIGHT = "heliograph_cluster_requests_in_flight",
         "Requests in flight from this node to shard leaders";
     ENTITY_INBOX = "heliograph_cluster_entity_inbox_messages",
-        "Messages waiting in entity inboxes, in shards led by this node. At 100,000, a shard stops \
-         accepting messages from other shards";
+        "Messages waiting in entity inboxes, in shards led by this node";
     ENTITY_OUTBOX = "heliograph_cluster_entity_outbox_messages",
         "Entity messages waiting to be sent to other shards, in shards led by this node";
     ENTITY_IDEMPOTENCY_KEYS = "heliograph_cluster_entity_idempotency_keys",

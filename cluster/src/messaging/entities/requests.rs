@@ -1,4 +1,8 @@
 //! The requests that read, change and watch entities, and that carry messages between shards.
+//!
+//! **Invariant:** inbox messages delay or reject only the requests that would add to the same
+//! backlog ([`queries::backlogs`]). A shard never rejects a handler's change or another shard's
+//! messages because of a backlog. That work is already accepted, and other kinds queue behind it.
 
 use std::time::Duration;
 
@@ -12,7 +16,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::{
-    ShardHandle,
     machine::{
         Command, EntityAddress, EntityChange, EntityCommand, OutboxEpoch, ReceiveScope,
         RoutedMessage, entities::queries, typed,
@@ -30,34 +33,16 @@ use crate::{
     telemetry::metrics,
 };
 
-/// Limits on the idempotency keys and the queued messages that one shard stores for its entities.
-#[derive(Clone, Copy)]
-struct EntityLimits {
-    /// Maximum number of stored idempotency keys. At the limit, changes that need a new key are
-    /// rejected until the oldest keys expire after 24 hours.
-    max_idempotency_keys: u64,
-    /// Maximum number of inbox messages. At the limit, the shard rejects messages from other
-    /// shards.
-    max_inbox_messages: u64,
-    /// Maximum number of entity messages that may wait for one destination shard, or in this
-    /// shard's own inbox. At the limit, the shard rejects entity changes that would send more
-    /// messages.
-    ///
-    /// Changes made by message handlers are exempt, because two shards could otherwise deadlock.
-    max_outbox_messages: u64,
-}
+/// Maximum number of idempotency keys in a shard. At the limit, changes that need a new key are
+/// rejected until the oldest keys expire after 24 hours. This number allows 58 changes per second
+/// and takes about 1 GB.
+const MAX_IDEMPOTENCY_KEYS: u64 = 5_000_000;
+/// Maximum number of messages in the cluster-wide backlog of one entity kind, and in the outbox for
+/// one destination shard. Handlers need about a minute for this many. Leaders report backlogs once
+/// a second, so a backlog can exceed the limit by the requests of that time.
+const MAX_QUEUED_MESSAGES: u64 = 20_000;
 
-/// The entity limits of every shard.
-///
-/// 5 million idempotency keys allow 58 changes per second for 24 hours and take about 1 GB. Message
-/// handlers need a few minutes to process 100,000 inbox messages.
-const LIMITS: EntityLimits = EntityLimits {
-    max_idempotency_keys: 5_000_000,
-    max_inbox_messages: 100_000,
-    max_outbox_messages: 20_000,
-};
-
-/// Time for which a response is delayed for each message of the change, if the shard's outbox is
+/// Time for which a response is delayed for each message of the change, if a queue is
 /// full. This is about 400 times the work of delivering the message.
 const MAX_DELAY_PER_MESSAGE: Duration = Duration::from_millis(20);
 /// Shortest delay of a response that is worth a timer.
@@ -151,19 +136,24 @@ impl ShardRequest for EntityChange {
             leader.write_queue.release(&entity, cause);
             return Ok(None);
         };
-        let (shard, command) = (leader.shards.shard_of(entity.slot)?, typed::change_entity(self));
-        let handle = require_capacity(leader, shard, &command.command)?;
+        let (handle, _) = leader.shards.require_leader(leader.shards.shard_of(entity.slot)?)?;
+        let backlog = leader.quotas.entity_backlog(&self);
+        let fits = handle.read(|rows| has_capacity(rows, &self, backlog, MAX_IDEMPOTENCY_KEYS));
+        if !fits.map_err(storage_error)? {
+            leader.write_queue.release(&entity, cause);
+            return Err(LeaderError::Overloaded);
+        }
         // Acquire the entity's write lock now, because `Entities::ensure` may prepare a change
         // without it. If such changes skipped the lock, a steady stream of them could forever block
         // another writer that needs two reads to prepare its change.
         if let ChangeCause::Ensure(_) = cause {
             acquire_write_lock(leader, &entity, cause, call).await?;
         }
-        let outcome = propose(&handle, command, call.deadline).await?;
+        let outcome = propose(&handle, typed::change_entity(self), call.deadline).await?;
         leader.write_queue.release(&entity, cause);
         if messages > 0 && !matches!(cause, ChangeCause::Message(_)) {
             let counts = handle.read(|rows| queries::counts(rows)).unwrap_or_default();
-            let delay = response_delay(messages, counts.outbox_len.max(counts.inbox_len));
+            let delay = response_delay(messages, counts.outbox_len.max(backlog));
             if delay >= MIN_RESPONSE_DELAY {
                 let remaining = call.deadline.saturating_duration_since(Instant::now());
                 tokio::time::sleep(delay.min(remaining / 2)).await;
@@ -200,7 +190,7 @@ impl ShardRequest for DeliverBatch {
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<Option<u64>> {
         let Self { to, from, epoch, first_seq, messages, scope } = self;
         let command = typed::receive_batch(from, epoch, first_seq, messages, scope);
-        let handle = require_capacity(leader, to, &command.command)?;
+        let (handle, _) = leader.shards.require_leader(to)?;
         propose(&handle, command, call.deadline).await
     }
 
@@ -301,7 +291,7 @@ impl ShardRequest for WatchEntities {
 /// The messages are delivered after the response, so a fast client could fill the shard's queues.
 /// The delay grows with the square of their `backlog`, and slows down those who send the most.
 fn response_delay(messages: usize, backlog: u64) -> Duration {
-    let share = (backlog as f64 / LIMITS.max_outbox_messages as f64).min(1.0);
+    let share = (backlog as f64 / MAX_QUEUED_MESSAGES as f64).min(1.0);
     MAX_DELAY_PER_MESSAGE.mul_f64(messages as f64 * share * share)
 }
 
@@ -322,60 +312,35 @@ async fn acquire_write_lock(
     }
 }
 
-/// Returns a shard that this node leads, unless the shard's entity limits do not allow `command`.
-fn require_capacity(
-    leader: &Leader,
-    shard: ShardId,
-    command: &Command,
-) -> LeaderResult<ShardHandle> {
-    let (handle, _) = leader.shards.require_leader(shard)?;
-    let Command::Entities(command) = command else { return Ok(handle) };
-    match handle.read(|rows| has_capacity(rows, command, LIMITS)).map_err(storage_error)? {
-        true => Ok(handle),
-        false => Err(LeaderError::Overloaded),
-    }
-}
-
-/// Returns `true` if the shard's limits on idempotency keys and queued entity messages allow the
-/// command.
+/// Returns `true` if the limits on idempotency keys and queued messages allow the change. `backlog`
+/// is the longest backlog to which the change adds.
 ///
 /// Retrying a change that was already applied is always allowed, so that a caller that lost the
 /// response can get it again.
 fn has_capacity(
     rows: &dyn RowsRead,
-    command: &EntityCommand,
-    limits: EntityLimits,
+    change: &EntityChange,
+    backlog: u64,
+    max_idempotency_keys: u64,
 ) -> Result<bool, storage::Error> {
-    match command {
-        EntityCommand::Change(change) => {
-            let key = match change.cause {
-                ChangeCause::Request(key) => Some(key),
-                ChangeCause::Ensure(_) => None,
-                ChangeCause::Message(_) => return Ok(true),
-            };
-            let counts = queries::counts(rows)?;
-            let stores_result = key.is_some() && change.response.is_some();
-            let mut has_capacity =
-                !stores_result || counts.idempotency_keys < limits.max_idempotency_keys;
-            if !change.messages.is_empty() {
-                has_capacity &= counts.inbox_len < limits.max_outbox_messages;
-            }
-            for (original, message) in &change.messages {
-                if let Some(to) = queries::outbox_for(rows, *original, message.slot())? {
-                    has_capacity &= queries::outbox_len(rows, to)? < limits.max_outbox_messages;
-                }
-            }
-            match key {
-                Some(key) if !has_capacity => {
-                    queries::has_idempotency_key(rows, &change.entity, key)
-                }
-                _ => Ok(has_capacity),
-            }
+    let key = match change.cause {
+        ChangeCause::Request(key) => Some(key),
+        ChangeCause::Ensure(_) => None,
+        // Two shards could deadlock if their handlers waited for each other.
+        ChangeCause::Message(_) => return Ok(true),
+    };
+    let mut has_capacity = backlog < MAX_QUEUED_MESSAGES;
+    if key.is_some() && change.response.is_some() {
+        has_capacity &= queries::counts(rows)?.idempotency_keys < max_idempotency_keys;
+    }
+    for (original, message) in &change.messages {
+        if let Some(to) = queries::outbox_for(rows, *original, message.slot())? {
+            has_capacity &= queries::outbox_len(rows, to)? < MAX_QUEUED_MESSAGES;
         }
-        EntityCommand::Receive { .. } => {
-            Ok(queries::counts(rows)?.inbox_len < limits.max_inbox_messages)
-        }
-        _ => Ok(true),
+    }
+    match key {
+        Some(key) if !has_capacity => queries::has_idempotency_key(rows, &change.entity, key),
+        _ => Ok(has_capacity),
     }
 }
 
@@ -411,13 +376,7 @@ mod tests {
         let mut bench = TestShard::new(ShardConfig::default());
         bench.apply_one(Command::Entities(Box::new(EntityCommand::Change(change(1)))));
         let has_capacity = |number, max_idempotency_keys| {
-            let command = EntityCommand::Change(change(number));
-            has_capacity(
-                &bench.merged_rows(),
-                &command,
-                EntityLimits { max_idempotency_keys, ..LIMITS },
-            )
-            .unwrap()
+            has_capacity(&bench.merged_rows(), &change(number), 0, max_idempotency_keys).unwrap()
         };
         assert!(has_capacity(2, 2) && !has_capacity(2, 1));
         assert!(has_capacity(1, 1), "a retry of an applied change should be admitted");

@@ -6,6 +6,8 @@
 //!
 //! Reports are sent once a second, and sooner if a network writes quickly. Until then, a leader
 //! counts the writes that it has admitted, so that a burst cannot outrun the reports.
+//!
+//! The reports also carry the backlogs of entity messages, as one account for each entity kind.
 
 mod disk_admission;
 mod network_allowance;
@@ -26,7 +28,7 @@ use std::{
 
 use heliograph_cluster_api::{
     AcceptPolicy, Quota, RelayError,
-    entities::ChangeCause,
+    entities::{ChangeCause, EntityKind},
     storage::{NetworkId, StorageOwner, UploadReservation},
 };
 use parking_lot::Mutex;
@@ -46,7 +48,7 @@ use crate::{
     health::NodeHealth,
     machine::{
         CONTACT_COST, Charge, ContactsChange, Enqueue, EntityChange, LedgerAccount, Payer,
-        Register, UpdateContacts, UsageTotals, blob_cost,
+        Register, RoutedMessage, UpdateContacts, UsageTotals, blob_cost,
         entities::{self, WriteCost},
         queries, sender_hash,
     },
@@ -125,6 +127,12 @@ fn add_charge(totals: &mut Totals, charge: Charge) -> UsageTotals {
 /// Returns the part of a network's allowance that its data or its devices take, in bytes.
 fn weight(usage: UsageTotals) -> u64 {
     usage.disk_bytes.max(u64::from(usage.devices) * MIN_DEVICE_BYTES)
+}
+
+/// Returns the account under which a kind's backlog is reported. The ids of real users are 64-bit
+/// hashes, so they are not this small.
+fn backlog_account(EntityKind(kind): EntityKind) -> LedgerAccount {
+    LedgerAccount::user(kind.into())
 }
 
 /// Holds the space for an admitted write. Drop it after the proposal has returned.
@@ -209,6 +217,14 @@ impl SenderQuotas {
             handled += accounts.len();
             accounts.retain(|(_, usage)| is_significant(*usage));
             accounts.sort_by_key(|(account, usage)| Reverse((account.is_network, weight(*usage))));
+            // Ignore read errors here, because storage failures are reported elsewhere.
+            for (kind, len) in
+                shard.read(|rows| entities::queries::backlogs(rows)).unwrap_or_default()
+            {
+                let messages = u32::try_from(len).unwrap_or(u32::MAX);
+                let usage = UsageTotals { messages, ..UsageTotals::default() };
+                accounts.insert(0, (backlog_account(kind), usage));
+            }
             accounts.truncate(MAX_REPORTED_ACCOUNTS);
             let report = ShardUsageReport { shard: fence.shard, term: fence.term, accounts };
             if !self.usage.lock().record_local(&report, now) {
@@ -371,6 +387,18 @@ impl SenderQuotas {
             }
             (admissions, _) => Ok(admissions),
         }
+    }
+
+    /// Returns the longest cluster-wide backlog among the entity kinds to which `change` sends
+    /// messages. See [`entities::queries::backlogs`].
+    pub(crate) fn entity_backlog(&self, change: &EntityChange) -> u64 {
+        let backlogs = change.messages.iter().map(|(_, message)| match message {
+            RoutedMessage::Entity { to, .. } => {
+                self.view.lock().account(backlog_account(to.id.kind)).reported.messages
+            }
+            RoutedMessage::Mailbox(_) => 0,
+        });
+        backlogs.max().map_or(0, u64::from)
     }
 
     /// Reserves room for a blob of `bytes`. Returns `None` unless a leader would currently admit it

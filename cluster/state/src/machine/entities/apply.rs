@@ -10,7 +10,7 @@ use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
 use super::{
     EntityAddress, EntityChange, EntityCommand, EntityOutcome, RoutedMessage, forks, layout,
     outbox::Outbox,
-    rows::{self, BlobRefRow, CountsRow, HeadRow, IdempotencyRow, TimerRow},
+    rows::{self, BlobRefRow, CountsRow, HeadRow, IdempotencyRow, InboxRow, TimerRow},
 };
 use crate::{
     machine::{
@@ -184,10 +184,10 @@ fn apply_change(
         return Ok(CommitOutcome::OutOfBounds);
     };
     record_idempotency_key(target, &mut outbox.counts, time_ms, change, change.response.clone());
-    if let ChangeCause::Message(seq) = change.cause {
-        target.delete(&layout::inbox(entity, seq));
-        outbox.counts.inbox_len -= 1;
-    }
+    let handled = match change.cause {
+        ChangeCause::Message(seq) => outbox.take_inbox(target, entity, seq)?,
+        ChangeCause::Request(_) | ChangeCause::Ensure(_) => None,
+    };
     for key in change.forgotten_requests.iter().map(|key| layout::idempotency(entity, *key)) {
         if let Some(IdempotencyRow { due_ms, .. }) = rows::read(target, &key)? {
             target.delete(&layout::due(due_ms, &key));
@@ -201,8 +201,11 @@ fn apply_change(
     for timer in &change.timers {
         apply_timer(target, time_ms, entity, timer)?;
     }
-    for (shard, message) in &change.messages {
-        outbox.route(target, *shard, message)?;
+    for (shard, mut message) in change.messages.iter().cloned() {
+        if let RoutedMessage::Entity { backlog_kind, .. } = &mut message {
+            *backlog_kind = handled.as_ref().map(|handled| handled.backlog_kind);
+        }
+        outbox.route(target, shard, &message)?;
     }
     Ok(CommitOutcome::Applied)
 }
@@ -483,7 +486,9 @@ impl Outbox {
                         rows::read(target, key)?.ok_or(shard_rows::corruption(
                             "the index of timer deadlines refers to a timer that does not exist",
                         ))?;
-                    self.push_inbox(target, &entity, entity.id.clone(), timer.body);
+                    let (from, backlog_kind) = (entity.id.clone(), entity.id.kind);
+                    let message = InboxRow { from, body: timer.body, attempts: 0, backlog_kind };
+                    self.push_inbox(target, &entity, &message);
                 }
             }
             target.delete(key);

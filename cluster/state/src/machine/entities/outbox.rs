@@ -4,10 +4,9 @@
 //! stores the last number it received and accepts only the next one. Each message therefore arrives
 //! exactly once and in order, even if a batch is sent again. `forks` extends this to shard splits.
 
-use bytes::Bytes;
 use heliograph_cluster_api::{
     admin::{DeadLetterAction, IssueKind},
-    entities::{EntityId, MAX_ROW_BYTES},
+    entities::MAX_ROW_BYTES,
 };
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
@@ -16,7 +15,7 @@ use super::{
     rows::{self, CountsRow, DeadLetterRow, InboxRow, ReceiveCursorRow, SendCursorRow},
 };
 use crate::{
-    machine::{Enqueue, Ownership},
+    machine::{Enqueue, Ownership, rows as shard_rows},
     model::ShardId,
 };
 
@@ -36,8 +35,8 @@ impl Outbox {
     pub(super) fn load(source: &dyn RowsRead) -> Result<Self, storage::Error> {
         let counts = rows::read_counts(source)?;
         Ok(Self {
+            stored_counts: counts.clone(),
             counts,
-            stored_counts: counts,
             mailbox_messages: Vec::new(),
             needs_dispatch: false,
         })
@@ -149,14 +148,11 @@ impl Outbox {
         at_ms: u64,
         (attempts, reason, detail): (u32, IssueKind, &str),
     ) -> Result<EntityOutcome, storage::Error> {
-        let key = layout::inbox(entity, seq);
-        if let Some(mut message) = rows::read::<InboxRow>(target, &key)? {
+        if let Some(mut message) = self.take_inbox(target, entity, seq)? {
             message.attempts = message.attempts.saturating_add(attempts);
             let (entity, detail) = (entity.clone(), detail.to_owned());
             let dead_letter = DeadLetterRow { entity, message, at_ms, reason, detail };
             rows::write(target, &layout::dead_letter(seq), &dead_letter);
-            target.delete(&key);
-            self.counts.inbox_len -= 1;
             *self.counts.dead_letters_mut(reason) += 1;
             // The failing message has left the entity's inbox, so tell the leader to process the
             // messages behind it.
@@ -186,7 +182,7 @@ impl Outbox {
             if resolution == DeadLetterAction::Retry {
                 let key = layout::inbox(&dead_letter.entity, *seq);
                 rows::write(target, &key, &dead_letter.message);
-                self.counts.inbox_len += 1;
+                *self.counts.backlog_mut(dead_letter.message.backlog_kind) += 1;
                 self.needs_dispatch = true;
             }
         }
@@ -195,8 +191,10 @@ impl Outbox {
 
     fn deliver_local(&mut self, target: &mut dyn RowsWrite, message: &RoutedMessage) {
         match message {
-            RoutedMessage::Entity { to, from, body } => {
-                self.push_inbox(target, to, from.clone(), body.clone())
+            RoutedMessage::Entity { to, from, body, backlog_kind } => {
+                let (from, body) = (from.clone(), body.clone());
+                let backlog_kind = backlog_kind.unwrap_or(to.id.kind);
+                self.push_inbox(target, to, &InboxRow { from, body, attempts: 0, backlog_kind });
             }
             RoutedMessage::Mailbox(enqueue) => self.mailbox_messages.push(enqueue.clone()),
         }
@@ -207,14 +205,26 @@ impl Outbox {
         &mut self,
         target: &mut dyn RowsWrite,
         entity: &EntityAddress,
-        from: EntityId,
-        body: Bytes,
+        message: &InboxRow,
     ) {
         self.counts.last_inbox_seq += 1;
-        self.counts.inbox_len += 1;
+        *self.counts.backlog_mut(message.backlog_kind) += 1;
         let key = layout::inbox(entity, self.counts.last_inbox_seq);
-        rows::write_new(target, &key, &InboxRow { from, body, attempts: 0 });
+        rows::write_new(target, &key, message);
         self.needs_dispatch = true;
+    }
+
+    /// Removes a message from an entity's inbox, and returns the message if it was there.
+    pub(super) fn take_inbox(
+        &mut self,
+        target: &mut dyn RowsWrite,
+        entity: &EntityAddress,
+        seq: u64,
+    ) -> Result<Option<InboxRow>, storage::Error> {
+        let Some(value) = target.take(&layout::inbox(entity, seq))? else { return Ok(None) };
+        let message: InboxRow = shard_rows::decode(&value)?;
+        *self.counts.backlog_mut(message.backlog_kind) -= 1;
+        Ok(Some(message))
     }
 }
 

@@ -8,7 +8,7 @@ use heliograph_storage::{self as storage, RowsWrite};
 use super::{
     EntityAddress, layout,
     outbox::Outbox,
-    rows::{CountsRow, DeadLetterRow},
+    rows::{CountsRow, DeadLetterRow, InboxRow},
 };
 use crate::{
     machine::{Ownership, rows as shard_rows},
@@ -65,7 +65,8 @@ impl EntityRows {
             Self::Inboxes => {
                 let (entity, _) =
                     layout::parse_inbox(key).ok_or(shard_rows::corruption("inbox key"))?;
-                (entity.slot, Some(&mut counts.inbox_len))
+                let row: InboxRow = shard_rows::decode(value)?;
+                (entity.slot, Some(counts.backlog_mut(row.backlog_kind)))
             }
             Self::DeadLetters => {
                 let row: DeadLetterRow = shard_rows::decode(value)?;

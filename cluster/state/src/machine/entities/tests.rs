@@ -64,6 +64,7 @@ fn entity_message(to: &str, body: &'static str) -> RoutedMessage {
         to: address(to),
         from: address("sender").id,
         body: Bytes::from_static(body.as_bytes()),
+        backlog_kind: None,
     }
 }
 
@@ -227,6 +228,29 @@ fn cross_shard_messages_arrive_once_and_in_order() {
     );
 }
 
+#[test]
+fn message_of_handler_stays_in_backlog_of_handled_message_across_shards() {
+    let [mut source, mut destination] = [(); 2].map(|()| TestShard::new(ShardConfig::default()));
+    let backlogs = |shard: &TestShard| queries::backlogs(&shard.merged_rows()).unwrap();
+    let first = EntityAddress { slot: Slot(5), id: EntityId::new(EntityKind(2), "a").unwrap() };
+    let (to, from) = (first.clone(), address("x").id);
+    let message = RoutedMessage::Entity { to, from, body: "a".into(), backlog_kind: None };
+    apply_change(&mut source, EntityChange { messages: vec![(None, message)], ..change("x", 1) });
+    assert_eq!(backlogs(&source), [(EntityKind(2), 1)]);
+
+    let (seq, _) = queries::first_inbox_message(&source.rows, &first).unwrap().unwrap();
+    let messages = vec![(Some(ShardId(4)), entity_message("y", "b"))];
+    let cause = ChangeCause::Message(seq);
+    apply_change(&mut source, EntityChange { entity: first, cause, messages, ..change("x", 2) });
+    let OutboxBatch { epoch, first_seq, messages, .. } =
+        queries::outbox_batch(&source.rows, ShardId(4), 9, 9999).unwrap();
+    let (from, scope) = (ShardId(3), Default::default());
+    apply(&mut destination, EntityCommand::Receive { from, epoch, first_seq, messages, scope });
+    assert_eq!(backlogs(&destination), [(EntityKind(2), 1)]);
+    assert_eq!(drain_inbox(&mut destination, "y"), ["b"]);
+    assert!(backlogs(&source).is_empty() && backlogs(&destination).is_empty());
+}
+
 /// A shard that is restored from a backup reuses sequence numbers that other shards have already
 /// received. Its new messages must be delivered instead of being dropped as duplicates.
 #[test]
@@ -365,7 +389,10 @@ fn dead_letter_list_skips_slots_of_other_shard_and_respects_limit() {
     for (number, slot) in (1..).zip([5, SLOT_COUNT - 1, 5, 5]) {
         let entity = EntityAddress { slot: Slot(slot), ..address("y") };
         let (to, from) = (entity.clone(), address("x").id);
-        let messages = vec![(None, RoutedMessage::Entity { to, from, body: "bad".into() })];
+        let messages = vec![(
+            None,
+            RoutedMessage::Entity { to, from, body: "bad".into(), backlog_kind: None },
+        )];
         apply_change(&mut shard, EntityChange { messages, ..change("x", number) });
         let (seq, _) = queries::first_inbox_message(&shard.rows, &entity).unwrap().unwrap();
         let (reason, detail) = (IssueKind::MessageFaulty, "why".into());
@@ -383,8 +410,12 @@ fn change_with_message_larger_than_row_is_rejected() {
     let mut shard = TestShard::new(ShardConfig::default());
     let content = "x".repeat(MAX_ROW_BYTES + 1);
     let to_mailbox = RoutedMessage::Mailbox(message(7, "a", "1", &content));
-    let to_entity =
-        RoutedMessage::Entity { to: address("y"), from: address("x").id, body: content.into() };
+    let to_entity = RoutedMessage::Entity {
+        to: address("y"),
+        from: address("x").id,
+        body: content.into(),
+        backlog_kind: None,
+    };
     for (number, oversized) in [(1, to_mailbox), (2, to_entity)] {
         let change = EntityChange { messages: vec![(None, oversized)], ..change("x", number) };
         assert_eq!(apply_change(&mut shard, change), CommitOutcome::TooLarge);

@@ -175,7 +175,8 @@ impl Cluster {
     fn tell(&mut self, from: u8, to: u8, body: Bytes) -> EntityChange {
         let (change, to) = (self.change(from), self.entity(to));
         let shard = self.map().destination(change.entity.slot, to.slot);
-        let message = RoutedMessage::Entity { to, from: change.entity.id.clone(), body };
+        let message =
+            RoutedMessage::Entity { to, from: change.entity.id.clone(), body, backlog_kind: None };
         EntityChange { messages: vec![(shard, message)], ..change }
     }
 
