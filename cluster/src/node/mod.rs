@@ -108,6 +108,8 @@ impl Node {
                 .map_err(|error| NodeFailure::DiskUnusable { reason: error.to_string().into() })?;
             let node =
                 Arc::new(Components::new(Process::new(config, env, storage_id), stores, network));
+            let record = integrity::LocalRecord::load(node.replicas.stores.log.as_ref());
+            *node.membership.pending_recovery.lock() = record.recovery;
             let actor = spawn_actor(&node).await?;
             if let Some(restore) = PendingRestore::load(node.replicas.stores.log.as_ref()) {
                 node.membership.set_pending_restore(restore);

@@ -1,4 +1,4 @@
-//! Quorum recovery during a shard split, after a disk replacement, and after an operator's mistakes.
+//! Quorum recovery during a shard split, after a disk replacement, and after operator errors.
 
 use std::time::Duration;
 
@@ -191,8 +191,8 @@ fn sim_lost_node_that_returns_after_a_recovery_does_not_harm_the_survivors() {
     });
 }
 
-/// Stops only the survivors, recovers the cluster, and starts the survivors in the given order. Each
-/// has time to contact the lost nodes before the next one starts.
+/// Stops only the survivors, recovers the cluster, and starts the survivors in the given order.
+/// Each has time to contact the lost nodes before the next one starts.
 async fn recover_beside_lost_nodes(world: &mut World, survivors: &[usize]) {
     survivors.iter().for_each(|index| world.crash(*index));
     sleep(Duration::from_secs(5)).await;
@@ -203,8 +203,8 @@ async fn recover_beside_lost_nodes(world: &mut World, survivors: &[usize]) {
     }
 }
 
-/// Node 2 is alone in its zone, so it has a replica of every shard. Only one survivor's metadata log
-/// gets the recovery's entries, so the test tries both orders.
+/// Node 2 is alone in its zone, so it has a replica of every shard. Only one survivor's metadata
+/// log gets the recovery's entries, so the test tries both orders.
 #[test]
 #[ignore = "slow"]
 fn sim_lost_nodes_that_keep_running_do_not_undo_recoveries() {

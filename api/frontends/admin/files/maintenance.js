@@ -127,8 +127,11 @@ export function backups(_, { backup, now }) {
 export const leaving = (status) =>
   status.nodes.filter(({ state }) => state === "leaving").map((node) => describeLeaving(node, status));
 
-function describeLeaving({ id, holds }, status) {
-  const undrain = { instruction: "To cancel the removal:", action: { type: "undrain", node: id } };
+function describeLeaving(node, status) {
+  const { id, holds } = node;
+  // A node that is down may have been declared lost by a quorum recovery, which cannot be canceled.
+  const cancel = { instruction: "To cancel the removal:", action: { type: "undrain", node: id } };
+  const undrain = isDown(node) ? [] : [cancel];
   if (!holds) {
     const action = { type: "remove", node: id };
     const steps = [{ instruction: "Finish the removal, then stop the node's process:", action, isPrimary: true }];
@@ -136,12 +139,12 @@ function describeLeaving({ id, holds }, status) {
   }
   if (canMoveFrom(id, status)) {
     const text = `${count(holds, "replica")} must still move to other nodes.`;
-    return { severity: "info", label: `node ${id} is leaving`, text, steps: [undrain] };
+    return { severity: "info", label: `node ${id} is leaving`, text, steps: undrain };
   }
   const text = "There are too few other nodes to take its replicas.";
   const steps = [
     { instruction: "Add a node first:", command: "heliograph cluster join ID --address HOST:7400" },
-    undrain,
+    ...undrain,
   ];
   const runbook = "runbooks/HeliographDesiredStateNotReached";
   return { severity: "warning", label: `node ${id} cannot leave`, text, steps, runbook };

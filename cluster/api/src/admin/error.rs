@@ -27,7 +27,7 @@ pub enum AdminError {
     /// The cluster has no node with this id.
     #[error("the cluster has no node {0}: check the cluster status for valid node ids")]
     UnknownNode(NodeNumber),
-    /// Quorum recovery has declared the node lost, so its id cannot get a join token.
+    /// Quorum recovery has declared the node lost, so it cannot get a join token or be undrained.
     #[error(
         "quorum recovery removed node {0}, and its old disk must not rejoin: use a new node id, or \
          add the id with `heliograph cluster apply` and start the node with an empty disk"

@@ -285,9 +285,11 @@ impl Admission {
     /// Lists the members with their stored addresses, and then with any other known addresses.
     fn peers(&self, topology: &Topology) -> JoinResponse {
         let stored = topology.members.iter().map(|member| (member.id, member.address.clone()));
-        let mut hints = self.membership.address_hints();
-        hints.retain(|(node, _)| topology.member(*node).is_some());
-        JoinResponse::Peers(stored.chain(hints).collect())
+        let mut peers = Vec::from_iter(stored.chain(self.membership.address_hints()));
+        peers.retain(|(node, _)| {
+            topology.member(*node).is_some() && !self.membership.is_lost(*node)
+        });
+        JoinResponse::Peers(peers)
     }
 
     async fn replace(

@@ -149,6 +149,7 @@ impl SeedClient {
                 self.membership.add_address_hint(responders[0], &address);
             }
             match response {
+                Ok((responders, _)) if self.membership.is_lost(responders[0]) => {}
                 Ok((_, JoinResponse::NoCluster(known))) => candidates.extend(known),
                 Ok((_, JoinResponse::Redirect(_) | JoinResponse::Wait(WaitReason::NoLeader))) => {
                     reason = WaitReason::NoLeader;

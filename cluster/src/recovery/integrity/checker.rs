@@ -18,7 +18,7 @@ use crate::{
     metadata::group_ids::{LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP},
     process::Process,
     replication::{
-        membership::Membership,
+        membership::{Membership, PendingRecovery},
         raft::{ReplicaGate, RollbackGate},
         replicas::Replicas,
     },
@@ -33,11 +33,19 @@ pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// This node's counter for detecting disk rollbacks, and its list of rolled-back replicas. Stored
 /// under [`LOCAL_COUNTER_GROUP`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LocalRecord {
+pub(crate) struct LocalRecord {
     pub(super) counter: u64,
     /// The local replicas that were rolled back to an older disk state. This is the saved copy of
     /// [`RollbackGate::rolled_back`].
-    pub(super) rolled_back: BTreeMap<GroupId, u32>,
+    pub(crate) rolled_back: BTreeMap<GroupId, u32>,
+    /// The saved copy of [`Membership::pending_recovery`].
+    pub(crate) recovery: Option<PendingRecovery>,
+}
+
+impl LocalRecord {
+    pub(crate) fn load(log: &dyn LogStore) -> Self {
+        read_record(log, LOCAL_COUNTER_GROUP).unwrap_or_default()
+    }
 }
 
 /// Maps each peer to the id of its data directory and to the highest value of its rollback
@@ -69,7 +77,7 @@ pub(super) struct ProgressCounters {
 
 impl ProgressCounters {
     fn load(log: &dyn LogStore) -> Self {
-        let local: LocalRecord = read_record(log, LOCAL_COUNTER_GROUP).unwrap_or_default();
+        let local = LocalRecord::load(log);
         let peers = read_record(log, PEER_COUNTERS_GROUP).unwrap_or_default();
         Self { at_start: local.counter, local, peers, ..Self::default() }
     }
@@ -117,19 +125,23 @@ impl IntegrityChecker {
     }
 }
 
-/// Resets a stopped node's counters for detecting disk rollbacks. Called when an operator has
-/// accepted the current contents of the node's disk.
+/// Resets a stopped node's counters for detecting disk rollbacks, and records `recovery`. Called
+/// when an operator has accepted the current contents of the node's disk.
 ///
 /// The node's own counter moves to at least `wall_ms`, which exceeds the values that peers remember.
 /// A lost node that returns therefore cannot make this disk look rolled back.
-pub(crate) async fn reset_counters(log: &dyn LogStore, wall_ms: u64) -> Result<(), Error> {
-    let old: LocalRecord = read_record(log, LOCAL_COUNTER_GROUP).unwrap_or_default();
+pub(crate) async fn reset_counters(
+    log: &dyn LogStore,
+    wall_ms: u64,
+    recovery: PendingRecovery,
+) -> Result<(), Error> {
+    let counter = LocalRecord::load(log).counter.max(wall_ms);
     for group in [LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP] {
         if log.groups().contains(&group) {
             write_durably(log, |log, done| log.drop_group(group, done)).await?;
         }
     }
-    let own = LocalRecord { counter: old.counter.max(wall_ms), ..LocalRecord::default() };
+    let own = LocalRecord { counter, rolled_back: BTreeMap::new(), recovery: Some(recovery) };
     write_record(log, LOCAL_COUNTER_GROUP, &own).await
 }
 

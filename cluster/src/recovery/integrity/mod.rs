@@ -25,7 +25,7 @@ pub(crate) mod replay;
 pub(crate) mod salvage;
 
 pub(crate) use self::{
-    checker::{IntegrityChecker, reset_counters},
+    checker::{IntegrityChecker, LocalRecord, reset_counters},
     digests::compare_periodically,
     divergence::{has_diverged, should_accept_rpc},
     forgotten::{forgotten_replicas, is_in_active_group},

@@ -213,7 +213,9 @@ impl CounterWriter {
         // rollback, the counter is raised to the value that peers remember. Saving that value
         // without the list would hide the rollback.
         let counter = self.next_counter(checker);
-        let own = LocalRecord { counter, rolled_back: checker.gate.rolled_back.read().clone() };
+        let rolled_back = checker.gate.rolled_back.read().clone();
+        let recovery = checker.membership.pending_recovery.lock().clone();
+        let own = LocalRecord { counter, rolled_back, recovery };
         if own != checker.counters.lock().local {
             replace_record(log, LOCAL_COUNTER_GROUP, &own).await?;
             checker.counters.lock().local = own;
@@ -275,7 +277,9 @@ mod tests {
     use heliograph_storage::MAX_VOTE_BYTES;
 
     use super::*;
-    use crate::recovery::integrity::checker::PeerRecord;
+    use crate::{
+        recovery::integrity::checker::PeerRecord, replication::membership::PendingRecovery,
+    };
 
     #[test]
     fn largest_records_fit_in_vote_record() {
@@ -283,7 +287,9 @@ mod tests {
         let peers: PeerRecord = nodes.map(|node| (node, (u32::MAX, u64::MAX))).collect();
         assert!(rmp_serde::to_vec(&peers).unwrap().len() <= MAX_VOTE_BYTES);
         let rolled_back = (0..=256).map(|group| (GroupId(group), u32::MAX)).collect();
-        let own = LocalRecord { counter: u64::MAX, rolled_back };
+        let recovery =
+            PendingRecovery { end: (u64::MAX, u64::MAX), lost: peers.into_keys().collect() };
+        let own = LocalRecord { counter: u64::MAX, rolled_back, recovery: Some(recovery) };
         assert!(rmp_serde::to_vec(&own).unwrap().len() <= MAX_VOTE_BYTES);
     }
 }

@@ -16,7 +16,12 @@ use crate::{
         group_placement::Replica,
     },
     recovery::integrity,
-    replication::raft::{EntryData, GroupLog, Payload, encode_split, forced_membership, raft_id},
+    replication::{
+        membership::PendingRecovery,
+        raft::{
+            EntryData, GroupLog, Payload, encode_split, forced_membership, incarnation_of, node_of,
+        },
+    },
 };
 
 /// Carries out a quorum recovery by appending the planned entries to the logs of the surviving
@@ -33,8 +38,21 @@ pub async fn apply(
     survivors: &[Survivor],
     wall_ms: u64,
 ) -> Result<(), RecoveryError> {
+    let meta = plan.meta();
+    let command = MetadataCommand::Recover {
+        removed: plan.removed.clone(),
+        groups: plan.lost_groups().map(|group| (group.group, replicas(group))).collect(),
+    };
+    let steps = plan.split_steps.iter();
+    let steps = steps.map(|&(parent, child, step)| MetadataCommand::Split { parent, child, step });
+    let mut entries = Vec::from_iter(meta.lost_quorum.then(|| membership_payload(meta)));
+    entries.extend(steps.chain([command]).map(|it| EntryPayload::Normal(EntryData(it.encode()))));
+    let recovery = PendingRecovery {
+        end: (meta.forced_term, meta.source().last_index + entries.len() as u64),
+        lost: plan.topology.lost_nodes().chain(plan.removed.iter().copied()).collect(),
+    };
     for Survivor { node, stores } in survivors {
-        let reset = integrity::reset_counters(stores.log.as_ref(), wall_ms).await;
+        let reset = integrity::reset_counters(stores.log.as_ref(), wall_ms, recovery.clone()).await;
         reset.map_err(|error| storage_error(*node, METADATA_GROUP, &error))?;
     }
     for group in plan.lost_groups().filter(|group| group.group != METADATA_GROUP) {
@@ -51,21 +69,12 @@ pub async fn apply(
         entries.push(new_epoch_payload(wall_ms));
         force_append(group, survivors, entries).await?;
     }
-    let meta = plan.meta();
-    let command = MetadataCommand::Recover {
-        removed: plan.removed.clone(),
-        groups: plan.lost_groups().map(|group| (group.group, replicas(group))).collect(),
-    };
-    let steps = plan.split_steps.iter();
-    let steps = steps.map(|&(parent, child, step)| MetadataCommand::Split { parent, child, step });
-    let mut entries = Vec::from_iter(meta.lost_quorum.then(|| membership_payload(meta)));
-    entries.extend(steps.chain([command]).map(|it| EntryPayload::Normal(EntryData(it.encode()))));
     force_append(meta, survivors, entries).await
 }
 
 fn replicas(group: &GroupPlan) -> Vec<Replica> {
-    let replica = |(node, incarnation)| Replica { node, incarnation };
-    group.surviving_voters().into_iter().map(replica).collect()
+    let replica = |id: &u64| Replica { node: node_of(*id), incarnation: incarnation_of(*id) };
+    group.voters.iter().map(replica).collect()
 }
 
 fn membership_payload(group: &GroupPlan) -> Payload {
@@ -85,13 +94,9 @@ async fn force_append(
     survivors: &[Survivor],
     payloads: Vec<Payload>,
 ) -> Result<(), RecoveryError> {
-    let node = group.source_node;
-    let survivor = find_survivor(survivors, node);
-    let replica =
-        group.surviving_voters().into_iter().find(|(replica_node, _)| *replica_node == node);
-    let (_, incarnation) = replica.expect("the source node is a voter");
-    let log = GroupLog::new(Arc::clone(&survivor.stores.log), group.group, incarnation);
-    log.force_append(raft_id(node, incarnation), group.forced_term, payloads)
-        .await
-        .map_err(|error| storage_error(node, group.group, &error))
+    let source = group.source();
+    let Survivor { node, stores } = find_survivor(survivors, source.node);
+    let log = GroupLog::new(Arc::clone(&stores.log), group.group, source.incarnation);
+    let appended = log.force_append(source.raft_id(), group.forced_term, payloads).await;
+    appended.map_err(|error| storage_error(*node, group.group, &error))
 }

@@ -11,7 +11,8 @@
 //! In each group without a quorum, the survivor with the most up-to-date log gets a new membership
 //! entry that lists only survivors. The entry's term is above every known term. Under Raft's rules
 //! only that survivor can become leader, and the others adopt its log. The metadata group also gets
-//! a command that removes the lost nodes, whose connections are rejected from then on.
+//! a command that removes the lost nodes. Every survivor gets a record of the lost nodes, so that
+//! it rejects their connections even before it has applied that command.
 
 mod apply;
 mod plan;
@@ -62,7 +63,7 @@ pub enum RecoveryError {
          replicas of the affected shards"
     )]
     TooManyMetadataSurvivors,
-    /// One of the survivors is not a member according to the cluster metadata.
+    /// One of the survivors is not a member, or an earlier recovery has declared it lost.
     #[error("node {0} is not a member of the cluster: leave out its data directory")]
     UnknownNode(NodeId),
     /// One of the data directories is from before the replacement of its node's disk.

@@ -13,11 +13,12 @@ use crate::{
     metadata::{
         group_ids::{METADATA_GROUP, group_of},
         group_placement::Replica,
+        member::ClusterMember,
         shard_map::SplitStep,
     },
     model::ShardId,
     recovery::integrity::inspect::group_name,
-    replication::raft::{incarnation_of, node_of},
+    replication::raft::node_of,
 };
 
 /// Amount that a quorum recovery adds to the highest Raft term of the surviving nodes, to get the
@@ -101,14 +102,15 @@ impl RecoveryPlan {
 /// [`RecoveryError::TooManyMetadataSurvivors`] if these survivors cannot be recovered.
 pub fn plan(survey: &Survey, survivors: &[NodeId]) -> Result<RecoveryPlan, RecoveryError> {
     let mut topology = survey.topology.clone();
-    if let Some(unknown) = survivors.iter().find(|node| topology.member(**node).is_none()) {
+    let is_unknown = |node: &&NodeId| topology.member(**node).is_none_or(ClusterMember::is_barred);
+    if let Some(unknown) = survivors.iter().find(is_unknown) {
         return Err(RecoveryError::UnknownNode(*unknown));
     }
     let removed = topology.members.iter().map(|member| member.id);
     let removed: Vec<_> = removed.filter(|node| !survivors.contains(node)).collect();
     let added = add_unknown_splits(&mut topology, &survey.splits);
     let added = added.map_err(|child| no_survivor(group_of(child)))?;
-    let mut groups = vec![group_plan(METADATA_GROUP, survey, &BTreeSet::new())?];
+    let mut groups = vec![group_plan(METADATA_GROUP, survey, &topology, &BTreeSet::new())?];
     for shard in topology.shards() {
         groups.push(shard_plan(survey, &topology, shard, &groups)?);
     }
@@ -162,7 +164,9 @@ fn shard_plan(
             }
             None => rebuilt_plan(group, parent),
         },
-        _ => group_plan(group, survey, forking.map_or(&BTreeSet::new(), |it| &it.voters))?,
+        _ => {
+            group_plan(group, survey, topology, forking.map_or(&BTreeSet::new(), |it| &it.voters))?
+        }
     };
     // After an interrupted recovery, a shard's log lists only survivors, but the metadata does not.
     let lacks_quorum = |replicas: &Vec<Replica>| {
@@ -198,39 +202,45 @@ fn rebuilt_plan(group: GroupId, parent: &GroupPlan) -> GroupPlan {
 
 /// Plans the recovery of a group from its surviving replicas. `expected` has the Raft ids of the
 /// replicas that a split will create after the survivors start.
+///
+/// Only the replicas that their nodes would run count toward a quorum. The other replicas may still
+/// hold accepted messages, so a recovery keeps them and makes their nodes run them again.
 fn group_plan(
     group: GroupId,
     survey: &Survey,
+    topology: &Topology,
     expected: &BTreeSet<u64>,
 ) -> Result<GroupPlan, RecoveryError> {
     let replica_reports = survey.groups.get(&group).ok_or_else(|| no_survivor(group))?;
     let best = replica_reports.iter().find(|report| report.is_voter());
     let best = best.ok_or_else(|| no_survivor(group))?;
-    let reporting_nodes: BTreeSet<NodeId> =
-        replica_reports.iter().map(|report| report.node).collect();
-    let survives = |replica: &u64| reporting_nodes.contains(&node_of(*replica));
-    let all_voters: BTreeSet<u64> = best.voters.iter().flatten().copied().collect();
-    let voters: BTreeSet<u64> = all_voters.iter().copied().filter(survives).collect();
+    let voter_nodes = BTreeSet::from_iter(best.voters.iter().flatten().copied().map(node_of));
+    let stored = replica_reports.iter().map(ReplicaReport::raft_id);
+    let (voters, others): (BTreeSet<u64>, BTreeSet<u64>) =
+        stored.partition(|replica| voter_nodes.contains(&node_of(*replica)));
+    let survivors = Vec::from_iter(voters.iter().copied().map(node_of));
+    let would_run = |report: &&ReplicaReport| {
+        let assigned = topology.placement_of(group).and_then(|it| it.replica_of(report.node));
+        assigned.is_some_and(|it| it.incarnation == report.incarnation) && !report.is_rolled_back
+    };
+    let running = replica_reports.iter().filter(would_run).map(ReplicaReport::raft_id);
+    let has_quorum = is_quorum(&best.voters, &running.chain(expected.iter().copied()).collect());
     let term = replica_reports.iter().map(|report| report.term).max().unwrap_or(0);
-    let lost: BTreeSet<NodeId> = all_voters
-        .iter()
-        .filter(|replica| !survives(replica))
-        .map(|replica| node_of(*replica))
-        .collect();
-    Ok(GroupPlan {
+    let plan = GroupPlan {
         name: group_name(group),
         group,
-        lost_quorum: !is_quorum(&best.voters, &(&voters | expected)),
+        lost_quorum: false,
         source_node: best.node,
-        survivors: voters.iter().map(|replica| node_of(*replica)).collect(),
-        lost: lost.into_iter().collect(),
+        lost: voter_nodes.into_iter().filter(|node| !survivors.contains(node)).collect(),
+        survivors,
         forced_term: term + FORCED_TERM_OFFSET,
-        learners: best.learners.iter().copied().filter(survives).collect(),
+        learners: &best.learners & &others,
         replica_reports: replica_reports.clone(),
         rebuilt_from: None,
         missing_splits: Vec::new(),
         voters,
-    })
+    };
+    Ok(GroupPlan { lost_quorum: !has_quorum && !can_elect_without_source(&plan), ..plan })
 }
 
 /// Returns `true` if `present` contains a majority of each voter set.
@@ -243,14 +253,14 @@ fn is_quorum(voters: &[BTreeSet<u64>], present: &BTreeSet<u64>) -> bool {
 fn can_elect_without_source(group: &GroupPlan) -> bool {
     let mut others = group.voters.clone();
     others.retain(|replica| node_of(*replica) != group.source_node);
-    let best = group.replica_reports.iter().find(|report| report.node == group.source_node);
-    best.is_some_and(|best| is_quorum(&best.voters, &others))
+    is_quorum(&group.source().voters, &others)
 }
 
 impl GroupPlan {
-    /// Returns the node and incarnation of each surviving voter.
-    pub(super) fn surviving_voters(&self) -> Vec<(NodeId, u32)> {
-        self.voters.iter().map(|voter| (node_of(*voter), incarnation_of(*voter))).collect()
+    /// Returns the state of the replica from whose log the group continues.
+    pub fn source(&self) -> &ReplicaReport {
+        let source = self.replica_reports.iter().find(|report| report.node == self.source_node);
+        source.expect("the source node has a replica")
     }
 }
 
@@ -282,6 +292,8 @@ mod tests {
             term: last.0,
             voters: vec![raft_ids(voters)],
             learners: BTreeSet::new(),
+            incarnation: 0,
+            is_rolled_back: false,
         }
     }
 
@@ -384,6 +396,20 @@ mod tests {
         assert!(survey.topology.members[1].is_barred());
         let rejected = plan(&survey, &[node(1), node(2)]);
         assert!(matches!(rejected, Err(RecoveryError::UnknownNode(NodeId(2)))), "{rejected:?}");
+    }
+
+    #[test]
+    fn new_incarnation_does_not_count_as_the_voter_that_it_replaces() {
+        let meta = [1, 2, 4].map(|id| replica_report(id, (4, 9), &ALL_NODES)).to_vec();
+        let new = ReplicaReport { incarnation: 1, ..replica_report(2, (7, 49), &[1, 2, 3]) };
+        let mut survey = survey(meta, vec![replica_report(1, (7, 50), &[1, 2, 3]), new]);
+        survey.topology.shards[0].reseed(node(2)).unwrap();
+        let plan = plan(&survey, &[1, 2, 4].map(node)).unwrap();
+        assert!(plan.groups[1].lost_quorum);
+        assert_eq!(
+            plan.groups[1].voters,
+            BTreeSet::from([raft_id(node(1), 0), raft_id(node(2), 1)])
+        );
     }
 
     #[test]

@@ -20,10 +20,11 @@ use crate::{
     model::ShardId,
     process::storage_id,
     recovery::integrity::{
+        LocalRecord,
         inspect::group_name,
         replay::{OnSplit, open_stopped, replay},
     },
-    replication::raft::{AppliedState, GroupKind, GroupLog, node_of},
+    replication::raft::{AppliedState, GroupKind, GroupLog, node_of, raft_id},
     runtime::watch,
 };
 
@@ -55,9 +56,19 @@ pub struct ReplicaReport {
     pub voters: Vec<BTreeSet<u64>>,
     /// The Raft ids of the learners in the replica's latest membership.
     pub learners: BTreeSet<u64>,
+    /// The incarnation of the stored replica. The membership may list another one for its node.
+    #[serde(skip)]
+    pub(super) incarnation: u32,
+    /// Whether the node has stopped the replica because its disk was rolled back.
+    #[serde(skip)]
+    pub(super) is_rolled_back: bool,
 }
 
 impl ReplicaReport {
+    pub(super) fn raft_id(&self) -> u64 {
+        raft_id(self.node, self.incarnation)
+    }
+
     /// Returns `true` if the replica is a voter according to its own log. Any other replica was
     /// never part of a quorum, so its log may be out of date.
     pub(super) fn is_voter(&self) -> bool {
@@ -162,6 +173,7 @@ async fn inspect_replica(survivor: &Survivor, group: GroupId) -> io::Result<Opti
             membership = newer;
         }
     }
+    let rolled_back = LocalRecord::load(stores.log.as_ref()).rolled_back;
     Ok(Some(ReplicaReport {
         node: survivor.node,
         last_term: last.term,
@@ -170,6 +182,8 @@ async fn inspect_replica(survivor: &Survivor, group: GroupId) -> io::Result<Opti
         term: vote.map_or(0, |vote| vote.leader_id.term).max(last.term),
         voters: membership.get_joint_config().clone(),
         learners: membership.learner_ids().collect(),
+        incarnation: log.incarnation(),
+        is_rolled_back: rolled_back.get(&group) == Some(&log.incarnation()),
     }))
 }
 
@@ -206,7 +220,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::replication::raft::{forced_membership, raft_id};
+    use crate::replication::raft::forced_membership;
 
     #[tokio::test]
     async fn replica_that_has_applied_nothing_is_a_voter_by_its_first_entry() {

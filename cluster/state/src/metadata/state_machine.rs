@@ -352,6 +352,9 @@ impl Topology {
             (Invited, _) | (_, Invited) => return Err(MetadataOutcome::BadState),
             // A drain, for example during an upgrade, must not cancel a removal.
             (Leaving, Draining | Restarting { .. }) => {}
+            (Leaving, Active) if member.is_barred() => {
+                return Err(MetadataOutcome::RemovedByRecovery(node));
+            }
             (Active, _) if is_last && state != Active => {
                 return Err(MetadataOutcome::LastActiveNode(node));
             }

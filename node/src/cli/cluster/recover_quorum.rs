@@ -4,7 +4,7 @@
 
 use super::{
     args::RecoverQuorumArgs,
-    render::{format_list, format_table, or_dash},
+    render::{format_list, format_table},
 };
 use crate::{
     cli::console::{OutputFormat, outln, plural, print_result},
@@ -161,7 +161,7 @@ fn format_plan(plan: &RecoveryPlan) -> String {
 }
 
 fn group_row(group: &GroupPlan) -> Vec<String> {
-    let source = group.replica_reports.iter().find(|replica| replica.node == group.source_node);
+    let source = group.source();
     let committed = group.replica_reports.iter().map(|replica| replica.applied_index).max();
     let format_replica = |replica: &quorum_recovery::ReplicaReport| {
         format!("{} {}:{}", replica.node, replica.last_term, replica.last_index)
@@ -169,7 +169,7 @@ fn group_row(group: &GroupPlan) -> Vec<String> {
     vec![
         group.name.clone(),
         format!("node {}", group.source_node),
-        or_dash(source.map(|source| format!("{}:{}", source.last_term, source.last_index))),
+        format!("{}:{}", source.last_term, source.last_index),
         committed.unwrap_or(0).to_string(),
         group.replica_reports.iter().map(format_replica).collect::<Vec<_>>().join(", "),
         format_list(&group.lost),
