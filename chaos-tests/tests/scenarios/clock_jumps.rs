@@ -160,6 +160,30 @@ async fn interop_temporary_one_year_clock_jump_deletes_nothing() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "requires libfaketime"]
+async fn interop_device_registered_during_clock_jump_keeps_its_files() -> Result<()> {
+    let mut fixture = Fixture::start("clocks-owner").await?;
+    fixture.set_clocks(-2 * 60 * 60).await?;
+    fixture.wait_for_alarm(true).await;
+    let address = fixture.cluster.node(1)?.http;
+    let carol = register(&mut RestClient::new(address, None), "carol", TIMEOUT).await?;
+    // A file is bound to its recipient's registration only after the first use of an API key.
+    let reply = carol.rest_client(address).get("/api/v1/messages/receive/carol", TIMEOUT).await?;
+    ensure!(reply.status == StatusCode::OK, "{reply:?}");
+    let body = json!({"recipient_id": "carol", "message_id": "photo", "file_data": "aGk="});
+    let accepted = fixture.post(1, "/api/v1/files/send", body).await?;
+    let file = accepted["file_id"].as_str().context("the response has no file id")?;
+
+    fixture.set_clocks(0).await?;
+    fixture.wait_for_alarm(false).await;
+    // Node 2 has not cached the API key, so it reads the registration after the correction.
+    let mut rest = carol.rest_client(fixture.cluster.node(2)?.http);
+    let response = rest.get_raw(&format!("/api/v1/files/{file}"), TIMEOUT).await?;
+    ensure!(response.status == StatusCode::OK, "the download failed with {}", response.status);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes about 30 s; run by .ci/night"]
 async fn nightly_operator_confirms_outage_and_resets_future_shard_time() -> Result<()> {
     let mut fixture = Fixture::start("clocks-confirm").await?;
