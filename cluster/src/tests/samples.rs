@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use heliograph_cluster_api::{
     AcceptPolicy, Accepted, AckItem, ContactState, DeliveryWindow, DeviceInfo, EphemeralOutcome,
-    MessageStatus, RelayError, SignalKind,
+    MessageStatus, RegistrationId, RelayError, SignalKind,
     admin::{
         BackupSnapshot, ClockAction, DeadLetterAction, DivergedPart, PendingSnapshot, SalvageAction,
     },
@@ -322,6 +322,7 @@ fn devices(calls: &mut Calls) {
         device: DeviceId::new("d").unwrap(),
         pseudonym: "p".to_owned(),
         registered_ms: 1,
+        registration_id: RegistrationId(5),
         api_keys: 2,
         is_unused: true,
         is_banned: false,

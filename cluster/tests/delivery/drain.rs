@@ -167,6 +167,7 @@ fn sim_ticket_is_redeemed_once_and_only_by_target() {
         // A ticket carries neither the registration time nor the accept policy.
         let bearer = Principal {
             registered_ms: 0,
+            registration_id: Default::default(),
             auto_approves_contacts: true,
             proven_key: None,
             ..principal.clone()

@@ -10,7 +10,7 @@ use heliograph_cluster_api::{
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
-    clients::device,
+    clients::{device, register},
     for_each_seed,
     seeds::seeds_or,
     simulate,
@@ -148,6 +148,24 @@ fn sim_reverted_clock_jump_preserves_messages_and_dates() {
             );
         });
     }
+}
+
+#[test]
+#[ignore = "slow"]
+fn sim_clock_correction_changes_registration_date_but_not_registration_id() {
+    simulate(1, |seed| async move {
+        let world = wait_for_first_entries(World::start(seed).await).await;
+        world.set_clocks(-2 * HOUR_MS);
+        world.wait_for_clock_alarms(true).await;
+        let relay = world.running_node(0).relay();
+        let owner = register(relay.as_ref(), 99).await;
+
+        world.set_clocks(0);
+        world.wait_for_clock_alarms(false).await;
+        let info = relay.device(&owner.device, deadline()).await.unwrap().unwrap();
+        assert!(info.registered_ms > owner.registered_ms);
+        assert_eq!(info.registration_id, owner.registration_id);
+    });
 }
 
 #[test]

@@ -14,7 +14,7 @@ pub(crate) async fn after_takeover(
     deadline: Instant,
 ) -> Result<(), Problem> {
     let owner = gateway.relay.device(device, deadline).await?;
-    key_packages::erase(gateway, device, owner.as_ref().map(|it| it.registered_ms), deadline)
-        .await?;
+    let kept = owner.as_ref().map(|owner| owner.registration_id);
+    key_packages::erase(gateway, device, kept, deadline).await?;
     users::unbind(gateway, device, owner.and_then(|owner| owner.proven_key)).await
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::RelayError;
+use super::{RegistrationId, RelayError};
 use crate::{
     model::DeviceId,
     recovery_codes::{RecoveryCode, RecoveryProof},
@@ -221,6 +221,8 @@ pub struct Principal {
     pub secret_version: u32,
     /// The device's registration time, in milliseconds since the Unix epoch. 0 if unknown.
     pub registered_ms: u64,
+    /// Identifies this owner of the device id. The default if unknown.
+    pub registration_id: RegistrationId,
     /// Whether sending a message approves its recipient as a contact. See
     /// [`crate::AcceptPolicy::Contacted`].
     pub auto_approves_contacts: bool,

@@ -59,6 +59,13 @@ pub trait DeviceAdmin: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<(), RelayError>>;
 }
 
+/// Tells the successive owners of a device id apart. It is final once the device has used a key.
+///
+/// The value is the registration's shard time, because a clock correction changes its date. It has
+/// no order, because shard time goes back in a restore.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegistrationId(pub u64);
+
 /// The information about a device that operators can see.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceInfo {
@@ -68,8 +75,10 @@ pub struct DeviceInfo {
     pub pseudonym: String,
     /// The network from which the device last registered, or `None` if its id is only reserved.
     pub network: Option<NetworkId>,
-    /// The registration time, in milliseconds since the Unix epoch.
+    /// The registration date, in milliseconds since the Unix epoch. Clock corrections change it.
     pub registered_ms: u64,
+    /// Identifies the current owner of the device id.
+    pub registration_id: RegistrationId,
     /// The device's public key, if the device has signed a registration with it.
     pub proven_key: Option<[u8; 32]>,
     /// The number of API keys that the device has.

@@ -4,7 +4,7 @@
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use futures_util::future::join_all;
-use heliograph_cluster_api::DeviceInfo;
+use heliograph_cluster_api::{DeviceInfo, RegistrationId};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -267,6 +267,7 @@ fn device_info(
         // which encode the hash slot.
         pseudonym: hex::encode(&mailbox.0[2..8]),
         registered_ms: shard.calendar().to_date_ms(row.registered_ms),
+        registration_id: RegistrationId(row.registered_ms),
         api_keys: u32::try_from(row.key_ids.len()).unwrap_or(u32::MAX),
         is_unused: row.ownership.is_unused(),
         is_banned: row.ownership == DeviceOwnership::Banned,

@@ -1,7 +1,7 @@
 //! The requests that look up API keys for a node to cache, check delegations, and revoke both.
 
 use futures_util::future::try_join_all;
-use heliograph_cluster_api::{AcceptPolicy, storage::NetworkId};
+use heliograph_cluster_api::{AcceptPolicy, RegistrationId, storage::NetworkId};
 use heliograph_storage::{self as storage, RowsRead};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -67,6 +67,7 @@ pub(crate) struct KeyRecord {
 pub(crate) struct SenderRecord {
     /// The device's registration time, in milliseconds since the Unix epoch.
     pub(crate) registered_ms: u64,
+    pub(crate) registration_id: RegistrationId,
     /// Whether the recipients of the device's messages are recorded as its contacts. See
     /// [`heliograph_cluster_api::Principal`].
     pub(crate) auto_approves_contacts: bool,
@@ -84,15 +85,15 @@ impl SenderRecord {
         key_id: u64,
         secret_version: u32,
     ) -> heliograph_cluster_api::Principal {
-        let Self { registered_ms, auto_approves_contacts, network, proven_key } = self;
         heliograph_cluster_api::Principal {
             device,
             key_id,
             secret_version,
-            registered_ms,
-            auto_approves_contacts,
-            network,
-            proven_key,
+            registered_ms: self.registered_ms,
+            registration_id: self.registration_id,
+            auto_approves_contacts: self.auto_approves_contacts,
+            network: self.network,
+            proven_key: self.proven_key,
         }
     }
 }
@@ -164,6 +165,7 @@ fn read_sender(
     Ok(SenderRecord {
         proven_key: row.and_then(DeviceRow::proven_key),
         registered_ms: row.map_or(0, |row| calendar.to_date_ms(row.registered_ms)),
+        registration_id: RegistrationId(row.map_or(0, |row| row.registered_ms)),
         auto_approves_contacts: queries::accept_policy(rows, mailbox)? == AcceptPolicy::Contacted,
         network: queries::device_owner(rows, mailbox)?.map(|it| it.network).unwrap_or_default(),
     })

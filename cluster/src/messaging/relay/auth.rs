@@ -17,6 +17,7 @@ use crate::{
             api_keys::{CachedKey, KeyParts},
             credentials::{
                 Authenticate, CheckDelegation, KeyRecord, LeasedKey, RevokeDelegations, RevokeKeys,
+                SenderRecord,
             },
             registration::Recover,
             tickets::{self, Bearer, TICKET_TTL},
@@ -189,15 +190,8 @@ impl Auth for ClusterRelay {
         // use defaults for both. The limits for new devices do not apply until the device
         // reconnects. The recipients of its messages are approved as contacts until the mailbox
         // subscription reports the real policy.
-        Ok(Principal {
-            device,
-            key_id,
-            secret_version,
-            registered_ms: 0,
-            auto_approves_contacts: true,
-            proven_key: None,
-            network,
-        })
+        let sender = SenderRecord { auto_approves_contacts: true, network, ..Default::default() };
+        Ok(sender.into_principal(device, key_id, secret_version))
     }
 
     fn verify_principal(

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    RelayError,
+    RegistrationId, RelayError,
     admin::{
         AdminError, DivergedPart, NodeNumber, PlanError, SalvageAction, SalvageReport, check_plan,
         plan_id,
@@ -409,7 +409,7 @@ impl Salvager {
         {
             let owner = self.router.call(&GetDevice { mailbox: message.mailbox }, deadline).await?;
             is_wanted = owner.and_then(|owner| {
-                let is_unchanged = owner.registered_ms == to_date(recipient.registered_ms);
+                let is_unchanged = owner.registration_id == RegistrationId(recipient.registered_ms);
                 let has_same_key = owner.proven_key.map(|key| key == recipient.public_key);
                 if is_unchanged { Some(true) } else { has_same_key }
             });

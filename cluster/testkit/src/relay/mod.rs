@@ -18,8 +18,9 @@ use heliograph_cluster_api::{
     Connectivity, ContactChange, ContactState, Contacts, DeliveryWindow, DeviceAdmin, DeviceCursor,
     DeviceInfo, DevicePage, EphemeralFrame, EphemeralOutcome, FetchOptions, MessageRef,
     MessageStatus, Messaging, NewMessage, NodeInfo, Principal, Push, PushSink, Quota, QuotaCheck,
-    RecoveryCode, RecoveryProof, Registration, RelayError, RelayHealth, RelayStatus, ResumeHint,
-    ResumeTicket, RevokeScope, SenderUsage, Session, Settings, SignalKind, WakeReason, WakeUp,
+    RecoveryCode, RecoveryProof, Registration, RegistrationId, RelayError, RelayHealth,
+    RelayStatus, ResumeHint, ResumeTicket, RevokeScope, SenderUsage, Session, Settings, SignalKind,
+    WakeReason, WakeUp,
     entities::{MailboxMessage, NoticeRules},
     model::{DeviceId, MAX_CONTENT_BYTES, Message, MessageId, Priority},
     settings::DEFAULT_DEDUP_WINDOW_MS,
@@ -251,19 +252,17 @@ struct State {
 
 impl State {
     fn principal(&mut self, device: DeviceId, key_id: u64) -> Principal {
-        let registered_ms = self.devices.all[&device].registered_ms;
         let auto_approves_contacts = self.mailbox(&device).accept_policy == AcceptPolicy::Contacted;
-        let network = self.devices.all[&device].network.unwrap_or_default();
-        let secret_version = heliograph_cluster_api::Secret::FIRST_VERSION;
-        let proven_key = self.devices.all[&device].proven_key();
+        let row = &self.devices.all[&device];
         Principal {
             device,
             key_id,
-            secret_version,
-            registered_ms,
-            network,
+            secret_version: heliograph_cluster_api::Secret::FIRST_VERSION,
+            registered_ms: row.registered_ms,
+            registration_id: RegistrationId(row.registered_ms),
+            network: row.network.unwrap_or_default(),
             auto_approves_contacts,
-            proven_key,
+            proven_key: row.proven_key(),
         }
     }
 
@@ -445,6 +444,7 @@ impl State {
             device: id.clone(),
             pseudonym: blake3::hash(id.as_str().as_bytes()).to_hex()[..12].to_owned(),
             registered_ms: device.registered_ms,
+            registration_id: RegistrationId(device.registered_ms),
             network: device.network,
             proven_key: device.proven_key(),
             api_keys: self.devices.key_ids(id).count() as u32,
@@ -674,6 +674,7 @@ impl Auth for InMemoryRelay {
         // A ticket contains only the device and the key id.
         let bearer = Principal {
             registered_ms: 0,
+            registration_id: RegistrationId::default(),
             auto_approves_contacts: true,
             proven_key: None,
             ..principal.clone()

@@ -32,6 +32,7 @@ async fn device_info_follows_keys_messages_and_connections(services: &Services) 
     services.send("alice", "bob", "hello").await.unwrap();
     let info = services.info("bob").await.unwrap();
     assert_eq!((info.is_unused, info.messages, info.registered_ms), (false, 1, bob.registered_ms));
+    assert_eq!(info.registration_id, bob.registration_id);
     // The cluster also counts the bytes of a message's ids and timestamps.
     assert!(info.bytes >= 5, "{info:?}");
     let usage = services.relay.sender_usage(&[id("alice"), id("bob")], deadline()).await.unwrap();

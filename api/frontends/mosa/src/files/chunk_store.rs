@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::future::join3;
 use heliograph_cache::{Cache, TableSpec};
 use heliograph_cluster_api::{
-    ClusterServices, Env, NewMessage, QuotaCheck, Relay, RelayError,
+    ClusterServices, Env, NewMessage, QuotaCheck, RegistrationId, Relay, RelayError,
     blobs::{BlobError, BlobService, Upload},
     entities::{
         ChangeError, Entities, EntityError, EntityId, IdempotencyKey, Transaction, TxnError,
@@ -163,7 +163,7 @@ impl FileStore {
     pub(super) async fn find_download(
         &self,
         entity: &EntityId,
-        device: Option<(&DeviceId, u64)>,
+        device: Option<(&DeviceId, RegistrationId)>,
     ) -> Result<Option<(rows::FileRow, bool)>, Problem> {
         let find = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
             let found = find_downloadable(txn, device)?;
@@ -433,9 +433,9 @@ impl FileStore {
                 result = prefer_retryable(result, error.into());
                 continue;
             }
-            // An unused registration has no fixed time yet.
+            // An unused registration has no final id yet.
             let info = self.relay.device(&recipient, self.deadline()).await?;
-            let owner = (&recipient, info.filter(|it| !it.is_unused).map(|it| it.registered_ms));
+            let owner = (&recipient, info.filter(|it| !it.is_unused).map(|it| it.registration_id));
             self.transact(file, |txn| mark_notified(txn, owner, &message_id)).await?;
         }
         result
@@ -573,6 +573,7 @@ mod tests {
             key_id: 0,
             secret_version: 0,
             registered_ms: 0,
+            registration_id: Default::default(),
             auto_approves_contacts: false,
             network: NetworkId::default(),
             proven_key: None,
@@ -669,8 +670,11 @@ mod tests {
             assert_eq!(start.elapsed(), 3 * ROUND_TRIP);
         }
         let (start, store) = (Instant::now(), &fixture.store);
-        let (row, _) =
-            store.find_download(&file(1), Some((&device("bob"), 0))).await.unwrap().unwrap();
+        let (row, _) = store
+            .find_download(&file(1), Some((&device("bob"), RegistrationId(0))))
+            .await
+            .unwrap()
+            .unwrap();
         assert_eq!(store.file_blobs(&file(1), &row).await.unwrap().len(), 2);
         assert_eq!(start.elapsed(), ROUND_TRIP);
     }

@@ -4,6 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
+    RegistrationId,
     entities::{Deletion, EntityHandler, OnDeletion, RowRange, Transaction, TxnError},
     model::{Blob, DeviceId, MessageId, UploadedBlob},
 };
@@ -360,13 +361,13 @@ fn file_fields_json(file: &FileRow) -> String {
 /// nothing if the sender has cancelled and replaced the file in the meantime.
 pub(super) fn mark_notified(
     txn: &mut Transaction<'_>,
-    (recipient, registered_ms): (&DeviceId, Option<u64>),
+    (recipient, registration_id): (&DeviceId, Option<RegistrationId>),
     message_id: &MessageId,
 ) -> Result<(), TxnError> {
     if txn.get::<FileRow>("")?.is_some_and(|file| file.message_id == *message_id)
         && let Some(found) = txn.get::<RecipientRow>(recipient_key(recipient))?
     {
-        let notified = RecipientRow { is_notified: true, registered_ms, ..found };
+        let notified = RecipientRow { is_notified: true, registration_id, ..found };
         txn.put(recipient_key(recipient), &notified);
     }
     Ok(())
@@ -392,14 +393,14 @@ pub(super) fn missing_chunks(
 /// group. The returned `bool` is `true` if `reader` is a recipient that has not downloaded it yet.
 pub(super) fn find_downloadable(
     txn: &mut Transaction<'_>,
-    reader: Option<(&DeviceId, u64)>,
+    reader: Option<(&DeviceId, RegistrationId)>,
 ) -> Result<Option<(FileRow, bool)>, TxnError> {
     let Some(file) = txn.get::<FileRow>("")?.filter(FileRow::is_complete) else { return Ok(None) };
-    let Some((device, registered_ms)) = reader else {
+    let Some((device, registration_id)) = reader else {
         return Ok(file.is_shared.then_some((file, false)));
     };
     let row = txn.get::<RecipientRow>(recipient_key(device))?;
-    let row = row.filter(|row| row.registered_ms.is_none_or(|own| registered_ms <= own));
+    let row = row.filter(|row| row.registration_id.is_none_or(|own| own == registration_id));
     let can_download = row.is_some() || file.sender == *device;
     Ok(can_download.then_some((file, row.is_some_and(|row| !row.has_downloaded))))
 }
@@ -798,7 +799,8 @@ mod tests {
     fn only_sender_and_recipients_can_download_complete_file() {
         let mut file = TestEntity::new(entity());
         let find = |file: &mut TestEntity, name: &str| {
-            file.transact(|txn| super::find_downloadable(txn, Some((&device(name), 0)))).unwrap().0
+            let reader = (&device(name), super::RegistrationId(0));
+            file.transact(|txn| super::find_downloadable(txn, Some(reader))).unwrap().0
         };
         upload(&mut file, &incoming_chunk(1, 2, Some("bob"))).unwrap();
         assert!(find(&mut file, "bob").is_none());

@@ -1,6 +1,7 @@
 //! Stored rows, entity messages and row keys for files.
 
 use heliograph_cluster_api::{
+    RegistrationId,
     entities::{EntityId, EntityKind, impl_row},
     model::{Blob, DeviceId, MessageId, Priority},
 };
@@ -150,9 +151,9 @@ pub(super) struct RecipientRow {
     pub(super) device: DeviceId,
     /// Whether the recipient has been sent the message that announces the file.
     pub(super) is_notified: bool,
-    /// When the recipient registered, if it had done so when the file was announced. A later owner
-    /// of the id cannot download the file.
-    pub(super) registered_ms: Option<u64>,
+    /// The recipient's registration, if it had one when the file was announced. Another owner of
+    /// the id cannot download the file.
+    pub(super) registration_id: Option<RegistrationId>,
     /// Whether the recipient has downloaded the whole file.
     pub(super) has_downloaded: bool,
     /// Byte ranges that the recipient has downloaded. They are sorted and never overlap or touch.
@@ -162,8 +163,8 @@ impl_row!(RecipientRow, Client);
 
 impl RecipientRow {
     pub(super) fn new(device: DeviceId) -> Self {
-        let (is_notified, registered_ms, has_downloaded, downloaded_ranges) = Default::default();
-        Self { device, is_notified, registered_ms, has_downloaded, downloaded_ranges }
+        let (is_notified, registration_id, has_downloaded, downloaded_ranges) = Default::default();
+        Self { device, is_notified, registration_id, has_downloaded, downloaded_ranges }
     }
 }
 

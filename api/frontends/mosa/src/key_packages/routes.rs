@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use heliograph_cluster_api::{
+    RegistrationId,
     entities::{ChangeError, EntityError, Transaction, TxnError},
     model::DeviceId,
 };
@@ -57,15 +58,14 @@ pub(crate) async fn claim(
     Ok(candidates.into_iter().find(|candidate| Some(candidate.choice()) == choice))
 }
 
-/// Deletes all rows of a device id, unless they belong to the owner that registered at
-/// `kept_owner_ms`.
+/// Deletes all rows of a device id, unless they belong to the owner `kept`.
 pub(crate) async fn erase(
     gateway: &Gateway,
     device: &DeviceId,
-    kept_owner_ms: Option<u64>,
+    kept: Option<RegistrationId>,
     deadline: Instant,
 ) -> Result<(), Problem> {
-    let body = |txn: &mut Transaction<'_>| stock::erase(txn, kept_owner_ms);
+    let body = |txn: &mut Transaction<'_>| stock::erase(txn, kept);
     let key = gateway.large_entities.new_idempotency_key();
     Ok(gateway.large_entities.transact(&entity(device), key, deadline, body).await?)
 }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
+    RegistrationId,
     entities::{Deadline, EntityId, EntityKind, Epoch, impl_row},
     model::DeviceId,
 };
@@ -43,8 +44,8 @@ impl Digest {
 /// The list of a device's packages, and the limits on claiming them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Stock {
-    /// The registration time of the device, which tells the successive owners of its id apart.
-    pub(super) registered_ms: u64,
+    /// The owner of the device id that published the packages.
+    pub(super) registration_id: RegistrationId,
     /// The shard's epoch in which the single-use packages were stored.
     pub(super) epoch: Epoch,
     /// The single-use packages, oldest first.

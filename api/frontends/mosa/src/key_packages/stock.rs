@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Principal,
+    Principal, RegistrationId,
     entities::{
         Deletion, EntityHandler, EntityMessage, HandlerError, OnDeletion, RowRange, Transaction,
         TxnError,
@@ -94,8 +94,8 @@ pub(super) fn publish(
         withdraw(txn)?;
         return Ok(KeyPackageStock::default());
     }
-    let (registered_ms, epoch) = (device.registered_ms, txn.epoch()?);
-    let mut stock = stored.unwrap_or(Stock { registered_ms, epoch, ..Stock::default() });
+    let (registration_id, epoch) = (device.registration_id, txn.epoch()?);
+    let mut stock = stored.unwrap_or(Stock { registration_id, epoch, ..Stock::default() });
     if request.replace {
         // The request's own packages stay, because the history would not let a retry add them.
         let kept: BTreeSet<_> = request.single_use.iter().map(|new| Digest::of(&new.0)).collect();
@@ -239,10 +239,12 @@ fn withdraw(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     Ok(())
 }
 
-/// Deletes all rows, unless they belong to the owner that registered at `kept_owner_ms`.
-pub(super) fn erase(txn: &mut Transaction<'_>, kept_owner_ms: Option<u64>) -> Result<(), TxnError> {
-    let stock = txn.get::<Stock>(STOCK_KEY)?;
-    if stock.is_none_or(|stock| Some(stock.registered_ms) != kept_owner_ms) {
+/// Deletes all rows, unless they belong to the owner `kept`.
+pub(super) fn erase(
+    txn: &mut Transaction<'_>,
+    kept: Option<RegistrationId>,
+) -> Result<(), TxnError> {
+    if txn.get::<Stock>(STOCK_KEY)?.is_none_or(|stock| Some(stock.registration_id) != kept) {
         withdraw(txn)?;
         txn.delete(HISTORY_KEY);
         txn.cancel_timer(EXPIRY_TIMER);

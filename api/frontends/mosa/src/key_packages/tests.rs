@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    Principal,
+    Principal, RegistrationId,
     entities::{ClockOffsets, Deletion, EntityMessage, OnDeletion, encode},
     model::DeviceId,
     storage::device_hash,
@@ -50,7 +50,8 @@ impl Target {
             device: DeviceId::new("bob").unwrap(),
             key_id: 1,
             secret_version: 0,
-            registered_ms: 7,
+            registered_ms: 0,
+            registration_id: RegistrationId(7),
             auto_approves_contacts: false,
             network: Default::default(),
             proven_key: None,
@@ -262,8 +263,8 @@ fn deletion_of_the_device_leaves_no_row() {
 #[test]
 fn erase_keeps_only_packages_of_current_owner() {
     let mut target = Target::with_packages(3);
-    target.entity.transact(|txn| stock::erase(txn, Some(7))).unwrap();
+    target.entity.transact(|txn| stock::erase(txn, Some(RegistrationId(7)))).unwrap();
     assert_eq!(target.count(), 3);
-    target.entity.transact(|txn| stock::erase(txn, Some(8))).unwrap();
+    target.entity.transact(|txn| stock::erase(txn, Some(RegistrationId(8)))).unwrap();
     assert!(target.entity.is_empty());
 }

@@ -562,6 +562,7 @@ mod tests {
             key_id: 0,
             secret_version: 0,
             registered_ms: 0,
+            registration_id: Default::default(),
             auto_approves_contacts: false,
             network: Default::default(),
             proven_key: None,
