@@ -39,7 +39,7 @@ use crate::{
         DeliveryInput, DeliveryLimits, DeliveryOutput, DeliveryState, DeviceRow, MessageSummary,
         SubscriptionId, queries,
     },
-    model::{MailboxKey, Message, MessageId, Priority},
+    model::{MailboxKey, Message, MessageId},
     telemetry::metrics,
 };
 
@@ -315,8 +315,10 @@ impl MailboxState {
             }
             MailboxEvent::Subscribe { id, generation, connected_ms, window, mut resume } => {
                 // A client can invent positions, and no removal would ever free them.
-                resume.delivered.retain(|&(priority, seq)| self.is_pending(priority, seq));
-                resume.in_flight.retain(|&(priority, seq, _)| self.is_pending(priority, seq));
+                let is_pending = |found: MessageSummary| !found.is_retained;
+                resume.delivered = self.filter_stored(resume.delivered, |&it| it, is_pending)?;
+                resume.in_flight =
+                    self.filter_stored(resume.in_flight, |it| (it.0, it.1), is_pending)?;
                 self.subscriptions.insert(id, SubscriptionCursor { generation, delivery_no: 0 });
                 self.handle_input(DeliveryInput::Subscribe { id, connected_ms, window, resume })
                     .map(drop)
@@ -358,14 +360,23 @@ impl MailboxState {
         }
     }
 
-    /// Returns `true` if the mailbox has a pending message at this position, or if the read fails.
-    /// A later read reports the storage error.
-    fn is_pending(&self, priority: Priority, seq: u64) -> bool {
-        let mailbox = &self.handle.mailbox;
-        match self.shard.read(|rows| queries::find_by_position(rows, mailbox, priority, seq)) {
-            Ok(found) => found.is_some_and(|found| !found.is_retained),
-            Err(_) => true,
+    /// Returns the items whose message is in the mailbox and satisfies `is_wanted`.
+    fn filter_stored<T>(
+        &self,
+        items: Vec<T>,
+        position: fn(&T) -> MessagePosition,
+        is_wanted: fn(MessageSummary) -> bool,
+    ) -> Result<Vec<T>, MailboxError> {
+        let (mailbox, mut wanted) = (&self.handle.mailbox, Vec::new());
+        for item in items {
+            let (priority, seq) = position(&item);
+            let found =
+                self.shard.read(|rows| queries::find_by_position(rows, mailbox, priority, seq))?;
+            if found.is_some_and(is_wanted) {
+                wanted.push(item);
+            }
         }
+        Ok(wanted)
     }
 
     /// Returns the messages in `acked` that are *retained*. A retained message was confirmed only
@@ -379,18 +390,9 @@ impl MailboxState {
         id: SubscriptionId,
         acked: &[MessagePosition],
     ) -> Result<Vec<MessagePosition>, MailboxError> {
-        let (mailbox, mut retained) = (self.handle.mailbox, Vec::new());
-        for &(priority, seq) in acked {
-            if self.delivery()?.is_unacknowledged(id, (priority, seq)) {
-                continue;
-            }
-            let found =
-                self.shard.read(|rows| queries::find_by_position(rows, &mailbox, priority, seq))?;
-            if found.is_some_and(|found| found.is_retained) {
-                retained.push((priority, seq));
-            }
-        }
-        Ok(retained)
+        let (delivery, mut untracked) = (self.delivery()?, acked.to_vec());
+        untracked.retain(|&position| !delivery.is_unacknowledged(id, position));
+        self.filter_stored(untracked, |&position| position, |found| found.is_retained)
     }
 
     /// Returns the mailbox's delivery state, creating it on first use.
