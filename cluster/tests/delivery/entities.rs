@@ -22,6 +22,7 @@ use heliograph_cluster_api::{
         encode, impl_row,
     },
     model::DeviceId,
+    storage::{NetworkId, StorageOwner},
 };
 use heliograph_testkit::{eventually, secs};
 use heliograph_transport::NodeId;
@@ -489,13 +490,14 @@ async fn post_and_wait(cluster: &Cluster, from: &str, to: &str, number: i64) {
     .await;
 }
 
-/// Sends `count` copies of `number` from entity `from` to entity `to`, in one request.
+/// Sends `count` copies of `number` from entity `from` to entity `to`, in one request of `owner`.
 async fn post_copies(
     cluster: &Cluster,
+    owner: StorageOwner,
     (from, to): (&str, &EntityId),
     (count, number): (usize, i64),
 ) -> Result<(), ChangeError<TxnError>> {
-    let entities = cluster.node(0).entities();
+    let entities = cluster.node(0).entities().charged_to(owner);
     let post = |rows: &mut Transaction<'_>| {
         (0..count).for_each(|_| rows.send_to_entity(to, &number));
         Ok::<_, TxnError>(())
@@ -503,45 +505,51 @@ async fn post_copies(
     entities.transact(&list(from), entities.new_idempotency_key(), deadline(), post).await
 }
 
-/// Makes 20 requests that each leave 1,000 messages in an inbox. Checks that every shard then
-/// rejects messages to the `flooded` kind, and that the shard of `stalled` accepts other messages.
-async fn assert_flood_blocks_only_its_kind(
+/// Makes requests that each leave 1,000 messages in an inbox: one from each of 20 networks, and
+/// three from one user. Checks that every shard then rejects that user, and no other client.
+async fn assert_flood_blocks_only_its_payer(
     cluster: &Cluster,
     flooded: EntityKind,
     copies: (usize, i64),
 ) {
-    let shard = |name: &str| cluster.shard_of(&DeviceId::new(name).unwrap());
-    let names = || (0..).map(|number| format!("name-{number}"));
-    for name in names().filter(|name| shard(name) == shard("stalled")).take(20) {
-        let to = EntityId::new(flooded, &name).unwrap();
-        post_copies(cluster, ("stalled", &to), copies).await.unwrap();
+    let user = |network, name: &str| StorageOwner::user(NetworkId(network), name.as_bytes());
+    let (flooder, to) = (user(0, "flooder"), EntityId::new(flooded, "stalled").unwrap());
+    let crowd = (1..=20).map(|network| StorageOwner::anonymous(NetworkId(network)));
+    for owner in crowd.chain([flooder; 3]) {
+        post_copies(cluster, owner, ("stalled", &to), copies).await.unwrap();
     }
-    let remote = names().find(|name| shard(name) != shard("stalled")).unwrap();
-    let to = EntityId::new(flooded, "another").unwrap();
+    let shard = |name: &str| cluster.shard_of(&DeviceId::new(name).unwrap());
+    let mut names = (0..).map(|number| format!("name-{number}"));
+    let remote = names.find(|name| shard(name) != shard("stalled")).unwrap();
     for from in ["stalled", remote.as_str()] {
-        eventually("the flooded kind is rejected", secs(20), async || {
-            post_copies(cluster, (from, &to), (1, 0)).await
+        eventually("the flooder is rejected", secs(20), async || {
+            post_copies(cluster, flooder, (from, &to), (1, 0)).await
                 == Err(ChangeError::Failed(EntityError::Overloaded))
         })
         .await;
+        for owner in [user(0, "neighbor"), user(21, "stranger")] {
+            assert_eq!(post_copies(cluster, owner, (from, &to), (1, 0)).await, Ok(()));
+        }
+        assert_eq!(post_copies(cluster, flooder, (from, &to), (0, 0)).await, Ok(()));
     }
+    // These changes have no owner, like those of operators and background tasks.
     post_and_wait(cluster, "stalled", &remote, 1).await;
     post_and_wait(cluster, &remote, "stalled", 2).await;
 }
 
 #[test]
-fn sim_backlog_of_many_entities_blocks_only_their_kind() {
+fn sim_backlog_blocks_only_its_payer() {
     simulate(1, |seed| async move {
         let cluster = Cluster::start(seed).await;
-        assert_flood_blocks_only_its_kind(&cluster, STALLED, (1_000, 0)).await;
+        assert_flood_blocks_only_its_payer(&cluster, STALLED, (1_000, 0)).await;
     });
 }
 
 #[test]
-fn sim_backlog_fed_by_handlers_blocks_only_kind_that_feeds_it() {
+fn sim_backlog_fed_by_handlers_blocks_only_payer_of_first_message() {
     simulate(1, |seed| async move {
         let cluster = Cluster::start(seed).await;
-        assert_flood_blocks_only_its_kind(&cluster, FORWARD_HANDLER.kind, (1, 1_000)).await;
+        assert_flood_blocks_only_its_payer(&cluster, FORWARD_HANDLER.kind, (1, 1_000)).await;
     });
 }
 

@@ -1,6 +1,9 @@
 //! Tests for linked radios that write first through a plaintext bridge.
 
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use heliograph_cluster_api::entities::{EntityHandler, HandlerRegistry};
 use heliograph_mesh::{MeshConfig, Plan};
 use heliograph_mesh_wire::SecretKey;
 use heliograph_testkit::eventually;
@@ -92,6 +95,30 @@ async fn linked_radio_that_writes_first_reaches_its_subscriber_and_is_told_so() 
     unlink(&site.first).await;
     site.write("anybody?").await;
     assert_eq!(inbox(&site.first).await, ["help"]);
+}
+
+#[tokio::test]
+async fn removing_radio_that_is_not_listed_sends_no_entity_message() {
+    static MESSAGES: AtomicUsize = AtomicUsize::new(0);
+    let handlers = heliograph_mesh::entity_handlers().into_iter().map(|handler| EntityHandler {
+        on_message: |_, _| {
+            MESSAGES.fetch_add(1, Relaxed);
+            Ok(())
+        },
+        ..handler
+    });
+    let handlers = HandlerRegistry::new(handlers).unwrap();
+    let cluster = heliograph_testkit::cluster_with(std::sync::Arc::default(), handlers);
+    let plans = vec![Plan { name: "guardian".into(), nodes: Some(5), ..Plan::default() }];
+    let config = MeshConfig { plans, ..MeshConfig::new(free_addr()) };
+    let node = MeshTestNode::start_with(&cluster, config);
+    let sender = TestSender::register(node.client_addr, 1).await;
+    link(&sender).await;
+    for expected in [1, 0] {
+        MESSAGES.store(0, Relaxed);
+        unlink(&sender).await;
+        assert_eq!(MESSAGES.load(Relaxed), expected);
+    }
 }
 
 #[tokio::test]

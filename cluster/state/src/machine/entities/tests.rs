@@ -14,9 +14,9 @@ use super::{
 };
 use crate::{
     machine::{
-        Command, CommandOutcome, Effect, ShardConfig, blobs,
+        Command, CommandOutcome, Effect, OutboxFork, ShardConfig, blobs,
         queries::digest,
-        test_support::{TestShard, mailbox, message},
+        test_support::{TestShard, mailbox, message, payer},
     },
     model::{Blob, SLOT_COUNT, ShardId, Slot, UploadedBlob},
 };
@@ -228,27 +228,74 @@ fn cross_shard_messages_arrive_once_and_in_order() {
     );
 }
 
-#[test]
-fn message_of_handler_stays_in_backlog_of_handled_message_across_shards() {
-    let [mut source, mut destination] = [(); 2].map(|()| TestShard::new(ShardConfig::default()));
-    let backlogs = |shard: &TestShard| queries::backlogs(&shard.merged_rows()).unwrap();
-    let first = EntityAddress { slot: Slot(5), id: EntityId::new(EntityKind(2), "a").unwrap() };
-    let (to, from) = (first.clone(), address("x").id);
-    let message = RoutedMessage::Entity { to, from, body: "a".into(), backlog_kind: None };
-    apply_change(&mut source, EntityChange { messages: vec![(None, message)], ..change("x", 1) });
-    assert_eq!(backlogs(&source), [(EntityKind(2), 1)]);
+/// Builds a message to `y` in `slot`, with the prefix that names a transaction's owner.
+fn paid_message(slot: u16) -> RoutedMessage {
+    let owner = rmp_serde::to_vec(&payer("a").unwrap().owner).unwrap();
+    let mut message = entity_message("y", "");
+    let RoutedMessage::Entity { to, body, .. } = &mut message else { unreachable!() };
+    to.slot = Slot(slot);
+    *body = [&[0], &owner[..], b"paid"].concat().into();
+    message
+}
 
-    let (seq, _) = queries::first_inbox_message(&source.rows, &first).unwrap().unwrap();
-    let messages = vec![(Some(ShardId(4)), entity_message("y", "b"))];
-    let cause = ChangeCause::Message(seq);
-    apply_change(&mut source, EntityChange { entity: first, cause, messages, ..change("x", 2) });
+#[test]
+fn queued_message_is_charged_to_its_network_until_it_is_handled() {
+    let [mut source, mut destination] = [(); 2].map(|()| TestShard::new(ShardConfig::default()));
+    let (from, to, child) = (ShardId(3), ShardId(4), ShardId(5));
+    let messages = vec![(Some(to), paid_message(5))];
+    apply_change(&mut source, EntityChange { messages, ..change("x", 1) });
+    let charged = source.network_usage();
+    assert!(charged.disk_bytes > 0);
+
     let OutboxBatch { epoch, first_seq, messages, .. } =
-        queries::outbox_batch(&source.rows, ShardId(4), 9, 9999).unwrap();
-    let (from, scope) = (ShardId(3), Default::default());
+        queries::outbox_batch(&source.rows, to, 9, 9999).unwrap();
+    let scope = Default::default();
     apply(&mut destination, EntityCommand::Receive { from, epoch, first_seq, messages, scope });
-    assert_eq!(backlogs(&destination), [(EntityKind(2), 1)]);
-    assert_eq!(drain_inbox(&mut destination, "y"), ["b"]);
-    assert!(backlogs(&source).is_empty() && backlogs(&destination).is_empty());
+    let fork = OutboxFork { parent: to, child, child_first_slot: Slot(9) };
+    apply(&mut source, EntityCommand::ForkOutbox(fork));
+    for to in [to, child] {
+        assert!(!source.network_usage().is_empty());
+        apply(&mut source, EntityCommand::TruncateOutbox { to, last_seq: 1 });
+    }
+    assert!(source.network_usage().is_empty());
+    assert_eq!(destination.network_usage(), charged);
+
+    let (entity, reason, detail) = (address("y"), IssueKind::MessageFaulty, String::new());
+    let dead_letter = EntityCommand::DeadLetter { entity, seq: 1, attempts: 6, reason, detail };
+    apply(&mut destination, dead_letter);
+    assert!(destination.network_usage().is_empty());
+    let resolution = DeadLetterAction::Retry;
+    apply(&mut destination, EntityCommand::ResolveDeadLetters { seqs: vec![1], resolution });
+    assert_eq!(destination.network_usage(), charged);
+    assert_eq!(drain_inbox(&mut destination, "y"), ["paid"]);
+    assert!(destination.network_usage().is_empty());
+}
+
+#[test]
+fn split_divides_charges_of_inbox_messages() {
+    let mut parent = TestShard::new(ShardConfig::default());
+    let messages = vec![(None, paid_message(5)), (None, paid_message(SLOT_COUNT - 1))];
+    apply_change(&mut parent, EntityChange { messages, ..change("x", 1) });
+    let total = parent.network_usage();
+    let mut child = parent.split_in_half();
+    let [lower, upper] = [&mut parent, &mut child].map(|shard| {
+        shard.apply_one(Command::CleanUpSplit { limit: 999 });
+        shard.network_usage()
+    });
+    assert!(lower == upper && !lower.is_empty());
+    assert_eq!(lower.saturating_add(upper), total);
+}
+
+#[test]
+fn idempotency_key_is_charged_even_if_its_change_writes_nothing() {
+    let out_of_bounds = Increment { key: "n".into(), delta: 1, min: 0, max: 0 };
+    for increments in [Vec::new(), vec![out_of_bounds]] {
+        let mut shard = TestShard::new(ShardConfig::default());
+        let request = EntityChange { increments, payer: payer("a"), ..change("x", 1) };
+        assert_eq!(super::change_costs(&shard.rows, &request).unwrap().len(), 1);
+        apply_change(&mut shard, request);
+        assert!(shard.network_usage().disk_bytes > 0);
+    }
 }
 
 /// A shard that is restored from a backup reuses sequence numbers that other shards have already
