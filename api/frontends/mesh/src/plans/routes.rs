@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::{Extension, extract::State};
-use heliograph_cluster_api::entities::Transaction;
+use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::{
     NodeNum,
     api::{
@@ -84,9 +84,13 @@ pub(crate) async fn remove_allowed_node(
     NodePath(node): NodePath,
 ) -> Result<Json<NodeIdResponse>, Problem> {
     let radio = RadioNumbers::find(&services.cluster, &token.account, node).await?;
-    let remove =
-        |txn: &mut Transaction<'_>| radio.all().for_each(|it| quota::disallow_node(txn, it));
-    services.cluster.write(&account_entity(&token.account), remove).await?;
+    let remove = |txn: &mut Transaction<'_>| -> Result<(), TxnError> {
+        if radio.is_in(txn, &ALLOWED_NODES)? {
+            radio.all().for_each(|it| quota::disallow_node(txn, it));
+        }
+        Ok(())
+    };
+    services.cluster.transact(&account_entity(&token.account), remove).await?;
     Ok(Json(NodeIdResponse { node_id: NodeNum(node) }))
 }
 
