@@ -194,10 +194,7 @@ pub(crate) fn entity_change() -> EntityChange {
         increments: vec![Increment { key: "sum".into(), delta: -5, min: 0, max: 6 }],
         timers: vec![TimerUpdate { name: "timer".into(), schedule: Some((7, "message".into())) }],
         messages: vec![
-            (
-                Some(ShardId(8)),
-                machine::RoutedMessage::Entity { to, from, body, backlog_kind: None },
-            ),
+            (Some(ShardId(8)), machine::RoutedMessage::Entity { to, from, body }),
             (None, machine::RoutedMessage::Mailbox(enqueue())),
         ],
         blobs: Vec::new(),

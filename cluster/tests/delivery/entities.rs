@@ -589,12 +589,7 @@ fn sim_out_of_sync_shards_start_new_outbox_epoch() {
         let hasher = cluster.node(0).topology().unwrap().key_hasher();
         let locate = |id: EntityId| EntityAddress { slot: hasher.slot(&id.key), id };
         let body = encode(&7_i64);
-        let lost = RoutedMessage::Entity {
-            to: locate(list(&to)),
-            from: list(from),
-            body,
-            backlog_kind: None,
-        };
+        let lost = RoutedMessage::Entity { to: locate(list(&to)), from: list(from), body };
         let post = EntityCommand::Change(EntityChange {
             entity: locate(list(from)),
             cause: ChangeCause::Request(IdempotencyKey([1; 16])),

@@ -45,8 +45,8 @@ pub enum CommitOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum EntityError {
-    /// The node has too many queued requests, the client's memory budget is full, or the shard
-    /// stores too many idempotency keys. Nothing was changed. Retry later.
+    /// The node has too many queued requests, the client's memory budget is full, or the client's
+    /// network has too many queued entity messages. Nothing was changed. Retry later.
     #[error("the node is overloaded, try again later")]
     Overloaded,
     /// No quorum responded in time, so the change may or may not have been applied. Retry with the

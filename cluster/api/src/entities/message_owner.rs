@@ -14,7 +14,7 @@ pub(super) fn with_owner(owner: StorageOwner, body: &[u8]) -> Bytes {
 }
 
 /// Returns the owner and the encoded message, or `None` if the message has no owner.
-pub(super) fn split_owner(stored: &[u8]) -> Option<(StorageOwner, &[u8])> {
+pub fn split_owner(stored: &[u8]) -> Option<(StorageOwner, &[u8])> {
     let mut rest = stored.strip_prefix(&[OWNER_MARKER])?;
     Some((rmp_serde::from_read(&mut rest).ok()?, rest))
 }

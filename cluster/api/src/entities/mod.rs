@@ -42,6 +42,7 @@ pub use handler::{
     HandlerRegistry,
 };
 pub use id::{ChangeCause, EntityId, EntityKind, IdempotencyKey};
+pub use message_owner::split_owner;
 pub use read_set::{EntityView, RowRange};
 pub use row::{Row, RowPolicy, Since, decode, encode};
 pub use time::{ClockOffsets, Deadline, time_until};

@@ -363,8 +363,7 @@ async fn fork_outbox(
     Ok(())
 }
 
-/// Proposes an entity command to the shard. Skips the check of the shard's limits on queued
-/// messages and idempotency keys.
+/// Proposes an entity command to the shard.
 async fn propose(shard: &ShardHandle, command: EntityCommand) -> Result<(), LeaderError> {
     let command = typed::ignore_outcome(Command::Entities(Box::new(command)));
     led_shards::propose(shard, command, Instant::now() + STEP_TIMEOUT).await

@@ -1,8 +1,7 @@
 //! The requests that read, change and watch entities, and that carry messages between shards.
 //!
-//! **Invariant:** inbox messages delay or reject only the requests that would add to the same
-//! backlog ([`queries::backlogs`]). A shard never rejects a handler's change or another shard's
-//! messages because of a backlog. That work is already accepted, and other kinds queue behind it.
+//! **Invariant:** idempotency keys and queued messages are limited only by the quotas of the
+//! network that pays for them. A limit that all clients share would let one client block the rest.
 
 use std::time::Duration;
 
@@ -11,7 +10,6 @@ use heliograph_cluster_api::{
     entities::{ChangeCause, CommitOutcome, EntityView, RowRange},
     work::Work,
 };
-use heliograph_storage::{self as storage, RowsRead};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -33,14 +31,9 @@ use crate::{
     telemetry::metrics,
 };
 
-/// Maximum number of idempotency keys in a shard. At the limit, changes that need a new key are
-/// rejected until the oldest keys expire after 24 hours. This number allows 58 changes per second
-/// and takes about 1 GB.
-const MAX_IDEMPOTENCY_KEYS: u64 = 5_000_000;
-/// Maximum number of messages in the cluster-wide backlog of one entity kind, and in the outbox for
-/// one destination shard. Handlers need about a minute for this many. Leaders report backlogs once
-/// a second, so a backlog can exceed the limit by the requests of that time.
-const MAX_QUEUED_MESSAGES: u64 = 20_000;
+/// Number of messages in a shard's outboxes from which responses get the longest delay. Delivering
+/// this many to one shard takes about 10 s at a round trip of 60 ms.
+const FULL_OUTBOX_MESSAGES: f64 = 20_000.0;
 
 /// Time for which a response is delayed for each message of the change, if a queue is
 /// full. This is about 400 times the work of delivering the message.
@@ -132,17 +125,15 @@ impl ShardRequest for EntityChange {
     async fn handle(mut self, leader: &Leader, call: Call) -> LeaderResult<Self::Response> {
         let (entity, cause, messages) = (self.entity.clone(), self.cause, self.messages.len());
         metrics::SERVED_ROWS.increment((self.rows.len() + self.timers.len() + messages) as u64);
-        let Some(_admitted) = leader.quotas.admit_change(&mut self)? else {
-            leader.write_queue.release(&entity, cause);
-            return Ok(None);
+        let _admitted = match leader.quotas.admit_change(&mut self) {
+            Ok(Some(admitted)) => admitted,
+            rejected => {
+                leader.write_queue.release(&entity, cause);
+                return rejected.map(|_| None);
+            }
         };
         let (handle, _) = leader.shards.require_leader(leader.shards.shard_of(entity.slot)?)?;
-        let backlog = leader.quotas.entity_backlog(&self);
-        let fits = handle.read(|rows| has_capacity(rows, &self, backlog, MAX_IDEMPOTENCY_KEYS));
-        if !fits.map_err(storage_error)? {
-            leader.write_queue.release(&entity, cause);
-            return Err(LeaderError::Overloaded);
-        }
+        let backlog_share = leader.quotas.backlog_share(&self);
         // Acquire the entity's write lock now, because `Entities::ensure` may prepare a change
         // without it. If such changes skipped the lock, a steady stream of them could forever block
         // another writer that needs two reads to prepare its change.
@@ -153,7 +144,8 @@ impl ShardRequest for EntityChange {
         leader.write_queue.release(&entity, cause);
         if messages > 0 && !matches!(cause, ChangeCause::Message(_)) {
             let counts = handle.read(|rows| queries::counts(rows)).unwrap_or_default();
-            let delay = response_delay(messages, counts.outbox_len.max(backlog));
+            let outbox_share = counts.outbox_len as f64 / FULL_OUTBOX_MESSAGES;
+            let delay = response_delay(messages, outbox_share.max(backlog_share).min(1.0));
             if delay >= MIN_RESPONSE_DELAY {
                 let remaining = call.deadline.saturating_duration_since(Instant::now());
                 tokio::time::sleep(delay.min(remaining / 2)).await;
@@ -289,9 +281,8 @@ impl ShardRequest for WatchEntities {
 /// Returns the time for which the response to a change with this many `messages` is delayed.
 ///
 /// The messages are delivered after the response, so a fast client could fill the shard's queues.
-/// The delay grows with the square of their `backlog`, and slows down those who send the most.
-fn response_delay(messages: usize, backlog: u64) -> Duration {
-    let share = (backlog as f64 / MAX_QUEUED_MESSAGES as f64).min(1.0);
+/// The delay grows with the square of the used `share`, and slows down those who send the most.
+fn response_delay(messages: usize, share: f64) -> Duration {
     MAX_DELAY_PER_MESSAGE.mul_f64(messages as f64 * share * share)
 }
 
@@ -309,76 +300,5 @@ async fn acquire_write_lock(
         Ok(true) => Ok(()),
         Ok(false) => Err(LeaderError::Overloaded),
         Err(_) => Err(LeaderError::NotReady),
-    }
-}
-
-/// Returns `true` if the limits on idempotency keys and queued messages allow the change. `backlog`
-/// is the longest backlog to which the change adds.
-///
-/// Retrying a change that was already applied is always allowed, so that a caller that lost the
-/// response can get it again.
-fn has_capacity(
-    rows: &dyn RowsRead,
-    change: &EntityChange,
-    backlog: u64,
-    max_idempotency_keys: u64,
-) -> Result<bool, storage::Error> {
-    let key = match change.cause {
-        ChangeCause::Request(key) => Some(key),
-        ChangeCause::Ensure(_) => None,
-        // Two shards could deadlock if their handlers waited for each other.
-        ChangeCause::Message(_) => return Ok(true),
-    };
-    let mut has_capacity = backlog < MAX_QUEUED_MESSAGES;
-    if key.is_some() && change.response.is_some() {
-        has_capacity &= queries::counts(rows)?.idempotency_keys < max_idempotency_keys;
-    }
-    for (original, message) in &change.messages {
-        if let Some(to) = queries::outbox_for(rows, *original, message.slot())? {
-            has_capacity &= queries::outbox_len(rows, to)? < MAX_QUEUED_MESSAGES;
-        }
-    }
-    match key {
-        Some(key) if !has_capacity => queries::has_idempotency_key(rows, &change.entity, key),
-        _ => Ok(has_capacity),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use heliograph_cluster_api::entities::{EntityId, EntityKind, IdempotencyKey};
-
-    use super::*;
-    use crate::{
-        machine::{ShardConfig, test_support::TestShard},
-        model::Slot,
-    };
-
-    #[test]
-    fn retried_change_is_admitted_when_idempotency_keys_are_full() {
-        let id = EntityId::new(EntityKind(1), "x").unwrap();
-        let change = |number| EntityChange {
-            entity: EntityAddress { slot: Slot(5), id: id.clone() },
-            cause: ChangeCause::Request(IdempotencyKey([number; 16])),
-            response: Some(Bytes::new()),
-            read_version: None,
-            rows: Vec::new(),
-            increments: Vec::new(),
-            timers: Vec::new(),
-            messages: Vec::new(),
-            blobs: Vec::new(),
-            index: None,
-            payer: None,
-            row_payers: Default::default(),
-            forgotten_requests: Vec::new(),
-        };
-        let mut bench = TestShard::new(ShardConfig::default());
-        bench.apply_one(Command::Entities(Box::new(EntityCommand::Change(change(1)))));
-        let has_capacity = |number, max_idempotency_keys| {
-            has_capacity(&bench.merged_rows(), &change(number), 0, max_idempotency_keys).unwrap()
-        };
-        assert!(has_capacity(2, 2) && !has_capacity(2, 1));
-        assert!(has_capacity(1, 1), "a retry of an applied change should be admitted");
     }
 }

@@ -85,8 +85,7 @@ pub(super) fn route_proposal(
     let messages = outbox.into_iter().map(|outgoing| {
         let message = match outgoing {
             OutboxMessage::Entity(to, body) => {
-                let (to, from) = (locate(&to, topology), entity.id.clone());
-                RoutedMessage::Entity { to, from, body, backlog_kind: None }
+                RoutedMessage::Entity { to: locate(&to, topology), from: entity.id.clone(), body }
             }
             OutboxMessage::Mailbox(notice) => {
                 RoutedMessage::Mailbox(build_notice(notice, payer, topology)?)

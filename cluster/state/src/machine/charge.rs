@@ -61,6 +61,8 @@ pub struct UsageTotals {
     pub reserve_bytes: u64,
     /// Number of devices that are not banned.
     pub devices: u32,
+    /// Number of messages that wait in the inboxes of entities and in outboxes.
+    pub queued: u32,
 }
 
 impl UsageTotals {
@@ -89,6 +91,7 @@ impl UsageTotals {
             disk_bytes: sizes(self.disk_bytes, other.disk_bytes),
             reserve_bytes: sizes(self.reserve_bytes, other.reserve_bytes),
             devices: counts(self.devices, other.devices),
+            queued: counts(self.queued, other.queued),
         }
     }
 }

@@ -17,7 +17,7 @@ use futures_util::{StreamExt as _, stream};
 use heliograph_cluster_api::{
     Principal,
     blobs::BlobError,
-    entities::EntityId,
+    entities::{EntityId, Transaction},
     model::{Blob, CHUNK_BYTES, DeviceId},
     work::{Memory, Reserved},
 };
@@ -308,8 +308,10 @@ impl Drop for Download {
         let Some(recipient) = self.recipient.take().filter(|_| !part.is_empty()) else { return };
         let (store, entity) = (self.store.clone(), self.entity.clone());
         let record_progress = async move {
+            // This task has no client, so no quota would limit its idempotency keys.
+            let record = |txn: &mut Transaction<'_>| record_download(txn, &recipient, &part);
             // If recording the download fails, the file is kept until its normal expiry.
-            let _ = store.transact(&entity, |txn| record_download(txn, &recipient, &part)).await;
+            let _ = store.entities.ensure(&entity, store.deadline(), record).await;
         };
         if tokio::runtime::Handle::try_current().is_ok() {
             self.store.tasks.spawn("record-download", cpu::inherit(record_progress));

@@ -7,7 +7,8 @@
 //! Reports are sent once a second, and sooner if a network writes quickly. Until then, a leader
 //! counts the writes that it has admitted, so that a burst cannot outrun the reports.
 //!
-//! The reports also carry the backlogs of entity messages, as one account for each entity kind.
+//! **Invariant:** queued entity messages count toward the network that paid for the original
+//! request, and a backlog rejects only requests that this network pays for.
 
 mod disk_admission;
 mod network_allowance;
@@ -28,7 +29,7 @@ use std::{
 
 use heliograph_cluster_api::{
     AcceptPolicy, Quota, RelayError,
-    entities::{ChangeCause, EntityKind},
+    entities::ChangeCause,
     storage::{NetworkId, StorageOwner, UploadReservation},
 };
 use parking_lot::Mutex;
@@ -48,7 +49,7 @@ use crate::{
     health::NodeHealth,
     machine::{
         CONTACT_COST, Charge, ContactsChange, Enqueue, EntityChange, LedgerAccount, Payer,
-        Register, RoutedMessage, UpdateContacts, UsageTotals, blob_cost,
+        Register, UpdateContacts, UsageTotals, blob_cost,
         entities::{self, WriteCost},
         queries, sender_hash,
     },
@@ -63,6 +64,10 @@ const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE_PER_ACCOUNT: Duration = Duration::from_micros(50);
 /// Usage below a quota divided by this number is not worth a report. This is about 2% of the quota.
 const NEGLIGIBLE_DIVISOR: u64 = 64;
+/// Maximum number of a network's queued entity messages for each percent of `network-disk-share`,
+/// which operators raise if many clients share an address. The default of 5,000 leaves one user
+/// room for two of the largest changes, and takes one entity 10 minutes at a round trip of 60 ms.
+const MAX_QUEUED_PER_PERCENT: u32 = 500;
 
 /// This node's view of the cluster-wide storage ledger.
 #[derive(Default)]
@@ -70,6 +75,8 @@ struct LedgerView {
     allowance: Option<NetworkAllowance>,
     /// The size limit for messages and files, if the disk is nearly full.
     max_bytes: Option<u64>,
+    /// The limit on each network's queued entity messages. `None` until the first exchange.
+    max_queued: Option<u32>,
     /// Whether a write was rejected on a nearly full disk since the last exchange.
     lacked_space: bool,
     reported: Totals,
@@ -127,12 +134,6 @@ fn add_charge(totals: &mut Totals, charge: Charge) -> UsageTotals {
 /// Returns the part of a network's allowance that its data or its devices take, in bytes.
 fn weight(usage: UsageTotals) -> u64 {
     usage.disk_bytes.max(u64::from(usage.devices) * MIN_DEVICE_BYTES)
-}
-
-/// Returns the account under which a kind's backlog is reported. The ids of real users are 64-bit
-/// hashes, so they are not this small.
-fn backlog_account(EntityKind(kind): EntityKind) -> LedgerAccount {
-    LedgerAccount::user(kind.into())
 }
 
 /// Holds the space for an admitted write. Drop it after the proposal has returned.
@@ -217,14 +218,6 @@ impl SenderQuotas {
             handled += accounts.len();
             accounts.retain(|(_, usage)| is_significant(*usage));
             accounts.sort_by_key(|(account, usage)| Reverse((account.is_network, weight(*usage))));
-            // Ignore read errors here, because storage failures are reported elsewhere.
-            for (kind, len) in
-                shard.read(|rows| entities::queries::backlogs(rows)).unwrap_or_default()
-            {
-                let messages = u32::try_from(len).unwrap_or(u32::MAX);
-                let usage = UsageTotals { messages, ..UsageTotals::default() };
-                accounts.insert(0, (backlog_account(kind), usage));
-            }
             accounts.truncate(MAX_REPORTED_ACCOUNTS);
             let report = ShardUsageReport { shard: fence.shard, term: fence.term, accounts };
             if !self.usage.lock().record_local(&report, now) {
@@ -240,6 +233,7 @@ impl SenderQuotas {
         let mut view = self.view.lock();
         (view.allowance, view.reported) = (allowance, reported);
         view.max_bytes = disk_admission::max_bytes(self.disk_used_percent(), disk.0);
+        view.max_queued = Some(MAX_QUEUED_PER_PERCENT * u32::from(percent));
         subtract_totals(&mut view.unreported, &finished);
         let window = Duration::from_millis(topology.settings.shard_config.dedup_window_ms);
         let negligible = allowance.map_or(u64::MAX, |limit| limit.bytes / NEGLIGIBLE_DIVISOR);
@@ -355,7 +349,7 @@ impl SenderQuotas {
         }))
     }
 
-    /// Checks an entity change against the quota of its network.
+    /// Checks an entity change against the quota and the backlog of its network.
     pub(crate) fn admit_change(
         &self,
         change: &mut EntityChange,
@@ -377,28 +371,34 @@ impl SenderQuotas {
             }
             admissions.push(admitted);
         }
-        match (admissions.into_iter().collect(), change.cause) {
+        let has_room = self.backlog_share(change) < 1.0;
+        let admitted: Option<Vec<_>> = admissions.into_iter().collect();
+        match (has_room.then_some(admitted).ok_or(LeaderError::Overloaded), change.cause) {
             // A retry must get the original response.
-            (None, ChangeCause::Request(key)) => {
+            (rejected @ (Ok(None) | Err(_)), ChangeCause::Request(key)) => {
                 let is_retry = self.shards.read(slot, |rows| {
                     entities::queries::has_idempotency_key(rows, &change.entity, key)
                 })?;
-                Ok(is_retry.then(Vec::new))
+                if is_retry { Ok(Some(Vec::new())) } else { rejected }
             }
-            (admissions, _) => Ok(admissions),
+            (result, _) => result,
         }
     }
 
-    /// Returns the longest cluster-wide backlog among the entity kinds to which `change` sends
-    /// messages. See [`entities::queries::backlogs`].
-    pub(crate) fn entity_backlog(&self, change: &EntityChange) -> u64 {
-        let backlogs = change.messages.iter().map(|(_, message)| match message {
-            RoutedMessage::Entity { to, .. } => {
-                self.view.lock().account(backlog_account(to.id.kind)).reported.messages
-            }
-            RoutedMessage::Mailbox(_) => 0,
-        });
-        backlogs.max().map_or(0, u64::from)
+    /// Returns how much of its limit on queued messages the owner of the change's messages has
+    /// used, as of the last reports. At 1.0, the owner may send no more.
+    ///
+    /// As with disk space, a user may not hold more than it leaves free for its network. IPv6
+    /// providers serve unrelated people, so only their disk quota limits their queued messages.
+    pub(crate) fn backlog_share(&self, change: &EntityChange) -> f64 {
+        let charge = change.messages.iter().find_map(|(_, message)| message.queue_charge());
+        let charge = charge.filter(|charge| charge.payer.owner != StorageOwner::UNATTRIBUTED);
+        let view = self.view.lock();
+        let Some((charge, max)) = charge.zip(view.max_queued) else { return 0.0 };
+        let StorageOwner { network, user, .. } = charge.payer.owner;
+        let queued = |account| f64::from(view.account(account).reported.queued);
+        let held = queued(LedgerAccount::network(network)) + queued(LedgerAccount::user(user));
+        held / f64::from(max)
     }
 
     /// Reserves room for a blob of `bytes`. Returns `None` unless a leader would currently admit it
@@ -501,10 +501,12 @@ fn significance_filter(
         }
     }
     let disk_bytes = allowance.map_or(u64::MAX, |allowance| allowance.bytes);
+    let queued = u64::from(MAX_QUEUED_PER_PERCENT) * u64::from(settings.network_disk_share);
     let divisor = NEGLIGIBLE_DIVISOR * u64::from(topology.shard_count().max(1));
     move |usage| {
         usage.reserve_bytes > 0
             || u64::from(usage.messages) > messages / divisor
+            || u64::from(usage.queued) > queued / divisor
             || usage.bytes > bytes / divisor
             || usage.file_bytes > file_bytes / divisor
             || weight(usage) > disk_bytes / divisor

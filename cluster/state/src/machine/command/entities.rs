@@ -10,7 +10,7 @@ use bytes::Bytes;
 use heliograph_cluster_api::{
     admin::{DeadLetterAction, IssueKind},
     entities::{
-        ChangeCause, CommitOutcome, EntityId, EntityKind, IdempotencyKey, Increment, TimerUpdate,
+        ChangeCause, CommitOutcome, EntityId, IdempotencyKey, Increment, TimerUpdate,
         index::IndexUpdate,
     },
 };
@@ -163,10 +163,6 @@ pub enum RoutedMessage {
         from: EntityId,
         /// The encoded message body.
         body: Bytes,
-        /// The kind whose backlog includes the message, if a handler sent it. The state machine
-        /// copies this from the handled message. `None` stands for the kind of `to`.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        backlog_kind: Option<EntityKind>,
     },
     /// A message for a device's mailbox.
     Mailbox(Enqueue),

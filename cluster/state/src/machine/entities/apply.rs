@@ -10,7 +10,7 @@ use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
 use super::{
     EntityAddress, EntityChange, EntityCommand, EntityOutcome, RoutedMessage, forks, layout,
     outbox::Outbox,
-    rows::{self, BlobRefRow, CountsRow, HeadRow, IdempotencyRow, InboxRow, TimerRow},
+    rows::{self, BlobRefRow, CountsRow, HeadRow, IdempotencyRow, TimerRow},
 };
 use crate::{
     machine::{
@@ -41,6 +41,7 @@ pub(crate) struct EntityApplyResult {
 /// Applies an entity command to the shard's rows.
 pub(crate) fn apply(
     target: &mut dyn RowsWrite,
+    ledger: &mut Ledger,
     blobs: &mut BlobTracker,
     time_ms: u64,
     command: &EntityCommand,
@@ -72,12 +73,12 @@ pub(crate) fn apply(
             EntityOutcome::Done
         }
         EntityCommand::ForkOutbox(fork) => {
-            forks::fork_outbox(target, &mut outbox.counts, *fork)?;
+            forks::fork_outbox(target, &mut outbox.counts, &mut outbox.charges, *fork)?;
             outbox.needs_dispatch = true;
             EntityOutcome::Done
         }
     };
-    outbox.write_counts(target);
+    outbox.write_counts(target, ledger)?;
     let Outbox { mailbox_messages, needs_dispatch, .. } = outbox;
     let is_changed = match command {
         EntityCommand::Change(change) => {
@@ -184,10 +185,9 @@ fn apply_change(
         return Ok(CommitOutcome::OutOfBounds);
     };
     record_idempotency_key(target, &mut outbox.counts, time_ms, change, change.response.clone());
-    let handled = match change.cause {
-        ChangeCause::Message(seq) => outbox.take_inbox(target, entity, seq)?,
-        ChangeCause::Request(_) | ChangeCause::Ensure(_) => None,
-    };
+    if let ChangeCause::Message(seq) = change.cause {
+        outbox.take_inbox(target, &layout::inbox(entity, seq))?;
+    }
     for key in change.forgotten_requests.iter().map(|key| layout::idempotency(entity, *key)) {
         if let Some(IdempotencyRow { due_ms, .. }) = rows::read(target, &key)? {
             target.delete(&layout::due(due_ms, &key));
@@ -201,11 +201,8 @@ fn apply_change(
     for timer in &change.timers {
         apply_timer(target, time_ms, entity, timer)?;
     }
-    for (shard, mut message) in change.messages.iter().cloned() {
-        if let RoutedMessage::Entity { backlog_kind, .. } = &mut message {
-            *backlog_kind = handled.as_ref().map(|handled| handled.backlog_kind);
-        }
-        outbox.route(target, shard, &message)?;
+    for (shard, message) in &change.messages {
+        outbox.route(target, *shard, message)?;
     }
     Ok(CommitOutcome::Applied)
 }
@@ -429,7 +426,7 @@ pub(crate) fn fire_skipped_timers(
         }
     }
     outbox.process_due(target, ledger, &due)?;
-    outbox.write_counts(target);
+    outbox.write_counts(target, ledger)?;
     Ok(entries.get(limit).map(|(entry, _)| Bytes::copy_from_slice(entry)))
 }
 
@@ -458,7 +455,7 @@ pub(crate) fn process_due(
     let (entries, remaining) = entries.split_at(entries.len().min(limit));
     let mut outbox = Outbox::load(target)?;
     outbox.process_due(target, ledger, entries)?;
-    outbox.write_counts(target);
+    outbox.write_counts(target, ledger)?;
     Ok(DueResult { next_due_ms: first_due_ms(remaining)?, needs_dispatch: outbox.needs_dispatch })
 }
 
@@ -486,9 +483,7 @@ impl Outbox {
                         rows::read(target, key)?.ok_or(shard_rows::corruption(
                             "the index of timer deadlines refers to a timer that does not exist",
                         ))?;
-                    let (from, backlog_kind) = (entity.id.clone(), entity.id.kind);
-                    let message = InboxRow { from, body: timer.body, attempts: 0, backlog_kind };
-                    self.push_inbox(target, &entity, &message);
+                    self.push_inbox(target, &entity, entity.id.clone(), timer.body);
                 }
             }
             target.delete(key);
@@ -517,12 +512,13 @@ fn start_epoch(
 /// before any split, or `None` if that shard also held the sender.
 pub(crate) fn route(
     target: &mut dyn RowsWrite,
+    ledger: &mut Ledger,
     to: Option<ShardId>,
     message: &RoutedMessage,
 ) -> Result<Outbox, storage::Error> {
     let mut outbox = Outbox::load(target)?;
     outbox.route(target, to, message)?;
-    outbox.write_counts(target);
+    outbox.write_counts(target, ledger)?;
     Ok(outbox)
 }
 

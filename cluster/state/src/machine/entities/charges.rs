@@ -1,4 +1,4 @@
-//! Charges the rows, blobs and idempotency keys of entities to their owners.
+//! Charges the rows, blobs, idempotency keys and queued messages of entities to their owners.
 //!
 //! Several users can write to one row, so a row has a list of charges that add up to its cost. The
 //! latest writer is first, and counts as the row's owner in a deletion.
@@ -7,7 +7,7 @@
 //! [`MIN_SHARE`], and raises no other owner's charge.
 
 use heliograph_cluster_api::{
-    entities::{ChangeCause, CommitOutcome},
+    entities::{ChangeCause, CommitOutcome, split_owner},
     storage::StorageOwner,
 };
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
@@ -120,6 +120,22 @@ pub fn change_costs(
         costs.retain(|(other, cost)| cost.total > 0 && (*other != owner || deleted <= written));
     }
     Ok(costs)
+}
+
+/// Returns the charge for a queued entity message. Its `body` names the owner of the request that
+/// caused it, however many handlers and shards are in between.
+pub(super) fn queue_charge(body: &[u8]) -> Option<Charge> {
+    split_owner(body).map(|(owner, _)| Charge::new(owner.into(), row_cost(body.len())))
+}
+
+impl RoutedMessage {
+    /// Returns the charge for this message while it is queued, or `None` if it has no owner.
+    pub fn queue_charge(&self) -> Option<Charge> {
+        match self {
+            Self::Entity { body, .. } => queue_charge(body),
+            Self::Mailbox(notice) => notice.payer.map(|payer| Charge::new(payer, notice.cost())),
+        }
+    }
 }
 
 fn paid(charges: &[Charge], payer: Payer) -> u64 {

@@ -13,12 +13,12 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    OutboxEpoch, layout,
+    OutboxEpoch, RoutedMessage, layout,
     rows::{self, CountsRow, SendCursorRow},
 };
 use crate::{
     machine::{
-        OutboxFork, Ownership, Split,
+        Charge, OutboxFork, Ownership, Split,
         rows::{self as shard_rows, pager::Pager},
     },
     model::{ShardId, Slot},
@@ -107,10 +107,11 @@ pub(crate) fn record_split(
     Ok(())
 }
 
-/// Applies [`super::EntityCommand::ForkOutbox`].
+/// Applies [`super::EntityCommand::ForkOutbox`], and adds the charges of the copies to `charges`.
 pub(super) fn fork_outbox(
     target: &mut dyn RowsWrite,
     counts: &mut CountsRow,
+    charges: &mut Vec<Charge>,
     fork: OutboxFork,
 ) -> Result<(), storage::Error> {
     let (mut forks, OutboxFork { parent, child, .. }) = (outbox_forks(target)?, fork);
@@ -132,6 +133,7 @@ pub(super) fn fork_outbox(
     }
     for (key, value) in queued {
         let (_, seq) = layout::parse_outbox(&key).ok_or(shard_rows::corruption("outbox key"))?;
+        charges.extend(shard_rows::decode::<RoutedMessage>(&value)?.queue_charge());
         target.put(&layout::outbox(child, seq), value);
         counts.outbox_len += 1;
     }

@@ -4,26 +4,33 @@
 //! stores the last number it received and accepts only the next one. Each message therefore arrives
 //! exactly once and in order, even if a batch is sent again. `forks` extends this to shard splits.
 
+use bytes::Bytes;
 use heliograph_cluster_api::{
     admin::{DeadLetterAction, IssueKind},
-    entities::MAX_ROW_BYTES,
+    entities::{EntityId, MAX_ROW_BYTES},
 };
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use super::{
-    EntityAddress, EntityOutcome, OutboxEpoch, RoutedMessage, forks, layout,
+    EntityAddress, EntityOutcome, OutboxEpoch, RoutedMessage,
+    charges::queue_charge,
+    forks, layout,
     rows::{self, CountsRow, DeadLetterRow, InboxRow, ReceiveCursorRow, SendCursorRow},
 };
 use crate::{
-    machine::{Enqueue, Ownership, rows as shard_rows},
+    machine::{Charge, Enqueue, Ownership, UsageTotals, quota::ledger::Ledger, rows as shard_rows},
     model::ShardId,
 };
 
 /// Routes the messages of one command and tracks the resulting counter changes.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Outbox {
     pub(super) counts: CountsRow,
     stored_counts: CountsRow,
+    /// The charges of the messages that have entered an inbox or an outbox.
+    pub(super) charges: Vec<Charge>,
+    /// The charges of the messages that have left an inbox or an outbox.
+    refunds: Vec<Charge>,
     /// Messages for mailboxes in this shard. The outbox only collects them, and its caller must
     /// store them.
     pub(crate) mailbox_messages: Vec<Enqueue>,
@@ -34,19 +41,25 @@ pub(crate) struct Outbox {
 impl Outbox {
     pub(super) fn load(source: &dyn RowsRead) -> Result<Self, storage::Error> {
         let counts = rows::read_counts(source)?;
-        Ok(Self {
-            stored_counts: counts.clone(),
-            counts,
-            mailbox_messages: Vec::new(),
-            needs_dispatch: false,
-        })
+        Ok(Self { counts, stored_counts: counts, ..Self::default() })
     }
 
-    /// Writes the counters if they have changed.
-    pub(super) fn write_counts(&self, target: &mut dyn RowsWrite) {
+    /// Writes the counters if they have changed, and updates the ledger.
+    pub(super) fn write_counts(
+        &self,
+        target: &mut dyn RowsWrite,
+        ledger: &mut Ledger,
+    ) -> Result<(), storage::Error> {
         if self.counts != self.stored_counts {
             rows::write(target, &layout::counts(), &self.counts);
         }
+        for charge in &self.charges {
+            ledger.post_queued(target, *charge, UsageTotals::saturating_add)?;
+        }
+        for charge in &self.refunds {
+            ledger.post_queued(target, *charge, UsageTotals::saturating_sub)?;
+        }
+        Ok(())
     }
 
     /// Routes a message that originates in this shard. `to` is the shard that held the recipient
@@ -68,6 +81,7 @@ impl Outbox {
         rows::write_new(target, &layout::outbox(to, row.last_seq), message);
         rows::write(target, &cursor_key, &row);
         self.counts.outbox_len += 1;
+        self.charges.extend(message.queue_charge());
         self.needs_dispatch = true;
         Ok(())
     }
@@ -132,7 +146,9 @@ impl Outbox {
         // The sequence numbers in an outbox are consecutive, so the keys to delete can be computed
         // without scanning for them.
         for seq in cursor.truncated_seq + 1..=last_seq {
-            target.delete(&layout::outbox(to, seq));
+            if let Some(value) = target.take(&layout::outbox(to, seq))? {
+                self.refunds.extend(shard_rows::decode::<RoutedMessage>(&value)?.queue_charge());
+            }
         }
         self.counts.outbox_len -= last_seq - cursor.truncated_seq;
         cursor.truncated_seq = last_seq;
@@ -148,7 +164,7 @@ impl Outbox {
         at_ms: u64,
         (attempts, reason, detail): (u32, IssueKind, &str),
     ) -> Result<EntityOutcome, storage::Error> {
-        if let Some(mut message) = self.take_inbox(target, entity, seq)? {
+        if let Some(mut message) = self.take_inbox(target, &layout::inbox(entity, seq))? {
             message.attempts = message.attempts.saturating_add(attempts);
             let (entity, detail) = (entity.clone(), detail.to_owned());
             let dead_letter = DeadLetterRow { entity, message, at_ms, reason, detail };
@@ -182,7 +198,8 @@ impl Outbox {
             if resolution == DeadLetterAction::Retry {
                 let key = layout::inbox(&dead_letter.entity, *seq);
                 rows::write(target, &key, &dead_letter.message);
-                *self.counts.backlog_mut(dead_letter.message.backlog_kind) += 1;
+                self.counts.inbox_len += 1;
+                self.charges.extend(queue_charge(&dead_letter.message.body));
                 self.needs_dispatch = true;
             }
         }
@@ -191,10 +208,8 @@ impl Outbox {
 
     fn deliver_local(&mut self, target: &mut dyn RowsWrite, message: &RoutedMessage) {
         match message {
-            RoutedMessage::Entity { to, from, body, backlog_kind } => {
-                let (from, body) = (from.clone(), body.clone());
-                let backlog_kind = backlog_kind.unwrap_or(to.id.kind);
-                self.push_inbox(target, to, &InboxRow { from, body, attempts: 0, backlog_kind });
+            RoutedMessage::Entity { to, from, body } => {
+                self.push_inbox(target, to, from.clone(), body.clone())
             }
             RoutedMessage::Mailbox(enqueue) => self.mailbox_messages.push(enqueue.clone()),
         }
@@ -205,25 +220,27 @@ impl Outbox {
         &mut self,
         target: &mut dyn RowsWrite,
         entity: &EntityAddress,
-        message: &InboxRow,
+        from: EntityId,
+        body: Bytes,
     ) {
         self.counts.last_inbox_seq += 1;
-        *self.counts.backlog_mut(message.backlog_kind) += 1;
+        self.counts.inbox_len += 1;
+        self.charges.extend(queue_charge(&body));
         let key = layout::inbox(entity, self.counts.last_inbox_seq);
-        rows::write_new(target, &key, message);
+        rows::write_new(target, &key, &InboxRow { from, body, attempts: 0 });
         self.needs_dispatch = true;
     }
 
-    /// Removes a message from an entity's inbox, and returns the message if it was there.
+    /// Removes the inbox message at `key`, and returns the message if it was there.
     pub(super) fn take_inbox(
         &mut self,
         target: &mut dyn RowsWrite,
-        entity: &EntityAddress,
-        seq: u64,
+        key: &[u8],
     ) -> Result<Option<InboxRow>, storage::Error> {
-        let Some(value) = target.take(&layout::inbox(entity, seq))? else { return Ok(None) };
+        let Some(value) = target.take(key)? else { return Ok(None) };
         let message: InboxRow = shard_rows::decode(&value)?;
-        *self.counts.backlog_mut(message.backlog_kind) -= 1;
+        self.counts.inbox_len -= 1;
+        self.refunds.extend(queue_charge(&message.body));
         Ok(Some(message))
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use heliograph_cluster_api::{
     admin::{DeadLetter, DeadLetterId},
     entities::{
-        EntityKind, EntityMessage, EntityView, IdempotencyKey, RowRange,
+        EntityMessage, EntityView, IdempotencyKey, RowRange,
         index::{self, IndexId},
     },
 };
@@ -66,21 +66,9 @@ impl EntityCounts {
 /// # Errors
 /// Returns a storage error if a row is unreadable or corrupt.
 pub fn counts(source: &dyn RowsRead) -> Result<EntityCounts, storage::Error> {
-    let rows::CountsRow { backlogs, idempotency_keys, outbox_len, dead_letters, .. } =
+    let rows::CountsRow { inbox_len, idempotency_keys, outbox_len, dead_letters, .. } =
         rows::read_counts(source)?;
-    let inbox_len = backlogs.values().sum();
     Ok(EntityCounts { inbox_len, idempotency_keys, outbox_len, dead_letters })
-}
-
-/// Returns the number of inbox messages in each backlog that is not empty.
-///
-/// The *backlog* of a kind consists of the messages that requests and timers have sent to entities
-/// of that kind, and of all messages that handlers have sent as a result.
-///
-/// # Errors
-/// Returns a storage error if a row is unreadable or corrupt.
-pub fn backlogs(source: &dyn RowsRead) -> Result<Vec<(EntityKind, u64)>, storage::Error> {
-    Ok(rows::read_counts(source)?.backlogs.into_iter().filter(|(_, len)| *len > 0).collect())
 }
 
 /// Returns `true` if a request with this idempotency key was already applied or permanently

@@ -1,12 +1,7 @@
 //! Stored values of entity bookkeeping rows. Application rows are not defined here.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
-use heliograph_cluster_api::{
-    admin::IssueKind,
-    entities::{EntityId, EntityKind},
-};
+use heliograph_cluster_api::{admin::IssueKind, entities::EntityId};
 use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize};
 
@@ -15,14 +10,14 @@ use crate::machine::rows;
 pub(super) use crate::machine::rows::read;
 
 /// Shard-wide counters for all entities.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct CountsRow {
     /// The last version assigned to any entity in the shard.
     pub(super) last_version: u64,
     /// The last sequence number assigned to an inbox message.
     pub(super) last_inbox_seq: u64,
-    /// Number of messages waiting in entity inboxes, by [`InboxRow::backlog_kind`].
-    pub(super) backlogs: BTreeMap<EntityKind, u64>,
+    /// Number of messages waiting in entity inboxes.
+    pub(super) inbox_len: u64,
     /// Number of stored idempotency keys.
     pub(super) idempotency_keys: u64,
     /// The generation (epoch) of sequence numbers for messages to other shards. It increases each
@@ -36,11 +31,6 @@ pub(super) struct CountsRow {
 }
 
 impl CountsRow {
-    /// Returns the counter of inbox messages for `kind`.
-    pub(super) fn backlog_mut(&mut self, kind: EntityKind) -> &mut u64 {
-        self.backlogs.entry(kind).or_default()
-    }
-
     /// Returns the dead letter counter for `reason`.
     pub(super) fn dead_letters_mut(&mut self, reason: IssueKind) -> &mut u64 {
         &mut self.dead_letters[usize::from(reason != IssueKind::MessageRejected)]
@@ -102,9 +92,6 @@ pub(super) struct InboxRow {
     /// Number of failed attempts to process this message, counted up to the last time that an
     /// operator retried it from the dead-letter queue.
     pub(super) attempts: u32,
-    /// The kind whose backlog includes the message: the kind of the first entity in the chain of
-    /// handlers that led to it.
-    pub(super) backlog_kind: EntityKind,
 }
 
 /// An entity message that was dead-lettered, with details of the failure.

@@ -8,10 +8,10 @@ use heliograph_storage::{self as storage, RowsWrite};
 use super::{
     EntityAddress, layout,
     outbox::Outbox,
-    rows::{CountsRow, DeadLetterRow, InboxRow},
+    rows::{CountsRow, DeadLetterRow},
 };
 use crate::{
-    machine::{Ownership, rows as shard_rows},
+    machine::{Ownership, quota::ledger::Ledger, rows as shard_rows},
     model::Slot,
 };
 
@@ -37,24 +37,28 @@ impl EntityRows {
     pub(crate) fn clean_up(
         self,
         target: &mut dyn RowsWrite,
+        ledger: &mut Ledger,
         ownership: &Ownership,
         page: &[(Bytes, Bytes)],
     ) -> Result<(), storage::Error> {
         let mut outbox = Outbox::load(target)?;
         for (key, value) in page {
             let (slot, counter) = self.parse(key, value, &mut outbox.counts)?;
-            if !ownership.owns(slot) {
-                target.delete(key);
-                if let Some(counter) = counter {
-                    *counter -= 1;
+            match self {
+                _ if ownership.owns(slot) => {}
+                Self::Inboxes => drop(outbox.take_inbox(target, key)?),
+                Self::DeadLetters | Self::DueIndex => {
+                    target.delete(key);
+                    if let Some(counter) = counter {
+                        *counter -= 1;
+                    }
                 }
             }
         }
-        outbox.write_counts(target);
-        Ok(())
+        outbox.write_counts(target, ledger)
     }
 
-    /// Returns the slot of the row's entity, and the counter that includes the row.
+    /// Returns the slot of the row's entity, and the counter that the caller must update.
     fn parse<'a>(
         self,
         key: &[u8],
@@ -65,8 +69,7 @@ impl EntityRows {
             Self::Inboxes => {
                 let (entity, _) =
                     layout::parse_inbox(key).ok_or(shard_rows::corruption("inbox key"))?;
-                let row: InboxRow = shard_rows::decode(value)?;
-                (entity.slot, Some(counts.backlog_mut(row.backlog_kind)))
+                (entity.slot, None)
             }
             Self::DeadLetters => {
                 let row: DeadLetterRow = shard_rows::decode(value)?;

@@ -64,7 +64,6 @@ fn entity_message(to: &str, body: &'static str) -> RoutedMessage {
         to: address(to),
         from: address("sender").id,
         body: Bytes::from_static(body.as_bytes()),
-        backlog_kind: None,
     }
 }
 
@@ -245,7 +244,7 @@ fn queued_message_is_charged_to_its_network_until_it_is_handled() {
     let messages = vec![(Some(to), paid_message(5))];
     apply_change(&mut source, EntityChange { messages, ..change("x", 1) });
     let charged = source.network_usage();
-    assert!(charged.disk_bytes > 0);
+    assert!(charged.disk_bytes > 0 && charged.queued == 1);
 
     let OutboxBatch { epoch, first_seq, messages, .. } =
         queries::outbox_batch(&source.rows, to, 9, 9999).unwrap();
@@ -436,10 +435,7 @@ fn dead_letter_list_skips_slots_of_other_shard_and_respects_limit() {
     for (number, slot) in (1..).zip([5, SLOT_COUNT - 1, 5, 5]) {
         let entity = EntityAddress { slot: Slot(slot), ..address("y") };
         let (to, from) = (entity.clone(), address("x").id);
-        let messages = vec![(
-            None,
-            RoutedMessage::Entity { to, from, body: "bad".into(), backlog_kind: None },
-        )];
+        let messages = vec![(None, RoutedMessage::Entity { to, from, body: "bad".into() })];
         apply_change(&mut shard, EntityChange { messages, ..change("x", number) });
         let (seq, _) = queries::first_inbox_message(&shard.rows, &entity).unwrap().unwrap();
         let (reason, detail) = (IssueKind::MessageFaulty, "why".into());
@@ -457,12 +453,8 @@ fn change_with_message_larger_than_row_is_rejected() {
     let mut shard = TestShard::new(ShardConfig::default());
     let content = "x".repeat(MAX_ROW_BYTES + 1);
     let to_mailbox = RoutedMessage::Mailbox(message(7, "a", "1", &content));
-    let to_entity = RoutedMessage::Entity {
-        to: address("y"),
-        from: address("x").id,
-        body: content.into(),
-        backlog_kind: None,
-    };
+    let to_entity =
+        RoutedMessage::Entity { to: address("y"), from: address("x").id, body: content.into() };
     for (number, oversized) in [(1, to_mailbox), (2, to_entity)] {
         let change = EntityChange { messages: vec![(None, oversized)], ..change("x", number) };
         assert_eq!(apply_change(&mut shard, change), CommitOutcome::TooLarge);

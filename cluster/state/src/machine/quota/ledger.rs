@@ -12,8 +12,8 @@ use crate::machine::{
     rows::{self, layout, pager::for_each_row, senders::SenderCharge},
 };
 
-/// Number of pending messages that makes an account heavy. With 16 shards, a sender can use about
-/// 10% of its default quota without being reported.
+/// Number of pending or queued messages that makes an account heavy. With 16 shards, an account can
+/// use about 10% of its default limit without being reported.
 const HEAVY_MESSAGES: u32 = 32;
 /// Cost that makes an account heavy, in bytes. With 16 shards, up to 2 MiB are not reported.
 const HEAVY_DISK_BYTES: u64 = 128 * 1024;
@@ -137,6 +137,19 @@ impl Ledger {
         self.post(source, charge, UsageTotals::saturating_sub)
     }
 
+    /// Adds or subtracts one message in an entity's inbox or in an outbox.
+    pub(crate) fn post_queued(
+        &mut self,
+        source: &dyn RowsRead,
+        charge: Charge,
+        combine: fn(UsageTotals, UsageTotals) -> UsageTotals,
+    ) -> Result<(), storage::Error> {
+        let message = UsageTotals { queued: 1, ..charge.usage() };
+        charge
+            .accounts()
+            .try_for_each(|account| self.update(source, account, |usage| combine(usage, message)))
+    }
+
     fn post(
         &mut self,
         source: &dyn RowsRead,
@@ -231,7 +244,7 @@ impl Ledger {
 
 /// A reserve is small and is used only in a full network, so any use of it is reported.
 fn is_heavy(usage: UsageTotals) -> bool {
-    usage.messages >= HEAVY_MESSAGES
+    usage.messages.max(usage.queued) >= HEAVY_MESSAGES
         || usage.disk_bytes >= HEAVY_DISK_BYTES
         || usage.devices >= HEAVY_DEVICES
         || usage.reserve_bytes > 0

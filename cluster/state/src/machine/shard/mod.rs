@@ -162,7 +162,8 @@ impl ShardStateMachine {
     /// Returns a storage error if a row is unreadable or corrupt.
     pub fn advance_seq_floor(rows: &mut dyn RowsWrite, wall_ms: u64) -> Result<(), storage::Error> {
         let command = EntityCommand::StartEpoch { wall_ms };
-        entities::apply(rows, &mut BlobTracker::default(), 0, &command).map(drop)
+        entities::apply(rows, &mut Ledger::default(), &mut BlobTracker::default(), 0, &command)
+            .map(drop)
     }
 
     /// Applies a committed batch. No other code may modify the rows between calls.
@@ -435,7 +436,8 @@ impl ShardStateMachine {
         ctx: &mut ApplyContext<'_>,
         command: &EntityCommand,
     ) -> Result<CommandOutcome, storage::Error> {
-        let applied = entities::apply(ctx.rows, &mut self.blobs, self.time_ms, command)?;
+        let applied =
+            entities::apply(ctx.rows, &mut self.ledger, &mut self.blobs, self.time_ms, command)?;
         if let EntityCommand::Change(change) = command {
             entities::charge_change(ctx.rows, &mut self.ledger, change, &applied.outcome)?;
         }

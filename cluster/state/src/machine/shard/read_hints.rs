@@ -155,7 +155,9 @@ fn entity_rows(command: &EntityCommand, visit: &mut dyn FnMut(&[u8])) {
 fn routed_message_rows(message: &RoutedMessage, visit: &mut dyn FnMut(&[u8])) {
     match message {
         RoutedMessage::Mailbox(enqueue) => enqueue_rows(enqueue, visit),
-        RoutedMessage::Entity { .. } => {}
+        RoutedMessage::Entity { .. } => {
+            usage_rows(None, message.queue_charge().map(|charge| charge.payer), visit);
+        }
     }
 }
 

@@ -143,7 +143,8 @@ impl ShardStateMachine {
             RemovalReason::Expired => message.content = expired_content,
             RemovalReason::Cancelled => return Ok(()),
         }
-        let routed = entities::route(ctx.rows, shard, &RoutedMessage::Mailbox(message))?;
+        let routed =
+            entities::route(ctx.rows, &mut self.ledger, shard, &RoutedMessage::Mailbox(message))?;
         self.enqueue_internal(ctx, &routed.mailbox_messages)?;
         if routed.needs_dispatch {
             ctx.emit(|| Effect::EntityMessagesPending);

@@ -250,16 +250,16 @@ fn long_outbox_drains_without_reading_deleted_rows() {
     let (mut shard, to) = (ColdShard::after([]), ShardId(1));
     for _ in 0..100 {
         let routed = RoutedMessage::Mailbox(message(1, "alice", "id", "text"));
-        entities::route(&mut shard.rows, Some(to), &routed).unwrap();
+        entities::route(&mut shard.rows, &mut shard.machine.ledger, Some(to), &routed).unwrap();
     }
     for last_seq in (10..=100).step_by(10) {
         let next = entities::queries::next_outbox_shard(&shard.rows, ShardId(0)).unwrap();
         let batch = entities::queries::outbox_batch(&shard.rows, to, 10, 1 << 20).unwrap();
         assert_eq!((next, batch.first_seq), (Some(to), last_seq - 9));
-        assert!(shard.take_reads().is_disjoint(&shard.rows.deleted));
+        let deleted = shard.rows.deleted.clone();
         let truncate = EntityCommand::TruncateOutbox { to, last_seq };
         shard.apply(0, Command::Entities(Box::new(truncate)));
-        assert!(shard.take_reads().is_disjoint(&shard.rows.deleted));
+        assert!(shard.take_reads().is_disjoint(&deleted));
     }
     assert_eq!(entities::queries::outbox_len(&shard.rows, to).unwrap(), 0);
 }

@@ -192,7 +192,7 @@ impl ShardStateMachine {
         page: &[(Bytes, Bytes)],
     ) -> Result<(), storage::Error> {
         match stage {
-            Stage::Entities(rows) => rows.clean_up(target, &self.ownership, page),
+            Stage::Entities(rows) => rows.clean_up(target, &mut self.ledger, &self.ownership, page),
             Stage::Blobs => page.iter().try_for_each(|row| self.clean_up_blob(target, row)),
             Stage::Indexes | Stage::LowerSlots | Stage::HigherSlots | Stage::ExpiryIndex => {
                 page.iter().try_for_each(|row| self.clean_up_row(target, row))
@@ -365,7 +365,8 @@ mod tests {
         let enqueue = Enqueue { content: vec![0; 32 * 1024].into(), ..message(0xff, "a", "1", "") };
         for _ in 0..40 {
             let message = RoutedMessage::Mailbox(enqueue.clone());
-            entities::route(&mut shard.rows, Some(parent), &message).unwrap();
+            entities::route(&mut shard.rows, &mut shard.machine.ledger, Some(parent), &message)
+                .unwrap();
         }
         let fork = OutboxFork { parent, child, child_first_slot: Slot(3072) };
         for (last_seq, outbox, copied) in [(1, parent, 0), (30, child, 10)] {

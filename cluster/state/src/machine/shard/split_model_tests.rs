@@ -175,8 +175,7 @@ impl Cluster {
     fn tell(&mut self, from: u8, to: u8, body: Bytes) -> EntityChange {
         let (change, to) = (self.change(from), self.entity(to));
         let shard = self.map().destination(change.entity.slot, to.slot);
-        let message =
-            RoutedMessage::Entity { to, from: change.entity.id.clone(), body, backlog_kind: None };
+        let message = RoutedMessage::Entity { to, from: change.entity.id.clone(), body };
         EntityChange { messages: vec![(shard, message)], ..change }
     }
 
