@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use heliograph_cluster::model::ShardId;
-use heliograph_cluster_api::admin::AlarmKind;
+use heliograph_cluster_api::admin::{AlarmKind, DesiredState};
 use heliograph_storage::GroupId;
 use tokio::time::sleep;
 
@@ -234,10 +234,43 @@ fn sim_lost_nodes_that_keep_running_do_not_undo_recoveries() {
 
 #[test]
 #[ignore = "slow"]
+fn sim_old_disk_of_a_reused_id_does_not_undo_a_recovery() {
+    for_each_seed(seeds_or(0..2), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
+            world.configure = add_seeds;
+            world.send_all(2, 0..10).await;
+            sleep(Duration::from_secs(5)).await;
+            recover_beside_lost_nodes(&mut world, &[0, 2]).await;
+            [1, 3, 4].into_iter().for_each(|index| world.crash(index));
+            let old_disk = world.snapshot_disk(1);
+            world.lose_disks(&[1]).await;
+            let nodes = Some((1..=3).collect());
+            world.apply(&DesiredState { nodes, ..DesiredState::default() }).await;
+            world.wait_until_ready().await;
+            world.send_all(2, 10..20).await;
+            sleep(Duration::from_secs(15)).await;
+            world.crash(1);
+            world.restore_disk(1, old_disk);
+            for index in [3, 4, 1] {
+                world.start_node(index).await;
+            }
+            sleep(Duration::from_secs(30)).await;
+            for index in [0, 2] {
+                assert!(!world.has_alarm(index, AlarmKind::ReplicaDiverged), "seed {seed}");
+            }
+            assert_eq!(world.receive_all(2).await, Vec::from_iter(0..20), "seed {seed}");
+        });
+    });
+}
+
+#[test]
+#[ignore = "slow"]
 fn sim_recovery_is_repeated_after_a_survivor_gets_its_old_data_back() {
     for_each_seed(seeds_or(0..2), |seed| {
         simulate(seed, |seed| async move {
             let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
+            world.configure = add_seeds;
             world.send_all(2, 0..10).await;
             sleep(Duration::from_secs(5)).await;
             (0..5).for_each(|index| world.crash(index));
@@ -248,12 +281,39 @@ fn sim_recovery_is_repeated_after_a_survivor_gets_its_old_data_back() {
             world.crash(0);
             world.restore_disk(0, old_disk);
             world.start_node(0).await;
-            world.wait_for_alarm(0, AlarmKind::DiskRollback).await;
-            sleep(Duration::from_secs(5)).await;
+            world.wait_for_reason(0, "missed a quorum recovery").await;
             recover_beside_lost_nodes(&mut world, &[0, 2]).await;
             world.wait_until_ready().await;
             assert_eq!(world.receive_all(2).await, Vec::from_iter(0..20), "seed {seed}");
         });
+    });
+}
+
+/// The operator recovers a copy of one survivor's disk, and starts that survivor with the original.
+#[test]
+#[ignore = "slow"]
+fn sim_unrecovered_survivor_that_follows_lost_nodes_does_not_undo_a_recovery() {
+    for_each_seed(seeds_or(0..2), |seed| {
+        for (recovered, forgotten) in [(0, 2), (2, 0)] {
+            simulate(seed, |seed| async move {
+                let mut world = World::start_with_spec(seed, ClusterSpec::FIVE_NODES).await;
+                world.configure = add_seeds;
+                world.send_all(2, 0..10).await;
+                sleep(Duration::from_secs(5)).await;
+                [0, 2].into_iter().for_each(|index| world.crash(index));
+                let original = world.snapshot_disk(forgotten);
+                world.recover_from_all(&[0, 2]).await;
+                world.restore_disk(forgotten, original);
+                world.start_node(forgotten).await;
+                world.start_node(recovered).await;
+                sleep(Duration::from_secs(30)).await;
+                assert!(!world.has_alarm(recovered, AlarmKind::ReplicaDiverged), "seed {seed}");
+                recover_beside_lost_nodes(&mut world, &[0, 2]).await;
+                [1, 3, 4].into_iter().for_each(|index| world.crash(index));
+                world.wait_until_ready().await;
+                assert_eq!(world.receive_all(2).await, Vec::from_iter(0..10), "seed {seed}");
+            });
+        }
     });
 }
 

@@ -413,6 +413,16 @@ mod tests {
     }
 
     #[test]
+    fn rolled_back_replicas_that_could_elect_a_leader_must_be_left_out() {
+        let meta = vec![replica_report(1, (4, 9), &ALL_NODES)];
+        let stale =
+            |id| ReplicaReport { is_rolled_back: true, ..replica_report(id, (7, 9), &[1, 2, 3]) };
+        let shard = vec![replica_report(1, (7, 50), &[1, 2, 3]), stale(2), stale(3)];
+        let error = plan(&survey(meta, shard), &[1, 2, 3].map(node)).unwrap_err().to_string();
+        assert!(error.contains("leave out the data directory of node 3"), "{error}");
+    }
+
+    #[test]
     fn non_voter_is_not_chosen_as_source() {
         let meta = vec![replica_report(1, (4, 8), &ALL_NODES)];
         let shard =
