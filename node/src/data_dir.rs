@@ -21,9 +21,6 @@ use crate::{
 const FORMAT_VERSION: u32 = 1;
 /// Name of the lock file. The operating system releases the lock when the process exits.
 pub(crate) const LOCK_FILE: &str = "lock";
-/// The first value of the counter that distinguishes a node's current disk from its earlier disks.
-/// A newly created data directory has this value.
-const INITIAL_INCARNATION: u32 = 1;
 /// Default subdirectory for the storage keys.
 const KEYS_DIR: &str = "keys";
 /// The name of a file that exists in the data directory only while a backup is being restored into
@@ -151,9 +148,6 @@ struct IdentityFile {
     format: u32,
     cluster_id: String,
     node: u16,
-    /// A version number of this node's disk, which lets other nodes distinguish the current disk
-    /// from the node's earlier disks.
-    incarnation: u32,
 }
 
 /// Only the `format` field of `identity.json`. It is parsed before the other fields, so that a file
@@ -167,7 +161,6 @@ struct FormatHeader {
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
-    incarnation: u32,
     /// The open lock file. The data directory stays locked until this file is dropped.
     _lock: File,
 }
@@ -218,14 +211,11 @@ impl DataDir {
         key_dir: Option<&Path>,
         lock: File,
     ) -> Result<Self, DataDirError> {
-        let incarnation = match read_identity(path)? {
-            Some(identity) => {
-                check_owner(path, &identity, owner)?;
-                identity.incarnation
-            }
+        match read_identity(path)? {
+            Some(identity) => check_owner(path, &identity, owner)?,
             None => write_identity(path, owner)?,
-        };
-        let dir = Self { path: path.to_owned(), incarnation, _lock: lock };
+        }
+        let dir = Self { path: path.to_owned(), _lock: lock };
         if path.join(ERASE_MARKER_FILE).exists() {
             check_keys(path, key_dir, true)?;
             dir.erase(key_dir).map_err(io_error(path))?;
@@ -283,8 +273,7 @@ impl DataDir {
         let lock = acquire_lock(path)?;
         let cluster_id = cluster_id::parse(&identity.cluster_id).unwrap_or_default();
         let owner = DataDirOwner { node: identity.node, cluster_id };
-        let incarnation = identity.incarnation;
-        Ok((Self { path: path.to_owned(), incarnation, _lock: lock }, owner))
+        Ok((Self { path: path.to_owned(), _lock: lock }, owner))
     }
 
     /// Returns `true` unless the directories of all stores are missing or empty.
@@ -333,12 +322,6 @@ impl DataDir {
         {
             tracing::warn!(%error, "failed to delete the file `new-cluster`");
         }
-    }
-
-    /// Returns the version number of this node's disk, which distinguishes it from the node's
-    /// earlier disks. Other nodes reject this node if it presents an older number.
-    pub(crate) fn incarnation(&self) -> u32 {
-        self.incarnation
     }
 
     /// Returns the directory that holds the files of the Raft log.
@@ -473,19 +456,17 @@ fn check_owner(
     Err(DataDirError::OwnerMismatch { path: dir.to_owned(), found, expected })
 }
 
-fn write_identity(dir: &Path, owner: DataDirOwner) -> Result<u32, DataDirError> {
+fn write_identity(dir: &Path, owner: DataDirOwner) -> Result<(), DataDirError> {
     let path = dir.join(IDENTITY_FILE);
     let identity = IdentityFile {
         format: FORMAT_VERSION,
         cluster_id: hex::encode(owner.cluster_id),
         node: owner.node,
-        incarnation: INITIAL_INCARNATION,
     };
     let mut bytes = serde_json::to_vec_pretty(&identity)
         .map_err(|source| DataDirError::CorruptIdentity { path: path.clone(), source })?;
     bytes.push(b'\n');
-    fs_util::write_atomic(&path, &bytes, FileMode::Public).map_err(io_error(&path))?;
-    Ok(INITIAL_INCARNATION)
+    fs_util::write_atomic(&path, &bytes, FileMode::Public).map_err(io_error(&path))
 }
 
 #[cfg(test)]
@@ -493,18 +474,6 @@ mod tests {
     use super::*;
 
     const OWNER: DataDirOwner = DataDirOwner { node: 1, cluster_id: [7; 16] };
-
-    #[test]
-    fn incarnation_is_read_from_identity_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("a/b");
-        assert_eq!(DataDir::open(&path, OWNER, None).unwrap().incarnation(), 1);
-        let identity = path.join(IDENTITY_FILE);
-        let incremented =
-            std::fs::read_to_string(&identity).unwrap().replace("n\": 1\n", "n\": 2\n");
-        std::fs::write(&identity, incremented).unwrap();
-        assert_eq!(DataDir::open(&path, OWNER, None).unwrap().incarnation(), 2);
-    }
 
     #[test]
     fn second_open_fails_until_lock_is_released() {
@@ -611,7 +580,7 @@ mod tests {
         assert_eq!(
             std::fs::read_to_string(dir.path().join(IDENTITY_FILE)).unwrap(),
             "{\n  \"format\": 1,\n  \"cluster-id\": \"07070707070707070707070707070707\",\n  \
-             \"node\": 1,\n  \"incarnation\": 1\n}\n"
+             \"node\": 1\n}\n"
         );
     }
 }

@@ -25,9 +25,8 @@ pub(crate) enum CloseCode {
     /// The node id in the peer's handshake differs from the id in its certificate, or from the id
     /// of the node that this node tried to reach.
     IdentityMismatch,
-    /// The peer's incarnation (a counter that increases when its disk is replaced) is lower than in
-    /// an earlier connection.
-    StaleIncarnation,
+    /// The peer has another recovery generation.
+    GenerationMismatch,
     /// Both nodes dialed, and the other connection is kept.
     Redundant,
     /// The handshake is malformed.
@@ -64,12 +63,12 @@ impl CloseCode {
             Self::UnknownHandshakeVersion => (16, "unknown handshake version"),
             Self::ClusterMismatch => (17, "another cluster"),
             Self::IdentityMismatch => (18, "node id is not the certificate's"),
-            Self::StaleIncarnation => (19, "older incarnation"),
             Self::Redundant => (20, "already connected"),
             Self::BadHandshake => (21, "malformed handshake"),
             Self::HandshakeTimeout => (22, "handshake timeout"),
             Self::NoCommonProtocol => (23, "no protocol in common"),
             Self::DuplicateIdentity => (24, "another process is connected under this identity"),
+            Self::GenerationMismatch => (25, "another recovery generation"),
             Self::InvalidFrameLength => (32, "impossible frame length"),
             Self::UnknownFrameVersion => (33, "unknown frame version"),
             Self::UnknownFrameKind => (34, "unknown frame kind"),

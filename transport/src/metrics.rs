@@ -89,7 +89,7 @@ const REJECTION_REASONS: [&str; 8] = [
     CloseCode::UnknownHandshakeVersion.reason(),
     CloseCode::ClusterMismatch.reason(),
     CloseCode::IdentityMismatch.reason(),
-    CloseCode::StaleIncarnation.reason(),
+    CloseCode::GenerationMismatch.reason(),
     CloseCode::NoCommonProtocol.reason(),
     CloseCode::DuplicateIdentity.reason(),
 ];

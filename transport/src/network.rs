@@ -254,6 +254,10 @@ pub trait Network: Send + Sync + 'static {
     /// with several addresses, and it may connect to this node from any address.
     fn set_peers(&self, peers: Vec<(NodeId, String)>);
 
+    /// Sets this node's recovery generation, and removes all peers. Only nodes with the same
+    /// generation connect. Guest calls are not affected.
+    fn set_generation(&self, generation: u32);
+
     /// Returns `true` if the control connection to `peer` is established.
     fn is_connected(&self, peer: NodeId) -> bool;
 

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use crate::close_code::CloseCode;
+
 /// The oldest version of the node-to-node protocol that this release supports.
 pub const MIN_PROTOCOL: u16 = 2;
 
@@ -41,6 +43,8 @@ pub struct Capabilities {
     pub features: u64,
     /// Random id of the process, which distinguishes two processes that claim the same node id.
     pub boot_id: u64,
+    /// The recovery generation of the node's data. Nodes with different values do not connect.
+    pub generation: u32,
     /// Human-readable version of the node's software, in printable ASCII. The handshake carries
     /// only the first 32 bytes.
     pub build: Arc<str>,
@@ -52,7 +56,7 @@ impl Capabilities {
     /// supports.
     pub fn new(boot_id: u64, features: u64) -> Self {
         let build = env!("CARGO_PKG_VERSION").into();
-        Self { protocols: ProtocolRange::CURRENT, features, boot_id, build }
+        Self { protocols: ProtocolRange::CURRENT, features, boot_id, generation: 0, build }
     }
 
     /// Returns the software version (`build`) as bytes, shortened to the maximum length that the
@@ -73,13 +77,14 @@ pub struct PeerInfo {
 }
 
 impl PeerInfo {
-    /// Negotiates a protocol version between the `local` and `remote` capabilities.
-    pub(crate) fn negotiate(
-        local: &Capabilities,
-        remote: Capabilities,
-    ) -> Result<Self, ProtocolMismatch> {
+    /// Negotiates a protocol version between the `local` and `remote` capabilities, and checks
+    /// that their recovery generations are equal.
+    pub(crate) fn negotiate(local: &Capabilities, remote: Capabilities) -> Result<Self, Mismatch> {
+        if local.generation != remote.generation {
+            return Err(Mismatch::Generation(local.generation, remote.generation));
+        }
         let common = local.protocols.negotiate(remote.protocols);
-        let mismatch = ProtocolMismatch { local: local.protocols, remote: remote.protocols };
+        let mismatch = Mismatch::Protocol(local.protocols, remote.protocols);
         let protocol = common.ok_or(mismatch)?;
         Ok(Self { protocol, capabilities: remote })
     }
@@ -91,15 +96,30 @@ impl PeerInfo {
     }
 }
 
-/// Two nodes have no protocol version in common, because their releases are too far apart.
+/// The reason why two nodes must not connect, with the local and the remote value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error(
-    "no protocol in common: one node supports protocol versions {local}, and the other supports \
-     {remote}; first upgrade to an intermediate release that supports both"
-)]
-pub(crate) struct ProtocolMismatch {
-    pub(crate) local: ProtocolRange,
-    pub(crate) remote: ProtocolRange,
+pub(crate) enum Mismatch {
+    /// The releases of the nodes are too far apart.
+    #[error(
+        "no protocol in common: one node supports protocol versions {0}, and the other supports \
+         {1}; first upgrade to an intermediate release that supports both"
+    )]
+    Protocol(ProtocolRange, ProtocolRange),
+    /// Only one of the nodes has the data of the latest quorum recovery.
+    #[error(
+        "the nodes have recovery generations {0} and {1}: unless it is just joining, the node \
+         with the lower one missed a quorum recovery; stop it, and see docs/guides/lost-quorum.md"
+    )]
+    Generation(u32, u32),
+}
+
+impl Mismatch {
+    pub(crate) fn close_code(self) -> CloseCode {
+        match self {
+            Self::Protocol(..) => CloseCode::NoCommonProtocol,
+            Self::Generation(..) => CloseCode::GenerationMismatch,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -55,7 +55,6 @@ fn bind(issuer: &CertifiedIssuer<'static, KeyPair>, node: NodeId) -> Arc<QuicNet
     let config = QuicConfig {
         node,
         cluster_id: CLUSTER_ID,
-        incarnation: 1,
         listen: SocketAddr::from(([127, 0, 0, 1], 0)),
         identity: identity(issuer, node),
         limits: QuicLimits::default(),

@@ -106,10 +106,9 @@ impl Node {
             let storage_id = storage_id::load_or_create(&stores, &env)
                 .await
                 .map_err(|error| NodeFailure::DiskUnusable { reason: error.to_string().into() })?;
+            network.set_generation(storage_id::generation(&stores));
             let node =
                 Arc::new(Components::new(Process::new(config, env, storage_id), stores, network));
-            let record = integrity::LocalRecord::load(node.replicas.stores.log.as_ref());
-            *node.membership.pending_recovery.lock() = record.recovery;
             let actor = spawn_actor(&node).await?;
             if let Some(restore) = PendingRestore::load(node.replicas.stores.log.as_ref()) {
                 node.membership.set_pending_restore(restore);

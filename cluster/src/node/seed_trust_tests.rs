@@ -137,7 +137,7 @@ async fn member_obeys_only_a_members_refusal_and_only_until_it_is_accepted() {
     assert_eq!(node.components.membership.peers().len(), 2);
     let member = Fake::start(&fabric, member, refusal);
     wait_for_reason(&node, Some(WaitReason::Removed)).await;
-    member.respond_with(JoinResponse::Peers(Vec::new()));
+    member.respond_with(JoinResponse::Peers { peers: Vec::new(), generation: 0 });
     wait_for_reason(&node, None).await;
     assert_eq!(node.components.membership.peers().len(), 2);
 }

@@ -3,9 +3,12 @@
 //! The id is stored in the log store, so a node that loses its log also loses the id. The metadata
 //! group records the id when it admits the node.
 //!
-//! The log store holds two copies of the id, under two reserved group ids. If one group has corrupt
-//! records, it must be deleted before it can be written again. The second copy preserves the id
-//! during that repair.
+//! The id is stored together with the recovery generation, which is 0 until a quorum recovery
+//! raises it. Nodes with different generations refuse each other's connections.
+//!
+//! The log store holds two copies, under two reserved group ids. If one group has corrupt records,
+//! it must be deleted before it can be written again. The second copy preserves the values during
+//! that repair.
 
 use heliograph_cluster_api::Env;
 use heliograph_storage::{Error, GroupId};
@@ -24,28 +27,41 @@ pub(crate) async fn load_or_create(stores: &Stores, env: &Env) -> Result<[u8; 16
         env.entropy.fill(&mut id);
         id
     });
+    save(stores, id, generation(stores)).await?;
+    Ok(id)
+}
+
+/// Stores the storage id and the recovery generation durably.
+pub(crate) async fn save(stores: &Stores, id: [u8; 16], generation: u32) -> Result<(), Error> {
     let log = stores.log.as_ref();
-    // Repair the two copies of the storage id one at a time, so that at least one copy always
-    // exists.
+    // Write the two copies one at a time, so that at least one copy always exists.
     for group in STORAGE_ID_GROUPS {
         if stores.log.corruption(group).is_some() {
             write_durably(log, |log, done| log.drop_group(group, done)).await?;
         }
-        if read_copy(stores, group) != Some(id) {
-            let bytes = id.to_vec().into();
+        if read_copy(stores, group) != Some((id, generation)) {
+            let bytes = [id.as_slice(), generation.to_be_bytes().as_slice()].concat().into();
             write_durably(log, |log, done| log.save_vote(group, bytes, done)).await?;
         }
     }
-    Ok(id)
+    Ok(())
 }
 
 /// Returns the storage id, or `None` for a new disk.
 pub(crate) fn load(stores: &Stores) -> Option<[u8; 16]> {
-    STORAGE_ID_GROUPS.into_iter().find_map(|group| read_copy(stores, group))
+    STORAGE_ID_GROUPS.into_iter().find_map(|group| read_copy(stores, group)).map(|(id, _)| id)
 }
 
-fn read_copy(stores: &Stores, group: GroupId) -> Option<[u8; 16]> {
-    stores.log.group(group).vote.and_then(|bytes| <[u8; 16]>::try_from(bytes.as_ref()).ok())
+/// Returns the recovery generation. After a crash, one copy may still have the previous value.
+pub(crate) fn generation(stores: &Stores) -> u32 {
+    let copies = STORAGE_ID_GROUPS.into_iter().filter_map(|group| read_copy(stores, group));
+    copies.map(|(_, generation)| generation).max().unwrap_or(0)
+}
+
+fn read_copy(stores: &Stores, group: GroupId) -> Option<([u8; 16], u32)> {
+    let bytes = stores.log.group(group).vote?;
+    let (id, generation) = bytes.split_first_chunk::<16>()?;
+    Some((*id, u32::from_be_bytes(generation.try_into().ok()?)))
 }
 
 #[cfg(test)]
@@ -83,6 +99,7 @@ mod tests {
         let first = open(LogExpectations::default());
         let id = load_or_create(&first, &env).await.unwrap();
         assert_eq!(load_or_create(&first, &env).await.unwrap(), id);
+        save(&first, id, 7).await.unwrap();
         drop(first);
         // Simulate corruption of the last log segment. To do so, reopen the log and expect more
         // records than exist for both copies of the storage id.
@@ -95,5 +112,6 @@ mod tests {
         drop(corrupt);
         let reopened = open(LogExpectations::default());
         assert_eq!(load_or_create(&reopened, &env).await.unwrap(), id);
+        assert_eq!(generation(&reopened), 7);
     }
 }

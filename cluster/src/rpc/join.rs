@@ -29,8 +29,9 @@ pub(crate) enum JoinResponse {
     NoCluster(Vec<Candidate>),
     /// The metadata leader, which listens at this address, must decide.
     Redirect(String),
-    /// The applicant is a member or has a join token, and may connect to these peers.
-    Peers(Vec<(NodeId, String)>),
+    /// The applicant is a member or has a join token, and may connect to these peers. An empty
+    /// applicant first adopts their recovery generation.
+    Peers { peers: Vec<(NodeId, String)>, generation: u32 },
     /// The applicant is wanted, but must first erase data that the cluster does not need.
     Erase,
     /// The applicant cannot join at the moment.
@@ -75,6 +76,8 @@ pub(crate) struct Applicant {
     pub(crate) zone: String,
     #[serde(with = "serde_bytes")]
     pub(crate) storage_id: [u8; 16],
+    /// The recovery generation of the applicant's disk.
+    pub(crate) generation: u32,
     pub(crate) disk: DiskContent,
     pub(crate) boot_id: u64,
     /// The features that the process supports.
@@ -126,6 +129,7 @@ pub(crate) enum WaitReason {
     OtherBackup,
     OtherCluster,
     SecondCluster,
+    Unrecovered,
 }
 
 impl WaitReason {
@@ -215,6 +219,10 @@ impl WaitReason {
                 "the node created a second cluster after losing its disk, but its first cluster \
                  still exists: take a backup if clients have used the node since then, move its \
                  data directory aside, and replace `cluster.members` with `cluster.seeds`"
+            }
+            Self::Unrecovered => {
+                "the node's data directory missed a quorum recovery: repeat the recovery with all \
+                 survivors, see docs/guides/lost-quorum.md"
             }
         }
     }

@@ -404,6 +404,7 @@ fn joining(calls: &mut Calls) {
         address: None,
         zone,
         storage_id: [9; 16],
+        generation: 3,
         disk: DiskContent::Empty,
         boot_id: 1,
         features: 2,
@@ -412,7 +413,10 @@ fn joining(calls: &mut Calls) {
         has_waited: false,
         wait_reason: None,
     };
-    calls.add(applicant, JoinResponse::Peers(vec![(node, address.clone())]));
+    calls.add(
+        applicant,
+        JoinResponse::Peers { peers: vec![(node, address.clone())], generation: 3 },
+    );
     calls.add(Announcement { address, first_storage_id: [9; 16] }, ());
 }
 

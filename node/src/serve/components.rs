@@ -225,12 +225,11 @@ pub(super) fn listen_error(config: &Config, address: SocketAddr, error: &io::Err
 }
 
 /// Binds the address on which this node accepts connections from other nodes.
-pub(super) fn bind_network(config: &Config, dir: &DataDir) -> Result<Arc<QuicNetwork>, ExitError> {
+pub(super) fn bind_network(config: &Config) -> Result<Arc<QuicNetwork>, ExitError> {
     let listen = config.peer.listen;
     let quic = QuicConfig {
         node: NodeId(config.node.id),
         cluster_id: config.cluster_id(),
-        incarnation: dir.incarnation(),
         listen,
         identity: load_identity(config)?,
         limits: QuicLimits::default(),

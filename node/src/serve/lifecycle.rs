@@ -211,7 +211,7 @@ async fn start(config: &Config, recorder: PrometheusHandle) -> Result<RunningNod
     // The certificates may have expired while the server was switched off.
     certificate_renewal::renew_with_local_ca(config);
     let issuers = IssuerWatch::new(config);
-    let network = components::bind_network(config, &data_dir)?;
+    let network = components::bind_network(config)?;
     let (storage, hooks, dir) = (config.storage.clone(), config.test_hooks, Arc::clone(&data_dir));
     let can_reseed = EffectiveConfig::has_other_replicas(config);
     let stores = disk_recovery::open_when_healthy(config, move || {

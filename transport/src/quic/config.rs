@@ -66,9 +66,6 @@ pub struct QuicConfig {
     pub node: NodeId,
     /// The cluster id, which appears in every node certificate and handshake.
     pub cluster_id: [u8; 16],
-    /// A counter that increases each time this node's disk is replaced. A peer rejects the
-    /// connection if it has already seen a higher value from this node.
-    pub incarnation: u32,
     /// UDP and TCP listen address. Port 0 selects a port that is free for both.
     pub listen: SocketAddr,
     /// The node's certificate, private key and CA certificates.

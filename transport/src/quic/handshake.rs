@@ -31,7 +31,7 @@ use crate::{
     handshake_slots::HandshakePermit,
     identity::{node_dns_name, node_id_from_certificate},
     network::NodeId,
-    protocol::{PeerInfo, ProtocolMismatch},
+    protocol::{Mismatch, PeerInfo},
     tripwire::{self, Token},
 };
 
@@ -69,7 +69,7 @@ pub(super) enum HandshakeError {
     #[error("handshake rejected: {}", .0.reason())]
     Rejected(CloseCode),
     #[error("handshake rejected: {0}")]
-    Protocol(#[from] ProtocolMismatch),
+    Mismatch(#[from] Mismatch),
     #[error("a QUIC stream ended early, before the handshake with the peer was complete")]
     Stream,
     #[error(
@@ -176,9 +176,9 @@ fn close_on_error<T>(
             shared.metrics.record_rejected_handshake(code.reason());
             code.close(connection);
         }
-        Err(HandshakeError::Protocol(mismatch)) => {
-            shared.metrics.record_rejected_handshake(CloseCode::NoCommonProtocol.reason());
-            CloseCode::NoCommonProtocol.close_with_reason(connection, &mismatch.to_string());
+        Err(HandshakeError::Mismatch(mismatch)) => {
+            shared.metrics.record_rejected_handshake(mismatch.close_code().reason());
+            mismatch.close_code().close_with_reason(connection, &mismatch.to_string());
         }
         Err(HandshakeError::Redundant) => CloseCode::Redundant.close(connection),
         Err(HandshakeError::Timeout) => CloseCode::HandshakeTimeout.close(connection),
@@ -237,8 +237,8 @@ async fn client_handshake(
     if server_hello.kind != kind {
         return Err(CloseCode::BadHandshake.into());
     }
-    let info = PeerInfo::negotiate(&shared.capabilities, server_hello.capabilities)?;
-    peer.admit(server_hello.incarnation, &info.capabilities)?;
+    let info = PeerInfo::negotiate(&shared.capabilities.read(), server_hello.capabilities)?;
+    peer.admit(&info.capabilities)?;
     // Open the tripwire (the TCP connection for crash detection) before the QUIC streams. It then
     // already exists when either node reports that the peer is connected.
     let tripwire = match server_hello.tripwire {
@@ -277,8 +277,8 @@ async fn server_handshake(
     validate_hello(shared, &hello, node)?;
     let peer = shared.peer(node).ok_or(CloseCode::NotAPeer)?;
     peer.record_ip(connection.remote_address().ip());
-    let info = PeerInfo::negotiate(&shared.capabilities, hello.capabilities)?;
-    peer.admit(hello.incarnation, &info.capabilities)?;
+    let info = PeerInfo::negotiate(&shared.capabilities.read(), hello.capabilities)?;
+    peer.admit(&info.capabilities)?;
     let claim = claim(shared, &peer, hello.kind)?;
     let tripwire_source = match hello.kind {
         LinkKind::Control => {

@@ -3,7 +3,7 @@
 //! All integers are big-endian:
 //!
 //! ```text
-//! u16 length of what follows │ u8 version │ 16 bytes cluster id │ u16 node │ u32 incarnation
+//! u16 length of what follows │ u8 version │ 16 bytes cluster id │ u16 node │ u32 generation
 //! │ u8 connection (0 control, 1 bulk) │ u16 tripwire port (0: none) │ 32 bytes tripwire token
 //! │ u16 oldest protocol │ u16 newest protocol │ u64 features │ u64 boot │ u8 length │ build
 //! │ fields appended by later releases
@@ -61,7 +61,6 @@ impl LinkKind {
 pub(super) struct Hello {
     pub(super) cluster_id: [u8; 16],
     pub(super) node: NodeId,
-    pub(super) incarnation: u32,
     pub(super) kind: LinkKind,
     /// The port and authentication token for opening the tripwire (the TCP connection for crash
     /// detection). Only the node that accepts a main (control) connection sends them.
@@ -87,7 +86,7 @@ impl Hello {
         bytes.push(VERSION);
         bytes.extend_from_slice(&self.cluster_id);
         bytes.extend_from_slice(&self.node.0.to_be_bytes());
-        bytes.extend_from_slice(&self.incarnation.to_be_bytes());
+        bytes.extend_from_slice(&self.capabilities.generation.to_be_bytes());
         bytes.push(self.kind as u8);
         match &self.tripwire {
             Some((port, token)) => {
@@ -127,20 +126,20 @@ impl Hello {
         let mut cluster_id = [0; 16];
         body.copy_to_slice(&mut cluster_id);
         let node = NodeId(body.get_u16());
-        let incarnation = body.get_u32();
+        let generation = body.get_u32();
         let kind = LinkKind::from_repr(body.get_u8()).ok_or(HelloError::Malformed)?;
         let port = body.get_u16();
         let mut token = [0; Token::BYTES];
         body.copy_to_slice(&mut token);
         let tripwire = (port != 0).then_some((port, Token::new(token)));
-        let capabilities = decode_capabilities(body)?;
-        Ok(Self { cluster_id, node, incarnation, kind, tripwire, capabilities })
+        let capabilities = decode_capabilities(body, generation)?;
+        Ok(Self { cluster_id, node, kind, tripwire, capabilities })
     }
 }
 
 /// Decodes the capabilities and ignores trailing bytes. The caller must have checked that the
 /// fixed-size fields are present.
-fn decode_capabilities(mut body: &[u8]) -> Result<Capabilities, HelloError> {
+fn decode_capabilities(mut body: &[u8], generation: u32) -> Result<Capabilities, HelloError> {
     let protocols = ProtocolRange { min: body.get_u16(), max: body.get_u16() };
     let (features, boot_id) = (body.get_u64(), body.get_u64());
     let length = usize::from(body.get_u8());
@@ -154,7 +153,7 @@ fn decode_capabilities(mut body: &[u8]) -> Result<Capabilities, HelloError> {
         return Err(HelloError::Malformed);
     }
     let build = String::from_utf8_lossy(build).into();
-    Ok(Capabilities { protocols, features, boot_id, build })
+    Ok(Capabilities { protocols, features, boot_id, generation, build })
 }
 
 /// Decodes `body`, and checks that valid frames survive a round trip.
@@ -180,7 +179,6 @@ pub(super) mod tests {
         Hello {
             cluster_id: *b"0123456789abcdef",
             node: NodeId(258),
-            incarnation: 3,
             kind: LinkKind::Bulk,
             tripwire: Some((4_433, Token::new([0xee; Token::BYTES]))),
             capabilities,
@@ -192,6 +190,7 @@ pub(super) mod tests {
             protocols: ProtocolRange { min: 1, max: 2 },
             features: 5,
             boot_id: 0x0102_0304_0506_0708,
+            generation: 3,
             build: "0.1.0".into(),
         }
     }
@@ -258,7 +257,7 @@ pub(super) mod tests {
         fn any_hello_round_trips(
             cluster_id in any::<[u8; 16]>(),
             node in any::<u16>(),
-            incarnation in any::<u32>(),
+            generation in any::<u32>(),
             bulk in any::<bool>(),
             tripwire in proptest::option::of((1u16.., any::<[u8; Token::BYTES]>())),
             protocols in (1u16..100, 0u16..100),
@@ -267,11 +266,11 @@ pub(super) mod tests {
             build in "[!-~]{0,32}",
         ) {
             let protocols = ProtocolRange { min: protocols.0, max: protocols.0 + protocols.1 };
-            let capabilities = Capabilities { protocols, features, boot_id, build: build.into() };
+            let build = build.into();
+            let capabilities = Capabilities { protocols, features, boot_id, generation, build };
             let hello = Hello {
                 cluster_id,
                 node: NodeId(node),
-                incarnation,
                 kind: if bulk { LinkKind::Bulk } else { LinkKind::Control },
                 tripwire: tripwire.map(|(port, token)| (port, Token::new(token))),
                 capabilities,

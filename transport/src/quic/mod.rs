@@ -96,9 +96,8 @@ pub struct QuicNetwork {
 pub(crate) struct Shared {
     node: NodeId,
     cluster_id: [u8; 16],
-    incarnation: u32,
     limits: QuicLimits,
-    capabilities: Capabilities,
+    capabilities: RwLock<Capabilities>,
     local_addr: SocketAddr,
     endpoint: Endpoint,
     server_config: RwLock<ServerConfig>,
@@ -143,9 +142,8 @@ impl QuicNetwork {
         let shared = Arc::new(Shared {
             node: config.node,
             cluster_id: config.cluster_id,
-            incarnation: config.incarnation,
             limits: config.limits,
-            capabilities: config.capabilities,
+            capabilities: RwLock::new(config.capabilities),
             local_addr,
             endpoint,
             server_config: RwLock::new(settings.server),
@@ -248,6 +246,12 @@ impl Network for QuicNetwork {
         }
     }
 
+    fn set_generation(&self, generation: u32) {
+        self.shared.capabilities.write().generation = generation;
+        // Remove the peers second, which also discards the handshakes that used the old value.
+        self.set_peers(Vec::new());
+    }
+
     fn is_connected(&self, peer: NodeId) -> bool {
         self.shared.peer(peer).is_some_and(|peer| peer.is_connected())
     }
@@ -343,9 +347,8 @@ impl Shared {
     }
 
     fn hello(&self, kind: LinkKind, tripwire: Option<(u16, Token)>) -> Hello {
-        let (cluster_id, node, incarnation) = (self.cluster_id, self.node, self.incarnation);
-        let capabilities = self.capabilities.clone();
-        Hello { cluster_id, node, incarnation, kind, tripwire, capabilities }
+        let capabilities = self.capabilities.read().clone();
+        Hello { cluster_id: self.cluster_id, node: self.node, kind, tripwire, capabilities }
     }
 
     fn start_call(
@@ -455,7 +458,7 @@ async fn accept_connection(shared: &Shared, incoming: Incoming, permit: Handshak
         Err(HandshakeError::Rejected(code)) => {
             tracing::warn!(reason = code.reason(), "rejected peer connection");
         }
-        Err(HandshakeError::Protocol(mismatch)) => {
+        Err(HandshakeError::Mismatch(mismatch)) => {
             tracing::warn!(reason = %mismatch, "rejected peer connection");
         }
         Err(error) => tracing::debug!(%error, "incoming handshake failed"),

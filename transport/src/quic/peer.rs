@@ -4,14 +4,7 @@
 //! Code that sends to the peer reads [`Peer`] directly. Only the actor in `peer_actor` adds and
 //! removes connections.
 
-use std::{
-    collections::BTreeSet,
-    net::IpAddr,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
-};
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc};
@@ -45,7 +38,6 @@ pub(super) struct Peer {
     pub(super) known_ips: Mutex<BTreeSet<IpAddr>>,
     /// Notified when the addresses change, to start a new connection attempt immediately.
     pub(super) redial: Notify,
-    incarnation: AtomicU32,
     pub(super) control: RwLock<Option<Arc<Link>>>,
     bulk: RwLock<Option<Arc<Link>>>,
     control_claim: Arc<Semaphore>,
@@ -77,7 +69,6 @@ impl Peer {
             addresses: Mutex::new(addresses),
             known_ips: Mutex::default(),
             redial: Notify::new(),
-            incarnation: AtomicU32::new(0),
             control: RwLock::default(),
             bulk: RwLock::default(),
             control_claim: Arc::new(Semaphore::new(1)),
@@ -123,25 +114,13 @@ impl Peer {
         Arc::clone(claim).try_acquire_owned().ok()
     }
 
-    /// Checks whether a process that claims this peer's node id may connect. The process is
-    /// rejected in two cases:
-    ///
-    /// - Its `incarnation` is lower than one seen before. This counter increases each time the
-    ///   peer's disk is replaced.
-    /// - A different process with the same node id is still connected. A restarted process must
-    ///   therefore wait until this node detects the exit of the old process, or until the old
-    ///   connection times out.
-    pub(super) fn admit(
-        &self,
-        incarnation: u32,
-        capabilities: &Capabilities,
-    ) -> Result<(), CloseCode> {
-        if self.info().is_some_and(|current| current.is_other_process(capabilities)) {
-            return Err(CloseCode::DuplicateIdentity);
-        }
-        match self.incarnation.fetch_max(incarnation, Ordering::Relaxed) <= incarnation {
-            true => Ok(()),
-            false => Err(CloseCode::StaleIncarnation),
+    /// Rejects a process that claims this peer's node id while a different process with that id is
+    /// connected. A restarted process must therefore wait until this node detects the exit of the
+    /// old process, or until the old connection times out.
+    pub(super) fn admit(&self, capabilities: &Capabilities) -> Result<(), CloseCode> {
+        match self.info().is_some_and(|current| current.is_other_process(capabilities)) {
+            true => Err(CloseCode::DuplicateIdentity),
+            false => Ok(()),
         }
     }
 

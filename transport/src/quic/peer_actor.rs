@@ -227,7 +227,7 @@ async fn run_until_redial<T>(peer: &Peer, future: impl Future<Output = T>) -> Op
 fn log_dial_failure(peer: &Peer, kind: LinkKind, error: &HandshakeError) {
     let (node, connection) = (peer.node.0, kind.name());
     let is_rejection = match error {
-        HandshakeError::Rejected(_) | HandshakeError::Protocol(_) => true,
+        HandshakeError::Rejected(_) | HandshakeError::Mismatch(_) => true,
         HandshakeError::Connection(error) => is_handshake_rejection(error),
         _ => false,
     };

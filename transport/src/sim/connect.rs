@@ -88,6 +88,7 @@ impl State {
         if current.1 != Some(generations.1)
             || self.is_blocked(high, low)
             || self.is_blocked(low, high)
+            || self.negotiate(low, high).is_none()
         {
             self.retry_dial(low, high, generations.0);
             return;
@@ -103,7 +104,10 @@ impl State {
     }
 
     pub(super) fn on_accepted(&mut self, low: NodeId, high: NodeId, connection: u64) {
-        if self.accepting_generation(high, low).is_some() && !self.is_blocked(low, high) {
+        if self.accepting_generation(high, low).is_some()
+            && !self.is_blocked(low, high)
+            && self.negotiate(high, low).is_some()
+        {
             // If the accepting node still has an older connection to this peer, the new connection
             // replaces it.
             if self.connections.remove(&(high, low)).is_some() {

@@ -45,6 +45,13 @@ impl Network for SimNetwork {
         self.inner.update(|state| state.set_peers(self.id, self.generation, peers.collect()));
     }
 
+    fn set_generation(&self, generation: u32) {
+        if let Some(node) = self.inner.state.lock().live_node(self.id, self.generation) {
+            node.capabilities.generation = generation;
+        }
+        self.set_peers(Vec::new());
+    }
+
     fn is_connected(&self, peer: NodeId) -> bool {
         self.inner.state.lock().is_connected(self.id, self.generation, peer)
     }

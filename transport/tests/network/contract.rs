@@ -39,6 +39,7 @@ macro_rules! contract {
 }
 
 contract!(
+    nodes_connect_only_with_equal_generations,
     call_succeeds_on_every_lane,
     notifications_on_one_lane_arrive_in_order,
     calls_on_one_lane_start_in_order,
@@ -341,6 +342,19 @@ async fn peer_info_reports_remote_capabilities<H: Harness>() {
         one.network.peer_info(two.id).unwrap().capabilities.boot_id,
         two.network.peer_info(one.id).unwrap().capabilities.boot_id
     );
+}
+
+async fn nodes_connect_only_with_equal_generations<H: Harness>() {
+    let mut harness = H::new(MAX_CALLS);
+    let (mut one, mut two) = connected_pair(&mut harness).await;
+    one.network.set_generation(7);
+    two.wait_for_event(PeerEvent::Disconnected(one.id)).await;
+    harness.set_peers(&one, &[2]);
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    assert!(!one.network.is_connected(two.id) && !two.network.is_connected(one.id));
+    two.network.set_generation(7);
+    harness.set_peers(&two, &[1]);
+    one.wait_for_event(PeerEvent::Connected(two.id)).await;
 }
 
 async fn round_trip_time_is_known_only_for_connected_peers<H: Harness>() {

@@ -42,7 +42,6 @@ fn start(node: u16, cluster_id: [u8; 16], identity: Identity) -> Arc<QuicNetwork
     let network = QuicNetwork::bind(QuicConfig {
         node: NodeId(node),
         cluster_id,
-        incarnation: 1,
         listen: "127.0.0.1:0".parse().unwrap(),
         identity,
         limits: QuicLimits::default(),

@@ -144,14 +144,10 @@ async fn invalid_capabilities_are_rejected_with_close_code() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_incarnation_is_rejected() {
+async fn other_recovery_generation_is_rejected() {
     let fixture = Fixture::new().await;
-    let newer = RawHello { incarnation: 5, ..RawHello::new(ATTACKER) };
-    let mut bytes = [0; 60];
-    let raw = fixture.connect_raw(ATTACKER).await;
-    raw.send_hello(&newer.encode()).await.read_exact(&mut bytes).await.unwrap();
-    let older = RawHello { incarnation: 4, ..newer };
-    assert_eq!(fixture.rejection_code(ATTACKER, &older.encode()).await, 19);
+    let hello = RawHello { generation: 5, ..RawHello::new(ATTACKER) };
+    assert_eq!(fixture.rejection_code(ATTACKER, &hello.encode()).await, 25);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -281,11 +277,7 @@ async fn random_garbage_does_not_affect_other_peers() {
         let raw = fixture.connect_raw(ATTACKER).await;
         if rng.random_bool(0.3) {
             let mut hello = RawHello::new(ATTACKER).encode();
-            // Corrupt a random byte of the handshake frame, except for the 4-byte `incarnation`
-            // counter. If the node under test saw a higher counter, it would reject the handshakes
-            // in later rounds as outdated.
-            let offset = rng.random_range(0..hello.len() - 4);
-            let offset = if offset < 21 { offset } else { offset + 4 };
+            let offset = rng.random_range(0..hello.len());
             hello[offset] ^= rng.random_range(1..=255u8);
             let mut server_hello = raw.send_hello(&hello).await;
             // The target may reject the corrupted handshake, accept it or wait for more data. Any

@@ -73,7 +73,7 @@ async fn nodes_that_dial_each_other_at_once_keep_their_first_connection() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn renewed_identity_applies_only_to_new_connections() {
     let mut harness = QuicHarness::new(10);
-    let renewed = harness.bind_with(NodeId(5), 1, QuicLimits::default(), test_capabilities());
+    let renewed = harness.bind_with(NodeId(5), QuicLimits::default(), test_capabilities());
     let (handler, _observed) = TestHandler::new();
     renewed.serve(handler as _);
     let mut old = harness.start_node(2, &[5]);
@@ -164,7 +164,7 @@ impl Handler for PanickingHandler {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn panic_in_peer_actor_fails_network() {
     let mut harness = QuicHarness::new(10);
-    let network = harness.bind_with(NodeId(1), 0, QuicLimits::default(), test_capabilities());
+    let network = harness.bind_with(NodeId(1), QuicLimits::default(), test_capabilities());
     network.serve(Arc::new(PanickingHandler));
     let two = harness.start_node(2, &[1]);
     network.set_peers(vec![(two.id, harness.address(two.id))]);
@@ -186,7 +186,6 @@ fn bind(node: u16, identity: Identity) -> Result<Arc<QuicNetwork>, BindError> {
     QuicNetwork::bind(QuicConfig {
         node: NodeId(node),
         cluster_id: CLUSTER,
-        incarnation: 0,
         listen: "127.0.0.1:0".parse().unwrap(),
         identity,
         limits: QuicLimits::default(),
@@ -223,7 +222,6 @@ async fn bind_fails_when_port_is_in_use() {
     let second = QuicNetwork::bind(QuicConfig {
         node: NodeId(2),
         cluster_id: CLUSTER,
-        incarnation: 0,
         listen: first.local_addr(),
         identity: authority.issue_for_node(NodeId(2), CLUSTER),
         limits: QuicLimits::default(),

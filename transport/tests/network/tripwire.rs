@@ -113,7 +113,6 @@ async fn node_in_a_child_process() {
     let network = QuicNetwork::bind(QuicConfig {
         node: NodeId(id.parse().unwrap()),
         cluster_id: CLUSTER,
-        incarnation: 1,
         listen: "127.0.0.1:0".parse().unwrap(),
         identity: Identity::from_pem(chain.as_bytes(), key.as_bytes(), roots.as_bytes()).unwrap(),
         limits: QuicLimits::default(),

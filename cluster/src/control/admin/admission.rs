@@ -26,7 +26,7 @@ use crate::{
         Enrollment, MetadataCommand, MetadataOutcome, group_ids::METADATA_GROUP,
         member::ClusterMember, topology::Topology,
     },
-    process::Process,
+    process::{Process, storage_id},
     replication::{
         membership::Membership,
         raft::{EntryResponse, RaftGroup},
@@ -100,6 +100,10 @@ impl Request for Applicant {
             admission.add_candidate(call.from, self);
             return Some(JoinResponse::NoCluster(admission.candidates()));
         };
+        // A node that missed a quorum recovery must give no orders to a recovered node.
+        if self.generation > storage_id::generation(&admission.replicas.stores) {
+            return None;
+        }
         // A member asks when it is out of touch, for example because it has a new address.
         let stored_id = topology.member(call.from).and_then(|member| member.storage_id);
         if let Some(address) = self.address.as_ref().filter(|_| stored_id == Some(self.storage_id))
@@ -250,7 +254,7 @@ impl Admission {
             Decision::Erase => return JoinResponse::Erase,
             Decision::Wait(reason) => Err(reason),
         };
-        result.map_or_else(JoinResponse::Wait, |()| self.peers(&topology))
+        result.map_or_else(JoinResponse::Wait, |()| self.peers(&topology, applicant))
     }
 
     /// Redirects to the leader if possible. Otherwise gives only responses that are harmless if the
@@ -272,7 +276,7 @@ impl Admission {
             .filter(|leader| self.membership.network.is_connected(*leader))
             .and_then(|leader| topology.member(leader));
         match (decide(topology, node, applicant), leader) {
-            (Decision::Connect, None) => self.peers(topology),
+            (Decision::Connect, None) => self.peers(topology, applicant),
             (_, Some(leader)) => JoinResponse::Redirect(leader.address.clone()),
             (Decision::Replace, None) if applicant.has_waited => {
                 JoinResponse::Wait(WaitReason::DiskLostWithoutMajority)
@@ -283,13 +287,15 @@ impl Admission {
     }
 
     /// Lists the members with their stored addresses, and then with any other known addresses.
-    fn peers(&self, topology: &Topology) -> JoinResponse {
+    fn peers(&self, topology: &Topology, applicant: &Applicant) -> JoinResponse {
+        let generation = storage_id::generation(&self.replicas.stores);
+        if applicant.generation != generation && applicant.disk != DiskContent::Empty {
+            return JoinResponse::Wait(WaitReason::Unrecovered);
+        }
         let stored = topology.members.iter().map(|member| (member.id, member.address.clone()));
-        let mut peers = Vec::from_iter(stored.chain(self.membership.address_hints()));
-        peers.retain(|(node, _)| {
-            topology.member(*node).is_some() && !self.membership.is_lost(*node)
-        });
-        JoinResponse::Peers(peers)
+        let mut hints = self.membership.address_hints();
+        hints.retain(|(node, _)| topology.member(*node).is_some());
+        JoinResponse::Peers { peers: stored.chain(hints).collect(), generation }
     }
 
     async fn replace(
@@ -344,11 +350,11 @@ impl Admission {
                 }
             }
             // A member that has data is not the process that was blocked.
-            JoinResponse::Peers(_) if applicant.disk == DiskContent::Empty => {
+            JoinResponse::Peers { .. } if applicant.disk == DiskContent::Empty => {
                 self.blocked.lock().remove(&node);
             }
             JoinResponse::Wait(_)
-            | JoinResponse::Peers(_)
+            | JoinResponse::Peers { .. }
             | JoinResponse::NoCluster(_)
             | JoinResponse::Redirect(_) => {}
         }

@@ -116,10 +116,8 @@ impl Request for Join {
             }
             Ok(outcome) => Ok(JoinDecision::Rejected(outcome)),
             Err(MetadataError::NotLeader(Some(leader))) => Err(match topology.member(leader) {
-                Some(member) if !client.membership.is_lost(leader) => {
-                    MetadataError::LeaderAt(leader, member.address.clone())
-                }
-                _ => MetadataError::NotLeader(Some(leader)),
+                Some(member) => MetadataError::LeaderAt(leader, member.address.clone()),
+                None => MetadataError::NotLeader(Some(leader)),
             }),
             Err(error) => Err(error),
         })

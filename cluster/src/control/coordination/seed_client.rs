@@ -24,7 +24,7 @@ use crate::{
         group_ids::{METADATA_GROUP, QUARANTINE_GROUPS},
         member::MemberState,
     },
-    process::{NodeFailure, Process},
+    process::{NodeFailure, Process, storage_id},
     replication::{membership::Membership, replicas::Replicas},
     rpc::{
         call_as_guest,
@@ -95,7 +95,7 @@ impl SeedClient {
                         }
                         response => response,
                     };
-                    self.on_response(response);
+                    self.on_response(response).await;
                 }
             }
         }
@@ -149,7 +149,6 @@ impl SeedClient {
                 self.membership.add_address_hint(responders[0], &address);
             }
             match response {
-                Ok((responders, _)) if self.membership.is_lost(responders[0]) => {}
                 Ok((_, JoinResponse::NoCluster(known))) => candidates.extend(known),
                 Ok((_, JoinResponse::Redirect(_) | JoinResponse::Wait(WaitReason::NoLeader))) => {
                     reason = WaitReason::NoLeader;
@@ -161,7 +160,7 @@ impl SeedClient {
                 Ok((responders, decision)) => {
                     let members = self.other_members();
                     if responders.iter().any(|node| members.contains_key(node)) {
-                        if responders.len() > 1 || !matches!(decision, JoinResponse::Peers(_)) {
+                        if responders.len() > 1 || !matches!(decision, JoinResponse::Peers { .. }) {
                             return decision;
                         }
                         // This may come from a node that was removed too, and does not know it.
@@ -172,7 +171,7 @@ impl SeedClient {
                     // may still need this node's replicas, so connect, but accept no other order.
                     let detector = self.membership.detector.lock();
                     has_only_strangers = !members.keys().any(|node| detector.is_live(*node));
-                    if has_only_strangers && matches!(decision, JoinResponse::Peers(_)) {
+                    if has_only_strangers && matches!(decision, JoinResponse::Peers { .. }) {
                         return decision;
                     }
                 }
@@ -248,6 +247,7 @@ impl SeedClient {
             address: config.address.clone(),
             zone: config.zone.clone(),
             storage_id: self.process.storage_id,
+            generation: storage_id::generation(&self.replicas.stores),
             disk: disk_content(&self.membership, &self.replicas),
             boot_id: self.process.boot_id,
             features: config.features,
@@ -258,10 +258,11 @@ impl SeedClient {
         }
     }
 
-    fn on_response(&self, response: JoinResponse) {
+    async fn on_response(&self, response: JoinResponse) {
         let membership = &self.membership;
         match response {
-            JoinResponse::Peers(peers) => {
+            JoinResponse::Peers { peers, generation } => {
+                self.adopt_generation(generation).await;
                 membership.set_wait_reason(None);
                 for (node, address) in peers {
                     membership.add_discovered_peer(node, address);
@@ -285,6 +286,25 @@ impl SeedClient {
                 self.on_no_decision(WaitReason::NoCluster);
             }
             JoinResponse::Redirect(_) => {}
+        }
+    }
+
+    /// Adopts the recovery generation of the cluster that has accepted this node, if the node has
+    /// no data. After a crash, a node that is still empty gets the generation again.
+    async fn adopt_generation(&self, generation: u32) {
+        let (membership, stores) = (&self.membership, &self.replicas.stores);
+        if generation <= storage_id::generation(stores)
+            || disk_content(membership, &self.replicas) != DiskContent::Empty
+        {
+            return;
+        }
+        // Disconnect before the write, so that no node of the old generation fills the disk.
+        membership.network.set_generation(generation);
+        match storage_id::save(stores, self.process.storage_id, generation).await {
+            Ok(()) => membership.connect_peers(),
+            Err(error) => {
+                self.process.fail(NodeFailure::DiskUnusable { reason: error.to_string().into() });
+            }
         }
     }
 

@@ -18,7 +18,7 @@ use crate::{
     metadata::group_ids::{LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP},
     process::Process,
     replication::{
-        membership::{Membership, PendingRecovery},
+        membership::Membership,
         raft::{ReplicaGate, RollbackGate},
         replicas::Replicas,
     },
@@ -38,8 +38,6 @@ pub(crate) struct LocalRecord {
     /// The local replicas that were rolled back to an older disk state. This is the saved copy of
     /// [`RollbackGate::rolled_back`].
     pub(crate) rolled_back: BTreeMap<GroupId, u32>,
-    /// The saved copy of [`Membership::pending_recovery`].
-    pub(crate) recovery: Option<PendingRecovery>,
 }
 
 impl LocalRecord {
@@ -125,24 +123,24 @@ impl IntegrityChecker {
     }
 }
 
-/// Resets a stopped node's counters for detecting disk rollbacks, and records `recovery`. Called
-/// when an operator has accepted the current contents of the node's disk.
+/// Resets a stopped node's counters for detecting disk rollbacks. Called when an operator has
+/// accepted the current contents of the node's disk.
 ///
-/// The node's own counter moves to at least `wall_ms`, which exceeds the values that peers remember.
-/// A lost node that returns therefore cannot make this disk look rolled back.
+/// The replicas of the `intact` groups stay marked as rolled back, because nothing else keeps them
+/// from voting. The node's own counter moves to at least `wall_ms`, which exceeds the values that
+/// peers remember.
 pub(crate) async fn reset_counters(
     log: &dyn LogStore,
     wall_ms: u64,
-    recovery: PendingRecovery,
+    intact: &BTreeSet<GroupId>,
 ) -> Result<(), Error> {
-    let counter = LocalRecord::load(log).counter.max(wall_ms);
-    for group in [LOCAL_COUNTER_GROUP, PEER_COUNTERS_GROUP] {
-        if log.groups().contains(&group) {
-            write_durably(log, |log, done| log.drop_group(group, done)).await?;
-        }
-    }
-    let own = LocalRecord { counter, rolled_back: BTreeMap::new(), recovery: Some(recovery) };
-    write_record(log, LOCAL_COUNTER_GROUP, &own).await
+    let mut own = LocalRecord::load(log);
+    own.counter = own.counter.max(wall_ms);
+    own.rolled_back.retain(|group, _| {
+        intact.contains(group) || (*group == RollbackGate::FORGOTTEN_REPLICAS && !intact.is_empty())
+    });
+    replace_record(log, LOCAL_COUNTER_GROUP, &own).await?;
+    replace_record(log, PEER_COUNTERS_GROUP, &PeerRecord::new()).await
 }
 
 /// Reads a record that `write_record` saved in the log store. Such records are stored in place of
@@ -160,4 +158,18 @@ pub(super) async fn write_record(
 ) -> Result<(), Error> {
     let bytes = rmp_serde::to_vec(record).expect("serializing plain data to memory cannot fail");
     write_durably(log, |log, done| log.save_vote(group, bytes.into(), done)).await
+}
+
+/// Like [`write_record`], for a group that holds nothing but the record.
+pub(super) async fn replace_record(
+    log: &dyn LogStore,
+    group: GroupId,
+    record: &(impl Serialize + Sync),
+) -> Result<(), Error> {
+    // The log store rejects writes to a group with corrupt records, so delete the group before
+    // writing the new record.
+    if log.corruption(group).is_some() {
+        write_durably(log, |log, done| log.drop_group(group, done)).await?;
+    }
+    write_record(log, group, record).await
 }

@@ -12,7 +12,7 @@ use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use super::checker::{IntegrityChecker, LocalRecord, write_record};
+use super::checker::{IntegrityChecker, LocalRecord, replace_record};
 use crate::{
     metadata::{
         group_ids::{
@@ -25,7 +25,6 @@ use crate::{
         replicas::QuarantineReason,
     },
     rpc::{Call, Request},
-    runtime::write_durably,
     telemetry::metrics,
 };
 
@@ -213,9 +212,7 @@ impl CounterWriter {
         // rollback, the counter is raised to the value that peers remember. Saving that value
         // without the list would hide the rollback.
         let counter = self.next_counter(checker);
-        let rolled_back = checker.gate.rolled_back.read().clone();
-        let recovery = checker.membership.pending_recovery.lock().clone();
-        let own = LocalRecord { counter, rolled_back, recovery };
+        let own = LocalRecord { counter, rolled_back: checker.gate.rolled_back.read().clone() };
         if own != checker.counters.lock().local {
             replace_record(log, LOCAL_COUNTER_GROUP, &own).await?;
             checker.counters.lock().local = own;
@@ -259,27 +256,12 @@ impl CounterWriter {
     }
 }
 
-async fn replace_record(
-    log: &dyn LogStore,
-    group: GroupId,
-    record: &(impl Serialize + Sync),
-) -> Result<(), Error> {
-    // The log store rejects writes to a group with corrupt records, so delete the group before
-    // writing the new record.
-    if log.corruption(group).is_some() {
-        write_durably(log, |log, done| log.drop_group(group, done)).await?;
-    }
-    write_record(log, group, record).await
-}
-
 #[cfg(test)]
 mod tests {
     use heliograph_storage::MAX_VOTE_BYTES;
 
     use super::*;
-    use crate::{
-        recovery::integrity::checker::PeerRecord, replication::membership::PendingRecovery,
-    };
+    use crate::recovery::integrity::checker::PeerRecord;
 
     #[test]
     fn largest_records_fit_in_vote_record() {
@@ -287,9 +269,7 @@ mod tests {
         let peers: PeerRecord = nodes.map(|node| (node, (u32::MAX, u64::MAX))).collect();
         assert!(rmp_serde::to_vec(&peers).unwrap().len() <= MAX_VOTE_BYTES);
         let rolled_back = (0..=256).map(|group| (GroupId(group), u32::MAX)).collect();
-        let recovery =
-            PendingRecovery { end: (u64::MAX, u64::MAX), lost: peers.into_keys().collect() };
-        let own = LocalRecord { counter: u64::MAX, rolled_back, recovery: Some(recovery) };
+        let own = LocalRecord { counter: u64::MAX, rolled_back };
         assert!(rmp_serde::to_vec(&own).unwrap().len() <= MAX_VOTE_BYTES);
     }
 }

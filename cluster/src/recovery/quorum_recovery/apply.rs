@@ -1,6 +1,6 @@
 //! Writes a recovery plan to the survivors' logs.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use openraft::EntryPayload;
 
@@ -15,18 +15,15 @@ use crate::{
         group_ids::{METADATA_GROUP, shard_of},
         group_placement::Replica,
     },
+    process::storage_id,
     recovery::integrity,
-    replication::{
-        membership::PendingRecovery,
-        raft::{
-            EntryData, GroupLog, Payload, encode_split, forced_membership, incarnation_of, node_of,
-        },
+    replication::raft::{
+        EntryData, GroupLog, Payload, encode_split, forced_membership, incarnation_of, node_of,
     },
 };
 
-/// Carries out a quorum recovery by appending the planned entries to the logs of the surviving
-/// nodes. The metadata group is written last, so an interrupted recovery can be repeated with a new
-/// plan.
+/// Carries out a quorum recovery. Gives the survivors a new recovery generation, and appends the
+/// planned entries to their logs. An interrupted recovery can be repeated with a new plan.
 ///
 /// Each recovered shard starts a new epoch at `wall_ms`, the current time in milliseconds since
 /// 1970.
@@ -38,23 +35,43 @@ pub async fn apply(
     survivors: &[Survivor],
     wall_ms: u64,
 ) -> Result<(), RecoveryError> {
-    let meta = plan.meta();
-    let command = MetadataCommand::Recover {
-        removed: plan.removed.clone(),
-        groups: plan.lost_groups().map(|group| (group.group, replicas(group))).collect(),
-    };
-    let steps = plan.split_steps.iter();
-    let steps = steps.map(|&(parent, child, step)| MetadataCommand::Split { parent, child, step });
-    let mut entries = Vec::from_iter(meta.lost_quorum.then(|| membership_payload(meta)));
-    entries.extend(steps.chain([command]).map(|it| EntryPayload::Normal(EntryData(it.encode()))));
-    let recovery = PendingRecovery {
-        end: (meta.forced_term, meta.source().last_index + entries.len() as u64),
-        lost: plan.topology.lost_nodes().chain(plan.removed.iter().copied()).collect(),
-    };
-    for Survivor { node, stores } in survivors {
-        let reset = integrity::reset_counters(stores.log.as_ref(), wall_ms, recovery.clone()).await;
-        reset.map_err(|error| storage_error(*node, METADATA_GROUP, &error))?;
+    let generation = |survivor: &Survivor| storage_id::generation(&survivor.stores);
+    let newest = survivors.iter().map(generation).max().unwrap_or(0);
+    // The time keeps two separate recoveries of one cluster from choosing the same generation.
+    let next = u32::try_from(wall_ms / 1000).unwrap_or(0).max(newest + 1);
+    // No log may change before its node refuses the lost nodes. Survivors that missed an earlier
+    // recovery keep their generation until the end, so that a repeated plan still recognizes them.
+    for survivor in survivors {
+        if generation(survivor) == newest {
+            save_generation(survivor, next).await?;
+        }
     }
+    if plan.lost_groups().next().is_some() {
+        append_entries(plan, survivors, wall_ms).await?;
+    }
+    let intact = plan.groups.iter().filter(|group| !group.lost_quorum);
+    let intact = BTreeSet::from_iter(intact.map(|group| group.group));
+    for survivor in survivors {
+        let reset = integrity::reset_counters(survivor.stores.log.as_ref(), wall_ms, &intact).await;
+        reset.map_err(|error| storage_error(survivor.node, METADATA_GROUP, &error))?;
+        save_generation(survivor, next).await?;
+    }
+    Ok(())
+}
+
+async fn save_generation(survivor: &Survivor, generation: u32) -> Result<(), RecoveryError> {
+    // A node that has never started adopts the generation when it joins.
+    let Some(id) = storage_id::load(&survivor.stores) else { return Ok(()) };
+    let saved = storage_id::save(&survivor.stores, id, generation).await;
+    saved.map_err(|error| storage_error(survivor.node, METADATA_GROUP, &error))
+}
+
+/// Appends the planned entries. The metadata group is last, because it completes the recovery.
+async fn append_entries(
+    plan: &RecoveryPlan,
+    survivors: &[Survivor],
+    wall_ms: u64,
+) -> Result<(), RecoveryError> {
     for group in plan.lost_groups().filter(|group| group.group != METADATA_GROUP) {
         if group.rebuilt_from.is_some()
             && let Some(split) = shard_of(group.group).and_then(|it| plan.topology.split_of(it))
@@ -69,6 +86,15 @@ pub async fn apply(
         entries.push(new_epoch_payload(wall_ms));
         force_append(group, survivors, entries).await?;
     }
+    let meta = plan.meta();
+    let command = MetadataCommand::Recover {
+        removed: plan.removed.clone(),
+        groups: plan.lost_groups().map(|group| (group.group, replicas(group))).collect(),
+    };
+    let steps = plan.split_steps.iter();
+    let steps = steps.map(|&(parent, child, step)| MetadataCommand::Split { parent, child, step });
+    let mut entries = Vec::from_iter(meta.lost_quorum.then(|| membership_payload(meta)));
+    entries.extend(steps.chain([command]).map(|it| EntryPayload::Normal(EntryData(it.encode()))));
     force_append(meta, survivors, entries).await
 }
 

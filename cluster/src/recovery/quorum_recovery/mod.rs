@@ -11,8 +11,8 @@
 //! In each group without a quorum, the survivor with the most up-to-date log gets a new membership
 //! entry that lists only survivors. The entry's term is above every known term. Under Raft's rules
 //! only that survivor can become leader, and the others adopt its log. The metadata group also gets
-//! a command that removes the lost nodes. Every survivor gets a record of the lost nodes, so that
-//! it rejects their connections even before it has applied that command.
+//! a command that removes the lost nodes. Every survivor gets a new recovery generation, so that it
+//! refuses all nodes whose data the recovery has not seen.
 
 mod apply;
 mod plan;
@@ -63,6 +63,17 @@ pub enum RecoveryError {
          replicas of the affected shards"
     )]
     TooManyMetadataSurvivors,
+    /// Survivors with outdated replicas could elect a leader that lacks accepted messages.
+    #[error(
+        "outdated replicas of {group} could outvote the newest one: leave out the data directory \
+         of node {node}"
+    )]
+    StaleReplica {
+        /// The group's display name, such as `shard 3`.
+        group: String,
+        /// The node with the most outdated of those replicas.
+        node: NodeId,
+    },
     /// One of the survivors is not a member, or an earlier recovery has declared it lost.
     #[error("node {0} is not a member of the cluster: leave out its data directory")]
     UnknownNode(NodeId),

@@ -98,8 +98,8 @@ impl RecoveryPlan {
 ///
 /// # Errors
 /// Returns [`RecoveryError::QuorumNotLost`] if no recovery is needed. Returns
-/// [`RecoveryError::UnknownNode`], [`RecoveryError::NoSurvivor`] or
-/// [`RecoveryError::TooManyMetadataSurvivors`] if these survivors cannot be recovered.
+/// [`RecoveryError::UnknownNode`], [`RecoveryError::NoSurvivor`], [`RecoveryError::StaleReplica`]
+/// or [`RecoveryError::TooManyMetadataSurvivors`] if these survivors cannot be recovered.
 pub fn plan(survey: &Survey, survivors: &[NodeId]) -> Result<RecoveryPlan, RecoveryError> {
     let mut topology = survey.topology.clone();
     let is_unknown = |node: &&NodeId| topology.member(**node).is_none_or(ClusterMember::is_barred);
@@ -125,7 +125,9 @@ pub fn plan(survey: &Survey, survivors: &[NodeId]) -> Result<RecoveryPlan, Recov
     let plan =
         RecoveryPlan { survivors: survivors.to_vec(), removed, groups, topology, split_steps };
     if plan.lost_groups().next().is_none() {
-        return Err(RecoveryError::QuorumNotLost);
+        // Survivors with different generations refuse each other until they get a common one.
+        let is_mixed = survey.generations.len() > 1;
+        return is_mixed.then_some(plan).ok_or(RecoveryError::QuorumNotLost);
     }
     if !plan.meta().lost_quorum && can_elect_without_source(plan.meta()) {
         return Err(RecoveryError::TooManyMetadataSurvivors);
@@ -215,18 +217,30 @@ fn group_plan(
     let best = replica_reports.iter().find(|report| report.is_voter());
     let best = best.ok_or_else(|| no_survivor(group))?;
     let voter_nodes = BTreeSet::from_iter(best.voters.iter().flatten().copied().map(node_of));
+    // Such a replica may have followed the lost nodes since an earlier recovery.
+    let missed_recovery =
+        |it: &ReplicaReport| it.generation < best.generation && it.last_term < best.last_term;
+    let is_stale = |it: &ReplicaReport| it.is_rolled_back || missed_recovery(it);
     let stored = replica_reports.iter().map(ReplicaReport::raft_id);
     let (voters, others): (BTreeSet<u64>, BTreeSet<u64>) =
         stored.partition(|replica| voter_nodes.contains(&node_of(*replica)));
     let survivors = Vec::from_iter(voters.iter().copied().map(node_of));
     let would_run = |report: &&ReplicaReport| {
         let assigned = topology.placement_of(group).and_then(|it| it.replica_of(report.node));
-        assigned.is_some_and(|it| it.incarnation == report.incarnation) && !report.is_rolled_back
+        assigned.is_some_and(|it| it.incarnation == report.incarnation) && !is_stale(report)
     };
     let running = replica_reports.iter().filter(would_run).map(ReplicaReport::raft_id);
     let has_quorum = is_quorum(&best.voters, &running.chain(expected.iter().copied()).collect());
+    let rivals = replica_reports.iter().filter(|it| it.node != best.node);
+    let electors = rivals.clone().filter(|it| !has_quorum || is_stale(it));
+    let electors = BTreeSet::from_iter(electors.map(ReplicaReport::raft_id));
+    let can_win =
+        |it: &&ReplicaReport| is_stale(it) && it.is_voter() && is_quorum(&it.voters, &electors);
+    if let Some(stale) = rivals.rev().find(can_win) {
+        return Err(RecoveryError::StaleReplica { group: group_name(group), node: stale.node });
+    }
     let term = replica_reports.iter().map(|report| report.term).max().unwrap_or(0);
-    let plan = GroupPlan {
+    let mut plan = GroupPlan {
         name: group_name(group),
         group,
         lost_quorum: false,
@@ -240,7 +254,15 @@ fn group_plan(
         missing_splits: Vec::new(),
         voters,
     };
-    Ok(GroupPlan { lost_quorum: !has_quorum && !can_elect_without_source(&plan), ..plan })
+    plan.lost_quorum = !has_quorum && !can_elect_without_source(&plan);
+    if plan.lost_quorum {
+        // A voter that has diverged could block the group, and could then never be replaced.
+        for report in replica_reports.iter().filter(|it| missed_recovery(it)) {
+            plan.voters.remove(&report.raft_id());
+            plan.survivors.retain(|node| *node != report.node);
+        }
+    }
+    Ok(plan)
 }
 
 /// Returns `true` if `present` contains a majority of each voter set.
@@ -294,6 +316,7 @@ mod tests {
             learners: BTreeSet::new(),
             incarnation: 0,
             is_rolled_back: false,
+            generation: 0,
         }
     }
 
@@ -315,7 +338,7 @@ mod tests {
         if !shard.is_empty() {
             groups.insert(GroupId(1), shard);
         }
-        Survey { groups, topology, splits: Default::default() }
+        Survey { groups, topology, splits: Default::default(), generations: [0].into() }
     }
 
     const ALL_NODES: [u16; 5] = [1, 2, 3, 4, 5];
@@ -420,6 +443,24 @@ mod tests {
         let shard = vec![replica_report(1, (7, 50), &[1, 2, 3]), stale(2), stale(3)];
         let error = plan(&survey(meta, shard), &[1, 2, 3].map(node)).unwrap_err().to_string();
         assert!(error.contains("leave out the data directory of node 3"), "{error}");
+    }
+
+    #[test]
+    fn mixed_generations_need_a_recovery_even_with_a_quorum() {
+        let meta = [1, 2, 3].map(|id| replica_report(id, (4, 9), &ALL_NODES)).to_vec();
+        let shard = [1, 2, 3].map(|id| replica_report(id, (7, 50), &[1, 2, 3])).to_vec();
+        let survey = Survey { generations: [0, 5].into(), ..survey(meta, shard) };
+        assert_eq!(plan(&survey, &[1, 2, 3].map(node)).unwrap().lost_groups().count(), 0);
+    }
+
+    #[test]
+    fn replica_that_missed_a_recovery_is_no_longer_a_voter() {
+        let meta = vec![replica_report(1, (4, 9), &ALL_NODES)];
+        let recovered = ReplicaReport { generation: 5, ..replica_report(1, (1007, 52), &[1, 3]) };
+        let shard = vec![recovered, replica_report(3, (8, 90), &[1, 2, 3])];
+        let plan = plan(&survey(meta, shard), &[node(1), node(3)]).unwrap();
+        assert!(plan.groups[1].lost_quorum);
+        assert_eq!(plan.groups[1].voters, raft_ids(&[1]));
     }
 
     #[test]

@@ -62,6 +62,9 @@ pub struct ReplicaReport {
     /// Whether the node has stopped the replica because its disk was rolled back.
     #[serde(skip)]
     pub(super) is_rolled_back: bool,
+    /// The recovery generation of the replica's node.
+    #[serde(skip)]
+    pub(super) generation: u32,
 }
 
 impl ReplicaReport {
@@ -85,6 +88,8 @@ pub struct Survey {
     pub topology: Topology,
     /// The splits that the most up-to-date surviving voter of each shard has seen.
     pub(super) splits: BTreeMap<ShardId, SplitProgress>,
+    /// The recovery generations of the survivors that have ever started.
+    pub(super) generations: BTreeSet<u32>,
 }
 
 /// Reads the state of all survivors. Makes no changes other than those that their next start would
@@ -130,7 +135,9 @@ pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
         let progress = SplitProgress::read(stores, &topology, shard).await;
         splits.insert(shard, progress.map_err(|error| storage_error(best.node, *group, &error))?);
     }
-    let survey = Survey { groups, topology, splits };
+    let started = survivors.iter().filter(|it| storage_id::load(&it.stores).is_some());
+    let generations = started.map(|it| storage_id::generation(&it.stores)).collect();
+    let survey = Survey { groups, topology, splits, generations };
     let replaced = survivors.iter().find(|survivor| is_replaced(survivor, &survey));
     replaced.map_or(Ok(survey), |survivor| Err(RecoveryError::ReplacedDisk(survivor.node)))
 }
@@ -184,6 +191,7 @@ async fn inspect_replica(survivor: &Survivor, group: GroupId) -> io::Result<Opti
         learners: membership.learner_ids().collect(),
         incarnation: log.incarnation(),
         is_rolled_back: rolled_back.get(&group) == Some(&log.incarnation()),
+        generation: storage_id::generation(stores),
     }))
 }
 

@@ -22,7 +22,6 @@ use heliograph_cluster_api::{Connectivity, Secrets};
 use heliograph_storage::LogPosition;
 use heliograph_transport::{Network, NodeId};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use self::{
@@ -46,18 +45,6 @@ const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of further addresses to try for one peer. Each costs a handshake per connection attempt.
 const MAX_ADDRESS_HINTS: usize = 3;
 
-/// A quorum recovery that this node's metadata replica has not applied yet.
-///
-/// Only one survivor's metadata log gets the recovery's entries. The other survivors need this
-/// record to refuse the lost nodes until they have received those entries.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PendingRecovery {
-    /// The term and the index of the recovery's last entry in the metadata log.
-    pub(crate) end: (u64, u64),
-    /// The nodes that this recovery or an earlier one has declared lost.
-    pub(crate) lost: BTreeSet<NodeId>,
-}
-
 component! {
     /// The members of the cluster, the network that reaches them, and what their heartbeats
     /// reported.
@@ -69,7 +56,6 @@ component! {
         /// The topology at the end of the metadata log at startup, with the position of that end.
         /// The voters may have changed since the checkpoint, and only a leader can apply the log.
         pub(crate) logged_topology: Mutex<Option<(LogPosition, Arc<Topology>)>>,
-        pub(crate) pending_recovery: Mutex<Option<PendingRecovery>>,
         /// Paces the transfers of snapshots and missing blobs between this node and its peers.
         pub(crate) catch_up: Arc<CatchUpLimiter> =
             CatchUpLimiter::new(network, &topology.subscribe()),
@@ -126,22 +112,11 @@ impl Membership {
         logged.into_iter().chain(self.topology()).max_by_key(|topology| topology.version)
     }
 
-    /// Forgets the logged topology and the pending recovery once their entries are applied, or
-    /// replaced in a later term.
+    /// Forgets the logged topology once its entries are applied, or replaced in a later term.
     pub(crate) fn on_metadata_applied(&self, applied: LogPosition) {
-        let logged = self.logged_topology.lock().take_if(|(end, _)| *end <= applied);
-        let applied = (applied.term, applied.index);
-        let recovery = self.pending_recovery.lock().take_if(|it| it.end <= applied);
-        if logged.is_some() || recovery.is_some() {
+        if self.logged_topology.lock().take_if(|(end, _)| *end <= applied).is_some() {
             self.connect_peers();
         }
-    }
-
-    /// Returns `true` if a quorum recovery has declared `node` lost. Such a node may still run, and
-    /// may even have a quorum of the old voters.
-    pub(crate) fn is_lost(&self, node: NodeId) -> bool {
-        self.newest_topology().is_some_and(|it| it.lost_nodes().any(|lost| lost == node))
-            || self.pending_recovery.lock().as_ref().is_some_and(|it| it.lost.contains(&node))
     }
 
     /// Returns the cluster's secrets, or `None` if this node has none or a peer has newer secrets.
@@ -169,9 +144,6 @@ impl Membership {
                 peers.entry(member.id).or_insert_with(|| member.address.clone());
             }
         }
-        // Discovered peers are exempt, because a lost node's id may have rejoined with an empty
-        // disk while this node was down. No node recommends a peer that it knows to be lost.
-        peers.retain(|node, _| !self.is_lost(*node));
         for (node, address) in &*self.discovered_peers.lock() {
             peers.entry(*node).or_insert_with(|| address.clone());
         }

@@ -445,6 +445,8 @@ mod tests {
 
         fn set_peers(&self, _: Vec<(NodeId, String)>) {}
 
+        fn set_generation(&self, _: u32) {}
+
         fn is_connected(&self, _: NodeId) -> bool {
             true
         }

@@ -81,17 +81,12 @@ impl Topology {
         self.extensions.removed.insert(node, removal);
     }
 
-    /// Returns the members and former members that a quorum recovery has declared lost.
-    pub fn lost_nodes(&self) -> impl Iterator<Item = NodeId> {
-        let removed = self.extensions.removed.iter().filter(|(_, it)| **it == Removal::Lost);
-        let barred = self.members.iter().filter(|member| member.is_barred());
-        removed.map(|(node, _)| *node).chain(barred.map(|member| member.id))
-    }
-
     /// Fails if quorum recovery has declared `node` lost. A join token cannot bring such a node
     /// back, because a token does not prove that the node's disk is empty.
     pub(super) fn check_not_lost(&self, node: NodeId) -> Result<(), MetadataOutcome> {
-        match self.lost_nodes().any(|lost| lost == node) {
+        let is_lost = self.extensions.removed.get(&node) == Some(&Removal::Lost)
+            || self.member(node).is_some_and(ClusterMember::is_barred);
+        match is_lost {
             true => Err(MetadataOutcome::RemovedByRecovery(node)),
             false => Ok(()),
         }

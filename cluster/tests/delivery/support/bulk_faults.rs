@@ -184,6 +184,10 @@ impl Network for FaultyNetwork {
         self.inner.set_peers(peers);
     }
 
+    fn set_generation(&self, generation: u32) {
+        self.inner.set_generation(generation);
+    }
+
     fn is_connected(&self, peer: NodeId) -> bool {
         self.inner.is_connected(peer)
     }

@@ -100,12 +100,10 @@ pub struct QuicHarness {
 }
 
 impl QuicHarness {
-    /// Binds a QUIC network for node `id` with the given limits and capabilities. `incarnation` is
-    /// the counter that increases when a node's disk is replaced.
+    /// Binds a QUIC network for node `id` with the given limits and capabilities.
     pub fn bind_with(
         &mut self,
         id: NodeId,
-        incarnation: u32,
         limits: QuicLimits,
         capabilities: Capabilities,
     ) -> Arc<QuicNetwork> {
@@ -115,7 +113,6 @@ impl QuicHarness {
             let config = QuicConfig {
                 node: id,
                 cluster_id: CLUSTER,
-                incarnation,
                 listen: listen.unwrap_or_else(|| "127.0.0.1:0".parse().unwrap()),
                 identity: self.ca.issue_for_node(id, CLUSTER),
                 limits: limits.clone(),
@@ -164,7 +161,7 @@ impl Harness for QuicHarness {
     fn network_with(&mut self, id: NodeId, capabilities: Capabilities) -> Arc<dyn Network> {
         let limits =
             QuicLimits { max_calls_per_peer: self.max_calls_per_peer, ..QuicLimits::default() };
-        self.bind_with(id, 1, limits, capabilities)
+        self.bind_with(id, limits, capabilities)
     }
 
     fn address(&self, id: NodeId) -> String {

@@ -26,12 +26,12 @@ pub struct RawHello {
     pub version: u8,
     pub cluster_id: [u8; 16],
     pub node: u16,
-    pub incarnation: u32,
+    pub generation: u32,
 }
 
 impl RawHello {
     pub fn new(node: u16) -> Self {
-        Self { version: 2, cluster_id: CLUSTER, node, incarnation: 1 }
+        Self { version: 2, cluster_id: CLUSTER, node, generation: 0 }
     }
 
     /// Encodes the handshake frame for a control connection.
@@ -44,7 +44,7 @@ impl RawHello {
         let mut body = vec![self.version];
         body.extend(self.cluster_id);
         body.extend(self.node.to_be_bytes());
-        body.extend(self.incarnation.to_be_bytes());
+        body.extend(self.generation.to_be_bytes());
         body.push(0);
         body.extend([0; 34]);
         with_length_prefix(body)
