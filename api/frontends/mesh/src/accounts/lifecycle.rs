@@ -187,8 +187,9 @@ mod tests {
         let (plans, owner) = (PlanCatalog(vec![club]), account_entity("owner"));
         let mut world = TestWorld::default();
         world.transact(&owner, |txn| grant_plan(txn, "club", 1)).unwrap();
-        world.transact(&account_entity("0"), |txn| members::set_owner(txn, Some("owner"))).unwrap();
         for name in (0..members::MAX_MEMBERS).map(|number| number.to_string()) {
+            let member = account_entity(&name);
+            world.transact(&member, |txn| members::set_owner(txn, Some("owner"))).unwrap();
             assert!(world.transact(&owner, |txn| members::add(txn, &plans, (&name, ""))).unwrap());
         }
         for number in 1..=200 {

@@ -122,3 +122,67 @@ fn notify_member(txn: &mut Transaction<'_>, name: &str, grant: Option<PlanGrant>
 fn member_key(name: &str) -> String {
     format!("g/{name}")
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use heliograph_cluster_api::entities::HandlerRegistry;
+    use heliograph_testkit::{InMemoryEntities, TestEntity};
+
+    use super::*;
+    use crate::{
+        cluster::ClusterClient,
+        plan_catalog::Plan,
+        plans::{
+            grants::grant_plan,
+            quota::allow_node,
+            shared_allowlist::{linked_by_groups, shared_nodes},
+        },
+        test_world::TestWorld,
+    };
+
+    fn plans() -> PlanCatalog {
+        let (nodes, members) = (Some(1), Some(1));
+        PlanCatalog(vec![Plan { name: "club".into(), nodes, members, ..Plan::default() }])
+    }
+
+    #[test]
+    fn account_that_was_never_added_sends_nothing_to_owner() {
+        let mut stranger = TestEntity::new(account_entity("stranger"));
+        for owner in [Some("club"), None] {
+            let ((), change) = stranger.transact(|txn| set_owner(txn, owner)).unwrap();
+            assert!(change.outbox.is_empty());
+        }
+    }
+
+    #[test]
+    fn account_that_leaves_before_plan_arrives_frees_its_seat() {
+        let (mut world, club) = (TestWorld::default(), account_entity("club"));
+        world.transact(&club, |txn| grant_plan(txn, "club", 1)).unwrap();
+        for owner in [Some("club"), None] {
+            world.transact(&account_entity("bob"), |txn| set_owner(txn, owner)).unwrap();
+        }
+        assert!(world.transact(&club, |txn| add(txn, &plans(), ("bob", "Bob"))).unwrap());
+        assert!(world.transact(&club, list).unwrap().is_empty());
+    }
+
+    #[tokio::test]
+    async fn removed_member_loses_allowlist_before_it_learns_of_removal() {
+        // Without handlers, no message is ever processed.
+        let backend = Arc::new(InMemoryEntities::new(HandlerRegistry::default()));
+        let (cluster, plans) = (ClusterClient::in_memory(&backend), plans());
+        let (club, bob) = (account_entity("club"), account_entity("bob"));
+        let grant = cluster.transact(&club, |txn| grant_plan(txn, "club", 1)).await.unwrap();
+        assert!(cluster.transact(&club, |txn| allow_node(txn, &plans, 7)).await.unwrap());
+        cluster.transact(&bob, |txn| set_owner(txn, Some("club"))).await.unwrap();
+        assert!(cluster.transact(&club, |txn| add(txn, &plans, ("bob", "Bob"))).await.unwrap());
+        cluster.transact(&bob, |txn| set_shared_grant(txn, Some(grant.clone()))).await.unwrap();
+        assert_eq!(shared_nodes(&cluster, &plans, "bob").await.unwrap(), [7]);
+        assert_eq!(linked_by_groups(&cluster, &plans, "bob").await.unwrap(), [7]);
+
+        cluster.transact(&club, |txn| remove(txn, "bob")).await.unwrap();
+        assert!(shared_nodes(&cluster, &plans, "bob").await.unwrap().is_empty());
+        assert!(linked_by_groups(&cluster, &plans, "bob").await.unwrap().is_empty());
+    }
+}

@@ -441,3 +441,18 @@ impl RecordStore {
         Ok(Some(StoredRecord { record, received_ms, audience, lists, recipients }))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn upload_is_released_after_definite_failure() {
+        let cluster = Cluster::new(heliograph_testkit::cluster(), Duration::from_secs(60));
+        let store = RecordStore::new(cluster, Supervisor::default());
+        let mut pending = store.start_upload(&author_entity(&PublicKey([1; 32])), 0).unwrap();
+        let result = store.commit_upload::<()>(&mut pending, None, |_, _| Err(TxnError::TooNew));
+        assert!(result.await.is_err());
+        assert!(!pending.may_be_attached);
+    }
+}

@@ -108,6 +108,21 @@ fn drain_inbox(shard: &mut TestShard, key: &str) -> Vec<String> {
 }
 
 #[test]
+fn generated_key_expires_long_before_chosen_key() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let cause = ChangeCause::Request(IdempotencyKey(*b"random bytesonce"));
+    let changes = [EntityChange { cause, ..change("x", 1) }, change("x", 2)];
+    let mut are_applied_at = |minutes: u64| {
+        shard.advance_to(minutes * 60_000);
+        shard.apply_one(Command::Expire { limit: 9 });
+        changes.clone().map(|change| apply_change(&mut shard, change) == CommitOutcome::Applied)
+    };
+    assert_eq!(are_applied_at(0), [true, true]);
+    assert_eq!(are_applied_at(25), [false, false]);
+    assert_eq!(are_applied_at(35), [true, false]);
+}
+
+#[test]
 fn change_is_idempotent_and_checks_read_version() {
     let mut shard = TestShard::new(ShardConfig::default());
     let first = EntityChange { read_version: Some(0), rows: vec![put("a", "1")], ..change("x", 1) };
