@@ -174,7 +174,7 @@ metric_table! {
     ENTITY_OUTBOX = "heliograph_cluster_entity_outbox_messages",
         "Entity messages waiting to be sent to other shards, in shards led by this node";
     ENTITY_IDEMPOTENCY_KEYS = "heliograph_cluster_entity_idempotency_keys",
-        "Idempotency keys of entity transactions (kept for 1 day), in shards led by this node";
+        "Idempotency keys of entity transactions (kept up to 1 day), in shards led by this node";
     ENTITY_WATCHES = "heliograph_cluster_entity_watches",
         "Active entity watches on this node (at most 100,000)";
     PENDING_ISSUES = "heliograph_cluster_pending_issues",

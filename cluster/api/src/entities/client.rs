@@ -123,13 +123,14 @@ impl Entities {
         Ok(self.secrets()?.get(name).clone())
     }
 
-    /// Generates a unique idempotency key, for a request that has no key from its client.
+    /// Generates a unique idempotency key, for a request that has no key from its client. Shards
+    /// keep it for only 30 minutes.
     pub fn new_idempotency_key(&self) -> IdempotencyKey {
         self.backend.new_idempotency_key()
     }
 
     /// Derives an idempotency key from a client-chosen `name`, such as an `Idempotency-Key` header.
-    /// The key is scoped to `owner` and is the same on every node.
+    /// The key is scoped to `owner` and is the same on every node. Shards keep it for a day.
     ///
     /// The result never changes, and anyone who has an old backup can compute it. It must therefore
     /// not grant access to anything. Use [`Secret::mac`] for a value that authenticates.
@@ -146,7 +147,7 @@ impl Entities {
 
     /// Runs `body` as a transaction on the entity and commits its writes.
     ///
-    /// The writes are applied at most once per `key` within a day. Retries return the original
+    /// The writes are applied at most once while `key` is kept. Retries return the original
     /// response, which is limited to [`super::MAX_RESPONSE_BYTES`]. `body` may run several times
     /// and must be deterministic. See [`Transaction`].
     ///

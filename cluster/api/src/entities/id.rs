@@ -45,6 +45,10 @@ impl EntityId {
 pub struct IdempotencyKey(#[serde(with = "serde_bytes")] pub [u8; 16]);
 
 impl IdempotencyKey {
+    /// The last bytes of a generated key, which shards keep briefly. They leave 96 random bits,
+    /// and match one in 4 billion derived keys.
+    pub const GENERATED_SUFFIX: [u8; 4] = *b"once";
+
     /// Derives a key from `owner` and a client-chosen `name`, such as an `Idempotency-Key` header.
     ///
     /// The hash is keyed with a cluster `secret`, so a client cannot produce another client's key.

@@ -148,6 +148,7 @@ impl EntityBackend for ClusterEntityBackend {
     fn new_idempotency_key(&self) -> IdempotencyKey {
         let mut key = IdempotencyKey::default();
         self.process.env.entropy.fill(&mut key.0);
+        key.0[12..].copy_from_slice(&IdempotencyKey::GENERATED_SUFFIX);
         key
     }
 

@@ -2,6 +2,7 @@
 //!
 //! **Invariant:** idempotency keys and queued messages are limited only by the quotas of the
 //! network that pays for them. A limit that all clients share would let one client block the rest.
+//! The keys that background tasks generate have no payer, and expire early instead.
 
 use std::time::Duration;
 

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use heliograph_cluster_api::entities::{
-    ChangeCause, CommitOutcome, Increment, MAX_ROW_BYTES, MAX_ROW_KEY_BYTES, RowRange, TimerUpdate,
-    decode, index,
+    ChangeCause, CommitOutcome, IdempotencyKey, Increment, MAX_ROW_BYTES, MAX_ROW_KEY_BYTES,
+    RowRange, TimerUpdate, decode, index,
 };
 use heliograph_storage::{self as storage, BlobId, RowsRead, RowsWrite};
 
@@ -20,9 +20,12 @@ use crate::{
     model::ShardId,
 };
 
-/// Time for which an idempotency key is kept, in milliseconds in shard time. The value is 1 day,
+/// Time for which a derived idempotency key is kept, in milliseconds in shard time. It is 1 day,
 /// because the API guarantees that duration for the `Idempotency-Key` header.
-pub(super) const IDEMPOTENCY_TTL_MS: u64 = 24 * 60 * 60 * 1000;
+const DERIVED_KEY_TTL_MS: u64 = 24 * 60 * 60 * 1000;
+/// The same for a generated key, which may have no owner to pay for it. It must outlast the retries
+/// of one call, during which each election can advance the shard time by 10 minutes.
+const GENERATED_KEY_TTL_MS: u64 = 30 * 60 * 1000;
 
 /// The result of applying an entity command. It also lists the work that the caller must do next,
 /// such as storing messages in mailboxes.
@@ -342,6 +345,12 @@ fn put_all(target: &mut dyn RowsWrite, entity: &EntityAddress, rows: &[(Bytes, O
     }
 }
 
+/// Returns the lifetime of the row at `row_key`, which ends with an idempotency key.
+fn idempotency_ttl_ms(row_key: &[u8]) -> u64 {
+    let is_generated = row_key.ends_with(&IdempotencyKey::GENERATED_SUFFIX);
+    if is_generated { GENERATED_KEY_TTL_MS } else { DERIVED_KEY_TTL_MS }
+}
+
 /// Stores a request's response under its idempotency key and schedules the key's expiry.
 fn record_idempotency_key(
     target: &mut dyn RowsWrite,
@@ -352,7 +361,7 @@ fn record_idempotency_key(
 ) {
     let ChangeCause::Request(idempotency_key) = change.cause else { return };
     let key = layout::idempotency(&change.entity, idempotency_key);
-    let due_ms = time_ms.saturating_add(IDEMPOTENCY_TTL_MS);
+    let due_ms = time_ms.saturating_add(idempotency_ttl_ms(&key));
     rows::write(target, &key, &IdempotencyRow { response, due_ms });
     target.put(&layout::due(due_ms, &key), shard_rows::KEY_ONLY);
     counts.idempotency_keys += 1;
@@ -419,7 +428,7 @@ pub(crate) fn fire_skipped_timers(
             layout::DueKind::Timer(_) => {
                 rows::read::<TimerRow>(target, key)?.and_then(|it| it.set_ms)
             }
-            layout::DueKind::IdempotencyKey => due_ms.checked_sub(IDEMPOTENCY_TTL_MS),
+            layout::DueKind::IdempotencyKey => due_ms.checked_sub(idempotency_ttl_ms(key)),
         };
         if written_ms.is_none_or(|written_ms| written_ms < skipped.written_before_ms) {
             due.push(entry.clone());
