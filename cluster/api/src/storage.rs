@@ -19,6 +19,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::DeviceId;
 
+/// The upper half of a gateway's group, whose lower half is the gateway's number. A client cannot
+/// search for an identity in this range, because it does not know its [`NetworkId`].
+const GATEWAY_GROUPS: u64 = 1;
+
 /// A keyed hash of an IPv4 address or an IPv6 /48 prefix, from
 /// [`Entities::network_id`](crate::entities::Entities::network_id).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -95,6 +99,12 @@ impl StorageOwner {
         Self { network, user: network.0 ^ group, is_device: false }
     }
 
+    /// Returns `true` if the owner's queued entity messages are limited in number, and not only by
+    /// its disk quota.
+    pub fn has_backlog_limit(self) -> bool {
+        self != Self::UNATTRIBUTED && (self.user ^ self.network.0) >> 32 != GATEWAY_GROUPS
+    }
+
     /// Returns the owner that all unauthenticated clients of a network share.
     pub fn anonymous(network: NetworkId) -> Self {
         Self { network, user: network.0, is_device: false }
@@ -163,9 +173,18 @@ pub fn identify_client(owner: StorageOwner) {
 /// Use a group for identities that cost nothing to create. The whole group counts as one user
 /// without a reserve, so more identities give a client no more space.
 pub fn identify_group(name: &str) {
+    set_group(truncate_hash(&blake3::derive_key("heliograph 2026 storage group", name.as_bytes())));
+}
+
+/// Like [`identify_group`], for a gateway that an operator has admitted. A gateway must write to
+/// the inboxes of strangers, who can keep them full, so it has no backlog limit.
+pub fn identify_gateway(number: u32) {
+    set_group((GATEWAY_GROUPS << 32) + u64::from(number));
+}
+
+fn set_group(group: u64) {
     if let Some(Client::Anonymous(network) | Client::Group(network, _)) = current_client() {
-        let hash = blake3::derive_key("heliograph 2026 storage group", name.as_bytes());
-        CLIENT.with(|client| client.set(Client::Group(network, truncate_hash(&hash))));
+        CLIENT.with(|client| client.set(Client::Group(network, group)));
     }
 }
 

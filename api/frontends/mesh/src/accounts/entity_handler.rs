@@ -9,7 +9,7 @@ use crate::{
         transactions::{self, update_message},
     },
     model::{
-        account::{ACCOUNT_KIND, AccountMessage},
+        account::{ACCOUNT_KIND, AccountMessage, account_entity},
         suspension,
     },
     plans::{grants, members},
@@ -61,7 +61,13 @@ fn handle_message(
         AccountMessage::DisableWebhook(id) => webhooks::transactions::disable(txn, id),
         AccountMessage::WithdrawTraffic => suspension::withdraw_traffic(txn),
         AccountMessage::ResumePlan => grants::resume_if_expired(txn),
-        AccountMessage::PlanShared(_) if !members::is_owner(txn, source)? => Ok(()),
+        AccountMessage::PlanShared(grant) if !members::is_owner(txn, source)? => {
+            // The account left while the plan was on its way, so it has not notified the owner.
+            if grant.is_some() {
+                txn.send_to_entity(&account_entity(source), &AccountMessage::MemberLeft);
+            }
+            Ok(())
+        }
         AccountMessage::UnlockTexts(..)
             if source != txn.entity().key.as_str() && !members::is_owner(txn, source)? =>
         {

@@ -105,11 +105,8 @@ impl Authenticator for GatewayAuthenticator {
             if !login.is_for(NodeNum(number)) {
                 return Err(LoginError::BadCredentials);
             }
-            // A gateway in a trusted network can log in under any node number.
-            match is_trusted {
-                true => storage::identify_group("mesh gateways"),
-                false => storage::identify_group(&format!("mesh gateway {number}")),
-            }
+            // Gateways in a trusted network can use any node number, so they share a quota.
+            storage::identify_gateway(if is_trusted { 0 } else { number });
             let link =
                 LoginLink::open(&self.opener, number, presented_hash, login.is_broker).await?;
             Ok(Arc::new(link) as Arc<dyn GatewayLink>)

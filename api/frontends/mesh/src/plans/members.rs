@@ -30,7 +30,8 @@ impl_row!(MemberRow, Client);
 pub(crate) fn set_owner(txn: &mut Transaction<'_>, owner: Option<&str>) -> Result<(), TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     if account.plan_owner.as_deref() != owner {
-        if let Some(former) = &account.plan_owner {
+        // Notify only an owner that added this account, so that strangers cannot fill its inbox.
+        if let (Some(former), Some(_)) = (&account.plan_owner, &account.shared_grant) {
             txn.send_to_entity(&account_entity(former), &AccountMessage::MemberLeft);
         }
         (account.plan_owner, account.shared_grant) = (owner.map(str::to_owned), None);

@@ -392,7 +392,7 @@ impl SenderQuotas {
     /// providers serve unrelated people, so only their disk quota limits their queued messages.
     pub(crate) fn backlog_share(&self, change: &EntityChange) -> f64 {
         let charge = change.messages.iter().find_map(|(_, message)| message.queue_charge());
-        let charge = charge.filter(|charge| charge.payer.owner != StorageOwner::UNATTRIBUTED);
+        let charge = charge.filter(|charge| charge.payer.owner.has_backlog_limit());
         let view = self.view.lock();
         let Some((charge, max)) = charge.zip(view.max_queued) else { return 0.0 };
         let StorageOwner { network, user, .. } = charge.payer.owner;

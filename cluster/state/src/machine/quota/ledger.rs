@@ -144,7 +144,8 @@ impl Ledger {
         charge: Charge,
         combine: fn(UsageTotals, UsageTotals) -> UsageTotals,
     ) -> Result<(), storage::Error> {
-        let message = UsageTotals { queued: 1, ..charge.usage() };
+        let queued = u32::from(charge.payer.owner.has_backlog_limit());
+        let message = UsageTotals { queued, ..charge.usage() };
         charge
             .accounts()
             .try_for_each(|account| self.update(source, account, |usage| combine(usage, message)))
