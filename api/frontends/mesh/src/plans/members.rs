@@ -45,6 +45,11 @@ pub(crate) fn is_owner(txn: &mut Transaction<'_>, name: &str) -> Result<bool, Tx
     Ok(txn.get::<AccountRow>("")?.is_some_and(|row| row.plan_owner.as_deref() == Some(name)))
 }
 
+/// Returns `true` if this account shares its plan with the account `name`.
+pub(super) fn contains(txn: &mut Transaction<'_>, name: &str) -> Result<bool, TxnError> {
+    Ok(txn.get::<MemberRow>(member_key(name))?.is_some())
+}
+
 /// Stores or removes the plan that the plan owner shares with this account.
 pub(crate) fn set_shared_grant(
     txn: &mut Transaction<'_>,
@@ -88,7 +93,7 @@ pub(crate) fn add(
 
 /// Stops sharing this account's plan with the account `name`.
 pub(crate) fn remove(txn: &mut Transaction<'_>, name: &str) -> Result<(), TxnError> {
-    if txn.get::<MemberRow>(member_key(name))?.is_some() {
+    if contains(txn, name)? {
         txn.delete(member_key(name));
         notify_member(txn, name, None);
     }

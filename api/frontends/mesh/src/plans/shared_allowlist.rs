@@ -5,6 +5,7 @@
 
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 
+use super::members;
 use crate::{
     cluster::{ClusterClient, ClusterError},
     model::{
@@ -23,10 +24,8 @@ pub(crate) async fn shared_nodes(
     if !has_shared_allowlists(plans) {
         return Ok(Vec::new());
     }
-    match cluster.read(&account_entity(account), |txn| find_owner(txn, plans)).await? {
-        Some(owner) => cluster.read(&account_entity(&owner), |txn| ALLOWED_NODES.list(txn)).await,
-        None => Ok(Vec::new()),
-    }
+    let owner = cluster.read(&account_entity(account), |txn| find_owner(txn, plans)).await?;
+    read_allowlist(cluster, owner, account).await
 }
 
 /// Returns the radios that are linked to `account` through its group. Like the account's own links,
@@ -40,10 +39,21 @@ pub(crate) async fn linked_by_groups(
         return Ok(Vec::new());
     }
     let row = cluster.get::<AccountRow>(&account_entity(account)).await?;
-    match row.and_then(|row| row.shared_grant.and(row.plan_owner)) {
-        Some(owner) => cluster.read(&account_entity(&owner), |txn| ALLOWED_NODES.list(txn)).await,
-        None => Ok(Vec::new()),
-    }
+    read_allowlist(cluster, row.and_then(|row| row.shared_grant.and(row.plan_owner)), account).await
+}
+
+/// Returns the allowlist of `owner` if it still lists `member`. The member's own row can be
+/// outdated, because a member can delay the notice of its removal by keeping its inbox full.
+async fn read_allowlist(
+    cluster: &ClusterClient,
+    owner: Option<String>,
+    member: &str,
+) -> Result<Vec<u32>, ClusterError> {
+    let Some(owner) = owner else { return Ok(Vec::new()) };
+    let read = |txn: &mut Transaction<'_>| {
+        if members::contains(txn, member)? { ALLOWED_NODES.list(txn) } else { Ok(Vec::new()) }
+    };
+    cluster.read(&account_entity(&owner), read).await
 }
 
 fn has_shared_allowlists(plans: &PlanCatalog) -> bool {
