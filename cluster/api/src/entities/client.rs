@@ -33,6 +33,13 @@ pub enum ChangeError<E> {
     Failed(#[from] EntityError),
 }
 
+impl<E> ChangeError<E> {
+    /// Returns `true` if the call to [`Entities::transact`] changed nothing.
+    pub fn is_definite(&self) -> bool {
+        !matches!(self, Self::Failed(EntityError::Unavailable))
+    }
+}
+
 impl<E> From<TxnError> for ChangeError<E> {
     fn from(error: TxnError) -> Self {
         Self::Failed(error.into())

@@ -71,14 +71,6 @@ enum UploadError {
     Transaction(#[from] ChangeError<FileError>),
 }
 
-impl UploadError {
-    /// Returns `true` if the chunk was definitely not added to the file, so its blob can be
-    /// deleted.
-    fn is_definite(&self) -> bool {
-        !matches!(self, Self::Transaction(ChangeError::Failed(EntityError::Unavailable)))
-    }
-}
-
 impl From<UploadError> for Problem {
     fn from(error: UploadError) -> Self {
         match error {
@@ -271,7 +263,8 @@ impl FileStore {
             self.upload_blob(file, (&incoming, max_ttl), (&upload, data), idempotency_key).await;
         let is_unreferenced = match &added {
             Ok(progress) => !progress.references_blob,
-            Err(error) => error.is_definite(),
+            Err(UploadError::Blob(_)) => true,
+            Err(UploadError::Transaction(error)) => error.is_definite(),
         };
         if is_unreferenced {
             self.blobs.abort_upload(file, &upload, incoming.bytes, self.deadline()).await;

@@ -301,14 +301,13 @@ impl RecordStore {
             let change = |txn: &mut Transaction<'_>| change(txn, &uploaded);
             *may_be_attached = true;
             let deadline = self.cluster.deadline();
-            match self.cluster.entities.transact(entity, idempotency_key, deadline, change).await {
+            let result =
+                self.cluster.entities.transact(entity, idempotency_key, deadline, change).await;
+            *may_be_attached = !result.as_ref().is_err_and(ChangeError::is_definite);
+            match result {
                 // The shard's voting replicas changed during the upload. Repeat the last step of
                 // the upload, so that the new replicas have the data.
                 Err(ChangeError::Failed(EntityError::NotUploaded)) => {}
-                Err(ChangeError::Failed(error @ EntityError::NetworkQuotaExceeded)) => {
-                    *may_be_attached = false;
-                    return Err(error.into());
-                }
                 result => return Ok(result?),
             }
         }
