@@ -46,13 +46,13 @@ impl ClusterEntityBackend {
     }
 
     /// Sends a request to the leader of the entity's shard. Follows the entity to its new shard if
-    /// a split moves it.
+    /// a split moves it. Also returns whether an earlier attempt may take effect.
     async fn call<R: ShardRequest>(
         &self,
         entity: &EntityId,
         request: &R,
         deadline: Instant,
-    ) -> Result<R::Response, EntityError> {
+    ) -> Result<(R::Response, bool), EntityError> {
         let mut is_retry = false;
         loop {
             let topology = self.topology()?;
@@ -61,7 +61,7 @@ impl ClusterEntityBackend {
             }
             let owner = topology.shard_of(locate(entity, &topology).slot);
             match self.router.call_in(&topology, request, deadline).await {
-                Ok(response) => return Ok(response),
+                Ok(reply) => return Ok((reply.response, reply.maybe_applied || is_retry)),
                 // `Overloaded` promises that nothing was changed, but an earlier attempt may have
                 // been applied.
                 Err(RelayError::Overloaded) if !is_retry => return Err(EntityError::Overloaded),
@@ -84,7 +84,8 @@ impl EntityBackend for ClusterEntityBackend {
     ) -> BoxFuture<'a, Result<EntityView, EntityError>> {
         Box::pin(async move {
             let address = locate(entity, &*self.topology()?);
-            self.call(entity, &ReadEntity { entity: address, ranges, lock_for }, deadline).await
+            let request = ReadEntity { entity: address, ranges, lock_for };
+            Ok(self.call(entity, &request, deadline).await?.0)
         })
     }
 
@@ -97,9 +98,13 @@ impl EntityBackend for ClusterEntityBackend {
         Box::pin(async move {
             let topology = self.topology()?;
             let change = route_proposal(entity, proposal, &topology)?;
-            let result = self.call(entity, &change, deadline).await;
-            let result =
-                result.and_then(|outcome| outcome.ok_or(EntityError::NetworkQuotaExceeded));
+            let result = match self.call(entity, &change, deadline).await {
+                Ok((Some(outcome), _)) => Ok(outcome),
+                Ok((None, false)) => Err(EntityError::NetworkQuotaExceeded),
+                // The leader checks the quota before the log has decided the earlier attempt.
+                Ok((None, true)) => Err(EntityError::Unavailable),
+                Err(error) => Err(error),
+            };
             let outcome_label = outcome_label(&result);
             ::metrics::counter!(metrics::ENTITY_CHANGES_TOTAL, "outcome" => outcome_label)
                 .increment(1);

@@ -219,7 +219,7 @@ impl OutboxDispatcher {
         };
         let request = DeliverBatch { to, from, epoch, first_seq, messages, scope };
         let last = self.router.call_in(topology, &request, Instant::now() + STEP_TIMEOUT).await;
-        let last = last.map_err(|_| JobError::Unavailable)?;
+        let last = last.map_err(|_| JobError::Unavailable)?.response;
         if last.is_none_or(|last| last + 1 < first_seq) {
             // Messages were lost: the receiving shard lacks messages that the sending shard has
             // already deleted. This happens after one of the two shards was restored or recovered

@@ -42,7 +42,7 @@ impl DeviceAdmin for ClusterRelay {
                     // The response may lack the devices that have moved to the new shard.
                     continue;
                 }
-                let (devices, next) = page?;
+                let (devices, next) = page?.response;
                 let mut remaining_slots = (from.slot().0..SLOT_COUNT).map(Slot);
                 let next_shard = || {
                     remaining_slots

@@ -107,16 +107,15 @@ impl ShardRouter {
         Ok(self.send(request, None, deadline).await?.response)
     }
 
-    /// Like [`Self::call`], for a request that depends on the slots of its shard in `topology`.
+    /// Like [`Self::send`], for a request that depends on the slots of its shard in `topology`.
     /// Fails with `Unavailable` if that shard has been split since.
     pub(crate) async fn call_in<R: ShardRequest>(
         &self,
         topology: &Topology,
         request: &R,
         deadline: Instant,
-    ) -> Result<R::Response, RelayError> {
-        let pinned = route(topology, request.target());
-        Ok(self.send(request, Some(pinned), deadline).await?.response)
+    ) -> Result<Reply<R::Response>, RelayError> {
+        self.send(request, Some(route(topology, request.target())), deadline).await
     }
 
     /// Like [`Self::call`], but returns the whole [`Reply`]. If `pinned` is set, the request goes
