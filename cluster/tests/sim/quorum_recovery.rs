@@ -317,6 +317,40 @@ fn sim_unrecovered_survivor_that_follows_lost_nodes_does_not_undo_a_recovery() {
     });
 }
 
+/// The operator ignores the node's advice, and recovers its original disk a second time.
+#[test]
+#[ignore = "slow"]
+fn sim_second_recovery_of_an_outdated_disk_does_not_stop_the_cluster() {
+    for_each_seed(seeds_or(0..2), |seed| {
+        simulate(seed, |seed| async move {
+            let mut world = World::start(seed).await;
+            world.configure = add_seeds;
+            world.send_all(0, 0..10).await;
+            sleep(Duration::from_secs(5)).await;
+            (0..3).for_each(|index| world.crash(index));
+            let original = world.snapshot_disk(0);
+            recover_beside_lost_nodes(&mut world, &[0]).await;
+            world.lose_disks(&[1, 2]).await;
+            let nodes = Some((1..=3).collect());
+            world.apply(&DesiredState { nodes, ..DesiredState::default() }).await;
+            world.wait_until_ready().await;
+            world.wait_until_replicated().await;
+            world.send_all(1, 10..20).await;
+            sleep(Duration::from_secs(15)).await;
+            world.crash(0);
+            world.restore_disk(0, original);
+            world.start_node(0).await;
+            world.wait_for_reason(0, "move it aside and replace the node").await;
+            recover_beside_lost_nodes(&mut world, &[0]).await;
+            world.crash(2);
+            sleep(Duration::from_secs(30)).await;
+            world.start_node(2).await;
+            world.wait_until_ready().await;
+            assert_eq!(world.receive_all(1).await, Vec::from_iter(0..20), "seed {seed}");
+        });
+    });
+}
+
 #[test]
 fn sim_replaced_disk_is_not_a_survivor() {
     for has_rejoined in [false, true] {

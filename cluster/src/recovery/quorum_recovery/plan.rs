@@ -445,12 +445,29 @@ mod tests {
         assert!(error.contains("leave out the data directory of node 3"), "{error}");
     }
 
+    /// Returns a survey in which all survivors except node 1 have a newer recovery generation.
+    fn mixed_survey(meta: &[u16], shard: &[u16]) -> Survey {
+        let report = |id: u16, voters: &[u16]| ReplicaReport {
+            generation: if id == 1 { 0 } else { 5 },
+            ..replica_report(id, (7, 50), voters)
+        };
+        let meta = meta.iter().map(|id| report(*id, &ALL_NODES)).collect();
+        let shard = shard.iter().map(|id| report(*id, &[1, 2, 3])).collect();
+        Survey { generations: [0, 5].into(), ..survey(meta, shard) }
+    }
+
     #[test]
-    fn mixed_generations_need_a_recovery_even_with_a_quorum() {
-        let meta = [1, 2, 3].map(|id| replica_report(id, (4, 9), &ALL_NODES)).to_vec();
-        let shard = [1, 2, 3].map(|id| replica_report(id, (7, 50), &[1, 2, 3])).to_vec();
-        let survey = Survey { generations: [0, 5].into(), ..survey(meta, shard) };
-        assert_eq!(plan(&survey, &[1, 2, 3].map(node)).unwrap().lost_groups().count(), 0);
+    fn outdated_directory_is_not_recovered_if_the_others_have_a_quorum() {
+        let survey = mixed_survey(&[2, 3, 4, 1], &[2, 3, 1]);
+        let error = plan(&survey, &[1, 2, 3, 4].map(node)).unwrap_err().to_string();
+        assert!(error.contains("move it aside and replace the node"), "{error}");
+    }
+
+    #[test]
+    fn group_that_needs_an_outdated_replica_for_its_quorum_is_recovered() {
+        let plan = plan(&mixed_survey(&[2, 4, 1], &[1, 2]), &[1, 2, 4].map(node)).unwrap();
+        assert_eq!(plan.lost_groups().count(), 2);
+        assert_eq!(plan.groups[1].source_node, node(1));
     }
 
     #[test]
