@@ -130,6 +130,7 @@ pub(crate) enum WaitReason {
     OtherCluster,
     SecondCluster,
     Unrecovered,
+    Outdated,
 }
 
 impl WaitReason {
@@ -221,14 +222,17 @@ impl WaitReason {
                  data directory aside, and replace `cluster.members` with `cluster.seeds`"
             }
             Self::Unrecovered => {
-                "the node's data directory missed a quorum recovery: repeat the recovery with all \
-                 survivors, see docs/guides/lost-quorum.md"
+                "the node's data directory missed a quorum recovery: repeat the recovery with the \
+                 directories of all current members, see docs/guides/lost-quorum.md"
+            }
+            Self::Outdated => {
+                "the node's data directory is outdated: move it aside and replace the node"
             }
         }
     }
 
     /// Returns `true` if the cluster has refused the node. Otherwise the node has only failed to get
-    /// a decision.
+    /// a decision. Another recovery generation never refuses a node, as it may be a second cluster.
     pub(crate) fn is_refusal(self) -> bool {
         !matches!(
             self,
@@ -237,11 +241,14 @@ impl WaitReason {
                 | Self::NoCluster
                 | Self::NoLeader
                 | Self::UnknownMembers
+                | Self::Unrecovered
+                | Self::Outdated
         )
     }
 
     /// Returns `true` if the reason is not a normal step of scaling or of replacing a disk.
     pub(crate) fn needs_operator(self) -> bool {
-        self.is_refusal() && !matches!(self, Self::NotWanted | Self::DiskLost | Self::Removed)
+        let is_normal = matches!(self, Self::NotWanted | Self::DiskLost | Self::Removed);
+        (self.is_refusal() && !is_normal) || matches!(self, Self::Unrecovered | Self::Outdated)
     }
 }

@@ -281,7 +281,7 @@ fn sim_recovery_is_repeated_after_a_survivor_gets_its_old_data_back() {
             world.crash(0);
             world.restore_disk(0, old_disk);
             world.start_node(0).await;
-            world.wait_for_reason(0, "missed a quorum recovery").await;
+            world.wait_for_reason(0, "the node's data directory").await;
             recover_beside_lost_nodes(&mut world, &[0, 2]).await;
             world.wait_until_ready().await;
             assert_eq!(world.receive_all(2).await, Vec::from_iter(0..20), "seed {seed}");

@@ -102,7 +102,7 @@ impl Request for Applicant {
         };
         // A node that missed a quorum recovery must give no orders to a recovered node.
         if self.generation > storage_id::generation(&admission.replicas.stores) {
-            return None;
+            return Some(JoinResponse::Wait(WaitReason::NoLeader));
         }
         // A member asks when it is out of touch, for example because it has a new address.
         let stored_id = topology.member(call.from).and_then(|member| member.storage_id);
@@ -248,13 +248,14 @@ impl Admission {
             return JoinResponse::Wait(WaitReason::NoLeader);
         };
         let result = match decide(&topology, node, applicant) {
+            _ if self.is_outdated(applicant) => Err(WaitReason::Outdated),
             Decision::Connect => Ok(()),
             Decision::Enroll => self.enroll(&metadata, &topology, node, applicant).await,
             Decision::Replace => self.replace(&metadata, &topology, node, applicant).await,
             Decision::Erase => return JoinResponse::Erase,
             Decision::Wait(reason) => Err(reason),
         };
-        result.map_or_else(JoinResponse::Wait, |()| self.peers(&topology, applicant))
+        result.map_or_else(JoinResponse::Wait, |()| self.peers(&topology))
     }
 
     /// Redirects to the leader if possible. Otherwise gives only responses that are harmless if the
@@ -276,7 +277,8 @@ impl Admission {
             .filter(|leader| self.membership.network.is_connected(*leader))
             .and_then(|leader| topology.member(leader));
         match (decide(topology, node, applicant), leader) {
-            (Decision::Connect, None) => self.peers(topology, applicant),
+            (_, None) if self.is_outdated(applicant) => JoinResponse::Wait(WaitReason::Unrecovered),
+            (Decision::Connect, None) => self.peers(topology),
             (_, Some(leader)) => JoinResponse::Redirect(leader.address.clone()),
             (Decision::Replace, None) if applicant.has_waited => {
                 JoinResponse::Wait(WaitReason::DiskLostWithoutMajority)
@@ -286,12 +288,15 @@ impl Admission {
         }
     }
 
+    /// Returns `true` if the applicant's data is from before this node's last quorum recovery.
+    fn is_outdated(&self, applicant: &Applicant) -> bool {
+        applicant.generation < storage_id::generation(&self.replicas.stores)
+            && !matches!(applicant.disk, DiskContent::Empty | DiskContent::Restored(_))
+    }
+
     /// Lists the members with their stored addresses, and then with any other known addresses.
-    fn peers(&self, topology: &Topology, applicant: &Applicant) -> JoinResponse {
+    fn peers(&self, topology: &Topology) -> JoinResponse {
         let generation = storage_id::generation(&self.replicas.stores);
-        if applicant.generation != generation && applicant.disk != DiskContent::Empty {
-            return JoinResponse::Wait(WaitReason::Unrecovered);
-        }
         let stored = topology.members.iter().map(|member| (member.id, member.address.clone()));
         let mut hints = self.membership.address_hints();
         hints.retain(|(node, _)| topology.member(*node).is_some());

@@ -316,9 +316,8 @@ impl SeedClient {
                 && !membership.is_initial_member()
                 && membership.pending_restore().is_none()
                 && membership.peers().is_empty();
-            membership.set_wait_reason(
-                (is_alone || reason == WaitReason::UnknownMembers).then_some(reason),
-            );
+            let is_urgent = reason == WaitReason::UnknownMembers || reason.needs_operator();
+            membership.set_wait_reason((is_alone || is_urgent).then_some(reason));
         }
     }
 

@@ -126,16 +126,18 @@ impl IntegrityChecker {
 /// Resets a stopped node's counters for detecting disk rollbacks. Called when an operator has
 /// accepted the current contents of the node's disk.
 ///
-/// The replicas of the `intact` groups stay marked as rolled back, because nothing else keeps them
-/// from voting. The node's own counter moves to at least `wall_ms`, which exceeds the values that
-/// peers remember.
+/// Adds the rollback `marks`, and keeps only those of the `intact` groups, where nothing else keeps
+/// a replica from voting. The node's own counter moves to at least `wall_ms`, which exceeds the
+/// values that peers remember.
 pub(crate) async fn reset_counters(
     log: &dyn LogStore,
     wall_ms: u64,
+    marks: BTreeMap<GroupId, u32>,
     intact: &BTreeSet<GroupId>,
 ) -> Result<(), Error> {
     let mut own = LocalRecord::load(log);
     own.counter = own.counter.max(wall_ms);
+    own.rolled_back.extend(marks);
     own.rolled_back.retain(|group, _| {
         intact.contains(group) || (*group == RollbackGate::FORGOTTEN_REPLICAS && !intact.is_empty())
     });

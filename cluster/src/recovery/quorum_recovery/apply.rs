@@ -35,24 +35,21 @@ pub async fn apply(
     survivors: &[Survivor],
     wall_ms: u64,
 ) -> Result<(), RecoveryError> {
-    let generation = |survivor: &Survivor| storage_id::generation(&survivor.stores);
-    let newest = survivors.iter().map(generation).max().unwrap_or(0);
     // The time keeps two separate recoveries of one cluster from choosing the same generation.
-    let next = u32::try_from(wall_ms / 1000).unwrap_or(0).max(newest + 1);
+    let next = u32::try_from(wall_ms / 1000).unwrap_or(0).max(plan.generation + 1);
     // No log may change before its node refuses the lost nodes. Survivors that missed an earlier
     // recovery keep their generation until the end, so that a repeated plan still recognizes them.
     for survivor in survivors {
-        if generation(survivor) == newest {
+        if storage_id::generation(&survivor.stores) == plan.generation {
             save_generation(survivor, next).await?;
         }
     }
-    if plan.lost_groups().next().is_some() {
-        append_entries(plan, survivors, wall_ms).await?;
-    }
+    append_entries(plan, survivors, wall_ms).await?;
     let intact = plan.groups.iter().filter(|group| !group.lost_quorum);
     let intact = BTreeSet::from_iter(intact.map(|group| group.group));
     for survivor in survivors {
-        let reset = integrity::reset_counters(survivor.stores.log.as_ref(), wall_ms, &intact).await;
+        let (log, marks) = (survivor.stores.log.as_ref(), plan.rollback_marks(survivor.node));
+        let reset = integrity::reset_counters(log, wall_ms, marks, &intact).await;
         reset.map_err(|error| storage_error(survivor.node, METADATA_GROUP, &error))?;
         save_generation(survivor, next).await?;
     }

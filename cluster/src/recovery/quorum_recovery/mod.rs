@@ -43,7 +43,8 @@ pub enum RecoveryError {
     /// No group has lost its quorum, so no recovery is needed.
     #[error(
         "every group still has a quorum among these nodes: start them, and remove the lost \
-         nodes with `heliograph cluster remove`"
+         nodes with `heliograph cluster remove`. If a node reports that its data directory is \
+         outdated, move it aside and replace the node"
     )]
     QuorumNotLost,
     /// No survivor has a voting replica of a group.

@@ -1,6 +1,6 @@
 //! Decides which groups have lost their quorum and how to recover them. Performs no I/O.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
@@ -18,7 +18,7 @@ use crate::{
     },
     model::ShardId,
     recovery::integrity::inspect::group_name,
-    replication::raft::node_of,
+    replication::raft::{RollbackGate, node_of},
 };
 
 /// Amount that a quorum recovery adds to the highest Raft term of the surviving nodes, to get the
@@ -63,6 +63,9 @@ pub struct GroupPlan {
     /// The Raft ids of the surviving learners.
     #[serde(skip)]
     pub(super) learners: BTreeSet<u64>,
+    /// Whether the group has a quorum without its outdated and rolled-back replicas.
+    #[serde(skip)]
+    has_quorum: bool,
 }
 
 /// The plan for recovering the whole cluster after a permanent loss of quorum.
@@ -80,6 +83,9 @@ pub struct RecoveryPlan {
     /// The steps that the recovery appends to the metadata log, each with its parent and its child.
     #[serde(skip)]
     pub(super) split_steps: Vec<(ShardId, ShardId, SplitStep)>,
+    /// The newest recovery generation of the survivors.
+    #[serde(skip)]
+    pub(super) generation: u32,
 }
 
 impl RecoveryPlan {
@@ -91,6 +97,20 @@ impl RecoveryPlan {
     /// Returns the plan for the metadata group.
     pub(super) fn meta(&self) -> &GroupPlan {
         &self.groups[0]
+    }
+
+    /// Returns the rollback marks for `node`, if it is outdated. A recovered copy of its directory
+    /// may have confirmed entries, so its replicas must not vote where others have a quorum.
+    pub(super) fn rollback_marks(&self, node: NodeId) -> BTreeMap<GroupId, u32> {
+        let is_outdated = |it: &&ReplicaReport| it.node == node && it.generation < self.generation;
+        let mut marks = BTreeMap::new();
+        for group in &self.groups {
+            if let Some(report) = group.replica_reports.iter().find(is_outdated) {
+                marks.insert(RollbackGate::FORGOTTEN_REPLICAS, 0);
+                marks.extend(group.has_quorum.then_some((group.group, report.incarnation)));
+            }
+        }
+        marks
     }
 }
 
@@ -122,12 +142,10 @@ pub fn plan(survey: &Survey, survivors: &[NodeId]) -> Result<RecoveryPlan, Recov
     {
         split_steps.push((split.parent, split.child, SplitStep::Finish));
     }
-    let plan =
-        RecoveryPlan { survivors: survivors.to_vec(), removed, groups, topology, split_steps };
+    let (survivors, generation) = (survivors.to_vec(), survey.generation);
+    let plan = RecoveryPlan { survivors, removed, groups, topology, split_steps, generation };
     if plan.lost_groups().next().is_none() {
-        // Survivors with different generations refuse each other until they get a common one.
-        let is_mixed = survey.generations.len() > 1;
-        return is_mixed.then_some(plan).ok_or(RecoveryError::QuorumNotLost);
+        return Err(RecoveryError::QuorumNotLost);
     }
     if !plan.meta().lost_quorum && can_elect_without_source(plan.meta()) {
         return Err(RecoveryError::TooManyMetadataSurvivors);
@@ -227,7 +245,9 @@ fn group_plan(
     let survivors = Vec::from_iter(voters.iter().copied().map(node_of));
     let would_run = |report: &&ReplicaReport| {
         let assigned = topology.placement_of(group).and_then(|it| it.replica_of(report.node));
-        assigned.is_some_and(|it| it.incarnation == report.incarnation) && !is_stale(report)
+        assigned.is_some_and(|it| it.incarnation == report.incarnation)
+            && !report.is_rolled_back
+            && report.generation == survey.generation
     };
     let running = replica_reports.iter().filter(would_run).map(ReplicaReport::raft_id);
     let has_quorum = is_quorum(&best.voters, &running.chain(expected.iter().copied()).collect());
@@ -253,6 +273,7 @@ fn group_plan(
         rebuilt_from: None,
         missing_splits: Vec::new(),
         voters,
+        has_quorum,
     };
     plan.lost_quorum = !has_quorum && !can_elect_without_source(&plan);
     if plan.lost_quorum {
@@ -334,11 +355,11 @@ mod tests {
             features: 0,
             extensions: Default::default(),
         };
-        let mut groups = std::collections::BTreeMap::from([(METADATA_GROUP, meta)]);
+        let mut groups = BTreeMap::from([(METADATA_GROUP, meta)]);
         if !shard.is_empty() {
             groups.insert(GroupId(1), shard);
         }
-        Survey { groups, topology, splits: Default::default(), generations: [0].into() }
+        Survey { groups, topology, splits: Default::default(), generation: 0 }
     }
 
     const ALL_NODES: [u16; 5] = [1, 2, 3, 4, 5];
@@ -453,7 +474,7 @@ mod tests {
         };
         let meta = meta.iter().map(|id| report(*id, &ALL_NODES)).collect();
         let shard = shard.iter().map(|id| report(*id, &[1, 2, 3])).collect();
-        Survey { generations: [0, 5].into(), ..survey(meta, shard) }
+        Survey { generation: 5, ..survey(meta, shard) }
     }
 
     #[test]
@@ -471,11 +492,20 @@ mod tests {
     }
 
     #[test]
+    fn outdated_replica_of_an_intact_group_is_marked_as_rolled_back() {
+        let plan = plan(&mixed_survey(&[2, 3, 1], &[2, 3, 1]), &[1, 2, 3].map(node)).unwrap();
+        let marks = BTreeMap::from([(GroupId(1), 0), (RollbackGate::FORGOTTEN_REPLICAS, 0)]);
+        assert_eq!(plan.rollback_marks(node(1)), marks);
+        assert!(plan.rollback_marks(node(2)).is_empty());
+    }
+
+    #[test]
     fn replica_that_missed_a_recovery_is_no_longer_a_voter() {
         let meta = vec![replica_report(1, (4, 9), &ALL_NODES)];
         let recovered = ReplicaReport { generation: 5, ..replica_report(1, (1007, 52), &[1, 3]) };
         let shard = vec![recovered, replica_report(3, (8, 90), &[1, 2, 3])];
-        let plan = plan(&survey(meta, shard), &[node(1), node(3)]).unwrap();
+        let survey = Survey { generation: 5, ..survey(meta, shard) };
+        let plan = plan(&survey, &[node(1), node(3)]).unwrap();
         assert!(plan.groups[1].lost_quorum);
         assert_eq!(plan.groups[1].voters, raft_ids(&[1]));
     }

@@ -88,8 +88,8 @@ pub struct Survey {
     pub topology: Topology,
     /// The splits that the most up-to-date surviving voter of each shard has seen.
     pub(super) splits: BTreeMap<ShardId, SplitProgress>,
-    /// The recovery generations of the survivors that have ever started.
-    pub(super) generations: BTreeSet<u32>,
+    /// The newest recovery generation. A survivor with an older one is outdated.
+    pub(super) generation: u32,
 }
 
 /// Reads the state of all survivors. Makes no changes other than those that their next start would
@@ -135,9 +135,8 @@ pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
         let progress = SplitProgress::read(stores, &topology, shard).await;
         splits.insert(shard, progress.map_err(|error| storage_error(best.node, *group, &error))?);
     }
-    let started = survivors.iter().filter(|it| storage_id::load(&it.stores).is_some());
-    let generations = started.map(|it| storage_id::generation(&it.stores)).collect();
-    let survey = Survey { groups, topology, splits, generations };
+    let generation = survivors.iter().map(|it| storage_id::generation(&it.stores)).max();
+    let survey = Survey { groups, topology, splits, generation: generation.unwrap_or(0) };
     let replaced = survivors.iter().find(|survivor| is_replaced(survivor, &survey));
     replaced.map_or(Ok(survey), |survivor| Err(RecoveryError::ReplacedDisk(survivor.node)))
 }
