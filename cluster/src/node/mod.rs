@@ -75,15 +75,11 @@ pub enum StartError {
 }
 
 /// A running node.
+#[derive(derive_more::Debug)]
+#[debug("Node({:?})", self.components.membership.local_id())]
 pub struct Node {
     components: Arc<Components>,
     actor: ActorRef<ReplicaRequest>,
-}
-
-impl std::fmt::Debug for Node {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Node").field(&self.components.membership.local_id()).finish()
-    }
 }
 
 impl Node {

@@ -26,7 +26,8 @@ pub enum EndpointError {
 /// The base URL of a gateway (the server that the client connects to). The URL may include a path
 /// prefix. Examples are `/relay` for a server behind a proxy, and the path of an invitation to
 /// register.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+#[display("{}", self.uri.to_string().trim_end_matches('/'))]
 pub struct Endpoint {
     pub(crate) uri: Uri,
 }
@@ -59,12 +60,6 @@ impl Endpoint {
         let path = format!("{}{path}", self.uri.path().trim_end_matches('/'));
         parts.path_and_query = Some(path.parse().expect("paths are percent-encoded"));
         Uri::from_parts(parts).expect("scheme, host and path form a valid URL")
-    }
-}
-
-impl std::fmt::Display for Endpoint {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(self.uri.to_string().trim_end_matches('/'))
     }
 }
 

@@ -53,7 +53,9 @@ pub struct MeshUser {
 
 /// A message that a web user sent to or received from a Meshtastic radio, with its current delivery
 /// state.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+// `Debug` omits the message text to keep it out of logs.
+#[debug("RadioMessage {{ state: {state:?}, .. }}")]
 pub struct RadioMessage {
     /// The message id.
     pub id: String,
@@ -78,13 +80,6 @@ pub struct RadioMessage {
     pub reply_to: Option<u32>,
     /// Whether the text is an emoji reaction to the message `reply_to`.
     pub is_reaction: bool,
-}
-
-/// Omits the message text to keep it out of logs.
-impl std::fmt::Debug for RadioMessage {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RadioMessage").field("state", &self.state).finish_non_exhaustive()
-    }
 }
 
 impl MeshUser {

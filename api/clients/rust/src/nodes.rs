@@ -140,16 +140,11 @@ impl State {
 /// # Ok(())
 /// # }
 /// ```
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Nodes({clients:?})")]
 pub struct Nodes {
     clients: Arc<[Client]>,
     state: Arc<Mutex<State>>,
-}
-
-impl std::fmt::Debug for Nodes {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Nodes").field(&self.clients).finish()
-    }
 }
 
 impl Nodes {

@@ -1,6 +1,6 @@
 //! REST client for one gateway.
 
-use std::{fmt, net::IpAddr, sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use bytes::Bytes;
@@ -61,7 +61,8 @@ fn is_loopback(host: &str) -> bool {
 type HttpClient = legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
 
 /// Configuration of a [`Client`].
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ClientConfig {{ timeout: {timeout:?}, .. }}")]
 pub struct ClientConfig {
     /// The timeout of each request. If a request asks the server to wait for new messages (a long
     /// poll), that waiting time is added to the timeout.
@@ -82,12 +83,6 @@ pub struct ClientConfig {
     pub clock: Arc<dyn Clock>,
 }
 
-impl fmt::Debug for ClientConfig {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClientConfig").field("timeout", &self.timeout).finish_non_exhaustive()
-    }
-}
-
 impl Default for ClientConfig {
     fn default() -> Self {
         // The request timeout is longer than the gateway's own default timeout of 10 s. For a slow
@@ -101,7 +96,8 @@ impl Default for ClientConfig {
 }
 
 /// A client for one gateway. Clones are cheap and share a connection pool.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("Client {{ endpoint: {endpoint:?}, .. }}")]
 pub struct Client {
     pub(crate) endpoint: Endpoint,
     pub(crate) timeout: Duration,
@@ -113,12 +109,6 @@ pub struct Client {
     pub(crate) upgrade_http: HttpClient,
     gateway_name: Option<String>,
     pub(crate) clock: Arc<dyn Clock>,
-}
-
-impl fmt::Debug for Client {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("endpoint", &self.endpoint).finish_non_exhaustive()
-    }
 }
 
 impl Client {

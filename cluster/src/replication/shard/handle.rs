@@ -1,7 +1,6 @@
 //! The interface to a local shard replica.
 
 use std::{
-    fmt,
     ops::{Deref, Range},
     sync::Arc,
 };
@@ -106,14 +105,9 @@ pub trait ShardBackend: Send + Sync + 'static {
 }
 
 /// A handle to a local shard replica. Clones refer to the same replica.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("ShardHandle({})", self.id().0)]
 pub struct ShardHandle(Arc<dyn ShardBackend>);
-
-impl fmt::Debug for ShardHandle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ShardHandle").field(&self.id().0).finish()
-    }
-}
 
 impl Deref for ShardHandle {
     type Target = dyn ShardBackend;

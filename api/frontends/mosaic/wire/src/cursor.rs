@@ -1,14 +1,15 @@
 //! Query cursors, a Heliograph extension with which a client pages through all matching records.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use crate::{ParsePrintableError, printable};
 
 const PREFIX: &str = "mocursor0";
 
 /// An opaque position in the results of a query. Only the server that issued it can decode it.
-#[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug, derive_more::Display)]
 #[debug("Cursor(…)")]
+#[display("{}", printable::encode(PREFIX, &self.0))]
 pub struct Cursor(pub [u8; Self::BYTES]);
 
 impl Cursor {
@@ -16,12 +17,6 @@ impl Cursor {
     pub const BYTES: usize = 80;
     /// The position before the newest record.
     pub const START: Self = Self([0; Self::BYTES]);
-}
-
-impl fmt::Display for Cursor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&printable::encode(PREFIX, &self.0))
-    }
 }
 
 impl FromStr for Cursor {

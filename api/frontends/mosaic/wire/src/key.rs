@@ -1,6 +1,6 @@
 //! Ed25519 keys of users and servers.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use ed25519_dalek::{SigningKey, VerifyingKey};
 use zeroize::Zeroizing;
@@ -14,9 +14,12 @@ const SERVER_PREFIX: &str = "mosrv0";
 const SECRET_PREFIX: &str = "mosec0";
 
 /// The public key of a server, or a user's master key or subkey.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug, derive_more::Display,
+)]
 // `Debug` redacts the key, because identities must not appear in logs.
 #[debug("PublicKey(…)")]
+#[display("{}", printable::encode(PUBLIC_PREFIX, &self.0))]
 pub struct PublicKey(pub [u8; 32]);
 
 impl PublicKey {
@@ -52,12 +55,6 @@ impl VerifyingKeyCache {
             self.0 = key.verifying_key();
         }
         self.0.as_ref()
-    }
-}
-
-impl fmt::Display for PublicKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&printable::encode(PUBLIC_PREFIX, &self.0))
     }
 }
 

@@ -1,6 +1,6 @@
 //! References, which identify records by id or by address.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use crate::{Kind, ParsePrintableError, PublicKey, Timestamp, array_at, printable};
 
@@ -10,10 +10,13 @@ const PREFIX: &str = "moref0";
 ///
 /// An id is a timestamp and 40 bytes of the record's hash. An address is an 8-byte nonce, a kind
 /// and the author's key, and refers to all records stored there.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug, derive_more::Display,
+)]
 // `Debug` redacts the reference, because an id lets its holder fetch the record, and an address
 // contains the author's key.
 #[debug("Reference(…)")]
+#[display("{}", printable::encode(PREFIX, &self.0))]
 pub struct Reference(pub [u8; 48]);
 
 /// The fields of a record address.
@@ -54,12 +57,6 @@ impl Reference {
     /// Returns the creation time embedded in a record id.
     pub fn timestamp(&self) -> Timestamp {
         Timestamp(u64::from_be_bytes(array_at(&self.0, 0)))
-    }
-}
-
-impl fmt::Display for Reference {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&printable::encode(PREFIX, &self.0))
     }
 }
 
