@@ -1,6 +1,7 @@
 //! The services that Heliograph calls, and the rules that differ between them.
 
 use http::StatusCode;
+use strum::VariantNames;
 
 /// The hosts of [`Dependency::Push`]: the push services of Chrome and Android, Safari, Firefox and
 /// the ntfy app. A user cannot make these hosts hang.
@@ -8,7 +9,8 @@ pub const MAJOR_PUSH_SERVICES: [&str; 4] =
     ["fcm.googleapis.com", "web.push.apple.com", "updates.push.services.mozilla.com", "ntfy.sh"];
 
 /// The kind of service that an [`EgressClient`](crate::EgressClient) calls.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, VariantNames)]
+#[strum(serialize_all = "kebab-case")]
 pub enum Dependency {
     /// The ACME certificate authority.
     Acme,
@@ -40,20 +42,7 @@ pub enum Dependency {
 impl Dependency {
     /// Returns the name that metrics, logs and `heliograph doctor` show.
     pub const fn name(self) -> &'static str {
-        match self {
-            Self::Acme => "acme",
-            Self::Admission => "admission",
-            Self::Billing => "billing",
-            Self::Kubernetes => "kubernetes",
-            Self::LocalNode => "local-node",
-            Self::Oidc => "oidc",
-            Self::Push => "push",
-            Self::S3 => "s3",
-            Self::TokenIssuer => "token-issuer",
-            Self::Traces => "traces",
-            Self::UserPush => "user-push",
-            Self::Webhooks => "webhooks",
-        }
+        Self::VARIANTS[self as usize]
     }
 
     /// Returns what the operator should check when requests fail.

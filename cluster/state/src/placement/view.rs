@@ -128,7 +128,8 @@ impl PlannerLimits {
 }
 
 /// The reason for a change of a group's placement target.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum MoveReason {
     /// A replica is on a lost node.
     Replace,
@@ -140,11 +141,14 @@ pub enum MoveReason {
     Shrink,
     /// The group's replicas can be spread more evenly across zones, or a leader zone lacks a
     /// replica.
+    #[strum(serialize = "zones")]
     SpreadZones,
     /// A node holds more replicas than others.
+    #[strum(serialize = "balance")]
     BalanceReplicas,
     /// A node is the preferred leader of more groups than others, or the group does not follow the
     /// leader zones.
+    #[strum(serialize = "leaders")]
     BalanceLeaders,
 }
 
@@ -156,15 +160,7 @@ impl MoveReason {
 
     /// Returns the value for the `reason` metric label.
     pub fn name(self) -> &'static str {
-        match self {
-            Self::Replace => "replace",
-            Self::Evacuate => "evacuate",
-            Self::Grow => "grow",
-            Self::Shrink => "shrink",
-            Self::SpreadZones => "zones",
-            Self::BalanceReplicas => "balance",
-            Self::BalanceLeaders => "leaders",
-        }
+        self.into()
     }
 }
 

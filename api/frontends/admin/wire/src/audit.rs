@@ -3,6 +3,7 @@
 use heliograph_cluster_api::admin::NodeNumber;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use strum::IntoStaticStr;
 use utoipa::{IntoParams, ToSchema};
 
 use crate::identity::Role;
@@ -71,8 +72,11 @@ pub struct AuditEntry {
 
 /// The kind of an audit record. Each category has its own size limit, so that records of one
 /// category never push out those of another.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema, IntoStaticStr,
+)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum AuditCategory {
     /// A request to change the cluster that the caller's role allowed.
     #[default]
@@ -93,20 +97,17 @@ impl AuditCategory {
         [Self::Change, Self::Backup, Self::Session, Self::Denied, Self::Anonymous];
 
     /// Returns the category's name as it appears in JSON.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Change => "change",
-            Self::Backup => "backup",
-            Self::Session => "session",
-            Self::Denied => "denied",
-            Self::Anonymous => "anonymous",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 
 /// The outcome of an audited request.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema, IntoStaticStr,
+)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum AuditResult {
     /// The cluster accepted the request.
     Success,
@@ -130,13 +131,8 @@ impl AuditResult {
     }
 
     /// Returns the result's name as it appears in JSON.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Success => "success",
-            Self::Failure => "failure",
-            Self::Denied => "denied",
-            Self::Unknown => "unknown",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 }
 

@@ -3,11 +3,15 @@
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
+use strum::{Display, IntoStaticStr};
 use utoipa::ToSchema;
 
 /// The set of admin requests that a caller may make.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema, Display, IntoStaticStr,
+)]
 #[serde(rename_all = "lowercase")]
+#[strum(serialize_all = "lowercase")]
 pub enum Role {
     /// Reads the cluster's status, without the identities of users.
     Viewer,
@@ -24,24 +28,13 @@ impl Role {
     pub const ALL: [Self; 4] = [Self::Viewer, Self::Operator, Self::Admin, Self::Backup];
 
     /// Returns the role's name as it appears in JSON.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Viewer => "viewer",
-            Self::Operator => "operator",
-            Self::Admin => "admin",
-            Self::Backup => "backup",
-        }
+    pub fn name(self) -> &'static str {
+        self.into()
     }
 
     /// Returns `true` if this role may make the requests that need the role `required`.
     pub fn includes(self, required: Self) -> bool {
         self == required || self == Self::Admin || required == Self::Viewer
-    }
-}
-
-impl fmt::Display for Role {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.name())
     }
 }
 
