@@ -7,6 +7,7 @@ use heliograph_storage::{
     BlobStore, GroupId, GroupState, MAX_SNAPSHOT_CHUNK_BYTES, MemoryRows, RowsWrite as _,
     SnapshotInfo, SnapshotStore,
 };
+use heliograph_transport::NodeId;
 
 use super::{
     BACKUP_FORMAT, Manifest, ManifestGroup,
@@ -61,14 +62,7 @@ pub async fn restore(
     }
     let plan = RestorePlan::new(manifest, backup, config)?;
     for entry in &manifest.groups {
-        let group = GroupId(entry.snapshot.group);
-        let Some(placement) = plan.topology.placement_of(group) else {
-            return Err(corrupt_error(
-                group,
-                "the manifest lists a group that the cluster does not have",
-            ));
-        };
-        plan.restore_group(entry, placement, (backup, blobs), stores, wall_ms).await?;
+        plan.restore_group(entry, config.node, (backup, blobs), stores, wall_ms).await?;
         on_progress(&entry.name);
     }
     let others = config.members.iter().filter(|member| member.id != config.node);
@@ -194,11 +188,11 @@ impl RestorePlan {
         Ok(Self { topology, term_offset: 1 + (bits >> (64 - TERM_OFFSET_BITS)) })
     }
 
-    /// Restores one group into the node's stores.
+    /// Restores one group into the stores of `node`, which becomes its only voter.
     async fn restore_group(
         &self,
         entry: &ManifestGroup,
-        placement: &Placement,
+        node: NodeId,
         (backup, blobs): (&SnapshotStore, Option<&dyn BlobStore>),
         stores: &Stores,
         wall_ms: u64,
@@ -214,13 +208,9 @@ impl RestorePlan {
         let mut start = position(&old);
         start.term += self.term_offset;
         let start = log_id(start);
-        let voters: BTreeSet<u64> = placement
-            .target
-            .iter()
-            .map(|replica| raft_id(replica.node, replica.incarnation))
-            .collect();
-        let applied =
-            AppliedState::with_membership(start, forced_membership(&voters, &BTreeSet::new()));
+        let voter = raft_id(node, 0);
+        let membership = forced_membership(&BTreeSet::from([voter]), &BTreeSet::new());
+        let applied = AppliedState::with_membership(start, membership);
         let state =
             GroupState::open(Arc::clone(&stores.state), group).map_err(map_storage_error(group))?;
         backup.install(&state, &info).map_err(map_storage_error(group))?;
@@ -239,9 +229,8 @@ impl RestorePlan {
         let frozen = rows.freeze().expect("no other checkpoint of this state is running");
         drop(rows);
         stores.snapshots.write(&state, frozen).map_err(map_storage_error(group))?;
-        let leader = placement.target.first().map_or(0, |first| raft_id(first.node, 0));
         let log = GroupLog::new(Arc::clone(&stores.log), group, 0);
-        log.initialize_at(leader, &start).await.map_err(|error| storage_error(group, error))
+        log.initialize_at(voter, &start).await.map_err(|error| storage_error(group, error))
     }
 }
 
@@ -309,7 +298,6 @@ mod tests {
         Keyring, MemoryBlobDisk, MemoryBlobStore, MemoryLog, MemoryLogDisk, MemorySnapshotDisk,
         MemoryStateDisk, MemoryStore, RowsRead as _, SnapshotStore,
     };
-    use heliograph_transport::NodeId;
 
     use super::*;
     use crate::group_name;
