@@ -151,10 +151,7 @@ pub(super) async fn copy_replica(
 async fn replay_log(checker: &IntegrityChecker, group: GroupId) -> Result<GroupState, BoxError> {
     let stores = &checker.replicas.stores;
     let replica_state = match shard_of(group) {
-        None => {
-            let log = GroupLog::open_existing(Arc::clone(&stores.log), group)?;
-            open_stopped(stores, group, GroupKind::Meta(watch::Sender::new(None)), log).await?
-        }
+        None => open_stopped(stores, group, GroupKind::Meta(watch::Sender::new(None))).await?,
         Some(shard) => {
             let topology =
                 checker.membership.topology().ok_or("the cluster metadata is not available yet")?;

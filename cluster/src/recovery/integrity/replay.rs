@@ -40,8 +40,8 @@ pub(crate) async fn open_stopped(
     stores: &Stores,
     group: GroupId,
     kind: GroupKind,
-    log: GroupLog,
 ) -> io::Result<ReplicaState> {
+    let log = GroupLog::open_existing(Arc::clone(&stores.log), group)?;
     // The last entries of the log may be uncommitted, so they must not be recorded as applied.
     log.close_history();
     let store = Arc::clone(&stores.state);
@@ -56,9 +56,8 @@ pub(crate) async fn open_stopped_shard(
     topology: &Topology,
     shard: ShardId,
 ) -> io::Result<ReplicaState> {
-    let log = GroupLog::open_existing(Arc::clone(&stores.log), group_of(shard))?;
     let (limits, observer) = (topology.settings.shard_config, Arc::new(NoObserver));
-    open_stopped(stores, group_of(shard), GroupKind::Shard { shard, limits, observer }, log).await
+    open_stopped(stores, group_of(shard), GroupKind::Shard { shard, limits, observer }).await
 }
 
 /// Applies the rest of a stopped replica's log, including entries that may be uncommitted.

@@ -202,9 +202,7 @@ pub(super) fn storage_error(node: NodeId, group: GroupId, error: &dyn Display) -
 /// Returns the cluster topology after applying the whole metadata log in `stores`.
 async fn load_topology(stores: &Stores) -> io::Result<Option<Topology>> {
     let topology = watch::Sender::new(None);
-    let log = GroupLog::open_existing(Arc::clone(&stores.log), METADATA_GROUP)?;
-    let state =
-        open_stopped(stores, METADATA_GROUP, GroupKind::Meta(topology.clone()), log).await?;
+    let state = open_stopped(stores, METADATA_GROUP, GroupKind::Meta(topology.clone())).await?;
     replay(&state, |_| OnSplit::Apply).await?;
     Ok(topology.borrow().as_deref().cloned())
 }
