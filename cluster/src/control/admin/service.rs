@@ -27,7 +27,10 @@ use crate::{
     control::coordination::{cluster_init::initialize, metadata_client::MetadataClient},
     health::NodeHealth,
     process::Process,
-    recovery::integrity::Salvager,
+    recovery::integrity::{
+        Salvager,
+        salvage::{ReadDiverged, Salvage},
+    },
     replication::blobs::BlobReader,
     rpc::{Call, Encoded, Request},
 };
@@ -189,7 +192,7 @@ impl ClusterAdmin for AdminService {
         confirm_plan: Option<String>,
         deadline: Instant,
     ) -> AdminFuture<'_, SalvageReport> {
-        Box::pin(self.salvager.salvage(node, action, confirm_plan, deadline))
+        Box::pin(self.salvager.call(node, Lane::Urgent, Salvage { action, confirm_plan }, deadline))
     }
 
     fn read_diverged(
@@ -198,7 +201,7 @@ impl ClusterAdmin for AdminService {
         part: DivergedPart,
         deadline: Instant,
     ) -> AdminFuture<'_, Bytes> {
-        Box::pin(self.salvager.read(node, part, deadline))
+        Box::pin(self.salvager.call(node, Lane::Bulk, ReadDiverged(part), deadline))
     }
 
     fn start_backup(&self, deadline: Instant) -> AdminFuture<'_, Vec<PendingSnapshot>> {

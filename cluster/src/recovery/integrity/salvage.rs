@@ -110,29 +110,8 @@ component! {
 }
 
 impl Salvager {
-    /// Makes `node` recover the messages in its saved copies of diverged replicas, or delete the
-    /// copies, as `action` specifies. `node` may be this node.
-    pub(crate) async fn salvage(
-        &self,
-        node: NodeNumber,
-        action: SalvageAction,
-        confirm_plan: Option<String>,
-        deadline: Instant,
-    ) -> Result<SalvageReport, AdminError> {
-        self.call(node, Lane::Urgent, Salvage { action, confirm_plan }, deadline).await
-    }
-
-    /// Reads a part of the saved copies on `node`, which may be this node.
-    pub(crate) async fn read(
-        &self,
-        node: NodeNumber,
-        part: DivergedPart,
-        deadline: Instant,
-    ) -> Result<Bytes, AdminError> {
-        self.call(node, Lane::Bulk, ReadDiverged(part), deadline).await
-    }
-
-    async fn call<T>(
+    /// Sends a request about its saved copies to `node`, which may be this node.
+    pub(crate) async fn call<T>(
         &self,
         node: NodeNumber,
         lane: Lane,
