@@ -7,7 +7,6 @@ use anyhow::Context as _;
 use clap::Args;
 use heliograph_cluster::replica_digests;
 use heliograph_storage::{FileBlobStore, SledConfig, SledStore, StateStore};
-use serde::Serialize;
 
 use crate::{
     cli::console::format_json,
@@ -33,17 +32,6 @@ pub(crate) struct StateDigestArgs {
     /// sets `storage.wrapping-key-file`
     #[arg(long, value_name = "FILE", env = crate::serve::WRAPPING_KEY_VARIABLE)]
     pub(crate) wrapping_key_file: Option<PathBuf>,
-}
-
-/// The JSON output for one replica.
-#[derive(Serialize)]
-struct DigestOutput {
-    group: u32,
-    applied_index: u64,
-    digest: String,
-    blobs: usize,
-    #[serde(rename = "lacking")]
-    missing_blobs: usize,
 }
 
 /// Runs `heliograph state-digest`.
@@ -72,13 +60,7 @@ pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
     let digests = read().or_exit(ExitReason::DataDirectory)?;
     let mut out = std::io::stdout().lock();
     for replica in digests {
-        let line = format_json(&DigestOutput {
-            group: replica.group,
-            applied_index: replica.applied_index,
-            digest: hex::encode(replica.digest),
-            blobs: replica.blobs,
-            missing_blobs: replica.missing_blobs,
-        });
+        let line = format_json(&replica);
         writeln!(out, "{line}").context("cannot write to standard output")?;
     }
     Ok(())

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use heliograph_storage::{BlobId, BlobStore, Error, GroupId, GroupState, StateStore};
+use serde::Serialize;
 
 use crate::{
     machine::{BlobRow, blobs::list_blobs, queries},
@@ -17,18 +18,19 @@ use crate::{
 };
 
 /// A summary of one replica at its last checkpoint. A clean shutdown always writes a checkpoint.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ReplicaDigest {
     /// The group id: 0 for the metadata group, otherwise the shard id plus 1.
     pub group: u32,
     /// The index of the last log entry that the checkpoint includes.
     pub applied_index: u64,
-    /// A digest of the device and mailbox rows. Replicas of a group that have applied the same
-    /// commands have the same digest.
-    pub digest: [u8; 32],
+    /// A digest of the device and mailbox rows, in hexadecimal. Replicas of a group that have
+    /// applied the same commands have the same digest.
+    pub digest: String,
     /// The number of blobs that the replica's rows reference.
     pub blobs: usize,
     /// The number of referenced blobs that are missing or corrupt on this disk.
+    #[serde(rename = "lacking")]
     pub missing_blobs: usize,
 }
 
@@ -67,7 +69,7 @@ pub fn replica_digests(
         let state = state(group)?;
         let Some(applied) = state.durable_applied() else { continue };
         let applied_index = AppliedState::decode(&applied).map_or(0, |applied| applied.index());
-        let digest = queries::digest(&state.read())?;
+        let digest = hex::encode(queries::digest(&state.read())?);
         let blobs = list_blobs(&state.read(), BlobId([0; 16]), usize::MAX)?;
         let missing_blobs =
             blobs.iter().filter(|blob| !is_blob_complete(blob_store, group, blob)).count();
