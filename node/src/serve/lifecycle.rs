@@ -93,12 +93,12 @@ pub(super) enum ExitAction {
 pub(super) async fn run(
     config: &Config,
     recorder: PrometheusHandle,
-    parent: Option<CancellationToken>,
+    parent: &CancellationToken,
     reload_log_level: &dyn Fn(),
     observer: Observer<'_>,
 ) -> Result<ExitAction, ExitError> {
     let mut signals = Signals::listen()?;
-    let (started, parent) = (Instant::now(), parent.as_ref());
+    let started = Instant::now();
     match start_and_serve(config, recorder, &mut signals, parent, reload_log_level, observer).await
     {
         Err(failure) if is_store_failure(&failure) => {
@@ -120,7 +120,7 @@ async fn start_and_serve(
     config: &Config,
     recorder: PrometheusHandle,
     signals: &mut Signals,
-    parent: Option<&CancellationToken>,
+    parent: &CancellationToken,
     reload_log_level: &dyn Fn(),
     observer: Observer<'_>,
 ) -> Result<ExitAction, ExitError> {
@@ -282,7 +282,7 @@ async fn serve(
     running: &RunningNode,
     config: &Config,
     signals: &mut Signals,
-    parent: Option<&CancellationToken>,
+    parent: &CancellationToken,
     reload_log_level: &dyn Fn(),
 ) -> StopCause {
     let mut becoming_ready = Some(Box::pin(running.node.ready()));
@@ -312,7 +312,7 @@ async fn serve(
                 running.reload_certificates(config);
                 renewal = next_renewal();
             }
-            () = wait_for_parent_exit(parent) => return StopCause::ShutdownRequested,
+            () = parent.cancelled() => return StopCause::ShutdownRequested,
             failure = running.failed() => return StopCause::Failed(failure),
             restarts = &mut disk_recovery => return StopCause::DiskRecovered { restarts },
             never = &mut drift => match never {},
@@ -436,15 +436,8 @@ impl RunningNode {
 }
 
 /// Waits for a shutdown signal or the parent process's exit. Ignores other signals.
-async fn wait_for_shutdown_request(signals: &mut Signals, parent: Option<&CancellationToken>) {
-    signals.unless_shutdown(wait_for_parent_exit(parent)).await;
-}
-
-async fn wait_for_parent_exit(parent: Option<&CancellationToken>) {
-    match parent {
-        Some(parent) => parent.cancelled().await,
-        None => std::future::pending().await,
-    }
+async fn wait_for_shutdown_request(signals: &mut Signals, parent: &CancellationToken) {
+    signals.unless_shutdown(parent.cancelled()).await;
 }
 
 async fn await_if_some<F: Future + Unpin>(future: &mut Option<F>) -> F::Output {

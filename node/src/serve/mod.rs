@@ -116,9 +116,10 @@ pub(crate) fn run(
     let runtime = runtime::builder(config.node.worker_threads.map(usize::from)).build();
     let runtime = runtime.context("cannot start the Tokio runtime")?;
     let parent = args.until_stdin_ends.then(parent_watch::watch).transpose();
-    let parent = parent.context("cannot watch standard input")?;
+    // The default token is never canceled.
+    let parent = parent.context("cannot watch standard input")?.unwrap_or_default();
     let result =
-        runtime.block_on(lifecycle::run(&config, recorder, parent, &reload_log_level, observer));
+        runtime.block_on(lifecycle::run(&config, recorder, &parent, &reload_log_level, observer));
     // Stop the Tokio runtime without waiting for its remaining blocking tasks, because their work
     // has already been canceled.
     runtime.shutdown_background();
