@@ -17,7 +17,7 @@ use heliograph_cluster_api::admin::{
 use heliograph_server::Server;
 use heliograph_transport::QuicNetwork;
 use parking_lot::Mutex;
-use tokio::{sync::watch, time::Instant};
+use tokio::time::Instant;
 
 use super::{certificate_renewal, components, self_issued};
 use crate::{
@@ -167,9 +167,11 @@ impl CertificateMonitor {
         let mut warning_ticks = tokio::time::interval(EXPIRY_WARNING_INTERVAL);
         let mut issued = self.acme.as_ref().map(AcmeFrontend::expiry);
         loop {
+            // Completes with `None` if ACME is not used, which disables its branch.
+            let issuance = async { issued.as_mut()?.changed().await.ok() };
             tokio::select! {
                 _ = warning_ticks.tick() => self.log_expiry_warnings(clock::now_secs()),
-                () = wait_for_issuance(&mut issued) => self.update_metrics(),
+                Some(()) = issuance => self.update_metrics(),
                 _ = alarm_ticks.tick() => {
                     let now = clock::now_secs();
                     self.update_alarm(&alarms, started.elapsed(), now);
@@ -193,17 +195,6 @@ impl CertificateMonitor {
                 ),
             }
         }
-    }
-}
-
-/// Waits until ACME issues a new certificate. Never completes if ACME is not used.
-async fn wait_for_issuance(issued: &mut Option<watch::Receiver<Option<u64>>>) {
-    let has_changed = match issued {
-        Some(issued) => issued.changed().await.is_ok(),
-        None => false,
-    };
-    if !has_changed {
-        std::future::pending().await
     }
 }
 
