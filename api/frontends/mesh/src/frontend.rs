@@ -67,7 +67,7 @@ impl MeshFrontend {
         context: &FrontendContext,
         builder: &mut ServerBuilder<'_>,
     ) -> Arc<SessionRegistry> {
-        builder.register_metrics(metrics::METRICS);
+        metrics::METRICS.register();
         let Self(config, channels) = self;
         let plaintext_networks =
             Subnet::private().into_iter().chain(config.trusted_networks.clone()).collect();

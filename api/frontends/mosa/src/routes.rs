@@ -109,7 +109,7 @@ impl Frontend for MosaFrontend {
     }
 
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
-        builder.register_metrics(metrics::METRICS);
+        metrics::METRICS.register();
         let websocket = self.0.socket.websocket.clone();
         let store = FileStore::new(&context.cluster, self.0.request_timeout);
         let gateway = Arc::new(Gateway::new(self.0, context));

@@ -64,7 +64,7 @@ impl Frontend for MosaicFrontend {
     }
 
     fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
-        builder.register_metrics(METRICS);
+        METRICS.register();
         let services = Arc::new(Services::new(&self.0, &context.tasks, context.cluster.clone()));
         let (stores, identity) = (&services.stores, &services.stores.identity);
         let key_ready = CancellationToken::new();

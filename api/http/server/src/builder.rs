@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::StatusCode;
 
 use crate::{
-    ConnectionContext, MetricSet, Security, Subnet,
+    ConnectionContext, Security, Subnet,
     connection::stream::Io,
     http::routes::{DuplicateRegistration, PortRoutes, Routes},
     listener::{
@@ -72,11 +72,6 @@ impl ServerBuilder<'_> {
             is_public: false,
             alias: None,
         }
-    }
-
-    /// Registers the frontend's metrics and initializes their series.
-    pub fn register_metrics(&mut self, metrics: MetricSet) {
-        metrics.register();
     }
 
     /// Opens a dedicated QUIC listener for connections that negotiate `protocol` through ALPN.
