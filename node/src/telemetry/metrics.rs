@@ -80,12 +80,7 @@ pub(crate) fn register(start_time_seconds: f64, key_rotation_interval: Duration)
         metric_set!(storage, &[]),
         metric_set!(cluster, cluster::metrics::LABELS),
         metric_set!(websocket, websocket::metrics::LABELS),
-        MetricSet {
-            counters: heliograph_tasks::COUNTERS,
-            gauges: &[],
-            histograms: &[],
-            labels: &[],
-        },
+        MetricSet { counters: heliograph_tasks::COUNTERS, ..MetricSet::default() },
         MetricSet {
             counters: heliograph_cache::metrics::COUNTERS,
             gauges: heliograph_cache::metrics::GAUGES,
