@@ -74,18 +74,13 @@ pub(super) struct Connect {
 }
 
 /// The reason why a CONNECT packet is rejected before the login is checked.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, derive_more::From)]
 pub(super) enum ConnectError {
     /// The client asks to resume a session, but has no client id.
     MissingClientId,
     /// The packet is invalid, or requires an unsupported feature.
+    #[from]
     Invalid(DisconnectReasonCode),
-}
-
-impl From<DisconnectReasonCode> for ConnectError {
-    fn from(reason: DisconnectReasonCode) -> Self {
-        Self::Invalid(reason)
-    }
 }
 
 impl From<DecodeError> for ConnectError {
