@@ -207,9 +207,8 @@ pub(crate) async fn list_conversations(
     State(services): State<Arc<Services>>,
     Extension(token): Extension<VerifiedToken>,
 ) -> Result<Json<ConversationList>, Problem> {
-    let account = (token.account.as_str(), &services.plans);
     let conversations =
-        inbox::read_opened(&services.cluster, account, conversations::list_recent).await?;
+        inbox::read_opened(&services, &token.account, conversations::list_recent).await?;
     let numbers: Vec<_> = conversations.iter().map(|(_, (_, last))| last.node).collect();
     let radios = RadioNumbers::find_all(&services.cluster, &token.account, &numbers).await?;
     let mut merged = Vec::<(u32, Conversation)>::new();
@@ -252,8 +251,7 @@ pub(crate) async fn get_conversation(
     let read = |txn: &mut Transaction<'_>| {
         conversations::list_messages_of_radio(txn, radio, before, PAGE_SIZE)
     };
-    let messages =
-        inbox::read_opened(&services.cluster, (&token.account, &services.plans), read).await?;
+    let messages = inbox::read_opened(&services, &token.account, read).await?;
     // If the page is full, older messages may exist. In that case, return the `before` value
     // that fetches the next page.
     let oldest = messages.last().filter(|_| messages.len() == PAGE_SIZE);
@@ -291,7 +289,7 @@ pub(crate) async fn delete_conversation(
 /// Waits for messages changed after sequence number `after`. Returns an empty page if the long
 /// poll ends first. Also returns the epoch in which the page was read.
 async fn wait_for_changes(
-    Services { cluster, plans, .. }: &Services,
+    services: &Services,
     token: &VerifiedToken,
     watch: &mut EntityWatch,
     after: u64,
@@ -307,13 +305,13 @@ async fn wait_for_changes(
             let messages = transactions::list_changes(txn, after, PAGE_SIZE)?;
             Ok(Some((messages, epoch, push::is_retrying(txn)?)))
         };
-        let page = inbox::read_opened(cluster, (&token.account, plans), read).await?;
-        if token.is_outdated(&cluster.entities.secrets()?) {
+        let page = inbox::read_opened(services, &token.account, read).await?;
+        if token.is_outdated(&services.cluster.entities.secrets()?) {
             return Err(codes::SESSION_INVALID.into());
         }
         let (messages, epoch, is_push_retrying) = page.ok_or(codes::SESSION_INVALID)?;
         if is_push_retrying {
-            push::cancel_retries(cluster, &token.account).await;
+            push::cancel_retries(&services.cluster, &token.account).await;
         }
         let is_done = !messages.is_empty()
             || tokio::select! {

@@ -16,7 +16,7 @@ use super::{
     transactions::{insert_message, record_change},
 };
 use crate::{
-    cluster::{ClusterClient, ClusterError},
+    cluster::ClusterError,
     model::{
         account::{AccountMessage, AccountRow, account_entity},
         blocklist::is_blocked,
@@ -28,6 +28,7 @@ use crate::{
     },
     plan_catalog::PlanCatalog,
     plans::quota,
+    services::Services,
     totals::{self, Totals},
     txn_helpers::{time_left, update_row},
 };
@@ -179,8 +180,8 @@ fn evict_for(txn: &mut Transaction<'_>, class: InboxClass) -> Result<bool, TxnEr
 
 /// Opens the texts that the account's plan covers, and then reads the account with `body`.
 pub(super) async fn read_opened<T>(
-    cluster: &ClusterClient,
-    (account, plans): (&str, &PlanCatalog),
+    Services { cluster, plans, .. }: &Services,
+    account: &str,
     mut body: impl FnMut(&mut Transaction<'_>) -> Result<T, TxnError>,
 ) -> Result<T, ClusterError> {
     let entity = account_entity(account);

@@ -272,8 +272,7 @@ pub(crate) async fn get_message(
     Path(id): Path<String>,
 ) -> Result<Json<RadioMessage>, Problem> {
     let read = |txn: &mut Transaction<'_>| message::get_message(txn, &id);
-    let row =
-        inbox::read_opened(&services.cluster, (&token.account, &services.plans), read).await?;
+    let row = inbox::read_opened(&services, &token.account, read).await?;
     Ok(Json(radio_message(&(id, row.ok_or_else(message_not_found)?))))
 }
 
