@@ -8,6 +8,7 @@ use std::{
 
 use heliograph_cache::TableMetrics;
 use heliograph_cluster_api::model::DeviceId;
+use smart_default::SmartDefault;
 use tokio::time::Instant;
 
 /// Minimum interval between `unavailable` frames about the same recipient.
@@ -19,16 +20,12 @@ const CAPACITY: usize = 64;
 pub(super) type Pair = (Option<DeviceId>, DeviceId);
 
 /// Remembers the pairs that got a notice within [`INTERVAL`]. A full table allows no notice.
+#[derive(SmartDefault)]
 pub(super) struct NoticeLimiter {
     /// The time of each notice and the hash of its pair.
     sent: VecDeque<(Instant, u64)>,
+    #[default(TableMetrics::new("unavailable_notices", CAPACITY))]
     metrics: TableMetrics,
-}
-
-impl Default for NoticeLimiter {
-    fn default() -> Self {
-        Self { sent: VecDeque::new(), metrics: TableMetrics::new("unavailable_notices", CAPACITY) }
-    }
 }
 
 impl NoticeLimiter {
