@@ -170,6 +170,19 @@ impl LookupCache {
 mod tests {
     use super::*;
 
+    /// `mainline` parses datagrams of up to 2,048 bytes recursively, with no limit on the depth.
+    #[tokio::test]
+    async fn deeply_nested_datagram_does_not_overflow_the_stack() {
+        let network = mainline::Testnet::builder(2).build().unwrap();
+        let client = DhtClient::new(&network.bootstrap);
+        let port = client.node().await.unwrap().info().await.local_addr().port();
+        let datagram = [b"d1:x".as_slice(), &[b'l'; 2044]].concat();
+        let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        socket.send_to(&datagram, ("127.0.0.1", port)).unwrap();
+        // The lookup's responses arrive after that datagram.
+        assert_eq!(client.get(BootstrapKind::User, &PublicKey([1; 32])).await.unwrap(), None);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn full_cache_stores_new_results_until_they_expire() {
         let (cache, kind) = (LookupCache::default(), BootstrapKind::User);
