@@ -15,7 +15,7 @@ use crate::{
     simulate,
     support::{
         cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
-        device::{Device, PushQueue, WINDOW, by_id, ids},
+        device::{Connection, Device, PushQueue, WINDOW, by_id, ids},
     },
 };
 
@@ -229,6 +229,63 @@ fn sim_only_offered_messages_can_be_acked() {
         // that time has passed. Bob must still be able to acknowledge the message `first`.
         tokio::time::sleep(Duration::from_secs(60)).await;
         assert_eq!(bob.acknowledge(&cluster, 1, &["first"]).await, 1);
+    });
+}
+
+/// Opens a connection that reports `received`, and has the leader evict it.
+async fn evicted_connection(
+    cluster: &Cluster,
+    device: &Device,
+    received: &[(Priority, u64)],
+) -> Connection {
+    let principal = device.authenticate(cluster, 0).await.unwrap();
+    let connect = |received: &[(Priority, u64)]| {
+        let queue = Arc::new(PushQueue::new(usize::MAX));
+        let sink = Arc::clone(&queue) as Arc<dyn PushSink>;
+        let session = cluster.relay(0).connect(&principal, received, WINDOW, sink);
+        Connection { queue, session, received: Vec::new() }
+    };
+    let mut oldest = connect(received);
+    tokio::time::sleep(secs(2)).await;
+    let newer: Vec<_> = (0..16).map(|_| connect(&[])).collect();
+    assert_eq!(oldest.wait_for_close().await, CloseReason::TryAgainLater);
+    drop(newer);
+    oldest
+}
+
+#[test]
+fn sim_evicted_session_cannot_acknowledge_a_later_message() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let connection = evicted_connection(&cluster, &bob, &[(Priority::Normal, 1)]).await;
+        connection.session.acknowledge(&[AckItem::Seq(Priority::Normal, 1)]);
+        assert_eq!(bob.send(&cluster, 0, &bob, "later").await, Ok(1));
+        // Wait until the mailbox's actor has stopped. The next actor counts the message as offered.
+        tokio::time::sleep(secs(60)).await;
+        drop(connection);
+        tokio::time::sleep(secs(2)).await;
+        assert_eq!(ids(&bob.receive(&cluster, 0, Duration::ZERO).await), ["later"]);
+    });
+}
+
+#[test]
+fn sim_evicted_session_changes_no_message_after_its_key_is_revoked() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        for id in ["acknowledged", "retained"] {
+            bob.send(&cluster, 0, &bob, id).await.unwrap();
+        }
+        let connection = evicted_connection(&cluster, &bob, &[]).await;
+        let principal = bob.authenticate(&cluster, 0).await.unwrap();
+        cluster.relay(0).revoke_keys(&principal, RevokeScope::ThisKey, deadline()).await.unwrap();
+        connection.session.acknowledge(&[by_id("acknowledged")]);
+        connection.session.retain(&[(Priority::Normal, 2)]);
+        drop(connection);
+        tokio::time::sleep(secs(2)).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        bob.connect(&cluster, 0, WINDOW).await.wait_for_messages(2).await;
     });
 }
 

@@ -247,3 +247,27 @@ impl AttachedDevices {
         written.len()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use heliograph_cluster_api::Auth as _;
+    use heliograph_server::MemoryBudget;
+    use heliograph_testkit::InMemoryRelay;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn detach_ends_a_session_that_has_unwritten_messages() {
+        let (relay, budget) = (InMemoryRelay::default(), MemoryBudget::standalone(1 << 20));
+        let (key, later) = (relay.device("anna"), Instant::now() + Duration::from_secs(60));
+        let principal = relay.authenticate(&key, later).await.unwrap();
+        let send_queue = Arc::new(SendQueue::new(budget.reservation()));
+        let mut devices = AttachedDevices::new(budget.reservation());
+        devices.attach(&relay, &send_queue, (principal, later), &[]).unwrap();
+        let attached = Arc::clone(&devices.find("anna").unwrap().attached);
+        devices.record_queued(&attached, (Priority::Normal, 1)).unwrap();
+        devices.detach(attached.device());
+        assert!(relay.sessions("anna").is_empty());
+        assert_eq!(devices.on_flushed(), 1);
+    }
+}

@@ -247,6 +247,16 @@ fn device_that_is_added_again_keeps_its_start() {
 }
 
 #[test]
+fn device_that_is_added_again_in_one_request_gets_its_new_id() {
+    let mut group = Fixture::new(&["bob"]);
+    let renamed = DeviceRecord::addition(&user_secret("bob"), &secret("bob"), "victim").unwrap();
+    let changes = [Change::Remove(user("bob")), Change::Add(user("bob")), Change::Device(renamed)];
+    group.append("alice", changes).unwrap();
+    assert!(group.notices().contains(&("alice", "victim")));
+    assert!(group.send("bob", "1").is_err());
+}
+
+#[test]
 fn reader_in_a_batch_gets_exactly_what_it_would_get_alone() {
     let mut group = Fixture::new(&["bob", "removed"]);
     let first = group.send("alice", "1").unwrap();
