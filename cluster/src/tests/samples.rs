@@ -227,7 +227,7 @@ fn messages(calls: &mut Calls) {
     calls.routed(receive.clone(), vec![message()]);
     calls.add(Routed(ROUTE, receive), Err(LeaderError::NotReady));
     let items = vec![AckItem::Id(MessageId::new("m").unwrap()), AckItem::Seq(Priority::High, 2)];
-    calls.routed(Acknowledge { mailbox, items }, 2);
+    calls.routed(Acknowledge { mailbox, key_id: Some(3), items }, 2);
     let (sender, origin) = (device("s"), MessageOrigin::NewDevice);
     let status =
         GetMessageStatus { mailbox, sender, sender_fingerprint: 1, fingerprint: 2, cancel: true };
@@ -268,7 +268,7 @@ fn sessions(calls: &mut Calls) {
     );
     let results = vec![UpdateResult::Confirmed, UpdateResult::Unknown];
     calls.routed(UpdateSessions { shard, entries: vec![update], closed: vec![2] }, results);
-    calls.routed(Retain { mailbox: mailbox(), items: vec![(Priority::Low, 1)] }, ());
+    calls.routed(Retain { mailbox: mailbox(), key_id: 3, items: vec![(Priority::Low, 1)] }, ());
     let renew =
         RenewLease { lease: 1, shard_count: 2, shards: vec![(shard, 3)], received: vec![(4, 5)] };
     calls.add(

@@ -131,7 +131,7 @@ mod rest {
         assert_eq!(receive(leader, mailbox, 9, 0).await, ["m0"]);
         assert_eq!(count_actors().await, IDLE_ACTORS.capacity() + 1);
         let items = vec![AckItem::Id(MessageId::new("m0").unwrap())];
-        assert_eq!(fixture.call(Acknowledge { mailbox, items }).await, Ok(1));
+        assert_eq!(fixture.call(Acknowledge { mailbox, key_id: None, items }).await, Ok(1));
         assert_eq!(count_actors().await, IDLE_ACTORS.capacity());
 
         tokio::time::sleep(IDLE_PERIOD).await;
@@ -149,7 +149,8 @@ mod rest {
         let names = (0..1_000).map(|name| format!("m0~{name:016x}"));
         let items = names.map(|name| AckItem::Id(MessageId::new(&name).unwrap())).collect();
         let reads = fixture.shard.reads.load(Ordering::Relaxed);
-        let response = fixture.call(Acknowledge { mailbox: fixture.mailbox, items }).await;
+        let response =
+            fixture.call(Acknowledge { mailbox: fixture.mailbox, key_id: None, items }).await;
         assert_eq!(response, Ok(0));
         let reads = fixture.shard.reads.load(Ordering::Relaxed) - reads;
         assert!(reads < 10, "{reads}");

@@ -10,11 +10,11 @@ use tokio::{
 };
 
 use crate::{
-    machine::typed,
+    machine::{queries, typed},
     messaging::{
         leader::{
             Leader,
-            led_shards::{LeaderError, LeaderResult, propose},
+            led_shards::{LeaderError, LeaderResult, propose, storage_error},
         },
         mailbox::event::{
             FetchMode, MESSAGE_FIELDS_BYTES, MailboxEvent, MessagePosition, PendingFetch,
@@ -127,6 +127,8 @@ impl Receive {
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Acknowledge {
     pub(crate) mailbox: MailboxKey,
+    /// Id of the API key of a closed connection. Nothing is deleted if that key was revoked.
+    pub(crate) key_id: Option<u64>,
     pub(crate) items: Vec<AckItem>,
 }
 
@@ -144,7 +146,7 @@ impl ShardRequest for Acknowledge {
     }
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<u32> {
-        let Self { mailbox, mut items } = self;
+        let Self { mailbox, key_id, mut items } = self;
         leader.push_triggers.queue.on_mailbox_read(&mailbox);
         items.truncate(MAX_ACK_ITEMS);
         let (reply, reply_rx) = oneshot::channel();
@@ -152,7 +154,11 @@ impl ShardRequest for Acknowledge {
         let positions = timeout_at(call.deadline, reply_rx).await;
         let Ok(Ok(items)) = positions else { return Err(LeaderError::NotReady) };
         let shard = leader.shards.replica(mailbox.slot())?;
-        if items.is_empty() {
+        // Check the key last, so that every resolved message existed while the key was valid.
+        let is_authorized = shard.read_async(|rows| {
+            key_id.map_or(Ok(true), |key_id| queries::is_authorized(rows, &mailbox, key_id))
+        });
+        if !is_authorized.await.map_err(storage_error)? || items.is_empty() {
             // A newer leader could have the messages.
             return leader.shards.confirm_leader(shard.id()).await.map(|()| 0);
         }

@@ -137,7 +137,7 @@ impl Messaging for ClusterRelay {
         Box::pin(async move {
             let (mailbox, mut total) = (self.router.mailbox(&device)?, 0);
             for items in items.chunks(MAX_ACK_ITEMS) {
-                let request = Acknowledge { mailbox, items: items.to_vec() };
+                let request = Acknowledge { mailbox, key_id: None, items: items.to_vec() };
                 total += self.router.call(&request, deadline).await?;
                 if self.tracer.is_enabled() {
                     let ids = items.iter().filter_map(|item| match item {

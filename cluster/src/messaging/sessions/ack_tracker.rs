@@ -108,6 +108,11 @@ impl SessionState {
         state
     }
 
+    /// Forgets the positions that the client reported, and that no leader pushed to this session.
+    pub(crate) fn forget_reported(&mut self) {
+        self.items.retain(|_, item| item.message_id.is_some());
+    }
+
     /// Prepares the request `entry`, which subscribes this session to its mailbox. Gives the
     /// request a new generation number, to distinguish it from earlier subscriptions. Also lists
     /// the messages that the session has already received.

@@ -165,7 +165,6 @@ impl Session for SessionHandle {
 
 impl Drop for SessionHandle {
     fn drop(&mut self) {
-        self.entry.is_closed.store(true, Ordering::Relaxed);
         self.manager.on_disconnected(&self.entry);
     }
 }

@@ -244,6 +244,11 @@ impl SessionManager {
     /// subscription. In the opposite order, an older connection of the same device could receive
     /// the acknowledged messages again.
     pub(crate) fn on_disconnected(&self, entry: &Arc<SessionEntry>) {
+        if entry.is_closed.swap(true, Ordering::Relaxed) {
+            // The session may have been closed long ago. A position that its client invented could
+            // now belong to a message that the client was never allowed to see.
+            entry.with_state(SessionState::forget_reported);
+        }
         self.index.unregister(entry);
         let positions = entry.with_state(|state| state.unconfirmed());
         let retained = entry.with_state(|state| state.retaining());
@@ -255,16 +260,17 @@ impl SessionManager {
         let token = self.flush_acks.token();
         self.tasks.spawn("flush-acks", async move {
             let _token = token;
-            let (mailbox, deadline) = (entry.mailbox, Instant::now() + ACK_FLUSH_TIMEOUT);
+            let SessionEntry { mailbox, key_id, .. } = *entry;
+            let deadline = Instant::now() + ACK_FLUSH_TIMEOUT;
             for positions in positions.chunks(MAX_ACK_ITEMS) {
                 let items = positions.iter().map(|(priority, seq)| AckItem::Seq(*priority, *seq));
-                let request = Acknowledge { mailbox, items: items.collect() };
+                let request = Acknowledge { mailbox, key_id: Some(key_id), items: items.collect() };
                 // Ignore errors. If this acknowledgement is lost, the only consequence is that the
                 // device receives the messages again.
                 let _ = router.call(&request, deadline).await;
             }
             for items in retained.chunks(MAX_ACK_ITEMS) {
-                let request = Retain { mailbox, items: items.to_vec() };
+                let request = Retain { mailbox, key_id, items: items.to_vec() };
                 let _ = router.call(&request, deadline).await;
             }
             entry.leave_shard();

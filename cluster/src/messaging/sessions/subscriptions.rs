@@ -136,12 +136,8 @@ fn subscribe_one(
             return Ok(SubscribeResult::Rejected);
         }
     }
-    let is_authorized = handle.read(|rows| {
-        let key = queries::api_key(rows, entry.mailbox.slot(), entry.key_id)?;
-        Ok(key.is_some_and(|key| key.mailbox == entry.mailbox)
-            || queries::device(rows, &entry.mailbox)?
-                .is_some_and(|device| device.delegation_id() == Some(entry.key_id)))
-    });
+    let is_authorized =
+        handle.read(|rows| queries::is_authorized(rows, &entry.mailbox, entry.key_id));
     if !is_authorized.map_err(storage_error)? {
         leader.mailboxes.on_orphaned(from, entry.session_id);
         return Ok(SubscribeResult::Revoked);
@@ -333,6 +329,8 @@ async fn propose_update(
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Retain {
     pub(crate) mailbox: MailboxKey,
+    /// Id of the connection's API key. The request has no effect if that key was revoked.
+    pub(crate) key_id: u64,
     /// The messages that the client confirmed only with an automatic WebSocket Pong. The client
     /// application may have missed them.
     pub(crate) items: Vec<MessagePosition>,
@@ -348,8 +346,13 @@ impl ShardRequest for Retain {
     }
 
     async fn handle(self, leader: &Leader, call: Call) -> LeaderResult<()> {
-        let shard = leader.shards.replica(self.mailbox.slot())?;
-        let command = retain_command(leader, self.mailbox, self.items);
+        let Self { mailbox, key_id, items } = self;
+        let (shard, _) = leader.shards.require_slot_leader(mailbox.slot())?;
+        let is_authorized = shard.read_async(|rows| queries::is_authorized(rows, &mailbox, key_id));
+        if !is_authorized.await.map_err(storage_error)? {
+            return Ok(());
+        }
+        let command = retain_command(leader, mailbox, items);
         propose(&shard, typed::ignore_outcome(command), call.deadline).await
     }
 }

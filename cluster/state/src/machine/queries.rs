@@ -472,6 +472,19 @@ pub fn api_key(
     rows::read(rows, &layout::api_key(slot, key_id))
 }
 
+/// Returns `true` if `key_id` is a valid API key of the mailbox, or its current delegation id.
+///
+/// # Errors
+/// Returns a storage error if a row is unreadable or corrupt.
+pub fn is_authorized(
+    rows: &dyn RowsRead,
+    mailbox: &MailboxKey,
+    key_id: u64,
+) -> Result<bool, storage::Error> {
+    Ok(api_key(rows, mailbox.slot(), key_id)?.is_some_and(|key| key.mailbox == *mailbox)
+        || device(rows, mailbox)?.is_some_and(|row| row.delegation_id() == Some(key_id)))
+}
+
 /// A stored message in the form in which its sender submitted it.
 #[derive(Clone, Debug)]
 pub struct StoredMessage {
