@@ -4,7 +4,7 @@
 
 use std::{
     collections::{HashMap, HashSet},
-    sync::Arc,
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -63,7 +63,7 @@ pub(super) struct AttachedDevices {
     reservation: MemoryReservation,
     /// The messages that are in the send buffer but not yet written to the socket. Each entry holds
     /// the recipient's mailbox session, and the message's priority and sequence number.
-    unwritten: Vec<(Arc<dyn Session>, (Priority, u64))>,
+    unwritten: Vec<(Weak<dyn Session>, (Priority, u64))>,
     /// Number of `attach` requests in progress.
     pub(super) pending_attaches: usize,
     /// A client frame that arrived while `attach` requests were in progress. The frame waits until
@@ -223,7 +223,7 @@ impl AttachedDevices {
         let Some(state) = self.devices.get_mut(attached.device()) else { return Ok(()) };
         self.reservation.try_grow(UNACKED_ENTRY_BYTES)?;
         state.unacked += 1;
-        self.unwritten.push((Arc::clone(&state.attachment.session), position));
+        self.unwritten.push((Arc::downgrade(&state.attachment.session), position));
         Ok(())
     }
 
@@ -240,9 +240,10 @@ impl AttachedDevices {
     /// been written to the socket. Returns the number of those messages.
     pub(super) fn on_flushed(&mut self) -> usize {
         let written = std::mem::take(&mut self.unwritten);
-        for batch in written.chunk_by(|first, next| Arc::ptr_eq(&first.0, &next.0)) {
+        for batch in written.chunk_by(|first, next| Weak::ptr_eq(&first.0, &next.0)) {
+            let Some(session) = batch[0].0.upgrade() else { continue };
             let positions: Vec<_> = batch.iter().map(|(_, position)| *position).collect();
-            batch[0].0.mark_delivered(&positions);
+            session.mark_delivered(&positions);
         }
         written.len()
     }
