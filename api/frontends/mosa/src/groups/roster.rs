@@ -269,14 +269,17 @@ fn notify_of_change(txn: &mut Transaction<'_>, member: &Member, append: &Append<
     }
 }
 
-/// Removes the devices that the roster no longer lists.
+/// Removes the devices that the roster no longer lists under the same user and id.
 fn remove_members(
     txn: &mut Transaction<'_>,
     (group, former): (&mut Group, &mut Vec<FormerMember>),
     (roster, departures): (&Roster, &BTreeMap<Key, usize>),
     append: &Append<'_>,
 ) -> Result<(), TxnError> {
-    let is_unlisted = |member: &mut Member| !roster.is_listed(&member.user, &member.key);
+    let is_unlisted = |member: &mut Member| {
+        let listed = roster.device(&member.key).map(|(it, device)| (it.user, device.id.as_str()));
+        listed != Some((member.user, member.device.as_str()))
+    };
     let removed: Vec<_> = group.members.0.extract_if(.., is_unlisted).collect();
     for member in &removed {
         let acknowledged = load_device(txn, &member.key)?.acknowledged;
