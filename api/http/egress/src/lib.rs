@@ -244,6 +244,23 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn hanging_trusted_dependency_does_not_delay_another() {
+        let endpoint = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/", endpoint.local_addr().unwrap());
+        let limits = RequestLimits { timeout: Duration::from_secs(60), max_body_bytes: 0 };
+        let (mut requests, mut hanging) = (JoinSet::new(), Vec::new());
+        for dependency in
+            [[Dependency::Traces, Dependency::Admission]; MAX_TRUSTED_REQUESTS].concat()
+        {
+            let client = EgressClient::new(dependency, EgressPolicy::new(|_| true));
+            let request = Request::get(&url).body(Full::default()).unwrap();
+            requests.spawn(async move { client.send(request, limits).await });
+            let accepted = timeout(Duration::from_secs(10), endpoint.accept()).await;
+            hanging.push(accepted.expect("each dependency should have its own permits").unwrap());
+        }
+    }
+
+    #[tokio::test]
     async fn hanging_untrusted_requests_are_capped_and_spare_trusted_permits() {
         let _exclusive = request_tests::USER_PERMITS.write().await;
         let endpoint = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::{join_all, select_all};
 use heliograph_cluster_api::{
     ClusterServices,
     entities::{EntityId, EntityKind, Row, RowPolicy, Transaction, TxnError},
@@ -452,6 +453,31 @@ async fn retry_after_lost_response_creates_no_second_invoice() {
     server.store.lock().unwrap().is_down = true;
     assert_eq!(current_plan(&user).await, ("wanderer".into(), 1));
     assert_eq!(buy(&user, 1).await.0, StatusCode::SERVICE_UNAVAILABLE.as_u16());
+}
+
+#[tokio::test]
+async fn concurrent_retries_create_one_invoice() {
+    let (server, _node, user) = setup().await;
+    let request = json!({ "plan": "wanderer" });
+    let place_order =
+        |_| user.request_with_key("POST", "billing/invoices", request.clone(), "my order");
+    join_all((0..8).map(place_order)).await;
+    assert_eq!(server.invoice_count(), 1);
+}
+
+#[tokio::test]
+async fn excess_polls_return_stored_status_without_waiting_for_billing_server() {
+    let cluster = fake_cluster();
+    let (server, _node, user) = setup_on(&cluster).await;
+    let (_, order) = buy(&user, 1).await;
+    let path = format!("billing/invoices/{}", order["order_id"].as_str().unwrap());
+    // The second node's billing server never responds, so a request to it takes 10 s.
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let hanging = FakeBtcPay { address: listener.local_addr().unwrap(), ..server };
+    let (_second_node, user) = start_node(&hanging, &cluster).await;
+    let polls = select_all((0..4).map(|_| Box::pin(user.request("GET", &path, Value::Null))));
+    let ((_, order), ..) = tokio::time::timeout(Duration::from_secs(8), polls).await.unwrap();
+    assert_eq!(order["state"], "open");
 }
 
 #[tokio::test]

@@ -177,15 +177,16 @@ async fn page_link_leads_past_records_that_are_not_text() {
 
 #[tokio::test]
 #[ignore = "stores 10,000 records"]
-async fn nightly_paging_continues_past_the_scan_limit() {
+async fn nightly_private_records_change_neither_result_nor_cursor() {
     let (node, post) = (TestNode::start().await, records(Kind::MICROBLOG_ROOT, &[], [1]));
-    node.publish_all(&[records(Kind(0b1100), &[], 10..10_060), post.clone()].concat()).await;
-    node.admin_request("PUT hidden/000000000000000c", r#"{"reason": "spam"}"#).await;
+    node.publish_all(&post).await;
     let connection = node.connect(None).await;
-    assert_eq!(query(&connection, 1, &[by_author()]).await, (vec![], ResultCode::TOO_OPEN));
-    assert_eq!(read_all(&connection, Cursor::START).await, post);
+    let first_page = query_page(&connection, &by_author(), 1, Cursor::START).await;
+    node.publish_all(&records(AUTHOR_ONLY, &[], 10..10_060)).await;
+    assert_eq!(query_page(&connection, &by_author(), 1, Cursor::START).await, first_page);
+    assert_eq!(query(&connection, 0, &[by_author()]).await, (post.clone(), ResultCode::SUCCESS));
     let pages = browse(&node, &format!("/mosaic/{}", user_key(1).public_key())).await;
-    assert_eq!(pages, [vec![], ids(&post)]);
+    assert_eq!(pages, [ids(&post)]);
 }
 
 /// Both bounds must be inclusive, and a limit must not disable them.
