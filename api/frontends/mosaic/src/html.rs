@@ -99,8 +99,7 @@ async fn load_public_posts(
         let record = match search.next().await {
             Ok(Some(record)) => record,
             Ok(None) => return Ok((records, None)),
-            // If a limit has stopped the search, show the records that were found so far.
-            Err(MosaicError::FilterTooBroad) => break,
+            // If the rate limit has stopped the search, show the records that were found so far.
             Err(MosaicError::RateLimited)
                 if search.continuation()? != *filter.cursor().unwrap_or(&Cursor::START) =>
             {

@@ -32,9 +32,6 @@ const READ_AHEAD_RECORDS: usize = 64;
 /// Maximum number of authors or tags that one query may read from. The value equals the maximum
 /// number of author keys that the wire format of a filter can hold.
 const MAX_SOURCES: usize = 64;
-/// A query stops after it has scanned this many records in a row without finding a match. A client
-/// that uses cursors then continues with the next query. For other clients, the query is too broad.
-const MAX_CONSECUTIVE_MISSES: usize = 10_000;
 /// Number of misses in a row after which a query with `ReceivedSince` lists the records that the
 /// server has received since then, and skips all others. Most queries end sooner.
 const MISSES_BEFORE_SKIPPING: usize = 64;
@@ -225,9 +222,12 @@ impl<'a> MergeCursor<'a> {
     }
 
     /// Returns the next record that matches the filter and that the reader may read.
+    ///
+    /// Only the rate limit bounds the scan. A fixed limit on misses would let the reader count the
+    /// records that it may not read.
     pub(crate) async fn next(&mut self) -> Result<Option<Record>, MosaicError> {
         let (mut last_miss, mut misses) = (None, 0);
-        while misses < MAX_CONSECUTIVE_MISSES {
+        loop {
             // Each record needs a turn, because matching a complex filter is slow.
             cpu::turn().await;
             let Some((entity, position, row)) = self.pop_newest().await? else {
@@ -240,7 +240,7 @@ impl<'a> MergeCursor<'a> {
             }
             last_miss = Some(position);
             // Hidden spam must not become a barrier that clients without cursors cannot pass. Its
-            // entries are therefore neither loaded nor counted. The rate limit bounds the scan.
+            // entries are therefore not loaded.
             if self.skip_to_candidate(position) || self.reader.is_hidden_entry(&position, &row) {
                 continue;
             }
@@ -254,7 +254,6 @@ impl<'a> MergeCursor<'a> {
                 self.candidates = Box::pin(list_received(self.reader, since)).await?;
             }
         }
-        Err(MosaicError::FilterTooBroad)
     }
 
     /// Returns `true` if the record at `position` cannot match. All sources then move forward to
@@ -432,9 +431,6 @@ pub(crate) async fn handle_query(
         match cursor.next().await {
             Ok(Some(record)) => query.send_record(&record, &mut reservation).await?,
             Ok(None) => return Ok(ResultCode::SUCCESS),
-            Err(MosaicError::FilterTooBroad) if filter.cursor().is_some() => {
-                break Ok(ResultCode::SUCCESS);
-            }
             Err(error) => break Err(error),
         }
         remaining -= 1;
