@@ -52,6 +52,7 @@ use rustls::{
     RootCertStore,
     pki_types::{CertificateDer, pem::PemObject as _},
 };
+use strum::VariantNames as _;
 use tokio::sync::Semaphore;
 
 use crate::connector::{Connector, Route, add_tls};
@@ -68,10 +69,14 @@ pub use trust::{CertificateError, set_private_roots, trusted_roots};
 /// requests.
 const MAX_UNTRUSTED_REQUESTS: usize = 32;
 static UNTRUSTED_PERMITS: Semaphore = Semaphore::const_new(MAX_UNTRUSTED_REQUESTS);
-/// Maximum concurrent requests from one node to services that the operator depends on, such as the
-/// billing server. Requests to URLs from untrusted users have a separate limit.
+/// Maximum concurrent requests from one node to each service that the operator depends on, such as
+/// the billing server. The limits are separate, so that one busy service cannot delay another.
 const MAX_TRUSTED_REQUESTS: usize = 8;
-static TRUSTED_PERMITS: Semaphore = Semaphore::const_new(MAX_TRUSTED_REQUESTS);
+static TRUSTED_PERMITS: [Semaphore; Dependency::VARIANTS.len()] =
+    [const { Semaphore::const_new(MAX_TRUSTED_REQUESTS) }; Dependency::VARIANTS.len()];
+/// Number of those services that a node calls: `Acme`, `Admission`, `Billing`, `Oidc`,
+/// `TokenIssuer` and `Traces`. Only commands call the others.
+const TRUSTED_SERVICES: usize = 6;
 /// Maximum concurrent requests from one node to the major push services, which get most of a
 /// node's requests.
 const MAX_PUSH_REQUESTS: usize = 64;
@@ -81,7 +86,7 @@ static PUSH_PERMITS: Semaphore = Semaphore::const_new(MAX_PUSH_REQUESTS);
 /// twice: its connection, and a DNS lookup that may outlive the request. Requests to the major push
 /// services count once, because a user cannot delay their DNS lookups.
 pub const fn max_file_descriptors() -> usize {
-    2 * (MAX_UNTRUSTED_REQUESTS + MAX_TRUSTED_REQUESTS) + MAX_PUSH_REQUESTS
+    2 * (MAX_UNTRUSTED_REQUESTS + TRUSTED_SERVICES * MAX_TRUSTED_REQUESTS) + MAX_PUSH_REQUESTS
 }
 
 /// Time and size limits for one outbound request.
@@ -214,7 +219,7 @@ impl EgressClient {
         match self.connector.dependency {
             Dependency::Push => &PUSH_PERMITS,
             dependency if dependency.has_user_hosts() => &UNTRUSTED_PERMITS,
-            _ => &TRUSTED_PERMITS,
+            dependency => &TRUSTED_PERMITS[dependency as usize],
         }
     }
 }
