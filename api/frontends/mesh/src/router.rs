@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use heliograph_mesh_wire::api::{SendRequest, WebhookEvent};
-use heliograph_server::{Port, Routes, Security, ServerBuilder};
+use heliograph_server::{Port, RateLimiter, Routes, Security, ServerBuilder};
+use tokio::sync::Semaphore;
 use utoipa::{
     OpenApi, ToSchema as _,
     openapi::{
@@ -55,6 +56,8 @@ impl HttpServices {
             plans: shared.plans.clone(),
             btcpay: config.billing.clone().map(BtcPayClient::new),
             public_url: config.public_url.clone(),
+            poll_permits: Semaphore::new(billing::routes::MAX_POLLS),
+            invoice_limiter: RateLimiter::new(),
         });
         let gateways = Arc::new(GatewayService {
             cluster: cluster.clone(),

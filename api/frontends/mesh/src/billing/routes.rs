@@ -8,9 +8,12 @@ use heliograph_mesh_wire::api::{
     CreatedOrder, Order, OrderInfo, OrderList, OrderRequest, OrderStatus, OrderSummary, PlanInfo,
     PlanSubscription, Success, SuspendedPlan,
 };
-use heliograph_server::{IdempotencyHeader, Json, Path, Problem, Query, RequestBody};
+use heliograph_server::{
+    IdempotencyHeader, Json, Path, Problem, Query, Rate, RateLimiter, RequestBody,
+};
 use http::{HeaderMap, StatusCode};
 use serde::Deserialize;
+use tokio::{sync::Semaphore, time::Instant};
 use utoipa::ToSchema;
 
 use super::{
@@ -39,6 +42,11 @@ const MAX_WEBHOOK_BYTES: usize = 64 * 1024;
 /// Maximum number of open orders from one network. Each costs one request to the billing server per
 /// minute, and delays the polling of other orders.
 const MAX_ORDERS_PER_NETWORK: i64 = 100;
+/// Maximum number of concurrent requests to the billing server for clients that poll their orders.
+/// The node's other 6 requests remain for purchases and webhooks.
+pub(crate) const MAX_POLLS: usize = 2;
+/// Rate limit on creating invoices for one order, so that concurrent retries create only one.
+const INVOICE_RATE: Rate = Rate { per_second: 1, burst: 1 };
 
 /// A webhook request from BTCPay. Only the order id is read, because the rest is not trusted.
 #[derive(Deserialize, ToSchema)]
@@ -63,6 +71,8 @@ pub(crate) struct BillingService {
     pub(crate) btcpay: Option<BtcPayClient>,
     /// Public URL of the cluster, to which customers return after paying.
     pub(crate) public_url: Option<String>,
+    pub(crate) poll_permits: Semaphore,
+    pub(crate) invoice_limiter: RateLimiter<EntityId>,
 }
 
 impl BillingService {
@@ -85,6 +95,7 @@ impl BillingService {
         let invoice = match btcpay.list_invoices(id).await?.into_iter().next() {
             Some(invoice) => invoice,
             None => {
+                self.invoice_limiter.acquire(entity, INVOICE_RATE, Instant::now()).check()?;
                 let base_url = self.public_url.as_ref().map(|url| url.trim_end_matches('/'));
                 let redirect_url = base_url.map(|url| format!("{url}/messages"));
                 let copy = order_copy::encrypt(&self.cluster, id, order)?;
@@ -262,7 +273,7 @@ pub(crate) async fn create_order(
 
 /// Returns the status of an order.
 ///
-/// If the order is open, the server first asks the billing server for payments.
+/// If the order is open, the server first asks the billing server for payments, unless it is busy.
 #[utoipa::path(
     get, path = "/api/v1/mesh/billing/invoices/{order_id}", tag = "Mesh",
     operation_id = "ask_order",
@@ -277,10 +288,12 @@ pub(crate) async fn get_order(
     let entity = order_entity(&id).ok_or(codes::NOT_FOUND)?;
     let stored = service.cluster.get::<OrderRow>(&entity).await?;
     let stored = stored.filter(|order| order.account == token.account).ok_or(codes::NOT_FOUND)?;
-    let status = match stored.status {
-        OrderStatus::Open => service.sync_order(&id, &entity).await.unwrap_or(OrderStatus::Open),
-        status => status,
-    };
+    let mut status = stored.status;
+    if status == OrderStatus::Open
+        && let Ok(_permit) = service.poll_permits.try_acquire()
+    {
+        status = service.sync_order(&id, &entity).await.unwrap_or(status);
+    }
     let summary = OrderSummary { state: status, ..order_summary(id, &stored) };
     Ok(Json(Order { summary, checkout: stored.invoice.map(|(_, checkout_url)| checkout_url) }))
 }
