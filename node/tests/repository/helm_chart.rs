@@ -90,6 +90,7 @@ pub(crate) fn all_features_values() -> Value {
             "publicKeys": [BACKUP_PUBLIC_KEY],
         },
         "chaos": { "enabled": true },
+        "clusterId": "ab".repeat(16),
         "restore": { "from": "s3://a/b/c", "secretName": "store", "privateKeySecretName": "k" },
         "admissionPolicy": { "enabled": false },
         "zones": [{ "name": "east", "storageClass": "e" }, { "name": "west", "storageClass": "w" }],
@@ -225,6 +226,7 @@ fn interop_chart_rejects_invalid_values() {
         (json!({ "gateway": { "enabled": true }, "config": proxied }), "requires gateway.name"),
         (json!({ "restore": { "from": "s3://a/b" } }), "requires restore.privateKeySecretName"),
         (json!({ "restore": { "from": "a", "privateKeySecretName": "k" } }), "restore.claimName"),
+        (json!({ "restore": { "from": "s3://a", "privateKeySecretName": "k" } }), "new clusterId"),
         (json!({ "zones": [{ "name": "east" }] }), "storageClass is required"),
         (json!({ "colour": "red" }), "colour is not allowed"),
         (json!({ "admin": { "service": { "colour": "red" } } }), "colour is not allowed"),
@@ -306,7 +308,7 @@ fn interop_chart_rejects_upgrades_that_would_create_an_empty_cluster() {
             "--kube-apiserver",
             &kubernetes,
         ];
-        let values = format!("admin.secretName=admin,{values}");
+        let values = format!("admin.secretName=admin,clusterId={},{values}", "ab".repeat(16));
         let command = ["template", "heliograph", CHART_DIR, "-n", "relay", "--set", &values];
         let output = run("helm", &[&command[..], &server_args].concat());
         let printed = combined_output(&output);

@@ -264,6 +264,7 @@ fn interop_nodes_backup_and_restore_use_the_proxy() {
 /// Renders the chart with backups and `changes`.
 fn render_with_backups(changes: &Value) -> Vec<Value> {
     let mut values = json!({
+        "clusterId": "ab".repeat(16),
         "admin": { "secretName": "admin" },
         "backup": { "schedule": "@daily", "destination": "s3://a", "publicKeys": [BACKUP_PUBLIC_KEY] },
     });

@@ -76,6 +76,19 @@ fn interop_takeover_and_scaling_restart_no_pod() {
 
 #[test]
 #[ignore = "requires helm"]
+fn interop_removing_the_range_of_a_listed_region_restarts_no_pod() {
+    let removal = json!({ "nodes": 3, "multiRegion.removedNodeIds": ["201-299"] });
+    for region in ["east", "west"] {
+        let [before, after] = [&json!({}), &removal].map(|changes| render(region, changes));
+        let spec = |objects| find(objects, "StatefulSet", "heliograph")["spec"].clone();
+        assert_eq!(spec(&before), spec(&after));
+        let state: Value = toml::from_str(annotation(&after, "heliograph/desired-state")).unwrap();
+        assert_eq!(state["scope"]["ranges"], json!({ "east": "1-99", "west": "101-199" }));
+    }
+}
+
+#[test]
+#[ignore = "requires helm"]
 fn interop_other_regions_reach_each_pod_at_its_address() {
     let objects = render("west", &json!({}));
     let config: Value = toml::from_str(&node_config(&objects)).unwrap();
@@ -132,7 +145,13 @@ fn interop_chart_rejects_values_that_would_not_form_one_cluster() {
         (json!({ "multiRegion.regions.north.nodeIds": "299-201" }), "not a range"),
         (json!({ "multiRegion.regions.north.address": "north.example" }), "address"),
         (json!({ "multiRegion.regions.west.nodeIds": "101-101" }), "decrease nodes"),
-        (json!({ "multiRegion.removedNodeIds": ["1-99"] }), "delete a removed region"),
+        (json!({ "multiRegion.removedNodeIds": ["1-99"] }), "removes east"),
+        (json!({ "multiRegion.removedNodeIds": ["101-199"] }), "removes west"),
+        (
+            json!({ "multiRegion.removedNodeIds": ["201-299"], "leaderZones": ["north"] }),
+            "removes north",
+        ),
+        (json!({ "multiRegion.removedNodeIds": ["201-250"] }), "overlap"),
         (json!({ "leaderZones": ["eats"] }), "leaderZones contains eats"),
         (json!({ "multiRegion.networks": [] }), "would block the other regions"),
         (json!({ "multiRegion.networks": [], "networkPolicy.enabled": false }), "open port 7400"),

@@ -93,11 +93,15 @@ fn interop_node_validates_the_value_config() {
         "operator": { "name": "The \"harbor\" <club> ©", "terms": "Be kind.\nPay." },
         "traces": { "sample-ratio": 0.5 },
     });
-    let restore = json!({ "from": "s3://a/b/c", "privateKeySecretName": "key" });
+    let restore = json!({
+        "clusterId": "ab".repeat(16),
+        "restore": { "from": "s3://a/b/c", "privateKeySecretName": "key" },
+        "tls": { "certManager": { "enabled": true } },
+    });
     for (values, error) in [
         (json!({}), None),
         (json!({ "config": config, "mesh": { "enabled": true } }), None),
-        (json!({ "restore": restore, "tls": { "certManager": { "enabled": true } } }), None),
+        (restore, None),
         (json!({ "config": { "client": { "publicUrl": "" } } }), Some("publicUrl")),
         (json!({ "config": { "client": { "max-connections": 0 } } }), Some("max-connections")),
     ] {

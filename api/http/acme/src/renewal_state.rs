@@ -288,7 +288,11 @@ mod tests {
     #[test]
     fn renewal_lease_is_exclusive_and_backs_off_exponentially() {
         let mut entity = TestEntity::new(entity_id());
-        let desired = desired(&["relay.example.org"], 0);
+        entity.now_ms = 10;
+        entity.transact(|txn| put_certificate(txn, &certificate(&["a.org"]))).unwrap();
+        entity.now_ms = 60 * DAY_MS;
+        let renamed = desired(&["b.org"], entity.now_ms);
+        let desired = desired(&["a.org"], 0);
         let acquire = |entity: &mut TestEntity| {
             entity.transact(|txn| acquire_lease(txn, &desired)).unwrap().0.0
         };
@@ -300,8 +304,26 @@ mod tests {
         }
         assert_eq!(waits, [2, 4, 8, 16, 32, 64, 128, 256, 512, 720, 720, 720]);
         assert_eq!(acquire(&mut entity), 0);
+        assert_eq!(
+            entity.transact(|txn| next_renewal(txn, &renamed)).unwrap().0.0,
+            15 * 60_000,
+            "a name without a certificate should not inherit the long backoff"
+        );
         entity.transact(release_lease).unwrap();
         assert_eq!([acquire(&mut entity), acquire(&mut entity)], [0, 2 * 60_000]);
+    }
+
+    #[test]
+    fn backoff_without_certificate_is_at_most_15_minutes() {
+        let mut entity = TestEntity::new(entity_id());
+        let desired = desired(&["a.org"], 0);
+        for minutes in [2, 4, 8, 15, 15] {
+            for wait_ms in [0, minutes * 60_000] {
+                let acquired = entity.transact(|txn| acquire_lease(txn, &desired));
+                assert_eq!(acquired.unwrap().0.0, wait_ms);
+                entity.now_ms += wait_ms;
+            }
+        }
     }
 
     #[test]

@@ -272,6 +272,7 @@ mod tests {
             ("max-ttl", json!(366 * allowed::DAY), json!(367 * allowed::DAY)),
             ("max-ttl", json!(3_600_000), json!(3_599_999)),
             ("default-ttl", json!(3_600_000), json!(3_599_999)),
+            ("mosaic-anonymous-retention", json!(3_600_000), json!(3_599_999)),
             ("pong-retention", json!(60_000), json!(59_999)),
             ("requests-per-second", json!(1), json!(0)),
             ("device-bandwidth", json!(0), json!(1)),

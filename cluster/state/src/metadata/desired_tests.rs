@@ -152,6 +152,16 @@ fn earlier_document_undoes_the_settings_that_a_later_one_added() {
 }
 
 #[test]
+fn deleting_a_setting_from_the_document_keeps_a_later_set_command() {
+    let mut cluster = Cluster::new();
+    cluster.run(apply(settings(&[("registration", "signed")])));
+    cluster.run(set("registration", "closed"));
+    let closed = cluster.topology().settings.clone();
+    cluster.run(apply(settings(&[])));
+    assert_eq!(cluster.topology().settings, closed);
+}
+
+#[test]
 fn names_and_ranges_of_a_later_release_are_stored_unchanged() {
     let mut cluster = Cluster::new();
     let stored =

@@ -73,12 +73,18 @@ fn wait_for_outcome(dir: &Path, message: &MosaicMessage, expected: ResultCode) {
 #[ignore = "slow"]
 fn anonymous_mosaic_data_expires_and_frees_its_quota() {
     let temp = tempfile::tempdir().unwrap();
-    let settings = [
-        ("HELIOGRAPH_TEST_HOOKS__MOSAIC_ANONYMOUS_RETENTION", "1s"),
-        ("HELIOGRAPH_TEST_HOOKS__MOSAIC_ANONYMOUS_SIZE", "200KiB"),
-    ];
-    let (dir, mut dev) = (temp.path(), DevCluster::start_with_env(temp.path(), 1, &settings));
-    dev.wait_until_ready();
+    let dir = temp.path();
+    let start = |clock_offset| {
+        let settings = [
+            ("HELIOGRAPH_TEST_HOOKS__MOSAIC_ANONYMOUS_RETENTION", "1h"),
+            ("HELIOGRAPH_TEST_HOOKS__MOSAIC_ANONYMOUS_SIZE", "200KiB"),
+            ("HELIOGRAPH_TEST_HOOKS__CLOCK_OFFSET", clock_offset),
+        ];
+        let mut dev = DevCluster::start_with_env(dir, 1, &settings);
+        dev.wait_until_ready();
+        dev
+    };
+    let mut dev = start("0s");
     for message in [
         record_submission(Kind::KEY_SCHEDULE, b""),
         record_submission(Kind::MICROBLOG_ROOT, b"post"),
@@ -88,7 +94,19 @@ fn anonymous_mosaic_data_expires_and_frees_its_quota() {
     ] {
         assert_eq!(submit(dir, &message), ResultCode::ACCEPTED);
     }
-    wait_for_output(dir, "mosaic usage", "Total: 2 items");
+    dev.interrupt();
+    dev.wait_for_exit();
+
+    // A shorter gap would count as downtime, in which nothing expires.
+    let _dev = start("30days");
+    eventually_blocking(TIMEOUT, || {
+        let plan = run(dir, "cluster clock confirm");
+        if let Some(id) = plan.split([' ', '.', '\n']).find(|word| word.starts_with("plan-")) {
+            run(dir, &format!("cluster clock confirm --confirm-plan {id}"));
+        }
+        let usage = run(dir, "mosaic usage");
+        if usage.contains("Total: 2 items") { Ok(()) } else { Err(plan + &usage) }
+    });
     let usage: Value = serde_json::from_str(&run(dir, "mosaic usage --output json")).unwrap();
     let kinds: Vec<_> = usage["usage"].as_array().unwrap().iter().map(|row| &row["kind"]).collect();
     assert_eq!(kinds, ["000000010001001c", "000000000001000e"]);
