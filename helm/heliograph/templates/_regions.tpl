@@ -57,7 +57,9 @@
 [scope]
 name = {{ toJson .region }}
 {{- range $name, $region := .regions }}
+{{- if not (has $region.nodeIds $.Values.multiRegion.removedNodeIds) }}
 ranges.{{ toJson $name }} = {{ toJson $region.nodeIds }}
+{{- end }}
 {{- end }}
 {{- if include "heliograph.isOwner" $ }}
 owner-generation = {{ int (.ownerGeneration | default 1) }}
@@ -106,10 +108,15 @@ removed-ranges = {{ toJson (.removedNodeIds | default list) }}
 {{- end -}}
 {{- end -}}
 
-{{- /* Rejects ranges of node ids that are invalid or overlap. */ -}}
+{{- /* Rejects invalid ranges. A removed region may stay listed, so that the pods keep their seeds. */ -}}
 {{- define "heliograph.validateRanges" -}}
 {{- $ranges := .Values.multiRegion.removedNodeIds | default list -}}
-{{- range .Values.multiRegion.regions }}{{ $ranges = append $ranges .nodeIds }}{{ end -}}
+{{- range $name, $region := .Values.multiRegion.regions -}}
+{{- if not (has $region.nodeIds $.Values.multiRegion.removedNodeIds) }}{{ $ranges = append $ranges $region.nodeIds -}}
+{{- else if or (has $name (list $.Values.multiRegion.region $.Values.multiRegion.owner)) (has $name $.Values.leaderZones) -}}
+{{- fail (printf "multiRegion.removedNodeIds removes %s: delete that name from multiRegion.region, multiRegion.owner and leaderZones, or correct the range" $name) -}}
+{{- end -}}
+{{- end -}}
 {{- range $index, $range := $ranges -}}
 {{- $first := splitList "-" $range | first | int -}}
 {{- $last := splitList "-" $range | last | int -}}
@@ -118,7 +125,7 @@ removed-ranges = {{ toJson (.removedNodeIds | default list) }}
 {{- end -}}
 {{- range slice $ranges 0 $index -}}
 {{- if and (le $first (splitList "-" . | last | int)) (ge $last (splitList "-" . | first | int)) -}}
-{{- fail (printf "the node ids %s and %s in multiRegion overlap: give each region its own range, and delete a removed region from multiRegion.regions" . $range) -}}
+{{- fail (printf "the node ids %s and %s in multiRegion overlap: give each region its own range, and remove only whole ranges" . $range) -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}
