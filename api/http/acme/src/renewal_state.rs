@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 pub(crate) const LEASE_DURATION: Duration = Duration::from_secs(2 * 60);
 /// Maximum backoff between attempts to order a certificate.
 const MAX_BACKOFF: Duration = Duration::from_secs(12 * 60 * 60);
+/// Maximum backoff while clients cannot connect. Let's Encrypt allows 5 failed validations at once,
+/// and then one every 12 minutes.
+const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(15 * 60);
 /// Lease durations of consecutive attempts to order a certificate.
 const LEASE_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(LEASE_DURATION)
@@ -110,7 +113,7 @@ impl_row!(ChallengeResponse, Cluster { bound: "One row per configured name" });
 /// order since the last success.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct RenewalLease {
-    expires_at_ms: u64,
+    acquired_at_ms: u64,
     attempts: u32,
 }
 impl_row!(RenewalLease, Cluster { bound: "One row" });
@@ -138,7 +141,10 @@ pub(crate) fn next_renewal(
     // configuration. The range excludes times far in the future, because such a time can only come
     // from a wrong clock.
     let recent = desired.configured_at_ms..=now_ms.saturating_add(MAX_BACKOFF.as_millis() as u64);
-    let (due_ms, names) = match txn.get::<CertificateRow>("")? {
+    let current = certificate(txn)?;
+    let is_usable = current.as_ref().is_some_and(|it| it.is_usable(&desired.names, now_ms));
+    let max_backoff = if is_usable { MAX_BACKOFF } else { MAX_OUTAGE_BACKOFF };
+    let (due_ms, names) = match current {
         Some(certificate) if certificate.secret_version < desired.secret_version => {
             (0, desired.names.clone())
         }
@@ -150,11 +156,11 @@ pub(crate) fn next_renewal(
         }
         _ => (0, desired.names.clone()),
     };
-    let lease_expires_at_ms = txn.get::<RenewalLease>(LEASE_KEY)?.unwrap_or_default().expires_at_ms;
-    Ok((
-        due_ms.saturating_sub(now_ms).max(time_until(lease_expires_at_ms, txn.now()?, MAX_BACKOFF)),
-        names,
-    ))
+    let RenewalLease { acquired_at_ms, attempts } = txn.get(LEASE_KEY)?.unwrap_or_default();
+    // Back off exponentially, because CAs block accounts that fail too often within an hour.
+    let backoff = LEASE_BACKOFF.build().take(attempts as usize).last().unwrap_or_default();
+    let retry_at_ms = acquired_at_ms.saturating_add(backoff.min(max_backoff).as_millis() as u64);
+    Ok((due_ms.saturating_sub(now_ms).max(time_until(retry_at_ms, txn.now()?, MAX_BACKOFF)), names))
 }
 
 /// If the certificate is due for renewal, acquires the lease that lets only this node order a new
@@ -168,10 +174,8 @@ pub(crate) fn acquire_lease(
     let (wait_ms, names) = next_renewal(txn, desired)?;
     if wait_ms == 0 {
         let RenewalLease { attempts, .. } = txn.get(LEASE_KEY)?.unwrap_or_default();
-        // Back off exponentially, because CAs block accounts that fail too often within an hour.
-        let backoff = LEASE_BACKOFF.build().nth(attempts as usize).unwrap_or(MAX_BACKOFF);
-        let expires_at_ms = txn.now()?.saturating_add(backoff.as_millis() as u64);
-        txn.put(LEASE_KEY, &RenewalLease { expires_at_ms, attempts: attempts + 1 });
+        let acquired_at_ms = txn.now()?;
+        txn.put(LEASE_KEY, &RenewalLease { acquired_at_ms, attempts: attempts + 1 });
     }
     Ok((wait_ms, names))
 }
