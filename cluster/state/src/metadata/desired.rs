@@ -120,8 +120,8 @@ pub fn single_replica_plan(topology: &Topology) -> String {
     plan_id(&(extensions.first_storage_id, extensions.single_replica_confirmations))
 }
 
-/// Puts `settings` in force. A setting that only the previous list contained returns to the value
-/// that it had before it was listed, so that applying an earlier document undoes a later one.
+/// Puts `settings` in force. A setting that only the previous list contained returns to its last
+/// value from outside a document, so that applying an earlier document undoes a later one.
 ///
 /// The default would be the wrong value for that: it could open a registration that was closed.
 fn replace_settings(topology: &mut Topology, settings: &SettingValues) {
