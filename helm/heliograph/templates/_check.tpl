@@ -33,6 +33,8 @@
 {{- end -}}
 {{- if ne (hasPrefix "s3://" .) (empty $.Values.restore.claimName) -}}
 {{- fail "restore.from must be either s3://bucket/folder/time with restore.claimName empty, or a directory on the volume in restore.claimName" -}}
+{{- else if not $.Values.clusterId -}}
+{{- fail "restore.from requires a new clusterId: create one with `openssl rand -hex 16`, and keep it in the values" -}}
 {{- end -}}
 {{- end -}}
 {{- if and (get (.Values.settings | default dict) "turn-urls") (not (include "heliograph.configKey" (list . "calls" "turn-secret-file"))) -}}
