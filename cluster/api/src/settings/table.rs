@@ -397,7 +397,7 @@ settings! {
         name: "mosaic-anonymous-retention",
         // The default is long enough for a recipient to return from a vacation.
         default: Duration::from_millis(30 * DAY),
-        allowed: Allowed::range(Milliseconds, SECOND, 3650 * DAY),
+        allowed: Allowed::range(Milliseconds, MIN_TTL_MS, 3650 * DAY),
     }
     /// Maximum total size of one sender's private Mosaic messages at one recipient
     mosaic_sender_size: u64 {
