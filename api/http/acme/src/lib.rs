@@ -59,8 +59,9 @@ use crate::{
 
 /// Delay before retrying when the cluster is unavailable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum sleep between renewal checks, because the wall clock may be changed during the sleep.
-const MAX_SLEEP: Duration = Duration::from_secs(6 * 60 * 60);
+/// Maximum sleep between renewal checks, because the wall clock may change, or the certificate may
+/// expire and shorten the backoff.
+const MAX_SLEEP: Duration = Duration::from_secs(15 * 60);
 
 /// Configuration for ordering certificates through ACME.
 #[derive(Clone, Debug)]
