@@ -334,6 +334,47 @@ fn stolen_store_does_not_decrypt_messages_that_the_device_has_read() {
     assert!(early_thief.can_read(&relay, "Your code is 4711"));
 }
 
+/// Returns Bob's group with Mallory. Alice has invited both to another group, and written "hello".
+/// Bob's Welcome is for a single-use package, which [`post_restart`] uses too.
+fn invitation_with_single_use_package() -> (SharedRelay, Digest, Device) {
+    let (relay, group, [mut alice, mut bob, _]) = with_mallory();
+    relay.lock().data.packages.entry("bob".into()).and_modify(|stock| stock.1 = stock.0.remove(0));
+    let other = alice.create(&["bob", "mallory"]);
+    alice.send(&other, "hello");
+    bob.accepts = false;
+    (relay, group, bob)
+}
+
+#[test]
+fn welcome_for_a_copied_key_package_loses_no_message_of_another_group() {
+    let (relay, group, mut bob) = invitation_with_single_use_package();
+    post_restart(&relay, &group, "mallory", &["alice", "bob"], &["alice", "bob"]);
+    // Bob first does not know of the invitation, and then leaves it open for a day.
+    run(bob.groups.sync()).unwrap();
+    run(bob.groups.sync()).unwrap();
+    bob.try_receive().unwrap();
+    relay.lock().elapsed_ms = DAY_MS;
+    run(bob.groups.sync()).unwrap();
+    bob.accepts = true;
+    assert_eq!(bob.texts(), ["hello"]);
+    run(bob.groups.sync()).unwrap();
+    assert!(!spy(&relay, &mut [&mut bob]).can_read(&relay, "hello"));
+}
+
+#[test]
+fn junk_welcomes_do_not_evict_the_key_package_of_an_open_invitation() {
+    let (relay, group, mut bob) = invitation_with_single_use_package();
+    for hour in 1..=11 {
+        relay.lock().elapsed_ms = hour * 60 * MINUTE_MS;
+        let junk = crate::relay::CommitRequest { add: vec![key("bob")], ..Default::default() };
+        post_commit(&relay, &group, "mallory", junk);
+        bob.try_receive().unwrap();
+        bob.send(&group, &hour.to_string());
+    }
+    bob.accepts = true;
+    assert_eq!(bob.texts(), ["hello"]);
+}
+
 #[test]
 fn store_key_is_needed_to_open_the_store() {
     let host = Device::unlinked(&SharedRelay::default(), "alice").groups.host().clone();
