@@ -123,12 +123,13 @@ impl Device {
         &self.record.packages
     }
 
-    pub(crate) fn consume_package(&mut self, reference: &Bytes) {
-        self.is_dirty |= self.record.packages.consume(reference);
+    pub(crate) fn mark_package_used(&mut self, reference: &Bytes, now_ms: u64) {
+        self.record.packages.mark_used(reference, now_ms);
+        self.is_dirty = true;
     }
 
-    pub(crate) fn expire_packages(&mut self, now_ms: u64) {
-        self.is_dirty |= self.record.packages.expire(now_ms);
+    pub(crate) fn expire_packages(&mut self, now_ms: u64, has_read_all: bool) {
+        self.is_dirty |= self.record.packages.expire(now_ms, has_read_all);
     }
 
     pub(crate) fn set_backup_data(&mut self, data: Bytes) {

@@ -22,6 +22,9 @@ const ROTATION_INTERVAL_MS: u64 = 7 * DAY_MS;
 const MIN_ROTATION_INTERVAL_MS: u64 = 60 * 60 * 1000;
 /// A replaced package may still be named by a Welcome, which the relay keeps for 30 days by default.
 const RETENTION_MS: u64 = 31 * DAY_MS;
+/// Members see the packages that a commit adds, and can use them in another group. A used package
+/// therefore stays this long, in which the device learns of the groups that have invited it.
+const USED_RETENTION_MS: u64 = 60 * 60 * 1000;
 /// Claims that never lead to a Welcome leave unused keys behind. This bounds the single-use keys to
 /// about 500 KB. Last-resort keys stay until they expire, because open invitations depend on them.
 const MAX_SINGLE_USE_PACKAGES: usize = 320;
@@ -33,6 +36,10 @@ pub(crate) struct Package {
     pub(crate) is_last_resort: bool,
     /// The time after which no device adds the package. The relay cannot postpone it.
     used_until_ms: u64,
+    /// The time at which this device first joined a group with the single-use package.
+    joined_at_ms: Option<u64>,
+    /// Whether the relay still had the single-use package when it was replaced.
+    is_unclaimed: bool,
 }
 
 /// The packages to publish. A last-resort package means that they replace all earlier packages.
@@ -43,7 +50,7 @@ pub(crate) struct Restock {
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct KeyPackages {
-    /// The packages in the order of their creation.
+    /// The packages in the order of their eviction: the unclaimed ones, then the oldest.
     packages: Vec<Package>,
     /// The latest last-resort package, and the time of its creation.
     last_resort: Option<(Bytes, u64)>,
@@ -61,14 +68,21 @@ impl KeyPackages {
         self.rotated_at_ms.take_if(|at| now_ms >= *at + MIN_ROTATION_INTERVAL_MS);
     }
 
-    /// Deletes the keys of a single-use package. Returns `true` if they were still stored.
-    pub(crate) fn consume(&mut self, reference: &Bytes) -> bool {
-        self.remove(|package| package.reference == *reference && !package.is_last_resort)
+    /// Records that this device has joined a group with a package.
+    pub(crate) fn mark_used(&mut self, reference: &Bytes, now_ms: u64) {
+        let package = self.packages.iter_mut().find(|package| package.reference == *reference);
+        if let Some(package) = package.filter(|package| !package.is_last_resort) {
+            package.joined_at_ms.get_or_insert(now_ms);
+        }
     }
 
     /// Deletes the keys that no Welcome can need any more. Returns `true` if there were any.
-    pub(crate) fn expire(&mut self, now_ms: u64) -> bool {
-        self.remove(|package| now_ms > package.used_until_ms + RETENTION_MS)
+    pub(crate) fn expire(&mut self, now_ms: u64, has_read_all: bool) -> bool {
+        let is_expired = |package: &mut Package| {
+            let is_spent = package.joined_at_ms.is_some_and(|at| now_ms >= at + USED_RETENTION_MS);
+            is_spent && has_read_all || now_ms > package.used_until_ms + RETENTION_MS
+        };
+        self.packages.extract_if(.., is_expired).count() > 0
     }
 
     /// Creates the packages that the relay lacks, if it has fewer than `minimum`.
@@ -91,6 +105,11 @@ impl KeyPackages {
             for package in self.packages.iter_mut().filter(is_replaced) {
                 package.used_until_ms = package.used_until_ms.min(now_ms);
             }
+            // The relay hands out the oldest first. Evicting the rest first keeps forced rotations
+            // from displacing the keys that a Welcome needs.
+            let newest = self.packages.iter_mut().rev().filter(|package| !package.is_last_resort);
+            newest.take(stock.single_use).for_each(|package| package.is_unclaimed = true);
+            self.packages.sort_by_key(|package| !package.is_unclaimed);
         }
         let mut generate = |is_last_resort| {
             let NewPackage { public, reference, secrets } =
@@ -100,6 +119,8 @@ impl KeyPackages {
                 secrets,
                 is_last_resort,
                 used_until_ms: now_ms + MAX_PACKAGE_AGE_SECS * 1000,
+                joined_at_ms: None,
+                is_unclaimed: false,
             });
             Ok::<_, Error>(public)
         };
@@ -114,9 +135,5 @@ impl KeyPackages {
         let evicted = self.packages.extract_if(.., |package| !package.is_last_resort);
         evicted.take(count.saturating_sub(MAX_SINGLE_USE_PACKAGES)).for_each(drop);
         Ok(Some(Restock { single_use, last_resort }))
-    }
-
-    fn remove(&mut self, is_removed: impl Fn(&Package) -> bool) -> bool {
-        self.packages.extract_if(.., |package| is_removed(package)).count() > 0
     }
 }

@@ -200,7 +200,7 @@ impl Group {
     }
 
     /// Applies the next entry of the log. The records before the entry must have been applied.
-    pub(super) fn apply(&mut self, device: &Device, entry: &Entry, now_ms: u64) {
+    pub(super) fn apply(&mut self, device: &mut Device, entry: &Entry, now_ms: u64) {
         let own = device.identity();
         let is_listed = self.applied.as_ref().is_some_and(|roster| own.is_listed(roster));
         if is_listed {
@@ -257,7 +257,7 @@ impl Group {
         self.emit(EventKind::Unreadable { reason: reason.to_owned(), user });
     }
 
-    fn apply_commit(&mut self, device: &Device, entry: &Entry, now_ms: u64) {
+    fn apply_commit(&mut self, device: &mut Device, entry: &Entry, now_ms: u64) {
         let own = device.identity().device;
         let is_this_entry =
             |pending: &PendingCommit| entry.sender == own && pending.request.id == entry.id;
@@ -299,7 +299,7 @@ impl Group {
         self.applied.as_ref().is_some_and(is_listed) || !Rule::ListedLeaves.is_on()
     }
 
-    fn join(&mut self, device: &Device, entry: &Entry, now_ms: u64) -> Option<Session> {
+    fn join(&mut self, device: &mut Device, entry: &Entry, now_ms: u64) -> Option<Session> {
         let welcome = SealedWelcome::parse(entry.welcome.as_ref()?)?;
         let package = device.packages().find(&welcome)?;
         let (session, signer) = Session::join(welcome, &package.secrets)?;
@@ -313,8 +313,9 @@ impl Group {
         if !is_fresh || signer.device != entry.sender || !self.may_use(&session) {
             return None;
         }
-        self.used_packages.push(package.reference.clone());
         (self.keys_updated_at_ms, self.has_shared_key) = (now_ms, package.is_last_resort);
+        let reference = package.reference.clone();
+        device.mark_package_used(&reference, now_ms);
         Some(session)
     }
 

@@ -138,8 +138,6 @@ pub(crate) struct Group {
     pub(super) skipped: BTreeMap<Key, u64>,
     /// The [version](Session::version) of the latest session.
     pub(super) version: (u64, u64),
-    /// The key packages with which this device joined. Their deletion is a separate write.
-    pub(super) used_packages: Vec<Bytes>,
     pub(super) keys_updated_at_ms: u64,
     /// Whether this device's leaf still has the key of a last-resort package.
     pub(super) has_shared_key: bool,
@@ -179,7 +177,7 @@ impl Group {
 
     /// Loads all groups from the records that are not the device's own.
     pub(crate) fn open_all(
-        device: &mut Device,
+        device: &Device,
         records: &BTreeMap<String, Bytes>,
     ) -> Result<BTreeMap<Digest, Self>, Error> {
         let mut groups = BTreeMap::new();
@@ -196,7 +194,6 @@ impl Group {
             if group.applied_length() > group.chain.len() {
                 return Err(Error::RecordCorrupt { name });
             }
-            group.used_packages.iter().for_each(|package| device.consume_package(package));
             groups.insert(group.id(), group);
         }
         Ok(groups)
@@ -208,8 +205,7 @@ impl Group {
         host: &mut impl Host,
         device: &mut Device,
     ) -> Result<(), Error> {
-        // Each record depends only on the records that are written before it. A key package may be
-        // deleted only after the session that it opened is stored.
+        // Each record depends only on the records that are written before it.
         device.save(host).await?;
         if self.chain.is_dirty {
             device.codec.write(host, record_name(CHAIN_PREFIX, &self.id()), &self.chain).await?;
@@ -219,9 +215,6 @@ impl Group {
             device.codec.write(host, record_name(STATE_PREFIX, &self.id()), self).await?;
             self.is_dirty = false;
         }
-        self.used_packages.iter().for_each(|package| device.consume_package(package));
-        device.save(host).await?;
-        self.used_packages.clear();
         Ok(())
     }
 

@@ -330,6 +330,8 @@ fn stolen_store_does_not_decrypt_messages_that_the_device_has_read() {
     assert_eq!(bob.texts(), ["Your code is 4711"]);
     let records = bob.groups.host().records.clone();
     assert!(records.values().all(|record| !record.windows(9).any(|bytes| bytes == b"Your code")));
+    relay.lock().elapsed_ms = 60 * MINUTE_MS;
+    run(bob.groups.sync()).unwrap();
     assert!(!spy(&relay, &mut [&mut bob]).can_read(&relay, "Your code is 4711"));
     assert!(early_thief.can_read(&relay, "Your code is 4711"));
 }
