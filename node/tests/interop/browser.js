@@ -131,7 +131,7 @@ class MessengerPage {
   withModules(action, argument) {
     return this.root.evaluate(`(async () => {
       const main = document.querySelector("script[type=module]").src;
-      const paths = ["../database", "../sdk/index", "backup", "formats", "history", "session", "vault"];
+      const paths = ["../database", "../sdk/index", "backup", "formats", "history", "inbox", "session", "vault"];
       const modules = await Promise.all(paths.map((path) => import(new URL(path + ".js", main))));
       return (${action})(Object.assign({}, ...modules), ${JSON.stringify(argument)});
     })()`);

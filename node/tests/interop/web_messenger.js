@@ -541,6 +541,30 @@ async function testStolenDevice(browser, anna, ben, cleo) {
   await anna.root.keyboard.press("Escape");
 }
 
+// A stranger twice invites the user to a group that the user has left, and floods the group.
+async function testFloodInLeftGroup(user) {
+  const flood = async ({ History, Inbox, groupChatId }) => {
+    const history = await History.load({ get() {}, getRange: () => [], put() {} });
+    history.account.user = "own";
+    history.ensureChat(groupChatId("id"), { group: "id", status: "left" });
+    const [info, steps] = [{ id: "id", name: "Trip", members: [{ user: "own" }] }, []];
+    const step = (status) => async () => void steps.push((info.status = status));
+    const group = { info: () => info, leave: step("removed") };
+    const event = { group, sender: "stranger", accept: step("active"), decline: step("declined"), async ack() {} };
+    function* messages() {
+      for (const id of ["first", "second"]) {
+        info.status = "invited";
+        yield { ...event, type: "group_invitation" };
+        if (info.status === "active") yield { ...event, id, text: "x".repeat(100_000), sentAt: new Date() };
+      }
+    }
+    const session = { client: { messages }, groups: { get: () => group }, retry: (action) => action() };
+    await new Inbox(history, session, { onMessage() {} }).run();
+    return steps;
+  };
+  assert.deepEqual(await user.withModules(flood), ["active", "removed", "declined"]);
+}
+
 run(async () => {
   // Unlike Playwright's `ignoreHTTPSErrors`, this flag also applies to service workers.
   const browser = await launch(["--ignore-certificate-errors"]);
@@ -554,6 +578,7 @@ run(async () => {
   await startChat(cleo, anna);
   await testUnwantedLink(ben);
   await testInvitationFlood(ben, cleo);
+  await testFloodInLeftGroup(ben);
   await formGroup(anna, [ben, cleo]);
   await testOfflineAndNodeFailure(anna, ben, cleo);
   await testFilesAndCalls(anna, ben);
