@@ -36,7 +36,7 @@ const orderKey = ({ slot }, kind, order) => `${slot}/${kind}/${String(order).pad
 const isPending = ({ state, download, error, isRequested, sender, file }) =>
   state === "waiting" || Boolean(download && !error && (isRequested || (sender && file.size <= MAX_AUTOMATIC_BYTES)));
 
-const isOver = ({ status }) => status === "left" || status === "ended";
+export const isOver = ({ status }) => status === "left" || status === "ended";
 
 export const directChatId = (user) => `user/${user}`;
 export const groupChatId = (group) => `group/${group}`;

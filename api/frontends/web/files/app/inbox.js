@@ -6,7 +6,7 @@
 
 import { isEmoji } from "../reply-view.js";
 import { cleanFileName, cleanName, cleanText, decodeControl, messageId } from "./formats.js";
-import { directChatId, groupChatId } from "./history.js";
+import { directChatId, groupChatId, isOver } from "./history.js";
 import { MAX_CONFIRMED } from "./outbox.js";
 
 // The number of unanswered requests from one user, and from all users together.
@@ -130,11 +130,12 @@ export class Inbox {
     if (info.status !== "invited") return info.status === "active";
     if (info.isDirect && (await this.#session.directGroups(user)).length >= MAX_DIRECT_GROUPS) return false;
     const chat = chats.get(info.isDirect ? directChatId(user) : groupChatId(info.id));
-    if (chat) return !isFull(chat);
+    // A group that is over becomes a new request, but a former request keeps its size.
+    if (chat && (chat.requestedBy || !isOver(chat))) return !isFull(chat);
     const requests = [...chats.values()].filter(({ requestedBy }) => requestedBy);
     const ofUser = requests.filter(({ requestedBy }) => requestedBy === user);
     if (requests.length >= MAX_REQUESTS || ofUser.length >= MAX_REQUESTS_PER_USER) return false;
-    this.#chatFor(info, user);
+    Object.assign(this.#chatFor(info, user), { requestedBy: user, requestSize: 0 });
     await this.#history.save();
     return true;
   }
