@@ -351,14 +351,26 @@ fn invitation_with_single_use_package() -> (SharedRelay, Digest, Device) {
 fn welcome_for_a_copied_key_package_loses_no_message_of_another_group() {
     let (relay, group, mut bob) = invitation_with_single_use_package();
     post_restart(&relay, &group, "mallory", &["alice", "bob"], &["alice", "bob"]);
-    // Bob first does not know of the invitation, and then leaves it open for a day.
+    // Bob first does not know of the invitation, and then leaves it open for 23 hours.
     run(bob.groups.sync()).unwrap();
     run(bob.groups.sync()).unwrap();
     bob.try_receive().unwrap();
-    relay.lock().elapsed_ms = DAY_MS;
+    relay.lock().elapsed_ms = DAY_MS - 60 * MINUTE_MS;
     run(bob.groups.sync()).unwrap();
     bob.accepts = true;
     assert_eq!(bob.texts(), ["hello"]);
+    run(bob.groups.sync()).unwrap();
+    assert!(!spy(&relay, &mut [&mut bob]).can_read(&relay, "hello"));
+}
+
+#[test]
+fn open_invitation_keeps_a_used_key_package_for_at_most_a_day() {
+    let (relay, group, mut bob) = invitation_with_single_use_package();
+    post_restart(&relay, &group, "mallory", &["alice", "bob"], &["alice", "bob"]);
+    run(bob.groups.sync()).unwrap();
+    bob.try_receive().unwrap();
+    assert!(spy(&relay, &mut [&mut bob]).can_read(&relay, "hello"));
+    relay.lock().elapsed_ms = DAY_MS + 60 * MINUTE_MS;
     run(bob.groups.sync()).unwrap();
     assert!(!spy(&relay, &mut [&mut bob]).can_read(&relay, "hello"));
 }
