@@ -375,8 +375,8 @@ fn entities(calls: &mut Calls) {
 }
 
 fn joining(calls: &mut Calls) {
-    use ProbeResult::{CallerAdmitted, Empty, Formed, Forming};
-    for result in [Empty, Forming, Formed, CallerAdmitted] {
+    use ProbeResult::{Empty, Formed, Forming};
+    for result in [Empty, Forming, Formed] {
         calls.add(Probe, result);
     }
     let (node, address, zone) = (NodeId(4), "node-4:7400".to_owned(), "west".to_owned());

@@ -51,11 +51,8 @@ pub(crate) enum ProbeResult {
     /// The cluster is being bootstrapped. The responding node's metadata log is initialized, but
     /// the node does not know the cluster's topology yet.
     Forming,
-    /// The cluster already exists, and is not known to have admitted the requesting node.
+    /// The cluster already exists.
     Formed,
-    /// The cluster already exists, and admitted the requesting node earlier. To rejoin, that node
-    /// must present the id of its original data directory.
-    CallerAdmitted,
 }
 
 impl Request for Probe {
@@ -63,9 +60,8 @@ impl Request for Probe {
     type Handler = Bootstrap;
     type Response = ProbeResult;
 
-    async fn handle(self, bootstrap: &Bootstrap, call: Call) -> Option<ProbeResult> {
-        let topology = bootstrap.membership.topology();
-        let member = topology.as_ref().map(|topology| topology.member(call.from));
+    async fn handle(self, bootstrap: &Bootstrap, _: Call) -> Option<ProbeResult> {
+        let has_topology = bootstrap.membership.topology().is_some();
         let is_pristine = bootstrap
             .replicas
             .group(METADATA_GROUP)
@@ -73,13 +69,10 @@ impl Request for Probe {
         // A node that crashed before a checkpoint saved the topology needs a quorum to learn it
         // again. Its shard logs prove that the cluster exists, so empty nodes must not vote.
         let has_shards = bootstrap.replicas.has_shard_logs();
-        Some(match member {
-            Some(Some(member)) if member.admitted => ProbeResult::CallerAdmitted,
-            Some(_) => ProbeResult::Formed,
-            None if has_shards => ProbeResult::Formed,
-            None if is_pristine => ProbeResult::Empty,
-            None => ProbeResult::Forming,
-        })
+        if has_topology || has_shards {
+            return Some(ProbeResult::Formed);
+        }
+        Some(if is_pristine { ProbeResult::Empty } else { ProbeResult::Forming })
     }
 }
 
@@ -219,9 +212,7 @@ impl Bootstrap {
                 // The cluster already exists, so join it. The join fails if the cluster admitted
                 // this node earlier with a different data directory. With the same data directory
                 // it succeeds, because the node has lost only its metadata replica.
-                Ok(ProbeResult::CallerAdmitted | ProbeResult::Formed) => {
-                    return self.join().await;
-                }
+                Ok(ProbeResult::Formed) => return self.join().await,
                 Ok(ProbeResult::Empty) => {}
                 Ok(ProbeResult::Forming) => all_empty = false,
                 Err(_) => (all_empty, all_unformed) = (false, false),
