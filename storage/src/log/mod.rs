@@ -61,7 +61,7 @@ use self::{
     reader::Reader,
     scrub::LogScrubber,
     segment_index::builder::IndexBuilder,
-    shared::{Inner, OnCorruption, Phase, Shared, WriteOp, record_bytes},
+    shared::{Inner, OnCorruption, Shared, WriteOp, record_bytes},
     visible_group::VisibleGroup,
     writer::Writer,
 };
@@ -287,12 +287,7 @@ impl LogStore for SegmentLog {
     }
 
     fn close(&self) {
-        {
-            let mut inner = self.shared.inner.lock();
-            if inner.phase == Phase::Open {
-                inner.phase = Phase::Closing;
-            }
-        }
+        self.shared.inner.lock().is_closed = true;
         self.shared.work_available.notify_all();
         self.shared.queue_not_full.notify_all();
         // Only the first call to `close` stops the log's threads and waits for them. A concurrent
@@ -303,7 +298,6 @@ impl LogStore for SegmentLog {
             // Ignore the error if the writer thread panicked, because a panicking writer thread
             // marks the log as failed itself.
             let _ = threads.writer.join();
-            self.shared.inner.lock().phase = Phase::Closed;
         }
     }
 }

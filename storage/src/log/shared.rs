@@ -63,16 +63,6 @@ pub(super) enum OnCorruption {
     Accept,
 }
 
-/// Lifecycle state of the log.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Phase {
-    #[default]
-    Open,
-    /// The log rejects new calls and is finishing queued writes.
-    Closing,
-    Closed,
-}
-
 /// State of the writer thread, which lets callers avoid unnecessary wake-ups.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum WriterState {
@@ -95,7 +85,8 @@ pub(super) struct Inner {
     pub(super) queue: VecDeque<QueuedWrite>,
     pub(super) queue_bytes: usize,
     pub(super) last_write_id: u64,
-    pub(super) phase: Phase,
+    /// Whether the log rejects new calls. The writer thread still finishes the queued writes.
+    pub(super) is_closed: bool,
     pub(super) failure: Option<Error>,
     pub(super) writer_state: WriterState,
     /// Sequence numbers of the log segments that were found to be corrupt. A segment stays in this
@@ -208,7 +199,7 @@ impl Shared {
         max_bytes: usize,
     ) -> Result<ReadPlan, Error> {
         let inner = self.inner.lock();
-        if inner.phase != Phase::Open {
+        if inner.is_closed {
             return Err(Error::Closed);
         }
         if let Some(corruption) = inner.corruption(group) {
@@ -220,7 +211,7 @@ impl Shared {
 
     fn wait_for_queue_capacity(&self) -> MutexGuard<'_, Inner> {
         let mut inner = self.inner.lock();
-        while inner.phase == Phase::Open
+        while !inner.is_closed
             && inner.failure.is_none()
             && (inner.queue_bytes >= self.config.max_queue_bytes
                 || inner.queue.len() >= self.config.max_queue_writes)
@@ -255,11 +246,10 @@ impl EncryptedStore for Shared {
 impl Inner {
     /// Returns the error for new writes if the log is closed or has failed.
     pub(super) fn write_error(&self) -> Option<Error> {
-        match (&self.failure, self.phase) {
-            (_, Phase::Closing | Phase::Closed) => Some(Error::Closed),
-            (Some(_), Phase::Open) => Some(Error::FailSafe),
-            (None, Phase::Open) => None,
+        if self.is_closed {
+            return Some(Error::Closed);
         }
+        self.failure.is_some().then_some(Error::FailSafe)
     }
 
     /// Returns the corruption error for `group`, if the group is corrupt.

@@ -16,9 +16,7 @@ use super::{
     format::{LOG_GROUP, RECORD_HEADER_BYTES, RecordHeader, RecordKind, body},
     recovery::open::roll_segment,
     segment::{ActiveSegment, Segment, segment_path},
-    shared::{
-        Inner, Phase, QueuedWrite, Shared, WriteOp, WriterState, entry_locations, record_bytes,
-    },
+    shared::{Inner, QueuedWrite, Shared, WriteOp, WriterState, entry_locations, record_bytes},
     sync_watermark::SyncedOffset,
 };
 use crate::{
@@ -112,9 +110,8 @@ impl Writer {
                 return enter_fail_safe(&shared, &error, writes);
             }
         }
-        match self.close() {
-            Ok(()) => shared.inner.lock().phase = Phase::Closed,
-            Err(error) => enter_fail_safe(&shared, &error, Vec::new()),
+        if let Err(error) = self.close() {
+            enter_fail_safe(&shared, &error, Vec::new());
         }
     }
 
@@ -124,7 +121,7 @@ impl Writer {
         let shared = self.shared.clone();
         let mut inner = shared.inner.lock();
         while inner.queue.is_empty() {
-            if inner.phase != Phase::Open {
+            if inner.is_closed {
                 return None;
             }
             if self.needs_maintenance(&inner) {
@@ -135,7 +132,7 @@ impl Writer {
             inner.writer_state = WriterState::Busy;
         }
         if let Some(due) = self.due() {
-            while inner.phase == Phase::Open
+            while !inner.is_closed
                 && inner.queue_bytes < shared.config.max_batch_bytes
                 && now() < due
             {
