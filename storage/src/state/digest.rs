@@ -59,9 +59,8 @@ impl Digest {
         out.put_u128(self.sum);
     }
 
-    /// Decodes a digest written by `encode`.
-    pub(crate) fn decode(bytes: &[u8; Self::BYTES]) -> Self {
-        let mut bytes = &bytes[..];
+    /// Takes a digest written by `encode` from `bytes`, which must have [`Self::BYTES`] bytes left.
+    pub(crate) fn decode(bytes: &mut impl Buf) -> Self {
         Self { row_count: bytes.get_u64(), sum: bytes.get_u128() }
     }
 }
@@ -123,7 +122,7 @@ mod tests {
         let mut out = BytesMut::new();
         digest.encode(&mut out);
         assert_eq!(out[..8], 2_u64.to_be_bytes());
-        assert_eq!(Digest::decode(out[..].try_into().unwrap()), digest);
+        assert_eq!(Digest::decode(&mut out.clone()), digest);
         for value in [&b"1"[..], &[7; MAX_ONE_SHOT_HASH_BYTES]] {
             let (mut hasher, mut expected) = (blake3::Hasher::new_keyed(HASH_KEY), [0; 16]);
             hasher.update(b"\0\0\0\x01a").update(value).finalize_xof().fill(&mut expected);

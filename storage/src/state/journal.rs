@@ -188,10 +188,8 @@ fn decode(mut content: Bytes, path: &Path) -> Result<Option<JournalEntry>, Error
         return Err(Error::UnsupportedVersion { path: path.to_path_buf(), version });
     }
     let sequence = content.get_u64();
-    let [groups_digest, index_digest] = [[0; Digest::BYTES]; 2].map(|mut digest| {
-        content.copy_to_slice(&mut digest);
-        Digest::decode(&digest)
-    });
+    let groups_digest = Digest::decode(&mut content);
+    let index_digest = Digest::decode(&mut content);
     let rows = content.get_u64();
     content.advance(8);
     let mut changes = Vec::new();

@@ -197,12 +197,10 @@ impl GroupMetaRow {
                  group",
             ));
         }
-        let mut digest = [0; Digest::BYTES];
-        rest.copy_to_slice(&mut digest);
+        let digest = Digest::decode(&mut rest);
         let log_records = rest.get_u64();
         let row_bytes = rest.get_u64();
         let applied = (rest.get_u8() == 1).then_some(rest);
-        let digest = Digest::decode(&digest);
         Ok(Self { generation: Generation(generation), digest, log_records, row_bytes, applied })
     }
 }

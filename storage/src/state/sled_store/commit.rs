@@ -227,9 +227,7 @@ impl SledStore {
             ));
         }
         let sequence = row.get_u64();
-        let mut groups_digest = [0; Digest::BYTES];
-        row.copy_to_slice(&mut groups_digest);
-        Ok((sequence, Digest::decode(&groups_digest)))
+        Ok((sequence, Digest::decode(&mut row)))
     }
 }
 
