@@ -9,7 +9,8 @@ use std::sync::OnceLock;
 const ENV_VAR: &str = "HELIOGRAPH_MUTANT";
 
 /// A deliberate bug that chaos tests can enable.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum InjectedBug {
     /// The log reports a write as durable before syncing it.
     AckBeforeSync,
@@ -18,6 +19,7 @@ pub enum InjectedBug {
     NoFence,
     /// The relay reports success when a recipient acknowledges a message, but does not write the
     /// acknowledgement to the Raft log.
+    #[strum(serialize = "acknowledgements-not-replicated")]
     AcksNotReplicated,
 }
 
@@ -29,11 +31,7 @@ impl InjectedBug {
 
     fn is_selected(self) -> bool {
         static SELECTED: OnceLock<Option<String>> = OnceLock::new();
-        let name = match self {
-            Self::AckBeforeSync => "ack-before-sync",
-            Self::NoFence => "no-fence",
-            Self::AcksNotReplicated => "acknowledgements-not-replicated",
-        };
+        let name: &str = self.into();
         SELECTED.get_or_init(|| std::env::var(ENV_VAR).ok()).as_deref() == Some(name)
     }
 }
