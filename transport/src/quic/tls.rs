@@ -94,11 +94,9 @@ pub(super) fn build_configs(
     identity: &Identity,
     limits: &QuicLimits,
 ) -> Result<EndpointConfigs, BindError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let roots = root_store(identity)?;
     let transport = Arc::new(transport_config(limits)?);
 
-    let mut server = server_crypto(identity, Arc::clone(&roots), Arc::clone(&provider))?;
+    let mut server = server_crypto(identity)?;
     server.alpn_protocols = vec![ALPN.to_vec(), GUEST_ALPN.to_vec()];
     let server = QuicServerConfig::try_from(server).map_err(|_| BindError::CipherSuite)?;
     let mut server = ServerConfig::with_crypto(Arc::new(server));
@@ -106,11 +104,7 @@ pub(super) fn build_configs(
     server.migration(false);
     server.max_incoming(MAX_INCOMING).incoming_buffer_size_total((MAX_INCOMING as u64) << 14);
 
-    let mut client = client_crypto(identity, roots, provider)?;
-    client.alpn_protocols = vec![ALPN.to_vec()];
-    let client = QuicClientConfig::try_from(client).map_err(|_| BindError::CipherSuite)?;
-    let mut client = ClientConfig::new(Arc::new(client));
-    client.transport_config(transport);
+    let client = client_config(client_crypto(identity)?, ALPN, transport)?;
 
     let mut endpoint = EndpointConfig::default();
     endpoint
@@ -126,18 +120,22 @@ pub(super) fn any_node_client(
     cluster_id: [u8; 16],
     alpn: &[u8],
 ) -> Result<ClientConfig, BindError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let roots = root_store(identity)?;
-    let inner =
-        WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
-    let verifier = AnyNodeVerifier { inner: inner.build()?, cluster_id };
-    let mut client = client_crypto(identity, roots, provider)?;
-    client.dangerous().set_certificate_verifier(Arc::new(verifier));
-    client.alpn_protocols = vec![alpn.to_vec()];
-    let client = QuicClientConfig::try_from(client).map_err(|_| BindError::CipherSuite)?;
-    let mut client = ClientConfig::new(Arc::new(client));
-    client.transport_config(Arc::new(transport_config(&QuicLimits::default())?));
-    Ok(client)
+    let verifier = AnyNodeVerifier { inner: server_verifier(identity)?, cluster_id };
+    let mut crypto = client_crypto(identity)?;
+    crypto.dangerous().set_certificate_verifier(Arc::new(verifier));
+    client_config(crypto, alpn, Arc::new(transport_config(&QuicLimits::default())?))
+}
+
+fn client_config(
+    mut crypto: rustls::ClientConfig,
+    alpn: &[u8],
+    transport: Arc<TransportConfig>,
+) -> Result<ClientConfig, BindError> {
+    crypto.alpn_protocols = vec![alpn.to_vec()];
+    let crypto = QuicClientConfig::try_from(crypto).map_err(|_| BindError::CipherSuite)?;
+    let mut config = ClientConfig::new(Arc::new(crypto));
+    config.transport_config(transport);
+    Ok(config)
 }
 
 /// Verifies a server certificate as usual, but for the node name that the certificate contains.
@@ -194,14 +192,14 @@ fn root_store(identity: &Identity) -> Result<Arc<RootCertStore>, BindError> {
     Ok(Arc::new(roots))
 }
 
-fn server_crypto(
-    identity: &Identity,
-    roots: Arc<RootCertStore>,
-    provider: Arc<CryptoProvider>,
-) -> Result<rustls::ServerConfig, BindError> {
+fn provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+fn server_crypto(identity: &Identity) -> Result<rustls::ServerConfig, BindError> {
     let verifier =
-        WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?;
-    let mut config = rustls::ServerConfig::builder_with_provider(provider)
+        WebPkiClientVerifier::builder_with_provider(root_store(identity)?, provider()).build()?;
+    let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain.clone(), identity.key.clone_key())?;
@@ -212,16 +210,14 @@ fn server_crypto(
     Ok(config)
 }
 
-fn client_crypto(
-    identity: &Identity,
-    roots: Arc<RootCertStore>,
-    provider: Arc<CryptoProvider>,
-) -> Result<rustls::ClientConfig, BindError> {
-    let verifier =
-        WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(&provider)).build()?;
-    let mut config = rustls::ClientConfig::builder_with_provider(provider)
+fn server_verifier(identity: &Identity) -> Result<Arc<WebPkiServerVerifier>, BindError> {
+    Ok(WebPkiServerVerifier::builder_with_provider(root_store(identity)?, provider()).build()?)
+}
+
+fn client_crypto(identity: &Identity) -> Result<rustls::ClientConfig, BindError> {
+    let mut config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
-        .with_webpki_verifier(verifier)
+        .with_webpki_verifier(server_verifier(identity)?)
         .with_client_auth_cert(identity.chain.clone(), identity.key.clone_key())?;
     config.resumption = Resumption::disabled();
     Ok(config)
