@@ -114,7 +114,6 @@ impl PeerActor {
         let service = InboundContext {
             handler: Arc::clone(&self.handler),
             call_permits: Arc::clone(&self.peer.call_permits),
-            metrics: Arc::clone(&shared.metrics),
             tasks: shared.tasks.clone(),
         };
         let (peer, task_link) = (Arc::clone(&self.peer), Arc::clone(&link));

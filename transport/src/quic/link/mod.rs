@@ -134,9 +134,8 @@ impl Link {
             LinkKind::Control => limits.max_lane_bytes,
             LinkKind::Bulk => limits.max_lane_bytes + MAX_TRANSFER_WINDOW_BYTES,
         };
-        let lanes = (0..lane_count(kind))
-            .map(|index| LaneQueue::new(lane_at(kind, index), limits.max_lane_frames, max_bytes))
-            .collect();
+        let queue = |lane| LaneQueue::new(lane, limits.max_lane_frames, max_bytes, metrics.clone());
+        let lanes = (0..lane_count(kind)).map(|index| queue(lane_at(kind, index))).collect();
         Self {
             id,
             peer,
@@ -154,7 +153,7 @@ impl Link {
     pub(super) fn close(&self, code: CloseCode) {
         code.close(&self.connection);
         for lane in &self.lanes {
-            lane.close(&self.metrics);
+            lane.close();
         }
         self.pending.close();
         self.closed.cancel();
@@ -178,7 +177,7 @@ impl Link {
     /// Queues a one-way notification for the peer on the QUIC stream with this `index`.
     pub(super) fn notify(&self, index: usize, payload: Bytes) -> Result<(), NotifyError> {
         let header = FrameHeader { kind: FrameKind::Notification, id: 0, deadline_ms: 0 };
-        self.lanes[index].push(header, payload, &self.metrics).map_err(|error| match error {
+        self.lanes[index].push(header, payload).map_err(|error| match error {
             PushError::Full(_) => NotifyError::Overloaded(self.peer),
             PushError::Closed => NotifyError::NotConnected(self.peer),
         })
@@ -198,8 +197,7 @@ impl Link {
         let guard = PendingCallGuard { link: self, id };
         let deadline_ms = deadline_ms(deadline.saturating_duration_since(now));
         let header = FrameHeader { kind: FrameKind::Request, id, deadline_ms };
-        let link = &guard.link;
-        link.lanes[index].push(header, request, &link.metrics).map_err(|error| match error {
+        guard.link.lanes[index].push(header, request).map_err(|error| match error {
             PushError::Full(_) => CallError::Overloaded(peer),
             PushError::Closed => CallError::NotConnected(peer),
         })?;
@@ -280,7 +278,7 @@ impl Link {
     async fn write_lanes(self: Arc<Self>, streams: Vec<SendStream>) -> Option<CloseCode> {
         let lanes = self.lanes.iter().zip(streams);
         let mut writers: FuturesUnordered<_> =
-            lanes.map(|(lane, stream)| writer::write_loop(lane, stream, &self.metrics)).collect();
+            lanes.map(|(lane, stream)| writer::write_loop(lane, stream)).collect();
         writers.next().await.flatten()
     }
 }

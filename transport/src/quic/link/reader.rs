@@ -37,12 +37,11 @@ const READ_BATCH_CHUNKS: usize = 32;
 /// A handler's response future, with panics caught.
 type ResponseFuture = CatchUnwind<AssertUnwindSafe<BoxFuture<'static, Option<Bytes>>>>;
 
-/// The handler, concurrency limit and metrics that are used to serve requests from one peer.
+/// The handler and the concurrency limit that are used to serve requests from one peer.
 pub(crate) struct InboundContext {
     pub(crate) handler: Arc<dyn Handler>,
     /// Limits the concurrent calls served for this peer across all of its connections.
     pub(crate) call_permits: Arc<Semaphore>,
-    pub(crate) metrics: Arc<Metrics>,
     /// Owns the calls that do not complete immediately.
     pub(crate) tasks: Supervisor,
 }
@@ -66,7 +65,7 @@ pub(crate) async fn read_loop(
         };
         for chunk in &mut chunks[..filled] {
             let mut chunk = std::mem::take(chunk);
-            context.metrics.received_bytes(lane).increment(chunk.len() as u64);
+            link.metrics.received_bytes(lane).increment(chunk.len() as u64);
             loop {
                 match decoder.decode(&mut chunk) {
                     Ok(Some(frame)) => dispatch_frame(link, index, lane, frame, context).await,
@@ -91,7 +90,7 @@ async fn dispatch_frame(
         FrameKind::Notification => {
             let notify = || context.handler.notify(link.peer, lane, frame.payload);
             if catch_unwind(AssertUnwindSafe(notify)).is_err() {
-                record_panic(&context.metrics);
+                record_panic(&link.metrics);
             }
         }
         FrameKind::Response => {
@@ -126,7 +125,7 @@ async fn serve_call(
         let (header, payload) = rejection_frame(id, REJECT_BUSY);
         // The peer has too many calls in flight, so send a "busy" rejection. If the send queue is
         // full too, the rejection is dropped and the peer's call times out.
-        let _ = link.reply_lane(index).push(header, payload, &context.metrics);
+        let _ = link.reply_lane(index).push(header, payload);
         return;
     };
     let deadline = Instant::now() + Duration::from_millis(deadline_ms.into());
@@ -137,13 +136,13 @@ async fn serve_call(
     let mut response = AssertUnwindSafe(response).catch_unwind();
     let first_poll = futures_util::poll!(&mut response);
     if let Poll::Ready(response) = first_poll {
-        let (header, payload) = reply_frame(id, response, &context.metrics);
-        match link.reply_lane(index).push(header, payload, &context.metrics) {
+        let (header, payload) = reply_frame(id, response, &link.metrics);
+        match link.reply_lane(index).push(header, payload) {
             Ok(()) | Err(super::writer::PushError::Closed) => {}
             Err(super::writer::PushError::Full(payload)) => {
-                let (link, metrics) = (Arc::clone(link), Arc::clone(&context.metrics));
+                let link = Arc::clone(link);
                 context.tasks.spawn("peer-reply", async move {
-                    send_reply(&link, index, (header, payload), deadline, &metrics).await;
+                    send_reply(&link, index, (header, payload), deadline).await;
                     drop(permit);
                 });
             }
@@ -152,10 +151,10 @@ async fn serve_call(
     }
     // Keep only a weak reference to the connection. Otherwise a slow handler would keep the socket
     // open after the connection has closed.
-    let (link, metrics) = (Arc::downgrade(link), Arc::clone(&context.metrics));
+    let (link, metrics) = (Arc::downgrade(link), Arc::clone(&link.metrics));
     metrics.served_calls.increment(1.0);
     context.tasks.spawn("peer-call", async move {
-        complete_call(&link, index, id, response, deadline, &metrics).await;
+        complete_call(&link, index, id, response, deadline).await;
         metrics.served_calls.decrement(1.0);
         drop(permit);
     });
@@ -167,11 +166,10 @@ async fn complete_call(
     id: u64,
     response: ResponseFuture,
     deadline: Instant,
-    metrics: &Metrics,
 ) {
     let Ok(response) = timeout_at(deadline, response).await else { return };
     let Some(link) = link.upgrade() else { return };
-    send_reply(&link, index, reply_frame(id, response, metrics), deadline, metrics).await;
+    send_reply(&link, index, reply_frame(id, response, &link.metrics), deadline).await;
 }
 
 /// Queues the reply to a peer's request as soon as the send queue has space. If too many large
@@ -181,12 +179,11 @@ async fn send_reply(
     index: usize,
     (header, payload): (FrameHeader, Bytes),
     deadline: Instant,
-    metrics: &Metrics,
 ) {
     let lane = link.reply_lane(index);
-    if !lane.push_until(header, payload, deadline, metrics).await {
+    if !lane.push_until(header, payload, deadline).await {
         let (header, payload) = rejection_frame(header.id, REJECT_FAILED);
-        lane.push_until(header, payload, deadline, metrics).await;
+        lane.push_until(header, payload, deadline).await;
     }
 }
 

@@ -6,7 +6,10 @@
 
 use std::{
     mem,
-    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
 };
 
 use bytes::{Bytes, BytesMut};
@@ -51,6 +54,7 @@ pub(crate) struct LaneQueue {
     drained: Notify,
     /// Total size of the large frames whose senders are waiting because this send queue is full.
     blocked_bytes: AtomicUsize,
+    metrics: Arc<Metrics>,
 }
 
 #[derive(Default)]
@@ -63,10 +67,15 @@ struct State {
 }
 
 impl LaneQueue {
-    pub(crate) fn new(lane: Lane, max_frames: usize, max_bytes: usize) -> Self {
+    pub(crate) fn new(
+        lane: Lane,
+        max_frames: usize,
+        max_bytes: usize,
+        metrics: Arc<Metrics>,
+    ) -> Self {
         let (state, blocked_bytes) = (Mutex::default(), AtomicUsize::new(0));
         let (not_empty, drained) = (Notify::new(), Notify::new());
-        Self { lane, max_frames, max_bytes, state, not_empty, drained, blocked_bytes }
+        Self { lane, max_frames, max_bytes, state, not_empty, drained, blocked_bytes, metrics }
     }
 
     pub(crate) fn lane(&self) -> Lane {
@@ -75,12 +84,7 @@ impl LaneQueue {
 
     /// Queues a frame. An empty queue accepts a frame of any size, so that a low byte limit cannot
     /// block a large frame forever.
-    pub(crate) fn push(
-        &self,
-        header: FrameHeader,
-        payload: Bytes,
-        metrics: &Metrics,
-    ) -> Result<(), PushError> {
+    pub(crate) fn push(&self, header: FrameHeader, payload: Bytes) -> Result<(), PushError> {
         let bytes = HEADER_BYTES + payload.len();
         let was_empty = {
             let mut state = self.state.lock();
@@ -106,7 +110,7 @@ impl LaneQueue {
             state.frames += 1;
             state.frames == 1
         };
-        metrics.lane_queue_frames(self.lane).increment(1.0);
+        self.metrics.lane_queue_frames(self.lane).increment(1.0);
         if was_empty {
             self.not_empty.notify_one();
         }
@@ -125,9 +129,8 @@ impl LaneQueue {
         header: FrameHeader,
         mut payload: Bytes,
         deadline: Instant,
-        metrics: &Metrics,
     ) -> bool {
-        match self.push(header, payload, metrics) {
+        match self.push(header, payload) {
             Ok(()) | Err(PushError::Closed) => return true,
             Err(PushError::Full(returned)) => payload = returned,
         }
@@ -139,7 +142,7 @@ impl LaneQueue {
         loop {
             let mut drained = std::pin::pin!(self.drained.notified());
             drained.as_mut().enable();
-            match self.push(header, payload, metrics) {
+            match self.push(header, payload) {
                 Ok(()) | Err(PushError::Closed) => return true,
                 Err(PushError::Full(returned)) => payload = returned,
             }
@@ -150,21 +153,21 @@ impl LaneQueue {
     }
 
     /// Closes the queue, drops its frames and rejects new ones.
-    pub(crate) fn close(&self, metrics: &Metrics) {
+    pub(crate) fn close(&self) {
         let dropped = {
             let mut state = self.state.lock();
             let dropped = mem::take(&mut *state);
             state.closed = true;
             dropped
         };
-        metrics.lane_queue_frames(self.lane).decrement(dropped.frames as f64);
+        self.metrics.lane_queue_frames(self.lane).decrement(dropped.frames as f64);
         self.not_empty.notify_one();
         self.drained.notify_waiters();
     }
 
     /// Waits for frames and moves all of them into `batch`, which must be empty. Returns their size
     /// in bytes, or `None` if the queue is closed.
-    async fn next_batch(&self, batch: &mut Vec<Bytes>, metrics: &Metrics) -> Option<usize> {
+    async fn next_batch(&self, batch: &mut Vec<Bytes>) -> Option<usize> {
         loop {
             {
                 let mut state = self.state.lock();
@@ -176,7 +179,7 @@ impl LaneQueue {
                     if !state.tail.is_empty() {
                         batch.push(state.tail.split().freeze());
                     }
-                    metrics.lane_queue_frames(self.lane).decrement(state.frames as f64);
+                    self.metrics.lane_queue_frames(self.lane).decrement(state.frames as f64);
                     state.frames = 0;
                     let bytes = mem::take(&mut state.bytes);
                     drop(state);
@@ -204,14 +207,10 @@ impl Drop for BlockedBytesGuard<'_> {
 
 /// Writes the frames from `queue` to a QUIC stream until the queue or the connection closes. The
 /// write loops of all streams of a connection run in one task, so that their frames share packets.
-pub(crate) async fn write_loop(
-    queue: &LaneQueue,
-    mut stream: SendStream,
-    metrics: &Metrics,
-) -> Option<CloseCode> {
+pub(crate) async fn write_loop(queue: &LaneQueue, mut stream: SendStream) -> Option<CloseCode> {
     let mut batch = Vec::new();
-    while let Some(bytes) = queue.next_batch(&mut batch, metrics).await {
-        metrics.sent_bytes(queue.lane).increment(bytes as u64);
+    while let Some(bytes) = queue.next_batch(&mut batch).await {
+        queue.metrics.sent_bytes(queue.lane).increment(bytes as u64);
         match stream.write_all_chunks(&mut batch).await {
             Ok(()) => batch.clear(),
             Err(quinn::WriteError::ConnectionLost(_)) => return None,
@@ -228,12 +227,16 @@ mod tests {
     use super::*;
     use crate::frame::{FrameDecoder, FrameKind};
 
+    fn new_queue(lane: Lane, max_frames: usize, max_bytes: usize) -> LaneQueue {
+        LaneQueue::new(lane, max_frames, max_bytes, Arc::new(Metrics::new()))
+    }
+
     fn header(id: u64) -> FrameHeader {
         FrameHeader { kind: FrameKind::Notification, id, deadline_ms: 0 }
     }
 
     fn push(queue: &LaneQueue, id: u64, bytes: usize) -> Result<(), PushError> {
-        queue.push(header(id), Bytes::from(vec![id as u8; bytes]), &Metrics::new())
+        queue.push(header(id), Bytes::from(vec![id as u8; bytes]))
     }
 
     /// Returns the ids of the frames in a batch.
@@ -252,22 +255,21 @@ mod tests {
 
     #[tokio::test]
     async fn batch_preserves_frame_order_for_all_sizes() {
-        let queue = LaneQueue::new(Lane::Urgent, 100, 1_000_000);
+        let queue = new_queue(Lane::Urgent, 100, 1_000_000);
         let sizes = [0, 10, MAX_COPY_BYTES, MAX_COPY_BYTES + 1, 5, 100_000, 100_000, 1];
         for (id, bytes) in sizes.into_iter().enumerate() {
             push(&queue, id as u64, bytes).unwrap();
         }
         let mut batch = Vec::new();
-        let bytes = queue.next_batch(&mut batch, &Metrics::new()).await.unwrap();
+        let bytes = queue.next_batch(&mut batch).await.unwrap();
         assert_eq!(bytes, batch.iter().map(Bytes::len).sum::<usize>());
         assert_eq!(ids(&batch), (0..sizes.len() as u64).collect::<Vec<_>>());
     }
 
     #[tokio::test]
     async fn full_queue_returns_payload_until_drained() {
-        let metrics = Metrics::new();
-        let by_count = LaneQueue::new(Lane::Urgent, 2, 1_000);
-        let by_bytes = LaneQueue::new(Lane::Urgent, 100, 2 * (HEADER_BYTES + 10));
+        let by_count = new_queue(Lane::Urgent, 2, 1_000);
+        let by_bytes = new_queue(Lane::Urgent, 100, 2 * (HEADER_BYTES + 10));
         for queue in [by_count, by_bytes] {
             push(&queue, 1, 10).unwrap();
             push(&queue, 2, 10).unwrap();
@@ -276,48 +278,45 @@ mod tests {
             };
             assert_eq!(payload, vec![3; 10]);
             let mut batch = Vec::new();
-            queue.next_batch(&mut batch, &metrics).await.unwrap();
+            queue.next_batch(&mut batch).await.unwrap();
             push(&queue, 4, 10).unwrap();
         }
     }
 
     #[test]
     fn empty_queue_accepts_frame_over_byte_limit() {
-        let queue = LaneQueue::new(Lane::Bulk, 10, 100);
+        let queue = new_queue(Lane::Bulk, 10, 100);
         push(&queue, 1, 1_000).unwrap();
         assert!(matches!(push(&queue, 2, 0), Err(PushError::Full(_))));
     }
 
     #[tokio::test(start_paused = true)]
     async fn blocked_frame_is_queued_after_drain_or_dropped_at_deadline() {
-        let metrics = Metrics::new();
-        let queue = LaneQueue::new(Lane::Urgent, 1, 1_000);
+        let queue = new_queue(Lane::Urgent, 1, 1_000);
         push(&queue, 1, 1).unwrap();
         let deadline = Instant::now() + Duration::from_secs(1);
-        queue.push_until(header(2), Bytes::from_static(&[2]), deadline, &metrics).await;
+        queue.push_until(header(2), Bytes::from_static(&[2]), deadline).await;
         assert_eq!(Instant::now(), deadline);
 
         let deadline = deadline + Duration::from_secs(1);
         let mut batch = Vec::new();
         let (_, batch_bytes) = tokio::join!(
-            queue.push_until(header(3), Bytes::from_static(&[3]), deadline, &metrics),
-            queue.next_batch(&mut batch, &metrics),
+            queue.push_until(header(3), Bytes::from_static(&[3]), deadline),
+            queue.next_batch(&mut batch),
         );
         assert!(batch_bytes.is_some());
         assert_eq!(ids(&batch), [1]);
         batch.clear();
-        queue.next_batch(&mut batch, &metrics).await.unwrap();
+        queue.next_batch(&mut batch).await.unwrap();
         assert_eq!(ids(&batch), [3]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn blocked_large_frames_are_bounded_by_lane_capacity() {
         const LARGE: usize = 10_000;
-        let metrics = Metrics::new();
-        let queue = LaneQueue::new(Lane::Urgent, 100, 2 * LARGE);
+        let queue = new_queue(Lane::Urgent, 100, 2 * LARGE);
         let deadline = Instant::now() + Duration::from_secs(1);
-        let wait =
-            |id, bytes| queue.push_until(header(id), vec![0; bytes].into(), deadline, &metrics);
+        let wait = |id, bytes| queue.push_until(header(id), vec![0; bytes].into(), deadline);
         assert!(wait(1, 2 * LARGE).await, "an empty queue should accept the frame");
         let (first, second, third, small) =
             tokio::join!(wait(2, LARGE), wait(3, LARGE), wait(4, LARGE), wait(5, 10));
@@ -327,11 +326,10 @@ mod tests {
 
     #[tokio::test]
     async fn closed_queue_rejects_pushes_and_yields_no_batch() {
-        let metrics = Metrics::new();
-        let queue = LaneQueue::new(Lane::Urgent, 10, 1_000);
+        let queue = new_queue(Lane::Urgent, 10, 1_000);
         push(&queue, 1, 1).unwrap();
-        queue.close(&metrics);
+        queue.close();
         assert!(matches!(push(&queue, 2, 1), Err(PushError::Closed)));
-        assert_eq!(queue.next_batch(&mut Vec::new(), &metrics).await, None);
+        assert_eq!(queue.next_batch(&mut Vec::new()).await, None);
     }
 }
