@@ -27,7 +27,7 @@ use crate::{
         REJECT_FAILED,
     },
     metrics::Metrics,
-    network::{BoxFuture, Handler, Lane, Reply},
+    network::{BoxFuture, Handler, Reply},
 };
 
 /// Maximum number of data chunks to take from a QUIC stream in one read. The value is 32 because
@@ -68,7 +68,7 @@ pub(crate) async fn read_loop(
             link.metrics.received_bytes(lane).increment(chunk.len() as u64);
             loop {
                 match decoder.decode(&mut chunk) {
-                    Ok(Some(frame)) => dispatch_frame(link, index, lane, frame, context).await,
+                    Ok(Some(frame)) => dispatch_frame(link, index, frame, context).await,
                     Ok(None) => break,
                     Err(FrameError::InvalidLength) => return Some(CloseCode::InvalidFrameLength),
                     Err(FrameError::UnknownVersion) => return Some(CloseCode::UnknownFrameVersion),
@@ -79,15 +79,10 @@ pub(crate) async fn read_loop(
     }
 }
 
-async fn dispatch_frame(
-    link: &Arc<Link>,
-    index: usize,
-    lane: Lane,
-    frame: Frame,
-    context: &InboundContext,
-) {
+async fn dispatch_frame(link: &Arc<Link>, index: usize, frame: Frame, context: &InboundContext) {
     match frame.header.kind {
         FrameKind::Notification => {
+            let lane = link.lanes()[index].lane();
             let notify = || context.handler.notify(link.peer, lane, frame.payload);
             if catch_unwind(AssertUnwindSafe(notify)).is_err() {
                 record_panic(&link.metrics);
@@ -106,20 +101,14 @@ async fn dispatch_frame(
             };
             link.pending.complete(frame.header.id, reply);
         }
-        FrameKind::Request => serve_call(link, index, lane, frame, context).await,
+        FrameKind::Request => serve_call(link, index, frame, context).await,
     }
 }
 
 /// Serves a request from the peer. The handler first runs on the task that reads the stream, so
 /// that requests on the same stream start in order. If the handler does not complete immediately,
 /// it is moved to a task of its own.
-async fn serve_call(
-    link: &Arc<Link>,
-    index: usize,
-    lane: Lane,
-    frame: Frame,
-    context: &InboundContext,
-) {
+async fn serve_call(link: &Arc<Link>, index: usize, frame: Frame, context: &InboundContext) {
     let FrameHeader { id, deadline_ms, .. } = frame.header;
     let Ok(permit) = Arc::clone(&context.call_permits).try_acquire_owned() else {
         let (header, payload) = rejection_frame(id, REJECT_BUSY);
@@ -130,6 +119,7 @@ async fn serve_call(
     };
     let deadline = Instant::now() + Duration::from_millis(deadline_ms.into());
     let handler = Arc::clone(&context.handler);
+    let lane = link.lanes()[index].lane();
     let call = || handler.call(link.peer, lane, frame.payload, deadline);
     let response = catch_unwind(AssertUnwindSafe(call));
     let response = response.unwrap_or_else(|panic| Box::pin(async { resume_unwind(panic) }));
@@ -219,10 +209,6 @@ fn record_panic(metrics: &Metrics) {
 }
 
 fn rejection_frame(id: u64, reason: u8) -> (FrameHeader, Bytes) {
-    let payload = Bytes::from_static(match reason {
-        REJECT_BUSY => &[REJECT_BUSY],
-        REJECT_FAILED => &[REJECT_FAILED],
-        _ => &[REJECT_DECLINED],
-    });
+    let payload = Bytes::copy_from_slice(&[reason]);
     (FrameHeader { kind: FrameKind::Rejection, id, deadline_ms: 0 }, payload)
 }
