@@ -15,7 +15,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use crate::network::MAX_FRAME_BYTES;
+use crate::{close_code::CloseCode, network::MAX_FRAME_BYTES};
 
 /// Version of the frame layout.
 pub(crate) const FRAME_VERSION: u8 = 1;
@@ -94,21 +94,6 @@ pub(crate) struct Frame {
     pub(crate) payload: Bytes,
 }
 
-/// An error while decoding a frame from a peer. After this error, the rest of the stream cannot be
-/// decoded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum FrameError {
-    /// The length field exceeds the limit or is too small for the header.
-    #[error("invalid frame length")]
-    InvalidLength,
-    /// The frame has an unsupported version.
-    #[error("unknown frame version")]
-    UnknownVersion,
-    /// The frame has an unknown type.
-    #[error("unknown frame kind")]
-    UnknownKind,
-}
-
 /// Incremental decoder that turns a byte stream into frames.
 #[derive(Debug, Default)]
 pub(crate) struct FrameDecoder {
@@ -127,8 +112,9 @@ struct PartialFrame {
 
 impl FrameDecoder {
     /// Consumes bytes from `input` and returns the next frame, or `None` if more input is needed.
-    /// The decoder must not be used after an error.
-    pub(crate) fn decode(&mut self, input: &mut Bytes) -> Result<Option<Frame>, FrameError> {
+    /// An error is the code with which to close the connection. The decoder must not be used after
+    /// an error.
+    pub(crate) fn decode(&mut self, input: &mut Bytes) -> Result<Option<Frame>, CloseCode> {
         loop {
             if let Some(partial) = &mut self.partial {
                 let len = partial.remaining.min(input.len());
@@ -155,32 +141,30 @@ impl FrameDecoder {
 
     /// Validates a frame's length and version fields as soon as they arrive, before the header is
     /// complete. A peer therefore cannot block the stream by slowly sending invalid data.
-    fn check_prefix(&self) -> Result<(), FrameError> {
+    fn check_prefix(&self) -> Result<(), CloseCode> {
         if self.header_filled >= PREFIX_BYTES {
             payload_bytes(&self.header)?;
         }
         if self.header_filled > PREFIX_BYTES && self.header[4] != FRAME_VERSION {
-            return Err(FrameError::UnknownVersion);
+            return Err(CloseCode::UnknownFrameVersion);
         }
         Ok(())
     }
 }
 
-fn payload_bytes(header: &[u8; HEADER_BYTES]) -> Result<usize, FrameError> {
+fn payload_bytes(header: &[u8; HEADER_BYTES]) -> Result<usize, CloseCode> {
     let length = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
     match length.checked_sub(FIELDS_BYTES) {
         Some(bytes) if bytes <= MAX_FRAME_BYTES => Ok(bytes),
-        _ => Err(FrameError::InvalidLength),
+        _ => Err(CloseCode::InvalidFrameLength),
     }
 }
 
-fn decode_header(header: &[u8; HEADER_BYTES]) -> Result<PartialFrame, FrameError> {
+fn decode_header(header: &[u8; HEADER_BYTES]) -> Result<PartialFrame, CloseCode> {
     let remaining = payload_bytes(header)?;
-    let mut fields = &header[PREFIX_BYTES..];
-    if fields.get_u8() != FRAME_VERSION {
-        return Err(FrameError::UnknownVersion);
-    }
-    let kind = FrameKind::from_repr(fields.get_u8()).ok_or(FrameError::UnknownKind)?;
+    // `check_prefix` has already checked the version.
+    let mut fields = &header[PREFIX_BYTES + 1..];
+    let kind = FrameKind::from_repr(fields.get_u8()).ok_or(CloseCode::UnknownFrameKind)?;
     let header = FrameHeader { kind, id: fields.get_u64(), deadline_ms: fields.get_u32() };
     Ok(PartialFrame { header, remaining, payload: BytesMut::with_capacity(remaining) })
 }
@@ -201,7 +185,7 @@ mod tests {
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    fn decode_all(bytes: &[u8], chunk_sizes: &[usize]) -> Result<Vec<Frame>, FrameError> {
+    fn decode_all(bytes: &[u8], chunk_sizes: &[usize]) -> Result<Vec<Frame>, CloseCode> {
         let mut decoder = FrameDecoder::default();
         let mut frames = Vec::new();
         let mut rest = bytes;
@@ -290,13 +274,13 @@ mod tests {
     fn oversized_length_is_rejected_before_header_completes() {
         let length = (FIELDS_BYTES + MAX_FRAME_BYTES + 1) as u32;
         let mut input = Bytes::copy_from_slice(&length.to_be_bytes());
-        assert_eq!(FrameDecoder::default().decode(&mut input), Err(FrameError::InvalidLength));
+        assert_eq!(FrameDecoder::default().decode(&mut input), Err(CloseCode::InvalidFrameLength));
     }
 
     #[test]
     fn length_shorter_than_header_is_rejected() {
         let mut input = Bytes::from_static(&[0, 0, 0, 13]);
-        assert_eq!(FrameDecoder::default().decode(&mut input), Err(FrameError::InvalidLength));
+        assert_eq!(FrameDecoder::default().decode(&mut input), Err(CloseCode::InvalidFrameLength));
     }
 
     #[test]
@@ -305,10 +289,10 @@ mod tests {
         let mut version = header.encode(0);
         version[4] = 2;
         let mut input = Bytes::copy_from_slice(&version[..5]);
-        assert_eq!(FrameDecoder::default().decode(&mut input), Err(FrameError::UnknownVersion));
+        assert_eq!(FrameDecoder::default().decode(&mut input), Err(CloseCode::UnknownFrameVersion));
         let mut kind = header.encode(0);
         kind[5] = 4;
         let mut input = Bytes::copy_from_slice(&kind);
-        assert_eq!(FrameDecoder::default().decode(&mut input), Err(FrameError::UnknownKind));
+        assert_eq!(FrameDecoder::default().decode(&mut input), Err(CloseCode::UnknownFrameKind));
     }
 }

@@ -5,13 +5,16 @@
 
 use bytes::Bytes;
 
-use crate::frame::{Frame, FrameDecoder, FrameError};
+use crate::{
+    close_code::CloseCode,
+    frame::{Frame, FrameDecoder},
+};
 
 /// Decodes the input as a stream of node-to-node frames. Checks that the result is the same whether
 /// the input arrives at once or in small chunks.
 pub fn frame(input: &[u8]) {
     let Some((chunk_size, bytes)) = input.split_first() else { return };
-    let decode = |chunk_size: usize| -> Result<Vec<Frame>, FrameError> {
+    let decode = |chunk_size: usize| -> Result<Vec<Frame>, CloseCode> {
         let mut decoder = FrameDecoder::default();
         let mut frames = Vec::new();
         for chunk in bytes.chunks(chunk_size.max(1)) {

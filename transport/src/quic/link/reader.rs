@@ -23,8 +23,7 @@ use super::Link;
 use crate::{
     close_code::CloseCode,
     frame::{
-        Frame, FrameDecoder, FrameError, FrameHeader, FrameKind, REJECT_BUSY, REJECT_DECLINED,
-        REJECT_FAILED,
+        Frame, FrameDecoder, FrameHeader, FrameKind, REJECT_BUSY, REJECT_DECLINED, REJECT_FAILED,
     },
     metrics::Metrics,
     network::{BoxFuture, Handler, Reply},
@@ -70,9 +69,7 @@ pub(crate) async fn read_loop(
                 match decoder.decode(&mut chunk) {
                     Ok(Some(frame)) => dispatch_frame(link, index, frame, context).await,
                     Ok(None) => break,
-                    Err(FrameError::InvalidLength) => return Some(CloseCode::InvalidFrameLength),
-                    Err(FrameError::UnknownVersion) => return Some(CloseCode::UnknownFrameVersion),
-                    Err(FrameError::UnknownKind) => return Some(CloseCode::UnknownFrameKind),
+                    Err(code) => return Some(code),
                 }
             }
         }
