@@ -23,7 +23,7 @@ use tokio::{
 
 use super::{
     CloseCode, HANDSHAKE_TIMEOUT, Shared,
-    hello::{Hello, HelloError, LinkKind, PREFIX_BYTES},
+    hello::{Hello, LinkKind, PREFIX_BYTES},
     link::{Established, TripwireSource, lane_count},
     peer::Peer,
 };
@@ -83,15 +83,6 @@ pub(super) enum HandshakeError {
 impl From<CloseCode> for HandshakeError {
     fn from(code: CloseCode) -> Self {
         Self::Rejected(code)
-    }
-}
-
-impl From<HelloError> for HandshakeError {
-    fn from(error: HelloError) -> Self {
-        Self::Rejected(match error {
-            HelloError::UnknownVersion => CloseCode::UnknownHandshakeVersion,
-            HelloError::Malformed => CloseCode::BadHandshake,
-        })
     }
 }
 

@@ -12,6 +12,7 @@
 use bytes::Buf;
 
 use crate::{
+    close_code::CloseCode,
     network::NodeId,
     protocol::{Capabilities, MAX_BUILD_BYTES, ProtocolRange},
     tripwire::Token,
@@ -69,13 +70,6 @@ pub(super) struct Hello {
     pub(super) capabilities: Capabilities,
 }
 
-/// An error while decoding a handshake frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HelloError {
-    UnknownVersion,
-    Malformed,
-}
-
 impl Hello {
     /// Encodes the frame.
     pub(super) fn encode(&self) -> Vec<u8> {
@@ -106,28 +100,28 @@ impl Hello {
     }
 
     /// Parses and validates the length field.
-    pub(super) fn body_bytes(prefix: [u8; PREFIX_BYTES]) -> Result<usize, HelloError> {
+    pub(super) fn body_bytes(prefix: [u8; PREFIX_BYTES]) -> Result<usize, CloseCode> {
         match usize::from(u16::from_be_bytes(prefix)) {
             bytes @ 1..=MAX_BODY_BYTES => Ok(bytes),
-            _ => Err(HelloError::Malformed),
+            _ => Err(CloseCode::BadHandshake),
         }
     }
 
     /// Decodes a frame body. The version byte is checked first, to distinguish a version mismatch
     /// from garbage.
-    pub(super) fn decode(mut body: &[u8]) -> Result<Self, HelloError> {
+    pub(super) fn decode(mut body: &[u8]) -> Result<Self, CloseCode> {
         let bytes = body.len();
-        if body.try_get_u8().map_err(|_| HelloError::Malformed)? != VERSION {
-            return Err(HelloError::UnknownVersion);
+        if body.try_get_u8().map_err(|_| CloseCode::BadHandshake)? != VERSION {
+            return Err(CloseCode::UnknownHandshakeVersion);
         }
         if bytes < IDENTITY_BYTES + CAPABILITIES_BYTES {
-            return Err(HelloError::Malformed);
+            return Err(CloseCode::BadHandshake);
         }
         let mut cluster_id = [0; 16];
         body.copy_to_slice(&mut cluster_id);
         let node = NodeId(body.get_u16());
         let generation = body.get_u32();
-        let kind = LinkKind::from_repr(body.get_u8()).ok_or(HelloError::Malformed)?;
+        let kind = LinkKind::from_repr(body.get_u8()).ok_or(CloseCode::BadHandshake)?;
         let port = body.get_u16();
         let mut token = [0; Token::BYTES];
         body.copy_to_slice(&mut token);
@@ -139,18 +133,18 @@ impl Hello {
 
 /// Decodes the capabilities and ignores trailing bytes. The caller must have checked that the
 /// fixed-size fields are present.
-fn decode_capabilities(mut body: &[u8], generation: u32) -> Result<Capabilities, HelloError> {
+fn decode_capabilities(mut body: &[u8], generation: u32) -> Result<Capabilities, CloseCode> {
     let protocols = ProtocolRange { min: body.get_u16(), max: body.get_u16() };
     let (features, boot_id) = (body.get_u64(), body.get_u64());
     let length = usize::from(body.get_u8());
-    let build = body.get(..length).ok_or(HelloError::Malformed)?;
+    let build = body.get(..length).ok_or(CloseCode::BadHandshake)?;
     let is_printable = build.iter().all(u8::is_ascii_graphic);
     if protocols.min == 0
         || protocols.min > protocols.max
         || length > MAX_BUILD_BYTES
         || !is_printable
     {
-        return Err(HelloError::Malformed);
+        return Err(CloseCode::BadHandshake);
     }
     let build = String::from_utf8_lossy(build).into();
     Ok(Capabilities { protocols, features, boot_id, generation, build })
@@ -223,12 +217,12 @@ pub(super) mod tests {
         let mut bytes = sample(sample_capabilities()).encode();
         bytes[PREFIX_BYTES] = 3;
         let decoded = Hello::decode(&bytes[PREFIX_BYTES..]);
-        assert_eq!(decoded, Err(HelloError::UnknownVersion));
-        assert_eq!(Hello::decode(&[]), Err(HelloError::Malformed));
+        assert_eq!(decoded, Err(CloseCode::UnknownHandshakeVersion));
+        assert_eq!(Hello::decode(&[]), Err(CloseCode::BadHandshake));
         let short = [VERSION, 2, 3];
-        assert_eq!(Hello::decode(&short), Err(HelloError::Malformed));
-        assert_eq!(Hello::body_bytes([0, 0]), Err(HelloError::Malformed));
-        assert_eq!(Hello::body_bytes([1, 1]), Err(HelloError::Malformed));
+        assert_eq!(Hello::decode(&short), Err(CloseCode::BadHandshake));
+        assert_eq!(Hello::body_bytes([0, 0]), Err(CloseCode::BadHandshake));
+        assert_eq!(Hello::body_bytes([1, 1]), Err(CloseCode::BadHandshake));
         assert_eq!(Hello::body_bytes([1, 0]), Ok(MAX_BODY_BYTES));
     }
 
@@ -248,7 +242,7 @@ pub(super) mod tests {
             let mut bytes = bytes.clone();
             bytes[start + offset] = byte;
             let decoded = Hello::decode(&bytes[PREFIX_BYTES..]);
-            assert_eq!(decoded, Err(HelloError::Malformed), "{byte} at {offset}");
+            assert_eq!(decoded, Err(CloseCode::BadHandshake), "{byte} at {offset}");
         }
     }
 
