@@ -4,8 +4,6 @@
 //! `n<id>.<cluster id in hex>.heliograph.internal`. rustls verifies the chain, validity period and
 //! key usage. `node_id_from_certificate` then reads the node id from the verified certificate.
 
-use std::fmt::Write;
-
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
@@ -21,14 +19,7 @@ pub fn node_dns_name(node: NodeId, cluster_id: [u8; 16]) -> String {
 }
 
 fn name_suffix(cluster_id: [u8; 16]) -> String {
-    let mut suffix = String::with_capacity(2 + 32 + DOMAIN.len());
-    suffix.push('.');
-    for byte in cluster_id {
-        write!(suffix, "{byte:02x}").expect("writing to a string cannot fail");
-    }
-    suffix.push('.');
-    suffix.push_str(DOMAIN);
-    suffix
+    format!(".{:032x}.{DOMAIN}", u128::from_be_bytes(cluster_id))
 }
 
 /// An error while loading or verifying a node's identity.
