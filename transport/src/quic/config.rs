@@ -31,10 +31,6 @@ const MAX_LANE_BYTES: usize = 16 * 1024 * 1024;
 /// cannot stall Raft.
 pub const MAX_CALLS_PER_PEER: usize = 32_768;
 
-/// Size of the UDP socket buffers. 4 MiB covers a 30 ms process pause at 1 Gbit/s. The kernel caps
-/// it at `net.core.rmem_max` and `wmem_max`.
-const UDP_BUFFER_BYTES: usize = 4 * 1024 * 1024;
-
 /// Timeouts and resource limits of a QUIC network.
 #[derive(Clone, Debug, SmartDefault)]
 pub struct QuicLimits {
@@ -54,9 +50,6 @@ pub struct QuicLimits {
     /// Maximum concurrent calls served for one peer. Further calls are rejected as overloaded.
     #[default(MAX_CALLS_PER_PEER)]
     pub max_calls_per_peer: usize,
-    /// Requested size of the UDP socket's receive and send buffers, in bytes.
-    #[default(UDP_BUFFER_BYTES)]
-    pub udp_buffer_bytes: usize,
 }
 
 /// Configuration of a QUIC network.

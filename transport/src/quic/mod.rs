@@ -130,7 +130,7 @@ impl QuicNetwork {
         let QuicConfig { identity, limits, .. } = &config;
         let settings = tls::build_configs(identity, limits)?;
         let guest_config = tls::any_node_client(identity, config.cluster_id, tls::GUEST_ALPN)?;
-        let (udp, tripwires, local_addr) = socket::bind(config.listen, &config.limits)?;
+        let (udp, tripwires, local_addr) = socket::bind(config.listen)?;
         let endpoint = Endpoint::new(
             settings.endpoint,
             Some(settings.server.clone()),
