@@ -38,10 +38,10 @@ pub(super) struct Peer {
     pub(super) known_ips: Mutex<BTreeSet<IpAddr>>,
     /// Notified when the addresses change, to start a new connection attempt immediately.
     pub(super) redial: Notify,
-    pub(super) control: RwLock<Option<Arc<Link>>>,
-    bulk: RwLock<Option<Arc<Link>>>,
-    control_claim: Arc<Semaphore>,
-    bulk_claim: Arc<Semaphore>,
+    /// The established connections, indexed by [`LinkKind`].
+    links: [RwLock<Option<Arc<Link>>>; 2],
+    /// The permits of [`Self::claim`], indexed by [`LinkKind`].
+    claims: [Arc<Semaphore>; 2],
     pub(super) call_permits: Arc<Semaphore>,
     commands: mpsc::Sender<PeerCommand>,
 }
@@ -69,10 +69,8 @@ impl Peer {
             addresses: Mutex::new(addresses),
             known_ips: Mutex::default(),
             redial: Notify::new(),
-            control: RwLock::default(),
-            bulk: RwLock::default(),
-            control_claim: Arc::new(Semaphore::new(1)),
-            bulk_claim: Arc::new(Semaphore::new(1)),
+            links: Default::default(),
+            claims: std::array::from_fn(|_| Arc::new(Semaphore::new(1))),
             call_permits: Arc::new(Semaphore::new(max_calls)),
             commands,
         };
@@ -107,11 +105,7 @@ impl Peer {
     /// Only the node with the lower id calls this. The other node accepts every connection that
     /// gets this far, so the two always keep the same one.
     pub(super) fn claim(&self, kind: LinkKind) -> Option<OwnedSemaphorePermit> {
-        let claim = match kind {
-            LinkKind::Control => &self.control_claim,
-            LinkKind::Bulk => &self.bulk_claim,
-        };
-        Arc::clone(claim).try_acquire_owned().ok()
+        Arc::clone(&self.claims[kind as usize]).try_acquire_owned().ok()
     }
 
     /// Rejects a process that claims this peer's node id while a different process with that id is
@@ -127,7 +121,7 @@ impl Peer {
     /// Returns the peer's protocol version and capabilities, or `None` if the peer is not
     /// connected.
     pub(super) fn info(&self) -> Option<PeerInfo> {
-        self.control.read().as_ref().map(|link| link.info.clone())
+        self.slot(LinkKind::Control).read().as_ref().map(|link| link.info.clone())
     }
 
     /// Sends a command to the peer's actor.
@@ -146,12 +140,12 @@ impl Peer {
     }
 
     pub(super) fn is_connected(&self) -> bool {
-        self.control.read().is_some()
+        self.slot(LinkKind::Control).read().is_some()
     }
 
     /// Closes both connections immediately. The actor cleans them up later.
     pub(super) fn disconnect(&self, code: CloseCode) {
-        for slot in [&self.control, &self.bulk] {
+        for slot in &self.links {
             if let Some(link) = &*slot.read() {
                 link.close(code);
             }
@@ -159,9 +153,6 @@ impl Peer {
     }
 
     pub(super) fn slot(&self, kind: LinkKind) -> &RwLock<Option<Arc<Link>>> {
-        match kind {
-            LinkKind::Control => &self.control,
-            LinkKind::Bulk => &self.bulk,
-        }
+        &self.links[kind as usize]
     }
 }
