@@ -458,9 +458,16 @@ impl NodeState {
             reason: error.to_string().into(),
         })?;
         self.shards.insert(shard, actor.clone());
-        let node = (Arc::clone(health), Arc::clone(membership));
-        let tracer = process.config.tracer.clone();
-        let backend = RaftShard::new(shard, node, tracer, Arc::clone(&group), time, inbox, actor);
+        let backend = RaftShard {
+            shard,
+            health: Arc::clone(health),
+            membership: Arc::clone(membership),
+            tracer: process.config.tracer.clone(),
+            group: Arc::clone(&group),
+            time,
+            inbox,
+            actor,
+        };
         self.node.replicas.shards.insert(ShardHandle::new(Arc::new(backend)));
         self.watch_group(Arc::clone(&group));
         if let Some(placement) = topology.placement(shard)

@@ -468,28 +468,14 @@ fn estimated_bytes(command: &Command) -> usize {
 
 /// The Raft-backed implementation behind [`crate::ShardHandle`].
 pub(crate) struct RaftShard {
-    shard: ShardId,
-    health: Arc<NodeHealth>,
-    membership: Arc<Membership>,
-    tracer: Option<Tracer>,
-    group: Arc<RaftGroup>,
-    time: Arc<ShardTime>,
-    inbox: Arc<ShardInbox>,
-    actor: ActorRef<ShardMessage>,
-}
-
-impl RaftShard {
-    pub(crate) fn new(
-        shard: ShardId,
-        (health, membership): (Arc<NodeHealth>, Arc<Membership>),
-        tracer: Option<Tracer>,
-        group: Arc<RaftGroup>,
-        time: Arc<ShardTime>,
-        inbox: Arc<ShardInbox>,
-        actor: ActorRef<ShardMessage>,
-    ) -> Self {
-        Self { shard, health, membership, tracer, group, time, inbox, actor }
-    }
+    pub(crate) shard: ShardId,
+    pub(crate) health: Arc<NodeHealth>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) tracer: Option<Tracer>,
+    pub(crate) group: Arc<RaftGroup>,
+    pub(crate) time: Arc<ShardTime>,
+    pub(crate) inbox: Arc<ShardInbox>,
+    pub(crate) actor: ActorRef<ShardMessage>,
 }
 
 impl ShardBackend for RaftShard {
