@@ -53,7 +53,7 @@ component! {
         /// Limits the number of snapshots that are sent to peers concurrently.
         snapshot_transfers: Arc<SnapshotTransfers> = SnapshotTransfers::new(
             &membership.catch_up,
-            process.config.raft.max_concurrent_snapshots,
+            &process.config.raft.max_concurrent_snapshots,
         ),
         /// Throttles the application of entries when checkpoints fall behind.
         write_stall: Arc<WriteStall> =

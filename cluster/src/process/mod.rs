@@ -48,7 +48,7 @@ impl Process {
             failure: watch::Sender::new(None),
             stopping: CancellationToken::new(),
             tasks: Supervisor::default(),
-            traffic: Arc::new(TrafficCounters::new()),
+            traffic: TrafficCounters::new(),
         })
     }
 

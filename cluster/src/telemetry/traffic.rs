@@ -111,33 +111,23 @@ impl SampledCounter {
     }
 }
 
-/// The message counters of this node.
-pub(crate) struct TrafficCounters {
-    accepted: SampledCounter,
-    delivered: SampledCounter,
-    acknowledged: SampledCounter,
-    expired: SampledCounter,
-    rejected: AtomicU64,
-    latency: Histogram,
-    latency_buckets: [AtomicU64; LATENCY_BUCKETS],
-    /// The samples of the last [`WINDOW_SECONDS`], oldest first.
-    samples: Mutex<VecDeque<TrafficReport>>,
+component! {
+    /// The message counters of this node.
+    pub(crate) struct TrafficCounters {} state {
+        accepted: SampledCounter = SampledCounter::new(metrics::ACCEPTED_TOTAL),
+        delivered: SampledCounter = SampledCounter::new(metrics::DELIVERED_TOTAL),
+        acknowledged: SampledCounter = SampledCounter::new(metrics::ACKNOWLEDGED_TOTAL),
+        expired: SampledCounter = SampledCounter::new(metrics::EXPIRED_TOTAL),
+        rejected: AtomicU64,
+        latency: Histogram = ::metrics::histogram!(metrics::ACCEPT_SECONDS),
+        latency_buckets: [AtomicU64; LATENCY_BUCKETS] =
+            [const { AtomicU64::new(0) }; LATENCY_BUCKETS],
+        /// The samples of the last [`WINDOW_SECONDS`], oldest first.
+        samples: Mutex<VecDeque<TrafficReport>>,
+    }
 }
 
 impl TrafficCounters {
-    pub(crate) fn new() -> Self {
-        Self {
-            accepted: SampledCounter::new(metrics::ACCEPTED_TOTAL),
-            delivered: SampledCounter::new(metrics::DELIVERED_TOTAL),
-            acknowledged: SampledCounter::new(metrics::ACKNOWLEDGED_TOTAL),
-            expired: SampledCounter::new(metrics::EXPIRED_TOTAL),
-            rejected: AtomicU64::new(0),
-            latency: ::metrics::histogram!(metrics::ACCEPT_SECONDS),
-            latency_buckets: [const { AtomicU64::new(0) }; LATENCY_BUCKETS],
-            samples: Mutex::default(),
-        }
-    }
-
     /// Counts the messages of a log entry that this node proposed.
     pub(crate) fn record_applied(&self, counts: MessageCounts) {
         self.accepted.add(counts.accepted);

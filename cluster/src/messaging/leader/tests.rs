@@ -375,7 +375,7 @@ impl Fixture {
         let topology = watch::Sender::new(Some(Arc::new(topology))).subscribe();
         let shards = LedShards { replicas: shards, leaders: Arc::default(), topology };
         let notifier = Notifier::new(SimFabric::new(1).start_node(LOCAL));
-        let traffic = Arc::new(TrafficCounters::new());
+        let traffic = TrafficCounters::new();
         let leader = Leader::new(shards, notifier, &Env::system(), &traffic);
         let notices = Arc::new(RecordingSink::default());
         leader.notifier.set_local_sink(Arc::downgrade(&sink.unwrap_or_else(|| notices.clone())));

@@ -497,7 +497,7 @@ mod tests {
                 0,
             ),
             snapshots: Arc::new(SnapshotStore::open_memory(&disk).unwrap()),
-            snapshot_transfers: SnapshotTransfers::new(&limiter, 1),
+            snapshot_transfers: SnapshotTransfers::new(&limiter, &1),
             log_holds: Arc::default(),
             follower_acks: Arc::default(),
             lease: Arc::default(),

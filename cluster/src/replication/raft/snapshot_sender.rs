@@ -52,28 +52,23 @@ const OVERLOAD_BACKOFF: Duration = Duration::from_millis(50);
 
 type SendError = Unreachable<TypeConfig>;
 
-/// The state that the snapshot transfers of all groups on a node share.
-pub(crate) struct SnapshotTransfers {
-    limiter: Arc<CatchUpLimiter>,
-    max_concurrent: usize,
-    /// Limits the number of concurrent transfers to each peer that run at full speed. A group may
-    /// need a transfer to regain its quorum, so a dead or slow peer must not delay the other peers.
-    full_speed: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
-    /// Limits the number of concurrent transfers under a rate limit. They can take hours, so they
-    /// must not keep the other transfers waiting.
-    rate_limited: Arc<Semaphore>,
+component! {
+    /// The state that the snapshot transfers of all groups on a node share.
+    pub(crate) struct SnapshotTransfers {
+        limiter: Arc<CatchUpLimiter>,
+        max_concurrent: usize,
+    } state {
+        /// Limits the number of concurrent transfers to each peer that run at full speed. A group
+        /// may need a transfer to regain its quorum, so a dead or slow peer must not delay the
+        /// other peers.
+        full_speed: Mutex<BTreeMap<NodeId, Arc<Semaphore>>>,
+        /// Limits the number of concurrent transfers under a rate limit. They can take hours, so
+        /// they must not keep the other transfers waiting.
+        rate_limited: Arc<Semaphore> = Arc::new(Semaphore::new(*max_concurrent)),
+    }
 }
 
 impl SnapshotTransfers {
-    pub(crate) fn new(limiter: &Arc<CatchUpLimiter>, max_concurrent: usize) -> Arc<Self> {
-        Arc::new(Self {
-            limiter: Arc::clone(limiter),
-            max_concurrent,
-            full_speed: Mutex::default(),
-            rate_limited: Arc::new(Semaphore::new(max_concurrent)),
-        })
-    }
-
     /// Waits until the snapshot of `group` may be sent to `peer`.
     pub(super) async fn wait_for_turn(&self, group: GroupId, peer: NodeId) -> OwnedSemaphorePermit {
         // The metadata is small, and a node cannot route requests without it.
