@@ -28,7 +28,8 @@ pub(crate) struct RpcTarget {
 }
 
 /// The type of a Raft RPC. The discriminant is the kind byte of the header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
+#[repr(u8)]
 pub(crate) enum RpcKind {
     Append = 1,
     Vote = 2,
@@ -39,23 +40,6 @@ pub(crate) enum RpcKind {
     SnapshotEnd = 7,
     /// Requests the term of the replica's last vote. The request has no body.
     Term = 8,
-}
-
-impl RpcKind {
-    const ALL: [Self; 8] = [
-        Self::Append,
-        Self::Vote,
-        Self::PreVote,
-        Self::TransferLeader,
-        Self::SnapshotBegin,
-        Self::SnapshotChunk,
-        Self::SnapshotEnd,
-        Self::Term,
-    ];
-
-    fn from_code(code: u8) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| *kind as u8 == code)
-    }
 }
 
 /// The request that starts or resumes a snapshot transfer.
@@ -116,7 +100,7 @@ pub(crate) fn encode_request(
 /// Decodes the header of a request whose service tag has been removed, and returns it with the
 /// body. Returns `None` for a truncated or unknown header.
 pub(crate) fn decode_header(mut body: Bytes) -> Option<(RpcKind, RpcTarget, Bytes)> {
-    let kind = RpcKind::from_code(body.try_get_u8().ok()?)?;
+    let kind = RpcKind::from_repr(body.try_get_u8().ok()?)?;
     let group = GroupId(body.try_get_u32().ok()?);
     let incarnation = body.try_get_u32().ok()?;
     Some((kind, RpcTarget { group, incarnation }, body))
