@@ -8,16 +8,21 @@
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
+use strum::Display;
 use utoipa::ToSchema;
 
 use super::NodeNumber;
 
 /// The kind of a problem that needs an operator. Also used as a metric label.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema, Display,
+)]
 #[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
 pub enum IssueKind {
     /// An internal message to an entity (a named set of rows) that the entity's handler rejects.
     #[serde(rename = "message-refused")]
+    #[strum(serialize = "message-refused")]
     MessageRejected,
     /// An internal message to an entity (a named set of rows) that cannot be processed because of a
     /// bug. The operator should report the bug.
@@ -29,21 +34,6 @@ pub enum IssueKind {
 impl IssueKind {
     /// All issue kinds.
     pub const ALL: [Self; 3] = [Self::MessageRejected, Self::MessageFaulty, Self::DiskSpace];
-
-    /// Returns the kind's name as it appears in JSON.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::MessageRejected => "message-refused",
-            Self::MessageFaulty => "message-faulty",
-            Self::DiskSpace => "disk-space",
-        }
-    }
-}
-
-impl fmt::Display for IssueKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.name())
-    }
 }
 
 /// The problems that need an operator, as reported by the reachable nodes.

@@ -36,7 +36,8 @@ pub(crate) async fn report_gauges(shards: Arc<LocalShards>, health: Arc<NodeHeal
                 IssueKind::MessageFaulty => faulty,
                 IssueKind::DiskSpace => health.disk.is_low_on_space().into(),
             };
-            ::metrics::gauge!(metrics::PENDING_ISSUES, "reason" => reason.name()).set(count as f64);
+            ::metrics::gauge!(metrics::PENDING_ISSUES, "reason" => reason.to_string())
+                .set(count as f64);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The type configuration for openraft, and helpers for Raft ids.
 
-use std::{collections::BTreeSet, fmt};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use heliograph_transport::NodeId;
@@ -10,16 +10,13 @@ use crate::{machine::CommandOutcome, metadata::MetadataOutcome};
 
 /// The payload of one Raft log entry: an encoded batch of commands that Raft does not interpret.
 /// Clones share the same bytes.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[derive(
+    Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug, derive_more::Display,
+)]
 #[serde(transparent)]
 #[debug("EntryData({} bytes)", self.0.len())]
+#[display("EntryData({} bytes)", self.0.len())]
 pub(crate) struct EntryData(pub(crate) Bytes);
-
-impl fmt::Display for EntryData {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(self, f)
-    }
-}
 
 /// The result of applying a log entry, returned on the node that proposed it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
