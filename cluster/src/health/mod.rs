@@ -5,7 +5,7 @@
 mod disk;
 pub(crate) mod disk_space;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use heliograph_cluster_api::admin::Alarms;
 use heliograph_storage::GroupId;
@@ -14,29 +14,22 @@ use parking_lot::Mutex;
 use self::disk::DiskHealth;
 use crate::runtime::watch;
 
-/// The health of this node's disk, its alarms, and its progress after startup.
-pub(crate) struct NodeHealth {
-    /// Failure, stall and free space status of the local disk.
-    pub(crate) disk: DiskHealth,
-    /// Conditions on this node that operators must know about.
-    pub(crate) alarms: Alarms,
-    /// Whether every replica has caught up with its leader since this process started.
-    pub(crate) has_caught_up: watch::Sender<bool>,
-    /// The Raft groups for which this node has searched for missing blobs, and tried to fetch them,
-    /// at least once since startup.
-    pub(crate) checked_blobs: Mutex<BTreeSet<GroupId>>,
+component! {
+    /// The health of this node's disk, its alarms, and its progress after startup.
+    pub(crate) struct NodeHealth {} state {
+        /// Failure, stall and free space status of the local disk.
+        pub(crate) disk: DiskHealth,
+        /// Conditions on this node that operators must know about.
+        pub(crate) alarms: Alarms = Alarms::with_gauge(crate::telemetry::metrics::ALARMS),
+        /// Whether every replica has caught up with its leader since this process started.
+        pub(crate) has_caught_up: watch::Sender<bool> = watch::Sender::new(false),
+        /// The Raft groups for which this node has searched for missing blobs, and tried to fetch
+        /// them, at least once since startup.
+        pub(crate) checked_blobs: Mutex<BTreeSet<GroupId>>,
+    }
 }
 
 impl NodeHealth {
-    pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self {
-            disk: DiskHealth::default(),
-            alarms: Alarms::with_gauge(crate::telemetry::metrics::ALARMS),
-            has_caught_up: watch::Sender::new(false),
-            checked_blobs: Mutex::default(),
-        })
-    }
-
     /// Returns `true` while this node's replicas have not yet caught up with their leaders after
     /// startup. During that time the local data may be out of date, so the node must not use it to
     /// reject a client permanently.

@@ -449,7 +449,7 @@ impl NodeState {
     ) -> Result<(), NodeFailure> {
         let Components { process, membership, health, .. } = &*self.node;
         let time = ShardTime::new(process, membership, health, &group);
-        let inbox = Arc::new(ShardInbox::new(Arc::clone(&self.rounds)));
+        let inbox = ShardInbox::new(&self.rounds);
         let state =
             ShardState::unshared(&shard, &group, &time, &inbox, &self.rounds, &process.tasks);
         let spawned = Actor::spawn_linked(None, ShardActor, state, myself.get_cell()).await;

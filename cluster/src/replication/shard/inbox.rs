@@ -70,22 +70,19 @@ struct State {
     is_awake: bool,
 }
 
-/// A queue of commands that wakes the shard actor once per batch.
-pub(crate) struct ShardInbox {
-    state: Mutex<State>,
-    rounds: Arc<ProposalRounds>,
-    free_commands: Arc<Semaphore>,
-    free_bytes: Arc<Semaphore>,
+component! {
+    /// A queue of commands that wakes the shard actor once per batch.
+    pub(crate) struct ShardInbox {
+        /// The node's rounds, to which the inbox reports new commands.
+        rounds: Arc<ProposalRounds>,
+    } state {
+        state: Mutex<State>,
+        free_commands: Arc<Semaphore> = Arc::new(Semaphore::new(MAX_QUEUED_COMMANDS)),
+        free_bytes: Arc<Semaphore> = Arc::new(Semaphore::new(super::rounds::MAX_QUEUED_BYTES / 2)),
+    }
 }
 
 impl ShardInbox {
-    /// Creates an empty inbox that reports new commands to the node's `rounds`.
-    pub(crate) fn new(rounds: Arc<ProposalRounds>) -> Self {
-        let free_commands = Arc::new(Semaphore::new(MAX_QUEUED_COMMANDS));
-        let free_bytes = Arc::new(Semaphore::new(super::rounds::MAX_QUEUED_BYTES / 2));
-        Self { state: Mutex::default(), rounds, free_commands, free_bytes }
-    }
-
     /// Reserves room for `command`, which stays queued even if its caller goes away. Only new data
     /// counts toward the byte limits, so that it cannot block commands that free space.
     pub(crate) fn try_reserve(&self, command: &Command) -> Option<[OwnedSemaphorePermit; 3]> {
@@ -141,7 +138,7 @@ mod tests {
     #[test]
     fn new_data_is_limited_per_shard_and_node_and_does_not_block_acknowledgments() {
         let rounds = Arc::<ProposalRounds>::default();
-        let inboxes = [(); 3].map(|()| ShardInbox::new(Arc::clone(&rounds)));
+        let inboxes = [(); 3].map(|()| ShardInbox::unshared(&rounds));
         let enqueue = Enqueue { content: vec![0; 64 * 1024].into(), ..samples::enqueue() };
         let ack = Command::Acknowledge { mailbox: enqueue.mailbox, items: Vec::new() };
         let send = Command::Enqueue(enqueue);
@@ -157,7 +154,7 @@ mod tests {
 
     #[test]
     fn multiple_commands_wake_actor_once() {
-        let inbox = ShardInbox::new(Arc::default());
+        let inbox = ShardInbox::unshared(&Arc::default());
         let wakes = Cell::new(0);
         let push = |limit| inbox.push(pending(limit), || wakes.set(wakes.get() + 1));
         push(1);
