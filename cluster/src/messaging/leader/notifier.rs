@@ -95,12 +95,6 @@ pub(crate) struct ShardUsageReport {
     pub(crate) accounts: Vec<(LedgerAccount, UsageTotals)>,
 }
 
-impl ShardUsageReport {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.accounts.is_empty()
-    }
-}
-
 /// A notification for the nodes that cache a device's API keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum KeyEvent {
