@@ -13,8 +13,9 @@
 //!
 //! A transaction without an owner is never rejected. The rows that it overwrites keep their owners.
 
-use std::{cell::Cell, fmt, net::IpAddr, num::ParseIntError, str::FromStr};
+use std::{cell::Cell, net::IpAddr, num::ParseIntError, str::FromStr};
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 use crate::model::DeviceId;
@@ -25,7 +26,10 @@ const GATEWAY_GROUPS: u64 = 1;
 
 /// A keyed hash of an IPv4 address or an IPv6 /48 prefix, from
 /// [`Entities::network_id`](crate::entities::Entities::network_id).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display,
+)]
+#[display("{_0:016x}")]
 pub struct NetworkId(pub u64);
 
 impl NetworkId {
@@ -60,12 +64,6 @@ impl NetworkId {
 pub fn provider_prefix(address: IpAddr) -> Option<u32> {
     let IpAddr::V6(address) = address else { return None };
     Some((address.to_bits() >> 96) as u32)
-}
-
-impl fmt::Display for NetworkId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
-    }
 }
 
 impl FromStr for NetworkId {

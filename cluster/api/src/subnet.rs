@@ -1,11 +1,15 @@
 //! IP networks in CIDR notation, such as `10.0.0.0/8`, or single addresses.
 
-use std::{fmt, net::IpAddr, str::FromStr};
+use std::{net::IpAddr, str::FromStr};
 
+use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
 /// An IPv4 or IPv6 network.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema, Display,
+)]
+#[display("{address}/{prefix_len}")]
 #[serde(try_from = "String", into = "String")]
 #[schemars(extend("x-type" = "network", "pattern" = "^[0-9a-fA-F.:]+(/[0-9]+)?$"))]
 pub struct Subnet {
@@ -85,12 +89,6 @@ impl FromStr for Subnet {
         } else {
             Ok(Self { address, prefix_len })
         }
-    }
-}
-
-impl fmt::Display for Subnet {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.prefix_len)
     }
 }
 
