@@ -25,7 +25,7 @@ use crate::GroupId;
 /// The first bytes of every segment file.
 pub(super) const SEGMENT_MAGIC: [u8; 8] = *b"HGSEGLOG";
 /// The format version that this build reads and writes.
-pub(super) const FORMAT_VERSION: u32 = 2;
+const FORMAT_VERSION: u32 = 2;
 /// Size of a segment header in bytes, a multiple of [`RECORD_ALIGNMENT`].
 pub(super) const SEGMENT_HEADER_BYTES: usize = 64;
 /// Magic number at the start of every log record. After corrupt data, recovery searches for this
@@ -44,8 +44,6 @@ pub(super) const LOG_GROUP: GroupId = GroupId(u32::MAX);
 /// The header of a segment file, which also links it to the previous segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
-    /// Format version of the segment.
-    pub(super) version: u32,
     /// Number of bytes that were preallocated for this segment file, or 0 if unknown. The file is
     /// not truncated until the log starts the next segment.
     pub(super) allocated_bytes: u32,
@@ -70,7 +68,7 @@ impl SegmentHeader {
     pub(super) fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let mut bytes = [0; SEGMENT_HEADER_BYTES];
         bytes[..8].copy_from_slice(&SEGMENT_MAGIC);
-        bytes[8..12].copy_from_slice(&self.version.to_le_bytes());
+        bytes[8..12].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.allocated_bytes.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.sequence.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.epoch.to_le_bytes());
@@ -90,8 +88,7 @@ impl SegmentHeader {
             return Err(HeaderError::Invalid);
         }
         match u32_at(bytes, 8) {
-            version @ FORMAT_VERSION => Ok(SegmentHeader {
-                version,
+            FORMAT_VERSION => Ok(SegmentHeader {
                 allocated_bytes: u32_at(bytes, 12),
                 sequence: u64_at(bytes, 16),
                 epoch: u64_at(bytes, 24),

@@ -19,8 +19,7 @@ use crate::{
         config::{LogExpectations, SegmentLogConfig},
         disk::{Disk, DiskFile},
         format::{
-            CrcChain, FORMAT_VERSION, LOG_GROUP, RecordHeader, RecordKind, SEGMENT_HEADER_BYTES,
-            SegmentHeader,
+            CrcChain, LOG_GROUP, RecordHeader, RecordKind, SEGMENT_HEADER_BYTES, SegmentHeader,
             body::{self, GroupSummary},
         },
         report::RecoveryReport,
@@ -171,7 +170,6 @@ impl NewSegment<'_> {
     /// each copied record.
     fn encode(&self, summaries: &[GroupSummary]) -> (SegmentHeader, Vec<u8>, Vec<u64>) {
         let mut header = SegmentHeader {
-            version: FORMAT_VERSION,
             allocated_bytes: 0,
             sequence: self.sequence,
             epoch: self.epoch,

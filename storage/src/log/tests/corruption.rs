@@ -22,7 +22,7 @@ use crate::{
     log::{
         RecoveryReport, SegmentLog,
         format::{
-            CrcChain, FORMAT_VERSION, RecordHeader, RecordKind, SegmentHeader,
+            CrcChain, RecordHeader, RecordKind, SegmentHeader,
             body::{self, GroupSummary},
         },
         recovery::scan::{ScanItem, scan},
@@ -576,7 +576,6 @@ fn random_files(rng: &mut TestRng) -> Files {
     let mut previous = (0, 0);
     for sequence in 1..=1 + rng.below(3) {
         let mut header = SegmentHeader {
-            version: FORMAT_VERSION,
             allocated_bytes: 0,
             sequence,
             epoch: number(rng),
@@ -676,7 +675,6 @@ fn random_records_with_valid_checksums_do_not_panic() {
 /// segments with different contents but the same record offsets.
 fn segment_with_votes(second: &[u8]) -> (SegmentHeader, Vec<u8>) {
     let header = SegmentHeader {
-        version: FORMAT_VERSION,
         allocated_bytes: 0,
         sequence: 1,
         epoch: 1,

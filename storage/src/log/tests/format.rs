@@ -150,7 +150,6 @@ fn payloads_are_encrypted_and_unreadable_without_key() {
 #[test]
 fn checksum_seed_depends_on_salt() {
     let header = |salt| SegmentHeader {
-        version: 2,
         allocated_bytes: 0,
         sequence: 1,
         epoch: 1,
