@@ -309,16 +309,12 @@ impl State {
 
     pub(crate) fn heal(&mut self) {
         self.isolated.clear();
-        let paths: Vec<_> = self.blocked.keys().copied().collect();
-        for (from, to) in paths {
-            self.unblock(from, to);
+        for (from, to) in std::mem::take(&mut self.blocked).into_keys() {
+            self.retransmit(from, to);
         }
     }
 
-    fn unblock(&mut self, from: NodeId, to: NodeId) {
-        if self.blocked.remove(&(from, to)).is_none() {
-            return;
-        }
+    fn retransmit(&mut self, from: NodeId, to: NodeId) {
         // The partition has ended, so schedule a retransmission of the frames that it blocked.
         // Discard a blocked frame if the sender has closed its connection in the meantime.
         let connection = self.connections.get(&(from, to)).map(|conn| conn.connection);
