@@ -62,15 +62,11 @@ impl TransferWindow {
     /// round-trip time to the peer.
     pub async fn reserve(self: Arc<Self>, bytes: usize, round_trip: Duration) -> WindowSlot {
         let turn = self.turn.lock().await;
-        while !self.try_reserve(bytes, round_trip) {
+        while !self.usage.lock().try_reserve(bytes, round_trip) {
             self.released.notified().await;
         }
         drop(turn);
         WindowSlot { window: self, bytes }
-    }
-
-    fn try_reserve(&self, bytes: usize, round_trip: Duration) -> bool {
-        self.usage.lock().try_reserve(bytes, round_trip)
     }
 }
 
