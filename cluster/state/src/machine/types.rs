@@ -7,6 +7,26 @@ use smart_default::SmartDefault;
 
 use crate::model::{DeviceId, Message, MessageId, PRIORITY_COUNT, Priority};
 
+/// Converts an enum that derives `strum::FromRepr` to and from its discriminant, for
+/// `#[serde(into = "u8", try_from = "u8")]`. `$error` is the message for an unknown code.
+macro_rules! impl_byte_code {
+    ($name:ty, $error:literal) => {
+        impl From<$name> for u8 {
+            fn from(value: $name) -> Self {
+                value as Self
+            }
+        }
+
+        impl TryFrom<u8> for $name {
+            type Error = &'static str;
+            fn try_from(code: u8) -> Result<Self, Self::Error> {
+                Self::from_repr(code.into()).ok_or($error)
+            }
+        }
+    };
+}
+pub(super) use impl_byte_code;
+
 /// The kind of sender of a message, which determines the mailbox quotas that apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::FromRepr)]
 #[serde(into = "u8", try_from = "u8")]
@@ -32,18 +52,7 @@ impl MessageOrigin {
     }
 }
 
-impl From<MessageOrigin> for u8 {
-    fn from(origin: MessageOrigin) -> Self {
-        origin as Self
-    }
-}
-
-impl TryFrom<u8> for MessageOrigin {
-    type Error = &'static str;
-    fn try_from(origin: u8) -> Result<Self, Self::Error> {
-        Self::from_repr(origin.into()).ok_or("message origin must be between 0 and 4")
-    }
-}
+impl_byte_code!(MessageOrigin, "message origin must be between 0 and 4");
 
 /// The reason why a message was removed from its mailbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::FromRepr)]
@@ -70,19 +79,7 @@ impl RemovalReason {
     }
 }
 
-impl From<RemovalReason> for u8 {
-    fn from(reason: RemovalReason) -> Self {
-        reason as Self
-    }
-}
-
-impl TryFrom<u8> for RemovalReason {
-    type Error = &'static str;
-    fn try_from(reason: u8) -> Result<Self, Self::Error> {
-        Self::from_repr(reason.into())
-            .ok_or("the code for a message's removal reason must be between 1 and 3")
-    }
-}
+impl_byte_code!(RemovalReason, "the code for a message's removal reason must be between 1 and 3");
 
 /// A range of sequence numbers within one priority that will never be delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

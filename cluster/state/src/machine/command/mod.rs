@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ClockCommand, EntityCommand, MessageOrigin, Payer, QuotaOverrides, RecoveryCommand,
-    ShardQuotas, Split, blob_cost, row_cost,
+    ShardQuotas, Split, blob_cost, row_cost, types::impl_byte_code,
 };
 use crate::model::{DeviceId, MailboxKey, MessageId, Priority, ShardId, Slot, UploadedBlob};
 
@@ -409,18 +409,7 @@ pub enum RegistrationRules {
     WithApiKey = 1,
 }
 
-impl From<RegistrationRules> for u8 {
-    fn from(policy: RegistrationRules) -> Self {
-        policy as Self
-    }
-}
-
-impl TryFrom<u8> for RegistrationRules {
-    type Error = &'static str;
-    fn try_from(policy: u8) -> Result<Self, Self::Error> {
-        Self::from_repr(policy.into()).ok_or("the code for the registration rules must be 0 or 1")
-    }
-}
+impl_byte_code!(RegistrationRules, "the code for the registration rules must be 0 or 1");
 
 /// A message to store in a mailbox with [`Command::Enqueue`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

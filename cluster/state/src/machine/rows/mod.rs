@@ -15,7 +15,9 @@ use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 use serde::{Deserialize, Serialize, Serializer, de::DeserializeOwned, ser::SerializeStruct as _};
 
 use self::senders::{SenderCharge, SendersRow};
-use super::{Charge, Gap, MailboxCounts, MessageSummary, QueueCounts, RemovalReason};
+use super::{
+    Charge, Gap, MailboxCounts, MessageSummary, QueueCounts, RemovalReason, types::impl_byte_code,
+};
 use crate::model::{Blob, DeviceId, MailboxKey, Message, MessageId, PRIORITY_COUNT, Priority};
 
 /// The row format version that this build writes.
@@ -115,19 +117,7 @@ impl DeviceOwnership {
     }
 }
 
-impl From<DeviceOwnership> for u8 {
-    fn from(ownership: DeviceOwnership) -> Self {
-        ownership as Self
-    }
-}
-
-impl TryFrom<u8> for DeviceOwnership {
-    type Error = &'static str;
-    fn try_from(ownership: u8) -> Result<Self, Self::Error> {
-        Self::from_repr(ownership.into())
-            .ok_or("the code for a device's ownership state must be between 0 and 4")
-    }
-}
+impl_byte_code!(DeviceOwnership, "the code for a device's ownership state must be between 0 and 4");
 
 /// A stored API key. The row's storage key consists of the slot (key space partition) of the device
 /// and the id of the API key.
