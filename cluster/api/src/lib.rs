@@ -48,6 +48,7 @@ pub mod settings;
 mod size;
 pub mod storage;
 mod subnet;
+mod text;
 mod traces;
 pub mod work;
 

@@ -5,6 +5,8 @@ use std::{net::IpAddr, str::FromStr};
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
 
+use crate::text::impl_text_conversions;
+
 /// An IPv4 or IPv6 network.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema, Display,
@@ -92,19 +94,7 @@ impl FromStr for Subnet {
     }
 }
 
-impl TryFrom<String> for Subnet {
-    type Error = ParseSubnetError;
-
-    fn try_from(text: String) -> Result<Self, ParseSubnetError> {
-        text.parse()
-    }
-}
-
-impl From<Subnet> for String {
-    fn from(subnet: Subnet) -> Self {
-        subnet.to_string()
-    }
-}
+impl_text_conversions!(Subnet);
 
 #[cfg(test)]
 mod tests {

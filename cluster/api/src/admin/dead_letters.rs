@@ -12,6 +12,7 @@ use strum::Display;
 use utoipa::ToSchema;
 
 use super::NodeNumber;
+use crate::text::impl_text_conversions;
 
 /// The kind of a problem that needs an operator. Also used as a metric label.
 #[derive(
@@ -110,19 +111,7 @@ impl FromStr for DeadLetterId {
     }
 }
 
-impl From<DeadLetterId> for String {
-    fn from(id: DeadLetterId) -> Self {
-        id.to_string()
-    }
-}
-
-impl TryFrom<String> for DeadLetterId {
-    type Error = ParseDeadLetterIdError;
-
-    fn try_from(text: String) -> Result<Self, ParseDeadLetterIdError> {
-        text.parse()
-    }
-}
+impl_text_conversions!(DeadLetterId);
 
 /// The action that an operator chooses for a message in the dead-letter queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

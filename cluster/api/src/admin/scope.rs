@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::NodeNumber;
+use crate::text::impl_text_conversions;
 
 /// Maximum number of ranges, including the removed ones. Every node stores them, and a cluster
 /// rarely has more than five regions.
@@ -59,19 +60,7 @@ impl FromStr for NodeRange {
     }
 }
 
-impl TryFrom<String> for NodeRange {
-    type Error = ScopeError;
-
-    fn try_from(text: String) -> Result<Self, ScopeError> {
-        text.parse()
-    }
-}
-
-impl From<NodeRange> for String {
-    fn from(range: NodeRange) -> Self {
-        range.to_string()
-    }
-}
+impl_text_conversions!(NodeRange);
 
 /// The part of the desired state that a document may change, usually the nodes of one region.
 // The metadata group's log stores this type positionally, so append new fields at the end.
