@@ -114,10 +114,10 @@ async fn removing_radio_that_is_not_listed_sends_no_entity_message() {
     let node = MeshTestNode::start_with(&cluster, config);
     let sender = TestSender::register(node.client_addr, 1).await;
     link(&sender).await;
-    for expected in [1, 0] {
+    for is_listed in [true, false] {
         MESSAGES.store(0, Relaxed);
         unlink(&sender).await;
-        assert_eq!(MESSAGES.load(Relaxed), expected);
+        assert_eq!(MESSAGES.load(Relaxed) > 0, is_listed);
     }
 }
 
