@@ -161,7 +161,11 @@ impl Placement {
             for config in [&self.voters, &self.target] {
                 let is_healthy = |voter: &NodeId| *voter != node && !self.reseeding.contains(voter);
                 let healthy = nodes(config).filter(is_healthy).count();
-                if contains_node(config, node) && healthy < config.len() / 2 + 1 {
+                // A group that grows to two voters could otherwise never replace the new replica.
+                // Its other voter has every committed entry.
+                let is_second = config.len() == 2 && !contains_node(&self.voters, node);
+                let needed = if is_second { 1 } else { config.len() / 2 + 1 };
+                if contains_node(config, node) && healthy < needed {
                     return Err(ReseedError::WouldLoseMajority);
                 }
             }
@@ -313,6 +317,16 @@ mod tests {
         // The membership change to nodes B, C and D may already have taken effect, and D's replica
         // was just discarded. Discarding B's replica must therefore fail, because C would be the
         // only healthy voter.
+        assert_eq!(placement.reseed(B), Err(ReseedError::WouldLoseMajority));
+    }
+
+    #[test]
+    fn only_the_new_replica_of_a_group_that_grows_to_two_voters_can_be_reseeded() {
+        let mut placement = Placement::initial(&[A]);
+        placement.retarget(&[A, B]);
+        assert_eq!(placement.reseed(A), Err(ReseedError::WouldLoseMajority));
+        assert!(placement.reseed(B).is_ok());
+        placement.settle();
         assert_eq!(placement.reseed(B), Err(ReseedError::WouldLoseMajority));
     }
 
