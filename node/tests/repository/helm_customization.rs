@@ -72,6 +72,17 @@ fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
 
 #[test]
 #[ignore = "requires helm"]
+fn interop_gateway_and_ingress_route_only_https() {
+    let objects = render(&json!({ "ingress": { "enabled": true } }), &[]);
+    let route = &find(&objects, "HTTPRoute", "heliograph")["spec"];
+    assert_eq!(route["parentRefs"][0]["sectionName"], "https");
+    assert!(!objects.iter().any(|it| it["kind"] == "TCPRoute" || it["kind"] == "UDPRoute"));
+    let ingress = &find(&objects, "Ingress", "heliograph")["spec"];
+    assert_eq!(ingress["tls"], json!([{ "hosts": ["relay.example.org"] }]));
+}
+
+#[test]
+#[ignore = "requires helm"]
 fn interop_overrides_merge_append_replace_and_delete() {
     let container = json!({
         "name": "heliograph",

@@ -331,6 +331,17 @@ mod tests {
     }
 
     #[test]
+    fn backoff_without_certificate_is_12_hours_after_200_attempts() {
+        let mut entity = TestEntity::new(entity_id());
+        let desired = desired(&["a.org"], 0);
+        for _ in 0..200 {
+            entity.now_ms += 15 * 60_000;
+            assert_eq!(entity.transact(|txn| acquire_lease(txn, &desired)).unwrap().0.0, 0);
+        }
+        assert_eq!(entity.transact(|txn| next_renewal(txn, &desired)).unwrap().0.0, DAY_MS / 2);
+    }
+
+    #[test]
     fn renews_after_two_thirds_of_lifetime_or_config_change() {
         let mut entity = TestEntity::new(entity_id());
         entity.now_ms = 10;

@@ -162,6 +162,19 @@ fn deleting_a_setting_from_the_document_keeps_a_later_set_command() {
 }
 
 #[test]
+fn deleting_a_setting_from_the_document_does_not_restore_an_overwritten_set_command() {
+    let mut cluster = Cluster::new();
+    let document = apply(settings(&[("registration", "closed")]));
+    cluster.run(document.clone());
+    let closed = cluster.topology().settings.clone();
+    cluster.run(set("registration", "open"));
+    cluster.run(document.clone());
+    cluster.run(document);
+    cluster.run(apply(settings(&[])));
+    assert_eq!(cluster.topology().settings, closed);
+}
+
+#[test]
 fn names_and_ranges_of_a_later_release_are_stored_unchanged() {
     let mut cluster = Cluster::new();
     let stored =

@@ -98,6 +98,25 @@ async fn connection_limit_and_bans_apply_to_each_client() {
 }
 
 #[tokio::test]
+async fn trusted_proxy_is_exempt_from_connection_limit_and_bans_only_for_http() {
+    let port = free_addr();
+    let server = TestServer::builder().frontend(AddressFrontend(port)).start();
+    let node = Node { server, port };
+    let relay = &node.server.relay;
+    relay.update_settings(|settings| settings.connections_per_address = 1);
+    let (response, _open) = node.send("hello\n").await;
+    assert_eq!(response, "127.0.0.1 hello\n");
+    assert_eq!(node.send("hello\n").await.0, "");
+    let forwarded = Request::get("/missing").header("x-forwarded-for", "192.0.2.1");
+    assert_eq!(forwarded.clone().send(node.server.address).await.status, 404);
+
+    relay.update_settings(|settings| settings.connections_per_address = 0);
+    relay.update_settings(|settings| settings.banned_networks = vec!["127.0.0.1".parse().unwrap()]);
+    assert_eq!(node.send("hello\n").await.0, "");
+    assert_eq!(forwarded.send(node.server.address).await.status, 404);
+}
+
+#[tokio::test]
 async fn one_ipv6_provider_cannot_take_all_connections() {
     let (node, mut held) = (Node::start(|_| {}), Vec::new());
     for network in 0..64 {
