@@ -30,8 +30,9 @@ use crate::{
     },
 };
 
-/// The number of connections per source address, well below its 28,000 ephemeral ports.
-const CONNECTIONS_PER_SOURCE_IP: u32 = 10_000;
+/// The number of connections per source address. It stays within one address's share of the MQTT
+/// port until 43,000 of a node's 50,000 connections are open.
+const CONNECTIONS_PER_SOURCE_IP: u32 = 1_000;
 
 /// The backoff before a rejected radio reconnects.
 const RECONNECT_BACKOFF: Duration = Duration::from_secs(1);
@@ -211,11 +212,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fifty_thousand_connections_use_five_source_addresses() {
+    fn fifty_thousand_connections_use_fifty_source_addresses() {
         let sources = SourceAddrs { network: [64, 7] };
         let addresses: std::collections::BTreeSet<_> =
             (0..50_000).map(|n| sources.for_connection(n)).collect();
-        assert_eq!(addresses.len(), 5);
+        assert_eq!(addresses.len(), 50);
         assert_eq!(
             sources.for_connection(CONNECTIONS_PER_SOURCE_IP),
             IpAddr::V4(Ipv4Addr::new(127, 64, 7, 3))

@@ -92,15 +92,16 @@ impl ListenerState {
     }
 
     /// Counts a new connection from `address` toward the listener's connection limits. Returns
-    /// `None` if a limit is reached. The per-address limit does not apply to trusted proxies.
-    pub(crate) fn admit(&self, address: IpAddr) -> Option<AdmissionPermit> {
+    /// `None` if a limit is reached. An HTTP proxy is exempt from the per-address limit, because
+    /// [`Self::admit_request`] limits its clients.
+    pub(crate) fn admit(&self, address: IpAddr, is_http_proxy: bool) -> Option<AdmissionPermit> {
         let permit = Arc::clone(&self.permits).try_acquire_owned();
         let (free, capacity) = (self.permits.available_permits(), self.limits.max_connections);
         if is_nearly_full(free, capacity) {
             self.nearly_full.notify_one();
         }
         let permit = permit.ok()?;
-        if self.is_trusted_proxy(address) {
+        if is_http_proxy {
             return Some(AdmissionPermit { _permit: permit, _client_permit: None });
         }
         let client_addr = self.client_addr_for_ip(address);
@@ -157,12 +158,6 @@ impl ListenerState {
         self.relay
             .as_ref()
             .is_some_and(|relay| Subnet::any_contains(&relay.settings().banned_networks, address))
-    }
-
-    /// Returns `true` if a connection from `address` must be dropped before the TLS handshake. For
-    /// trusted proxies, bans are checked per request instead.
-    pub(crate) fn should_drop(&self, address: IpAddr) -> bool {
-        self.is_banned(address) && !self.is_trusted_proxy(address)
     }
 
     /// Records that a request was rejected because it exceeded a per-address limit.
@@ -265,14 +260,14 @@ mod tests {
         let state = ListenerState::new(&config, None, &CpuBudget::start(&Default::default()));
         let mut addresses = addresses.map(|last| IpAddr::from([192, 0, 2, last]));
         let first = addresses.next().unwrap();
-        let mut held = vec![state.admit(first).unwrap()];
+        let mut held = vec![state.admit(first, false).unwrap()];
         let mut eviction = pin!(state.eviction_requested(Some(first.into())));
         assert!(
             timeout(HOUR, &mut eviction).await.is_err(),
             "the long poll should not be evicted while slots are free"
         );
         while eviction.as_mut().now_or_never().is_none() {
-            held.push(state.admit(addresses.next().unwrap()).expect(
+            held.push(state.admit(addresses.next().unwrap(), false).expect(
                 "the server should end a long poll early before it rejects a new \
                          connection",
             ));
@@ -309,14 +304,6 @@ mod tests {
             "the second warning about the proxy's limit should not be logged"
         );
         assert!(state.admit_request(&HeaderMap::new(), proxy).is_ok());
-        assert!(
-            state.should_drop([192, 0, 2, 1].into()),
-            "a banned address should be dropped on accept"
-        );
-        assert!(
-            !state.should_drop([127, 0, 0, 1].into()),
-            "a trusted proxy should not be dropped on accept"
-        );
     }
 
     #[tokio::test(start_paused = true)]

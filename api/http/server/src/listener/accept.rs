@@ -158,10 +158,13 @@ impl AcceptLoop {
         overflow: &Arc<OverflowPool>,
         overflow_permit: Option<OwnedSemaphorePermit>,
     ) {
-        if self.shared.state.should_drop(address) {
+        let state = &self.shared.state;
+        // Only HTTP names the clients behind a trusted proxy, which are then checked per request.
+        let is_http_proxy = self.shared.handler.is_http() && state.is_trusted_proxy(address);
+        if !is_http_proxy && state.is_banned(address) {
             return;
         }
-        if let Some(admission) = self.shared.state.admit(address) {
+        if let Some(admission) = state.admit(address, is_http_proxy) {
             self.spawn(tcp, address, Arc::clone(&self.shared), admission, None);
             return;
         }

@@ -214,7 +214,8 @@ fn admit(listener: &QuicListener, address: IpAddr) -> Option<Admission> {
     let capacity = state.limits.max_memory_bytes / WINDOW_BYTES as usize;
     let free = capacity.checked_sub(listener.endpoint.open_connections() + 1)?;
     let share = per_client_limit(free, capacity);
-    let permits = (state.admit(address)?, listener.limiter.try_acquire(client, share, share)?);
+    let permits =
+        (state.admit(address, false)?, listener.limiter.try_acquire(client, share, share)?);
     let mut window_memory = state.memory.connection().budget(client).reservation();
     window_memory.try_resize(2 * WINDOW_BYTES as usize).ok()?;
     Some(Admission { _permits: permits, window_memory })
