@@ -267,15 +267,15 @@ ingress:
   enabled: false
   # Ingress class. Defaults to the Kubernetes cluster's default class.
   className: ""
-  # Secret with the certificate that the Ingress serves to clients.
+  # Secret with the Ingress's certificate. Defaults to the controller's certificate.
   tlsSecretName: ""
   # Annotations that make your controller use HTTPS for the backend, for example
   # nginx.ingress.kubernetes.io/backend-protocol: HTTPS.
   annotations: {}
 
-# Gateway API routes for clients, radios and Mosaic, attached to an existing Gateway.
+# A Gateway API route for HTTPS clients, attached to an existing Gateway.
 gateway:
-  # Creates the routes.
+  # Creates the route.
   enabled: false
   # Name of the Gateway.
   name: ""

@@ -81,11 +81,3 @@ context and the route's kind.
 {{- $available := (index . 0).Capabilities.APIVersions -}}
 {{- if and ($available.Has $alpha) (not ($available.Has $stable)) }}{{ $group }}/v1alpha2{{ else }}{{ $group }}/v1{{ end -}}
 {{- end -}}
-
-{{- /* The `parentRefs` entry that attaches a route to the Gateway. */ -}}
-{{- define "heliograph.gatewayParentRef" -}}
-- name: {{ .Values.gateway.name | quote }}
-  {{- with .Values.gateway.namespace }}
-  namespace: {{ quote . }}
-  {{- end }}
-{{- end -}}

@@ -10,7 +10,14 @@ kind: {{ $kind }}
 {{ include "heliograph.metadata" (list . "") }}
 spec:
   parentRefs:
-    {{- include "heliograph.gatewayParentRef" . | nindent 4 }}
+    - name: {{ .Values.gateway.name | quote }}
+      {{- with .Values.gateway.namespace }}
+      namespace: {{ quote . }}
+      {{- end }}
+      {{- if eq $kind "HTTPRoute" }}
+      # Without a name, the route would also attach to listeners without TLS.
+      sectionName: https
+      {{- end }}
   hostnames: [{{ $host | quote }}]
   rules:
     - backendRefs:
@@ -33,28 +40,6 @@ spec:
     hostname: {{ $host }}
     wellKnownCACertificates: System
     {{- end }}
-{{- end }}
-{{- /* Each route attaches to the Gateway listener with the same name. */ -}}
-{{- $routes := list -}}
-{{- if .Values.mesh.enabled -}}
-{{- $routes = append $routes (list "TCPRoute" "mqtt" "mqtt" .Values.mesh.service.port) -}}
-{{- end -}}
-{{- if .Values.mosaic.enabled -}}
-{{- $routes = append $routes (list "UDPRoute" "mosaic" "mosaic" .Values.mosaic.service.port) -}}
-{{- $routes = append $routes (list "TCPRoute" "mosaic-tcp" "mosaic" .Values.mosaic.service.port) -}}
-{{- end -}}
-{{- range $routes }}
----
-apiVersion: {{ include "heliograph.routeApiVersion" (list $ (index . 0)) }}
-kind: {{ index . 0 }}
-{{ include "heliograph.metadata" (list $ (print "-" (index . 1))) }}
-spec:
-  parentRefs:
-    {{- include "heliograph.gatewayParentRef" $ | nindent 4 }}
-      sectionName: {{ index . 1 }}
-  rules:
-    - backendRefs:
-        - { name: {{ $name }}-{{ index . 2 }}, port: {{ int (index . 3) }} }
 {{- end }}
 {{- end }}
 {{- end }}

@@ -14,11 +14,11 @@ spec:
   {{- with .Values.ingress.className }}
   ingressClassName: {{ quote . }}
   {{- end }}
-  {{- with .Values.ingress.tlsSecretName }}
   tls:
     - hosts: [{{ $host | quote }}]
+      {{- with .Values.ingress.tlsSecretName }}
       secretName: {{ quote . }}
-  {{- end }}
+      {{- end }}
   rules:
     - host: {{ $host | quote }}
       http:
