@@ -48,7 +48,7 @@ nodeZones: {}
 leaderZones: []
 # Cluster settings, with the names and values of `heliograph cluster set`. Example:
 # { registration: invite, message-size: 32KiB }. A change restarts no pod. A setting that you delete
-# here returns to the value that it had before you added it.
+# here returns to an earlier value. See docs/reference/desired-state.md.
 settings: {}
 # The nodes' configuration file, with the keys of docs/reference/configuration.md. Example:
 # { client: { public-url: "https://relay.example.org" } }. A node validates it at startup, so a

@@ -120,17 +120,21 @@ pub fn single_replica_plan(topology: &Topology) -> String {
     plan_id(&(extensions.first_storage_id, extensions.single_replica_confirmations))
 }
 
-/// Puts `settings` in force. A setting that only the previous list contained returns to its last
-/// value from outside a document, so that applying an earlier document undoes a later one.
+/// Puts `settings` in force. A setting that only the previous list contained returns to its value
+/// in `replaced_settings`, so that applying an earlier document undoes a later one.
 ///
 /// The default would be the wrong value for that: it could open a registration that was closed.
 fn replace_settings(topology: &mut Topology, settings: &SettingValues) {
     let mut values = SettingValues::from(topology.settings.stored.clone());
     let replaced = &mut topology.extensions.replaced_settings;
-    for name in topology.extensions.desired.settings.iter().flat_map(|previous| previous.0.keys()) {
+    for (name, listed) in topology.extensions.desired.settings.iter().flat_map(|it| &it.0) {
+        let was_set_manually = values.0.remove(name).as_ref() != Some(listed);
         // A setting that was added after the cluster was formed may have had no stored value.
-        values.0.remove(name);
         values.0.extend(replaced.0.remove_entry(name));
+        // A manual change that this document overwrites must not come back later.
+        if was_set_manually && let Some(value) = settings.0.get(name) {
+            values.0.insert(name.clone(), value.clone());
+        }
     }
     replaced.clone_from(&values);
     replaced.0.retain(|name, _| settings.0.contains_key(name));

@@ -55,7 +55,7 @@ pub struct Extensions {
     pub first_storage_id: Option<[u8; 16]>,
     /// The restore that created the cluster.
     pub restore: Option<Restore>,
-    /// The last value that each setting in `desired` was given outside a desired state.
+    /// The value to which each setting in `desired` returns when it is no longer listed.
     pub replaced_settings: SettingValues,
     /// The number of times that an operator has lowered the replica count to 1. The plan id for that
     /// change includes this number, so that an earlier document cannot repeat the change.
