@@ -15,6 +15,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(12 * 60 * 60);
 /// Maximum backoff while clients cannot connect. Let's Encrypt allows 5 failed validations at once,
 /// and then one every 12 minutes.
 const MAX_OUTAGE_BACKOFF: Duration = Duration::from_secs(15 * 60);
+/// Number of attempts for which [`MAX_OUTAGE_BACKOFF`] applies, which take about 2 days. Let's
+/// Encrypt pauses a name after about 1,150 consecutive failures.
+const MAX_OUTAGE_ATTEMPTS: u32 = 200;
 /// Lease durations of consecutive attempts to order a certificate.
 const LEASE_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(LEASE_DURATION)
@@ -143,7 +146,6 @@ pub(crate) fn next_renewal(
     let recent = desired.configured_at_ms..=now_ms.saturating_add(MAX_BACKOFF.as_millis() as u64);
     let current = certificate(txn)?;
     let is_usable = current.as_ref().is_some_and(|it| it.is_usable(&desired.names, now_ms));
-    let max_backoff = if is_usable { MAX_BACKOFF } else { MAX_OUTAGE_BACKOFF };
     let (due_ms, names) = match current {
         Some(certificate) if certificate.secret_version < desired.secret_version => {
             (0, desired.names.clone())
@@ -157,6 +159,8 @@ pub(crate) fn next_renewal(
         _ => (0, desired.names.clone()),
     };
     let RenewalLease { acquired_at_ms, attempts } = txn.get(LEASE_KEY)?.unwrap_or_default();
+    let is_urgent = !is_usable && attempts < MAX_OUTAGE_ATTEMPTS;
+    let max_backoff = if is_urgent { MAX_OUTAGE_BACKOFF } else { MAX_BACKOFF };
     // Back off exponentially, because CAs block accounts that fail too often within an hour.
     let backoff = LEASE_BACKOFF.build().take(attempts as usize).last().unwrap_or_default();
     let retry_at_ms = acquired_at_ms.saturating_add(backoff.min(max_backoff).as_millis() as u64);
