@@ -1,9 +1,8 @@
 //! The egress policy, which allows public IP addresses and an operator's allowlist.
 
 use std::{
-    future::Future,
     io,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, SocketAddr, ToSocketAddrs as _},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
@@ -11,12 +10,11 @@ use std::{
 
 use http::Uri;
 use hyper_util::client::legacy::connect::dns::Name;
+use tokio::task::spawn_blocking;
 use tower_service::Service;
 
 /// Predicate that returns `true` for non-public addresses that may be called.
 type AllowlistFn = dyn Fn(IpAddr) -> bool + Send + Sync;
-/// The pending result of a DNS lookup.
-type Lookup<T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send>>;
 
 /// Decides which addresses a node may call. Also acts as a DNS resolver that omits forbidden
 /// addresses.
@@ -26,8 +24,9 @@ pub struct EgressPolicy {
     /// Whether this policy is used only for URLs that the operator configured, and never for URLs
     /// from untrusted users.
     is_trusted: bool,
-    /// Returns all addresses of a host name. Tests replace it, because they cannot use public DNS.
-    pub(crate) lookup: fn(String) -> Lookup<Vec<SocketAddr>>,
+    /// Blocks until it has all addresses of a host name. Tests replace it, because they cannot use
+    /// public DNS.
+    pub(crate) lookup: fn(&str) -> io::Result<Vec<SocketAddr>>,
 }
 
 impl EgressPolicy {
@@ -63,7 +62,10 @@ impl EgressPolicy {
     pub(crate) async fn resolve(&self, host: &str) -> io::Result<Vec<SocketAddr>> {
         let mut addresses = match parse_address(host) {
             Some(address) => vec![SocketAddr::new(address, 0)],
-            None => (self.lookup)(host.to_owned()).await?,
+            None => {
+                let (lookup, host) = (self.lookup, host.to_owned());
+                spawn_blocking(move || lookup(&host)).await??
+            }
         };
         addresses.retain(|address| self.allows_address(address.ip()));
         if addresses.is_empty() {
@@ -74,8 +76,8 @@ impl EgressPolicy {
     }
 }
 
-fn system_lookup(host: String) -> Lookup<Vec<SocketAddr>> {
-    Box::pin(async move { Ok(tokio::net::lookup_host((host, 0)).await?.collect()) })
+fn system_lookup(host: &str) -> io::Result<Vec<SocketAddr>> {
+    Ok((host, 0).to_socket_addrs()?.collect())
 }
 
 /// Returns the IP address if the host of a URL is one.
@@ -117,7 +119,7 @@ fn is_public(address: IpAddr) -> bool {
 impl Service<Name> for EgressPolicy {
     type Response = std::vec::IntoIter<SocketAddr>;
     type Error = io::Error;
-    type Future = Lookup<Self::Response>;
+    type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))

@@ -117,7 +117,7 @@ impl FakeProxy {
             true => EgressPolicy::new(|address| address == std::net::IpAddr::from([10, 0, 0, 7])),
             false => EgressPolicy::allow_all(),
         };
-        policy.lookup = |host| Box::pin(std::future::ready(lookup(&host)));
+        policy.lookup = lookup;
         let connector = Connector::new(dependency, policy, Arc::new(proxies));
         EgressClient::with_connector(connector, self.roots.clone())
     }
