@@ -4,7 +4,10 @@ use std::{
     io,
     net::SocketAddr,
     process::Stdio,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use heliograph_testkit::eventually;
@@ -15,6 +18,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
     process::Command,
     sync::RwLock,
+    time::timeout,
 };
 use tokio_rustls::TlsAcceptor;
 
@@ -339,4 +343,29 @@ async fn interop_requests_pass_through_tinyproxy_with_a_password() {
         assert!(error.contains("the proxy") && !error.contains("wrong"), "{error}");
     }
     assert_eq!(servers.take_requests(), [""; 0]);
+}
+
+#[tokio::test]
+async fn abandoned_lookups_are_limited_and_spare_other_dependencies() {
+    static STARTED: AtomicUsize = AtomicUsize::new(0);
+    static NAME_SERVER: RwLock<()> = RwLock::const_new(());
+    let (_exclusive, outage) = (USER_PERMITS.write().await, NAME_SERVER.write().await);
+    let mut policy = EgressPolicy::new(|_| false);
+    policy.lookup = |host| {
+        STARTED.fetch_add(1, Ordering::Relaxed);
+        drop(NAME_SERVER.blocking_read());
+        lookup(host)
+    };
+    let (webhooks, url) =
+        (EgressClient::new(Dependency::Webhooks, policy), "https://internal.example/");
+    for _ in 0..2 * MAX_UNTRUSTED_REQUESTS {
+        timeout(Duration::from_millis(10), get(&webhooks, url)).await.unwrap_err();
+    }
+    assert!(STARTED.load(Ordering::Relaxed) <= MAX_UNTRUSTED_REQUESTS, "{STARTED:?}");
+    let server = FakeProxy::start().await;
+    let direct = format!("http://near.example:{}/200", server.address.port());
+    assert_eq!(get(&server.client(Dependency::Billing), &direct).await.unwrap(), 200);
+    // The lookups end and return their permits. The policy then rejects the addresses.
+    drop(outage);
+    assert!(matches!(get(&webhooks, url).await, Err(RequestError::Transport(_))));
 }

@@ -137,3 +137,38 @@ impl ExternalIssuers {
         self.egress.fetch(request, JWKS_REQUEST_LIMITS, parse).await.ok()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+    use tokio::{
+        io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn keys_arrive_after_the_request_that_fetches_them_is_canceled() {
+        const NOW_MS: u64 = 2_000_000_000_000;
+        let jwks = include_str!("../../tests/gateway/issuer.json");
+        let fixture: Value = serde_json::from_str(jwks).unwrap();
+        let token = fixture["tokens"][0].as_str().unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let issuer = ExternalIssuer {
+            issuer: "https://id.example.org".into(),
+            audience: "heliograph".into(),
+            keys: IssuerKeys::Url(format!("http://{}/jwks", listener.local_addr().unwrap())),
+        };
+        let issuers = ExternalIssuers::new(&[issuer], EgressPolicy::allow_all());
+        let (mut stream, _) = tokio::select! {
+            _ = issuers.verify(token, NOW_MS) => panic!("the issuer has not responded yet"),
+            accepted = listener.accept() => accepted.unwrap(),
+        };
+        let mut head = BufReader::new(&mut stream).lines();
+        while head.next_line().await.unwrap().is_some_and(|line| !line.is_empty()) {}
+        let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{jwks}", jwks.len());
+        stream.write_all(response.as_bytes()).await.unwrap();
+        assert!(issuers.verify(token, NOW_MS).await.is_some());
+    }
+}
