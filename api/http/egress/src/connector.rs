@@ -19,7 +19,7 @@ use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder, MaybeHttpsStream};
 use hyper_util::{
     client::{
-        legacy::connect::{Connected, Connection, HttpConnector, dns::GaiResolver, proxy::Tunnel},
+        legacy::connect::{Connected, Connection, HttpConnector, proxy::Tunnel},
         proxy::matcher::Intercept,
     },
     rt::TokioIo,
@@ -29,7 +29,10 @@ use tokio::net::TcpStream;
 use tower_service::Service;
 
 use crate::{
-    dependency::Dependency, error::ProxyError, policy::EgressPolicy, proxy::Proxies,
+    dependency::Dependency,
+    error::ProxyError,
+    policy::{EgressPolicy, Resolver},
+    proxy::Proxies,
     trust::trusted_roots,
 };
 
@@ -59,16 +62,16 @@ pub(crate) struct Connector {
     pub(crate) dependency: Dependency,
     pub(crate) policy: EgressPolicy,
     proxies: Arc<Proxies>,
-    to_server: HttpConnector<EgressPolicy>,
+    to_server: HttpConnector<Resolver>,
     /// The policy does not apply to the proxy, which the operator chose.
-    to_proxy: HttpsConnector<HttpConnector>,
+    to_proxy: HttpsConnector<HttpConnector<Resolver>>,
 }
 
 impl Connector {
     pub(crate) fn new(dependency: Dependency, policy: EgressPolicy, proxies: Arc<Proxies>) -> Self {
-        let to_server = tcp_connector(policy.clone(), CONNECT_TIMEOUT);
-        let to_proxy = tcp_connector(GaiResolver::new(), PROXY_CONNECT_TIMEOUT);
-        let to_proxy = add_tls(to_proxy, trusted_roots());
+        let to_server = tcp_connector(Resolver(dependency, policy.clone()), CONNECT_TIMEOUT);
+        let any_address = Resolver(dependency, EgressPolicy::allow_all());
+        let to_proxy = add_tls(tcp_connector(any_address, PROXY_CONNECT_TIMEOUT), trusted_roots());
         Self { dependency, policy, proxies, to_server, to_proxy }
     }
 
@@ -97,7 +100,8 @@ impl Connector {
 
     /// Connects to one of the addresses that the policy allows for the host of `uri`.
     async fn open_checked(&mut self, uri: &Uri) -> Result<Socket, BoxError> {
-        let mut addresses = match self.policy.resolve(uri.host().unwrap_or_default()).await {
+        let resolver = Resolver(self.dependency, self.policy.clone());
+        let mut addresses = match resolver.resolve(uri.host().unwrap_or_default()).await {
             Ok(addresses) => addresses,
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Err(error)?,
             Err(_) => Err("cannot resolve the host name, which the node must check before it \

@@ -35,6 +35,7 @@ mod connector;
 mod dependency;
 mod error;
 pub mod metrics;
+mod permits;
 mod policy;
 mod proxy;
 #[cfg(test)]
@@ -52,42 +53,19 @@ use rustls::{
     RootCertStore,
     pki_types::{CertificateDer, pem::PemObject as _},
 };
-use strum::VariantNames as _;
-use tokio::sync::Semaphore;
 
-use crate::connector::{Connector, Route, add_tls};
+use crate::{
+    connector::{Connector, Route, add_tls},
+    permits::permits,
+};
 
 pub use connector::with_tls;
 pub use dependency::{Dependency, MAJOR_PUSH_SERVICES};
 pub use error::{ProxyError, RequestError};
+pub use permits::max_file_descriptors;
 pub use policy::EgressPolicy;
 pub use proxy::{Proxies, ProxySettings, proxies, set_proxies};
 pub use trust::{CertificateError, set_private_roots, trusted_roots};
-
-/// Maximum concurrent requests per node to URLs from untrusted users. This allows hundreds of
-/// requests per second to responsive endpoints. Hanging endpoints delay only other untrusted
-/// requests.
-const MAX_UNTRUSTED_REQUESTS: usize = 32;
-static UNTRUSTED_PERMITS: Semaphore = Semaphore::const_new(MAX_UNTRUSTED_REQUESTS);
-/// Maximum concurrent requests from one node to each service that the operator depends on, such as
-/// the billing server. The limits are separate, so that one busy service cannot delay another.
-const MAX_TRUSTED_REQUESTS: usize = 8;
-static TRUSTED_PERMITS: [Semaphore; Dependency::VARIANTS.len()] =
-    [const { Semaphore::const_new(MAX_TRUSTED_REQUESTS) }; Dependency::VARIANTS.len()];
-/// Number of those services that a node calls: `Acme`, `Admission`, `Billing`, `Oidc`,
-/// `TokenIssuer` and `Traces`. Only commands call the others.
-const TRUSTED_SERVICES: usize = 6;
-/// Maximum concurrent requests from one node to the major push services, which get most of a
-/// node's requests.
-const MAX_PUSH_REQUESTS: usize = 64;
-static PUSH_PERMITS: Semaphore = Semaphore::const_new(MAX_PUSH_REQUESTS);
-
-/// Returns the maximum number of sockets that outbound requests can hold. Each request counts
-/// twice: its connection, and a DNS lookup that may outlive the request. Requests to the major push
-/// services count once, because a user cannot delay their DNS lookups.
-pub const fn max_file_descriptors() -> usize {
-    2 * (MAX_UNTRUSTED_REQUESTS + TRUSTED_SERVICES * MAX_TRUSTED_REQUESTS) + MAX_PUSH_REQUESTS
-}
 
 /// Time and size limits for one outbound request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -200,7 +178,8 @@ impl EgressClient {
             request.headers_mut().insert(PROXY_AUTHORIZATION, credentials.clone());
         }
         let exchange = tokio::time::timeout(limits.timeout, async {
-            let _permit = self.permits().acquire().await.expect("the semaphore is never closed");
+            let requests = &permits(self.dependency()).requests;
+            let _permit = requests.acquire().await.expect("the semaphore is never closed");
             let response = self.client.request(request).await;
             let response = response.map_err(|error| RequestError::from_client(&error))?;
             let (head, body) = response.into_parts();
@@ -212,15 +191,6 @@ impl EgressClient {
             Ok(Response::from_parts(head, body.to_bytes()))
         });
         exchange.await.unwrap_or(Err(RequestError::Timeout))
-    }
-
-    /// Returns the concurrency limit. Hosts that users choose cannot delay other requests.
-    fn permits(&self) -> &'static Semaphore {
-        match self.connector.dependency {
-            Dependency::Push => &PUSH_PERMITS,
-            dependency if dependency.has_user_hosts() => &UNTRUSTED_PERMITS,
-            dependency => &TRUSTED_PERMITS[dependency as usize],
-        }
     }
 }
 
@@ -238,6 +208,7 @@ mod tests {
     use tokio::{net::TcpListener, task::JoinSet, time::timeout};
 
     use super::*;
+    use crate::permits::{MAX_TRUSTED_REQUESTS, MAX_UNTRUSTED_REQUESTS};
 
     #[tokio::test]
     async fn failed_connection_reports_its_cause() {

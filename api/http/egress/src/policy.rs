@@ -13,11 +13,12 @@ use hyper_util::client::legacy::connect::dns::Name;
 use tokio::task::spawn_blocking;
 use tower_service::Service;
 
+use crate::{dependency::Dependency, permits::permits};
+
 /// Predicate that returns `true` for non-public addresses that may be called.
 type AllowlistFn = dyn Fn(IpAddr) -> bool + Send + Sync;
 
-/// Decides which addresses a node may call. Also acts as a DNS resolver that omits forbidden
-/// addresses.
+/// Decides which addresses a node may call.
 #[derive(Clone)]
 pub struct EgressPolicy {
     allowlist: Arc<AllowlistFn>,
@@ -57,17 +58,29 @@ impl EgressPolicy {
             None => self.is_trusted || uri.scheme_str() == Some("https"),
         }
     }
+}
 
+/// A DNS resolver that omits forbidden addresses, and uses the lookup permits of a dependency.
+#[derive(Clone)]
+pub(crate) struct Resolver(pub(crate) Dependency, pub(crate) EgressPolicy);
+
+impl Resolver {
     /// Returns the allowed addresses of `host`, with the port 0. Fails if there is none.
     pub(crate) async fn resolve(&self, host: &str) -> io::Result<Vec<SocketAddr>> {
+        let Self(dependency, policy) = self;
         let mut addresses = match parse_address(host) {
             Some(address) => vec![SocketAddr::new(address, 0)],
             None => {
-                let (lookup, host) = (self.lookup, host.to_owned());
-                spawn_blocking(move || lookup(&host)).await??
+                let permit = permits(*dependency).lookups.acquire().await;
+                let (lookup, host) = (policy.lookup, host.to_owned());
+                spawn_blocking(move || {
+                    let _permit = permit.expect("the semaphore is never closed");
+                    lookup(&host)
+                })
+                .await??
             }
         };
-        addresses.retain(|address| self.allows_address(address.ip()));
+        addresses.retain(|address| policy.allows_address(address.ip()));
         if addresses.is_empty() {
             let text = "the host name resolves to no address that the egress policy allows";
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, text));
@@ -116,7 +129,7 @@ fn is_public(address: IpAddr) -> bool {
     }
 }
 
-impl Service<Name> for EgressPolicy {
+impl Service<Name> for Resolver {
     type Response = std::vec::IntoIter<SocketAddr>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<Self::Response>> + Send>>;
@@ -126,8 +139,8 @@ impl Service<Name> for EgressPolicy {
     }
 
     fn call(&mut self, name: Name) -> Self::Future {
-        let policy = self.clone();
-        Box::pin(async move { Ok(policy.resolve(name.as_str()).await?.into_iter()) })
+        let resolver = self.clone();
+        Box::pin(async move { Ok(resolver.resolve(name.as_str()).await?.into_iter()) })
     }
 }
 
@@ -163,11 +176,12 @@ mod tests {
 
     #[tokio::test]
     async fn hostname_resolving_to_loopback_is_rejected_unless_allowlisted() {
-        let mut public_only = EgressPolicy::new(|_| false);
+        let mut public_only = Resolver(Dependency::Acme, EgressPolicy::new(|_| false));
         let name: Name = "localhost".parse().unwrap();
         let error = Service::call(&mut public_only, name.clone()).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
-        let mut allow_loopback = EgressPolicy::new(|address| address.is_loopback());
+        let mut allow_loopback =
+            Resolver(Dependency::Acme, EgressPolicy::new(|address| address.is_loopback()));
         assert!(Service::call(&mut allow_loopback, name).await.unwrap().next().is_some());
     }
 }

@@ -23,6 +23,7 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 use super::*;
+use crate::permits::MAX_UNTRUSTED_REQUESTS;
 
 const LIMITS: RequestLimits =
     RequestLimits { timeout: Duration::from_secs(20), max_body_bytes: 64 * 1024 };
