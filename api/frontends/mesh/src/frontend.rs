@@ -115,7 +115,8 @@ fn create_services(
     });
     let networks = config.networks.clone();
     let policy = EgressPolicy::new(move |ip| networks.iter().any(|subnet| subnet.contains(ip)));
-    let external_issuers = Arc::new(ExternalIssuers::new(&config.issuers, policy.clone()));
+    let external_issuers =
+        Arc::new(ExternalIssuers::new(&config.issuers, policy.clone(), &context.tasks));
     let (client, contact) = (PushClient::new(policy.clone()), config.contact.clone());
     Services {
         accounts: AccountResolver { cluster: cluster.clone(), external_issuers },

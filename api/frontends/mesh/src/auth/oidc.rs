@@ -4,9 +4,9 @@
 use std::{sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use bytes::Bytes;
 use heliograph_egress::{Dependency, EgressClient, EgressPolicy, RequestLimits};
 use heliograph_oidc::{Algorithm, KeySet, Verifier, unverified_issuer};
+use heliograph_tasks::Supervisor;
 use http::Request;
 use http_body_util::Full;
 use tokio::{sync::Mutex, time::Instant};
@@ -51,11 +51,12 @@ pub enum IssuerKeys {
 pub(crate) struct ExternalIssuers {
     entries: Vec<IssuerEntry>,
     egress: EgressClient,
+    tasks: Supervisor,
 }
 
 struct IssuerEntry {
     config: ExternalIssuer,
-    jwks: Mutex<JwksCache>,
+    jwks: Arc<Mutex<JwksCache>>,
 }
 
 /// The most recently fetched public keys of an issuer.
@@ -73,13 +74,15 @@ fn derive_account_name(iss: &str, sub: &str) -> String {
 }
 
 impl ExternalIssuers {
-    pub(crate) fn new(issuers: &[ExternalIssuer], policy: EgressPolicy) -> Self {
-        let to_entry = |issuer: &ExternalIssuer| IssuerEntry {
-            config: issuer.clone(),
-            jwks: Mutex::default(),
-        };
+    pub(crate) fn new(
+        issuers: &[ExternalIssuer],
+        policy: EgressPolicy,
+        tasks: &Supervisor,
+    ) -> Self {
+        let to_entry =
+            |issuer: &ExternalIssuer| IssuerEntry { config: issuer.clone(), jwks: Arc::default() };
         let egress = EgressClient::new(Dependency::TokenIssuer, policy);
-        Self { entries: issuers.iter().map(to_entry).collect(), egress }
+        Self { entries: issuers.iter().map(to_entry).collect(), egress, tasks: tasks.clone() }
     }
 
     /// Verifies a token from one of the configured external issuers. Returns `None` if the token is
@@ -118,23 +121,24 @@ impl ExternalIssuers {
 
     /// Returns the issuer's keys. Fetches them again if they are old, or lack the key of `token`.
     async fn keys(&self, entry: &IssuerEntry, url: &str, token: &str) -> Arc<KeySet> {
-        let mut cache = entry.jwks.lock().await;
+        let mut cache = Arc::clone(&entry.jwks).lock_owned().await;
         let has_key = cache.keys.has_key_for(token);
         let min_interval = if has_key { JWKS_CACHE_TTL } else { MIN_JWKS_FETCH_INTERVAL };
-        if cache.fetched_at.is_none_or(|fetched_at| fetched_at.elapsed() >= min_interval) {
-            cache.fetched_at = Some(Instant::now());
+        if cache.fetched_at.is_some_and(|fetched_at| fetched_at.elapsed() < min_interval) {
+            return Arc::clone(&cache.keys);
+        }
+        cache.fetched_at = Some(Instant::now());
+        let (egress, request) = (self.egress.clone(), Request::get(url).body(Full::default()));
+        // A task fetches the keys, so that a client cannot cancel the fetch by disconnecting.
+        let fetch = self.tasks.spawn("fetch-jwks", async move {
+            let parse = |body: &[u8]| serde_json::from_slice::<KeySet>(body).ok();
             // If the issuer's keys cannot be fetched, keep using the cached keys.
-            if let Some(keys) = self.fetch_keys(url).await {
+            if let Ok(keys) = egress.fetch(request, JWKS_REQUEST_LIMITS, parse).await {
                 cache.keys = Arc::new(keys);
             }
-        }
-        Arc::clone(&cache.keys)
-    }
-
-    async fn fetch_keys(&self, url: &str) -> Option<KeySet> {
-        let request = Request::get(url).body(Full::<Bytes>::default());
-        let parse = |body: &[u8]| serde_json::from_slice(body).ok();
-        self.egress.fetch(request, JWKS_REQUEST_LIMITS, parse).await.ok()
+            Arc::clone(&cache.keys)
+        });
+        fetch.await.ok().flatten().unwrap_or_default()
     }
 }
 
@@ -160,7 +164,8 @@ mod tests {
             audience: "heliograph".into(),
             keys: IssuerKeys::Url(format!("http://{}/jwks", listener.local_addr().unwrap())),
         };
-        let issuers = ExternalIssuers::new(&[issuer], EgressPolicy::allow_all());
+        let issuers =
+            ExternalIssuers::new(&[issuer], EgressPolicy::allow_all(), &Supervisor::default());
         let (mut stream, _) = tokio::select! {
             _ = issuers.verify(token, NOW_MS) => panic!("the issuer has not responded yet"),
             accepted = listener.accept() => accepted.unwrap(),
