@@ -78,13 +78,13 @@ impl Request for PutChunk {
         };
         // Record the write before the first `.await`, so that the peer's next request sees it.
         let pending_write = local.pending_writes.start(blob);
-        let _permit = local.disk_permits.acquire().await.ok()?;
+        let permit = Arc::clone(&local.disk_permits).acquire_owned().await.ok()?;
         let _blob_guard = replica.state.blob_lock().await?;
         let store = Arc::clone(&local.replicas.stores.blobs);
         let deleted = Arc::clone(&local.deleted);
         let result = spawn_blocking(move || {
             // The write continues if the caller stops waiting for it.
-            let _guards = (pending_write, reservation);
+            let _guards = (pending_write, reservation, permit);
             deleted.put_unless_deleted(&*store, (group, blob, index), &chunk)
         })
         .await;
@@ -158,8 +158,9 @@ component! {
         replicas: Arc<Replicas>,
         health: Arc<NodeHealth>,
     } state {
-        /// Limits chunk reads and writes to [`MAX_CONCURRENT_DISK_OPS`].
-        disk_permits: Semaphore = Semaphore::new(MAX_CONCURRENT_DISK_OPS),
+        /// Limits chunk reads and writes to [`MAX_CONCURRENT_DISK_OPS`]. The blocking work owns
+        /// its permit, because it continues if the caller stops waiting.
+        disk_permits: Arc<Semaphore> = Arc::new(Semaphore::new(MAX_CONCURRENT_DISK_OPS)),
         /// The uploaded chunks that are not on disk yet.
         pub(super) pending_writes: PendingWrites,
         deleted: Arc<DeletedBlobs>,
@@ -177,10 +178,12 @@ impl LocalBlobs {
         group: &RaftGroup,
         (blob, index): (BlobId, u32),
     ) -> Option<ChunkResult> {
-        let _permit = self.disk_permits.acquire().await.ok()?;
+        let permit = Arc::clone(&self.disk_permits).acquire_owned().await.ok()?;
         let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
-        let get =
-            move || store.get(id, blob, index).ok_or_else(|| store.is_absent(id, blob, index));
+        let get = move || {
+            let _permit = permit;
+            store.get(id, blob, index).ok_or_else(|| store.is_absent(id, blob, index))
+        };
         let is_absent = match spawn_blocking(get).await {
             Ok(chunk) => {
                 metrics::SERVED_BYTES.increment(chunk.len() as u64);
@@ -208,7 +211,7 @@ impl LocalBlobs {
         (blob, index): (BlobId, u32),
         chunk: Bytes,
     ) -> Option<()> {
-        let _permit = self.disk_permits.acquire().await.ok()?;
+        let permit = Arc::clone(&self.disk_permits).acquire_owned().await.ok()?;
         let _blob_guard = group.state.blob_lock().await?;
         let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
         let _space = self.health.disk.space.reserve(WriteKind::Repair, chunk.len() as u64)?;
@@ -217,7 +220,10 @@ impl LocalBlobs {
         if read_rows(group, |rows| is_referenced(rows, blob))? {
             deleted.forget(id, blob);
         }
-        let put = move || deleted.put_unless_deleted(&*store, (id, blob, index), &chunk);
+        let put = move || {
+            let _permit = permit;
+            deleted.put_unless_deleted(&*store, (id, blob, index), &chunk)
+        };
         spawn_blocking(put).await.ok()?.then_some(())
     }
 
@@ -229,10 +235,11 @@ impl LocalBlobs {
         (blob, chunk_count): (BlobId, u32),
         sources: Vec<GroupId>,
     ) -> Option<()> {
-        let _permit = self.disk_permits.acquire().await.ok()?;
+        let permit = Arc::clone(&self.disk_permits).acquire_owned().await.ok()?;
         let _blob_guard = group.state.blob_lock().await?;
         let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
         spawn_blocking(move || {
+            let _permit = permit;
             let chunks: Vec<_> = (0..chunk_count).map(|index| (blob, index)).collect();
             let mut local = store.groups().into_iter().filter(|source| sources.contains(source));
             local.try_for_each(|source| store.link(source, id, &chunks).map(drop)).ok()

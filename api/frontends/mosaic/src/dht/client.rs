@@ -1,6 +1,6 @@
 //! A client for the BitTorrent DHT, with a cache of recent lookups.
 
-use std::{io, net::SocketAddrV4, time::Duration};
+use std::{io, net::SocketAddrV4, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cache::{Cache, TableSpec};
@@ -11,7 +11,7 @@ use mainline::{
     errors::{ConcurrencyError, PutMutableError},
 };
 use tokio::{
-    sync::{OnceCell, Semaphore},
+    sync::{Mutex, OnceCell, Semaphore},
     time::{Instant, timeout},
 };
 
@@ -37,6 +37,8 @@ pub(crate) struct DhtClient {
     /// Bootstrap nodes of the BitTorrent DHT, as `host:port`. An empty list disables the DHT.
     bootstrap_nodes: Vec<String>,
     node: OnceCell<AsyncDht>,
+    /// Held by the thread that builds the node, which continues if the caller stops waiting.
+    build_lock: Arc<Mutex<()>>,
     pub(super) lookups: LookupCache,
 }
 
@@ -54,6 +56,7 @@ impl DhtClient {
         Self {
             bootstrap_nodes: bootstrap_nodes.to_vec(),
             node: OnceCell::new(),
+            build_lock: Arc::default(),
             lookups: LookupCache::default(),
         }
     }
@@ -67,7 +70,9 @@ impl DhtClient {
         let connect = async || {
             for _ in 0..MAX_BOOTSTRAP_ATTEMPTS {
                 let bootstrap_nodes = self.bootstrap_nodes.clone();
+                let guard = Arc::clone(&self.build_lock).lock_owned().await;
                 let connect = move || {
+                    let _guard = guard;
                     let filter = Box::new(DenyAllRequests);
                     let settings = ServerSettings { filter, ..Default::default() };
                     Dht::builder().bootstrap(&bootstrap_nodes).server_settings(settings).build()
