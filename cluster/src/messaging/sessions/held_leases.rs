@@ -225,6 +225,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn late_grant_of_older_term_is_ignored() {
+        let now = Instant::now();
+        let mut leases = HeldLeases::default();
+        leases.on_granted(S, grant(A, 7, 2), now);
+        assert_eq!(leases.on_granted(S, grant(A, 7, 1), now), None);
+        assert!(leases.is_valid(S, grant(A, 7, 2), now));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn newer_leader_invalidates_grants_of_older_leader() {
         let now = Instant::now();
         let mut leases = HeldLeases::default();
