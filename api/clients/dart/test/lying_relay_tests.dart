@@ -203,6 +203,31 @@ void _replayTests() {
     final [item] = await world.receive([...notices, await world.message('old')], 1);
     expect([_describe(item), world.acknowledged.length], ['too_old', 0]);
   });
+  test('former key of a contact does not block its new key', () async {
+    final world = await _World.start();
+    await (await world.receive([await world.message('stolen')], 1)).single.ack();
+    // The former key raises the floor as 4,097 messages from the future would.
+    final record = Directory('${world.directory}/bob/replay').listSync().single;
+    File(record.path).writeAsBytesSync(uint64(1 << 50));
+    final owner = await world.connect('alice', 'owner');
+    await owner.addContact(world.bob.contact);
+    await world.bob.removeContact('alice');
+    await world.bob.addContact(owner.contact);
+    final [item] = await world.receive([await world.message('back', owner)], 1);
+    expect(_describe(item), 'back');
+  });
+  test('unreadable file of a store is not replaced like a missing one', () async {
+    final path = temporaryDirectory().path;
+    final store = DirectoryStore(path);
+    for (final (file, write) in <(String, Future<void> Function())>[
+      ('a', () => store.putIfAbsent('a', '')),
+      ('replay/a', () => store.updateRecord(RecordKind.replay, 'a', (_) => uint64(0))),
+    ]) {
+      final loop = Link('$path/$file')..createSync('a', recursive: true);
+      await write().onError<FileSystemException>((_, _) {});
+      expect(loop.existsSync(), true);
+    }
+  });
 }
 
 void _contactRequestTests() {

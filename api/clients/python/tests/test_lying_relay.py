@@ -148,6 +148,22 @@ async def test_message_below_floor_is_too_old_and_notices_are_left_alone(
     assert (item.reason, acknowledged(relay)) == ("too_old", [])
 
 
+async def test_former_key_of_contact_does_not_block_its_new_key(
+    relay: FakeRelay, alice: Client, bob: Client, tmp_path: Path
+) -> None:
+    [stolen] = await receive(relay, bob, [await message(relay, alice, "stolen")], 1)
+    await stolen.ack()
+    # The former key raises the floor as 4,097 messages from the future would.
+    [record] = (tmp_path / "bob/replay").iterdir()
+    record.write_bytes((2**50).to_bytes(8))
+    async with await Client.connect(relay.urls, "alice", tmp_path / "owner") as owner:
+        await owner.add_contact(bob.contact)
+        await bob.remove_contact("alice")
+        await bob.add_contact(owner.contact)
+        [item] = await receive(relay, bob, [await message(relay, owner, "back")], 1)
+    assert item.text == "back"
+
+
 async def test_contact_request_can_be_accepted_or_blocked(
     relay: FakeRelay, alice: Client, bob: Client, tmp_path: Path
 ) -> None:

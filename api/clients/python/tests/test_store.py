@@ -79,6 +79,13 @@ def test_corrupt_contact_file_is_reported_and_does_not_block_others(tmp_path: Pa
     assert store.find_contact("bob") == BOB
 
 
+def test_unreadable_contact_file_is_not_an_unknown_contact(tmp_path: Path) -> None:
+    store = Store(tmp_path, "alice", URL)
+    (tmp_path / "bob.contact").mkdir()
+    with pytest.raises(StoreError, match=r"bob\.contact"):
+        store.find_contact("bob")
+
+
 def test_unsent_envelopes_are_bounded_and_expire(tmp_path: Path) -> None:
     store, outbox = Store(tmp_path, "alice", URL), tmp_path / "alice.key.outbox"
     store.keep_unsent("expired", b"old")

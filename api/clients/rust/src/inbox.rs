@@ -255,6 +255,23 @@ mod tests {
     }
 
     #[test]
+    fn former_key_of_a_contact_does_not_block_its_new_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut inbox = Inbox::new(EnvelopeStore::new(dir.path()));
+        let bob = key("bob", 2);
+        for alice in [key("alice", 1), key("alice", 3)] {
+            let mut entry = entry(EnvelopeKind::Message, 9);
+            let envelope = alice.encrypt(&bob.contact(), EnvelopeKind::Message, "m1", 9, b"hi");
+            entry.content = envelope.unwrap().into();
+            let incoming = inbox.open(&bob, &entry, Some(&alice.contact())).unwrap();
+            let Incoming::Authenticated(item) = incoming else { panic!("{incoming:?}") };
+            let future =
+                |index: u64| Authenticated { sent_at_ms: u64::MAX - index, ..item.clone() };
+            inbox.record(&Vec::from_iter((0..=4096).map(future))).unwrap();
+        }
+    }
+
+    #[test]
     fn envelope_of_a_device_that_is_named_like_a_user_is_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let (impostor, bob) = (key(&"A".repeat(43), 1), key("bob", 2));

@@ -176,6 +176,19 @@ test("a message below the floor is too old, and notices are left alone", options
   assert.deepEqual([item.reason, item.text, relay.acknowledged()], ["too_old", undefined, []]);
 });
 
+test("a contact's former key does not block its new key", options, async (t) => {
+  const { stores, connect, bob, message, receive } = await setUp(t);
+  const update = stores.bob.updateRecord.bind(stores.bob);
+  // The former key raises the floor as 4,097 messages from the future would.
+  stores.bob.updateRecord = (kind, name) => update(kind, name, () => concat(uint64(2 ** 50)));
+  await (await receive([await message("stolen")], 1))[0].ack();
+  const owner = await connect("alice", new MemoryStore());
+  await owner.addContact(bob.contact);
+  await bob.removeContact("alice");
+  await bob.addContact(owner.contact);
+  assert.equal((await receive([await message("back", owner)], 1))[0].text, "back");
+});
+
 test("a contact request can be accepted or blocked", options, async (t) => {
   const { relay, stores, connect, alice, bob, message, file, receive } = await setUp(t);
   const [eve, impostor] = [

@@ -105,6 +105,11 @@ fn messages_are_redelivered_over_https_until_acknowledged() {
             && undecryptable.iter().all(|message| message["waits"].is_string()),
         "{undecryptable:?}"
     );
+    // A contact file that cannot be read must not make `--discard` delete them.
+    fs::create_dir(&contact).unwrap();
+    let mut discard = node.client_command("receive", "bob", "client-ca.crt");
+    assert!(!discard.args(["--ack", "--discard"]).output().unwrap().status.success());
+    fs::remove_dir(&contact).unwrap();
     fs::rename(&moved, &contact).unwrap();
 
     // `receive` must return the same two messages each time, until `--ack` acknowledges them. Their
