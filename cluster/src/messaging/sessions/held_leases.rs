@@ -63,6 +63,10 @@ impl HeldLeases {
         grant: Grant,
         sent_at: Instant,
     ) -> Option<Vec<ShardId>> {
+        let same_lease = self.nodes.get(&grant.node).filter(|held| held.lease == grant.lease);
+        if same_lease.and_then(|held| held.shards.get(&shard)) > Some(&grant.term) {
+            return None;
+        }
         let mut invalidated = Vec::new();
         for (node, held) in &mut self.nodes {
             let is_older = held.shards.get(&shard).is_some_and(|term| *term < grant.term);
