@@ -128,8 +128,8 @@ impl Device {
         self.is_dirty = true;
     }
 
-    pub(crate) fn expire_packages(&mut self, now_ms: u64, has_read_all: bool) {
-        self.is_dirty |= self.record.packages.expire(now_ms, has_read_all);
+    pub(crate) fn expire_packages(&mut self, now_ms: u64) {
+        self.is_dirty |= self.record.packages.expire(now_ms);
     }
 
     pub(crate) fn set_backup_data(&mut self, data: Bytes) {

@@ -244,7 +244,7 @@ impl<H: Host> Groups<H> {
     pub async fn sync(&mut self) -> Result<(), Error> {
         let Some(device) = &mut self.device else { return Ok(()) };
         // This comes first, so that a relay cannot keep old keys alive by not responding.
-        device.expire_packages(self.host.now_ms(), false);
+        device.expire_packages(self.host.now_ms());
         device.save(&mut self.host).await?;
         device.publish(&mut self.host).await?;
         let result = self.read_all().await;
@@ -252,10 +252,6 @@ impl<H: Host> Groups<H> {
             return result;
         }
         let device = self.device.as_mut().ok_or(Error::NoUser)?;
-        let is_read =
-            |group: &Group| !group.is_paused && group.status != Some(GroupStatus::Invited);
-        let has_read_all = result.is_ok() && self.groups.values().all(is_read);
-        device.expire_packages(self.host.now_ms(), has_read_all);
         let listed = self.groups.values().flat_map(|group| &group.chain.listed);
         device.directory.retain(listed.map(|listed| listed.user).chain([device.user()]).collect());
         device.save(&mut self.host).await?;

@@ -23,11 +23,9 @@ const MIN_ROTATION_INTERVAL_MS: u64 = 60 * 60 * 1000;
 /// A replaced package may still be named by a Welcome, which the relay keeps for 30 days by default.
 const RETENTION_MS: u64 = 31 * DAY_MS;
 /// Members see the packages that a commit adds, and can use them in another group. A used package
-/// therefore stays this long, in which the device learns of the groups that have invited it.
-const USED_RETENTION_MS: u64 = 60 * 60 * 1000;
-/// The same while a group is unread. Any stranger can leave an invitation open, so a longer time
-/// would let strangers suspend forward secrecy.
-const MAX_USED_RETENTION_MS: u64 = DAY_MS;
+/// therefore stays this long, in which the device learns of the groups that have invited it. A
+/// longer time would delay forward secrecy further.
+const USED_RETENTION_MS: u64 = DAY_MS;
 /// Claims that never lead to a Welcome leave unused keys behind. This bounds the single-use keys to
 /// about 500 KB. Last-resort keys stay until they expire, because open invitations depend on them.
 const MAX_SINGLE_USE_PACKAGES: usize = 320;
@@ -80,10 +78,9 @@ impl KeyPackages {
     }
 
     /// Deletes the keys that no Welcome can need any more. Returns `true` if there were any.
-    pub(crate) fn expire(&mut self, now_ms: u64, has_read_all: bool) -> bool {
-        let retention_ms = if has_read_all { USED_RETENTION_MS } else { MAX_USED_RETENTION_MS };
+    pub(crate) fn expire(&mut self, now_ms: u64) -> bool {
         let is_expired = |package: &mut Package| {
-            let is_spent = package.joined_at_ms.is_some_and(|at| now_ms >= at + retention_ms);
+            let is_spent = package.joined_at_ms.is_some_and(|at| now_ms >= at + USED_RETENTION_MS);
             is_spent || now_ms > package.used_until_ms + RETENTION_MS
         };
         self.packages.extract_if(.., is_expired).count() > 0
