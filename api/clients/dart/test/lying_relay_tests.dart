@@ -197,7 +197,7 @@ void _replayTests() {
   });
   test('message below the floor is too old, and notices are left alone', () async {
     final world = await _World.start();
-    final name = await (await world.identity('bob')).contactName('alice');
+    final name = await (await world.identity('bob')).replayName(Contact.parse(world.alice.contact));
     await world.store('bob').updateRecord(RecordKind.replay, name, (_) => uint64(1 << 50));
     final notices = ['group', 'key_packages', 'devices'].map((type) => {'type': type});
     final [item] = await world.receive([...notices, await world.message('old')], 1);

@@ -53,6 +53,10 @@ async def receive(relay: FakeRelay, bob: Client, frames: list[Frame], count: int
     return items
 
 
+def record_path(tmp_path: Path, alice: Client) -> Path:
+    return tmp_path / f"bob/replay/alice.{alice.contact.split('/')[3]}.contact"
+
+
 def acknowledged(relay: FakeRelay) -> list[int]:
     return [entry["seq"] for body in relay.bodies("acknowledge") for entry in body["seqs"]]
 
@@ -128,7 +132,7 @@ async def test_replay_is_dropped_within_stream_and_after_restart(
     relay.faults["acknowledge"].append(problem(400, "invalid"))
     with pytest.raises(RelayError):
         await item.ack()
-    assert (tmp_path / "bob/replay/alice.contact").stat().st_size == 24
+    assert record_path(tmp_path, alice).stat().st_size == 24
 
     await bob.remove_contact("alice")
     await bob.add_contact(alice.contact)
@@ -142,7 +146,7 @@ async def test_message_below_floor_is_too_old_and_notices_are_left_alone(
     relay: FakeRelay, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
     (tmp_path / "bob/replay").mkdir()
-    (tmp_path / "bob/replay/alice.contact").write_bytes((2**50).to_bytes(8))
+    record_path(tmp_path, alice).write_bytes((2**50).to_bytes(8))
     notices = [{"type": name, "message_id": name} for name in ("group", "key_packages", "devices")]
     [item] = await receive(relay, bob, [*notices, await message(relay, alice, "old")], 1)
     assert (item.reason, acknowledged(relay)) == ("too_old", [])

@@ -14,7 +14,7 @@ const SCHEME: &str = "heliograph:contact/v2/";
 const MAX_RELAY_BYTES: usize = 255;
 
 /// A device's id and public keys.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Contact {
     /// The device id.
     pub device: DeviceId,

@@ -3,7 +3,7 @@
 use std::collections::{HashSet, VecDeque};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use heliograph_cluster_api::model::{DeviceId, MessageId};
+use heliograph_cluster_api::model::MessageId;
 
 use crate::{
     Contact, CryptoError, DeviceEncryptionKey, EnvelopeKind, EnvelopeStore, FileAnnouncement,
@@ -18,8 +18,8 @@ const MAX_DELIVERED: usize = 65_536;
 /// A message or file of a contact. The relay cannot have chosen or changed any field.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Authenticated {
-    /// The id of the sender.
-    pub sender: DeviceId,
+    /// The id and the keys of the sender.
+    pub sender: Contact,
     /// The id that the sender chose. For a file, this is the upload id.
     pub message_id: MessageId,
     /// The time of encryption according to the sender's clock, in Unix milliseconds.
@@ -121,8 +121,8 @@ impl Inbox {
         entry: &ReceivedMessage,
         contact: Option<&Contact>,
     ) -> Result<Incoming, StoreError> {
-        let (sender, item) = match decrypt(key, entry, contact) {
-            Ok(decrypted) => decrypted,
+        let item = match decrypt(key, entry, contact) {
+            Ok(item) => item,
             Err(Unreadable::DecryptionFailed) if looks_like_user_id(&entry.sender) => {
                 return Ok(Incoming::Replay);
             }
@@ -131,7 +131,7 @@ impl Inbox {
         Ok(match self.store.replay_record(&item.sender)?.check(item.replay_item()) {
             Freshness::Replay => Incoming::Replay,
             Freshness::TooOld => Incoming::Unreadable(Unreadable::TooOld),
-            Freshness::New if contact.is_none() => Incoming::ContactRequest(sender),
+            Freshness::New if contact.is_none() => Incoming::ContactRequest(item.sender),
             Freshness::New if self.remember(&item) => Incoming::Authenticated(item),
             Freshness::New => Incoming::Duplicate,
         })
@@ -148,8 +148,8 @@ impl Inbox {
 
     /// Returns `true` if this inbox has not returned `item` before.
     fn remember(&mut self, item: &Authenticated) -> bool {
-        let names = [item.sender.as_str(), item.kind().name(), item.message_id.as_str()];
-        let hash = blake3::hash(names.join("\n").as_bytes());
+        let names = [item.sender.device.as_str(), item.kind().name(), item.message_id.as_str()];
+        let hash = blake3::hash(&[&item.sender.key[..], names.join("\n").as_bytes()].concat());
         if !self.delivered.insert(hash) {
             return false;
         }
@@ -188,7 +188,7 @@ fn decrypt(
     key: &DeviceEncryptionKey,
     entry: &ReceivedMessage,
     contact: Option<&Contact>,
-) -> Result<(Contact, Authenticated), Unreadable> {
+) -> Result<Authenticated, Unreadable> {
     let envelope = entry.file.as_ref().map_or(entry.content.clone(), |it| announcement(it).into());
     if entry.report.is_some() || !envelope.starts_with(&MESSAGE_MAGIC) {
         return Err(Unreadable::NotEncrypted);
@@ -207,7 +207,7 @@ fn decrypt(
             .map(|message| (id.clone(), message.sent_at_ms, Content::Message(message.content))),
     };
     let (message_id, sent_at_ms, content) = decrypted.map_err(|_| Unreadable::DecryptionFailed)?;
-    Ok((sender, Authenticated { sender: entry.sender.clone(), message_id, sent_at_ms, content }))
+    Ok(Authenticated { sender, message_id, sent_at_ms, content })
 }
 
 #[cfg(test)]
@@ -236,7 +236,7 @@ mod tests {
         let (alice, bob) = (key("alice", 1).contact(), key("bob", 2));
         let (mut inbox, mut entry) = (new_inbox(), entry(EnvelopeKind::Message, 9));
         let expected = Authenticated {
-            sender: alice.device.clone(),
+            sender: alice.clone(),
             message_id: MessageId::new("m1").unwrap(),
             sent_at_ms: 9,
             content: Content::Message(b"hi".into()),
@@ -288,7 +288,7 @@ mod tests {
         let store = EnvelopeStore::new(dir.path());
         let (alice, bob) = (key("alice", 1).contact(), key("bob", 2));
         let item = |time: u64| ReplayItem::new(EnvelopeKind::Message, &time.to_string(), time);
-        store.record((10..=10 + 4096).map(|time| (&alice.device, item(time)))).unwrap();
+        store.record((10..=10 + 4096).map(|time| (&alice, item(time)))).unwrap();
         let mut plaintext = entry(EnvelopeKind::Message, 11);
         plaintext.content = "hi".into();
         let other_signing_key = Contact { signing_key: [7; 32], ..alice.clone() };

@@ -12,6 +12,7 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use heliograph_cluster_api::model::{DeviceId, MessageId};
 use ring::digest::{SHA256, digest};
 
@@ -158,7 +159,7 @@ impl EnvelopeStore {
     }
 
     /// Returns the replay record of `sender`, which is empty if none is stored.
-    pub(crate) fn replay_record(&self, sender: &DeviceId) -> Result<ReplayRecord, StoreError> {
+    pub(crate) fn replay_record(&self, sender: &Contact) -> Result<ReplayRecord, StoreError> {
         let path = self.replay_path(sender);
         let Some(bytes) = read(&path)? else { return Ok(ReplayRecord::default()) };
         ReplayRecord::from_bytes(&bytes).ok_or(StoreError::Corrupt(path))
@@ -167,7 +168,7 @@ impl EnvelopeStore {
     /// Adds items to the replay records of their senders, with one write for each sender.
     pub(crate) fn record<'a>(
         &self,
-        items: impl Iterator<Item = (&'a DeviceId, ReplayItem)>,
+        items: impl Iterator<Item = (&'a Contact, ReplayItem)>,
     ) -> Result<(), StoreError> {
         let mut by_sender = BTreeMap::<_, Vec<_>>::new();
         items.for_each(|(sender, item)| by_sender.entry(sender).or_default().push(item));
@@ -180,8 +181,10 @@ impl EnvelopeStore {
         Ok(())
     }
 
-    fn replay_path(&self, sender: &DeviceId) -> PathBuf {
-        self.dir.join(REPLAY_DIRECTORY).join(file_name(sender.as_str()) + ".contact")
+    /// The path includes the key, so that a former key of the id cannot raise the floor.
+    fn replay_path(&self, sender: &Contact) -> PathBuf {
+        let name = format!("{}.{}", sender.device.as_str(), URL_SAFE_NO_PAD.encode(sender.key));
+        self.dir.join(REPLAY_DIRECTORY).join(file_name(&name) + ".contact")
     }
 
     /// Creates a subdirectory, and excludes other writers from it until the result is dropped.

@@ -1,5 +1,5 @@
 // Turns the entries of a mailbox into authenticated messages, and drops replays.
-import { fromBase64, fromUtf8 } from "./bytes.js";
+import { fromBase64, fromUtf8, toBase64Url } from "./bytes.js";
 import { formatContact, isSameContact, isUserId, parseContact } from "./contact.js";
 import { HeliographError } from "./errors.js";
 import { parseAnnouncement } from "./files.js";
@@ -82,7 +82,8 @@ export class Reader {
         const position = { priority: frame.priority, seq: frame.seq, message_id: frame.message_id };
         const copy = { frame: position, stamp: await stampOf(kind, id, opened.time) };
         const key = [link, kind, id].join("\n");
-        const item = { key, sender, isContact, isAcknowledged: false, copies: [copy] };
+        const recordName = `${sender}.${toBase64Url(opened.from.publicKey)}`;
+        const item = { key, recordName, isContact, isAcknowledged: false, copies: [copy] };
         if (!(await this.#admit(item)))
             return undefined;
         const base = { id, sender, ack: () => this.#acknowledge(item) };
@@ -114,7 +115,7 @@ export class Reader {
     /** Returns whether the app should get the item. Throws if the item is too old to tell. */
     async #admit(item) {
         const copy = item.copies[0];
-        const record = await this.#context.store.loadRecord("replay", item.sender);
+        const record = await this.#context.store.loadRecord("replay", item.recordName);
         const status = checkStamp(record, copy.stamp);
         const first = this.#items.get(item.key);
         // If one of these acknowledgments fails, the next stream repeats it.
@@ -142,7 +143,7 @@ export class Reader {
     async #acknowledge(item) {
         item.isAcknowledged = true;
         if (item.isContact) {
-            await this.#context.store.updateRecord("replay", item.sender, (record) => item.copies.reduce((record, { stamp }) => addStamp(record, stamp), record));
+            await this.#context.store.updateRecord("replay", item.recordName, (record) => item.copies.reduce((record, { stamp }) => addStamp(record, stamp), record));
         }
         this.#acknowledged.add(item.key);
         if (this.#acknowledged.size > MAX_ACKNOWLEDGED) {

@@ -1,5 +1,5 @@
 import type { Bytes } from "./bytes.js";
-/** A `replay` record is named by a contact's device id, and an `unsent` record by a file name. */
+/** A `replay` record is named by a contact's id and key, and an `unsent` record by a file name. */
 export type RecordKind = "replay" | "unsent";
 /** Computes the new value of a record. `undefined` stands for a record that does not exist. */
 export type UpdateRecord = (saved: Bytes | undefined) => Bytes | undefined;

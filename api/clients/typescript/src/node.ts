@@ -250,11 +250,11 @@ async function* readChunks(path: string): AsyncGenerator<Uint8Array> {
 const fileStem = (deviceId: string) =>
   deviceId.replace(/[^\p{L}\p{N}_+.-]/gu, "_").replace(/^\.+/, "") || "_";
 
-/** Different ids can have the same stem, but must not share a replay record. */
-function replayFileName(deviceId: string): string {
-  const stem = deviceId.replace(/[^\p{L}\p{N}_+.-]|^\./gu, "_");
-  const hash = createHash("sha256").update(deviceId).digest("hex").slice(0, 16);
-  return (stem === deviceId ? stem : `${stem}-${hash}`) + CONTACT_EXTENSION;
+/** Different names can have the same stem, but must not share a replay record. */
+function replayFileName(name: string): string {
+  const stem = name.replace(/[^\p{L}\p{N}_+.-]|^\./gu, "_");
+  const hash = createHash("sha256").update(name).digest("hex").slice(0, 16);
+  return (stem === name ? stem : `${stem}-${hash}`) + CONTACT_EXTENSION;
 }
 
 const hasCode = (error: unknown, code: string) => (error as { code?: string }).code === code;

@@ -1,6 +1,6 @@
 // Turns the entries of a mailbox into authenticated messages, and drops replays.
 
-import { type Bytes, fromBase64, fromUtf8 } from "./bytes.js";
+import { type Bytes, fromBase64, fromUtf8, toBase64Url } from "./bytes.js";
 import type { Frame } from "./connection.js";
 import { type Contact, formatContact, isSameContact, isUserId, parseContact } from "./contact.js";
 import { HeliographError } from "./errors.js";
@@ -34,7 +34,8 @@ export interface ReaderContext {
 /** An authenticated item that the app has received, with every entry that delivered the item. */
 interface Item {
   key: string;
-  sender: string;
+  /** Includes the sender's key, so that a former key of the id cannot raise the floor. */
+  recordName: string;
   /** Only the items of contacts are recorded, so strangers cannot fill the store. */
   isContact: boolean;
   isAcknowledged: boolean;
@@ -122,7 +123,8 @@ export class Reader {
     const position = { priority: frame.priority, seq: frame.seq, message_id: frame.message_id };
     const copy = { frame: position, stamp: await stampOf(kind, id, opened.time) };
     const key = [link, kind, id].join("\n");
-    const item = { key, sender, isContact, isAcknowledged: false, copies: [copy] };
+    const recordName = `${sender}.${toBase64Url(opened.from.publicKey)}`;
+    const item = { key, recordName, isContact, isAcknowledged: false, copies: [copy] };
     if (!(await this.#admit(item))) return undefined;
 
     const base = { id, sender, ack: () => this.#acknowledge(item) };
@@ -154,7 +156,7 @@ export class Reader {
   /** Returns whether the app should get the item. Throws if the item is too old to tell. */
   async #admit(item: Item): Promise<boolean> {
     const copy = item.copies[0]!;
-    const record = await this.#context.store.loadRecord("replay", item.sender);
+    const record = await this.#context.store.loadRecord("replay", item.recordName);
     const status = checkStamp(record, copy.stamp);
     const first = this.#items.get(item.key);
     // If one of these acknowledgments fails, the next stream repeats it.
@@ -178,7 +180,7 @@ export class Reader {
   async #acknowledge(item: Item): Promise<void> {
     item.isAcknowledged = true;
     if (item.isContact) {
-      await this.#context.store.updateRecord("replay", item.sender, (record) =>
+      await this.#context.store.updateRecord("replay", item.recordName, (record) =>
         item.copies.reduce((record, { stamp }) => addStamp(record, stamp), record),
       );
     }

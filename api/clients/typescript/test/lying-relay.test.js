@@ -15,6 +15,7 @@ import { deriveIdentity, encryptEnvelope } from "../dist/identity.js";
 import { Outbox, unsent } from "../dist/outbox.js";
 
 const options = { timeout: 20_000 };
+const recordName = ({ deviceId, contact }) => `${deviceId}.${contact.split("/")[3]}`;
 
 /** Every new stream gets the frames in `relay.mailbox`. `relay.fail` can reject a request. */
 async function setUp(t) {
@@ -155,7 +156,7 @@ test("a replay is dropped within a stream, and after a restart", options, async 
   assert(item.sentAt.getTime() >= before);
   assert.deepEqual(relay.acknowledged(), []);
   let record;
-  relay.fail = async () => void (record = await stores.bob.loadRecord("replay", "alice"));
+  relay.fail = async () => void (record = await stores.bob.loadRecord("replay", recordName(alice)));
   await item.ack();
   assert.equal(record.length, 24, "the item is recorded before the relay is told");
   assert.deepEqual(relay.acknowledged(), [0, 1]);
@@ -168,9 +169,9 @@ test("a replay is dropped within a stream, and after a restart", options, async 
 });
 
 test("a message below the floor is too old, and notices are left alone", options, async (t) => {
-  const { relay, stores, message, receive } = await setUp(t);
+  const { relay, stores, alice, message, receive } = await setUp(t);
   const frame = await message("old");
-  await stores.bob.updateRecord("replay", "alice", () => concat(uint64(2 ** 50)));
+  await stores.bob.updateRecord("replay", recordName(alice), () => concat(uint64(2 ** 50)));
   const notices = ["group", "key_packages", "devices"].map((type) => ({ type, message_id: type }));
   const [item] = await receive([...notices, frame], 1);
   assert.deepEqual([item.reason, item.text, relay.acknowledged()], ["too_old", undefined, []]);
@@ -214,7 +215,7 @@ test("a contact request can be accepted or blocked", options, async (t) => {
   await assert.rejects(third.accept(), { code: "contact_conflict" });
   await spam.block();
   assert.deepEqual([relay.bodies("eve"), relay.acknowledged()], [[{ state: "blocked" }], [3]]);
-  assert.equal(await stores.bob.loadRecord("replay", "eve"), undefined);
+  assert.equal(await stores.bob.loadRecord("replay", recordName(eve)), undefined);
   assert.equal((await receive([forged], 1))[0].reason, "contact_conflict");
 });
 

@@ -1,5 +1,7 @@
 //! Authenticates the mailbox entries that `heliograph receive` prints.
 
+use std::io;
+
 use heliograph_client::{
     Authenticated, Content, Inbox, Incoming, ReceivedMessage, StoreError, Unreadable,
 };
@@ -39,6 +41,10 @@ pub(super) fn open(
         (Incoming::Replay, _) => return Ok(Entry::Replay),
         (Incoming::Duplicate, _) => return Ok(Entry::Duplicate),
         (Incoming::Unreadable(reason), _) => unreadable_status(reason),
+        // The failure may be temporary, and `--discard` deletes undecryptable entries.
+        (_, Err(error)) if error.is::<io::Error>() => {
+            return Err(StoreError::Io(session.contacts.dir.clone(), io::Error::other(error)));
+        }
         (_, Err(error)) => EncryptionStatus::Undecryptable(format!("{error:#}")),
         (Incoming::ContactRequest(contact), _) => {
             EncryptionStatus::ContactRequest(session.link(contact))
@@ -68,7 +74,7 @@ fn use_authenticated_values(
     };
     if let (Content::File(announced), Some(file)) = (&item.content, &mut message.file) {
         let store = session.contacts.envelopes();
-        file.file_id = store.save_file_entry(&item.sender, file, clock::now_ms())?;
+        file.file_id = store.save_file_entry(&item.sender.device, file, clock::now_ms())?;
         file.file_name.clone_from(&announced.name);
         (file.size, file.announcement) = (announced.size, None);
     }

@@ -92,11 +92,17 @@ final class Identity {
     concat([utf8.encode(purpose), ...parts].expand((part) => [uint64(part.length), part])),
   );
 
-  /// Returns the name under which the store keeps a contact and its replay record.
+  /// Returns the name under which the store keeps a contact.
   ///
   /// A device id can be too long for a file name, and some file systems ignore case.
   Future<String> contactName(String deviceId) async =>
       '${toHex((await digest('contact', [utf8.encode(deviceId)])).sublist(0, 16))}.contact';
+
+  /// Returns the name of the replay record of [sender].
+  ///
+  /// The name includes the key, so that a former key of the id cannot raise the floor.
+  Future<String> replayName(Contact sender) =>
+      contactName('${sender.deviceId}.${toHex(sender.publicKey)}');
 
   /// Returns the bytes that stand for an item in a replay record.
   Future<Uint8List> stamp(Kind kind, String id, int timeMs) async => concat([

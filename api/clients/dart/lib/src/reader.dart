@@ -155,7 +155,7 @@ final class Reader {
 
   /// Returns whether the app should get [item]. Throws if the item is too old to tell.
   Future<bool> _admit(_Item item, Uint8List stamp) async {
-    final name = await _session.identity.contactName(item.sender.deviceId);
+    final name = await _session.identity.replayName(item.sender);
     final freshness = checkStamp(await _store.loadRecord(RecordKind.replay, name), stamp);
     final first = _items[item.key];
     // If one of these acknowledgments fails, the next connection repeats it.
@@ -182,7 +182,7 @@ final class Reader {
     if (item.isContact) {
       await _store.updateRecord(
         RecordKind.replay,
-        await _session.identity.contactName(item.sender.deviceId),
+        await _session.identity.replayName(item.sender),
         (record) => item.copies.values.fold<Uint8List?>(record, addStamp),
       );
     }

@@ -66,7 +66,7 @@ final class DirectoryStore implements Store {
     try {
       lock.lockSync(FileLock.blockingExclusive);
       final file = File('$path/$name');
-      if (file.existsSync()) return file.readAsStringSync();
+      if (_ifExists(file.readAsStringSync) case final saved?) return saved;
       // `dart:io` cannot set a file's mode, so the file starts out in a private directory.
       final staging = directory.createTempSync('.new');
       try {
@@ -117,7 +117,7 @@ final class DirectoryStore implements Store {
     try {
       lock.lockSync(FileLock.blockingExclusive);
       final file = File('${directory.path}/$name');
-      final saved = file.existsSync() ? file.readAsBytesSync() : null;
+      final saved = _ifExists(file.readAsBytesSync);
       final value = update(saved);
       if (identical(value, saved)) return;
       if (value == null) return file.deleteSync();
@@ -126,6 +126,15 @@ final class DirectoryStore implements Store {
         ..renameSync(file.path);
     } finally {
       lock.closeSync();
+    }
+  }
+
+  /// Unlike [File.existsSync], this does not take other errors for a missing file.
+  static T? _ifExists<T>(T Function() read) {
+    try {
+      return read();
+    } on PathNotFoundException {
+      return null;
     }
   }
 

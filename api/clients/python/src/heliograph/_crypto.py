@@ -74,7 +74,7 @@ class Contact:
         if match := _LINK.fullmatch(link.strip()):
             device_id, url = (unquote(text, errors="surrogateescape") for text in match.group(1, 4))
             key, signing_key = (base64.urlsafe_b64decode(text + "=") for text in match.group(2, 3))
-            is_canonical = (_encode_key(key), _encode_key(signing_key)) == match.group(2, 3)
+            is_canonical = (encode_key(key), encode_key(signing_key)) == match.group(2, 3)
             is_device = is_valid_id(device_id) and not is_user_id(device_id)
             if is_device and is_canonical and _is_relay_url(url):
                 return cls(device_id, key, signing_key, url)
@@ -86,7 +86,7 @@ class Contact:
     @property
     def link(self) -> str:
         """The contact link."""
-        keys = f"{_encode_key(self.key)}/{_encode_key(self.signing_key)}"
+        keys = f"{encode_key(self.key)}/{encode_key(self.signing_key)}"
         return f"{_LINK_PREFIX}{_escape(self.device_id)}/{keys}/{_escape(self.relay_url)}"
 
 
@@ -135,7 +135,7 @@ class Identity:
         """Returns a delegation token. `relay` is a host name."""
         device, times = self.contact.device_id, [str(issued_ms), str(expires_ms)]
         text = _join("heliograph delegation 1", relay.strip("[]").lower(), device, gateway, *times)
-        proof = map(_encode_key, [self.contact.signing_key, self.signing_key.sign(text)])
+        proof = map(encode_key, [self.contact.signing_key, self.signing_key.sign(text)])
         return ".".join(["hgd1", *times, *proof, device])
 
     def encrypt(
@@ -275,5 +275,6 @@ def _escape(text: str) -> str:
     return re.sub(rb"[^A-Za-z0-9]", lambda byte: b"%%%02X" % byte[0][0], text.encode()).decode()
 
 
-def _encode_key(key: bytes) -> str:
+def encode_key(key: bytes) -> str:
+    """Encodes a public key as in a contact link."""
     return base64.urlsafe_b64encode(key).decode().rstrip("=")

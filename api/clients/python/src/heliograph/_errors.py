@@ -75,7 +75,7 @@ class DecryptionError(HeliographError):
 
 
 class StoreError(HeliographError):
-    """The store is corrupt or locked, or needs another store key."""
+    """The store is corrupt, locked or unreadable, or needs another store key."""
 
     code = "invalid_store"
 

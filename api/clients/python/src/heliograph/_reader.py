@@ -173,7 +173,7 @@ class Reader:
 
     async def _admit(self, item: _Item, stamp: bytes) -> bool:
         """Returns whether the app should get the item. Raises if the item is too old to tell."""
-        record = await asyncio.to_thread(self._store.load_replay_record, item.sender.device_id)
+        record = await asyncio.to_thread(self._store.load_replay_record, item.sender)
         status, first = check_stamp(record, stamp), self._items.get(item.key)
         # If one of these acknowledgments fails, the next connection repeats it.
         with contextlib.suppress(DeadlineError, RelayError):
@@ -201,7 +201,7 @@ class Reader:
                 del self._items[self._acknowledged.popleft().key]
         if item.is_contact:
             stamps = set(item.copies.values())
-            await asyncio.to_thread(self._store.record_stamps, item.sender.device_id, stamps)
+            await asyncio.to_thread(self._store.record_stamps, item.sender, stamps)
         await self._delete(list(item.copies))
 
     async def _delete(self, positions: Sequence[_Position]) -> None:

@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterable
 from pathlib import Path
 
-from ._crypto import Contact, Identity
+from ._crypto import Contact, Identity, encode_key
 from ._errors import ContactError, StoreError
 from ._replay import EMPTY_RECORD, add_stamp
 
@@ -116,21 +116,21 @@ class Store:
             saved = {contact for files in self._contacts.values() for contact in files.values()}
         return sorted(saved, key=lambda contact: contact.device_id)
 
-    def load_replay_record(self, device_id: str) -> bytes:
+    def load_replay_record(self, sender: Contact) -> bytes:
         """Returns the record of what the app has acknowledged from a device."""
         try:
-            return self._replay_path(device_id).read_bytes()
+            return self._replay_path(sender).read_bytes()
         except FileNotFoundError:
             return EMPTY_RECORD
 
-    def record_stamps(self, device_id: str, stamps: Iterable[bytes]) -> None:
+    def record_stamps(self, sender: Contact, stamps: Iterable[bytes]) -> None:
         """Adds items to the replay record of a device."""
         with self._lock:
-            record = self.load_replay_record(device_id)
+            record = self.load_replay_record(sender)
             for stamp in stamps:
                 record = add_stamp(record, stamp)
-            create_directory(self._replay_path(device_id).parent)
-            write_file(self._replay_path(device_id), record, replace=True)
+            create_directory(self._replay_path(sender).parent)
+            write_file(self._replay_path(sender), record, replace=True)
 
     def keep_unsent(self, name: str, fresh: bytes) -> bytes:
         """Saves `fresh` unless an earlier attempt has saved its bytes. Returns the saved bytes."""
@@ -156,8 +156,10 @@ class Store:
             if index >= limit or age > _MAX_UNSENT_AGE_SECONDS:
                 path.unlink(missing_ok=True)
 
-    def _replay_path(self, device_id: str) -> Path:
-        return self._directory / "replay" / f"{_file_stem(device_id)}.contact"
+    def _replay_path(self, sender: Contact) -> Path:
+        # The name includes the key, so that a former key of the id cannot raise the floor.
+        name = f"{sender.device_id}.{encode_key(sender.key)}"
+        return self._directory / "replay" / f"{_file_stem(name)}.contact"
 
     def _contact_files(self, device_id: str) -> dict[Path, Contact]:
         # Other processes can add and delete contacts. An unknown id always causes a scan, because
@@ -170,13 +172,22 @@ class Store:
 
     def _scan_contacts(self) -> None:
         self._contacts, self._invalid_contact_file = {}, None
-        for path in sorted(self._directory.glob("*.contact")):
-            try:
-                contact = Contact.parse(path.read_text("utf-8"))
-            except (ContactError, OSError, UnicodeError):
-                self._invalid_contact_file = path
-            else:
-                self._contacts.setdefault(contact.device_id, {})[path] = contact
+        try:
+            # `glob` would hide the errors of reading the directory.
+            for path in sorted(self._directory.iterdir()):
+                if path.name.endswith(".contact"):
+                    self._load_contact(path)
+        except OSError as error:
+            self._contacts = {}
+            raise StoreError(f"cannot read the contacts: {error}") from error
+
+    def _load_contact(self, path: Path) -> None:
+        try:
+            contact = Contact.parse(path.read_text("utf-8"))
+        except (ContactError, FileNotFoundError, UnicodeError):
+            self._invalid_contact_file = path
+        else:
+            self._contacts.setdefault(contact.device_id, {})[path] = contact
 
 
 def sync_directory(directory: Path) -> None:
