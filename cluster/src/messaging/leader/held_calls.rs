@@ -230,6 +230,16 @@ mod tests {
     }
 
     #[test]
+    fn flood_leaves_space_for_other_callers() {
+        let (mut calls, now) = (HeldCalls::default(), Instant::now());
+        let largest = Bytes::from(vec![0; MAX_CALL_BYTES - SIGNAL_OVERHEAD_BYTES]);
+        for device in 0..2000_u128 {
+            calls.offer((MailboxKey(device.to_be_bytes()), 8), &largest, false, now);
+        }
+        assert!(calls.offer(CALL, &largest, false, now));
+    }
+
+    #[test]
     fn memory_is_limited_per_call_device_and_node() {
         let (mut calls, now) = (HeldCalls::default(), Instant::now());
         let held = (0..100).filter(|caller| calls.offer((PHONE, *caller), &OFFER, false, now));

@@ -14,6 +14,7 @@ use crate::support::cluster::{Cluster, TEST_TIMEOUT, deadline};
 contract!(
     registered_device_authenticates_and_owns_its_id,
     first_use_of_key_ends_unsigned_registration,
+    revoked_key_does_not_prove_registration,
     first_signature_revokes_earlier_keys_and_contacts,
     rotated_key_is_revoked_when_replacement_is_used,
     revocation_closes_only_connections_of_revoked_keys,
@@ -51,6 +52,13 @@ async fn first_use_of_key_ends_unsigned_registration(services: &Services) {
     services.authenticate(&second).await.unwrap();
     assert_eq!(services.authenticate(&first).await, Err(Unauthenticated));
     assert_eq!(services.register("bob", OWNER, Proof::None).await, Err(DeviceTaken));
+}
+
+async fn revoked_key_does_not_prove_registration(services: &Services) {
+    let thief = services.sign_up("bob").await;
+    services.relay.revoke_keys(&thief, RevokeScope::AllKeys, deadline()).await.unwrap();
+    services.sign_up("bob").await;
+    assert_eq!(services.register("bob", OWNER, Proof::ApiKey).await, Err(DeviceTaken));
 }
 
 async fn first_signature_revokes_earlier_keys_and_contacts(services: &Services) {

@@ -17,6 +17,7 @@ contract!(
     listing_returns_each_device_once,
     ban_revokes_keys_and_deletes_sent_messages,
     lifting_ban_keeps_owner_or_frees_id,
+    lifting_ban_keeps_contacts_only_of_proven_device,
     deletion_frees_id_of_banned_device_only,
     next_owner_of_deleted_id_gets_only_new_messages,
     idle_node_reports_default_settings,
@@ -101,6 +102,20 @@ async fn lifting_ban_keeps_owner_or_frees_id(services: &Services) {
     assert_eq!(services.register("carol", OWNER, Proof::None).await, Err(RelayError::DeviceTaken));
     services.register("carol", OWNER, Proof::Signature).await.unwrap();
     services.register("unregistered", STRANGER, Proof::None).await.unwrap();
+}
+
+async fn lifting_ban_keeps_contacts_only_of_proven_device(services: &Services) {
+    let blocked = Some(ContactState::Blocked);
+    for (name, proof, kept) in [("bob", Proof::Signature, blocked), ("carol", Proof::None, None)] {
+        services.register(name, OWNER, proof).await.unwrap();
+        services.update_contacts(name, ContactChange::Set(id("mallory"), blocked)).await;
+        services.set_banned(name, true).await;
+        services.set_banned(name, false).await;
+        assert_eq!(services.register(name, OWNER, Proof::None).await, Err(RelayError::DeviceTaken));
+        services.sign_up(name).await;
+        let contact = services.relay.contact(&id(name), &id("mallory"), deadline()).await;
+        assert_eq!(contact.unwrap().1, kept, "{name}");
+    }
 }
 
 async fn deletion_frees_id_of_banned_device_only(services: &Services) {

@@ -271,4 +271,18 @@ mod tests {
         assert!(relay.sessions("anna").is_empty());
         assert_eq!(devices.on_flushed(), 1);
     }
+
+    #[tokio::test]
+    async fn messages_that_the_session_does_not_track_reserve_no_memory() {
+        let (relay, budget) = (InMemoryRelay::default(), MemoryBudget::standalone(1 << 20));
+        let (key, later) = (relay.device("anna"), Instant::now() + Duration::from_secs(60));
+        let principal = relay.authenticate(&key, later).await.unwrap();
+        let send_queue = Arc::new(SendQueue::new(budget.reservation()));
+        let mut devices = AttachedDevices::new(budget.reservation());
+        devices.attach(&relay, &send_queue, (principal, later), &[]).unwrap();
+        let attached = Arc::clone(&devices.find("anna").unwrap().attached);
+        for seq in 0..10_000 {
+            devices.record_queued(&attached, (Priority::Normal, seq)).unwrap();
+        }
+    }
 }

@@ -555,8 +555,7 @@ mod tests {
         assert_eq!(queue.poll_close(&cx), Some(CloseReason::KeyRevoked));
     }
 
-    #[test]
-    fn close_of_an_attached_device_survives_a_read_of_the_empty_queue() {
+    fn attached_phone() -> Arc<AttachedDevice> {
         let principal = Principal {
             device: DeviceId::new("phone").unwrap(),
             key_id: 0,
@@ -567,7 +566,20 @@ mod tests {
             network: Default::default(),
             proven_key: None,
         };
-        let (queue, attached) = (new_queue(), Arc::new(AttachedDevice { principal }));
+        Arc::new(AttachedDevice { principal })
+    }
+
+    #[test]
+    fn ephemeral_frame_keeps_its_attached_device() {
+        let (queue, attached) = (new_queue(), attached_phone());
+        assert!(queue.push_for(Some(&attached), ephemeral(1)).is_ok());
+        let (device, _) = queue.pop().unwrap();
+        assert!(device.is_some_and(|device| Arc::ptr_eq(&device, &attached)));
+    }
+
+    #[test]
+    fn close_of_an_attached_device_survives_a_read_of_the_empty_queue() {
+        let (queue, attached) = (new_queue(), attached_phone());
         assert!(queue.push_for(Some(&attached), Push::Close(CloseReason::KeyRevoked)).is_ok());
         assert!(queue.poll_pop(&Context::from_waker(Waker::noop())).is_none());
         assert_eq!(queue.take_closed().len(), 1);

@@ -178,6 +178,21 @@ async fn revoked_key_detaches_only_its_device() {
     assert_eq!(kinds, ["accepted", "message"]);
 }
 
+#[tokio::test]
+async fn gateway_cannot_use_up_the_rate_limit_of_its_revocation() {
+    let server = start_server();
+    let mut uplink = open_uplink(&server, &["anna"]).await;
+    server.relay.update_settings(|settings| settings.requests_per_second = 1);
+    for number in 0.. {
+        uplink.send(&with_sender("anna", message("carla", &format!("m{number}")))).await;
+        if uplink.next_json().await["code"] == "rate_limited" {
+            break;
+        }
+    }
+    let revoke = request("DELETE", "/api/v1/auth/delegations");
+    revoke.bearer(&server.relay.device("anna")).send(server.address).await.expect_status(200);
+}
+
 /// Messages that do not fit in the connection's send queue are delivered once the queue drains.
 #[tokio::test]
 async fn full_send_queue_applies_backpressure_without_loss() {
