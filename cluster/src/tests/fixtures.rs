@@ -16,7 +16,7 @@ use super::samples::{self, Calls, Sample};
 use crate::{
     machine::{
         Ban, Command, CommandBatch, ContactsChange, EntityCommand, OutboxEpoch, QuotaOverrides,
-        Register, RegistrationRules, ReleaseDevice, ShardConfig, UpdateContacts,
+        Register, ReleaseDevice, ShardConfig, UpdateContacts,
     },
     messaging::leader::notifier::RelayNotice,
     metadata::{
@@ -56,10 +56,7 @@ fn format<T: PartialEq + 'static>(
 fn key_commands() -> Vec<Command> {
     let Register { mailbox, device, .. } = samples::register();
     vec![
-        Command::Register(Register {
-            policy: RegistrationRules::WithApiKey,
-            ..samples::register()
-        }),
+        Command::Register(Register { proving_key_id: Some(4), ..samples::register() }),
         Command::UseKey { mailbox, key_id: 2 },
         Command::ReleaseDevice(ReleaseDevice {
             mailbox,

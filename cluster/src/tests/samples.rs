@@ -32,8 +32,8 @@ use crate::{
     },
     machine::{
         self, Ban, ContactsChange, Enqueue, EntityAddress, EntityChange, LedgerAccount,
-        MessageOrigin, QuotaQuery, RecoveryCommand, RecoveryProofHash, Register, RegistrationRules,
-        ReleaseDevice, RemovalReason, SendOrder, SetRecoveryCode, UpdateContacts, UsageTotals,
+        MessageOrigin, QuotaQuery, RecoveryCommand, RecoveryProofHash, Register, ReleaseDevice,
+        RemovalReason, SendOrder, SetRecoveryCode, UpdateContacts, UsageTotals,
         typed::{EnqueueResult, NewKeyStatus},
     },
     messaging::entities::owned_rows::FindOwnedRows,
@@ -170,7 +170,7 @@ pub(crate) fn register() -> Register {
         signed: true,
         key_id: 2,
         key_hash: [3; 32],
-        policy: RegistrationRules::FirstUse,
+        proving_key_id: None,
         clears_contacts: false,
         network: None,
     }

@@ -204,10 +204,7 @@ impl Credentials {
     ) -> Result<Option<Credential>, Problem> {
         let stale = || self.stale_copy_of(key).filter(|_| may_be_stale);
         let until = if stale().is_some() { Instant::now() + FALLBACK_TIMEOUT } else { deadline() };
-        let get = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
-            let (row, epoch) = (txn.get::<CredentialRow>(&key.0)?, txn.epoch()?);
-            Ok(row.and_then(|row| row.valid_in(epoch)))
-        };
+        let get = |txn: &mut Transaction<'_>| read_credential(txn, key);
         let entities = self.entities.for_large_entities();
         if self.is_in_cluster()
             && let Ok(found) = entities.read(&entity_id(), until, get).await
@@ -233,16 +230,25 @@ impl Credentials {
         copy.rows.get(key).cloned()
     }
 
-    /// Stores a new credential and returns its secret.
-    pub(crate) async fn create(&self, kind: Kind, new: &Credential) -> Result<String, Problem> {
+    /// Stores a new credential and returns its secret. Fails if `creator`, the credential that
+    /// authorized the request, has been revoked since.
+    pub(crate) async fn create(
+        &self,
+        kind: Kind,
+        new: &Credential,
+        creator: Option<&Key>,
+    ) -> Result<String, Problem> {
         self.require_cluster()?;
         let mut random = [0; SECRET_BYTES];
         self.env.entropy.fill(&mut random);
         let secret = format!("{}{}", kind.prefix(), hex::encode(random));
         let key = kind.hash(&secret);
-        self.transact(|txn| match kind {
-            Kind::Token => insert_token(txn, &key, new),
-            Kind::Session => Ok(insert_session(txn, &key, new)?),
+        self.transact(|txn| match (creator, kind) {
+            (Some(creator), _) if read_credential(txn, creator)?.is_none() => {
+                Err(WriteError::Revoked)
+            }
+            (_, Kind::Token) => insert_token(txn, &key, new),
+            (_, Kind::Session) => Ok(insert_session(txn, &key, new)?),
         })
         .await?;
         Ok(secret)
@@ -328,6 +334,8 @@ enum WriteError {
     NameTaken(String),
     #[error("The cluster already has {MAX_TOKENS} tokens. Revoke expired or unused tokens first.")]
     TooManyTokens,
+    #[error("Your token or session was revoked during the request.")]
+    Revoked,
     #[error(transparent)]
     Txn(#[from] TxnError),
 }
@@ -343,6 +351,11 @@ impl From<WriteError> for Problem {
 
 fn entity_id() -> EntityId {
     EntityId::new(CREDENTIALS, "operators").expect("the constant is a valid entity key")
+}
+
+fn read_credential(txn: &mut Transaction<'_>, key: &Key) -> Result<Option<Credential>, TxnError> {
+    let (row, epoch) = (txn.get::<CredentialRow>(&key.0)?, txn.epoch()?);
+    Ok(row.and_then(|row| row.valid_in(epoch)))
 }
 
 fn insert_token(txn: &mut Transaction<'_>, key: &Key, new: &Credential) -> Result<(), WriteError> {
@@ -417,7 +430,7 @@ mod tests {
     async fn secret_is_not_stored_and_works_only_for_its_kind() {
         let cluster = heliograph_testkit::cluster();
         let credentials = Credentials::new(&cluster);
-        let secret = credentials.create(Kind::Session, &credential("ada", 0)).await.unwrap();
+        let secret = credentials.create(Kind::Session, &credential("ada", 0), None).await.unwrap();
         let read = |txn: &mut Transaction<'_>| Kind::Session.rows(txn);
         let rows = cluster.entities.read(&entity_id(), deadline(), read).await.unwrap();
         assert_eq!(rows.len(), 1);
@@ -427,6 +440,18 @@ mod tests {
         assert_eq!(Kind::Token.key(&secret), None);
         let as_token = Kind::Token.key(&secret.replace("hgs_", "hgt_")).unwrap();
         assert_eq!(credentials.find(&as_token, false).await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn revoked_credential_cannot_create_a_token() {
+        let cluster = heliograph_testkit::cluster();
+        let credentials = Credentials::new(&cluster);
+        let secret = credentials.create(Kind::Token, &credential("eve", 0), None).await.unwrap();
+        let stolen = Kind::Token.key(&secret);
+        credentials.create(Kind::Token, &credential("eve", 1), stolen.as_ref()).await.unwrap();
+        credentials.delete(Kind::Token, |_, _| true).await.unwrap();
+        let late = credentials.create(Kind::Token, &credential("eve", 2), stolen.as_ref()).await;
+        assert_eq!(late.unwrap_err().code(), codes::CONFLICT);
     }
 
     #[tokio::test]
@@ -445,7 +470,7 @@ mod tests {
                 }
                 assert_eq!(credentials.list(kind).await.unwrap(), []);
                 // The name is free again, and the new credential replaces the ended one.
-                let key = kind.key(&credentials.create(kind, &ada).await.unwrap()).unwrap();
+                let key = kind.key(&credentials.create(kind, &ada, None).await.unwrap()).unwrap();
                 assert_eq!(credentials.find(&key, false).await.unwrap().as_ref(), Some(&ada));
                 let read = |txn: &mut Transaction<'_>| kind.stored_rows(txn);
                 let rows = cluster.entities.read(&entity_id(), deadline(), read).await.unwrap();

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::{
     authorizer::CurrentSession,
-    credentials::{Credential, Credentials, Kind},
+    credentials::{Credential, Credentials, Key, Kind},
     error::{ChangeProblems, ClusterProblems},
 };
 
@@ -58,6 +58,7 @@ pub(crate) async fn list_tokens(State(credentials): Store) -> Result<Json<TokenL
 pub(crate) async fn create_token(
     State(credentials): Store,
     Extension(caller): Extension<Caller>,
+    creator: Option<Extension<Key>>,
     audit: AuditDetails,
     Json(TokenRequest { name, role, ttl_seconds }): Json<TokenRequest>,
 ) -> Result<impl IntoResponse, Problem> {
@@ -76,7 +77,7 @@ pub(crate) async fn create_token(
     let expires = ttl_seconds.map(|ttl| created + ttl);
     audit.new_value(json!({ "role": role, "expires": expires }));
     let new = Credential { name, role, owner: caller.actor, created, expires };
-    let token = credentials.create(Kind::Token, &new).await?;
+    let token = credentials.create(Kind::Token, &new, creator.as_deref()).await?;
     Ok(([(header::CACHE_CONTROL, "no-store")], Json(CreatedToken { token, info: new.into() })))
 }
 

@@ -270,8 +270,8 @@ pub enum RegistrationProof {
     /// The request has neither a signature nor an API key. It contains the device's public key, but
     /// that proves nothing, because anyone may know a public key.
     None,
-    /// An API key of the device.
-    ApiKey,
+    /// The id of an API key of the device. The registration fails if that key has been revoked.
+    ApiKey(u64),
     /// A signature made with the device's private key.
     Signature,
     /// The request has both a signature and an API key. The API key proves that the signer already

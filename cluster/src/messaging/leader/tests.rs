@@ -26,8 +26,8 @@ use crate::{
     ShardHandle, ShardObserver, Topology,
     machine::{
         Command, CommandBatch, CommandOutcome, ContactsChange, Effect, Enqueue, LedgerAccount,
-        MessageOrigin, Register, RegistrationRules, RemovalReason, SendOrder, ShardConfig,
-        ShardStateMachine, SubscriptionId, UpdateContacts, UsageTotals,
+        MessageOrigin, Register, RemovalReason, SendOrder, ShardConfig, ShardStateMachine,
+        SubscriptionId, UpdateContacts, UsageTotals,
         typed::{EnqueueResult, NewKeyStatus},
     },
     messaging::{
@@ -336,7 +336,7 @@ fn registration(mailbox: MailboxKey, device: DeviceId, key_id: u64) -> Register 
         signed: true,
         key_id,
         key_hash: [2; 32],
-        policy: RegistrationRules::FirstUse,
+        proving_key_id: None,
         clears_contacts: false,
         network: None,
     }

@@ -9,8 +9,7 @@ use tokio::time::Instant;
 use super::{ClusterRelay, RelayFuture};
 use crate::{
     machine::{
-        RecoveryProofHash, Register, RegistrationRules, ReleaseDevice, RotateKey, SetRecoveryCode,
-        typed::NewKeyStatus,
+        RecoveryProofHash, Register, ReleaseDevice, RotateKey, SetRecoveryCode, typed::NewKeyStatus,
     },
     messaging::{
         devices::{
@@ -287,9 +286,9 @@ impl ClusterRelay {
     /// Builds the `Register` command for a device. The caller fills in the API key's id and hash.
     fn build_register_command(&self, request: Registration) -> Result<Register, RelayError> {
         let mailbox = self.router.mailbox(&request.device)?;
-        let policy = match request.proof {
-            RegistrationProof::ApiKey => RegistrationRules::WithApiKey,
-            _ => RegistrationRules::FirstUse,
+        let proving_key_id = match request.proof {
+            RegistrationProof::ApiKey(key_id) => Some(key_id),
+            _ => None,
         };
         Ok(Register {
             mailbox,
@@ -299,7 +298,7 @@ impl ClusterRelay {
             network: Some(request.network),
             key_id: 0,
             key_hash: [0; 32],
-            policy,
+            proving_key_id,
             clears_contacts: request.proof == RegistrationProof::Signature,
         })
     }

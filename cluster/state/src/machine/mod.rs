@@ -41,7 +41,7 @@ pub use blobs::{BlobOwner, BlobRow, ReleasedBlob};
 pub use charge::{CONTACT_COST, Charge, LedgerAccount, Payer, UsageTotals, blob_cost, row_cost};
 pub use command::{
     Ban, Command, CommandBatch, ContactsChange, DecodeError, Enqueue, NoticeTarget, ReceiptCommand,
-    Register, RegistrationRules, ReleaseDevice, RotateKey, SendOrder, UpdateContacts,
+    Register, ReleaseDevice, RotateKey, SendOrder, UpdateContacts,
     devices::{RecoveryCommand, RecoveryProofHash, SetRecoveryCode},
     entities::{
         EntityAddress, EntityChange, EntityCommand, EntityOutcome, OutboxEpoch, RoutedMessage,

@@ -8,8 +8,8 @@ use heliograph_storage::MemoryRows;
 
 use super::{
     ApplyResult, Command, CommandBatch, CommandOutcome, Enqueue, LedgerAccount, MergedRows,
-    MessageOrigin, Payer, Register, RegistrationRules, SendOrder, ShardConfig, ShardQuotas,
-    ShardStateMachine, Split, UsageTotals,
+    MessageOrigin, Payer, Register, SendOrder, ShardConfig, ShardQuotas, ShardStateMachine, Split,
+    UsageTotals,
 };
 use crate::model::{
     Blob, DeviceId, MailboxKey, MessageId, Priority, RoutingHasher, SLOT_COUNT, ShardId, Slot,
@@ -145,7 +145,7 @@ pub fn register(number: u8, public_key: u8, key_id: u64) -> Register {
         signed: true,
         key_id,
         key_hash: [9; 32],
-        policy: RegistrationRules::FirstUse,
+        proving_key_id: None,
         clears_contacts: false,
         network: None,
     }

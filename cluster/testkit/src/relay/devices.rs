@@ -138,6 +138,11 @@ impl Devices {
         request: &Registration,
     ) -> Result<(ApiKey, bool), RelayError> {
         let Registration { device: id, public_key, proof, network } = request;
+        if let RegistrationProof::ApiKey(key_id) = *proof
+            && !self.key_ids(id).any(|known| known == key_id)
+        {
+            return self.get(id).and(Err(RelayError::DeviceTaken));
+        }
         let mut has_new_owner = false;
         match self.get(id)? {
             None => drop(self.all.insert(id.clone(), Device::new(*public_key, proof.is_signed()))),

@@ -37,7 +37,7 @@ async fn registered_device_authenticates_and_owns_its_id(services: &Services) {
     }
     assert_eq!(services.register("bob", STRANGER, Proof::Signature).await, Err(DeviceTaken));
     assert_eq!(services.register("bob", OWNER, Proof::None).await, Err(DeviceTaken));
-    for proof in [Proof::ApiKey, Proof::Signature, Proof::Both] {
+    for proof in [Proof::ApiKey(bob.key_id), Proof::Signature, Proof::Both] {
         let key = services.register("bob", OWNER, proof).await.unwrap();
         assert!(key.expose().starts_with("hg1_") && key.expose().len() == 60);
         assert_ne!(services.authenticate(&key).await.unwrap().key_id, bob.key_id);
@@ -58,7 +58,10 @@ async fn revoked_key_does_not_prove_registration(services: &Services) {
     let thief = services.sign_up("bob").await;
     services.relay.revoke_keys(&thief, RevokeScope::AllKeys, deadline()).await.unwrap();
     services.sign_up("bob").await;
-    assert_eq!(services.register("bob", OWNER, Proof::ApiKey).await, Err(DeviceTaken));
+    assert_eq!(
+        services.register("bob", OWNER, Proof::ApiKey(thief.key_id)).await,
+        Err(DeviceTaken)
+    );
 }
 
 async fn first_signature_revokes_earlier_keys_and_contacts(services: &Services) {

@@ -123,8 +123,8 @@ impl Authorizer {
         Self { token_file, credentials, entities, cookie, actors, failures }
     }
 
-    /// Checks that the caller may call `operation`, and adds the [`Caller`] to the request's
-    /// extensions.
+    /// Checks that the caller may call `operation`, and adds the [`Caller`] and its [`Key`], if it
+    /// has one, to the request's extensions.
     pub(crate) async fn authorize(
         &self,
         request: &mut Parts,
@@ -190,6 +190,7 @@ impl Authorizer {
                 Denial::Expired
             }
             Some(credential) => {
+                request.extensions.insert(key.clone());
                 if let (Kind::Session, Some(cookie)) = (kind, self.cookie) {
                     request.extensions.insert(CurrentSession { key, cookie });
                 }

@@ -117,7 +117,7 @@ impl Fixture {
     async fn create(&self, kind: Kind, role: Role, expires: Option<u64>) -> String {
         let (name, owner) = (role.to_string(), String::new());
         let credential = Credential { name, role, owner, created: 0, expires };
-        self.other_node.create(kind, &credential).await.unwrap()
+        self.other_node.create(kind, &credential, None).await.unwrap()
     }
 
     async fn send(

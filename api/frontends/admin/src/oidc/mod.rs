@@ -181,7 +181,10 @@ impl SignIn {
         let expires = Some(created + config.session_lifetime.as_secs());
         let role = role.ok_or(Failure::NoRole)?;
         let session = Credential { name, role, owner: user_id, created, expires };
-        self.credentials.create(Kind::Session, &session).await.map_err(|_| Failure::Unavailable)
+        self.credentials
+            .create(Kind::Session, &session, None)
+            .await
+            .map_err(|_| Failure::Unavailable)
     }
 
     fn limit_rate(&self, address: ClientAddr) -> Result<(), Failure> {

@@ -60,19 +60,19 @@ async fn registration_proof(
 ) -> Result<RegistrationProof, Problem> {
     // Look up the API key before verifying the signature. Verification uses up the single-use
     // challenge, which would be wasted if the lookup failed afterward.
-    let has_api_key = match api_key {
-        None => false,
+    let caller = match api_key {
+        None => None,
         Some(key) => match gateway.relay.authenticate(&key, deadline).await {
-            Err(RelayError::Unauthenticated) => false,
-            principal => principal?.device == *device_id,
+            Err(RelayError::Unauthenticated) => None,
+            principal => Some(principal?).filter(|caller| caller.device == *device_id),
         },
     };
     let is_signed = verify_signature(gateway, device_id, public_key, proof, timestamp).await?;
-    Ok(match (is_signed, has_api_key) {
-        (true, true) => RegistrationProof::Both,
-        (true, false) => RegistrationProof::Signature,
-        (false, true) => RegistrationProof::ApiKey,
-        (false, false) => RegistrationProof::None,
+    Ok(match (is_signed, caller) {
+        (true, Some(_)) => RegistrationProof::Both,
+        (true, None) => RegistrationProof::Signature,
+        (false, Some(caller)) => RegistrationProof::ApiKey(caller.key_id),
+        (false, None) => RegistrationProof::None,
     })
 }
 

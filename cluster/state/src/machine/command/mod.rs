@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     ClockCommand, EntityCommand, MessageOrigin, Payer, QuotaOverrides, RecoveryCommand,
-    ShardQuotas, Split, blob_cost, row_cost, types::impl_byte_code,
+    ShardQuotas, Split, blob_cost, row_cost,
 };
 use crate::model::{DeviceId, MailboxKey, MessageId, Priority, ShardId, Slot, UploadedBlob};
 
@@ -303,8 +303,8 @@ pub struct Register {
     /// The device's Ed25519 public key, or the hash of a public key of another type.
     #[serde(with = "serde_bytes")]
     pub public_key: [u8; 32],
-    /// Whether the request had a valid signature. Without a signature, `policy` decides whether an
-    /// existing device may register again.
+    /// Whether the request had a valid signature. Without a signature or an API key, an existing
+    /// device may register again only until it has signed a registration or used an API key.
     pub signed: bool,
     /// The network to which the device is charged. With `None`, the device keeps its network.
     pub network: Option<NetworkId>,
@@ -313,8 +313,9 @@ pub struct Register {
     /// The keyed BLAKE3 hash of the new API key's secret.
     #[serde(with = "serde_bytes")]
     pub key_hash: [u8; 32],
-    /// The rules that decide whether an existing device may register again.
-    pub policy: RegistrationRules,
+    /// The id of the API key that the client presented instead of a signature. The key must still
+    /// be valid when the command is applied.
+    pub proving_key_id: Option<u64>,
     /// Whether to clear the mailbox's contacts and push notification setting if the device gets a
     /// new owner through this registration. The owner counts as new if this registration is signed
     /// and no earlier registration was.
@@ -394,22 +395,6 @@ pub struct RotateKey {
     #[serde(with = "serde_bytes")]
     pub key_hash: [u8; 32],
 }
-
-/// Rules that decide whether an existing device may register again without a signature.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, strum::FromRepr)]
-#[serde(into = "u8", try_from = "u8")]
-pub enum RegistrationRules {
-    /// A device that has never signed a registration may register again without a signature, for
-    /// example after a lost response. This is allowed until one of the device's API keys is used.
-    ///
-    /// If no API key is used for a week, the device id becomes available to any client.
-    FirstUse = 0,
-    /// The client presented one of the device's API keys, so it may get another API key without a
-    /// signature. In all other respects, the rules of the `FirstUse` variant apply.
-    WithApiKey = 1,
-}
-
-impl_byte_code!(RegistrationRules, "the code for the registration rules must be 0 or 1");
 
 /// A message to store in a mailbox with [`Command::Enqueue`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -581,7 +566,7 @@ mod tests {
         let (seven, nine) = ("07".repeat(32), "09".repeat(32));
         let expected = format!(
             "0192019181a852656769737465729 9{key}aa6465766963652d313731\
-             c420{seven}c3c005c420{nine}00c2"
+             c420{seven}c3c005c420{nine}c0c2"
         );
         assert_eq!(encode_hex(Command::Register(register(0xab, 7, 5))), expected.replace(' ', ""));
     }

@@ -97,8 +97,8 @@ mod tests {
 
     use super::*;
     use crate::machine::{
-        Ban, Command, CommandBatch, ContactsChange, Register, RegistrationRules, ReleaseDevice,
-        ShardConfig, UpdateContacts,
+        Ban, Command, CommandBatch, ContactsChange, Register, ReleaseDevice, ShardConfig,
+        UpdateContacts,
         mailbox::contacts,
         queries,
         test_support::{TestShard, mailbox, message, register},
@@ -115,11 +115,7 @@ mod tests {
 
     /// Builds an unsigned command that redeems a recovery code.
     fn recover(code: [u8; 32], public_key: u8, key_id: u64) -> Command {
-        let register = Register {
-            signed: false,
-            policy: RegistrationRules::FirstUse,
-            ..register(1, public_key, key_id)
-        };
+        let register = Register { signed: false, ..register(1, public_key, key_id) };
         Command::Recovery(RecoveryCommand::Redeem { code, register }.into())
     }
 
@@ -127,7 +123,7 @@ mod tests {
     /// and its recovery code is `PAPER_CODE`.
     fn shard() -> TestShard {
         let mut shard = TestShard::new(ShardConfig::default());
-        let first = Register { policy: RegistrationRules::FirstUse, ..register(1, OWNER, 1) };
+        let first = register(1, OWNER, 1);
         shard.apply(DAY, vec![Command::Register(first)]);
         shard.apply_one(Command::UseKey { mailbox: mailbox(1), key_id: 1 });
         let signed = RecoveryProofHash::PublicKey([OWNER; 32]);
@@ -164,7 +160,7 @@ mod tests {
         assert!(queries::api_key(&shard.merged_rows(), slot, 1).unwrap().is_none());
         let counts = queries::mailbox_counts(&shard.merged_rows(), &mailbox(1)).unwrap();
         assert_eq!(counts.queues.iter().map(|queue| queue.count).sum::<u32>(), 1);
-        let old = Register { policy: RegistrationRules::FirstUse, ..register(1, OWNER, 3) };
+        let old = register(1, OWNER, 3);
         assert_eq!(
             shard.apply_one(Command::Register(old)),
             CommandOutcome::DeviceTaken,
@@ -257,11 +253,7 @@ mod tests {
         let mut shard = TestShard::new(ShardConfig::default());
         for number in [1, 2] {
             let key_id = number.into();
-            let first = Register {
-                signed: false,
-                policy: RegistrationRules::FirstUse,
-                ..register(number, OWNER, key_id)
-            };
+            let first = Register { signed: false, ..register(number, OWNER, key_id) };
             shard.apply(DAY, vec![Command::Register(first)]);
             shard.apply_one(Command::UseKey { mailbox: mailbox(number), key_id });
             let blocked = |sender| ContactsChange::Set(sender, Some(ContactState::Blocked));
@@ -299,11 +291,7 @@ mod tests {
 
     #[test]
     fn new_owner_does_not_inherit_contact_settings() {
-        let signed = Register {
-            policy: RegistrationRules::FirstUse,
-            clears_contacts: true,
-            ..register(1, OWNER, 3)
-        };
+        let signed = Register { clears_contacts: true, ..register(1, OWNER, 3) };
         let Register { mailbox, device, .. } = signed.clone();
         let release = ReleaseDevice { mailbox, device, public_key: [9; 32], requested_ms: 2 * DAY };
         for command in [Command::Register(signed), Command::ReleaseDevice(release)] {
@@ -322,11 +310,7 @@ mod tests {
     fn proven_owner_keeps_contact_settings_on_reregistration() {
         let mut shard = shard_with_contact_settings();
         for (key_id, clears_contacts) in [(3, false), (4, true)] {
-            let signed = Register {
-                policy: RegistrationRules::FirstUse,
-                clears_contacts,
-                ..register(1, OWNER, key_id)
-            };
+            let signed = Register { clears_contacts, ..register(1, OWNER, key_id) };
             assert_eq!(shard.apply_one(Command::Register(signed)), CommandOutcome::Registered);
         }
         assert_eq!(contact_settings(&shard, 1), [true; 4]);
@@ -335,11 +319,7 @@ mod tests {
     #[test]
     fn late_contact_change_from_previous_owner_is_rejected() {
         let mut shard = shard_with_contact_settings();
-        let signed = Register {
-            policy: RegistrationRules::FirstUse,
-            clears_contacts: true,
-            ..register(1, OWNER, 3)
-        };
+        let signed = Register { clears_contacts: true, ..register(1, OWNER, 3) };
         shard.apply_one(Command::Register(signed));
         for (key_id, outcome) in
             [(1, CommandOutcome::DeviceTaken), (3, CommandOutcome::ContactsChanged)]

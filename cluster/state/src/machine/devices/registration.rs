@@ -6,7 +6,7 @@ use heliograph_storage::{self as storage};
 use super::api_keys::{delete_keys, issue_key, key_row, remove_keys, revoke_all};
 use crate::{
     machine::{
-        Ban, CommandOutcome, Register, RegistrationRules, ReleaseDevice, ShardConfig,
+        Ban, CommandOutcome, Register, ReleaseDevice, ShardConfig,
         apply_context::ApplyContext,
         mailbox::contacts,
         rows::{self, ApiKeyRow, DeviceOwnership, DeviceRow, layout},
@@ -34,6 +34,11 @@ pub(crate) fn register(
     }
     if existing.as_ref().is_some_and(|device| device.ownership == DeviceOwnership::Banned) {
         return Ok(CommandOutcome::Banned);
+    }
+    if let Some(key_id) = register.proving_key_id
+        && existing.as_ref().is_none_or(|device| !device.key_ids.contains(&key_id))
+    {
+        return Ok(CommandOutcome::DeviceTaken);
     }
     let mut device = match existing {
         None => DeviceRow {
@@ -68,7 +73,7 @@ pub(crate) fn register(
         }
         Some(device)
             if device.ownership == DeviceOwnership::Claimed
-                || register.policy == RegistrationRules::WithApiKey =>
+                || register.proving_key_id.is_some() =>
         {
             device
         }

@@ -76,7 +76,7 @@ mod tests {
 
     use super::*;
     use crate::machine::{
-        Command, ContactsChange, Register, RegistrationRules, UpdateContacts,
+        Command, ContactsChange, UpdateContacts,
         test_support::{TestShard, mailbox, message},
     };
 
@@ -107,7 +107,6 @@ mod tests {
         assert_eq!(evaluate(&shard, 1), Err(RelayError::MailboxFull));
 
         let register = crate::machine::test_support::register(1, 1, 2);
-        let register = Register { policy: RegistrationRules::WithApiKey, ..register };
         shard.apply_one(Command::Register(register));
         assert_eq!(evaluate(&shard, 1 << 30), Ok(config.max_ttl_ms));
         let change = ContactsChange::Set(2, Some(ContactState::Blocked));

@@ -208,8 +208,8 @@ mod tests {
     use super::*;
     use crate::{
         machine::{
-            Command, DowntimeStep, Enqueue, EntityAddress, EntityChange, Register,
-            RegistrationRules, ShardConfig, queries,
+            Command, DowntimeStep, Enqueue, EntityAddress, EntityChange, Register, ShardConfig,
+            queries,
             test_support::{TestShard, mailbox, message},
         },
         model::{DeviceId, Priority, Slot},
@@ -471,7 +471,7 @@ mod tests {
                 signed: false,
                 key_id: owner.into(),
                 key_hash: [owner; 32],
-                policy: RegistrationRules::FirstUse,
+                proving_key_id: None,
                 network: None,
             })
         };

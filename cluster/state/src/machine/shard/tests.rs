@@ -4,8 +4,8 @@ use bytes::Bytes;
 use heliograph_storage::{self as storage, RowsRead, RowsWrite};
 
 use super::super::{
-    Command, CommandOutcome, Effect, Enqueue, QuotaOverrides, RegistrationRules, ReleaseDevice,
-    RemovalReason, SendOrder, SenderShares, ShardConfig, ShardQuotas, ShardStateMachine, queries,
+    Command, CommandOutcome, Effect, Enqueue, QuotaOverrides, ReleaseDevice, RemovalReason,
+    SendOrder, SenderShares, ShardConfig, ShardQuotas, ShardStateMachine, queries,
     test_support::{TestShard, mailbox, message, register},
 };
 use crate::{
@@ -538,11 +538,7 @@ const WEEK_MS: u64 = 7 * DAY_MS;
 
 fn register_first_use(public_key: u8, key_id: u64, signed: bool) -> Command {
     let register = register(1, public_key, key_id);
-    Command::Register(super::super::Register {
-        signed,
-        policy: RegistrationRules::FirstUse,
-        ..register
-    })
+    Command::Register(super::super::Register { signed, ..register })
 }
 
 fn use_key(key_id: u64) -> Command {
@@ -576,11 +572,8 @@ fn first_key_use_establishes_device_ownership() {
     assert_eq!(used.outcomes, [keys_revoked(&[1])]);
     assert_eq!(used.effects, [Effect::KeysRevoked { mailbox: mailbox(1), key_ids: vec![1] }]);
     assert_eq!(shard.apply_one(register_first_use(7, 4, false)), CommandOutcome::DeviceTaken);
-    let with_api_key = super::super::Register {
-        signed: false,
-        policy: RegistrationRules::WithApiKey,
-        ..register(1, 7, 5)
-    };
+    let with_api_key =
+        super::super::Register { signed: false, proving_key_id: Some(2), ..register(1, 7, 5) };
     assert_eq!(shard.apply_one(Command::Register(with_api_key)), CommandOutcome::Registered);
     assert_eq!(key_ids(&shard), [2, 5]);
 }
