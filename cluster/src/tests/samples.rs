@@ -235,7 +235,10 @@ fn messages(calls: &mut Calls) {
     calls.routed(QuotaQuery { mailbox, sender: 1, sender_fingerprint: 2, origin, bytes: 3 }, Ok(1));
 
     let (kind, payload) = (SignalKind::Offer, Bytes::from_static(&[1]));
-    calls.routed(SendSignal { id: 1, mailbox, sender: 2, kind, payload }, EphemeralOutcome::Held);
+    calls.routed(
+        SendSignal { id: 1, mailbox, sender: 2, network: Default::default(), kind, payload },
+        EphemeralOutcome::Held,
+    );
     calls.routed(ConfirmCall { mailbox, caller: Some(2) }, ());
     let location = RecipientLocation { nodes: vec![NodeId(1)], is_presence_visible: true };
     calls.routed(LocateRecipient { mailbox, sender: 1 }, location);

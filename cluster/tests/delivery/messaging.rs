@@ -460,6 +460,7 @@ fn sim_ephemeral_frames_reach_any_node_and_are_never_stored() {
             sender: alice.id.clone(),
             recipient: bob.id.clone(),
             payload: vec![number].into(),
+            network: Default::default(),
         };
         for node in 0..NODES {
             let result = cluster.relay(node).send_ephemeral(frame(0), deadline()).await;

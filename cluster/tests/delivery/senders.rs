@@ -149,7 +149,12 @@ fn sim_offline_status_is_hidden_from_unapproved_senders() {
         let bob = Device::register(&cluster, 0, "bob").await;
         let call = async |node: usize| {
             let (sender, recipient) = (alice.id.clone(), bob.id.clone());
-            let frame = EphemeralFrame { sender, recipient, payload: vec![7].into() };
+            let frame = EphemeralFrame {
+                sender,
+                recipient,
+                payload: vec![7].into(),
+                network: Default::default(),
+            };
             // Each node caches for at most 1 s whether Bob is online. Wait until the cached value
             // has expired, so that the node uses his current state.
             tokio::time::sleep(Duration::from_millis(1500)).await;

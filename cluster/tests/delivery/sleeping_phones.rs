@@ -62,7 +62,12 @@ impl World {
         text: &str,
     ) -> EphemeralOutcome {
         let payload = text.to_owned().into();
-        let frame = EphemeralFrame { sender: from.id.clone(), recipient: to.id.clone(), payload };
+        let frame = EphemeralFrame {
+            sender: from.id.clone(),
+            recipient: to.id.clone(),
+            payload,
+            network: Default::default(),
+        };
         self.cluster.relay(0).send_call_signal(frame, kind, deadline()).await.unwrap()
     }
 

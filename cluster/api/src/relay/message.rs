@@ -131,6 +131,8 @@ pub enum AckItem {
 pub struct EphemeralFrame {
     /// The device that sent the frame. It has already been authenticated.
     pub sender: DeviceId,
+    /// The sender's network, to which a held call offer is charged.
+    pub network: NetworkId,
     /// The recipient device.
     pub recipient: DeviceId,
     /// The frame as encoded by the frontend. The cluster does not interpret it.

@@ -6,7 +6,9 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use heliograph_cluster_api::{EphemeralFrame, EphemeralOutcome, RelayError, SignalKind, work};
+use heliograph_cluster_api::{
+    EphemeralFrame, EphemeralOutcome, RelayError, SignalKind, storage::NetworkId, work,
+};
 use heliograph_tasks::Supervisor;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -34,6 +36,8 @@ pub(crate) struct SendSignal {
     pub(crate) mailbox: MailboxKey,
     /// Keyed hash of the sender's device id.
     pub(crate) sender: u64,
+    /// The sender's network.
+    pub(crate) network: NetworkId,
     /// The signal's role in the call.
     pub(crate) kind: SignalKind,
     /// The frame as encoded by the frontend.
@@ -49,7 +53,8 @@ impl ShardRequest for SendSignal {
     }
 
     async fn handle(self, leader: &Leader, _: Call) -> LeaderResult<Self::Response> {
-        leader.calls.forward(self.id, (self.mailbox, self.sender), self.kind, self.payload)
+        let key = (self.mailbox, self.sender);
+        leader.calls.forward(self.id, key, self.network, self.kind, self.payload)
     }
 }
 
@@ -140,7 +145,7 @@ impl CallSignals {
             confirm.spawn(&self.router, &self.tasks);
         }
         let (id, payload) = (self.router.random(), frame.payload.clone());
-        let request = SendSignal { id, mailbox, sender, kind, payload };
+        let request = SendSignal { id, mailbox, sender, network: frame.network, kind, payload };
 
         let pair = (mailbox, sender);
         let lock = Arc::clone(self.locks.lock().entry(pair).or_default());

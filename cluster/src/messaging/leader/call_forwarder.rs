@@ -4,7 +4,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
-use heliograph_cluster_api::{EphemeralOutcome, SignalKind};
+use heliograph_cluster_api::{EphemeralOutcome, SignalKind, storage::NetworkId};
 use heliograph_transport::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -53,6 +53,7 @@ impl CallForwarder {
         &self,
         id: u64,
         key @ (mailbox, sender): CallKey,
+        network: NetworkId,
         kind: SignalKind,
         payload: Bytes,
     ) -> LeaderResult<EphemeralOutcome> {
@@ -75,7 +76,7 @@ impl CallForwarder {
         };
         let is_held = match kind {
             SignalKind::Offer if access.is_approved => {
-                state.held.offer(key, &payload, !connections.is_empty(), now)
+                state.held.offer(key, network, &payload, !connections.is_empty(), now)
             }
             SignalKind::Other if access.is_approved => state.held.append(&key, &payload, now),
             _ => {

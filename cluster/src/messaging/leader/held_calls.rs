@@ -10,7 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use heliograph_cache::{TableMetrics, TableSpec};
-use heliograph_cluster_api::CALL_OFFER_TTL;
+use heliograph_cluster_api::{CALL_OFFER_TTL, storage::NetworkId};
 use smart_default::SmartDefault;
 use tokio::time::Instant;
 
@@ -29,6 +29,9 @@ const MAX_CALL_BYTES: usize = 64 * 1024;
 /// Size of all held signals on a node, which is enough for 500 typical calls per GiB of memory.
 const HELD_CALLS: TableSpec =
     TableSpec { name: "held_calls", memory_divisor: 64, entry_bytes: 32 * 1024 };
+/// One network's signals may use the free space divided by this number. One network therefore gets
+/// 20% of the table, and it takes about 25 networks to leave no space for a video offer.
+const NETWORK_SHARE_DIVISOR: usize = 4;
 /// Size that is added to each signal, so that the size limits also limit the number of signals.
 const SIGNAL_OVERHEAD_BYTES: usize = 512;
 /// Maximum number of connections for which a call remembers what they have received.
@@ -38,6 +41,8 @@ const MAX_CURSORS: usize = 64;
 pub(super) type CallKey = (MailboxKey, u64);
 
 struct HeldCall {
+    /// The caller's network.
+    network: NetworkId,
     /// The offer, and then the caller's later signals.
     signals: Vec<Bytes>,
     bytes: usize,
@@ -61,6 +66,7 @@ pub(super) struct HeldCalls {
     /// The time at which each call expires or may need a push notification.
     timers: BTreeSet<(Instant, CallKey)>,
     bytes: usize,
+    network_bytes: BTreeMap<NetworkId, usize>,
     #[default(TableMetrics::new(HELD_CALLS.name, HELD_CALLS.capacity()))]
     metrics: TableMetrics,
 }
@@ -70,6 +76,7 @@ impl HeldCalls {
     pub(super) fn offer(
         &mut self,
         key: CallKey,
+        network: NetworkId,
         offer: &Bytes,
         is_connected: bool,
         now: Instant,
@@ -82,6 +89,7 @@ impl HeldCalls {
         let push_at = if is_connected { now + CONFIRM_TIMEOUT } else { now };
         let (push_at, expires_at) = (push_at.max(repeat_at), now + CALL_OFFER_TTL);
         let call = HeldCall {
+            network,
             signals: Vec::new(),
             bytes: 0,
             expires_at,
@@ -104,15 +112,18 @@ impl HeldCalls {
     pub(super) fn append(&mut self, key: &CallKey, signal: &Bytes, now: Instant) -> bool {
         let Some(call) = self.calls.get_mut(key) else { return false };
         let bytes = signal.len() + SIGNAL_OVERHEAD_BYTES;
+        let network_bytes = self.network_bytes.get(&call.network).unwrap_or(&0) + bytes;
+        let free = (self.metrics.capacity() * HELD_CALLS.entry_bytes).saturating_sub(self.bytes);
         if call.expires_at <= now
             || call.bytes + bytes > MAX_CALL_BYTES
-            || self.bytes + bytes > self.metrics.capacity() * HELD_CALLS.entry_bytes
+            || network_bytes > free / NETWORK_SHARE_DIVISOR
         {
             return false;
         }
         // Copy the signal, because it may be a slice that keeps a much larger buffer alive.
         call.signals.push(Bytes::copy_from_slice(signal));
         call.bytes += bytes;
+        self.network_bytes.insert(call.network, network_bytes);
         self.set_bytes(self.bytes + bytes);
         true
     }
@@ -160,6 +171,10 @@ impl HeldCalls {
     pub(super) fn remove(&mut self, key: &CallKey) {
         let Some(call) = self.calls.remove(key) else { return };
         self.timers.remove(&(call.timer, *key));
+        match self.network_bytes.get_mut(&call.network) {
+            Some(bytes) if *bytes > call.bytes => *bytes -= call.bytes,
+            _ => _ = self.network_bytes.remove(&call.network),
+        }
         self.set_bytes(self.bytes - call.bytes);
     }
 
@@ -215,6 +230,7 @@ mod tests {
 
     const PHONE: MailboxKey = MailboxKey([1; 16]);
     const CALL: CallKey = (PHONE, 7);
+    const HOME: NetworkId = NetworkId(1);
     static OFFER: Bytes = Bytes::from_static(b"offer");
 
     #[test]
@@ -223,26 +239,27 @@ mod tests {
         let mut pushes = 0;
         for second in 0..30 {
             let now = start + Duration::from_secs(second);
-            assert!(calls.offer(CALL, &OFFER, false, now));
+            assert!(calls.offer(CALL, HOME, &OFFER, false, now));
             pushes += calls.tick(now).len();
         }
         assert_eq!(pushes, 3);
     }
 
     #[test]
-    fn flood_leaves_space_for_other_callers() {
+    fn flood_leaves_space_for_other_networks() {
         let (mut calls, now) = (HeldCalls::default(), Instant::now());
         let largest = Bytes::from(vec![0; MAX_CALL_BYTES - SIGNAL_OVERHEAD_BYTES]);
         for device in 0..2000_u128 {
-            calls.offer((MailboxKey(device.to_be_bytes()), 8), &largest, false, now);
+            calls.offer((MailboxKey(device.to_be_bytes()), 8), NetworkId(2), &largest, false, now);
         }
-        assert!(calls.offer(CALL, &largest, false, now));
+        assert!(calls.offer(CALL, HOME, &largest, false, now));
     }
 
     #[test]
     fn memory_is_limited_per_call_device_and_node() {
         let (mut calls, now) = (HeldCalls::default(), Instant::now());
-        let held = (0..100).filter(|caller| calls.offer((PHONE, *caller), &OFFER, false, now));
+        let held =
+            (0..100).filter(|caller| calls.offer((PHONE, *caller), HOME, &OFFER, false, now));
         assert_eq!(held.count(), MAX_CALLS_PER_DEVICE);
         let appended = (0..1000).filter(|_| calls.append(&(PHONE, 0), &Bytes::new(), now));
         assert_eq!(appended.count(), MAX_CALL_BYTES / SIGNAL_OVERHEAD_BYTES - 2);
@@ -250,10 +267,18 @@ mod tests {
         calls.remove_devices(|_| true);
         let largest = Bytes::from(vec![0; MAX_CALL_BYTES - SIGNAL_OVERHEAD_BYTES]);
         let held = (0..2000_u128).filter(|device| {
-            calls.offer((MailboxKey(device.to_be_bytes()), 7), &largest, false, now)
+            calls.offer(
+                (MailboxKey(device.to_be_bytes()), 7),
+                NetworkId(*device as u64),
+                &largest,
+                false,
+                now,
+            )
         });
-        assert_eq!(held.count(), HELD_CALLS.capacity() * HELD_CALLS.entry_bytes / MAX_CALL_BYTES);
+        let max_calls = HELD_CALLS.capacity() * HELD_CALLS.entry_bytes / MAX_CALL_BYTES;
+        assert_eq!(held.count(), max_calls + 1 - NETWORK_SHARE_DIVISOR);
         assert!(calls.tick(now + CALL_OFFER_TTL).is_empty());
         assert_eq!((calls.calls.len(), calls.timers.len(), calls.bytes), (0, 0, 0));
+        assert!(calls.network_bytes.is_empty());
     }
 }

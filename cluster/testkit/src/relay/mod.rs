@@ -374,7 +374,7 @@ impl State {
     /// Holds or discards call signals. Returns `true` if the signal is held for a device that push
     /// notifications can wake.
     fn hold_signal(&mut self, frame: &EphemeralFrame, kind: SignalKind) -> bool {
-        let EphemeralFrame { sender, recipient, payload } = frame;
+        let EphemeralFrame { sender, recipient, payload, .. } = frame;
         self.mailbox(sender).held_signals.retain(|(caller, _)| caller != recipient);
         let is_offline = self.sessions(recipient).is_empty();
         let mailbox = self.mailbox(recipient);
@@ -850,7 +850,7 @@ impl Messaging for InMemoryRelay {
     }
 
     fn send_ephemeral(&self, frame: EphemeralFrame, _: Instant) -> Reply<'_, EphemeralOutcome> {
-        let EphemeralFrame { sender, recipient, payload } = frame;
+        let EphemeralFrame { sender, recipient, payload, .. } = frame;
         self.faulty_call(|state| {
             let sessions = state.sessions(&recipient);
             let push = |session: &&Arc<FakeSession>| {

@@ -182,7 +182,12 @@ async fn ephemeral_frame_reveals_presence_only_to_contacts(services: &Services) 
     }
     let send = async |from: &str| {
         let payload = from.to_owned().into();
-        let frame = EphemeralFrame { sender: id(from), recipient: id("bob"), payload };
+        let frame = EphemeralFrame {
+            sender: id(from),
+            recipient: id("bob"),
+            payload,
+            network: Default::default(),
+        };
         services.relay.send_ephemeral(frame, deadline()).await.unwrap()
     };
     assert_eq!(send("alice").await, EphemeralOutcome::Unavailable);
@@ -206,7 +211,12 @@ async fn contacts_offer_is_held_until_hang_up(services: &Services) {
     sleep(secs(5)).await;
     let send = async |from: &str, kind| {
         let payload = from.to_owned().into();
-        let frame = EphemeralFrame { sender: id(from), recipient: id("bob"), payload };
+        let frame = EphemeralFrame {
+            sender: id(from),
+            recipient: id("bob"),
+            payload,
+            network: Default::default(),
+        };
         services.relay.send_call_signal(frame, kind, deadline()).await.unwrap()
     };
     assert_eq!(send("alice", SignalKind::Offer).await, EphemeralOutcome::Unavailable);

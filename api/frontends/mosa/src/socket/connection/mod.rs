@@ -425,8 +425,8 @@ impl ConnectionActor {
         let attached_sender = self.attached_sender(object)?;
         self.check_rate_limit(attached_sender.as_ref())?;
         let recipient = object.device_id("recipient_id").map_err(|error| vec![error])?;
-        let attached_sender =
-            attached_sender.map(|attached_sender| attached_sender.attached.device().clone());
+        let attached = attached_sender.map(|attached_sender| attached_sender.attached);
+        let attached_sender = attached.as_ref().map(|attached| attached.device().clone());
         if !self.service.gateway.relay.settings().ephemeral_frames {
             // The operator has disabled real-time frames. A voice or video call sends about 50 of
             // them per second, so report the error only once per second.
@@ -435,13 +435,14 @@ impl ConnectionActor {
                 false => Ok(()),
             };
         }
-        let sender = attached_sender.as_ref().unwrap_or(&self.principal.device);
-        let mut payload = frames::ephemeral(object, sender);
+        let sender = attached.as_ref().map_or(&self.principal, |attached| &attached.principal);
+        let mut payload = frames::ephemeral(object, &sender.device);
         if signal == Some(SignalKind::Offer) {
             payload = signals::with_expiry(&payload, self.service.gateway.now_ms());
         }
         let frame = EphemeralFrame {
-            sender: sender.clone(),
+            sender: sender.device.clone(),
+            network: sender.network,
             recipient: recipient.clone(),
             payload: payload.into(),
         };
