@@ -11,8 +11,7 @@ use tokio::time::Instant;
 use crate::{
     ShardHandle,
     machine::{
-        ContactsChange, DeviceOwnership, DeviceRow, LedgerAccount, UpdateContacts, UsageTotals,
-        queries,
+        ContactsChange, DeviceRow, LedgerAccount, UpdateContacts, UsageTotals, queries,
         typed::{self, TypedCommand},
     },
     messaging::{
@@ -270,7 +269,7 @@ fn device_info(
         registration_id: RegistrationId(row.registered_ms),
         api_keys: u32::try_from(row.key_ids.len()).unwrap_or(u32::MAX),
         is_unused: row.ownership.is_unused(),
-        is_banned: row.ownership == DeviceOwnership::Banned,
+        is_banned: row.ownership.is_banned(),
         is_connected: !leader.leases.lock().subscribed_nodes(mailbox).is_empty(),
         messages: counts.queues.iter().map(|queue| queue.count).sum(),
         bytes: counts.bytes,
@@ -300,7 +299,7 @@ pub(super) async fn purge(
         let mut after = None;
         loop {
             let page = shard.read(|rows| {
-                let is_banned = |device: DeviceRow| device.ownership == DeviceOwnership::Banned;
+                let is_banned = |device: DeviceRow| device.ownership.is_banned();
                 if matches!(selection, Purge::AllWhileBanned)
                     && !queries::device(rows, &mailbox)?.is_some_and(is_banned)
                 {

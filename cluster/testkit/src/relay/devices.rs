@@ -253,10 +253,11 @@ impl Devices {
     pub(super) fn ban(&mut self, id: &DeviceId) {
         self.revoke_all_keys(id);
         let device = self.all.entry(id.clone()).or_insert_with(|| Device::new(NO_OWNER, false));
-        let Device { public_key, registered_ms, .. } = *device;
+        let Device { public_key, registered_ms, is_proven, .. } = *device;
         *device = Device {
             public_key,
             registered_ms,
+            is_proven,
             is_used: true,
             is_banned: true,
             ..Device::default()

@@ -9,7 +9,7 @@ use crate::machine::{
     mailbox::cache,
     quota::ledger::Ledger,
     row_cost,
-    rows::{self, DeviceOwnership, DeviceRow, layout},
+    rows::{self, DeviceRow, layout},
 };
 
 /// Approximate size of a device's mailbox row and of the maximum number of API keys, in bytes.
@@ -49,10 +49,10 @@ pub(crate) fn charge_device(
         .map(|network| StorageOwner::device(network, &device.device));
     ledger.update_row_charges(ctx.rows, &key, |previous| {
         let payer = new_owner.map(Into::into).or(previous.first().map(|charge| charge.payer))?;
-        Some(vec![match device.ownership {
+        Some(vec![match device.ownership.is_banned() {
             // A ban returns the device's share to the other users of its network.
-            DeviceOwnership::Banned => Charge::new(payer, 0),
-            _ => Charge { is_device: true, ..Charge::new(payer, cost) },
+            true => Charge::new(payer, 0),
+            false => Charge { is_device: true, ..Charge::new(payer, cost) },
         }])
     })
 }

@@ -10,7 +10,7 @@ use crate::machine::{
     CommandOutcome, RecoveryCommand, RecoveryProofHash, Register, SetRecoveryCode, ShardConfig,
     apply_context::ApplyContext,
     devices::{api_keys, registration},
-    rows::{self, DeviceOwnership, DeviceRow, layout},
+    rows::{self, DeviceRow, layout},
 };
 
 /// Sets or redeems a recovery code. Applying the same command twice has no further effect.
@@ -23,7 +23,7 @@ pub(crate) fn apply(
     let Some(device) = rows::read_device(ctx.rows, &command.mailbox())? else {
         return Ok(CommandOutcome::RecoveryInvalid);
     };
-    if device.ownership == DeviceOwnership::Banned {
+    if device.ownership.is_banned() {
         return Ok(CommandOutcome::Banned);
     }
     match command {

@@ -32,7 +32,7 @@ pub(crate) fn register(
             && existing.is_some_and(|device| device.public_key == register.public_key);
         return Ok(if is_retry { CommandOutcome::Registered } else { CommandOutcome::KeyIdTaken });
     }
-    if existing.as_ref().is_some_and(|device| device.ownership == DeviceOwnership::Banned) {
+    if existing.as_ref().is_some_and(|device| device.ownership.is_banned()) {
         return Ok(CommandOutcome::Banned);
     }
     if let Some(key_id) = register.proving_key_id
@@ -124,7 +124,7 @@ pub(crate) fn release(
     now_ms: u64,
 ) -> Result<CommandOutcome, storage::Error> {
     let existing = rows::read_device(ctx.rows, mailbox)?;
-    if existing.as_ref().is_some_and(|existing| existing.ownership == DeviceOwnership::Banned) {
+    if existing.as_ref().is_some_and(|existing| existing.ownership.is_banned()) {
         return Ok(CommandOutcome::Banned);
     }
     if *requested_ms == 0 {
@@ -200,8 +200,7 @@ pub(crate) fn ban(
     now_ms: u64,
 ) -> Result<CommandOutcome, storage::Error> {
     let existing = rows::read_device(ctx.rows, mailbox)?;
-    let was_banned =
-        existing.as_ref().is_some_and(|existing| existing.ownership == DeviceOwnership::Banned);
+    let was_banned = existing.as_ref().is_some_and(|existing| existing.ownership.is_banned());
     let none_revoked = CommandOutcome::KeysRevoked { key_ids: Vec::new() };
     if was_banned == *is_banned {
         return Ok(none_revoked);
@@ -222,7 +221,10 @@ pub(crate) fn ban(
         // again.
         match existing.filter(|existing| existing.public_key != [0; 32]) {
             Some(mut existing) => {
-                existing.ownership = DeviceOwnership::UsedUnproven;
+                existing.ownership = match existing.ownership {
+                    DeviceOwnership::BannedProven => DeviceOwnership::Established,
+                    _ => DeviceOwnership::UsedUnproven,
+                };
                 rows::write_device(ctx.rows, mailbox, &existing);
             }
             None => ctx.rows.delete(&layout::device(mailbox)),
@@ -231,7 +233,10 @@ pub(crate) fn ban(
     }
     let mut existing = existing.unwrap_or_else(|| unused_device_row(device, [0; 32], now_ms));
     let key_ids = revoke_all(ctx, mailbox, &mut existing);
-    existing.ownership = DeviceOwnership::Banned;
+    existing.ownership = match existing.proven_key() {
+        Some(_) => DeviceOwnership::BannedProven,
+        None => DeviceOwnership::Banned,
+    };
     existing.recovery = RecoveryCodes::default();
     rows::write_device(ctx.rows, mailbox, &existing);
     Ok(CommandOutcome::KeysRevoked { key_ids })

@@ -61,7 +61,7 @@ impl DeviceRow {
     /// Returns the number that takes the place of a key id in the sessions of the device's gateways.
     /// It changes with every revocation. Returns `None` if the device is banned.
     pub fn delegation_id(&self) -> Option<u64> {
-        (self.ownership != DeviceOwnership::Banned).then_some(self.not_before_ms)
+        (!self.ownership.is_banned()).then_some(self.not_before_ms)
     }
 
     /// Returns the public key, if the device has signed a registration with it.
@@ -108,16 +108,23 @@ pub enum DeviceOwnership {
     UsedUnproven = 3,
     /// An operator banned the device id, so it cannot be registered.
     Banned = 4,
+    /// An operator banned the device after its owner had signed a registration.
+    BannedProven = 5,
 }
 
 impl DeviceOwnership {
+    /// Returns `true` if an operator has banned the device id.
+    pub fn is_banned(self) -> bool {
+        matches!(self, Self::Banned | Self::BannedProven)
+    }
+
     /// Returns `true` if this ownership state means that the device has not used any API key yet.
     pub fn is_unused(self) -> bool {
         matches!(self, Self::Claimed | Self::Proven)
     }
 }
 
-impl_byte_code!(DeviceOwnership, "the code for a device's ownership state must be between 0 and 4");
+impl_byte_code!(DeviceOwnership, "the code for a device's ownership state must be between 0 and 5");
 
 /// A stored API key. The row's storage key consists of the slot (key space partition) of the device
 /// and the id of the API key.
