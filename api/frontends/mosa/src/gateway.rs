@@ -36,8 +36,9 @@ pub(crate) struct Gateway {
     pub(crate) env: Env,
     pub(crate) drain: Arc<DrainController>,
     pub(crate) bandwidth: Arc<DeviceBandwidth>,
-    /// Rate limiter for the requests of each device.
-    pub(crate) requests: RateLimiter<DeviceId>,
+    /// Rate limiter for the requests of each device. The flag marks the frames that gateways send
+    /// for the device. They count separately, so that a gateway cannot delay its own revocation.
+    pub(crate) requests: RateLimiter<(DeviceId, bool)>,
     /// Rate limiter for the registration requests of each IP address.
     pub(crate) registrations: RateLimiter<ClientAddr>,
     /// Rate limiter for the takeover requests of each IP address.

@@ -88,7 +88,7 @@ impl Gateway {
     ) -> Result<Principal, Problem> {
         let principal = self.relay.authenticate(&bearer_token(headers)?, self.deadline()).await?;
         cpu::identify(&principal.device);
-        let rate_limit = self.consume_rate_limit(&principal.device);
+        let rate_limit = self.consume_rate_limit(&principal.device, false);
         rate_limit.write_headers(&mut client.response_headers());
         rate_limit.check()?;
         storage::identify_client(principal.storage_owner());
@@ -110,14 +110,16 @@ impl Gateway {
         }
         let rate: Rate = self.relay.settings().as_ref().into();
         let count = (items.len().saturating_sub(1) as u32).min(rate.burst / 2);
-        let rate_limit = self.requests.acquire_many(device, count, rate, Instant::now());
+        let key = (device.clone(), false);
+        let rate_limit = self.requests.acquire_many(&key, count, rate, Instant::now());
         rate_limit.write_headers(&mut client.response_headers());
         rate_limit.check()
     }
 
     /// Counts one request against the device's rate limit.
-    pub(crate) fn consume_rate_limit(&self, device: &DeviceId) -> RateLimitStatus {
-        self.requests.acquire(device, self.relay.settings().as_ref().into(), Instant::now())
+    pub(crate) fn consume_rate_limit(&self, device: &DeviceId, attached: bool) -> RateLimitStatus {
+        let key = (device.clone(), attached);
+        self.requests.acquire(&key, self.relay.settings().as_ref().into(), Instant::now())
     }
 }
 

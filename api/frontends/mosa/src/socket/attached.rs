@@ -221,8 +221,11 @@ impl AttachedDevices {
         position: (Priority, u64),
     ) -> Result<(), MemoryExhausted> {
         let Some(state) = self.devices.get_mut(attached.device()) else { return Ok(()) };
-        self.reservation.try_grow(UNACKED_ENTRY_BYTES)?;
-        state.unacked += 1;
+        // The session eventually forgets messages that expire or are acknowledged elsewhere.
+        if state.unacked < state.attachment.session.tracked_count() {
+            self.reservation.try_grow(UNACKED_ENTRY_BYTES)?;
+            state.unacked += 1;
+        }
         self.unwritten.push((Arc::downgrade(&state.attachment.session), position));
         Ok(())
     }

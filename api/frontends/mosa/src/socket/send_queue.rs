@@ -52,8 +52,7 @@ pub(super) enum ConnectionMessage {
 }
 
 /// An item from the send queue, with the device on the shared connection that will receive it. The
-/// device is `None` in two cases: the item goes to the device that opened the connection, or the
-/// item is a real-time frame.
+/// device is `None` if the item goes to the device that opened the connection.
 type AddressedItem = (Option<Arc<AttachedDevice>>, ConnectionMessage);
 
 impl ConnectionMessage {
@@ -149,9 +148,9 @@ impl FairQueue {
         if !self.last_was_ephemeral {
             return self.pop_stored();
         }
-        let (_, frame) = pop_and_shrink(&mut self.ephemeral)?;
+        let (attached, frame) = pop_and_shrink(&mut self.ephemeral)?;
         self.ephemeral_bytes -= frame.len();
-        Some((None, ConnectionMessage::Ephemeral(frame)))
+        Some((attached, ConnectionMessage::Ephemeral(frame)))
     }
 
     fn pop_stored(&mut self) -> Option<AddressedItem> {

@@ -374,7 +374,7 @@ impl ConnectionActor {
     fn check_rate_limit(&self, attached_sender: Option<&Attachment>) -> Result<(), Problem> {
         let device = attached_sender
             .map_or(&self.principal.device, |attached_sender| attached_sender.attached.device());
-        self.service.gateway.consume_rate_limit(device).check()
+        self.service.gateway.consume_rate_limit(device, attached_sender.is_some()).check()
     }
 
     fn on_message(
