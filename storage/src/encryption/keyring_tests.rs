@@ -280,6 +280,18 @@ fn replacing_wrapping_key_survives_power_loss_after_each_write() {
 }
 
 #[test]
+fn unfinished_key_file_is_deleted_but_other_files_are_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    drop(Keyring::open(dir.path(), entropy(1), 5).unwrap());
+    let paths = ["00000fff.key.new", "wrapping.key.new"].map(|name| dir.path().join(name));
+    for path in &paths {
+        std::fs::write(path, "key").unwrap();
+    }
+    drop(Keyring::open(dir.path(), entropy(2), 6).unwrap());
+    assert_eq!(paths.map(|path| path.exists()), [false, true]);
+}
+
+#[test]
 fn lost_key_files_are_written_again_unless_they_were_destroyed() {
     let dir = tempfile::tempdir().unwrap();
     let path = |id: u32| dir.path().join(format!("{id:08x}.key"));

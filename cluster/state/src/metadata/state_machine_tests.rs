@@ -222,6 +222,17 @@ fn corrupt_replica_reseeds_unless_majority_would_be_lost() {
 }
 
 #[test]
+fn second_replica_of_a_growing_group_can_be_reseeded_but_not_replaced() {
+    let mut harness = Harness::new();
+    assert_eq!(harness.apply(set_target(&[A], 0)), O::Done);
+    assert_eq!(harness.apply(C::Settled { group: SHARD, version: 1 }), O::Done);
+    assert_eq!(harness.apply(set_target(&[A, B], 1)), O::Done);
+    let replace = C::Replace { node: B, token_hash: TOKEN };
+    assert_eq!(harness.apply(replace), O::WouldLoseMajority(SHARD));
+    assert_eq!(harness.apply(C::Reseed { node: B, group: SHARD, incarnation: 2 }), O::Done);
+}
+
+#[test]
 fn replacing_node_reseeds_all_its_replicas() {
     let mut harness = Harness::with_node_d();
     assert_eq!(harness.apply(C::Replace { node: B, token_hash: TOKEN }), O::Done);

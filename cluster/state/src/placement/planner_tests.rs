@@ -160,6 +160,29 @@ fn move_is_reverted_when_destination_is_lost_or_leaving() {
 }
 
 #[test]
+fn unfinished_move_yields_to_a_repair_but_a_repair_is_not_canceled() {
+    for status in [PlacementStatus::Lost, PlacementStatus::Leaving] {
+        let mut view = view(&["a"; 5], &[&[1, 2, 3]]);
+        let (target, reason) = ([1, 2, 4].map(NodeId).to_vec(), MoveReason::BalanceReplicas);
+        view.apply_step(&PlacementStep { group: GroupId(1), target, reason });
+        // The planner sees a node that is low on space as cordoned and not live.
+        view.set_status(4, PlacementStatus::Cordoned);
+        view.nodes[3].is_live = false;
+        assert_eq!(plan(&view, PlannerLimits::REPAIRS_ONLY), []);
+
+        view.set_status(2, status);
+        for expected in [[1, 2, 3], [1, 3, 5]] {
+            let steps = plan(&view, PlannerLimits::REPAIRS_ONLY);
+            assert_eq!(Vec::from_iter(steps.iter().map(ids)), [expected], "{status:?}");
+            view.apply_step(&steps[0]);
+        }
+        assert_eq!(plan(&view, PlannerLimits::UNLIMITED), []);
+        view.set_status(1, PlacementStatus::Leaving);
+        assert_eq!(plan(&view, PlannerLimits::UNLIMITED), [], "the repair must continue");
+    }
+}
+
+#[test]
 fn leaving_node_with_unfinished_reseed_is_replaced() {
     let mut view = view(&["a"; 4], &[&[1, 2, 3]]);
     (view.groups[0].joining, view.groups[0].is_settled) = (vec![NodeId(3)], false);

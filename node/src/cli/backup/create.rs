@@ -410,6 +410,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn cleanup_of_scratch_directory_keeps_backups_of_the_operator() {
+        let scratch = tempfile::tempdir().unwrap();
+        let backup = scratch.path().join("heliograph-backup-monday");
+        std::fs::create_dir(&backup).unwrap();
+        std::fs::write(backup.join(directory::OWNER_FILE), "a").unwrap();
+        retention::remove_staged(scratch.path(), STAGING_PREFIX);
+        assert!(backup.exists());
+    }
+
+    #[test]
     fn first_and_last_chunk_are_requested_alone() {
         let offsets = |start, bytes, total| Vec::from_iter(next_offsets(start, bytes, total));
         assert_eq!(offsets(0, None, 45), [0]);
