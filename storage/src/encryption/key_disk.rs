@@ -31,8 +31,8 @@ use crate::{
 };
 
 const SUFFIX: &str = ".key";
-/// Suffix of a key file that is not yet durable. Such a key has never encrypted any data.
-const TEMP_SUFFIX: &str = ".key.new";
+/// Extra suffix of a key file that is not yet durable. Such a key has never encrypted any data.
+const TEMP_SUFFIX: &str = ".new";
 /// Name of the lock file that prevents two nodes from sharing a key directory.
 const LOCK_FILE: &str = "lock";
 /// Maximum bytes read from a key file. Valid files are under 100 bytes, and a large stray file must
@@ -258,7 +258,7 @@ impl KeyDisk for KeyDir {
             let entry = entry?;
             let (path, name) = (entry.path(), entry.file_name());
             let Some(name) = name.to_str() else { continue };
-            if name.ends_with(TEMP_SUFFIX) {
+            if name.strip_suffix(TEMP_SUFFIX).and_then(key_id).is_some() {
                 fs::remove_file(&path).map_err(|source| io_error("remove", &path, source))?;
                 continue;
             }

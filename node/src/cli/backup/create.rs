@@ -45,8 +45,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of chunks that are requested at a time. A snapshot may be in another region, and
 /// 4 chunks of 2 MiB allow 53 MiB/s at a round-trip time of 150 ms.
 const MAX_CONCURRENT_CHUNKS: usize = 4;
-/// Start of the name of the directory that holds a backup until it is uploaded.
-const STAGING_PREFIX: &str = "heliograph-backup-";
+/// Start of the name of the directory that holds a backup until it is uploaded. Later backups
+/// delete such directories, so this must be a name that no operator chooses.
+const STAGING_PREFIX: &str = ".heliograph-staging-";
 
 /// Runs `heliograph backup`.
 pub(super) fn run(args: &CreateArgs) -> Result<(), ExitError> {
