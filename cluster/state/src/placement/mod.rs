@@ -9,7 +9,7 @@
 //! - A group's target is in the order of the leader zones, and the first of these zones have a
 //!   replica. The order does not depend on which nodes are live.
 //! - A group that is still moving is left alone, unless its destination node is lost, leaving
-//!   or in a zone that stays down.
+//!   or in a zone that stays down, or unless an optional move delays a repair.
 //! - A step changes one replica, replaces at most a minority of the voters, and keeps a live
 //!   majority.
 //! - Every step improves the placement, so planning terminates and a balanced cluster needs no

@@ -21,7 +21,7 @@ impl PlannerState<'_> {
         let is_blocked = || group.joining.iter().any(|node| !self.nodes[*node].is_usable());
         let change = match group.is_settled || is_blocked() {
             true => self.needed_change(group)?,
-            false => self.avoid_awaited_node(group)?,
+            false => self.avoid_awaited_node(group).or_else(|| self.yield_to_repair(group))?,
         };
         self.is_safe(group, &change.0).then_some(change)
     }
@@ -37,6 +37,19 @@ impl PlannerState<'_> {
         }
         let previous = group.voters.iter().copied().find(|voter| !group.target.contains(voter));
         Some((self.swap_replica(&group.target, Some(node), previous), MoveReason::Replace))
+    }
+
+    /// Cancels a move away from a healthy node if another replica needs a repair. The move may
+    /// never finish, for example because its destination has too little disk space.
+    ///
+    /// This cannot repeat: a repair never moves a healthy replica, and no other move starts while
+    /// the group needs a repair.
+    fn yield_to_repair(&self, group: &PlannerGroup) -> Option<Change> {
+        let new = group.target.iter().copied().find(|node| !group.voters.contains(node))?;
+        let old = group.voters.iter().copied().find(|node| !group.target.contains(node))?;
+        let needs_repair = group.target.iter().any(|node| !self.nodes[*node].is_usable());
+        (needs_repair && self.nodes[old].is_usable() && self.nodes[old].is_live)
+            .then(|| (self.swap_replica(&group.target, Some(new), Some(old)), MoveReason::Replace))
     }
 
     fn needed_change(&self, group: &PlannerGroup) -> Option<Change> {
