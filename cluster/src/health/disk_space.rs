@@ -29,6 +29,8 @@ const LOG_INODES: u64 = 16;
 const MIN_FREE_INODES: (u64, u64) = (256, 4096);
 /// Time for which a refused write is reported. It covers the usual interval between two scrapes.
 const REFUSAL_REPORT_TIME: Duration = Duration::from_secs(30);
+/// Time for which a blocked replica keeps the node low on space. It covers three of its retries.
+const BLOCKED_TIME: Duration = Duration::from_secs(15);
 
 /// The purpose of a write, which decides how much space the write must leave free.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,6 +102,7 @@ struct Accounts {
     finished: Writes,
     is_low: bool,
     refused_at: Option<Instant>,
+    blocked_at: Option<Instant>,
 }
 
 impl Accounts {
@@ -168,7 +171,8 @@ impl DiskSpace {
         // Leaving the low state takes 10% more, so that leaderships do not move back and forth.
         let threshold = |min: u64| if accounts.is_low { min + min / 10 } else { min };
         let is_low = accounts.spare_bytes() < threshold(reserves.min_free_bytes)
-            || accounts.free_inodes() < threshold(accounts.min_free_inodes());
+            || accounts.free_inodes() < threshold(accounts.min_free_inodes())
+            || accounts.blocked_at.is_some_and(|at| at.elapsed() < BLOCKED_TIME);
         accounts.is_low = is_low;
     }
 
@@ -190,7 +194,8 @@ impl DiskSpace {
         (accounts.available_bytes().min(inode_bytes.unwrap_or(u64::MAX)), capacity)
     }
 
-    /// Returns `true` if the last measurement left no bytes or no inodes for clients.
+    /// Returns `true` if the last measurement left no bytes or no inodes for clients, or found a
+    /// blocked replica.
     pub(crate) fn is_low(&self) -> bool {
         self.0.lock().is_low
     }
@@ -253,6 +258,12 @@ impl DiskSpace {
     /// Records that a write was refused for lack of space, which raises the `disk-space` alarm.
     pub(crate) fn record_refusal(&self) {
         self.0.lock().refused_at = Some(Instant::now());
+    }
+
+    /// Records that a replica cannot apply its log for lack of space. The node then counts as low
+    /// on space, so that it gives up its leaderships.
+    pub(crate) fn record_blocked_replica(&self) {
+        self.0.lock().blocked_at = Some(Instant::now());
     }
 
     /// Describes the effect of the current lack of space. Returns `None` if nothing is refused.
@@ -367,6 +378,17 @@ mod tests {
         let space = measured(disk(72, 4096), &[]);
         space.record_entries(space.max_entry_bytes());
         assert_eq!(space.max_entry_bytes(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn node_is_low_on_space_while_a_replica_is_blocked() {
+        let space = DiskSpace::default();
+        space.record_blocked_replica();
+        for expected in [true, false] {
+            space.finish_measurement(Writes::default(), disk(99, 4096), &[], RESERVES);
+            assert_eq!(space.is_low(), expected);
+            tokio::time::sleep(BLOCKED_TIME).await;
+        }
     }
 
     #[test]

@@ -135,6 +135,9 @@ impl Elections {
                 return;
             }
             group.expire_leader_lease().await;
+            if self.health.disk.is_degraded() {
+                return;
+            }
             let Some(rank) = self.rank(&group, None) else { return };
             // Nodes do not start at the same moment, so even the node that campaigns first waits
             // for the delay of one rank.
@@ -292,7 +295,10 @@ impl Elections {
     /// voter.
     pub(crate) async fn transfer_if_ready(&self, group: &RaftGroup, transferee: NodeId) {
         let leadership = group.current_leadership();
-        if leadership.role != RaftRole::Leader
+        // Without disk space, an elected replica may never apply the first entry of its term.
+        let is_blocked =
+            leadership.role == RaftRole::LeaderElect && self.health.disk.is_low_on_space();
+        if (leadership.role != RaftRole::Leader && !is_blocked)
             || transferee == self.membership.local_id()
             || !self.membership.is_live_peer(transferee)
         {

@@ -296,13 +296,13 @@ impl Forker {
     }
 
     /// Copies the parent for a split that can no longer be canceled. On a full disk, this replica
-    /// of the parent waits for space, and the rest of the node keeps running.
+    /// of the parent waits until there is space, or until the split has finished without it.
     async fn copy_when_it_fits(
         &self,
         parent: &Arc<ReplicaState>,
         child: ShardId,
     ) -> io::Result<Option<Fork>> {
-        while !parent.has_uninstalled_snapshot()? {
+        while self.is_still_needed(child).await && !parent.has_uninstalled_snapshot()? {
             // Delete the data of an earlier attempt, whose space this attempt may need.
             self.replicas.drop_group(group_of(child)).await.map_err(io::Error::other)?;
             let bytes = FORK_COPIES * parent.next_snapshot_cost();
@@ -312,6 +312,7 @@ impl Forker {
                     result => return result,
                 }
             }
+            parent.disk_space().record_blocked_replica();
             sleep(RETRY_DELAY).await;
         }
         Ok(None)
@@ -354,12 +355,7 @@ impl Forker {
             tracing::warn!(shard = split.parent.0, %error, "prepared copy of the shard is unusable, copying again");
             prepared = None;
         }
-        let unprepared = async {
-            match self.is_still_needed(split.child).await {
-                true => self.copy_when_it_fits(parent, split.child).await,
-                false => Ok(None),
-            }
-        };
+        let unprepared = self.copy_when_it_fits(parent, split.child);
         let fork = if prepared.is_some() { prepared } else { unprepared.await? };
         let Some(mut fork) = fork else { return Ok(()) };
         self.link_blobs(&mut fork, parent).await?;
