@@ -333,6 +333,11 @@ impl Topology {
         member.admitted = false;
         member.storage_id = None;
         for (group, placement) in self.placements_mut() {
+            // Unlike a re-seed, this may discard a working replica. The second replica of a growing
+            // group may already be a voter, and the group would then lose its quorum.
+            if placement.target.len() == 2 && placement.target_nodes().contains(&node) {
+                return Err(MetadataOutcome::WouldLoseMajority(group));
+            }
             match reseed_replica(placement, group, node) {
                 Ok(()) | Err(MetadataOutcome::NotTargeted) => {}
                 Err(error) => return Err(error),
