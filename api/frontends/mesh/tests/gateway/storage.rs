@@ -6,9 +6,13 @@ use std::{collections::BTreeSet, sync::Arc};
 use heliograph_cluster_api::storage::StorageOwner;
 use heliograph_mesh::{MeshConfig, Plan};
 use heliograph_mesh_sim::{RadioSimConfig, Seed};
+use heliograph_mesh_wire::{Channel, NodeNum};
 use serde_json::{Value, json};
 
-use crate::support::{MeshTestNode, TestSender, TestUser, fake_cluster_with, free_addr};
+use crate::{
+    scripted_gateway::ScriptedGateway,
+    support::{MeshTestNode, TestSender, TestUser, fake_cluster_with, free_addr},
+};
 
 #[tokio::test]
 async fn throwaway_accounts_and_gateways_each_share_one_storage_account() {
@@ -32,6 +36,24 @@ async fn throwaway_accounts_and_gateways_each_share_one_storage_account() {
         let radios = heliograph_mesh_sim::start(RadioSimConfig::default(), &seed, urls).unwrap();
         first.user.wait_for_radio(radios.node_numbers()[0]).await;
         assert_eq!(accounts(), 2);
+    }
+}
+
+#[tokio::test]
+async fn gateway_with_password_is_charged_to_its_own_network() {
+    let relay = Arc::default();
+    let node = MeshTestNode::start_untrusting(&fake_cluster_with(Arc::clone(&relay)));
+    let channel = Channel::new("LongFast", &[1]).unwrap();
+    let mut users = BTreeSet::new();
+    for (number, network) in [(0xa1b2_c3d4, "00000001a1b2c3d4"), (0xa1b2_c3d5, "00000001a1b2c3d5")]
+    {
+        let password = node.add_gateway(NodeNum(number)).await;
+        let mut gateway = ScriptedGateway::log_in(&node, NodeNum(number), &password).await.unwrap();
+        gateway.hear_node_info(NodeNum(number + 0x10), &channel).await;
+        let owner = relay.row_owners().into_iter().find(|it| it.network.to_string() == network);
+        let owner = owner.expect("the gateway should have its own network");
+        assert!(!owner.has_backlog_limit());
+        assert!(users.insert(owner.user), "gateways should not share a user's quota");
     }
 }
 

@@ -427,6 +427,17 @@ mod tests {
     }
 
     #[test]
+    fn frame_inside_node_info_with_invalid_id_is_not_decoded() {
+        // The long name of node 7 is a `Rebooted` frame, and its id is not valid UTF-8.
+        let frame = b"\x94\xc3\x00\x11\x22\x0f\x08\x07\x12\x0b\
+            \x0a\x01\xff\x12\x06\x94\xc3\x00\x02\x40\x01";
+        let mut decoder = FrameDecoder::default();
+        decoder.feed(frame);
+        let payloads: Vec<_> = decode_all(&mut decoder).into_iter().map(|it| it.payload).collect();
+        assert!(matches!(payloads[..], [Some(FromRadioPayload::KnownNode(_))]), "{payloads:?}");
+    }
+
+    #[test]
     fn empty_frame_decodes_to_default_message() {
         let mut decoder = FrameDecoder::default();
         decoder.feed(&[0x94, 0xc3, 0, 0]);

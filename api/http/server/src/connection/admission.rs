@@ -306,6 +306,26 @@ mod tests {
         assert!(state.admit_request(&HeaderMap::new(), proxy).is_ok());
     }
 
+    #[tokio::test]
+    async fn ipv6_provider_behind_http_proxy_cannot_take_all_connections() {
+        let mut config = ListenerConfig::new(([127, 0, 0, 1], 0).into(), Security::Plaintext);
+        config.limits.max_connections = 64;
+        let state = ListenerState::new(&config, None, &CpuBudget::start(&Default::default()));
+        let proxy = IpAddr::from([127, 0, 0, 1]);
+        let connect = |client: &str| {
+            let mut headers = HeaderMap::new();
+            headers.insert("x-forwarded-for", client.parse().unwrap());
+            Some((state.admit(proxy, true)?, state.admit_request(&headers, proxy).ok()?))
+        };
+        let held: Vec<_> =
+            (0..64).filter_map(|network| connect(&format!("2001:db8:{network:x}::1"))).collect();
+        assert!(held.len() < 32, "one provider holds {} connections", held.len());
+        assert!(connect("2001:db9::1").is_some());
+        // The clients that the proxy does not name may use all remaining connections.
+        let unnamed: Vec<_> = (0..64).filter_map(|_| connect("unknown")).collect();
+        assert_eq!(held.len() + unnamed.len(), 64);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn long_poll_is_evicted_before_connections_are_rejected() {
         assert_eq!(
