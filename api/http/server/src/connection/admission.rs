@@ -206,13 +206,19 @@ impl ListenerState {
         }
         let client_addr = self.client_addr_for_ip(address).with_ambiguous(is_ambiguous);
         let max_connections = self.max_connections(client_addr);
-        match self.limiter.try_acquire(client_addr, usize::MAX, max_connections) {
+        // If the proxy names no client, its own address stands for all of its clients.
+        let share = match self.is_trusted_proxy(address) {
+            true => usize::MAX,
+            false => {
+                per_client_limit(self.permits.available_permits(), self.limits.max_connections)
+            }
+        };
+        match self.limiter.try_acquire(client_addr, share, max_connections) {
             Some(client_permit) => Ok(Some(client_permit)),
             None => {
                 self.record_rejection(address);
-                let max_connections = u32::try_from(max_connections).unwrap_or(u32::MAX);
-                let limit =
-                    LimitPolicy { name: "connections", quota: max_connections, window_secs: None };
+                let quota = u32::try_from(share.min(max_connections)).unwrap_or(u32::MAX);
+                let limit = LimitPolicy { name: "connections", quota, window_secs: None };
                 Err(Problem::from(codes::CONNECTION_LIMIT).limit_exceeded(limit))
             }
         }
