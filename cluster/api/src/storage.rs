@@ -20,12 +20,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::DeviceId;
 
-/// The upper half of a gateway's group, whose lower half is the gateway's number. A client cannot
-/// search for an identity in this range, because it does not know its [`NetworkId`].
-const GATEWAY_GROUPS: u64 = 1;
+/// The group of a network's gateways. A client cannot search for an identity in this group, because
+/// it does not know its [`NetworkId`].
+const GATEWAY_GROUP: u64 = 1 << 32;
+/// The upper half of a gateway's own [`NetworkId`], whose lower half is the gateway's number.
+const GATEWAY_NETWORKS: u64 = 1 << 32;
 
 /// A keyed hash of an IPv4 address or an IPv6 /48 prefix, from
-/// [`Entities::network_id`](crate::entities::Entities::network_id).
+/// [`Entities::network_id`](crate::entities::Entities::network_id). A gateway can have its own id:
+/// see [`identify_gateway`].
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Display,
 )]
@@ -100,7 +103,7 @@ impl StorageOwner {
     /// Returns `true` if the owner's queued entity messages are limited in number, and not only by
     /// its disk quota.
     pub fn has_backlog_limit(self) -> bool {
-        self != Self::UNATTRIBUTED && (self.user ^ self.network.0) >> 32 != GATEWAY_GROUPS
+        self != Self::UNATTRIBUTED && self != Self::group(self.network, GATEWAY_GROUP)
     }
 
     /// Returns the owner that all unauthenticated clients of a network share.
@@ -176,8 +179,13 @@ pub fn identify_group(name: &str) {
 
 /// Like [`identify_group`], for a gateway that an operator has admitted. A gateway must write to
 /// the inboxes of strangers, who can keep them full, so it has no backlog limit.
-pub fn identify_gateway(number: u32) {
-    set_group((GATEWAY_GROUPS << 32) + u64::from(number));
+///
+/// A gateway that has proven its `number` counts as a network of its own, so that strangers who
+/// share its address cannot use up its quota.
+pub fn identify_gateway(number: Option<u32>) {
+    let Some(number) = number else { return set_group(GATEWAY_GROUP) };
+    let network = NetworkId(GATEWAY_NETWORKS + u64::from(number));
+    identify_client(StorageOwner::group(network, GATEWAY_GROUP));
 }
 
 fn set_group(group: u64) {

@@ -550,7 +550,7 @@ fn sim_backlog_of_gateway_blocks_neither_gateway_nor_its_network() {
     simulate(1, |seed| async move {
         let cluster = Cluster::start(seed).await;
         // The flood below also comes from this network.
-        let gateway = StorageOwner { network: NetworkId(0), user: (1 << 32) + 9, is_device: false };
+        let gateway = StorageOwner { network: NetworkId(0), user: 1 << 32, is_device: false };
         let to = EntityId::new(STALLED, "stalled").unwrap();
         for _ in 0..3 {
             post_copies(&cluster, gateway, ("stalled", &to), (1_000, 0)).await.unwrap();

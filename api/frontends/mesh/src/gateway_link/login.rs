@@ -106,7 +106,7 @@ impl Authenticator for GatewayAuthenticator {
                 return Err(LoginError::BadCredentials);
             }
             // Gateways in a trusted network can use any node number, so they share a quota.
-            storage::identify_gateway(if is_trusted { 0 } else { number });
+            storage::identify_gateway((!is_trusted).then_some(number));
             let link =
                 LoginLink::open(&self.opener, number, presented_hash, login.is_broker).await?;
             Ok(Arc::new(link) as Arc<dyn GatewayLink>)
