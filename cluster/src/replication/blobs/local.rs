@@ -11,7 +11,7 @@ use bytes::Bytes;
 use heliograph_storage::{BlobId, GroupId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedRwLockReadGuard, Semaphore};
 
 use super::{deleted::DeletedBlobs, pending_writes::PendingWrites};
 use crate::{
@@ -38,6 +38,9 @@ const GC_STEP_PAUSE: Duration = Duration::from_millis(10);
 /// Identifies a local replica by its Raft group and its incarnation, a number that increases each
 /// time the replica is re-seeded.
 pub(super) type ReplicaKey = (GroupId, u32);
+
+/// Keeps a replica from being deleted while its chunk files change.
+type BlobGuard = OwnedRwLockReadGuard<bool>;
 
 /// Stores one encrypted chunk of an upload. A node rejects the request if its replica is not
 /// running or its disk fails.
@@ -79,12 +82,12 @@ impl Request for PutChunk {
         // Record the write before the first `.await`, so that the peer's next request sees it.
         let pending_write = local.pending_writes.start(blob);
         let permit = Arc::clone(&local.disk_permits).acquire_owned().await.ok()?;
-        let _blob_guard = replica.state.blob_lock().await?;
+        let blob_guard = replica.state.blob_lock().await?;
         let store = Arc::clone(&local.replicas.stores.blobs);
         let deleted = Arc::clone(&local.deleted);
         let result = spawn_blocking(move || {
             // The write continues if the caller stops waiting for it.
-            let _guards = (pending_write, reservation, permit);
+            let _guards = (pending_write, reservation, permit, blob_guard);
             deleted.put_unless_deleted(&*store, (group, blob, index), &chunk)
         })
         .await;
@@ -212,16 +215,16 @@ impl LocalBlobs {
         chunk: Bytes,
     ) -> Option<()> {
         let permit = Arc::clone(&self.disk_permits).acquire_owned().await.ok()?;
-        let _blob_guard = group.state.blob_lock().await?;
+        let blob_guard = group.state.blob_lock().await?;
         let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
-        let _space = self.health.disk.space.reserve(WriteKind::Repair, chunk.len() as u64)?;
+        let reservation = self.health.disk.space.reserve(WriteKind::Repair, chunk.len() as u64)?;
         let deleted = Arc::clone(&self.deleted);
         // An abort that reached this replica before the blob's row must not prevent a repair.
         if read_rows(group, |rows| is_referenced(rows, blob))? {
             deleted.forget(id, blob);
         }
         let put = move || {
-            let _permit = permit;
+            let _guards = (reservation, permit, blob_guard);
             deleted.put_unless_deleted(&*store, (id, blob, index), &chunk)
         };
         spawn_blocking(put).await.ok()?.then_some(())
@@ -236,10 +239,10 @@ impl LocalBlobs {
         sources: Vec<GroupId>,
     ) -> Option<()> {
         let permit = Arc::clone(&self.disk_permits).acquire_owned().await.ok()?;
-        let _blob_guard = group.state.blob_lock().await?;
+        let blob_guard = group.state.blob_lock().await?;
         let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
         spawn_blocking(move || {
-            let _permit = permit;
+            let _guards = (permit, blob_guard);
             let chunks: Vec<_> = (0..chunk_count).map(|index| (blob, index)).collect();
             let mut local = store.groups().into_iter().filter(|source| sources.contains(source));
             local.try_for_each(|source| store.link(source, id, &chunks).map(drop)).ok()
@@ -333,9 +336,9 @@ impl LocalBlobs {
 
     /// Deletes the local chunks of an aborted upload, unless a row references the blob.
     pub(super) async fn abort_upload(&self, group: &RaftGroup, blob: ReleasedBlob) -> Option<()> {
-        let _blob_guard = group.state.blob_lock().await?;
+        let blob_guard = group.state.blob_lock().await?;
         if !read_rows(group, |rows| is_referenced(rows, blob.0))? {
-            self.remove_blobs(group, vec![blob]).await;
+            self.remove_blobs(group.id, vec![blob], blob_guard).await;
         }
         Some(())
     }
@@ -347,8 +350,8 @@ impl LocalBlobs {
         if released.is_empty() {
             return Some(());
         }
-        let _blob_guard = group.state.blob_lock().await?;
-        self.remove_blobs(group, released).await;
+        let blob_guard = group.state.blob_lock().await?;
+        self.remove_blobs(group.id, released, blob_guard).await;
         Some(())
     }
 
@@ -361,10 +364,11 @@ impl LocalBlobs {
             if step > 0 {
                 tokio::time::sleep(GC_STEP_PAUSE).await;
             }
-            let _blob_guard = group.state.blob_lock().await?;
+            let blob_guard = group.state.blob_lock().await?;
             let (store, replica) = (Arc::clone(&self.replicas.stores.blobs), Arc::clone(group));
             let chunks = chunks.to_vec();
             spawn_blocking(move || {
+                let _guard = blob_guard;
                 for (blob, index) in chunks {
                     // After a blob's upload deadline, no log entry can add a reference to the blob.
                     // An unreferenced blob is then safe to delete.
@@ -394,10 +398,11 @@ impl LocalBlobs {
         result.await.inspect_err(|error| tracing::error!(%error, "failed to list blob chunks")).ok()
     }
 
-    async fn remove_blobs(&self, group: &RaftGroup, blobs: Vec<ReleasedBlob>) {
-        let (store, id) = (Arc::clone(&self.replicas.stores.blobs), group.id);
+    async fn remove_blobs(&self, id: GroupId, blobs: Vec<ReleasedBlob>, guard: BlobGuard) {
+        let store = Arc::clone(&self.replicas.stores.blobs);
         blobs.iter().for_each(|(blob, _)| self.deleted.insert(id, *blob));
         spawn_blocking(move || {
+            let _guard = guard;
             for (blob, chunk_count) in blobs {
                 (0..chunk_count).for_each(|index| store.remove(id, blob, index));
             }

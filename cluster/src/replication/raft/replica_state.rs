@@ -19,7 +19,7 @@ use heliograph_storage::{
 use heliograph_tasks::Supervisor;
 use openraft::{EntryPayload, entry::RaftPayload};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{RwLock, RwLockReadGuard, oneshot};
+use tokio::sync::{OwnedRwLockReadGuard, RwLock, oneshot};
 
 use super::{
     applied::AppliedState,
@@ -111,7 +111,7 @@ pub(crate) struct ReplicaState {
     write_lock: tokio::sync::Mutex<bool>,
     /// Shared lock held while blob chunks are written or deleted. The value becomes `false` when
     /// the replica is about to be deleted, which forbids further writes.
-    blob_lock: RwLock<bool>,
+    blob_lock: Arc<RwLock<bool>>,
     /// Blobs that the shard no longer references, and whose chunk files have not been deleted yet.
     released_blobs: Mutex<Vec<ReleasedBlob>>,
     /// New blobs whose chunk files have not been checked yet, or `None` if they are not all known.
@@ -237,7 +237,7 @@ impl ReplicaState {
             is_snapshot_postponed: AtomicBool::new(false),
             unflushed_bytes: AtomicUsize::new(0),
             write_lock: tokio::sync::Mutex::new(true),
-            blob_lock: RwLock::new(true),
+            blob_lock: Arc::new(RwLock::new(true)),
             released_blobs: Mutex::default(),
             acquired_blobs: Mutex::default(),
             snapshot_installs: AtomicU64::new(0),
@@ -695,9 +695,10 @@ impl ReplicaState {
     }
 
     /// Acquires the shared lock for writing and deleting the group's blob chunks. Returns `None` if
-    /// the replica is being deleted.
-    pub(crate) async fn blob_lock(&self) -> Option<RwLockReadGuard<'_, bool>> {
-        Some(self.blob_lock.read().await).filter(|is_active| **is_active)
+    /// the replica is being deleted. Blocking work that changes files must own the guard, because
+    /// it continues if the caller stops waiting.
+    pub(crate) async fn blob_lock(&self) -> Option<OwnedRwLockReadGuard<bool>> {
+        Some(Arc::clone(&self.blob_lock).read_owned().await).filter(|is_active| **is_active)
     }
 
     /// Makes the state machine's current state visible to other components. The metadata group
