@@ -8,7 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use heliograph_storage::{BlobId, GroupId};
+use heliograph_storage::{BlobId, Checksum, GroupId};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedRwLockReadGuard, Semaphore};
@@ -250,15 +250,28 @@ impl LocalBlobs {
         .await
     }
 
+    /// Returns the root checksum of a blob, or `None` if this replica lacks a chunk.
+    pub(super) async fn read_root(
+        &self,
+        group: GroupId,
+        (blob, chunk_count): (BlobId, u32),
+    ) -> Option<Checksum> {
+        let permit = Arc::clone(&self.disk_permits).acquire_owned().await.ok()?;
+        let store = Arc::clone(&self.replicas.stores.blobs);
+        spawn_blocking(move || {
+            let _permit = permit;
+            store.root_checksum(group, blob, chunk_count)
+        })
+        .await
+    }
+
     /// Returns `true` if this replica has all chunks of a blob. Reads only the chunk headers.
     pub(super) async fn has_all_chunks(
         &self,
         group: GroupId,
         (blob, row): (BlobId, &BlobRow),
     ) -> bool {
-        let (store, chunk_count) = (Arc::clone(&self.replicas.stores.blobs), row.chunk_count());
-        spawn_blocking(move || store.root_checksum(group, blob, chunk_count)).await
-            == Some(row.root)
+        self.read_root(group, (blob, row.chunk_count())).await == Some(row.root)
     }
 
     /// Checks [`LocalBlobs::has_all_chunks`] for many blobs in one blocking task, and returns the

@@ -14,7 +14,6 @@ use crate::{
     machine::ReleasedBlob,
     replication::{membership::Membership, replicas::Replicas},
     rpc::{Call, Encoded, Request},
-    runtime::spawn_blocking,
 };
 
 /// Makes a replica fetch the chunks of an upload that it lacks, and requests the root checksum,
@@ -44,10 +43,7 @@ impl Request for GetRoot {
         let Self { group, blob, chunk_count } = self;
         server.local.pending_writes.wait_for(blob).await;
         let replica = server.replicas.group(group)?;
-        let read_root = || {
-            let store = Arc::clone(&server.replicas.stores.blobs);
-            spawn_blocking(move || store.root_checksum(group, blob, chunk_count))
-        };
+        let read_root = || server.local.read_root(group, (blob, chunk_count));
         let mut root = read_root().await;
         if root.is_none() {
             server.repairer.complete_upload(&replica, blob, chunk_count).await?;

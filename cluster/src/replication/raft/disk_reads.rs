@@ -4,6 +4,8 @@
 //! a worker thread and the shard, for about 1 ms on a network volume. Callers therefore try their
 //! reads without blocking first, and let the blocking thread pool fetch what is missing.
 
+use std::sync::Arc;
+
 use futures_util::future::join_all;
 use heliograph_storage::DiskRead;
 
@@ -29,12 +31,15 @@ pub(crate) async fn prefetch(mut load: impl FnMut() -> Vec<DiskRead>) {
 }
 
 /// Runs the reads concurrently on the blocking thread pool. Their data is then in the caches.
+/// Dropping the future skips the reads that have not started, so that they cannot pile up.
 pub(crate) async fn run_disk_reads(mut reads: Vec<DiskRead>) {
     let per_thread = reads.len().div_ceil(MAX_THREADS);
-    let mut jobs = Vec::new();
+    let (mut jobs, waiting) = (Vec::new(), Arc::new(()));
     while !reads.is_empty() {
         let share = reads.split_off(reads.len().saturating_sub(per_thread));
-        jobs.push(spawn_blocking(move || share.into_iter().for_each(DiskRead::run)));
+        let caller = Arc::downgrade(&waiting);
+        let wanted = share.into_iter().take_while(move |_| caller.strong_count() > 0);
+        jobs.push(spawn_blocking(move || wanted.for_each(DiskRead::run)));
     }
     join_all(jobs).await;
 }
