@@ -48,7 +48,7 @@ pub(crate) async fn send_encrypted_hello(
     let radio_user = loop {
         let user =
             decrypt_envelope(&conn.recv_and_ack().await.data).ok().and_then(|data| data.as_user());
-        if let Some(user) = user.filter(|user| user.id == number.to_string()) {
+        if let Some(user) = user.filter(|user| user.id == number.to_string().as_bytes()) {
             break user;
         }
     };

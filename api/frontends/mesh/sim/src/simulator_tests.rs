@@ -135,7 +135,10 @@ pub(crate) fn decrypt_envelope(envelope: &Envelope) -> (Packet, Data) {
 pub(crate) fn announced_keys(envelopes: &[Envelope]) -> Vec<(NodeNum, [u8; 32])> {
     let users = envelopes.iter().filter_map(|envelope| decrypt_envelope(envelope).1.as_user());
     users
-        .map(|user| (user.id.parse().unwrap(), user.public_key.as_ref().try_into().unwrap()))
+        .map(|user| {
+            let number = std::str::from_utf8(&user.id).unwrap().parse().unwrap();
+            (number, user.public_key.as_ref().try_into().unwrap())
+        })
         .collect()
 }
 

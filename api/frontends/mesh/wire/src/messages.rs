@@ -162,9 +162,10 @@ pub enum PortNum {
 /// The identity that a node announces, including its names and public key.
 #[derive(Clone, PartialEq, Message)]
 pub struct User {
-    /// The node id in the text format of [`NodeNum`].
-    #[prost(string, tag = "1")]
-    pub id: String,
+    /// The node id in the text format of [`NodeNum`]. A remote node can send any bytes, and they
+    /// must not make the surrounding frame invalid.
+    #[prost(bytes = "vec", tag = "1")]
+    pub id: Vec<u8>,
     /// The node's name in UTF-8, possibly truncated mid-character. Use [`User::long_name`] to
     /// decode it.
     #[prost(bytes = "vec", tag = "2")]
@@ -447,7 +448,7 @@ impl User {
     /// Creates node info with the given names and key, and the custom hardware model.
     pub fn new(number: NodeNum, long_name: &str, short_name: &str, public_key: &[u8]) -> Self {
         Self {
-            id: number.to_string(),
+            id: number.to_string().into_bytes(),
             long_name: long_name.as_bytes().to_vec(),
             short_name: short_name.as_bytes().to_vec(),
             hardware: 255,

@@ -111,7 +111,7 @@ fn node_info_matches_vector() {
     assert_eq!(packet.recipient(), NodeNum::BROADCAST);
     let data = long_fast().decrypt(packet.encrypted().unwrap(), USER, packet.id).unwrap();
     let user = data.as_user().unwrap();
-    assert_eq!((user.id.as_str(), &*user.public_key), ("!580e288e", &key(USER_KEY)[..]));
+    assert_eq!((&*user.id, &*user.public_key), (&b"!580e288e"[..], &key(USER_KEY)[..]));
     assert_eq!((user.long_name(), user.short_name()), ("web:alice".into(), "WEB".into()));
     let rebuilt = User::new(USER, &user.long_name(), &user.short_name(), &user.public_key);
     let outgoing = PacketBuilder::new(USER, NodeNum::BROADCAST, packet.id);
