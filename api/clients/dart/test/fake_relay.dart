@@ -97,7 +97,8 @@ final class FakeRelay {
       default:
         final start = int.parse(http.headers.value('range')!.split(RegExp('[=-]'))[1]);
         http.response
-          ..statusCode = HttpStatus.partialContent
+          // The relay ignores the range of an empty file.
+          ..statusCode = chunks[0]!.isEmpty ? HttpStatus.ok : HttpStatus.partialContent
           ..add(chunks[start ~/ (512 * 1024)]!.sublist(start % (512 * 1024)));
         await http.response.close();
     }

@@ -172,6 +172,15 @@ void _substitutionTests() {
       expect(_describe(items.last), 'decryption_failed');
     });
   }
+  test('empty upload fails authentication', () async {
+    final world = await _World.start();
+    final items = await world.receive([await world.file('new')], 1);
+    world.relay.chunks[0] = world.relay.chunks[0]!.sublist(0, 0);
+    await expectCode(
+      world.bob.downloadFile(items.single as IncomingFile, File('${world.directory}/copy')),
+      'decryption_failed',
+    );
+  });
 }
 
 void _replayTests() {

@@ -100,7 +100,9 @@ class FakeRelay:
             return await self.store_chunk(request, body)
         if name in self.uploads:
             self.ranges.append(request.http_range.start)
-            return web.Response(status=206, body=self.file(name)[request.http_range])
+            data = self.file(name)
+            # The relay ignores the range of an empty file.
+            return web.Response(status=206 if data else 200, body=data[request.http_range])
         return web.json_response({})
 
     async def store_chunk(self, request: web.Request, body: Any) -> web.StreamResponse:

@@ -144,6 +144,17 @@ async def test_modified_file_leaves_nothing_behind(
     assert not list(source.parent.glob("copy*"))
 
 
+async def test_empty_upload_fails_without_a_retry(
+    relay: FakeRelay, alice: Client, bob: Client, source: Path
+) -> None:
+    file_id = await alice.send_file("bob", source)
+    message = await announce(relay, bob, file_id)
+    relay.uploads[file_id] = {0: b""}
+    with pytest.raises(DecryptionError):
+        await bob.download_file(message, source.with_name("copy"))
+    assert relay.ranges == [0]
+
+
 async def test_oversized_file_is_rejected_before_upload(alice: Client, source: Path) -> None:
     os.truncate(source, 2 * 1024**3)
     with pytest.raises(ValueError, match="too large"):

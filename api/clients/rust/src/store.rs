@@ -300,6 +300,26 @@ mod tests {
     }
 
     #[test]
+    fn flood_of_announcements_does_not_evict_another_sender() {
+        let dir = tempfile::tempdir().unwrap();
+        let (store, announced) = (EnvelopeStore::new(dir.path()), dir.path().join("announced"));
+        let save = |sender: &str| {
+            let json = serde_json::json!({"file_id": "f", "size": 1, "announcement": sender});
+            let file = serde_json::from_value(json).unwrap();
+            store.save_file_entry(&DeviceId::new(sender).unwrap(), &file, 0).unwrap()
+        };
+        let (kept, flood) = (save("alice"), save("mallory"));
+        let oldest = File::options().write(true).open(announced.join(&kept)).unwrap();
+        oldest.set_modified(UNIX_EPOCH + DAY).unwrap();
+        for index in 0..ANNOUNCED.max_files {
+            fs::write(announced.join(format!("{index}{flood}")), "").unwrap();
+        }
+        save("mallory");
+        assert!(store.file_entry(&kept).unwrap().is_some());
+        assert!(count_files(&announced) <= ANNOUNCED.max_files + 2);
+    }
+
+    #[test]
     fn file_names_stay_in_their_directory_and_differ() {
         assert_eq!(file_name("bob.2"), "bob.2");
         assert_ne!(file_name("b/ob"), file_name("b:ob"));
