@@ -26,7 +26,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// are kept only as long as a retry is plausible.
 const UNSENT: Retention = Retention { directory: "unsent", max_files: 1000, max_age: DAY };
 /// Announcements of files. The relay keeps a file for at most 90 days, and a mailbox holds 10,000
-/// entries by default.
+/// entries by default. The limit applies to each sender, so that no sender can evict another.
 const ANNOUNCED: Retention =
     Retention { directory: "announced", max_files: 10_000, max_age: DAY.saturating_mul(90) };
 /// The directory of the replay records, which the SDKs share.
@@ -84,7 +84,7 @@ impl EnvelopeStore {
         content: &[u8],
     ) -> Result<Vec<u8>, StoreError> {
         let _lock = self.lock(UNSENT.directory)?;
-        self.prune(&UNSENT, now_ms)?;
+        self.prune(&UNSENT, "", now_ms)?;
         let path = self.unsent_path(key, to, id);
         let checksum = |envelope: &[u8]| blake3::hash(&[envelope, content].concat());
         if let Some(stored) = read(&path)? {
@@ -126,7 +126,8 @@ impl EnvelopeStore {
     /// Saves a mailbox entry whose announcement has been authenticated, so that the file can be
     /// downloaded after the entry is acknowledged. Returns the name of the saved entry.
     ///
-    /// The name is a hash of the announcement, so the relay cannot make it refer to another file.
+    /// The name consists of hashes of the announcement and of the sender, so the relay cannot make
+    /// it refer to another file.
     ///
     /// # Errors
     /// Returns a [`StoreError`] if the entry cannot be written.
@@ -137,9 +138,11 @@ impl EnvelopeStore {
         now_ms: u64,
     ) -> Result<String, StoreError> {
         let _lock = self.lock(ANNOUNCED.directory)?;
-        self.prune(&ANNOUNCED, now_ms)?;
+        let suffix = hex::encode(&blake3::hash(sender.as_str().as_bytes()).as_bytes()[..8]);
+        self.prune(&ANNOUNCED, &suffix, now_ms)?;
         let announcement = file.announcement.as_deref().unwrap_or_default();
-        let name = hex::encode(&blake3::hash(announcement.as_bytes()).as_bytes()[..16]);
+        let hash = hex::encode(&blake3::hash(announcement.as_bytes()).as_bytes()[..16]);
+        let name = format!("{hash}{suffix}");
         let json = serde_json::to_vec(&(sender, file)).expect("plain data can be serialized");
         write(&self.dir.join(ANNOUNCED.directory).join(&name), &json)?;
         Ok(name)
@@ -200,16 +203,19 @@ impl EnvelopeStore {
         lock.map_err(io_error(&path))
     }
 
-    /// Deletes the expired files of a directory, and the oldest files above its limit.
-    fn prune(&self, retention: &Retention, now_ms: u64) -> Result<(), StoreError> {
+    /// Deletes the expired files of a directory, and the oldest files above its limit. Only files
+    /// whose names end with `suffix` count toward the limit.
+    fn prune(&self, retention: &Retention, suffix: &str, now_ms: u64) -> Result<(), StoreError> {
         let dir = self.dir.join(retention.directory);
         let oldest = UNIX_EPOCH + Duration::from_millis(now_ms).saturating_sub(retention.max_age);
         let prune = || {
             let mut files = Vec::new();
             for entry in fs::read_dir(&dir)? {
                 let entry = entry?;
-                if entry.file_name() != ".lock" {
-                    files.push((entry.metadata()?.modified()?, entry.path()));
+                let (name, modified) = (entry.file_name(), entry.metadata()?.modified()?);
+                let is_counted = name.to_string_lossy().ends_with(suffix);
+                if name != ".lock" && (is_counted || modified < oldest) {
+                    files.push((modified, entry.path()));
                 }
             }
             files.sort_unstable_by_key(|(modified, _)| Reverse(*modified));
@@ -295,7 +301,7 @@ mod tests {
             fs::write(dir.path().join(name), "").unwrap();
         }
         let retention = Retention { directory: ".", max_files: 2, max_age: DAY };
-        EnvelopeStore::new(dir.path()).prune(&retention, 0).unwrap();
+        EnvelopeStore::new(dir.path()).prune(&retention, "", 0).unwrap();
         assert_eq!(count_files(dir.path()), 2);
     }
 

@@ -162,9 +162,10 @@ async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
     let mut session = DeviceSession::open(&args.gateway).await?;
     let (file_id, announcement) =
         find_file(&session, &args.id).or_exit(ExitReason::Configuration)?;
+    let max_bytes = announcement.as_ref().map_or(u64::MAX, |file| encrypted_file_len(file.size));
     let bar = progress_bar("{spinner} {bytes} {bytes_per_sec}", 0);
-    loop {
-        let range = bytes..bytes + CHUNK_BYTES as u64;
+    while bytes < max_bytes {
+        let range = bytes..max_bytes.min(bytes + CHUNK_BYTES as u64);
         let request = async |client: &Client| client.download_range(&file_id, range.clone()).await;
         let chunk = call_with_retry(&mut session, args.timeout, request).await?;
         file.write_all(&chunk).context("cannot write the file")?;

@@ -212,7 +212,8 @@ Future<void> _fetch(
       '/api/v1/files/${file.fileId}',
       (response) {
         // A shorter range is the end of another file, which then fails authentication.
-        final isRange = response.status == HttpStatus.partialContent;
+        // The relay ignores the range of an empty file.
+        final isRange = response.status == HttpStatus.partialContent || response.body.isEmpty;
         final received = response.body.length;
         if (isRange ? received <= length : received == size && length == size) return response.body;
         throw const FormatException('wrong range');

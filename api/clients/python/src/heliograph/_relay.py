@@ -267,7 +267,8 @@ class Relay:
             if response.status >= 300:
                 raise relay_error(response.status, response.headers, bytes(body))
             if range_bytes is not None:
-                is_file_end = response.status == 206 and len(body) < range_bytes
+                # The relay ignores the range of an empty file.
+                is_file_end = not body or (response.status == 206 and len(body) < range_bytes)
                 if len(body) != range_bytes and not is_file_end:
                     raise aiohttp.ClientPayloadError("the response is not the requested range")
             return b"{}" if response.status == 204 and range_bytes is None else bytes(body)

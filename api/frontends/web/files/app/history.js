@@ -17,7 +17,8 @@
 // - A message is `{ id, chat, order, sender, isOwn, at, replyTo, reactions }`, and one of `text`,
 //   `file`, `call`, `notice` and `isDeleted`. The `state` of an outgoing message is `waiting`,
 //   `sent`, `delivered` or `failed`. A received file has the field `download` until its content is
-//   stored. A message from a removed device has `removedBy`, and its `sender` is `null`.
+//   stored, and `isDeferred` if there was no room for an automatic download. A message from a
+//   removed device has `removedBy`, and its `sender` is `null`.
 //
 // Each chat has a random `slot`, under which it is stored with its messages, and its own key.
 
@@ -33,8 +34,10 @@ const ORDER_DIGITS = 12;
 
 const orderKey = ({ slot }, kind, order) => `${slot}/${kind}/${String(order).padStart(ORDER_DIGITS, "0")}`;
 
-const isPending = ({ state, download, error, isRequested, sender, file }) =>
-  state === "waiting" || Boolean(download && !error && (isRequested || (sender && file.size <= MAX_AUTOMATIC_BYTES)));
+const isAutomatic = ({ sender, file, isDeferred }) => sender && !isDeferred && file.size <= MAX_AUTOMATIC_BYTES;
+const isPending = (message) =>
+  message.state === "waiting" ||
+  Boolean(message.download && !message.error && (message.isRequested || isAutomatic(message)));
 
 export const isOver = ({ status }) => status === "left" || status === "ended";
 

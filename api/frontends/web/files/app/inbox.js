@@ -26,6 +26,8 @@ const MAX_USER_DEVICES = 16;
 const MAX_UNCONFIRMED = 500;
 // Two at a time, so that one large file does not delay the photos that follow.
 const MAX_DOWNLOADS = 2;
+// Automatic downloads stop at this share of the browser's quota, so that messages always have room.
+const MAX_AUTOMATIC_USAGE = 0.5;
 // Another download cannot succeed after these errors. Leaving a group ends the access to its files.
 const LOST_FILE_CODES = [
   "decryption_failed",
@@ -335,8 +337,12 @@ export class Inbox {
     this.#downloads.add(id);
     try {
       const source = { ...download, name: "", sentAt: new Date(at) };
-      const content = await this.#session.retry(() => this.#session.client.downloadFile(source, { onProgress }));
-      await this.#history.update(chat, id, () => ({ download: undefined }), content);
+      if (message.isRequested || (await hasRoom())) {
+        const content = await this.#session.retry(() => this.#session.client.downloadFile(source, { onProgress }));
+        await this.#history.update(chat, id, () => ({ download: undefined }), content);
+      } else {
+        await this.#history.update(chat, id, () => ({ isDeferred: true }));
+      }
     } catch ({ name, code, message: detail }) {
       if (this.#session.signal.aborted) return;
       const result = LOST_FILE_CODES.includes(code) ? DISCARDED_FILE : { error: { name, code, message: detail } };
@@ -345,6 +351,12 @@ export class Inbox {
     this.#downloads.delete(id);
     this.#startDownloads();
   }
+}
+
+// Returns `true` also if the browser gives no estimate.
+async function hasRoom() {
+  const estimate = await navigator.storage?.estimate?.().catch(() => undefined);
+  return !estimate || estimate.usage < estimate.quota * MAX_AUTOMATIC_USAGE;
 }
 
 // A roster can list any device id, but the relay checks the id of a device that writes. Only such

@@ -238,7 +238,9 @@ Json _jsonReply(Response response) => {
 };
 
 Json _rangeReply(Response response, List<int> range) {
-  final isWholeFile = range.first == 0 && response.body.length == range.last + 1;
+  // The relay ignores the range of an empty file.
+  final length = response.body.length;
+  final isWholeFile = length == 0 || (range.first == 0 && length == range.last + 1);
   if (response.status != HttpStatus.partialContent && !isWholeFile) {
     throw const FormatException('wrong range');
   }
