@@ -128,13 +128,13 @@ fn replace_settings(topology: &mut Topology, settings: &SettingValues) {
     let mut values = SettingValues::from(topology.settings.stored.clone());
     let replaced = &mut topology.extensions.replaced_settings;
     for (name, listed) in topology.extensions.desired.settings.iter().flat_map(|it| &it.0) {
-        let was_set_manually = values.0.remove(name).as_ref() != Some(listed);
+        // Deleting a setting must not undo a `cluster set` that is still in force.
+        if values.0.get(name) != Some(listed) && !settings.0.contains_key(name) {
+            continue;
+        }
+        values.0.remove(name);
         // A setting that was added after the cluster was formed may have had no stored value.
         values.0.extend(replaced.0.remove_entry(name));
-        // A manual change that this document overwrites must not come back later.
-        if was_set_manually && let Some(value) = settings.0.get(name) {
-            values.0.insert(name.clone(), value.clone());
-        }
     }
     replaced.clone_from(&values);
     replaced.0.retain(|name, _| settings.0.contains_key(name));

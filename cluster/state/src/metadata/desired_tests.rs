@@ -163,15 +163,17 @@ fn deleting_a_setting_from_the_document_keeps_a_later_set_command() {
 
 #[test]
 fn deleting_a_setting_from_the_document_does_not_restore_an_overwritten_set_command() {
-    let mut cluster = Cluster::new();
-    let document = apply(settings(&[("registration", "closed")]));
-    cluster.run(document.clone());
-    let closed = cluster.topology().settings.clone();
-    cluster.run(set("registration", "open"));
-    cluster.run(document.clone());
-    cluster.run(document);
-    cluster.run(apply(settings(&[])));
-    assert_eq!(cluster.topology().settings, closed);
+    for (listed, manual) in [("signed", "open"), ("open", "signed")] {
+        let mut cluster = Cluster::new();
+        cluster.run(set("registration", "closed"));
+        let closed = cluster.topology().settings.clone();
+        let document = apply(settings(&[("registration", listed)]));
+        cluster.run(document.clone());
+        cluster.run(set("registration", manual));
+        cluster.run(document);
+        cluster.run(apply(settings(&[])));
+        assert_eq!(cluster.topology().settings, closed, "{listed}");
+    }
 }
 
 #[test]

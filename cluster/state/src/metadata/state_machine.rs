@@ -116,12 +116,8 @@ impl MetadataStateMachine {
                 topology.features |= features;
                 Ok(())
             }
-            C::Set { mut settings } => {
+            C::Set { settings } => {
                 topology.settings.set(&settings);
-                // Deleting a setting from the desired state must not undo this command.
-                let listed = topology.extensions.desired.settings.as_ref();
-                settings.0.retain(|name, _| listed.is_some_and(|it| it.0.contains_key(name)));
-                topology.extensions.replaced_settings.0.extend(settings.0);
                 topology.settings.check_consistency().map_err(|_| MetadataOutcome::BadSetting)
             }
             C::ReplaceSecrets(replacement) => topology.replace_secrets(replacement),

@@ -17,7 +17,7 @@ enum Entry {
     Skip(Gap),
 }
 
-/// What comes next for one message priority.
+/// The next step for one message priority.
 #[derive(Debug)]
 pub(super) enum QueueHead<'a> {
     /// No message is ready to be pushed.
