@@ -60,9 +60,14 @@ fn frontends_start_no_work_outside_the_cpu_budget() {
     found.retain(|place| place.starts_with("api/") && !place.starts_with("api/clients/bridge/"));
     found.sort();
     let files: Vec<_> = found.iter().filter_map(|place| place.split(':').next()).collect();
-    // A node joins the DHT only once, and the other file implements the budget.
-    let expected =
-        ["api/frontends/mosaic/src/dht/client.rs", "api/http/server/src/limits/cpu/blocking.rs"];
+    let expected = [
+        // A node joins the DHT only once.
+        "api/frontends/mosaic/src/dht/client.rs",
+        // DNS lookups only wait, and have their own limit.
+        "api/http/egress/src/policy.rs",
+        // This file implements the budget.
+        "api/http/server/src/limits/cpu/blocking.rs",
+    ];
     assert_eq!(files, expected, "use `cpu::run_blocking` or `cpu::inherit`: {found:#?}");
 }
 
