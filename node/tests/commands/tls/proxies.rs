@@ -271,6 +271,25 @@ fn interop_rolling_restart_behind_documented_proxies_fails_no_request() {
 }
 
 #[test]
+#[ignore = "requires Caddy"]
+fn interop_malformed_requests_mark_no_node_as_down_in_caddy() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = tls_cluster::start(dir.path(), 397);
+    nodes.iter().for_each(TlsNode::wait_until_ready);
+    let proxies = [Proxy::caddy(dir.path(), &nodes)];
+    let alice = proxies[0].register("alice");
+    proxies[0].register("bob");
+    with_traffic(&proxies, &alice, || {
+        for _ in 0..100 {
+            let request = mosa_request("POST", "/api/v1/auth/register", "");
+            let request = request.header("transfer-encoding", "chunked").json("1\r\n{\r\nZZ\r\n");
+            assert!(proxies[0].send(request, 200).is_err());
+            thread::sleep(secs(1) / 20);
+        }
+    });
+}
+
+#[test]
 #[ignore = "requires HAProxy and curl"]
 fn interop_clients_behind_haproxy_have_separate_registration_limits() {
     let dir = tempfile::tempdir().unwrap();
