@@ -82,8 +82,6 @@ pub enum RecoveryError {
     #[error("the disk of node {0} was replaced: leave out its old data directory")]
     ReplacedDisk(NodeId),
     /// No survivor has any cluster metadata.
-    #[error(
-        "these nodes were never part of a bootstrapped cluster, so there is nothing to recover"
-    )]
+    #[error("these data directories have no metadata log: check that the copies are complete")]
     NotBootstrapped,
 }

@@ -150,8 +150,8 @@ fn format_plan(plan: &RecoveryPlan) -> String {
          lost in {} and intact in {intact}.\n\n{}{}\nIn each group above, data that was \
          accepted after the log position shown (term:index) and\nstored only on lost voters IS \
          LOST. The amount is unknown, because the survivors never\nreceived that data. Clients \
-         do not resend messages that were accepted.\nDestroy the disks of the lost nodes. If a \
-         lost node starts again, it may serve stale data.\n",
+         do not resend messages that were accepted.\nKeep any readable disk of the lost \
+         nodes, but do not start them: they may serve stale data.\n",
         format_list(&plan.survivors),
         format_list(&plan.removed),
         plural(plan.lost_groups().count(), "group"),
