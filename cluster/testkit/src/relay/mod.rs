@@ -654,9 +654,13 @@ impl Auth for InMemoryRelay {
         issued_ms: u64,
         _: Instant,
     ) -> Reply<'_, Principal> {
-        self.call(|state| {
+        let reply = self.call(|state| {
             let key_id = state.devices.use_delegation(device, public_key, issued_ms)?;
             Ok(state.principal(device.clone(), key_id))
+        });
+        Box::pin(async move {
+            let _guard = self.verify_gate.read().await;
+            reply.await
         })
     }
 

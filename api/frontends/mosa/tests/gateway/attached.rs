@@ -6,8 +6,9 @@ use heliograph_client::{Client, ClientConfig, DeviceEncryptionKey, DeviceKey};
 use heliograph_cluster_api::{ApiKey, Auth as _, Env, RevokeScope, model::DeviceId};
 use heliograph_mosa_wire::delegation::Delegation;
 use heliograph_testkit::eventually;
+use heliograph_websocket::codec::Opcode;
 use serde_json::{Value, json};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{
     files::{CHUNK, chunk, download, receive_messages},
@@ -16,7 +17,7 @@ use super::{
         TEST_TIMEOUT, TestServer,
         http::{get, post, request},
         start_server,
-        ws::WsClient,
+        ws::{RawWsClient, WsClient},
     },
 };
 
@@ -176,6 +177,24 @@ async fn revoked_key_detaches_only_its_device() {
         [uplink.next_json().await, uplink.next_json().await].map(|frame| frame["type"].clone());
     kinds.sort_by_key(Value::to_string);
     assert_eq!(kinds, ["accepted", "message"]);
+}
+
+/// A revocation reaches a device through its subscription. A gateway that could postpone the
+/// subscription could use a verified token after its revocation.
+#[tokio::test]
+async fn gateway_that_stops_reading_cannot_postpone_an_attach() {
+    let server = start_server();
+    let mut uplink = RawWsClient::open(server.address, &server.relay.device("gateway")).await;
+    let frame = json!({"type": "attach", "token": token(&server, "anna").await});
+    let guard = server.relay.verify_gate.write().await;
+    uplink.send(Opcode::Text, frame.to_string().as_bytes()).await;
+    // The server stops reading when the unread Pongs have filled its send buffer.
+    let stall = Duration::from_millis(500);
+    while timeout(stall, uplink.send(Opcode::Ping, &[0; 125])).await.is_ok() {}
+    assert!(server.relay.sessions("anna").is_empty());
+    drop(guard);
+    let attached = server.relay.wait_until(|relay| !relay.sessions("anna").is_empty());
+    timeout(TEST_TIMEOUT, attached).await.expect("the attach should finish");
 }
 
 #[tokio::test]
