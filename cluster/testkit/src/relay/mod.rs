@@ -63,7 +63,7 @@ pub struct InMemoryRelay {
     changed: Arc<Notify>,
     /// A lock that tests hold for writing to pause sends.
     pub send_gate: Arc<tokio::sync::RwLock<()>>,
-    /// A lock that tests hold for writing to pause [`Auth::verify_principal`].
+    /// A lock that tests hold for writing to pause the checks of principals and delegations.
     pub verify_gate: Arc<tokio::sync::RwLock<()>>,
     /// The number of sends that have started.
     pub sends_started: Arc<AtomicUsize>,

@@ -64,8 +64,6 @@ pub(super) struct AttachedDevices {
     /// The messages that are in the send buffer but not yet written to the socket. Each entry holds
     /// the recipient's mailbox session, and the message's priority and sequence number.
     unwritten: Vec<(Weak<dyn Session>, (Priority, u64))>,
-    /// Number of `attach` requests in progress.
-    pub(super) pending_attaches: usize,
     /// A client frame that arrived while `attach` requests were in progress. The frame waits until
     /// those requests finish, because it may refer to a device that is being attached.
     deferred: Option<Box<str>>,
@@ -87,7 +85,6 @@ impl AttachedDevices {
             devices: HashMap::new(),
             reservation,
             unwritten: Vec::new(),
-            pending_attaches: 0,
             deferred: None,
             send_lock: SendLock::default(),
             active_senders: HashSet::new(),
@@ -128,9 +125,9 @@ impl AttachedDevices {
     }
 
     /// Removes and returns the client frame whose processing was postponed while devices were
-    /// joining the connection. Returns `None` if an `attach` request is still in progress.
+    /// joining the connection.
     pub(super) fn take_deferred(&mut self) -> Option<Box<str>> {
-        let text = if self.pending_attaches == 0 { self.deferred.take() } else { None };
+        let text = self.deferred.take();
         self.reservation.shrink(text.as_ref().map_or(0, |text| text.len()));
         text
     }

@@ -59,12 +59,13 @@ impl ConnectionActor {
         let (gateway, deadline) =
             (Arc::clone(&self.service.gateway), self.service.gateway.deadline());
         let bytes = self.reserve_memory(token.len() + size_of_val(&received[..]))?;
-        self.attached_devices_mut().pending_attaches += 1;
+        self.attached_devices_mut();
         let future = Box::pin(async move {
             let result = delegation::verify(&gateway, &token, &uplink, deadline).await;
             (Completion::Attach(result, expected_device, received), bytes)
         });
-        self.start_request(future, out, cx);
+        self.attaches.get_or_insert_default().push(future);
+        self.poll_requests(|actor| &mut actor.attaches, out, cx);
         Ok(())
     }
 
@@ -125,8 +126,8 @@ impl ConnectionActor {
     /// Processes the postponed client frame, if there is one. A frame is postponed when it arrives
     /// while `attach` requests are still adding devices to the connection.
     pub(super) fn process_deferred(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
-        let deferred = self.attached_devices.as_mut().and_then(|devices| devices.take_deferred());
-        let Some(text) = deferred else { return };
+        let devices = self.attached_devices.as_mut().filter(|_| self.attaches.is_none());
+        let Some(text) = devices.and_then(|devices| devices.take_deferred()) else { return };
         let object = JsonObject::parse(text.as_bytes()).expect(
             "the postponed frame is valid JSON, because it was already parsed when it \
                  arrived",

@@ -104,6 +104,9 @@ enum Completion {
 /// bytes of memory that were reserved for the request and can now be released.
 type RequestFuture = BoxFuture<'static, (Completion, usize)>;
 
+/// Selects one of the actor's sets of unfinished requests.
+type RequestSet = fn(&mut ConnectionActor) -> &mut Option<Box<FuturesUnordered<RequestFuture>>>;
+
 /// Progress of a connection's graceful shutdown.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DrainPhase {
@@ -169,6 +172,9 @@ pub(super) struct ConnectionActor {
     unwritten: Vec<(Priority, u64)>,
     /// Requests in flight to the cluster, or `None` if there are none.
     in_flight: Option<Box<FuturesUnordered<RequestFuture>>>,
+    /// `attach` requests in flight. Unlike `in_flight`, they finish even if the send buffer is
+    /// full, so that a client cannot keep a verified token for use after its revocation.
+    attaches: Option<Box<FuturesUnordered<RequestFuture>>>,
     /// Maximum number of requests in flight.
     request_window: usize,
     /// Memory reserved for this connection's unfinished requests to the cluster.
@@ -234,6 +240,7 @@ impl ConnectionActor {
             offer_ping: None,
             unwritten: Vec::new(),
             in_flight: None,
+            attaches: None,
             reservation: budget.reservation(),
             tracked: budget.reservation(),
             unavailable_notices: None,
@@ -250,7 +257,7 @@ impl ConnectionActor {
     pub(super) fn is_ready_for_input(&self) -> bool {
         // When memory is low or the network's cluster requests are waiting, allow only one per
         // connection. The client's further frames stay unread in the socket.
-        let in_flight = self.in_flight.as_ref().map_or(0, |requests| requests.len());
+        let in_flight = self.request_count();
         let is_under_pressure = in_flight > 0
             && (self.reservation.budget().is_under_pressure() || work::is_backlogged());
         let has_deferred =
@@ -259,6 +266,10 @@ impl ConnectionActor {
             && !has_deferred
             && matches!(self.drain_phase, DrainPhase::NotDraining | DrainPhase::Quiescing(_));
         can_process && !is_under_pressure && in_flight < self.request_window
+    }
+
+    fn request_count(&self) -> usize {
+        self.in_flight.iter().chain(&self.attaches).map(|requests| requests.len()).sum()
     }
 
     /// Starts a graceful shutdown: stops delivery, and closes the connection once pending work is
@@ -311,7 +322,7 @@ impl ConnectionActor {
     fn is_quiescent(&self) -> bool {
         let waits_for_pongs = matches!(self.drain_phase, DrainPhase::Quiescing(_))
             && !self.unacknowledged.items.is_empty();
-        self.in_flight.is_none() && self.key_check.is_none() && !waits_for_pongs
+        self.request_count() == 0 && self.key_check.is_none() && !waits_for_pongs
     }
 
     /// Handles one client frame. While `attach` requests are in progress, other frames are deferred
@@ -326,7 +337,7 @@ impl ConnectionActor {
         self.detach_expired(out);
         let kind = object.string("type").ok().flatten();
         if let Some(attached_devices) = &mut self.attached_devices
-            && attached_devices.pending_attaches > 0
+            && self.attaches.is_some()
             && kind.as_deref() != Some("attach")
         {
             if attached_devices.defer(text).is_err() {
@@ -544,7 +555,6 @@ impl ConnectionActor {
             }
             Completion::Group(frame) => out.push_text(&frame),
             Completion::Attach(result, device_id, received) => {
-                self.attached_devices_mut().pending_attaches -= 1;
                 let device = result.as_ref().ok().map(|(principal, _)| principal.device.clone());
                 let attached = result.and_then(|delegation| {
                     self.finish_attach(delegation, device_id.as_ref(), &received, out)
@@ -602,8 +612,9 @@ impl ConnectionActor {
         self.poll_key_check(out, cx);
         // The client's requests must not time out while a long message is written to a slow link.
         let is_writing = !out.is_empty();
+        self.poll_requests(|actor| &mut actor.attaches, out, cx);
         if out.has_capacity_for_replies() {
-            self.poll_in_flight(out, cx);
+            self.poll_requests(|actor| &mut actor.in_flight, out, cx);
             self.process_deferred(out, cx);
         }
         self.detach_expired(out);
@@ -792,11 +803,11 @@ impl ConnectionActor {
         }))
     }
 
-    fn poll_in_flight(&mut self, out: &mut SendBuffer, cx: &mut Context<'_>) {
-        while let Some(in_flight) = &mut self.in_flight {
-            match in_flight.poll_next_unpin(cx) {
+    fn poll_requests(&mut self, set: RequestSet, out: &mut SendBuffer, cx: &mut Context<'_>) {
+        while let Some(requests) = set(self) {
+            match requests.poll_next_unpin(cx) {
                 Poll::Ready(Some(completion)) => self.on_completed(completion, out),
-                Poll::Ready(None) => self.in_flight = None,
+                Poll::Ready(None) => *set(self) = None,
                 Poll::Pending => break,
             }
         }
