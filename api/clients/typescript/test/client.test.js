@@ -194,6 +194,31 @@ test(
   },
 );
 
+test("sender's fields of the wrong type do not end the stream", options, async (t) => {
+  const { relay, bob, frame } = await setUp(t, { onSignal: assert.fail });
+  // The first two values throw when they are converted to a number or a string.
+  const values = [{ toString: 0 }, [{ toString: 0 }], {}, [], null, true, 1, "1"];
+  // The relay forwards these fields of a message unchecked, and almost all fields of a signal.
+  const names = "offer_expires_ms server_time code announcement upload_id group_id status";
+  const frames = [];
+  for (const [seq, value] of values.entries()) {
+    const fields = Object.fromEntries(names.split(" ").map((name) => [name, value]));
+    const message = await frame(seq, "hello", fields);
+    const signal = { ...message, type: "video_signal", signal_id: "s" };
+    frames.push({ ...signal, signal_id: value }, { ...signal, content: value }, message);
+  }
+  relay.on("stream", (stream) => {
+    stream.accept();
+    frames.forEach(stream.send);
+  });
+  const messages = bob.messages();
+  for (const seq of values.keys()) {
+    const { value: message } = await messages.next();
+    assert.deepEqual([message.id, message.text], [`m${seq}`, "hello"]);
+    await message.ack();
+  }
+});
+
 test("invalid arguments get an error that says what to do", options, async (t) => {
   const { relay, alice } = await setUp(t);
   for (const [call, message] of [
