@@ -13,7 +13,12 @@ export interface ConnectionOptions {
     /** Called with a node's URL after connecting, and with `undefined` after losing the node. */
     onConnectionChange?: (url: string | undefined) => void;
 }
-/** The fields that this package reads from the relay's frames. Each frame has only some. */
+/**
+ * The fields that this package reads from the relay's frames. Each frame has only some.
+ *
+ * Check `type` before using a field, because a sender can add fields to a message. In a signal, the
+ * relay checks only `type` and `sender_id`.
+ */
 export interface Frame {
     type: string;
     code?: string;
@@ -32,7 +37,8 @@ export interface Frame {
     receipt_for: string;
     status: "acknowledged" | "expired";
     signal_id: string;
-    offer_expires_ms?: number;
+    /** A sender can set this field to any JSON value, and even a comparison can throw. */
+    offer_expires_ms?: unknown;
     server_time?: number;
 }
 export declare class Connection {

@@ -108,7 +108,8 @@ export class Connection {
                 if (frame.type === "error" && frame.code === "unknown_type")
                     this.#replyIntervals = 1;
                 // A call offer that expired in the socket of a suspended app must not ring.
-                const isExpired = (frame.offer_expires_ms ?? Infinity) <= Date.now() + clockOffsetMs;
+                const expiresMs = frame.offer_expires_ms;
+                const isExpired = typeof expiresMs === "number" && expiresMs <= Date.now() + clockOffsetMs;
                 if (frame.type !== "video_signal" || !isExpired)
                     this.#onFrame(frame);
             },

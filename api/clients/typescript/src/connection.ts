@@ -38,7 +38,12 @@ export interface ConnectionOptions {
   onConnectionChange?: (url: string | undefined) => void;
 }
 
-/** The fields that this package reads from the relay's frames. Each frame has only some. */
+/**
+ * The fields that this package reads from the relay's frames. Each frame has only some.
+ *
+ * Check `type` before using a field, because a sender can add fields to a message. In a signal, the
+ * relay checks only `type` and `sender_id`.
+ */
 export interface Frame {
   type: string;
   code?: string;
@@ -57,7 +62,8 @@ export interface Frame {
   receipt_for: string;
   status: "acknowledged" | "expired";
   signal_id: string;
-  offer_expires_ms?: number;
+  /** A sender can set this field to any JSON value, and even a comparison can throw. */
+  offer_expires_ms?: unknown;
   server_time?: number;
 }
 
@@ -170,7 +176,8 @@ export class Connection {
         const frame: Frame = JSON.parse(json);
         if (frame.type === "error" && frame.code === "unknown_type") this.#replyIntervals = 1;
         // A call offer that expired in the socket of a suspended app must not ring.
-        const isExpired = (frame.offer_expires_ms ?? Infinity) <= Date.now() + clockOffsetMs;
+        const expiresMs = frame.offer_expires_ms;
+        const isExpired = typeof expiresMs === "number" && expiresMs <= Date.now() + clockOffsetMs;
         if (frame.type !== "video_signal" || !isExpired) this.#onFrame(frame);
       },
       onEnd: end,
