@@ -44,6 +44,25 @@ async fn connection_over_limit_is_not_served() {
     assert_echoes(first).await;
 }
 
+#[tokio::test]
+async fn streamed_response_counts_toward_limit_of_forwarded_address() {
+    let node = TestNode::start();
+    node.server.relay.update_settings(|settings| settings.connections_per_address = 1);
+    let request = |path: &str| Request::get(path).header("x-forwarded-for", "192.0.2.7");
+    let mut stream = node.connect("http/1.1").await;
+    stream.write_all(&request("/wait/stream").to_bytes()).await.unwrap();
+    let mut status_line = [0; 12];
+    with_timeout(stream.read_exact(&mut status_line)).await.unwrap();
+    assert_eq!(&status_line, b"HTTP/1.1 200");
+    let rejected = node.send(request("/echo/me")).await;
+    assert_eq!(rejected.expect_status(503).problem_code(), "connection_limit");
+    drop(stream);
+    eventually("the closed stream no longer counts", secs(20), async || {
+        node.send(request("/echo/me")).await.status == 200
+    })
+    .await;
+}
+
 /// Number of clients in a burst of TLS handshakes.
 const BURST: usize = 200;
 
