@@ -30,7 +30,7 @@ use crate::{
     },
     limits::connections::ConnectionPermit,
     metrics::{self as names, REQUESTS},
-    response::body::throttled,
+    response::body::{throttled, with_permit},
 };
 
 /// `Strict-Transport-Security` value that makes browsers use only HTTPS for 1 year (RFC 6797).
@@ -154,8 +154,9 @@ async fn around(State(policy): State<Arc<Policy>>, request: Request, next: Next)
             policy.upgrade(resource, &parts, &client, permit).into_response()
         }
         Ok((resource, _)) if parts.method == Method::OPTIONS => policy.options(resource, &parts),
-        Ok((resource, _permit)) => {
-            call_handler(resource, &client, Request::from_parts(parts, body), next).await
+        Ok((resource, permit)) => {
+            let request = Request::from_parts(parts, body);
+            with_permit(call_handler(resource, &client, request, next).await, permit)
         }
     };
     let headers = response.headers_mut();

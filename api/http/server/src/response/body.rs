@@ -1,4 +1,4 @@
-//! Applies the client's bandwidth limit and memory budget to response bodies.
+//! Applies the client's bandwidth limit, connection limit and memory budget to response bodies.
 
 use std::sync::Arc;
 
@@ -70,6 +70,17 @@ pub(crate) fn throttled(mut response: Response, throttle: &Arc<dyn Throttle>) ->
             Some((Ok(part), (chunks, pending, throttle)))
         }))
     })
+}
+
+/// Holds `permit` until a streamed body is dropped. hyper buffers any other body at once.
+pub(crate) fn with_permit(response: Response, permit: Option<impl Send + 'static>) -> Response {
+    if permit.is_none() || response.body().size_hint().exact().is_some() {
+        return response;
+    }
+    let hold = move |_: &Result<Bytes, axum::Error>| {
+        let _held = &permit;
+    };
+    response.map(|body| Body::from_stream(body.into_data_stream().inspect(hold)))
 }
 
 /// Charges the buffered bytes of the response's body to `reservation` until they have been sent.
