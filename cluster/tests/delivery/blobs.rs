@@ -412,6 +412,26 @@ fn sim_lost_blob_copied_back_to_one_node_is_repaired_everywhere() {
     });
 }
 
+#[test]
+fn sim_backup_skips_only_unreferenced_blob_while_node_is_down() {
+    simulate(79, |seed| async move {
+        let (mut cluster, _bob) = start_with_pending_messages(seed).await;
+        let ((group, blob, chunk), _) = cluster.blob_disk(0).files().pop_first().unwrap();
+        let admin = cluster.node(0).admin();
+        lose_every_copy(&cluster).await;
+        cluster.crash(2);
+        tokio::time::sleep(2 * REPAIR_DELAY).await;
+        let read = |id: u128| {
+            let chunk = BlobChunkRef { group: group.0, blob: format!("{id:032x}"), chunk };
+            admin.read_blob_chunk(chunk, deadline())
+        };
+        // A blob that never existed has no row, like a deleted blob.
+        assert_eq!(read(1).await, Ok(Bytes::new()));
+        let referenced = read(u128::from_be_bytes(blob.0)).await;
+        assert_eq!(referenced, Err(AdminError::BlobUnavailable(group.0)));
+    });
+}
+
 /// Returns the plan id that confirms the current loss of blobs.
 async fn blob_loss_plan(cluster: &Cluster) -> String {
     match cluster.node(0).admin().accept_blob_loss(None, deadline()).await {
