@@ -129,6 +129,7 @@ fn add_cluster_requests(table: &mut Endpoints<Components>) {
     table.add::<snapshots::WaitUntilIdle>(admin);
     table.add::<snapshots::PauseOutbox>(admin);
     table.add::<snapshots::Freeze>(admin);
+    table.add::<snapshots::HasBlobRow>(admin);
     table.add::<snapshots::ResumeOutbox>(admin);
     table.add::<snapshots::WaitForSnapshot>(admin);
     table.add::<snapshots::ReadSnapshot>(admin);

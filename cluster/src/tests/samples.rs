@@ -471,6 +471,7 @@ fn admin(calls: &mut Calls) {
     calls.add(WaitUntilIdle { group }, true);
     calls.add(PauseOutbox { group }, ());
     calls.add(Freeze { group }, cut.clone());
+    calls.add(HasBlobRow { group, blob: BlobId([0xab; 16]) }, true);
     calls.add(ResumeOutbox { group }, true);
     calls.add(WaitForSnapshot { cut }, Ok(snapshot.clone()));
     calls.add(ReadSnapshot { snapshot, offset: 1 }, Bytes::from_static(b"chunk"));

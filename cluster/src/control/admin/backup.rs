@@ -26,8 +26,8 @@ use super::{
     client::AdminClient,
     handler::AdminHandler,
     snapshots::{
-        Freeze, GetShardCount, PauseOutbox, ReadSnapshot, ResumeOutbox, WaitForSnapshot,
-        WaitUntilIdle,
+        Freeze, GetShardCount, HasBlobRow, PauseOutbox, ReadSnapshot, ResumeOutbox,
+        WaitForSnapshot, WaitUntilIdle,
     },
 };
 use crate::{
@@ -44,6 +44,9 @@ use crate::{
 const MAX_CUT_ATTEMPTS: usize = 5;
 /// Maximum time to wait for a group to have a leader. Allows for a few elections.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time after which an unfinished read of a blob chunk also asks the leader whether the blob still
+/// exists. Most reads finish sooner.
+const BLOB_ROW_CHECK_DELAY: Duration = Duration::from_millis(200);
 
 /// Makes the leaders of all Raft groups start backup snapshots that are consistent with each other.
 pub(super) async fn start_backup(
@@ -173,7 +176,8 @@ pub(super) async fn read_blob_chunk(
     let mut searched = Vec::new();
     let mut next = Some(first);
     while let Some(shard) = next {
-        if let Some(bytes) = read_from_shard(blobs, (shard, BlobId(id), chunk), deadline).await? {
+        let chunk_id = (shard, BlobId(id), chunk);
+        if let Some(bytes) = read_from_shard(client, blobs, chunk_id, deadline).await? {
             return Ok(bytes);
         }
         searched.push(shard);
@@ -190,12 +194,24 @@ pub(super) async fn read_blob_chunk(
 
 /// Reads a blob chunk from one shard. Returns `None` if the shard does not reference the blob.
 async fn read_from_shard(
+    client: &AdminClient,
     blobs: &BlobReader,
     (shard, blob, chunk): (ShardId, BlobId, u32),
     deadline: Instant,
 ) -> Result<Option<Bytes>, AdminError> {
     let (location, group) = (BlobLocation::Group(group_of(shard)), group_of(shard).0);
-    match blobs.read_chunk((location, blob, chunk), deadline, Some).await {
+    // While a replica is down, the read of a deleted blob is retried until the deadline.
+    let has_row = async {
+        tokio::time::sleep(BLOB_ROW_CHECK_DELAY).await;
+        let request = HasBlobRow { group: group_of(shard), blob };
+        client.call_leader(request.group, Lane::Urgent, request, deadline).await
+    };
+    let result = tokio::select! {
+        biased; // Prefer the result of the read.
+        result = blobs.read_chunk((location, blob, chunk), deadline, Some) => result,
+        Ok(false) = has_row => Err(BlobReadError::NotFound),
+    };
+    match result {
         Ok(chunk) => Ok(Some(chunk)),
         Err(BlobReadError::NotFound) => Ok(None),
         // Every copy of the blob is lost, so fail the backup. Leaving the blob out would hide the

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::admin::{BackupSnapshot, PendingSnapshot};
-use heliograph_storage::{GroupId, SnapshotInfo};
+use heliograph_storage::{BlobId, GroupId, SnapshotInfo};
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::oneshot,
@@ -15,8 +15,10 @@ use tokio::{
 
 use super::handler::AdminHandler;
 use crate::{
+    machine::blobs,
     metadata::group_ids::{METADATA_GROUP, shard_of},
     replication::{
+        blobs::local::read_rows,
         raft::{RaftGroup, position},
         shard::handle::Fence,
     },
@@ -203,6 +205,24 @@ impl Request for ReadSnapshot {
         };
         let snapshots = Arc::clone(&admin.replicas.stores.snapshots);
         spawn_blocking(move || snapshots.read_chunk(&info, self.offset, CHUNK_BYTES)).await.ok()
+    }
+}
+
+/// Asks the leader of a shard whether the shard's current state has a row for a blob.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct HasBlobRow {
+    pub(crate) group: GroupId,
+    pub(crate) blob: BlobId,
+}
+
+impl Request for HasBlobRow {
+    const NAME: &str = "HasBlobRow";
+    type Handler = AdminHandler;
+    type Response = bool;
+
+    async fn handle(self, admin: &AdminHandler, call: Call) -> Option<bool> {
+        let (group, _) = confirm_leadership(admin, self.group, call.deadline).await?;
+        Some(read_rows(&group, |rows| blobs::read(rows, self.blob))?.is_some())
     }
 }
 

@@ -430,7 +430,7 @@ pub(super) fn replica_key(group: &RaftGroup) -> ReplicaKey {
 
 /// Runs `reader` on a replica's rows. Logs an error and returns `None` if the read fails. Corrupt
 /// replicas are detected elsewhere.
-pub(super) fn read_rows<T>(
+pub(crate) fn read_rows<T>(
     group: &RaftGroup,
     reader: impl FnOnce(&dyn heliograph_storage::RowsRead) -> Result<T, heliograph_storage::Error>,
 ) -> Option<T> {
