@@ -15,7 +15,7 @@ use heliograph_cluster::{
 use heliograph_cluster_api::admin::{
     AlarmKind, BackupSnapshot, BlobChunkRef, ClusterStatus, PendingSnapshot,
 };
-use heliograph_storage::{BlobStore as _, FileBlobStore, GroupId, SnapshotStore};
+use heliograph_storage::{BlobStore as _, GroupId, SnapshotStore};
 use indicatif::HumanBytes;
 
 use super::{
@@ -262,6 +262,7 @@ async fn download_group(
     } else {
         let snapshot = client.call_for_snapshot(async |api| api.wait_for_snapshot(pending).await);
         let Some(snapshot) = snapshot.await? else { return Ok(None) };
+        backup.check_space(snapshot.bytes)?;
         let Some(blake3) = download_snapshot(client, store, name, &snapshot).await? else {
             return Ok(None);
         };
@@ -276,7 +277,7 @@ async fn download_group(
         }
     };
     let expected = referenced.len() as u64;
-    let blobs = download_blobs(&read, &backup.blobs, group, name, referenced).await?;
+    let blobs = download_blobs(&read, backup, group, name, referenced).await?;
     // A saved copy never changes, so a blob that it lacks was not deleted in the meantime.
     if copy.is_some() && blobs < expected {
         let missing = plural(expected - blobs, "blob");
@@ -345,7 +346,7 @@ fn next_offsets(start: u64, chunk_bytes: Option<usize>, total: u64) -> impl Iter
 /// how many were stored. Skips blobs that the cluster has deleted since the snapshot was taken.
 async fn download_blobs(
     read_chunk: &impl AsyncFn(String, u32) -> Result<Bytes, ExitError>,
-    store: &FileBlobStore,
+    backup: &BackupWriter,
     group: u32,
     name: &str,
     referenced: Vec<ReferencedBlob>,
@@ -354,7 +355,7 @@ async fn download_blobs(
         ExitError::new(ExitReason::DataDirectory, error)
             .context(format!("cannot write a blob of {name}"))
     };
-    let (id, mut count) = (GroupId(group), 0);
+    let (store, id, mut count) = (&backup.blobs, GroupId(group), 0);
     for ReferencedBlob { id: blob, chunk_count, root } in referenced {
         if store.root_checksum(id, blob, chunk_count) == Some(root) {
             // The backup already holds this blob with the correct checksum, from an earlier
@@ -370,6 +371,7 @@ async fn download_blobs(
             if chunk.is_empty() {
                 break;
             }
+            backup.check_space(chunk.len() as u64)?;
             store.put(id, blob, index, &chunk).map_err(write_error)?;
         }
         match store.root_checksum(id, blob, chunk_count) {

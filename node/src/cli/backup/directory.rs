@@ -16,11 +16,13 @@ use std::{
 use anyhow::{Context as _, ensure};
 use heliograph_cluster::backup::Manifest;
 use heliograph_storage::{FileBlobStore, MemoryKeyDisk, SnapshotStore};
+use indicatif::HumanBytes;
 use tempfile::TempDir;
 
 use super::keys::{BackupKeys, PublicKey};
 use crate::{
-    exit::{ExitError, ExitReason, OrExit as _},
+    config::TestHooks,
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     fs_util::{self, FileMode},
     pki::ca::CertifiedKeyPem,
     serve,
@@ -77,6 +79,24 @@ impl BackupWriter {
         let (snapshots, blobs) =
             open().context("cannot create the backup").or_exit(ExitReason::DataDirectory)?;
         Ok(Self { keys, snapshots, blobs, dir })
+    }
+
+    /// Fails if writing `bytes` would leave too little space for a node that shares the disk.
+    pub(super) fn check_space(&self, bytes: u64) -> Result<(), ExitError> {
+        let dir = &self.dir.path;
+        // A node starts to reject files at 1.5 times its minimum.
+        let reserve = 2 * serve::DiskLimits::new(&TestHooks::default(), dir).min_free_bytes;
+        // Some network file systems report no size.
+        let disk = serve::measure_disk(dir).ok().filter(|disk| disk.total_bytes > 0);
+        if disk.is_none_or(|disk| serve::has_room(disk, reserve.saturating_add(bytes), 0)) {
+            return Ok(());
+        }
+        let (dir, reserve) = (dir.display(), HumanBytes(reserve));
+        Err(exit_error!(
+            DataDirectory,
+            "the backup would leave less than {reserve} free in {dir}: free some space, or use \
+             another disk"
+        ))
     }
 
     /// Completes the backup by writing its encrypted keys and its manifest.
@@ -157,6 +177,14 @@ pub(super) fn create_scratch_dir(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn backup_that_would_fill_the_disk_is_refused() {
+        let temp = tempfile::tempdir().unwrap();
+        let backup = BackupWriter::create(temp.path(), "a").unwrap();
+        let total = serve::measure_disk(temp.path()).unwrap().total_bytes;
+        assert!(backup.check_space(total).is_err());
+    }
 
     #[test]
     fn failed_backup_is_replaced_but_running_and_complete_backups_are_not() {
