@@ -1,6 +1,6 @@
 //! Tests for message delivery during node crashes and network partitions.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{CloseReason, RelayError, RevokeScope, model::Priority};
 use heliograph_testkit::{eventually, secs};
@@ -8,6 +8,7 @@ use heliograph_transport::NodeId;
 use tokio::time::Instant;
 
 use crate::{
+    sim_node::node_id,
     simulate,
     support::{
         cluster::{Cluster, NODES, TEST_TIMEOUT, deadline},
@@ -241,6 +242,52 @@ fn sim_partitioned_node_does_not_accept_revoked_key() {
             }
         });
     }
+}
+
+#[test]
+fn sim_session_stops_sending_if_its_node_misses_the_revocation() {
+    simulate(98, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let mallory = Device::register(&cluster, 0, "mallory").await;
+        // Let the leaders spread over the nodes.
+        tokio::time::sleep(secs(30)).await;
+        let leader = cluster.wait_for_leader(&mallory.id).await;
+        let mut elsewhere = None;
+        for number in 0..32 {
+            let device = Device::register(&cluster, 0, &format!("bob-{number}")).await;
+            if cluster.wait_for_leader(&device.id).await != leader {
+                elsewhere = Some(device);
+                break;
+            }
+        }
+        let bob = elsewhere.expect("another node should lead a shard");
+        let node = cluster.wait_for_leader(&bob.id).await;
+        let principal = mallory.authenticate(&cluster, node).await.unwrap();
+        let mut revoked = mallory.connect(&cluster, node, WINDOW).await;
+        let unaffected = bob.connect(&cluster, node, WINDOW).await;
+        let send = |connection: &Connection, sender: &Device, id: &str| {
+            let message = sender.message(&bob, id, Priority::Normal);
+            Arc::clone(&connection.session).send(message, deadline())
+        };
+        tokio::time::sleep(secs(20)).await;
+
+        cluster.fabric.partition(node_id(node), node_id(leader));
+        tokio::time::sleep(secs(5)).await;
+        send(&revoked, &mallory, "short-outage").await.unwrap();
+        let relay = cluster.relay(leader);
+        relay.revoke_keys(&principal, RevokeScope::ThisKey, deadline()).await.unwrap();
+        tokio::time::sleep(secs(12)).await;
+        let result = send(&revoked, &mallory, "revoked").await;
+        // The node learns of the revocation if the shard's leader has changed.
+        assert!(
+            matches!(result, Err(RelayError::Unavailable | RelayError::Unauthenticated)),
+            "{result:?}"
+        );
+        send(&unaffected, &bob, "unaffected").await.unwrap();
+
+        cluster.fabric.heal();
+        assert_eq!(revoked.wait_for_close().await, CloseReason::KeyRevoked);
+    });
 }
 
 #[test]
