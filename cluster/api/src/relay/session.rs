@@ -47,6 +47,11 @@ pub trait Session: Send + Sync + 'static {
         0
     }
 
+    /// Fails if the API key was revoked, or if this node has been unable to verify it for too long.
+    fn check_key(&self) -> Result<(), RelayError> {
+        Ok(())
+    }
+
     /// Retries the rejected pushes and resumes delivery after `delay`.
     fn resume_after(&self, delay: Duration);
 

@@ -20,11 +20,15 @@ use tokio::{sync::Mutex, time::Instant};
 use super::{manager::SessionManager, ordered_sender::OrderedSender, shard_sessions::SessionEntry};
 use crate::{messaging::calls::signaling::ConfirmCall, model::Priority};
 
+/// Time for which a session can send without a lease. It is much longer than a failover.
+const MAX_TIME_WITHOUT_LEASE: Duration = Duration::from_secs(15);
+
 /// The [`Session`] of one connection. Dropping the handle ends the session.
 pub(crate) struct SessionHandle {
     entry: Arc<SessionEntry>,
     manager: Arc<SessionManager>,
     outbound: OrderedSender,
+    opened_at: Instant,
     /// Held while the recipient of an outgoing message is recorded as a contact, so that later
     /// messages cannot overtake that message.
     contact_lock: OnceLock<Box<Mutex<()>>>,
@@ -44,7 +48,8 @@ impl SessionHandle {
         work::charge(Work { rows: 1 + received.len(), ..Work::call(0) });
         let entry = manager.register(principal, received, window, sink, connected_ms)?;
         let outbound = OrderedSender::new(entry.id.rotate_right(16) ^ manager.boot_id);
-        Some(Self { entry, manager: Arc::clone(manager), outbound, contact_lock: OnceLock::new() })
+        let (manager, opened_at) = (Arc::clone(manager), Instant::now());
+        Some(Self { entry, manager, outbound, opened_at, contact_lock: OnceLock::new() })
     }
 
     /// Sends a message. If `auto_approves` is set, first records the recipient as a contact of the
@@ -77,6 +82,17 @@ impl SessionHandle {
 }
 
 impl Session for SessionHandle {
+    fn check_key(&self) -> Result<(), RelayError> {
+        if self.entry.is_revoked.load(Ordering::Relaxed) {
+            return Err(RelayError::Unauthenticated);
+        }
+        let misses = self.entry.shard_sessions.lock().lease_misses.load(Ordering::Relaxed);
+        // The key was verified when the session opened, and an idle shard may have no lease.
+        let is_stale = super::lease_keeper::LEASE_RENEW_INTERVAL * misses > MAX_TIME_WITHOUT_LEASE
+            && self.opened_at.elapsed() > MAX_TIME_WITHOUT_LEASE;
+        if is_stale { Err(RelayError::Unavailable) } else { Ok(()) }
+    }
+
     fn mark_delivered(&self, items: &[(Priority, u64)]) {
         self.manager.traffic.record_delivered(items.len());
         self.entry.on_written(items);
@@ -130,8 +146,8 @@ impl Session for SessionHandle {
     ) -> BoxFuture<'static, Result<Accepted, RelayError>> {
         Box::pin(async move {
             let started_at = Instant::now();
-            if self.entry.is_revoked.load(Ordering::Relaxed) {
-                let result = Err(RelayError::Unauthenticated);
+            if let Err(error) = self.check_key() {
+                let result = Err(error);
                 self.manager.traffic.record_send(started_at, &result);
                 return result;
             }

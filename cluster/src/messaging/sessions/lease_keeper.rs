@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -35,7 +35,7 @@ use crate::{
 
 /// Interval at which this node renews its leases with shard leaders. A lease is renewed about 3
 /// times within its duration.
-const LEASE_RENEW_INTERVAL: Duration = Duration::from_millis(300);
+pub(super) const LEASE_RENEW_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Renews the lease that keeps the requesting node's mailbox subscriptions and cached API keys
 /// valid. One lease covers all shards of a leader, so the request is addressed to a node.
@@ -167,6 +167,11 @@ impl LeaseKeeper {
         loop {
             ticks.tick().await;
             index.retry_closes();
+            for (shard, sessions) in self.shards.read().iter() {
+                let is_valid = sessions.grant().is_some_and(|g| self.is_grant_valid(*shard, g));
+                let misses = sessions.lease_misses.load(Ordering::Relaxed).saturating_add(1);
+                sessions.lease_misses.store(if is_valid { 0 } else { misses }, Ordering::Relaxed);
+            }
             let due = self.leases.lock().renewals();
             for Renewal { node, lease, shards } in due {
                 if self.renewing.lock().insert(node) {

@@ -9,7 +9,7 @@ use std::{
     panic::{AssertUnwindSafe, catch_unwind},
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
     time::Duration,
 };
@@ -247,13 +247,15 @@ pub(crate) struct ShardSessions {
     /// Limits concurrent blob fetches. A permit is held from the start of a fetch until the message
     /// is in the connection's queue.
     pub(crate) fetch_permits: Semaphore,
+    /// The number of consecutive renewal intervals without a valid lease.
+    pub(super) lease_misses: AtomicU32,
 }
 
 impl ShardSessions {
     pub(crate) fn new(shard: ShardId) -> Self {
         let fetch_permits = Semaphore::new(MAX_CONCURRENT_FETCHES);
         let (wake, hurry) = (Notify::new(), Notify::new());
-        Self { shard, state: Mutex::default(), wake, hurry, fetch_permits }
+        Self { shard, state: Mutex::default(), wake, hurry, fetch_permits, lease_misses: 0.into() }
     }
 
     /// Wakes the subscriber task after a change of `state`.

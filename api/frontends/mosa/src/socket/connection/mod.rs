@@ -436,6 +436,7 @@ impl ConnectionActor {
         let attached_sender = self.attached_sender(object)?;
         self.check_rate_limit(attached_sender.as_ref())?;
         let recipient = object.device_id("recipient_id").map_err(|error| vec![error])?;
+        let key_check = attached_sender.as_ref().map_or(&self.session, |a| &a.session).check_key();
         let attached = attached_sender.map(|attached_sender| attached_sender.attached);
         let attached_sender = attached.as_ref().map(|attached| attached.device().clone());
         if !self.service.gateway.relay.settings().ephemeral_frames {
@@ -464,11 +465,12 @@ impl ConnectionActor {
         let now = Instant::now();
         let bytes = self.reserve_memory(frame.payload.len())?;
         let future = Box::pin(async move {
-            let sent = match signal {
-                Some(kind) => relay.send_call_signal(frame, kind, now + SIGNAL_TIMEOUT),
-                None => relay.send_ephemeral(frame, now + EPHEMERAL_TIMEOUT),
+            let sent = match (key_check, signal) {
+                (Err(error), _) => Err(error),
+                (_, Some(kind)) => relay.send_call_signal(frame, kind, now + SIGNAL_TIMEOUT).await,
+                (_, None) => relay.send_ephemeral(frame, now + EPHEMERAL_TIMEOUT).await,
             };
-            (Completion::Ephemeral(attached_sender, recipient, sent.await), bytes)
+            (Completion::Ephemeral(attached_sender, recipient, sent), bytes)
         });
         self.start_request(future, out, cx);
         Ok(())
