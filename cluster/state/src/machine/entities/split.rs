@@ -5,11 +5,7 @@ use bytes::Bytes;
 use heliograph_cluster_api::entities::index::{self, IndexId};
 use heliograph_storage::{self as storage, RowsWrite};
 
-use super::{
-    EntityAddress, layout,
-    outbox::Outbox,
-    rows::{CountsRow, DeadLetterRow},
-};
+use super::{EntityAddress, layout, outbox::Outbox, rows::DeadLetterRow};
 use crate::{
     machine::{Ownership, quota::ledger::Ledger, rows as shard_rows},
     model::Slot,
@@ -43,45 +39,35 @@ impl EntityRows {
     ) -> Result<(), storage::Error> {
         let mut outbox = Outbox::load(target)?;
         for (key, value) in page {
-            let (slot, counter) = self.parse(key, value, &mut outbox.counts)?;
             match self {
-                _ if ownership.owns(slot) => {}
-                Self::Inboxes => drop(outbox.take_inbox(target, key)?),
-                Self::DeadLetters | Self::DueIndex => {
-                    target.delete(key);
-                    if let Some(counter) = counter {
-                        *counter -= 1;
+                Self::Inboxes => {
+                    let (entity, _) =
+                        layout::parse_inbox(key).ok_or(shard_rows::corruption("inbox key"))?;
+                    if !ownership.owns(entity.slot) {
+                        outbox.take_inbox(target, key)?;
+                    }
+                }
+                Self::DeadLetters => {
+                    let row: DeadLetterRow = shard_rows::decode(value)?;
+                    if !ownership.owns(row.entity.slot) {
+                        target.delete(key);
+                        *outbox.counts.dead_letters_mut(row.reason) -= 1;
+                    }
+                }
+                Self::DueIndex => {
+                    let parsed = layout::parse_due_slot(key).zip(layout::parse_due(key));
+                    let (slot, (.., kind)) =
+                        parsed.ok_or(shard_rows::corruption("due index key"))?;
+                    if !ownership.owns(slot) {
+                        target.delete(key);
+                        if kind == layout::DueKind::IdempotencyKey {
+                            outbox.counts.idempotency_keys -= 1;
+                        }
                     }
                 }
             }
         }
         outbox.write_counts(target, ledger)
-    }
-
-    /// Returns the slot of the row's entity, and the counter that the caller must update.
-    fn parse<'a>(
-        self,
-        key: &[u8],
-        value: &[u8],
-        counts: &'a mut CountsRow,
-    ) -> Result<(Slot, Option<&'a mut u64>), storage::Error> {
-        Ok(match self {
-            Self::Inboxes => {
-                let (entity, _) =
-                    layout::parse_inbox(key).ok_or(shard_rows::corruption("inbox key"))?;
-                (entity.slot, None)
-            }
-            Self::DeadLetters => {
-                let row: DeadLetterRow = shard_rows::decode(value)?;
-                (row.entity.slot, Some(counts.dead_letters_mut(row.reason)))
-            }
-            Self::DueIndex => {
-                let parsed = layout::parse_due_slot(key).zip(layout::parse_due(key));
-                let (slot, (.., kind)) = parsed.ok_or(shard_rows::corruption("due index key"))?;
-                let is_counted = kind == layout::DueKind::IdempotencyKey;
-                (slot, is_counted.then_some(&mut counts.idempotency_keys))
-            }
-        })
     }
 }
 

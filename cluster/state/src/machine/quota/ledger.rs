@@ -145,17 +145,14 @@ impl Ledger {
         combine: fn(UsageTotals, UsageTotals) -> UsageTotals,
     ) -> Result<(), storage::Error> {
         let queued = u32::from(charge.payer.owner.has_backlog_limit());
-        let message = UsageTotals { queued, ..charge.usage() };
-        charge
-            .accounts()
-            .try_for_each(|account| self.update(source, account, |usage| combine(usage, message)))
+        self.post(source, Some(charge), |sum, usage| combine(sum, UsageTotals { queued, ..usage }))
     }
 
     fn post(
         &mut self,
         source: &dyn RowsRead,
         charge: Option<Charge>,
-        combine: fn(UsageTotals, UsageTotals) -> UsageTotals,
+        combine: impl Fn(UsageTotals, UsageTotals) -> UsageTotals,
     ) -> Result<(), storage::Error> {
         let Some(charge) = charge else { return Ok(()) };
         charge.accounts().try_for_each(|account| {
