@@ -309,7 +309,7 @@ async fn store_commit(
         let result = entities.transact(group, key, gateway.deadline(), store).await;
         is_attached = match &result {
             Ok(committed) => !committed.duplicate,
-            Err(error) => *error == ChangeError::Failed(EntityError::Unavailable),
+            Err(error) => !error.is_definite(),
         };
         result.map_err(|error| match error {
             // The shard's voters changed during the upload. The client's retry uploads again.
