@@ -190,10 +190,12 @@ pub struct ChannelSlot {
 }
 
 /// The key and the MQTT settings of a [`ChannelSlot`].
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, PartialEq, Message, derive_more::Debug)]
 #[prost(skip_debug)]
 pub struct ChannelSettings {
     /// The channel key. A secondary channel without a key uses the key of the primary channel.
+    // `Debug` omits the key to keep it out of logs.
+    #[debug(skip)]
     #[prost(bytes = "vec", tag = "2")]
     pub key: Vec<u8>,
     /// Whether packets on this channel are published to the MQTT server.
@@ -202,16 +204,6 @@ pub struct ChannelSettings {
     /// Whether packets from the MQTT server are transmitted on this channel.
     #[prost(bool, tag = "6")]
     pub downlink_enabled: bool,
-}
-
-/// Omits the key to keep it out of logs.
-impl std::fmt::Debug for ChannelSettings {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ChannelSettings")
-            .field("uplink_enabled", &self.uplink_enabled)
-            .field("downlink_enabled", &self.downlink_enabled)
-            .finish_non_exhaustive()
-    }
 }
 
 /// The status of a radio's transmit queue.
