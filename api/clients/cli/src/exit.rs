@@ -40,7 +40,9 @@ pub enum ExitReason {
 }
 
 /// An error that ends the process, together with the exit code to use.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+// The `#` flag prints the error and all its causes on one line, separated by ": ".
+#[display("{error:#}")]
 pub struct ExitError {
     reason: ExitReason,
     error: anyhow::Error,
@@ -83,13 +85,6 @@ impl ExitError {
     /// Returns the exit reason.
     pub fn reason(&self) -> ExitReason {
         self.reason
-    }
-}
-
-impl fmt::Display for ExitError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The `{:#}` format prints the error and all its causes on one line, separated by ": ".
-        write!(f, "{:#}", self.error)
     }
 }
 

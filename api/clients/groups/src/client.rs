@@ -65,6 +65,8 @@ impl GroupOptions {
 /// The methods of [`Groups`] document the errors of each operation. After a
 /// [retryable](Error::is_retryable) error, [`next_event`](Self::next_event) or
 /// [`sync`](Self::sync) completes an interrupted send or commit.
+#[derive(derive_more::Debug)]
+#[debug("GroupClient")]
 pub struct GroupClient {
     device: RelayDevice,
     groups: Mutex<Groups<RelayHost>>,
@@ -97,12 +99,6 @@ impl Stream {
             _ => {}
         }
         Ok(())
-    }
-}
-
-impl std::fmt::Debug for GroupClient {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("GroupClient")
     }
 }
 

@@ -1,7 +1,5 @@
 //! Entity ids and idempotency keys.
 
-use std::fmt;
-
 use serde::{Deserialize, Serialize};
 
 use crate::model::{DeviceId, EntityKey, IdError};
@@ -42,6 +40,9 @@ impl EntityId {
 /// A key that identifies a request, so that a retry is recognized as the same request. The key is
 /// either generated before the first attempt, or derived from a name that the client chose.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+// Keeps the key out of logs.
+#[derive(derive_more::Debug)]
+#[debug("IdempotencyKey")]
 pub struct IdempotencyKey(#[serde(with = "serde_bytes")] pub [u8; 16]);
 
 impl IdempotencyKey {
@@ -59,12 +60,6 @@ impl IdempotencyKey {
         hasher.update(owner.as_bytes());
         hasher.update(name.as_bytes());
         Self(truncate_hash(&hasher.finalize()))
-    }
-}
-
-impl fmt::Debug for IdempotencyKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("IdempotencyKey")
     }
 }
 

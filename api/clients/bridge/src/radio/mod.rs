@@ -10,7 +10,7 @@ mod port;
 mod serial;
 mod session;
 
-use std::{fmt, io, num::NonZeroU16, time::Duration};
+use std::{io, num::NonZeroU16, time::Duration};
 
 use heliograph_mesh_wire::{
     NodeNum, Packet,
@@ -38,7 +38,9 @@ const READ_BUFFER_BYTES: usize = 4096;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The identity and MQTT settings of a radio that uses the bridge as its MQTT proxy.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+// Redacts all fields to keep the radio's identity out of logs.
+#[debug("RadioInfo(…)")]
 pub(crate) struct RadioInfo {
     pub(crate) number: NodeNum,
     /// Prefix of the radio's MQTT topics.
@@ -47,13 +49,6 @@ pub(crate) struct RadioInfo {
     /// Whether any channel has MQTT uplink enabled. `has_downlink` is the equivalent for downlink.
     pub(crate) has_uplink: bool,
     pub(crate) has_downlink: bool,
-}
-
-/// Redacts all fields to keep the radio's identity out of logs.
-impl fmt::Debug for RadioInfo {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("RadioInfo(…)")
-    }
 }
 
 /// An event reported by the radio task.

@@ -1,6 +1,6 @@
 //! Parses the radio's address and connects to it. The address is a serial port or a TCP endpoint.
 
-use std::{convert::Infallible, fmt, io, path::PathBuf, str::FromStr, time::Duration};
+use std::{convert::Infallible, io, path::PathBuf, str::FromStr, time::Duration};
 
 use tokio::{net::TcpStream, time::timeout};
 
@@ -12,8 +12,9 @@ const DEFAULT_TCP_PORT: u16 = 4403;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The serial device path or TCP address of a radio.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub(crate) enum RadioPort {
+    #[display("{}", _0.display())]
     Serial(PathBuf),
     /// A TCP address in `host:port` form.
     Tcp(String),
@@ -35,15 +36,6 @@ impl FromStr for RadioPort {
             (_, true) => format!("[{text}]:{DEFAULT_TCP_PORT}"),
             _ => format!("{text}:{DEFAULT_TCP_PORT}"),
         }))
-    }
-}
-
-impl fmt::Display for RadioPort {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Serial(path) => path.display().fmt(f),
-            Self::Tcp(address) => address.fmt(f),
-        }
     }
 }
 

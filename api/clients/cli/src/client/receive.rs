@@ -50,19 +50,15 @@ pub fn run(args: &ReceiveArgs) -> Result<(), ExitError> {
 }
 
 /// The reason why `heliograph receive` stopped before it had printed all messages.
+#[derive(derive_more::From)]
 enum ReceiveError {
     /// The program that reads this command's standard output, such as `head`, has closed the pipe.
     OutputClosed,
     /// A request to the cluster failed while fetching or acknowledging messages.
+    #[from]
     Remote(ClientError),
     /// The command could not print a message, or could not register the device with the cluster.
     Local(ExitError),
-}
-
-impl From<ClientError> for ReceiveError {
-    fn from(error: ClientError) -> Self {
-        Self::Remote(error)
-    }
 }
 
 impl From<io::Error> for ReceiveError {

@@ -1,6 +1,6 @@
 //! Node numbers, which are 32-bit values written as `!` followed by 8 hexadecimal digits.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -13,6 +13,10 @@ const MIN_UNICAST: u32 = 4;
 #[serde(try_from = "String", into = "String")]
 #[schema(as = MeshNodeId, value_type = String, format = "node-id", example = "!a1b2c3d4")]
 #[schema(min_length = 9, max_length = 9)]
+#[derive(derive_more::Debug, derive_more::Display)]
+// Redacts the node number, because identities must not appear in logs.
+#[debug("NodeNum(…)")]
+#[display("!{_0:08x}")]
 pub struct NodeNum(pub u32);
 
 impl NodeNum {
@@ -28,19 +32,6 @@ impl NodeNum {
     /// Returns `true` if the number is neither the broadcast address nor reserved.
     pub fn is_unicast(self) -> bool {
         self != Self::BROADCAST && self.0 >= MIN_UNICAST
-    }
-}
-
-impl fmt::Display for NodeNum {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "!{:08x}", self.0)
-    }
-}
-
-/// Redacts the node number, because identities must not appear in logs.
-impl fmt::Debug for NodeNum {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("NodeNum(…)")
     }
 }
 

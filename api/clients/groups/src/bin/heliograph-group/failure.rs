@@ -1,7 +1,5 @@
 //! Gives each error of the group logic an exit code and advice for the user.
 
-use std::fmt;
-
 use anyhow::anyhow;
 use heliograph_cli::{
     console::sanitize,
@@ -10,26 +8,9 @@ use heliograph_cli::{
 use heliograph_group::{Error, INVALID_STORE, STORE_LOCKED};
 
 /// An [`ExitError`] into which `?` also converts an [`Error`].
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display, derive_more::From)]
+#[from(ExitError, anyhow::Error)]
 pub(super) struct Failure(pub(super) ExitError);
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl From<ExitError> for Failure {
-    fn from(error: ExitError) -> Self {
-        Self(error)
-    }
-}
-
-impl From<anyhow::Error> for Failure {
-    fn from(error: anyhow::Error) -> Self {
-        Self(error.into())
-    }
-}
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {

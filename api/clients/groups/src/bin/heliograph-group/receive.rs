@@ -49,15 +49,11 @@ struct Receiver<'a> {
 }
 
 /// The reason why a round of receiving ended early.
+#[derive(derive_more::From)]
 enum Stop {
+    #[from]
     Groups(Error),
     Output(io::Error),
-}
-
-impl From<Error> for Stop {
-    fn from(error: Error) -> Self {
-        Self::Groups(error)
-    }
 }
 
 pub(super) async fn run(access: &Access, args: &ReceiveArgs) -> Result<(), Failure> {
