@@ -280,11 +280,10 @@ fn interop_malformed_requests_mark_no_node_as_down_in_caddy() {
     let alice = proxies[0].register("alice");
     proxies[0].register("bob");
     with_traffic(&proxies, &alice, || {
-        for _ in 0..100 {
+        for _ in 0..300 {
             let request = mosa_request("POST", "/api/v1/auth/register", "");
             let request = request.header("transfer-encoding", "chunked").json("1\r\n{\r\nZZ\r\n");
             assert!(proxies[0].send(request, 200).is_err());
-            thread::sleep(secs(1) / 20);
         }
     });
 }
