@@ -257,8 +257,8 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn detach_ends_a_session_that_has_unwritten_messages() {
+    /// Attaches one device to a connection with a memory budget of 1 MiB.
+    async fn attach_anna() -> (InMemoryRelay, AttachedDevices, Arc<AttachedDevice>) {
         let (relay, budget) = (InMemoryRelay::default(), MemoryBudget::standalone(1 << 20));
         let (key, later) = (relay.device("anna"), Instant::now() + Duration::from_secs(60));
         let principal = relay.authenticate(&key, later).await.unwrap();
@@ -266,6 +266,12 @@ mod tests {
         let mut devices = AttachedDevices::new(budget.reservation());
         devices.attach(&relay, &send_queue, (principal, later), &[]).unwrap();
         let attached = Arc::clone(&devices.find("anna").unwrap().attached);
+        (relay, devices, attached)
+    }
+
+    #[tokio::test]
+    async fn detach_ends_a_session_that_has_unwritten_messages() {
+        let (relay, mut devices, attached) = attach_anna().await;
         devices.record_queued(&attached, (Priority::Normal, 1)).unwrap();
         devices.detach(attached.device());
         assert!(relay.sessions("anna").is_empty());
@@ -274,13 +280,8 @@ mod tests {
 
     #[tokio::test]
     async fn messages_that_the_session_does_not_track_reserve_no_memory() {
-        let (relay, budget) = (InMemoryRelay::default(), MemoryBudget::standalone(1 << 20));
-        let (key, later) = (relay.device("anna"), Instant::now() + Duration::from_secs(60));
-        let principal = relay.authenticate(&key, later).await.unwrap();
-        let send_queue = Arc::new(SendQueue::new(budget.reservation()));
-        let mut devices = AttachedDevices::new(budget.reservation());
-        devices.attach(&relay, &send_queue, (principal, later), &[]).unwrap();
-        let attached = Arc::clone(&devices.find("anna").unwrap().attached);
+        let (_relay, mut devices, attached) = attach_anna().await;
+        // A reservation for each message would exceed the budget.
         for seq in 0..10_000 {
             devices.record_queued(&attached, (Priority::Normal, seq)).unwrap();
         }
