@@ -84,3 +84,34 @@ impl Backlog {
         result
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use heliograph_mesh_wire::{plaintext::INBOUND_TOPIC, stream::MqttProxyMessage};
+
+    use super::*;
+
+    /// File size for 4 messages and 2 watermarks.
+    const FILE_BYTES: u64 = 6 * 512;
+
+    #[tokio::test]
+    async fn texts_keep_their_order_across_floods_and_restarts() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("backlog");
+        let message = |number: u8| {
+            let topic = if number.is_multiple_of(10) { INBOUND_TOPIC } else { "other" };
+            MqttProxyMessage { topic: topic.into(), data: vec![number].into() }
+        };
+        for numbers in [0..2, 2..15, 15..28] {
+            let mut backlog = Backlog::open(path.clone(), FILE_BYTES).await.unwrap();
+            for number in numbers {
+                backlog.queue.push(message(number), Instant::now());
+                backlog.flush().await.unwrap();
+            }
+        }
+        let mut backlog = Backlog::open(path, FILE_BYTES).await.unwrap();
+        let unsent = std::iter::from_fn(|| backlog.queue.next_unsent());
+        let recovered: Vec<_> = unsent.map(|(_, message)| message).collect();
+        assert_eq!(recovered, [0, 10, 20, 27].map(message));
+    }
+}

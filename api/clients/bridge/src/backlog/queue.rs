@@ -205,6 +205,14 @@ mod tests {
         MqttProxyMessage { topic: seq.to_string(), ..MqttProxyMessage::default() }
     }
 
+    fn text(number: u8) -> MqttProxyMessage {
+        MqttProxyMessage { topic: INBOUND_TOPIC.into(), data: vec![number].into() }
+    }
+
+    fn unsent(queue: &mut BacklogQueue) -> Vec<MqttProxyMessage> {
+        std::iter::from_fn(|| queue.next_unsent()).map(|(_, message)| message).collect()
+    }
+
     fn queue(capacity: usize) -> (BacklogQueue, Instant) {
         let now = Instant::now();
         (BacklogQueue::new(Vec::new(), capacity, now), now)
@@ -265,6 +273,40 @@ mod tests {
         assert_eq!(queue.due_op(now), Some(SpoolOp::Write(vec![(0, text.clone())])));
         (1..10).for_each(|seq| queue.push(message(seq), now));
         assert!(std::iter::from_fn(|| queue.next_unsent()).any(|(_, message)| message == text));
+    }
+
+    #[test]
+    fn flood_does_not_displace_saved_texts() {
+        let (mut queue, now) = queue(3);
+        (0..3).for_each(|number| queue.push(text(number), now));
+        queue.on_written();
+        queue.push(text(3), now);
+        queue.push(message(4), now);
+        assert_eq!(unsent(&mut queue), [text(0), text(1), text(2)]);
+        assert_eq!((queue.take_dropped(), queue.due_op(now + FLUSH_DELAY)), (2, None));
+    }
+
+    #[test]
+    fn full_queue_keeps_order_and_writes_only_new_message() {
+        let (mut queue, now) = queue(4);
+        for message in [text(0), text(1), message(2), text(3)] {
+            queue.push(message, now);
+        }
+        queue.on_written();
+        queue.push(text(4), now);
+        assert_eq!(unsent(&mut queue), [text(0), text(1), text(3), text(4)]);
+        assert!(matches!(queue.due_op(now), Some(SpoolOp::Write(written)) if written.len() == 1));
+    }
+
+    #[test]
+    fn ack_removes_text_that_was_sent_before_queue_overflowed() {
+        let (mut queue, now) = queue(2);
+        queue.push(text(0), now);
+        let (seq, _) = queue.next_unsent().unwrap();
+        (1..3).for_each(|seq| queue.push(message(seq), now));
+        queue.ack(seq);
+        queue.rewind();
+        assert_eq!(unsent(&mut queue), [message(2)]);
     }
 
     #[test]
