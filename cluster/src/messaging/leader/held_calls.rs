@@ -256,6 +256,25 @@ mod tests {
     }
 
     #[test]
+    fn flood_from_one_provider_leaves_space_for_other_providers() {
+        let (mut calls, now) = (HeldCalls::default(), Instant::now());
+        let largest = Bytes::from(vec![0; MAX_CALL_BYTES - SIGNAL_OVERHEAD_BYTES]);
+        let ipv6 = |provider: u64, network: u64| NetworkId((1 << 63) | (provider << 32) | network);
+        for device in 0..2000_u64 {
+            let key = (MailboxKey(u128::from(device).to_be_bytes()), 8);
+            calls.offer(key, ipv6(1, 1), &largest, false, now);
+        }
+        assert!(calls.offer(CALL, ipv6(1, 2), &largest, false, now), "a neighbor has space");
+        for device in 2000..4000_u64 {
+            let key = (MailboxKey(u128::from(device).to_be_bytes()), 8);
+            calls.offer(key, ipv6(1, device), &largest, false, now);
+        }
+        assert!(calls.offer((PHONE, 8), ipv6(2, 1), &largest, false, now));
+        calls.remove_devices(|_| true);
+        assert!(calls.network_bytes.is_empty());
+    }
+
+    #[test]
     fn memory_is_limited_per_call_device_and_node() {
         let (mut calls, now) = (HeldCalls::default(), Instant::now());
         let held =

@@ -1,6 +1,6 @@
 //! Checks that the threat model's recovery steps evict an attacker who has an old backup.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, process::Output};
 
 use base64::{
     Engine as _,
@@ -42,12 +42,17 @@ fn text(value: &Value) -> String {
     value.as_str().unwrap_or_else(|| panic!("{value} is not a string")).to_owned()
 }
 
-/// Runs `heliograph cluster ARGS` with the admin token, and returns its output.
-fn cluster(dir: &Path, node: &DevNode, args: &str) -> String {
+/// Runs `heliograph cluster ARGS` once with the admin token.
+fn try_cluster(dir: &Path, node: &DevNode, args: &str) -> Output {
     let token = dir.join("admin-token");
     let options = ["--url", &node.admin_url, "--token-file", token.to_str().unwrap()];
     let args = Vec::from_iter(["cluster"].into_iter().chain(args.split(' ')).chain(options));
-    eventually_blocking(secs(60), || match heliograph(&args) {
+    heliograph(&args)
+}
+
+/// Repeats [`try_cluster`] until it succeeds, and returns its output.
+fn cluster(dir: &Path, node: &DevNode, args: &str) -> String {
+    eventually_blocking(secs(60), || match try_cluster(dir, node, args) {
         output if output.status.success() => Ok(utf8(&output.stdout)),
         output => Err(output),
     })
@@ -184,9 +189,9 @@ fn old_backup_opens_nothing_after_the_secrets_are_replaced() {
     assert_eq!(get(&admin, "/admin/v1/whoami", stolen_token.trim()).0, 200);
 
     run("tokens revoke-all");
-    let replace = "secrets replace --all --to-version 2";
-    eventually_blocking(secs(60), || match run(replace) {
-        output if output.contains("Every node uses the new secrets.") => Ok(()),
+    let replace = || try_cluster(dir.path(), &nodes[0], "secrets replace --all --to-version 2");
+    eventually_blocking(secs(60), || match replace() {
+        output if utf8(&output.stdout).contains("Every node uses the new secrets.") => Ok(()),
         output => Err(output),
     });
 
@@ -201,7 +206,9 @@ fn old_backup_opens_nothing_after_the_secrets_are_replaced() {
 
     // The owners get their messages, and a repeated command does not sign them out again.
     let bob = register_bob(&nodes[2]);
-    assert!(run(replace).starts_with("nothing changed"));
+    let repeated = replace();
+    assert_eq!(repeated.status.code(), Some(3), "{repeated:?}");
+    assert!(utf8(&repeated.stderr).contains("nothing changed"), "{repeated:?}");
     for (node, old_push_key) in clients.iter().zip(&old_push_keys) {
         assert_eq!(mailbox(node, "bob", &bob).1[0]["message_id"], "to-bob");
         assert_ne!(push_key(node, &bob), *old_push_key);

@@ -136,7 +136,8 @@ fn interop_cluster_obtains_certificate_with_tls_alpn_challenge() {
     let orders = count("ordering ACME certificate");
     eventually_blocking(secs(60), || {
         let output = support::heliograph(&[&replace[..], &args[2..]].concat());
-        if output.status.success() { Ok(()) } else { Err(output) }
+        // The exit code is 3 if an earlier attempt with an unknown outcome has taken effect.
+        if matches!(output.status.code(), Some(0 | 3)) { Ok(()) } else { Err(output) }
     });
     eventually_blocking(secs(120), || match count("deactivated the replaced ACME account") {
         1 => Ok(()),

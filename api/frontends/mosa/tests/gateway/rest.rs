@@ -414,6 +414,22 @@ async fn rate_limited_device_gets_retry_after() {
 }
 
 #[tokio::test]
+async fn thief_cannot_use_up_the_rate_limit_of_a_revocation() {
+    let server = start_server();
+    server.relay.update_settings(|settings| settings.requests_per_second = 1);
+    let key = server.relay.device("alice");
+    let receive = || get("/api/v1/messages/receive/alice").bearer(&key).send(server.address);
+    let revoke = |scope| post(REVOKE, &json!({"scope": scope})).bearer(&key).send(server.address);
+    while receive().await.status == 200 {}
+    // Invalid revocations must not use up a limit either.
+    for _ in 0..10 {
+        assert_eq!(revoke("invalid").await.problem_code(), "validation_failed");
+    }
+    assert_eq!(revoke("all").await.status, 200);
+    assert_eq!(receive().await.status, 401);
+}
+
+#[tokio::test]
 async fn policy_change_is_reported_and_enforced_immediately() {
     let server = start_server();
     let alice = server.relay.device("alice");

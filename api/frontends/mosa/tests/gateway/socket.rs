@@ -259,6 +259,23 @@ async fn ephemeral_frames_carry_authenticated_sender() {
 }
 
 #[tokio::test]
+async fn caller_cannot_set_the_expiry_of_a_signal() {
+    let server = start_server();
+    let mut alice = WsClient::open(server.address, &server.relay.device("alice")).await;
+    let mut bob = WsClient::open(server.address, &server.relay.device("bob")).await;
+    for (kind, has_expiry) in [("candidate", false), ("offer", true)] {
+        let signal = json!({
+            "type": "video_signal", "recipient_id": "bob", "signal_type": kind,
+            "offer_expires_ms": "never",
+        });
+        alice.send(&signal).await;
+        let frame = bob.next_json().await;
+        let expiry = frame.get("offer_expires_ms").map(|expiry| expiry.is_u64());
+        assert_eq!(expiry, has_expiry.then_some(true), "{frame}");
+    }
+}
+
+#[tokio::test]
 async fn approved_sender_gets_one_unavailable_notice_per_second() {
     let server = start_server();
     approve_contact(&server, "bob", "alice").await;
