@@ -48,13 +48,8 @@ pub fn request(input: &[u8]) {
         assert_eq!(reencode_group_frame(&reparsed).as_ref(), Some(&frame));
     }
     let mut encoded = vec![b'{'];
-    for (index, (name, value)) in object.fields().enumerate() {
-        if index > 0 {
-            encoded.push(b',');
-        }
-        message::write_json_string(&mut encoded, name);
-        encoded.push(b':');
-        encoded.extend_from_slice(value.get().as_bytes());
+    for (name, value) in object.fields() {
+        message::write_json_field(&mut encoded, name, value);
     }
     encoded.push(b'}');
     let reparsed = JsonObject::parse(&encoded).expect("re-encoded fields are valid JSON");

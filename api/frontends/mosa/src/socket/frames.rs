@@ -5,7 +5,10 @@ use heliograph_mosa_wire::frames::ControlFrame;
 use heliograph_server::{FieldError, Problem};
 use serde::Serialize;
 
-use crate::wire::{fields::JsonObject, message::write_json_string};
+use crate::wire::{
+    fields::JsonObject,
+    message::{write_json_field, write_json_string},
+};
 
 /// Credential with which a device authenticated its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,22 +102,13 @@ pub(super) fn skipped(
 }
 
 /// Builds an ephemeral frame for forwarding: the client's fields, with `sender_id` set to the
-/// authenticated sender.
+/// authenticated sender. Omits the client's `offer_expires_ms`, which only the gateway may set.
 pub(super) fn ephemeral(object: &JsonObject<'_>, sender: &DeviceId) -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
     out.extend_from_slice(b"{\"sender_id\":");
     write_json_string(&mut out, sender.as_str());
-    for (index, (name, value)) in object.fields().enumerate() {
-        // Forward only the last of any duplicate fields, so that the recipient sees the same value
-        // as the gateway.
-        let is_repeated = || object.fields().skip(index + 1).any(|(other, _)| other == name);
-        if name == "sender_id" || is_repeated() {
-            continue;
-        }
-        out.push(b',');
-        write_json_string(&mut out, name);
-        out.push(b':');
-        out.extend_from_slice(value.get().as_bytes());
+    for (name, value) in object.without(&["sender_id", "offer_expires_ms"]) {
+        write_json_field(&mut out, name, value);
     }
     out.push(b'}');
     out

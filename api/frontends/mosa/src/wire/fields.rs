@@ -78,6 +78,15 @@ impl<'a> JsonObject<'a> {
         self.0.iter().map(|(name, value)| (name.as_ref(), *value))
     }
 
+    /// Returns the fields to forward to a recipient: all but those in `names`. Only the last of
+    /// any duplicates is kept, so that the recipient sees the same value as the gateway.
+    pub(crate) fn without(&self, names: &[&str]) -> impl Iterator<Item = (&str, &'a RawValue)> {
+        let fields = self.fields().enumerate().filter(move |(index, (name, _))| {
+            !names.contains(name) && self.fields().skip(index + 1).all(|it| it.0 != *name)
+        });
+        fields.map(|(_, field)| field)
+    }
+
     /// Returns a field's raw value. The last duplicate wins, and `null` counts as absent.
     fn get(&self, name: &str) -> Option<&'a RawValue> {
         let (_, value) = self.0.iter().rev().find(|(key, _)| key == name)?;

@@ -102,23 +102,14 @@ const RESERVED_FIELDS: [&str; 16] = [
 /// If a field name occurs more than once, only its last value is kept.
 fn collect_extra_fields(object: &JsonObject<'_>) -> Result<String, Problem> {
     let mut extra_fields = Vec::new();
-    for (index, (name, value)) in object.fields().enumerate() {
-        let is_repeated = || object.fields().skip(index + 1).any(|(other, _)| other == name);
-        if RESERVED_FIELDS.contains(&name) || is_repeated() {
-            continue;
-        }
+    for (name, value) in object.without(&RESERVED_FIELDS) {
         if !is_interoperable(value) {
             return Err(Problem::from(codes::VALIDATION_FAILED).detail(format!(
                 "A custom field has a value that some recipients cannot parse. Use only valid \
                  Unicode, numbers that fit a 64-bit float, and at most {MAX_DEPTH} levels of nesting."
             )));
         }
-        if !extra_fields.is_empty() {
-            extra_fields.push(b',');
-        }
-        write_json_string(&mut extra_fields, name);
-        extra_fields.push(b':');
-        extra_fields.extend_from_slice(value.get().as_bytes());
+        write_json_field(&mut extra_fields, name, value);
     }
     Ok(String::from_utf8(extra_fields).expect("JSON is valid UTF-8"))
 }
@@ -203,6 +194,16 @@ fn parse_seq(name: &'static str, value: &RawValue) -> Result<(Priority, u64), Fi
 /// Appends `text` to `out` as a quoted and escaped JSON string.
 pub(crate) fn write_json_string(out: &mut Vec<u8>, text: &str) {
     serde_json::to_writer(out, text).expect("writing to a Vec cannot fail");
+}
+
+/// Appends a field to the unfinished JSON object in `out`, after a comma unless it is the first.
+pub(crate) fn write_json_field(out: &mut Vec<u8>, name: &str, value: &RawValue) {
+    if !matches!(out.last(), None | Some(b'{')) {
+        out.push(b',');
+    }
+    write_json_string(out, name);
+    out.push(b':');
+    out.extend_from_slice(value.get().as_bytes());
 }
 
 /// Appends a message to `out` as the JSON object that its recipient receives. File links are built
