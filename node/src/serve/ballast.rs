@@ -22,8 +22,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The `ballast` directory in a node's data directory.
 #[derive(Clone, Debug)]
 pub(super) struct Ballast {
-    data_dir: PathBuf,
-    bytes: u64,
+    pub(super) data_dir: PathBuf,
+    pub(super) bytes: u64,
 }
 
 impl Ballast {

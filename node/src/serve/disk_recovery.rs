@@ -100,6 +100,7 @@ pub(super) async fn open_when_healthy<T: Send + 'static>(
 #[derive(Clone, Debug)]
 pub(super) struct DiskProbe {
     dir: PathBuf,
+    ballast: Ballast,
     min_free_bytes: u64,
     attempts: u32,
     /// Whether the directory must hold the node's files. A restart without them would abandon the
@@ -114,6 +115,7 @@ impl DiskProbe {
         let limits = DiskLimits::new(&config.test_hooks, &config.node.data_dir);
         Self {
             dir: config.node.data_dir.clone(),
+            ballast: Ballast::new(config),
             min_free_bytes: MIN_FREE_SEGMENTS * limits.segment_bytes,
             attempts,
             is_initialized: true,
@@ -122,14 +124,15 @@ impl DiskProbe {
 
     /// Waits until the disk has enough free space and a file can be written, synced and read back.
     pub(super) async fn wait_until_healthy(self) {
-        let mut last_logged = None;
+        let (mut last_logged, mut was_full) = (None, false);
         for delay in BACKOFF.build().skip(self.attempts as usize) {
             tokio::time::sleep(delay).await;
             let probe = self.clone();
-            let result = tokio::task::spawn_blocking(move || probe.check()).await;
+            let result = tokio::task::spawn_blocking(move || probe.check(was_full)).await;
             let Err(error) = result.unwrap_or_else(|panic| Err(io::Error::other(panic))) else {
                 return;
             };
+            was_full = error.kind() == io::ErrorKind::StorageFull;
             let error = error.to_string();
             if last_logged.as_ref() != Some(&error) {
                 tracing::warn!(%error, dir = %self.dir.display(), "disk is still unhealthy");
@@ -138,10 +141,15 @@ impl DiskProbe {
         }
     }
 
-    fn check(&self) -> io::Result<()> {
+    /// Tests the disk once. Like [`Ballast::maintain`], which does not run during startup, deletes
+    /// the ballast only if the disk was also full at the previous check.
+    fn check(&self, was_full: bool) -> io::Result<()> {
         if self.is_initialized && !DataDir::is_initialized(&self.dir) {
             let text = "the node's files were deleted or moved: put them back, or replace the node";
             return Err(io::Error::new(io::ErrorKind::NotFound, text));
+        }
+        if was_full {
+            self.ballast.release_if_full();
         }
         let disk = measure_disk(&self.dir)?;
         if !has_room(disk, self.min_free_bytes, MIN_FREE_INODES) {
@@ -208,21 +216,35 @@ mod tests {
     use super::*;
 
     fn probe(dir: &Path, min_free_bytes: u64) -> DiskProbe {
-        DiskProbe { dir: dir.to_owned(), min_free_bytes, attempts: 0, is_initialized: false }
+        let (dir, bytes) = (dir.to_owned(), min_free_bytes);
+        let ballast = Ballast { data_dir: dir.clone(), bytes };
+        DiskProbe { dir, ballast, min_free_bytes, attempts: 0, is_initialized: false }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_a_full_disk_deletes_the_ballast() {
+        let dir = tempfile::tempdir().unwrap();
+        let (probe, ballast) = (probe(dir.path(), u64::MAX), dir.path().join("ballast"));
+        fs::create_dir(&ballast).unwrap();
+        probe.check(false).unwrap_err();
+        assert!(ballast.exists(), "the program that fills the disk must fail first");
+        let wait = tokio::time::timeout(Duration::from_secs(60), probe.wait_until_healthy());
+        wait.await.unwrap_err();
+        assert!(!ballast.exists());
     }
 
     #[test]
     fn probe_passes_on_healthy_disk_and_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
-        probe(dir.path(), 0).check().unwrap();
+        probe(dir.path(), 0).check(false).unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 
     #[test]
     fn probe_fails_on_full_or_missing_disk() {
         let dir = tempfile::tempdir().unwrap();
-        let error = probe(dir.path(), u64::MAX).check().unwrap_err();
+        let error = probe(dir.path(), u64::MAX).check(false).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::StorageFull);
-        assert!(probe(&dir.path().join("gone"), 0).check().is_err());
+        assert!(probe(&dir.path().join("gone"), 0).check(false).is_err());
     }
 }
