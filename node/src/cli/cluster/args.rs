@@ -248,7 +248,7 @@ pub(crate) enum SecretsCommand {
 /// Arguments of `cluster secrets replace`.
 #[derive(Debug, Args)]
 #[command(after_help = "Some replacements sign out every client. Run `heliograph cluster secrets \
-    list` first, and see docs/guides/secrets.md. Repeating the command changes nothing.")]
+    list` first, and see docs/guides/secrets.md. A repetition fails without effect.")]
 pub(crate) struct ReplaceSecretsArgs {
     /// Names of the secrets, as shown by `secrets list`
     #[arg(value_name = "NAME", required_unless_present = "all")]

@@ -9,10 +9,8 @@ use super::{
     render::format_table,
 };
 use crate::{
-    cli::console::{
-        OutputFormat, format_timestamp, outln, plural, print_json, print_result, sanitize,
-    },
-    exit::ExitError,
+    cli::console::{format_timestamp, plural, print_result, sanitize},
+    exit::{ExitError, exit_error},
 };
 
 /// Runs `heliograph cluster secrets`.
@@ -42,27 +40,26 @@ async fn replace(args: &ReplaceSecretsArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
     let SecretList { next_version, .. } = client.call(AdminClient::secrets).await?;
     let outcome = client.call(async |api| api.replace_secrets(&request).await).await?;
-    if args.admin.output == OutputFormat::Json {
-        print_json(&outcome);
-        return Ok(());
-    }
-    let version = request.version;
-    if version < next_version {
-        outln!(
-            "nothing changed: an earlier command created version {version}. To replace the \
-             secrets again, use --to-version {next_version}."
-        );
-    } else {
-        let count = plural(request.names.len(), "secret");
-        outln!("done: replaced {count} with version {version}");
-    }
-    match outcome.outcome {
-        Completion::Done => outln!("Every node uses the new secrets."),
-        Completion::Started => outln!(
+    let confirmation = match outcome.outcome {
+        Completion::Done => "Every node uses the new secrets.",
+        Completion::Started => {
             "Not every node has confirmed the new secrets. Such a node stops using the old secrets \
              as soon as it reaches another node. Find it with `heliograph cluster status`, and \
              repeat this command to check again."
-        ),
+        }
+    };
+    let version = request.version;
+    // `next_version` was read before the request, so a retry on another node still succeeds.
+    if version < next_version {
+        print_result(args.admin.output, &outcome, confirmation);
+        return Err(exit_error!(
+            Configuration,
+            "nothing changed: an earlier command created version {version}. To replace the \
+             secrets again, use --to-version {next_version}."
+        ));
     }
+    let count = plural(request.names.len(), "secret");
+    let text = format!("done: replaced {count} with version {version}\n{confirmation}");
+    print_result(args.admin.output, &outcome, text);
     Ok(())
 }
