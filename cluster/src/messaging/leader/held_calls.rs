@@ -30,7 +30,8 @@ const MAX_CALL_BYTES: usize = 64 * 1024;
 const HELD_CALLS: TableSpec =
     TableSpec { name: "held_calls", memory_divisor: 64, entry_bytes: 32 * 1024 };
 /// One network's signals may use the free space divided by this number. One network therefore gets
-/// 20% of the table, and it takes about 25 networks to leave no space for a video offer.
+/// 20% of the table, and it takes about 25 networks to leave no space for a video offer. All
+/// networks of an IPv6 provider together may use as much as they leave free, which is 50%.
 const NETWORK_SHARE_DIVISOR: usize = 4;
 /// Size that is added to each signal, so that the size limits also limit the number of signals.
 const SIGNAL_OVERHEAD_BYTES: usize = 512;
@@ -66,6 +67,7 @@ pub(super) struct HeldCalls {
     /// The time at which each call expires or may need a push notification.
     timers: BTreeSet<(Instant, CallKey)>,
     bytes: usize,
+    /// The size of the held signals of each network and of each IPv6 provider.
     network_bytes: BTreeMap<NetworkId, usize>,
     #[default(TableMetrics::new(HELD_CALLS.name, HELD_CALLS.capacity()))]
     metrics: TableMetrics,
@@ -112,18 +114,21 @@ impl HeldCalls {
     pub(super) fn append(&mut self, key: &CallKey, signal: &Bytes, now: Instant) -> bool {
         let Some(call) = self.calls.get_mut(key) else { return false };
         let bytes = signal.len() + SIGNAL_OVERHEAD_BYTES;
-        let network_bytes = self.network_bytes.get(&call.network).unwrap_or(&0) + bytes;
+        let needed = |account| self.network_bytes.get(&account).unwrap_or(&0) + bytes;
         let free = (self.metrics.capacity() * HELD_CALLS.entry_bytes).saturating_sub(self.bytes);
         if call.expires_at <= now
             || call.bytes + bytes > MAX_CALL_BYTES
-            || network_bytes > free / NETWORK_SHARE_DIVISOR
+            || needed(call.network) > free / NETWORK_SHARE_DIVISOR
+            || call.network.provider().is_some_and(|provider| needed(provider) > free)
         {
             return false;
         }
         // Copy the signal, because it may be a slice that keeps a much larger buffer alive.
         call.signals.push(Bytes::copy_from_slice(signal));
         call.bytes += bytes;
-        self.network_bytes.insert(call.network, network_bytes);
+        for account in call.network.provider().into_iter().chain([call.network]) {
+            *self.network_bytes.entry(account).or_default() += bytes;
+        }
         self.set_bytes(self.bytes + bytes);
         true
     }
@@ -171,9 +176,11 @@ impl HeldCalls {
     pub(super) fn remove(&mut self, key: &CallKey) {
         let Some(call) = self.calls.remove(key) else { return };
         self.timers.remove(&(call.timer, *key));
-        match self.network_bytes.get_mut(&call.network) {
-            Some(bytes) if *bytes > call.bytes => *bytes -= call.bytes,
-            _ => _ = self.network_bytes.remove(&call.network),
+        for account in call.network.provider().into_iter().chain([call.network]) {
+            match self.network_bytes.get_mut(&account) {
+                Some(bytes) if *bytes > call.bytes => *bytes -= call.bytes,
+                _ => _ = self.network_bytes.remove(&account),
+            }
         }
         self.set_bytes(self.bytes - call.bytes);
     }
