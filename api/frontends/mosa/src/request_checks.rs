@@ -80,18 +80,24 @@ impl Gateway {
         Ok((self.relay.authenticate(&key, self.deadline()).await?, body))
     }
 
+    /// Validates only the API key, and charges the request's CPU time and storage to the device.
+    pub(crate) async fn identify(&self, headers: &HeaderMap) -> Result<Principal, Problem> {
+        let principal = self.relay.authenticate(&bearer_token(headers)?, self.deadline()).await?;
+        cpu::identify(&principal.device);
+        storage::identify_client(principal.storage_owner());
+        Ok(principal)
+    }
+
     /// Validates only the API key, and counts the request against the device's rate limit.
     pub(crate) async fn authenticate(
         &self,
         headers: &HeaderMap,
         client: &ClientContext,
     ) -> Result<Principal, Problem> {
-        let principal = self.relay.authenticate(&bearer_token(headers)?, self.deadline()).await?;
-        cpu::identify(&principal.device);
+        let principal = self.identify(headers).await?;
         let rate_limit = self.consume_rate_limit(&principal.device, false);
         rate_limit.write_headers(&mut client.response_headers());
         rate_limit.check()?;
-        storage::identify_client(principal.storage_owner());
         self.bandwidth.apply_throttle(client, &principal.device);
         Ok(principal)
     }

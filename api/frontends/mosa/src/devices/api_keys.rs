@@ -50,13 +50,16 @@ pub(crate) async fn rotate_key(
 )]
 pub(crate) async fn revoke_key(
     State(gateway): State<Arc<Gateway>>,
-    Authorized(caller): Authorized,
     body: RequestBody,
 ) -> Result<Json<Revoked>, Problem> {
+    let max_bytes = body.max_bytes();
+    gateway.check_headers(&http::Method::POST, body.headers(), max_bytes)?;
+    // The device's rate and bandwidth limits do not apply, because a thief can use them up. A
+    // revocation limits itself, since it revokes the key that requests it.
+    let caller = gateway.identify(body.headers()).await?;
     let (principal, scope) = if body.is_empty() {
         (caller, RevokeScope::AllKeys)
     } else {
-        let max_bytes = body.max_bytes();
         let (caller, body) = gateway.read_body(body, max_bytes).await?;
         (caller, parse_revocation(&JsonObject::parse(&body)?)?.scope)
     };
