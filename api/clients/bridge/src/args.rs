@@ -43,7 +43,7 @@ pub struct Args {
     )]
     pub(crate) backlog: PathBuf,
     /// Maximum size of the backlog file in MiB (about 2,000 messages per MiB). When the file is
-    /// full, the oldest messages are dropped
+    /// full, the oldest messages are dropped, except for texts saved with --plaintext
     #[arg(
         long,
         value_name = "MIB",

@@ -4,10 +4,10 @@
 //! seconds. Normal operation therefore causes no writes, which reduces wear on SD cards.
 //!
 //! - `queue`: the in-memory queue.
-//! - `ring_file`: the on-disk ring buffer.
+//! - `slot_file`: the backlog file.
 
 mod queue;
-mod ring_file;
+mod slot_file;
 
 use std::{io, path::PathBuf};
 
@@ -15,17 +15,17 @@ use tokio::{task::spawn_blocking, time::Instant};
 
 use self::{
     queue::{BacklogQueue, SpoolOp},
-    ring_file::RingFile,
+    slot_file::SlotFile,
 };
 
-pub(crate) use ring_file::{MAX_DATA_BYTES, MAX_TOPIC_BYTES};
+pub(crate) use slot_file::{MAX_DATA_BYTES, MAX_TOPIC_BYTES};
 
 /// A file-backed queue of messages that wait for the relay's acknowledgment.
 pub(crate) struct Backlog {
     pub(crate) queue: BacklogQueue,
     /// The file that keeps the queued messages across restarts. `None` while a blocking task is
     /// writing to the file.
-    ring: Option<RingFile>,
+    file: Option<SlotFile>,
 }
 
 impl Backlog {
@@ -35,11 +35,10 @@ impl Backlog {
     /// Returns [`io::ErrorKind::WouldBlock`] if another process has locked the file, or any other
     /// I/O error from opening or reading it.
     pub(crate) async fn open(path: PathBuf, max_bytes: u64) -> io::Result<Self> {
-        let result = spawn_blocking(move || RingFile::open(&path, max_bytes)).await;
-        let (ring, recovered) = result.expect("opening the backlog file should not panic")?;
-        let capacity = usize::try_from(ring.slots())
-            .expect("the slot count of a file of at most 64 MiB fits in usize");
-        Ok(Self { queue: BacklogQueue::new(recovered, capacity, Instant::now()), ring: Some(ring) })
+        let result = spawn_blocking(move || SlotFile::open(&path, max_bytes)).await;
+        let (file, recovered) = result.expect("opening the backlog file should not panic")?;
+        let queue = BacklogQueue::new(recovered, file.slots(), Instant::now());
+        Ok(Self { queue, file: Some(file) })
     }
 
     /// Updates the backlog file if a write is due.
@@ -64,18 +63,18 @@ impl Backlog {
     }
 
     async fn execute(&mut self, op: SpoolOp, now: Instant) -> io::Result<()> {
-        let Some(mut ring) = self.ring.take() else { return Ok(()) };
+        let Some(mut file) = self.file.take() else { return Ok(()) };
         let (first_seq, is_write) = (self.queue.first_seq(), matches!(op, SpoolOp::Write(_)));
         let job = move || {
             let result = match op {
-                SpoolOp::Write(messages) => ring.write(&messages, first_seq),
-                SpoolOp::Clear => ring.clear(),
+                SpoolOp::Write(records) => file.write(&records, first_seq),
+                SpoolOp::Clear => file.clear(),
             };
-            (ring, result)
+            (file, result)
         };
-        let (ring, result) =
+        let (file, result) =
             spawn_blocking(job).await.expect("writing the backlog file should not panic");
-        self.ring = Some(ring);
+        self.file = Some(file);
         match &result {
             Ok(()) if is_write => self.queue.on_written(),
             Ok(()) => self.queue.on_cleared(),

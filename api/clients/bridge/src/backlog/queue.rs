@@ -1,9 +1,15 @@
 //! The in-memory backlog queue, which also decides when the backlog file must be updated.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
 
 use heliograph_mesh_wire::{plaintext::INBOUND_TOPIC, stream::MqttProxyMessage};
 use tokio::time::Instant;
+
+use super::slot_file::Record;
 
 /// Time that an unacknowledged message stays only in memory before it is written to disk. A power
 /// failure therefore loses at most the messages of this period. Normally nothing is written,
@@ -21,78 +27,70 @@ const ACKS_PER_WATERMARK: u64 = 64;
 pub(super) enum SpoolOp {
     /// Writes these messages to the backlog file. Also stores the sequence number of the oldest
     /// unacknowledged message, so that older messages are not sent again after a restart.
-    Write(Vec<(u64, MqttProxyMessage)>),
+    Write(Vec<Record>),
     /// Empties the backlog file.
     Clear,
 }
 
 struct Entry {
-    message: MqttProxyMessage,
+    record: Record,
     queued_at: Instant,
-    is_acked: bool,
 }
 
 impl Entry {
     /// Returns `true` for a text that the radio has acknowledged, so that no other copy exists.
     fn is_only_copy(&self) -> bool {
-        !self.is_acked && self.message.topic == INBOUND_TOPIC
+        self.record.message.topic == INBOUND_TOPIC
     }
 }
 
-/// A bounded queue of messages that tracks which ones are sent, acknowledged and on disk.
+/// A bounded queue of unacknowledged messages that tracks which ones are sent and on disk.
+///
+/// A message keeps its sequence number and its slot in the file until it leaves the queue. Messages
+/// therefore stay in order, and each is written only once.
 #[derive(Default)]
 pub(crate) struct BacklogQueue {
-    entries: VecDeque<Entry>,
-    /// Sequence number of the oldest message in the queue. The following messages are numbered
-    /// consecutively.
-    first_seq: u64,
-    /// Number of messages at the front of the queue that were already sent on the current relay
-    /// connection.
-    sent: usize,
-    /// Number of messages at the front of the queue that are already saved in the backlog file.
-    persisted: usize,
+    /// The messages by sequence number.
+    entries: BTreeMap<u64, Entry>,
+    /// The slots of the backlog file that belong to no message. Empty if the queue is full.
+    free_slots: BTreeSet<u64>,
+    /// Sequence number that the next message will get.
+    next_seq: u64,
+    /// Messages before this sequence number were already sent on the current relay connection.
+    unsent_seq: u64,
+    /// Messages before this sequence number are already saved in the backlog file.
+    unsaved_seq: u64,
     /// Sequence number of the oldest unacknowledged message, as last written to the backlog file.
     /// `None` if the file is empty.
     watermark: Option<u64>,
-    capacity: usize,
     dropped: u64,
     retry_at: Option<Instant>,
 }
 
 impl BacklogQueue {
-    /// Creates a queue from the messages recovered from the file. Their sequence numbers must be
-    /// ascending and differ by less than `capacity`.
-    pub(super) fn new(
-        recovered: Vec<(u64, MqttProxyMessage)>,
-        capacity: usize,
-        now: Instant,
-    ) -> Self {
-        let first_seq = recovered.first().map_or(0, |(seq, _)| *seq);
-        let mut entries: VecDeque<Entry> = VecDeque::new();
-        for (seq, message) in recovered {
-            // The queue needs consecutive sequence numbers, so insert an acknowledged placeholder
-            // for each missing message. A message is missing from the file if it was acknowledged
-            // out of order or is corrupt.
-            while first_seq + (entries.len() as u64) < seq {
-                let message = MqttProxyMessage::default();
-                entries.push_back(Entry { message, queued_at: now, is_acked: true });
-            }
-            entries.push_back(Entry { message, queued_at: now, is_acked: false });
+    /// Creates a queue from the messages recovered from the file, oldest first. The queue holds at
+    /// most one message for each of the file's `slots`.
+    pub(super) fn new(recovered: Vec<Record>, slots: Range<u64>, now: Instant) -> Self {
+        let watermark = recovered.first().map(|record| record.seq);
+        let next_seq = recovered.last().map_or(0, |record| record.seq + 1);
+        let mut free_slots: BTreeSet<u64> = slots.collect();
+        let mut entries = BTreeMap::new();
+        for record in recovered {
+            free_slots.remove(&record.slot);
+            entries.insert(record.seq, Entry { record, queued_at: now });
         }
-        let persisted = entries.len();
-        let watermark = (persisted > 0).then_some(first_seq);
-        Self { entries, first_seq, persisted, watermark, capacity, ..Self::default() }
+        Self { entries, free_slots, next_seq, unsaved_seq: next_seq, watermark, ..Self::default() }
     }
 
     /// Returns the number of unacknowledged messages.
     pub(crate) fn len(&self) -> usize {
-        self.entries.iter().filter(|entry| !entry.is_acked).count()
+        self.entries.len()
     }
 
     /// Returns the sequence number of the oldest message in the queue. If the queue is empty,
     /// returns the number that the next message will get.
     pub(super) fn first_seq(&self) -> u64 {
-        self.first_seq
+        self.entries.first_key_value().map_or(self.next_seq, |(seq, _)| *seq)
     }
 
     /// Returns the number of messages dropped since the last call because the queue was full.
@@ -100,55 +98,49 @@ impl BacklogQueue {
         std::mem::take(&mut self.dropped)
     }
 
-    /// Appends a message from the radio. Drops the oldest message if the queue is full.
+    /// Appends a message from the radio. A full queue drops its oldest message that is not a text
+    /// to the radio. If the queue holds only such texts, it drops the new message.
     pub(crate) fn push(&mut self, message: MqttProxyMessage, now: Instant) {
-        if self.entries.len() >= self.capacity {
-            // Drop the oldest packet that is not such a text, and move the older texts to the end.
-            let texts = self.entries.iter().position(|entry| !entry.is_only_copy()).unwrap_or(0);
-            let kept = Vec::from_iter((0..texts).filter_map(|_| self.pop()));
-            self.pop();
-            self.entries.extend(kept);
+        if self.free_slots.is_empty() {
             self.dropped += 1;
+            if let Some((&seq, _)) = self.entries.iter().find(|(_, entry)| !entry.is_only_copy()) {
+                self.ack(seq);
+            }
         }
-        self.entries.push_back(Entry { message, queued_at: now, is_acked: false });
-    }
-
-    fn pop(&mut self) -> Option<Entry> {
-        self.first_seq += 1;
-        self.sent = self.sent.saturating_sub(1);
-        self.persisted = self.persisted.saturating_sub(1);
-        self.entries.pop_front()
+        let Some(slot) = self.free_slots.pop_first() else { return };
+        let record = Record { seq: self.next_seq, slot, message };
+        self.entries.insert(record.seq, Entry { record, queued_at: now });
+        self.next_seq += 1;
     }
 
     /// Returns the next message to send on the current connection, with its sequence number.
     pub(crate) fn next_unsent(&mut self) -> Option<(u64, MqttProxyMessage)> {
-        let pending = self.entries.iter().enumerate().skip(self.sent);
-        let (index, entry) = pending.into_iter().find(|(_, entry)| !entry.is_acked)?;
-        self.sent = index + 1;
-        Some((self.first_seq + index as u64, entry.message.clone()))
+        let (&seq, entry) = self.entries.range(self.unsent_seq..).next()?;
+        self.unsent_seq = seq + 1;
+        Some((seq, entry.record.message.clone()))
     }
 
     /// Marks all unacknowledged messages as unsent, so that the next connection resends them.
     pub(crate) fn rewind(&mut self) {
-        self.sent = 0;
+        self.unsent_seq = 0;
     }
 
-    /// Records that the relay acknowledged message `seq`.
+    /// Removes message `seq` and frees its slot, unless a full queue has already dropped it.
     pub(crate) fn ack(&mut self, seq: u64) {
-        // The acknowledged message may be missing, because a full queue drops its oldest message.
-        let index = seq.checked_sub(self.first_seq).and_then(|index| usize::try_from(index).ok());
-        if let Some(entry) = index.and_then(|index| self.entries.get_mut(index)) {
-            entry.is_acked = true;
+        if let Some(entry) = self.entries.remove(&seq) {
+            self.free_slots.insert(entry.record.slot);
         }
-        while self.entries.front().is_some_and(|entry| entry.is_acked) {
-            self.pop();
-        }
+    }
+
+    /// Returns the entries that are not yet saved in the backlog file, oldest first.
+    fn unsaved(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.range(self.unsaved_seq..).map(|(_, entry)| entry)
     }
 
     /// Returns the time at which the oldest unsaved entry must be written to the file.
     pub(crate) fn deadline(&self) -> Option<Instant> {
-        let oldest = self.entries.get(self.persisted)?.queued_at;
-        let has_text = self.entries.range(self.persisted..).any(Entry::is_only_copy);
+        let oldest = self.unsaved().next()?.queued_at;
+        let has_text = self.unsaved().any(Entry::is_only_copy);
         let due = if has_text { oldest } else { oldest + FLUSH_DELAY };
         Some(self.retry_at.map_or(due, |retry_at| due.max(retry_at)))
     }
@@ -163,10 +155,10 @@ impl BacklogQueue {
             return Some(self.flush_op());
         }
         let watermark = self.watermark?;
-        if self.persisted == 0 {
+        if self.first_seq() >= self.unsaved_seq {
             return Some(SpoolOp::Clear);
         }
-        (self.first_seq >= watermark + ACKS_PER_WATERMARK).then(|| self.flush_op())
+        (self.first_seq() >= watermark + ACKS_PER_WATERMARK).then(|| self.flush_op())
     }
 
     /// Returns the operation that brings the file up to date with the queue.
@@ -174,21 +166,19 @@ impl BacklogQueue {
         if self.entries.is_empty() {
             return SpoolOp::Clear;
         }
-        let numbered = (self.first_seq..).zip(&self.entries).skip(self.persisted);
-        let pending = numbered.filter(|(_, entry)| !entry.is_acked);
-        SpoolOp::Write(pending.map(|(seq, entry)| (seq, entry.message.clone())).collect())
+        SpoolOp::Write(self.unsaved().map(|entry| entry.record.clone()).collect())
     }
 
     /// Records that all queued messages have been written to the file.
     pub(super) fn on_written(&mut self) {
-        self.persisted = self.entries.len();
-        self.watermark = Some(self.first_seq);
+        self.unsaved_seq = self.next_seq;
+        self.watermark = Some(self.first_seq());
         self.retry_at = None;
     }
 
     /// Records that the file has been emptied.
     pub(super) fn on_cleared(&mut self) {
-        (self.persisted, self.watermark, self.retry_at) = (0, None, None);
+        (self.watermark, self.retry_at) = (None, None);
     }
 
     /// Records a failed file operation and schedules a retry.
@@ -213,9 +203,13 @@ mod tests {
         std::iter::from_fn(|| queue.next_unsent()).map(|(_, message)| message).collect()
     }
 
-    fn queue(capacity: usize) -> (BacklogQueue, Instant) {
+    fn record(seq: u64, slot: u64) -> Record {
+        Record { seq, slot, message: message(seq) }
+    }
+
+    fn queue(capacity: u64) -> (BacklogQueue, Instant) {
         let now = Instant::now();
-        (BacklogQueue::new(Vec::new(), capacity, now), now)
+        (BacklogQueue::new(Vec::new(), 0..capacity, now), now)
     }
 
     fn drain_unsent(queue: &mut BacklogQueue) -> Vec<u64> {
@@ -270,7 +264,8 @@ mod tests {
         let (mut queue, now) = queue(3);
         let text = MqttProxyMessage { topic: INBOUND_TOPIC.into(), ..message(0) };
         queue.push(text.clone(), now);
-        assert_eq!(queue.due_op(now), Some(SpoolOp::Write(vec![(0, text.clone())])));
+        let saved = Record { seq: 0, slot: 0, message: text.clone() };
+        assert_eq!(queue.due_op(now), Some(SpoolOp::Write(vec![saved])));
         (1..10).for_each(|seq| queue.push(message(seq), now));
         assert!(std::iter::from_fn(|| queue.next_unsent()).any(|(_, message)| message == text));
     }
@@ -319,7 +314,7 @@ mod tests {
         let Some(SpoolOp::Write(messages)) = queue.due_op(later) else {
             panic!("expected a write after the flush delay")
         };
-        assert_eq!((messages.len(), &messages[1]), (199, &(2, message(2))));
+        assert_eq!((messages.len(), &messages[1]), (199, &record(2, 2)));
         queue.on_written();
         assert_eq!((queue.due_op(later), queue.deadline()), (None, None));
         // The queue requests a write to the backlog file after every `ACKS_PER_WATERMARK`
@@ -335,7 +330,7 @@ mod tests {
         assert_eq!(queue.due_op(later), Some(SpoolOp::Clear));
         queue.on_cleared();
         assert_eq!(queue.due_op(later), None);
-        assert_eq!(queue.flush_op(), SpoolOp::Write(vec![(200, message(200))]));
+        assert_eq!(queue.flush_op(), SpoolOp::Write(vec![record(200, 0)]));
     }
 
     #[test]
@@ -351,8 +346,8 @@ mod tests {
     #[test]
     fn queue_resumes_from_recovered_messages() {
         let now = Instant::now();
-        let recovered = [7, 8, 11].map(|seq| (seq, message(seq)));
-        let mut queue = BacklogQueue::new(recovered.into(), 10, now);
+        let recovered = [7, 8, 11].map(|seq| record(seq, seq % 10));
+        let mut queue = BacklogQueue::new(recovered.into(), 0..10, now);
         assert_eq!((queue.len(), queue.due_op(now + FLUSH_DELAY)), (3, None));
         queue.push(message(12), now);
         assert_eq!(drain_unsent(&mut queue), [7, 8, 11, 12]);

@@ -1,4 +1,4 @@
-//! The backlog file: a ring buffer of fixed-size slots, indexed by sequence number.
+//! The backlog file: an array of fixed-size slots.
 //!
 //! Each slot is one disk sector, is written in a single call, and has a checksum. A power failure
 //! therefore loses only the slots that were being written. Integers are little-endian:
@@ -10,11 +10,12 @@
 //!
 //! The first two slots have no topic. Each holds a *watermark*: the sequence number of the oldest
 //! unacknowledged message. They are written alternately, and the higher one counts. The other slots
-//! hold the messages, so a full file overwrites its oldest message.
+//! hold the messages in any order, so that one message can be replaced without moving the others.
 
 use std::{
     fs::{self, File, OpenOptions, TryLockError},
     io,
+    ops::Range,
     os::unix::fs::{FileExt as _, OpenOptionsExt as _},
     path::Path,
 };
@@ -36,8 +37,17 @@ const _: () = assert!(HEADER_BYTES + MAX_TOPIC_BYTES + MAX_DATA_BYTES <= SLOT_BY
 
 type Slot = [u8; SLOT_BYTES];
 
+/// A message and its position in the queue and in the backlog file.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Record {
+    pub(super) seq: u64,
+    /// Index of the slot that holds the message.
+    pub(super) slot: u64,
+    pub(super) message: MqttProxyMessage,
+}
+
 /// An open and exclusively locked backlog file.
-pub(super) struct RingFile {
+pub(super) struct SlotFile {
     file: File,
     /// Capacity of the file, in envelopes.
     slots: u64,
@@ -47,80 +57,67 @@ pub(super) struct RingFile {
     watermarks_written: u64,
 }
 
-impl RingFile {
+impl SlotFile {
     /// Opens or creates a backlog file of at most `max_bytes`. Also returns the unacknowledged
     /// messages in the file, skipping corrupt messages.
-    pub(super) fn open(
-        path: &Path,
-        max_bytes: u64,
-    ) -> io::Result<(Self, Vec<(u64, MqttProxyMessage)>)> {
+    pub(super) fn open(path: &Path, max_bytes: u64) -> io::Result<(Self, Vec<Record>)> {
         let slots = (max_bytes / SLOT_BYTES as u64).saturating_sub(WATERMARK_SLOTS).max(1);
-        let mut ring = Self { file: open(path)?, slots, watermarks_written: 0 };
-        let (recovered, layout_matches) = ring.recover()?;
-        if !layout_matches {
-            // The configured size of the backlog file has changed. Write the messages to a new file
-            // of that size, then atomically replace the old file.
+        let mut backlog = Self { file: open(path)?, slots, watermarks_written: 0 };
+        let file_slots = backlog.file.metadata()?.len() / SLOT_BYTES as u64;
+        let mut recovered = backlog.recover(file_slots)?;
+        if file_slots > backlog.slots().end {
+            // The configured size of the backlog file has shrunk. Write the newest messages to a
+            // new file of that size, then atomically replace the old file.
+            let capacity = usize::try_from(slots).unwrap_or(usize::MAX);
+            recovered.drain(..recovered.len().saturating_sub(capacity));
+            for (record, slot) in recovered.iter_mut().zip(backlog.slots()) {
+                record.slot = slot;
+            }
             let tmp_path = path.with_extension("new");
             fs::remove_file(&tmp_path).or_else(ignore_not_found)?;
-            ring = Self { file: open(&tmp_path)?, slots, watermarks_written: 0 };
-            ring.write(&recovered, recovered.first().map_or(0, |(seq, _)| *seq))?;
+            backlog = Self { file: open(&tmp_path)?, slots, watermarks_written: 0 };
+            backlog.write(&recovered, recovered.first().map_or(0, |record| record.seq))?;
             fs::rename(&tmp_path, path)?;
         } else if recovered.is_empty() {
             // Clear the backlog file, because sequence numbers now restart at 0. The file still
             // records which old sequence numbers were acknowledged, so new messages with those
             // numbers would look acknowledged.
-            ring.clear()?;
+            backlog.clear()?;
         }
         let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
         File::open(dir.unwrap_or(Path::new(".")))?.sync_all()?;
-        Ok((ring, recovered))
+        Ok((backlog, recovered))
     }
 
-    /// Returns the capacity of the file, in envelopes.
-    pub(super) fn slots(&self) -> u64 {
-        self.slots
+    /// Returns the indexes of the slots that can hold messages.
+    pub(super) fn slots(&self) -> Range<u64> {
+        WATERMARK_SLOTS..WATERMARK_SLOTS + self.slots
     }
 
-    /// Reads the unacknowledged messages from the backlog file, oldest first. Also returns whether
-    /// the file's layout matches the configured capacity.
-    fn recover(&mut self) -> io::Result<(Vec<(u64, MqttProxyMessage)>, bool)> {
-        let slots = self.file.metadata()?.len() / SLOT_BYTES as u64;
-        let (mut first_seq, mut layout_matches) = (0, slots <= WATERMARK_SLOTS + self.slots);
+    /// Reads the unacknowledged messages from the first `file_slots` slots, oldest first.
+    fn recover(&self, file_slots: u64) -> io::Result<Vec<Record>> {
+        let mut first_seq = 0;
         let mut recovered = Vec::new();
-        let mut slot: Slot = [0; SLOT_BYTES];
-        for index in 0..slots {
-            self.file.read_exact_at(&mut slot, index * SLOT_BYTES as u64)?;
-            match decode_slot(&slot) {
+        let mut bytes: Slot = [0; SLOT_BYTES];
+        for slot in 0..file_slots {
+            self.file.read_exact_at(&mut bytes, slot * SLOT_BYTES as u64)?;
+            match decode_slot(&bytes) {
                 Some((seq, None)) => first_seq = first_seq.max(seq),
-                Some((seq, Some(message))) => {
-                    layout_matches &= index == self.slot_index(seq);
-                    recovered.push((seq, message));
-                }
+                Some((seq, Some(message))) => recovered.push(Record { seq, slot, message }),
                 None => {}
             }
         }
-        recovered.sort_unstable_by_key(|(seq, _)| *seq);
-        // Discard messages before `first_seq`, because the relay has acknowledged them. Of the
-        // rest, keep only the newest messages that fit in the file.
-        let last_seq = recovered.last().map_or(0, |(seq, _)| *seq);
-        recovered.retain(|(seq, _)| *seq >= first_seq && last_seq - seq < self.slots);
-        Ok((recovered, layout_matches))
+        // Discard messages before `first_seq`, because the relay has acknowledged them.
+        recovered.retain(|record| record.seq >= first_seq);
+        recovered.sort_unstable_by_key(|record| record.seq);
+        Ok(recovered)
     }
 
-    fn slot_index(&self, seq: u64) -> u64 {
-        WATERMARK_SLOTS + seq % self.slots
-    }
-
-    /// Writes `messages` to the backlog file, records that all messages before `first_seq` are
+    /// Writes `records` to the backlog file, notes that all messages before `first_seq` are
     /// acknowledged, and syncs the file.
-    pub(super) fn write(
-        &mut self,
-        messages: &[(u64, MqttProxyMessage)],
-        first_seq: u64,
-    ) -> io::Result<()> {
-        for (seq, message) in messages {
-            let slot = encode_slot(*seq, Some(message));
-            self.file.write_all_at(&slot, self.slot_index(*seq) * SLOT_BYTES as u64)?;
+    pub(super) fn write(&mut self, records: &[Record], first_seq: u64) -> io::Result<()> {
+        for Record { seq, slot, message } in records {
+            self.file.write_all_at(&encode_slot(*seq, Some(message)), slot * SLOT_BYTES as u64)?;
         }
         // Write `first_seq` to two places in turn, so that the previous value survives a power
         // failure during the write.
@@ -194,12 +191,13 @@ mod tests {
 
     use super::*;
 
-    fn message(seq: u64) -> (u64, MqttProxyMessage) {
+    fn message(seq: u64) -> Record {
         let data = vec![seq.to_le_bytes()[0]; MAX_DATA_BYTES].into();
-        (seq, MqttProxyMessage { topic: "t".repeat(MAX_TOPIC_BYTES), data })
+        let message = MqttProxyMessage { topic: "t".repeat(MAX_TOPIC_BYTES), data };
+        Record { seq, slot: WATERMARK_SLOTS + seq % 10, message }
     }
 
-    fn messages(seqs: impl IntoIterator<Item = u64>) -> Vec<(u64, MqttProxyMessage)> {
+    fn messages(seqs: impl IntoIterator<Item = u64>) -> Vec<Record> {
         seqs.into_iter().map(message).collect()
     }
 
@@ -227,38 +225,42 @@ mod tests {
     fn pending_messages_survive_reopen() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backlog");
-        let (mut ring, recovered) = RingFile::open(&path, FILE_BYTES).unwrap();
-        assert_eq!((ring.slots(), recovered), (10, Vec::new()));
+        let (mut backlog, recovered) = SlotFile::open(&path, FILE_BYTES).unwrap();
+        assert_eq!((backlog.slots(), recovered), (2..12, Vec::new()));
         assert_eq!(
-            RingFile::open(&path, FILE_BYTES).err().unwrap().kind(),
+            SlotFile::open(&path, FILE_BYTES).err().unwrap().kind(),
             io::ErrorKind::WouldBlock
         );
-        ring.write(&messages(0..8), 0).unwrap();
-        ring.write(&messages(8..15), 7).unwrap();
-        drop(ring);
+        backlog.write(&messages(0..8), 0).unwrap();
+        backlog.write(&messages(8..15), 7).unwrap();
+        drop(backlog);
         assert_eq!(fs::metadata(&path).unwrap().len(), FILE_BYTES);
-        let (mut ring, recovered) = RingFile::open(&path, FILE_BYTES).unwrap();
+        let (mut backlog, recovered) = SlotFile::open(&path, FILE_BYTES).unwrap();
         assert_eq!(recovered, messages(7..15));
-        ring.clear().unwrap();
-        drop(ring);
+        backlog.clear().unwrap();
+        drop(backlog);
         assert_eq!(fs::metadata(&path).unwrap().len(), 0);
-        assert_eq!(RingFile::open(&path, FILE_BYTES).unwrap().1, []);
+        assert_eq!(SlotFile::open(&path, FILE_BYTES).unwrap().1, []);
     }
 
     #[test]
     fn resize_retains_newest_messages() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backlog");
-        let (mut ring, _) = RingFile::open(&path, FILE_BYTES).unwrap();
-        ring.write(&messages(13..21), 13).unwrap();
-        drop(ring);
+        let (mut backlog, _) = SlotFile::open(&path, FILE_BYTES).unwrap();
+        backlog.write(&messages(13..21), 13).unwrap();
+        drop(backlog);
         for (bytes, expected) in
             [(FILE_BYTES * 2, 13..21), (FILE_BYTES / 2, 17..21), (FILE_BYTES, 17..21)]
         {
-            let (ring, recovered) = RingFile::open(&path, bytes).unwrap();
-            assert_eq!(recovered, messages(expected.clone()));
-            drop(ring);
-            assert_eq!(RingFile::open(&path, bytes).unwrap().1, messages(expected));
+            let (backlog, recovered) = SlotFile::open(&path, bytes).unwrap();
+            assert!(recovered.iter().map(|record| record.seq).eq(expected));
+            for record in &recovered {
+                assert_eq!(record.message, message(record.seq).message);
+                assert!(backlog.slots().contains(&record.slot));
+            }
+            drop(backlog);
+            assert_eq!(SlotFile::open(&path, bytes).unwrap().1, recovered);
         }
     }
 
@@ -266,15 +268,15 @@ mod tests {
     fn stale_watermark_does_not_hide_new_messages() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backlog");
-        let (mut ring, _) = RingFile::open(&path, FILE_BYTES).unwrap();
-        ring.write(&messages(0..5), 0).unwrap();
-        ring.write(&[], 5).unwrap();
-        drop(ring);
-        let (mut ring, recovered) = RingFile::open(&path, FILE_BYTES).unwrap();
+        let (mut backlog, _) = SlotFile::open(&path, FILE_BYTES).unwrap();
+        backlog.write(&messages(0..5), 0).unwrap();
+        backlog.write(&[], 5).unwrap();
+        drop(backlog);
+        let (mut backlog, recovered) = SlotFile::open(&path, FILE_BYTES).unwrap();
         assert_eq!(recovered, []);
-        ring.write(&messages(0..2), 0).unwrap();
-        drop(ring);
-        assert_eq!(RingFile::open(&path, FILE_BYTES).unwrap().1, messages(0..2));
+        backlog.write(&messages(0..2), 0).unwrap();
+        drop(backlog);
+        assert_eq!(SlotFile::open(&path, FILE_BYTES).unwrap().1, messages(0..2));
     }
 
     proptest! {
@@ -282,20 +284,20 @@ mod tests {
         fn corruption_loses_only_affected_slots(offset in 0..FILE_BYTES, length in 1..2000_usize, truncate: bool) {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("backlog");
-            let (mut ring, _) = RingFile::open(&path, FILE_BYTES).unwrap();
-            ring.write(&messages(3..13), 3).unwrap();
+            let (mut backlog, _) = SlotFile::open(&path, FILE_BYTES).unwrap();
+            backlog.write(&messages(3..13), 3).unwrap();
             if truncate {
-                ring.file.set_len(offset).unwrap();
+                backlog.file.set_len(offset).unwrap();
             } else {
-                ring.file.write_all_at(&vec![0xa5; length], offset).unwrap();
+                backlog.file.write_all_at(&vec![0xa5; length], offset).unwrap();
             }
-            drop(ring);
+            drop(backlog);
             let end = if truncate { FILE_BYTES } else { offset + length as u64 };
             let is_intact = |seq: &u64| {
                 let start = (WATERMARK_SLOTS + seq % 10) * SLOT_BYTES as u64;
                 start + SLOT_BYTES as u64 <= offset || start >= end
             };
-            let recovered = RingFile::open(&path, FILE_BYTES).unwrap().1;
+            let recovered = SlotFile::open(&path, FILE_BYTES).unwrap().1;
             prop_assert_eq!(recovered, messages((3..13).filter(is_intact)));
         }
 
