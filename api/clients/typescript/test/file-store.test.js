@@ -78,3 +78,10 @@ test("concurrent updates of a replay record all reach the contact's file", async
   assert.deepEqual([...readFileSync(path("replay/bob.contact"))], [7, 7, 7]);
   assert.equal(readdirSync(path("replay")).length, 3);
 });
+
+test("devices in one directory do not share replay records", async (t) => {
+  const { path, store } = createStore(t);
+  await store.loadOrCreateSecret(secret(1));
+  await store.updateRecord("replay", "bob", () => Uint8Array.of(7));
+  assert.equal(await new FileStore(path("carol.key")).loadRecord("replay", "bob"), undefined);
+});

@@ -173,7 +173,11 @@ pub(super) fn parse_link_argument(argument: &str) -> Result<ContactLink, ExitErr
 
 #[cfg(test)]
 mod tests {
-    use heliograph_client::{Endpoint, RelayUrl};
+    use heliograph_client::{
+        DeviceEncryptionKey, DeviceKey, Endpoint, EnvelopeKind, Inbox, Incoming, ReceivedMessage,
+        RelayUrl,
+    };
+    use serde_json::json;
 
     use super::*;
 
@@ -212,6 +216,44 @@ mod tests {
         fs::write(dir.path().join("forged.contact"), contact("bob", 3).to_string()).unwrap();
         let error = contacts.find(&DeviceId::new("bob").unwrap()).unwrap_err().to_string();
         assert!(error.contains("forged.contact") && error.contains("different keys"), "{error}");
+    }
+
+    #[test]
+    fn acknowledgment_does_not_affect_another_device_in_the_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let key = |name: &str, secret: u8| {
+            let key = DeviceKey::from_secret(&[secret; 32]);
+            DeviceEncryptionKey::new(DeviceId::new(name).unwrap(), &key)
+        };
+        let alice = key("alice", 1);
+        for (name, secret) in [("bob", 2), ("carol", 3)] {
+            let recipient = key(name, secret);
+            let json = json!({
+                "message_id": "m1", "sender_id": "alice", "recipient_id": name, "content": "aGk=",
+                "priority": "high", "timestamp": 1, "seq": 7,
+            });
+            let mut entry: ReceivedMessage = serde_json::from_value(json).unwrap();
+            let envelope =
+                alice.encrypt(&recipient.contact(), EnvelopeKind::Message, "m1", 9, b"hi");
+            entry.content = envelope.unwrap().into();
+            let key_file = dir.path().join(format!("{name}.key"));
+            let mut inbox = Inbox::new(ContactStore::for_key_file(&key_file).unwrap().envelopes());
+            let incoming = inbox.open(&recipient, &entry, Some(&alice.contact())).unwrap();
+            let Incoming::Authenticated(item) = incoming else { panic!("{name}: {incoming:?}") };
+            inbox.record(&[item]).unwrap();
+            assert_eq!(inbox.open(&recipient, &entry, None).unwrap(), Incoming::Replay);
+        }
+    }
+
+    #[test]
+    fn announcement_is_not_shared_with_another_device_in_the_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let [bob, carol] = ["bob.key", "carol.key"]
+            .map(|name| ContactStore::for_key_file(&dir.path().join(name)).unwrap().envelopes());
+        let file = serde_json::from_value(json!({"file_id": "f", "size": 1})).unwrap();
+        let name = bob.save_file_entry(&DeviceId::new("alice").unwrap(), &file, 0).unwrap();
+        assert!(bob.file_entry(&name).unwrap().is_some());
+        assert!(carol.file_entry(&name).unwrap().is_none());
     }
 
     #[test]
