@@ -278,8 +278,20 @@ mod tests {
             let expected = Anomaly::MaintenanceStopped { node: 3, round: 2, work, count: 1 };
             assert_eq!(run([COUNTS, counts]).anomalies, [expected]);
         }
-        let never_expires = Maintenance { expired_messages: 0, ..COUNTS };
-        assert_eq!(run([never_expires; 2]).anomalies, [Anomaly::NothingExpired]);
+    }
+
+    #[test]
+    fn messages_must_expire_on_some_node_in_every_round() {
+        let run = |expired: [u64; 4]| {
+            let done = |((round, node), expired_messages)| {
+                let counts = Maintenance { expired_messages, ..COUNTS };
+                Operation::Maintained { round, node, counts }
+            };
+            let rounds_and_nodes = [(1, 1), (1, 2), (2, 1), (2, 2)].into_iter();
+            check_maintenance(&history(rounds_and_nodes.zip(expired).map(done)))
+        };
+        assert!(run([1, 0, 0, 1]).passed());
+        assert_eq!(run([1, 1, 0, 0]).anomalies.len(), 1);
     }
 
     #[test]
