@@ -114,13 +114,15 @@ fn check_latency(history: &History) -> CheckResult {
     result
 }
 
-/// Checks that every node did each kind of maintenance in every round, and that messages expired.
+/// Checks that in every round, every node did each kind of maintenance and some messages expired.
 fn check_maintenance(history: &History) -> CheckResult {
     let (mut result, mut total) = (CheckResult::new("maintenance"), Maintenance::default());
+    let mut expired_by_round: BTreeMap<u32, u64> = BTreeMap::new();
     for event in &history.events {
         let Operation::Maintained { round, node, counts } = event.operation else { continue };
         result.checked_count += 1;
         total += counts;
+        *expired_by_round.entry(round).or_default() += counts.expired_messages;
         for (work, count) in [
             ("snapshots", counts.snapshots),
             ("key rotations", counts.key_rotations),
@@ -131,10 +133,10 @@ fn check_maintenance(history: &History) -> CheckResult {
             }
         }
     }
-    let Maintenance { snapshots, key_rotations, scrubs, expired_messages } = total;
-    if result.checked_count > 0 && expired_messages == 0 {
-        result.add_anomaly(Anomaly::NothingExpired);
+    for (round, _) in expired_by_round.into_iter().filter(|(_, count)| *count == 0) {
+        result.add_anomaly(Anomaly::NothingExpired { round });
     }
+    let Maintenance { snapshots, key_rotations, scrubs, expired_messages } = total;
     result.summary = Some(format!(
         "{snapshots} snapshots, {key_rotations} key rotations, {scrubs} scrubs, \
          {expired_messages} expired messages"
@@ -291,7 +293,7 @@ mod tests {
             check_maintenance(&history(rounds_and_nodes.zip(expired).map(done)))
         };
         assert!(run([1, 0, 0, 1]).passed());
-        assert_eq!(run([1, 1, 0, 0]).anomalies.len(), 1);
+        assert_eq!(run([1, 1, 0, 0]).anomalies, [Anomaly::NothingExpired { round: 2 }]);
     }
 
     #[test]

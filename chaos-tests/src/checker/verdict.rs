@@ -381,8 +381,11 @@ pub enum Anomaly {
         /// The number of times that the node did this maintenance.
         count: u64,
     },
-    /// No message expired during a soak test, although some were never read.
-    NothingExpired,
+    /// No message expired during one round of a soak test, although some were never read.
+    NothingExpired {
+        /// The affected round.
+        round: u32,
+    },
     /// A file or a Mosaic record came back with other content.
     ExchangeCorrupted {
         /// The affected protocol.
@@ -574,7 +577,7 @@ impl fmt::Display for Anomaly {
             Self::MaintenanceStopped { node, round, work, count } => {
                 format!("node {node} completed only {count} {work} in round {round}")
             }
-            Self::NothingExpired => "no message expired".to_owned(),
+            Self::NothingExpired { round } => format!("no message expired in round {round}"),
             Self::ExchangeCorrupted { protocol } => {
                 format!("{protocol}: a client read other content than was stored")
             }

@@ -31,6 +31,9 @@ const MAX_SAVED_HISTORIES: u32 = 5;
 const JUMP_SECS: i64 = 500 * 24 * 60 * 60;
 /// The number of clock jumps in each rest. An expiry can start a new lifetime, as when a message
 /// expires and its sender gets a receipt. The longest such chain has three lifetimes.
+///
+/// The value must be at least 2. The cluster treats a forward jump that is about as large as the
+/// last reset as the correction of that reset, and expires nothing (`Calendar::confirm`).
 const JUMPS: i64 = 3;
 /// The time for the cluster to delete the rows that have expired in one jump.
 const DELETION_TIME: Duration = Duration::from_secs(15);
