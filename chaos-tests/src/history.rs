@@ -596,6 +596,12 @@ pub struct NodeUsage {
     pub threads: u64,
     /// The number of Tokio tasks.
     pub tasks: u64,
+    /// The number of unacknowledged messages in the shards that the node leads.
+    pub waiting_messages: u64,
+    /// The number of messages in the entity inboxes and outboxes of those shards.
+    pub entity_messages: u64,
+    /// The number of idempotency keys in those shards.
+    pub idempotency_keys: u64,
 }
 
 impl NodeUsage {
@@ -617,6 +623,9 @@ impl NodeUsage {
             open_fds: choose(self.open_fds, other.open_fds),
             threads: choose(self.threads, other.threads),
             tasks: choose(self.tasks, other.tasks),
+            waiting_messages: choose(self.waiting_messages, other.waiting_messages),
+            entity_messages: choose(self.entity_messages, other.entity_messages),
+            idempotency_keys: choose(self.idempotency_keys, other.idempotency_keys),
         }
     }
 }

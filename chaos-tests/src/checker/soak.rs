@@ -23,6 +23,9 @@ const WARM_MEMORY_GROWTH_PERCENT: u64 = 25;
 const FD_SLACK: u64 = 16;
 /// The allowed increase in tasks, because the long polls of peers move with the leaders.
 const TASK_SLACK: u64 = 16;
+/// The number of idempotency keys that may remain. The audit entries of the last clock commands and
+/// the lease of a periodic task add about 10 after the last jump. A round creates thousands.
+const MAX_IDEMPOTENCY_KEYS: u64 = 64;
 /// The median latency may double and grow by this much, because the nodes share a machine.
 const LATENCY_SLACK: Duration = Duration::from_millis(10);
 /// The minimum count of each kind of maintenance per node and round. Once is not enough, because
@@ -45,6 +48,9 @@ pub fn check(history: &History, limits: SoakLimits, memory_slack: u64) -> [Check
 
 /// Compares each node at rest with the highest usage of any node at the start, because replicas
 /// and leaders move. A restart hides a leak, so one process must last for the whole run.
+///
+/// The rows that expire must be gone. Message ids are not checked, because an idle shard deletes
+/// them only with its next log entry, up to 5 minutes later.
 fn check_resources(history: &History, limits: SoakLimits, memory_slack: u64) -> CheckResult {
     let mut result = CheckResult::new("resources");
     let mut rests: BTreeMap<u32, Vec<(u16, u32, NodeUsage)>> = BTreeMap::new();
@@ -76,6 +82,9 @@ fn check_resources(history: &History, limits: SoakLimits, memory_slack: u64) -> 
                 ("descriptors", usage.open_fds, start.open_fds + FD_SLACK),
                 ("threads", usage.threads, start.threads + THREAD_SLACK),
                 ("tasks", usage.tasks, start.tasks + TASK_SLACK),
+                ("waiting messages", usage.waiting_messages, 0),
+                ("entity messages", usage.entity_messages, 0),
+                ("idempotency keys", usage.idempotency_keys, MAX_IDEMPOTENCY_KEYS),
             ] {
                 if usage > limit {
                     result.add_anomaly(Anomaly::ResourceLeak { node, resource, limit, usage });
@@ -181,6 +190,9 @@ mod tests {
         open_fds: 30,
         threads: 10,
         tasks: 1,
+        waiting_messages: 0,
+        entity_messages: 0,
+        idempotency_keys: 10,
     };
     const WARM: NodeUsage = NodeUsage { memory: 80 * MIB, disk: 10 * MIB, ..START };
     const COUNTS: Maintenance =
@@ -220,6 +232,9 @@ mod tests {
             (NodeUsage { open_fds: 47, ..WARM }, "descriptors"),
             (NodeUsage { threads: 43, ..WARM }, "threads"),
             (NodeUsage { tasks: 18, ..WARM }, "tasks"),
+            (NodeUsage { waiting_messages: 1, ..WARM }, "waiting messages"),
+            (NodeUsage { entity_messages: 1, ..WARM }, "entity messages"),
+            (NodeUsage { idempotency_keys: 65, ..WARM }, "idempotency keys"),
         ] {
             // The restart in the second round does not excuse the first round.
             assert_eq!(leaked(&resources(&[(1, usage), (2, WARM)])), [resource]);

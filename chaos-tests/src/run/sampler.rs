@@ -123,17 +123,24 @@ impl SampledNode {
         let response = client.get("/metrics", NODE_SAMPLE_INTERVAL).await?;
         let metrics = response.body.as_str().context("the metrics are not text")?.to_owned();
         let (process, data_dir) = (process_usage(pid)?, self.data_dir.clone());
-        let tasks = metric_sum(&metrics, "heliograph_node_tasks").context("no task count")?;
         let measure =
             move || [&data_dir, &data_dir.join("snapshots")].map(|dir| allocated_bytes(dir));
         let [disk, snapshots] = spawn_blocking(measure).await?;
+        let gauge = |name: &str| {
+            let value = metric_sum(&metrics, name).map(|value| value as u64);
+            value.with_context(|| format!("the metric {name} is missing"))
+        };
         let usage = NodeUsage {
             memory: process.anonymous_bytes,
             disk,
             snapshots,
             open_fds: process.open_fds,
             threads: process.threads,
-            tasks: tasks as u64,
+            tasks: gauge("heliograph_node_tasks")?,
+            waiting_messages: gauge("heliograph_cluster_waiting_messages")?,
+            entity_messages: gauge("heliograph_cluster_entity_inbox_messages")?
+                + gauge("heliograph_cluster_entity_outbox_messages")?,
+            idempotency_keys: gauge("heliograph_cluster_entity_idempotency_keys")?,
         };
         Ok(Reading { pid, usage, metrics })
     }
