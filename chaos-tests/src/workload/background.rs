@@ -228,15 +228,18 @@ impl ExchangeWorkload {
         self.nodes[number % self.nodes.len()]
     }
 
-    /// Uploads a file to one node and downloads it from the next. The file is left to expire.
+    /// Uploads a file to one node and downloads it from the next. The file is left to expire. For a
+    /// large file, the sender then gets a receipt, which expires too.
     async fn transfer_file(&self, number: usize) -> Result<Integrity> {
-        let chunk_bytes = CHUNK_BYTES[usize::from(number.is_multiple_of(LARGE_FILE_INTERVAL))];
+        let is_large = number.is_multiple_of(LARGE_FILE_INTERVAL);
+        let chunk_bytes = CHUNK_BYTES[usize::from(is_large)];
         let mut content = vec![0u8; CHUNKS * chunk_bytes];
         rand::fill(&mut content[..]);
         let (mut rest, mut reply) = (self.from.rest_client(self.node(number)), Value::Null);
         for (index, chunk) in content.chunks(chunk_bytes).enumerate() {
             let body = json!({"message_id": format!("file-{number}"), "recipient_id": self.to.id,
-                "chunk_index": index, "total_chunks": CHUNKS, "chunk_data": BASE64.encode(chunk)});
+                "chunk_index": index, "total_chunks": CHUNKS, "chunk_data": BASE64.encode(chunk),
+                "receipt": is_large});
             let response = rest.post_raw("/api/v1/files/chunk", body.to_string(), EXCHANGE_TIMEOUT);
             reply = response.await?.success()?.parse()?.body;
         }
