@@ -46,7 +46,7 @@ class TrustsUnreadableMessages(Driver):
 class ForgetsOnRestart(Driver):
     async def kill(self):
         await super().kill()
-        for name in ["replay", "unsent"]:
+        for name in ["device.key.replay", "device.key.outgoing"]:
             shutil.rmtree(self.store / name, ignore_errors=True)
 
 

@@ -216,7 +216,7 @@ void _replayTests() {
     final world = await _World.start();
     await (await world.receive([await world.message('stolen')], 1)).single.ack();
     // The former key raises the floor as 4,097 messages from the future would.
-    final record = Directory('${world.directory}/bob/replay').listSync().single;
+    final record = Directory('${world.directory}/bob/device.key.replay').listSync().single;
     File(record.path).writeAsBytesSync(uint64(1 << 50));
     final owner = await world.connect('alice', 'owner');
     await owner.addContact(world.bob.contact);
@@ -230,7 +230,7 @@ void _replayTests() {
     final store = DirectoryStore(path);
     for (final (file, write) in <(String, Future<void> Function())>[
       ('a', () => store.putIfAbsent('a', '')),
-      ('replay/a', () => store.updateRecord(RecordKind.replay, 'a', (_) => uint64(0))),
+      ('device.key.replay/a', () => store.updateRecord(RecordKind.replay, 'a', (_) => uint64(0))),
     ]) {
       final loop = Link('$path/$file')..createSync('a', recursive: true);
       await write().onError<FileSystemException>((_, _) {});
@@ -274,7 +274,7 @@ void _contactRequestTests() {
     await spam.block();
     final call = world.relay.callsTo('contacts/eve').single;
     expect([call.http.method, call.body['state'], ...world.acknowledged], ['PUT', 'blocked', 4]);
-    expect(Directory('${world.directory}/bob/replay').existsSync(), false);
+    expect(Directory('${world.directory}/bob/device.key.replay').existsSync(), false);
     expect(_describe((await world.receive([frames[2]], 1)).single), 'contact_conflict');
   });
 }

@@ -154,7 +154,7 @@ impl Device {
         let key = DeviceKey::load_or_generate(&store.join("device.key"))?;
         let encryption_key = DeviceEncryptionKey::new(id.clone(), &key);
         let relay = RelayUrl::of(nodes.borrow().clients()[0].endpoint())?;
-        let envelopes = EnvelopeStore::new(&store);
+        let envelopes = EnvelopeStore::new(store.join("device.key"));
         let inbox = RefCell::new(Inbox::new(envelopes.clone()));
         let (received, start_listening, groups, groups_opened, group_events) = Default::default();
         let device = Self {

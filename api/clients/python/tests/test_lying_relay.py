@@ -54,7 +54,7 @@ async def receive(relay: FakeRelay, bob: Client, frames: list[Frame], count: int
 
 
 def record_path(tmp_path: Path, alice: Client) -> Path:
-    return tmp_path / f"bob/replay/alice.{alice.contact.split('/')[3]}.contact"
+    return tmp_path / f"bob/bob.key.replay/alice.{alice.contact.split('/')[3]}.contact"
 
 
 def acknowledged(relay: FakeRelay) -> list[int]:
@@ -145,7 +145,7 @@ async def test_replay_is_dropped_within_stream_and_after_restart(
 async def test_message_below_floor_is_too_old_and_notices_are_left_alone(
     relay: FakeRelay, alice: Client, bob: Client, tmp_path: Path
 ) -> None:
-    (tmp_path / "bob/replay").mkdir()
+    (tmp_path / "bob/bob.key.replay").mkdir()
     record_path(tmp_path, alice).write_bytes((2**50).to_bytes(8))
     notices = [{"type": name, "message_id": name} for name in ("group", "key_packages", "devices")]
     [item] = await receive(relay, bob, [*notices, await message(relay, alice, "old")], 1)
@@ -158,7 +158,7 @@ async def test_former_key_of_contact_does_not_block_its_new_key(
     [stolen] = await receive(relay, bob, [await message(relay, alice, "stolen")], 1)
     await stolen.ack()
     # The former key raises the floor as 4,097 messages from the future would.
-    [record] = (tmp_path / "bob/replay").iterdir()
+    [record] = (tmp_path / "bob/bob.key.replay").iterdir()
     record.write_bytes((2**50).to_bytes(8))
     async with await Client.connect(relay.urls, "alice", tmp_path / "owner") as owner:
         await owner.add_contact(bob.contact)
@@ -188,7 +188,7 @@ async def test_contact_request_can_be_accepted_or_blocked(
         await impostor.accept()
     await spam.block()
     assert (relay.bodies("eve"), acknowledged(relay)) == ([{"state": "blocked"}], [3])
-    assert not (tmp_path / "bob/replay").exists()
+    assert not (tmp_path / "bob/bob.key.replay").exists()
     [conflict] = await receive(relay, bob, [frames[2]], 1)
     assert conflict.reason == "contact_conflict"
 

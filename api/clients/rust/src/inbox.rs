@@ -232,7 +232,7 @@ mod tests {
     #[test]
     fn message_is_returned_once_and_stays_a_replay_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let new_inbox = || Inbox::new(EnvelopeStore::new(dir.path()));
+        let new_inbox = || Inbox::new(EnvelopeStore::new(dir.path().join("bob.key")));
         let (alice, bob) = (key("alice", 1).contact(), key("bob", 2));
         let (mut inbox, mut entry) = (new_inbox(), entry(EnvelopeKind::Message, 9));
         let expected = Authenticated {
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn former_key_of_a_contact_does_not_block_its_new_key() {
         let dir = tempfile::tempdir().unwrap();
-        let mut inbox = Inbox::new(EnvelopeStore::new(dir.path()));
+        let mut inbox = Inbox::new(EnvelopeStore::new(dir.path().join("bob.key")));
         let bob = key("bob", 2);
         for alice in [key("alice", 1), key("alice", 3)] {
             let mut entry = entry(EnvelopeKind::Message, 9);
@@ -278,14 +278,15 @@ mod tests {
         let envelope = impostor.encrypt(&bob.contact(), EnvelopeKind::Message, "m1", 9, b"hi");
         let mut entry = entry(EnvelopeKind::Message, 9);
         (entry.sender, entry.content) = (impostor.contact().device, envelope.unwrap().into());
-        let incoming = Inbox::new(EnvelopeStore::new(dir.path())).open(&bob, &entry, None);
+        let incoming =
+            Inbox::new(EnvelopeStore::new(dir.path().join("bob.key"))).open(&bob, &entry, None);
         assert_eq!(incoming.unwrap(), Incoming::Replay);
     }
 
     #[test]
     fn unreadable_entries_have_a_reason() {
         let dir = tempfile::tempdir().unwrap();
-        let store = EnvelopeStore::new(dir.path());
+        let store = EnvelopeStore::new(dir.path().join("bob.key"));
         let (alice, bob) = (key("alice", 1).contact(), key("bob", 2));
         let item = |time: u64| ReplayItem::new(EnvelopeKind::Message, &time.to_string(), time);
         store.record((10..=10 + 4096).map(|time| (&alice, item(time)))).unwrap();

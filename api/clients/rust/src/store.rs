@@ -1,7 +1,7 @@
 //! The files that a device keeps for its envelopes: replay records, envelopes that the relay has
 //! not accepted yet, and announcements of files that are still to be downloaded.
 //!
-//! All functions block. Several processes can use the same directory.
+//! All functions block. Several processes can use the same store.
 
 use std::{
     cmp::Reverse,
@@ -23,18 +23,18 @@ use crate::{
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Envelopes that wait for a retry. Each file can confirm a guess about its content, so the files
-/// are kept only as long as a retry is plausible.
-const UNSENT: Retention = Retention { directory: "unsent", max_files: 1000, max_age: DAY };
+/// are kept only as long as a retry is plausible. The SDKs use `unsent` and `outbox` differently.
+const UNSENT: Retention = Retention { extension: "outgoing", max_files: 1000, max_age: DAY };
 /// Announcements of files. The relay keeps a file for at most 90 days, and a mailbox holds 10,000
 /// entries by default. The limit applies to each sender, so that no sender can evict another.
 const ANNOUNCED: Retention =
-    Retention { directory: "announced", max_files: 10_000, max_age: DAY.saturating_mul(90) };
-/// The directory of the replay records, which the SDKs share.
-const REPLAY_DIRECTORY: &str = "replay";
+    Retention { extension: "announced", max_files: 10_000, max_age: DAY.saturating_mul(90) };
+/// The extension of the directory of replay records, which is the same in the SDKs.
+const REPLAY_EXTENSION: &str = "replay";
 
-/// A directory whose oldest files are deleted when a file is added.
+/// A directory `KEY_FILE.EXTENSION` whose oldest files are deleted when a file is added.
 struct Retention {
-    directory: &'static str,
+    extension: &'static str,
     max_files: usize,
     max_age: Duration,
 }
@@ -60,13 +60,13 @@ pub enum StoreError {
 /// The state that a device needs to retry sends and to detect replays after a restart.
 #[derive(Clone, Debug)]
 pub struct EnvelopeStore {
-    dir: PathBuf,
+    key_file: PathBuf,
 }
 
 impl EnvelopeStore {
-    /// Returns the store in `dir`, which is the directory of the device's key file.
-    pub fn new(dir: impl Into<PathBuf>) -> Self {
-        Self { dir: dir.into() }
+    /// Returns the store of one device, which consists of directories named after `key_file`.
+    pub fn new(key_file: impl Into<PathBuf>) -> Self {
+        Self { key_file: key_file.into() }
     }
 
     /// Returns the stored envelope of an unsent message, or else encrypts the message and stores
@@ -83,7 +83,7 @@ impl EnvelopeStore {
         now_ms: u64,
         content: &[u8],
     ) -> Result<Vec<u8>, StoreError> {
-        let _lock = self.lock(UNSENT.directory)?;
+        let _lock = self.lock(UNSENT.extension)?;
         self.prune(&UNSENT, "", now_ms)?;
         let path = self.unsent_path(key, to, id);
         let checksum = |envelope: &[u8]| blake3::hash(&[envelope, content].concat());
@@ -108,7 +108,7 @@ impl EnvelopeStore {
         to: &Contact,
         id: &MessageId,
     ) -> Result<(), StoreError> {
-        let _lock = self.lock(UNSENT.directory)?;
+        let _lock = self.lock(UNSENT.extension)?;
         let path = self.unsent_path(key, to, id);
         match fs::remove_file(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -120,7 +120,7 @@ impl EnvelopeStore {
         let from = key.contact();
         let ids = [from.device.as_str(), to.device.as_str(), id.as_str()].join("\n");
         let name = blake3::hash(&[&from.key[..], &to.key, ids.as_bytes()].concat());
-        self.dir.join(UNSENT.directory).join(name.to_string())
+        self.key_file.with_added_extension(UNSENT.extension).join(name.to_string())
     }
 
     /// Saves a mailbox entry whose announcement has been authenticated, so that the file can be
@@ -137,14 +137,14 @@ impl EnvelopeStore {
         file: &FileNotification,
         now_ms: u64,
     ) -> Result<String, StoreError> {
-        let _lock = self.lock(ANNOUNCED.directory)?;
+        let _lock = self.lock(ANNOUNCED.extension)?;
         let suffix = hex::encode(&blake3::hash(sender.as_str().as_bytes()).as_bytes()[..8]);
         self.prune(&ANNOUNCED, &suffix, now_ms)?;
         let announcement = file.announcement.as_deref().unwrap_or_default();
         let hash = hex::encode(&blake3::hash(announcement.as_bytes()).as_bytes()[..16]);
         let name = format!("{hash}{suffix}");
         let json = serde_json::to_vec(&(sender, file)).expect("plain data can be serialized");
-        write(&self.dir.join(ANNOUNCED.directory).join(&name), &json)?;
+        write(&self.key_file.with_added_extension(ANNOUNCED.extension).join(&name), &json)?;
         Ok(name)
     }
 
@@ -156,7 +156,7 @@ impl EnvelopeStore {
         &self,
         name: &str,
     ) -> Result<Option<(DeviceId, FileNotification)>, StoreError> {
-        let path = self.dir.join(ANNOUNCED.directory).join(file_name(name));
+        let path = self.key_file.with_added_extension(ANNOUNCED.extension).join(file_name(name));
         let entry = read(&path)?.map(|json| serde_json::from_slice(&json));
         entry.transpose().map_err(|_| StoreError::Corrupt(path))
     }
@@ -176,7 +176,7 @@ impl EnvelopeStore {
         let mut by_sender = BTreeMap::<_, Vec<_>>::new();
         items.for_each(|(sender, item)| by_sender.entry(sender).or_default().push(item));
         for (sender, items) in by_sender {
-            let _lock = self.lock(REPLAY_DIRECTORY)?;
+            let _lock = self.lock(REPLAY_EXTENSION)?;
             let mut record = self.replay_record(sender)?;
             items.into_iter().for_each(|item| record.insert(item));
             write(&self.replay_path(sender), &record.to_bytes())?;
@@ -187,12 +187,12 @@ impl EnvelopeStore {
     /// The path includes the key, so that a former key of the id cannot raise the floor.
     fn replay_path(&self, sender: &Contact) -> PathBuf {
         let name = format!("{}.{}", sender.device.as_str(), URL_SAFE_NO_PAD.encode(sender.key));
-        self.dir.join(REPLAY_DIRECTORY).join(file_name(&name) + ".contact")
+        self.key_file.with_added_extension(REPLAY_EXTENSION).join(file_name(&name) + ".contact")
     }
 
-    /// Creates a subdirectory, and excludes other writers from it until the result is dropped.
-    fn lock(&self, directory: &str) -> Result<File, StoreError> {
-        let path = self.dir.join(directory);
+    /// Creates a directory, and excludes other writers from it until the result is dropped.
+    fn lock(&self, extension: &str) -> Result<File, StoreError> {
+        let path = self.key_file.with_added_extension(extension);
         let mut builder = DirBuilder::new();
         #[cfg(unix)]
         std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
@@ -206,7 +206,7 @@ impl EnvelopeStore {
     /// Deletes the expired files of a directory, and the oldest files above its limit. Only files
     /// whose names end with `suffix` count toward the limit.
     fn prune(&self, retention: &Retention, suffix: &str, now_ms: u64) -> Result<(), StoreError> {
-        let dir = self.dir.join(retention.directory);
+        let dir = self.key_file.with_added_extension(retention.extension);
         let oldest = UNIX_EPOCH + Duration::from_millis(now_ms).saturating_sub(retention.max_age);
         let prune = || {
             let mut files = Vec::new();
@@ -282,7 +282,8 @@ mod tests {
     fn unsent_envelope_is_repeated_until_it_is_forgotten_or_expires() {
         let dir = tempfile::tempdir().unwrap();
         let (alice, bob) = (key("alice", 1), key("bob", 2).contact());
-        let (store, id) = (EnvelopeStore::new(dir.path()), MessageId::new("m1").unwrap());
+        let store = EnvelopeStore::new(dir.path().join("alice.key"));
+        let id = MessageId::new("m1").unwrap();
         let encrypt =
             |now_ms, content: &[u8]| store.encrypt_once(&alice, &bob, &id, now_ms, content);
         let first = encrypt(1, b"hello").unwrap();
@@ -291,24 +292,27 @@ mod tests {
         let in_year_5000 = 100_000_000_000_000;
         assert_ne!(encrypt(in_year_5000, b"hello").unwrap(), first);
         store.forget_unsent(&alice, &bob, &id).unwrap();
-        assert_eq!(count_files(&dir.path().join("unsent")), 0);
+        assert_eq!(count_files(&dir.path().join("alice.key.outgoing")), 0);
     }
 
     #[test]
     fn number_of_files_is_bounded() {
         let dir = tempfile::tempdir().unwrap();
+        let files = dir.path().join("bob.key.files");
+        fs::create_dir(&files).unwrap();
         for name in ["a", "b", "c"] {
-            fs::write(dir.path().join(name), "").unwrap();
+            fs::write(files.join(name), "").unwrap();
         }
-        let retention = Retention { directory: ".", max_files: 2, max_age: DAY };
-        EnvelopeStore::new(dir.path()).prune(&retention, "", 0).unwrap();
-        assert_eq!(count_files(dir.path()), 2);
+        let retention = Retention { extension: "files", max_files: 2, max_age: DAY };
+        EnvelopeStore::new(dir.path().join("bob.key")).prune(&retention, "", 0).unwrap();
+        assert_eq!(count_files(&files), 2);
     }
 
     #[test]
     fn flood_of_announcements_does_not_evict_another_sender() {
         let dir = tempfile::tempdir().unwrap();
-        let (store, announced) = (EnvelopeStore::new(dir.path()), dir.path().join("announced"));
+        let store = EnvelopeStore::new(dir.path().join("bob.key"));
+        let announced = dir.path().join("bob.key.announced");
         let save = |sender: &str| {
             let json = serde_json::json!({"file_id": "f", "size": 1, "announcement": sender});
             let file = serde_json::from_value(json).unwrap();

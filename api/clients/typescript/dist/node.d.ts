@@ -9,7 +9,7 @@ import type { KeyStore, RecordKind, UpdateRecord } from "./store.js";
  *
  * The API key is stored in `KEY_FILE.api-key`. Each contact is a `*.contact` file in the key
  * file's directory, so devices whose key files are in the same directory share their contacts.
- * Replay records are in the directory `replay`, and unsent envelopes in `KEY_FILE.unsent`.
+ * Replay records are in `KEY_FILE.replay`, and unsent envelopes in `KEY_FILE.unsent`.
  */
 export declare class FileStore implements KeyStore {
     #private;

@@ -19,7 +19,7 @@ const updates = new Map();
  *
  * The API key is stored in `KEY_FILE.api-key`. Each contact is a `*.contact` file in the key
  * file's directory, so devices whose key files are in the same directory share their contacts.
- * Replay records are in the directory `replay`, and unsent envelopes in `KEY_FILE.unsent`.
+ * Replay records are in `KEY_FILE.replay`, and unsent envelopes in `KEY_FILE.unsent`.
  */
 export class FileStore {
     #keyFile;
@@ -116,9 +116,7 @@ export class FileStore {
         return done;
     }
     #recordPath(kind, name) {
-        if (kind === "unsent")
-            return join(`${this.#keyFile}.unsent`, name);
-        return join(this.#directory, "replay", replayFileName(name));
+        return join(`${this.#keyFile}.${kind}`, kind === "replay" ? replayFileName(name) : name);
     }
     async listContacts() {
         const links = [...(await this.#contactFiles(ALL)).values()];

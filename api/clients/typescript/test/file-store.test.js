@@ -75,8 +75,8 @@ test("concurrent updates of a replay record all reach the contact's file", async
   const append = (id) => store.updateRecord("replay", id, (old = []) => Uint8Array.of(...old, 7));
   await Promise.all(["bob", "bob", "bob", "../b", "/b"].map(append));
   await store.removeContact("bob");
-  assert.deepEqual([...readFileSync(path("replay/bob.contact"))], [7, 7, 7]);
-  assert.equal(readdirSync(path("replay")).length, 3);
+  assert.deepEqual([...readFileSync(path("alice.key.replay/bob.contact"))], [7, 7, 7]);
+  assert.equal(readdirSync(path("alice.key.replay")).length, 3);
 });
 
 test("devices in one directory do not share replay records", async (t) => {

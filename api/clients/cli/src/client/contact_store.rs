@@ -31,6 +31,7 @@ pub struct ContactStore {
     own_path: PathBuf,
     /// The directory of the device's group store.
     pub groups_dir: PathBuf,
+    envelopes: EnvelopeStore,
 }
 
 impl ContactStore {
@@ -47,12 +48,13 @@ impl ContactStore {
         }
         let dir = key_file.parent().filter(|dir| !dir.as_os_str().is_empty());
         let dir = dir.unwrap_or(Path::new(".")).to_owned();
-        Ok(Self { dir, own_path, groups_dir: key_file.with_added_extension("groups") })
+        let groups_dir = key_file.with_added_extension("groups");
+        Ok(Self { dir, own_path, groups_dir, envelopes: EnvelopeStore::new(key_file) })
     }
 
     /// Returns the store for the device's replay records and unsent messages.
     pub(super) fn envelopes(&self) -> EnvelopeStore {
-        EnvelopeStore::new(&self.dir)
+        self.envelopes.clone()
     }
 
     /// Returns the link in the device's own contact file, if that file is valid.

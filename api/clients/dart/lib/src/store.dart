@@ -102,7 +102,7 @@ final class DirectoryStore implements Store {
   @override
   Future<Uint8List?> loadRecord(RecordKind kind, String name) async {
     try {
-      return await File('$path/${kind.name}/$name').readAsBytes();
+      return await File('${_directoryOf(kind)}/$name').readAsBytes();
     } on PathNotFoundException {
       return null;
     }
@@ -111,7 +111,7 @@ final class DirectoryStore implements Store {
   @override
   Future<void> updateRecord(RecordKind kind, String name, UpdateRecord update) async {
     // The directory is private, so a frequent update does not have to run `chmod` for its file.
-    final directory = Directory('$path/${kind.name}')..createSync(recursive: true);
+    final directory = Directory(_directoryOf(kind))..createSync(recursive: true);
     _makePrivate(directory, '700');
     final lock = File('$path/.lock').openSync(mode: FileMode.append);
     try {
@@ -128,6 +128,11 @@ final class DirectoryStore implements Store {
       lock.closeSync();
     }
   }
+
+  String _directoryOf(RecordKind kind) => switch (kind) {
+    RecordKind.replay => '$path/device.key.replay',
+    RecordKind.unsent => '$path/unsent',
+  };
 
   /// Unlike [File.existsSync], this does not take other errors for a missing file.
   static T? _ifExists<T>(T Function() read) {

@@ -61,6 +61,6 @@ def add_stamp(record: bytes, stamp: bytes) -> bytes:
 
 def _parse(record: bytes) -> tuple[bytes, list[bytes]]:
     if len(record) % _STAMP_BYTES != _TIME_BYTES:
-        raise StoreError("a file in the store's directory `replay` is corrupt. Delete that file.")
+        raise StoreError("a file in the store's `DEVICE.key.replay` is corrupt. Delete that file.")
     offsets = range(_TIME_BYTES, len(record), _STAMP_BYTES)
     return record[:_TIME_BYTES], [record[offset : offset + _STAMP_BYTES] for offset in offsets]

@@ -39,6 +39,7 @@ class Store:
         self._api_key_path = key_path.with_suffix(".key.api-key")
         self.identity = Identity(device_id, _load_or_create_secret(key_path), relay_url)
         self._unsent = key_path.with_suffix(".key.outbox")
+        self._replay = key_path.with_suffix(".key.replay")
         self.groups_directory = key_path.with_suffix(".key.groups")
         self._lock = threading.Lock()
         self._contacts: dict[str, dict[Path, Contact]] = {}
@@ -129,7 +130,7 @@ class Store:
             record = self.load_replay_record(sender)
             for stamp in stamps:
                 record = add_stamp(record, stamp)
-            create_directory(self._replay_path(sender).parent)
+            create_directory(self._replay)
             write_file(self._replay_path(sender), record, replace=True)
 
     def keep_unsent(self, name: str, fresh: bytes) -> bytes:
@@ -159,7 +160,7 @@ class Store:
     def _replay_path(self, sender: Contact) -> Path:
         # The name includes the key, so that a former key of the id cannot raise the floor.
         name = f"{sender.device_id}.{encode_key(sender.key)}"
-        return self._directory / "replay" / f"{_file_stem(name)}.contact"
+        return self._replay / f"{_file_stem(name)}.contact"
 
     def _contact_files(self, device_id: str) -> dict[Path, Contact]:
         # Other processes can add and delete contacts. An unknown id always causes a scan, because
