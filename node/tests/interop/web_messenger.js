@@ -23,6 +23,8 @@ const { invitations, nodes } = JSON.parse(process.argv[2]);
 
 const LAPTOP = { width: 1280, height: 720 };
 const PHOTO = readFileSync(join(__dirname, "../../../api/frontends/web/files/icon-512.png"));
+// A GIF of 16,384 × 16,384 pixels, which takes 1 GiB when it is decoded.
+const HUGE_IMAGE = Buffer.from("R0lGODlhAEAAQIAAAAAAAP///ywAAAAAAQABAAACAkQBADs=", "base64");
 // Large enough for several chunks.
 const DOCUMENT = Buffer.alloc(1_200_000, "heliograph");
 const HOSTILE_TEXT = '<img src=x onerror="throw new Error(1)">';
@@ -202,6 +204,11 @@ async function testFilesAndCalls(anna, ben) {
   await ben.send(HOSTILE_TEXT);
   await anna.assertDocument("route.gpx");
   await anna.message(HOSTILE_TEXT).waitFor();
+  await ben.attach("huge.gif", HUGE_IMAGE);
+  await anna.root.getByRole("link", { name: "huge.gif" }).waitFor();
+  await ben.attach("map.png", PHOTO);
+  await anna.assertPhoto("map.png");
+  assert.equal(await anna.root.getByAltText("huge.gif").count(), 0);
   await assertCallWorks(anna, ben);
   // An unanswered call stops ringing: https://github.com/element-hq/element-android/issues/7837
   await anna.root.evaluate(() => {

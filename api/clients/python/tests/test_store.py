@@ -6,6 +6,7 @@ import pytest
 
 from heliograph import ContactError, StoreError
 from heliograph._crypto import Contact
+from heliograph._group_store import GroupStore
 from heliograph._replay import EMPTY_RECORD
 from heliograph._store import Store
 
@@ -18,6 +19,17 @@ def test_key_file_is_private_and_reused(tmp_path: Path) -> None:
     assert Store(tmp_path, "alice", URL).identity.contact == contact
     assert [path.name for path in tmp_path.iterdir()] == ["alice.key"]
     assert (tmp_path / "alice.key").stat().st_mode & 0o777 == 0o600
+
+
+def test_opening_a_group_store_syncs_its_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    synced: list[int] = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
+    store = GroupStore(tmp_path)
+    store.open()
+    store.close()
+    assert synced == [tmp_path.stat().st_ino]
 
 
 def test_files_of_the_command_line_client_are_read(tmp_path: Path) -> None:

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { spawn, spawnSync } from "node:child_process";
 import { once } from "node:events";
-import { mkdtemp, readdir, rm, stat, writeFile } from "node:fs/promises";
+import { mkdtemp, open, readdir, rm, stat, writeFile } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { test } from "node:test";
@@ -33,6 +33,15 @@ test("the store keeps private files, without old versions or unfinished writes",
   assert.deepEqual((await readdir(directory)).sort(), [".lock", "device"]);
   assert.equal((await stat(directory)).mode & 0o777, 0o700);
   assert.equal((await stat(join(directory, "device"))).mode & 0o777, 0o600);
+});
+
+test("reading the records syncs the directory", linuxOnly, async (t) => {
+  const { directory, store } = await setUp(t);
+  const [locked, handle] = [await store.lock(), await open(directory)];
+  const sync = t.mock.method(Object.getPrototypeOf(handle), "sync");
+  await locked.readAll();
+  await Promise.all([locked.unlock(), handle.close()]);
+  assert.equal(sync.mock.callCount(), 1);
 });
 
 test("the lock excludes other processes until its holder is killed", async (t) => {
