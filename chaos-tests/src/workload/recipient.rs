@@ -232,10 +232,9 @@ impl Recipient {
             let sweep = async {
                 loop {
                     let mut messages = connection.fetch(POLL_LIMIT, Duration::ZERO).await?;
-                    let is_last_page = messages.len() < POLL_LIMIT as usize;
                     messages.retain(has_arrived);
                     connection.acknowledge(&messages).await?;
-                    if messages.is_empty() || is_last_page {
+                    if messages.is_empty() {
                         return Ok(());
                     }
                 }

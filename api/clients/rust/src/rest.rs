@@ -392,7 +392,8 @@ impl Client {
         Ok(())
     }
 
-    /// Returns pending messages without removing them from the mailbox.
+    /// Returns pending messages without removing them from the mailbox. The relay also limits a
+    /// page by size, so only an empty page marks the end.
     ///
     /// # Errors
     /// Returns a [`ClientError`] if the request fails or is rejected.

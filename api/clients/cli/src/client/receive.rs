@@ -23,8 +23,6 @@ use crate::{
     signals::run_until_signal,
 };
 
-/// Maximum number of messages to fetch per request.
-const PAGE_SIZE: usize = 100;
 /// Delays between reconnect attempts. Jitter adds up to 100%.
 const BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .with_min_delay(Duration::from_millis(100))
@@ -129,25 +127,24 @@ async fn fetch_pending(
     session: &mut DeviceSession,
 ) -> Result<(), ReceiveError> {
     wait_for_message(session, args.wait).await?;
-    let mut options = ReceiveOptions { limit: PAGE_SIZE, ..ReceiveOptions::default() };
+    let mut options = ReceiveOptions::default();
     let (mut printer, device) = (Printer::new(args, session), session.device.clone());
     loop {
         let receive = async |nodes: &Nodes| nodes.try_each(|it| it.receive(&device, options)).await;
         let page = with_valid_key(session, receive).await?;
+        // The relay also limits a page by size, so only an empty page marks the end.
+        let Some(last) = page.last() else { return Ok(()) };
+        options.after = Some((last.priority, last.seq));
         let mut acks = Vec::new();
         for message in &page {
             if printer.print(session, message)? {
                 acks.push(message.ack());
             }
-            options.after = Some((message.priority, message.seq));
         }
         if !acks.is_empty() {
             printer.record()?;
             with_valid_key(session, async |nodes| nodes.try_each(|it| it.acknowledge(&acks)).await)
                 .await?;
-        }
-        if page.len() < PAGE_SIZE {
-            return Ok(());
         }
     }
 }
