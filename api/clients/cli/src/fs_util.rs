@@ -40,10 +40,12 @@ pub fn write_atomic(path: &Path, content: &[u8], access: FileMode) -> io::Result
     if_exists(fs::remove_file(temp_path))?;
     create_new(temp_path, content, access)?;
     fs::rename(temp_path, path)?;
-    match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => File::open(parent)?.sync_all(),
-        _ => File::open(".")?.sync_all(),
-    }
+    sync_parent(path)
+}
+
+/// Syncs the directory that contains a file, so that the file's name survives a power failure.
+pub(crate) fn sync_parent(path: &Path) -> io::Result<()> {
+    File::open(path.with_file_name("."))?.sync_all()
 }
 
 /// Calls [`write_atomic`], and adds the path to its error.

@@ -26,7 +26,7 @@ use tokio::{
 
 use super::{
     host::{RelayHost, host_error},
-    store::{DirectoryStore, INVALID_STORE, file_error},
+    store::{DirectoryStore, INVALID_STORE, file_error, run_blocking, sync_directory},
 };
 
 const CERTIFICATE_INVALID: &str = "certificate_invalid";
@@ -318,7 +318,11 @@ impl GroupClient {
         }
         output.flush().await.map_err(failed)?;
         output.sync_all().await.map_err(failed)?;
-        Ok(tokio::fs::rename(&partial.0, path).await.map_err(failed)?)
+        tokio::fs::rename(&partial.0, path).await.map_err(failed)?;
+        // The caller acknowledges the file next, which deletes the file's key.
+        let parent = path.with_file_name(".");
+        let sync = move || sync_directory(&parent).map_err(|error| file_error(&parent, &error));
+        Ok(run_blocking(sync).await?)
     }
 
     /// Returns the devices of this device's user, starting with this device.

@@ -23,6 +23,7 @@ use crate::{
         OutputFormat, format_timestamp, outln, plural, print_json, print_result, progress_bar,
     },
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
+    fs_util::sync_parent,
     runtime::block_on,
 };
 
@@ -237,7 +238,7 @@ fn finish_download(
     result
 }
 
-/// Renames a file, and fails if the destination already exists.
+/// Renames a file durably, and fails if the destination already exists.
 fn rename_no_replace(from: &Path, to: &Path) -> anyhow::Result<()> {
     let result = match fs::hard_link(from, to) {
         Ok(()) => fs::remove_file(from),
@@ -248,7 +249,7 @@ fn rename_no_replace(from: &Path, to: &Path) -> anyhow::Result<()> {
         }
         Err(error) => Err(error),
     };
-    result.with_context(|| format!("cannot write {}", to.display()))
+    result.and_then(|()| sync_parent(to)).with_context(|| format!("cannot write {}", to.display()))
 }
 
 /// Returns the path for an incomplete download. The path includes the file id, so that a download

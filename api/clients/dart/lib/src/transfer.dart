@@ -12,6 +12,7 @@ import 'exception.dart';
 import 'hpke.dart';
 import 'identity.dart';
 import 'incoming.dart';
+import 'native/posix.dart';
 import 'nodes.dart';
 import 'outbox.dart';
 import 'progress.dart';
@@ -179,7 +180,7 @@ Future<DownloadedFile> download(
     await _fetch(session, file, encrypted, onProgress);
     final decrypted = File('${partial.path}.decrypted');
     await _decrypt(session, from, file, encrypted, decrypted);
-    await decrypted.rename(target.path);
+    await renameDurably(decrypted, target);
     isFinished = true;
     return DownloadedFile._(file.name, file.sentAt);
   } on HeliographException catch (error) {

@@ -5,6 +5,7 @@ import 'dart:convert';
 import 'dart:io';
 
 import '../exception.dart';
+import '../native/posix.dart';
 import '../progress.dart';
 import 'engine.dart';
 import 'host.dart';
@@ -71,7 +72,7 @@ Future<void> downloadGroupFile(
     } finally {
       await output.close();
     }
-    await partial.rename(target.path);
+    await renameDurably(partial, target);
   } catch (_) {
     await partial.delete().onError<FileSystemException>((_, _) => partial);
     rethrow;

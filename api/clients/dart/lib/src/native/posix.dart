@@ -6,6 +6,7 @@ library;
 import 'dart:convert';
 import 'dart:ffi';
 import 'dart:io';
+import 'dart:isolate';
 
 const _lockExclusiveWithoutWaiting = 2 | 4;
 const _unlock = 8;
@@ -90,6 +91,14 @@ void syncToDisk(FileSystemEntity entry) {
   final isSynced = (_isApple && _fcntl(descriptor, _fullSync) == 0) || _fsync(descriptor) == 0;
   _fclose(file);
   if (!isSynced) throw FileSystemException('Cannot sync the file to disk', entry.path);
+}
+
+/// Renames [file] to [target], and waits until the new name is on disk.
+Future<void> renameDurably(File file, File target) async {
+  await file.rename(target.path);
+  final parent = target.absolute.parent.path;
+  // Windows cannot sync a directory.
+  if (!Platform.isWindows) await Isolate.run(() => syncToDisk(Directory(parent)));
 }
 
 /// The letter `e` in [mode] keeps child processes from inheriting the file.
