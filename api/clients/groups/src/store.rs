@@ -100,6 +100,8 @@ impl Directory {
                 records.insert(name, fs::read(entry.path())?.into());
             }
         }
+        // A process that crashed may have renamed a record without syncing the directory.
+        sync_directory(&self.path)?;
         Ok(records)
     }
 

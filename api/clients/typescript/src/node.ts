@@ -187,6 +187,8 @@ export class FileGroupStore implements GroupStore {
           if (name.startsWith(UNFINISHED_PREFIX)) await rm(path);
           if (!name.startsWith(".")) records.push([name, new Uint8Array(await readFile(path))]);
         }
+        // A process that crashed may have renamed a record without syncing the directory.
+        await syncDirectory(directory);
         return records;
       },
       async write(name, bytes) {

@@ -31,6 +31,8 @@ class GroupStore:
                 path.unlink()
             elif not path.name.startswith("."):
                 records[path.name] = path.read_bytes()
+        # A process that crashed may have renamed a record without syncing the directory.
+        sync_directory(self._directory)
         return records
 
     def write(self, name: str, record: bytes | None) -> None:
