@@ -12,6 +12,9 @@ import { authorLabel, messageText, paint, renderIcon, renderNotice, renderStatus
 const SIZE_UNITS = ["byte", "kilobyte", "megabyte", "gigabyte"];
 // The messages of one sender are joined if they are at most this far apart.
 const MAX_JOINED_MS = 5 * 60_000;
+// A small file can hold a huge image, and each decoded pixel takes 4 bytes. This limit admits the
+// photos of a 50-megapixel camera, which have slightly more pixels than that.
+const MAX_IMAGE_PIXELS = 52_000_000;
 const DAY_MS = 24 * 60 * 60_000;
 
 const language = document.documentElement.lang;
@@ -215,7 +218,10 @@ export class MessageView {
     };
     if (type.startsWith("image/")) {
       const image = Object.assign(createElement("img"), { alt: messageText(message), src });
-      image.onload = replace(link, image);
+      // Loading reads the dimensions. The browser decodes the pixels when it shows the image.
+      image.onload = () => {
+        if (image.naturalWidth * image.naturalHeight <= MAX_IMAGE_PIXELS) replace(link, image)();
+      };
     } else if (type) {
       const audio = Object.assign(createElement("audio"), { ariaLabel: messageText(message), controls: true, src });
       audio.onloadedmetadata = replace(this.#bubble, audio);
