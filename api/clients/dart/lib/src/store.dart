@@ -1,6 +1,8 @@
 import 'dart:io';
 import 'dart:typed_data';
 
+import 'native/posix.dart';
+
 /// The kinds of binary record in a [Store].
 enum RecordKind {
   /// The items that the app has acknowledged from one contact.
@@ -70,10 +72,11 @@ final class DirectoryStore implements Store {
       // `dart:io` cannot set a file's mode, so the file starts out in a private directory.
       final staging = directory.createTempSync('.new');
       try {
-        _makePrivate(staging, '700');
+        _makePrivate(staging);
         final staged = File('${staging.path}/value')..writeAsStringSync(value, flush: true);
-        _makePrivate(staged, '600');
+        _makePrivate(staged);
         staged.renameSync(file.path);
+        _sync(directory);
       } finally {
         staging.deleteSync(recursive: true);
       }
@@ -110,9 +113,9 @@ final class DirectoryStore implements Store {
 
   @override
   Future<void> updateRecord(RecordKind kind, String name, UpdateRecord update) async {
-    // The directory is private, so a frequent update does not have to run `chmod` for its file.
+    // The directory is private, so its files need no mode of their own.
     final directory = Directory(_directoryOf(kind))..createSync(recursive: true);
-    _makePrivate(directory, '700');
+    _makePrivate(directory);
     final lock = File('$path/.lock').openSync(mode: FileMode.append);
     try {
       lock.lockSync(FileLock.blockingExclusive);
@@ -124,6 +127,7 @@ final class DirectoryStore implements Store {
       File('${directory.path}/.new')
         ..writeAsBytesSync(value, flush: true)
         ..renameSync(file.path);
+      _sync(directory);
     } finally {
       lock.closeSync();
     }
@@ -144,13 +148,13 @@ final class DirectoryStore implements Store {
   }
 
   /// Other platforms protect an app's files with a sandbox or with inherited access rules.
-  static void _makePrivate(FileSystemEntity file, String mode) {
-    if (!Platform.isLinux && !Platform.isMacOS) return;
-    const groupAndOthers = 0x3f;
-    if (file.statSync().mode & groupAndOthers == 0) return;
-    if (Process.runSync('chmod', [mode, file.absolute.path]).exitCode != 0) {
-      throw FileSystemException('Cannot restrict the file to its owner', file.path);
-    }
+  static void _makePrivate(FileSystemEntity file) {
+    if (Platform.isLinux || Platform.isMacOS) restrictToOwner(file);
+  }
+
+  /// Windows cannot sync a directory.
+  static void _sync(Directory directory) {
+    if (!Platform.isWindows) syncToDisk(directory);
   }
 }
 
