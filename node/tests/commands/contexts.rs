@@ -145,8 +145,7 @@ fn saved_context_provides_options_only_for_its_own_cluster() {
     user.assert_refuses(&mixed, "is not a URL of context \"work\"");
     // Credentials from other clusters are not sent to the current context.
     user.assert_refuses("devices list --token-file data/admin-token", "add --context work");
-    user.assert_refuses("receive --device erin --key-file erin.key", "add --context work");
-    user.assert_prints("receive --device erin --key-file erin.key --context work", "");
+    user.assert_prints("receive --device erin --key-file erin.key", "");
     #[cfg(feature = "mesh")]
     user.assert_refuses("radio", "context \"work\" has no settings for this command");
     user.assert_refuses("receive --context wrok", "context \"wrok\" does not exist");

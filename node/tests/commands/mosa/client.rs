@@ -161,6 +161,21 @@ fn receive_continues_after_a_page_that_is_cut_by_size() {
 }
 
 #[test]
+fn saved_api_key_is_not_sent_to_another_url() {
+    let mut node = HttpsNode::start();
+    node.receive(&[]);
+    let other = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    node.url = format!("http://{}", other.local_addr().unwrap());
+    let mut receive = node.client_command("receive", "bob", "client-ca.crt").spawn().unwrap();
+    let lines = BufReader::new(other.accept().unwrap().0).lines().map(Result::unwrap);
+    let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+    receive.kill().unwrap();
+    receive.wait().unwrap();
+    assert!(head[0].starts_with("GET /api/v1/auth/challenge"), "{head:?}");
+    assert!(!head.concat().contains("Bearer"), "{head:?}");
+}
+
+#[test]
 #[ignore = "slow"]
 fn contact_policy_controls_accepted_senders() {
     let node = HttpsNode::start();

@@ -146,7 +146,8 @@ fn full_mosaic_disk_share_degrades_status_until_raised() {
         ("--network 5f0c2a9be1d47386", "Removed: 0 items"),
         ("--first-seen-within 1h --dry-run", "Would remove: 1 item, 100 B"),
         ("--older-than 1h", "Removed: 0 items"),
-        ("--older-than 0s --dry-run", "Would remove: 1 item, 100 B"),
+        ("--older-than 0s", "at least 1h"),
+        ("--older-than 6m", "at least 1h"),
         ("--key anonymous", "Removed: 1 item, 100 B"),
     ] {
         let output = run(dir, &format!("mosaic prune {options}"));

@@ -73,6 +73,10 @@ async fn extractors_parse_leniently_and_reject_with_problems() {
             r#"{"value":7}"#
         );
     }
+    // A trailing slash can stand for an empty id, so it must not select the parent resource.
+    for target in ["/sum/1/?value=2", "//sum/1/?value=2", "/sum/1//?value=2"] {
+        post(target, "").await.expect_status(404);
+    }
     assert_eq!(post("/sum/1?value=2", "").await.expect_status(200).text(), r#"{"value":3}"#);
     for (target, body, status, code) in [
         ("/sum/x?value=2", "", 404, "not_found"),
