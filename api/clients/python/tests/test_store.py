@@ -34,13 +34,24 @@ def test_opening_a_group_store_syncs_its_directory(
 
 def test_files_of_the_command_line_client_are_read(tmp_path: Path) -> None:
     (tmp_path / "bob.key").write_text("02" * 32 + "\n")
-    (tmp_path / "bob.key.api-key").write_text('{"device":"bob","api_key":"secret"}')
+    (tmp_path / "bob.key.api-key").write_text(
+        f'{{"device":"bob","api_key":"secret","relays":["{URL}"]}}'
+    )
     store = Store(tmp_path, "bob", URL)
     assert store.identity.contact.key.hex().startswith("6080bbe51005ea9a")
     assert store.load_api_key() == "secret"
 
 
-@pytest.mark.parametrize("text", ["", "[]", '{"device":"eve","api_key":"secret"}'])
+def test_api_key_is_loaded_only_for_its_urls(tmp_path: Path) -> None:
+    second, other = "https://second.example.org", "https://other.example.org"
+    Store(tmp_path, "bob", URL, second).save_api_key("secret")
+    assert Store(tmp_path, "bob", second).load_api_key() == "secret"
+    assert Store(tmp_path, "bob", URL, other).load_api_key() is None
+
+
+@pytest.mark.parametrize(
+    "text", ["", "[]", f'{{"device":"eve","api_key":"secret","relays":["{URL}"]}}']
+)
 def test_unusable_api_key_file_is_ignored(tmp_path: Path, text: str) -> None:
     (tmp_path / "bob.key.api-key").write_text(text)
     assert Store(tmp_path, "bob", URL).load_api_key() is None

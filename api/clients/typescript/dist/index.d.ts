@@ -10,4 +10,4 @@ export type { GroupStore, LockedGroupStore } from "./group-store.js";
 export type { Backup, Group, GroupInfo, GroupMember, Groups, GroupSendFileOptions, GroupSendOptions, OpenGroupsOptions, SharedFile, } from "./groups.js";
 export type { ContactRequest, DecryptedMessage, Downloadable, FileMessage, Message, Receipt, UnreadableMessage, } from "./messages.js";
 export { IndexedDbStore, MemoryStore } from "./store.js";
-export type { KeyStore, RecordKind, UpdateRecord } from "./store.js";
+export type { KeyStore, RecordKind, SavedApiKey, UpdateRecord } from "./store.js";

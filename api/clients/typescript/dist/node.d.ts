@@ -3,7 +3,7 @@ import type { Client } from "./client.js";
 import type { FileInfo, OnProgress } from "./files.js";
 import { type GroupStore, type LockedGroupStore } from "./group-store.js";
 import type { Downloadable } from "./messages.js";
-import type { KeyStore, RecordKind, UpdateRecord } from "./store.js";
+import type { KeyStore, RecordKind, SavedApiKey, UpdateRecord } from "./store.js";
 /**
  * A store for Node.js that uses the same files as `heliograph --key-file`.
  *
@@ -16,8 +16,8 @@ export declare class FileStore implements KeyStore {
     /** Uses `keyFile`, such as `alice.key`. The file and its directory are created if necessary. */
     constructor(keyFile: string);
     loadOrCreateSecret(newSecret: Bytes): Promise<Bytes>;
-    loadApiKey(deviceId: string): Promise<string | undefined>;
-    saveApiKey(deviceId: string, apiKey: string): Promise<void>;
+    loadApiKey(deviceId: string): Promise<SavedApiKey | undefined>;
+    saveApiKey(deviceId: string, saved: SavedApiKey): Promise<void>;
     loadContact(deviceId: string): Promise<string | undefined>;
     saveContact(deviceId: string, link: string): Promise<void>;
     removeContact(deviceId: string): Promise<void>;

@@ -54,16 +54,17 @@ export class FileStore {
     async loadApiKey(deviceId) {
         const text = await readIfExists(`${this.#keyFile}.api-key`);
         try {
-            const { device, api_key } = JSON.parse(text ?? "{}");
-            return device === deviceId && typeof api_key === "string" ? api_key : undefined;
+            const { device, api_key, relays } = JSON.parse(text ?? "{}");
+            const isValid = device === deviceId && typeof api_key === "string" && Array.isArray(relays);
+            return isValid ? { apiKey: api_key, relays } : undefined;
         }
         catch {
             // The client registers again, which replaces the invalid file.
             return undefined;
         }
     }
-    async saveApiKey(deviceId, apiKey) {
-        const json = JSON.stringify({ device: deviceId, api_key: apiKey });
+    async saveApiKey(deviceId, saved) {
+        const json = JSON.stringify({ device: deviceId, api_key: saved.apiKey, relays: saved.relays });
         await writeAtomically(`${this.#keyFile}.api-key`, json, PRIVATE_MODE, rename);
     }
     async loadContact(deviceId) {

@@ -42,7 +42,7 @@ export declare class Relay {
         heartbeatMs?: number;
         admission?: object;
     });
-    /** Loads the saved API key, or registers the device if there is none. */
+    /** Loads the saved API key, or registers the device if there is none for these URLs. */
     signIn(): Promise<void>;
     /** Registers again, unless a concurrent request has already replaced the key `rejected`. */
     renewApiKey(rejected: string): Promise<void>;

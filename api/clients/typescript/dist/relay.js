@@ -1,6 +1,7 @@
 // HTTP requests to a cluster, with registration, retries and failover between nodes.
 import { fromUtf8, toBase64 } from "./bytes.js";
 import { certificateError, isCertificateError } from "./certificate.js";
+import { publicUrl } from "./contact.js";
 import { HeliographError } from "./errors.js";
 import { sign } from "./identity.js";
 import { Nodes } from "./nodes.js";
@@ -16,17 +17,22 @@ export class Relay {
     apiKey = "";
     #identity;
     #store;
+    #publicUrls;
     #options;
     #registration;
     constructor(urls, identity, store, options) {
         this.nodes = new Nodes(urls, this.scope, options.heartbeatMs);
         this.#identity = identity;
         this.#store = store;
+        this.#publicUrls = urls.map(publicUrl);
         this.#options = options;
     }
-    /** Loads the saved API key, or registers the device if there is none. */
+    /** Loads the saved API key, or registers the device if there is none for these URLs. */
     async signIn() {
-        this.apiKey = (await this.#store.loadApiKey(this.#identity.deviceId)) ?? "";
+        const saved = await this.#store.loadApiKey(this.#identity.deviceId);
+        if (saved?.relays && this.#publicUrls.every((url) => saved.relays.includes(url))) {
+            this.apiKey = saved.apiKey;
+        }
         await this.renewApiKey("");
     }
     /** Registers again, unless a concurrent request has already replaced the key `rejected`. */
@@ -140,7 +146,7 @@ export class Relay {
         };
         const { body: registered } = await this.#fetch(url, { path: "/api/v1/auth/register", body });
         const { api_key } = parseJson(url, registered);
-        await this.#store.saveApiKey(deviceId, api_key);
+        await this.#store.saveApiKey(deviceId, { apiKey: api_key, relays: this.#publicUrls });
         this.apiKey = api_key;
     }
     /** Makes one attempt. The timeout covers the response body. */

@@ -3,6 +3,11 @@ import type { Bytes } from "./bytes.js";
 export type RecordKind = "replay" | "unsent";
 /** Computes the new value of a record. `undefined` stands for a record that does not exist. */
 export type UpdateRecord = (saved: Bytes | undefined) => Bytes | undefined;
+/** An API key, and the URLs of the nodes that the client may send it to. */
+export interface SavedApiKey {
+    apiKey: string;
+    relays: string[];
+}
 /** Persistent storage for one device. Use a separate store for each device. */
 export interface KeyStore {
     /**
@@ -11,8 +16,8 @@ export interface KeyStore {
      */
     loadOrCreateSecret(newSecret: Bytes): Promise<Bytes>;
     /** Returns the API key that was saved for `deviceId`. */
-    loadApiKey(deviceId: string): Promise<string | undefined>;
-    saveApiKey(deviceId: string, apiKey: string): Promise<void>;
+    loadApiKey(deviceId: string): Promise<SavedApiKey | undefined>;
+    saveApiKey(deviceId: string, saved: SavedApiKey): Promise<void>;
     /** Returns the contact link that was saved for the other device `deviceId`. */
     loadContact(deviceId: string): Promise<string | undefined>;
     saveContact(deviceId: string, link: string): Promise<void>;
@@ -30,8 +35,8 @@ export interface KeyStore {
 export declare class MemoryStore implements KeyStore {
     #private;
     loadOrCreateSecret(newSecret: Bytes): Promise<Bytes>;
-    loadApiKey(deviceId: string): Promise<string | undefined>;
-    saveApiKey(deviceId: string, apiKey: string): Promise<void>;
+    loadApiKey(deviceId: string): Promise<SavedApiKey | undefined>;
+    saveApiKey(deviceId: string, saved: SavedApiKey): Promise<void>;
     loadContact(deviceId: string): Promise<string | undefined>;
     saveContact(deviceId: string, link: string): Promise<void>;
     removeContact(deviceId: string): Promise<void>;
@@ -45,8 +50,8 @@ export declare class IndexedDbStore implements KeyStore {
     /** Uses the IndexedDB database `heliograph:NAME`, and creates the database if necessary. */
     constructor(name: string);
     loadOrCreateSecret(newSecret: Bytes): Promise<Bytes>;
-    loadApiKey(deviceId: string): Promise<string | undefined>;
-    saveApiKey(deviceId: string, apiKey: string): Promise<void>;
+    loadApiKey(deviceId: string): Promise<SavedApiKey | undefined>;
+    saveApiKey(deviceId: string, saved: SavedApiKey): Promise<void>;
     loadContact(deviceId: string): Promise<string | undefined>;
     saveContact(deviceId: string, link: string): Promise<void>;
     removeContact(deviceId: string): Promise<void>;

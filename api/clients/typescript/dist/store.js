@@ -14,8 +14,8 @@ export class MemoryStore {
     async loadApiKey(deviceId) {
         return this.#apiKeys.get(deviceId);
     }
-    async saveApiKey(deviceId, apiKey) {
-        this.#apiKeys.set(deviceId, apiKey);
+    async saveApiKey(deviceId, saved) {
+        this.#apiKeys.set(deviceId, saved);
     }
     async loadContact(deviceId) {
         return this.#contacts.get(deviceId);
@@ -62,8 +62,8 @@ export class IndexedDbStore {
     loadApiKey(deviceId) {
         return this.#transact("readonly", (store) => store.get(["api-key", deviceId]));
     }
-    async saveApiKey(deviceId, apiKey) {
-        await this.#transact("readwrite", (store) => store.put(apiKey, ["api-key", deviceId]));
+    async saveApiKey(deviceId, saved) {
+        await this.#transact("readwrite", (store) => store.put(saved, ["api-key", deviceId]));
     }
     loadContact(deviceId) {
         return this.#transact("readonly", (store) => store.get(["contact", deviceId]));

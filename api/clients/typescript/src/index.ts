@@ -44,4 +44,4 @@ export type {
   UnreadableMessage,
 } from "./messages.js";
 export { IndexedDbStore, MemoryStore } from "./store.js";
-export type { KeyStore, RecordKind, UpdateRecord } from "./store.js";
+export type { KeyStore, RecordKind, SavedApiKey, UpdateRecord } from "./store.js";

@@ -13,7 +13,7 @@ import { tryLockFile } from "./file-lock.js";
 import type { FileInfo, OnProgress } from "./files.js";
 import { type GroupStore, type LockedGroupStore, storeLocked } from "./group-store.js";
 import type { Downloadable } from "./messages.js";
-import type { KeyStore, RecordKind, UpdateRecord } from "./store.js";
+import type { KeyStore, RecordKind, SavedApiKey, UpdateRecord } from "./store.js";
 
 const CONTACT_EXTENSION = ".contact";
 const ALL = Symbol("all contacts");
@@ -63,19 +63,20 @@ export class FileStore implements KeyStore {
     return new Uint8Array(Buffer.from(hex, "hex"));
   }
 
-  async loadApiKey(deviceId: string): Promise<string | undefined> {
+  async loadApiKey(deviceId: string): Promise<SavedApiKey | undefined> {
     const text = await readIfExists(`${this.#keyFile}.api-key`);
     try {
-      const { device, api_key } = JSON.parse(text ?? "{}");
-      return device === deviceId && typeof api_key === "string" ? api_key : undefined;
+      const { device, api_key, relays } = JSON.parse(text ?? "{}");
+      const isValid = device === deviceId && typeof api_key === "string" && Array.isArray(relays);
+      return isValid ? { apiKey: api_key, relays } : undefined;
     } catch {
       // The client registers again, which replaces the invalid file.
       return undefined;
     }
   }
 
-  async saveApiKey(deviceId: string, apiKey: string): Promise<void> {
-    const json = JSON.stringify({ device: deviceId, api_key: apiKey });
+  async saveApiKey(deviceId: string, saved: SavedApiKey): Promise<void> {
+    const json = JSON.stringify({ device: deviceId, api_key: saved.apiKey, relays: saved.relays });
     await writeAtomically(`${this.#keyFile}.api-key`, json, PRIVATE_MODE, rename);
   }
 

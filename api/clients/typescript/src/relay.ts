@@ -2,6 +2,7 @@
 
 import { type Bytes, fromUtf8, toBase64 } from "./bytes.js";
 import { certificateError, isCertificateError } from "./certificate.js";
+import { publicUrl } from "./contact.js";
 import { HeliographError } from "./errors.js";
 import { type Identity, sign } from "./identity.js";
 import { Nodes } from "./nodes.js";
@@ -57,6 +58,7 @@ export class Relay {
   apiKey = "";
   #identity: Identity;
   #store: KeyStore;
+  #publicUrls: string[];
   #options: RelayOptions & { admission?: object };
   #registration: Promise<void> | undefined;
 
@@ -69,12 +71,16 @@ export class Relay {
     this.nodes = new Nodes(urls, this.scope, options.heartbeatMs);
     this.#identity = identity;
     this.#store = store;
+    this.#publicUrls = urls.map(publicUrl);
     this.#options = options;
   }
 
-  /** Loads the saved API key, or registers the device if there is none. */
+  /** Loads the saved API key, or registers the device if there is none for these URLs. */
   async signIn(): Promise<void> {
-    this.apiKey = (await this.#store.loadApiKey(this.#identity.deviceId)) ?? "";
+    const saved = await this.#store.loadApiKey(this.#identity.deviceId);
+    if (saved?.relays && this.#publicUrls.every((url) => saved.relays.includes(url))) {
+      this.apiKey = saved.apiKey;
+    }
     await this.renewApiKey("");
   }
 
@@ -188,7 +194,7 @@ export class Relay {
     };
     const { body: registered } = await this.#fetch(url, { path: "/api/v1/auth/register", body });
     const { api_key } = parseJson<{ api_key: string }>(url, registered);
-    await this.#store.saveApiKey(deviceId, api_key);
+    await this.#store.saveApiKey(deviceId, { apiKey: api_key, relays: this.#publicUrls });
     this.apiKey = api_key;
   }
 

@@ -8,6 +8,12 @@ export type RecordKind = "replay" | "unsent";
 /** Computes the new value of a record. `undefined` stands for a record that does not exist. */
 export type UpdateRecord = (saved: Bytes | undefined) => Bytes | undefined;
 
+/** An API key, and the URLs of the nodes that the client may send it to. */
+export interface SavedApiKey {
+  apiKey: string;
+  relays: string[];
+}
+
 /** Persistent storage for one device. Use a separate store for each device. */
 export interface KeyStore {
   /**
@@ -16,8 +22,8 @@ export interface KeyStore {
    */
   loadOrCreateSecret(newSecret: Bytes): Promise<Bytes>;
   /** Returns the API key that was saved for `deviceId`. */
-  loadApiKey(deviceId: string): Promise<string | undefined>;
-  saveApiKey(deviceId: string, apiKey: string): Promise<void>;
+  loadApiKey(deviceId: string): Promise<SavedApiKey | undefined>;
+  saveApiKey(deviceId: string, saved: SavedApiKey): Promise<void>;
   /** Returns the contact link that was saved for the other device `deviceId`. */
   loadContact(deviceId: string): Promise<string | undefined>;
   saveContact(deviceId: string, link: string): Promise<void>;
@@ -35,7 +41,7 @@ export interface KeyStore {
  */
 export class MemoryStore implements KeyStore {
   #secret: Bytes | undefined;
-  #apiKeys = new Map<string, string>();
+  #apiKeys = new Map<string, SavedApiKey>();
   #contacts = new Map<string, string>();
   #records = new Map<string, Bytes>();
 
@@ -43,12 +49,12 @@ export class MemoryStore implements KeyStore {
     return (this.#secret ??= newSecret);
   }
 
-  async loadApiKey(deviceId: string): Promise<string | undefined> {
+  async loadApiKey(deviceId: string): Promise<SavedApiKey | undefined> {
     return this.#apiKeys.get(deviceId);
   }
 
-  async saveApiKey(deviceId: string, apiKey: string): Promise<void> {
-    this.#apiKeys.set(deviceId, apiKey);
+  async saveApiKey(deviceId: string, saved: SavedApiKey): Promise<void> {
+    this.#apiKeys.set(deviceId, saved);
   }
 
   async loadContact(deviceId: string): Promise<string | undefined> {
@@ -100,12 +106,12 @@ export class IndexedDbStore implements KeyStore {
     }).then((existing) => existing ?? newSecret);
   }
 
-  loadApiKey(deviceId: string): Promise<string | undefined> {
+  loadApiKey(deviceId: string): Promise<SavedApiKey | undefined> {
     return this.#transact("readonly", (store) => store.get(["api-key", deviceId]));
   }
 
-  async saveApiKey(deviceId: string, apiKey: string): Promise<void> {
-    await this.#transact("readwrite", (store) => store.put(apiKey, ["api-key", deviceId]));
+  async saveApiKey(deviceId: string, saved: SavedApiKey): Promise<void> {
+    await this.#transact("readwrite", (store) => store.put(saved, ["api-key", deviceId]));
   }
 
   loadContact(deviceId: string): Promise<string | undefined> {

@@ -39,7 +39,7 @@ test("in Chromium", async (t) => {
         new IndexedDbStore("a").loadOrCreateSecret(new Uint8Array(32).fill(byte));
       const secrets = await Promise.all([1, 2, 3].map(load));
       const store = new IndexedDbStore("a");
-      await store.saveApiKey("alice", "key");
+      await store.saveApiKey("alice", { apiKey: "key", relays: [] });
       for (const id of ["bob", "eve"]) await store.saveContact(id, `link of ${id}`);
       await store.removeContact("eve");
       const count = () =>
@@ -54,7 +54,7 @@ test("in Chromium", async (t) => {
       const store = new IndexedDbStore("a");
       return [
         (await store.loadOrCreateSecret(new Uint8Array(32)))[0],
-        await store.loadApiKey("alice"),
+        (await store.loadApiKey("alice")).apiKey,
         (await store.loadRecord("replay", "bob"))[0],
         await store.loadContact("bob"),
         await store.loadContact("eve"),

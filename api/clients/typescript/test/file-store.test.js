@@ -39,12 +39,16 @@ test("a corrupt key file is reported and kept", async (t) => {
 test("the API key is private and belongs to one device", async (t) => {
   const { path, store } = createStore(t);
   await store.loadOrCreateSecret(secret(1));
-  await store.saveApiKey("alice", "k");
-  assert.equal(readFileSync(path("alice.key.api-key"), "utf8"), '{"device":"alice","api_key":"k"}');
+  const saved = { apiKey: "k", relays: ["https://a"] };
+  await store.saveApiKey("alice", saved);
+  assert.equal(
+    readFileSync(path("alice.key.api-key"), "utf8"),
+    '{"device":"alice","api_key":"k","relays":["https://a"]}',
+  );
   assert.equal(statSync(path("alice.key.api-key")).mode & 0o777, 0o600);
   assert.deepEqual(
     [await store.loadApiKey("alice"), await store.loadApiKey("bob")],
-    ["k", undefined],
+    [saved, undefined],
   );
 });
 

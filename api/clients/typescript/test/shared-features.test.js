@@ -67,7 +67,10 @@ test("certificate error fails requests and streams without retries", options, as
   const [store, expected] = [new MemoryStore(), { code: "certificate_invalid" }];
   // A client that retried would exceed the test's timeout.
   await assert.rejects(Client.connect(urls, "a", store, { retryMs: 600_000 }), expected);
-  await store.saveApiKey("a", "k");
+  // A key that was saved for only some of the URLs is not used, so the client tries to register.
+  await store.saveApiKey("a", { apiKey: "k", relays: [urls[0]] });
+  await assert.rejects(Client.connect(urls, "a", store), expected);
+  await store.saveApiKey("a", { apiKey: "k", relays: urls });
   const client = await Client.connect(urls, "a", store);
   t.after(() => client.close());
   await assert.rejects(client.messages().next(), expected);

@@ -32,6 +32,8 @@ use crate::{
 struct ApiKeyFile {
     device: DeviceId,
     api_key: String,
+    /// The URLs for which the key was saved. The key is never sent to another URL.
+    relays: Vec<String>,
 }
 
 /// Everything that a command needs to act as a device: the device's keys, its contacts, and one
@@ -50,7 +52,8 @@ pub struct DeviceSession {
     /// The file that holds `key`.
     pub(super) key_file: PathBuf,
     api_key_path: PathBuf,
-    relay: RelayUrl,
+    /// The URL of each client. Never empty.
+    relays: Vec<RelayUrl>,
     /// The same clients as `clients`, but without an API key.
     anonymous_clients: Nodes,
     context: Option<ClusterContext>,
@@ -112,10 +115,9 @@ impl DeviceSession {
         let encryption_key = DeviceEncryptionKey::new(device.clone(), &key);
         let contacts = ContactStore::for_key_file(&key_file).or_exit(ExitReason::Configuration)?;
         let api_key_path = key_file.with_added_extension("api-key");
-        let relay =
-            RelayUrl::of(clients.clients()[0].endpoint()).or_exit(ExitReason::Configuration)?;
+        let relays = clients.clients().iter().map(|client| RelayUrl::of(client.endpoint()));
         Ok(Self {
-            relay,
+            relays: relays.collect::<Result<Vec<_>, _>>().or_exit(ExitReason::Configuration)?,
             anonymous_clients: clients.clone(),
             clients,
             device,
@@ -131,7 +133,7 @@ impl DeviceSession {
 
     /// Returns the link of a device on this session's cluster.
     pub(super) fn link(&self, contact: Contact) -> ContactLink {
-        ContactLink { contact, relay: self.relay.clone() }
+        ContactLink { contact, relay: self.relays[0].clone() }
     }
 
     /// Returns the recipient's contact, which holds the public key to encrypt for.
@@ -219,17 +221,23 @@ impl DeviceSession {
         let path = &self.api_key_path;
         let bytes = fs_util::if_exists(fs::read(path)).with_context(fs_util::cannot_read(path));
         let Some(bytes) = bytes.or_exit(ExitReason::Configuration)? else { return Ok(None) };
-        // Ignore an API key file that is invalid or belongs to another device. The device then
-        // registers again, which overwrites the file.
+        // Ignore an API key file that is invalid or belongs to another device or relay. The device
+        // then registers again, which overwrites the file.
         let stored = serde_json::from_slice::<ApiKeyFile>(&bytes).ok();
-        let stored = stored.filter(|stored| stored.device == self.device);
+        let stored = stored.filter(|stored| {
+            stored.device == self.device
+                && self.relays.iter().all(|url| stored.relays.iter().any(|it| it == url.as_str()))
+        });
         Ok(stored.map(|stored| ApiKey::from_text(&stored.api_key)))
     }
 
     /// Saves the API key next to the key file.
     pub fn save_api_key(&self, api_key: &ApiKey) -> Result<(), ExitError> {
-        let stored =
-            ApiKeyFile { device: self.device.clone(), api_key: api_key.expose().to_owned() };
+        let stored = ApiKeyFile {
+            device: self.device.clone(),
+            api_key: api_key.expose().to_owned(),
+            relays: self.relays.iter().map(|url| url.as_str().to_owned()).collect(),
+        };
         let json = serde_json::to_vec(&stored).context("cannot serialize JSON")?;
         fs_util::write(&self.api_key_path, json, FileMode::Private)
             .or_exit(ExitReason::Configuration)

@@ -78,16 +78,6 @@ impl Target {
             true => selection.find()?,
             false => selection.find_for_urls(&args.url, |settings| &settings.urls)?,
         };
-        // The API key that is saved beside the key file may belong to another cluster.
-        if let Some(ClusterContext { name, .. }) = &context
-            && args.device.key_file.is_some()
-            && args.url.is_empty()
-            && !selection.is_explicit()
-        {
-            bail!(
-                "--key-file does not say which cluster to use: add --context {name}, or add --url"
-            );
-        }
         let settings = context.as_ref().map(|context| &context.settings);
         let urls = match &context {
             _ if !args.url.is_empty() => &args.url,

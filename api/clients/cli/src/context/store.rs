@@ -116,8 +116,6 @@ impl ContextStore {
         if !settings.exists() {
             return Err(not_found(name));
         }
-        // A later context with this name may point to another cluster, which must not receive the
-        // API keys that this cluster issued.
         for path in list_if_exists(&self.devices_dir(name))? {
             if path.extension() == Some(OsStr::new("api-key")) {
                 remove_if_exists(&path)?;

@@ -7,6 +7,7 @@ import 'dart:convert';
 import 'dart:io';
 import 'dart:typed_data';
 
+import 'contact.dart';
 import 'exception.dart';
 import 'lifetime.dart';
 import 'selector.dart';
@@ -171,6 +172,9 @@ final class Nodes {
   final _waiting = Queue<Completer<void>>();
   late final Selector _selector;
   var _running = 0;
+
+  /// The URLs of all nodes, without credentials and invitations.
+  List<String> get publicUrls => [for (final node in _nodes) publicUrl('${node.url}')];
 
   /// Whether there is another node to move to.
   bool get hasSeveral => _nodes.length > 1;

@@ -56,7 +56,7 @@ final class Session {
   String? _recoveryCode;
   Future<void>? _registration;
 
-  /// Loads the saved API key, or registers the device.
+  /// Loads the saved API key, or registers the device if there is none for these URLs.
   Future<void> start() async {
     Object? saved;
     try {
@@ -67,7 +67,8 @@ final class Session {
     if (saved case {
       'device': final String device,
       'api_key': final String key,
-    } when device == identity.contact.deviceId) {
+      'relays': final List<Object?> relays,
+    } when device == identity.contact.deviceId && nodes.publicUrls.every(relays.contains)) {
       apiKey = key;
     } else {
       await _register(Stopwatch()..start());
@@ -130,7 +131,7 @@ final class Session {
     // A recovery code works once, so a later registration does not send it.
     _recoveryCode = null;
     await _store.delete(_apiKeyName);
-    final saved = {'device': identity.contact.deviceId, 'api_key': key};
+    final saved = {'device': identity.contact.deviceId, 'api_key': key, 'relays': nodes.publicUrls};
     await _store.putIfAbsent(_apiKeyName, jsonEncode(saved));
   }
 

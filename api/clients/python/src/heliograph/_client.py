@@ -121,7 +121,7 @@ class Client(Account):
         _check_id("device_id", device_id)
         if not (timeout > 0 and heartbeat > 0):
             raise ValueError("timeout and heartbeat must be positive numbers of seconds")
-        files = await asyncio.to_thread(Store, Path(store), device_id, public_url(node_urls[0]))
+        files = await asyncio.to_thread(Store, Path(store), device_id, *map(public_url, node_urls))
         api_key = await asyncio.to_thread(files.load_api_key)
         device_record = None
         if phrase is not None:

@@ -54,7 +54,7 @@ def public_url(url: str) -> str:
     scheme, _, rest = url.partition("://")
     base = scheme.lower() + "://" + re.sub(r"^[^/]*@|/invited/[^/]+$", "", rest)
     if not _is_relay_url(base):
-        raise ValueError(f"the first URL must have at most {_MAX_URL_BYTES} bytes")
+        raise ValueError(f"a URL must have at most {_MAX_URL_BYTES} bytes")
     return base
 
 

@@ -31,13 +31,14 @@ _MAX_UNSENT = 256
 class Store:
     """The files of one device. Creates the directory and the key if they do not exist."""
 
-    def __init__(self, directory: Path, device_id: str, relay_url: str) -> None:
+    def __init__(self, directory: Path, device_id: str, *relay_urls: str) -> None:
         self._directory = directory.absolute()
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._device_id = device_id
+        self._relay_urls = relay_urls
         key_path = self._directory / f"{_file_stem(device_id)}.key"
         self._api_key_path = key_path.with_suffix(".key.api-key")
-        self.identity = Identity(device_id, _load_or_create_secret(key_path), relay_url)
+        self.identity = Identity(device_id, _load_or_create_secret(key_path), relay_urls[0])
         self._unsent = key_path.with_suffix(".key.outbox")
         self._replay = key_path.with_suffix(".key.replay")
         self.groups_directory = key_path.with_suffix(".key.groups")
@@ -48,17 +49,18 @@ class Store:
         self._prune_unsent(_MAX_UNSENT)
 
     def load_api_key(self) -> str | None:
-        """Returns the saved API key. Ignores an invalid file, because the device can register."""
+        """Returns the saved API key, unless its file is invalid or was saved for other URLs."""
         with contextlib.suppress(FileNotFoundError, ValueError):
             match json.loads(self._api_key_path.read_bytes()):
-                case {"device": self._device_id, "api_key": str(key)} if key.isprintable():
-                    return key
+                case {"device": self._device_id, "api_key": str(key), "relays": list(relays)}:
+                    if key.isprintable() and all(url in relays for url in self._relay_urls):
+                        return key
         return None
 
     def save_api_key(self, api_key: str) -> None:
         """Replaces the saved API key."""
-        text = json.dumps({"device": self._device_id, "api_key": api_key})
-        write_file(self._api_key_path, text.encode(), replace=True)
+        saved = {"device": self._device_id, "api_key": api_key, "relays": self._relay_urls}
+        write_file(self._api_key_path, json.dumps(saved).encode(), replace=True)
 
     def find_contact(self, device_id: str) -> Contact:
         """Returns the saved contact of a device, or raises `ContactError`."""
