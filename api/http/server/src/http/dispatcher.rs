@@ -115,9 +115,10 @@ fn collapse_slashes(request: &mut Request) {
     if !uri.path().contains("//") {
         return;
     }
-    let segments: Vec<&str> = uri.path().split('/').filter(|part| !part.is_empty()).collect();
+    // Keep a trailing slash, or `DELETE //tokens/` with an empty id would delete all tokens.
+    let path: String = uri.path().split_inclusive('/').filter(|part| *part != "/").collect();
     let query = uri.query().map_or(String::new(), |query| format!("?{query}"));
-    if let Ok(collapsed) = format!("/{}{query}", segments.join("/")).parse() {
+    if let Ok(collapsed) = format!("/{path}{query}").parse() {
         let original = std::mem::replace(request.uri_mut(), collapsed);
         request.extensions_mut().insert(OriginalUri(original));
     }
