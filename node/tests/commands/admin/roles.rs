@@ -101,6 +101,43 @@ fn every_admin_operation_allows_exactly_the_expected_roles() {
     assert_backup_role_cannot_read_ca(&node, &admin, dir.path());
 }
 
+#[test]
+#[ignore = "slow"]
+fn every_admin_operation_rejects_unknown_parameters_and_fields() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 1);
+    let node = HttpClient::new(&dev.wait_until_ready()[0].admin_url);
+    let admin = file_token(dir.path());
+    let document = call(&node, "GET", "/openapi.json", &admin, "").1;
+    // The body of the first is a response, which may gain fields. The keys of the second are the
+    // names of settings, which its handler checks.
+    let open_bodies = ["/admin/v1/backup/copies", "/admin/v1/settings"];
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        let segments = path.split('/').map(|it| if it.starts_with('{') { "9" } else { it });
+        let url = Vec::from_iter(segments).join("/");
+        for (method, operation) in methods.as_object().unwrap() {
+            let method = method.to_uppercase();
+            let assert_rejected = |query: &str, body: &str| {
+                let (status, problem) =
+                    call(&node, &method, &format!("{url}{query}"), &admin, body);
+                assert_eq!((status, &problem["code"]), (400, &json!("bad_request")), "{path}");
+            };
+            assert_rejected("?unknown=1", "");
+            let Some(body) = operation.get("requestBody") else {
+                assert_rejected("", r#"{"unknown":1}"#);
+                continue;
+            };
+            let body = body.to_string();
+            let name = body.split("/schemas/").nth(1).and_then(|rest| rest.split('"').next());
+            let schema = &document["components"]["schemas"][name.unwrap_or_default()];
+            assert!(
+                schema["additionalProperties"] == false || open_bodies.contains(&path.as_str()),
+                "the body of {method} {path} needs `#[serde(deny_unknown_fields)]`"
+            );
+        }
+    }
+}
+
 fn assert_backup_role_cannot_read_ca(node: &HttpClient, admin: &str, dir: &Path) {
     let file = dir.join("backup-token");
     fs::write(&file, create_token(node, admin, "nightly", "backup")).unwrap();

@@ -228,6 +228,31 @@ async fn operator_lists_and_prunes_by_key_kind_and_age() {
 }
 
 #[tokio::test]
+async fn prune_with_unknown_input_deletes_nothing() {
+    let node = TestNode::start().await;
+    assert_eq!(upload(&node, Some(1), 1, 100).await, OK);
+    for (request, body) in [
+        ("POST prune?kind=blob&older-than=2592000", ""),
+        ("POST prune?kind=blob&dry-run=true", ""),
+        ("POST prune?kind=blob", r#"{"dry_run": true}"#),
+        ("GET usage?dry_run=true", ""),
+    ] {
+        assert_eq!(node.try_admin_request(request, body).await.status, 400, "{request}");
+    }
+    assert_eq!(count(&node, "GET usage?").await, 1);
+}
+
+#[tokio::test]
+async fn prune_by_age_keeps_recent_upload_of_old_blob() {
+    let node = TestNode::start().await;
+    assert_eq!(upload(&node, Some(1), 1, 100).await, OK);
+    sleep(Duration::from_millis(3_100)).await;
+    upload(&node, Some(2), 1, 100).await;
+    assert_eq!(count(&node, "POST prune?kind=blob&older_than=3").await, 1);
+    assert_eq!(count(&node, &format!("GET usage?key={}", user_key(2).public_key())).await, 1);
+}
+
+#[tokio::test]
 async fn prune_skips_revocations_and_added_users_unless_selected() {
     let node = TestNode::start().await;
     let added = user_key(9).public_key();

@@ -342,6 +342,26 @@ fn deletion_of_account_does_not_take_plan_that_is_bought_afterward() {
 }
 
 #[test]
+fn message_that_changes_before_sweep_is_deleted_with_its_account() {
+    let (mut mesh, alice) = (Fixture::new(&[9]), account_entity("alice"));
+    mesh.send("a", &[5]).unwrap();
+    // A full blocklist leaves the sweep to a later transaction.
+    for number in (1..).take(MAX_BLOCKED_NODES) {
+        let block =
+            |txn: &mut Transaction<'_>| BLOCKED_NODES.insert(txn, number, MAX_BLOCKED_NODES);
+        mesh.0.transact(&alice, block).unwrap();
+    }
+    let delete_and_change = |txn: &mut Transaction<'_>| {
+        delete_account(txn)?;
+        assert!(get_message(txn, "a")?.is_some());
+        on_state_changed(txn, "a", MessageState::Transmitted, None, None)
+    };
+    mesh.0.transact(&alice, delete_and_change).unwrap();
+    mesh.0.advance(SECOND);
+    assert!(mesh.0.transact(&alice, |txn| get_message(txn, "a")).unwrap().is_none());
+}
+
+#[test]
 fn change_feed_returns_latest_state_per_message() {
     let mut mesh = Fixture::new(&[9]);
     mesh.send("a", &[5]).unwrap();
