@@ -145,13 +145,16 @@ impl LocalCluster {
         body: &Value,
     ) -> Result<JsonResponse, WireError> {
         let path = format!("/admin/v1/{path}");
+        // A route that takes no body also rejects `null`.
+        let body = if body.is_null() { String::new() } else { body.to_string() };
         let deadline = Instant::now() + ADMIN_REQUEST_TIMEOUT;
         loop {
             let mut last_error = WireError::Timeout;
             for id in self.ids() {
                 let Some(admin) = self.admin_addr_if_running(id) else { continue };
                 let mut client = RestClient::new(admin, Some(ClusterLayout::admin_token()));
-                match client.post(&path, body, ADMIN_REQUEST_TIMEOUT).await {
+                let response = client.post_raw(&path, body.clone(), ADMIN_REQUEST_TIMEOUT).await;
+                match response.and_then(|response| response.parse()) {
                     Ok(response) if response.status.is_success() => return Ok(response),
                     Ok(response) => last_error = response.into_error(),
                     Err(error) => last_error = error,

@@ -5,8 +5,8 @@ use std::time::Duration;
 use heliograph_mesh_wire::api::{
     AccountStatus, AccountStatusList, AddGatewayRequest, FailingWebhookList, ForgottenRadioKey,
     GatewayCredentials, GatewayInfo, GatewayList, GatewayLoginRequest, GatewayPauseRequest,
-    GrantRequest, GrantResponse, MessageStatus, OrderList, PruneAccountsRequest, PrunedAccounts,
-    RadioKeyRequest, RefundRequest,
+    GrantRequest, GrantResponse, MessageStatus, OrderList, PinKeyRequest, PruneAccountsRequest,
+    PrunedAccounts, RefundRequest,
 };
 use http::Method;
 
@@ -142,7 +142,7 @@ impl AdminClient {
         let Some(public_key) = replacement.map(str::to_owned) else {
             return parse(&self.client.send_empty(Method::DELETE, &path).await?);
         };
-        let body = RadioKeyRequest { public_key };
+        let body = PinKeyRequest { public_key };
         self.client.send_json(Method::PUT, &path, &body).await
     }
 

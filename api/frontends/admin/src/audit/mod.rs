@@ -180,7 +180,7 @@ mod tests {
         let (queue, mut entries) = mpsc::channel(QUEUE_CAPACITY);
         let (denials, suppressed) = (RateLimiter::new(), Default::default());
         let log = AuditLog { queue, output: None, env: Env::system(), denials, suppressed };
-        let operation = HttpOperation { id: "rebalance".into(), role: None };
+        let operation = HttpOperation { id: "rebalance".into(), ..HttpOperation::default() };
         let record = |actor: Option<&str>, denial| {
             log.record(AuditEvent {
                 operation: Some(&operation),

@@ -151,7 +151,8 @@ mod tests {
 
     #[test]
     fn log_line_has_stable_schema_and_no_identity() {
-        let operation = HttpOperation { id: "mesh_pauseGateway".into(), role: None };
+        let operation =
+            HttpOperation { id: "mesh_pauseGateway".into(), ..HttpOperation::default() };
         let event = AuditEvent {
             operation: Some(&operation),
             is_change: true,

@@ -129,7 +129,11 @@ impl Fixture {
         let request = Request::builder().method(method);
         let request = headers.iter().fold(request, |it, (name, value)| it.header(*name, *value));
         let (mut parts, ()) = request.body(()).unwrap().into_parts();
-        let operation = HttpOperation { id: "test".into(), role: role.map(str::to_owned) };
+        let operation = HttpOperation {
+            id: "test".into(),
+            role: role.map(str::to_owned),
+            ..HttpOperation::default()
+        };
         let address = IpAddr::from([192, 0, 2, 1]).into();
         let result = self.guard.authorize(&mut parts, address, Some(&operation)).await;
         result.map_err(|problem| problem.code())

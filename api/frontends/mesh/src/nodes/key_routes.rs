@@ -7,7 +7,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::{
     NodeNum,
-    api::{ForgottenRadioKey, RadioDetails, RadioKeyRequest},
+    api::{ForgottenRadioKey, PinKeyRequest, RadioDetails, RadioKeyRequest},
 };
 use heliograph_server::{AuditDetails, Json, Problem};
 
@@ -81,7 +81,7 @@ pub(crate) async fn forget_key(
     put, path = "/admin/v1/mesh/nodes/{node_id}/key", tag = "Mesh",
     operation_id = "mesh_replace_radio_key",
     params(NodePath),
-    request_body = RadioKeyRequest,
+    request_body = PinKeyRequest,
     responses(
         (status = 200, description = "The key was replaced", body = ForgottenRadioKey),
         BodyProblems, codes::NOT_FOUND, codes::UNAVAILABLE,
@@ -91,7 +91,7 @@ pub(crate) async fn replace_key(
     State(cluster): State<Arc<ClusterClient>>,
     NodePath(number): NodePath,
     audit: AuditDetails,
-    Json(request): Json<RadioKeyRequest>,
+    Json(request): Json<PinKeyRequest>,
 ) -> Result<Json<ForgottenRadioKey>, Problem> {
     let key = parse_node_key("public_key", &request.public_key)?;
     // A public key identifies a radio, so it must not reach the node's log.

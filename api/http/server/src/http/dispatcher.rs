@@ -24,6 +24,7 @@ use crate::{
         audit::{AuditDetails, AuditEvent, AuditFields, truncate_name},
         client::ClientContext,
         operation::HttpOperation,
+        request_body::has_body,
         routes::{AuditSink, PortRoutes, Resource},
         standard_headers::{self, Preconditions},
         upgrade::{self, PendingUpgrade, UpgradeRequest},
@@ -46,7 +47,8 @@ const EXPOSED_HEADERS: HeaderValue = HeaderValue::from_static(
 const PREFLIGHT_MAX_AGE: HeaderValue = HeaderValue::from_static("86400");
 /// Stands for a method that a path does not declare. The router could still have a handler for it,
 /// so the guard must treat it like any operation without a role.
-static UNDECLARED: HttpOperation = HttpOperation { id: String::new(), role: None };
+static UNDECLARED: HttpOperation =
+    HttpOperation { id: String::new(), role: None, query_names: Vec::new(), takes_body: false };
 
 /// The HTTP service of one listener.
 pub(crate) struct Dispatcher {
@@ -179,6 +181,18 @@ async fn around(State(policy): State<Arc<Policy>>, request: Request, next: Next)
     response
 }
 
+/// Rejects a query parameter or a body that `operation` does not declare. Ignoring a misspelled
+/// condition or `dry_run` could delete data.
+fn check_inputs(operation: &HttpOperation, request: &Parts) -> Result<(), Problem> {
+    let mut query = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes());
+    let detail = match query.find(|(name, _)| !operation.query_names.iter().any(|it| it == name)) {
+        Some((name, _)) => format!("Unknown query parameter `{}`.", truncate_name(&name)),
+        None if has_body(&request.headers) && !operation.takes_body => "Send no body.".to_owned(),
+        None => return Ok(()),
+    };
+    Err(Problem::from(codes::BAD_REQUEST).detail(detail))
+}
+
 /// Calls the handler within the client's bandwidth limit.
 async fn call_handler(
     resource: &Resource,
@@ -260,6 +274,7 @@ impl Policy {
     }
 
     /// Checks the path, the bans and limits for the client's address, and the standard headers.
+    /// For the admin API, also checks the inputs.
     fn admit<'a>(
         &self,
         resource: Option<&'a Resource>,
@@ -274,6 +289,9 @@ impl Policy {
         }
         let permit = client.listener().admit_request(&parts.headers, client.peer_ip())?;
         standard_headers::check(parts)?;
+        if !self.is_client_port && !resource.is_public {
+            resource.operation(&parts.method).map_or(Ok(()), |it| check_inputs(it, parts))?;
+        }
         Ok((resource, permit))
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use bytes::Bytes;
 use http::Method;
+use serde_json::{Value, json};
 use utoipa::{
     PartialSchema as _,
     openapi::{
@@ -14,7 +15,7 @@ use utoipa::{
     },
 };
 
-use crate::{Problem, ProblemCode, codes};
+use crate::{HttpOperation, Problem, ProblemCode, codes};
 
 /// Problems that the server can return for any operation on any port.
 const COMMON_PROBLEMS: &[ProblemCode] = &[
@@ -117,9 +118,17 @@ pub(crate) fn operations(item: &mut PathItem) -> impl Iterator<Item = (Method, &
     operations.into_iter().filter_map(|(method, operation)| Some((method, operation.as_mut()?)))
 }
 
-/// Returns the role in the security requirement of an admin operation, if it declares one.
-pub(crate) fn required_role(operation: &Operation) -> Option<String> {
-    serde_json::json!(operation.security)[0][ADMIN_SCHEME][0].as_str().map(str::to_owned)
+/// Returns what the server needs to know about `operation`. `name` is the default for its id.
+pub(crate) fn summarize(operation: &Operation, name: &str) -> HttpOperation {
+    let text = |value: &Value| value.as_str().map(str::to_owned);
+    let parameters = operation.parameters.iter().flatten().map(|parameter| json!(parameter));
+    let query = parameters.filter(|parameter| parameter["in"] == "query");
+    HttpOperation {
+        id: operation.operation_id.clone().unwrap_or_else(|| name.to_owned()),
+        role: text(&json!(operation.security)[0][ADMIN_SCHEME][0]),
+        query_names: query.filter_map(|parameter| text(&parameter["name"])).collect(),
+        takes_body: operation.request_body.is_some(),
+    }
 }
 
 /// The responses of one OpenAPI operation.
@@ -172,8 +181,6 @@ fn group_problems(responses: &mut Responses) {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]

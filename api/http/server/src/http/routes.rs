@@ -122,9 +122,7 @@ impl Routes<'_> {
         let mut operations = Vec::new();
         for (path, item) in &mut api.paths.paths {
             for (method, operation) in openapi::operations(item) {
-                let id = operation.operation_id.clone().unwrap_or_else(|| name.to_owned());
-                let role = openapi::required_role(operation);
-                operations.push((method, path.clone(), HttpOperation { id, role }));
+                operations.push((method, path.clone(), openapi::summarize(operation, name)));
             }
         }
         self.insert(name, &operations, router).describe(api)
@@ -153,7 +151,7 @@ impl Routes<'_> {
         handler: impl Handler<T, S>,
     ) -> &mut Self {
         let router = Router::new().route(path, get(handler).with_state(state.clone()));
-        let operation = HttpOperation { id: name.to_owned(), role: None };
+        let operation = HttpOperation { id: name.to_owned(), ..HttpOperation::default() };
         self.insert(name, &[(Method::GET, path.to_owned(), operation)], router)
     }
 
@@ -167,7 +165,7 @@ impl Routes<'_> {
         handler: impl Handler<T, S>,
     ) -> &mut Self {
         let router = Router::new().route(path, post(handler).with_state(state.clone()));
-        let operation = HttpOperation { id: name.to_owned(), role: None };
+        let operation = HttpOperation { id: name.to_owned(), ..HttpOperation::default() };
         self.insert(name, &[(Method::POST, path.to_owned(), operation)], router)
     }
 
@@ -197,7 +195,8 @@ impl Routes<'_> {
         let added = SubProtocol { name: protocol, config, accept };
         for path in self.with_alias(path) {
             let Resource { operations, protocols, .. } = self.resource(&path, "websocket");
-            let handshake = HttpOperation { id: "websocket".to_owned(), role: None };
+            let handshake =
+                HttpOperation { id: "websocket".to_owned(), ..HttpOperation::default() };
             operations.entry(Method::GET).or_insert(handshake);
             if protocols.iter().any(|existing| existing.name == protocol) {
                 self.record_conflict(format!("the WebSocket sub-protocol `{protocol}` of {path}"));

@@ -19,6 +19,7 @@ pub enum MeshOutcome {
 
 /// A request to issue a gateway's MQTT password.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
 pub struct AddGatewayRequest {
     /// The id of the gateway.
     #[schema(value_type = NodeNum)]
@@ -34,6 +35,7 @@ pub struct AddGatewayRequest {
 
 /// A request to admit a gateway on the MQTT login of another gateway.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
 pub struct GatewayLoginRequest {
     /// The id of the gateway that has the password.
     #[schema(value_type = NodeNum)]
@@ -99,13 +101,24 @@ pub struct GatewayList {
 
 /// A request to pause or resume a gateway's transmissions.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
 pub struct GatewayPauseRequest {
     /// True to pause, false to resume.
     pub is_paused: bool,
 }
 
+/// A request to replace the key that the relay has pinned for a radio.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct PinKeyRequest {
+    /// The radio's 32-byte X25519 public key, in Base64.
+    #[schema(format = "key32")]
+    pub public_key: String,
+}
+
 /// A request to give an account a plan, or to extend its plan.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
 pub struct GrantRequest {
     /// The account id that the web app displays, or the `sub` claim of an external token.
     #[schema(example = "!a1b2c3d4")]
@@ -130,6 +143,7 @@ pub struct GrantResponse {
 
 /// A request to add messages back to an account's monthly quota.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
 pub struct RefundRequest {
     /// The account id that the web app displays, or the `sub` claim of an external token.
     #[schema(example = "!a1b2c3d4")]
