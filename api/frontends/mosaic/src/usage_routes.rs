@@ -506,7 +506,8 @@ fn row_user(entity: &EntityId, key: &[u8]) -> Option<PublicKey> {
 fn read_blob(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, TxnError> {
     let owner = PublicKey(*key.first_chunk().ok_or(TxnError::Malformed)?);
     let Some(blob) = txn.get::<Blob>("")? else { return Ok(None) };
-    let age = Duration::from_millis(txn.shard_time()?.saturating_sub(blob.upload_started_ms()));
+    let Some(origin) = owner_origin(txn, &owner)? else { return Ok(None) };
+    let age = Duration::from_millis(txn.now()?.saturating_sub(origin.first_seen_ms));
     let (entity, blobs) = (txn.entity().clone(), Vec::from_iter(blob_hash(txn.entity())));
     Ok(Some(Item { entity, owner, record: None, bytes: blob.bytes, age, blobs }))
 }

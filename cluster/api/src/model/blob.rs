@@ -28,12 +28,6 @@ impl Blob {
     /// The time within which a frontend must finish an upload. A day is enough for the slowest link.
     pub const UPLOAD_LEASE: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// Returns the time at which the upload of this blob began, in milliseconds in shard time.
-    pub fn upload_started_ms(&self) -> u64 {
-        let deadline = self.id.first_chunk().expect("a blob id has 16 bytes");
-        u64::from_be_bytes(*deadline).saturating_sub(Self::UPLOAD_LEASE.as_secs() * 1000)
-    }
-
     /// Returns the number of chunks in the blob.
     pub fn chunk_count(&self) -> u32 {
         chunk_count(self.bytes)
