@@ -78,7 +78,7 @@ fn handle_message(
         }
         AccountMessage::PlanShared(grant) => members::set_shared_grant(txn, grant),
         AccountMessage::MemberLeft => members::remove(txn, source),
-        AccountMessage::SweepMessages(until_seq) => deletion::sweep_messages(txn, until_seq),
+        AccountMessage::SweepMessages => deletion::sweep_messages(txn),
         AccountMessage::DeleteConversation(node, before_seq) => {
             deletion::delete_conversation(txn, node, before_seq)
         }

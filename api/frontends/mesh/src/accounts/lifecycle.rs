@@ -124,12 +124,13 @@ pub(super) fn delete_rows(txn: &mut Transaction<'_>, may_sweep: bool) -> Result<
     // Delete everything except two values: the quota usage, and the sequence number of the last
     // message change. If the user signs in again, the new account continues with these values.
     let AccountRow { last_change_seq, usage, .. } = account;
-    txn.put("", &AccountRow { last_change_seq, usage, ..AccountRow::default() });
+    let deleted_seq = last_change_seq;
+    txn.put("", &AccountRow { last_change_seq, deleted_seq, usage, ..AccountRow::default() });
     if has_long_lists || !may_sweep {
-        messages::deletion::schedule_sweep(txn, Duration::ZERO, last_change_seq);
+        messages::deletion::schedule_sweep(txn, Duration::ZERO);
         return Ok(());
     }
-    messages::deletion::sweep_messages(txn, last_change_seq)
+    messages::deletion::sweep_messages(txn)
 }
 
 #[cfg(test)]

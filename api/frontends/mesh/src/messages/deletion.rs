@@ -6,11 +6,11 @@ use heliograph_cluster_api::entities::{Transaction, TxnError};
 use heliograph_mesh_wire::api::MessageState;
 use serde::{Deserialize, Serialize};
 
-use super::conversations;
+use super::{conversations, transactions::list_changes};
 use crate::{
     model::{
         account::{AccountMessage, AccountRow},
-        message::{MessageIdRow, MessageRow, change_key, get_message, message_key},
+        message::{MessageRow, change_key, get_message, message_key},
     },
     plans::members,
 };
@@ -34,34 +34,29 @@ pub(crate) enum DeleteOutcome {
 /// Removes the plan members of an account that was deleted, or else the next batch of its messages.
 /// Both would not fit in one transaction. Sets a timer for the following batch.
 ///
-/// A message is deleted only if the sequence number of its latest change is at most `until_seq`.
-/// Messages that were created after the account's deletion are therefore kept.
-pub(crate) fn sweep_messages(txn: &mut Transaction<'_>, until_seq: u64) -> Result<(), TxnError> {
+/// Messages that were created after the account's deletion are kept.
+pub(crate) fn sweep_messages(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    let account: AccountRow = txn.get("")?.unwrap_or_default();
     // If the account has got a new plan since, that grant has removed the former members.
-    let has_plan = txn.get::<AccountRow>("")?.is_some_and(|account| account.grant.is_some());
-    if !has_plan && !members::list(txn)?.is_empty() {
-        schedule_sweep(txn, Duration::ZERO, until_seq);
+    if account.grant.is_none() && !members::list(txn)?.is_empty() {
+        schedule_sweep(txn, Duration::ZERO);
         return members::remove_all(txn);
     }
-    let batch =
-        txn.scan::<MessageIdRow>("c/", change_key(until_seq.saturating_add(1)), DELETE_BATCH_SIZE)?;
-    for (key, MessageIdRow(id)) in &batch {
-        if let Some(row) = get_message(txn, id)? {
-            remove_from_indexes(txn, &row)?;
-        }
-        txn.delete(key);
-        txn.delete(message_key(id));
+    let mut batch = list_changes(txn, 0, DELETE_BATCH_SIZE)?;
+    batch.retain(|(_, row)| row.change_seq <= account.deleted_seq);
+    for (id, row) in &batch {
+        remove_rows(txn, id, row)?;
         txn.cancel_timer(message_key(id));
     }
     if batch.len() == DELETE_BATCH_SIZE {
-        schedule_sweep(txn, Duration::ZERO, until_seq);
-    } else if let Some(account) = txn.get::<AccountRow>("")?.filter(is_unused) {
+        schedule_sweep(txn, Duration::ZERO);
+    } else if is_unused(&account) {
         match account.usage.period_end_ms().saturating_sub(txn.now()?) {
             // The account is deleted, and its row was kept only to remember the quota usage. Delete
             // the row now, because the billing period has ended and the user has not set up the
             // account again.
             0 => txn.delete(""),
-            remaining_ms => schedule_sweep(txn, Duration::from_millis(remaining_ms), until_seq),
+            remaining_ms => schedule_sweep(txn, Duration::from_millis(remaining_ms)),
         }
     }
     Ok(())
@@ -72,7 +67,10 @@ fn is_unused(account: &AccountRow) -> bool {
     account.node.is_none() && account.grant.is_none() && account.plan_owner.is_none()
 }
 
-fn remove_from_indexes(txn: &mut Transaction<'_>, row: &MessageRow) -> Result<(), TxnError> {
+/// Deletes a message and its index entries.
+fn remove_rows(txn: &mut Transaction<'_>, id: &str, row: &MessageRow) -> Result<(), TxnError> {
+    txn.delete(message_key(id));
+    txn.delete(change_key(row.change_seq));
     if let Some(class) = row.inbox_class {
         txn.delete(class.key(row.created_seq));
     }
@@ -80,17 +78,15 @@ fn remove_from_indexes(txn: &mut Transaction<'_>, row: &MessageRow) -> Result<()
 }
 
 /// Sets the timer that runs [`sweep_messages`] after `delay`.
-pub(crate) fn schedule_sweep(txn: &mut Transaction<'_>, delay: Duration, until_seq: u64) {
-    txn.set_timer("sweep", delay, &AccountMessage::SweepMessages(until_seq));
+pub(crate) fn schedule_sweep(txn: &mut Transaction<'_>, delay: Duration) {
+    txn.set_timer("sweep", delay, &AccountMessage::SweepMessages);
 }
 
 /// Removes a message from the account and from its indexes.
 pub(super) fn remove_message(txn: &mut Transaction<'_>, id: &str) -> Result<(), TxnError> {
     let mut account: AccountRow = txn.get("")?.unwrap_or_default();
     let Some(row) = get_message(txn, id)? else { return Ok(()) };
-    remove_from_indexes(txn, &row)?;
-    txn.delete(change_key(row.change_seq));
-    txn.delete(message_key(id));
+    remove_rows(txn, id, &row)?;
     account.message_count = account.message_count.saturating_sub(1);
     account.inbound_count = account.inbound_count.saturating_sub(row.rx.is_some().into());
     txn.put("", &account);

@@ -266,12 +266,15 @@ pub(super) fn record_change(
     id: &str,
     mut row: MessageRow,
 ) -> Result<(), TxnError> {
-    if row.change_seq > 0 {
-        txn.delete(change_key(row.change_seq));
+    // A message of a deleted account keeps its number, by which the sweep finds it.
+    if row.created_seq > account.deleted_seq {
+        if row.change_seq > 0 {
+            txn.delete(change_key(row.change_seq));
+        }
+        account.last_change_seq = txn.epoch()?.next_seq(account.last_change_seq);
+        row.change_seq = account.last_change_seq;
+        txn.put(change_key(row.change_seq), &MessageIdRow(id.to_owned()));
     }
-    account.last_change_seq = txn.epoch()?.next_seq(account.last_change_seq);
-    row.change_seq = account.last_change_seq;
-    txn.put(change_key(row.change_seq), &MessageIdRow(id.to_owned()));
     txn.put(message_key(id), &row);
     Ok(())
 }

@@ -59,6 +59,8 @@ pub(crate) struct AccountRow {
     pub(crate) last_push_ms: u64,
     /// The epoch in which `last_packet_id` was allocated.
     pub(crate) packet_id_epoch: Epoch,
+    /// The value of `last_change_seq` when the account was last deleted, or 0.
+    pub(crate) deleted_seq: u64,
 }
 impl_row!(AccountRow, Client);
 
@@ -141,9 +143,8 @@ pub(crate) enum AccountMessage {
     PlanShared(Option<PlanGrant>),
     /// The sender no longer names this account as its plan owner.
     MemberLeft,
-    /// Deletes the next batch of messages of an account that was deleted. Holds a sequence number.
-    /// Messages that changed after that sequence number are kept.
-    SweepMessages(u64),
+    /// Deletes the next batch of messages of an account that was deleted.
+    SweepMessages,
     /// Deletes the next batch of messages in a conversation. Holds the radio's node number and a
     /// sequence number. Only messages created before that sequence number are deleted.
     DeleteConversation(u32, u64),
