@@ -22,7 +22,7 @@ pub(crate) struct Origin {
 impl_row!(Origin, Client);
 
 /// An operator's conditions for an [`Origin`].
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct OriginFilter {
     pub(crate) network: Option<NetworkId>,
     pub(crate) first_seen_within: Option<Duration>,

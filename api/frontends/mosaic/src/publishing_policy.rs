@@ -144,7 +144,7 @@ pub(crate) struct UserPath {
 #[into_params(parameter_in = Query)]
 pub(crate) struct ListParams {
     /// The `next` field of the previous page.
-    after: Option<String>,
+    pub(crate) after: Option<String>,
 }
 
 #[derive(Deserialize, IntoParams)]

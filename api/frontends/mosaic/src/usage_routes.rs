@@ -85,6 +85,7 @@ pub(crate) struct PruneParams {
 
 /// The conditions that an operator gives to choose which records and blobs to list or delete. All
 /// conditions must be met.
+#[derive(Default, PartialEq, Eq)]
 struct Selector {
     owner: Option<PublicKey>,
     kind: Option<KindFilter>,
@@ -126,11 +127,6 @@ struct Item {
 impl Selector {
     fn parse(params: &SelectorParams) -> Result<Self, Problem> {
         let SelectorParams { key, kind, older_than, network, first_seen_within, .. } = params;
-        let duration = |field, text: Option<&str>| {
-            let seconds =
-                parse_param(field, text, "must be a number of seconds", |it| it.parse().ok());
-            seconds.map(|seconds| seconds.map(Duration::from_secs))
-        };
         let detail = "must be a public key (mopub0…) or `anonymous`";
         let owner = parse_param("key", key.as_deref(), detail, |text| match text {
             ANONYMOUS => Some(ANONYMOUS_OWNER),
@@ -142,10 +138,13 @@ impl Selector {
             "author-only" => Some(KindFilter::AuthorOnly),
             _ => parse_kind(text).map(KindFilter::Exact),
         })?;
-        let min_age = duration("older_than", older_than.as_deref())?;
         let detail = "must be a network id from `heliograph devices usage`";
         let network = parse_param("network", network.as_deref(), detail, |text| text.parse().ok())?;
-        let first_seen_within = duration("first_seen_within", first_seen_within.as_deref())?;
+        let detail = "must be a number of seconds";
+        let seconds = |text: &str| text.parse().ok().map(Duration::from_secs);
+        let min_age = parse_param("older_than", older_than.as_deref(), detail, seconds)?;
+        let first_seen_within =
+            parse_param("first_seen_within", first_seen_within.as_deref(), detail, seconds)?;
         Ok(Self { owner, kind, min_age, origin: OriginFilter { network, first_seen_within } })
     }
 
@@ -461,17 +460,12 @@ pub(crate) async fn prune_mosaic_data(
     Query(PruneParams { dry_run }): Query<PruneParams>,
 ) -> Result<Json<MosaicUsagePage>, Problem> {
     let selector = Selector::parse(&params)?;
-    if selector.owner.is_none()
-        && selector.kind.is_none()
-        && selector.min_age.is_none()
-        && selector.origin.is_empty()
-    {
+    if selector == Selector::default() {
         let detail = "is required unless another condition selects the data to delete".into();
         return Err(vec![FieldError { field: "key", code: "missing", detail }].into());
     }
-    let is_dry_run = parse_param("dry_run", dry_run.as_deref(), "must be true or false", |text| {
-        text.parse().ok()
-    })?;
+    let detail = "must be true or false";
+    let is_dry_run = parse_param("dry_run", dry_run.as_deref(), detail, |text| text.parse().ok())?;
     let SelectorParams { key, kind, older_than, network, first_seen_within, .. } = &params;
     audit.new_value(json!({
         "kind": kind, "older_than": older_than, "network": network,

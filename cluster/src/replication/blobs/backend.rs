@@ -5,7 +5,6 @@ use std::{
     ops::Range,
     pin::pin,
     sync::Arc,
-    time::Duration,
 };
 
 use bytes::Bytes;
@@ -33,9 +32,6 @@ use crate::{
     replication::membership::Membership,
     runtime::spawn_blocking,
 };
-
-/// Maximum duration of an upload: one day.
-const UPLOAD_TTL: Duration = Blob::UPLOAD_LEASE;
 
 /// Maximum number of chunks of one blob that are written at a time. The largest upload request of a
 /// client has 5 chunks.
@@ -210,7 +206,7 @@ impl ClusterBlobs {
 
 impl BlobService for ClusterBlobs {
     fn start_upload(&self, owner: &EntityId) -> Result<Upload, BlobError> {
-        let (id, key) = self.writer.generate_id_and_key(self.shard(owner)?, UPLOAD_TTL);
+        let (id, key) = self.writer.generate_id_and_key(self.shard(owner)?, Blob::UPLOAD_LEASE);
         Ok(Upload { id: id.0, key })
     }
 

@@ -50,7 +50,7 @@ pub(crate) fn sweep_messages(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     }
     if batch.len() == DELETE_BATCH_SIZE {
         schedule_sweep(txn, Duration::ZERO);
-    } else if is_unused(&account) {
+    } else if account.node.is_none() && account.grant.is_none() && account.plan_owner.is_none() {
         match account.usage.period_end_ms().saturating_sub(txn.now()?) {
             // The account is deleted, and its row was kept only to remember the quota usage. Delete
             // the row now, because the billing period has ended and the user has not set up the
@@ -60,11 +60,6 @@ pub(crate) fn sweep_messages(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
         }
     }
     Ok(())
-}
-
-/// Returns `true` if a deleted account has got no new node, plan or plan owner since.
-fn is_unused(account: &AccountRow) -> bool {
-    account.node.is_none() && account.grant.is_none() && account.plan_owner.is_none()
 }
 
 /// Deletes a message and its index entries.

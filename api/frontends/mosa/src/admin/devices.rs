@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use axum::extract::{RawQuery, State};
+use axum::extract::State;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
     DeletedData, DeviceCursor, DeviceInfo, SenderUsage, model::DeviceId, storage::NetworkId,
@@ -11,7 +11,7 @@ use heliograph_mosa_wire::admin::{
     AdminDeviceInfo, BanOutcome, BanRequest, DeviceList, KeptGroup, NetworkBanOutcome,
     NetworkBanRequest, NetworkInfo, NetworkList,
 };
-use heliograph_server::{AuditDetails, Json, Problem};
+use heliograph_server::{AuditDetails, Json, Problem, Query};
 use tokio::time::Instant;
 
 use crate::{
@@ -144,14 +144,20 @@ pub(super) fn for_each<
     stream::iter(requests).buffered(MAX_CONCURRENT_DEVICES).try_collect()
 }
 
+#[derive(serde::Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct ListParams {
+    /// Whether to include the device ids.
+    names: Option<bool>,
+    /// The `next` value of the previous page.
+    after: Option<String>,
+}
+
 /// List registered devices by pseudonym.
 #[utoipa::path(
     get, path = "/admin/v1/devices", tag = "Devices",
     security(("admin_token" = ["operator"])),
-    params(
-        ("names" = Option<bool>, Query, description = "Whether to include the device ids"),
-        ("after" = Option<String>, Query, description = "The `next` value of the previous page"),
-    ),
+    params(ListParams),
     responses(
         (status = 200, body = DeviceList, description = "One page of devices"),
         codes::VALIDATION_FAILED, codes::UNAVAILABLE,
@@ -159,19 +165,11 @@ pub(super) fn for_each<
 )]
 pub(crate) async fn list_devices(
     State(gateway): State<Arc<Gateway>>,
-    RawQuery(query): RawQuery,
+    Query(ListParams { names, after }): Query<ListParams>,
 ) -> Result<Json<DeviceList>, Problem> {
-    let query = query.unwrap_or_default();
-    let (mut cursor, mut include_ids) = (DeviceCursor::default(), false);
-    for (name, value) in form_urlencoded::parse(query.as_bytes()) {
-        match name.as_ref() {
-            "names" => include_ids = value != "false",
-            "after" => cursor = parse_cursor(&value)?,
-            _ => {}
-        }
-    }
+    let cursor = after.as_deref().map(parse_cursor).transpose()?.unwrap_or_default();
     let page = gateway.relay.list_devices(cursor, gateway.deadline()).await?;
-    let devices = describe_devices(&gateway, &page.devices, include_ids).await?;
+    let devices = describe_devices(&gateway, &page.devices, names == Some(true)).await?;
     let next = page.next.map(|next| hex::encode(next.0));
     Ok(Json(DeviceList { devices, next }))
 }

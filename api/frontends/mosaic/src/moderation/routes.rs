@@ -24,6 +24,7 @@ use crate::{
         rows,
         target::{ModerationTarget, TargetPath},
     },
+    publishing_policy::ListParams,
     records::{rows::RecordPosition, store::StoredRecord, transactions},
     stores::Stores,
 };
@@ -41,13 +42,6 @@ const BLOCKLIST_PAGE_SIZE: usize = 5_000;
 const MAX_REMAINING: usize = 1_000;
 /// Start of the reason for which a blob is hidden together with a record.
 const LINKED_FROM: &str = "linked from ";
-
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
-pub(crate) struct BlocklistParams {
-    /// The `next` field of the previous page.
-    after: Option<String>,
-}
 
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -218,13 +212,13 @@ pub(crate) async fn unhide_mosaic_data(
 
 /// List the hidden Mosaic users, records, kinds and blobs
 #[utoipa::path(
-    get, path = "/admin/v1/mosaic/hidden", tag = TAG, params(BlocklistParams),
+    get, path = "/admin/v1/mosaic/hidden", tag = TAG, params(ListParams),
     security(("admin_token" = ["operator"])),
     responses((status = 200, description = "One page.", body = MosaicBlocklist), AdminProblems),
 )]
 pub(crate) async fn list_hidden_mosaic_data(
     State(stores): State<Arc<Stores>>,
-    Query(params): Query<BlocklistParams>,
+    Query(params): Query<ListParams>,
 ) -> Result<Json<MosaicBlocklist>, Problem> {
     let after =
         parse_param("after", params.after.as_deref(), CURSOR_DETAIL, ModerationTarget::parse)?;

@@ -195,8 +195,7 @@ impl Routes<'_> {
         let added = SubProtocol { name: protocol, config, accept };
         for path in self.with_alias(path) {
             let Resource { operations, protocols, .. } = self.resource(&path, "websocket");
-            let handshake =
-                HttpOperation { id: "websocket".to_owned(), ..HttpOperation::default() };
+            let handshake = HttpOperation { id: "websocket".to_owned(), ..Default::default() };
             operations.entry(Method::GET).or_insert(handshake);
             if protocols.iter().any(|existing| existing.name == protocol) {
                 self.record_conflict(format!("the WebSocket sub-protocol `{protocol}` of {path}"));
