@@ -13,7 +13,7 @@
 //! hold the messages in any order, so that one message can be replaced without moving the others.
 
 use std::{
-    fs::{self, File, OpenOptions, TryLockError},
+    fs::{self, File, OpenOptions},
     io,
     ops::Range,
     os::unix::fs::{FileExt as _, OpenOptionsExt as _},
@@ -139,11 +139,8 @@ fn open(path: &Path) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let file =
         options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(TryLockError::WouldBlock) => Err(io::ErrorKind::WouldBlock.into()),
-        Err(TryLockError::Error(error)) => Err(error),
-    }
+    file.try_lock()?;
+    Ok(file)
 }
 
 fn ignore_not_found(error: io::Error) -> io::Result<()> {
