@@ -9,8 +9,9 @@ use serde::Serialize;
 use crate::cli::console::{OutputFormat, outln, print_json};
 
 /// The outcome of a check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, derive_more::Display)]
 #[serde(rename_all = "lowercase")]
+#[display(rename_all = "lowercase")]
 pub(super) enum Severity {
     /// The check ran and found no problem.
     Ok,
@@ -89,12 +90,7 @@ impl Finding {
         if output == OutputFormat::Json {
             return print_json(self);
         }
-        let severity = match severity {
-            Severity::Ok => "ok",
-            Severity::Skipped => "skipped",
-            Severity::Warning => "warning",
-            Severity::Error => "error",
-        };
+        let severity = severity.to_string();
         outln!("{severity:<8} {check:<14} {message}");
         if let Some(advice) = advice {
             outln!("{:<8} {:<14} -> {advice}", "", "");
