@@ -295,7 +295,11 @@ mod tests {
                 start + SLOT_BYTES as u64 <= offset || start >= end
             };
             let recovered = SlotFile::open(&path, FILE_BYTES).unwrap().1;
-            prop_assert_eq!(recovered, messages((3..13).filter(is_intact)));
+            // Garbage beyond the end makes the file too large, so the messages move to other slots.
+            let contents = |records: Vec<Record>| {
+                Vec::from_iter(records.into_iter().map(|record| (record.seq, record.message)))
+            };
+            prop_assert_eq!(contents(recovered), contents(messages((3..13).filter(is_intact))));
         }
 
         #[test]
