@@ -32,6 +32,7 @@ pub(crate) fn renew(dir: &Path, validity: Validity) -> Result<Vec<u16>, InitTlsE
 }
 
 /// Replaces the client CA in `dir` with `client_ca`, and renews the nodes' certificates with it. The
+/// replaced CA is kept under another name, because `dir` may have the only copy of its key. The
 /// call can be repeated if it is interrupted.
 pub(crate) fn replace_client_ca(
     dir: &Path,
@@ -40,22 +41,13 @@ pub(crate) fn replace_client_ca(
 ) -> Result<(), InitTlsError> {
     // Change nothing in a directory that `init-tls` did not create.
     read_cluster_file(dir)?;
-    replace_ca(dir, CLIENT_CA, client_ca, now)?;
-    renew(dir, now.into()).map(drop)
-}
-
-/// Replaces a CA. Keeps the old CA under another name, as `dir` may have the only copy of its key.
-fn replace_ca(
-    dir: &Path,
-    name: &str,
-    ca: &CertifiedKeyPem,
-    now: Duration,
-) -> Result<(), InitTlsError> {
-    let key_file = dir.join(format!("{name}.key"));
-    if key_file.exists() && read_file(&key_file)? != ca.key {
-        write_pair(dir, &format!("replaced-{name}-{}", now.as_micros()), &read_pair(dir, name)?)?;
+    let key_file = dir.join(format!("{CLIENT_CA}.key"));
+    if key_file.exists() && read_file(&key_file)? != client_ca.key {
+        let name = format!("replaced-{CLIENT_CA}-{}", now.as_secs());
+        write_pair(dir, &name, &read_pair(dir, CLIENT_CA)?)?;
     }
-    replace_pair(dir, name, ca)
+    replace_pair(dir, CLIENT_CA, client_ca)?;
+    renew(dir, now.into()).map(drop)
 }
 
 /// Returns the id and host names of every node that has a certificate in `dir`.
@@ -81,7 +73,7 @@ pub(crate) fn rotate_cas(dir: &Path, now: Duration) -> Result<(), InitTlsError> 
         let name = format!("{} {kind} CA {}", &cluster_name[..8], now.as_secs());
         let (_, new_ca) = CertificateAuthority::create(&name, now)?;
         let certificate = format!("{}{current}", new_ca.certificate);
-        replace_ca(dir, file, &CertifiedKeyPem { certificate, key: new_ca.key }, now)?;
+        replace_pair(dir, file, &CertifiedKeyPem { certificate, key: new_ca.key })?;
     }
     Ok(())
 }

@@ -236,19 +236,6 @@ fn handshakes_succeed_at_every_ca_rotation_step() {
 }
 
 #[test]
-fn rotation_keeps_old_ca_keys() {
-    let dir = tempfile::tempdir().unwrap();
-    init_pki(dir.path());
-    let key_of = |name: &str| read_pair(dir.path(), name).unwrap().key;
-    let old_keys = ["cluster-ca", "client-ca"].map(|name| (name, key_of(name)));
-    let now = clock::since_epoch();
-    renewal::rotate_cas(dir.path(), now).unwrap();
-    for (name, old_key) in old_keys {
-        assert_eq!(key_of(&format!("replaced-{name}-{}", now.as_micros())), old_key);
-    }
-}
-
-#[test]
 fn replaced_client_ca_is_kept() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     init_pki(dir.path());
@@ -260,7 +247,7 @@ fn replaced_client_ca_is_kept() {
     for _ in 0..2 {
         renewal::replace_client_ca(dir.path(), &restored, now).unwrap();
         assert_eq!(key_of(CLIENT_CA), restored.key);
-        assert_eq!(key_of(&format!("replaced-client-ca-{}", now.as_micros())), old_key);
+        assert_eq!(key_of(&format!("replaced-client-ca-{}", now.as_secs())), old_key);
     }
 }
 
