@@ -152,7 +152,7 @@ fn receive_continues_after_a_page_that_is_cut_by_size() {
     assert_eq!(contents(&node.receive(&[])), [""; 0]);
     // Three of these messages exceed the 2 MiB that a shard returns in one response.
     let large = node.dir.path().join("large");
-    fs::write(&large, vec![b'x'; 750_000]).unwrap();
+    fs::write(&large, vec![b'x'; 720_000]).unwrap();
     for _ in 0..3 {
         let sent = node.send(&["--unencrypted", "--file", large.to_str().unwrap()]);
         assert!(sent.status.success(), "{sent:?}");
