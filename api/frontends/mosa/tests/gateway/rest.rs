@@ -425,6 +425,8 @@ async fn thief_cannot_use_up_the_rate_limit_of_a_revocation() {
     for _ in 0..10 {
         assert_eq!(revoke("invalid").await.problem_code(), "validation_failed");
     }
+    let padded = post(REVOKE, &json!({"scope": "x".repeat(2000)})).bearer(&key);
+    assert_eq!(padded.send(server.address).await.status, 413);
     assert_eq!(revoke("all").await.status, 200);
     assert_eq!(receive().await.status, 401);
 }

@@ -630,6 +630,37 @@ fn rotated_key_is_revoked_when_replacement_is_used() {
 }
 
 #[test]
+fn thief_cannot_displace_the_key_of_a_signed_registration() {
+    let rotate = |old_key_id, key_id| {
+        let rotate =
+            super::super::RotateKey { mailbox: mailbox(1), old_key_id, key_id, key_hash: [9; 32] };
+        Command::RotateKey(rotate.into())
+    };
+    let register_with_key = |stolen, key_id| {
+        let proving_key_id = Some(stolen);
+        Command::Register(
+            Register { signed: false, proving_key_id, ..register(1, 7, key_id) }.into(),
+        )
+    };
+    for (request, uses_newest_key) in [rotate as fn(u64, u64) -> Command, register_with_key]
+        .into_iter()
+        .flat_map(|request| [(request, false), (request, true)])
+    {
+        let mut shard = TestShard::new(ShardConfig::default());
+        let (mut stolen, owners) = (1, 2);
+        shard.apply_one(register_first_use(7, stolen, true));
+        shard.apply_one(use_key(stolen));
+        shard.apply_one(register_first_use(7, owners, true));
+        for key_id in 10..40 {
+            assert_eq!(shard.apply_one(request(stolen, key_id)), CommandOutcome::Registered);
+            stolen = if uses_newest_key { key_id } else { stolen };
+        }
+        assert!(key_ids(&shard).contains(&owners));
+        assert_eq!(key_ids(&shard).len(), ShardConfig::default().max_keys_per_device);
+    }
+}
+
+#[test]
 fn first_signed_registration_revokes_earlier_keys() {
     let mut shard = TestShard::new(ShardConfig::default());
     shard.apply_one(register_first_use(7, 1, false));
