@@ -52,10 +52,10 @@ pub(crate) async fn revoke_key(
     State(gateway): State<Arc<Gateway>>,
     body: RequestBody,
 ) -> Result<Json<Revoked>, Problem> {
-    let max_bytes = body.max_bytes();
+    // The device's rate and bandwidth limits do not apply, because a thief can use them up. A valid
+    // request revokes its own key, and an invalid request is too small to waste bandwidth.
+    let max_bytes = 1024;
     gateway.check_headers(&http::Method::POST, body.headers(), max_bytes)?;
-    // The device's rate and bandwidth limits do not apply, because a thief can use them up. A
-    // revocation limits itself, since it revokes the key that requests it.
     let caller = gateway.identify(body.headers()).await?;
     let (principal, scope) = if body.is_empty() {
         (caller, RevokeScope::AllKeys)
