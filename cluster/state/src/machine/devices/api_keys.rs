@@ -20,11 +20,37 @@ pub(super) fn key_row(register: &Register) -> ApiKeyRow {
 }
 
 /// Adds the registration's API key to the device, and writes the key row and the device row.
-pub(super) fn issue_key(ctx: &mut ApplyContext<'_>, register: &Register, device: &mut DeviceRow) {
-    device.key_ids.push(register.key_id);
+pub(super) fn issue_key(
+    ctx: &mut ApplyContext<'_>,
+    register: &Register,
+    device: &mut DeviceRow,
+    max_keys: usize,
+) {
+    let parent = register.proving_key_id.filter(|_| !register.signed);
+    add_key(ctx, &register.mailbox, device, (register.key_id, parent), max_keys);
     let row_key = layout::api_key(register.mailbox.slot(), register.key_id);
     ctx.rows.put(&row_key, rows::encode(&key_row(register), DEVICE_ROW_BYTES));
     rows::write_device(ctx.rows, &register.mailbox, device);
+}
+
+/// Adds an API key to the device, and revokes the oldest other keys beyond `max_keys`.
+///
+/// A key that was requested with the API key `parent` counts as equally old. A thief who keeps
+/// requesting keys therefore displaces their own, and not the key that the owner has just obtained
+/// with a signature in order to revoke them.
+fn add_key(
+    ctx: &mut ApplyContext<'_>,
+    mailbox: &MailboxKey,
+    device: &mut DeviceRow,
+    (key_id, parent): (u64, Option<u64>),
+    max_keys: usize,
+) {
+    let excess = (device.key_ids.len() + 1).saturating_sub(max_keys);
+    let others = device.key_ids.iter().copied().filter(|id| Some(*id) != parent);
+    let oldest = Vec::from_iter(others.take(excess));
+    remove_keys(ctx, mailbox, device, &oldest);
+    let position = device.key_ids.iter().position(|id| Some(*id) == parent);
+    device.key_ids.insert(position.map_or(device.key_ids.len(), |index| index + 1), key_id);
 }
 
 /// Records the first use of an API key, and revokes the keys that it supersedes.
@@ -111,12 +137,8 @@ pub(crate) fn rotate(
         let is_retry = stored_key == key;
         return Ok(if is_retry { CommandOutcome::Registered } else { CommandOutcome::KeyIdTaken });
     }
-    let excess = (device.key_ids.len() + 1).saturating_sub(config.max_keys_per_device.max(2));
-    let others = device.key_ids.iter().copied().filter(|id| *id != old_key_id);
-    let oldest = Vec::from_iter(others.take(excess));
-    remove_keys(ctx, &mailbox, &mut device, &oldest);
+    add_key(ctx, &mailbox, &mut device, (key_id, replaces), config.max_keys_per_device);
     end_delegations(ctx, &mailbox, &mut device, ctx.date_ms);
-    device.key_ids.push(key_id);
     ctx.rows.put(&row_key, rows::encode(&key, DEVICE_ROW_BYTES));
     rows::write_device(ctx.rows, &mailbox, &device);
     Ok(CommandOutcome::Registered)
@@ -182,7 +204,7 @@ fn end_delegations(
 
 /// Revokes those of the device's API keys that are in `ids`, and returns their ids. The caller
 /// writes `device`.
-pub(super) fn remove_keys(
+fn remove_keys(
     ctx: &mut ApplyContext<'_>,
     mailbox: &MailboxKey,
     device: &mut DeviceRow,

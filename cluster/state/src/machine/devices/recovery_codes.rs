@@ -87,7 +87,7 @@ fn take_over(
     }
     let mut device =
         DeviceRow { recovery, not_before_ms, ..registration::new_device_row(register, now_ms) };
-    api_keys::issue_key(ctx, register, &mut device);
+    api_keys::issue_key(ctx, register, &mut device, 1);
     Ok(CommandOutcome::Recovered { key_ids })
 }
 

@@ -3,7 +3,7 @@
 use heliograph_cluster_api::{MAX_DELEGATION_SKEW_MS, RecoveryCodes};
 use heliograph_storage::{self as storage};
 
-use super::api_keys::{delete_keys, issue_key, key_row, remove_keys, revoke_all};
+use super::api_keys::{delete_keys, issue_key, key_row, revoke_all};
 use crate::{
     machine::{
         Ban, CommandOutcome, Register, ReleaseDevice, ShardConfig,
@@ -84,10 +84,7 @@ pub(crate) fn register(
         // registration starts that week again.
         device.registered_ms = now_ms;
     }
-    let excess = (device.key_ids.len() + 1).saturating_sub(config.max_keys_per_device.max(1));
-    let oldest = device.key_ids[..excess].to_vec();
-    remove_keys(ctx, &register.mailbox, &mut device, &oldest);
-    issue_key(ctx, register, &mut device);
+    issue_key(ctx, register, &mut device, config.max_keys_per_device);
     Ok(CommandOutcome::Registered)
 }
 

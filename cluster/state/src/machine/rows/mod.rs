@@ -42,7 +42,7 @@ pub struct DeviceRow {
     ///
     /// Each new registration updates this time, until the device uses one of its API keys.
     pub registered_ms: u64,
-    /// The ids of the device's API keys, oldest first.
+    /// The ids of the device's API keys, in the order in which newer keys displace them.
     pub key_ids: Vec<u64>,
     /// The date until which the device's delegations are revoked, in milliseconds since the Unix
     /// epoch. Every revocation increases it.
