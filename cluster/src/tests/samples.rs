@@ -202,6 +202,7 @@ pub(crate) fn entity_change() -> EntityChange {
         payer: None,
         row_payers: Default::default(),
         forgotten_requests: Vec::new(),
+        ignores_quota: false,
     }
 }
 

@@ -619,6 +619,7 @@ fn sim_out_of_sync_shards_start_new_outbox_epoch() {
             payer: None,
             row_payers: Default::default(),
             forgotten_requests: Vec::new(),
+            ignores_quota: false,
         });
         // Simulate a lost message between two shards. One command queues the message, and another
         // command deletes it. Both go into the same Raft log entry, so the message is deleted

@@ -48,6 +48,8 @@ pub struct ChangeSet {
     pub row_owners: BTreeMap<Bytes, StorageOwner>,
     /// Idempotency keys to delete before they expire.
     pub forgotten_requests: Vec<IdempotencyKey>,
+    /// Whether the change is accepted even if its owners have exceeded their quotas.
+    pub ignores_quota: bool,
 }
 
 /// An addition to a row that stores a counter, with bounds for the result. A missing row counts as

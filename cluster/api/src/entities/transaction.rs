@@ -69,6 +69,12 @@ impl Transaction<'_> {
         self.change.owner = Some(owner);
     }
 
+    /// Keeps quotas from rejecting this transaction, which is still charged. Use it only to take
+    /// away a right that an earlier write has paid for, so that such writes are bounded.
+    pub fn ignore_quota(&mut self) {
+        self.change.ignores_quota = true;
+    }
+
     /// Runs `body`, and charges the rows that it writes to `owner` instead of the transaction's
     /// owner. One transaction can then hold the writes of several clients.
     ///

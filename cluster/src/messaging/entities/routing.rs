@@ -77,6 +77,7 @@ pub(super) fn route_proposal(
         owner,
         row_owners,
         forgotten_requests,
+        ignores_quota,
     } = change;
     let payer = owner.map(Into::into);
     let index = (!index.is_empty()).then(|| {
@@ -108,6 +109,7 @@ pub(super) fn route_proposal(
         payer,
         row_payers: row_owners.into_iter().map(|(key, owner)| (key, owner.into())).collect(),
         forgotten_requests,
+        ignores_quota,
     })
 }
 

@@ -223,7 +223,10 @@ impl<'a, H: Host> Worker<'a, H> {
 
     async fn append(&mut self, records: Vec<Record>) -> Result<(), Error> {
         self.save().await?;
-        for records in records.chunks(MAX_REQUEST_RECORDS) {
+        // A full quota rejects a request unless all of its records take rights away.
+        let removals = records.iter().take_while(|it| it.change().takes_rights_away()).count();
+        let (first, rest) = records.split_at(removals);
+        for records in first.chunks(MAX_REQUEST_RECORDS).chain(rest.chunks(MAX_REQUEST_RECORDS)) {
             let sign =
                 |record: &Record| SignedRecord { record: record.encode().into(), receipt: None };
             let records: Vec<_> = records.iter().map(sign).collect();

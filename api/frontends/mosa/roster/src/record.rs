@@ -63,6 +63,17 @@ pub enum Change {
 }
 
 impl Change {
+    /// Returns `true` for the changes that no limit or quota rejects. Each undoes an earlier
+    /// record, so their number is bounded too.
+    pub fn takes_rights_away(&self) -> bool {
+        match self {
+            Self::Remove(_) | Self::Leave | Self::CancelLink(_) => true,
+            Self::SetAdmin { is_admin, .. } => !is_admin,
+            Self::Device(device) => device.is_removal(),
+            _ => false,
+        }
+    }
+
     fn encode(&self) -> Vec<u8> {
         match self {
             Self::Found { nonce, founded_ms, device, peer } => {

@@ -176,7 +176,7 @@ impl Roster {
                 require(self.device(&signer).is_none(), Error::NoChange)?;
             }
         }
-        let has_room = self.length < MAX_RECORDS || takes_rights_away(change);
+        let has_room = self.length < MAX_RECORDS || change.takes_rights_away();
         require(has_room, Error::Full("10,000 changes per group"))
     }
 
@@ -330,17 +330,6 @@ impl Roster {
         {
             first.is_admin = true;
         }
-    }
-}
-
-/// Returns `true` for the changes that always fit. Each undoes an earlier record, so their number
-/// is bounded too.
-fn takes_rights_away(change: &Change) -> bool {
-    match change {
-        Change::Remove(_) | Change::Leave | Change::CancelLink(_) => true,
-        Change::SetAdmin { is_admin, .. } => !is_admin,
-        Change::Device(device) => device.is_removal(),
-        _ => false,
     }
 }
 

@@ -215,6 +215,9 @@ pub(super) fn append(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<u
     let Checked { group: before, chunks, roster, known, departures, .. } = check(txn, append)?;
     let new = &append.records[known..];
     let Some(roster) = roster.filter(|_| !new.is_empty()) else { return Ok(0) };
+    if new.iter().all(|(record, _)| record.change().takes_rights_away()) {
+        txn.ignore_quota();
+    }
     for (index, (record, _)) in (append.index + known..).zip(new) {
         let row = RecordRow { digest: record.digest(), record: record.encode().into() };
         txn.put(rows::record_key(index), &row);

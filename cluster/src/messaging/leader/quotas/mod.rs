@@ -355,7 +355,7 @@ impl SenderQuotas {
         change: &mut EntityChange,
     ) -> Result<Option<Vec<Admitted<'_>>>, LeaderError> {
         // A message handler completes work that was already accepted, so it is never rejected.
-        if matches!(change.cause, ChangeCause::Message(_)) {
+        if change.ignores_quota || matches!(change.cause, ChangeCause::Message(_)) {
             return Ok(Some(Vec::new()));
         }
         let (slot, mut admissions) = (change.entity.slot, Vec::new());

@@ -149,6 +149,8 @@ pub struct EntityChange {
     pub row_payers: BTreeMap<Bytes, Payer>,
     /// Idempotency keys to delete before they expire.
     pub forgotten_requests: Vec<IdempotencyKey>,
+    /// Whether the change is accepted even if its owners have exceeded their quotas.
+    pub ignores_quota: bool,
 }
 
 /// A message that a shard forwards internally, to a device's mailbox or to an entity (a replicated

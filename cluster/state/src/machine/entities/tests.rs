@@ -48,6 +48,7 @@ fn change(key: &str, number: u8) -> EntityChange {
         payer: None,
         row_payers: Default::default(),
         forgotten_requests: Vec::new(),
+        ignores_quota: false,
     }
 }
 

@@ -265,6 +265,7 @@ mod tests {
             payer: None,
             row_payers: Default::default(),
             forgotten_requests: Vec::new(),
+            ignores_quota: false,
         };
         shard.apply_one(Command::Entities(Box::new(EntityCommand::Change(change))));
     }

@@ -26,6 +26,7 @@ fn write_row(request: u8, value: Option<&'static str>, payer: Option<Payer>) -> 
         payer,
         row_payers: Default::default(),
         forgotten_requests: Vec::new(),
+        ignores_quota: false,
         response: Some(Bytes::new()),
         read_version: None,
         blobs: Vec::new(),

@@ -147,6 +147,7 @@ fn set_timer(number: u64) -> Command {
         payer: payer("alice"),
         row_payers: Default::default(),
         forgotten_requests: Vec::new(),
+        ignores_quota: false,
     })))
 }
 

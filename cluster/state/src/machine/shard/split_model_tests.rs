@@ -164,6 +164,7 @@ impl Cluster {
             payer: None,
             row_payers: Default::default(),
             forgotten_requests: Vec::new(),
+            ignores_quota: false,
         }
     }
 

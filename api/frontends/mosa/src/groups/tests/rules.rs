@@ -133,6 +133,15 @@ fn device_pays_for_its_new_row_if_it_acknowledges_in_the_same_batch() {
 }
 
 #[test]
+fn append_ignores_quota_only_if_every_record_takes_rights_away() {
+    let mut group = Fixture::new(&["bob", "carol"]);
+    group.append("alice", [Change::Remove(user("bob")), Change::Add(user("dave"))]).unwrap();
+    assert!(!group.change.ignores_quota);
+    group.append("alice", [Change::Remove(user("carol")), Change::Leave]).unwrap();
+    assert!(group.change.ignores_quota);
+}
+
+#[test]
 fn batch_charges_each_sender_and_survives_rejected_operations() {
     let mut group = Fixture::new(&["bob"]);
     let epoch = group.epoch;
