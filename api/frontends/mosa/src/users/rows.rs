@@ -308,6 +308,7 @@ pub(super) fn put_records(
     for record in stored.iter().map(|row| &row.record).chain(allowed) {
         set.insert(record.clone()).map_err(|_| UserError::Full)?;
     }
+    let mut only_removes = true;
     for record in set.iter() {
         let old = stored.iter().find(|row| row.record.key() == record.key());
         let is_caller = bound == Some(record.key()) && record.id() == caller.as_str();
@@ -317,6 +318,7 @@ pub(super) fn put_records(
             was_bound: is_caller || old.is_some_and(|old| old.was_bound),
         };
         if old != Some(&row) {
+            only_removes &= record.is_removal() && old.is_some_and(|old| !old.record.is_removal());
             txn.put(device_row_key(&record.key()), &row);
         }
     }
@@ -324,6 +326,9 @@ pub(super) fn put_records(
     user.backups.extract_if(.., is_removed).for_each(|device| txn.delete(backup_row_key(&device)));
     user.digest = set.digest();
     if user != before {
+        if only_removes {
+            txn.ignore_quota();
+        }
         txn.put(MAIN_KEY, &user);
         // Only the user's key can change the set, so a stranger cannot cause these notices.
         for (id, key) in bound_mailboxes(stored).filter(|(id, _)| id != caller) {
