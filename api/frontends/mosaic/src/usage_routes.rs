@@ -467,6 +467,12 @@ pub(crate) async fn prune_mosaic_data(
     let detail = "must be true or false";
     let is_dry_run = parse_param("dry_run", dry_run.as_deref(), detail, |text| text.parse().ok())?;
     let SelectorParams { key, kind, older_than, network, first_seen_within, .. } = &params;
+    // A short age selects almost all data, and is probably a mistake in the unit.
+    let is_short = selector.min_age.is_some_and(|age| age < Duration::from_hours(1));
+    if is_short && key.is_none() && network.is_none() && is_dry_run != Some(true) {
+        let detail = "must be at least 1h (3600 s), unless a key or network is selected".into();
+        return Err(vec![FieldError { field: "older_than", code: "out_of_range", detail }].into());
+    }
     audit.new_value(json!({
         "kind": kind, "older_than": older_than, "network": network,
         "first_seen_within": first_seen_within, "dry_run": is_dry_run,

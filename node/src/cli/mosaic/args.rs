@@ -234,7 +234,7 @@ pub(crate) struct SelectorArgs {
     #[arg(long, value_name = "KIND")]
     pub(super) kind: Option<String>,
     /// Select only the data that the server received at least this long ago, such as 30d
-    #[arg(long, value_name = "DURATION", value_parser = parse_age)]
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) older_than: Option<Duration>,
     /// Select only the users and files whose data all came from this network, as shown by
     /// `heliograph devices usage`
@@ -243,15 +243,6 @@ pub(crate) struct SelectorArgs {
     /// Select only the users and files that the server first saw within this time, such as 2days
     #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
     pub(super) first_seen_within: Option<Duration>,
-}
-
-/// Parses `--older-than`. An age under 1 hour selects almost all data, and is probably a mistake.
-fn parse_age(text: &str) -> Result<Duration, String> {
-    let age = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    if age < Duration::from_hours(1) {
-        return Err("must be at least 1h (m means minutes; for months, write 6months)".to_owned());
-    }
-    Ok(age)
 }
 
 /// Options that select a part of a list of records.

@@ -223,7 +223,9 @@ async fn operator_lists_and_prunes_by_key_kind_and_age() {
         []
     );
     sleep(Duration::from_millis(1_100)).await;
-    assert_eq!(count(&node, "POST prune?older_than=1").await, 2);
+    for key in ["anonymous", &other_key] {
+        assert_eq!(count(&node, &format!("POST prune?older_than=1&key={key}")).await, 1);
+    }
     assert_eq!(count(&node, "GET usage?").await, 0);
 }
 
@@ -248,7 +250,10 @@ async fn prune_by_age_keeps_recent_upload_of_old_blob() {
     assert_eq!(upload(&node, Some(1), 1, 100).await, OK);
     sleep(Duration::from_millis(3_100)).await;
     upload(&node, Some(2), 1, 100).await;
-    assert_eq!(count(&node, "POST prune?kind=blob&older_than=3").await, 1);
+    for (user, expected) in [(2, 0), (1, 1)] {
+        let prune = format!("POST prune?older_than=3&key={}", user_key(user).public_key());
+        assert_eq!(count(&node, &prune).await, expected);
+    }
     assert_eq!(count(&node, &format!("GET usage?key={}", user_key(2).public_key())).await, 1);
 }
 
@@ -260,11 +265,11 @@ async fn prune_skips_revocations_and_added_users_unless_selected() {
     let revocation = schedule(&user_key(1), 1, (0x40, 1), &user_key(2));
     assert_eq!(submit(&node.connect(None).await, &revocation).await, OK);
     assert_eq!(store(&node, None, 9, Kind::MICROBLOG_ROOT, 1).await, OK);
-    for query in ["", "?dry_run=false", "?kind=blobs", "?key=", "?kind=blob&older_than=1d"] {
+    for query in ["", "?dry_run=false", "?kind=blobs", "?key=", "?older_than=1d", "?older_than=0"] {
         let response = node.try_admin_request(&format!("POST prune{query}"), "").await;
         assert!((400..500).contains(&response.status), "{query}: {response:?}");
     }
-    assert_eq!(count(&node, "POST prune?older_than=0").await, 0);
+    assert_eq!(count(&node, "POST prune?first_seen_within=3600").await, 0);
     assert_eq!(count(&node, &format!("POST prune?key={}", user_key(1).public_key())).await, 0);
     assert_eq!(count(&node, "POST prune?kind=000000000001000e").await, 1);
     assert_eq!(count(&node, &format!("POST prune?key={added}")).await, 1);
