@@ -23,8 +23,8 @@ const FORMAT_VERSION: u32 = 1;
 pub(crate) const LOCK_FILE: &str = "lock";
 /// Default subdirectory for the storage keys.
 const KEYS_DIR: &str = "keys";
-/// The name of a file that exists in the data directory only while a backup is being restored into
-/// it.
+/// The name of a file that exists from the start of a restore until it succeeds. The file is empty
+/// until the restore writes to the stores, and only then may another restore erase them.
 const RESTORE_MARKER_FILE: &str = "restoring";
 /// The name of a file that exists while the node's data is being erased. An interrupted erasure
 /// continues at the next start.
@@ -180,11 +180,15 @@ impl DataDir {
         if !Self::is_initialized(path) {
             check_keys(path, key_dir, true)?;
         }
-        let lock = create_and_lock(path)?;
+        let dir = Self::open_locked(path, owner, key_dir)?;
         if path.join(RESTORE_MARKER_FILE).exists() {
-            return Err(DataDirError::RestoreIncomplete(path.to_owned()));
+            if Self::is_partly_restored(path) || !dir.has_data() {
+                return Err(DataDirError::RestoreIncomplete(path.to_owned()));
+            }
+            // The restore wrote nothing, and the operator has put the node's data back.
+            dir.finish_restore()?;
         }
-        Self::open_locked(path, owner, key_dir, lock)
+        Ok(dir)
     }
 
     /// Opens the directory like [`DataDir::open`], and deletes what an interrupted restore has left
@@ -198,8 +202,8 @@ impl DataDir {
         key_dir: Option<&Path>,
     ) -> Result<Self, DataDirError> {
         check_keys(path, key_dir, true)?;
-        let dir = Self::open_locked(path, owner, key_dir, create_and_lock(path)?)?;
-        if path.join(RESTORE_MARKER_FILE).exists() {
+        let dir = Self::open_locked(path, owner, key_dir)?;
+        if Self::is_partly_restored(path) {
             dir.empty_stores(key_dir).map_err(io_error(path))?;
         }
         Ok(dir)
@@ -209,8 +213,8 @@ impl DataDir {
         path: &Path,
         owner: DataDirOwner,
         key_dir: Option<&Path>,
-        lock: File,
     ) -> Result<Self, DataDirError> {
+        let lock = create_and_lock(path)?;
         match read_identity(path)? {
             Some(identity) => check_owner(path, &identity, owner)?,
             None => write_identity(path, owner)?,
@@ -221,6 +225,11 @@ impl DataDir {
             dir.erase(key_dir).map_err(io_error(path))?;
         }
         Ok(dir)
+    }
+
+    /// Returns `true` if an unfinished restore has written to the stores in `path`.
+    fn is_partly_restored(path: &Path) -> bool {
+        path.join(RESTORE_MARKER_FILE).metadata().is_ok_and(|marker| marker.len() > 0)
     }
 
     /// Makes the next [`DataDir::open`] delete the node's stores.
@@ -266,11 +275,14 @@ impl DataDir {
     /// Opens and locks an existing data directory. Also returns the node and cluster that own it.
     ///
     /// # Errors
-    /// Fails if the directory is locked, uninitialized or inaccessible.
+    /// Fails if the directory is locked, uninitialized, partly restored or inaccessible.
     pub(crate) fn open_existing(path: &Path) -> Result<(Self, DataDirOwner), DataDirError> {
         let identity = read_identity(path)?;
         let identity = identity.ok_or_else(|| DataDirError::Uninitialized(path.to_owned()))?;
         let lock = acquire_lock(path)?;
+        if Self::is_partly_restored(path) {
+            return Err(DataDirError::RestoreIncomplete(path.to_owned()));
+        }
         let cluster_id = cluster_id::parse(&identity.cluster_id).unwrap_or_default();
         let owner = DataDirOwner { node: identity.node, cluster_id };
         Ok((Self { path: path.to_owned(), _lock: lock }, owner))
@@ -288,15 +300,17 @@ impl DataDir {
     }
 
     /// Writes the restore marker, which prevents a node from starting until the restore finishes.
+    /// Call it again with `will_write` just before the restore opens the stores.
     ///
     /// # Errors
     /// Fails if the directory already contains data or the marker cannot be written.
-    pub(crate) fn start_restore(&self) -> Result<(), DataDirError> {
+    pub(crate) fn start_restore(&self, will_write: bool) -> Result<(), DataDirError> {
         if self.has_data() {
             return Err(DataDirError::NotEmpty(self.path.clone()));
         }
         let path = self.path.join(RESTORE_MARKER_FILE);
-        fs_util::write_atomic(&path, b"", FileMode::Public).map_err(io_error(&path))
+        let state = if will_write { "writing\n" } else { "" };
+        fs_util::write_atomic(&path, state.as_bytes(), FileMode::Public).map_err(io_error(&path))
     }
 
     /// Marks the restore of a backup as complete, by removing the marker file that prevents the
@@ -513,9 +527,10 @@ mod tests {
     fn incomplete_restore_blocks_open_and_existing_data_blocks_restore() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(dir.path(), OWNER, None).unwrap();
-        data_dir.start_restore().unwrap();
+        data_dir.start_restore(true).unwrap();
         std::fs::create_dir_all(data_dir.log_dir().join("partial")).unwrap();
         drop(data_dir);
+        DataDir::open_existing(dir.path()).unwrap_err();
         // The second attempt is interrupted after it has deleted the files of the first one.
         for _ in 0..2 {
             let error = DataDir::open(dir.path(), OWNER, None).unwrap_err();
@@ -523,14 +538,28 @@ mod tests {
             assert!(!DataDir::open_for_restore(dir.path(), OWNER, None).unwrap().has_data());
         }
         let data_dir = DataDir::open_for_restore(dir.path(), OWNER, None).unwrap();
-        data_dir.start_restore().unwrap();
+        data_dir.start_restore(true).unwrap();
         data_dir.finish_restore().unwrap();
         std::fs::create_dir_all(data_dir.log_dir().join("complete")).unwrap();
         drop(data_dir);
         DataDir::open(dir.path(), OWNER, None).unwrap();
         let data_dir = DataDir::open_for_restore(dir.path(), OWNER, None).unwrap();
-        let error = data_dir.start_restore().unwrap_err();
+        let error = data_dir.start_restore(true).unwrap_err();
         assert!(matches!(error, DataDirError::NotEmpty(_)), "{error}");
+    }
+
+    #[test]
+    fn data_that_is_put_back_after_a_refused_restore_is_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || DataDir::open(dir.path(), OWNER, None);
+        open().unwrap().start_restore(false).unwrap();
+        assert!(matches!(open(), Err(DataDirError::RestoreIncomplete(_))));
+        std::fs::create_dir_all(dir.path().join("log/only-copy")).unwrap();
+        let restore = DataDir::open_for_restore(dir.path(), OWNER, None).unwrap();
+        assert!(matches!(restore.start_restore(false), Err(DataDirError::NotEmpty(_))));
+        drop(restore);
+        assert!(open().unwrap().has_data());
+        assert!(!dir.path().join(RESTORE_MARKER_FILE).exists());
     }
 
     #[test]
