@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
     AckItem, ApiKey, CloseReason, ContactState, DeliveryWindow, EphemeralFrame, EphemeralOutcome,
-    Push, PushSink, Registration, RegistrationProof, RelayError, RelayHealth, RevokeScope,
-    model::Priority,
+    FetchOptions, Push, PushSink, Registration, RegistrationProof, RelayError, RelayHealth,
+    RevokeScope, model::Priority, work::Memory,
 };
 use heliograph_testkit::{eventually, secs};
 use tokio::time::Instant;
@@ -335,6 +335,25 @@ fn sim_long_poll_returns_on_message_or_timeout() {
             assert!(sent.elapsed() < Duration::from_millis(100));
             bob.acknowledge(&cluster, node, &[&format!("m{node}")]).await;
         }
+    });
+}
+
+#[test]
+fn sim_long_poll_loads_large_content_only_within_its_memory_budget() {
+    simulate(1, |seed| async move {
+        let cluster = Cluster::start(seed).await;
+        let bob = Device::register(&cluster, 0, "bob").await;
+        let mut large = bob.message(&bob, "large", Priority::Normal);
+        large.content = vec![7; 100_000].into();
+        cluster.relay(0).send(large, deadline()).await.unwrap();
+        bob.send(&cluster, 0, &bob, "small").await.unwrap();
+        let (relay, started) = (cluster.relay(1), Instant::now());
+        let fetch = FetchOptions { limit: 100, wait: secs(5), after: None };
+        let exhausted = Memory(Some(Arc::new(|_| None)));
+        let refused = exhausted.scope(relay.receive(&bob.id, fetch, deadline())).await;
+        assert!(matches!(refused, Err(RelayError::Overloaded)));
+        assert_eq!(ids(&bob.receive(&cluster, 1, secs(5)).await), ["large", "small"]);
+        assert!(started.elapsed() < secs(1));
     });
 }
 

@@ -99,6 +99,16 @@ mod rest {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn long_poll_leaves_a_page_to_a_normal_read() {
+        let (fixture, started) = (Fixture::new().await, Instant::now());
+        fixture.send().await;
+        fixture.send().await;
+        assert_eq!(receive(&fixture.leader, fixture.mailbox, 9, 9_000).await, [""; 0]);
+        assert!(started.elapsed() < Duration::from_secs(1));
+        assert_eq!(receive(&fixture.leader, fixture.mailbox, 9, 0).await, ["m0", "m1"]);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn leader_limits_the_long_polls_of_each_node() {
         let fixture = Fixture::new().await;
         fixture.leader.polls.lock().insert(LOCAL, Arc::new(Semaphore::new(1)));
