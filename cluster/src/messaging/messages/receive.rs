@@ -36,6 +36,10 @@ pub(crate) const MAX_ACK_ITEMS: usize = 1000;
 /// Maximum total size of the messages in one read response: half of the transport's frame limit.
 const MAX_RECEIVE_BYTES: usize = 2 * 1024 * 1024;
 
+/// Maximum size of the response to a long poll. Thousands of polls can end at once, so each must fit
+/// in the memory that is set aside for its connection.
+const MAX_LONG_POLL_BYTES: usize = 16 * 1024;
+
 /// Maximum number of messages that a frontend can read in one request.
 const MAX_RECEIVE_MESSAGES: usize = 1000;
 
@@ -45,7 +49,9 @@ pub(crate) struct Receive {
     pub(crate) mailbox: MailboxKey,
     /// Maximum number of messages to return.
     pub(crate) limit: u32,
-    /// Maximum time in milliseconds to wait for a message if none is pending.
+    /// Maximum time in milliseconds to wait for a message if none is pending. A request that waits
+    /// returns only one small message. If more is pending, it returns early without messages, and
+    /// the caller repeats it without waiting, so that the read counts as work in progress.
     pub(crate) wait_ms: u32,
     /// If set, only messages after this position are returned.
     pub(crate) after: Option<MessagePosition>,
@@ -111,14 +117,17 @@ impl Receive {
         mode: FetchMode,
     ) -> LeaderResult<Option<Vec<Arc<Message>>>> {
         let (reply, reply_rx) = oneshot::channel();
-        let limit = (self.limit as usize).clamp(1, MAX_RECEIVE_MESSAGES);
+        let max_messages = if self.wait_ms == 0 { MAX_RECEIVE_MESSAGES } else { 2 };
+        let limit = (self.limit as usize).clamp(1, max_messages);
         let (max_bytes, after) = (MAX_RECEIVE_BYTES, self.after);
         let request = PendingFetch { limit, max_bytes, after, mode, reply };
         leader.mailboxes.send(self.mailbox, MailboxEvent::Fetch(request))?;
         let messages = reply_rx.await.map_err(|_| LeaderError::NotReady)?;
         let fetched = messages.as_deref().unwrap_or_default();
         metrics::record_read_rows(fetched.iter().map(|message| message.content.len()));
-        Ok(messages)
+        let fits =
+            |page: &Vec<_>| page.len() < 2 && Self::response_bytes(page) <= MAX_LONG_POLL_BYTES;
+        Ok(messages.map(|page| if self.wait_ms == 0 || fits(&page) { page } else { Vec::new() }))
     }
 }
 

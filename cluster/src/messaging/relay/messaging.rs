@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster_api::{
     Accepted, AckItem, CloseReason, DeliveryWindow, EphemeralFrame, EphemeralOutcome, FetchOptions,
     MessageRef, MessageStatus, Messaging, NewMessage, Principal, Push, PushSink, QuotaCheck,
-    RelayError, Session, SignalKind, WakeReason, WakeUp,
+    RelayError, Session, SignalKind, WakeReason, WakeUp, work::Memory,
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
@@ -83,12 +83,13 @@ impl Messaging for ClusterRelay {
         Box::pin(async move {
             let mailbox = self.router.mailbox(&device)?;
             let wait_deadline = Instant::now() + fetch.wait.min(MAX_LONG_POLL_WAIT);
-            let mut can_long_poll = true;
+            let (mut can_long_poll, mut is_ready) = (true, false);
             let mut after = fetch.after;
             loop {
                 let remaining = wait_deadline.saturating_duration_since(Instant::now());
-                let wait =
-                    if can_long_poll { remaining.min(MAX_RECEIVE_WAIT) } else { Duration::ZERO };
+                let waits = !std::mem::take(&mut is_ready) && can_long_poll;
+                let wait = if waits { remaining.min(MAX_RECEIVE_WAIT) } else { Duration::ZERO };
+                let timeout = Instant::now() + wait;
                 let request = Receive {
                     mailbox,
                     limit: u32::try_from(fetch.limit).unwrap_or(u32::MAX),
@@ -107,9 +108,9 @@ impl Messaging for ClusterRelay {
                         // All of these messages were removed from the mailbox while their content
                         // was being loaded. Continue with the messages after them.
                     }
-                    Ok(_) if Instant::now() >= wait_deadline => {
-                        return Ok(Vec::new());
-                    }
+                    // The pending messages are too large for the response to a long poll.
+                    Ok(_) if Instant::now() < timeout => is_ready = true,
+                    Ok(_) if Instant::now() >= wait_deadline => return Ok(Vec::new()),
                     Ok(_) => {}
                     // This node has reached its limit on concurrent long polls. Poll periodically
                     // instead, so that the client still gets its messages.
@@ -253,6 +254,8 @@ impl ClusterRelay {
         messages: Vec<Arc<Message>>,
         deadline: Instant,
     ) -> Result<Vec<Message>, RelayError> {
+        let bytes = messages.iter().flat_map(|it| &it.blob).map(|blob| blob.bytes as usize).sum();
+        let _memory = Memory::current().reserve(bytes).ok_or(RelayError::Overloaded)?;
         let mut loaded = Vec::with_capacity(messages.len());
         for message in messages {
             if message.blob.is_none() {
