@@ -67,7 +67,7 @@ pub(super) struct CertificateMonitor {
     read: Mutex<Vec<CertificateExpiry>>,
     /// The ACME component that obtains the certificate that the node presents to clients. `None` if
     /// ACME is not used.
-    acme: Option<AcmeFrontend>,
+    pub(super) acme: Option<AcmeFrontend>,
     /// Why the last reload failed. A start would fail for the same reason.
     pub(super) reload_error: Mutex<Option<String>>,
     /// Whether the cluster stores a CA that this node does not trust.
@@ -77,11 +77,6 @@ pub(super) struct CertificateMonitor {
 impl CertificateMonitor {
     pub(super) fn new(acme: Option<AcmeFrontend>) -> Self {
         Self { acme, ..Self::default() }
-    }
-
-    /// Returns the ACME component, if the node uses ACME.
-    pub(super) fn acme(&self) -> Option<&AcmeFrontend> {
-        self.acme.as_ref()
     }
 
     /// Reads the node's certificate files, and updates the stored expiry times and their metrics.

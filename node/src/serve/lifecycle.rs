@@ -129,7 +129,7 @@ async fn start_and_serve(
         () = wait_for_shutdown_request(signals, parent) => return Ok(ExitAction::Exit),
         running = start(config, recorder) => running?,
     };
-    let acme = running.certificates.acme();
+    let acme = running.certificates.acme.as_ref();
     let cause = tokio::select! {
         biased; // Never report that the node is serving after it was told to stop.
         cause = serve(&running, config, signals, parent, reload_log_level) => cause,

@@ -21,7 +21,7 @@ use indicatif::HumanBytes;
 use super::{
     args::CreateArgs,
     check, client_ca,
-    directory::{self, BackupWriter},
+    directory::{self, BackupWriter, cannot_write},
     diverged::DivergedNode,
     retention::{self, BackupRepository},
     s3::S3Location,
@@ -302,10 +302,7 @@ async fn download_snapshot(
             "the snapshot of {name} does not match the metadata that the node reported"
         )
     };
-    let write_error = |error| {
-        ExitError::new(ExitReason::DataDirectory, error)
-            .context(format!("cannot write the snapshot of {name}"))
-    };
+    let write_error = |error| cannot_write(format!("the snapshot of {name}"), error);
     let applied = hex::decode(&snapshot.applied).map_err(|_| invalid_snapshot())?;
     let receiver = store.receive(GroupId(snapshot.group), Bytes::from(applied), snapshot.bytes);
     let mut receiver = receiver.map_err(write_error)?;
@@ -351,10 +348,7 @@ async fn download_blobs(
     name: &str,
     referenced: Vec<ReferencedBlob>,
 ) -> Result<u64, ExitError> {
-    let write_error = |error| {
-        ExitError::new(ExitReason::DataDirectory, error)
-            .context(format!("cannot write a blob of {name}"))
-    };
+    let write_error = |error| cannot_write(format!("a blob of {name}"), error);
     let (store, id, mut count) = (&backup.blobs, GroupId(group), 0);
     for ReferencedBlob { id: blob, chunk_count, root } in referenced {
         if store.root_checksum(id, blob, chunk_count) == Some(root) {

@@ -8,6 +8,7 @@
 //! - `manifest.json`: describes the backup. It is written last, so it marks the backup as complete.
 
 use std::{
+    fmt,
     fs::{self, File},
     io::{self, Read as _, Write as _},
     path::{Path, PathBuf},
@@ -158,6 +159,14 @@ pub(super) fn remove(dir: &Path) -> io::Result<()> {
         fs_util::if_exists(fs::remove_dir_all(dir.join(name)))?;
     }
     fs_util::if_exists(fs::remove_file(dir.join(OWNER_FILE))).map(drop)
+}
+
+/// Returns the error for a failed write of `target`, which is a part of a backup.
+pub(super) fn cannot_write(
+    target: impl fmt::Display,
+    error: impl Into<anyhow::Error>,
+) -> ExitError {
+    ExitError::new(ExitReason::DataDirectory, error).context(format!("cannot write {target}"))
 }
 
 /// Creates a temporary directory whose name starts with `prefix`. The directory is deleted when the

@@ -8,6 +8,7 @@ use heliograph_cluster::backup::{DivergedCopy, has_consistent_shards};
 use heliograph_cluster_api::admin::{BackupSnapshot, DivergedPart};
 use heliograph_storage::{GroupId, MAX_SNAPSHOT_CHUNK_BYTES, SnapshotStore};
 
+use super::directory::cannot_write;
 use crate::{
     cli::cluster::ClusterClient,
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
@@ -43,9 +44,7 @@ impl DivergedNode {
         store: &SnapshotStore,
         (group, copy): (GroupId, &DivergedCopy),
     ) -> Result<(BackupSnapshot, String), ExitError> {
-        let write_error = |error| {
-            ExitError::new(ExitReason::DataDirectory, error).context("cannot write a snapshot")
-        };
+        let write_error = |error| cannot_write("a snapshot", error);
         let mut builder = store.build(group, copy.applied()).map_err(write_error)?;
         for page in 1..=copy.pages {
             let part = DivergedPart::Page { copy: copy.id, page };

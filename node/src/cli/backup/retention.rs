@@ -54,11 +54,10 @@ fn is_backup_name(name: &str) -> bool {
     name.len() == pattern.len() && name.chars().zip(pattern.chars()).all(char_matches)
 }
 
-/// Returns the names of the timestamped backups in a directory.
-fn list_backup_names(dir: &Path) -> Result<Vec<String>, ExitError> {
+/// Returns the names of the entries in a directory.
+fn list_names(dir: &Path) -> Result<Vec<String>, ExitError> {
     let paths = fs_util::list_if_exists(dir).or_exit(ExitReason::DataDirectory)?;
-    let names = paths.iter().filter_map(|path| path.file_name()?.to_str());
-    Ok(names.filter(|name| is_backup_name(name)).map(str::to_owned).collect())
+    Ok(paths.iter().filter_map(|path| path.file_name()?.to_str()).map(str::to_owned).collect())
 }
 
 impl BackupRepository {
@@ -71,21 +70,17 @@ impl BackupRepository {
     /// Lists the names of the backups, oldest first. Each name comes with a flag that is `true` if
     /// the backup is complete. Ignores files and directories whose names are not timestamps.
     pub(super) async fn list(&self) -> Result<Vec<(String, bool)>, ExitError> {
+        let names = match self {
+            Self::Directory(dir) => list_names(dir)?,
+            Self::S3(bucket) => bucket.list_children().await?,
+        };
         let mut backups = Vec::new();
-        match self {
-            Self::Directory(dir) => {
-                let is_complete = |name: &String| dir.join(name).join(MANIFEST_FILE).exists();
-                let names = list_backup_names(dir)?.into_iter();
-                backups.extend(names.map(|name| (name.clone(), is_complete(&name))));
-            }
-            Self::S3(bucket) => {
-                for name in
-                    bucket.list_children().await?.into_iter().filter(|name| is_backup_name(name))
-                {
-                    let is_complete = bucket.join(&name).has_manifest().await?;
-                    backups.push((name, is_complete));
-                }
-            }
+        for name in names.into_iter().filter(|name| is_backup_name(name)) {
+            let is_complete = match self {
+                Self::Directory(dir) => dir.join(&name).join(MANIFEST_FILE).exists(),
+                Self::S3(bucket) => bucket.join(&name).has_manifest().await?,
+            };
+            backups.push((name, is_complete));
         }
         backups.sort_unstable();
         Ok(backups)

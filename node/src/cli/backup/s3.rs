@@ -23,7 +23,7 @@ use object_store::{
     path::Path as Key,
 };
 
-use super::directory::{KEYS_FILE, MANIFEST_FILE, OWNER_FILE};
+use super::directory::{KEYS_FILE, MANIFEST_FILE, OWNER_FILE, cannot_write};
 use crate::{
     cli::console,
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
@@ -232,10 +232,7 @@ impl S3Location {
         for object in objects {
             let parts = object.location.prefix_match(&self.prefix).into_iter().flatten();
             let path: PathBuf = parts.fold(dir.to_owned(), |path, part| path.join(part.as_ref()));
-            let write_error = |error| {
-                ExitError::new(ExitReason::DataDirectory, error)
-                    .context(format!("cannot write {}", path.display()))
-            };
+            let write_error = |error| cannot_write(path.display(), error);
             fs::create_dir_all(path.parent().unwrap_or(dir)).map_err(write_error)?;
             let mut file = fs::File::create(&path).map_err(write_error)?;
             for offset in (0..object.size).step_by(DOWNLOAD_CHUNK_BYTES as usize) {

@@ -86,20 +86,15 @@ async fn list_invitations(args: &AdminArgs) -> Result<(), ExitError> {
     let invitations = args.call(AdminClient::invitations).await?;
     if args.output == OutputFormat::Json {
         print_json(&InvitationList { invitations });
-        return Ok(());
-    }
-    if invitations.is_empty() {
+    } else if invitations.is_empty() {
         outln!("no invitations");
-        return Ok(());
-    }
-    outln!("{:<32}  {:>11}  {:<12}  NOTE", "ID", "REGISTERED", "EXPIRES IN");
-    for Invitation { id, registered, devices, expires, note, .. } in &invitations {
-        let registered = format!("{registered} of {devices}");
-        outln!(
-            "{id:<32}  {registered:>11}  {:<12}  {}",
-            format_time_left(*expires),
-            sanitize(note)
-        );
+    } else {
+        outln!("{:<32}  {:>11}  {:<12}  NOTE", "ID", "REGISTERED", "EXPIRES IN");
+        for Invitation { id, registered, devices, expires, note, .. } in &invitations {
+            let registered = format!("{registered} of {devices}");
+            let time_left = format_time_left(*expires);
+            outln!("{id:<32}  {registered:>11}  {time_left:<12}  {}", sanitize(note));
+        }
     }
     Ok(())
 }
@@ -121,16 +116,13 @@ async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
     let requests = args.call(AdminClient::takeover_requests).await?;
     if args.output == OutputFormat::Json {
         print_json(&TakeoverList { waiting: requests });
-        return Ok(());
-    }
-    if requests.is_empty() {
+    } else if requests.is_empty() {
         outln!("no pending takeover requests");
-        return Ok(());
-    }
-    outln!("{:<9}  {:<10}  DEVICE", "CODE", "AGE");
-
-    for request in &requests {
-        outln!("{:<9}  {:<10}  {}", request.code, format_age(request.since), request.device);
+    } else {
+        outln!("{:<9}  {:<10}  DEVICE", "CODE", "AGE");
+        for request in &requests {
+            outln!("{:<9}  {:<10}  {}", request.code, format_age(request.since), request.device);
+        }
     }
     Ok(())
 }

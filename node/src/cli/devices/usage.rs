@@ -98,29 +98,26 @@ pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> 
     }
     progress.finish_and_clear();
     total.groups.sort_by_key(|group| Reverse(group.disk_bytes));
-    match args.admin.output {
-        OutputFormat::Text => {
-            outln!(
-                "done: banned {}, and dropped {} and {}{}",
-                plural(total.devices, "device"),
-                plural(total.messages, "message"),
-                plural(total.files, "file"),
-                format_kept(&total.groups)
-            );
-            let mut frontends = vec!["mosaic", "mesh"];
-            frontends.retain(|name| !crate::features::is_omitted(name));
-            if !frontends.is_empty() {
-                outln!("If Mosaic or Meshtastic is enabled, remove the network's other data with:");
-            }
-            let within = humantime::format_duration(args.registered_within).to_string();
-            let (network, within) = (&args.network, within.replace(' ', ""));
-            for frontend in frontends {
-                outln!(
-                    "  heliograph {frontend} prune --network {network} --first-seen-within {within}"
-                );
-            }
-        }
-        OutputFormat::Json => print_json(&total),
+    if args.admin.output == OutputFormat::Json {
+        print_json(&total);
+        return Ok(());
+    }
+    outln!(
+        "done: banned {}, and dropped {} and {}{}",
+        plural(total.devices, "device"),
+        plural(total.messages, "message"),
+        plural(total.files, "file"),
+        format_kept(&total.groups)
+    );
+    let mut frontends = vec!["mosaic", "mesh"];
+    frontends.retain(|name| !crate::features::is_omitted(name));
+    if !frontends.is_empty() {
+        outln!("If Mosaic or Meshtastic is enabled, remove the network's other data with:");
+    }
+    let within = humantime::format_duration(args.registered_within).to_string();
+    let (network, within) = (&args.network, within.replace(' ', ""));
+    for frontend in frontends {
+        outln!("  heliograph {frontend} prune --network {network} --first-seen-within {within}");
     }
     Ok(())
 }

@@ -185,14 +185,12 @@ fn check_certificates(config: &Config) -> Vec<Finding> {
             let days = not_after.saturating_sub(now) / clock::SECS_PER_DAY;
             let message = format!("{label}: expires in {} ({file})", plural(days, "day"));
             let advice = "renew the certificate: see docs/guides/certificates.md";
-            match () {
-                () if not_after <= now => {
-                    Err(Problem::error(format!("{label}: expired ({file})"), advice))
-                }
-                () if days < certificate::EXPIRY_WARNING_DAYS => {
-                    Err(Problem::warning(message, advice))
-                }
-                () => Ok(message),
+            if not_after <= now {
+                Err(Problem::error(format!("{label}: expired ({file})"), advice))
+            } else if days < certificate::EXPIRY_WARNING_DAYS {
+                Err(Problem::warning(message, advice))
+            } else {
+                Ok(message)
             }
         })
     });

@@ -209,9 +209,8 @@ pub(crate) fn add_nodes(
     nodes: &[NodeSpec],
     validity: impl Into<Validity>,
 ) -> Result<(), InitTlsError> {
-    let validity = validity.into();
     check_no_conflicts(dir, nodes, &[])?;
-    sign_with_existing_cas(dir, nodes, validity, write_pair)
+    sign_with_existing_cas(dir, nodes, validity.into(), write_pair)
 }
 
 /// Issues certificates for `nodes`, signed by the CAs in `dir`. Calls `write` to save each
@@ -390,11 +389,8 @@ fn print_added(dir: &Path, nodes: &[NodeSpec]) {
          as root on a current member:"
     );
     for node in nodes {
-        outln!(
-            "  heliograph cluster join {} --address {}",
-            node.id,
-            shell_word(&peer_address(node))
-        );
+        let address = peer_address(node);
+        outln!("  heliograph cluster join {} --address {}", node.id, shell_word(&address));
     }
 }
 

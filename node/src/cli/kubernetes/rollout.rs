@@ -15,7 +15,7 @@ use anyhow::{Context as _, ensure};
 use futures_util::future::try_join_all;
 use heliograph_cluster_api::admin::{ClusterHealth, ClusterStatus, NodeNumber, NodeState};
 use http::Method;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -212,11 +212,7 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
             outln!("replacing {name}, which has earlier values and has never been ready");
             let options = json!({ "preconditions": { "uid": metadata["uid"] } });
             // The Job may not delete the pod of a surplus node, which stops later anyway.
-            let resource = format!("pods/{name}");
-            if let Err(error) = self.namespace.call(Method::DELETE, &resource, Some(options)).await
-            {
-                outln!("warning: {error:#}");
-            }
+            self.try_delete(&format!("pods/{name}"), options).await;
         }
         Ok(())
     }
@@ -268,6 +264,13 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
         scale(self.namespace, self.name, plan, target).await
     }
 
+    /// Deletes `resource`. A failure only prints a warning.
+    async fn try_delete(&self, resource: &str, options: Value) {
+        if let Err(error) = self.namespace.call(Method::DELETE, resource, Some(options)).await {
+            outln!("warning: {error:#}");
+        }
+    }
+
     /// Requests the planned size for each volume that is smaller.
     async fn grow_volumes(&self, plan: &Plan) -> anyhow::Result<()> {
         let size = &plan.volume_size;
@@ -285,14 +288,13 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
                 continue;
             }
             let patch = json!({ "spec": { "resources": { "requests": { "storage": size } } } });
-            self.namespace.call(Method::PATCH, &resource, Some(patch)).await.with_context(
-                || {
-                    format!(
-                        "cannot expand {name} to {size}: set allowVolumeExpansion in its storage \
+            let result = self.namespace.call(Method::PATCH, &resource, Some(patch)).await;
+            result.with_context(|| {
+                format!(
+                    "cannot expand {name} to {size}: set allowVolumeExpansion in its storage \
                      class, or set persistence.size back to {current}"
-                    )
-                },
-            )?;
+                )
+            })?;
             outln!("requested the expansion of {name} from {current} to {size}");
         }
         Ok(())
@@ -315,15 +317,12 @@ impl<N: Namespace, C: Cluster> Rollout<'_, N, C> {
             if revision == current || !is_selected(revision) {
                 continue;
             }
-            let (resource, uid) = (format!("jobs/{name}"), &metadata["uid"]);
+            let uid = &metadata["uid"];
             let options =
                 json!({ "propagationPolicy": "Background", "preconditions": { "uid": uid } });
             // A tool that prunes old objects may have deleted the Role that permits this request.
             // That tool also deletes the Job.
-            if let Err(error) = self.namespace.call(Method::DELETE, &resource, Some(options)).await
-            {
-                outln!("warning: {error:#}");
-            }
+            self.try_delete(&format!("jobs/{name}"), options).await;
         }
         Ok(())
     }

@@ -44,16 +44,14 @@ const DEFAULT_WAIT: Duration = Duration::from_secs(10 * 60);
 /// Runs `heliograph mesh`.
 pub(crate) fn run(command: &MeshCommand) -> Result<(), ExitError> {
     match command {
-        MeshCommand::Gateway(GatewayCommand::Add(args)) => block_on(add_gateway(args)),
-        MeshCommand::Gateway(GatewayCommand::List(args)) => block_on(list_gateways(args)),
-        MeshCommand::Gateway(GatewayCommand::Status(args)) => block_on(show_status(args)),
-        MeshCommand::Gateway(GatewayCommand::Pause(args)) => {
-            block_on(set_gateway_paused(args, true))
-        }
-        MeshCommand::Gateway(GatewayCommand::Resume(args)) => {
-            block_on(set_gateway_paused(args, false))
-        }
-        MeshCommand::Gateway(GatewayCommand::Remove(args)) => block_on(remove_gateway(args)),
+        MeshCommand::Gateway(command) => match command {
+            GatewayCommand::Add(args) => block_on(add_gateway(args)),
+            GatewayCommand::List(args) => block_on(list_gateways(args)),
+            GatewayCommand::Status(args) => block_on(show_status(args)),
+            GatewayCommand::Pause(args) => block_on(set_gateway_paused(args, true)),
+            GatewayCommand::Resume(args) => block_on(set_gateway_paused(args, false)),
+            GatewayCommand::Remove(args) => block_on(remove_gateway(args)),
+        },
         MeshCommand::Grant(args) => block_on(grant_plan(args)),
         MeshCommand::Refund(args) => block_on(refund(args)),
         MeshCommand::Accounts(args) => block_on(suspension::find_accounts(args)),

@@ -97,14 +97,12 @@ pub(super) async fn lookup(args: &ServerArgs, key: PublicKey) -> Result<(), Exit
 /// Prints one of the Mosaic servers that a user uses, with the server's roles and URLs.
 fn print_server(output: OutputFormat, entry: &ServerUsage, urls: &[String]) {
     let (server, roles) = (entry.server.to_string(), &entry.roles);
-    match output {
-        OutputFormat::Text => {
-            let roles: Vec<_> = roles.iter().map(ServerRole::to_string).collect();
-            outln!("{server}  {}", roles.join(", "));
-            urls.iter().for_each(|url| outln!("  {}", sanitize(url)));
-        }
-        OutputFormat::Json => print_json(&LookupOutput::Server { server, roles, urls }),
+    if output == OutputFormat::Json {
+        return print_json(&LookupOutput::Server { server, roles, urls });
     }
+    let roles: Vec<_> = roles.iter().map(ServerRole::to_string).collect();
+    outln!("{server}  {}", roles.join(", "));
+    urls.iter().for_each(|url| outln!("  {}", sanitize(url)));
 }
 
 /// Looks up a Mosaic server's URLs in the BitTorrent distributed hash table (DHT). Returns an empty

@@ -68,58 +68,54 @@ struct RecordOutput {
 
 /// Runs `heliograph mosaic`.
 pub(crate) fn run(command: &MosaicCommand) -> Result<(), ExitError> {
-    block_on(async {
-        match command {
-            MosaicCommand::Key { key_file } => {
-                outln!("{}", load_or_create_secret_key(key_file)?.public_key());
-                Ok(())
-            }
-            MosaicCommand::Publish { server, key_file, notify, reply_to, text } => {
-                let key = load_or_create_secret_key(key_file)?;
-                publish(server, &key, notify, reply_to.as_ref(), text).await
-            }
-            MosaicCommand::Read { server, page, keys } => read(server, page, keys).await,
-            MosaicCommand::Inbox(command) => inbox::run(command).await,
-            MosaicCommand::Follow { server, users } => {
-                run_until_signal(follow(server, users)).await
-            }
-            MosaicCommand::Hide { reason, remove, keys, admin } => {
-                admin::hide(admin, keys, reason, *remove).await
-            }
-            MosaicCommand::Unhide { keys, admin } => admin::unhide(admin, keys).await,
-            MosaicCommand::Hidden(admin) => admin::list_hidden(admin).await,
-            MosaicCommand::Pending(admin) => admin::list_unapproved(admin).await,
-            MosaicCommand::Approve { records, admin } => {
-                admin::moderate(admin, records, true).await
-            }
-            MosaicCommand::Decline { records, admin } => {
-                admin::moderate(admin, records, false).await
-            }
-            MosaicCommand::Usage { selector, top, admin } => {
-                storage::usage(admin, selector, *top).await
-            }
-            MosaicCommand::Prune { selector, dry_run, admin } => {
-                storage::prune(admin, selector, *dry_run).await
-            }
-            MosaicCommand::Log(admin) => admin::print_moderation_log(admin).await,
-            MosaicCommand::User(command) => admin::run_user_command(command).await,
-            MosaicCommand::Bootstrap { server, key_file, roles, key } => {
-                let secret_key = key_file.as_deref().map(load_secret_key).transpose()?;
-                match (secret_key, key) {
-                    (Some(secret_key), _) => {
-                        bootstrap::publish_server_list(server, &secret_key, roles).await
-                    }
-                    (None, Some(key)) => bootstrap::lookup(server, *key).await,
-                    (None, None) => unreachable!("clap requires either --key-file or a key"),
-                }
-            }
-            MosaicCommand::Remove { server, key_file, all: _, blobs, records } => {
-                let records = [&records[..], blobs].concat();
-                records::remove(server, &load_secret_key(key_file)?, &records).await
-            }
-            MosaicCommand::Import { server, file } => records::import(server, file).await,
+    block_on(execute(command))
+}
+
+async fn execute(command: &MosaicCommand) -> Result<(), ExitError> {
+    match command {
+        MosaicCommand::Key { key_file } => {
+            outln!("{}", load_or_create_secret_key(key_file)?.public_key());
+            Ok(())
         }
-    })
+        MosaicCommand::Publish { server, key_file, notify, reply_to, text } => {
+            let key = load_or_create_secret_key(key_file)?;
+            publish(server, &key, notify, reply_to.as_ref(), text).await
+        }
+        MosaicCommand::Read { server, page, keys } => read(server, page, keys).await,
+        MosaicCommand::Inbox(command) => inbox::run(command).await,
+        MosaicCommand::Follow { server, users } => run_until_signal(follow(server, users)).await,
+        MosaicCommand::Hide { reason, remove, keys, admin } => {
+            admin::hide(admin, keys, reason, *remove).await
+        }
+        MosaicCommand::Unhide { keys, admin } => admin::unhide(admin, keys).await,
+        MosaicCommand::Hidden(admin) => admin::list_hidden(admin).await,
+        MosaicCommand::Pending(admin) => admin::list_unapproved(admin).await,
+        MosaicCommand::Approve { records, admin } => admin::moderate(admin, records, true).await,
+        MosaicCommand::Decline { records, admin } => admin::moderate(admin, records, false).await,
+        MosaicCommand::Usage { selector, top, admin } => {
+            storage::usage(admin, selector, *top).await
+        }
+        MosaicCommand::Prune { selector, dry_run, admin } => {
+            storage::prune(admin, selector, *dry_run).await
+        }
+        MosaicCommand::Log(admin) => admin::print_moderation_log(admin).await,
+        MosaicCommand::User(command) => admin::run_user_command(command).await,
+        MosaicCommand::Bootstrap { server, key_file, roles, key } => {
+            let secret_key = key_file.as_deref().map(load_secret_key).transpose()?;
+            match (secret_key, key) {
+                (Some(secret_key), _) => {
+                    bootstrap::publish_server_list(server, &secret_key, roles).await
+                }
+                (None, Some(key)) => bootstrap::lookup(server, *key).await,
+                (None, None) => unreachable!("clap requires either --key-file or a key"),
+            }
+        }
+        MosaicCommand::Remove { server, key_file, all: _, blobs, records } => {
+            let records = [&records[..], blobs].concat();
+            records::remove(server, &load_secret_key(key_file)?, &records).await
+        }
+        MosaicCommand::Import { server, file } => records::import(server, file).await,
+    }
 }
 
 /// Loads a secret key from an existing file. A missing file is an error, so that a mistyped path

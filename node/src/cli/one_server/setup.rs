@@ -109,11 +109,8 @@ fn create_missing_files(dir: &ServerDir, domain: &Domain) -> anyhow::Result<Chan
     let (path, previous) = (dir.config_file(), dir.domain()?.parse::<Domain>()?);
     let change = if !dir.has_config() {
         let cluster_id = init_tls::read_cluster_file(&dir.tls_dir())?.cluster_id;
-        fs_util::write(
-            &path,
-            config_file::generate(cluster_id, domain, has_ipv6()),
-            FileMode::Public,
-        )?;
+        let text = config_file::generate(cluster_id, domain, has_ipv6());
+        fs_util::write(&path, text, FileMode::Public)?;
         Change::Created
     } else if previous != *domain {
         let text = fs_util::read_text(&path)?;

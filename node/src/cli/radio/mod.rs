@@ -152,9 +152,7 @@ impl RadioConsole {
                 self.is_online = false;
                 outln!("(lost the connection to the {}; reconnecting)", self.upstream);
             }
-            RadioSimEvent::Unreachable => {
-                outln!("(no node is reachable; retrying)")
-            }
+            RadioSimEvent::Unreachable => outln!("(no node is reachable; retrying)"),
             RadioSimEvent::Rejected(
                 rejection @ (ConnectRejection::BadCredentials | ConnectRejection::NotAuthorized),
             ) => {
