@@ -23,12 +23,11 @@ const FORMAT_VERSION: u32 = 1;
 pub(crate) const LOCK_FILE: &str = "lock";
 /// Default subdirectory for the storage keys.
 const KEYS_DIR: &str = "keys";
-/// The name of a file that exists from the start of a restore until it succeeds. The file is empty
-/// until the restore writes to the stores, and only then may another restore erase them.
+/// The name of a file that exists from the start of a restore until the restore succeeds.
 const RESTORE_MARKER_FILE: &str = "restoring";
-/// The name of a file that exists while the node's data is being erased. An interrupted erasure
-/// continues at the next start.
-const ERASE_MARKER_FILE: &str = "erasing";
+/// A directory that marks the stores as obsolete or partly restored, so that the next start erases
+/// them. It is inside the log, so that it does not apply to other data that an operator puts back.
+const ERASE_MARKER_DIR: &str = "log/erasing";
 /// The name of a file with which the operator allows an initial member to create a cluster. It is
 /// in the data directory, so that it is missing if the path is wrong or the volume is not mounted.
 const NEW_CLUSTER_FILE: &str = "new-cluster";
@@ -80,6 +79,9 @@ pub(crate) enum DataDirError {
          the directory and any `storage.key-dir` to rejoin the existing cluster"
     )]
     RestoreIncomplete(PathBuf),
+    /// The next start of the node erases the data, so a command must not rely on it.
+    #[error("the data in {0} is obsolete or only partly restored; use another node's directory")]
+    MarkedForErasure(PathBuf),
     /// A backup cannot be restored into this data directory, because it already contains data.
     #[error(
         "the data directory {0} already contains a node's data; restore into an empty directory"
@@ -182,10 +184,10 @@ impl DataDir {
         }
         let dir = Self::open_locked(path, owner, key_dir)?;
         if path.join(RESTORE_MARKER_FILE).exists() {
-            if Self::is_partly_restored(path) || !dir.has_data() {
+            if !dir.has_data() {
                 return Err(DataDirError::RestoreIncomplete(path.to_owned()));
             }
-            // The restore wrote nothing, and the operator has put the node's data back.
+            // Partly restored data has just been erased, so the operator has put this data back.
             dir.finish_restore()?;
         }
         Ok(dir)
@@ -202,11 +204,7 @@ impl DataDir {
         key_dir: Option<&Path>,
     ) -> Result<Self, DataDirError> {
         check_keys(path, key_dir, true)?;
-        let dir = Self::open_locked(path, owner, key_dir)?;
-        if Self::is_partly_restored(path) {
-            dir.empty_stores(key_dir).map_err(io_error(path))?;
-        }
-        Ok(dir)
+        Self::open_locked(path, owner, key_dir)
     }
 
     fn open_locked(
@@ -220,36 +218,40 @@ impl DataDir {
             None => write_identity(path, owner)?,
         }
         let dir = Self { path: path.to_owned(), _lock: lock };
-        if path.join(ERASE_MARKER_FILE).exists() {
+        if path.join(ERASE_MARKER_DIR).exists() {
             check_keys(path, key_dir, true)?;
             dir.erase(key_dir).map_err(io_error(path))?;
         }
         Ok(dir)
     }
 
-    /// Returns `true` if an unfinished restore has written to the stores in `path`.
-    fn is_partly_restored(path: &Path) -> bool {
-        path.join(RESTORE_MARKER_FILE).metadata().is_ok_and(|marker| marker.len() > 0)
-    }
-
     /// Makes the next [`DataDir::open`] delete the node's stores.
     ///
     /// # Errors
-    /// Fails if the marker file cannot be written.
+    /// Fails if the marker cannot be written.
     pub(crate) fn erase_at_next_start(&self) -> Result<(), DataDirError> {
-        let path = self.path.join(ERASE_MARKER_FILE);
-        fs_util::write_atomic(&path, b"", FileMode::Public).map_err(io_error(&path))
+        let path = self.path.join(ERASE_MARKER_DIR);
+        std::fs::create_dir_all(&path).and_then(|()| self.sync_markers()).map_err(io_error(&path))
     }
 
-    /// Empties the stores, and then removes the erase marker.
-    fn erase(&self, key_dir: Option<&Path>) -> io::Result<()> {
-        self.empty_stores(key_dir)?;
-        std::fs::remove_file(self.path.join(ERASE_MARKER_FILE))?;
+    /// Removes the erase marker, if there is one.
+    fn cancel_erasure(&self) -> io::Result<()> {
+        let path = self.path.join(ERASE_MARKER_DIR);
+        if path.exists() {
+            std::fs::remove_dir(path)?;
+            self.sync_markers()?;
+        }
+        Ok(())
+    }
+
+    fn sync_markers(&self) -> io::Result<()> {
+        File::open(self.log_dir())?.sync_all()?;
         File::open(&self.path)?.sync_all()
     }
 
     /// Destroys the keys, and empties the directories of the stores, which may be mount points.
-    fn empty_stores(&self, key_dir: Option<&Path>) -> io::Result<()> {
+    /// Removes the erase marker last, so that an interrupted erasure continues at the next start.
+    fn erase(&self, key_dir: Option<&Path>) -> io::Result<()> {
         let key_dir = resolve_key_dir(&self.path, key_dir);
         Keyring::erase(&key_dir, &self.path).map_err(io::Error::other)?;
         let stores = [self.log_dir(), self.state_dir(), self.snapshots_dir(), self.blobs_dir()];
@@ -257,13 +259,14 @@ impl DataDir {
             for entry in std::fs::read_dir(dir)? {
                 let entry = entry?;
                 match entry.file_type()?.is_dir() {
+                    true if entry.path().ends_with(ERASE_MARKER_DIR) => {}
                     true => std::fs::remove_dir_all(entry.path())?,
                     false => std::fs::remove_file(entry.path())?,
                 }
             }
             File::open(dir)?.sync_all()?;
         }
-        Ok(())
+        self.cancel_erasure()
     }
 
     /// Returns `true` if `path` is already a node's data directory, which means that it contains
@@ -275,13 +278,13 @@ impl DataDir {
     /// Opens and locks an existing data directory. Also returns the node and cluster that own it.
     ///
     /// # Errors
-    /// Fails if the directory is locked, uninitialized, partly restored or inaccessible.
+    /// Fails if the directory is locked, uninitialized, inaccessible or about to be erased.
     pub(crate) fn open_existing(path: &Path) -> Result<(Self, DataDirOwner), DataDirError> {
         let identity = read_identity(path)?;
         let identity = identity.ok_or_else(|| DataDirError::Uninitialized(path.to_owned()))?;
         let lock = acquire_lock(path)?;
-        if Self::is_partly_restored(path) {
-            return Err(DataDirError::RestoreIncomplete(path.to_owned()));
+        if path.join(ERASE_MARKER_DIR).exists() {
+            return Err(DataDirError::MarkedForErasure(path.to_owned()));
         }
         let cluster_id = cluster_id::parse(&identity.cluster_id).unwrap_or_default();
         let owner = DataDirOwner { node: identity.node, cluster_id };
@@ -300,17 +303,15 @@ impl DataDir {
     }
 
     /// Writes the restore marker, which prevents a node from starting until the restore finishes.
-    /// Call it again with `will_write` just before the restore opens the stores.
     ///
     /// # Errors
     /// Fails if the directory already contains data or the marker cannot be written.
-    pub(crate) fn start_restore(&self, will_write: bool) -> Result<(), DataDirError> {
+    pub(crate) fn start_restore(&self) -> Result<(), DataDirError> {
         if self.has_data() {
             return Err(DataDirError::NotEmpty(self.path.clone()));
         }
         let path = self.path.join(RESTORE_MARKER_FILE);
-        let state = if will_write { "writing\n" } else { "" };
-        fs_util::write_atomic(&path, state.as_bytes(), FileMode::Public).map_err(io_error(&path))
+        fs_util::write_atomic(&path, b"", FileMode::Public).map_err(io_error(&path))
     }
 
     /// Marks the restore of a backup as complete, by removing the marker file that prevents the
@@ -320,6 +321,7 @@ impl DataDir {
     /// Fails if the marker cannot be removed. The restore then counts as incomplete.
     pub(crate) fn finish_restore(&self) -> Result<(), DataDirError> {
         let path = self.path.join(RESTORE_MARKER_FILE);
+        self.cancel_erasure().map_err(io_error(&path))?;
         let result = std::fs::remove_file(&path).and_then(|()| File::open(&self.path)?.sync_all());
         result.map_err(io_error(&path))
     }
@@ -527,7 +529,8 @@ mod tests {
     fn incomplete_restore_blocks_open_and_existing_data_blocks_restore() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(dir.path(), OWNER, None).unwrap();
-        data_dir.start_restore(true).unwrap();
+        data_dir.start_restore().unwrap();
+        data_dir.erase_at_next_start().unwrap();
         std::fs::create_dir_all(data_dir.log_dir().join("partial")).unwrap();
         drop(data_dir);
         DataDir::open_existing(dir.path()).unwrap_err();
@@ -538,28 +541,37 @@ mod tests {
             assert!(!DataDir::open_for_restore(dir.path(), OWNER, None).unwrap().has_data());
         }
         let data_dir = DataDir::open_for_restore(dir.path(), OWNER, None).unwrap();
-        data_dir.start_restore(true).unwrap();
+        data_dir.start_restore().unwrap();
+        data_dir.erase_at_next_start().unwrap();
         data_dir.finish_restore().unwrap();
         std::fs::create_dir_all(data_dir.log_dir().join("complete")).unwrap();
         drop(data_dir);
         DataDir::open(dir.path(), OWNER, None).unwrap();
         let data_dir = DataDir::open_for_restore(dir.path(), OWNER, None).unwrap();
-        let error = data_dir.start_restore(true).unwrap_err();
+        let error = data_dir.start_restore().unwrap_err();
         assert!(matches!(error, DataDirError::NotEmpty(_)), "{error}");
     }
 
     #[test]
-    fn data_that_is_put_back_after_a_refused_restore_is_kept() {
-        let dir = tempfile::tempdir().unwrap();
-        let open = || DataDir::open(dir.path(), OWNER, None);
-        open().unwrap().start_restore(false).unwrap();
-        assert!(matches!(open(), Err(DataDirError::RestoreIncomplete(_))));
-        std::fs::create_dir_all(dir.path().join("log/only-copy")).unwrap();
-        let restore = DataDir::open_for_restore(dir.path(), OWNER, None).unwrap();
-        assert!(matches!(restore.start_restore(false), Err(DataDirError::NotEmpty(_))));
-        drop(restore);
-        assert!(open().unwrap().has_data());
-        assert!(!dir.path().join(RESTORE_MARKER_FILE).exists());
+    fn data_that_is_put_back_after_a_failed_restore_is_kept() {
+        for has_written in [false, true] {
+            let dir = tempfile::tempdir().unwrap();
+            let open = || DataDir::open(dir.path(), OWNER, None);
+            let failed = open().unwrap();
+            failed.start_restore().unwrap();
+            if has_written {
+                failed.erase_at_next_start().unwrap();
+                std::fs::remove_dir_all(failed.log_dir()).unwrap();
+            }
+            drop(failed);
+            assert!(matches!(open(), Err(DataDirError::RestoreIncomplete(_))));
+            std::fs::create_dir_all(dir.path().join("log/only-copy")).unwrap();
+            let restore = DataDir::open_for_restore(dir.path(), OWNER, None).unwrap();
+            assert!(matches!(restore.start_restore(), Err(DataDirError::NotEmpty(_))));
+            drop(restore);
+            assert!(open().unwrap().has_data());
+            assert!(!dir.path().join(RESTORE_MARKER_FILE).exists());
+        }
     }
 
     #[test]

@@ -38,12 +38,13 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     }
     // Write the marker first, so that the node cannot start empty if the backup is unreadable.
     let dir = open_data_dir(&config)?;
-    dir.start_restore(false).or_exit(ExitReason::DataDirectory)?;
+    dir.start_restore().or_exit(ExitReason::DataDirectory)?;
     let source = OpenBackup::open(&args.source, args.scratch.as_deref())?;
     let (manifest, store, blobs) = (&source.manifest, &source.snapshots, source.blobs());
     let cluster = serve::cluster_config(&config)?;
     backup::validate_restore(manifest, &cluster).map_err(to_exit_error)?;
-    dir.start_restore(true).or_exit(ExitReason::DataDirectory)?;
+    // The next attempt erases what this attempt writes, unless it finishes.
+    dir.erase_at_next_start().or_exit(ExitReason::DataDirectory)?;
     let stores = serve::open_stores(&config.storage, &config.test_hooks, &dir, false)?;
     let template = "{spinner} {bar:30} {pos} of {len} groups {msg}";
     let bar = console::progress_bar(template, manifest.groups.len() as u64);
