@@ -575,6 +575,18 @@ mod tests {
     }
 
     #[test]
+    fn erase_marker_does_not_apply_to_the_data_of_another_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        DataDir::open(dir.path(), OWNER, None).unwrap().erase_at_next_start().unwrap();
+        let other = DataDirOwner { cluster_id: [0xee; 16], ..OWNER };
+        write_identity(dir.path(), other).unwrap();
+        let only_copy = dir.path().join("log/only-copy");
+        std::fs::create_dir(&only_copy).unwrap();
+        DataDir::open(dir.path(), other, None).unwrap();
+        assert!(only_copy.exists());
+    }
+
+    #[test]
     fn requested_erasure_deletes_only_the_stores_and_only_once() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(dir.path(), OWNER, None).unwrap();
