@@ -53,7 +53,8 @@ pub(super) struct CreateArgs {
     pub(crate) into: Option<PathBuf>,
     /// Number of backups to keep in the location given by --into; older backups of the same
     /// cluster are deleted
-    #[arg(long, value_name = "COUNT", requires = "into", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(long, value_name = "COUNT", requires = "into", conflicts_with = "to")]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) keep: Option<u16>,
     /// Succeed without a backup if another region owns the cluster-wide values
     ///
