@@ -25,9 +25,6 @@ pub(crate) const LOCK_FILE: &str = "lock";
 const KEYS_DIR: &str = "keys";
 /// The name of a file that exists from the start of a restore until the restore succeeds.
 const RESTORE_MARKER_FILE: &str = "restoring";
-/// A directory that marks the stores as obsolete or partly restored, so that the next start erases
-/// them. It is inside the log, so that it does not apply to other data that an operator puts back.
-const ERASE_MARKER_DIR: &str = "log/erasing";
 /// The name of a file with which the operator allows an initial member to create a cluster. It is
 /// in the data directory, so that it is missing if the path is wrong or the volume is not mounted.
 const NEW_CLUSTER_FILE: &str = "new-cluster";
@@ -163,6 +160,10 @@ struct FormatHeader {
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
+    /// A directory that marks the stores as obsolete or partly restored, so that the next start
+    /// erases them. It is inside the log and names the cluster, so that it does not apply to other
+    /// data that an operator puts back.
+    erase_marker: PathBuf,
     /// The open lock file. The data directory stays locked until this file is dropped.
     _lock: File,
 }
@@ -207,6 +208,11 @@ impl DataDir {
         Self::open_locked(path, owner, key_dir)
     }
 
+    fn new(path: &Path, owner: DataDirOwner, lock: File) -> Self {
+        let erase_marker = path.join(format!("log/erasing-{}", hex::encode(owner.cluster_id)));
+        Self { path: path.to_owned(), erase_marker, _lock: lock }
+    }
+
     fn open_locked(
         path: &Path,
         owner: DataDirOwner,
@@ -217,9 +223,10 @@ impl DataDir {
             Some(identity) => check_owner(path, &identity, owner)?,
             None => write_identity(path, owner)?,
         }
-        let dir = Self { path: path.to_owned(), _lock: lock };
-        if path.join(ERASE_MARKER_DIR).exists() {
+        let dir = Self::new(path, owner, lock);
+        if dir.erase_marker.exists() {
             check_keys(path, key_dir, true)?;
+            tracing::warn!(dir = %path.display(), "erasing obsolete or partly restored data");
             dir.erase(key_dir).map_err(io_error(path))?;
         }
         Ok(dir)
@@ -230,15 +237,14 @@ impl DataDir {
     /// # Errors
     /// Fails if the marker cannot be written.
     pub(crate) fn erase_at_next_start(&self) -> Result<(), DataDirError> {
-        let path = self.path.join(ERASE_MARKER_DIR);
-        std::fs::create_dir_all(&path).and_then(|()| self.sync_markers()).map_err(io_error(&path))
+        let path = &self.erase_marker;
+        std::fs::create_dir_all(path).and_then(|()| self.sync_markers()).map_err(io_error(path))
     }
 
     /// Removes the erase marker, if there is one.
     fn cancel_erasure(&self) -> io::Result<()> {
-        let path = self.path.join(ERASE_MARKER_DIR);
-        if path.exists() {
-            std::fs::remove_dir(path)?;
+        if self.erase_marker.exists() {
+            std::fs::remove_dir(&self.erase_marker)?;
             self.sync_markers()?;
         }
         Ok(())
@@ -259,7 +265,7 @@ impl DataDir {
             for entry in std::fs::read_dir(dir)? {
                 let entry = entry?;
                 match entry.file_type()?.is_dir() {
-                    true if entry.path().ends_with(ERASE_MARKER_DIR) => {}
+                    true if entry.path() == self.erase_marker => {}
                     true => std::fs::remove_dir_all(entry.path())?,
                     false => std::fs::remove_file(entry.path())?,
                 }
@@ -283,12 +289,13 @@ impl DataDir {
         let identity = read_identity(path)?;
         let identity = identity.ok_or_else(|| DataDirError::Uninitialized(path.to_owned()))?;
         let lock = acquire_lock(path)?;
-        if path.join(ERASE_MARKER_DIR).exists() {
-            return Err(DataDirError::MarkedForErasure(path.to_owned()));
-        }
         let cluster_id = cluster_id::parse(&identity.cluster_id).unwrap_or_default();
         let owner = DataDirOwner { node: identity.node, cluster_id };
-        Ok((Self { path: path.to_owned(), _lock: lock }, owner))
+        let dir = Self::new(path, owner, lock);
+        if dir.erase_marker.exists() {
+            return Err(DataDirError::MarkedForErasure(path.to_owned()));
+        }
+        Ok((dir, owner))
     }
 
     /// Returns `true` unless the directories of all stores are missing or empty.
