@@ -229,3 +229,37 @@ fn device_sends_although_its_reading_has_paused() {
     bob.send(&group, "hello");
     assert_eq!(carol.texts(), ["hello"]);
 }
+
+#[test]
+fn full_quota_does_not_stop_the_reading_of_any_group() {
+    for needs_packages in [false, true] {
+        let (relay, first, [mut alice, mut bob, _]) = group_of(["alice", "bob", "carol"]);
+        let groups = [first, alice.create(&["bob"])];
+        settle(&mut [&mut alice, &mut bob]);
+        for group in &groups {
+            bob.send(group, "hello");
+        }
+        relay.lock().is_full = true;
+        for group in &groups {
+            alice.try_send(group, "queued").unwrap_err();
+        }
+        if needs_packages {
+            relay.lock().data.packages.get_mut("alice").unwrap().0.clear();
+        }
+        assert!(run(alice.groups.sync()).unwrap_err().is_retryable());
+        alice.take_events().unwrap();
+        assert_eq!(alice.messages().iter().filter(|(_, text)| text == "hello").count(), 2);
+    }
+}
+
+#[test]
+fn removal_succeeds_and_message_stays_queued_while_the_quota_is_full() {
+    let (relay, group, [mut alice, mut bob, mut carol]) = group_of(["alice", "bob", "carol"]);
+    relay.lock().is_full = true;
+    alice.try_send(&group, "queued").unwrap_err();
+    alice.remove(&group, "carol");
+    relay.lock().is_full = false;
+    run(alice.groups.sync()).unwrap();
+    assert_eq!(bob.texts(), ["queued"]);
+    assert!(carol.texts().is_empty());
+}

@@ -54,6 +54,8 @@ pub(super) struct Relay {
     pub(super) acknowledgments: usize,
     /// The requests of a group that fail with the status 503, by the last segment of their path.
     pub(super) unavailable: Option<&'static str>,
+    /// Whether the network's quota is full, so that key packages, commits and messages fail.
+    pub(super) is_full: bool,
     /// Whether the relay serves devices that it should refuse.
     pub(super) is_lenient: bool,
     /// Whether the relay discards the removals that users upload.
@@ -144,6 +146,10 @@ impl Relay {
         let body = request.body.clone().unwrap_or_default();
         if self.record_of(caller).is_some_and(DeviceRecord::is_removal) && !self.is_lenient {
             return refuse(403, "device_removed");
+        }
+        let is_stored = matches!(path[..], ["key-packages"] | [.., "commits" | "messages"]);
+        if self.is_full && is_stored && request.body.is_some() {
+            return refuse(507, "network_quota_exceeded");
         }
         let response = match (request.method, &path[..]) {
             (_, ["key-packages"]) => self.publish(caller, &body),
