@@ -13,8 +13,8 @@ use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use heliograph_client::{ClientError, MailboxCursor, ReceivedMessage, RelayDevice};
 use heliograph_cluster_api::model::MessageId;
 use heliograph_mls::{
-    Backup, Bytes, DeviceInfo, Digest, Download, Error, Event, GroupInfo, Groups, HostError, Key,
-    Notice, OpenOptions, SharedFile, Upload,
+    Backup, Bytes, DeviceInfo, Digest, Download, Error, Event, GroupInfo, Groups, Key, Notice,
+    OpenOptions, SharedFile, Upload,
 };
 use heliograph_mosa_wire::messages::Notice as WireNotice;
 use tokio::{
@@ -393,8 +393,8 @@ impl GroupClient {
             };
             match handled {
                 // The relay or the store is unavailable, so the other notices would fail too.
-                // A rate limit may apply to only one group.
-                Err(error @ Error::Host(HostError { status: None | Some(500..), .. })) => {
+                // A rate limit or a quota may apply to only one group.
+                Err(error) if !error.is_refusal() => {
                     result = Err(error);
                     break;
                 }

@@ -141,8 +141,14 @@ impl Error {
     }
 
     /// Returns `true` unless the relay or the store may be unavailable.
-    pub(crate) fn is_refusal(&self) -> bool {
-        !matches!(self, Self::Host(error) if !error.is_rejection() && error.status != Some(429))
+    pub fn is_refusal(&self) -> bool {
+        !matches!(self, Self::Host(error)
+            if !error.is_rejection() && !matches!(error.status, Some(429 | 507)))
+    }
+
+    /// Returns `true` if the relay has no room for more data. Reading and removing still work.
+    pub fn is_full(&self) -> bool {
+        matches!(self, Self::Host(HostError { status: Some(507), .. }))
     }
 
     /// Returns `true` if the same call may succeed later.

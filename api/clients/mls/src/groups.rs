@@ -205,8 +205,7 @@ impl<H: Host> Groups<H> {
         // Even without a connection, the devices that are known already are removed.
         let refreshed = device.refresh_own_user(&mut self.host).await;
         let records = device.directory.records(&secrets.user());
-        let records =
-            records.filter(|record| record.id() == device_id && *record != device.addition());
+        let records = records.filter(|it| it.id() == device_id && *it != device.addition());
         let mut removals = Vec::new();
         for record in records.cloned().collect::<Vec<_>>() {
             let removal = record.removal(&secrets.signing)?;
@@ -246,7 +245,10 @@ impl<H: Host> Groups<H> {
         // This comes first, so that a relay cannot keep old keys alive by not responding.
         device.expire_packages(self.host.now_ms());
         device.save(&mut self.host).await?;
-        device.publish(&mut self.host).await?;
+        let published = match device.publish(&mut self.host).await {
+            Err(error) if !error.is_full() => return Err(error),
+            other => other,
+        };
         let result = self.read_all().await;
         if result.as_ref().is_err_and(|error| !error.is_refusal()) {
             return result;
@@ -256,7 +258,7 @@ impl<H: Host> Groups<H> {
         device.directory.retain(listed.map(|listed| listed.user).chain([device.user()]).collect());
         device.save(&mut self.host).await?;
         self.acknowledge_logs(Volume::default()).await;
-        result.and(self.upload_backup().await)
+        published.and(result).and(self.upload_backup().await)
     }
 
     /// Handles a notice. Acknowledge the notice unless this fails with a retryable error.
@@ -281,7 +283,7 @@ impl<H: Host> Groups<H> {
         for group in self.groups.values_mut() {
             if is_idle && group.is_paused && !group.should_pause() {
                 match Worker::new(&mut self.host, device, group, Goal::Read).run().await {
-                    Err(error) if error.is_retryable() => return Err(error),
+                    Err(error) if error.is_retryable() && !error.is_full() => return Err(error),
                     // The operations of the app report what else is wrong with the group.
                     _ => {}
                 }

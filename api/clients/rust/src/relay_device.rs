@@ -96,7 +96,7 @@ impl RelayDevice {
     /// `range` holds the first and the last byte to download.
     ///
     /// # Errors
-    /// Returns the first non-retryable error, or the last error if the timeout passes.
+    /// Returns the first non-retryable or network quota error, or the last error at the timeout.
     pub async fn request(
         &self,
         method: &Method,
@@ -117,10 +117,14 @@ impl RelayDevice {
                 let range = range.expect("a numeric range is a valid header value");
                 request.headers_mut().insert(header::RANGE, range);
             }
-            client.execute(request, client.timeout + time).await
+            match client.execute(request, client.timeout + time).await {
+                // Retries would delay the caller's next requests, which may need no storage.
+                Err(error) if error.code() == "network_quota_exceeded" => Ok(Err(error)),
+                other => other.map(Ok),
+            }
         };
         // A transfer may be slow, but an unreachable relay must not be retried for that long.
-        self.call(time.min(self.timeout * 3), send).await
+        self.call(time.min(self.timeout * 3), send).await?
     }
 
     /// Sends a request that may take `extra_time` longer than usual.

@@ -89,7 +89,12 @@ impl<'a, H: Host> Worker<'a, H> {
 
     /// Works until the goal is reached, or until this device is no longer a member.
     pub(crate) async fn run(mut self) -> Result<(), Error> {
-        let result = self.take_steps().await;
+        let is_change = self.goal.needs_records() && !self.must_commit;
+        let result = match self.take_steps().await {
+            // The roster has the change. Unsent messages wait for the next sync.
+            Err(error) if error.is_full() && is_change && !self.goal.needs_records() => Ok(()),
+            other => other,
+        };
         if self.group.status.is_none() && self.group.chain.accepted_until > 0 {
             // The founding has succeeded, even if the read after it has failed.
             self.group.update_status(self.device);

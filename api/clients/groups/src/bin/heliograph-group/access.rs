@@ -110,15 +110,17 @@ impl Access {
             if entries.is_empty() {
                 return Ok(());
             }
-            groups.handle_notices(&entries).await?;
-            cursor.advance(&entries).map_err(host_error)?;
+            match groups.handle_notices(&entries).await {
+                Err(error) if !error.is_full() => return Err(error),
+                _ => cursor.advance(&entries).map_err(host_error)?,
+            }
         }
     }
 
-    /// Syncs. A permanent fault of one group is only a warning, so that the user can repair it.
+    /// Syncs. A full quota or a group's permanent fault is a warning, so the user can repair it.
     pub(super) async fn sync(&self, groups: &GroupClient) -> Result<(), Error> {
         match groups.sync().await {
-            Err(error) if error.is_retryable() => return Err(error),
+            Err(error) if error.is_retryable() && !error.is_full() => return Err(error),
             Err(error) => print_stderr(format_args!("warning: {}", Failure::from(error))),
             Ok(()) => {}
         }
