@@ -224,8 +224,8 @@ fn messages(calls: &mut Calls) {
     }));
     let redirect = LeaderError::NotLeader { leader: Some((NodeId(1), 2)) };
     calls.add(Routed(ROUTE, Enqueue { receipt, ..enqueue() }), Err(redirect));
-    let receive = Receive { mailbox, limit: 1, wait_ms: 2, after: None };
-    calls.routed(receive.clone(), vec![message()]);
+    let receive = Receive { mailbox, limit: 1, wait_ms: 2, after: None, is_reserved: true };
+    calls.routed(receive.clone(), Some(vec![message()]));
     calls.add(Routed(ROUTE, receive), Err(LeaderError::NotReady));
     let items = vec![AckItem::Id(MessageId::new("m").unwrap()), AckItem::Seq(Priority::High, 2)];
     calls.routed(Acknowledge { mailbox, key_id: Some(3), items }, 2);

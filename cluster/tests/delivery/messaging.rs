@@ -339,7 +339,7 @@ fn sim_long_poll_returns_on_message_or_timeout() {
 }
 
 #[test]
-fn sim_long_poll_loads_large_content_only_within_its_memory_budget() {
+fn sim_page_is_read_only_within_the_memory_budget() {
     simulate(1, |seed| async move {
         let cluster = Cluster::start(seed).await;
         let bob = Device::register(&cluster, 0, "bob").await;

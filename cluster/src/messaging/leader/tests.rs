@@ -69,9 +69,9 @@ mod rest {
         limit: u32,
         wait_ms: u32,
     ) -> Vec<String> {
-        let request = Receive { mailbox, limit, wait_ms, after: None };
+        let request = Receive { mailbox, limit, wait_ms, after: None, is_reserved: true };
         let call = Call { from: LOCAL, deadline: Instant::now() + Duration::from_secs(60) };
-        let messages = request.handle(leader, call).await.unwrap();
+        let messages = request.handle(leader, call).await.unwrap().unwrap();
         messages.iter().map(|message| message.message_id.as_str().to_owned()).collect()
     }
 
@@ -99,13 +99,18 @@ mod rest {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn long_poll_leaves_a_page_to_a_normal_read() {
-        let (fixture, started) = (Fixture::new().await, Instant::now());
-        fixture.send().await;
-        fixture.send().await;
-        assert_eq!(receive(&fixture.leader, fixture.mailbox, 9, 9_000).await, [""; 0]);
-        assert!(started.elapsed() < Duration::from_secs(1));
-        assert_eq!(receive(&fixture.leader, fixture.mailbox, 9, 0).await, ["m0", "m1"]);
+    async fn read_without_a_reservation_returns_only_one_message() {
+        let fixture = Fixture::new().await;
+        let (mailbox, is_reserved) = (fixture.mailbox, false);
+        for expected in [Some(1), None] {
+            fixture.send().await;
+            for wait_ms in [0, 9_000] {
+                let request = Receive { mailbox, limit: 9, wait_ms, after: None, is_reserved };
+                let response = fixture.call(request).await.unwrap();
+                assert_eq!(response.map(|messages| messages.len()), expected);
+            }
+        }
+        assert_eq!(receive(&fixture.leader, mailbox, 9, 0).await, ["m0", "m1"]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -114,14 +119,20 @@ mod rest {
         fixture.leader.polls.lock().insert(LOCAL, Arc::new(Semaphore::new(1)));
         let poll = |from, wait_ms| {
             let call = Call { from, deadline: Instant::now() + Duration::from_secs(60) };
-            let request = Receive { mailbox: fixture.mailbox, limit: 9, wait_ms, after: None };
+            let request = Receive {
+                mailbox: fixture.mailbox,
+                limit: 9,
+                wait_ms,
+                after: None,
+                is_reserved: true,
+            };
             request.handle(&fixture.leader, call)
         };
         let (first, second, immediate, other_node) =
             tokio::join!(poll(LOCAL, 500), poll(LOCAL, 500), poll(LOCAL, 0), poll(NodeId(2), 500));
         assert_eq!(second, Err(LeaderError::Overloaded));
         for response in [first, immediate, other_node, poll(LOCAL, 500).await] {
-            assert_eq!(response, Ok(Vec::new()));
+            assert_eq!(response, Ok(Some(Vec::new())));
         }
     }
 
@@ -586,7 +597,8 @@ async fn actor_failure_makes_sessions_resubscribe() {
         fixture.send().await;
     }
     fixture.shard.is_readable.store(false, Ordering::Relaxed);
-    let receive = Receive { mailbox: fixture.mailbox, limit: 1, wait_ms: 0, after: None };
+    let receive =
+        Receive { mailbox: fixture.mailbox, limit: 1, wait_ms: 0, after: None, is_reserved: true };
     assert_eq!(fixture.call(receive.clone()).await, Err(LeaderError::NotReady));
     fixture.shard.is_readable.store(true, Ordering::Relaxed);
     fixture.subscribe(1, KEY_ID).await;
@@ -801,9 +813,10 @@ async fn mailbox_without_subscribers_is_evicted() {
     tokio::time::sleep(Duration::from_secs(60)).await;
     assert!(fixture.leader.mailboxes.registry.get(&fixture.mailbox).is_none());
     fixture.send().await;
-    let receive = Receive { mailbox: fixture.mailbox, limit: 9, wait_ms: 0, after: None };
+    let receive =
+        Receive { mailbox: fixture.mailbox, limit: 9, wait_ms: 0, after: None, is_reserved: true };
     let response = fixture.call(receive).await;
-    assert!(matches!(response, Ok(messages) if messages.len() == 1));
+    assert!(matches!(response, Ok(Some(messages)) if messages.len() == 1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -34,32 +34,33 @@ pub(crate) const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(10);
 pub(crate) const MAX_ACK_ITEMS: usize = 1000;
 
 /// Maximum total size of the messages in one read response: half of the transport's frame limit.
-const MAX_RECEIVE_BYTES: usize = 2 * 1024 * 1024;
+pub(crate) const MAX_RECEIVE_BYTES: usize = 2 * 1024 * 1024;
 
-/// Maximum size of the response to a long poll. Thousands of polls can end at once, so each must fit
-/// in the memory that is set aside for its connection.
-const MAX_LONG_POLL_BYTES: usize = 16 * 1024;
+/// Maximum size of a response for which the caller has reserved no memory. All connections can read
+/// at once, so each response must fit in the memory that is set aside for its connection.
+const MAX_UNRESERVED_BYTES: usize = 16 * 1024;
 
 /// Maximum number of messages that a frontend can read in one request.
 const MAX_RECEIVE_MESSAGES: usize = 1000;
 
-/// Reads pending messages.
+/// Reads pending messages. The response is `None` if they need a reservation.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Receive {
     pub(crate) mailbox: MailboxKey,
     /// Maximum number of messages to return.
     pub(crate) limit: u32,
-    /// Maximum time in milliseconds to wait for a message if none is pending. A request that waits
-    /// returns only one small message. If more is pending, it returns early without messages, and
-    /// the caller repeats it without waiting, so that the read counts as work in progress.
+    /// Maximum time in milliseconds to wait for a message if none is pending.
     pub(crate) wait_ms: u32,
     /// If set, only messages after this position are returned.
     pub(crate) after: Option<MessagePosition>,
+    /// Whether the caller has reserved [`MAX_RECEIVE_BYTES`] of memory. Without a reservation, the
+    /// response can hold only one small message.
+    pub(crate) is_reserved: bool,
 }
 
 impl ShardRequest for Receive {
     const NAME: &str = "Receive";
-    type Response = Vec<Arc<Message>>;
+    type Response = Option<Vec<Arc<Message>>>;
 
     fn target(&self) -> Target {
         Target::Slot(self.mailbox.slot())
@@ -77,16 +78,16 @@ impl ShardRequest for Receive {
             let _permit = permits.try_acquire().map_err(|_| LeaderError::Overloaded)?;
             let wait_deadline = call.deadline.min(Instant::now() + wait.min(MAX_RECEIVE_WAIT));
             match timeout_at(wait_deadline, self.fetch(leader, FetchMode::LongPoll)).await {
-                Ok(Ok(Some(messages))) => return Ok(messages),
+                Ok(Ok(Some(messages))) => return Ok(self.response(messages)),
                 Ok(Err(error)) => return Err(error),
-                Err(_) => return Ok(Vec::new()),
+                Err(_) => return Ok(Some(Vec::new())),
                 // The mailbox has too many long polls to accept another. Instead, sleep for the
                 // requested wait time and then read the mailbox once.
                 Ok(Ok(None)) => sleep_until(wait_deadline).await,
             }
         }
         match timeout_at(call.deadline, self.fetch(leader, FetchMode::Immediate)).await {
-            Ok(fetched) => Ok(fetched?.unwrap_or_default()),
+            Ok(fetched) => Ok(self.response(fetched?.unwrap_or_default())),
             Err(_) => Err(LeaderError::NotReady),
         }
     }
@@ -100,15 +101,24 @@ impl ShardRequest for Receive {
     }
 
     fn response_work(messages: &Self::Response) -> Work {
-        Work { calls: 0, rows: messages.len(), bytes: Self::response_bytes(messages) }
+        let rows = messages.as_ref().map_or(0, Vec::len);
+        Work { calls: 0, rows, bytes: Self::response_bytes(messages) }
     }
 
     fn response_bytes(messages: &Self::Response) -> usize {
-        messages.iter().map(|message| message.content.len() + MESSAGE_FIELDS_BYTES).sum()
+        messages.iter().flatten().map(|message| message.content.len() + MESSAGE_FIELDS_BYTES).sum()
     }
 }
 
 impl Receive {
+    /// Returns `messages`, unless the caller must first reserve memory for them.
+    fn response(&self, messages: Vec<Arc<Message>>) -> Option<Vec<Arc<Message>>> {
+        let is_small =
+            |it: &Arc<Message>| it.blob.is_none() && it.content.len() <= MAX_UNRESERVED_BYTES;
+        (self.is_reserved || messages.len() < 2 && messages.iter().all(is_small))
+            .then_some(messages)
+    }
+
     /// Reads messages through the mailbox actor. Returns `None` if the mailbox already has too many
     /// long polls.
     async fn fetch(
@@ -117,7 +127,7 @@ impl Receive {
         mode: FetchMode,
     ) -> LeaderResult<Option<Vec<Arc<Message>>>> {
         let (reply, reply_rx) = oneshot::channel();
-        let max_messages = if self.wait_ms == 0 { MAX_RECEIVE_MESSAGES } else { 2 };
+        let max_messages = if self.is_reserved { MAX_RECEIVE_MESSAGES } else { 2 };
         let limit = (self.limit as usize).clamp(1, max_messages);
         let (max_bytes, after) = (MAX_RECEIVE_BYTES, self.after);
         let request = PendingFetch { limit, max_bytes, after, mode, reply };
@@ -125,9 +135,7 @@ impl Receive {
         let messages = reply_rx.await.map_err(|_| LeaderError::NotReady)?;
         let fetched = messages.as_deref().unwrap_or_default();
         metrics::record_read_rows(fetched.iter().map(|message| message.content.len()));
-        let fits =
-            |page: &Vec<_>| page.len() < 2 && Self::response_bytes(page) <= MAX_LONG_POLL_BYTES;
-        Ok(messages.map(|page| if self.wait_ms == 0 || fits(&page) { page } else { Vec::new() }))
+        Ok(messages)
     }
 }
 

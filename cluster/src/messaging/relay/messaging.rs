@@ -5,7 +5,8 @@ use std::{sync::Arc, time::Duration};
 use heliograph_cluster_api::{
     Accepted, AckItem, CloseReason, DeliveryWindow, EphemeralFrame, EphemeralOutcome, FetchOptions,
     MessageRef, MessageStatus, Messaging, NewMessage, Principal, Push, PushSink, QuotaCheck,
-    RelayError, Session, SignalKind, WakeReason, WakeUp, work::Memory,
+    RelayError, Session, SignalKind, WakeReason, WakeUp,
+    work::{Memory, Reserved},
 };
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
@@ -17,7 +18,7 @@ use crate::{
         mailbox::fingerprint,
         messages::{
             enqueue::device_origin,
-            receive::{Acknowledge, MAX_ACK_ITEMS, MAX_RECEIVE_WAIT, Receive},
+            receive::{Acknowledge, MAX_ACK_ITEMS, MAX_RECEIVE_BYTES, MAX_RECEIVE_WAIT, Receive},
             status::GetMessageStatus,
         },
         sessions::handle::{RejectedSession, SessionHandle},
@@ -83,22 +84,29 @@ impl Messaging for ClusterRelay {
         Box::pin(async move {
             let mailbox = self.router.mailbox(&device)?;
             let wait_deadline = Instant::now() + fetch.wait.min(MAX_LONG_POLL_WAIT);
-            let (mut can_long_poll, mut is_ready) = (true, false);
+            let mut can_long_poll = true;
+            let mut reservation: Option<Reserved> = None;
             let mut after = fetch.after;
             loop {
                 let remaining = wait_deadline.saturating_duration_since(Instant::now());
-                let waits = !std::mem::take(&mut is_ready) && can_long_poll;
+                let memory = reservation.take();
+                let waits = memory.is_none() && can_long_poll;
                 let wait = if waits { remaining.min(MAX_RECEIVE_WAIT) } else { Duration::ZERO };
-                let timeout = Instant::now() + wait;
                 let request = Receive {
                     mailbox,
                     limit: u32::try_from(fetch.limit).unwrap_or(u32::MAX),
                     // Round up, so that a wait of less than 1 ms does not become 0.
                     wait_ms: u32::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u32::MAX),
                     after,
+                    is_reserved: memory.is_some(),
                 };
                 match self.router.call(&request, deadline).await {
-                    Ok(messages) if !messages.is_empty() => {
+                    Ok(None) => {
+                        let memory = Memory::current().reserve(MAX_RECEIVE_BYTES);
+                        reservation = Some(memory.ok_or(RelayError::Overloaded)?);
+                        continue;
+                    }
+                    Ok(Some(messages)) if !messages.is_empty() => {
                         after = messages.last().map(|last| last.position());
                         let messages = self.load_contents(&mailbox, messages, deadline).await?;
                         if !messages.is_empty() {
@@ -108,8 +116,6 @@ impl Messaging for ClusterRelay {
                         // All of these messages were removed from the mailbox while their content
                         // was being loaded. Continue with the messages after them.
                     }
-                    // The pending messages are too large for the response to a long poll.
-                    Ok(_) if Instant::now() < timeout => is_ready = true,
                     Ok(_) if Instant::now() >= wait_deadline => return Ok(Vec::new()),
                     Ok(_) => {}
                     // This node has reached its limit on concurrent long polls. Poll periodically
@@ -254,8 +260,6 @@ impl ClusterRelay {
         messages: Vec<Arc<Message>>,
         deadline: Instant,
     ) -> Result<Vec<Message>, RelayError> {
-        let bytes = messages.iter().flat_map(|it| &it.blob).map(|blob| blob.bytes as usize).sum();
-        let _memory = Memory::current().reserve(bytes).ok_or(RelayError::Overloaded)?;
         let mut loaded = Vec::with_capacity(messages.len());
         for message in messages {
             if message.blob.is_none() {
