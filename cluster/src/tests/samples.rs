@@ -224,7 +224,7 @@ fn messages(calls: &mut Calls) {
     }));
     let redirect = LeaderError::NotLeader { leader: Some((NodeId(1), 2)) };
     calls.add(Routed(ROUTE, Enqueue { receipt, ..enqueue() }), Err(redirect));
-    let receive = Receive { mailbox, limit: 1, wait_ms: 2, after: None, is_reserved: true };
+    let receive = Receive { mailbox, limit: 1, wait_ms: 2, after: None, max_bytes: 3 };
     calls.routed(receive.clone(), Some(vec![message()]));
     calls.add(Routed(ROUTE, receive), Err(LeaderError::NotReady));
     let items = vec![AckItem::Id(MessageId::new("m").unwrap()), AckItem::Seq(Priority::High, 2)];

@@ -69,7 +69,7 @@ mod rest {
         limit: u32,
         wait_ms: u32,
     ) -> Vec<String> {
-        let request = Receive { mailbox, limit, wait_ms, after: None, is_reserved: true };
+        let request = Receive { mailbox, limit, wait_ms, after: None, max_bytes: 1 << 20 };
         let call = Call { from: LOCAL, deadline: Instant::now() + Duration::from_secs(60) };
         let messages = request.handle(leader, call).await.unwrap().unwrap();
         messages.iter().map(|message| message.message_id.as_str().to_owned()).collect()
@@ -99,18 +99,18 @@ mod rest {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn read_without_a_reservation_returns_only_one_message() {
+    async fn read_asks_for_more_memory_instead_of_returning_a_cut_page() {
         let fixture = Fixture::new().await;
-        let (mailbox, is_reserved) = (fixture.mailbox, false);
-        for expected in [Some(1), None] {
-            fixture.send().await;
+        fixture.send().await;
+        fixture.send().await;
+        for (limit, max_bytes, expected) in [(9, 32, None), (1, 32, Some(1)), (9, 1000, Some(2))] {
             for wait_ms in [0, 9_000] {
-                let request = Receive { mailbox, limit: 9, wait_ms, after: None, is_reserved };
+                let request =
+                    Receive { mailbox: fixture.mailbox, limit, wait_ms, after: None, max_bytes };
                 let response = fixture.call(request).await.unwrap();
-                assert_eq!(response.map(|messages| messages.len()), expected);
+                assert_eq!(response.map(|page| page.len()), expected);
             }
         }
-        assert_eq!(receive(&fixture.leader, mailbox, 9, 0).await, ["m0", "m1"]);
     }
 
     #[tokio::test(start_paused = true)]
@@ -124,7 +124,7 @@ mod rest {
                 limit: 9,
                 wait_ms,
                 after: None,
-                is_reserved: true,
+                max_bytes: 1 << 20,
             };
             request.handle(&fixture.leader, call)
         };
@@ -598,7 +598,7 @@ async fn actor_failure_makes_sessions_resubscribe() {
     }
     fixture.shard.is_readable.store(false, Ordering::Relaxed);
     let receive =
-        Receive { mailbox: fixture.mailbox, limit: 1, wait_ms: 0, after: None, is_reserved: true };
+        Receive { mailbox: fixture.mailbox, limit: 1, wait_ms: 0, after: None, max_bytes: 1 << 20 };
     assert_eq!(fixture.call(receive.clone()).await, Err(LeaderError::NotReady));
     fixture.shard.is_readable.store(true, Ordering::Relaxed);
     fixture.subscribe(1, KEY_ID).await;
@@ -814,7 +814,7 @@ async fn mailbox_without_subscribers_is_evicted() {
     assert!(fixture.leader.mailboxes.registry.get(&fixture.mailbox).is_none());
     fixture.send().await;
     let receive =
-        Receive { mailbox: fixture.mailbox, limit: 9, wait_ms: 0, after: None, is_reserved: true };
+        Receive { mailbox: fixture.mailbox, limit: 9, wait_ms: 0, after: None, max_bytes: 1 << 20 };
     let response = fixture.call(receive).await;
     assert!(matches!(response, Ok(Some(messages)) if messages.len() == 1));
 }

@@ -33,17 +33,16 @@ pub(crate) const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(10);
 /// Maximum number of messages in one acknowledgement request.
 pub(crate) const MAX_ACK_ITEMS: usize = 1000;
 
-/// Maximum total size of the messages in one read response: half of the transport's frame limit.
-pub(crate) const MAX_RECEIVE_BYTES: usize = 2 * 1024 * 1024;
-
-/// Maximum size of a response for which the caller has reserved no memory. All connections can read
-/// at once, so each response must fit in the memory that is set aside for its connection.
-const MAX_UNRESERVED_BYTES: usize = 16 * 1024;
+/// Maximum total size of the messages in one read response. It holds the largest message, and a full
+/// memory budget can still make room for it.
+const MAX_RECEIVE_BYTES: usize = 1024 * 1024;
 
 /// Maximum number of messages that a frontend can read in one request.
 const MAX_RECEIVE_MESSAGES: usize = 1000;
 
-/// Reads pending messages. The response is `None` if they need a reservation.
+type Page = Vec<Arc<Message>>;
+
+/// Reads pending messages. The response is `None` if they need more than `max_bytes`.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Receive {
     pub(crate) mailbox: MailboxKey,
@@ -53,14 +52,13 @@ pub(crate) struct Receive {
     pub(crate) wait_ms: u32,
     /// If set, only messages after this position are returned.
     pub(crate) after: Option<MessagePosition>,
-    /// Whether the caller has reserved [`MAX_RECEIVE_BYTES`] of memory. Without a reservation, the
-    /// response can hold only one small message.
-    pub(crate) is_reserved: bool,
+    /// The memory that the caller has for the messages and their blobs, in bytes.
+    pub(crate) max_bytes: usize,
 }
 
 impl ShardRequest for Receive {
     const NAME: &str = "Receive";
-    type Response = Option<Vec<Arc<Message>>>;
+    type Response = Option<Page>;
 
     fn target(&self) -> Target {
         Target::Slot(self.mailbox.slot())
@@ -78,7 +76,7 @@ impl ShardRequest for Receive {
             let _permit = permits.try_acquire().map_err(|_| LeaderError::Overloaded)?;
             let wait_deadline = call.deadline.min(Instant::now() + wait.min(MAX_RECEIVE_WAIT));
             match timeout_at(wait_deadline, self.fetch(leader, FetchMode::LongPoll)).await {
-                Ok(Ok(Some(messages))) => return Ok(self.response(messages)),
+                Ok(Ok(Some(page))) => return self.complete(leader, page).await,
                 Ok(Err(error)) => return Err(error),
                 Err(_) => return Ok(Some(Vec::new())),
                 // The mailbox has too many long polls to accept another. Instead, sleep for the
@@ -87,7 +85,7 @@ impl ShardRequest for Receive {
             }
         }
         match timeout_at(call.deadline, self.fetch(leader, FetchMode::Immediate)).await {
-            Ok(fetched) => Ok(self.response(fetched?.unwrap_or_default())),
+            Ok(fetched) => self.complete(leader, fetched?.unwrap_or_default()).await,
             Err(_) => Err(LeaderError::NotReady),
         }
     }
@@ -111,25 +109,25 @@ impl ShardRequest for Receive {
 }
 
 impl Receive {
-    /// Returns `messages`, unless the caller must first reserve memory for them.
-    fn response(&self, messages: Vec<Arc<Message>>) -> Option<Vec<Arc<Message>>> {
-        let is_small =
-            |it: &Arc<Message>| it.blob.is_none() && it.content.len() <= MAX_UNRESERVED_BYTES;
-        (self.is_reserved || messages.len() < 2 && messages.iter().all(is_small))
-            .then_some(messages)
+    /// Returns `page`, unless a caller with more memory would get a larger or complete page.
+    async fn complete(&self, leader: &Leader, page: Page) -> LeaderResult<Option<Page>> {
+        let Some(last) = page.last().filter(|_| self.max_bytes < MAX_RECEIVE_BYTES) else {
+            return Ok(Some(page));
+        };
+        // Only the first message can exceed the limit, and it is then alone.
+        let bytes = last.blob.as_ref().map_or(last.content.len(), |blob| blob.bytes as usize);
+        let next = Self { limit: 1, after: Some(last.position()), ..*self };
+        let is_cut = page.len() < self.limit as usize
+            && next.fetch(leader, FetchMode::Immediate).await?.is_some_and(|it| !it.is_empty());
+        Ok((bytes <= self.max_bytes && !is_cut).then_some(page))
     }
 
     /// Reads messages through the mailbox actor. Returns `None` if the mailbox already has too many
     /// long polls.
-    async fn fetch(
-        &self,
-        leader: &Leader,
-        mode: FetchMode,
-    ) -> LeaderResult<Option<Vec<Arc<Message>>>> {
+    async fn fetch(&self, leader: &Leader, mode: FetchMode) -> LeaderResult<Option<Page>> {
         let (reply, reply_rx) = oneshot::channel();
-        let max_messages = if self.is_reserved { MAX_RECEIVE_MESSAGES } else { 2 };
-        let limit = (self.limit as usize).clamp(1, max_messages);
-        let (max_bytes, after) = (MAX_RECEIVE_BYTES, self.after);
+        let limit = (self.limit as usize).clamp(1, MAX_RECEIVE_MESSAGES);
+        let (max_bytes, after) = (self.max_bytes.min(MAX_RECEIVE_BYTES), self.after);
         let request = PendingFetch { limit, max_bytes, after, mode, reply };
         leader.mailboxes.send(self.mailbox, MailboxEvent::Fetch(request))?;
         let messages = reply_rx.await.map_err(|_| LeaderError::NotReady)?;

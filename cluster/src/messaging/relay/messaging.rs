@@ -18,7 +18,7 @@ use crate::{
         mailbox::fingerprint,
         messages::{
             enqueue::device_origin,
-            receive::{Acknowledge, MAX_ACK_ITEMS, MAX_RECEIVE_BYTES, MAX_RECEIVE_WAIT, Receive},
+            receive::{Acknowledge, MAX_ACK_ITEMS, MAX_RECEIVE_WAIT, Receive},
             status::GetMessageStatus,
         },
         sessions::handle::{RejectedSession, SessionHandle},
@@ -31,6 +31,10 @@ const MAX_LONG_POLL_WAIT: Duration = Duration::from_secs(60);
 
 /// Polling interval used when the limit on concurrent long polls is reached.
 const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Size of the first attempt to read a page. It needs no reservation, because it fits in the memory
+/// that is set aside for each connection. Each further attempt reserves 8 times as much.
+const UNRESERVED_PAGE_BYTES: usize = 16 * 1024;
 
 impl Messaging for ClusterRelay {
     fn send(&self, message: NewMessage, deadline: Instant) -> RelayFuture<'_, Accepted> {
@@ -85,11 +89,12 @@ impl Messaging for ClusterRelay {
             let mailbox = self.router.mailbox(&device)?;
             let wait_deadline = Instant::now() + fetch.wait.min(MAX_LONG_POLL_WAIT);
             let mut can_long_poll = true;
-            let mut reservation: Option<Reserved> = None;
+            let mut reservation: Option<(usize, Reserved)> = None;
             let mut after = fetch.after;
             loop {
                 let remaining = wait_deadline.saturating_duration_since(Instant::now());
                 let memory = reservation.take();
+                let max_bytes = memory.as_ref().map_or(UNRESERVED_PAGE_BYTES, |(bytes, _)| *bytes);
                 let waits = memory.is_none() && can_long_poll;
                 let wait = if waits { remaining.min(MAX_RECEIVE_WAIT) } else { Duration::ZERO };
                 let request = Receive {
@@ -98,12 +103,12 @@ impl Messaging for ClusterRelay {
                     // Round up, so that a wait of less than 1 ms does not become 0.
                     wait_ms: u32::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u32::MAX),
                     after,
-                    is_reserved: memory.is_some(),
+                    max_bytes,
                 };
                 match self.router.call(&request, deadline).await {
                     Ok(None) => {
-                        let memory = Memory::current().reserve(MAX_RECEIVE_BYTES);
-                        reservation = Some(memory.ok_or(RelayError::Overloaded)?);
+                        let memory = Memory::current().reserve(8 * max_bytes);
+                        reservation = Some((8 * max_bytes, memory.ok_or(RelayError::Overloaded)?));
                         continue;
                     }
                     Ok(Some(messages)) if !messages.is_empty() => {

@@ -150,7 +150,7 @@ fn messages_are_redelivered_over_https_until_acknowledged() {
 fn receive_continues_after_a_page_that_is_cut_by_size() {
     let node = HttpsNode::start();
     assert_eq!(contents(&node.receive(&[])), [""; 0]);
-    // Three of these messages exceed the 2 MiB that a shard returns in one response.
+    // Two of these messages exceed the 1 MiB that a shard returns in one response.
     let large = node.dir.path().join("large");
     fs::write(&large, vec![b'x'; 720_000]).unwrap();
     for _ in 0..3 {
