@@ -82,6 +82,7 @@ struct Stream {
     events: VecDeque<Event>,
     cursor: MailboxCursor,
     sync_at: Instant,
+    has_sync_failed: bool,
     backoff: ExponentialBackoff,
 }
 
@@ -131,6 +132,7 @@ impl GroupClient {
             events: VecDeque::new(),
             cursor: MailboxCursor::default(),
             sync_at: Instant::now(),
+            has_sync_failed: false,
             backoff: BACKOFF.build(),
         });
         Ok(Self { device, groups, stream, changed: Notify::new(), is_interrupted: false.into() })
@@ -444,7 +446,7 @@ impl GroupClient {
             Ok(entries) => {
                 let handled = self.handle_notices(&entries).await;
                 stream.cursor.advance(&entries).map_err(relay_error)?;
-                if handled.is_ok() {
+                if handled.is_ok() && !stream.has_sync_failed {
                     stream.backoff = BACKOFF.build();
                 }
                 stream.retry_later(handled)
@@ -463,6 +465,7 @@ impl GroupClient {
         // Reading the mailbox from its start repeats the notices that have failed.
         stream.cursor = MailboxCursor::default();
         stream.sync_at = Instant::now() + SYNC_INTERVAL;
+        stream.has_sync_failed = result.as_ref().is_err_and(is_temporary);
         stream.retry_later(result)
     }
 }
