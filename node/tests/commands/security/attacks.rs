@@ -319,18 +319,18 @@ fn use_evicted_api_key(fixture: &Fixture) {
     let stolen = fixture.nodes[0].register("erin");
     (0..3).for_each(|index| assert_eq!(fixture.pending(index, "erin", &stolen).0, 200));
     let registration = json!({"device_id": "erin", "public_key": PUBLIC_KEY}).to_string();
-    let keys = [(); 8].map(|()| {
-        let (status, response) =
-            fixture.nodes[1].post(REGISTER_PATH, &stolen, &registration).unwrap();
+    let register_with = |key: &str| {
+        let (status, response) = fixture.nodes[1].post(REGISTER_PATH, key, &registration).unwrap();
         assert_eq!(status, 200, "{response}");
         response["api_key"].as_str().unwrap().to_owned()
-    });
+    };
+    // A registration never displaces the API key that proves it.
+    let own = register_with(&stolen);
+    let newer = [(); 7].map(|()| register_with(&own));
     fixture.wait_for_key_revoked("erin", &stolen);
-    assert_eq!(
-        fixture.pending(0, "erin", &keys[0]).0,
-        200,
-        "the 8 most recent API keys should remain valid"
-    );
+    for key in newer.iter().chain([&own]) {
+        assert_eq!(fixture.pending(0, "erin", key).0, 200, "the 8 newest keys should remain valid");
+    }
 }
 
 /// Attack: starts large unauthenticated requests so that nodes buffer the bodies. Nodes must reject
