@@ -205,7 +205,7 @@ async function testFilesAndCalls(anna, ben) {
   await anna.assertDocument("route.gpx");
   await anna.message(HOSTILE_TEXT).waitFor();
   await ben.attach("huge.gif", HUGE_IMAGE);
-  await anna.root.getByRole("link", { name: "huge.gif" }).waitFor();
+  await anna.root.getByRole("link", { name: "huge.gif (35 bytes)" }).waitFor();
   await ben.attach("map.png", PHOTO);
   await anna.assertPhoto("map.png");
   assert.equal(await anna.root.getByAltText("huge.gif").count(), 0);
