@@ -33,8 +33,8 @@ pub(crate) const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(10);
 /// Maximum number of messages in one acknowledgement request.
 pub(crate) const MAX_ACK_ITEMS: usize = 1000;
 
-/// Maximum total size of the messages in one read response. It holds the largest message, and a full
-/// memory budget can still make room for it.
+/// Maximum total size of the messages in one read response. It holds the largest message, and a
+/// full memory budget can still make room for it.
 const MAX_RECEIVE_BYTES: usize = 1024 * 1024;
 
 /// Maximum number of messages that a frontend can read in one request.

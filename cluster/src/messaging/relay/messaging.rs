@@ -33,7 +33,7 @@ const MAX_LONG_POLL_WAIT: Duration = Duration::from_secs(60);
 const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Size of the first attempt to read a page. It needs no reservation, because it fits in the memory
-/// that is set aside for each connection. Each further attempt reserves 8 times as much.
+/// that each connection is assumed to use. Each further attempt reserves 8 times as much.
 const UNRESERVED_PAGE_BYTES: usize = 16 * 1024;
 
 impl Messaging for ClusterRelay {
