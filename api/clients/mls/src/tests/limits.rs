@@ -263,3 +263,31 @@ fn removal_succeeds_and_message_stays_queued_while_the_quota_is_full() {
     assert_eq!(bob.texts(), ["queued"]);
     assert!(carol.texts().is_empty());
 }
+
+#[test]
+fn removal_of_a_device_succeeds_while_a_message_waits_for_the_quota() {
+    let (relay, group, [mut alice, ..]) = trio();
+    let _phone = Device::new(&relay, "alice-phone");
+    alice.try_receive().unwrap();
+    relay.lock().is_full = true;
+    alice.try_send(&group, "queued").unwrap_err();
+    alice.remove_device("alice-phone");
+    assert_eq!(alice.listed(&group), ["alice", "bob", "carol"]);
+}
+
+#[test]
+fn flood_of_commits_stops_neither_changes_of_the_roster_nor_other_groups() {
+    let (relay, group, [mut alice, mut bob, _]) = group_of(["alice", "bob", "mallory"]);
+    let other = alice.create(&["bob"]);
+    settle(&mut [&mut alice, &mut bob]);
+    relay.lock().flooder = Some((group, "mallory"));
+    assert_eq!(alice.try_send(&group, "queued"), Err(Error::GroupBusy));
+    assert_eq!(run(alice.groups.sync()), Err(Error::GroupBusy));
+
+    alice.send(&other, "elsewhere");
+    run(alice.groups.set_admin(&group, user("bob"), true)).unwrap();
+    alice.remove(&group, "mallory");
+    let mut texts = bob.texts();
+    texts.sort();
+    assert_eq!(texts, ["elsewhere", "queued"]);
+}

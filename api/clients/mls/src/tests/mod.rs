@@ -7,6 +7,7 @@ mod attacker;
 mod attacks;
 mod conversations;
 mod devices;
+mod key_packages;
 mod limits;
 mod random_attacks;
 mod recovery;

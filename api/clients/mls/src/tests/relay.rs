@@ -34,10 +34,19 @@ pub(super) struct Data {
     pub(super) groups: BTreeMap<Digest, Log>,
     /// The single-use packages and the last-resort package of each device.
     pub(super) packages: BTreeMap<String, (Vec<Value>, Value)>,
+    /// The single-use packages that were ever stored. They are not stored again.
+    package_history: BTreeSet<String>,
     pub(super) users: BTreeMap<Key, UserDevices>,
     pub(super) backups: BTreeMap<(Key, Key), Value>,
     pub(super) files: BTreeMap<String, Vec<u8>>,
     pub(super) blocked: BTreeSet<(String, String)>,
+}
+
+/// The moment at which a request times out.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Timeout {
+    BeforeEffect,
+    AfterEffect,
 }
 
 #[derive(Clone, Default)]
@@ -54,8 +63,12 @@ pub(super) struct Relay {
     pub(super) acknowledgments: usize,
     /// The requests of a group that fail with the status 503, by the last segment of their path.
     pub(super) unavailable: Option<&'static str>,
-    /// Whether the network's quota is full, so that key packages, commits and messages fail.
+    /// Whether the network's quota is full, so that single-use packages, commits and messages fail.
     pub(super) is_full: bool,
+    /// The timeout with which each upload of key packages fails.
+    pub(super) upload_timeout: Option<Timeout>,
+    /// A group, and a member whose junk commit arrives just before each commit or message.
+    pub(super) flooder: Option<(Digest, &'static str)>,
     /// Whether the relay serves devices that it should refuse.
     pub(super) is_lenient: bool,
     /// Whether the relay discards the removals that users upload.
@@ -148,11 +161,12 @@ impl Relay {
             return refuse(403, "device_removed");
         }
         let is_stored = matches!(path[..], ["key-packages"] | [.., "commits" | "messages"]);
-        if self.is_full && is_stored && request.body.is_some() {
+        if self.is_full && is_stored && request.body.is_some() && body["last_resort"].is_null() {
             return refuse(507, "network_quota_exceeded");
         }
         let response = match (request.method, &path[..]) {
-            (_, ["key-packages"]) => self.publish(caller, &body),
+            ("GET", ["key-packages"]) => self.count_packages(caller),
+            (_, ["key-packages"]) => self.publish(caller, &body)?,
             (_, ["key-packages", "claim"]) => self.claim(caller, &body),
             (_, ["users", "lookup"]) => self.look_up(&body),
             (_, ["users", user, "devices"]) => {
@@ -224,12 +238,28 @@ impl Relay {
         self.notices.extend(others.map(|device| (device, notice.to_string())));
     }
 
-    fn publish(&mut self, caller: &str, body: &Value) -> Value {
+    fn publish(&mut self, caller: &str, body: &Value) -> Outcome {
+        if self.upload_timeout == Some(Timeout::BeforeEffect) {
+            return refuse(504, "timeout");
+        }
+        // With a full quota, only the last-resort package is stored.
+        let mut single_use: Vec<Value> =
+            if self.is_full { Vec::new() } else { field(&body["single_use"]) };
         let stock = self.data.packages.entry(caller.into()).or_default();
         if body["replace"] == true {
-            *stock = (Vec::new(), body["last_resort"].clone());
+            stock.0.retain(|package| single_use.contains(package));
+            stock.1 = body["last_resort"].clone();
         }
-        stock.0.extend(body["single_use"].as_array().into_iter().flatten().cloned());
+        single_use.retain(|package| self.data.package_history.insert(package.to_string()));
+        stock.0.extend(single_use);
+        if self.upload_timeout == Some(Timeout::AfterEffect) {
+            return refuse(504, "timeout");
+        }
+        Ok(self.count_packages(caller))
+    }
+
+    fn count_packages(&mut self, caller: &str) -> Value {
+        let stock = self.data.packages.entry(caller.into()).or_default();
         json!({"single_use": stock.0.len(), "has_last_resort": !stock.1.is_null()})
     }
 
@@ -389,6 +419,13 @@ impl Relay {
 
     /// Handles a request with a commit or with messages.
     fn write(&mut self, caller: &str, group: &Digest, body: &Value) -> Outcome {
+        if let Some((flooded, member)) = self.flooder
+            && flooded == *group
+            && self.log(group)?.is_listed(&key(member))
+        {
+            let junk = json!({"id": "junk", "commit": Bytes::random(40), "add": []});
+            self.append(key(member), group, commit_entry(&junk));
+        }
         let entries = match body["messages"].as_array() {
             Some(messages) => messages
                 .iter()
