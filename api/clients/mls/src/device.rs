@@ -13,7 +13,7 @@ use crate::{
     error::Error,
     host::Host,
     identity::{DeviceKey, Identity},
-    key_packages::{KeyPackages, LOW_STOCK, Restock},
+    key_packages::{Batch, KeyPackages, LOW_STOCK},
     phrase::UserSecrets,
     record::RecordCodec,
     relay::Relay,
@@ -202,21 +202,26 @@ impl Device {
         host: &mut impl Host,
         minimum: usize,
     ) -> Result<(), Error> {
+        // The batch of an earlier attempt may be old or used up, so another batch may follow it.
+        if self.record.packages.unconfirmed.is_some() {
+            self.upload_batch(host, minimum).await?;
+        }
+        self.upload_batch(host, minimum).await
+    }
+
+    async fn upload_batch(&mut self, host: &mut impl Host, minimum: usize) -> Result<(), Error> {
         let stock = Relay(host).stock().await?;
         let signer = (&self.key, self.identity());
-        let Some(Restock { single_use, last_resort }) =
+        let Some(Batch { single_use, last_resort, .. }) =
             self.record.packages.restock((&stock, minimum), signer, host.now_ms())?
         else {
             return Ok(());
         };
         self.is_dirty = true;
         self.save(host).await?;
-        let is_rotation = last_resort.is_some();
-        Relay(host).publish(single_use, last_resort).await?;
-        if is_rotation {
-            self.record.packages.rotated_at_ms = Some(host.now_ms());
-            self.is_dirty = true;
-        }
+        let stock = Relay(host).publish(single_use, last_resort).await?;
+        self.record.packages.confirm(&stock, host.now_ms());
+        self.is_dirty = true;
         self.save(host).await
     }
 

@@ -1,4 +1,7 @@
 //! The private keys of this device's published key packages.
+//!
+//! **Invariant:** at most one batch of packages is unconfirmed, and only its confirmation replaces
+//! or evicts keys. Failed uploads therefore cost no key that a Welcome needs.
 
 use serde::{Deserialize, Serialize};
 
@@ -39,14 +42,20 @@ pub(crate) struct Package {
     used_until_ms: u64,
     /// The time at which this device first joined a group with the single-use package.
     joined_at_ms: Option<u64>,
-    /// Whether the relay still had the single-use package when it was replaced.
+    /// Whether the relay has confirmed the package's batch.
+    is_confirmed: bool,
+    /// Whether the relay has discarded the single-use package without handing it out.
     is_unclaimed: bool,
 }
 
 /// The packages to publish. A last-resort package means that they replace all earlier packages.
-pub(crate) struct Restock {
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Batch {
     pub(crate) single_use: Vec<Bytes>,
     pub(crate) last_resort: Option<Bytes>,
+    created_at_ms: u64,
+    /// The number of earlier single-use packages that the relay still had at every attempt.
+    unclaimed: usize,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -55,8 +64,10 @@ pub(crate) struct KeyPackages {
     packages: Vec<Package>,
     /// The latest last-resort package, and the time of its creation.
     last_resort: Option<(Bytes, u64)>,
-    /// The time at which the relay last confirmed a complete replacement.
-    pub(crate) rotated_at_ms: Option<u64>,
+    /// The creation time of the last complete replacement that the relay has confirmed.
+    rotated_at_ms: Option<u64>,
+    /// The batch to upload until the relay confirms it. The relay never stores a package twice.
+    pub(crate) unconfirmed: Option<Batch>,
 }
 
 impl KeyPackages {
@@ -86,32 +97,16 @@ impl KeyPackages {
         self.packages.extract_if(.., is_expired).count() > 0
     }
 
-    /// Creates the packages that the relay lacks, if it has fewer than `minimum`.
+    /// Returns the unconfirmed batch, or else creates the packages that the relay lacks, if it has
+    /// fewer than `minimum`.
     pub(crate) fn restock(
         &mut self,
         (stock, minimum): (&Stock, usize),
         (key, identity): (&DeviceKey, Identity),
         now_ms: u64,
-    ) -> Result<Option<Restock>, Error> {
+    ) -> Result<Option<Batch>, Error> {
         let is_current = self.rotated_at_ms.is_some_and(|at| now_ms < at + ROTATION_INTERVAL_MS);
         let must_rotate = !is_current || !stock.has_last_resort;
-        if !must_rotate && stock.single_use >= minimum.min(STOCK) {
-            return Ok(None);
-        }
-        if must_rotate {
-            self.rotated_at_ms = None;
-            self.last_resort.take_if(|(_, at)| now_ms.abs_diff(*at) >= MIN_ROTATION_INTERVAL_MS);
-            let is_replaced =
-                |package: &&mut Package| !package.is_last_resort || self.last_resort.is_none();
-            for package in self.packages.iter_mut().filter(is_replaced) {
-                package.used_until_ms = package.used_until_ms.min(now_ms);
-            }
-            // The relay hands out the oldest first. Evicting the rest first keeps forced rotations
-            // from displacing the keys that a Welcome needs.
-            let newest = self.packages.iter_mut().rev().filter(|package| !package.is_last_resort);
-            newest.take(stock.single_use).for_each(|package| package.is_unclaimed = true);
-            self.packages.sort_by_key(|package| !package.is_unclaimed);
-        }
         let mut generate = |is_last_resort| {
             let NewPackage { public, reference, secrets } =
                 NewPackage::generate(key, identity, now_ms)?;
@@ -121,20 +116,59 @@ impl KeyPackages {
                 is_last_resort,
                 used_until_ms: now_ms + MAX_PACKAGE_AGE_SECS * 1000,
                 joined_at_ms: None,
+                is_confirmed: false,
                 is_unclaimed: false,
             });
             Ok::<_, Error>(public)
         };
-        let missing = if must_rotate { STOCK } else { STOCK - stock.single_use };
-        let single_use = (0..missing).map(|_| generate(false)).collect::<Result<_, _>>()?;
-        if self.last_resort.is_none() {
-            self.last_resort = Some((generate(true)?, now_ms));
+        if self.unconfirmed.is_none() && (must_rotate || stock.single_use < minimum.min(STOCK)) {
+            let (missing, unclaimed) =
+                if must_rotate { (STOCK, stock.single_use) } else { (STOCK - stock.single_use, 0) };
+            let single_use = (0..missing).map(|_| generate(false)).collect::<Result<_, _>>()?;
+            self.unconfirmed =
+                Some(Batch { single_use, last_resort: None, created_at_ms: now_ms, unclaimed });
         }
-        let last_resort =
-            self.last_resort.clone().filter(|_| must_rotate).map(|(public, _)| public);
+        let Some(batch) = &mut self.unconfirmed else { return Ok(None) };
+        batch.unclaimed = batch.unclaimed.min(stock.single_use);
+        // An earlier batch becomes a replacement too, so that a full quota delays no rotation.
+        if must_rotate && batch.last_resort.is_none() {
+            self.last_resort.take_if(|(_, at)| now_ms.abs_diff(*at) >= MIN_ROTATION_INTERVAL_MS);
+            if self.last_resort.is_none() {
+                self.last_resort = Some((generate(true)?, now_ms));
+            }
+            batch.last_resort = self.last_resort.clone().map(|(public, _)| public);
+        }
+        Ok(Some(batch.clone()))
+    }
+
+    /// Records that the relay has accepted the unconfirmed batch, and then had `stock`.
+    pub(crate) fn confirm(&mut self, stock: &Stock, now_ms: u64) {
+        if let Some(batch) = self.unconfirmed.take().filter(|batch| batch.last_resort.is_some()) {
+            self.rotated_at_ms = Some(batch.created_at_ms);
+            let (old, new): (Vec<_>, Vec<_>) =
+                self.packages.iter_mut().partition(|package| package.is_confirmed);
+            let has_last_resort = new.iter().any(|package| package.is_last_resort);
+            // A full quota makes the relay store only the last-resort package.
+            for package in new {
+                package.is_unclaimed = stock.single_use == 0 && !package.is_last_resort;
+            }
+            // The relay hands out the oldest first. Evicting the rest first keeps forced rotations
+            // from displacing the keys that a Welcome needs.
+            let mut unclaimed = batch.unclaimed;
+            for package in old.into_iter().rev() {
+                if !package.is_last_resort || has_last_resort {
+                    package.used_until_ms = package.used_until_ms.min(now_ms);
+                }
+                if !package.is_last_resort && unclaimed > 0 {
+                    package.is_unclaimed = true;
+                    unclaimed -= 1;
+                }
+            }
+            self.packages.sort_by_key(|package| !package.is_unclaimed);
+        }
+        self.packages.iter_mut().for_each(|package| package.is_confirmed = true);
         let count = self.packages.iter().filter(|package| !package.is_last_resort).count();
         let evicted = self.packages.extract_if(.., |package| !package.is_last_resort);
         evicted.take(count.saturating_sub(MAX_SINGLE_USE_PACKAGES)).for_each(drop);
-        Ok(Some(Restock { single_use, last_resort }))
     }
 }

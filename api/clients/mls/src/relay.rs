@@ -201,11 +201,11 @@ impl<H: Host> Relay<'_, H> {
         self,
         single_use: Vec<Bytes>,
         last_resort: Option<Bytes>,
-    ) -> Result<(), Error> {
+    ) -> Result<Stock, Error> {
         let replace = last_resort.is_some();
         let body =
             json!({"single_use": single_use, "last_resort": last_resort, "replace": replace});
-        self.call("PUT", "key-packages".into(), Some(body)).await.map(drop)
+        parse(&self.call("PUT", "key-packages".into(), Some(body)).await?)
     }
 
     /// Returns one result for each device, in order.
