@@ -219,7 +219,16 @@ impl<H: Host> Groups<H> {
         }
         let published = Relay(&mut self.host).put_devices(&secrets.user(), &removals).await;
         // The rosters must get the removal even if the relay refuses to store it for the user.
-        published.and(self.read_all().await)
+        let result = self.read_all().await;
+        let active = self.groups.values().filter(|group| group.check_active().is_ok());
+        let is_listed = active
+            .filter_map(|group| group.chain.roster())
+            .any(|roster| removals.iter().any(|removal| roster.device(&removal.key()).is_some()));
+        match result {
+            // The rosters have the removal. Unsent messages wait for the next sync.
+            Err(error) if error.must_wait() && !is_listed => published,
+            other => published.and(other),
+        }
     }
 
     /// Returns the groups and invitations, as this device last saw them.
@@ -246,7 +255,7 @@ impl<H: Host> Groups<H> {
         device.expire_packages(self.host.now_ms());
         device.save(&mut self.host).await?;
         let published = match device.publish(&mut self.host).await {
-            Err(error) if !error.is_full() => return Err(error),
+            Err(error) if !error.must_wait() => return Err(error),
             other => other,
         };
         let result = self.read_all().await;
@@ -283,7 +292,7 @@ impl<H: Host> Groups<H> {
         for group in self.groups.values_mut() {
             if is_idle && group.is_paused && !group.should_pause() {
                 match Worker::new(&mut self.host, device, group, Goal::Read).run().await {
-                    Err(error) if error.is_retryable() && !error.is_full() => return Err(error),
+                    Err(error) if !error.is_refusal() => return Err(error),
                     // The operations of the app report what else is wrong with the group.
                     _ => {}
                 }
@@ -537,7 +546,9 @@ impl<H: Host> Groups<H> {
             && let Some(id) = self.device.as_ref().and_then(Device::postponed_invitation)
         {
             match self.read_announced(&id).await {
-                Err(error) if error.is_retryable() => return Err(error),
+                Err(error) if !error.is_refusal() => return Err(error),
+                // The store has no other trace of an invitation that is still unread.
+                Err(error) if error.must_wait() && self.info(&id).is_err() => break,
                 _ => {}
             }
             let device = self.device.as_mut().ok_or(Error::NoUser)?;

@@ -92,7 +92,7 @@ impl<'a, H: Host> Worker<'a, H> {
         let is_change = self.goal.needs_records() && !self.must_commit;
         let result = match self.take_steps().await {
             // The roster has the change. Unsent messages wait for the next sync.
-            Err(error) if error.is_full() && is_change && !self.goal.needs_records() => Ok(()),
+            Err(error) if error.must_wait() && is_change && !self.goal.needs_records() => Ok(()),
             other => other,
         };
         if self.group.status.is_none() && self.group.chain.accepted_until > 0 {

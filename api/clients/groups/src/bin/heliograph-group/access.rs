@@ -104,23 +104,27 @@ impl Access {
         groups: &GroupClient,
         cursor: &mut MailboxCursor,
     ) -> Result<(), Error> {
+        let mut handled = Vec::new();
         loop {
             let entries = self.device.receive_after(cursor, Duration::ZERO).await;
             let entries = entries.map_err(host_error)?;
-            if entries.is_empty() {
+            // A flooded group always has a newer notice, so the mailbox may never be empty.
+            let mut notices = entries.iter().map(|entry| &entry.notice);
+            if notices.all(|notice| notice.is_some() && handled.contains(notice)) {
                 return Ok(());
             }
             match groups.handle_notices(&entries).await {
-                Err(error) if !error.is_full() => return Err(error),
+                Err(error) if !error.must_wait() => return Err(error),
                 _ => cursor.advance(&entries).map_err(host_error)?,
             }
+            handled.extend(entries.into_iter().map(|entry| entry.notice));
         }
     }
 
-    /// Syncs. A full quota or a group's permanent fault is a warning, so the user can repair it.
+    /// Syncs. A blocked write or a group's permanent fault is a warning, so the user can repair it.
     pub(super) async fn sync(&self, groups: &GroupClient) -> Result<(), Error> {
         match groups.sync().await {
-            Err(error) if error.is_retryable() && !error.is_full() => return Err(error),
+            Err(error) if !error.is_refusal() => return Err(error),
             Err(error) => print_stderr(format_args!("warning: {}", Failure::from(error))),
             Ok(()) => {}
         }
