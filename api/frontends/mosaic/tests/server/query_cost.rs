@@ -1,18 +1,73 @@
-//! Tests that the cost of a request does not depend on the number of stored records.
+//! Tests that the cost of a request does not depend on the number of stored records, and that its
+//! memory is counted.
 
 use std::{sync::Arc, time::Duration};
 
 use heliograph_cluster_api::entities::{Entities, HandlerRegistry};
-use heliograph_mosaic_wire::{FilterElement, Kind, RecordDraft, ResultCode, Tag, Timestamp};
+use heliograph_http_testkit::TestServer;
+use heliograph_mosaic_wire::{
+    Filter, FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode, Tag, Timestamp,
+};
 use heliograph_testkit::{InMemoryEntities, eventually, secs};
 
-use crate::{TestNode, draft, get, now, publish, query, user_key};
+use crate::{QUERY_ID, TestNode, collect_records, draft, get, now, publish, query, user_key};
 
 async fn start_node() -> (TestNode, Arc<InMemoryEntities>) {
     let handlers = HandlerRegistry::new(heliograph_mosaic::entity_handlers()).unwrap();
     let backend = Arc::new(InMemoryEntities::new(handlers));
     let node = TestNode::start_with_entities(|it| it, |_| Entities::new(backend.clone())).await;
     (node, backend)
+}
+
+fn many_authors(count: u8) -> FilterElement {
+    FilterElement::Authors((1..=count).map(|seed| user_key(seed).public_key()).collect())
+}
+
+fn many_kinds(count: u64) -> FilterElement {
+    FilterElement::Kinds((1..count).map(Kind).chain([Kind::MICROBLOG_ROOT]).collect())
+}
+
+/// A client may hold 64 KiB here, which fits each filter, but not the reads of a wide filter.
+#[tokio::test]
+async fn pending_reads_count_toward_client_memory() {
+    let mut port = TestServer::plaintext();
+    port.limits.max_memory_bytes = 128 * 1024;
+    let builder = TestServer::builder().client_port(port);
+    let node = TestNode::start_from(builder, |config| config, |entities| entities).await;
+    for (authors, kinds, expected) in [
+        (1, 1, ResultCode::SUCCESS),
+        (1, 254, ResultCode::TEMPORARY_ERROR),
+        (63, 1, ResultCode::TEMPORARY_ERROR),
+    ] {
+        let filter = Filter::new(&[many_authors(authors), many_kinds(kinds)]).unwrap();
+        let mut requests = vec![MosaicMessage::Query(QUERY_ID, 0, filter.clone())];
+        if expected != ResultCode::SUCCESS {
+            requests.push(MosaicMessage::Subscribe(QUERY_ID, 0, filter));
+        }
+        for request in requests {
+            let connection = node.connect_tcp(None).await;
+            let (_, outcome) = collect_records(connection.request(&request).await.unwrap()).await;
+            assert_eq!(outcome, expected, "{authors} authors, {kinds} kinds");
+        }
+    }
+}
+
+/// A client may hold 2 MiB here, which is too little to read all of the authors at once.
+#[tokio::test]
+async fn query_for_many_authors_and_kinds_returns_all_records_in_order() {
+    let mut port = TestServer::plaintext();
+    port.limits.max_memory_bytes = 4 << 20;
+    let builder = TestServer::builder().client_port(port);
+    let node = TestNode::start_from(builder, |config| config, |entities| entities).await;
+    let post = |seed: u8| {
+        let author = user_key(seed);
+        draft(&author, seed.into(), b"hello").sign(&author).unwrap()
+    };
+    let records: Vec<_> = (1..=63).rev().map(post).collect();
+    node.publish_all(&records).await;
+    let connection = node.connect_tcp(None).await;
+    let found = query(&connection, 0, &[many_authors(63), many_kinds(64)]).await;
+    assert_eq!(found, (records, ResultCode::SUCCESS));
 }
 
 #[tokio::test]
