@@ -1,6 +1,7 @@
-//! Rate limits on Mosaic reads and writes, per client IP address.
+//! Rate limits on Mosaic reads and writes, per client IP address, and the memory of pending reads.
 
-use heliograph_server::{ClientAddr, Rate, RateLimiter};
+use heliograph_cluster_api::work::{Memory, Reserved};
+use heliograph_server::{ClientAddr, MemoryExhausted, Rate, RateLimiter};
 use tokio::time::Instant;
 
 use crate::error::MosaicError;
@@ -26,6 +27,21 @@ const VOLUME_RATE: Rate = Rate { per_second: 16, burst: 32 * 1024 };
 /// when the disk is full. The limit allows a burst of 10, then one every 10 minutes.
 const SCHEDULE_RATE: Rate = Rate { per_second: 1, burst: 10 * SCHEDULE_COST };
 const SCHEDULE_COST: u32 = 10 * 60;
+/// Estimated memory of the futures of one read that waits for a shard.
+const PENDING_READ_BYTES: usize = 4 * 1024;
+/// Estimated memory of one key range of a pending read: two keys, and their copies in the request.
+const PENDING_RANGE_BYTES: usize = 512;
+
+/// Returns the memory that a read of `ranges` key ranges holds while it waits. A request that runs
+/// several reads at once must reserve this memory before it starts them.
+pub(crate) fn pending_read_bytes(ranges: usize) -> usize {
+    PENDING_READ_BYTES + ranges * PENDING_RANGE_BYTES
+}
+
+/// Reserves `bytes` from the memory budget of the current client.
+pub(crate) fn reserve_memory(bytes: usize) -> Result<Reserved, MosaicError> {
+    Memory::current().reserve(bytes).ok_or(MosaicError::OutOfMemory(MemoryExhausted))
+}
 
 /// One rate limit for each client IP address. An address that many users share gets a higher limit.
 pub(crate) struct AddressLimiter(RateLimiter<ClientAddr>, Rate);

@@ -4,17 +4,14 @@
 use std::sync::OnceLock;
 
 use heliograph_cache::Cache;
-use heliograph_cluster_api::{
-    entities::{RowRange, Transaction},
-    work::Memory,
-};
+use heliograph_cluster_api::entities::{RowRange, Transaction};
 use heliograph_mosaic_wire::{PublicKey, Tag};
-use heliograph_server::{ClientAddr, MemoryExhausted};
+use heliograph_server::ClientAddr;
 use tokio::sync::OnceCell;
 
 use crate::{
     error::MosaicError,
-    limits::WORK_PER_READ,
+    limits::{WORK_PER_READ, reserve_memory},
     records::{
         rows::{
             AUTHOR, Audience, AuthorKey, RecipientKey, RecordContent, RecordPosition, RecordRow,
@@ -102,7 +99,7 @@ impl<'a> ReaderContext<'a> {
     pub(crate) async fn can_read(&self, stored: &StoredRecord) -> Result<bool, MosaicError> {
         let StoredRecord { record, received_ms, .. } = stored;
         // The record stays in memory while the lookups below wait for the cluster.
-        let _memory = Memory::current().reserve(record.bytes().len()).ok_or(MemoryExhausted)?;
+        let _memory = reserve_memory(record.bytes().len())?;
         if self.stores.blocklist.blocks_record(record) || !self.is_in_audience(stored).await? {
             return Ok(false);
         }

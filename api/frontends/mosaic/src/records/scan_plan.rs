@@ -84,14 +84,24 @@ impl ScanPlan {
         self.signers.as_ref()
     }
 
+    /// Returns the memory of the time ranges, which are 12 times as large as a filter's timestamps.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        size_of_val(&self.spans[..])
+    }
+
     /// Returns the cost of scanning one page of records, as a number of reads for the client's rate
     /// limit.
     pub(crate) fn read_cost(&self, source: EntityKind) -> usize {
+        1 + self.max_ranges(source) / RANGES_PER_READ
+    }
+
+    /// Returns an upper bound on the number of key ranges that are scanned for one page.
+    pub(crate) fn max_ranges(&self, source: EntityKind) -> usize {
         let prefix_count = match &self.tag_hashes {
             Some(hashes) if source == INBOX => 2 * hashes.len(),
             _ => self.kinds.iter().flatten().count() + self.signers.iter().flatten().count(),
         };
-        1 + (prefix_count + self.spans.len().min(MAX_TIMESTAMPS_PER_PAGE)) / RANGES_PER_READ
+        prefix_count + self.spans.len().min(MAX_TIMESTAMPS_PER_PAGE)
     }
 
     /// Reads one page of up to `limit` records, starting behind the sort key `after`. Returns the

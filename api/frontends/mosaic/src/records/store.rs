@@ -1,6 +1,6 @@
 //! Reads and writes records across the shards of the cluster.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, future::join_all, stream::FuturesUnordered};
@@ -10,6 +10,7 @@ use heliograph_cluster_api::{
         ChangeError, EntityError, EntityId, EntityKind, RowRange, Transaction, TxnError, index,
     },
     model::UploadedBlob,
+    work::Reserved,
 };
 use heliograph_mosaic_wire::{Kind, PublicKey, Record, Reference, Timestamp, attested_subkeys};
 use heliograph_server::cpu;
@@ -25,7 +26,12 @@ use super::{
     },
     transactions::{self, StoreOptions, StoreResult, positions_at_address},
 };
-use crate::{cluster::Cluster, error::MosaicError, pending_uploads::PendingUpload};
+use crate::{
+    cluster::Cluster,
+    error::MosaicError,
+    limits::{pending_read_bytes, reserve_memory},
+    pending_uploads::PendingUpload,
+};
 
 /// Maximum size of a record that is stored directly in a row. Larger records go to the blob store.
 ///
@@ -130,8 +136,11 @@ impl RecordStore {
             let lists = transactions::future_lists(record, options).into_iter();
             last_records.extend(lists.map(|list| (list, RecordPosition::of(record))));
         }
+        // The records are stored, so the lists will have them even if this wait is skipped or ends.
+        let Ok(_memory) = reserve_memory(last_records.len() * pending_read_bytes(1)) else {
+            return Ok(results);
+        };
         let waits = last_records.into_iter().map(|(list, at)| self.wait_until_listed(list, at));
-        // The records are stored, so the lists will have them even if this wait ends first.
         let _ = tokio::time::timeout(LISTING_TIMEOUT, join_all(waits)).await;
         Ok(results)
     }
@@ -205,16 +214,20 @@ impl RecordStore {
         ranges: &[RowRange],
     ) -> Result<
         FuturesUnordered<impl Future<Output = Result<IndexEntries, MosaicError>>>,
-        EntityError,
+        MosaicError,
     > {
-        let query = move |index| async move {
+        let indexes = self.cluster.entities.indexes(kind)?;
+        let memory = Arc::new(reserve_memory(indexes.len() * pending_read_bytes(ranges.len()))?);
+        let query = move |index: EntityId, memory: Arc<Reserved>| async move {
+            let _memory = memory;
             let read = |txn: &mut Transaction<'_>| index::entries(txn, ranges);
             let parts =
                 self.cluster.entities.read_index(&index, self.cluster.deadline(), read).await?;
             let entries = parts.into_iter().flatten();
-            Ok(entries.map(|(key, entry)| (key, EntityId { kind, key: entry.entity })).collect())
+            let entries = entries.map(|(key, entry)| (key, EntityId { kind, key: entry.entity }));
+            Ok::<IndexEntries, MosaicError>(entries.collect())
         };
-        Ok(self.cluster.entities.indexes(kind)?.into_iter().map(query).collect())
+        Ok(indexes.into_iter().map(|index| query(index, Arc::clone(&memory))).collect())
     }
 
     /// Scans key ranges in every shard's index and returns all entries in ascending order.

@@ -9,6 +9,7 @@ use heliograph_mosaic_wire::{InboxRequest, PublicKey, Record, Reference, ResultC
 
 use crate::{
     connected_client::Client,
+    limits::{pending_read_bytes, reserve_memory},
     records::{
         inbox::{self, InboxRules},
         rows::inbox_entity,
@@ -34,6 +35,7 @@ pub(crate) async fn admit(stores: &Stores, record: &Record) -> Result<InboxRules
         return Ok(rules);
     }
     let (sender, recipients) = (record.author(), inbox::notified(record));
+    let _memory = reserve_memory(recipients.len() * pending_read_bytes(1))?;
     let lookups = recipients.iter().map(|recipient| async move {
         stores.cluster.read(&inbox_entity(recipient), |txn| inbox::is_blocked(txn, &sender)).await
     });

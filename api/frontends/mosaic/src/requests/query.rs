@@ -5,7 +5,10 @@
 use std::collections::{BTreeSet, VecDeque};
 
 use futures_util::future::try_join_all;
-use heliograph_cluster_api::entities::{Entities, EntityId, Transaction, index::INDEX_KIND};
+use heliograph_cluster_api::{
+    entities::{Entities, EntityId, Transaction, index::INDEX_KIND},
+    work::Reserved,
+};
 use heliograph_mosaic_wire::{
     Cursor, Filter, FilterElement, FilterMatcher, MosaicMessage, ReadAccess, Record, ResultCode,
     Tag, Tags, Timestamp,
@@ -14,6 +17,7 @@ use heliograph_server::{MemoryReservation, cpu};
 
 use crate::{
     error::MosaicError,
+    limits::{pending_read_bytes, reserve_memory},
     read_access::ReaderContext,
     records::{
         rows::{
@@ -29,6 +33,9 @@ use crate::{
 /// Number of records that a query reads ahead into memory. This number is divided among all
 /// authors, tags and shard indexes that the query reads from.
 const READ_AHEAD_RECORDS: usize = 64;
+/// Memory of pending reads at which a query starts no more reads until those have finished. It is
+/// enough to read 64 authors with 20 kinds, or 150 shard indexes, in one round trip.
+const MAX_PENDING_BYTES: usize = 1 << 20;
 /// Maximum number of authors or tags that one query may read from. The value equals the maximum
 /// number of author keys that the wire format of a filter can hold.
 const MAX_SOURCES: usize = 64;
@@ -58,7 +65,7 @@ fn explicit_sources(filter: &Filter) -> Option<BTreeSet<EntityId>> {
 /// Describes how to run a query: the prepared filter, and the authors, tags or shard indexes to
 /// read records from.
 pub(crate) struct QueryPlan<'a> {
-    pub(crate) matcher: FilterMatcher<'a>,
+    matcher: FilterMatcher<'a>,
     pub(crate) scan: ScanPlan,
     pub(crate) sources: BTreeSet<EntityId>,
     /// `true` if the query reads the authors or tags that its filter names. `false` if it searches
@@ -81,6 +88,8 @@ impl<'a> QueryPlan<'a> {
     ) -> Result<Self, MosaicError> {
         reader.charge_work(filter.bytes().len() / FILTER_BYTES_PER_WORK)?;
         let scan = ScanPlan::from_filter(filter);
+        // The caller can count the plan only after the user lookups below.
+        let _memory = reserve_memory(scan.heap_bytes())?;
         let after = match filter.cursor().filter(|cursor| **cursor != Cursor::START) {
             Some(cursor) => {
                 let position = reader.stores.identity.keys()?.cursor_cipher.decrypt(*cursor);
@@ -120,6 +129,11 @@ impl<'a> QueryPlan<'a> {
         };
         let matcher = FilterMatcher::new(filter);
         Ok(Self { matcher, scan, sources, has_explicit_sources, after, received_since })
+    }
+
+    /// Returns the memory that the plan holds in addition to its filter.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        self.matcher.heap_bytes() + self.scan.heap_bytes()
     }
 
     /// Replaces each index whose shard was split with the indexes of the resulting shards.
@@ -181,7 +195,7 @@ pub(crate) struct MergeCursor<'a> {
     reader: &'a ReaderContext<'a>,
     plan: &'a QueryPlan<'a>,
     cursors: Vec<SourceCursor>,
-    /// Memory reserved for the records that were read ahead.
+    /// Memory reserved for the pending reads, and for the records that were read ahead.
     reservation: MemoryReservation,
     /// The position up to which the query has examined the records of all sources.
     examined: Option<RecordPosition>,
@@ -273,12 +287,7 @@ impl<'a> MergeCursor<'a> {
     async fn pop_newest(
         &mut self,
     ) -> Result<Option<(EntityId, RecordPosition, RecordRow)>, MosaicError> {
-        if self.fill_buffers().await? {
-            let buffered_bytes: usize = self.cursors.iter().map(SourceCursor::buffered_bytes).sum();
-            let candidate_bytes = self.candidates.as_deref().map_or(0, size_of_val);
-            let cursor_bytes = 2 * size_of_val(&self.cursors[..]);
-            self.reservation.try_resize(buffered_bytes + candidate_bytes + cursor_bytes)?;
-        }
+        self.fill_buffers().await?;
         let front_position =
             |source: &&mut SourceCursor| source.buffered.front().map(|(position, _)| *position);
         let cursors = self.cursors.iter_mut().filter(|source| !source.buffered.is_empty());
@@ -289,24 +298,37 @@ impl<'a> MergeCursor<'a> {
         }))
     }
 
-    /// Refills all empty buffers. Returns `false` if there was nothing to read.
-    async fn fill_buffers(&mut self) -> Result<bool, MosaicError> {
-        let (reader, scan, mut has_read) = (self.reader, &self.plan.scan, false);
+    /// Refills all empty buffers, in rounds that are limited by `MAX_PENDING_BYTES`.
+    async fn fill_buffers(&mut self) -> Result<(), MosaicError> {
+        let (reader, scan) = (self.reader, &self.plan.scan);
         while self.cursors.iter().any(SourceCursor::needs_fill) {
-            has_read = true;
             let page_size = (READ_AHEAD_RECORDS / self.cursors.len()).max(1);
-            let mut fills = Vec::new();
+            let (held_bytes, mut pending_bytes, mut fills) = (self.held_bytes(), 0, Vec::new());
             for source in &mut self.cursors {
-                if source.needs_fill() {
+                if source.needs_fill() && pending_bytes < MAX_PENDING_BYTES {
+                    // Loading the records that a scan has found takes one range for each.
+                    let ranges = scan.max_ranges(source.entity.kind) + page_size;
+                    pending_bytes += pending_read_bytes(ranges);
                     fills.push(source.fill(reader, scan, page_size));
                 }
             }
+            self.reservation.try_resize(held_bytes + pending_bytes)?;
+            cpu::turn().await;
             match try_join_all(fills).await {
                 Err(error) if error.is_index_split() => self.follow_splits()?,
                 result => drop(result?),
             }
+            let held_bytes = self.held_bytes();
+            self.reservation.try_resize(held_bytes)?;
         }
-        Ok(has_read)
+        Ok(())
+    }
+
+    /// Returns the memory that the query holds between reads.
+    fn held_bytes(&self) -> usize {
+        let buffered_bytes: usize = self.cursors.iter().map(SourceCursor::buffered_bytes).sum();
+        let candidate_bytes = self.candidates.as_deref().map_or(0, size_of_val);
+        buffered_bytes + candidate_bytes + 2 * size_of_val(&self.cursors[..])
     }
 
     /// Replaces the cursor of each index that was split with one cursor for each of its parts. A
@@ -339,13 +361,13 @@ impl SourceCursor {
     }
 
     /// Reads pages from this author, tag or shard index until at least one record is buffered or no
-    /// records remain.
+    /// records remain. Returns a reservation that counts the buffer while other sources still read.
     async fn fill(
         &mut self,
         reader: &ReaderContext<'_>,
         scan: &ScanPlan,
         limit: usize,
-    ) -> Result<(), MosaicError> {
+    ) -> Result<Reserved, MosaicError> {
         while self.needs_fill() {
             reader.charge_reads(scan.read_cost(self.entity.kind))?;
             let page = |txn: &mut Transaction<'_>| scan.read_page(txn, self.after, limit);
@@ -354,7 +376,7 @@ impl SourceCursor {
             (self.after, self.is_exhausted) = (last, last.is_none());
             self.buffered = page.into_iter().filter(|(_, row)| row.seq < self.end_seq).collect();
         }
-        Ok(())
+        reserve_memory(self.buffered_bytes())
     }
 
     fn buffered_bytes(&self) -> usize {
@@ -418,7 +440,7 @@ pub(crate) async fn handle_query(
     let (mut parsed, mut reservation) = (client.budget.reservation(), client.budget.reservation());
     parsed.try_resize(filter.bytes().len())?; // The stream counts only the encoded filter.
     let plan = QueryPlan::build(&reader, filter).await?;
-    parsed.try_grow(plan.matcher.heap_bytes())?;
+    parsed.try_grow(plan.heap_bytes())?;
     let mut cursor = MergeCursor::new(&reader, &plan, client.budget.reservation(), |_| u64::MAX);
     let mut remaining = if limit == 0 { usize::MAX } else { limit.into() };
     let outcome = loop {

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use crate::{
     cluster::Cluster,
     error::MosaicError,
-    limits::WORK_PER_READ,
+    limits::{WORK_PER_READ, pending_read_bytes, reserve_memory},
     metrics::SUBSCRIPTIONS,
     read_access::SHARD_LOOKUPS_PER_READ,
     records::scan_plan,
@@ -73,7 +73,7 @@ pub(crate) async fn handle_subscribe(
     };
     let _gauge = GaugeGuard::new(SUBSCRIPTIONS);
     // A parsed filter has a second copy of its keys and ids.
-    reservation.try_resize(2 * filter.bytes().len() + plan.matcher.heap_bytes())?;
+    reservation.try_resize(2 * filter.bytes().len() + plan.heap_bytes())?;
     let Ok(watches) = timeout(WATCH_SETUP_TIMEOUT, start_watches(cluster, &mut plan)).await else {
         return Ok(Some(ResultCode::TEMPORARY_ERROR));
     };
@@ -118,6 +118,7 @@ async fn start_watches(
     plan: &mut QueryPlan<'_>,
 ) -> Result<Vec<WatchCursor>, MosaicError> {
     loop {
+        let _memory = reserve_memory(plan.sources.len() * pending_read_bytes(1))?;
         let watches = plan.sources.iter().map(|entity| start_watch(cluster, entity.clone()));
         match try_join_all(watches).await {
             Err(error) if error.is_index_split() => plan.follow_splits(&cluster.entities)?,
@@ -200,6 +201,8 @@ async fn send_new_records(
     // Checking for new records counts as a fraction of one read toward the client's rate limit.
     // If the limit is exceeded, the caller retries later, so records are delayed but not lost.
     reader.charge_work(WORK_PER_READ as usize / SHARD_LOOKUPS_PER_READ)?;
+    let mut page = query.client.budget.reservation();
+    page.try_resize(pending_read_bytes(1))?;
     // A shard keeps only the latest entries in its feed of new records. If the subscriber has
     // fallen so far behind that unread entries were discarded, end the subscription with an
     // error. Otherwise, the subscriber would miss records without knowing it.
@@ -207,7 +210,6 @@ async fn send_new_records(
     let (arrivals, next_seq) = arrivals.ok_or(MosaicError::FilterTooBroad)?;
     reader.charge_bytes(arrivals.iter().map(|(_, row)| row.inline_bytes()).sum());
     // The page stays in memory while its records wait for the writer.
-    let mut page = query.client.budget.reservation();
     page.try_resize(arrivals.iter().map(|(_, row)| row.memory_bytes()).sum())?;
     for (position, row) in arrivals {
         cpu::turn().await;
