@@ -9,6 +9,7 @@ use heliograph_cluster_api::{
         ChangeError, Entities, EntityError, EntityId, EntityKind, IdempotencyKey, Row, RowRange,
         Transaction, TxnError, index,
     },
+    work::Memory,
 };
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::Instant;
@@ -16,6 +17,10 @@ use tokio::time::Instant;
 /// Maximum number of entities that one request reads at the same time. With 16, a page of 200
 /// entities takes 13 round trips.
 const MAX_CONCURRENT_READS: usize = 16;
+/// Estimated memory of the futures of one read that waits for a shard.
+const PENDING_READ_BYTES: usize = 4 * 1024;
+/// Estimated memory of one index entry, which has two short keys.
+const INDEX_ENTRY_BYTES: usize = 128;
 
 /// Error from a failed cluster request.
 pub(crate) type ClusterError = ChangeError<TxnError>;
@@ -92,12 +97,16 @@ impl ClusterClient {
         if range.from >= range.to {
             return Ok(Vec::new());
         }
+        let indexes = self.entities.indexes(kind)?;
+        let bytes = PENDING_READ_BYTES + usize::from(range.limit) * INDEX_ENTRY_BYTES;
+        let memory = Memory::current().reserve(indexes.len() * bytes);
+        let _memory = memory.ok_or(EntityError::Overloaded)?;
         let (entities, ranges) = (&self.entities.for_large_entities(), &[range]);
         let read = |shard| async move {
             let entries = |txn: &mut Transaction<'_>| index::entries(txn, ranges);
             entities.read_index(&shard, self.deadline(), entries).await
         };
-        let shards = try_join_all(entities.indexes(kind)?.into_iter().map(read)).await?;
+        let shards = try_join_all(indexes.into_iter().map(read)).await?;
         let mut entries: Vec<_> = shards.into_iter().flatten().flatten().collect();
         entries.sort_by(|(a, _), (b, _)| a.cmp(b));
         let page = entries.into_iter().take(ranges[0].limit.into()).map(|(key, entry)| {
