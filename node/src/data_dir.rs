@@ -497,6 +497,32 @@ mod tests {
     use super::*;
 
     const OWNER: DataDirOwner = DataDirOwner { node: 1, cluster_id: [7; 16] };
+    const OTHER: DataDirOwner = DataDirOwner { cluster_id: [0xee; 16], ..OWNER };
+
+    fn start_restore(path: &Path, owner: DataDirOwner) -> Result<DataDir, DataDirError> {
+        let dir = DataDir::open_for_restore(path, owner, None)?;
+        dir.start_restore().map(|()| dir)
+    }
+
+    /// Returns the directory that a killed restore for `OWNER` leaves behind.
+    fn interrupted_restore() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        let restore = start_restore(dir.path(), OWNER).unwrap();
+        restore.erase_at_next_start().unwrap();
+        std::fs::create_dir_all(restore.state_dir().join("partial")).unwrap();
+        dir
+    }
+
+    /// Checks that neither a node nor a restore of either cluster uses or erases the directory.
+    fn assert_refused(path: &Path) {
+        for owner in [OWNER, OTHER] {
+            for result in [DataDir::open(path, owner, None), start_restore(path, owner)] {
+                assert!(matches!(result, Err(DataDirError::RestoreIncomplete(_))), "{result:?}");
+            }
+        }
+        DataDir::open_existing(path).unwrap_err();
+        assert!(path.join("state/partial").exists());
+    }
 
     #[test]
     fn second_open_fails_until_lock_is_released() {
@@ -533,63 +559,48 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_restore_blocks_open_and_existing_data_blocks_restore() {
+    fn restore_that_wrote_nothing_blocks_open_until_it_is_repeated() {
         let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::open(dir.path(), OWNER, None).unwrap();
-        data_dir.start_restore().unwrap();
-        data_dir.erase_at_next_start().unwrap();
-        std::fs::create_dir_all(data_dir.log_dir().join("partial")).unwrap();
-        drop(data_dir);
-        DataDir::open_existing(dir.path()).unwrap_err();
-        // The second attempt is interrupted after it has deleted the files of the first one.
-        for _ in 0..2 {
-            let error = DataDir::open(dir.path(), OWNER, None).unwrap_err();
-            assert!(matches!(error, DataDirError::RestoreIncomplete(_)), "{error}");
-            assert!(!DataDir::open_for_restore(dir.path(), OWNER, None).unwrap().has_data());
-        }
-        let data_dir = DataDir::open_for_restore(dir.path(), OWNER, None).unwrap();
-        data_dir.start_restore().unwrap();
-        data_dir.erase_at_next_start().unwrap();
-        data_dir.finish_restore().unwrap();
-        std::fs::create_dir_all(data_dir.log_dir().join("complete")).unwrap();
-        drop(data_dir);
+        drop(start_restore(dir.path(), OWNER).unwrap());
+        let error = DataDir::open(dir.path(), OWNER, None).unwrap_err();
+        assert!(matches!(error, DataDirError::RestoreIncomplete(_)), "{error}");
+        let restore = start_restore(dir.path(), OWNER).unwrap();
+        std::fs::create_dir_all(restore.log_dir().join("complete")).unwrap();
+        restore.finish_restore().unwrap();
+        drop(restore);
         DataDir::open(dir.path(), OWNER, None).unwrap();
-        let data_dir = DataDir::open_for_restore(dir.path(), OWNER, None).unwrap();
-        let error = data_dir.start_restore().unwrap_err();
+        let error = start_restore(dir.path(), OWNER).unwrap_err();
         assert!(matches!(error, DataDirError::NotEmpty(_)), "{error}");
     }
 
     #[test]
-    fn data_that_is_put_back_after_a_failed_restore_is_kept() {
-        for has_written in [false, true] {
-            let dir = tempfile::tempdir().unwrap();
-            let open = || DataDir::open(dir.path(), OWNER, None);
-            let failed = open().unwrap();
-            failed.start_restore().unwrap();
-            if has_written {
-                failed.erase_at_next_start().unwrap();
-                std::fs::remove_dir_all(failed.log_dir()).unwrap();
-            }
-            drop(failed);
-            assert!(matches!(open(), Err(DataDirError::RestoreIncomplete(_))));
-            std::fs::create_dir_all(dir.path().join("log/only-copy")).unwrap();
-            let restore = DataDir::open_for_restore(dir.path(), OWNER, None).unwrap();
-            assert!(matches!(restore.start_restore(), Err(DataDirError::NotEmpty(_))));
-            drop(restore);
-            assert!(open().unwrap().has_data());
-            assert!(!dir.path().join(RESTORE_MARKER_FILE).exists());
+    fn data_merged_into_an_interrupted_restore_is_kept_whatever_the_identity() {
+        for identity in [OWNER, OTHER] {
+            let dir = interrupted_restore();
+            let only_copy = dir.path().join("log/only-copy");
+            std::fs::create_dir(&only_copy).unwrap();
+            write_identity(dir.path(), identity).unwrap();
+            assert_refused(dir.path());
+            assert!(only_copy.exists());
         }
+    }
+
+    #[test]
+    fn interrupted_restore_without_identity_does_not_become_a_new_cluster() {
+        let dir = interrupted_restore();
+        std::fs::remove_file(dir.path().join(IDENTITY_FILE)).unwrap();
+        assert_refused(dir.path());
+        assert!(!DataDir::is_initialized(dir.path()));
     }
 
     #[test]
     fn erase_marker_does_not_apply_to_the_data_of_another_cluster() {
         let dir = tempfile::tempdir().unwrap();
         DataDir::open(dir.path(), OWNER, None).unwrap().erase_at_next_start().unwrap();
-        let other = DataDirOwner { cluster_id: [0xee; 16], ..OWNER };
-        write_identity(dir.path(), other).unwrap();
+        write_identity(dir.path(), OTHER).unwrap();
         let only_copy = dir.path().join("log/only-copy");
         std::fs::create_dir(&only_copy).unwrap();
-        DataDir::open(dir.path(), other, None).unwrap();
+        DataDir::open(dir.path(), OTHER, None).unwrap();
         assert!(only_copy.exists());
     }
 

@@ -153,6 +153,16 @@ fn restore_cluster(
     assert!(utf8(&rejected.stderr).contains("was not encrypted to a key in"), "{rejected:?}");
     let rejected = heliograph(&["serve", "--config", &initial_nodes[0].config]);
     assert!(utf8(&rejected.stderr).contains("run `heliograph restore` again"), "{rejected:?}");
+    // Commands must refuse partly restored data, and leave it in place.
+    let (config, data_dir) = (&*initial_nodes[0].config, &*initial_nodes[0].data_dir);
+    let partial = Path::new(data_dir).join("state/partial");
+    fs::create_dir_all(&partial).unwrap();
+    let args = ["restore", "--from", from, "--private-key-file", keys, "--config", config];
+    for args in [[&args[..], &["--only-on-node", "1"]].concat(), vec!["state-digest", data_dir]] {
+        let rejected = heliograph(&args);
+        assert!(utf8(&rejected.stderr).contains("did not finish"), "{rejected:?}");
+    }
+    fs::remove_dir(partial).unwrap();
     let restored = initial_nodes.iter().step_by(2);
     let reports = restored.map(|node| parse_json(&run_restore(keys, &node.config)));
     let reports = reports.collect();
