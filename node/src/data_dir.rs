@@ -23,8 +23,9 @@ const FORMAT_VERSION: u32 = 1;
 pub(crate) const LOCK_FILE: &str = "lock";
 /// Default subdirectory for the storage keys.
 const KEYS_DIR: &str = "keys";
-/// The name of a file that exists from the start of a restore until the restore succeeds.
-const RESTORE_MARKER_FILE: &str = "restoring";
+/// A directory that exists from the start of a restore until the restore succeeds. It is inside the
+/// log, so that it stays with the partly restored data.
+const RESTORE_MARKER: &str = "log/restoring";
 /// The name of a file with which the operator allows an initial member to create a cluster. It is
 /// in the data directory, so that it is missing if the path is wrong or the volume is not mounted.
 const NEW_CLUSTER_FILE: &str = "new-cluster";
@@ -72,12 +73,13 @@ pub(crate) enum DataDirError {
     Uninitialized(PathBuf),
     /// Restoring a backup into this data directory was interrupted, so the data is incomplete.
     #[error(
-        "a restore into {0} failed or was interrupted; run `heliograph restore` again, or empty \
-         the directory and any `storage.key-dir` to rejoin the existing cluster"
+        "a restore into {0} did not finish; move the contents of that directory and of any \
+         `storage.key-dir` away, and then run `heliograph restore` again or rejoin the existing \
+         cluster"
     )]
     RestoreIncomplete(PathBuf),
     /// The next start of the node erases the data, so a command must not rely on it.
-    #[error("the data in {0} is obsolete or only partly restored; use another node's directory")]
+    #[error("the data in {0} is obsolete; use another node's directory")]
     MarkedForErasure(PathBuf),
     /// A backup cannot be restored into this data directory, because it already contains data.
     #[error(
@@ -160,9 +162,9 @@ struct FormatHeader {
 #[derive(Debug)]
 pub(crate) struct DataDir {
     path: PathBuf,
-    /// A directory that marks the stores as obsolete or partly restored, so that the next start
-    /// erases them. It is inside the log and names the cluster, so that it does not apply to other
-    /// data that an operator puts back.
+    /// A directory that marks the stores as obsolete, so that the next start erases them. It is
+    /// inside the log and names the cluster, so that it does not apply to other data that an
+    /// operator puts back.
     erase_marker: PathBuf,
     /// The open lock file. The data directory stays locked until this file is dropped.
     _lock: File,
@@ -183,29 +185,39 @@ impl DataDir {
         if !Self::is_initialized(path) {
             check_keys(path, key_dir, true)?;
         }
-        let dir = Self::open_locked(path, owner, key_dir)?;
-        if path.join(RESTORE_MARKER_FILE).exists() {
-            if !dir.has_data() {
-                return Err(DataDirError::RestoreIncomplete(path.to_owned()));
-            }
-            // Partly restored data has just been erased, so the operator has put this data back.
-            dir.finish_restore()?;
+        let dir = Self::new(path, owner, create_and_lock(path)?);
+        check_restore_finished(path)?;
+        check_or_write_identity(path, owner)?;
+        if dir.erase_marker.exists() {
+            check_keys(path, key_dir, true)?;
+            tracing::warn!(dir = %path.display(), "erasing obsolete data");
+            dir.erase(key_dir).map_err(io_error(path))?;
         }
         Ok(dir)
     }
 
-    /// Opens the directory like [`DataDir::open`], and deletes what an interrupted restore has left
-    /// in it. The restore marker stays, so that the node cannot start with the emptied directory.
+    /// Opens and locks a directory without data, and writes the restore marker, which prevents a
+    /// node from starting until the restore finishes.
+    ///
+    /// Only a restore that wrote no data can be repeated. Partly restored data is never erased,
+    /// because an operator may have added the only copy of other data to it.
     ///
     /// # Errors
-    /// Fails if the directory is locked, inaccessible, or owned by another node.
-    pub(crate) fn open_for_restore(
+    /// Fails if the directory contains data, or is locked, inaccessible or owned by another node.
+    pub(crate) fn start_restore(
         path: &Path,
         owner: DataDirOwner,
         key_dir: Option<&Path>,
     ) -> Result<Self, DataDirError> {
         check_keys(path, key_dir, true)?;
-        Self::open_locked(path, owner, key_dir)
+        let dir = Self::new(path, owner, create_and_lock(path)?);
+        if dir.has_data() {
+            check_restore_finished(path)?;
+            return Err(DataDirError::NotEmpty(path.to_owned()));
+        }
+        check_or_write_identity(path, owner)?;
+        dir.create_marker(&path.join(RESTORE_MARKER))?;
+        Ok(dir)
     }
 
     fn new(path: &Path, owner: DataDirOwner, lock: File) -> Self {
@@ -213,41 +225,21 @@ impl DataDir {
         Self { path: path.to_owned(), erase_marker, _lock: lock }
     }
 
-    fn open_locked(
-        path: &Path,
-        owner: DataDirOwner,
-        key_dir: Option<&Path>,
-    ) -> Result<Self, DataDirError> {
-        let lock = create_and_lock(path)?;
-        match read_identity(path)? {
-            Some(identity) => check_owner(path, &identity, owner)?,
-            None => write_identity(path, owner)?,
-        }
-        let dir = Self::new(path, owner, lock);
-        if dir.erase_marker.exists() {
-            check_keys(path, key_dir, true)?;
-            tracing::warn!(dir = %path.display(), "erasing obsolete or partly restored data");
-            dir.erase(key_dir).map_err(io_error(path))?;
-        }
-        Ok(dir)
-    }
-
     /// Makes the next [`DataDir::open`] delete the node's stores.
     ///
     /// # Errors
     /// Fails if the marker cannot be written.
     pub(crate) fn erase_at_next_start(&self) -> Result<(), DataDirError> {
-        let path = &self.erase_marker;
+        self.create_marker(&self.erase_marker)
+    }
+
+    fn create_marker(&self, path: &Path) -> Result<(), DataDirError> {
         std::fs::create_dir_all(path).and_then(|()| self.sync_markers()).map_err(io_error(path))
     }
 
-    /// Removes the erase marker, if there is one.
-    fn cancel_erasure(&self) -> io::Result<()> {
-        if self.erase_marker.exists() {
-            std::fs::remove_dir(&self.erase_marker)?;
-            self.sync_markers()?;
-        }
-        Ok(())
+    fn remove_marker(&self, path: &Path) -> io::Result<()> {
+        std::fs::remove_dir(path)?;
+        self.sync_markers()
     }
 
     fn sync_markers(&self) -> io::Result<()> {
@@ -272,7 +264,7 @@ impl DataDir {
             }
             File::open(dir)?.sync_all()?;
         }
-        self.cancel_erasure()
+        self.remove_marker(&self.erase_marker)
     }
 
     /// Returns `true` if `path` is already a node's data directory, which means that it contains
@@ -284,11 +276,12 @@ impl DataDir {
     /// Opens and locks an existing data directory. Also returns the node and cluster that own it.
     ///
     /// # Errors
-    /// Fails if the directory is locked, uninitialized, inaccessible or about to be erased.
+    /// Fails if the directory is locked, uninitialized, inaccessible, partly restored or obsolete.
     pub(crate) fn open_existing(path: &Path) -> Result<(Self, DataDirOwner), DataDirError> {
         let identity = read_identity(path)?;
         let identity = identity.ok_or_else(|| DataDirError::Uninitialized(path.to_owned()))?;
         let lock = acquire_lock(path)?;
+        check_restore_finished(path)?;
         let cluster_id = cluster_id::parse(&identity.cluster_id).unwrap_or_default();
         let owner = DataDirOwner { node: identity.node, cluster_id };
         let dir = Self::new(path, owner, lock);
@@ -298,10 +291,11 @@ impl DataDir {
         Ok((dir, owner))
     }
 
-    /// Returns `true` unless the directories of all stores are missing or empty.
-    pub(crate) fn has_data(&self) -> bool {
+    /// Returns `true` if the directory of any store contains more than the restore marker.
+    fn has_data(&self) -> bool {
+        let marker = self.path.join(RESTORE_MARKER);
         let has_files = |dir: &PathBuf| match std::fs::read_dir(dir) {
-            Ok(mut entries) => entries.next().is_some(),
+            Ok(mut entries) => !entries.all(|entry| entry.is_ok_and(|it| it.path() == marker)),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         };
         [self.log_dir(), self.state_dir(), self.snapshots_dir(), self.blobs_dir()]
@@ -309,28 +303,14 @@ impl DataDir {
             .any(has_files)
     }
 
-    /// Writes the restore marker, which prevents a node from starting until the restore finishes.
-    ///
-    /// # Errors
-    /// Fails if the directory already contains data or the marker cannot be written.
-    pub(crate) fn start_restore(&self) -> Result<(), DataDirError> {
-        if self.has_data() {
-            return Err(DataDirError::NotEmpty(self.path.clone()));
-        }
-        let path = self.path.join(RESTORE_MARKER_FILE);
-        fs_util::write_atomic(&path, b"", FileMode::Public).map_err(io_error(&path))
-    }
-
-    /// Marks the restore of a backup as complete, by removing the marker file that prevents the
-    /// node from starting.
+    /// Marks the restore of a backup as complete, by removing the marker that prevents the node
+    /// from starting.
     ///
     /// # Errors
     /// Fails if the marker cannot be removed. The restore then counts as incomplete.
     pub(crate) fn finish_restore(&self) -> Result<(), DataDirError> {
-        let path = self.path.join(RESTORE_MARKER_FILE);
-        self.cancel_erasure().map_err(io_error(&path))?;
-        let result = std::fs::remove_file(&path).and_then(|()| File::open(&self.path)?.sync_all());
-        result.map_err(io_error(&path))
+        let path = self.path.join(RESTORE_MARKER);
+        self.remove_marker(&path).map_err(io_error(&path))
     }
 
     /// Returns `true` if the operator has prepared the directory for a new cluster.
@@ -403,6 +383,14 @@ pub(crate) fn check_keys(
     lost.map_or(Ok(()), |path| Err(DataDirError::KeyLost(path)))
 }
 
+/// Fails if a restore into the data directory `dir` has started and has not finished.
+pub(crate) fn check_restore_finished(dir: &Path) -> Result<(), DataDirError> {
+    if dir.join(RESTORE_MARKER).exists() {
+        return Err(DataDirError::RestoreIncomplete(dir.to_owned()));
+    }
+    Ok(())
+}
+
 /// Fails if root would write to another user's directory, who could not read the new files.
 pub(crate) fn check_user(dir: &Path) -> Result<(), DataDirError> {
     if rustix::process::geteuid().is_root() && dir.metadata().is_ok_and(|it| it.uid() != 0) {
@@ -466,11 +454,9 @@ pub(crate) fn check_identity(dir: &Path) -> Result<(), DataDirError> {
     }
 }
 
-fn check_owner(
-    dir: &Path,
-    identity: &IdentityFile,
-    expected: DataDirOwner,
-) -> Result<(), DataDirError> {
+/// Checks that `dir` belongs to `expected`. A directory without an owner is given to `expected`.
+fn check_or_write_identity(dir: &Path, expected: DataDirOwner) -> Result<(), DataDirError> {
+    let Some(identity) = read_identity(dir)? else { return write_identity(dir, expected) };
     let cluster_id = cluster_id::parse(&identity.cluster_id).unwrap_or_default();
     let found = DataDirOwner { node: identity.node, cluster_id };
     if found == expected {
@@ -500,15 +486,13 @@ mod tests {
     const OTHER: DataDirOwner = DataDirOwner { cluster_id: [0xee; 16], ..OWNER };
 
     fn start_restore(path: &Path, owner: DataDirOwner) -> Result<DataDir, DataDirError> {
-        let dir = DataDir::open_for_restore(path, owner, None)?;
-        dir.start_restore().map(|()| dir)
+        DataDir::start_restore(path, owner, None)
     }
 
     /// Returns the directory that a killed restore for `OWNER` leaves behind.
     fn interrupted_restore() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
         let restore = start_restore(dir.path(), OWNER).unwrap();
-        restore.erase_at_next_start().unwrap();
         std::fs::create_dir_all(restore.state_dir().join("partial")).unwrap();
         dir
     }

@@ -10,7 +10,7 @@ use heliograph_storage::{FileBlobStore, SledConfig, SledStore, StateStore};
 
 use crate::{
     cli::console::format_json,
-    data_dir::check_user,
+    data_dir::{check_restore_finished, check_user},
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     serve,
 };
@@ -47,6 +47,7 @@ pub(crate) fn run(args: &StateDigestArgs) -> Result<(), ExitError> {
         ));
     }
     check_user(&args.data_dir).or_exit(ExitReason::DataDirectory)?;
+    check_restore_finished(&args.data_dir).or_exit(ExitReason::DataDirectory)?;
     let keys = serve::find_key_dir(&args.data_dir, args.key_dir.as_ref())?;
     let keys =
         serve::open_keyring_offline(&keys, &args.data_dir, args.wrapping_key_file.as_deref())?;

@@ -12,7 +12,7 @@ use crate::{
         runtime::block_on,
     },
     config::Config,
-    data_dir::DataDir,
+    data_dir::{DataDir, DataDirError},
     exit::{ExitError, ExitReason, OrExit as _},
     serve,
 };
@@ -32,19 +32,23 @@ struct RestoreOutput<'a> {
 pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     let config = serve::load_config(&args.config)?;
     serve::validate_files(&config)?;
-    if let Some(reason) = reason_to_skip(args, &config)? {
-        console::print_done(args.output, &format!("nothing was restored, because {reason}"));
+    if let Some(node) = args.only_on_node.filter(|node| *node != config.node.id) {
+        print_skipped(args, &format!("this node copies its data from node {node}"));
         return Ok(());
     }
     // Write the marker first, so that the node cannot start empty if the backup is unreadable.
-    let dir = open_data_dir(&config)?;
-    dir.start_restore().or_exit(ExitReason::DataDirectory)?;
+    let (owner, key_dir) = (serve::data_dir_owner(&config), config.storage.key_dir.as_deref());
+    let dir = match DataDir::start_restore(&config.node.data_dir, owner, key_dir) {
+        Err(DataDirError::NotEmpty(_)) if args.only_on_node.is_some() => {
+            print_skipped(args, "this node already has data");
+            return Ok(());
+        }
+        result => result.or_exit(ExitReason::DataDirectory)?,
+    };
     let source = OpenBackup::open(&args.source, args.scratch.as_deref())?;
     let (manifest, store, blobs) = (&source.manifest, &source.snapshots, source.blobs());
     let cluster = serve::cluster_config(&config)?;
     backup::validate_restore(manifest, &cluster).map_err(to_exit_error)?;
-    // The next attempt erases what this attempt writes, unless it finishes.
-    dir.erase_at_next_start().or_exit(ExitReason::DataDirectory)?;
     let stores = serve::open_stores(&config.storage, &config.test_hooks, &dir, false)?;
     let template = "{spinner} {bar:30} {pos} of {len} groups {msg}";
     let bar = console::progress_bar(template, manifest.groups.len() as u64);
@@ -73,20 +77,9 @@ pub(crate) fn run(args: &RestoreArgs) -> Result<(), ExitError> {
     Ok(())
 }
 
-/// Opens the data directory, after deleting what an interrupted restore has left in it.
-fn open_data_dir(config: &Config) -> Result<DataDir, ExitError> {
-    let key_dir = config.storage.key_dir.as_deref();
-    DataDir::open_for_restore(&config.node.data_dir, serve::data_dir_owner(config), key_dir)
-        .or_exit(ExitReason::DataDirectory)
-}
-
-/// Returns the reason why `--only-on-node` excludes this node.
-fn reason_to_skip(args: &RestoreArgs, config: &Config) -> Result<Option<String>, ExitError> {
-    let Some(node) = args.only_on_node else { return Ok(None) };
-    if node != config.node.id {
-        return Ok(Some(format!("this node copies its data from node {node}")));
-    }
-    Ok(open_data_dir(config)?.has_data().then(|| "this node already has data".to_owned()))
+/// Prints the reason why `--only-on-node` excludes this node.
+fn print_skipped(args: &RestoreArgs, reason: &str) {
+    console::print_done(args.output, &format!("nothing was restored, because {reason}"));
 }
 
 fn to_exit_error(error: RestoreError) -> ExitError {
