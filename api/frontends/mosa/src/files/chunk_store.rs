@@ -243,21 +243,17 @@ impl FileStore {
         if let Some(progress) = existing.filter(|progress| progress.is_duplicate) {
             return Ok(progress);
         }
-        let owner = StorageOwner::device(incoming.network, &incoming.sender);
-        let _reservation = existing
-            .is_none()
-            .then(|| self.relay.reserve_upload(owner, incoming.bytes))
-            .transpose()?;
-        if existing.is_none() {
-            self.check_file_quota(&incoming, files?)?;
-        }
-        let max_ttl = max_ttl?;
         if existing.is_some() {
+            let max_ttl = max_ttl?;
             let op = |txn: &mut Transaction<'_>| add_chunk(txn, &incoming, max_ttl, None);
             let added =
                 self.large_entities().transact(file, idempotency_key, self.deadline(), op).await?;
             return added.ok_or_else(|| codes::FILE_GONE.into());
         }
+        let owner = StorageOwner::device(incoming.network, &incoming.sender);
+        let _reservation = self.relay.reserve_upload(owner, incoming.bytes)?;
+        self.check_file_quota(&incoming, files?)?;
+        let max_ttl = max_ttl?;
         let upload = self.blobs.start_upload(file)?;
         let added =
             self.upload_blob(file, (&incoming, max_ttl), (&upload, data), idempotency_key).await;

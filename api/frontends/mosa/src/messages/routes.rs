@@ -43,8 +43,6 @@ const DEFAULT_RECEIVE_LIMIT: usize = 100;
 pub(crate) const MAX_RECEIVE_WAIT: Duration = Duration::from_secs(60);
 /// Time after which a long poll always returns. Proxies commonly close idle responses after 60 s.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(55);
-/// Maximum bytes of content in one receive response. Remaining messages go in the next response.
-const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
 /// Interval at which a long poll checks for new higher-priority messages while the mailbox holds
 /// unacknowledged messages. The cluster can wait only for messages after one position in the
 /// mailbox, so it would miss messages inserted before that position.
@@ -300,17 +298,11 @@ fn write_messages(
     recipient: &DeviceId,
     urls: &PublicUrls,
 ) -> Vec<u8> {
-    let mut body = Vec::with_capacity(
-        256 + messages.iter().map(|m| m.content.len() * 2).sum::<usize>().min(MAX_RECEIVE_BYTES),
-    );
+    let content_bytes: usize = messages.iter().map(|message| message.content.len()).sum();
+    let mut body = Vec::with_capacity(256 + 2 * content_bytes);
     body.push(b'[');
-    let mut content_bytes = 0;
     for (index, message) in messages.iter().enumerate() {
-        content_bytes += message.content.len();
         if index > 0 {
-            if content_bytes > MAX_RECEIVE_BYTES {
-                break;
-            }
             body.push(b',');
         }
         write_message(&mut body, message, recipient, urls);

@@ -118,9 +118,8 @@ pub(crate) async fn is_known(gateway: &Gateway, user: &Key) -> Result<bool, Prob
 
 /// Counts a new user against the guest allowance of `host`, or of the sponsor of `host`.
 pub(crate) async fn add_guest(gateway: &Gateway, host: Key, guest: Key) -> Result<(), Problem> {
-    let (limit, deadline) = (gateway.relay.settings().guests_per_user, gateway.deadline());
-    let sponsor = gateway.large_entities.read(&user_entity(&host), deadline, rows::sponsor).await?;
-    let sponsor = sponsor.unwrap_or(host);
+    let limit = gateway.relay.settings().guests_per_user;
+    let sponsor = read_user(gateway, &host, rows::sponsor).await?.unwrap_or(host);
     ensure(gateway, &user_entity(&sponsor), |txn| rows::add_guest(txn, guest, limit)).await?;
     ensure(gateway, &user_entity(&guest), |txn| rows::set_sponsor(txn, sponsor)).await
 }
