@@ -333,8 +333,7 @@ pub(crate) fn web_display_name(name: &str) -> String {
     // Bidirectional control characters could reverse the text that follows the name.
     let is_bidi_control = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let name = name.replace(is_bidi_control, "");
-    let max_len = name.len().min(MAX_LONG_NAME_BYTES - WEB_SUFFIX.len());
-    let end = (0..=max_len).rfind(|end| name.is_char_boundary(*end)).unwrap_or_default();
+    let end = name.floor_char_boundary(MAX_LONG_NAME_BYTES - WEB_SUFFIX.len());
     let name = match name[..end].trim() {
         "" => FALLBACK_NAME,
         name if impersonates_service_node(name) => FALLBACK_NAME,

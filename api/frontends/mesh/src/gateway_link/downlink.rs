@@ -211,12 +211,11 @@ impl DownlinkScheduler {
         }
         let job = self.next_job(accepts_encrypted, channels);
         if self.acks.is_empty() {
-            match available_at_ms {
-                _ if job.is_none() => return SchedulerAction::Idle,
-                Some(at_ms) => {
-                    return SchedulerAction::WaitUntil(now + Duration::from_millis(at_ms - now_ms));
-                }
-                None => {}
+            if job.is_none() {
+                return SchedulerAction::Idle;
+            }
+            if let Some(at_ms) = available_at_ms {
+                return SchedulerAction::WaitUntil(now + Duration::from_millis(at_ms - now_ms));
             }
         }
         if let Some(next_send_at) = self.next_send_at.filter(|next_send_at| *next_send_at > now) {

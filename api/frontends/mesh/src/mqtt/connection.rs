@@ -232,12 +232,10 @@ fn drive_session<'a>(
             {
                 pending_work = None;
                 session.finish_event(result, &mut socket.write_buf);
-            } else if let Poll::Ready(progress) = socket.poll(session, cx) {
+            } else if socket.poll(session, cx).is_ready() {
                 // Read from the socket before sending new messages. The number of unacknowledged
                 // messages is limited, and an incoming PUBACK may allow one more.
-                if progress == Progress::Eof {
-                    session.on_client_closed();
-                }
+                continue;
             } else if socket.write_buf.is_empty()
                 && session.can_send()
                 && let Poll::Ready(downlink) =
@@ -263,12 +261,6 @@ fn drive_session<'a>(
     })
 }
 
-#[derive(PartialEq, Eq)]
-enum Progress {
-    Transferred,
-    Eof,
-}
-
 struct BufferedSocket {
     stream: Box<dyn Io>,
     /// Bytes waiting to be written to the socket.
@@ -289,21 +281,22 @@ impl BufferedSocket {
 
     /// Writes buffered output to the socket, and passes input from the socket to `session`. Returns
     /// `Ready` if any bytes were transferred or the connection ended.
-    fn poll(&mut self, session: &mut MqttSession, cx: &mut Context<'_>) -> Poll<Progress> {
+    fn poll(&mut self, session: &mut MqttSession, cx: &mut Context<'_>) -> Poll<()> {
         let has_written = !self.is_write_closed
             && self.poll_write(cx).map(|result| self.is_write_closed = result.is_err()).is_ready();
         if self.is_write_closed {
             self.write_buf.clear();
         }
-        if session.wants_input(&self.write_buf) {
-            match self.poll_read(cx, |bytes| session.feed(bytes)) {
-                // Treat a read error like EOF, so that earlier input is still processed.
-                Poll::Ready(Ok(0) | Err(_)) => return Poll::Ready(Progress::Eof),
-                Poll::Ready(Ok(_)) => return Poll::Ready(Progress::Transferred),
-                Poll::Pending => {}
+        if session.wants_input(&self.write_buf)
+            && let Poll::Ready(read) = self.poll_read(cx, |bytes| session.feed(bytes))
+        {
+            // Treat a read error like EOF, so that earlier input is still processed.
+            if matches!(read, Ok(0) | Err(_)) {
+                session.on_client_closed();
             }
+            return Poll::Ready(());
         }
-        if has_written { Poll::Ready(Progress::Transferred) } else { Poll::Pending }
+        if has_written { Poll::Ready(()) } else { Poll::Pending }
     }
 
     /// Writes buffered output to the socket. Returns `Pending` if no bytes were written, which

@@ -69,16 +69,15 @@ impl Topic {
             return gateway.parse().ok().map(Self::KnownNode);
         }
         match topic {
-            INBOUND_TOPIC => return Some(Self::Text),
-            STATUS_TOPIC => return Some(Self::TextStatus),
-            _ if topic.ends_with(MAP_SUFFIX) => return Some(Self::Map),
+            INBOUND_TOPIC => Some(Self::Text),
+            STATUS_TOPIC => Some(Self::TextStatus),
+            _ if topic.ends_with(MAP_SUFFIX) => Some(Self::Map),
             _ if topic.contains(JSON_INFIX) => {
                 let gateway = topic.rsplit('/').next()?.parse();
-                return Some(gateway.map_or(Self::Ignored, Self::FirmwareJson));
+                Some(gateway.map_or(Self::Ignored, Self::FirmwareJson))
             }
-            _ => {}
+            _ => IGNORED_INFIXES.iter().any(|other| topic.contains(other)).then_some(Self::Ignored),
         }
-        IGNORED_INFIXES.iter().any(|other| topic.contains(other)).then_some(Self::Ignored)
     }
 }
 

@@ -25,7 +25,7 @@ use crate::{
         node_set::parse_hex_number,
         send_options::SendOptions,
     },
-    txn_helpers::time_left,
+    txn_helpers::{time_left, update_row},
 };
 
 /// Number of changes after which a post is deleted. This also limits the number of stored posts per
@@ -236,14 +236,13 @@ fn update(
 }
 
 fn set_gateway(txn: &mut Transaction<'_>, gateway: u32, has_joined: bool) -> Result<(), TxnError> {
-    let mut channel: ChannelRow = txn.get("")?.unwrap_or_default();
-    channel.gateways.retain(|other| *other != gateway);
-    if has_joined {
-        channel.gateways.insert(0, gateway);
-        channel.gateways.truncate(MAX_GATEWAYS);
-    }
-    txn.put("", &channel);
-    Ok(())
+    update_row(txn, "", |channel: &mut ChannelRow| {
+        channel.gateways.retain(|other| *other != gateway);
+        if has_joined {
+            channel.gateways.insert(0, gateway);
+            channel.gateways.truncate(MAX_GATEWAYS);
+        }
+    })
 }
 
 /// Handles messages sent to channel entities.
