@@ -142,13 +142,14 @@ impl Error {
 
     /// Returns `true` unless the relay or the store may be unavailable.
     pub fn is_refusal(&self) -> bool {
-        self.must_wait() || !self.is_retryable()
+        !matches!(self, Self::Host(error)
+            if !error.is_rejection() && !matches!(error.status, Some(429 | 507)))
     }
 
-    /// Returns `true` if a write must wait for a quota, a rate limit or a flooded group. Such an
-    /// error must not stop reading, removing, leaving, or the work in other groups.
+    /// Returns `true` if a write must wait for a quota or a flooded group. Such an error must not
+    /// stop reading, removing, leaving, or the work in other groups.
     pub fn must_wait(&self) -> bool {
-        matches!(self, Self::Host(HostError { status: Some(429 | 507), .. }))
+        matches!(self, Self::Host(HostError { status: Some(507), .. }))
             || matches!(self, Self::GroupBusy | Self::BacklogFull)
     }
 

@@ -219,16 +219,7 @@ impl<H: Host> Groups<H> {
         }
         let published = Relay(&mut self.host).put_devices(&secrets.user(), &removals).await;
         // The rosters must get the removal even if the relay refuses to store it for the user.
-        let result = self.read_all().await;
-        let active = self.groups.values().filter(|group| group.check_active().is_ok());
-        let is_listed = active
-            .filter_map(|group| group.chain.roster())
-            .any(|roster| removals.iter().any(|removal| roster.device(&removal.key()).is_some()));
-        match result {
-            // The rosters have the removal. Unsent messages wait for the next sync.
-            Err(error) if error.must_wait() && !is_listed => published,
-            other => published.and(other),
-        }
+        published.and(self.read_all().await)
     }
 
     /// Returns the groups and invitations, as this device last saw them.
@@ -548,7 +539,7 @@ impl<H: Host> Groups<H> {
             match self.read_announced(&id).await {
                 Err(error) if !error.is_refusal() => return Err(error),
                 // The store has no other trace of an invitation that is still unread.
-                Err(error) if error.must_wait() && self.info(&id).is_err() => break,
+                Err(error) if error.is_retryable() && self.info(&id).is_err() => break,
                 _ => {}
             }
             let device = self.device.as_mut().ok_or(Error::NoUser)?;

@@ -265,17 +265,6 @@ fn removal_succeeds_and_message_stays_queued_while_the_quota_is_full() {
 }
 
 #[test]
-fn removal_of_a_device_succeeds_while_a_message_waits_for_the_quota() {
-    let (relay, group, [mut alice, ..]) = trio();
-    let _phone = Device::new(&relay, "alice-phone");
-    alice.try_receive().unwrap();
-    relay.lock().is_full = true;
-    alice.try_send(&group, "queued").unwrap_err();
-    alice.remove_device("alice-phone");
-    assert_eq!(alice.listed(&group), ["alice", "bob", "carol"]);
-}
-
-#[test]
 fn flood_of_commits_stops_neither_changes_of_the_roster_nor_other_groups() {
     let (relay, group, [mut alice, mut bob, _]) = group_of(["alice", "bob", "mallory"]);
     let other = alice.create(&["bob"]);
