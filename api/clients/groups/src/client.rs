@@ -10,7 +10,7 @@ use std::{
 };
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
-use heliograph_client::{ClientError, MailboxCursor, ReceivedMessage, RelayDevice};
+use heliograph_client::{MailboxCursor, ReceivedMessage, RelayDevice};
 use heliograph_cluster_api::model::MessageId;
 use heliograph_mls::{
     Backup, Bytes, DeviceInfo, Digest, Download, Error, Event, GroupInfo, Groups, Key, Notice,
@@ -408,7 +408,7 @@ impl GroupClient {
             }
         }
         if !acks.is_empty() {
-            self.device.acknowledge(&acks).await.map_err(relay_error)?;
+            self.device.acknowledge(&acks).await.map_err(host_error)?;
         }
         result
     }
@@ -445,7 +445,7 @@ impl GroupClient {
         match result {
             Ok(entries) => {
                 let handled = self.handle_notices(&entries).await;
-                stream.cursor.advance(&entries).map_err(relay_error)?;
+                stream.cursor.advance(&entries).map_err(host_error)?;
                 if handled.is_ok() && !stream.has_sync_failed {
                     stream.backoff = BACKOFF.build();
                 }
@@ -456,7 +456,7 @@ impl GroupClient {
                 sleep_until(stream.sync_at).await;
                 Ok(())
             }
-            Err(error) => Err(relay_error(error)),
+            Err(error) => Err(host_error(error).into()),
         }
     }
 
@@ -474,10 +474,6 @@ impl GroupClient {
 pub fn is_temporary(error: &Error) -> bool {
     error.is_retryable()
         && ![INVALID_STORE, CERTIFICATE_INVALID, "gateway_mismatch"].contains(&error.code())
-}
-
-fn relay_error(error: ClientError) -> Error {
-    Error::Host(host_error(error))
 }
 
 /// Returns `None` if the relay has sent an invalid group id.

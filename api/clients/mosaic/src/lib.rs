@@ -123,10 +123,8 @@ impl MosaicConnection {
             .max_concurrent_uni_streams(VarInt::from_u32(0));
         config.transport_config(Arc::new(transport));
         let bind_addr = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-        let mut endpoint =
-            Endpoint::client(bind_addr.parse().expect("the wildcard address is valid"))?;
-        endpoint.set_default_client_config(config);
-        let connection = endpoint.connect(address, SERVER_NAME)?.await?;
+        let endpoint = Endpoint::client(bind_addr.parse().expect("the wildcard address is valid"))?;
+        let connection = endpoint.connect_with(config, address, SERVER_NAME)?.await?;
         Ok(Self { transport: Transport::Quic(connection, endpoint), server_key })
     }
 

@@ -84,8 +84,8 @@ impl SlotFile {
             // numbers would look acknowledged.
             backlog.clear()?;
         }
-        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-        File::open(dir.unwrap_or(Path::new(".")))?.sync_all()?;
+        // Sync the directory, so that the file's name survives a power failure.
+        File::open(path.with_file_name("."))?.sync_all()?;
         Ok((backlog, recovered))
     }
 

@@ -1,9 +1,6 @@
 //! `heliograph contact`: manages a device's contacts and allowed senders.
 
-use std::{
-    io::{self, IsTerminal as _},
-    time::Duration,
-};
+use std::io::{self, IsTerminal as _};
 
 use anyhow::Context as _;
 use heliograph_client::{
@@ -17,7 +14,7 @@ use serde::Serialize;
 use super::{
     args::{ContactArgs, ContactCommand, GatewayArgs, LocalDeviceArgs},
     contact_store::{self, ContactStore},
-    session::{DeviceSession, call_with_retry},
+    session::{DeviceSession, REQUEST_TIMEOUT, call_with_retry},
     target::LocalDevice,
 };
 use crate::{
@@ -25,9 +22,6 @@ use crate::{
     exit::{ExitError, ExitReason, OrExit as _},
     runtime::block_on,
 };
-
-/// Maximum time for a request to the cluster, including retries.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs `heliograph contact`.
 pub fn run(args: &ContactArgs) -> Result<(), ExitError> {

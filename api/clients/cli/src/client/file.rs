@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File, OpenOptions},
     io::{self, BufRead as _, BufReader, Read, Write as _},
-    path::{Path, PathBuf},
+    path::Path,
 };
 
 use anyhow::{Context as _, bail};
@@ -19,9 +19,7 @@ use super::{
 };
 use crate::{
     clock,
-    console::{
-        OutputFormat, format_timestamp, outln, plural, print_json, print_result, progress_bar,
-    },
+    console::{format_timestamp, plural, print_result, progress_bar},
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     fs_util::sync_parent,
     runtime::block_on,
@@ -140,7 +138,6 @@ fn find_file(
 }
 
 async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
-    let partial_path = partial_download_path(&args.path, &args.id);
     if !args.id.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
         let id = &args.id;
         return Err(exit_error!(
@@ -148,6 +145,9 @@ async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
             "invalid file id {id:?}: expected only letters and digits"
         ));
     }
+    // The path includes the file id, so that a download never resumes from another file's data.
+    let mut partial_path = args.path.clone();
+    partial_path.as_mut_os_string().push(format!(".{}.part", args.id));
     let open = || -> anyhow::Result<_> {
         if args.path.exists() {
             bail!("the file already exists");
@@ -187,27 +187,24 @@ async fn get(args: &FileGetArgs) -> Result<(), ExitError> {
 
 fn print_download(args: &FileGetArgs, announcement: Option<&FileAnnouncement>, bytes: u64) {
     let path = args.path.display();
-    match (args.gateway.output, announcement) {
-        (OutputFormat::Json, _) => print_json(&DownloadOutput {
-            path: path.to_string(),
-            sender: announcement.map(|file| file.sender.device.as_str()),
-            encrypted_at: announcement.map(|file| file.sent_at_ms / 1000),
-            file_name: announcement.map(|file| file.name.as_str()),
-        }),
-        (OutputFormat::Text, Some(FileAnnouncement { sender, name, sent_at_ms, .. })) => {
-            outln!(
-                "{path}: {name:?}, encrypted by {:?} at {}",
-                sender.device.as_str(),
-                format_timestamp(sent_at_ms / 1000)
-            );
-        }
-        (OutputFormat::Text, None) => {
-            outln!(
-                "{path}: {} (not encrypted, so the sender is not verified)",
-                plural(bytes, "byte")
-            )
-        }
-    }
+    let text = match announcement {
+        Some(FileAnnouncement { sender, name, sent_at_ms, .. }) => format!(
+            "{path}: {name:?}, encrypted by {:?} at {}",
+            sender.device.as_str(),
+            format_timestamp(sent_at_ms / 1000)
+        ),
+        None => format!(
+            "{path}: {} (not encrypted, so the sender is not verified)",
+            plural(bytes, "byte")
+        ),
+    };
+    let output = DownloadOutput {
+        path: path.to_string(),
+        sender: announcement.map(|file| file.sender.device.as_str()),
+        encrypted_at: announcement.map(|file| file.sent_at_ms / 1000),
+        file_name: announcement.map(|file| file.name.as_str()),
+    };
+    print_result(args.gateway.output, &output, text);
 }
 
 /// Moves a completed download to `path`, decrypting it first if it has an announcement.
@@ -250,12 +247,4 @@ fn rename_no_replace(from: &Path, to: &Path) -> anyhow::Result<()> {
         Err(error) => Err(error),
     };
     result.and_then(|()| sync_parent(to)).with_context(|| format!("cannot write {}", to.display()))
-}
-
-/// Returns the path for an incomplete download. The path includes the file id, so that a download
-/// never resumes from another file's data.
-fn partial_download_path(path: &Path, id: &str) -> PathBuf {
-    let mut partial_path = path.as_os_str().to_owned();
-    partial_path.push(format!(".{id}.part"));
-    PathBuf::from(partial_path)
 }

@@ -78,7 +78,9 @@ impl From<StoreError> for ReceiveError {
 struct Printer<'a> {
     args: &'a ReceiveArgs,
     inbox: Inbox,
-    seen: SeenSeqs,
+    /// The highest sequence number seen for each priority, so that a redelivered message is not
+    /// printed twice.
+    last_seqs: BTreeMap<Priority, u64>,
     /// The printed messages and files that are about to be acknowledged.
     unrecorded: Vec<Authenticated>,
 }
@@ -86,7 +88,7 @@ struct Printer<'a> {
 impl<'a> Printer<'a> {
     fn new(args: &'a ReceiveArgs, session: &DeviceSession) -> Self {
         let inbox = Inbox::new(session.contacts.envelopes());
-        Self { args, inbox, seen: SeenSeqs::default(), unrecorded: Vec::new() }
+        Self { args, inbox, last_seqs: BTreeMap::new(), unrecorded: Vec::new() }
     }
 
     /// Prints an entry, unless it was printed before. Returns `true` if the caller should call
@@ -100,7 +102,9 @@ impl<'a> Printer<'a> {
         if entry.notice.is_some() {
             return Ok(false);
         }
-        let is_new_entry = self.seen.is_new(entry);
+        let last_seq = self.last_seqs.entry(entry.priority).or_insert(0);
+        let is_new_entry = entry.seq > *last_seq;
+        *last_seq = entry.seq.max(*last_seq);
         let opened = match incoming::open(session, &mut self.inbox, entry)? {
             Entry::Replay => return Ok(true),
             Entry::Duplicate => return Ok(self.args.ack),
@@ -239,18 +243,4 @@ async fn print_events(
         }
     }
     Ok(ClientError::ConnectionLost)
-}
-
-/// The highest message sequence number that `receive` has seen for each priority. The
-/// command uses these numbers to avoid printing a redelivered message twice.
-#[derive(Default)]
-struct SeenSeqs(BTreeMap<Priority, u64>);
-
-impl SeenSeqs {
-    fn is_new(&mut self, message: &ReceivedMessage) -> bool {
-        let last = self.0.entry(message.priority).or_insert(0);
-        let is_new = message.seq > *last;
-        *last = message.seq.max(*last);
-        is_new
-    }
 }

@@ -1,27 +1,23 @@
 //! `heliograph recovery`: creates and uses recovery codes, which let a new device take over the id
 //! of a lost device.
 
-use std::{io, time::Duration};
+use std::io;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use heliograph_client::RecoveryCode;
 use heliograph_cluster_api::Env;
-use serde::Serialize;
 use serde_json::json;
 
 use super::{
     args::GatewayArgs,
-    session::{DeviceSession, call_with_retry},
+    session::{DeviceSession, REQUEST_TIMEOUT, call_with_retry},
 };
 use crate::{
-    console::{OutputFormat, outln, print_json, print_result, print_stderr},
+    console::{OutputFormat, print_result, print_stderr},
     exit::{ExitError, ExitReason, OrExit as _},
     runtime::block_on,
 };
-
-/// Maximum time for a request to the cluster, including retries.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments of `recovery`.
 #[derive(Debug, Args)]
@@ -59,13 +55,6 @@ enum RecoveryCommand {
     },
 }
 
-/// The JSON output of `recovery create`.
-#[derive(Serialize)]
-struct CodeOutput<'a> {
-    device_id: &'a str,
-    recovery_code: &'a str,
-}
-
 /// Runs `heliograph recovery`.
 pub fn run(args: &RecoveryArgs) -> Result<(), ExitError> {
     match &args.command {
@@ -100,24 +89,21 @@ async fn create_code(gateway: &GatewayArgs, old: Option<&RecoveryCode>) -> Resul
         client.set_recovery_code((&device, &key), &code, old).await
     };
     call_with_retry(&mut session, REQUEST_TIMEOUT, request).await?;
-    match gateway.output {
-        OutputFormat::Text => {
-            outln!("{}", code.expose());
-            print_stderr(format_args!(
-                "write this code down and keep it secret: it is shown only once, and it allows \
-                 taking over device {:?}",
-                device.as_str()
-            ));
-        }
-        OutputFormat::Json => {
-            print_json(&CodeOutput { device_id: device.as_str(), recovery_code: &code.expose() });
-        }
+    let text = code.expose();
+    let json = json!({ "device_id": device.as_str(), "recovery_code": text });
+    print_result(gateway.output, &json, text);
+    if gateway.output == OutputFormat::Text {
+        print_stderr(format_args!(
+            "write this code down and keep it secret: it is shown only once, and it allows \
+             taking over device {:?}",
+            device.as_str()
+        ));
     }
     Ok(())
 }
 
 async fn recover_device(gateway: &GatewayArgs, code: RecoveryCode) -> Result<(), ExitError> {
-    let session = DeviceSession::recover(gateway, &code, REQUEST_TIMEOUT).await?;
+    let session = DeviceSession::recover(gateway, &code).await?;
     let name = session.device.as_str();
     let text = format!(
         "Recovered device {name:?}. The recovery code is no longer valid: create a new one \

@@ -23,9 +23,12 @@ use super::{
 use crate::{
     console,
     context::{ClusterContext, EXAMPLE_DEVICES},
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     fs_util::{self, FileMode},
 };
+
+/// Maximum time for a request to the cluster, including retries.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The contents of the `.api-key` file that is stored next to the device key.
 #[derive(Serialize, Deserialize)]
@@ -92,12 +95,11 @@ impl DeviceSession {
     pub(super) async fn recover(
         args: &GatewayArgs,
         code: &RecoveryCode,
-        timeout: Duration,
     ) -> Result<Self, ExitError> {
         let mut session = Self::from_args(args)?;
         let Self { clients, device, key, .. } = &session;
         let request = |client| Client::recover(client, device, key, code);
-        let api_key = retry_with_failover(clients, Instant::now() + timeout, request).await;
+        let api_key = retry_with_failover(clients, Instant::now() + REQUEST_TIMEOUT, request).await;
         let api_key = api_key.map_err(|error| remote_error(clients, error))?;
         session.save_api_key(&api_key)?;
         session.set_api_key(&api_key);
@@ -145,16 +147,15 @@ impl DeviceSession {
         {
             console::print_stderr(format_args!("cannot create the example device: {error}"));
         }
-        let contact = find()?;
-        let name = recipient.as_str();
-        let not_found = || {
-            anyhow::anyhow!(
-                "cannot encrypt for {name:?}, which is not a contact. Ask the recipient to run \
+        find()?.ok_or_else(|| {
+            exit_error!(
+                Configuration,
+                "cannot encrypt for {:?}, which is not a contact. Ask the recipient to run \
                  `heliograph contact show`, and pass the output to `heliograph contact add`. To \
-                 send without encryption, use --unencrypted"
+                 send without encryption, use --unencrypted",
+                recipient.as_str()
             )
-        };
-        contact.ok_or_else(not_found).or_exit(ExitReason::Configuration)
+        })
     }
 
     /// Returns `true` if this device is an example device of a development cluster.

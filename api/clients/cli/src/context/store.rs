@@ -67,10 +67,9 @@ impl ContextStore {
 
     /// Selects the current context, or clears the selection.
     pub(super) fn set_current(&self, name: Option<&str>) -> anyhow::Result<()> {
-        let path = self.root.join(CURRENT_FILE);
         match name {
             Some(name) => write_private(&self.root, CURRENT_FILE, &format!("{name}\n")),
-            None => remove_if_exists(&path),
+            None => remove_if_exists(&self.root.join(CURRENT_FILE)),
         }
     }
 

@@ -78,10 +78,6 @@ pub(super) async fn remove(access: &Access, phrase: &str, id: &str) -> Result<()
     Ok(())
 }
 
-pub(super) fn read_phrase() -> anyhow::Result<Zeroizing<String>> {
-    read_secret("type the 12 words of your recovery phrase")
-}
-
 /// Reads one line of standard input. On a terminal, prompts for it and hides the input.
 ///
 /// Call this before locking the store, because the user may still be typing.

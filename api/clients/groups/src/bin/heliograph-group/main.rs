@@ -56,7 +56,7 @@ async fn run(command: &GroupCommand) -> Result<(), Failure> {
     private_ca::trust_from_environment().or_exit(ExitReason::Configuration)?;
     let phrase = match command {
         GroupCommand::Device(DeviceCommand::Link(_) | DeviceCommand::Remove { .. }) => {
-            devices::read_phrase()?
+            devices::read_secret("type the 12 words of your recovery phrase")?
         }
         _ => Zeroizing::new(String::new()),
     };
