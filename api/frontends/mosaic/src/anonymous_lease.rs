@@ -91,47 +91,40 @@ pub(crate) fn blob_cost(bytes: u64) -> u64 {
 }
 
 impl Lease {
-    /// Creates the expiry row (lease) for an anonymously submitted record or blob. `cost` is the
-    /// number of bytes that the data counts toward the quota. The expiry time is set later, by
-    /// `grant`.
-    pub(crate) fn new(cost: u64, address: Bytes) -> Self {
-        Self { expires: Deadline::default(), cost, network: NetworkId::default(), address }
-    }
-
-    /// Stores this expiry row (lease) at `key`, so that the anonymously submitted record or blob
-    /// expires after `retention`. If the row already exists, restarts the expiry timer and does not
-    /// count the bytes toward the quota again.
+    /// Stores an expiry row (lease) at `key`, so that the anonymously submitted record or blob
+    /// expires after `retention`. `cost` is the number of bytes that the data counts toward the
+    /// quota. If the row already exists, restarts the expiry timer and does not count the bytes
+    /// again.
     pub(crate) fn grant(
-        mut self,
         txn: &mut Transaction<'_>,
         key: &[u8],
+        cost: u64,
+        address: Bytes,
         retention: Duration,
     ) -> Result<(), TxnError> {
-        if let Some(existing) = txn.get::<Self>(key)? {
-            self.network = existing.network;
+        let network = if let Some(existing) = txn.get::<Self>(key)? {
+            existing.network
         } else {
-            self.network = shared_quota::network_of(txn.owner());
-            let change = UsageChange(self.network, self.cost.cast_signed());
-            txn.send_to_entity(&ledger_entity(), &change);
-        }
-        self.expires = txn.deadline(retention)?;
-        txn.put(key, &self);
+            let network = shared_quota::network_of(txn.owner());
+            txn.send_to_entity(&ledger_entity(), &UsageChange(network, cost.cast_signed()));
+            network
+        };
+        let expires = txn.deadline(retention)?;
+        txn.put(key, &Self { expires, cost, network, address });
         txn.set_timer(key, retention, &Expiry(Bytes::copy_from_slice(key)));
         Ok(())
     }
 
-    /// Deletes and returns the expiry row (lease) at `key`, if there is one. The anonymously
-    /// submitted record or blob then no longer expires, and no longer counts toward the quota for
-    /// anonymous data.
-    pub(crate) fn release(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Self>, TxnError> {
-        let lease = txn.get::<Self>(key)?;
-        if let Some(lease) = &lease {
+    /// Deletes the expiry row (lease) at `key`, if there is one. The anonymously submitted record
+    /// or blob then no longer expires, and no longer counts toward the quota for anonymous data.
+    pub(crate) fn release(txn: &mut Transaction<'_>, key: &[u8]) -> Result<(), TxnError> {
+        if let Some(lease) = txn.get::<Self>(key)? {
             txn.delete(key);
             txn.cancel_timer(key);
             let change = UsageChange(lease.network, -lease.cost.cast_signed());
             txn.send_to_entity(&ledger_entity(), &change);
         }
-        Ok(lease)
+        Ok(())
     }
 }
 
@@ -178,9 +171,7 @@ mod tests {
             let mut entity = TestEntity::new(ledger_entity());
             entity.offsets = at_grant;
             entity
-                .transact(|txn| {
-                    Lease::new(1, Bytes::new()).grant(txn, b"l", Duration::from_secs(1))
-                })
+                .transact(|txn| Lease::grant(txn, b"l", 1, Bytes::new(), Duration::from_secs(1)))
                 .unwrap();
             entity.offsets = later;
             let mut is_due_after = |ms| {

@@ -113,7 +113,7 @@ pub(super) fn add_owner(
         // permanent blob expire.
         if !owners.contains(&ANONYMOUS_OWNER) || txn.get::<Lease>(LEASE_KEY)?.is_some() {
             let blob = txn.get::<Blob>("")?.ok_or(TxnError::Malformed)?;
-            Lease::new(blob_cost(blob.bytes), Bytes::new()).grant(txn, LEASE_KEY, retention)?;
+            Lease::grant(txn, LEASE_KEY, blob_cost(blob.bytes), Bytes::new(), retention)?;
         }
     } else if !has_own_row {
         // The blob already has the maximum number of owners, so the shared placeholder

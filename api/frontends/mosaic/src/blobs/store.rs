@@ -72,14 +72,6 @@ async fn can_read_private_blob(
     Ok(false)
 }
 
-/// Returns the keys that have uploaded the blob, which may include [`ANONYMOUS_OWNER`].
-pub(crate) async fn owners(
-    stores: &Stores,
-    hash: &[u8; 32],
-) -> Result<Vec<PublicKey>, MosaicError> {
-    stores.cluster.read(&blob_entity(hash), load_owners).await
-}
-
 /// Removes a blob regardless of its owners.
 pub(crate) async fn remove_blob(stores: &Stores, hash: &[u8; 32]) -> Result<(), MosaicError> {
     stores.cluster.transact(&blob_entity(hash), |txn| remove_owners(txn, None)).await

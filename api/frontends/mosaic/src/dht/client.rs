@@ -114,14 +114,12 @@ impl DhtClient {
         let item =
             MutableItem::new_signed_unchecked(key.0, *signature, text.as_bytes(), *seq, salt);
         let put = async {
-            match self.node().await {
-                Ok(node) => node.put_mutable(item, None).await.map(Some),
-                Err(_) => Ok(None),
-            }
+            let node = self.node().await.ok()?;
+            Some(node.put_mutable(item, None).await)
         };
         match timeout(DHT_TIMEOUT, put).await {
-            Ok(Ok(Some(_))) => PutResult::Done,
-            Ok(Err(PutMutableError::Concurrency(ConcurrencyError::NotMostRecent))) => {
+            Ok(Some(Ok(_))) => PutResult::Done,
+            Ok(Some(Err(PutMutableError::Concurrency(ConcurrencyError::NotMostRecent)))) => {
                 PutResult::Superseded
             }
             Ok(_) | Err(_) => PutResult::Failed,

@@ -103,7 +103,7 @@ impl DhtPublisher {
         // Put the user's server list in the DHT immediately, so that lookups through other servers
         // find it. If this fails, the background task retries later.
         if self.dht.put(bootstrap).await == PutResult::Superseded {
-            self.remove_publication(BootstrapKind::User, user, Some(bootstrap.seq)).await?;
+            self.remove_publication(bootstrap).await?;
             return Ok(ResultCode::DUPLICATE);
         }
         self.dht.lookups.insert(BootstrapKind::User, user, Some(bootstrap.text.clone().into()));
@@ -131,13 +131,9 @@ impl DhtPublisher {
         self.stores.cluster.read(&publications_entity(), load).await
     }
 
-    async fn remove_publication(
-        &self,
-        kind: BootstrapKind,
-        key: PublicKey,
-        seq: Option<i64>,
-    ) -> Result<(), MosaicError> {
-        let remove = |txn: &mut Transaction<'_>| rows::remove(txn, kind, &key, seq);
+    async fn remove_publication(&self, bootstrap: &Bootstrap) -> Result<(), MosaicError> {
+        let Bootstrap { kind, key, seq, .. } = bootstrap;
+        let remove = |txn: &mut Transaction<'_>| rows::remove(txn, *kind, key, Some(*seq));
         self.stores.cluster.transact(&publications_entity(), remove).await
     }
 
@@ -207,17 +203,14 @@ impl DhtPublisher {
             _ => self.dht.put(&bootstrap).await,
         };
         match result {
-            PutResult::Done => {}
+            PutResult::Done => Ok(()),
             PutResult::Failed => {
                 let retry = |txn: &mut Transaction<'_>| rows::schedule_retry(txn, kind, &key);
-                cluster.transact(&publications_entity(), retry).await?;
+                cluster.transact(&publications_entity(), retry).await
             }
             // The DHT has a newer version, so stop publishing this one. If the entry lists this
             // cluster's own URLs, the background task recreates it with a higher sequence number.
-            PutResult::Superseded => {
-                self.remove_publication(kind, key, Some(bootstrap.seq)).await?
-            }
+            PutResult::Superseded => self.remove_publication(&bootstrap).await,
         }
-        Ok(())
     }
 }

@@ -96,9 +96,7 @@ async fn moderate(
     let not_found =
         || Problem::from(codes::NOT_FOUND).detail("No record with this id is awaiting approval.");
     let ModerationTarget::Record(id) = target else { return Err(not_found()) };
-    let (entity, position) =
-        stores.records.resolve_reference(&id).await?.pop().ok_or_else(not_found)?;
-    let stored = stores.records.load_record(&entity, &position).await?.ok_or_else(not_found)?;
+    let stored = stores.records.find_by_id(&id).await?.ok_or_else(not_found)?;
     if stored.audience != audience {
         if stored.audience == Audience::ByKind {
             return Err(not_found());

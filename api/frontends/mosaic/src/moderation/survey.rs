@@ -11,10 +11,7 @@ use heliograph_cluster_api::entities::{EntityId, RowRange};
 use heliograph_mosaic_wire::{PublicKey, Record, Reference};
 
 use crate::{
-    blobs::{
-        rows::{BLOB, blob_hash},
-        store::owners,
-    },
+    blobs::rows::{BLOB, blob_entity, blob_hash, load_owners},
     blocklist::target::ModerationTarget,
     error::MosaicError,
     records::{
@@ -162,7 +159,8 @@ impl Survey<'_> {
     }
 
     async fn add_blob(&mut self, hash: [u8; 32], own: &[PublicKey]) -> Result<(), MosaicError> {
-        let is_own = owners(self.stores, &hash).await?.iter().all(|owner| own.contains(owner));
+        let owners = self.stores.cluster.read(&blob_entity(&hash), load_owners).await?;
+        let is_own = owners.iter().all(|owner| own.contains(owner));
         let Findings { attachments, remaining, .. } = &mut self.findings;
         let group = if is_own { attachments } else { remaining };
         group.insert(ModerationTarget::Blob(hash));

@@ -66,7 +66,8 @@ pub(crate) fn accept(
         response_headers
             .insert(SERVER_SIGNATURE_HEADER, to_header_value(&STANDARD.encode(signature)));
     }
-    let challenge = header(CLIENT_KEY_HEADER).map(|key| {
+    let mut challenge = None;
+    if let Some(key) = header(CLIENT_KEY_HEADER) {
         let key: PublicKey = key.parse().map_err(|_| {
             reject("The X-Mosaic-Authenticate-As header is not a valid public key.")
         })?;
@@ -82,11 +83,8 @@ pub(crate) fn accept(
         // Put the server's public key in the nonce that the client must sign. The client can then
         // detect a malicious server that forwards another server's nonce.
         let nonce = format!("{server} {}", STANDARD.encode(nonce));
-        Ok::<_, Problem>(AuthChallenge { key, nonce })
-    });
-    let challenge = challenge.transpose()?;
-    if let Some(challenge) = &challenge {
-        response_headers.insert(CLIENT_NONCE_HEADER, to_header_value(&challenge.nonce));
+        response_headers.insert(CLIENT_NONCE_HEADER, to_header_value(&nonce));
+        challenge = Some(AuthChallenge { key, nonce });
     }
     let mut reservation = budget.reservation();
     let client = Arc::new(Client { challenge, ..Client::new(client_addr, budget) });

@@ -163,7 +163,7 @@ pub(crate) fn check_and_renew(
     if result == Some(StoreResult::Duplicate) && has_lease(txn, &position, record.kind())? {
         match options.retention {
             Some(retention) => grant_lease(txn, record, retention)?,
-            None => drop(Lease::release(txn, &lease_key(&position))?),
+            None => Lease::release(txn, &lease_key(&position))?,
         }
     }
     if result == Some(StoreResult::Withdrawn) && record.kind().is_replaceable() {
@@ -200,8 +200,9 @@ fn grant_lease(
     record: &Record,
     retention: Duration,
 ) -> Result<(), TxnError> {
-    let lease = Lease::new(record_cost(record), Bytes::copy_from_slice(&record.address().0));
-    lease.grant(txn, &lease_key(&RecordPosition::of(record)), retention)
+    let key = lease_key(&RecordPosition::of(record));
+    let address = Bytes::copy_from_slice(&record.address().0);
+    Lease::grant(txn, &key, record_cost(record), address, retention)
 }
 
 /// Removes an anonymously submitted record when its expiry timer fires. Does nothing if the
@@ -416,7 +417,8 @@ pub(crate) fn set_audience(
     txn.unindex(position.to_key(UNAPPROVED_PREFIX));
     if audience == Audience::ByKind {
         remove_from_lists(txn, &position, kind.0)?;
-        unlist(txn, record, &row);
+        let removal = TagUpdate::Removed { position, kind: kind.0 };
+        lists(record, &row).iter().for_each(|list| txn.send_to_entity(list, &removal));
         row.lists =
             choose_lists(record, audience, row.recipients.as_deref(), row.inline_bytes() == 0);
         row.seq = record_arrival(txn, ArrivalRow { position, kind: kind.0, is_ephemeral: false })?;
@@ -459,13 +461,6 @@ fn removal_parts(row: &RecordRow) -> usize {
     };
     let recipients = row.recipients.as_ref().map_or(0, Vec::len);
     PARTS_PER_RECORD + row.index_prefixes.len() + tags + recipients
-}
-
-/// Removes the record from the tag lists or inboxes that list it.
-fn unlist(txn: &mut Transaction<'_>, record: &Record, row: &RecordRow) {
-    let position = RecordPosition::of(record);
-    let removal = TagUpdate::Removed { position, kind: record.kind().0 };
-    lists(record, row).iter().for_each(|list| txn.send_to_entity(list, &removal));
 }
 
 /// Adds a record to a tag's list or to an inbox, or removes it from there.

@@ -15,7 +15,6 @@ const MAX_ATTEMPTS: usize = 3;
 /// that the client may not read are treated as missing.
 pub(crate) async fn handle_get(
     query: &RunningQuery<'_>,
-
     references: &[Reference],
 ) -> Result<ResultCode, MosaicError> {
     let (mut outcome, mut reservation) = (ResultCode::NOT_FOUND, query.client.budget.reservation());
@@ -44,7 +43,6 @@ pub(crate) async fn handle_get(
 /// Returns `true` if any record was sent.
 async fn send_referenced(
     query: &RunningQuery<'_>,
-
     reference: &Reference,
     reservation: &mut MemoryReservation,
 ) -> Result<bool, MosaicError> {

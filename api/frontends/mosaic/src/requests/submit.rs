@@ -143,14 +143,12 @@ async fn admit(
     if !blocklist.wait_until_loaded().await {
         return Err(ResultCode::TEMPORARY_ERROR);
     }
+    // A blocked kind says nothing about the author's key.
+    if blocklist.blocks_kind(record.kind()) {
+        return Err(ResultCode::UNAUTHORIZED);
+    }
     if blocklist.blocks_record(&record) {
-        // A blocked kind says nothing about the author's key.
-        let is_kind_blocked = blocklist.blocks_kind(record.kind());
-        return Err(if is_kind_blocked {
-            ResultCode::UNAUTHORIZED
-        } else {
-            ResultCode::BANNED_KEY
-        });
+        return Err(ResultCode::BANNED_KEY);
     }
     match client.key.get() {
         _ if !record.is_from_author() => {}
@@ -163,8 +161,8 @@ async fn admit(
     let (length, is_ephemeral) = (record.bytes().len(), record.kind().is_ephemeral());
     let (now, created_at) =
         (timestamp_from_ms(cluster.env.clock.wall_ms()).0, record.timestamp().0);
-    if created_at > now.saturating_add(as_nanos(MAX_CLOCK_SKEW))
-        || is_ephemeral && created_at.abs_diff(now) > as_nanos(EPHEMERAL_TTL)
+    if Duration::from_nanos(created_at.saturating_sub(now)) > MAX_CLOCK_SKEW
+        || is_ephemeral && Duration::from_nanos(created_at.abs_diff(now)) > EPHEMERAL_TTL
     {
         return Err(ResultCode::INVALID);
     }
@@ -240,8 +238,4 @@ fn submission_response(outcome: ResultCode, bytes: &[u8]) -> MosaicMessage {
     };
     counter!(SUBMISSIONS, "outcome" => label).increment(1);
     MosaicMessage::SubmissionResult(outcome, bytes.first_chunk().copied().unwrap_or_default())
-}
-
-fn as_nanos(duration: Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
