@@ -37,7 +37,7 @@ mod telemetry;
 
 use std::process::ExitCode;
 
-use heliograph_cli::{clock, exit, fs_util, private_ca, signals};
+use heliograph_cli::{clock, console::outln, exit, fs_util, private_ca, signals};
 
 use crate::{
     cli::{Command, dev::DevArgs},
@@ -92,7 +92,7 @@ fn run(command: Command) -> Result<(), ExitError> {
         #[cfg(feature = "mosaic")]
         Command::Mosaic(command) => cli::mosaic::run(&command),
         Command::ConfigSchema => {
-            cli::generate::print_config_schema();
+            outln!("{:#}", *config::SCHEMA);
             Ok(())
         }
         Command::Completions(args) => cli::generate::print_completions(&args),

@@ -1,4 +1,4 @@
-//! Generates man pages, shell completion scripts and the schema of the configuration file.
+//! Generates man pages and shell completion scripts.
 
 use std::{io, path::PathBuf};
 
@@ -7,8 +7,7 @@ use clap::Args;
 use clap_complete::Shell;
 
 use crate::{
-    cli::{command, console::outln},
-    config,
+    cli::command,
     exit::{ExitError, ExitReason, OrExit as _},
 };
 
@@ -24,11 +23,6 @@ pub(crate) struct CompletionsArgs {
 pub(crate) struct ManPagesArgs {
     /// Output directory, which receives one man page per command
     dir: PathBuf,
-}
-
-/// Prints the JSON Schema of the configuration file.
-pub(crate) fn print_config_schema() {
-    outln!("{:#}", *config::SCHEMA);
 }
 
 /// Prints the completion script for the selected shell.

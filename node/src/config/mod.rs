@@ -53,7 +53,7 @@ pub(crate) use self::{
     storage::StorageSection,
     telemetry::{LogFormat, LogSection, TracesSection, parse_log_filter},
     test_hooks::TestHooks,
-    validate::{is_address, is_host, without_brackets},
+    validate::{is_address, is_host, with_brackets, without_brackets},
 };
 
 /// Default port for connections between nodes.

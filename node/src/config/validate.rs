@@ -81,17 +81,6 @@ pub(super) enum ValidationError {
         /// The value of `client.listen`, which is not a loopback address.
         listen: SocketAddr,
     },
-    /// TLS is enabled for clients, but the configuration lacks the certificate file or the private
-    /// key file.
-    #[error(
-        "`{key}` is missing; it is required for TLS (to test on loopback without TLS, set \
-         `client.tls = \"off\"`)"
-    )]
-    MissingCertificate {
-        /// The missing configuration key, which should name the certificate file or the private key
-        /// file.
-        key: &'static str,
-    },
     /// A file that the configuration refers to is missing or unreadable.
     #[error(
         "`{key}` is set to {path}, which is not a readable file; correct the path, or let this \
@@ -234,6 +223,11 @@ pub(crate) fn is_host(text: &str) -> bool {
     is_dns_name || text.parse::<IpAddr>().is_ok()
 }
 
+/// Puts brackets around an IPv6 address. Returns any other host unchanged.
+pub(crate) fn with_brackets(host: &str) -> String {
+    if host.contains(':') { format!("[{host}]") } else { host.to_owned() }
+}
+
 /// Removes the brackets around an IPv6 address. Returns any other text unchanged.
 pub(crate) fn without_brackets(host: &str) -> &str {
     let inner = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
@@ -249,7 +243,8 @@ pub(crate) fn is_address(text: &str) -> bool {
 
 fn validate_client(config: &Config) -> Result<(), ValidationError> {
     let client = &config.client;
-    let missing = |key| Err(ValidationError::MissingCertificate { key });
+    let condition = "for TLS (to test on loopback without TLS, set `client.tls = \"off\"`)";
+    let missing = |key| Err(ValidationError::MissingKey { key, condition });
     match client.tls {
         ClientTls::Off if !client.listen.ip().is_loopback() => {
             Err(ValidationError::PlainHttp { listen: client.listen })

@@ -6,7 +6,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::certificate_hosts;
-use crate::config::{ClientTls, Config};
+use crate::config::{ClientTls, Config, with_brackets};
 
 /// Returns the base URL for clients: `client.public-url`, or else the URL of the client listener.
 pub(crate) fn client_url(config: &Config) -> String {
@@ -31,7 +31,7 @@ pub(super) fn listener_host(config: &Config) -> String {
         ip if ip.is_unspecified() => Ipv4Addr::LOCALHOST.to_string(),
         ip => ip.to_string(),
     });
-    if host.contains(':') { format!("[{host}]") } else { host }
+    with_brackets(&host)
 }
 
 /// Chooses among the hosts of a certificate. The best is a DNS name other than the node's own,

@@ -6,7 +6,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::node_spec::NodeSpec;
-use crate::{cluster_id, config::DEFAULT_PEER_PORT};
+use crate::{
+    cluster_id,
+    config::{DEFAULT_PEER_PORT, with_brackets},
+};
 
 /// The number of nodes that the default of 3 replicas needs. A smaller cluster gets 1 replica,
 /// because 2 replicas tolerate no failure either.
@@ -161,9 +164,5 @@ token-file = "admin-token"
 /// port for connections between nodes.
 pub(crate) fn peer_address(node: &NodeSpec) -> String {
     let host = node.hosts.first().map_or("localhost", String::as_str);
-    if host.contains(':') {
-        format!("[{host}]:{DEFAULT_PEER_PORT}")
-    } else {
-        format!("{host}:{DEFAULT_PEER_PORT}")
-    }
+    format!("{}:{DEFAULT_PEER_PORT}", with_brackets(host))
 }

@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, str::FromStr};
 
-use crate::config::{is_host, without_brackets};
+use crate::config::{is_host, with_brackets, without_brackets};
 
 /// Name suffixes that are reserved for local use (RFC 6761, 6762 and 8375, and ICANN's
 /// `.internal`). No public CA issues certificates for them.
@@ -43,7 +43,7 @@ impl Domain {
 
     /// Returns the HTTPS URL of a port on this host.
     pub(crate) fn url(&self, port: u16) -> String {
-        let host = if self.0.contains(':') { format!("[{self}]") } else { self.0.clone() };
+        let host = with_brackets(&self.0);
         if port == 443 { format!("https://{host}") } else { format!("https://{host}:{port}") }
     }
 }

@@ -53,7 +53,8 @@ impl NodeHost for LocalHost {
     }
 
     fn disk_usage(&self) -> Option<DiskUsage> {
-        let log_bytes = dir_size(&self.data_dir.join("log"));
+        // Log files are allocated in advance, so their sizes equal the disk space that they use.
+        let log_bytes = entries(&self.data_dir.join("log")).map(|(_, file)| file.len()).sum();
         let (foreign_bytes, foreign_inodes) = *self.foreign.lock();
         let disk = measure_disk(&self.data_dir).ok()?;
         Some(DiskUsage { log_bytes, foreign_bytes, foreign_inodes, ..disk })
@@ -89,12 +90,6 @@ fn tree_size(dir: &Path) -> (u64, u64) {
         // `blocks` counts units of 512 bytes.
         (bytes + metadata.blocks() * 512 + below.0, inodes + 1 + below.1)
     })
-}
-
-/// Returns the total size of the files in `dir`. For the Raft log, this equals the disk space used,
-/// because the space for log files is allocated in advance.
-fn dir_size(dir: &Path) -> u64 {
-    entries(dir).map(|(_, metadata)| metadata.len()).sum()
 }
 
 /// Lists `dir`. Skips what cannot be read, because it may have been deleted in the meantime.

@@ -96,8 +96,7 @@ pub(crate) fn run(
 ) -> Result<(), ExitError> {
     let config = Config { is_dev_node: args.dev_node, ..load_config(config_file)? };
     if args.check {
-        components::validate_files(&config)?;
-        return Ok(());
+        return components::validate_files(&config);
     }
     let level = telemetry::init_logging(&config.log);
     outbound_proxy::log();

@@ -54,12 +54,6 @@ fn is_backup_name(name: &str) -> bool {
     name.len() == pattern.len() && name.chars().zip(pattern.chars()).all(char_matches)
 }
 
-/// Returns the names of the entries in a directory.
-fn list_names(dir: &Path) -> Result<Vec<String>, ExitError> {
-    let paths = fs_util::list_if_exists(dir).or_exit(ExitReason::DataDirectory)?;
-    Ok(paths.iter().filter_map(|path| path.file_name()?.to_str()).map(str::to_owned).collect())
-}
-
 impl BackupRepository {
     /// Opens the repository at `location`, which is a directory or an S3 URL.
     pub(super) fn open(location: &Path) -> Result<Self, ExitError> {
@@ -71,7 +65,11 @@ impl BackupRepository {
     /// the backup is complete. Ignores files and directories whose names are not timestamps.
     pub(super) async fn list(&self) -> Result<Vec<(String, bool)>, ExitError> {
         let names = match self {
-            Self::Directory(dir) => list_names(dir)?,
+            Self::Directory(dir) => {
+                let paths = fs_util::list_if_exists(dir).or_exit(ExitReason::DataDirectory)?;
+                let names = paths.iter().filter_map(|path| path.file_name()?.to_str());
+                names.map(str::to_owned).collect()
+            }
             Self::S3(bucket) => bucket.list_children().await?,
         };
         let mut backups = Vec::new();

@@ -17,7 +17,7 @@ use super::{
 };
 use crate::{
     cli::console::{OutputFormat, outln, print_done, print_json, print_stderr},
-    exit::{ExitError, ExitReason, OrExit as _},
+    exit::{ExitError, ExitReason, OrExit as _, exit_error},
     signals::Signals,
 };
 
@@ -25,18 +25,10 @@ use crate::{
 /// lines fill the log of a Kubernetes Job.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The reason why the command ended before the cluster reached the desired state.
+/// Error returned when the desired state is replaced before the cluster has reached it.
 #[derive(Debug, thiserror::Error)]
-enum ApplyError {
-    #[error("interrupted: `heliograph cluster status` shows whether the cluster is still changing")]
-    Interrupted,
-    #[error("nothing was changed: {0}")]
-    Rejected(String),
-    #[error("timed out: {0}")]
-    TimedOut(String),
-    #[error("another command has changed the desired state: see `heliograph cluster audit`")]
-    Superseded,
-}
+#[error("another command has changed the desired state: see `heliograph cluster audit`")]
+struct Superseded;
 
 /// Runs `heliograph cluster apply`.
 pub(super) async fn run(args: &ApplyArgs) -> Result<(), ExitError> {
@@ -59,10 +51,10 @@ pub(super) async fn run(args: &ApplyArgs) -> Result<(), ExitError> {
     };
     let result =
         signals.unless_shutdown(timeout(args.timeout.unwrap_or(Duration::MAX), work)).await;
-    let result = result.ok_or(ApplyError::Interrupted).or_exit(ExitReason::Interrupted)?;
-    result.unwrap_or_else(|_| {
-        Err(ExitError::new(ExitReason::Cluster, ApplyError::TimedOut(applier.reasons.join("; "))))
-    })
+    let message =
+        "interrupted: `heliograph cluster status` shows whether the cluster is still changing";
+    let result = result.ok_or_else(|| exit_error!(Interrupted, message))?;
+    result.map_err(|_| exit_error!(Cluster, "timed out: {}", applier.reasons.join("; ")))?
 }
 
 /// Applies a desired state and waits for it. Prints its reasons for waiting to standard error.
@@ -93,8 +85,8 @@ impl<'a> Applier<'a> {
             let error = match self.client.try_call(request).await {
                 Ok(report) => return Ok(report),
                 Err(ClientError::Rejected(rejection)) if !rejection.fields.is_empty() => {
-                    let reason = rejection.fields[0].1.clone();
-                    return Err(ExitError::new(ExitReason::Remote, ApplyError::Rejected(reason)));
+                    let reason = &rejection.fields[0].1;
+                    return Err(exit_error!(Remote, "nothing was changed: {reason}"));
                 }
                 Err(error) => error,
             };
@@ -175,7 +167,7 @@ fn reasons_to_wait(
     desired: &DesiredState,
     report: &ApplyReport,
     goal: ApplyGoal,
-) -> Result<Vec<String>, ApplyError> {
+) -> Result<Vec<String>, Superseded> {
     let node = status.reported_by;
     let is_current = status.topology_version >= report.topology_version;
     let Some(progress) = status.desired.as_ref().filter(|_| is_current) else {
@@ -188,7 +180,7 @@ fn reasons_to_wait(
         || (desired.replicas.is_some() && desired.replicas != progress.state.replicas)
         || (desired.leader_zones.is_some() && desired.leader_zones != progress.state.leader_zones)
     {
-        return Err(ApplyError::Superseded);
+        return Err(Superseded);
     }
     let is_reached = match goal {
         ApplyGoal::Converged if desired.scope.is_none() => progress.converged,
@@ -243,7 +235,7 @@ mod tests {
         serde_json::from_value(status).unwrap()
     }
 
-    fn reasons(version: u64, document: &str, goal: ApplyGoal) -> Result<usize, ApplyError> {
+    fn reasons(version: u64, document: &str, goal: ApplyGoal) -> Result<usize, Superseded> {
         let report = ApplyReport { changes: Vec::new(), stored: true, topology_version: 5 };
         let desired = desired_document::parse(document).unwrap();
         reasons_to_wait(&status(version), &desired, &report, goal).map(|reasons| reasons.len())
@@ -268,12 +260,12 @@ mod tests {
     #[test]
     fn waiting_fails_if_another_command_changes_the_nodes() {
         let result = reasons(6, "nodes = 1", ApplyGoal::Removed);
-        assert!(matches!(result, Err(ApplyError::Superseded)), "{result:?}");
+        assert!(matches!(result, Err(Superseded)), "{result:?}");
     }
 
     #[test]
     fn waiting_fails_if_another_command_changes_the_leader_zones() {
         let result = reasons(6, "leader-zones = ['a']", ApplyGoal::Converged);
-        assert!(matches!(result, Err(ApplyError::Superseded)), "{result:?}");
+        assert!(matches!(result, Err(Superseded)), "{result:?}");
     }
 }

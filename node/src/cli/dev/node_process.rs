@@ -98,9 +98,7 @@ impl NodeProcess {
                         let _ = self.child.start_kill();
                         return (self.id, self.child.wait().await);
                     }
-                    if desired == DesiredState::Terminate {
-                        self.terminate();
-                    }
+                    self.terminate();
                 }
             }
         }

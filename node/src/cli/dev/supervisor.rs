@@ -63,13 +63,11 @@ struct ManifestEntry {
     log: PathBuf,
 }
 
-type NodeExit = (u16, io::Result<ExitStatus>);
-
 struct Supervisor<'a> {
     layout: &'a DevLayout,
     program: PathBuf,
     pids: BTreeMap<u16, u32>,
-    processes: JoinSet<NodeExit>,
+    processes: JoinSet<(u16, io::Result<ExitStatus>)>,
     desired_state: watch::Sender<DesiredState>,
     /// The public key with which the local cluster's Mosaic server authenticates to clients.
     mosaic_key: Option<String>,

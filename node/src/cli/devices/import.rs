@@ -70,8 +70,7 @@ pub(super) async fn run(args: &ImportArgs) -> Result<(), ExitError> {
         report.imported += response.imported;
         report.existing += response.existing;
         report.rejected.extend(response.rejected.into_iter().filter_map(|item| {
-            let entry = batch.get(item.index)?.clone();
-            let ImportEntry { line, device, .. } = entry;
+            let ImportEntry { line, device, .. } = batch.get(item.index)?.clone();
             Some(RejectedLine { line, device, code: item.code, detail: item.detail })
         }));
         bar.inc(batch.len() as u64);

@@ -9,7 +9,7 @@ use http::{Method, Request, StatusCode, header};
 use http_body_util::Full;
 use serde_json::Value;
 
-use crate::cli::console::outln;
+use crate::{cli::console::outln, config::with_brackets};
 
 /// The directory in which Kubernetes mounts the credentials of a pod's service account.
 const CREDENTIALS_DIR: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -45,8 +45,7 @@ impl ApiServer {
         let variable = |name| {
             env::var(name).with_context(|| format!("cannot read {name}: run this command in a pod"))
         };
-        let host = variable("KUBERNETES_SERVICE_HOST")?;
-        let host = if host.contains(':') { format!("[{host}]") } else { host };
+        let host = with_brackets(&variable("KUBERNETES_SERVICE_HOST")?);
         let roots = parse_roots(read_credential("ca.crt")?.as_bytes())
             .context("the service account's ca.crt is not a valid certificate")?;
         Ok(Self {

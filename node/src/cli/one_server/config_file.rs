@@ -5,7 +5,10 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use crate::{config::DEFAULT_PEER_PORT, serve::Domain};
+use crate::{
+    config::{DEFAULT_PEER_PORT, with_brackets},
+    serve::Domain,
+};
 
 /// The port on which an ACME server checks the domain.
 const PUBLIC_PORT: u16 = 443;
@@ -106,10 +109,7 @@ fn domain_keys(domain: &Domain, has_ipv6: bool) -> Vec<DomainKey> {
     let listen = |port| client("listen", &SocketAddr::new(address, port).to_string());
     // The server accepts peers from the start, so that it can grow into a cluster without a restart.
     let peer_listen = format!("\"{}\"", SocketAddr::new(address, DEFAULT_PEER_PORT));
-    let peer_address = match domain.ip() {
-        Some(ip) => SocketAddr::new(ip, DEFAULT_PEER_PORT).to_string(),
-        None => format!("{domain}:{DEFAULT_PEER_PORT}"),
-    };
+    let peer_address = format!("{}:{DEFAULT_PEER_PORT}", with_brackets(domain.as_str()));
     let members = format!("[{{ id = 1, address = \"{peer_address}\" }}]");
     let mut keys = vec![
         DomainKey { section: "peer", key: "listen", value: peer_listen },

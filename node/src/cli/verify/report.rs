@@ -12,9 +12,7 @@ use heliograph_storage::{Corruption, Error, GroupId, SnapshotReport};
 use indicatif::HumanBytes;
 use serde::Serialize;
 
-use crate::data_dir::DataDirError;
-
-use crate::cli::console::plural;
+use crate::{cli::console::plural, data_dir::DataDirError};
 
 /// The advice that `verify` prints for a corrupt state store (the node's sled database). The node
 /// rebuilds that store at startup.
@@ -47,13 +45,9 @@ pub(super) struct Finding {
     remedy: &'static str,
 }
 
-fn group_names(groups: &[GroupId]) -> Vec<String> {
-    groups.iter().map(|group| group_name(*group)).collect()
-}
-
 impl Finding {
     fn new(path: impl Into<PathBuf>, groups: &[GroupId], problem: String) -> Self {
-        let groups = group_names(groups);
+        let groups = groups.iter().map(|group| group_name(*group)).collect();
         Self { path: path.into(), offset: None, groups, problem, impact: "", remedy: RESEED_REMEDY }
     }
 
@@ -77,7 +71,7 @@ impl Finding {
     /// Creates the report entry for a Raft group that has corrupt rows in the node's state
     /// database.
     pub(super) fn corrupt_rows(group: GroupId, error: &Error) -> Self {
-        Self { groups: group_names(&[group]), ..Self::corrupt_database(error) }
+        Self { groups: vec![group_name(group)], ..Self::corrupt_database(error) }
     }
 
     /// Creates the report entry for a corrupt Raft log file.
