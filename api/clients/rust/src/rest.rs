@@ -34,8 +34,8 @@ use crate::{
     OutgoingMessage, ReceiveOptions, ReceivedMessage, SendReceipt,
 };
 
-/// Maximum size of an HTTP response body, in bytes. JSON adds overhead: a response with 4 MiB of
-/// message content is 6 MiB long.
+/// Maximum size of an HTTP response body, in bytes. JSON adds overhead: a response with 1 MiB of
+/// message content is 1.5 MiB long.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 /// Time after which the client closes an unused HTTP connection. It is shorter than the time after
 /// which the server closes such a connection.
