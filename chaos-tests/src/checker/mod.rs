@@ -44,6 +44,8 @@ pub mod safety;
 #[cfg(test)]
 pub(crate) mod test_histories;
 
+use std::{ops::Range, time::Duration};
+
 use self::safety::messages::MessageResults;
 pub use self::{
     expectation::{DEFAULT_MEMORY_SLACK, Expectation, LeadershipLimits, RequiredFault, SoakLimits},
@@ -54,6 +56,9 @@ pub use self::{
     },
 };
 use crate::history::{History, Operation};
+
+/// The reason why the anomalies of a starved run do not count.
+const STARVATION: &str = "the test got too little CPU time: repeat it on an idle machine";
 
 /// Returns `true` if the history of an unfinished run already contains an anomaly. Missing messages
 /// do not count, because they may still arrive.
@@ -102,10 +107,15 @@ pub fn check(history: &History, expectation: &Expectation) -> Verdict {
 
 /// Makes the failed checks of a starved run inconclusive, except those about safety.
 fn excuse_starvation(history: &History, mut verdict: Verdict) -> Verdict {
-    if history.events.iter().any(|event| event.operation == Operation::Starved) {
-        verdict.excuse("the test got too little CPU time: repeat it on an idle machine");
+    if was_starved(history, Duration::ZERO..Duration::MAX) {
+        verdict.excuse(STARVATION);
     }
     verdict
+}
+
+fn was_starved(history: &History, period: Range<Duration>) -> bool {
+    let mut events = history.events.iter();
+    events.any(|event| event.operation == Operation::Starved && period.contains(&event.at))
 }
 
 fn is_relevant(result: &CheckResult, expectation: &Expectation) -> bool {

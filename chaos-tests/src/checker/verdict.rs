@@ -954,9 +954,10 @@ impl Verdict {
         self.checks.iter().any(|check| check.anomaly_count > 0 && check.is_about_safety())
     }
 
-    /// Makes the failed checks inconclusive because of `cause`, except those about safety.
+    /// Makes the failed checks inconclusive because of `cause`, except those about safety. The
+    /// fairness check is also excepted, because it excuses each attack separately.
     pub(crate) fn excuse(&mut self, cause: &'static str) {
-        self.excuse_if(cause, |check| !check.is_about_safety());
+        self.excuse_if(cause, |check| !check.is_about_safety() && check.name != "fairness");
     }
 
     /// Also excuses missing messages, because a terminated run has not read the mailboxes to the end.

@@ -4,7 +4,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::latency::accept_latency_during;
 use crate::{
-    checker::verdict::{Anomaly, AttackImpact, CheckResult, CoverageGap},
+    checker::{
+        STARVATION,
+        verdict::{Anomaly, AttackImpact, CheckResult, CoverageGap},
+        was_starved,
+    },
     history::{Event, Fault, History, Operation, Phase},
 };
 
@@ -18,7 +22,8 @@ const MIN_QUIET_LATENCY: Duration = Duration::from_millis(20);
 /// Compares the honest clients' sends during each attack with their sends before the first fault.
 ///
 /// The measurement of an attack ends at the next fault or recovery action. The result's
-/// `checked_count` is the number of sends during attacks.
+/// `checked_count` is the number of sends during attacks. An anomaly is inconclusive if the test
+/// was starved during that attack.
 pub fn check(history: &History) -> (CheckResult, Vec<AttackImpact>) {
     let (mut result, mut impacts) = (CheckResult::new("fairness"), Vec::new());
     let is_fault = |event: &&Event| matches!(event.operation, Operation::Fault { .. });
@@ -51,15 +56,22 @@ pub fn check(history: &History) -> (CheckResult, Vec<AttackImpact>) {
                 *errors.entry(error.clone()).or_default() += 1;
             }
         }
-        let latency = accept_latency_during(history, period);
+        let mut anomalies = Vec::new();
+        let latency = accept_latency_during(history, period.clone());
         result.checked_count += latency.count as u64;
         if latency.count == 0 || quiet.count == 0 {
             result.add_coverage_gap(CoverageGap::NoObservations);
         } else if latency.p99 > limit {
-            result.add_anomaly(Anomaly::SlowedByAttack { attack, p99: latency.p99, limit });
+            anomalies.push(Anomaly::SlowedByAttack { attack, p99: latency.p99, limit });
         }
         if !errors.is_empty() {
-            result.add_anomaly(Anomaly::FailedByAttack { attack, errors: errors.clone() });
+            anomalies.push(Anomaly::FailedByAttack { attack, errors: errors.clone() });
+        }
+        if !anomalies.is_empty() && was_starved(history, period) {
+            let anomalies = anomalies.len() as u64;
+            result.add_coverage_gap(CoverageGap::Disturbed { anomalies, cause: STARVATION });
+        } else {
+            anomalies.into_iter().for_each(|anomaly| result.add_anomaly(anomaly));
         }
         impacts.push(AttackImpact {
             attack,
@@ -89,8 +101,9 @@ mod tests {
     use super::*;
     use crate::{
         checker::{
-            TestOutcome,
+            TestOutcome, excuse_starvation,
             test_histories::{A, HistoryBuilder},
+            verdict::Verdict,
         },
         faults::Attack,
     };
@@ -124,6 +137,22 @@ mod tests {
         let history = attacked().push(Phase::Fail, failed_attempt()).send_ok(A, 1, 2).build();
         let (result, impacts) = check(&history);
         assert_eq!((result.outcome(), impacts[0].errors), (TestOutcome::Failed, 1));
+    }
+
+    #[test]
+    fn starvation_excuses_only_the_attack_that_it_overlaps() {
+        for (is_repeated, expected) in
+            [(false, TestOutcome::Inconclusive), (true, TestOutcome::Failed)]
+        {
+            let mut builder = attacked();
+            builder.push(Phase::Fail, failed_attempt()).push(Phase::Ok, Operation::Starved);
+            if is_repeated {
+                builder.send_ok(A, 1, 2).fault(attack()).push(Phase::Fail, failed_attempt());
+            }
+            let history = builder.send_ok(A, 1, 3).build();
+            let verdict = Verdict { checks: vec![check(&history).0], ..Verdict::default() };
+            assert_eq!(excuse_starvation(&history, verdict).outcome(), expected);
+        }
     }
 
     #[test]
