@@ -448,6 +448,16 @@ mod tests {
         assert_eq!(PendingRestore::load(stores.log.as_ref()).unwrap().others.len(), 4);
     }
 
+    #[tokio::test]
+    async fn unused_restore_is_not_a_survivor_of_a_lost_quorum() {
+        use crate::recovery::quorum_recovery::{RecoveryError, Survivor, survey};
+
+        let (manifest, store) = sample_backup();
+        let stores = run_restore(&manifest, &store, &config(2, 3)).await.unwrap();
+        let result = survey(&[Survivor { node: node(2), stores }]).await;
+        assert!(matches!(result, Err(RecoveryError::UnusedRestore(_))), "{result:?}");
+    }
+
     #[test]
     fn restored_cluster_keeps_the_leader_zones_that_it_has() {
         let (mut config, old) = (config(1, 3), ["c", "b", "a"].map(str::to_owned));

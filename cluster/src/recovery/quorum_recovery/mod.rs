@@ -81,6 +81,9 @@ pub enum RecoveryError {
     /// One of the data directories is from before the replacement of its node's disk.
     #[error("the disk of node {0} was replaced: leave out its old data directory")]
     ReplacedDisk(NodeId),
+    /// One of the data directories is a restored backup that no cluster has used.
+    #[error("node {0} has only an unused copy of a backup: leave out its data directory")]
+    UnusedRestore(NodeId),
     /// No survivor has any cluster metadata.
     #[error("these data directories have no metadata log: check that the copies are complete")]
     NotBootstrapped,

@@ -18,7 +18,7 @@ use crate::{
     Stores, Topology,
     metadata::group_ids::{METADATA_GROUP, is_reserved, shard_of},
     model::ShardId,
-    process::storage_id,
+    process::{pending_restore::PendingRestore, storage_id},
     recovery::integrity::{
         LocalRecord,
         inspect::group_name,
@@ -97,11 +97,15 @@ pub struct Survey {
 ///
 /// # Errors
 /// Returns [`RecoveryError::Storage`] if a store cannot be read,
-/// [`RecoveryError::ReplacedDisk`] if the cluster no longer accepts a survivor's disk, and
+/// [`RecoveryError::ReplacedDisk`] if the cluster no longer accepts a survivor's disk,
+/// [`RecoveryError::UnusedRestore`] if a survivor holds only a restored backup, and
 /// [`RecoveryError::NotBootstrapped`] if no survivor has cluster metadata.
 pub async fn survey(survivors: &[Survivor]) -> Result<Survey, RecoveryError> {
     let mut groups: BTreeMap<GroupId, Vec<ReplicaReport>> = BTreeMap::new();
     for survivor in survivors {
+        if PendingRestore::load(survivor.stores.log.as_ref()).is_some() {
+            return Err(RecoveryError::UnusedRestore(survivor.node));
+        }
         let stored = survivor.stores.log.groups().into_iter();
         let is_replica = |group: &GroupId| {
             !is_reserved(*group)
