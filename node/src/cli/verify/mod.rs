@@ -38,6 +38,7 @@ use crate::{
 pub(crate) fn run(args: &VerifyArgs) -> Result<(), ExitError> {
     let dir = &args.dir;
     let _lock = acquire_lock(dir).or_exit(ExitReason::DataDirectory)?;
+    data_dir::check_restore_finished(dir).or_exit(ExitReason::DataDirectory)?;
     let files = fs_util::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
     let progress = new_progress_bar(&files);
     let keys = serve::find_key_dir(dir, args.key_dir.as_ref())?;

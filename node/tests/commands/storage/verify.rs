@@ -86,6 +86,11 @@ fn verify_detects_corruption_without_modifying_data() {
     assert!(utf8(&human_output.stdout).contains("No corruption found"), "{human_output:?}");
     let original = read_all_files(&data_dir);
 
+    // The files of an interrupted restore are intact, but incomplete.
+    fs::create_dir(data_dir.join("log/restoring")).unwrap();
+    assert_eq!(verify(&data_dir, &[]).status.code(), Some(4));
+    fs::remove_dir(data_dir.join("log/restoring")).unwrap();
+
     // Corrupt a message in the middle of the log.
     let log = data_dir.join("log/0000000000000001.log");
     let used = original[&log].iter().rposition(|byte| *byte != 0).unwrap();
