@@ -291,11 +291,12 @@ impl DataDir {
         Ok((dir, owner))
     }
 
-    /// Returns `true` if the directory of any store contains more than the restore marker.
+    /// Returns `true` if the directory of any store contains more than the restore marker and the
+    /// `lost+found` of an empty volume.
     fn has_data(&self) -> bool {
-        let marker = self.path.join(RESTORE_MARKER);
+        let is_ignored = |it: PathBuf| it.ends_with(RESTORE_MARKER) || it.ends_with("lost+found");
         let has_files = |dir: &PathBuf| match std::fs::read_dir(dir) {
-            Ok(mut entries) => !entries.all(|entry| entry.is_ok_and(|it| it.path() == marker)),
+            Ok(mut entries) => !entries.all(|entry| entry.is_ok_and(|it| is_ignored(it.path()))),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         };
         [self.log_dir(), self.state_dir(), self.snapshots_dir(), self.blobs_dir()]
@@ -555,6 +556,13 @@ mod tests {
         DataDir::open(dir.path(), OWNER, None).unwrap();
         let error = start_restore(dir.path(), OWNER).unwrap_err();
         assert!(matches!(error, DataDirError::NotEmpty(_)), "{error}");
+    }
+
+    #[test]
+    fn restore_accepts_an_empty_volume_for_the_log() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join("log/lost+found")).unwrap();
+        start_restore(dir.path(), OWNER).unwrap();
     }
 
     #[test]
