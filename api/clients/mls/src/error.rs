@@ -150,6 +150,7 @@ impl Error {
     /// stop reading, removing, leaving, or the work in other groups.
     pub fn must_wait(&self) -> bool {
         matches!(self, Self::Host(HostError { status: Some(507), .. }))
+            || self.code() == "sender_quota_exceeded"
             || matches!(self, Self::GroupBusy | Self::BacklogFull)
     }
 

@@ -16,6 +16,8 @@ use crate::{
 
 /// The default time for one request with all its retries. A leader election takes up to 4 s.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The error codes of quotas that can stay full for days.
+const QUOTA_CODES: [&str; 2] = ["network_quota_exceeded", "sender_quota_exceeded"];
 
 /// A device and the nodes of its relay. Clones share the API key.
 ///
@@ -96,7 +98,7 @@ impl RelayDevice {
     /// `range` holds the first and the last byte to download.
     ///
     /// # Errors
-    /// Returns the first non-retryable or network quota error, or the last error at the timeout.
+    /// Returns the first non-retryable or quota error, or the last error at the timeout.
     pub async fn request(
         &self,
         method: &Method,
@@ -119,7 +121,7 @@ impl RelayDevice {
             }
             match client.execute(request, client.timeout + time).await {
                 // Retries would delay the caller's next requests, which may need no storage.
-                Err(error) if error.code() == "network_quota_exceeded" => Ok(Err(error)),
+                Err(error) if QUOTA_CODES.contains(&error.code()) => Ok(Err(error)),
                 other => other.map(Ok),
             }
         };

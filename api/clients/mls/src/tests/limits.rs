@@ -253,15 +253,19 @@ fn full_quota_does_not_stop_the_reading_of_any_group() {
 }
 
 #[test]
-fn removal_succeeds_and_message_stays_queued_while_the_quota_is_full() {
-    let (relay, group, [mut alice, mut bob, mut carol]) = group_of(["alice", "bob", "carol"]);
-    relay.lock().is_full = true;
-    alice.try_send(&group, "queued").unwrap_err();
-    alice.remove(&group, "carol");
-    relay.lock().is_full = false;
-    run(alice.groups.sync()).unwrap();
-    assert_eq!(bob.texts(), ["queued"]);
-    assert!(carol.texts().is_empty());
+fn removal_succeeds_and_message_stays_queued_while_a_quota_is_full() {
+    for is_network_quota in [true, false] {
+        let (relay, group, [mut alice, mut bob, mut carol]) = group_of(["alice", "bob", "carol"]);
+        relay.lock().is_full = is_network_quota;
+        relay.lock().is_sender_full = !is_network_quota;
+        assert!(alice.try_send(&group, "queued").unwrap_err().must_wait());
+        alice.remove(&group, "carol");
+        relay.lock().is_full = false;
+        relay.lock().is_sender_full = false;
+        run(alice.groups.sync()).unwrap();
+        assert_eq!(bob.texts(), ["queued"]);
+        assert!(carol.texts().is_empty());
+    }
 }
 
 #[test]

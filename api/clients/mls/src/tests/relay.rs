@@ -65,6 +65,8 @@ pub(super) struct Relay {
     pub(super) unavailable: Option<&'static str>,
     /// Whether the network's quota is full, so that single-use packages, commits and messages fail.
     pub(super) is_full: bool,
+    /// Whether every user has reached its quota for messages in a group.
+    pub(super) is_sender_full: bool,
     /// The timeout with which each upload of key packages fails.
     pub(super) upload_timeout: Option<Timeout>,
     /// A group, and a member whose junk commit arrives just before each commit or message.
@@ -419,6 +421,9 @@ impl Relay {
 
     /// Handles a request with a commit or with messages.
     fn write(&mut self, caller: &str, group: &Digest, body: &Value) -> Outcome {
+        if self.is_sender_full && body["messages"].is_array() {
+            return refuse(429, "sender_quota_exceeded");
+        }
         if let Some((flooded, member)) = self.flooder
             && flooded == *group
             && self.log(group)?.is_listed(&key(member))
