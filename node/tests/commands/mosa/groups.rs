@@ -248,6 +248,24 @@ fn phrase_removes_a_stolen_device_and_members_review_its_changes() {
 }
 
 #[test]
+fn removal_does_not_wait_for_invitations_to_other_groups() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev = DevCluster::start(dir.path(), 1);
+    let node = HttpClient::new(&dev.wait_until_ready()[0].url);
+    let user = Terminal(dir.path().to_owned());
+    user.run("group create --device bob alice --name Hike");
+    let other = user.json("group create bob --name Other");
+    let is_unread = || {
+        let mailbox = user.get_as_bob(&node, "/api/v1/messages/receive/bob");
+        mailbox.to_string().contains(other["id"].as_str().unwrap())
+    };
+    eventually_blocking(secs(60), || is_unread().then_some(()).ok_or("no invitation"));
+    user.run("group remove --device bob Hike alice");
+    assert!(is_unread());
+    user.run(&format!("group accept --device bob {}", other["id"].as_str().unwrap()));
+}
+
+#[test]
 fn later_device_of_a_user_needs_no_invitation_until_it_is_removed() {
     let dir = tempfile::tempdir().unwrap();
     let mut dev = DevCluster::start(dir.path(), 1);

@@ -31,6 +31,9 @@ use super::{
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between attempts to lock the store, short enough that users do not notice the delay.
 const LOCK_INTERVAL: Duration = Duration::from_millis(20);
+/// Time after which a command stops reading notices, because strangers can send invitations faster
+/// than the device reads them. A page of notices normally takes less than a second.
+const NOTICE_TIMEOUT: Duration = Duration::from_secs(10);
 const STORE_KEY_BYTES: usize = 32;
 
 /// Everything that a command needs to open the local device's groups.
@@ -104,7 +107,7 @@ impl Access {
         groups: &GroupClient,
         cursor: &mut MailboxCursor,
     ) -> Result<(), Error> {
-        let mut handled = Vec::new();
+        let (mut handled, deadline) = (Vec::new(), Instant::now() + NOTICE_TIMEOUT);
         loop {
             let entries = self.device.receive_after(cursor, Duration::ZERO).await;
             let entries = entries.map_err(host_error)?;
@@ -118,6 +121,10 @@ impl Access {
                 _ => cursor.advance(&entries).map_err(host_error)?,
             }
             handled.extend(entries.into_iter().map(|entry| entry.notice));
+            if Instant::now() > deadline && handled.iter().any(Option::is_some) {
+                print_stderr(format_args!("warning: some invitations may still be unread"));
+                return Ok(());
+            }
         }
     }
 

@@ -24,6 +24,7 @@ use heliograph_cli::{
     private_ca,
     runtime::block_on,
 };
+use heliograph_client::MailboxCursor;
 use heliograph_cluster_api::model::MessageId;
 use heliograph_group::{
     Digest, Error, EventKind, GroupClient, GroupInfo, GroupStatus, MAX_MESSAGE_BYTES,
@@ -175,7 +176,14 @@ async fn open_group(
     access: &Access,
     args: &OneGroupArgs,
 ) -> Result<(GroupClient, GroupInfo), Failure> {
-    let groups = access.open().await?;
+    let groups = access.load().await?;
+    access.sync(&groups).await?;
+    // A member needs no notices, so that strangers cannot delay its commands with invitations.
+    let known = find_group(groups.list().await, &args.group);
+    if !known.is_ok_and(|group| group.status == GroupStatus::Active) {
+        access.read_notices(&groups, &mut MailboxCursor::default()).await?;
+    }
+    stored_events(&groups).await?;
     let group = find_group(groups.list().await, &args.group)?;
     Ok((groups, group))
 }
