@@ -24,7 +24,7 @@ use tokio::{
 use super::{
     account::{Account, Resource, Usage, WorkQueue},
     fair_queue::FairQueue,
-    window::{MAX_SIZE, Window},
+    window::{MAX_SIZE, MIN_SIZE, Window},
 };
 use crate::metrics::{CLUSTER_CALLS_QUEUED, CLUSTER_WORK};
 
@@ -37,6 +37,9 @@ const LIGHT_BURST: Duration = Duration::from_secs(5);
 /// Number of calls that a busy network may have in progress, however little of the window is free.
 /// Otherwise a full window would give each network one call at a time, regardless of its usage.
 const MIN_BUSY_SHARE: usize = 16;
+/// Maximum part of the window that one call takes. Otherwise a single large call would fill the
+/// window and block all busy networks, for 1 s if its client cancels it.
+const MAX_WINDOW_WEIGHT: usize = MIN_SIZE / 4;
 /// Maximum time for which an idle network still counts as busy.
 const MAX_BUSY_TIME: Duration = Duration::from_secs(60);
 /// Number of bytes that cost as much as one call.
@@ -147,7 +150,8 @@ impl State {
         self.networks.get_mut(&key).expect("a network stays while it has any work")
     }
 
-    fn start(&mut self, work: Started, max_time: Duration, now: Instant) -> Ticket {
+    fn start(&mut self, mut work: Started, max_time: Duration, now: Instant) -> Ticket {
+        work.window_weight = work.window_weight.min(MAX_WINDOW_WEIGHT);
         let Started { key, weight, window_weight } = work;
         self.network(key).weight += weight;
         self.lanes[key.0 as usize].weight += window_weight;
@@ -296,10 +300,7 @@ mod tests {
     use heliograph_cluster_api::work::{self, WorkAccount};
 
     use super::{
-        super::{
-            ledger::Ledger,
-            window::{IDLE_SIZE as WINDOW, MIN_SIZE},
-        },
+        super::{ledger::Ledger, window::IDLE_SIZE as WINDOW},
         *,
     };
 
@@ -379,9 +380,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn large_calls_take_more_of_the_window() {
+    async fn network_gets_fewer_large_calls() {
         let calls = fill(&Clients::new().device([192, 0, 2, 1], "mallory"), 63 * BYTES_PER_CALL);
-        assert_eq!(calls.len(), WINDOW / 2 / 64 + 1);
+        assert_eq!(calls.len(), WINDOW / 64);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn calls_larger_than_the_window_do_not_block_another_busy_network() {
+        let clients = Clients::new();
+        let mallory = clients.device([192, 0, 2, 1], "mallory");
+        assert_eq!(fill(&mallory, MAX_SIZE * BYTES_PER_CALL).len(), 1);
+        let shared_address = clients.device([198, 51, 100, 1], "alice");
+        assert!(fill(&shared_address, 0).len() > WINDOW / 4);
     }
 
     #[tokio::test(start_paused = true)]
