@@ -195,11 +195,10 @@ impl Workload {
             _ => (SendMode::Rest, [self.sdk_nodes(&device)?, self.wire_nodes()].concat()),
         };
         let connection = Connection::new(&self.driver.device(number, &device.api_key, nodes));
-        Ok(Sender {
-            connection,
-            mode,
-            schedule: Schedule::every(interval, Duration::ZERO, mailbox),
-        })
+        // The mailboxes take turns, or a run would measure only one burst per interval. The senders
+        // of one mailbox still race with each other.
+        let delay = interval * mailbox / self.config.mailboxes;
+        Ok(Sender { connection, mode, schedule: Schedule::every(interval, delay, mailbox) })
     }
 
     /// Sends a large message to a device that never reads it, so that the nodes keep the message's
