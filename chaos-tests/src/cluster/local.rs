@@ -404,7 +404,13 @@ impl LocalCluster {
     /// Returns a command that runs the binary of node `id` with that node's environment.
     pub(super) fn command(&self, id: u16) -> Result<Command> {
         let binary = self.binaries.get(&id).context("no binary is set for the node")?;
-        let mut command = self.command_on_disk(id, binary);
+        let mut command = if self.options.separate_sessions {
+            let mut command = self.command_on_disk(id, Path::new("setsid"));
+            command.arg(binary);
+            command
+        } else {
+            self.command_on_disk(id, binary)
+        };
         let mut preload = Vec::new();
         if let (Some(disk), DiskMode::Faulty { seed }) = (self.disks.get(&id), self.options.disks) {
             preload.push(disk::preload_library()?);

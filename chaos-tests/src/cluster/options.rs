@@ -32,6 +32,10 @@ pub struct ClusterOptions {
     /// Whether the default rate limits and quotas of `heliograph serve` apply. If they do, each
     /// client needs its own source address.
     pub production_limits: bool,
+    /// Whether each node runs in its own session. Linux then divides the CPUs among the nodes
+    /// instead of their threads (`autogroup` in `sched(7)`), so a flooded node takes less from the
+    /// others. The nodes no longer receive the signals of this program's process group.
+    pub separate_sessions: bool,
     /// The binary under test. Defaults to [`super::heliograph_binary`].
     pub binary: Option<PathBuf>,
     /// Environment variables that configure every node.
@@ -96,6 +100,7 @@ impl ClusterOptions {
             client_protocol: ClientProtocol::Plain,
             mqtt_enabled: false,
             production_limits: false,
+            separate_sessions: false,
             binary: None,
             settings: Vec::new(),
             ready_timeout: READY_TIMEOUT,

@@ -327,6 +327,7 @@ fn cluster_options(config: &RunConfig) -> ClusterOptions {
         client_protocol: ClientProtocol::Plain,
         mqtt_enabled: true,
         production_limits: profile.default_limits,
+        separate_sessions: profile.default_limits,
         ready_timeout: match config.stop_condition {
             StopCondition::Completed => READY_TIMEOUT,
             StopCondition::FirstViolation => FAIL_FAST_READY_TIMEOUT,

@@ -1,7 +1,8 @@
 //! A hostile client that attacks the cluster from one IP address, beside the honest workload.
 //!
 //! The attacker has its own thread and runtime. Otherwise its tasks would delay the honest clients
-//! inside this process, and the cluster would be blamed for that latency.
+//! inside this process, and the cluster would be blamed for that latency. The thread has a low
+//! priority for the same reason.
 
 mod client;
 mod floods;
@@ -9,9 +10,10 @@ mod insider;
 mod openapi;
 mod storage;
 
-use std::{sync::Arc, time::Duration};
+use std::{panic::resume_unwind, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, Result, bail};
+use rustix::process::setpriority_process;
 use serde_json::json;
 use tokio::{runtime, task::JoinHandle, time::timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -21,6 +23,8 @@ use crate::{address::attacker_ip, cluster::LocalCluster, faults::Attack};
 
 /// Maximum time for an attack to take effect. Flooding each of about 80 operations takes longest.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
+/// The niceness of the attacker's thread, whose weight is then 10% of an honest client's.
+const NICENESS: i32 = 10;
 
 /// A running attack, which ends when this value is dropped.
 #[derive(Debug)]
@@ -46,12 +50,18 @@ impl Attacker {
         let client = Arc::new(HostileClient::register(&nodes, attacker_ip(number)).await?);
         let stop = CancellationToken::new();
         let running = stop.clone().drop_guard();
-        let mut thread = tokio::task::spawn_blocking({
+        let attack = {
             let client = Arc::clone(&client);
             move || {
+                // A higher niceness needs no privileges, and the attack also works without it.
+                let _ = setpriority_process(None, NICENESS);
                 let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
                 runtime.block_on(stop.run_until_cancelled(run(&client, attack))).unwrap_or(Ok(()))
             }
+        };
+        // Tokio reuses its blocking threads, which must therefore keep their priority.
+        let mut thread = tokio::task::spawn_blocking(|| {
+            std::thread::spawn(attack).join().unwrap_or_else(|panic| resume_unwind(panic))
         });
         tokio::select! {
             // Report a failed attacker even if the attack took effect before the failure.
