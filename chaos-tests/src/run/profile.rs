@@ -877,7 +877,7 @@ mod tests {
         };
         assert_eq!((spared("kill"), spared("attack")), (vec![1, 2], vec![]));
         let week = Profile { minutes: 10_080.0, ..soak };
-        assert_eq!(week.rounds(), (336, Duration::from_secs(1_800)));
+        assert_eq!(week.rounds(), (504, Duration::from_secs(1_200)));
         assert_eq!(Profile { soak: None, ..week }.rounds().0, 1);
     }
 
