@@ -2,12 +2,14 @@
 //! time.
 
 use std::{
+    collections::BTreeMap,
     fs::{File, OpenOptions, TryLockError},
     io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
 };
 
+use anyhow::Context as _;
 use heliograph_storage::{Keyring, find_lost_key, keys_match, read_key_record};
 use serde::{Deserialize, Serialize};
 
@@ -21,6 +23,8 @@ use crate::{
 const FORMAT_VERSION: u32 = 1;
 /// Name of the lock file. The operating system releases the lock when the process exits.
 pub(crate) const LOCK_FILE: &str = "lock";
+/// The directory of `fsck` at the top of a volume. Only root can read it, so a node ignores it.
+const LOST_AND_FOUND: &str = "lost+found";
 /// Default subdirectory for the storage keys.
 const KEYS_DIR: &str = "keys";
 /// A directory that exists from the start of a restore until the restore succeeds. It is inside the
@@ -258,6 +262,7 @@ impl DataDir {
                 let entry = entry?;
                 match entry.file_type()?.is_dir() {
                     true if entry.path() == self.erase_marker => {}
+                    true if entry.file_name() == LOST_AND_FOUND => {}
                     true => std::fs::remove_dir_all(entry.path())?,
                     false => std::fs::remove_file(entry.path())?,
                 }
@@ -291,10 +296,9 @@ impl DataDir {
         Ok((dir, owner))
     }
 
-    /// Returns `true` if the directory of any store contains more than the restore marker and the
-    /// `lost+found` of an empty volume.
+    /// Returns `true` if the directory of any store contains more than the restore marker.
     fn has_data(&self) -> bool {
-        let is_ignored = |it: PathBuf| it.ends_with(RESTORE_MARKER) || it.ends_with("lost+found");
+        let is_ignored = |it: PathBuf| it.ends_with(RESTORE_MARKER) || it.ends_with(LOST_AND_FOUND);
         let has_files = |dir: &PathBuf| match std::fs::read_dir(dir) {
             Ok(mut entries) => !entries.all(|entry| entry.is_ok_and(|it| is_ignored(it.path()))),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
@@ -382,6 +386,29 @@ pub(crate) fn check_keys(
     }
     let lost = record.and_then(|record| find_lost_key(&key_dir, &record, can_reseed));
     lost.map_or(Ok(()), |path| Err(DataDirError::KeyLost(path)))
+}
+
+/// Returns the size in bytes of every file under `dir`, keyed by relative path.
+///
+/// # Errors
+/// Fails if a directory cannot be read. The error includes its path.
+pub(crate) fn list_recursive(dir: &Path) -> anyhow::Result<BTreeMap<PathBuf, u64>> {
+    let mut sizes = BTreeMap::new();
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(current) = dirs.pop() {
+        let context = fs_util::cannot_read(&current);
+        for entry in std::fs::read_dir(&current).with_context(context)? {
+            let entry = entry.with_context(context)?;
+            let metadata = entry.metadata().with_context(context)?;
+            if metadata.is_dir() {
+                dirs.extend((entry.file_name() != LOST_AND_FOUND).then(|| entry.path()));
+            } else {
+                let path = entry.path();
+                sizes.insert(path.strip_prefix(dir).unwrap_or(&path).to_owned(), metadata.len());
+            }
+        }
+    }
+    Ok(sizes)
 }
 
 /// Fails if a restore into the data directory `dir` has started and has not finished.
@@ -559,10 +586,18 @@ mod tests {
     }
 
     #[test]
-    fn restore_accepts_an_empty_volume_for_the_log() {
+    fn restore_erasure_and_listing_ignore_lost_and_found() {
         let dir = tempfile::tempdir().unwrap();
+        let recovered = Path::new("log/lost+found/#12");
         std::fs::create_dir_all(dir.path().join("log/lost+found")).unwrap();
-        start_restore(dir.path(), OWNER).unwrap();
+        std::fs::write(dir.path().join(recovered), "").unwrap();
+        let restore = start_restore(dir.path(), OWNER).unwrap();
+        restore.finish_restore().unwrap();
+        restore.erase_at_next_start().unwrap();
+        drop(restore);
+        DataDir::open(dir.path(), OWNER, None).unwrap();
+        assert!(dir.path().join(recovered).exists());
+        assert!(!list_recursive(dir.path()).unwrap().contains_key(recovered));
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! File system helpers for atomic writes and private files.
 
 use std::{
-    collections::BTreeMap,
     fs::{self, File, OpenOptions},
     io::{self, Write as _},
     os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
@@ -99,29 +98,6 @@ pub fn cannot_read(path: &Path) -> impl Fn() -> String + Copy {
 /// Returns any I/O error from creating the directories.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
-}
-
-/// Returns the size in bytes of every file under `dir`, keyed by relative path.
-///
-/// # Errors
-/// Fails if a directory cannot be read. The error includes its path.
-pub fn list_recursive(dir: &Path) -> anyhow::Result<BTreeMap<PathBuf, u64>> {
-    let mut sizes = BTreeMap::new();
-    let mut dirs = vec![dir.to_owned()];
-    while let Some(current) = dirs.pop() {
-        let context = cannot_read(&current);
-        for entry in fs::read_dir(&current).with_context(context)? {
-            let entry = entry.with_context(context)?;
-            let metadata = entry.metadata().with_context(context)?;
-            if metadata.is_dir() {
-                dirs.push(entry.path());
-            } else {
-                let path = entry.path();
-                sizes.insert(path.strip_prefix(dir).unwrap_or(&path).to_owned(), metadata.len());
-            }
-        }
-    }
-    Ok(sizes)
 }
 
 #[cfg(test)]

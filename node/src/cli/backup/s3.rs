@@ -26,6 +26,7 @@ use object_store::{
 use super::directory::{KEYS_FILE, MANIFEST_FILE, OWNER_FILE, cannot_write};
 use crate::{
     cli::console,
+    data_dir,
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     fs_util,
 };
@@ -169,7 +170,7 @@ impl S3Location {
     /// Uploads the backup in `dir` to this S3 location. `instance-id` is uploaded first, and
     /// `manifest.json` last, because it marks the backup as complete.
     pub(super) async fn upload(&self, dir: &Path) -> Result<(), ExitError> {
-        let files = fs_util::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
+        let files = data_dir::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
         let mut files: Vec<_> = files.into_iter().collect();
         files.sort_by_key(|(path, _)| (path.ends_with(MANIFEST_FILE), !path.ends_with(OWNER_FILE)));
         let other_files = files.len().saturating_sub(1);

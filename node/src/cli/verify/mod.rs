@@ -14,7 +14,6 @@ mod report;
 use std::{
     collections::BTreeMap,
     fs::{self, File, TryLockError},
-    io,
     path::{Path, PathBuf},
 };
 
@@ -39,7 +38,7 @@ pub(crate) fn run(args: &VerifyArgs) -> Result<(), ExitError> {
     let dir = &args.dir;
     let _lock = acquire_lock(dir).or_exit(ExitReason::DataDirectory)?;
     data_dir::check_restore_finished(dir).or_exit(ExitReason::DataDirectory)?;
-    let files = fs_util::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
+    let files = data_dir::list_recursive(dir).or_exit(ExitReason::DataDirectory)?;
     let progress = new_progress_bar(&files);
     let keys = serve::find_key_dir(dir, args.key_dir.as_ref())?;
     let keys = serve::open_keyring_read_only(&keys, dir, args.wrapping_key_file.as_deref())?;
@@ -196,20 +195,12 @@ fn copy_to_temp_dir(
     from: &Path,
     scratch: Option<&Path>,
     progress: &ProgressBar,
-) -> io::Result<tempfile::TempDir> {
+) -> anyhow::Result<tempfile::TempDir> {
     let temp_dir = scratch.map_or_else(tempfile::tempdir, tempfile::tempdir_in)?;
-    let mut dirs = vec![PathBuf::new()];
-    while let Some(current) = dirs.pop() {
-        for entry in fs::read_dir(from.join(&current))? {
-            let entry = entry?;
-            let name = current.join(entry.file_name());
-            if entry.file_type()?.is_dir() {
-                fs::create_dir(temp_dir.path().join(&name))?;
-                dirs.push(name);
-            } else {
-                progress.inc(fs::copy(entry.path(), temp_dir.path().join(&name))?);
-            }
-        }
+    for name in data_dir::list_recursive(from)?.keys() {
+        let copy = temp_dir.path().join(name);
+        fs::create_dir_all(copy.parent().unwrap_or(temp_dir.path()))?;
+        progress.inc(fs::copy(from.join(name), copy)?);
     }
     Ok(temp_dir)
 }
