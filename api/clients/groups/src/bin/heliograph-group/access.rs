@@ -95,7 +95,7 @@ impl Access {
 
     /// Brings all groups up to date.
     pub(super) async fn catch_up(&self, groups: &GroupClient) -> Result<(), Error> {
-        self.sync(groups).await?;
+        warn_if_refused(groups.sync().await)?;
         self.read_notices(groups, &mut MailboxCursor::default()).await?;
         // A group with many events is read to its end only while the events are being taken.
         stored_events(groups).await.map(drop)
@@ -126,16 +126,6 @@ impl Access {
                 return Ok(());
             }
         }
-    }
-
-    /// Syncs. A blocked write or a group's permanent fault is a warning, so the user can repair it.
-    pub(super) async fn sync(&self, groups: &GroupClient) -> Result<(), Error> {
-        match groups.sync().await {
-            Err(error) if !error.is_refusal() => return Err(error),
-            Err(error) => print_stderr(format_args!("warning: {}", Failure::from(error))),
-            Ok(()) => {}
-        }
-        Ok(())
     }
 
     /// Reads the saved names. `own` is the user of this device.
@@ -241,6 +231,16 @@ pub(super) async fn stored_events(groups: &GroupClient) -> Result<Vec<Event>, Er
         }
         events.extend(taken);
     }
+}
+
+/// Turns a blocked write or a group's permanent fault into a warning, so the user can repair it.
+pub(super) fn warn_if_refused(result: Result<(), Error>) -> Result<(), Error> {
+    match result {
+        Err(error) if !error.is_refusal() => return Err(error),
+        Err(error) => print_stderr(format_args!("warning: {}", Failure::from(error))),
+        Ok(()) => {}
+    }
+    Ok(())
 }
 
 /// Returns the group with this id, or else the only group with this name or id prefix. Former

@@ -9,7 +9,11 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use super::{access::Access, failure::Failure, output};
+use super::{
+    access::{Access, warn_if_refused},
+    failure::Failure,
+    output,
+};
 
 /// A phrase or a link has at most 151 bytes. The rest allows for extra spaces.
 const MAX_SECRET_BYTES: usize = 1024;
@@ -17,7 +21,7 @@ const MAX_SECRET_BYTES: usize = 1024;
 pub(super) async fn init(access: &Access) -> Result<(), Failure> {
     let groups = access.load_store().await?;
     if let Some(user) = groups.user().await {
-        access.sync(&groups).await?;
+        warn_if_refused(groups.sync().await)?;
         print_result(access.output, &json!({ "user": user }), user);
         return Ok(());
     }

@@ -24,16 +24,15 @@ use heliograph_cli::{
     private_ca,
     runtime::block_on,
 };
-use heliograph_client::MailboxCursor;
 use heliograph_cluster_api::model::MessageId;
 use heliograph_group::{
-    Digest, Error, EventKind, GroupClient, GroupInfo, GroupStatus, MAX_MESSAGE_BYTES,
+    Digest, Error, EventKind, GroupClient, GroupInfo, GroupStatus, MAX_MESSAGE_BYTES, Notice,
 };
 use serde_json::json;
 use zeroize::Zeroizing;
 
 use self::{
-    access::{Access, find_group, stored_events},
+    access::{Access, find_group, stored_events, warn_if_refused},
     args::{
         AdminCommand, DeviceCommand, DownloadArgs, GroupArgs, GroupCommand, LinkCommand,
         MemberArgs, OneGroupArgs, SendArgs, StoreArgs,
@@ -152,7 +151,7 @@ async fn dispatch(access: &Access, command: &GroupCommand, phrase: &str) -> Resu
         GroupCommand::Accept(args) => accept(access, args).await,
         GroupCommand::Confirm { group, roster } => confirm(access, group, *roster).await,
         GroupCommand::Leave(args) => {
-            let (groups, group) = open_group(access, args).await?;
+            let (groups, group) = open_only_group(access, args).await?;
             groups.leave(&group.id).await?;
             finish_leaving(access, &groups, &group, "left").await
         }
@@ -176,14 +175,24 @@ async fn open_group(
     access: &Access,
     args: &OneGroupArgs,
 ) -> Result<(GroupClient, GroupInfo), Failure> {
+    let groups = access.open().await?;
+    let group = find_group(groups.list().await, &args.group)?;
+    Ok((groups, group))
+}
+
+/// Like [`open_group`], but reads nothing else if the group is active. Strangers then cannot delay
+/// a revocation with invitations.
+async fn open_only_group(
+    access: &Access,
+    args: &OneGroupArgs,
+) -> Result<(GroupClient, GroupInfo), Failure> {
     let groups = access.load().await?;
-    access.sync(&groups).await?;
-    // A member needs no notices, so that strangers cannot delay its commands with invitations.
-    let known = find_group(groups.list().await, &args.group);
-    if !known.is_ok_and(|group| group.status == GroupStatus::Active) {
-        access.read_notices(&groups, &mut MailboxCursor::default()).await?;
+    match find_group(groups.list().await, &args.group) {
+        Ok(group) if group.status == GroupStatus::Active => {
+            warn_if_refused(groups.handle_notice(&Notice::Group { group_id: group.id }).await)?;
+        }
+        _ => access.catch_up(&groups).await?,
     }
-    stored_events(&groups).await?;
     let group = find_group(groups.list().await, &args.group)?;
     Ok((groups, group))
 }
@@ -206,7 +215,7 @@ async fn list(access: &Access) -> Result<(), Failure> {
 
 async fn remove(access: &Access, args: &OneGroupArgs, users: &[UserArg]) -> Result<(), Failure> {
     let users = access.resolve(users).await?;
-    let (groups, group) = open_group(access, args).await?;
+    let (groups, group) = open_only_group(access, args).await?;
     // The removal of a user who has already left still ends the links that the user may know.
     report(access, &groups, "updated", groups.remove(&group.id, &users).await).await?;
     // A wrong id must not look like a successful removal.
@@ -221,7 +230,7 @@ async fn remove(access: &Access, args: &OneGroupArgs, users: &[UserArg]) -> Resu
 
 async fn set_admin(access: &Access, args: &MemberArgs, is_admin: bool) -> Result<(), Failure> {
     let user = access.resolve(slice::from_ref(&args.user)).await?[0];
-    let (groups, group) = open_group(access, &args.group).await?;
+    let (groups, group) = open_only_group(access, &args.group).await?;
     let verb = if is_admin { "is now an admin of" } else { "is no longer an admin of" };
     let verb = format!("{} {verb}", access.names(None).show(user));
     report(access, &groups, &verb, groups.set_admin(&group.id, user, is_admin).await).await
@@ -236,7 +245,7 @@ async fn link(access: &Access, command: &LinkCommand) -> Result<(), Failure> {
             Ok(())
         }
         LinkCommand::Cancel { group, key } => {
-            let (groups, group) = open_group(access, group).await?;
+            let (groups, group) = open_only_group(access, group).await?;
             if group.links.iter().all(|link| link.key != *key) {
                 let error =
                     anyhow!("the group has no open link {key}. See `heliograph-group show`.");

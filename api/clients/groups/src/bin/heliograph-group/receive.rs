@@ -18,7 +18,7 @@ use heliograph_group::{Digest, Error, Event, EventKind, GroupStatus, host_error,
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    access::{Access, stored_events},
+    access::{Access, stored_events, warn_if_refused},
     args::ReceiveArgs,
     failure::Failure,
     output,
@@ -113,7 +113,7 @@ impl Receiver<'_> {
     async fn fetch(&mut self) -> Result<Vec<(Event, String, bool)>, Error> {
         let groups = self.access.load().await?;
         if self.synced_at.is_none_or(|at| at.elapsed() >= SYNC_INTERVAL) {
-            self.access.sync(&groups).await?;
+            warn_if_refused(groups.sync().await)?;
             self.synced_at = Some(Instant::now());
         }
         self.access.read_notices(&groups, &mut self.cursor).await?;
