@@ -21,8 +21,8 @@ use tokio::{
 };
 
 /// Maximum time for which a call counts as unfinished. A slower call waits for a leader, and must
-/// not block the network's calls to other shards. A canceled call counts for this whole time,
-/// because the cluster may still be working on it.
+/// not block the network's calls to other shards. A canceled call counts for its network for this
+/// whole time, because the cluster may still be working on it.
 pub const MAX_CALL_TIME: Duration = Duration::from_secs(1);
 /// Time for which a call counts as unfinished if it may wait for a message or a lock. The work of
 /// such a call ends much sooner than the call.
@@ -84,8 +84,8 @@ pub trait WorkAccount: Send + Sync + 'static {
         max_time: Duration,
     ) -> Result<Ticket, oneshot::Receiver<Ticket>>;
 
-    /// Reports that admitted work has finished.
-    fn finish(&self, ticket: Ticket);
+    /// Reports that admitted work has finished, or that its caller has stopped waiting for it.
+    fn finish(&self, ticket: Ticket, is_canceled: bool);
 
     /// Returns `true` if calls of the client's network are waiting.
     fn is_backlogged(&self) -> bool;
@@ -93,12 +93,16 @@ pub trait WorkAccount: Send + Sync + 'static {
 
 /// Admitted work, which finishes when this value is dropped.
 #[must_use]
-pub(crate) struct Permit(Option<(Arc<dyn WorkAccount>, Ticket)>);
+pub(crate) struct Permit {
+    work: Option<(Arc<dyn WorkAccount>, Ticket)>,
+    /// Whether the cluster is still working, so that a drop only cancels the wait.
+    is_running: bool,
+}
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        if let Some((account, ticket)) = self.0.take() {
-            account.finish(ticket);
+        if let Some((account, ticket)) = self.work.take() {
+            account.finish(ticket, self.is_running);
         }
     }
 }
@@ -179,9 +183,11 @@ pub async fn call<F: Future>(
     future: Pin<&mut F>,
 ) -> Option<F::Output> {
     charge(work);
-    let admitted = admit(Lane::Calls, work, max_time, deadline).await?.0.take();
+    let mut permit = admit(Lane::Calls, work, max_time, deadline).await?;
+    permit.is_running = true;
     let output = future.await;
-    drop(Permit(admitted));
+    permit.is_running = false;
+    drop(permit);
     Some(output)
 }
 
@@ -192,11 +198,11 @@ pub(crate) async fn admit(
     max_time: Duration,
     deadline: Instant,
 ) -> Option<Permit> {
-    let Some(account) = account() else { return Some(Permit(None)) };
+    let Some(account) = account() else { return Some(Permit { work: None, is_running: false }) };
     let ticket = match Arc::clone(&account).admit(lane, work, max_time) {
         Ok(ticket) => ticket,
         // The timer is boxed, so that it does not enlarge the future of every call.
         Err(admitted) => Box::pin(timeout_at(deadline, admitted)).await.ok()?.ok()?,
     };
-    Some(Permit(Some((account, ticket))))
+    Some(Permit { work: Some((account, ticket)), is_running: false })
 }

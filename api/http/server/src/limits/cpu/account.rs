@@ -73,7 +73,7 @@ pub(super) trait WorkQueue: Send + Sync {
         work: Work,
         max_time: Duration,
     ) -> Result<Ticket, oneshot::Receiver<Ticket>>;
-    fn finish(&self, ticket: Ticket);
+    fn finish(&self, ticket: Ticket, is_canceled: bool);
     fn is_backlogged(&self, account: &Account) -> bool;
 }
 
@@ -183,8 +183,8 @@ impl WorkAccount for Account {
         self.queue().admit(&self, lane, work, max_time)
     }
 
-    fn finish(&self, ticket: Ticket) {
-        self.queue().finish(ticket);
+    fn finish(&self, ticket: Ticket, is_canceled: bool) {
+        self.queue().finish(ticket, is_canceled);
     }
 
     fn is_backlogged(&self) -> bool {

@@ -38,7 +38,7 @@ const LIGHT_BURST: Duration = Duration::from_secs(5);
 /// Otherwise a full window would give each network one call at a time, regardless of its usage.
 const MIN_BUSY_SHARE: usize = 16;
 /// Maximum part of the window that one call takes. Otherwise a single large call would fill the
-/// window and block all busy networks, for 1 s if its client cancels it.
+/// window and block all busy networks.
 const MAX_WINDOW_WEIGHT: usize = MIN_SIZE / 4;
 /// Maximum time for which an idle network still counts as busy.
 const MAX_BUSY_TIME: Duration = Duration::from_secs(60);
@@ -174,6 +174,16 @@ impl State {
         self.admit_waiting(key.0);
     }
 
+    /// Makes canceled work leave the window after the time of a slow call, so that it cannot block
+    /// other networks for long. It still counts for its own network until `ticket` expires.
+    fn cancel(&mut self, ticket: Ticket) {
+        let Some(work) = self.unfinished.get_mut(&ticket) else { return };
+        let (key, window_weight) = (work.key, std::mem::take(&mut work.window_weight));
+        self.lanes[key.0 as usize].weight -= window_weight;
+        let time = self.lanes[key.0 as usize].window.tolerated_latency();
+        self.start(Started { key, weight: 1, window_weight }, time, Instant::now());
+    }
+
     /// Puts a network whose calls wait in its lane's queue, and forgets a network without work.
     fn requeue(&mut self, key: Key) {
         let network = self.networks.get_mut(&key).expect("a network stays while it has any work");
@@ -273,8 +283,11 @@ impl WorkQueue for ClusterQueue {
         Err(receiver)
     }
 
-    fn finish(&self, ticket: Ticket) {
+    fn finish(&self, ticket: Ticket, is_canceled: bool) {
         let (mut state, (until, number)) = (self.state.lock(), ticket);
+        if is_canceled {
+            return state.cancel(ticket);
+        }
         if number & 1 == 1 {
             let own = state.unfinished.get(&ticket).map_or(0, |work| work.window_weight);
             let (lane, now) = (&mut state.lanes[Lane::Calls as usize], Instant::now());
@@ -410,8 +423,25 @@ mod tests {
         let mut heavy = admit(&mallory, 0).unwrap_err();
         let mut light = admit(&alice, 0).unwrap_err();
         assert!(alice.is_backlogged());
-        mallory.finish(unfinished[0]);
+        mallory.finish(unfinished[0], false);
         assert!(light.try_recv().is_ok() && heavy.try_recv().is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn canceled_calls_block_their_own_networks_longer_than_others() {
+        let clients = Clients::new();
+        let attackers: Vec<_> =
+            (0..20_u8).map(|network| clients.device([10, network, 0, 1], "mallory")).collect();
+        let tickets: Vec<_> = attackers.iter().flat_map(|mallory| fill(mallory, 0)).collect();
+        for ticket in tickets {
+            attackers[0].finish(ticket, true);
+        }
+        let shared_address = clients.device([198, 51, 100, 1], "alice");
+        WorkAccount::charge(&*shared_address, Work { calls: 1_000, ..Work::default() });
+        assert!(fill(&shared_address, 0).is_empty());
+        sleep(MAX_CALL_TIME / 10).await;
+        assert!(fill(&shared_address, 0).len() > WINDOW / 4);
+        assert!(fill(&attackers[0], 0).is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -427,7 +457,7 @@ mod tests {
             tokio::time::timeout(Duration::ZERO, large).await.unwrap_err();
             assert_eq!(call(Work::call(0), std::future::pending()).await, None);
             let ticket = admit(&mallory, 0).unwrap_err().await.unwrap();
-            mallory.finish(ticket);
+            mallory.finish(ticket, false);
         };
         let started = Instant::now();
         tokio::select! {

@@ -44,11 +44,17 @@ struct Interval {
 }
 
 impl Window {
+    /// Returns the latency above which a call is slow.
+    pub(super) fn tolerated_latency(&self) -> Duration {
+        TOLERATED_DELAY + self.base_latency * 3 / 2
+    }
+
     /// Records the latency of a call. `unfinished` is the weight of the window's other calls.
     pub(super) fn record(&mut self, latency: Duration, unfinished: usize, now: Instant) {
+        let is_slow = latency > self.tolerated_latency();
         let interval = &mut self.interval;
         interval.calls += 1;
-        interval.slow_calls += u32::from(latency > TOLERATED_DELAY + self.base_latency * 3 / 2);
+        interval.slow_calls += u32::from(is_slow);
         interval.total_latency += latency;
         interval.most_unfinished = interval.most_unfinished.max(unfinished);
         if now < *interval.start.get_or_insert(now) + INTERVAL {
