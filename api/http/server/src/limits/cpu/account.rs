@@ -5,6 +5,7 @@
 //! position goes first. This is hierarchical start-time fair queuing (Goyal, Vin and Cheng, 1996).
 
 use std::{
+    iter::successors,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering::Relaxed},
@@ -141,14 +142,22 @@ impl Account {
         self.times[resource as usize].position.load(Relaxed)
     }
 
-    /// Returns how far the account is ahead of its parent's clocks, in nanoseconds.
-    pub(super) fn lead(&self) -> u64 {
+    /// Returns how far the account is ahead of its parent's clock for each [`Resource`], in
+    /// nanoseconds.
+    pub(super) fn leads(&self) -> impl Iterator<Item = u64> {
         let times = self.parent.iter().flat_map(|parent| self.times.iter().zip(&parent.times));
-        times
-            .map(|(own, shared)| {
-                own.position.load(Relaxed).saturating_sub(shared.clock.load(Relaxed))
-            })
-            .sum()
+        times.map(|(own, all)| own.position.load(Relaxed).saturating_sub(all.clock.load(Relaxed)))
+    }
+
+    /// Returns the account's network or IPv6 provider, which is two levels below the root.
+    pub(super) fn network(&self) -> Option<&Arc<Self>> {
+        let depth = |account: &Self| successors(Some(account), |it| it.parent.as_deref()).count();
+        successors(self.parent.as_ref(), |it| it.parent.as_ref()).find(|it| depth(it) == 3)
+    }
+
+    /// Returns `true` if the network has recently used less async time than a new one prepays.
+    pub(super) fn is_in_light_network(&self) -> bool {
+        self.network().is_some_and(|network| network.leads().next() < Some(PREPAID_NS / 2))
     }
 
     /// Records that this account starts to wait among its siblings.

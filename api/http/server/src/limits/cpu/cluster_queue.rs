@@ -7,7 +7,6 @@
 
 use std::{
     collections::{BTreeMap, HashMap},
-    iter::successors,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -226,17 +225,11 @@ impl State {
     }
 }
 
-/// Returns the account's network or IPv6 provider, which is two levels below the root.
-fn network_of(account: &Account) -> Option<&Arc<Account>> {
-    let depth = |account: &Account| successors(Some(account), |it| it.parent.as_deref()).count();
-    successors(account.parent.as_ref(), |it| it.parent.as_ref()).find(|it| depth(it) == 3)
-}
-
 impl WorkQueue for ClusterQueue {
     fn charge(&self, account: &Account, work: Work) {
         let time = CALL_TIME.saturating_mul(weight(work).try_into().unwrap_or(u32::MAX));
         account.charge(Resource::Cluster, Usage { time, turns: 0 });
-        if let Some(network) = network_of(account) {
+        if let Some(network) = account.network() {
             let now_ms = self.started.elapsed().as_millis() as u64;
             let cost_ms = weight(work) as u64 * LIGHT_INTERVAL.as_millis() as u64;
             let latest_ms = now_ms + MAX_BUSY_TIME.as_millis() as u64;
@@ -256,7 +249,7 @@ impl WorkQueue for ClusterQueue {
         work: Work,
         max_time: Duration,
     ) -> Result<Ticket, oneshot::Receiver<Ticket>> {
-        let top = network_of(account).unwrap_or(account);
+        let top = account.network().unwrap_or(account);
         let (key, weight, now) = ((lane, top.id), weight(work).max(1), Instant::now());
         let busy_until = self.started + Duration::from_millis(top.busy_until_ms.load(Relaxed));
         let mut state = self.state.lock();
@@ -298,7 +291,7 @@ impl WorkQueue for ClusterQueue {
 
     fn is_backlogged(&self, account: &Account) -> bool {
         let (network, state) =
-            (network_of(account).map_or(account.id, |it| it.id), self.state.lock());
+            (account.network().map_or(account.id, |it| it.id), self.state.lock());
         state.waiters > 0
             && [Lane::Calls, Lane::Transactions].into_iter().any(|lane| {
                 state.networks.get(&(lane, network)).is_some_and(|it| !it.waiting.is_empty())

@@ -70,8 +70,9 @@ impl Ledger {
 
     pub(super) fn remember_credential(&self, credential: KeyHash, device: &Arc<Account>) {
         // Heavy devices are forgotten first, so they cannot displace the light ones.
-        let importance =
-            |device: &Weak<Account>| device.upgrade().map_or(0, |device| u64::MAX - device.lead());
+        let importance = |device: &Weak<Account>| {
+            device.upgrade().map_or(0, |device| u64::MAX - device.leads().sum::<u64>())
+        };
         let store = |stored: &mut Weak<Account>| *stored = Arc::downgrade(device);
         self.credentials.update(credential, Weak::new(), importance, store);
     }
@@ -95,7 +96,7 @@ impl Ledger {
         let key = self.accounts.hash(key);
         let importance = |account: &Arc<Account>| {
             let is_in_use = Arc::strong_count(account) > 1;
-            account.lead() + if is_in_use { u64::MAX / 2 } else { 0 }
+            account.leads().sum::<u64>() + if is_in_use { u64::MAX / 2 } else { 0 }
         };
         let insert = || self.accounts.update(key, create(), importance, |found| Arc::clone(found));
         self.accounts.get(key).unwrap_or_else(insert)

@@ -4,6 +4,8 @@
 //! queue. No timer is involved: a round starts as soon as the other tasks have run.
 
 use std::{
+    collections::VecDeque,
+    iter::from_fn,
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -60,6 +62,9 @@ pub(super) struct Scheduler {
     has_waiters: AtomicBool,
     /// `None` after shutdown, when connections finish their work without turns.
     queue: Mutex<Option<FairQueue<Weak<Ticket>>>>,
+    /// The tasks in `queue` whose networks are light. Each round has extra turns for them, because
+    /// their class can wait long while it pays for the unfinished work of a heavy network.
+    light: Mutex<VecDeque<(Arc<Account>, Weak<Ticket>)>>,
     first_waiter: Notify,
     /// Has one more reference for each task that got a turn and has not run yet.
     unused_turns: Arc<()>,
@@ -87,6 +92,7 @@ impl Scheduler {
             spent_ns: AtomicU64::new(0),
             has_waiters: AtomicBool::new(false),
             queue: Mutex::new(Some(FairQueue::new(Resource::Async))),
+            light: Mutex::default(),
             first_waiter: Notify::new(),
             unused_turns: Arc::default(),
         }
@@ -113,6 +119,9 @@ impl Scheduler {
         let ticket = Arc::new(Ticket { queued_at: Instant::now(), state });
         let mut queue = self.queue.lock();
         queue.as_mut()?.push(account, Arc::downgrade(&ticket));
+        if account.is_in_light_network() {
+            self.light.lock().push_back((Arc::clone(account), Arc::downgrade(&ticket)));
+        }
         if !self.has_waiters.swap(true, Relaxed) {
             self.first_waiter.notify_one();
         }
@@ -169,6 +178,13 @@ impl Scheduler {
         for (rank, ticket) in (0..).zip(tickets) {
             self.grant(&ticket, rank < self.workers);
         }
+        from_fn(|| self.light.lock().pop_front())
+            .filter_map(|(account, ticket)| {
+                ticket.upgrade().filter(|_| account.is_in_light_network())
+            })
+            .filter(|ticket| matches!(*ticket.state.lock(), TicketState::Waiting(_)))
+            .take(self.workers as usize)
+            .for_each(|ticket| self.grant(&ticket, true));
     }
 
     fn round_ns(&self) -> u64 {
@@ -191,5 +207,5 @@ pub(super) fn record_wait(wait: Duration) {
 }
 
 fn pop_tickets(queue: &mut FairQueue<Weak<Ticket>>) -> impl Iterator<Item = Arc<Ticket>> {
-    std::iter::from_fn(|| queue.pop()).filter_map(|ticket| ticket.upgrade())
+    from_fn(|| queue.pop()).filter_map(|ticket| ticket.upgrade())
 }

@@ -58,13 +58,14 @@ struct ClientTask {
     /// The credential of the current HTTP request, if the ledger does not know it yet.
     new_credential: Option<KeyHash>,
     ticket: Option<Arc<Ticket>>,
+    /// Whether `account` has a turn for the current poll.
+    is_granted: bool,
     free_reads: u8,
 }
 
 struct CurrentPoll {
     task: Box<ClientTask>,
     started_at: Instant,
-    is_granted: bool,
     turns: u64,
 }
 
@@ -121,6 +122,7 @@ impl ClientTask {
             account,
             new_credential: None,
             ticket: None,
+            is_granted: false,
             free_reads: 0,
         })
     }
@@ -131,9 +133,12 @@ impl ClientTask {
     }
 
     fn switch_to(&mut self, account: Arc<Account>) {
-        if !Arc::ptr_eq(&self.account, &account)
-            && let Some(ticket) = self.ticket.take()
-        {
+        if Arc::ptr_eq(&self.account, &account) {
+            return;
+        }
+        // A heavy device must not work on the turns of its new, still anonymous connections.
+        self.is_granted = false;
+        if let Some(ticket) = self.ticket.take() {
             // The waiting parts of the task wake up, and queue again under the new account.
             self.budget.scheduler.grant(&ticket, false);
         }
@@ -144,11 +149,11 @@ impl ClientTask {
 
 impl CurrentPoll {
     fn poll_turn(&mut self, cx: &Context<'_>) -> Poll<()> {
-        let ClientTask { budget, account, ticket, .. } = &mut *self.task;
+        let ClientTask { budget, account, ticket, is_granted, .. } = &mut *self.task;
         let scheduler = &budget.scheduler;
         if ticket.is_none() {
             let has_time = self.turns == 0 || self.started_at.elapsed() < TIME_SLICE;
-            if !(has_time && (self.is_granted || scheduler.is_uncontended())) {
+            if !(has_time && (*is_granted || scheduler.is_uncontended())) {
                 if !scheduler.has_idle_worker() {
                     *ticket = scheduler.enqueue(account);
                 }
@@ -171,9 +176,9 @@ impl<'a> PollGuard<'a> {
     /// Starts a poll. Does nothing inside another client task, which already pays for the time.
     fn enter(home: &'a mut Option<Box<ClientTask>>, waker: &'a Waker) -> Option<Self> {
         let mut task = home.take_if(|_| CURRENT.with_borrow(Option::is_none))?;
-        let is_granted = task.budget.scheduler.redeem(&mut task.ticket);
+        task.is_granted = task.budget.scheduler.redeem(&mut task.ticket);
         work::set_account(Some(task.account.clone()));
-        CURRENT.set(Some(CurrentPoll { task, started_at: Instant::now(), is_granted, turns: 0 }));
+        CURRENT.set(Some(CurrentPoll { task, started_at: Instant::now(), turns: 0 }));
         Some(Self { home, waker })
     }
 }

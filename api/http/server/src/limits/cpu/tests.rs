@@ -134,6 +134,45 @@ async fn light_clients_do_not_wait_even_behind_the_attackers_address() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_connections_do_not_multiply_the_share_of_a_device() {
+    let node = Node::new();
+    for _ in 0..3_000 {
+        node.connect(ATTACKER, async {
+            turn().await;
+            identify(0_u32);
+            turn().await;
+            compute(STEP);
+        });
+    }
+    node.flood(HONEST, Some(0));
+    let share = node.share(Authenticated, HONEST).await;
+    assert!((45..=55).contains(&share), "{share}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn light_network_does_not_wait_while_its_class_pays_for_an_attacker() {
+    let node = Node::new();
+    // Work that has started needs no turn, and the anonymous class always has a cheap request.
+    node.connect(ATTACKER, async {
+        identify(0_u32);
+        for _ in 0..3_000 {
+            compute(STEP);
+            yield_now().await;
+        }
+    });
+    for _ in 0..10_000 {
+        node.connect(ATTACKER, turn().map(|()| compute(STEP / 50)));
+    }
+    let honest = node.connect(HONEST, async {
+        identify(0_u32);
+        sleep(100 * STEP).await;
+        worst_delay().await
+    });
+    let delay = honest.await.unwrap();
+    assert!(delay <= 6 * STEP, "{delay:?}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn thousands_of_addresses_delay_neither_raft_nor_known_devices() {
     let node = Node::new();
     let raft = tokio::spawn(worst_delay());
