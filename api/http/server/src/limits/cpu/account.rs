@@ -155,7 +155,9 @@ impl Account {
         successors(self.parent.as_ref(), |it| it.parent.as_ref()).find(|it| depth(it) == 3)
     }
 
-    /// Returns `true` if the network has recently used less async time than a new one prepays.
+    /// Returns `true` if the network has recently used little time on the async workers. The limit
+    /// is below [`PREPAID_NS`], so that a flood from new addresses does not count as light.
+    /// The queue in front of the cluster has its own definition, which counts calls.
     pub(super) fn is_in_light_network(&self) -> bool {
         self.network().is_some_and(|network| network.leads().next() < Some(PREPAID_NS / 2))
     }
