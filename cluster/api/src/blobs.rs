@@ -51,7 +51,7 @@ pub enum BlobError {
     /// The chunk exceeds [`crate::model::CHUNK_BYTES`].
     #[error("the chunk exceeds the maximum size of 1 MiB")]
     TooLarge,
-    /// The blob is still in use, but every replica has confirmed that it has no copy of the chunk.
+    /// No replica has a copy of the chunk, and an operator has accepted that loss.
     #[error("every copy of the blob is lost")]
     Lost,
 }

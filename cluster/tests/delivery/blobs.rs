@@ -387,6 +387,7 @@ fn sim_loss_of_all_copies_is_reported_to_recipient_and_operator() {
         let (cluster, bob) = start_with_pending_messages(seed).await;
         lose_every_copy(&cluster).await;
         assert_eq!(health(&cluster).await, ClusterHealth::Degraded);
+        accept_blob_loss(&cluster).await;
         assert_eq!(contents_lost(&cluster, &bob).await, [true, false]);
         let mut connection = bob.connect(&cluster, 2, WINDOW).await;
         connection.wait_for_messages(2).await;
@@ -405,6 +406,11 @@ fn sim_lost_blob_copied_back_to_one_node_is_repaired_everywhere() {
         let (cluster, bob) = start_with_pending_messages(seed).await;
         let (key, file) = cluster.blob_disk(0).files().pop_first().unwrap();
         lose_every_copy(&cluster).await;
+        // Bob would acknowledge a message without content, which could then never be restored.
+        let fetch = FetchOptions { limit: 10, wait: Duration::ZERO, after: None };
+        let received = cluster.relay(0).receive(&bob.id, fetch, deadline()).await;
+        assert_eq!(received, Err(RelayError::Unavailable));
+
         cluster.blob_disk(1).overwrite(key, file);
         wait_for_alarms_to_clear(&cluster).await;
         assert_eq!(cluster.chunk_counts(), [1; NODES]);
@@ -438,6 +444,11 @@ async fn blob_loss_plan(cluster: &Cluster) -> String {
         Err(AdminError::Plan(PlanError::NotConfirmed { id, .. })) => id,
         other => panic!("the loss should need a confirmation: {other:?}"),
     }
+}
+
+async fn accept_blob_loss(cluster: &Cluster) {
+    let plan = Some(blob_loss_plan(cluster).await);
+    assert_eq!(cluster.node(0).admin().accept_blob_loss(plan, deadline()).await, Ok(1));
 }
 
 #[test]
@@ -529,7 +540,9 @@ fn sim_blob_is_repaired_when_no_replica_has_all_chunks() {
         })
         .await;
         lose_every_copy(&cluster).await;
-        let lost = blobs.read(&album, &uploaded.blob, 0..1, deadline()).await;
-        assert_eq!(lost, Err(BlobError::Lost));
+        let read = || blobs.read(&album, &uploaded.blob, 0..1, deadline());
+        assert_eq!(read().await, Err(BlobError::Unavailable));
+        accept_blob_loss(&cluster).await;
+        assert_eq!(read().await, Err(BlobError::Lost));
     });
 }

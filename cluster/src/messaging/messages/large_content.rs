@@ -183,10 +183,10 @@ impl LargeContent {
     /// Fetches the content of a message. Returns `None` if the message has left its mailbox
     /// meanwhile.
     ///
-    /// A message whose content is lost is returned without it: see [`Message::is_content_lost`].
+    /// A message whose loss an operator has accepted has no content: [`Message::is_content_lost`].
     ///
     /// # Errors
-    /// [`RelayError::Unavailable`] if a replica that may have the content does not respond in time.
+    /// [`RelayError::Unavailable`] if a replica may have the content, or it may still be restored.
     pub(crate) async fn load(
         &self,
         mailbox: &MailboxKey,
@@ -201,9 +201,9 @@ impl LargeContent {
                 message.content = content;
                 Ok(Some(message))
             }
-            Err(BlobReadError::Lost | BlobReadError::WrittenOff) => Ok(Some(message)),
+            Err(BlobReadError::WrittenOff) => Ok(Some(message)),
             Err(BlobReadError::NotFound) => Ok(None),
-            Err(BlobReadError::Unavailable) => Err(RelayError::Unavailable),
+            Err(BlobReadError::Lost | BlobReadError::Unavailable) => Err(RelayError::Unavailable),
         }
     }
 }

@@ -285,8 +285,10 @@ impl BlobService for ClusterBlobs {
                     Ok(if part.len() < chunk.len() { Bytes::copy_from_slice(part) } else { chunk })
                 }
                 Err(BlobReadError::NotFound) => Err(BlobError::Gone),
-                Err(BlobReadError::Lost | BlobReadError::WrittenOff) => Err(BlobError::Lost),
-                Err(BlobReadError::Unavailable) => Err(BlobError::Unavailable),
+                Err(BlobReadError::WrittenOff) => Err(BlobError::Lost),
+                Err(BlobReadError::Lost | BlobReadError::Unavailable) => {
+                    Err(BlobError::Unavailable)
+                }
             }
         })
     }

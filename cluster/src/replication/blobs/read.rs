@@ -35,7 +35,7 @@ const LOST_READ_LOG_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) enum BlobReadError {
     /// Every replica reports that the blob is no longer referenced.
     NotFound,
-    /// The shard still references the blob, but every replica has confirmed that it has no copy.
+    /// No replica has a copy. Clients must wait, because an operator may still restore the files.
     Lost,
     /// The blob is lost, and an operator has accepted the loss.
     WrittenOff,

@@ -105,6 +105,17 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     wait_for_status(dir.path(), "blobs-lost");
     wait_for_status(dir.path(), ": degraded, ");
 
+    // Recipients and backups wait until the operator accepts the loss.
+    assert_eq!(http.get("/api/v1/messages/receive/bob", &bob).unwrap().0, 503);
+    let key = support::BackupKey::generate(dir.path());
+    let backup_dir = format!("{}/backup", dir.path().display());
+    // Both attempts use the same directory, because a failed backup must not block the next one.
+    let backup = || run(dir.path(), &["backup", "--to", &backup_dir, "--public-key", &key.public]);
+    let failed = backup();
+    assert!(utf8(&failed.stderr).contains("accept-blob-loss"), "{failed:?}");
+    accept_loss(dir.path());
+    assert!(backup().status.success());
+
     assert_lost(&http.get("/api/v1/messages/receive/bob", &bob).unwrap().1[0]);
     let events = BufReader::new(http.download("/api/v1/messages/stream", &bob, None));
     let mut events = events.lines().take(100).map(Result::unwrap);
@@ -134,19 +145,12 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     );
 
     drop(follower);
-    accept_loss_and_restore(dir.path(), dev, &http, &bob);
+    drop(dev);
+    restore_and_check(&backup_dir, &key, &bob);
 }
 
-/// Checks that backups fail while message content is missing, until the operator runs
-/// `heliograph cluster accept-blob-loss`. Then restores a new backup, and checks that Bob is still
-/// told that his message's content is lost.
-fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: &str) {
-    let key = support::BackupKey::generate(dir);
-    let path = format!("{}/backup", dir.display());
-    // Both attempts use the same directory, because a failed backup must not block the next one.
-    let backup = || run(dir, &["backup", "--to", &path, "--public-key", &key.public]);
-    let failed = backup();
-    assert!(utf8(&failed.stderr).contains("accept-blob-loss"), "{failed:?}");
+/// Runs `heliograph cluster accept-blob-loss` until the cluster is healthy.
+fn accept_loss(dir: &Path) {
     let accept = |id: &str| run(dir, &["cluster", "accept-blob-loss", "--confirm-plan", id]);
     // The shards notice their losses at different times, so one plan may not cover all of them.
     eventually_blocking(TIMEOUT, || {
@@ -159,19 +163,17 @@ fn accept_loss_and_restore(dir: &Path, dev: DevCluster, http: &HttpClient, bob: 
         let status = utf8(&run(dir, &["cluster", "status"]).stdout);
         if status.contains(": healthy, ") { Ok(()) } else { Err(status) }
     });
-    assert_lost(&http.get("/api/v1/messages/receive/bob", bob).unwrap().1[0]);
-    let succeeded = backup();
-    assert!(succeeded.status.success(), "{succeeded:?}");
-    drop(dev);
+}
 
-    // Restore a new cluster from the backup. The new cluster must still tell Bob that his message's
-    // content is lost.
+/// Restores the backup at `path`, and checks that Bob is still told that his message's content is
+/// lost.
+fn restore_and_check(path: &str, key: &support::BackupKey, bob: &str) {
     let restored = tempfile::tempdir().unwrap();
     support::init_tls(restored.path());
     let address = format!("127.0.0.1:{}", support::free_port());
     let client = format!("[client]\nlisten = \"{address}\"\ntls = \"off\"\n");
     let config = support::configure_single_node(restored.path(), "", &client);
-    let source = ["restore", "--from", &path, "--private-key-file", &key.private_file];
+    let source = ["restore", "--from", path, "--private-key-file", &key.private_file];
     let restore = heliograph(&[&source[..], &["--config", &config]].concat());
     assert!(restore.status.success(), "{restore:?}");
     let _node = NodeProcess::start(&config);
