@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster_id,
+    config::drift::EFFECTIVE_CONFIG_FILE,
     fs_util::{self, FileMode},
 };
 
@@ -246,6 +247,11 @@ impl DataDir {
         self.sync_markers()
     }
 
+    fn remove_file(&self, name: &str) -> io::Result<()> {
+        fs_util::if_exists(std::fs::remove_file(self.path.join(name)))?;
+        File::open(&self.path)?.sync_all()
+    }
+
     fn sync_markers(&self) -> io::Result<()> {
         File::open(self.log_dir())?.sync_all()?;
         File::open(&self.path)?.sync_all()
@@ -254,6 +260,7 @@ impl DataDir {
     /// Destroys the keys, and empties the directories of the stores, which may be mount points.
     /// Removes the erase marker last, so that an interrupted erasure continues at the next start.
     fn erase(&self, key_dir: Option<&Path>) -> io::Result<()> {
+        self.remove_file(EFFECTIVE_CONFIG_FILE)?;
         let key_dir = resolve_key_dir(&self.path, key_dir);
         Keyring::erase(&key_dir, &self.path).map_err(io::Error::other)?;
         let stores = [self.log_dir(), self.state_dir(), self.snapshots_dir(), self.blobs_dir()];
@@ -283,8 +290,7 @@ impl DataDir {
     /// # Errors
     /// Fails if the directory is locked, uninitialized, inaccessible, partly restored or obsolete.
     pub(crate) fn open_existing(path: &Path) -> Result<(Self, DataDirOwner), DataDirError> {
-        let identity = read_identity(path)?;
-        let identity = identity.ok_or_else(|| DataDirError::Uninitialized(path.to_owned()))?;
+        let identity = read_identity(path)?.ok_or(DataDirError::Uninitialized(path.to_owned()))?;
         let lock = acquire_lock(path)?;
         check_restore_finished(path)?;
         let cluster_id = cluster_id::parse(&identity.cluster_id).unwrap_or_default();
@@ -325,9 +331,7 @@ impl DataDir {
 
     /// Withdraws the permission to create a cluster, once the node is part of one.
     pub(crate) fn forbid_new_cluster(&self) {
-        if let Err(error) =
-            fs_util::if_exists(std::fs::remove_file(self.path.join(NEW_CLUSTER_FILE)))
-        {
+        if let Err(error) = self.remove_file(NEW_CLUSTER_FILE) {
             tracing::warn!(%error, "failed to delete the file `new-cluster`");
         }
     }
@@ -381,7 +385,10 @@ pub(crate) fn check_keys(
     // Subdirectories do not count, because an empty volume can contain `lost+found`.
     let list = |store: &str| fs_util::list_if_exists(&dir.join(store)).unwrap_or_default();
     let has_data = ["log", "state", "snapshots"].into_iter().flat_map(list).any(|it| it.is_file());
-    if !keys_match(&key_dir, record.as_ref(), has_data).map_err(io_error(&key_dir))? {
+    // A member without stores lacks their volumes, and key rotation would make them unreadable.
+    let lacks_stores = !has_data && dir.join(EFFECTIVE_CONFIG_FILE).exists();
+    let is_match = keys_match(&key_dir, record.as_ref(), has_data).map_err(io_error(&key_dir))?;
+    if lacks_stores || !is_match {
         return Err(DataDirError::KeyMismatch(key_dir, dir.to_owned()));
     }
     let lost = record.and_then(|record| find_lost_key(&key_dir, &record, can_reseed));
@@ -475,11 +482,8 @@ fn read_identity(dir: &Path) -> Result<Option<IdentityFile>, DataDirError> {
 /// Checks that the data directory `dir` has a valid `identity.json`, the file that records which
 /// node owns it.
 pub(crate) fn check_identity(dir: &Path) -> Result<(), DataDirError> {
-    let path = dir.join(IDENTITY_FILE);
-    match read_identity(dir)? {
-        Some(_) => Ok(()),
-        None => Err(io_error(&path)(io::ErrorKind::NotFound.into())),
-    }
+    let missing = || io_error(&dir.join(IDENTITY_FILE))(io::ErrorKind::NotFound.into());
+    read_identity(dir)?.map(drop).ok_or_else(missing)
 }
 
 /// Checks that `dir` belongs to `expected`. A directory without an owner is given to `expected`.
@@ -500,10 +504,8 @@ fn write_identity(dir: &Path, owner: DataDirOwner) -> Result<(), DataDirError> {
         cluster_id: hex::encode(owner.cluster_id),
         node: owner.node,
     };
-    let mut bytes = serde_json::to_vec_pretty(&identity)
-        .map_err(|source| DataDirError::CorruptIdentity { path: path.clone(), source })?;
-    bytes.push(b'\n');
-    fs_util::write_atomic(&path, &bytes, FileMode::Public).map_err(io_error(&path))
+    let json = serde_json::to_string_pretty(&identity).expect("the fields are serializable") + "\n";
+    fs_util::write_atomic(&path, json.as_bytes(), FileMode::Public).map_err(io_error(&path))
 }
 
 #[cfg(test)]
@@ -649,7 +651,9 @@ mod tests {
         let error = DataDir::open(dir.path(), OWNER, Some(&key_dir)).unwrap_err();
         assert!(matches!(error, DataDirError::KeyMismatch(..)) && key.exists(), "{error}");
         std::fs::write(dir.path().join("log/1.log"), "").unwrap();
+        std::fs::write(dir.path().join(EFFECTIVE_CONFIG_FILE), "").unwrap();
         drop(DataDir::open(dir.path(), OWNER, Some(&key_dir)).unwrap());
+        check_keys(dir.path(), Some(&key_dir), true).unwrap();
         assert!(!segment.exists() && config.exists());
         assert!(!key.exists() && other.exists());
         std::fs::create_dir_all(&segment).unwrap();

@@ -21,7 +21,7 @@ use crate::fs_util::{self, FileMode};
 
 /// The file in the data directory where the node saves the configuration values that the cluster
 /// actually uses, as last seen by the node.
-const EFFECTIVE_CONFIG_FILE: &str = "in-force.json";
+pub(crate) const EFFECTIVE_CONFIG_FILE: &str = "in-force.json";
 
 const REPLICAS: &str = "cluster.replicas";
 const SHARDS: &str = "cluster.shards";

@@ -51,6 +51,35 @@ fn node_without_its_volume_creates_no_cluster() {
 
 #[test]
 #[ignore = "slow"]
+fn member_without_its_stores_is_refused_and_keeps_its_keys() {
+    let (mut node, alice) = start_with_message();
+    let (root, data) = (node.dir.path().to_owned(), node.dir.path().join("data"));
+    eventually_blocking(secs(60), || data.join("in-force.json").metadata());
+    node.process.stop();
+    let stores = ["log", "state", "snapshots"];
+    for store in stores {
+        fs::rename(data.join(store), root.join(store)).unwrap();
+        fs::create_dir(data.join(store)).unwrap();
+    }
+
+    support::allow_new_cluster(&data);
+    let config = root.join("tls/heliograph.toml").display().to_string();
+    let before = read_all_files(&data);
+    let serve = ["serve", "--config", &config, "--check"];
+    for args in [&serve[..], &serve[..3]] {
+        let output = heliograph(args);
+        assert_eq!(output.status.code(), Some(4), "{output:?}");
+        assert!(utf8(&output.stderr).contains("volumes are mounted"), "{output:?}");
+    }
+    assert_eq!(read_all_files(&data), before);
+
+    stores.iter().for_each(|store| fs::rename(root.join(store), data.join(store)).unwrap());
+    node.process.restart();
+    assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
+}
+
+#[test]
+#[ignore = "slow"]
 fn running_node_accepts_nothing_until_its_data_directory_returns() {
     let (node, alice) = start_with_message();
     swap_data_dir(&node, "real", "empty");
