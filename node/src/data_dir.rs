@@ -15,7 +15,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     cluster_id,
-    config::drift::EFFECTIVE_CONFIG_FILE,
     fs_util::{self, FileMode},
 };
 
@@ -36,6 +35,8 @@ const RESTORE_MARKER: &str = "log/restoring";
 const NEW_CLUSTER_FILE: &str = "new-cluster";
 /// Name of the file that records which node and cluster own the directory.
 const IDENTITY_FILE: &str = "identity.json";
+/// Name of the file with the cluster's settings, which only a member or former member has.
+pub(crate) const EFFECTIVE_CONFIG_FILE: &str = "in-force.json";
 
 /// Error returned when a data directory cannot be opened or restored into.
 #[derive(Debug, thiserror::Error)]
@@ -279,8 +280,7 @@ impl DataDir {
         self.remove_marker(&self.erase_marker)
     }
 
-    /// Returns `true` if `path` is already a node's data directory, which means that it contains
-    /// `identity.json`.
+    /// Returns `true` if `path` contains `identity.json`, like every node's data directory.
     pub(crate) fn is_initialized(path: &Path) -> bool {
         path.join(IDENTITY_FILE).exists()
     }
@@ -479,8 +479,7 @@ fn read_identity(dir: &Path) -> Result<Option<IdentityFile>, DataDirError> {
     serde_json::from_slice(&bytes).map(Some).map_err(corrupt)
 }
 
-/// Checks that the data directory `dir` has a valid `identity.json`, the file that records which
-/// node owns it.
+/// Checks that the data directory `dir` has a valid `identity.json`.
 pub(crate) fn check_identity(dir: &Path) -> Result<(), DataDirError> {
     let missing = || io_error(&dir.join(IDENTITY_FILE))(io::ErrorKind::NotFound.into());
     read_identity(dir)?.map(drop).ok_or_else(missing)

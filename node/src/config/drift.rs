@@ -17,11 +17,10 @@ use heliograph_cluster_api::admin::Comparison;
 use serde::{Deserialize, Serialize};
 
 use super::Config;
-use crate::fs_util::{self, FileMode};
-
-/// The file in the data directory where the node saves the configuration values that the cluster
-/// actually uses, as last seen by the node.
-pub(crate) const EFFECTIVE_CONFIG_FILE: &str = "in-force.json";
+use crate::{
+    data_dir::EFFECTIVE_CONFIG_FILE,
+    fs_util::{self, FileMode},
+};
 
 const REPLICAS: &str = "cluster.replicas";
 const SHARDS: &str = "cluster.shards";
