@@ -498,11 +498,8 @@ fn check_or_write_identity(dir: &Path, expected: DataDirOwner) -> Result<(), Dat
 
 fn write_identity(dir: &Path, owner: DataDirOwner) -> Result<(), DataDirError> {
     let path = dir.join(IDENTITY_FILE);
-    let identity = IdentityFile {
-        format: FORMAT_VERSION,
-        cluster_id: hex::encode(owner.cluster_id),
-        node: owner.node,
-    };
+    let cluster_id = hex::encode(owner.cluster_id);
+    let identity = IdentityFile { format: FORMAT_VERSION, cluster_id, node: owner.node };
     let json = serde_json::to_string_pretty(&identity).expect("the fields are serializable") + "\n";
     fs_util::write_atomic(&path, json.as_bytes(), FileMode::Public).map_err(io_error(&path))
 }
