@@ -8,23 +8,26 @@
 
 use std::{fs, path::Path, sync::Arc};
 
+pub use crate::state::{fuzz_journal as journal, fuzz_page as page};
 use crate::{
     GroupId, GroupState, LogStore, MemoryStateDisk, MemoryStore, SegmentLog, SegmentLogConfig,
     SnapshotStore, StateStore,
 };
 
-/// Makes the segment header valid and fixes the checksums of as many records as fit in the input.
+/// Fixes the checksums of the segment header and of as many records as fit in the input.
+///
+/// The format version comes from the input, so a new version needs a new `two_segments` input.
 fn fix_log_checksums(sequence: u64, bytes: &[u8]) -> Vec<u8> {
     let mut file = bytes.to_vec();
     if file.len() < 64 || file[12] % 8 == 7 {
         return file;
     }
     file[..8].copy_from_slice(b"HGSEGLOG");
-    file[8..12].copy_from_slice(&1u32.to_le_bytes());
     file[16..24].copy_from_slice(&sequence.to_le_bytes());
-    let crc = crc32c::crc32c(&file[..60]);
-    file[60..64].copy_from_slice(&crc.to_le_bytes());
-    let seed = crc32c::crc32c(&file[..64]);
+    // No writer stores an initial length that is shorter than the header.
+    file[52] |= 64;
+    let seed = crc32c::crc32c(&file[..60]);
+    file[60..64].copy_from_slice(&seed.to_le_bytes());
     let (mut offset, mut chain) = (64, seed);
     while file.len() >= offset + 40 {
         let body_len = usize::from(file[offset + 4]).min(file.len() - offset - 40);
@@ -43,18 +46,21 @@ fn fix_log_checksums(sequence: u64, bytes: &[u8]) -> Vec<u8> {
     file
 }
 
-/// Fuzz target for log recovery. Writes the input as two segment files in the empty directory
-/// `dir`, and opens them as a Raft log.
+fn write_segments(dir: &Path, input: &[u8]) {
+    let size = 64 + 8 * input.first().map_or(0, |first| usize::from(*first));
+    for (sequence, bytes) in (1..=3).zip(input.chunks(size)) {
+        let path = dir.join(format!("{sequence:016x}.log"));
+        fs::write(path, fix_log_checksums(sequence, bytes)).expect("the directory is writable");
+    }
+}
+
+/// Fuzz target for log recovery. Writes the input as up to three segment files in the empty
+/// directory `dir`, and opens them as a Raft log. The first byte selects the size of the files.
 ///
 /// Opening must terminate without a panic. Opening the log again, with index files for its
 /// segments, must give the same result.
 pub fn log_reader(dir: &Path, input: &[u8]) {
-    let split_at = input.first().map_or(0, |first| usize::from(*first) * input.len() / 256);
-    for (sequence, bytes) in [(1, &input[..split_at]), (2, &input[split_at..])] {
-        let path = dir.join(format!("{sequence:016x}.log"));
-        fs::write(path, fix_log_checksums(sequence, bytes))
-            .expect("the test directory should be writable");
-    }
+    write_segments(dir, input);
     let open = || {
         let mut config = SegmentLogConfig::new(dir, 1);
         config.segment_bytes = 16 << 10;
@@ -136,16 +142,6 @@ pub fn snapshot_reader(dir: &Path, input: &[u8]) {
     assert_eq!(bytes, file[..bytes.len()]);
 }
 
-/// Parses the input as a checkpoint journal.
-pub fn journal(input: &[u8]) {
-    crate::state::fuzz_journal(input);
-}
-
-/// Parses the input as an unencrypted page of rows.
-pub fn page(input: &[u8]) {
-    crate::state::fuzz_page(input);
-}
-
 #[cfg(test)]
 #[path = "../../chaos-tests/fuzz/corpus.rs"]
 mod corpus;
@@ -161,6 +157,20 @@ mod tests {
     #[test]
     fn log_reader_corpus_passes() {
         corpus::run("log_reader", with_temp_dir(log_reader));
+    }
+
+    /// Without a valid input to start from, the fuzzer does not get past the segment header.
+    #[test]
+    fn log_reader_corpus_has_a_valid_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let input = include_bytes!("../../chaos-tests/fuzz/corpus/log_reader/two_segments");
+        write_segments(dir.path(), input);
+
+        let (_log, report) = SegmentLog::open(SegmentLogConfig::new(dir.path(), 1)).unwrap();
+
+        assert_eq!(report.corruptions, []);
+        assert!(report.corrupt_groups.is_empty());
+        assert_eq!(report.groups[&GroupId(1)].last.map(|last| last.index), Some(4));
     }
 
     #[test]

@@ -235,7 +235,7 @@ fn take_change(content: &mut Bytes) -> Option<Change> {
 /// Fuzz target: fixes the checksum of most inputs, and checks that any decoded entry survives a
 /// round trip.
 #[cfg(any(test, fuzzing))]
-pub(crate) fn fuzz(input: &[u8]) {
+pub fn fuzz(input: &[u8]) {
     let mut file = input.to_vec();
     if file.len() >= HEADER_BYTES && file[12] % 8 != 7 {
         file[..MAGIC.len()].copy_from_slice(&MAGIC);

@@ -49,13 +49,13 @@ pub use group_state::GroupState;
 pub use guards::{DiskRead, GroupReadGuard, GroupWriteGuard};
 pub use inspect::{GroupStateReport, StateInspection, inspect_state};
 #[cfg(any(test, fuzzing))]
-pub(crate) use journal::fuzz as fuzz_journal;
+pub use journal::fuzz as fuzz_journal;
 pub use keys::MAX_KEY_BYTES;
 #[cfg(feature = "test-util")]
 pub use memory_store::{CrashOutcome, MemoryStateDisk, MemoryStore};
 pub use memtable::set::PendingCheckpoint;
 #[cfg(any(test, fuzzing))]
-pub(crate) use page::fuzz as fuzz_page;
+pub use page::fuzz as fuzz_page;
 pub use sled_store::{
     SledStore,
     config::{SledConfig, StateOpenOutcome},

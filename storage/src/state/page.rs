@@ -356,7 +356,7 @@ fn common_prefix_len(key: &[u8], prev_key: &[u8]) -> usize {
 /// Fuzz target: checks that any page decoded from `input` survives splitting and re-encoding, and
 /// that a search agrees with its rows. If `input` is not a page, it is tried as a list of changes.
 #[cfg(any(test, fuzzing))]
-pub(crate) fn fuzz(input: &[u8]) {
+pub fn fuzz(input: &[u8]) {
     let candidates = [(input, &[][..]), (&[], input)];
     let candidates = candidates.map(|(content, changes)| EncodedPage { content, changes });
     candidates.iter().for_each(|encoded| _ = encoded.find(b"key"));
