@@ -14,7 +14,7 @@ use crate::{
     files::{MAX_CHUNKS, upload::parse_chunk},
     groups::{GroupRequest, parse, parse_frame},
     users::routes::parse_known_users,
-    wire::{fields::JsonObject, message, opaque},
+    wire::{fields::JsonObject, message, opaque, tests::check_delivery},
 };
 
 /// Parses the input as a query and as each type of body. Checks that accepted requests are within the
@@ -24,17 +24,12 @@ pub fn request(input: &[u8]) {
     let _ = (parse::parse_link(&query), parse::parse_query_number(&query, "from"));
     let Ok(object) = JsonObject::parse(input) else { return };
     let settings = Settings::default();
-    if let Ok(message::MessageRequest { message: request, .. }) =
-        message::MessageRequest::parse(&object, &settings)
-    {
-        assert!(!request.content.is_empty() && request.content.len() <= settings.message_size);
-        assert!(request.ttl.is_none_or(|ttl| !ttl.is_zero() && ttl <= settings.max_ttl));
-    }
+    check_delivery(&object, &settings);
     if let Ok(items) = message::parse_acknowledgement(&object) {
         assert!(items.len() <= message::MAX_ACK_ITEMS);
     }
     let _ = parse_registration(&object);
-    let _ = parse_revocation(&object);
+    let _ = (parse_revocation(&object), message::parse_received(&object));
     let _ = (parse::parse_append(&object), parse_known_users(&object));
     let _ = parse_subscription(&object);
     if let Ok(chunk) = parse_chunk(&object, &settings) {
@@ -47,16 +42,6 @@ pub fn request(input: &[u8]) {
         let reparsed = JsonObject::parse(frame.as_bytes()).expect("the frame is valid JSON");
         assert_eq!(reencode_group_frame(&reparsed).as_ref(), Some(&frame));
     }
-    let mut encoded = vec![b'{'];
-    for (name, value) in object.fields() {
-        message::write_json_field(&mut encoded, name, value);
-    }
-    encoded.push(b'}');
-    let reparsed = JsonObject::parse(&encoded).expect("re-encoded fields are valid JSON");
-    let pairs = |object: &JsonObject<'_>| -> Vec<(String, String)> {
-        object.fields().map(|(name, value)| (name.to_owned(), value.get().to_owned())).collect()
-    };
-    assert_eq!(pairs(&reparsed), pairs(&object));
 }
 
 /// Parses a group's commit or messages, checks the limits, and encodes the frame as a client would.

@@ -79,7 +79,7 @@ fn content_too_large(settings: &Settings) -> Problem {
 
 /// JSON fields of a message that the gateway reads or sets itself. Unlike other fields, they are
 /// never copied unchanged from the sender to the recipient.
-const RESERVED_FIELDS: [&str; 16] = [
+pub(super) const RESERVED_FIELDS: [&str; 16] = [
     "type",
     "message_id",
     "sender_message_id",

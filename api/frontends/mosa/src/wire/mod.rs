@@ -10,3 +10,5 @@ pub(crate) mod message;
 pub(crate) mod metadata;
 pub(crate) mod opaque;
 pub(crate) mod signed;
+#[cfg(any(test, fuzzing))]
+pub(crate) mod tests;
