@@ -358,6 +358,7 @@ fn spawn_loops(node: &Arc<Components>) {
         process,
         membership,
         replicas,
+        health,
         metadata,
         &node.forker,
         &node.blob_server,

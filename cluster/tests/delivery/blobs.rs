@@ -4,9 +4,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use heliograph_cluster::model::ShardId;
 use heliograph_cluster_api::{
     CloseReason, FetchOptions, NewMessage, Push, PushSink, RelayError, SUPPORTED_FEATURES,
-    admin::{AdminError, AlarmKind, BlobChunkRef, ClusterHealth, PlanError},
+    admin::{AdminCommand, AdminError, AlarmKind, BlobChunkRef, ClusterHealth, PlanError},
     blobs::BlobError,
     entities::{ChangeError, EntityError, EntityId, EntityKind, Transaction, TxnError},
     model::{Blob, CHUNK_BYTES, MAX_CONTENT_BYTES, Priority, UploadedBlob},
@@ -415,6 +416,85 @@ fn sim_lost_blob_copied_back_to_one_node_is_repaired_everywhere() {
         wait_for_alarms_to_clear(&cluster).await;
         assert_eq!(cluster.chunk_counts(), [1; NODES]);
         assert_eq!(contents_lost(&cluster, &bob).await, [false, false]);
+    });
+}
+
+/// Starts a cluster with a large message for a device that the next split of its shard moves.
+async fn start_with_blob_in_upper_half(seed: u64) -> (Cluster, Device, ShardId) {
+    let (cluster, alice, _) = start_cluster(seed).await;
+    let carol = cluster.register_in_upper_half("carol").await;
+    let message = large_message(&alice, &carol, "large", 90_000);
+    cluster.relay(0).send(message, deadline()).await.unwrap();
+    tokio::time::sleep(REPAIR_DELAY).await;
+    let shard = cluster.shard_of(&carol.id);
+    (cluster, carol, shard)
+}
+
+/// The old shard would delete the files when they return, because it no longer references them.
+#[test]
+fn sim_shard_with_lost_blob_is_not_split() {
+    for is_loss_known in [true, false] {
+        simulate(80, |seed| async move {
+            let (mut cluster, carol, shard) = start_with_blob_in_upper_half(seed).await;
+            let (key, file) = cluster.blob_disk(0).files().pop_first().unwrap();
+            let count = cluster.topology().shard_count();
+            if is_loss_known {
+                lose_every_copy(&cluster).await;
+            } else {
+                // The nodes restart without their blob volumes.
+                (0..NODES).for_each(|index| cluster.crash(index));
+                (0..NODES).for_each(|index| cluster.delete_chunks(index));
+                for index in 0..NODES {
+                    cluster.start_node(index).await;
+                }
+            }
+
+            let split = AdminCommand::Split { shard: shard.0 };
+            eventually("the split is requested", TEST_TIMEOUT, async || {
+                cluster.node(0).admin().execute(split.clone(), deadline()).await.is_ok()
+            })
+            .await;
+            tokio::time::sleep(REPAIR_DELAY).await;
+            cluster.wait_for_splits().await;
+            assert_eq!(cluster.topology().shard_count(), count);
+
+            cluster.blob_disk(1).overwrite(key, file);
+            wait_for_alarms_to_clear(&cluster).await;
+            cluster.split(shard).await;
+            assert_eq!(contents_lost(&cluster, &carol).await, [false]);
+        });
+    }
+}
+
+/// The operator would discard a disk that may hold the files on an unmounted volume.
+#[test]
+fn sim_node_that_reports_lost_blob_cannot_be_removed_or_replaced() {
+    simulate(82, |seed| async move {
+        let (cluster, _bob) = start_with_pending_messages(seed).await;
+        let ((group, ..), _) = cluster.blob_disk(0).files().pop_first().unwrap();
+        lose_every_copy(&cluster).await;
+
+        for command in [AdminCommand::Remove { node: 2 }, AdminCommand::Replace { node: 2 }] {
+            let result = cluster.node(0).admin().execute(command, deadline()).await;
+            assert_eq!(result, Err(AdminError::BlobLost(group.0)));
+        }
+    });
+}
+
+#[test]
+fn sim_lost_blob_is_repaired_from_backup_that_predates_splits() {
+    simulate(81, |seed| async move {
+        let (cluster, carol, shard) = start_with_blob_in_upper_half(seed).await;
+        let (key, file) = cluster.blob_disk(0).files().pop_first().unwrap();
+        let child = cluster.split(shard).await;
+        cluster.split(child).await;
+        tokio::time::sleep(REPAIR_DELAY).await;
+        lose_every_copy(&cluster).await;
+
+        cluster.blob_disk(1).overwrite(key, file);
+
+        wait_for_alarms_to_clear(&cluster).await;
+        assert_eq!(contents_lost(&cluster, &carol).await, [false]);
     });
 }
 

@@ -224,7 +224,6 @@ fn linked_chunks_are_independent_of_their_source_group() {
         let chunks = [(blob(1), 0), (blob(1), 1), (blob(2), 0)];
         assert_eq!(store.link(GROUP, other, &chunks).unwrap(), 2);
         assert_eq!(store.link(GROUP, other, &chunks).unwrap(), 0);
-        assert_eq!(store.groups(), [GROUP, other]);
         store.put(GROUP, blob(1), 0, b"replaced").unwrap();
         store.drop_group(GROUP).unwrap();
         let store = disk.open();

@@ -209,10 +209,6 @@ impl BlobStore for FileBlobStore {
         self.link_chunks(from, to, chunks).inspect_err(|error| self.record_failure(error))
     }
 
-    fn groups(&self) -> Vec<GroupId> {
-        self.groups.read().iter().copied().collect()
-    }
-
     fn get(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Bytes> {
         let path = self.path(group, blob, index);
         let result = File::open(&path).and_then(|file| {

@@ -111,12 +111,6 @@ impl BlobStore for MemoryBlobStore {
         Ok(files.len() - before)
     }
 
-    fn groups(&self) -> Vec<GroupId> {
-        let mut groups: Vec<_> = self.disk.files.lock().keys().map(|(group, ..)| *group).collect();
-        groups.dedup();
-        groups
-    }
-
     fn get(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Bytes> {
         let key = (group, blob, index);
         let file = self.disk.files.lock().get(&key).cloned()?;

@@ -54,9 +54,6 @@ pub trait BlobStore: Send + Sync + 'static {
     /// Returns the same errors as [`BlobStore::put`].
     fn link(&self, from: GroupId, to: GroupId, chunks: &[(BlobId, u32)]) -> Result<usize, Error>;
 
-    /// Returns the groups that may have chunks in this store.
-    fn groups(&self) -> Vec<GroupId>;
-
     /// Returns a chunk, or `None` if it is missing or corrupt. A corrupt chunk is deleted.
     fn get(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Bytes>;
 

@@ -143,7 +143,7 @@ pub enum AdminError {
          copy: restore the group's other nodes, then retry"
     )]
     BlobUnavailable(u32),
-    /// A backup needs a blob (a file or a large message), but every copy of that blob is lost.
+    /// Every copy of a blob is lost, which prevents a backup or the removal of a node.
     #[error(
         "Raft group {0} needs a blob (a file or large message), but every copy is lost. Restore \
          the blob's files, or run `heliograph cluster accept-blob-loss`, then \

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use heliograph_cluster_api::{
     JoinToken, SecretReplacement, WrongSecretVersion,
-    admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil, ScopeError, is_zone_name},
+    admin::{
+        AdminCommand, AdminError, AdminOutcome, AlarmKind, DrainUntil, ScopeError, is_zone_name,
+    },
 };
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
@@ -13,6 +15,7 @@ use super::{
     LEADER_RETRY_BACKOFF,
     client::{AdminClient, REPORT_TIMEOUT},
     feature_activation,
+    report::NodeReport,
 };
 use crate::{
     control::coordination::metadata_client::{MetadataClient, ProposeResult},
@@ -136,6 +139,13 @@ pub(super) async fn check_not_diverged(
     }
 }
 
+/// Checks that a node reports no lost blob, whose files may be on a volume that it has not mounted.
+/// A node that is down has no report, and passes.
+fn check_no_lost_blobs(report: Option<&NodeReport>) -> Result<(), AdminError> {
+    let lost = report.iter().flat_map(|it| &it.alarms).find(|it| it.kind == AlarmKind::BlobsLost);
+    lost.and_then(|alarm| alarm.group).map_or(Ok(()), |group| Err(AdminError::BlobLost(group)))
+}
+
 /// Checks that every group keeps a majority of running voters if `node` discards its replicas.
 ///
 /// The metadata group's own check does not know which nodes are down. Without this check, a typo
@@ -151,6 +161,7 @@ async fn check_replacement(
         return Ok(());
     }
     let observations = client.observe_members(topology, deadline).await;
+    check_no_lost_blobs(observations.get(&node).and_then(|it| it.report.as_ref()))?;
     let remains = |voter: &&NodeId| {
         **voter != node && observations.get(voter).is_some_and(|it| it.report.is_some())
     };
@@ -177,6 +188,7 @@ async fn check_removal(
         return Ok(());
     }
     let observations = client.observe_members(topology, deadline).await;
+    check_no_lost_blobs(observations.get(&node).and_then(|it| it.report.as_ref()))?;
     let responds = |id: &NodeId| observations.get(id).is_some_and(|it| it.report.is_some());
     for (group, placement) in topology.placements().filter(|(_, it)| it.involves(node)) {
         let voters = placement.voter_nodes();

@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
+use heliograph_cluster_api::admin::AlarmKind;
 use heliograph_transport::{Lane, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -15,6 +16,7 @@ use super::{
 };
 use crate::{
     control::coordination::metadata_client::{MetadataClient, ProposeResult},
+    health::NodeHealth,
     machine::Command,
     metadata::{
         MetadataCommand, MetadataOutcome,
@@ -63,6 +65,7 @@ component! {
         process: Arc<Process>,
         membership: Arc<Membership>,
         replicas: Arc<Replicas>,
+        health: Arc<NodeHealth>,
         metadata: Arc<MetadataClient>,
         forker: Arc<Forker>,
         blob_server: Arc<BlobServer>,
@@ -145,8 +148,9 @@ impl SplitCoordinator {
         }
     }
 
-    /// Returns `true` if the shard's replicas are not moving, and all participants are live and have
-    /// disk space. A suspected node counts as live until it has been silent for `max_silence`.
+    /// Returns `true` if the shard's replicas are not moving, all participants are live and have
+    /// disk space, and no blob is lost. A suspected node counts as live until it has been silent
+    /// for `max_silence`.
     fn is_sound(&self, topology: &Topology, shard: ShardId, max_silence: Duration) -> bool {
         let is_live = |node: NodeId| {
             let detector = self.membership.detector.lock();
@@ -158,6 +162,7 @@ impl SplitCoordinator {
                 || !self.membership.peer_table.is_low_on_space(*node) && is_live(*node)
         };
         topology.placement(shard).is_some_and(|placement| placement.is_settled())
+            && !self.health.alarms.is_active(AlarmKind::BlobsLost)
             && self.participants(topology, shard).iter().all(is_usable)
     }
 
@@ -185,11 +190,11 @@ impl SplitCoordinator {
         &mut self,
         topology: &Topology,
         split: PendingSplit,
-        parent: &RaftGroup,
+        parent: &Arc<RaftGroup>,
     ) {
         let elapsed = self.current.get_or_insert_with(|| (split, Instant::now())).1.elapsed();
         if !split.is_committed {
-            self.commit_if_prepared(topology, split, elapsed).await;
+            self.commit_if_prepared(topology, split, parent, elapsed).await;
         } else if parent.state.owns(topology.first_slot(split.child)) {
             self.divide_slots(topology, split, parent).await;
         } else {
@@ -201,6 +206,7 @@ impl SplitCoordinator {
         &mut self,
         topology: &Topology,
         split: PendingSplit,
+        parent: &Arc<RaftGroup>,
         elapsed: Duration,
     ) {
         if !self.is_sound(topology, split.parent, MAX_REPLICA_SILENCE) || elapsed > PREPARE_TIMEOUT
@@ -209,7 +215,7 @@ impl SplitCoordinator {
             if self.propose_step(split, SplitStep::Cancel).await {
                 tracing::warn!(
                     shard = split.parent.0,
-                    "shard split canceled, because a replica is down, moving, low on disk space or too slow"
+                    "shard split canceled, because a replica is down, moving, low on disk space, too slow or has lost blobs"
                 );
             }
             return;
@@ -217,7 +223,11 @@ impl SplitCoordinator {
         let Some(placement) = topology.placement(split.parent) else { return };
         let progress =
             self.collect_progress(split, self.participants(topology, split.parent)).await;
-        if progress.iter().all(|progress| *progress == ForkProgress::Prepared) {
+        // The child cannot take over files that are absent now, such as those on an unmounted
+        // volume. If they returned later, the parent would delete them as garbage.
+        if progress.iter().all(|progress| *progress == ForkProgress::Prepared)
+            && self.blob_server.repairer.has_every_blob(parent).await
+        {
             let commit = SplitStep::Commit { placement_version: placement.version };
             if self.propose_step(split, commit).await {
                 // Writes to the moving slots wait until all nodes have the new shard map. Followers

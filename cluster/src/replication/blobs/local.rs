@@ -244,8 +244,10 @@ impl LocalBlobs {
         spawn_blocking(move || {
             let _guards = (permit, blob_guard);
             let chunks: Vec<_> = (0..chunk_count).map(|index| (blob, index)).collect();
-            let mut local = store.groups().into_iter().filter(|source| sources.contains(source));
-            local.try_for_each(|source| store.link(source, id, &chunks).map(drop)).ok()
+            sources
+                .into_iter()
+                .try_for_each(|source| store.link(source, id, &chunks).map(drop))
+                .ok()
         })
         .await
     }

@@ -362,6 +362,12 @@ impl BlobRepairer {
         self.process.tasks.spawn("repair-replica", repair).await.ok()??
     }
 
+    /// Fetches a replica's missing blobs, and returns `true` if none is missing or lost. An accepted
+    /// loss does not count.
+    pub(crate) async fn has_every_blob(self: &Arc<Self>, group: &Arc<RaftGroup>) -> bool {
+        self.complete_at(group).await.is_some() && self.list_lost(group, 1).await == Some(vec![])
+    }
+
     async fn repair_replica(
         &self,
         group: &Arc<RaftGroup>,
@@ -501,6 +507,13 @@ impl BlobRepairer {
         (blob, row): (BlobId, &BlobRow),
     ) -> Option<RepairOutcome> {
         let mut outcome = self.fetch_missing_chunks(group, (blob, row)).await?;
+        if outcome == RepairOutcome::Lost {
+            // A backup from before a split has the files in the directory of an ancestor shard.
+            self.complete_from_lineage(group, blob, row.chunk_count()).await?;
+            if self.local.has_all_chunks(group.id, (blob, row)).await {
+                outcome = RepairOutcome::Done;
+            }
+        }
         if outcome == RepairOutcome::Done && !self.local.has_all_chunks(group.id, (blob, row)).await
         {
             // All chunks exist, but the blob's checksum is wrong because one chunk comes from
@@ -632,12 +645,12 @@ impl BlobRepairer {
         Some(self.local.has_all_chunks(group.id, (blob, row)).await)
     }
 
-    /// Completes the local copy of a blob that is still being uploaded, by fetching its missing
-    /// chunks from the other replicas.
+    /// Fetches the missing chunks of a blob from the replicas of this shard and of its ancestors.
+    /// The blob needs no row.
     ///
     /// If a split has moved the blob's owner to this shard during the upload, the earlier chunks
     /// are on the replicas of the shard's ancestors.
-    pub(super) async fn complete_upload(
+    pub(super) async fn complete_from_lineage(
         &self,
         group: &Arc<RaftGroup>,
         blob: BlobId,
@@ -646,9 +659,7 @@ impl BlobRepairer {
         let topology = self.membership.topology()?;
         let lineage = std::iter::successors(shard_of(group.id), |shard| topology.parent_of(*shard));
         let sources: Vec<_> = lineage.map(group_of).collect();
-        if let Some(ancestors) = sources.get(1..).filter(|ancestors| !ancestors.is_empty()) {
-            self.local.link_chunks(group, (blob, chunk_count), ancestors.to_vec()).await?;
-        }
+        self.local.link_chunks(group, (blob, chunk_count), sources.get(1..)?.to_vec()).await?;
         let mut fetches = stream::iter(0..chunk_count)
             .map(|index| self.complete_chunk(group, (blob, index), &sources))
             .buffer_unordered(MAX_UPLOAD_FETCHES);
@@ -658,7 +669,7 @@ impl BlobRepairer {
         Some(())
     }
 
-    /// Fetches a chunk of an upload from any replica of `sources`, unless it is here.
+    /// Fetches a chunk from any replica of `sources`, unless it is here.
     async fn complete_chunk(
         &self,
         group: &Arc<RaftGroup>,

@@ -46,7 +46,7 @@ impl Request for GetRoot {
         let read_root = || server.local.read_root(group, (blob, chunk_count));
         let mut root = read_root().await;
         if root.is_none() {
-            server.repairer.complete_upload(&replica, blob, chunk_count).await?;
+            server.repairer.complete_from_lineage(&replica, blob, chunk_count).await?;
             root = read_root().await;
         }
         Some(Root { replica: *replica.raft.node_id(), root })
@@ -100,7 +100,7 @@ component! {
         pub(super) membership: Arc<Membership>,
         pub(super) replicas: Arc<Replicas>,
         pub(super) local: Arc<LocalBlobs>,
-        repairer: Arc<BlobRepairer>,
+        pub(crate) repairer: Arc<BlobRepairer>,
     }
 }
 

@@ -205,8 +205,8 @@ async fn split(args: &SplitArgs) -> Result<(), ExitError> {
     if status.groups.len() == before.groups.len() {
         return Err(exit_error!(
             Unexpected,
-            "the split was canceled, because a replica of shard {} is down, low on disk space or \
-             too slow: check `heliograph cluster status`, then retry",
+            "the split was canceled, because a replica of shard {} is down, low on disk space, \
+             too slow or has lost blobs: check `heliograph cluster status`, then retry",
             args.shard
         ));
     }
