@@ -113,6 +113,12 @@ pub(crate) enum DataDirError {
          both, and then replace the node or restore a backup"
     )]
     KeyMismatch(PathBuf, PathBuf),
+    /// The node has been a member, but this directory of its data is empty.
+    #[error(
+        "{0} is empty, although this node has stored data; mount its volume. If the files are lost \
+         for good, see the runbook HeliographNodeDown"
+    )]
+    EmptyStore(PathBuf),
     /// A key that the data needs is missing, or is corrupt and no other replica has the data.
     #[error(
         "the storage key {0} is missing or corrupt; put the file back. Only if it is lost for \
@@ -386,9 +392,14 @@ pub(crate) fn check_keys(
     let list = |store: &str| fs_util::list_if_exists(&dir.join(store)).unwrap_or_default();
     let has_data = ["log", "state", "snapshots"].into_iter().flat_map(list).any(|it| it.is_file());
     // A member without stores lacks their volumes, and key rotation would make them unreadable.
-    let lacks_stores = !has_data && dir.join(EFFECTIVE_CONFIG_FILE).exists();
-    let is_match = keys_match(&key_dir, record.as_ref(), has_data).map_err(io_error(&key_dir))?;
-    if lacks_stores || !is_match {
+    // Without its blob volume, it would write new files that a later mount hides. A blob store
+    // always has a subdirectory, and a directory that does not exist is no mount point.
+    let blobs = dir.join("blobs");
+    let lacks_blobs = blobs.exists() && list("blobs").iter().all(|it| it.ends_with(LOST_AND_FOUND));
+    if (!has_data || lacks_blobs) && dir.join(EFFECTIVE_CONFIG_FILE).exists() {
+        return Err(DataDirError::EmptyStore(if has_data { blobs } else { dir.join("log") }));
+    }
+    if !keys_match(&key_dir, record.as_ref(), has_data).map_err(io_error(&key_dir))? {
         return Err(DataDirError::KeyMismatch(key_dir, dir.to_owned()));
     }
     let lost = record.and_then(|record| find_lost_key(&key_dir, &record, can_reseed));

@@ -69,11 +69,34 @@ fn member_without_its_stores_is_refused_and_keeps_its_keys() {
     for args in [&serve[..], &serve[..3]] {
         let output = heliograph(args);
         assert_eq!(output.status.code(), Some(4), "{output:?}");
-        assert!(utf8(&output.stderr).contains("volumes are mounted"), "{output:?}");
+        assert!(utf8(&output.stderr).contains("mount its volume"), "{output:?}");
     }
     assert_eq!(read_all_files(&data), before);
 
     stores.iter().for_each(|store| fs::rename(root.join(store), data.join(store)).unwrap());
+    node.process.restart();
+    assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn member_without_its_blob_volume_starts_only_if_the_operator_insists() {
+    let (mut node, alice) = start_with_message();
+    let (root, data) = (node.dir.path().to_owned(), node.dir.path().join("data"));
+    eventually_blocking(secs(60), || data.join("in-force.json").metadata());
+    node.process.stop();
+    fs::rename(data.join("blobs"), root.join("blobs")).unwrap();
+    fs::create_dir_all(data.join("blobs/lost+found")).unwrap();
+
+    let config = root.join("tls/heliograph.toml").display().to_string();
+    let serve = ["serve", "--config", &config, "--check"];
+    for args in [&serve[..], &serve[..3]] {
+        let output = heliograph(args);
+        assert_eq!(output.status.code(), Some(4), "{output:?}");
+        assert!(utf8(&output.stderr).contains("blobs is empty"), "{output:?}");
+    }
+
+    fs::create_dir(data.join("blobs/new")).unwrap();
     node.process.restart();
     assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
 }
