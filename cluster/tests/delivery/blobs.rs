@@ -498,6 +498,35 @@ fn sim_lost_blob_is_repaired_from_backup_that_predates_splits() {
     });
 }
 
+/// Each replica collects garbage when it starts, and the old shard no longer references the files.
+#[test]
+#[ignore = "slow"]
+fn sim_files_from_before_a_split_survive_startup_garbage_collection() {
+    for seed in 83..85 {
+        simulate(seed, |seed| async move {
+            let (mut cluster, carol, shard) = start_with_blob_in_upper_half(seed).await;
+            let (key, file) = cluster.blob_disk(0).files().pop_first().unwrap();
+            cluster.split(shard).await;
+            // Garbage collection spares a blob until its upload deadline has passed.
+            tokio::time::sleep(Duration::from_secs(11 * 60)).await;
+
+            for index in 0..NODES {
+                cluster.crash(index);
+                cluster.delete_chunks(index);
+                cluster.blob_disk(index).overwrite(key, file.clone());
+            }
+            for index in 0..NODES {
+                cluster.start_node(index).await;
+            }
+            cluster.wait_until_ready().await;
+            tokio::time::sleep(REPAIR_DELAY).await;
+
+            wait_for_alarms_to_clear(&cluster).await;
+            assert_eq!(contents_lost(&cluster, &carol).await, [false], "seed {seed}");
+        });
+    }
+}
+
 #[test]
 fn sim_backup_skips_only_unreferenced_blob_while_node_is_down() {
     simulate(79, |seed| async move {

@@ -20,6 +20,7 @@ use crate::{
         BlobRow, Ownership, ReleasedBlob,
         blobs::{self, commit_deadline_ms, is_referenced, list_blobs, next_id},
     },
+    metadata::group_ids::METADATA_GROUP,
     replication::{raft::RaftGroup, replicas::Replicas},
     rpc::{Call, Request},
     runtime::spawn_blocking,
@@ -381,13 +382,21 @@ impl LocalBlobs {
             }
             let blob_guard = group.state.blob_lock().await?;
             let (store, replica) = (Arc::clone(&self.replicas.stores.blobs), Arc::clone(group));
-            let chunks = chunks.to_vec();
+            let (chunks, mut shards) = (chunks.to_vec(), self.replicas.all_groups());
+            shards.retain(|shard| shard.id != METADATA_GROUP);
             spawn_blocking(move || {
                 let _guard = blob_guard;
                 for (blob, index) in chunks {
                     // After a blob's upload deadline, no log entry can add a reference to the blob.
                     // An unreferenced blob is then safe to delete.
-                    if read_rows(&replica, |rows| is_referenced(rows, blob)) == Some(false) {
+                    let is_unused = |shard: &RaftGroup| {
+                        read_rows(shard, |rows| is_referenced(rows, blob)) == Some(false)
+                    };
+                    // Files from before a split may be the only copy for another shard, whose
+                    // repair has yet to link them.
+                    let is_linked = |shard: &RaftGroup| !store.is_absent(shard.id, blob, index);
+                    if is_unused(&replica) && shards.iter().all(|it| is_unused(it) || is_linked(it))
+                    {
                         store.remove(replica.id, blob, index);
                     }
                 }
