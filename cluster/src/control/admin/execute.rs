@@ -4,9 +4,7 @@ use std::time::Duration;
 
 use heliograph_cluster_api::{
     JoinToken, SecretReplacement, WrongSecretVersion,
-    admin::{
-        AdminCommand, AdminError, AdminOutcome, AlarmKind, DrainUntil, ScopeError, is_zone_name,
-    },
+    admin::{AdminCommand, AdminError, AdminOutcome, DrainUntil, ScopeError, is_zone_name},
 };
 use heliograph_transport::NodeId;
 use tokio::time::Instant;
@@ -142,8 +140,7 @@ pub(super) async fn check_not_diverged(
 /// Checks that a node reports no lost blob, whose files may be on a volume that it has not mounted.
 /// A node that is down has no report, and passes.
 fn check_no_lost_blobs(report: Option<&NodeReport>) -> Result<(), AdminError> {
-    let lost = report.iter().flat_map(|it| &it.alarms).find(|it| it.kind == AlarmKind::BlobsLost);
-    lost.and_then(|alarm| alarm.group).map_or(Ok(()), |group| Err(AdminError::BlobLost(group)))
+    report.and_then(|it| it.lost_blobs().next()).map(AdminError::BlobLost).map_or(Ok(()), Err)
 }
 
 /// Checks that every group keeps a majority of running voters if `node` discards its replicas.

@@ -58,6 +58,11 @@ impl NodeReport {
     pub(crate) fn has_diverged_replica(&self) -> bool {
         self.alarms.iter().any(|it| it.kind == AlarmKind::ReplicaDiverged)
     }
+
+    /// Returns the Raft groups for which the node has found no copy of a blob.
+    pub(crate) fn lost_blobs(&self) -> impl Iterator<Item = u32> {
+        self.alarms.iter().filter(|it| it.kind == AlarmKind::BlobsLost).filter_map(|it| it.group)
+    }
 }
 
 /// A node's report on one of its replicas.

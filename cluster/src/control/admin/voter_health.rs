@@ -90,8 +90,13 @@ impl VoterChange<'_> {
     /// is safe.
     ///
     /// A change is unsafe if it removes a healthy voter and the resulting voters have no healthy
-    /// majority. Any other change cannot harm the group, and may repair it.
+    /// majority. It is also unsafe to remove a voter that reports a lost blob, because the files may
+    /// still return to that node. Any other change cannot harm the group, and may repair it.
     fn blockers(&self, reports: &Reports<'_>) -> Option<Vec<(u16, &'static str)>> {
+        let is_lost = |report: &&NodeReport| report.lost_blobs().any(|it| it == self.group.0);
+        if let Some(node) = self.removed().find(|node| reports.get(node).is_some_and(is_lost)) {
+            return Some(vec![(node.0, "has lost blobs")]);
+        }
         let unhealthy = unhealthy_voters(reports, self.group, self.placement);
         if self.removed().all(|node| unhealthy.contains_key(&node)) {
             return None;
@@ -175,8 +180,7 @@ impl VoterCheck {
                 tracing::warn!(
                     group = change.group.0,
                     ?unhealthy,
-                    "replica move postponed because it would leave no healthy majority in the \
-                     Raft group"
+                    "replica move postponed because of unhealthy replicas"
                 );
             }
             false
@@ -225,6 +229,15 @@ mod tests {
             !is_postponed(&[1, 2, 4], &[lacks_blobs(1), lacks_blobs(4)]),
             "missing blobs on a learner must not postpone the change"
         );
+    }
+
+    #[test]
+    fn voter_that_may_have_the_files_of_a_lost_blob_is_not_removed() {
+        let lost = (3, AlarmKind::BlobsLost, Some(1));
+        assert!(is_postponed(&[1, 2, 4], &[lost]));
+        assert!(is_postponed(&[1, 2, 4], &[lost, (3, AlarmKind::CannotRestart, None)]));
+        assert!(!is_postponed(&[1, 3, 4], &[lost]));
+        assert!(!is_postponed(&[1, 2, 4], &[(3, AlarmKind::BlobsLost, Some(2))]));
     }
 
     #[test]
