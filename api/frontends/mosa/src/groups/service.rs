@@ -343,10 +343,19 @@ pub(crate) async fn link_creator(
     let (id, proof) = proof.split_first_chunk().ok_or_else(invalid)?;
     let group = group_entity(&Digest(*id).to_string()).ok_or_else(invalid)?;
     let proof = LinkProof::decode(proof).map_err(|_| invalid())?;
-    match read_group(gateway, &group, |txn| roster::link_signer(txn, &proof, guest)).await? {
-        Some(signer) if may_sign_links(gateway, &signer).await? => Ok(signer.0),
-        _ => Err(invalid()),
-    }
+    check_link(gateway, &group, &proof, guest).await?.ok_or_else(invalid)
+}
+
+/// Returns the user who created a link, or `None` if the link does not admit `guest` now.
+async fn check_link(
+    gateway: &Gateway,
+    group: &EntityId,
+    proof: &LinkProof,
+    guest: &Key,
+) -> Result<Option<Key>, Problem> {
+    let signer = read_group(gateway, group, |txn| roster::link_signer(txn, proof, guest)).await?;
+    let Some(signer) = signer else { return Ok(None) };
+    Ok(may_sign_links(gateway, &signer).await?.then_some(signer.0))
 }
 
 /// Returns `false` if the user is banned or has removed the device, which a roster may not
@@ -367,6 +376,10 @@ pub(super) async fn roster_page(
     link: Option<LinkProof>,
 ) -> Result<RosterPage, Problem> {
     let caller = &users::authorize(gateway, principal).await?;
+    let link = match link {
+        Some(proof) => check_link(gateway, group, &proof, &caller.key).await?.and(Some(proof)),
+        None => None,
+    };
     let (rows, (length, last)) =
         read_group(gateway, group, |txn| roster::read(txn, caller, from, link.as_ref())).await?;
     let receipts = sign_receipts(gateway, rows.iter().map(|row| row.digest))?;

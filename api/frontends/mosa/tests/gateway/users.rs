@@ -1,6 +1,9 @@
 //! Tests for users: the records of their devices, their backups and their bans.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use base64::{
+    Engine as _,
+    engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD},
+};
 use futures_util::future::join_all;
 use heliograph_cluster_api::{Auth as _, RegistrationPolicy, RelayError, model::DeviceId};
 use heliograph_roster::{Change, DeviceRecord, LinkProof, UserDevices};
@@ -124,7 +127,12 @@ async fn removed_device_loses_its_api_keys_its_rights_and_its_links() {
     stolen.mailbox().await.expect_status(401);
     let sign_in = signed(&server, "alice-2", &secret("alice-2")).await;
     assert_eq!(register(&server, &sign_in).await.unwrap_err(), "device_removed");
-    assert_fails(&Device::new(&server, "carol").await.join("link").await, 422, "invalid_record");
+    let carol = Device::new(&server, "carol").await;
+    let proof = LinkProof::new(&secret("link"), &group_id(), &key("carol"));
+    let query = format!("roster?link={}", URL_SAFE_NO_PAD.encode(proof.encode()));
+    assert_fails(&carol.call(get(&path(&query))).await, 403, "not_a_member");
+    let join = [Change::Join { proof, device: addition("carol") }];
+    assert_fails(&carol.append_at(alice.roster_end().await, &join).await, 422, "invalid_record");
 
     let (end, add) = (alice.roster_end().await, [Change::Add(user("mallory"))]);
     let thief = Device::register(&server, "thief", secret("alice-2")).await;
