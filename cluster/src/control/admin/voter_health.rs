@@ -90,11 +90,11 @@ impl VoterChange<'_> {
     /// is safe.
     ///
     /// A change is unsafe if it removes a healthy voter and the resulting voters have no healthy
-    /// majority. It is also unsafe to remove a voter that reports a lost blob, because the files may
-    /// still return to that node. Any other change cannot harm the group, and may repair it.
+    /// majority. It is also unsafe to remove any voter while the group has a lost blob, because the
+    /// files may still return to that node. Any other change is harmless, and may be a repair.
     fn blockers(&self, reports: &Reports<'_>) -> Option<Vec<(u16, &'static str)>> {
-        let is_lost = |report: &&NodeReport| report.lost_blobs().any(|it| it == self.group.0);
-        if let Some(node) = self.removed().find(|node| reports.get(node).is_some_and(is_lost)) {
+        let lost = reports.iter().find(|(_, it)| it.lost_blobs().any(|id| id == self.group.0));
+        if let Some((node, _)) = lost.filter(|_| self.removed().next().is_some()) {
             return Some(vec![(node.0, "has lost blobs")]);
         }
         let unhealthy = unhealthy_voters(reports, self.group, self.placement);
@@ -236,7 +236,9 @@ mod tests {
         let lost = (3, AlarmKind::BlobsLost, Some(1));
         assert!(is_postponed(&[1, 2, 4], &[lost]));
         assert!(is_postponed(&[1, 2, 4], &[lost, (3, AlarmKind::CannotRestart, None)]));
-        assert!(!is_postponed(&[1, 3, 4], &[lost]));
+        assert!(!is_postponed(&[1, 2, 3, 4], &[lost]));
+        // The leaving node may be restarting, and then reports nothing.
+        assert!(is_postponed(&[1, 2, 4], &[(4, AlarmKind::BlobsLost, Some(1))]));
         assert!(!is_postponed(&[1, 2, 4], &[(3, AlarmKind::BlobsLost, Some(2))]));
     }
 
