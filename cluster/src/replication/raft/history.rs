@@ -99,22 +99,21 @@ fn hash(commands: &[u8]) -> u32 {
 }
 
 #[cfg(test)]
-impl AppliedHistory {
-    /// Builds a history from the term and commands of each entry, starting at index 1. An empty
-    /// string stands for a blank entry.
-    pub(crate) fn from_entries(entries: &[(u64, &str)]) -> Self {
-        let mut history = Self::default();
-        for (index, &(term, commands)) in (1..).zip(entries) {
-            let commands = Some(commands.as_bytes()).filter(|commands| !commands.is_empty());
-            history.record(LogPosition { term, index }, commands);
-        }
-        history
-    }
-}
-
-#[cfg(test)]
 mod tests {
     use super::*;
+
+    impl AppliedHistory {
+        /// Builds a history from the term and commands of each entry, starting at index 1. An empty
+        /// string stands for a blank entry.
+        pub(crate) fn from_entries(entries: &[(u64, &str)]) -> Self {
+            let mut history = Self::default();
+            for (index, &(term, commands)) in (1..).zip(entries) {
+                let commands = Some(commands.as_bytes()).filter(|commands| !commands.is_empty());
+                history.record(LogPosition { term, index }, commands);
+            }
+            history
+        }
+    }
 
     fn conflicts(history: &AppliedHistory, other: &AppliedHistory) -> bool {
         assert_eq!(history.conflicts_with(other), other.conflicts_with(history));

@@ -232,31 +232,35 @@ impl SledStore {
 }
 
 #[cfg(test)]
-impl SledStore {
-    /// Writes the pages and large values for `changes` to their files. Returns the updates that
-    /// sled needs in order to point to the new pages, but does not commit these updates.
-    pub(crate) fn build_pages(&self, changes: &[Change]) -> Vec<Change> {
-        let mut writer = self.writer.lock();
-        let encryptor = self.keys.encryptor();
-        let mut page_writer = PageWriter::new(self, &mut writer.files, &encryptor);
-        page_writer.apply_changes(changes).unwrap();
-        page_writer.finish().unwrap()
-    }
+mod test_hooks {
+    use super::*;
 
-    /// Runs a commit of `changes` up to and including the journal write, and returns its entry.
-    pub(crate) fn write_journal_only(&self, changes: &[Change]) -> JournalEntry {
-        let pages = self.build_pages(changes);
-        let mut writer = self.writer.lock();
-        let entry = self.next_entry(&writer, pages);
-        writer.journal.write(&entry).unwrap();
-        entry
-    }
+    impl SledStore {
+        /// Writes the pages and large values for `changes` to their files. Returns the updates that
+        /// sled needs in order to point to the new pages, but does not commit these updates.
+        pub(crate) fn build_pages(&self, changes: &[Change]) -> Vec<Change> {
+            let mut writer = self.writer.lock();
+            let encryptor = self.keys.encryptor();
+            let mut page_writer = PageWriter::new(self, &mut writer.files, &encryptor);
+            page_writer.apply_changes(changes).unwrap();
+            page_writer.finish().unwrap()
+        }
 
-    /// Changes a row without updating the checksums over all rows. Tests use this to simulate an
-    /// outdated page on disk.
-    pub(crate) fn overwrite(&self, key: &[u8], value: Option<&[u8]>) {
-        let value = value.map(Bytes::copy_from_slice);
-        let pages = self.build_pages(&[(Bytes::copy_from_slice(key), value)]);
-        self.commit_pages(&mut self.writer.lock(), pages).unwrap();
+        /// Runs a commit of `changes` up to and including the journal write, and returns its entry.
+        pub(crate) fn write_journal_only(&self, changes: &[Change]) -> JournalEntry {
+            let pages = self.build_pages(changes);
+            let mut writer = self.writer.lock();
+            let entry = self.next_entry(&writer, pages);
+            writer.journal.write(&entry).unwrap();
+            entry
+        }
+
+        /// Changes a row without updating the checksums over all rows. Tests use this to simulate an
+        /// outdated page on disk.
+        pub(crate) fn overwrite(&self, key: &[u8], value: Option<&[u8]>) {
+            let value = value.map(Bytes::copy_from_slice);
+            let pages = self.build_pages(&[(Bytes::copy_from_slice(key), value)]);
+            self.commit_pages(&mut self.writer.lock(), pages).unwrap();
+        }
     }
 }
