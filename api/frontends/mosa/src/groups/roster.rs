@@ -47,9 +47,19 @@ pub(super) struct Append<'a> {
     pub(super) index: usize,
     /// Each record, and whether it has a valid receipt from an earlier time.
     pub(super) records: &'a [(Record, bool)],
+    /// The link with which the caller joins, unless its creator is banned or removed.
+    pub(super) link: Option<LinkProof>,
 }
 
-/// The result of [`check`]. It names what the service must look up outside the group.
+/// Returns the link with which the device `caller` tries to join in these records.
+pub(super) fn claimed_link(records: &[Record], caller: &Key) -> Option<LinkProof> {
+    records.iter().find_map(|record| match record.change() {
+        Change::Join { proof, .. } if record.signer() == *caller => Some(*proof),
+        _ => None,
+    })
+}
+
+/// The result of [`check`].
 #[derive(Debug)]
 pub(super) struct Checked {
     group: Group,
@@ -59,13 +69,12 @@ pub(super) struct Checked {
     known: usize,
     /// The users that the new records take out, with the length of the roster after each.
     departures: BTreeMap<Key, usize>,
-    /// The users and keys of the devices whose links the new records use.
-    pub(super) link_signers: Vec<(Key, Key)>,
 }
 
 impl Checked {
-    pub(super) fn creates_group(&self) -> bool {
-        self.group.head.roster_length == 0
+    /// Returns the number of stored records, which is 0 if the request creates the group.
+    pub(super) fn stored_length(&self) -> usize {
+        self.group.head.roster_length
     }
 }
 
@@ -80,7 +89,7 @@ fn load_roster(txn: &mut Transaction<'_>) -> Result<(Chunks, Option<Roster>), Tx
 
 /// Applies the records to a copy of the roster, without writing anything.
 pub(super) fn check(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<Checked, GroupError> {
-    let Append { caller, index, records, .. } = *append;
+    let (caller, index, link) = (append.caller, append.index, append.link.as_ref());
     let ranges = [rows::roster_range(), RowRange::single(FORMER_MEMBERS_KEY)];
     let group = match Group::load(txn, ranges)? {
         Some(group) => group,
@@ -89,10 +98,6 @@ pub(super) fn check(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<Ch
         None => return Err(GroupError::NotFound),
     };
     let (chunks, roster) = load_roster(txn)?;
-    let link = records.iter().find_map(|(record, _)| match record.change() {
-        Change::Join { proof, .. } if record.signer() == caller.key => Some(proof),
-        _ => None,
-    });
     let is_outsider = roster.as_ref().is_some_and(|roster| !may_read_all(roster, caller, link));
     match check_records(txn, append, group, (chunks, roster)) {
         Err(error) if is_outsider && !matches!(error, GroupError::Txn(_)) => {
@@ -115,7 +120,7 @@ fn check_records(
     group: Group,
     (chunks, mut roster): (Chunks, Option<Roster>),
 ) -> Result<Checked, GroupError> {
-    let Append { caller, index, records, .. } = *append;
+    let Append { index, records, .. } = *append;
     let overlap = group.head.roster_length.checked_sub(index).ok_or(GroupError::StaleRoster)?;
     let known = overlap.min(records.len());
     // Every record of the request gets a receipt, so the skipped records must be the stored ones.
@@ -128,10 +133,10 @@ fn check_records(
             return Err(GroupError::StaleRoster);
         }
     }
-    let (mut link_signers, mut departures) = (Vec::new(), BTreeMap::new());
+    let mut departures = BTreeMap::new();
     for (record, has_receipt) in &records[known..] {
         if !has_receipt {
-            link_signers.extend(check_sender(roster.as_ref(), record, caller)?);
+            check_sender(roster.as_ref(), record, append)?;
         }
         match &mut roster {
             Some(roster) => {
@@ -147,7 +152,7 @@ fn check_records(
             return Err(GroupError::QuotaExceeded);
         }
     }
-    Ok(Checked { group, chunks, roster, known, departures, link_signers })
+    Ok(Checked { group, chunks, roster, known, departures })
 }
 
 fn departing_user(roster: &Roster, record: &Record) -> Option<Key> {
@@ -173,13 +178,12 @@ fn found(txn: &mut Transaction<'_>, record: &Record) -> Result<Roster, GroupErro
     }
 }
 
-/// Checks that the caller has signed a new record, under its own user and mailbox. Returns the
-/// signer of the link that the record uses.
+/// Checks that the caller has signed a new record, under its own user and mailbox.
 fn check_sender(
     roster: Option<&Roster>,
     record: &Record,
-    caller: &UserDevice,
-) -> Result<Option<(Key, Key)>, GroupError> {
+    Append { caller, link, .. }: &Append<'_>,
+) -> Result<(), GroupError> {
     let listed = roster.and_then(|roster| roster.device(&caller.key));
     let listed = listed.map(|(member, device)| (member.user, device.id.as_str()));
     let added = record.change().device().filter(|device| device.key() == caller.key);
@@ -189,13 +193,12 @@ fn check_sender(
     {
         return Err(GroupError::ForeignRecord);
     }
-    let (Change::Join { proof, .. }, Some(roster)) = (record.change(), roster) else {
+    let may_sign = match record.change() {
+        Change::Join { proof, .. } => *link == Some(*proof),
         // The roster lets any device sign a removal, but its success would confirm a guess.
-        let is_member = roster.is_none_or(|roster| may_read_all(roster, caller, None));
-        return if is_member { Ok(None) } else { Err(GroupError::NotAMember) };
+        _ => roster.is_none_or(|roster| may_read_all(roster, caller, None)),
     };
-    let signer = roster.link(&proof.link).and_then(|link| roster.device(&link.signer));
-    Ok(signer.map(|(member, device)| (member.user, device.key)))
+    if may_sign { Ok(()) } else { Err(GroupError::NotAMember) }
 }
 
 /// Returns the user and the key of the device that created a link, if the link is open and `guest`
@@ -212,7 +215,7 @@ pub(super) fn link_signer(
 
 /// Appends the records that are not stored yet, and returns their number.
 pub(super) fn append(txn: &mut Transaction<'_>, append: &Append<'_>) -> Result<u32, GroupError> {
-    let Checked { group: before, chunks, roster, known, departures, .. } = check(txn, append)?;
+    let Checked { group: before, chunks, roster, known, departures } = check(txn, append)?;
     let new = &append.records[known..];
     let Some(roster) = roster.filter(|_| !new.is_empty()) else { return Ok(0) };
     if new.iter().all(|(record, _)| record.change().takes_rights_away()) {

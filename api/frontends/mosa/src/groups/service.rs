@@ -122,30 +122,23 @@ impl GroupService {
         let has_receipt = records.iter().zip(&receipts).map(|(signed, valid)| {
             signed.receipt.as_ref().is_some_and(|receipt| receipt.0.ct_eq(&valid.0).into())
         });
+        let link = roster::claimed_link(&decoded, &caller.key);
+        let link = check_link(&self.gateway, group, link, &caller.key).await?.and(link);
         let records: Vec<_> = decoded.into_iter().zip(has_receipt).collect();
         let is_new_device = principal.is_new_device(self.gateway.now_ms());
-        let append = Append { caller, is_new_device, index, records: &records };
+        let append = Append { caller, is_new_device, index, records: &records, link };
 
         // Keep only a summary, because no budget pays for the roster after the read.
-        let check = |txn: &mut Transaction<'_>| -> Result<_, GroupError> {
-            let checked = roster::check(txn, &append)?;
-            let length = txn.get::<HeadRow>(HEAD_KEY)?.map_or(0, |head| head.roster_length);
-            Ok((length, checked.creates_group(), checked.link_signers))
-        };
-        let (length, creates_group, link_signers) = read_group(&self.gateway, group, check).await?;
+        let check = |txn: &mut Transaction<'_>| Ok(roster::check(txn, &append)?.stored_length());
+        let length = read_group(&self.gateway, group, check).await?;
         // Any device can replay stored records, which must not take the group's write lock.
         if index + records.len() <= length {
             return Ok(RecordsAppended { receipts });
         }
-        if creates_group {
+        if length == 0 {
             self.creations
                 .acquire_many(&caller.id, CREATION_COST, CREATIONS, Instant::now())
                 .check()?;
-        }
-        for signer in &link_signers {
-            if !may_sign_links(&self.gateway, signer).await? {
-                return Err(signed::invalid_record(heliograph_roster::Error::LinkEnded));
-            }
         }
         let deadline = self.gateway.deadline();
         let entities = self.gateway.large_entities.charged_to(principal.storage_owner());
@@ -343,28 +336,25 @@ pub(crate) async fn link_creator(
     let (id, proof) = proof.split_first_chunk().ok_or_else(invalid)?;
     let group = group_entity(&Digest(*id).to_string()).ok_or_else(invalid)?;
     let proof = LinkProof::decode(proof).map_err(|_| invalid())?;
-    check_link(gateway, &group, &proof, guest).await?.ok_or_else(invalid)
+    check_link(gateway, &group, Some(proof), guest).await?.ok_or_else(invalid)
 }
 
 /// Returns the user who created a link, or `None` if the link does not admit `guest` now.
+///
+/// A link also ends when its creator is banned or removed, which the roster may not show.
 async fn check_link(
     gateway: &Gateway,
     group: &EntityId,
-    proof: &LinkProof,
+    proof: Option<LinkProof>,
     guest: &Key,
 ) -> Result<Option<Key>, Problem> {
+    let Some(proof) = &proof else { return Ok(None) };
     let signer = read_group(gateway, group, |txn| roster::link_signer(txn, proof, guest)).await?;
-    let Some(signer) = signer else { return Ok(None) };
-    Ok(may_sign_links(gateway, &signer).await?.then_some(signer.0))
-}
-
-/// Returns `false` if the user is banned or has removed the device, which a roster may not
-/// show.
-async fn may_sign_links(gateway: &Gateway, (user, device): &(Key, Key)) -> Result<bool, Problem> {
+    let Some((user, device)) = &signer else { return Ok(None) };
     let refusals = [codes::DEVICE_REMOVED, codes::DEVICE_BANNED];
     match users::check_device(gateway, user, device).await {
-        Err(problem) if refusals.contains(&problem.code()) => Ok(false),
-        result => result.map(|()| true),
+        Err(problem) if refusals.contains(&problem.code()) => Ok(None),
+        result => result.map(|()| Some(*user)),
     }
 }
 
@@ -376,10 +366,7 @@ pub(super) async fn roster_page(
     link: Option<LinkProof>,
 ) -> Result<RosterPage, Problem> {
     let caller = &users::authorize(gateway, principal).await?;
-    let link = match link {
-        Some(proof) => check_link(gateway, group, &proof, &caller.key).await?.and(Some(proof)),
-        None => None,
-    };
+    let link = check_link(gateway, group, link, &caller.key).await?.and(link);
     let (rows, (length, last)) =
         read_group(gateway, group, |txn| roster::read(txn, caller, from, link.as_ref())).await?;
     let receipts = sign_receipts(gateway, rows.iter().map(|row| row.digest))?;

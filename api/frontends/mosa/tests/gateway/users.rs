@@ -132,7 +132,12 @@ async fn removed_device_loses_its_api_keys_its_rights_and_its_links() {
     let query = format!("roster?link={}", URL_SAFE_NO_PAD.encode(proof.encode()));
     assert_fails(&carol.call(get(&path(&query))).await, 403, "not_a_member");
     let join = [Change::Join { proof, device: addition("carol") }];
-    assert_fails(&carol.append_at(alice.roster_end().await, &join).await, 422, "invalid_record");
+    // The error must not confirm a guess of the roster's length.
+    for offset in [1, 0] {
+        let mut guess = alice.roster_end().await;
+        guess.length += offset;
+        assert_fails(&carol.append_at(guess, &join).await, 403, "not_a_member");
+    }
 
     let (end, add) = (alice.roster_end().await, [Change::Add(user("mallory"))]);
     let thief = Device::register(&server, "thief", secret("alice-2")).await;

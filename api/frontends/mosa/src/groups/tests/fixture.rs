@@ -152,7 +152,8 @@ impl Fixture {
     ) -> Result<(), GroupError> {
         let signed: Vec<_> = records.iter().map(|record| (record.clone(), has_receipts)).collect();
         let (caller, index) = (&self::caller(caller), self.records.len());
-        let append = Append { caller, is_new_device: false, index, records: &signed };
+        let link = roster::claimed_link(records, &caller.key);
+        let append = Append { caller, is_new_device: false, index, records: &signed, link };
         self.change = self.entity.transact(|txn| roster::append(txn, &append))?.1;
         self.records.extend_from_slice(records);
         Ok(())
