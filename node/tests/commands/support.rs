@@ -362,7 +362,7 @@ pub(crate) fn sign_delegation(secret: &[u8; 32], device: &str, gateway: &str) ->
 
 /// A blocking HTTP client for one port of a node.
 pub(crate) struct HttpClient {
-    address: SocketAddr,
+    pub(crate) address: SocketAddr,
 }
 
 impl HttpClient {

@@ -9,6 +9,7 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use heliograph_http_testkit::{Request, raw};
 use heliograph_testkit::{eventually_blocking, secs};
 use serde_json::{Value, json};
 
@@ -59,6 +60,24 @@ fn assert_lost(message: &Value) {
     assert_eq!((&message["message_id"], &message["sender_id"]), (&json!("m"), &json!("alice")));
 }
 
+/// Deletes all chunks below 1 MiB. Pauses the nodes meanwhile, so that no node can repair its copy.
+fn delete_short_chunks(nodes: &[DevNode]) {
+    nodes.iter().for_each(|node| support::signal(node.pid, rustix::process::Signal::STOP));
+    for chunk in nodes.iter().flat_map(chunk_files) {
+        if fs::metadata(&chunk).unwrap().len() < 1 << 20 {
+            fs::remove_file(chunk).unwrap();
+        }
+    }
+    nodes.iter().for_each(|node| support::signal(node.pid, rustix::process::Signal::CONT));
+}
+
+/// Checks that a download of a file's last bytes fails with a status, instead of stalling.
+fn assert_tail_is_unavailable(http: &HttpClient, path: &str, key: &str) {
+    let request = Request::get(path).token(key).header("range", "bytes=-10");
+    let mut stream = raw::send_blocking(http.address, request.to_bytes());
+    raw::read_head_blocking(&mut stream).expect_status(503);
+}
+
 #[test]
 #[ignore = "slow"]
 fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
@@ -93,20 +112,15 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
     wait_for_status(dir.path(), ": healthy, ");
 
     // On all nodes, delete the stored content of both large messages and the second chunk of the
-    // uploaded file. Pause the nodes meanwhile, so that no node can repair its copy from another
-    // node.
-    nodes.iter().for_each(|node| support::signal(node.pid, rustix::process::Signal::STOP));
-    for chunk in nodes.iter().flat_map(chunk_files) {
-        if fs::metadata(&chunk).unwrap().len() < 1 << 20 {
-            fs::remove_file(chunk).unwrap();
-        }
-    }
-    nodes.iter().for_each(|node| support::signal(node.pid, rustix::process::Signal::CONT));
+    // uploaded file.
+    delete_short_chunks(&nodes);
     wait_for_status(dir.path(), "blobs-lost");
     wait_for_status(dir.path(), ": degraded, ");
 
     // Recipients and backups wait until the operator accepts the loss.
     assert_eq!(http.get("/api/v1/messages/receive/bob", &bob).unwrap().0, 503);
+    let path = format!("/api/v1/files/{file_id}");
+    assert_tail_is_unavailable(&http, &path, &alice);
     let key = support::BackupKey::generate(dir.path());
     let backup_dir = format!("{}/backup", dir.path().display());
     // Both attempts use the same directory, because a failed backup must not block the next one.
@@ -132,7 +146,6 @@ fn deleted_blobs_are_repaired_and_lost_blobs_are_reported() {
 
     // The first download of the file ends early, at the lost chunk. A second request must fail with
     // the error `file_lost`.
-    let path = format!("/api/v1/files/{file_id}");
     let mut body = Vec::new();
     let _ = http.download(&path, &alice, None).read_to_end(&mut body);
     assert!(body.len() <= 1 << 20);

@@ -37,8 +37,8 @@ use crate::{
 const CHUNK_READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Reads the first chunk of a download before the HTTP response starts, so that the server can
-/// still return an error status if the file is lost. Returns `None` if the range is empty or
-/// the chunk is temporarily unavailable.
+/// still return an error status if the file is lost or unavailable. Returns `None` if the range is
+/// empty.
 async fn read_first_part(
     store: &FileStore,
     entity: &EntityId,
@@ -52,7 +52,7 @@ async fn read_first_part(
         let _memory = Memory::current().reserve(bytes).ok_or(Problem::from(codes::OVERLOADED))?;
         match store.blobs.read(entity, &blob, part, store.deadline()).await {
             Err(BlobError::Lost) => Err(Problem::from(codes::FILE_LOST)),
-            read => Ok(read.ok()),
+            read => Ok(Some(read?)),
         }
     };
     let all_parts = || split_range(Arc::clone(blobs), range.clone());
