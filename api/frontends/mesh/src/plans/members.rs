@@ -186,6 +186,8 @@ mod tests {
         cluster.transact(&bob, |txn| set_shared_grant(txn, Some(grant.clone()))).await.unwrap();
         assert_eq!(shared_nodes(&cluster, &plans, "bob").await.unwrap(), [7]);
         assert_eq!(linked_by_groups(&cluster, &plans, "bob").await.unwrap(), [7]);
+        let is_copied = cluster.transact(&bob, |txn| allow_node(txn, &plans, 7)).await.unwrap();
+        assert!(!is_copied, "an entry in the member's own list would outlast the membership");
 
         cluster.transact(&club, |txn| remove(txn, "bob")).await.unwrap();
         assert!(shared_nodes(&cluster, &plans, "bob").await.unwrap().is_empty());

@@ -131,7 +131,9 @@ pub(crate) fn allow_node(
         return Ok(true);
     }
     let now = txn.now()?;
-    let max = plans.for_account(&account, now).and_then(|plan| plan.nodes).unwrap_or(0);
+    // A shared plan does not count, because the entry would outlast the membership.
+    let unshared = AccountRow { shared_grant: None, ..account.clone() };
+    let max = plans.for_account(&unshared, now).and_then(|plan| plan.nodes).unwrap_or(0);
     let mut usage = current_usage(&account, now);
     let has_capacity = usage.nodes_added < usage.scaled_limit(max)
         && ALLOWED_NODES.insert(txn, node, max.min(MAX_ALLOWED_NODES) as usize)?;
