@@ -11,7 +11,6 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
-use rustix::io::Errno;
 
 use super::{
     chunk::{self, HEADER_BYTES},
@@ -19,7 +18,7 @@ use super::{
 };
 use crate::{
     Error, GroupId, StoreHealth,
-    error::{check_size, io_error, list_dir, sync_dir},
+    error::{check_size, io_error, is_disk_failure, list_dir, sync_dir},
 };
 
 /// Directory for chunk files that are still being written.
@@ -223,14 +222,18 @@ impl BlobStore for FileBlobStore {
                 return Some(Bytes::from(content).slice(HEADER_BYTES..));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
-            Err(error) if is_transient(&error) => {
-                tracing::warn!(?path, %error, "temporarily unable to read blob chunk");
+            // The repair checks only headers, so it would never notice a bad sector behind one.
+            Err(error)
+                if is_disk_failure(&error) && self.checksum(group, blob, index).is_some() =>
+            {
+                tracing::error!(?path, %error, "failed to read blob chunk, check the disk");
+            }
+            // The file may be intact, and a wrong owner can affect all of its copies.
+            Err(error) => {
+                tracing::warn!(?path, %error, "cannot access blob chunk");
                 return None;
             }
             Ok(_) => tracing::error!(?path, "blob chunk is corrupt, check the disk"),
-            Err(error) => {
-                tracing::error!(?path, %error, "failed to read blob chunk, check the disk");
-            }
         }
         if self.failure.lock().is_none() {
             self.remove(group, blob, index);
@@ -308,12 +311,6 @@ fn is_absent(path: &Path) -> bool {
     matches!(fs::exists(path), Ok(false))
 }
 
-/// Returns `true` if the error is a temporary lack of file descriptors or memory, not a problem
-/// with the file.
-fn is_transient(error: &io::Error) -> bool {
-    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM))
-}
-
 /// Returns the groups that have a subdirectory in `dir`.
 fn groups(dir: &Path) -> Result<BTreeSet<GroupId>, Error> {
     let mut groups = BTreeSet::new();
@@ -331,11 +328,12 @@ fn parse_file_name(name: &str) -> Option<(BlobId, u32)> {
     Some((BlobId(id.to_be_bytes()), index.parse().ok()?))
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn chunk_that_does_not_fit_leaves_store_healthy() {
         let dir = tempfile::tempdir().unwrap();
         let store = FileBlobStore::open(dir.path()).unwrap();
@@ -345,5 +343,20 @@ mod tests {
         assert!(put().unwrap_err().is_out_of_space());
         assert!(is_absent(&temp_path));
         put().unwrap();
+    }
+
+    #[test]
+    fn chunk_that_cannot_be_opened_is_kept_until_a_repair_replaces_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = FileBlobStore::open(dir.path()).unwrap();
+        let (group, blob) = (GroupId(1), BlobId([1; 16]));
+        store.create_group_dir(group).unwrap();
+        // Root ignores permissions, but cannot open a link to itself either.
+        let path = store.path(group, blob, 0);
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        assert_eq!((store.get(group, blob, 0), store.checksum(group, blob, 0)), (None, None));
+        assert!(!store.is_absent(group, blob, 0));
+        store.put(group, blob, 0, b"chunk").unwrap();
+        assert_eq!(store.get(group, blob, 0).unwrap(), "chunk");
     }
 }

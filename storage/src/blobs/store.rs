@@ -54,7 +54,7 @@ pub trait BlobStore: Send + Sync + 'static {
     /// Returns the same errors as [`BlobStore::put`].
     fn link(&self, from: GroupId, to: GroupId, chunks: &[(BlobId, u32)]) -> Result<usize, Error>;
 
-    /// Returns a chunk, or `None` if it is missing or corrupt. A corrupt chunk is deleted.
+    /// Returns a chunk, or `None` if it cannot be read. Only a corrupt chunk is deleted.
     fn get(&self, group: GroupId, blob: BlobId, index: u32) -> Option<Bytes>;
 
     /// Returns the checksum in a chunk's header, or `None` if the header is missing or invalid.
