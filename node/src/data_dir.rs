@@ -25,6 +25,10 @@ const FORMAT_VERSION: u32 = 1;
 pub(crate) const LOCK_FILE: &str = "lock";
 /// The directory of `fsck` at the top of a volume. Only root can read it, so a node ignores it.
 const LOST_AND_FOUND: &str = "lost+found";
+/// The directories of the stores. Each one may be a mount point.
+const STORES: [&str; 4] = ["log", "state", "snapshots", "blobs"];
+/// The start of the name of an empty directory in each store. The rest of the name is the owner.
+const OWNER_MARKER_PREFIX: &str = "owner-";
 /// Default subdirectory for the storage keys.
 const KEYS_DIR: &str = "keys";
 /// A directory that exists from the start of a restore until the restore succeeds. It is inside the
@@ -119,6 +123,12 @@ pub(crate) enum DataDirError {
          for good, see the runbook HeliographNodeDown"
     )]
     EmptyStore(PathBuf),
+    /// A store contains this owner marker of another node.
+    #[error(
+        "{0} shows that this volume belongs to another node; mount this node's own volume. Delete \
+         the marker only if that node no longer needs any file on this volume"
+    )]
+    ForeignStore(PathBuf),
     /// A key that the data needs is missing, or is corrupt and no other replica has the data.
     #[error(
         "the storage key {0} is missing or corrupt; put the file back. Only if it is lost for \
@@ -178,6 +188,8 @@ pub(crate) struct DataDir {
     /// inside the log and names the cluster, so that it does not apply to other data that an
     /// operator puts back.
     erase_marker: PathBuf,
+    /// The name of the directory that marks each store as this node's.
+    owner_marker: String,
     /// The open lock file. The data directory stays locked until this file is dropped.
     _lock: File,
 }
@@ -200,6 +212,7 @@ impl DataDir {
         let dir = Self::new(path, owner, create_and_lock(path)?);
         check_restore_finished(path)?;
         check_or_write_identity(path, owner)?;
+        dir.check_store_owners()?;
         if dir.erase_marker.exists() {
             check_keys(path, key_dir, true)?;
             tracing::warn!(dir = %path.display(), "erasing obsolete data");
@@ -233,8 +246,29 @@ impl DataDir {
     }
 
     fn new(path: &Path, owner: DataDirOwner, lock: File) -> Self {
-        let erase_marker = path.join(format!("log/erasing-{}", hex::encode(owner.cluster_id)));
-        Self { path: path.to_owned(), erase_marker, _lock: lock }
+        let cluster_id = hex::encode(owner.cluster_id);
+        let erase_marker = path.join(format!("log/erasing-{cluster_id}"));
+        let owner_marker = format!("{OWNER_MARKER_PREFIX}{cluster_id}-node-{}", owner.node);
+        Self { path: path.to_owned(), erase_marker, owner_marker, _lock: lock }
+    }
+
+    /// Marks the stores as this node's, so that no other node opens them and deletes their files.
+    ///
+    /// # Errors
+    /// Fails if a marker cannot be written, or if another node has just claimed a store too.
+    pub(crate) fn claim_stores(&self) -> Result<(), DataDirError> {
+        for marker in STORES.map(|store| self.path.join(store).join(&self.owner_marker)) {
+            std::fs::create_dir_all(&marker).map_err(io_error(&marker))?;
+        }
+        self.check_store_owners()
+    }
+
+    fn check_store_owners(&self) -> Result<(), DataDirError> {
+        let foreign = STORES.iter().flat_map(|store| list_store(&self.path, store)).find(|path| {
+            let name = path.file_name().unwrap_or_default().to_string_lossy();
+            name.starts_with(OWNER_MARKER_PREFIX) && name != self.owner_marker
+        });
+        foreign.map_or(Ok(()), |marker| Err(DataDirError::ForeignStore(marker)))
     }
 
     /// Makes the next [`DataDir::open`] delete the node's stores.
@@ -270,8 +304,7 @@ impl DataDir {
         self.remove_file(EFFECTIVE_CONFIG_FILE)?;
         let key_dir = resolve_key_dir(&self.path, key_dir);
         Keyring::erase(&key_dir, &self.path).map_err(io::Error::other)?;
-        let stores = [self.log_dir(), self.state_dir(), self.snapshots_dir(), self.blobs_dir()];
-        for dir in stores.iter().filter(|dir| dir.exists()) {
+        for dir in STORES.map(|store| self.path.join(store)).iter().filter(|dir| dir.exists()) {
             for entry in std::fs::read_dir(dir)? {
                 let entry = entry?;
                 match entry.file_type()?.is_dir() {
@@ -305,19 +338,16 @@ impl DataDir {
         if dir.erase_marker.exists() {
             return Err(DataDirError::MarkedForErasure(path.to_owned()));
         }
-        Ok((dir, owner))
+        dir.check_store_owners().map(|()| (dir, owner))
     }
 
     /// Returns `true` if the directory of any store contains more than the restore marker.
     fn has_data(&self) -> bool {
         let is_ignored = |it: PathBuf| it.ends_with(RESTORE_MARKER) || it.ends_with(LOST_AND_FOUND);
-        let has_files = |dir: &PathBuf| match std::fs::read_dir(dir) {
+        STORES.iter().any(|store| match std::fs::read_dir(self.path.join(store)) {
             Ok(mut entries) => !entries.all(|entry| entry.is_ok_and(|it| is_ignored(it.path()))),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
-        };
-        [self.log_dir(), self.state_dir(), self.snapshots_dir(), self.blobs_dir()]
-            .iter()
-            .any(has_files)
+        })
     }
 
     /// Marks the restore of a backup as complete, by removing the marker that prevents the node
@@ -389,7 +419,7 @@ pub(crate) fn check_keys(
         _ => io_error(dir)(error),
     })?;
     // Subdirectories do not count, because an empty volume can contain `lost+found`.
-    let list = |store: &str| fs_util::list_if_exists(&dir.join(store)).unwrap_or_default();
+    let list = |store| list_store(dir, store);
     let has_data = ["log", "state", "snapshots"].into_iter().flat_map(list).any(|it| it.is_file());
     // A member without stores lacks their volumes, and key rotation would make them unreadable.
     // Without its blob volume, it would write new files that a later mount hides. A blob store
@@ -404,6 +434,11 @@ pub(crate) fn check_keys(
     }
     let lost = record.and_then(|record| find_lost_key(&key_dir, &record, can_reseed));
     lost.map_or(Ok(()), |path| Err(DataDirError::KeyLost(path)))
+}
+
+/// Lists the directory of a store. Opening the store reports any error.
+fn list_store(dir: &Path, store: &str) -> Vec<PathBuf> {
+    fs_util::list_if_exists(&dir.join(store)).unwrap_or_default()
 }
 
 /// Returns the size in bytes of every file under `dir`, keyed by relative path.

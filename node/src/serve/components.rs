@@ -121,6 +121,7 @@ pub(crate) fn open_stores_with_keys(
     log.keys = keys.clone();
     log.segment_bytes = DiskLimits::new(hooks, &dir.log_dir()).segment_bytes;
     let (state, log, report) = open_state_and_log(hooks, dir, log, &keys)?;
+    dir.claim_stores()?;
     tracing::info!(
         segments = report.segments,
         records = report.records,

@@ -103,6 +103,31 @@ fn member_without_its_blob_volume_starts_only_if_the_operator_insists() {
 
 #[test]
 #[ignore = "slow"]
+fn node_refuses_the_volume_of_another_node_and_changes_nothing() {
+    let [(mut node, alice), (mut other, _)] = [start_with_message(), start_with_message()];
+    node.process.stop();
+    other.process.stop();
+    let (root, foreign) = (node.dir.path().to_owned(), other.dir.path().join("data"));
+    let config = root.join("tls/heliograph.toml").display().to_string();
+    let before = read_all_files(&foreign);
+    for store in ["blobs", "snapshots", "state", "log"] {
+        let (path, aside) = (root.join("data").join(store), root.join(store));
+        fs::rename(&path, &aside).unwrap();
+        std::os::unix::fs::symlink(foreign.join(store), &path).unwrap();
+        let output = heliograph(&["serve", "--config", &config]);
+        assert_eq!(output.status.code(), Some(4), "{output:?}");
+        assert!(utf8(&output.stderr).contains("belongs to another node"), "{output:?}");
+        fs::remove_file(&path).unwrap();
+        fs::rename(&aside, &path).unwrap();
+    }
+    assert_eq!(read_all_files(&foreign), before);
+
+    node.process.restart();
+    assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
+}
+
+#[test]
+#[ignore = "slow"]
 fn running_node_accepts_nothing_until_its_data_directory_returns() {
     let (node, alice) = start_with_message();
     swap_data_dir(&node, "real", "empty");
