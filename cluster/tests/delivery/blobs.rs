@@ -433,13 +433,16 @@ async fn start_with_blob_in_upper_half(seed: u64) -> (Cluster, Device, ShardId) 
 /// The old shard would delete the files when they return, because it no longer references them.
 #[test]
 fn sim_shard_with_lost_blob_is_not_split() {
-    for is_loss_known in [true, false] {
+    for (is_loss_known, is_restarted) in [(true, false), (false, true), (false, false)] {
         simulate(80, |seed| async move {
             let (mut cluster, carol, shard) = start_with_blob_in_upper_half(seed).await;
             let (key, file) = cluster.blob_disk(0).files().pop_first().unwrap();
             let count = cluster.topology().shard_count();
             if is_loss_known {
                 lose_every_copy(&cluster).await;
+            } else if !is_restarted {
+                // The volumes are unmounted from running nodes.
+                (0..NODES).for_each(|index| cluster.delete_chunks(index));
             } else {
                 // The nodes restart without their blob volumes.
                 (0..NODES).for_each(|index| cluster.crash(index));

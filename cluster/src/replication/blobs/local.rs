@@ -351,10 +351,14 @@ impl LocalBlobs {
     }
 
     /// Deletes the local chunks of an aborted upload, unless a row references the blob.
-    pub(super) async fn abort_upload(&self, group: &RaftGroup, blob: ReleasedBlob) -> Option<()> {
+    pub(super) async fn abort_upload(
+        &self,
+        group: &Arc<RaftGroup>,
+        blob: ReleasedBlob,
+    ) -> Option<()> {
         let blob_guard = group.state.blob_lock().await?;
         if !read_rows(group, |rows| is_referenced(rows, blob.0))? {
-            self.remove_blobs(group.id, vec![blob], blob_guard).await;
+            self.remove_blobs(group, vec![blob], blob_guard).await;
         }
         Some(())
     }
@@ -367,7 +371,7 @@ impl LocalBlobs {
             return Some(());
         }
         let blob_guard = group.state.blob_lock().await?;
-        self.remove_blobs(group.id, released, blob_guard).await;
+        self.remove_blobs(group, released, blob_guard).await;
         Some(())
     }
 
@@ -381,27 +385,8 @@ impl LocalBlobs {
                 tokio::time::sleep(GC_STEP_PAUSE).await;
             }
             let blob_guard = group.state.blob_lock().await?;
-            let (store, replica) = (Arc::clone(&self.replicas.stores.blobs), Arc::clone(group));
-            let (chunks, mut shards) = (chunks.to_vec(), self.replicas.all_groups());
-            shards.retain(|shard| shard.id != METADATA_GROUP);
-            spawn_blocking(move || {
-                let _guard = blob_guard;
-                for (blob, index) in chunks {
-                    // After a blob's upload deadline, no log entry can add a reference to the blob.
-                    // An unreferenced blob is then safe to delete.
-                    let is_unused = |shard: &RaftGroup| {
-                        read_rows(shard, |rows| is_referenced(rows, blob)) == Some(false)
-                    };
-                    // Files from before a split may be the only copy for another shard, whose
-                    // repair has yet to link them.
-                    let is_linked = |shard: &RaftGroup| !store.is_absent(shard.id, blob, index);
-                    if is_unused(&replica) && shards.iter().all(|it| is_unused(it) || is_linked(it))
-                    {
-                        store.remove(replica.id, blob, index);
-                    }
-                }
-            })
-            .await;
+            // After a blob's upload deadline, no log entry can add a reference to the blob.
+            self.remove_unused(group, chunks.to_vec(), blob_guard).await;
         }
         Some(())
     }
@@ -422,13 +407,39 @@ impl LocalBlobs {
         result.await.inspect_err(|error| tracing::error!(%error, "failed to list blob chunks")).ok()
     }
 
-    async fn remove_blobs(&self, id: GroupId, blobs: Vec<ReleasedBlob>, guard: BlobGuard) {
-        let store = Arc::clone(&self.replicas.stores.blobs);
-        blobs.iter().for_each(|(blob, _)| self.deleted.insert(id, *blob));
+    async fn remove_blobs(
+        &self,
+        group: &Arc<RaftGroup>,
+        blobs: Vec<ReleasedBlob>,
+        guard: BlobGuard,
+    ) {
+        blobs.iter().for_each(|(blob, _)| self.deleted.insert(group.id, *blob));
+        let chunks = blobs.into_iter().flat_map(|(blob, count)| (0..count).map(move |i| (blob, i)));
+        self.remove_unused(group, chunks, guard).await;
+    }
+
+    /// Deletes those of a replica's chunk files that no shard on this node needs.
+    async fn remove_unused(
+        &self,
+        group: &Arc<RaftGroup>,
+        chunks: impl IntoIterator<Item = (BlobId, u32)> + Send + 'static,
+        guard: BlobGuard,
+    ) {
+        let (store, replica) = (Arc::clone(&self.replicas.stores.blobs), Arc::clone(group));
+        let mut shards = self.replicas.all_groups();
+        shards.retain(|shard| shard.id != METADATA_GROUP);
         spawn_blocking(move || {
             let _guard = guard;
-            for (blob, chunk_count) in blobs {
-                (0..chunk_count).for_each(|index| store.remove(id, blob, index));
+            for (blob, index) in chunks {
+                let is_unused = |shard: &RaftGroup| {
+                    read_rows(shard, |rows| is_referenced(rows, blob)) == Some(false)
+                };
+                // Files from before a split may be the only copy for another shard, whose repair
+                // has yet to link them.
+                let is_linked = |shard: &RaftGroup| !store.is_absent(shard.id, blob, index);
+                if is_unused(&replica) && shards.iter().all(|it| is_unused(it) || is_linked(it)) {
+                    store.remove(replica.id, blob, index);
+                }
             }
         })
         .await;

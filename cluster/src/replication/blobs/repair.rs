@@ -365,6 +365,10 @@ impl BlobRepairer {
     /// Fetches a replica's missing blobs, and returns `true` if none is missing or lost. An accepted
     /// loss does not count.
     pub(crate) async fn has_every_blob(self: &Arc<Self>, group: &Arc<RaftGroup>) -> bool {
+        // Check every file again, because a volume may have been unmounted since the last scan.
+        let mut repair_state = self.repair_state(group).lock_owned().await;
+        (repair_state.complete_at, repair_state.scan_from) = (None, None);
+        drop(repair_state);
         self.complete_at(group).await.is_some() && self.list_lost(group, 1).await == Some(vec![])
     }
 
