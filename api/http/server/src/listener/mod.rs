@@ -5,6 +5,7 @@ mod client_cert;
 pub(crate) mod error;
 pub(crate) mod proxy_protocol;
 pub(crate) mod quic;
+mod quic_runtime;
 pub(crate) mod serve;
 mod stage;
 pub(crate) mod tcp;

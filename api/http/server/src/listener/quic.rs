@@ -23,11 +23,10 @@ use crate::{
         drain::DrainController,
     },
     limits::connections::{ConnectionLimiter, ConnectionPermit, per_client_limit},
-    limits::cpu::{
-        self, Class,
-        io::{BudgetedRecv, BudgetedRuntime},
+    limits::cpu::{self, Class, io::BudgetedRecv},
+    listener::{
+        accept::dual_stack_socket, quic_runtime::BudgetedRuntime, tcp::wait_for_connections, tls,
     },
-    listener::{accept::dual_stack_socket, tcp::wait_for_connections, tls},
     metrics::{CONNECTIONS, CONNECTIONS_REJECTED, GaugeGuard, PANICS},
 };
 
@@ -144,7 +143,7 @@ impl QuicListener {
 fn bind_endpoint(config: quinn::ServerConfig, address: SocketAddr) -> std::io::Result<Endpoint> {
     let socket = dual_stack_socket(address, socket2::Type::DGRAM)?;
     socket.bind(&address.into())?;
-    let runtime = Arc::new(BudgetedRuntime);
+    let runtime = Arc::new(BudgetedRuntime::default());
     Endpoint::new(quinn::EndpointConfig::default(), Some(config), socket.into(), runtime)
 }
 

@@ -5,18 +5,16 @@
 use std::{
     io::{self, IoSlice},
     pin::Pin,
-    sync::Arc,
     task::{Context, Poll, ready},
 };
 
-use futures_util::future::BoxFuture;
-use quinn::{AsyncTimer, AsyncUdpSocket, RecvStream, Runtime, TokioRuntime};
+use quinn::RecvStream;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
 };
 
-use super::task::{inherit, poll_read_turn};
+use super::task::poll_read_turn;
 
 /// A client's TCP socket. It is below TLS, so handshakes and decryption need turns too.
 pub(crate) struct BudgetedTcp {
@@ -113,27 +111,5 @@ impl AsyncRead for BudgetedRecv {
             let _ = self.stream.poll_read_buf(cx, buf)?;
         }
         Poll::Ready(Ok(()))
-    }
-}
-
-/// A quinn runtime that charges each connection's packet processing to its client.
-#[derive(Debug)]
-pub(crate) struct BudgetedRuntime;
-
-impl Runtime for BudgetedRuntime {
-    fn new_timer(&self, deadline: std::time::Instant) -> Pin<Box<dyn AsyncTimer>> {
-        TokioRuntime.new_timer(deadline)
-    }
-
-    fn spawn(&self, driver: BoxFuture<'static, ()>) {
-        TokioRuntime.spawn(Box::pin(inherit(driver)));
-    }
-
-    fn wrap_udp_socket(&self, socket: std::net::UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        TokioRuntime.wrap_udp_socket(socket)
-    }
-
-    fn now(&self) -> std::time::Instant {
-        TokioRuntime.now()
     }
 }
