@@ -11,7 +11,9 @@ use zeroize::Zeroize as _;
 
 /// A byte string that is Base64 in JSON. It may hold a secret, so it is never printed, and it is
 /// zeroized on drop.
-#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, derive_more::Debug, derive_more::From)]
+#[from(Vec<u8>, &[u8])]
+#[debug("Bytes({} bytes)", _0.len())]
 pub struct Bytes(Vec<u8>);
 
 impl Bytes {
@@ -42,24 +44,6 @@ impl Deref for Bytes {
 
     fn deref(&self) -> &[u8] {
         &self.0
-    }
-}
-
-impl From<Vec<u8>> for Bytes {
-    fn from(bytes: Vec<u8>) -> Self {
-        Self(bytes)
-    }
-}
-
-impl From<&[u8]> for Bytes {
-    fn from(bytes: &[u8]) -> Self {
-        Self(bytes.to_vec())
-    }
-}
-
-impl fmt::Debug for Bytes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Bytes({} bytes)", self.0.len())
     }
 }
 

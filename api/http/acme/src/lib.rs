@@ -35,7 +35,7 @@ mod order;
 mod renewal_state;
 mod resolver;
 
-use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
     Secret, SecretName,
@@ -134,7 +134,8 @@ pub enum AcmeError {
 }
 
 /// The frontend that renews and serves ACME certificates and redirects plain HTTP to HTTPS.
-#[derive(Clone)]
+#[derive(Clone, derive_more::Debug)]
+#[debug("AcmeFrontend {{ config: {:?}, .. }}", _0.config)]
 pub struct AcmeFrontend(Arc<Inner>);
 
 struct Inner {
@@ -143,12 +144,6 @@ struct Inner {
     resolver: Arc<CertResolver>,
     expiry: watch::Sender<Option<u64>>,
     state: watch::Sender<CertificateState>,
-}
-
-impl fmt::Debug for AcmeFrontend {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AcmeFrontend").field("config", &self.0.config).finish_non_exhaustive()
-    }
 }
 
 impl AcmeFrontend {

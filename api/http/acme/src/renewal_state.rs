@@ -1,6 +1,6 @@
 //! Replicated ACME state: the certificate, the account, pending challenges and the renewal lease.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
 use heliograph_cluster_api::entities::{
@@ -44,7 +44,8 @@ pub(crate) struct DesiredCert {
 }
 
 /// A certificate and its private key, stored under the empty row key.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
+#[debug("CertificateRow {{ names: {names:?}, .. }}")]
 pub(crate) struct CertificateRow {
     /// DNS names that the certificate covers.
     pub(crate) names: Vec<String>,
@@ -63,12 +64,6 @@ pub(crate) struct CertificateRow {
     pub(crate) secret_version: u32,
 }
 impl_row!(CertificateRow, Cluster { bound: "One row" });
-
-impl fmt::Debug for CertificateRow {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CertificateRow").field("names", &self.names).finish_non_exhaustive()
-    }
-}
 
 impl CertificateRow {
     /// Returns the renewal time, which is two thirds into the validity period, as CAs recommend.

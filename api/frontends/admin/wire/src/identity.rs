@@ -1,6 +1,6 @@
 //! Roles and named tokens.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 use strum::{Display, IntoStaticStr};
@@ -94,19 +94,14 @@ pub struct TokenInfo {
 }
 
 /// A new named token.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema, derive_more::Debug)]
+#[debug("CreatedToken {{ info: {info:?}, .. }}")]
 pub struct CreatedToken {
     /// The secret. It cannot be fetched again, because the cluster stores only its hash.
     pub token: String,
     /// The token's properties.
     #[serde(flatten)]
     pub info: TokenInfo,
-}
-
-impl fmt::Debug for CreatedToken {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CreatedToken").field("info", &self.info).finish_non_exhaustive()
-    }
 }
 
 /// The named tokens of a cluster.

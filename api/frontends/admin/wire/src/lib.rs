@@ -7,8 +7,6 @@ mod audit;
 mod identity;
 mod secrets;
 
-use std::fmt;
-
 use heliograph_cluster_api::{
     Quota,
     admin::{BackupSnapshot, DesiredState, DivergedPart, DrainUntil, SalvageAction},
@@ -34,7 +32,8 @@ pub enum Completion {
 }
 
 /// The result of a change that the cluster accepted.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema, derive_more::Debug)]
+#[debug("Outcome {{ outcome: {outcome:?}, .. }}")]
 pub struct ChangeResponse {
     /// `done` if the change is complete, or `begun` if it continues in the background.
     pub outcome: Completion,
@@ -50,12 +49,6 @@ impl ChangeResponse {
     pub const DONE: Self = Self { outcome: Completion::Done, token: None };
     /// A change that continues in the background.
     pub const STARTED: Self = Self { outcome: Completion::Started, token: None };
-}
-
-impl fmt::Debug for ChangeResponse {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Outcome").field("outcome", &self.outcome).finish_non_exhaustive()
-    }
 }
 
 /// The result of a change to several items.
