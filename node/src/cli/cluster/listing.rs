@@ -6,6 +6,7 @@ use anyhow::Context as _;
 use indicatif::ProgressBar;
 use serde::Serialize;
 
+use super::{AdminArgs, ClusterClient};
 use crate::{
     cli::console::{OutputFormat, format_json, outln, print_page, progress_bar},
     exit::ExitError,
@@ -28,10 +29,11 @@ impl<T: Serialize> Listing<T> {
     /// format has one item per line.
     pub(crate) async fn print(
         self,
-        output: OutputFormat,
-        mut fetch: impl AsyncFnMut(Option<&str>) -> Result<Page<T>, ExitError>,
+        admin: &AdminArgs,
+        mut fetch: impl AsyncFnMut(&ClusterClient, Option<&str>) -> Result<Page<T>, ExitError>,
     ) -> Result<(), ExitError> {
-        let (mut header, format_item): (_, fn(&T) -> String) = match output {
+        let client = ClusterClient::from_args(admin)?;
+        let (mut header, format_item): (_, fn(&T) -> String) = match admin.output {
             OutputFormat::Text => (Some(self.header), self.format_row),
             OutputFormat::Json => (None, |item| format_json(item)),
         };
@@ -42,7 +44,7 @@ impl<T: Serialize> Listing<T> {
         };
         let mut cursor = None;
         loop {
-            let (items, next) = fetch(cursor.as_deref()).await?;
+            let (items, next) = fetch(&client, cursor.as_deref()).await?;
             let header = header.take_if(|_| !items.is_empty());
             let header = header.filter(|header| !header.is_empty());
             let lines = header.into_iter().chain(items.iter().map(format_item));

@@ -128,16 +128,15 @@ async fn list_takeover_requests(args: &AdminArgs) -> Result<(), ExitError> {
 }
 
 async fn list_devices(args: &DeviceListArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(&args.admin)?;
     let header = format!(
         "{:<12}  {:<15}  {:>4}  {:>17}  {:>17}  {:>17}  {:<9}  DEVICE",
         "PSEUDONYM", "REGISTERED", "KEYS", "MAILBOX", "OUTGOING", "FILES", "STATE"
     );
-    let fetch = async |cursor: Option<&str>| {
+    let fetch = async |client: &ClusterClient, cursor: Option<&str>| {
         client.devices(args.show_ids, cursor).await.map(|page| (page.devices, page.next))
     };
     let listing = Listing { header, format_row, if_empty: "no registered devices" };
-    listing.print(args.admin.output, fetch).await
+    listing.print(&args.admin, fetch).await
 }
 
 async fn show_device(args: &DeviceArgs) -> Result<(), ExitError> {

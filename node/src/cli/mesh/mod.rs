@@ -232,12 +232,12 @@ fn radio_settings(
 }
 
 async fn list_gateways(admin: &AdminArgs) -> Result<(), ExitError> {
-    let (client, mut advice) = (ClusterClient::from_args(admin)?, Vec::new());
+    let mut advice = Vec::new();
     let header = format!(
         "{:<9}  {:<15}  {:<15}  {:>7}  {:<12}  {:>6}  {:>11}",
         "GATEWAY", "STATUS", "LAST LOGIN", "QUEUED", "OLDEST", "RADIOS", "AIRTIME/H"
     );
-    let fetch = async |cursor: Option<&str>| {
+    let fetch = async |client: &ClusterClient, cursor: Option<&str>| {
         let GatewayList { gateways, next, .. } =
             client.call(async |api| api.gateways(cursor).await).await?;
         for GatewayInfo { node_id, health, .. } in &gateways {
@@ -248,7 +248,7 @@ async fn list_gateways(admin: &AdminArgs) -> Result<(), ExitError> {
         Ok((gateways, next))
     };
     let if_empty = "no gateway has connected yet: add one with `heliograph mesh gateway add`";
-    Listing { header, format_row: format_gateway, if_empty }.print(admin.output, fetch).await?;
+    Listing { header, format_row: format_gateway, if_empty }.print(admin, fetch).await?;
     if admin.output == OutputFormat::Text {
         for (node_id, text) in advice {
             outln!("\n{node_id}:");
@@ -274,15 +274,14 @@ fn format_gateway(gateway: &GatewayInfo) -> String {
 }
 
 async fn list_orders(admin: &AdminArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(admin)?;
     let header =
         format!("{:<32}  {:<5}  {:<12}  {:>15}  INVOICE", "ORDER", "STATE", "CREATED", "AMOUNT");
     let listing = Listing { header, format_row: format_order, if_empty: "all orders are settled" };
-    let fetch = async |cursor: Option<&str>| {
+    let fetch = async |client: &ClusterClient, cursor: Option<&str>| {
         let page = client.call(async |api| api.orders(cursor).await).await?;
         Ok((page.orders, page.next))
     };
-    listing.print(admin.output, fetch).await
+    listing.print(admin, fetch).await
 }
 
 fn format_order(order: &OrderInfo) -> String {
@@ -295,17 +294,16 @@ fn format_order(order: &OrderInfo) -> String {
 }
 
 async fn list_failing_webhooks(admin: &AdminArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(admin)?;
     let header = format!(
         "{:<16}  {:<43}  {:>8}  {:<12}  HOST",
         "WEBHOOK", "ACCOUNT", "FAILURES", "NEXT RETRY"
     );
     let listing = Listing { header, format_row: format_webhook, if_empty: "no failing webhooks" };
-    let fetch = async |cursor: Option<&str>| {
+    let fetch = async |client: &ClusterClient, cursor: Option<&str>| {
         let page = client.call(async |api| api.failing_webhooks(cursor).await).await?;
         Ok((page.webhooks, page.next))
     };
-    listing.print(admin.output, fetch).await
+    listing.print(admin, fetch).await
 }
 
 fn format_webhook(webhook: &FailingWebhook) -> String {

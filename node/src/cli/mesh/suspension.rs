@@ -27,22 +27,20 @@ pub(super) async fn set_suspended(args: &SuspendArgs, is_suspended: bool) -> Res
 }
 
 pub(super) async fn list(admin: &AdminArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(admin)?;
     let listing = account_listing("no account is suspended");
-    let fetch = async |cursor: Option<&str>| {
+    let fetch = async |client: &ClusterClient, cursor: Option<&str>| {
         let page = client.call(async |api| api.suspensions(cursor).await).await?;
         Ok((page.accounts, page.next))
     };
-    listing.print(admin.output, fetch).await
+    listing.print(admin, fetch).await
 }
 
 pub(super) async fn find_accounts(args: &AccountsArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(&args.admin)?;
     let if_empty = "no account owns this node id or has recently sent it an unencrypted message";
-    let fetch = async |_: Option<&str>| {
+    let fetch = async |client: &ClusterClient, _: Option<&str>| {
         Ok((client.call(async |api| api.node_accounts(&args.node).await).await?.accounts, None))
     };
-    account_listing(if_empty).print(args.admin.output, fetch).await
+    account_listing(if_empty).print(&args.admin, fetch).await
 }
 
 fn account_listing(if_empty: &'static str) -> Listing<AccountStatus> {

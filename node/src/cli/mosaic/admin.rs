@@ -173,8 +173,7 @@ pub(super) async fn run_user_command(command: &UserCommand) -> Result<(), ExitEr
 }
 
 async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
-    let client = ClusterClient::from_args(admin)?;
-    let fetch = async |cursor: Option<&str>| {
+    let fetch = async |client: &ClusterClient, cursor: Option<&str>| {
         let page = client.call(async |api| api.mosaic_users(cursor).await).await?;
         if cursor.is_none() && admin.output == OutputFormat::Text {
             if !matches!(page.serves, ServedUsers::Allowlist) {
@@ -189,7 +188,7 @@ async fn list_users(admin: &AdminArgs) -> Result<(), ExitError> {
         Ok((page.users, page.next))
     };
     let listing = Listing { header: String::new(), format_row: format_user, if_empty: "" };
-    listing.print(admin.output, fetch).await
+    listing.print(admin, fetch).await
 }
 
 fn format_user(user: &MosaicUser) -> String {
