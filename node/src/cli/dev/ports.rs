@@ -1,10 +1,14 @@
 //! Finds free loopback ports, and checks that a node's ports are free before it starts.
 
-use crate::random;
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
 };
+
+use anyhow::Context as _;
+
+use super::layout::NodeLayout;
+use crate::random;
 
 /// Start of the range from which ports are picked. The range is below the ephemeral ports (32768
 /// and up on Linux), so a saved port is likely to be free at the next start.
@@ -21,21 +25,14 @@ const PORTS_PER_BLOCK: u16 = 48;
 
 /// Returns an error if another process is using one of the ports that `node` needs for clients, for
 /// other nodes or for the admin API.
-pub(super) fn ensure_free(
-    node: u16,
-    http: SocketAddr,
-    peer: SocketAddr,
-    admin: SocketAddr,
-) -> anyhow::Result<()> {
-    let check =
-        |kind: &str, address: SocketAddr, bound: io::Result<()>, advice: &str| {
-            bound.map_err(|error| {
-let context = format!(
-                "cannot bind {kind} port {} for node {node} ({error}); stop the process that uses \
-                 it, {advice}", address.port());
-anyhow::Error::new(error).context(context)
-})
-        };
+pub(super) fn ensure_free(node: &NodeLayout) -> anyhow::Result<()> {
+    let NodeLayout { id, http, peer, admin, .. } = *node;
+    let check = |kind: &str, address: SocketAddr, bound: io::Result<()>, advice: &str| {
+        let Err(error) = bound else { return Ok(()) };
+        let port = address.port();
+        let problem = format!("cannot bind {kind} port {port} for node {id} ({error})");
+        Err(error).context(format!("{problem}; stop the process that uses it, {advice}"))
+    };
     let bind_tcp = |address: SocketAddr| TcpListener::bind(address).map(drop);
     check("HTTP", http, bind_tcp(http), "or choose other ports with --http-port")?;
     check("peer", peer, bind_tcp_and_udp(peer), "which may be a node from an earlier run")?;
