@@ -33,11 +33,12 @@ mod secrets;
 mod wait;
 mod wait_condition;
 
-use heliograph_client::{AdminClient, ChangeResponse, Completion, CountOutcome, NodeChange};
+use heliograph_client::{AdminClient, ChangeResponse, CountOutcome, NodeChange};
 use heliograph_cluster_api::SettingValues;
 use heliograph_cluster_api::admin::{
     ClockAction, ClusterHealth, ClusterStatus, DrainUntil, NodeNumber,
 };
+use serde_json::json;
 
 pub(crate) use self::recover_quorum::UNDONE;
 pub(crate) use self::{
@@ -240,15 +241,9 @@ async fn change_node(
 }
 
 fn print_change(output: OutputFormat, node: NodeNumber, outcome: &ChangeResponse, message: &str) {
-    #[derive(serde::Serialize)]
-    struct Change<'a> {
-        node: NodeNumber,
-        outcome: Completion,
-        token: Option<&'a str>,
-    }
     if output == OutputFormat::Json {
-        let token = outcome.token.as_deref();
-        return print_json(&Change { node, outcome: outcome.outcome, token });
+        let ChangeResponse { outcome, token } = outcome;
+        return print_json(&json!({ "node": node, "outcome": outcome, "token": token }));
     }
     outln!("node {node} {message}");
     if let Some(token) = &outcome.token {

@@ -5,7 +5,7 @@ use heliograph_mosaic_wire::{
     Cursor, FilterElement, InboxRequest, PublicKey, ReadAccess, Reference, ResultCode, SecretKey,
     Tag, Timestamp,
 };
-use serde::Serialize;
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::{
@@ -64,13 +64,9 @@ async fn print_blocked(
     connection: &MosaicConnection,
     key: &SecretKey,
 ) -> Result<(), ExitError> {
-    #[derive(Serialize)]
-    struct Output {
-        key: String,
-    }
     let senders = within(REQUEST_TIMEOUT, connection.blocked_senders(key.public_key())).await?;
     for sender in senders.map_err(client_error)? {
-        print_result(output, &Output { key: sender.to_string() }, sender);
+        print_result(output, &json!({ "key": sender.to_string() }), sender);
     }
     Ok(())
 }

@@ -19,6 +19,7 @@ use heliograph_mosaic_wire::{
     Reference, ResultCode, SecretKey, Tag, Timestamp,
 };
 use serde::Serialize;
+use serde_json::json;
 
 pub(crate) use self::args::MosaicCommand;
 use self::{
@@ -47,13 +48,6 @@ const QUERY_ID: [u8; 2] = [1, 0];
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before submitting a Mosaic record again after the server's rate limit rejected it.
 const RATE_LIMIT_BACKOFF: Duration = Duration::from_secs(1);
-
-/// The JSON output for a record that the server accepted.
-#[derive(Serialize)]
-struct PostOutput {
-    id: String,
-    status: &'static str,
-}
 
 /// The JSON output for a record that was read. `mosaic import` reads the `record` field.
 #[derive(Serialize)]
@@ -165,8 +159,9 @@ async fn publish(
     if ![ResultCode::ACCEPTED, ResultCode::DUPLICATE].contains(&outcome) {
         return rejection_error(outcome);
     }
-    let output = PostOutput { id: record.id().to_string(), status: "accepted" };
-    print_result(server.output, &output, format!("{}: accepted", output.id));
+    let id = record.id().to_string();
+    let output = json!({ "id": id, "status": "accepted" });
+    print_result(server.output, &output, format!("{id}: accepted"));
     Ok(())
 }
 
