@@ -145,8 +145,7 @@ async fn write_loop(
 ) -> bool {
     let mut out = Vec::new();
     for frame in initial_frames {
-        let mask = rand::random();
-        write_masked_frame(&mut out, Opcode::Text, &frame, mask);
+        write_masked_frame(&mut out, Opcode::Text, &frame, rand::random());
     }
     let closed_by_app = loop {
         let is_written = tokio::select! {
@@ -182,8 +181,7 @@ async fn write_loop(
             },
         }
     };
-    let mask = rand::random();
-    codec::write_close(&mut out, 1000, "", Some(mask));
+    codec::write_close(&mut out, 1000, "", Some(rand::random()));
     // Send the Close frame and shut down the socket. Ignore errors, because the connection is
     // closing anyway.
     let _ = timeout(CLOSE_TIMEOUT, writer.write_all(&out)).await;

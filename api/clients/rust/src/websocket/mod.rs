@@ -211,12 +211,9 @@ async fn connect(
         auth_responder: Some(auth_tx),
     };
     tokio::spawn(reconnector.run(connection));
+    let sender = MessageSender { commands, shared, timeout: client.timeout };
     match auth_rx.await {
-        Ok(Ok(())) => Ok((
-            MessageSender { commands, shared, timeout: client.timeout },
-            EventStream(events_rx),
-        )),
-        Ok(Err(error)) => Err(error),
+        Ok(result) => result.map(|()| (sender, EventStream(events_rx))),
         Err(_) => match events_rx.recv().await {
             Some(ClientEvent::Closed(Some(code))) => Err(ClientError::Closed(code)),
             _ => Err(ClientError::ConnectionLost),
