@@ -97,7 +97,8 @@ async fn delete_contact_requests(
     sender: &DeviceId,
 ) -> Result<(), ExitError> {
     let contact = session.contacts.find(sender).or_exit(ExitReason::Configuration)?;
-    let (mut inbox, device) = (Inbox::new(session.contacts.envelopes()), session.device.clone());
+    let (mut inbox, device) =
+        (Inbox::new(session.contacts.envelopes.clone()), session.device.clone());
     let mut options = ReceiveOptions::default();
     loop {
         let receive = async |client: &Client| client.receive(&device, options).await;

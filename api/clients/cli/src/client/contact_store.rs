@@ -31,7 +31,7 @@ pub struct ContactStore {
     own_path: PathBuf,
     /// The directory of the device's group store.
     pub groups_dir: PathBuf,
-    envelopes: EnvelopeStore,
+    pub(super) envelopes: EnvelopeStore,
 }
 
 impl ContactStore {
@@ -50,11 +50,6 @@ impl ContactStore {
         let dir = dir.unwrap_or(Path::new(".")).to_owned();
         let groups_dir = key_file.with_added_extension("groups");
         Ok(Self { dir, own_path, groups_dir, envelopes: EnvelopeStore::new(key_file) })
-    }
-
-    /// Returns the store for the device's replay records and unsent messages.
-    pub(super) fn envelopes(&self) -> EnvelopeStore {
-        self.envelopes.clone()
     }
 
     /// Returns the link in the device's own contact file, if that file is valid.
@@ -239,7 +234,7 @@ mod tests {
                 alice.encrypt(&recipient.contact(), EnvelopeKind::Message, "m1", 9, b"hi");
             entry.content = envelope.unwrap().into();
             let key_file = dir.path().join(format!("{name}.key"));
-            let mut inbox = Inbox::new(ContactStore::for_key_file(&key_file).unwrap().envelopes());
+            let mut inbox = Inbox::new(ContactStore::for_key_file(&key_file).unwrap().envelopes);
             let incoming = inbox.open(&recipient, &entry, Some(&alice.contact())).unwrap();
             let Incoming::Authenticated(item) = incoming else { panic!("{name}: {incoming:?}") };
             inbox.record(&[item]).unwrap();
@@ -251,7 +246,7 @@ mod tests {
     fn announcement_is_not_shared_with_another_device_in_the_directory() {
         let dir = tempfile::tempdir().unwrap();
         let [bob, carol] = ["bob.key", "carol.key"]
-            .map(|name| ContactStore::for_key_file(&dir.path().join(name)).unwrap().envelopes());
+            .map(|name| ContactStore::for_key_file(&dir.path().join(name)).unwrap().envelopes);
         let file = serde_json::from_value(json!({"file_id": "f", "size": 1})).unwrap();
         let name = bob.save_file_entry(&DeviceId::new("alice").unwrap(), &file, 0).unwrap();
         assert!(bob.file_entry(&name).unwrap().is_some());

@@ -128,7 +128,7 @@ fn find_file(
     session: &DeviceSession,
     id: &str,
 ) -> anyhow::Result<(String, Option<FileAnnouncement>)> {
-    let Some((sender, file)) = session.contacts.envelopes().file_entry(id)? else {
+    let Some((sender, file)) = session.contacts.envelopes.file_entry(id)? else {
         return Ok((id.to_owned(), None));
     };
     let contact = session.contacts.find(&sender)?;

@@ -73,7 +73,7 @@ fn use_authenticated_values(
         Content::File(_) => Default::default(),
     };
     if let (Content::File(announced), Some(file)) = (&item.content, &mut message.file) {
-        let store = session.contacts.envelopes();
+        let store = &session.contacts.envelopes;
         file.file_id = store.save_file_entry(&item.sender.device, file, clock::now_ms())?;
         file.file_name.clone_from(&announced.name);
         (file.size, file.announcement) = (announced.size, None);

@@ -87,7 +87,7 @@ struct Printer<'a> {
 
 impl<'a> Printer<'a> {
     fn new(args: &'a ReceiveArgs, session: &DeviceSession) -> Self {
-        let inbox = Inbox::new(session.contacts.envelopes());
+        let inbox = Inbox::new(session.contacts.envelopes.clone());
         Self { args, inbox, last_seqs: BTreeMap::new(), unrecorded: Vec::new() }
     }
 

@@ -22,7 +22,7 @@ pub fn run(args: &SendArgs) -> Result<(), ExitError> {
     let mut message = build_message(args)?;
     block_on(async {
         let mut session = DeviceSession::open(&args.gateway).await?;
-        let (store, id) = (session.contacts.envelopes(), message.message_id.clone());
+        let (store, id) = (session.contacts.envelopes.clone(), message.message_id.clone());
         let mut stored_for = None;
         if !args.unencrypted {
             let contact = session.find_contact(&message.recipient).await?;
