@@ -183,9 +183,7 @@ fn write_node_configs(
 
 /// Writes the configuration that all nodes share, and records its seeds in `cluster.toml`.
 fn write_shared_config(dir: &Path, cluster: &ClusterFile, name: &str) -> Result<(), InitTlsError> {
-    let path = dir.join(CLUSTER_FILE);
-    fs_util::write_atomic(&path, cluster.to_toml(name).as_bytes(), FileMode::Public)
-        .map_err(io_error(&path))?;
+    replace_file(&dir.join(CLUSTER_FILE), &cluster.to_toml(name), FileMode::Public)?;
     create_file(&dir.join(SHARED_CONFIG_FILE), cluster.shared_config().as_bytes(), FileMode::Public)
 }
 
@@ -301,6 +299,10 @@ pub(crate) fn io_error(path: &Path) -> impl FnOnce(io::Error) -> InitTlsError {
 
 fn create_file(path: &Path, content: &[u8], access: FileMode) -> Result<(), InitTlsError> {
     fs_util::create_new(path, content, access).map_err(io_error(path))
+}
+
+fn replace_file(path: &Path, text: &str, access: FileMode) -> Result<(), InitTlsError> {
+    fs_util::write_atomic(path, text.as_bytes(), access).map_err(io_error(path))
 }
 
 fn write_pair(dir: &Path, name: &str, pair: &CertifiedKeyPem) -> Result<(), InitTlsError> {

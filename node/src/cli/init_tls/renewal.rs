@@ -7,11 +7,11 @@ use std::{fs, path::Path, time::Duration};
 
 use super::{
     CLIENT_CA, CLUSTER_CA, InitTlsError, io_error, node_file_stems, read_cluster_file, read_file,
-    read_pair, sign_with_existing_cas, write_pair,
+    read_pair, replace_file, sign_with_existing_cas, write_pair,
 };
 use crate::{
     cli::console::{outln, plural, shell_word},
-    fs_util::{self, FileMode},
+    fs_util::FileMode,
     pki::{
         NodeSpec,
         ca::{CertificateAuthority, CertifiedKeyPem, Validity},
@@ -93,8 +93,7 @@ pub(crate) fn retire_old_cas(dir: &Path) -> Result<(), InitTlsError> {
     for file in [CLUSTER_CA, CLIENT_CA] {
         let path = dir.join(format!("{file}.crt"));
         let current = certificate::first_pem_certificate(&read_file(&path)?);
-        fs_util::write_atomic(&path, current.as_bytes(), FileMode::Public)
-            .map_err(io_error(&path))?;
+        replace_file(&path, &current, FileMode::Public)?;
     }
     Ok(())
 }
@@ -114,10 +113,8 @@ fn list_node_ids(dir: &Path) -> Result<Vec<u16>, InitTlsError> {
 /// Overwrites a private key file, and then the matching certificate file. If `init-tls` is
 /// interrupted between the two writes, the files do not match and the command must be run again.
 fn replace_pair(dir: &Path, name: &str, pair: &CertifiedKeyPem) -> Result<(), InitTlsError> {
-    let (key, certificate) = (dir.join(format!("{name}.key")), dir.join(format!("{name}.crt")));
-    fs_util::write_atomic(&key, pair.key.as_bytes(), FileMode::Private).map_err(io_error(&key))?;
-    fs_util::write_atomic(&certificate, pair.certificate.as_bytes(), FileMode::Public)
-        .map_err(io_error(&certificate))
+    replace_file(&dir.join(format!("{name}.key")), &pair.key, FileMode::Private)?;
+    replace_file(&dir.join(format!("{name}.crt")), &pair.certificate, FileMode::Public)
 }
 
 pub(crate) fn print_renewed(dir: &Path, nodes: &[u16]) {
