@@ -13,6 +13,7 @@ use heliograph_mesh_wire::{
         ToRadio, ToRadioPayload, encode_frame,
     },
 };
+use smart_default::SmartDefault;
 
 use crate::{
     link::{Link, LinkEvent, MAX_BACKLOG_LEN},
@@ -31,7 +32,9 @@ const ROLE_PRIMARY: i32 = 1;
 const DEBUG_LOG_LINE: &[u8] = b"INFO  | 12:00:00 7 [SerialConsole] Client wants config\r\n";
 
 /// The radio's side of a client API connection.
+#[derive(SmartDefault)]
 pub(crate) struct ClientApi {
+    #[default(NodeNum(0))]
     number: NodeNum,
     root_topic: String,
     is_serial: bool,
@@ -55,21 +58,7 @@ pub(crate) struct ClientApi {
 
 impl ClientApi {
     pub(crate) fn new(number: NodeNum, root_topic: String, is_serial: bool) -> Self {
-        Self {
-            number,
-            root_topic,
-            is_serial,
-            decoder: FrameDecoder::default(),
-            output: Vec::new(),
-            pending_publishes: VecDeque::new(),
-            pending_other: VecDeque::new(),
-            is_configured: false,
-            last_received_at: None,
-            has_sent_rebooted: false,
-            last_id: 0,
-            seen: VecDeque::new(),
-            last_text_at: None,
-        }
+        Self { number, root_topic, is_serial, ..Self::default() }
     }
 
     fn send(&mut self, payload: FromRadioPayload) {
