@@ -27,11 +27,6 @@ const ACCEPT_BACKOFF: Duration = Duration::from_secs(1);
 /// Capacity of the command and event channels between the handle and the simulator task.
 const CHANNEL_CAPACITY: usize = 256;
 
-/// The error returned for an MQTT URL that the simulator does not support.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid MQTT URL {0}: expected a URL without TLS, such as mqtt://127.0.0.1:1883")]
-pub struct InvalidMqttUrl(String);
-
 /// A function that the simulator task runs with the simulator and its current time.
 type Command = Box<dyn FnOnce(&mut RadioSim, Duration) + Send>;
 
@@ -211,14 +206,14 @@ pub enum RadioSimStartError {
     #[error("at least one MQTT server address is required")]
     NoAddress,
     /// A server address is not a supported MQTT URL.
-    #[error(transparent)]
-    Address(#[from] InvalidMqttUrl),
+    #[error("invalid MQTT URL {0}: expected a URL without TLS, such as mqtt://127.0.0.1:1883")]
+    Address(String),
 }
 
 /// Converts an `mqtt://` URL to `host:port`. The port defaults to 1883.
-fn parse_mqtt_url(url: &str) -> Result<String, InvalidMqttUrl> {
+fn parse_mqtt_url(url: &str) -> Result<String, RadioSimStartError> {
     let host = url.strip_prefix("mqtt://").filter(|host| !host.is_empty() && !host.contains('/'));
-    let host = host.ok_or_else(|| InvalidMqttUrl(url.to_owned()))?;
+    let host = host.ok_or_else(|| RadioSimStartError::Address(url.to_owned()))?;
     let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     Ok(if has_port { host.to_owned() } else { format!("{host}:1883") })
 }

@@ -59,9 +59,7 @@ mod simulator_tests;
 
 pub use action::{RadioAction, RoamingRadio};
 pub use config::{RadioSimConfig, RadioSimConfigError};
-pub use driver::{
-    Duplex, InvalidMqttUrl, RadioSimHandle, RadioSimStartError, attach, listen, start,
-};
+pub use driver::{Duplex, RadioSimHandle, RadioSimStartError, attach, listen, start};
 pub use heliograph_mesh_wire::NodeNum;
 pub use link::ConnectRejection;
 pub use node::SendTextError;
