@@ -52,7 +52,7 @@ heliograph_server::codes! {
     /// The plan requires an allowlist of radios, and the recipient is not on it.
     NODE_NOT_ALLOWED = 403 "node_not_allowed", "The radio is not on the account's allowlist", "Add the radio with POST /api/v1/mesh/account/nodes.";
     /// The allowlist has as many radios as the plan permits.
-    TOO_MANY_NODES = 409 "too_many_nodes", "The account has added the maximum number of radios that its plan allows", "Remove a radio with DELETE /api/v1/mesh/account/nodes/…, or upgrade to a larger plan.";
+    TOO_MANY_NODES = 409 "too_many_nodes", "The account has added the maximum number of radios that its plan allows", "Remove a radio with DELETE /api/v1/mesh/account/nodes/…, or upgrade to a larger plan. Only its owner can add radios to a shared plan.";
     /// The token is invalid, expired or revoked.
     SESSION_INVALID = 401 "session_invalid", "The token is not valid", "Sign in again at /api/v1/mesh/auth/token.";
     /// The radio is neither listed nor a contact of the account.

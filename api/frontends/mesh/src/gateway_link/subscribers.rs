@@ -6,7 +6,7 @@ use crate::{
     cluster::ClusterError,
     model::{
         account::{AccountRow, account_entity},
-        node::{RadioLink, node_entity},
+        node::{RadioLink, node_entity, read_user},
         node_set::ALLOWED_NODES,
     },
     nodes::reply_target::{Candidate, Relation},
@@ -22,6 +22,13 @@ pub(super) async fn resolve(
     radio: u32,
     link: &RadioLink,
 ) -> Result<Option<Candidate>, ClusterError> {
+    // A confirmation ends when the account is deleted. A user who signs in again has none of the
+    // former node numbers, and would escape a STOP for them.
+    if let Some(number) = link.known_as.filter(|_| link.is_confirmed)
+        && cluster.read(&node_entity(number), read_user).await?.as_ref() != Some(&link.account)
+    {
+        return Ok(None);
+    }
     let numbers = RadioNumbers::find(cluster, &link.account, radio).await?;
     let read = |txn: &mut Transaction<'_>| {
         let AccountRow { node, former_numbers, .. } = txn.get("")?.unwrap_or_default();

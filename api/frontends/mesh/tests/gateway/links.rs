@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::{
     json_bridge::{JsonBridge, RADIO},
-    support::{MeshTestNode, TEST_TIMEOUT, TestSender, fake_cluster, free_addr},
+    support::{MeshTestNode, TEST_TIMEOUT, TestSender, TestUser, fake_cluster, free_addr},
 };
 
 struct Site {
@@ -148,6 +148,35 @@ async fn stopped_link_is_not_restored_by_a_new_key_or_by_linking_again() {
     site.write("three").await;
     assert_eq!(inbox(&site.first).await, ["help"]);
     assert!(inbox(&site.second).await.is_empty());
+}
+
+#[tokio::test]
+async fn stopped_link_is_not_restored_by_deleting_the_account() {
+    let mut site = Site::start().await;
+    let set_key = async |sender: &TestSender, byte| {
+        let key = STANDARD.encode(SecretKey::new([byte; 32]).public_key());
+        let node = json!({ "public_key": key, "name": "Mallory" });
+        let (_, node) = sender.user.request("PUT", "account/node", node).await;
+        node["node_id"].as_str().unwrap_or_else(|| panic!("{node}")).to_owned()
+    };
+    site.write(&format!("LINK {}", site.first.number)).await;
+    let second_id = set_key(&site.first, 77).await;
+    site.write("a new key keeps the link").await;
+    assert_eq!(inbox(&site.first).await.len(), 2);
+    site.write(&format!("STOP {second_id}")).await;
+
+    site.first.user.request("DELETE", "account", Value::Null).await;
+    eventually("the user has signed in again", TEST_TIMEOUT, async || {
+        site.first.user = TestUser::sign_in(site.first.user.addr, 1).await;
+        site.first.user.request("GET", "inbox", Value::Null).await.0 == 200
+    })
+    .await;
+    let third_id = set_key(&site.first, 78).await;
+    link(&site.first).await;
+    site.write("private").await;
+    site.write(&format!("LINK {third_id}")).await;
+    site.write("confirmed again").await;
+    assert_eq!(inbox(&site.first).await, ["confirmed again"]);
 }
 
 #[tokio::test]
