@@ -40,13 +40,14 @@ impl Fixture {
     async fn new() -> Self {
         let mut harness = QuicHarness::new(1_000);
         let mut target = harness.start_node(TARGET.0, &[]);
-        let honest = harness.start_node(HONEST, &[TARGET.0]);
+        let mut honest = harness.start_node(HONEST, &[TARGET.0]);
         let unreachable_address = "127.0.0.1:9";
         target.network.set_peers(vec![
             (honest.id, harness.address(honest.id)),
             (NodeId(ATTACKER), unreachable_address.to_owned()),
         ]);
         target.wait_for_event(PeerEvent::Connected(honest.id)).await;
+        honest.wait_for_event(PeerEvent::Connected(TARGET)).await;
         Self { harness, target, honest }
     }
 
