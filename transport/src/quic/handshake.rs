@@ -10,11 +10,10 @@
 //! Either node may dial, so one working address is enough for a pair of nodes. If both dial at once,
 //! the node with the lower id keeps the connection that reaches it first (see [`Peer::claim`]).
 
-use std::{io, net::SocketAddr, sync::Arc, time::SystemTime};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use futures_util::future::select_ok;
-use parking_lot::Mutex;
-use quinn::{Connection, Incoming, RecvStream, StdSystemTime, TimeSource};
+use quinn::{Connection, Incoming, RecvStream};
 use rustls_pki_types::CertificateDer;
 use tokio::{
     sync::OwnedSemaphorePermit,
@@ -26,9 +25,9 @@ use super::{
     hello::{Hello, LinkKind, PREFIX_BYTES},
     link::{Established, TripwireSource, lane_count},
     peer::Peer,
+    runtime::authenticate,
 };
 use crate::{
-    handshake_slots::HandshakePermit,
     identity::{node_dns_name, node_id_from_certificate},
     network::NodeId,
     protocol::{Mismatch, PeerInfo},
@@ -109,31 +108,15 @@ pub(super) async fn dial(
     close_on_error(shared, &connection, with_deadline(deadline, handshake).await)
 }
 
-/// The permit of an unauthenticated connection. quinn keeps a closed connection for a time that the
-/// client controls. As the connection's time source, this value is dropped only when quinn frees it.
-struct Unauthenticated(Mutex<Option<HandshakePermit>>);
-
-impl TimeSource for Unauthenticated {
-    fn now(&self) -> SystemTime {
-        StdSystemTime.now()
-    }
-}
-
-/// Performs the TLS handshake for an incoming connection. If the handshake fails, the slot of
-/// `permit` stays occupied until the connection is freed.
+/// Performs the TLS handshake for an incoming connection.
 pub(super) async fn accept_tls(
     shared: &Shared,
     incoming: Incoming,
-    permit: &HandshakePermit,
     deadline: Instant,
 ) -> Result<Connection, HandshakeError> {
-    let holder = Arc::new(Unauthenticated(Mutex::new(Some(Arc::clone(permit)))));
-    let mut config = shared.server_config.read().clone();
-    config.time_source(Arc::<Unauthenticated>::clone(&holder));
-    let connecting = incoming.accept_with(Arc::new(config))?;
-    let connection = with_deadline(deadline, async { Ok(connecting.await?) }).await?;
-    *holder.0.lock() = None;
-    Ok(connection)
+    let config = Arc::new(shared.server_config.read().clone());
+    with_deadline(deadline, async { Ok(authenticate(|| incoming.accept_with(config)).await?) })
+        .await
 }
 
 /// Completes the handshake for an incoming peer connection, and returns the peer and the

@@ -23,6 +23,7 @@ mod link;
 mod peer;
 mod peer_actor;
 mod probe;
+mod runtime;
 mod socket;
 mod tls;
 
@@ -135,7 +136,7 @@ impl QuicNetwork {
             settings.endpoint,
             Some(settings.server.clone()),
             udp,
-            Arc::new(quinn::TokioRuntime),
+            Arc::new(runtime::PeerRuntime),
         )
         .map_err(BindError::socket("cannot create the QUIC endpoint"))?;
         let shutdown = CancellationToken::new();
@@ -438,7 +439,7 @@ async fn accept_loop(shared: Arc<Shared>) {
 
 async fn accept_connection(shared: &Shared, incoming: Incoming, permit: HandshakePermit) {
     let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-    let result = match handshake::accept_tls(shared, incoming, &permit, deadline).await {
+    let result = match handshake::accept_tls(shared, incoming, deadline).await {
         Ok(connection) if guest::is_guest_call(&connection) => {
             // Guest calls have their own limit, so that they never keep peers from connecting.
             drop(permit);
