@@ -10,7 +10,9 @@ use std::{
 };
 
 use anyhow::Context as _;
-use heliograph_storage::{Keyring, find_lost_key, keys_match, read_key_record};
+use heliograph_storage::{
+    ForeignStore, Keyring, OwnerMarker, find_lost_key, keys_match, read_key_record,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -27,8 +29,6 @@ pub(crate) const LOCK_FILE: &str = "lock";
 const LOST_AND_FOUND: &str = "lost+found";
 /// The directories of the stores. Each one may be a mount point.
 const STORES: [&str; 4] = ["log", "state", "snapshots", "blobs"];
-/// The start of the name of an empty directory in each store. The rest of the name is the owner.
-const OWNER_MARKER_PREFIX: &str = "owner-";
 /// Default subdirectory for the storage keys.
 const KEYS_DIR: &str = "keys";
 /// A directory that exists from the start of a restore until the restore succeeds. It is inside the
@@ -123,12 +123,9 @@ pub(crate) enum DataDirError {
          for good, see the runbook HeliographNodeDown"
     )]
     EmptyStore(PathBuf),
-    /// A store contains this owner marker of another node.
-    #[error(
-        "{0} shows that this volume belongs to another node; mount this node's own volume. Delete \
-         the marker only if that node no longer needs any file on this volume"
-    )]
-    ForeignStore(PathBuf),
+    /// The directory of a store belongs to another node.
+    #[error(transparent)]
+    ForeignStore(#[from] ForeignStore),
     /// A key that the data needs is missing, or is corrupt and no other replica has the data.
     #[error(
         "the storage key {0} is missing or corrupt; put the file back. Only if it is lost for \
@@ -164,6 +161,18 @@ pub(crate) struct DataDirOwner {
     pub(crate) cluster_id: [u8; 16],
 }
 
+impl DataDirOwner {
+    /// Returns the marker of this node's stores.
+    pub(crate) fn marker(self) -> OwnerMarker {
+        OwnerMarker::new(self.cluster_id, self.node)
+    }
+
+    /// Fails if a store in the data directory `dir` belongs to another node.
+    pub(crate) fn check_stores(self, dir: &Path) -> Result<(), DataDirError> {
+        Ok(STORES.iter().try_for_each(|store| self.marker().check(&dir.join(store)))?)
+    }
+}
+
 /// The content of `identity.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -188,8 +197,7 @@ pub(crate) struct DataDir {
     /// inside the log and names the cluster, so that it does not apply to other data that an
     /// operator puts back.
     erase_marker: PathBuf,
-    /// The name of the directory that marks each store as this node's.
-    owner_marker: String,
+    pub(crate) owner: DataDirOwner,
     /// The open lock file. The data directory stays locked until this file is dropped.
     _lock: File,
 }
@@ -212,7 +220,7 @@ impl DataDir {
         let dir = Self::new(path, owner, create_and_lock(path)?);
         check_restore_finished(path)?;
         check_or_write_identity(path, owner)?;
-        dir.check_store_owners()?;
+        owner.check_stores(path)?;
         if dir.erase_marker.exists() {
             check_keys(path, key_dir, true)?;
             tracing::warn!(dir = %path.display(), "erasing obsolete data");
@@ -246,10 +254,8 @@ impl DataDir {
     }
 
     fn new(path: &Path, owner: DataDirOwner, lock: File) -> Self {
-        let cluster_id = hex::encode(owner.cluster_id);
-        let erase_marker = path.join(format!("log/erasing-{cluster_id}"));
-        let owner_marker = format!("{OWNER_MARKER_PREFIX}{cluster_id}-node-{}", owner.node);
-        Self { path: path.to_owned(), erase_marker, owner_marker, _lock: lock }
+        let erase_marker = path.join(format!("log/erasing-{}", hex::encode(owner.cluster_id)));
+        Self { path: path.to_owned(), erase_marker, owner, _lock: lock }
     }
 
     /// Marks the stores as this node's, so that no other node opens them and deletes their files.
@@ -257,18 +263,10 @@ impl DataDir {
     /// # Errors
     /// Fails if a marker cannot be written, or if another node has just claimed a store too.
     pub(crate) fn claim_stores(&self) -> Result<(), DataDirError> {
-        for marker in STORES.map(|store| self.path.join(store).join(&self.owner_marker)) {
-            std::fs::create_dir_all(&marker).map_err(io_error(&marker))?;
+        for dir in STORES.map(|store| self.path.join(store)) {
+            self.owner.marker().create(&dir).map_err(io_error(&dir))?;
         }
-        self.check_store_owners()
-    }
-
-    fn check_store_owners(&self) -> Result<(), DataDirError> {
-        let foreign = STORES.iter().flat_map(|store| list_store(&self.path, store)).find(|path| {
-            let name = path.file_name().unwrap_or_default().to_string_lossy();
-            name.starts_with(OWNER_MARKER_PREFIX) && name != self.owner_marker
-        });
-        foreign.map_or(Ok(()), |marker| Err(DataDirError::ForeignStore(marker)))
+        self.owner.check_stores(&self.path)
     }
 
     /// Makes the next [`DataDir::open`] delete the node's stores.
@@ -338,7 +336,7 @@ impl DataDir {
         if dir.erase_marker.exists() {
             return Err(DataDirError::MarkedForErasure(path.to_owned()));
         }
-        dir.check_store_owners().map(|()| (dir, owner))
+        owner.check_stores(path).map(|()| (dir, owner))
     }
 
     /// Returns `true` if the directory of any store contains more than the restore marker.
@@ -419,7 +417,7 @@ pub(crate) fn check_keys(
         _ => io_error(dir)(error),
     })?;
     // Subdirectories do not count, because an empty volume can contain `lost+found`.
-    let list = |store| list_store(dir, store);
+    let list = |store: &str| fs_util::list_if_exists(&dir.join(store)).unwrap_or_default();
     let has_data = ["log", "state", "snapshots"].into_iter().flat_map(list).any(|it| it.is_file());
     // A member without stores lacks their volumes, and key rotation would make them unreadable.
     // Without its blob volume, it would write new files that a later mount hides. A blob store
@@ -434,11 +432,6 @@ pub(crate) fn check_keys(
     }
     let lost = record.and_then(|record| find_lost_key(&key_dir, &record, can_reseed));
     lost.map_or(Ok(()), |path| Err(DataDirError::KeyLost(path)))
-}
-
-/// Lists the directory of a store. Opening the store reports any error.
-fn list_store(dir: &Path, store: &str) -> Vec<PathBuf> {
-    fs_util::list_if_exists(&dir.join(store)).unwrap_or_default()
 }
 
 /// Returns the size in bytes of every file under `dir`, keyed by relative path.

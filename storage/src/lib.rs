@@ -62,6 +62,7 @@ pub mod injected_bug;
 mod log;
 mod low_priority;
 pub mod metrics;
+mod owner;
 mod rows;
 mod scrub;
 mod snapshot;
@@ -84,6 +85,7 @@ pub use log::{
     inspect_log,
     store::{GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback},
 };
+pub use owner::{ForeignStore, OwnerMarker};
 pub use rows::{MAX_VALUE_BYTES, MemoryRows, RowsRead, RowsWrite};
 pub use scrub::ScrubStep;
 pub use snapshot::{

@@ -117,6 +117,7 @@ pub(crate) fn open_stores_with_keys(
     let snapshots = SnapshotStore::open_encrypted(&dir.snapshots_dir(), keys.clone())
         .context("cannot open the snapshot files")?;
     let blobs = FileBlobStore::open(&dir.blobs_dir()).context("cannot open the blob store")?;
+    let blobs = blobs.owned_by(dir.owner.marker());
     let mut log = SegmentLogConfig::new(dir.log_dir(), u64::from_le_bytes(random::bytes()));
     log.keys = keys.clone();
     log.segment_bytes = DiskLimits::new(hooks, &dir.log_dir()).segment_bytes;

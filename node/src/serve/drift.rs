@@ -44,13 +44,13 @@ pub(super) async fn watch(
     let mut saved = loaded.ok().flatten().unwrap_or_default();
     let _ = tokio::time::timeout(READY_TIMEOUT, node.ready()).await;
     let (mut version, mut reported, mut peers) = (None, Vec::new(), ConfigDifferences::default());
-    let (mut key_error, mut next_key_check) = (None, Instant::now());
+    let (mut file_error, mut next_key_check) = (None, Instant::now());
     loop {
         if Instant::now() >= next_key_check {
-            key_error = repair_keys(config, keys).await;
+            file_error = repair_keys(config, keys).await.or(check_stores(config).await);
             next_key_check = Instant::now() + KEY_CHECK_INTERVAL;
         }
-        if let Some(error) = key_error.clone().or_else(|| certificates.reload_error.lock().clone())
+        if let Some(error) = file_error.clone().or_else(|| certificates.reload_error.lock().clone())
         {
             let detail = format!("The node could not start again: {error}. Do not stop it.");
             node.alarms().raise(AlarmKind::CannotRestart, None, detail);
@@ -100,6 +100,13 @@ pub(super) async fn repair_keys(config: &Config, keys: &Keyring) -> Option<Strin
         })
     };
     tokio::task::spawn_blocking(repair).await.ok()?.err()
+}
+
+/// Returns the error if another node's volume or marker has appeared in the data directory.
+async fn check_stores(config: &Config) -> Option<String> {
+    let (owner, dir) = (super::data_dir_owner(config), config.node.data_dir.clone());
+    let result = tokio::task::spawn_blocking(move || owner.check_stores(&dir)).await;
+    result.ok()?.err().map(|error| error.to_string())
 }
 
 fn peer_drift((key, nodes): (&str, Vec<NodeId>)) -> Drift {

@@ -17,7 +17,7 @@ use super::{
     store::{BlobId, BlobStore, Checksum, MAX_BLOB_CHUNK_BYTES},
 };
 use crate::{
-    Error, GroupId, StoreHealth,
+    Error, GroupId, OwnerMarker, StoreHealth,
     error::{check_size, io_error, is_disk_failure, list_dir, sync_dir},
 };
 
@@ -35,6 +35,7 @@ pub struct FileBlobStore {
     /// The first write or sync error. Once it is set, the store neither writes chunks nor deletes
     /// corrupt ones.
     failure: Mutex<Option<Error>>,
+    owner: Option<OwnerMarker>,
 }
 
 impl FileBlobStore {
@@ -79,7 +80,20 @@ impl FileBlobStore {
             next_temp_id: AtomicU64::new(0),
             groups: RwLock::new(groups),
             failure: Mutex::new(failure),
+            owner: None,
         }
+    }
+
+    /// Makes the store refuse to list or delete a group while its directory has another owner's
+    /// marker. The store keeps no file open, so its volume can be replaced at any time.
+    #[must_use]
+    pub fn owned_by(self, owner: OwnerMarker) -> Self {
+        Self { owner: Some(owner), ..self }
+    }
+
+    fn check_owner(&self) -> Result<(), Error> {
+        let result = self.owner.as_ref().map_or(Ok(()), |owner| owner.check(&self.dir));
+        result.map_err(|error| io_error("use", &self.dir, io::Error::other(error)))
     }
 
     fn group(&self, group: GroupId) -> PathBuf {
@@ -267,6 +281,7 @@ impl BlobStore for FileBlobStore {
         group: GroupId,
         visit: &mut dyn FnMut(BlobId, u32),
     ) -> Result<(), Error> {
+        self.check_owner()?;
         if is_absent(&self.group(group)) {
             return Ok(());
         }
@@ -279,6 +294,7 @@ impl BlobStore for FileBlobStore {
     }
 
     fn drop_group(&self, group: GroupId) -> Result<(), Error> {
+        self.check_owner()?;
         let dir = self.group(group);
         // A later `put` for this group creates the directory again.
         let mut groups = self.groups.write();
@@ -343,6 +359,22 @@ mod tests {
         assert!(put().unwrap_err().is_out_of_space());
         assert!(is_absent(&temp_path));
         put().unwrap();
+    }
+
+    #[test]
+    fn open_store_deletes_no_group_on_a_volume_that_another_node_uses() {
+        let dir = tempfile::tempdir().unwrap();
+        let [own, other] = [1, 2].map(|node| OwnerMarker::new([7; 16], node));
+        own.create(dir.path()).unwrap();
+        let store = FileBlobStore::open(dir.path()).unwrap().owned_by(own);
+        let (group, blob) = (GroupId(1), BlobId([1; 16]));
+        store.drop_group(group).unwrap();
+        store.put(group, blob, 0, b"chunk").unwrap();
+
+        other.create(dir.path()).unwrap();
+        store.drop_group(group).unwrap_err();
+        store.for_each_chunk(group, &mut |_, _| panic!("offered as garbage")).unwrap_err();
+        assert_eq!(store.get(group, blob, 0).unwrap(), "chunk");
     }
 
     #[test]

@@ -63,7 +63,7 @@ pub enum AlarmKind {
     /// The backup location holds the backups of an earlier cluster, and this cluster was not
     /// restored from a backup. It may be an empty replacement of a lost cluster.
     ForeignBackups,
-    /// The node could not start again, because its key or certificate files are unusable.
+    /// The node could not start again, because its keys, certificates or volumes are unusable.
     CannotRestart,
     /// An alarm kind that was added in a newer release, so this release does not know it.
     #[serde(other)]

@@ -124,6 +124,9 @@ fn node_refuses_the_volume_of_another_node_and_changes_nothing() {
 
     node.process.restart();
     assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
+    fs::rename(root.join("data/blobs"), root.join("blobs")).unwrap();
+    fs::rename(foreign.join("blobs"), root.join("data/blobs")).unwrap();
+    node.process.wait_for_log("cannot-restart");
 }
 
 #[test]
