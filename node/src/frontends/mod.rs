@@ -79,10 +79,9 @@ pub(crate) fn build(
     let mut frontends: Vec<Box<dyn Frontend>> =
         vec![Box::new(health), Box::new(build_mosa(config)?), Box::new(build_web_app(config)?)];
     if let Some(token) = load_admin_token(config)? {
-        let output = AuditOutput { node: config.node.id, write_line: write_audit_line };
-        let admin =
-            AdminFrontend::new(token, ca_check(config)).with_oidc(load_oidc(&config.admin.oidc)?);
-        frontends.push(Box::new(admin.with_audit_output(output)));
+        let audit_output = Some(AuditOutput { node: config.node.id, write_line: write_audit_line });
+        let (ca_check, oidc) = (ca_check(config), load_oidc(&config.admin.oidc)?);
+        frontends.push(Box::new(AdminFrontend { token, ca_check, oidc, audit_output }));
     }
     if let Some(acme) = acme {
         frontends.push(Box::new(acme));

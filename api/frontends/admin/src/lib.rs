@@ -31,7 +31,8 @@
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let token = "6f1c0b7e9a2d4c58b3e7f0a19d64c2e5";
 //! let ca_check: CaCheck = std::sync::Arc::new(|_: &ClusterCa| false);
-//! let admin = AdminFrontend::new(AdminToken::from_text(token)?, ca_check);
+//! let token = AdminToken::from_text(token)?;
+//! let admin = AdminFrontend { token, ca_check, oidc: None, audit_output: None };
 //! let admin: Box<dyn Frontend> = Box::new(admin);
 //! let loopback = "127.0.0.1:0".parse()?;
 //! let config = ServerConfig {

@@ -22,31 +22,17 @@ use crate::{
 
 /// The frontend that serves the admin API and the web console.
 pub struct AdminFrontend {
-    token: AdminToken,
-    ca_check: CaCheck,
-    oidc: Option<OidcConfig>,
-    audit_output: Option<AuditOutput>,
+    /// The token that the frontend accepts, in addition to the cluster's named tokens.
+    pub token: AdminToken,
+    /// The check that a CA must pass before the frontend stores it.
+    pub ca_check: CaCheck,
+    /// If set, users can sign in to the console with OpenID Connect.
+    pub oidc: Option<OidcConfig>,
+    /// If set, every audit record is also written to this output.
+    pub audit_output: Option<AuditOutput>,
 }
 
 impl AdminFrontend {
-    /// Creates a frontend that accepts `token` and the cluster's named tokens. It stores only a CA
-    /// that passes `ca_check`.
-    pub fn new(token: AdminToken, ca_check: CaCheck) -> Self {
-        Self { token, ca_check, oidc: None, audit_output: None }
-    }
-
-    /// Lets users sign in to the console with OpenID Connect, if `oidc` is set.
-    #[must_use]
-    pub fn with_oidc(self, oidc: Option<OidcConfig>) -> Self {
-        Self { oidc, ..self }
-    }
-
-    /// Also writes every audit record to `output`.
-    #[must_use]
-    pub fn with_audit_output(self, output: AuditOutput) -> Self {
-        Self { audit_output: Some(output), ..self }
-    }
-
     /// Registers the port's guard and audit log, and the routes that manage access.
     fn register_access(self, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
         let (entities, env) = (&context.cluster.entities, context.cluster.env.clone());
