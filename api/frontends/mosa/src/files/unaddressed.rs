@@ -197,12 +197,10 @@ pub(crate) const SENDER_UPLOADS_HANDLER: EntityHandler = EntityHandler {
 
 fn on_message(txn: &mut Transaction<'_>, message: &EntityMessage) -> Result<(), HandlerError> {
     let IdleTimeout = message.decode()?;
-    let files = txn.scan::<RecordedAt>(FILE_RANGE[0], FILE_RANGE[1], usize::MAX)?.into_iter();
-    let messages =
-        txn.scan::<SentMessageRow>(MESSAGE_RANGE[0], MESSAGE_RANGE[1], usize::MAX)?.into_iter();
-    let row_keys: Vec<_> =
-        files.map(|(row_key, _)| row_key).chain(messages.map(|(row_key, _)| row_key)).collect();
-    row_keys.iter().for_each(|row_key| txn.delete(row_key));
+    let files = txn.scan::<RecordedAt>(FILE_RANGE[0], FILE_RANGE[1], usize::MAX)?;
+    let messages = txn.scan::<SentMessageRow>(MESSAGE_RANGE[0], MESSAGE_RANGE[1], usize::MAX)?;
+    files.iter().for_each(|(row_key, _)| txn.delete(row_key));
+    messages.iter().for_each(|(row_key, _)| txn.delete(row_key));
     Ok(())
 }
 
