@@ -321,11 +321,11 @@ impl FileStore {
     /// Checks the storage quotas before a file chunk is stored, using the same rules as for
     /// messages. Returns the longest time for which the file may be kept.
     async fn check_message_quota(&self, incoming: &IncomingChunk) -> Result<Duration, Problem> {
-        let IncomingChunk { sender, is_new_device, attributes, total_chunks, bytes, .. } = incoming;
+        let IncomingChunk { sender, is_new_device, recipient, total_chunks, bytes, .. } = incoming;
         let quota_check = QuotaCheck {
             sender: sender.clone(),
             is_new_device: *is_new_device,
-            recipient: attributes.recipient.clone(),
+            recipient: recipient.clone(),
             // Estimate the file size. All chunks except the last have the same size.
             bytes: bytes * u64::from(*total_chunks),
         };
@@ -531,7 +531,6 @@ mod tests {
     use crate::files::{
         FILE_HANDLER, FILE_USAGE_HANDLER, SENDER_LIST_HANDLER, SENDER_UPLOADS_HANDLER,
         UploadMatcher,
-        incoming::FileAttributes,
         upload_matcher::{PendingMatches, chunked_file_id},
     };
     use futures_util::future::join_all;
@@ -540,6 +539,7 @@ mod tests {
         entities::HandlerRegistry,
         model::{MessageId, Priority},
     };
+    use heliograph_mosa_wire::files::UploadMetadata;
     use heliograph_testkit::{InMemoryBlobs, InMemoryRelay};
 
     use super::*;
@@ -580,20 +580,21 @@ mod tests {
             network: NetworkId::default(),
             is_new_device: false,
             message_id: MessageId::new("m").unwrap(),
-            upload_id: "u".into(),
             total_chunks: 2,
             index: 0,
             bytes,
             hash: [0; 16],
             sent_at: rows::RequestTime::default(),
-            attributes: FileAttributes {
-                recipient: Some(device(recipient)),
-                name: None,
-                mime: None,
+            recipient: Some(device(recipient)),
+            ttl: 100 * 24 * HOUR,
+            metadata: UploadMetadata {
+                message_id: MessageId::new("u").unwrap(),
+                file_name: None,
+                mime_type: None,
                 announcement: None,
                 priority: Priority::Normal,
-                ttl: 100 * 24 * HOUR,
-                wants_receipt: false,
+                ttl: None,
+                receipt: false,
             },
         }
     }
@@ -739,7 +740,7 @@ mod tests {
     async fn quota_applies_to_recipient_added_later() {
         let fixture = Fixture::new();
         let mut unaddressed = chunk("nobody", 600_000);
-        unaddressed.attributes.recipient = None;
+        unaddressed.recipient = None;
         assert!(fixture.upload(1, unaddressed).await.is_ok());
         assert_eq!(fixture.upload(1, chunk("nobody", 600_000)).await, Err("mailbox_full"));
         let result = fixture.store.assign_recipients(&file(1), &[device("nobody")]).await;
@@ -758,7 +759,7 @@ mod tests {
         };
         let upload_unaddressed = async |file: &EntityId| {
             let mut incoming = IncomingChunk { total_chunks: 1, ..chunk("bob", 10) };
-            incoming.attributes.recipient = None;
+            incoming.recipient = None;
             incoming.message_id = MessageId::new(file.key.as_str()).unwrap();
             let progress = store.persist_chunk(file, incoming, vec![7; 10].into()).await.unwrap();
             assert!(progress.is_complete && progress.is_unaddressed);
@@ -803,7 +804,7 @@ mod tests {
         });
         for ((_, file), bytes) in uploads.iter().zip([2 << 20, 10]) {
             let mut incoming = IncomingChunk { total_chunks: 1, ..chunk("bob", bytes) };
-            incoming.attributes.recipient = None;
+            incoming.recipient = None;
             store.persist_chunk(file, incoming, vec![7; bytes as usize].into()).await.unwrap();
             store.match_unaddressed_file(file, &alice).await.unwrap();
         }
@@ -833,7 +834,7 @@ mod tests {
             let file_id = chunked_file_id(&store.entities, &principal(&sender), &id).unwrap();
             let file = rows::file_entity(&hex::encode(file_id)).unwrap();
             let mut incoming = IncomingChunk { total_chunks: 1, ..chunk("bob", 2 << 20) };
-            (incoming.sender, incoming.attributes.recipient) = (sender.clone(), None);
+            (incoming.sender, incoming.recipient) = (sender.clone(), None);
             store.persist_chunk(&file, incoming, vec![7; 2 << 20].into()).await.unwrap();
             store.match_unaddressed_file(&file, &sender).await.unwrap();
             // The file exceeds the quota of an unregistered id, so each match is retried.

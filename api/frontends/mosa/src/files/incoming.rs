@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use heliograph_cluster_api::{
     entities::TxnError,
-    model::{DeviceId, MessageId, Priority},
+    model::{DeviceId, MessageId},
     storage::NetworkId,
 };
+use heliograph_mosa_wire::files::UploadMetadata;
 
 use super::rows::RequestTime;
 
@@ -52,24 +53,14 @@ pub(super) struct IncomingChunk {
     pub(super) is_new_device: bool,
     /// Id of the message that notifies recipients of the file.
     pub(super) message_id: MessageId,
-    /// Id that the sender chose for the upload.
-    pub(super) upload_id: String,
     pub(super) total_chunks: u32,
     pub(super) index: u32,
     pub(super) bytes: u64,
     pub(super) hash: [u8; 16],
     pub(super) sent_at: RequestTime,
-    pub(super) attributes: FileAttributes,
-}
-
-/// File attributes that a client may send with any chunk.
-#[derive(Clone, Debug)]
-pub(super) struct FileAttributes {
     pub(super) recipient: Option<DeviceId>,
-    pub(super) name: Option<String>,
-    pub(super) mime: Option<String>,
-    pub(super) announcement: Option<String>,
-    pub(super) priority: Priority,
+    /// The lifetime that `metadata` requests, or else the cluster's default.
     pub(super) ttl: Duration,
-    pub(super) wants_receipt: bool,
+    /// The id that the sender chose for the upload, and the file's attributes.
+    pub(super) metadata: UploadMetadata,
 }

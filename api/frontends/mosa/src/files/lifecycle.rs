@@ -67,7 +67,7 @@ pub(super) fn add_chunk(
     max_ttl: Duration,
     uploaded: Option<&UploadedBlob>,
 ) -> Result<Option<UploadProgress>, FileError> {
-    let IncomingChunk { attributes, index, hash, .. } = incoming;
+    let IncomingChunk { recipient, metadata, index, hash, .. } = incoming;
     prefetch_for_chunk(txn, incoming)?;
     let mut references_blob = false;
     let existing = txn.get::<FileRow>("")?;
@@ -96,18 +96,18 @@ pub(super) fn add_chunk(
             }
         }
     }
-    file.name = attributes.name.clone().unwrap_or(file.name);
-    file.mime = attributes.mime.clone().unwrap_or(file.mime);
-    file.announcement = attributes.announcement.clone().unwrap_or(file.announcement);
-    file.wants_receipt |= attributes.wants_receipt;
-    let has_new_recipient = match &attributes.recipient {
+    file.name = metadata.file_name.clone().unwrap_or(file.name);
+    file.mime = metadata.mime_type.clone().unwrap_or(file.mime);
+    file.announcement = metadata.announcement.clone().unwrap_or(file.announcement);
+    file.wants_receipt |= metadata.receipt;
+    let has_new_recipient = match recipient {
         Some(recipient) => add_recipient(txn, recipient)?,
         None => false,
     };
     if has_new_recipient {
         extend_expiry(txn, &file, max_ttl)?;
     }
-    file.is_unaddressed &= attributes.recipient.is_none();
+    file.is_unaddressed &= recipient.is_none();
     if file.is_unaddressed && references_blob {
         let remaining = remaining_ttl(txn, &file)?;
         txn.set_timer("over", UNADDRESSED_TTL.min(remaining), &FileExpired);
@@ -140,19 +140,18 @@ fn new_file_row(
     incoming: &IncomingChunk,
     max_ttl: Duration,
 ) -> Result<FileRow, TxnError> {
-    let ttl_ms =
-        u64::try_from(incoming.attributes.ttl.min(max_ttl).as_millis()).unwrap_or(u64::MAX);
+    let ttl_ms = u64::try_from(incoming.ttl.min(max_ttl).as_millis()).unwrap_or(u64::MAX);
     Ok(FileRow {
         sender: incoming.sender.clone(),
         message_id: incoming.message_id.clone(),
-        upload_id: incoming.upload_id.clone(),
+        upload_id: incoming.metadata.message_id.as_str().to_owned(),
         total_chunks: incoming.total_chunks,
         received_chunks: 0,
         bytes: 0,
         name: String::new(),
         mime: String::new(),
         announcement: String::new(),
-        priority: incoming.attributes.priority,
+        priority: incoming.metadata.priority,
         expires_ms: txn.shard_time()?.saturating_add(ttl_ms),
         is_deleting: false,
         is_cancelled: false,
@@ -582,10 +581,10 @@ mod tests {
         entities::{ChangeSet, EntityId, EntityMessage},
         model::Priority,
     };
+    use heliograph_mosa_wire::files::UploadMetadata;
     use heliograph_testkit::TestEntity;
 
     use super::*;
-    use crate::files::incoming::FileAttributes;
 
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
@@ -603,20 +602,21 @@ mod tests {
             is_new_device: false,
             network: Default::default(),
             message_id: MessageId::new("m").unwrap(),
-            upload_id: "u".into(),
             total_chunks,
             index,
             bytes: 10,
             hash: [index as u8; 16],
             sent_at: RequestTime::default(),
-            attributes: FileAttributes {
-                recipient: recipient.map(device),
-                name: None,
-                mime: None,
+            recipient: recipient.map(device),
+            ttl: Duration::from_secs(30 * 24 * 60 * 60),
+            metadata: UploadMetadata {
+                message_id: MessageId::new("u").unwrap(),
+                file_name: None,
+                mime_type: None,
                 announcement: None,
                 priority: Priority::Normal,
-                ttl: Duration::from_secs(30 * 24 * 60 * 60),
-                wants_receipt: false,
+                ttl: None,
+                receipt: false,
             },
         }
     }
@@ -699,7 +699,7 @@ mod tests {
         assert_eq!(new, None, "a new chunk should require its blob to be uploaded first");
 
         let mut named = incoming_chunk(1, 3, None);
-        named.attributes.name = Some("the \"sea\".jpg".into());
+        named.metadata.file_name = Some("the \"sea\".jpg".into());
         upload(&mut file, &named).unwrap();
         assert!(upload(&mut file, &incoming_chunk(2, 3, None)).unwrap().0.is_complete);
         let expected = r#""file_name":"the \"sea\".jpg","upload_id":"u","size":30"#;

@@ -21,7 +21,7 @@ use heliograph_server::{
 use http::{Method, StatusCode};
 
 use super::{
-    incoming::{FileAttributes, FileError, IncomingChunk},
+    incoming::{FileError, IncomingChunk},
     lifecycle::UploadProgress,
     rows::{self, FileId, RequestTime},
     upload_matcher::{chunked_file_id, derive_file_id},
@@ -108,21 +108,14 @@ impl Upload {
             // cannot be used for this, because the sender may send a separate message with the
             // upload id.
             message_id: MessageId::new(&id).expect("hex digits are a valid message id"),
-            upload_id: metadata.message_id.as_str().to_owned(),
             total_chunks: chunk.total_chunks,
             index: chunk.chunk_index,
             bytes: data.len() as u64,
             hash,
             sent_at,
-            attributes: FileAttributes {
-                recipient,
-                name: metadata.file_name,
-                mime: metadata.mime_type,
-                announcement: metadata.announcement,
-                priority: metadata.priority,
-                ttl: metadata.ttl.unwrap_or(settings.default_ttl),
-                wants_receipt: metadata.receipt,
-            },
+            recipient,
+            ttl: metadata.ttl.unwrap_or(settings.default_ttl),
+            metadata,
         };
         drop(body);
         let reservation = client.reserve_memory(data.len())?;

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The fields that all uploads have in common.
-#[derive(Serialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct UploadMetadata {
     /// An id that the sender chooses. The gateway stores data that is sent twice only once.
     #[schema(value_type = String, format = "id", min_length = 1, max_length = 128)]
