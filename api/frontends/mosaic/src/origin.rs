@@ -51,10 +51,6 @@ impl OriginFilter {
         Some(Self { network: Some(network), first_seen_within })
     }
 
-    pub(crate) fn is_empty(self) -> bool {
-        self.network.is_none() && self.first_seen_within.is_none()
-    }
-
     /// Returns `true` if there is an origin and it fails a condition.
     pub(crate) fn excludes(self, origin: Option<Origin>, now_ms: u64) -> bool {
         origin.is_some_and(|Origin { network, first_seen_ms }| {

@@ -13,7 +13,7 @@ use axum::extract::State;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use heliograph_cluster_api::{
-    entities::{Deletion, EntityId, OwnedRows, RowRange, Transaction, TxnError},
+    entities::{Deletion, EntityId, EntityKind, OwnedRows, RowRange, Transaction, TxnError},
     model::Blob,
 };
 use heliograph_mosaic_wire::{
@@ -100,17 +100,6 @@ enum KindFilter {
     Exact(Kind),
 }
 
-/// A set of stored records or blobs to scan. An admin request that lists or deletes data scans
-/// several such sets, one after another.
-enum Scan {
-    /// Scans the records of one author.
-    Author(EntityId),
-    /// Scans the indexes of all records.
-    Records,
-    /// Scans the indexes of all blobs, which have one entry for each owner of a blob.
-    Blobs,
-}
-
 /// A stored record or blob that an operator can list or delete. A blob with several owners is a
 /// separate item for each owner.
 struct Item {
@@ -150,7 +139,7 @@ impl Selector {
 
     /// Returns `true` if the data of `owner` in the transaction's entity has another origin.
     fn excludes(&self, txn: &mut Transaction<'_>, owner: &PublicKey) -> Result<bool, TxnError> {
-        if self.origin.is_empty() {
+        if self.origin == OriginFilter::default() {
             return Ok(false);
         }
         let origin = match txn.entity().kind {
@@ -333,7 +322,7 @@ impl UsageService {
     /// Scans one page of records and blobs, starting at `cursor`. Returns
     /// those that match `selector`, and the cursor for the next page.
     ///
-    /// A cursor consists of the index of a [`Scan`] and the key at which that scan continues.
+    /// A cursor consists of the index of a scan (records or blobs) and its next key.
     async fn select_page(
         &self,
         cursor: Option<&str>,
@@ -345,9 +334,13 @@ impl UsageService {
         };
         let cursor = parse_param("cursor", cursor, CURSOR_DETAIL, parse_cursor)?;
         let (scan_index, from) = cursor.unwrap_or_default();
-        let scans = Self::scans(selector);
-        let Some(scan) = scans.get(scan_index) else { return Ok((Vec::new(), None)) };
-        let keys = self.scan_keys(scan, selector.owner, from).await?;
+        let scans: &[EntityKind] = match selector.kind {
+            None => &[AUTHOR, BLOB],
+            Some(KindFilter::Blob) => &[BLOB],
+            Some(_) => &[AUTHOR],
+        };
+        let Some(&kind) = scans.get(scan_index) else { return Ok((Vec::new(), None)) };
+        let keys = self.scan_keys(kind, selector.owner, from).await?;
         let next = match keys.get(PAGE_SIZE - 1) {
             Some((last, _)) => Some(format!("{scan_index}-{}00", hex::encode(last))),
             None => (scan_index + 1 < scans.len()).then(|| format!("{}-", scan_index + 1)),
@@ -357,24 +350,11 @@ impl UsageService {
         Ok((items.into_iter().flatten().collect(), next))
     }
 
-    fn scans(selector: &Selector) -> Vec<Scan> {
-        let mut scans = Vec::new();
-        match selector.owner {
-            _ if selector.kind == Some(KindFilter::Blob) => {}
-            Some(owner) => scans.push(Scan::Author(author_entity(&owner))),
-            None => scans.push(Scan::Records),
-        }
-        if selector.kind.is_none_or(|kind| kind == KindFilter::Blob) {
-            scans.push(Scan::Blobs);
-        }
-        scans
-    }
-
     /// Returns the keys of one page of records or blobs, starting at `from`. Each key comes with
     /// the id of the entity that stores the record or blob.
     async fn scan_keys(
         &self,
-        scan: &Scan,
+        kind: EntityKind,
         owner: Option<PublicKey>,
         from: Vec<u8>,
     ) -> Result<Vec<(Bytes, EntityId)>, MosaicError> {
@@ -382,17 +362,17 @@ impl UsageService {
             let from = Bytes::copy_from_slice(prefix.max(&from));
             [RowRange { from, ..RowRange::with_prefix(prefix, PAGE_SIZE) }]
         };
-        let (kind, range) = match scan {
+        let range = match (kind, owner) {
             // Scan the rows with prefix `k`, which list the author's records by kind. There is one
             // such row for every record, and these rows do not contain the record's content.
-            Scan::Author(author) => {
-                let range = page(b"k");
+            (AUTHOR, Some(owner)) => {
+                let (author, range) = (author_entity(&owner), page(b"k"));
                 let read = |txn: &mut Transaction<'_>| txn.scan_ranges::<MarkerRow>(&range);
-                let markers = self.stores.cluster.read(author, read).await?;
+                let markers = self.stores.cluster.read(&author, read).await?;
                 return Ok(markers.into_iter().map(|(key, _)| (key, author.clone())).collect());
             }
-            Scan::Records => (AUTHOR, page(b"r")),
-            Scan::Blobs => (BLOB, page(&owner.map_or(vec![], |key| key.0.into()))),
+            (AUTHOR, None) => page(b"r"),
+            _ => page(&owner.map_or(vec![], |key| key.0.into())),
         };
         // Merge the indexes of all shards by key, so that a cursor stays valid after a split.
         let mut keys = self.stores.records.scan_indexes(kind, &range).await?;
