@@ -33,6 +33,7 @@ const DHT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_BOOTSTRAP_ATTEMPTS: usize = 3;
 
 /// A node's client for the BitTorrent DHT.
+#[derive(Default)]
 pub(crate) struct DhtClient {
     /// Bootstrap nodes of the BitTorrent DHT, as `host:port`. An empty list disables the DHT.
     bootstrap_nodes: Vec<String>,
@@ -53,12 +54,7 @@ pub(super) enum PutResult {
 
 impl DhtClient {
     pub(crate) fn new(bootstrap_nodes: &[String]) -> Self {
-        Self {
-            bootstrap_nodes: bootstrap_nodes.to_vec(),
-            node: OnceCell::new(),
-            build_lock: Arc::default(),
-            lookups: LookupCache::default(),
-        }
+        Self { bootstrap_nodes: bootstrap_nodes.to_vec(), ..Self::default() }
     }
 
     /// Returns `true` if any DHT bootstrap nodes are configured.
