@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use askama::Template;
-use axum::extract::State;
+use axum::{extract::State, response::IntoResponse};
 use bytes::Bytes;
 use heliograph_mosaic_wire::PublicKey;
 use heliograph_server::{HttpResponse, Problem, Query, page_response};
-use http::{HeaderValue, StatusCode, header, request::Parts};
+use http::{StatusCode, header, request::Parts};
 use serde::Deserialize;
 
 use crate::{html::translate, identity::ServerIdentity};
@@ -116,11 +116,8 @@ pub(crate) async fn serve(
         |body: Bytes| page_response("text/html; charset=utf-8", CONTENT_SECURITY_POLICY, body);
     let author = params.key.map(|key| key.trim().parse::<PublicKey>());
     if let Some(Ok(author)) = &author {
-        let mut response = html(Bytes::new());
-        *response.status_mut() = StatusCode::SEE_OTHER;
-        let location = HeaderValue::try_from(format!("mosaic/{author}"));
-        response.headers_mut().insert(header::LOCATION, location.expect("a public key is ASCII"));
-        return Ok(response);
+        let location = [(header::LOCATION, format!("mosaic/{author}"))];
+        return Ok((StatusCode::SEE_OTHER, location, html(Bytes::new())).into_response());
     }
     let (language, labels) = translate(&request, &TRANSLATIONS);
     let page = HomePage {

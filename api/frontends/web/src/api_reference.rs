@@ -8,9 +8,10 @@ use std::{
     sync::{Arc, LazyLock},
 };
 
+use axum::response::IntoResponse;
 use bytes::Bytes;
 use heliograph_server::{HttpResponse, Path, Port, Problem, ServerBuilder, codes, page_response};
-use http::{HeaderValue, StatusCode, header};
+use http::{StatusCode, header};
 
 use crate::file::StaticFile;
 
@@ -53,10 +54,8 @@ async fn index() -> HttpResponse {
 
 /// Redirects `/docs/` to `/docs`, because the page's relative links work only there.
 async fn redirect_to_index() -> HttpResponse {
-    let mut response = page_response("text/plain", CONTENT_SECURITY_POLICY, Bytes::new());
-    *response.status_mut() = StatusCode::SEE_OTHER;
-    response.headers_mut().insert(header::LOCATION, HeaderValue::from_static("../docs"));
-    response
+    let empty = page_response("text/plain", CONTENT_SECURITY_POLICY, Bytes::new());
+    (StatusCode::SEE_OTHER, [(header::LOCATION, "../docs")], empty).into_response()
 }
 
 fn file(name: &str) -> Result<HttpResponse, Problem> {

@@ -39,7 +39,7 @@ mod operator;
 
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 
-use axum::extract::State;
+use axum::{extract::State, response::IntoResponse};
 use bytes::Bytes;
 use heliograph_server::{
     Frontend, FrontendContext, HttpResponse, Path, Port, Problem, Query, ServerBuilder, codes, cpu,
@@ -124,14 +124,6 @@ struct Assets {
     version: String,
 }
 
-impl Assets {
-    fn new(files: BTreeMap<&'static str, StaticFile>) -> Self {
-        let etags = files.values().flat_map(|file| file.etag.as_bytes()).copied();
-        let version = blake3::hash(&Vec::from_iter(etags)).to_hex()[..VERSION_DIGITS].to_owned();
-        Self { files, version }
-    }
-}
-
 /// The optional parts of the web app.
 #[derive(Clone, Debug, Default)]
 pub struct WebConfig {
@@ -168,7 +160,10 @@ impl WebConfig {
         let embedded = embedded.flat_map(|(list, _)| list);
         let embedded = embedded.map(|&(name, content)| (name, StaticFile::new(name, content)));
         let mls = self.mls.iter().filter(|_| features.mls).flat_map(MlsModule::files);
-        Assets::new(embedded.chain(mls).collect())
+        let files: BTreeMap<_, _> = embedded.chain(mls).collect();
+        let etags = files.values().flat_map(|file| file.etag.as_bytes()).copied();
+        let version = blake3::hash(&Vec::from_iter(etags)).to_hex()[..VERSION_DIGITS].to_owned();
+        Assets { files, version }
     }
 }
 
@@ -322,14 +317,9 @@ async fn redirect_invitation(
 ) -> HttpResponse {
     let token: String = form_urlencoded::byte_serialize(token.as_bytes()).collect();
     let page = if app.site.features.messenger { "app" } else { "" };
-    let mut response =
-        page_response("text/plain; charset=utf-8", CONTENT_SECURITY_POLICY, Bytes::new());
-    *response.status_mut() = StatusCode::SEE_OTHER;
-    let location = HeaderValue::try_from(format!("../{page}#invited={token}"));
-    response
-        .headers_mut()
-        .insert(header::LOCATION, location.expect("percent-encoded text is ASCII"));
-    response
+    let location = [(header::LOCATION, format!("../{page}#invited={token}"))];
+    let empty = page_response("text/plain; charset=utf-8", CONTENT_SECURITY_POLICY, Bytes::new());
+    (StatusCode::SEE_OTHER, location, empty).into_response()
 }
 
 async fn asset(
