@@ -104,17 +104,13 @@ impl MeshConfig {
     }
 }
 
-/// Decodes a channel's key. Returns `None` if the key is invalid.
-fn parse_channel(config: &ChannelConfig) -> Option<ServedChannel> {
-    ServedChannel::new(config.clone(), &STANDARD.decode(config.key.trim()).ok()?).ok()
-}
-
 /// Checks one entry of the channel list. `earlier` holds the entries before it.
 fn validate_channel(
     config: &ChannelConfig,
     earlier: &ChannelCatalog,
 ) -> Result<ServedChannel, ChannelProblem> {
-    let served = parse_channel(config).ok_or(ChannelProblem::Key)?;
+    let key = STANDARD.decode(config.key.trim()).map_err(|_| ChannelProblem::Key)?;
+    let served = ServedChannel::new(config.clone(), &key).map_err(|_| ChannelProblem::Key)?;
     let name = &config.name;
     if !(1..=MAX_CHANNEL_NAME_BYTES).contains(&name.len()) || name == PKI_CHANNEL {
         Err(ChannelProblem::Name)

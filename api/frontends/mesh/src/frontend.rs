@@ -44,23 +44,7 @@ impl MeshFrontend {
         config.validate_plans()?;
         Ok(Self(config, channels))
     }
-}
 
-impl Frontend for MeshFrontend {
-    fn name(&self) -> &'static str {
-        "mesh"
-    }
-
-    fn entity_handlers(&self) -> Vec<EntityHandler> {
-        entity_handlers()
-    }
-
-    fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
-        self.register_services(context, builder);
-    }
-}
-
-impl MeshFrontend {
     /// Creates and registers the frontend's services, and returns its MQTT server.
     pub(crate) fn register_services(
         self,
@@ -99,6 +83,20 @@ impl MeshFrontend {
         let serve = move |stream, connection| mqtt::serve(stream, &connection, sessions.clone());
         builder.listen("mqtt", config.listen, config.security, Some(plaintext_networks), serve);
         registry
+    }
+}
+
+impl Frontend for MeshFrontend {
+    fn name(&self) -> &'static str {
+        "mesh"
+    }
+
+    fn entity_handlers(&self) -> Vec<EntityHandler> {
+        entity_handlers()
+    }
+
+    fn register(self: Box<Self>, context: &FrontendContext, builder: &mut ServerBuilder<'_>) {
+        self.register_services(context, builder);
     }
 }
 

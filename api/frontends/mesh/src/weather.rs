@@ -56,13 +56,10 @@ pub(crate) fn read_station(txn: &mut Transaction<'_>) -> Result<Option<WeatherSt
     let number = parse_hex_number(txn.entity().key.as_str().as_bytes());
     let node = txn.get::<NodeRow>("")?.filter(NodeRow::is_public);
     let found = number.zip(node).zip(txn.get::<WeatherRow>(WeatherRow::KEY)?);
-    Ok(found.map(|((number, node), weather)| to_station(number, node, weather)))
-}
 
-fn to_station(number: u32, node: NodeRow, weather: WeatherRow) -> WeatherStation {
     // Without rounding, an `f32` of 21.3 would appear as 21.299999237060547.
     let round = |value: Option<f32>| value.map(|value| (f64::from(value) * 10.0).round() / 10.0);
-    WeatherStation {
+    Ok(found.map(|((number, node), weather)| WeatherStation {
         node_id: NodeNum(number),
         long_name: node.user.unwrap_or_default().long_name,
         position: node.public.position.map(GeoPosition::to_degrees),
@@ -74,7 +71,7 @@ fn to_station(number: u32, node: NodeRow, weather: WeatherRow) -> WeatherStation
         wind_speed: round(weather.wind_speed),
         wind_gust: round(weather.wind_gust),
         rainfall: round(weather.rainfall),
-    }
+    }))
 }
 
 /// Lists the weather that radios measured in the last 3 hours.

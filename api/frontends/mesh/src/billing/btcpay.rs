@@ -76,7 +76,7 @@ pub(super) struct Invoice {
     amount: Value,
     pub(super) currency: String,
     #[serde(default)]
-    checkout_link: String,
+    pub(super) checkout_link: String,
     #[serde(default)]
     metadata: Value,
 }
@@ -118,11 +118,6 @@ impl Invoice {
     /// Returns `true` if more than the invoiced amount was paid.
     pub(super) fn is_overpaid(&self) -> bool {
         self.additional_status == "PaidOver"
-    }
-
-    /// Returns the invoice id and the URL of its checkout page.
-    pub(super) fn into_id_and_checkout_link(self) -> (String, String) {
-        (self.id, self.checkout_link)
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) fn decrypt(
         let nonce = Nonce::assume_unique_for_key(*nonce);
         decode::<OrderRow>(key.open_in_place(nonce, Aad::empty(), ciphertext).ok()?).ok()
     };
-    let invoice = Some(invoice.clone().into_id_and_checkout_link());
+    let invoice = Some((invoice.id.clone(), invoice.checkout_link.clone()));
     Ok(open().map(|order| OrderRow { invoice, ..order }))
 }
 

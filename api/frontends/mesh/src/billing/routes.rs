@@ -102,7 +102,7 @@ impl BillingService {
                 btcpay.create_invoice(id, (order, &copy), redirect_url.as_deref()).await?
             }
         };
-        let invoice = invoice.into_id_and_checkout_link();
+        let invoice = (invoice.id, invoice.checkout_link);
         let store = |txn: &mut Transaction<'_>| order_status::attach_invoice(txn, &invoice);
         let stored = self.cluster.transact(entity, store);
         stored.await?.ok_or_else(|| codes::NOT_FOUND.into())
