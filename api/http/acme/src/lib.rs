@@ -52,8 +52,10 @@ use tokio::{
 pub use crate::failure::OrderFailure;
 use crate::{
     http01::Http01Server,
-    order::{HttpsClient, deadline, order_certificate},
-    renewal_state::{DesiredCert, LEASE_DURATION, acquire_lease, entity_id, next_renewal},
+    order::{HttpsClient, deadline, order_certificate, transact},
+    renewal_state::{
+        DesiredCert, LEASE_DURATION, acquire_lease, entity_id, next_renewal, release_lease,
+    },
     resolver::CertResolver,
 };
 
@@ -209,14 +211,10 @@ impl Frontend for AcmeFrontend {
             configured_at_ms: context.cluster.env.clock.wall_ms(),
             secret_version: Secret::FIRST_VERSION,
         };
-        let state = (self.0, entities, Arc::new(desired));
-        context.tasks.spawn_restarting(
-            "acme-renewal",
-            state,
-            |(inner, entities, desired)| async move {
-                inner.run_renewal(&entities, &desired).await;
-            },
-        );
+        let state = (self.0, entities, desired);
+        context.tasks.spawn_restarting("acme-renewal", state, |(inner, entities, desired)| {
+            inner.run_renewal(entities, desired)
+        });
     }
 }
 
@@ -250,22 +248,22 @@ impl Inner {
     }
 
     /// Orders a certificate whenever renewal is due. Never returns.
-    async fn run_renewal(&self, entities: &Entities, desired: &DesiredCert) {
-        while self.config.is_only_node && release_lease(entities).await.is_err() {
+    async fn run_renewal(self: Arc<Self>, entities: Entities, desired: DesiredCert) {
+        while self.config.is_only_node && transact(&entities, release_lease).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
         loop {
-            let Some(secret_version) = secret_version(entities) else {
+            let Some(secret_version) = secret_version(&entities) else {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             };
             let desired = &DesiredCert { secret_version, ..desired.clone() };
-            let Ok((wait, names)) = self.poll_renewal(entities, desired).await else {
+            let Ok((wait, names)) = self.poll_renewal(&entities, desired).await else {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             };
             if !wait.is_zero() {
-                let replaced = wait_for_replacement(entities, secret_version);
+                let replaced = wait_for_replacement(&entities, secret_version);
                 _ = timeout(wait.clamp(RETRY_INTERVAL, MAX_SLEEP), replaced).await;
                 continue;
             }
@@ -277,11 +275,11 @@ impl Inner {
             // Only the node that holds the renewal lease may order a certificate. Stop the order
             // before that lease expires, so that two nodes never order at the same time.
             let result =
-                order_certificate(&self.config, names, secret_version, &self.https, entities);
+                order_certificate(&self.config, names, secret_version, &self.https, &entities);
             let result = timeout(LEASE_DURATION - RETRY_INTERVAL, result).await;
             match result.unwrap_or(Err(AcmeError::Timeout)) {
                 Ok(()) => tracing::info!("new ACME certificate issued and stored"),
-                Err(error) => self.report_failure(&error, entities, desired).await,
+                Err(error) => self.report_failure(&error, &entities, desired).await,
             }
         }
     }
@@ -322,10 +320,7 @@ impl Inner {
         let mut schedule =
             entities.read(&entity, deadline(), |txn| next_renewal(txn, desired)).await?;
         if schedule.0 == 0 {
-            let acquire = |txn: &mut Transaction<'_>| acquire_lease(txn, desired);
-            schedule = entities
-                .transact(&entity, entities.new_idempotency_key(), deadline(), acquire)
-                .await?;
+            schedule = transact(entities, |txn| acquire_lease(txn, desired)).await?;
         }
         Ok((Duration::from_millis(schedule.0), schedule.1))
     }
@@ -341,12 +336,6 @@ async fn wait_for_replacement(entities: &Entities, version: u32) {
     while secret_version(entities) == Some(version) {
         sleep(RETRY_INTERVAL).await;
     }
-}
-
-/// Ends the renewal lease, so that a certificate that is due can be ordered at once.
-async fn release_lease(entities: &Entities) -> Result<(), AcmeError> {
-    let (key, release) = (entities.new_idempotency_key(), renewal_state::release_lease);
-    Ok(entities.transact(&entity_id(), key, deadline(), release).await?)
 }
 
 /// Formats an error and all of its sources on one line.

@@ -3,7 +3,7 @@
 use std::{pin::Pin, time::Duration};
 
 use bytes::Bytes;
-use heliograph_cluster_api::entities::{Entities, Transaction};
+use heliograph_cluster_api::entities::{Entities, Transaction, TxnError};
 use heliograph_egress::{EgressClient, RequestLimits};
 use http::{Request, uri::Scheme};
 use http_body_util::{BodyExt as _, Full};
@@ -13,6 +13,7 @@ use instant_acme::{
     RevocationRequest,
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::{Instant, sleep};
 use x509_parser::pem::parse_x509_pem;
 
@@ -77,8 +78,7 @@ pub(crate) async fn order_certificate(
     {
         // The CA no longer knows the stored ACME account. Delete it, so that the next attempt to
         // order a certificate creates a new account.
-        let delete = renewal_state::delete_account;
-        entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), delete).await?;
+        transact(entities, renewal_state::delete_account).await?;
     }
     let mut order = order?;
     complete_challenges(&mut order, config.http_listen.is_some(), entities).await?;
@@ -101,8 +101,7 @@ pub(crate) async fn order_certificate(
         secret_version,
     };
     let old = entities.read(&entity_id(), deadline(), renewal_state::certificate).await?;
-    let store = |txn: &mut Transaction<'_>| renewal_state::put_certificate(txn, &issued);
-    entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), store).await?;
+    transact(entities, |txn| renewal_state::put_certificate(txn, &issued)).await?;
     if row.replaced.is_empty() {
         return Ok(());
     }
@@ -110,8 +109,7 @@ pub(crate) async fn order_certificate(
     let old = old.filter(|old| old.secret_version < secret_version);
     retire(https, &row.replaced, old.as_ref()).await;
     let row = AccountRow { replaced: Vec::new(), ..row };
-    let store = |txn: &mut Transaction<'_>| renewal_state::put_account(txn, &row);
-    Ok(entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), store).await?)
+    transact(entities, |txn| renewal_state::put_account(txn, &row)).await
 }
 
 /// Revokes a replaced certificate with the oldest of the replaced accounts, which ordered it. Then
@@ -178,8 +176,7 @@ async fn load_or_create_account(
     let credentials = serde_json::to_string(&credentials).map_err(|_| AcmeError::Malformed)?;
     let directory_url = config.directory_url.clone();
     let row = AccountRow { directory_url, credentials, secret_version, replaced };
-    let store = |txn: &mut Transaction<'_>| renewal_state::put_account(txn, &row);
-    entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), store).await?;
+    transact(entities, |txn| renewal_state::put_account(txn, &row)).await?;
     Ok((account, row))
 }
 
@@ -224,11 +221,7 @@ async fn complete_challenges(
     if responses.is_empty() {
         return Ok(());
     }
-    let publish_challenges =
-        |txn: &mut Transaction<'_>| renewal_state::set_challenges(txn, &responses);
-    entities
-        .transact(&entity_id(), entities.new_idempotency_key(), deadline(), publish_challenges)
-        .await?;
+    transact(entities, |txn| renewal_state::set_challenges(txn, &responses)).await?;
     sleep(PROPAGATION_DELAY).await;
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
@@ -276,4 +269,12 @@ fn validity_ms(chain: &str) -> Option<(u64, u64)> {
 
 pub(crate) fn deadline() -> Instant {
     Instant::now() + CLUSTER_TIMEOUT
+}
+
+/// Runs `body` as a transaction on the cluster's ACME state.
+pub(crate) async fn transact<T: Serialize + DeserializeOwned>(
+    entities: &Entities,
+    body: impl FnMut(&mut Transaction<'_>) -> Result<T, TxnError>,
+) -> Result<T, AcmeError> {
+    Ok(entities.transact(&entity_id(), entities.new_idempotency_key(), deadline(), body).await?)
 }
