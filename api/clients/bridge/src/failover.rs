@@ -16,21 +16,20 @@ const STABLE_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// Tracks the next endpoint to try and the number of consecutive failures.
 pub(crate) struct Failover {
-    endpoint_count: u32,
-    current: u32,
-    failures: u32,
+    endpoint_count: usize,
+    current: usize,
+    failures: usize,
 }
 
 impl Failover {
     /// Creates the failover state for `endpoint_count` endpoints.
     pub(crate) fn new(endpoint_count: usize) -> Self {
-        let endpoint_count = u32::try_from(endpoint_count).unwrap_or(u32::MAX).max(1);
-        Self { endpoint_count, current: 0, failures: 0 }
+        Self { endpoint_count: endpoint_count.max(1), current: 0, failures: 0 }
     }
 
     /// Returns the index of the endpoint that the next connection attempt should use.
     pub(crate) fn current_index(&self) -> usize {
-        self.current as usize
+        self.current
     }
 
     /// Records that a connection failed after `uptime`, and returns the delay before the next
@@ -42,10 +41,7 @@ impl Failover {
         // Increase the backoff only after all endpoints have failed, because another one may be
         // reachable.
         let rounds = self.failures / self.endpoint_count;
-        BACKOFF
-            .build()
-            .nth(rounds.saturating_sub(1) as usize)
-            .expect("the backoff has no attempt limit")
+        BACKOFF.build().nth(rounds.saturating_sub(1)).expect("the backoff has no attempt limit")
     }
 }
 
