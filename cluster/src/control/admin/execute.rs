@@ -353,7 +353,6 @@ async fn to_metadata_command(
 /// replicas, and its state must be `Leaving` or `Invited`.
 fn can_deregister(topology: &Topology, node: NodeId) -> bool {
     let Some(member) = topology.member(node) else { return false };
-    let mut groups = std::iter::once(&topology.metadata).chain(&topology.shards);
-    let has_no_replicas = groups.all(|group| !group.involves(node));
+    let has_no_replicas = topology.placements().all(|(_, group)| !group.involves(node));
     has_no_replicas && matches!(member.state, MemberState::Leaving | MemberState::Invited)
 }

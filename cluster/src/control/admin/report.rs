@@ -8,6 +8,7 @@ use std::{
 use heliograph_cluster_api::admin::{
     Alarm, AlarmKind, Backlog, CertificateExpiry, DiskUsage, RebalanceProgress,
 };
+use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +55,11 @@ pub(crate) struct NodeReport {
 }
 
 impl NodeReport {
+    /// Returns the report of the node's replica of group `id`.
+    pub(super) fn group(&self, id: GroupId) -> Option<&GroupReport> {
+        self.groups.iter().find(|report| report.group == id.0)
+    }
+
     /// Returns `true` if the node has a diverged replica, or a saved copy of one.
     pub(crate) fn has_diverged_replica(&self) -> bool {
         self.alarms.iter().any(|it| it.kind == AlarmKind::ReplicaDiverged)

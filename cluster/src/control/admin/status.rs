@@ -130,9 +130,7 @@ fn group_status(
         replicas.iter().map(status).collect()
     };
     let (target, current) = (replicas(&placement.target), replicas(&placement.voters));
-    let reports = responses.iter().filter_map(|(node, report)| {
-        Some((*node, report.groups.iter().find(|group| group.group == id)?))
-    });
+    let reports = responses.iter().filter_map(|(node, report)| Some((*node, report.group(group)?)));
     let reports: Vec<(NodeId, &GroupReport)> = reports.collect();
     let leader =
         reports.iter().filter(|(_, report)| report.is_active_leader).max_by_key(|(_, r)| r.term);
@@ -196,13 +194,8 @@ fn pending_move(group: &RaftGroupStatus) -> Option<MoveStatus> {
     if adding.is_empty() && removing.is_empty() {
         return None;
     }
-    let behind: Option<Vec<u64>> = adding
-        .iter()
-        .map(|replica| {
-            let learner = group.learners.iter().find(|learner| learner.replica == *replica);
-            learner.and_then(|learner| learner.behind_entries)
-        })
-        .collect();
+    let learner = |replica: &ReplicaStatus| group.learners.iter().find(|it| it.replica == *replica);
+    let behind: Option<Vec<u64>> = adding.iter().map(|it| learner(it)?.behind_entries).collect();
     let behind_entries = behind.map(|behind| behind.into_iter().max().unwrap_or(0));
     Some(MoveStatus { group: group.id, adding, removing, behind_entries })
 }
@@ -212,18 +205,19 @@ fn node_status(
     member: &ClusterMember,
     groups: &[RaftGroupStatus],
 ) -> NodeStatus {
-    let observation = inputs.observations.get(&member.id).cloned().unwrap_or_default();
-    let liveness = match (&observation.report, observation.silence) {
+    let NodeObservation { report, silence } =
+        inputs.observations.get(&member.id).cloned().unwrap_or_default();
+    let liveness = match (&report, silence) {
         (Some(_), _) => Liveness::Live,
         (None, Some(silence)) if silence < GONE_TIMEOUT => Liveness::Suspected,
         (None, _) => Liveness::Gone,
     };
-    let silence = observation.silence.filter(|_| liveness != Liveness::Live);
+    let silence = silence.filter(|_| liveness != Liveness::Live);
     let count = |predicate: &dyn Fn(&RaftGroupStatus) -> bool| {
         u32::try_from(groups.iter().filter(|group| predicate(group)).count()).unwrap_or(u32::MAX)
     };
-    let disk = observation.report.as_ref().and_then(|report| report.disk);
-    let reason = match &observation.report {
+    let disk = report.as_ref().and_then(|report| report.disk);
+    let reason = match &report {
         Some(report) => report.not_ready_reason.clone(),
         None => Some("the node does not respond".to_owned()),
     };
@@ -249,13 +243,9 @@ fn node_status(
         }),
         disk_free_bytes: disk.map(|disk| disk.free_bytes),
         log_bytes: disk.map(|disk| disk.log_bytes),
-        certificates: observation
-            .report
-            .iter()
-            .flat_map(|report| report.certificates.clone())
-            .collect(),
-        traffic: total_traffic(observation.report.iter()),
-        version: observation.report.map(|report| report.version),
+        certificates: report.iter().flat_map(|report| report.certificates.clone()).collect(),
+        traffic: total_traffic(report.iter()),
+        version: report.map(|report| report.version),
     }
 }
 

@@ -27,21 +27,22 @@ use crate::{
 /// The reports of the nodes that responded.
 pub(super) type Reports<'a> = BTreeMap<NodeId, &'a NodeReport>;
 
+/// Returns `true` if `observer` reports that it receives no heartbeats from `peer`.
+pub(super) fn is_silent(reports: &Reports<'_>, observer: NodeId, peer: NodeId) -> bool {
+    reports.get(&observer).is_some_and(|report| report.silent_peers.contains(&peer))
+}
+
 /// Returns the group's unhealthy voters, each with its most serious problem.
 pub(super) fn unhealthy_voters(
     reports: &Reports<'_>,
     group: GroupId,
     placement: &Placement,
 ) -> BTreeMap<NodeId, HealthProblem> {
-    let replica =
-        |node: NodeId| reports.get(&node)?.groups.iter().find(|report| report.group == group.0);
+    let replica = |node: NodeId| reports.get(&node)?.group(group);
     let voters = || placement.voters.iter().map(|voter| voter.node);
     let active_leaders = voters()
         .filter_map(|node| Some((replica(node).filter(|r| r.is_active_leader)?.term, node)));
     let leader = active_leaders.max().map(|(_, node)| node);
-    let is_silent = |observer: NodeId, peer: NodeId| {
-        reports.get(&observer).is_some_and(|report| report.silent_peers.contains(&peer))
-    };
     let problem = |node: NodeId| {
         let Some(report) = reports.get(&node) else { return Some(HealthProblem::Unreachable) };
         let health = ReplicaCondition {
@@ -51,8 +52,9 @@ pub(super) fn unhealthy_voters(
             has_applied_backlog: replica(node).map(|replica| !replica.is_catching_up),
             is_lagging: leader.and_then(replica).is_some_and(|it| it.lagging.contains(&node)),
         };
-        let is_partitioned =
-            leader.is_some_and(|leader| is_silent(leader, node) || is_silent(node, leader));
+        let is_partitioned = leader.is_some_and(|leader| {
+            is_silent(reports, leader, node) || is_silent(reports, node, leader)
+        });
         let problems = [
             health.problem(),
             placement.reseeding.contains(&node).then_some(HealthProblem::Reseeding),
@@ -79,11 +81,7 @@ pub(crate) struct VoterChange<'a> {
 
 impl VoterChange<'_> {
     fn removed(&self) -> impl Iterator<Item = NodeId> {
-        self.placement
-            .voters
-            .iter()
-            .map(|voter| voter.node)
-            .filter(|node| !self.next.contains(node))
+        self.placement.voter_nodes().into_iter().filter(|node| !self.next.contains(node))
     }
 
     /// Returns the unhealthy voters that make this change of voters unsafe, or `None` if the change

@@ -8,7 +8,7 @@ use heliograph_cluster_api::admin::Survival;
 use heliograph_storage::GroupId;
 use heliograph_transport::NodeId;
 
-use super::voter_health::{self, Reports};
+use super::voter_health::{self, Reports, is_silent};
 use crate::{
     metadata::{
         group_placement::{Placement, Replica},
@@ -30,9 +30,7 @@ impl GroupVoters {
     fn observe(reports: &Reports<'_>, id: GroupId, placement: &Placement) -> Self {
         // The metadata learns of a change of voters only after the change, so prefer the Raft
         // membership of the most recent replica.
-        let replicas = reports
-            .values()
-            .filter_map(|report| report.groups.iter().find(|replica| replica.group == id.0));
+        let replicas = reports.values().filter_map(|report| report.group(id));
         let newest = replicas
             .filter(|replica| !replica.voter_sets.is_empty())
             .max_by_key(|replica| (replica.is_active_leader, replica.commit_index));
@@ -120,13 +118,11 @@ pub(super) struct ZoneLoss {
 pub(super) fn evaluate_loss(zone: &str, voters: &Voters<'_>) -> ZoneLoss {
     let reports = voters.reports;
     let is_outside = |node| ![zone, ""].contains(&voters.zone_of(node));
-    let is_silent = |observer: NodeId, peer: NodeId| {
-        reports.get(&observer).is_some_and(|report| report.silent_peers.contains(&peer))
-    };
-    let are_connected = |a, b| !is_silent(a, b) && !is_silent(b, a);
+    let are_connected = |a, b| !is_silent(reports, a, b) && !is_silent(reports, b, a);
     let may_be_cut_off = voters.may_be_cut_off();
-    let may_be_running =
-        |node| may_be_cut_off || reports.keys().any(|observer| !is_silent(*observer, node));
+    let may_be_running = |node| {
+        may_be_cut_off || reports.keys().any(|observer| !is_silent(reports, *observer, node))
+    };
 
     let mut loss =
         ZoneLoss { survival: Survival::Yes, at_risk: Vec::new(), badly_spread: Vec::new() };
