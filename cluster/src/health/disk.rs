@@ -63,11 +63,6 @@ impl DiskHealth {
         })
     }
 
-    /// Returns the bytes that clients can still fill and the node's capacity, or zeros if unknown.
-    pub(crate) fn space(&self) -> (u64, u64) {
-        self.space.usage()
-    }
-
     /// Waits until the disk fails and returns the reason.
     pub(crate) async fn wait_for_failure(&self) -> Arc<str> {
         let mut failed = self.failed.subscribe();

@@ -119,7 +119,7 @@ impl FailSafe {
 
     /// Updates the gauges and the `disk-space` alarm.
     fn report_space(&self, disk: DiskUsage) {
-        let (available, _) = self.health.disk.space();
+        let (available, _) = self.health.disk.space.usage();
         ::metrics::gauge!(metrics::DISK_FREE_BYTES).set(disk.free_bytes as f64);
         ::metrics::gauge!(metrics::DISK_FREE_INODES).set(disk.free_inodes as f64);
         ::metrics::gauge!(metrics::DISK_AVAILABLE_BYTES).set(available as f64);

@@ -192,7 +192,7 @@ impl SenderQuotas {
             }
             if let Some(topology) = self.shards.topology() {
                 // An exchange takes milliseconds if every shard reports the most accounts it can.
-                let (quotas, disk) = (Arc::clone(&self), health.disk.space());
+                let (quotas, disk) = (Arc::clone(&self), health.disk.space.usage());
                 let accounts = spawn_blocking(move || quotas.exchange_usage(&topology, disk)).await;
                 pause = PAUSE_PER_ACCOUNT.mul_f64(accounts as f64).min(EXCHANGE_INTERVAL);
             }
