@@ -64,26 +64,12 @@ pub(crate) struct ReplicaSize {
 }
 
 /// Amounts of disk space that a measurement may not include.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, derive_more::AddAssign, derive_more::SubAssign)]
 pub(crate) struct Writes {
     bytes: u64,
     /// The bytes that these writes take from clients, now or later.
     client_bytes: u64,
     inodes: u64,
-}
-
-impl Writes {
-    fn add(&mut self, other: Self) {
-        self.bytes += other.bytes;
-        self.client_bytes += other.client_bytes;
-        self.inodes += other.inodes;
-    }
-
-    fn remove(&mut self, other: Self) {
-        self.bytes -= other.bytes;
-        self.client_bytes -= other.client_bytes;
-        self.inodes -= other.inodes;
-    }
 }
 
 /// The accounts of this node's disk space. Every write fits until the disk has been measured.
@@ -163,7 +149,7 @@ impl DiskSpace {
         // With a lower minimum, the writers would not stop in the intended order.
         reserves.min_free_bytes = reserves.min_free_bytes.max(4 * reserves.segment_bytes);
         let mut accounts = self.0.lock();
-        accounts.finished.remove(included);
+        accounts.finished -= included;
         accounts.disk = Some(disk);
         accounts.reserves = reserves;
         accounts.maintenance_bytes = maintenance_bytes(replicas);
@@ -225,7 +211,7 @@ impl DiskSpace {
 
     /// Accounts for entries that are appended to the log.
     pub(crate) fn record_entries(&self, bytes: u64) {
-        self.0.lock().finished.add(Writes { bytes, client_bytes: ENTRY_COPIES * bytes, inodes: 0 });
+        self.0.lock().finished += Writes { bytes, client_bytes: ENTRY_COPIES * bytes, inodes: 0 };
     }
 
     /// Returns `true` if a file of this size fits now.
@@ -251,7 +237,7 @@ impl DiskSpace {
         // The space for maintenance is already withheld from clients.
         let client_bytes = if kind == WriteKind::Maintenance { 0 } else { bytes };
         let writes = Writes { bytes, client_bytes, inodes: 1 };
-        accounts.reserved.add(writes);
+        accounts.reserved += writes;
         Some(Reservation { space: Arc::clone(self), writes })
     }
 
@@ -291,15 +277,15 @@ pub(crate) struct Reservation {
 impl Reservation {
     /// Returns the space immediately, because the write has only replaced data of the same size.
     pub(crate) fn release(mut self) {
-        self.space.0.lock().reserved.remove(std::mem::take(&mut self.writes));
+        self.space.0.lock().reserved -= std::mem::take(&mut self.writes);
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
         let mut accounts = self.space.0.lock();
-        accounts.reserved.remove(self.writes);
-        accounts.finished.add(self.writes);
+        accounts.reserved -= self.writes;
+        accounts.finished += self.writes;
     }
 }
 

@@ -1,6 +1,7 @@
 //! Counters for the whole cluster. An account reports each event to one shared entity, in the
 //! transaction that causes the event. A periodic task exports the counters as metrics.
 
+use derive_more::AddAssign;
 use heliograph_cluster_api::entities::{
     EntityHandler, EntityId, EntityKind, OnDeletion, Transaction, TxnError, impl_row,
 };
@@ -11,7 +12,7 @@ const TOTALS_KIND: EntityKind = EntityKind(28);
 
 /// Numbers of events. An account sends this type to report new events, and the cluster stores the
 /// sums in it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, AddAssign)]
 pub(crate) struct Totals {
     /// Messages that were refunded to quotas.
     pub(crate) refunded: u64,
@@ -52,9 +53,7 @@ pub(crate) const TOTALS_HANDLER: EntityHandler = EntityHandler {
     on_deletion: OnDeletion::Keep("One row"),
     on_message: |txn, message| {
         let (added, mut totals): (Totals, _) = (message.decode()?, Totals::load(txn)?);
-        totals.refunded += added.refunded;
-        totals.evicted += added.evicted;
-        totals.expired += added.expired;
+        totals += added;
         txn.put("", &totals);
         Ok(())
     },
