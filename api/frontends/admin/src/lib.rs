@@ -29,9 +29,9 @@
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let token = "6f1c0b7e9a2d4c58b3e7f0a19d64c2e5";
+//! let secret = "6f1c0b7e9a2d4c58b3e7f0a19d64c2e5";
 //! let ca_check: CaCheck = std::sync::Arc::new(|_: &ClusterCa| false);
-//! let token = AdminToken::from_text(token)?;
+//! let token = AdminToken::from_text(secret)?;
 //! let admin = AdminFrontend { token, ca_check, oidc: None, audit_output: None };
 //! let admin: Box<dyn Frontend> = Box::new(admin);
 //! let loopback = "127.0.0.1:0".parse()?;
@@ -43,7 +43,7 @@
 //! # let (cluster, shutdown) = (heliograph_testkit::cluster(), Default::default());
 //! let server = Server::start(config, cluster, [admin], shutdown)?;
 //!
-//! for (token, status) in [(token, "HTTP/1.1 200"), ("wrong", "HTTP/1.1 401")] {
+//! for (token, status) in [(secret, "HTTP/1.1 200"), ("wrong", "HTTP/1.1 401")] {
 //!     let request = format!(
 //!         "GET /admin/v1/audit HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
 //!          Authorization: Bearer {token}\r\n\r\n"

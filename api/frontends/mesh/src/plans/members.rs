@@ -150,7 +150,8 @@ mod tests {
 
     fn plans() -> PlanCatalog {
         let (nodes, members) = (Some(1), Some(1));
-        PlanCatalog(vec![Plan { name: "club".into(), nodes, members, ..Plan::default() }])
+        let free = Plan { name: "free".into(), nodes: Some(0), ..Plan::default() };
+        PlanCatalog(vec![free, Plan { name: "club".into(), nodes, members, ..Plan::default() }])
     }
 
     #[test]
