@@ -35,7 +35,8 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     // Any crate may use this crate to sign with an X25519 key.
     ("heliograph-xeddsa", &[]),
     ("heliograph-platform", &[]),
-    ("heliograph-transport", &[]),
+    ("heliograph-quic", &[]),
+    ("heliograph-transport", &["heliograph-quic"]),
     ("heliograph-storage", &["heliograph-platform"]),
     // This crate is the interface between the frontends and the cluster.
     ("heliograph-cluster-api", &[]),
@@ -60,7 +61,12 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("heliograph-websocket", &[]),
     (
         "heliograph-server",
-        &["heliograph-cluster-api", "heliograph-platform", "heliograph-websocket"],
+        &[
+            "heliograph-cluster-api",
+            "heliograph-platform",
+            "heliograph-quic",
+            "heliograph-websocket",
+        ],
     ),
     (
         "heliograph-client",

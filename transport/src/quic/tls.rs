@@ -100,6 +100,7 @@ pub(super) fn build_configs(
     server.alpn_protocols = vec![ALPN.to_vec(), GUEST_ALPN.to_vec()];
     let server = QuicServerConfig::try_from(server).map_err(|_| BindError::CipherSuite)?;
     let mut server = ServerConfig::with_crypto(Arc::new(server));
+    heliograph_quic::limit_frames(&mut server, None);
     server.transport_config(Arc::clone(&transport));
     server.migration(false);
     server.max_incoming(MAX_INCOMING).incoming_buffer_size_total((MAX_INCOMING as u64) << 14);

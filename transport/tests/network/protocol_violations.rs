@@ -447,3 +447,50 @@ async fn failed_handshake_holds_its_slot_until_the_connection_is_freed() {
     assert!(connect().await.is_err(), "the closed connections should still count");
     timeout(TEST_TIMEOUT, async { while connect().await.is_err() {} }).await.unwrap();
 }
+
+/// Returns the client's keys for Initial packets to the connection id `id` (RFC 9001, section 5.2).
+fn initial_keys(id: &[u8]) -> rustls::quic::Keys {
+    let suite = rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256.tls13().unwrap();
+    suite.quic_suite().unwrap().keys(id, rustls::Side::Client, rustls::quic::Version::V1)
+}
+
+/// Sends an Initial packet without a source connection id, and returns the response.
+async fn send_initial(socket: &UdpSocket, id: &[u8], token: &[u8], frames: &[u8]) -> Vec<u8> {
+    let integer = |value: usize| (0x4000 | u16::try_from(value).unwrap()).to_be_bytes();
+    let (keys, mut payload) = (initial_keys(id).local, frames.to_vec());
+    payload.resize(1_200, 0);
+    let start = [0xc0, 0, 0, 0, 1, u8::try_from(id.len()).unwrap()];
+    let (token_length, length) = (integer(token.len()), integer(1 + payload.len() + 16));
+    let mut header = [&start[..], id, &[0], &token_length, token, &length, &[0]].concat();
+    let tag = keys.packet.encrypt_in_place(0, &header, &mut payload).unwrap();
+    let (flags, rest) = header.split_first_mut().unwrap();
+    let number = rest.last_chunk_mut::<1>().unwrap();
+    keys.header.encrypt_in_place(&payload[3..19], flags, number).unwrap();
+    socket.send(&[&header[..], &payload, tag.as_ref()].concat()).await.unwrap();
+    let mut response = vec![0; 2_000];
+    let length = timeout(TEST_TIMEOUT, socket.recv(&mut response)).await.unwrap().unwrap();
+    response[..length].to_vec()
+}
+
+#[tokio::test]
+async fn handshake_packet_full_of_tiny_frames_is_refused() {
+    const ACK: [u8; 2] = [0x02, 0x03];
+    const CONNECTION_CLOSE: [u8; 1] = [0x1c];
+    let fixture = Fixture::new().await;
+    for (count, expected) in [(20, &ACK[..]), (200, &CONNECTION_CLOSE)] {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        socket.connect(fixture.harness.socket_address(TARGET)).await.unwrap();
+        let retry = send_initial(&socket, &[7; 8], &[], &[0x01]).await;
+        let (id, token) = retry[7..retry.len() - 16].split_at(retry[6].into());
+        let one_crypto_byte = [0x06, 1, 1, b'x'];
+        let mut response = send_initial(&socket, id, token, &one_crypto_byte.repeat(count)).await;
+
+        // The source connection id is followed by an empty token, a length and a packet number.
+        let (keys, number_at) = (initial_keys(id).remote, 7 + usize::from(response[6]) + 3);
+        let (header, payload) = response.split_at_mut(number_at + 1);
+        let (flags, rest) = header.split_first_mut().unwrap();
+        keys.header.decrypt_in_place(&payload[3..19], flags, &mut rest[number_at - 1..]).unwrap();
+        let frames = keys.packet.decrypt_in_place(header[number_at].into(), header, payload);
+        assert!(expected.contains(&frames.unwrap()[0]), "wrong response to {count} frames");
+    }
+}

@@ -1,19 +1,24 @@
 //! The QUIC listener for the clients of one frontend's protocol.
 
 use std::{
+    io,
     net::{IpAddr, SocketAddr},
     panic::AssertUnwindSafe,
     pin::pin,
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
+use heliograph_quic::limit_frames;
 use metrics::counter;
 use parking_lot::Mutex;
 use quinn::{Endpoint, Incoming, TransportConfig, VarInt, crypto::rustls::QuicServerConfig};
 use rustls_pki_types::CertificateDer;
-use tokio::time::timeout;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
@@ -36,7 +41,7 @@ pub(crate) type QuicHandler =
 
 /// Size of each of the two QUIC flow control windows (send and receive) of a connection. Frontends
 /// cannot measure how much of this memory is in use, so each connection reserves both windows in
-/// full from the memory budget.
+/// full from the memory budget. [`limit_frames`] relies on this size.
 const WINDOW_BYTES: u32 = 64 * 1024;
 /// Maximum concurrent streams per QUIC connection.
 const MAX_STREAMS: u32 = 16;
@@ -49,15 +54,19 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_INCOMING: usize = 3_000;
 
 /// The permits and memory of a connection. quinn keeps a closed connection for a time that the
-/// client controls. As the connection's time source, this value is dropped only when quinn frees it.
+/// client controls, and drops this value only when it frees the connection.
 struct Admission {
     _permits: (AdmissionPermit, ConnectionPermit),
-    window_memory: MemoryReservation,
+    memory: MemoryReservation,
+    /// The same number of bytes, from [`QuicListener::memory`].
+    listener_memory: OwnedSemaphorePermit,
 }
 
-impl quinn::TimeSource for Admission {
-    fn now(&self) -> SystemTime {
-        quinn::StdSystemTime.now()
+impl Admission {
+    fn grow(&mut self, bytes: usize) -> Option<()> {
+        let pool = Arc::clone(self.listener_memory.semaphore());
+        let permit = pool.try_acquire_many_owned(bytes.try_into().ok()?).ok()?;
+        self.memory.try_grow(bytes).ok().map(|()| self.listener_memory.merge(permit))
     }
 }
 
@@ -93,6 +102,9 @@ pub(crate) struct QuicListener {
     endpoint: Endpoint,
     config: Mutex<quinn::ServerConfig>,
     limiter: Arc<ConnectionLimiter>,
+    /// The free bytes of all connections. An evicted connection leaves the memory budget before
+    /// quinn frees it, so the connections together may hold twice that budget, and no more.
+    memory: Arc<Semaphore>,
     state: Arc<ListenerState>,
     drain: Arc<DrainController>,
     connections: TaskTracker,
@@ -113,8 +125,18 @@ impl QuicListener {
         let (state, drain) = (Arc::clone(state), Arc::clone(drain));
         let (connections, kill) = (TaskTracker::new(), CancellationToken::new());
         let (config, limiter) = (Mutex::new(config), Arc::default());
-        let this =
-            Arc::new(Self { spec, endpoint, config, limiter, state, drain, connections, kill });
+        let memory = Arc::new(Semaphore::new(listener_memory_bytes(&state)));
+        let this = Arc::new(Self {
+            spec,
+            endpoint,
+            config,
+            limiter,
+            memory,
+            state,
+            drain,
+            connections,
+            kill,
+        });
         let accept = this.spec.security.after_cert_ready(accept_loop(Arc::clone(&this)));
         this.drain.tasks.spawn_permanent("quic-accept", this.connections.track_future(accept));
         tracing::info!(local_addr = %address, "{protocol} port open");
@@ -140,7 +162,12 @@ impl QuicListener {
     }
 }
 
-fn bind_endpoint(config: quinn::ServerConfig, address: SocketAddr) -> std::io::Result<Endpoint> {
+fn listener_memory_bytes(state: &ListenerState) -> usize {
+    state.limits.max_memory_bytes.saturating_mul(2).min(Semaphore::MAX_PERMITS)
+}
+
+fn bind_endpoint(mut config: quinn::ServerConfig, address: SocketAddr) -> io::Result<Endpoint> {
+    limit_frames(&mut config, None);
     let socket = dual_stack_socket(address, socket2::Type::DGRAM)?;
     socket.bind(&address.into())?;
     let runtime = Arc::new(BudgetedRuntime::default());
@@ -208,27 +235,29 @@ fn admit(listener: &QuicListener, address: IpAddr) -> Option<Admission> {
     if state.is_banned(address) {
         return None;
     }
-    // An evicted connection leaves the memory budget before quinn frees it. All connections
-    // together may therefore have windows of twice the budget, and no more.
-    let capacity = state.limits.max_memory_bytes / WINDOW_BYTES as usize;
-    let free = capacity.checked_sub(listener.endpoint.open_connections() + 1)?;
-    let share = per_client_limit(free, capacity);
-    let permits =
-        (state.admit(address, false)?, listener.limiter.try_acquire(client, share, share)?);
-    let mut window_memory = state.memory.connection().budget(client).reservation();
-    window_memory.try_resize(2 * WINDOW_BYTES as usize).ok()?;
-    Some(Admission { _permits: permits, window_memory })
+    let bytes = 2 * WINDOW_BYTES as usize;
+    let free = (listener.memory.available_permits() / bytes).checked_sub(1)?;
+    let share = per_client_limit(free, listener_memory_bytes(state) / bytes);
+    let mut admission = Admission {
+        _permits: (
+            state.admit(address, false)?,
+            listener.limiter.try_acquire(client, share, share)?,
+        ),
+        memory: state.memory.connection().budget(client).reservation(),
+        listener_memory: Arc::clone(&listener.memory).try_acquire_many_owned(0).ok()?,
+    };
+    admission.grow(bytes).map(|()| admission)
 }
 
 async fn serve(incoming: Incoming, admission: Admission, address: IpAddr, shared: &QuicListener) {
     let _gauge = GaugeGuard::new(CONNECTIONS);
-    let budget = admission.window_memory.budget().clone();
+    let budget = admission.memory.budget().clone();
     let (client_addr, round) = (shared.state.client_addr_for_ip(address), shared.drain.current());
     let (memory, time_limit) = (budget.connection().clone(), shared.state.limits.tls_timeout);
     let connecting = Box::pin(async move {
         timeout(time_limit, cpu::turn()).await.ok()?;
-        let mut config = shared.config.lock().clone();
-        config.time_source(Arc::new(admission));
+        let (mut config, admission) = (shared.config.lock().clone(), Mutex::new(admission));
+        limit_frames(&mut config, Some(Arc::new(move |n| admission.lock().grow(n).is_some())));
         timeout(time_limit, incoming.accept_with(Arc::new(config)).ok()?).await.ok()?.ok()
     });
     let Some(Some(connection)) = memory.clone().run_until_evicted(connecting).await else { return };

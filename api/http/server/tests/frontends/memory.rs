@@ -269,6 +269,24 @@ async fn evicted_quic_connection_is_closed() {
 }
 
 #[tokio::test]
+async fn quic_connection_whose_tiny_frames_exceed_the_memory_is_closed() {
+    let limits = ListenerLimits { max_memory_bytes: 512 << 10, ..ListenerLimits::default() };
+    let node = TestNode::with_limits(limits);
+    let connection = node.connect_quic("echo").await.unwrap();
+    // The echo frontend never reads the second stream.
+    let _first = connection.open_bi().await.unwrap();
+    let (mut unread, _) = connection.open_bi().await.unwrap();
+    for _ in 0..5_000 {
+        let _ = unread.write(b"x").await;
+        tokio::time::sleep(std::time::Duration::from_micros(100)).await;
+        if connection.close_reason().is_some() {
+            return;
+        }
+    }
+    panic!("the connection is still open after {:?}", connection.stats().frame_tx);
+}
+
+#[tokio::test]
 async fn read_buffers_of_idle_connections_count_toward_their_client() {
     let mut port = TestServer::plaintext();
     (port.limits.max_memory_bytes, port.trusted_proxies) = (MAX_MEMORY_BYTES, Vec::new());
