@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::Context as _;
 use heliograph_storage::{
-    ForeignStore, Keyring, OwnerMarker, find_lost_key, keys_match, read_key_record,
+    Keyring, OwnerMarker, WrongVolume, find_lost_key, keys_match, read_key_record,
 };
 use serde::{Deserialize, Serialize};
 
@@ -117,15 +117,9 @@ pub(crate) enum DataDirError {
          both, and then replace the node or restore a backup"
     )]
     KeyMismatch(PathBuf, PathBuf),
-    /// The node has been a member, but this directory of its data is empty.
-    #[error(
-        "{0} is empty, although this node has stored data; mount its volume. If the files are lost \
-         for good, see the runbook HeliographNodeDown"
-    )]
-    EmptyStore(PathBuf),
-    /// The directory of a store belongs to another node.
+    /// The directory of a store is not on that store's volume.
     #[error(transparent)]
-    ForeignStore(#[from] ForeignStore),
+    WrongVolume(#[from] WrongVolume),
     /// A key that the data needs is missing, or is corrupt and no other replica has the data.
     #[error(
         "the storage key {0} is missing or corrupt; put the file back. Only if it is lost for \
@@ -167,9 +161,15 @@ impl DataDirOwner {
         OwnerMarker::new(self.cluster_id, self.node)
     }
 
-    /// Fails if a store in the data directory `dir` belongs to another node.
+    /// Fails if a store in the data directory `dir` has the wrong volume, or a member lacks one.
     pub(crate) fn check_stores(self, dir: &Path) -> Result<(), DataDirError> {
-        Ok(STORES.iter().try_for_each(|store| self.marker().check(&dir.join(store)))?)
+        let is_member = dir.join(EFFECTIVE_CONFIG_FILE).exists();
+        for store in STORES {
+            // The node rebuilds its state, and fetches the blobs of a deleted directory again.
+            let may_be_lost = store == "state" || (store == "blobs" && !dir.join(store).exists());
+            self.marker().check(&dir.join(store), is_member && !may_be_lost)?;
+        }
+        Ok(())
     }
 }
 
@@ -249,6 +249,7 @@ impl DataDir {
             return Err(DataDirError::NotEmpty(path.to_owned()));
         }
         check_or_write_identity(path, owner)?;
+        owner.check_stores(path)?;
         dir.create_marker(&path.join(RESTORE_MARKER))?;
         Ok(dir)
     }
@@ -419,14 +420,6 @@ pub(crate) fn check_keys(
     // Subdirectories do not count, because an empty volume can contain `lost+found`.
     let list = |store: &str| fs_util::list_if_exists(&dir.join(store)).unwrap_or_default();
     let has_data = ["log", "state", "snapshots"].into_iter().flat_map(list).any(|it| it.is_file());
-    // A member without stores lacks their volumes, and key rotation would make them unreadable.
-    // Without its blob volume, it would write new files that a later mount hides. A blob store
-    // always has a subdirectory, and a directory that does not exist is no mount point.
-    let blobs = dir.join("blobs");
-    let lacks_blobs = blobs.exists() && list("blobs").iter().all(|it| it.ends_with(LOST_AND_FOUND));
-    if (!has_data || lacks_blobs) && dir.join(EFFECTIVE_CONFIG_FILE).exists() {
-        return Err(DataDirError::EmptyStore(if has_data { blobs } else { dir.join("log") }));
-    }
     if !keys_match(&key_dir, record.as_ref(), has_data).map_err(io_error(&key_dir))? {
         return Err(DataDirError::KeyMismatch(key_dir, dir.to_owned()));
     }
@@ -687,6 +680,7 @@ mod tests {
         assert!(matches!(error, DataDirError::KeyMismatch(..)) && key.exists(), "{error}");
         std::fs::write(dir.path().join("log/1.log"), "").unwrap();
         std::fs::write(dir.path().join(EFFECTIVE_CONFIG_FILE), "").unwrap();
+        STORES.iter().for_each(|store| OWNER.marker().create(&dir.path().join(store)).unwrap());
         drop(DataDir::open(dir.path(), OWNER, Some(&key_dir)).unwrap());
         check_keys(dir.path(), Some(&key_dir), true).unwrap();
         assert!(!segment.exists() && config.exists());

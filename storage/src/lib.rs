@@ -85,7 +85,7 @@ pub use log::{
     inspect_log,
     store::{GroupLogState, LogEntry, LogPosition, LogStore, StoreHealth, WriteCallback},
 };
-pub use owner::{ForeignStore, OwnerMarker};
+pub use owner::{OwnerMarker, WrongVolume};
 pub use rows::{MAX_VALUE_BYTES, MemoryRows, RowsRead, RowsWrite};
 pub use scrub::ScrubStep;
 pub use snapshot::{

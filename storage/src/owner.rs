@@ -1,23 +1,36 @@
-//! Marks a store's directory as one node's. The directory may be a mount point, and nodes that
-//! share or swap a volume would delete each other's files.
+//! Marks a directory as one store of one node. The directory may be a mount point. Nodes that share
+//! a volume would delete each other's files, and key rotation would destroy the keys of a volume
+//! that is not mounted.
 
 use std::{
     fs, io,
     path::{Path, PathBuf},
 };
 
-/// The start of a marker's name. The rest of the name is the owner.
+/// The start of a marker's name. The rest names the node and the store.
 const MARKER_PREFIX: &str = "owner-";
+/// A directory with which the operator accepts a new volume. It is renamed to the marker, so only
+/// one node can use it.
+const NEW_VOLUME: &str = "new-volume";
 
-/// The error for a directory that contains this marker of another node.
+/// The error for a directory that is not on the store's own volume.
 #[derive(Debug, thiserror::Error)]
-#[error(
-    "{0} shows that this volume belongs to another node; mount this node's own volume. If you only \
-     copied that marker to a volume that no other node uses, delete it"
-)]
-pub struct ForeignStore(PathBuf);
+pub enum WrongVolume {
+    /// The directory contains this marker of another node or store.
+    #[error(
+        "{0} shows that this volume belongs to another node or store; mount the right volume. If \
+         you only copied that marker to a volume that nothing else uses, delete it"
+    )]
+    Foreign(PathBuf),
+    /// This directory has no marker.
+    #[error(
+        "{0} is empty or has no owner marker, although this node has stored data there; mount its \
+         volume. If the files are lost for good, see the runbook HeliographNodeDown"
+    )]
+    Unmarked(PathBuf),
+}
 
-/// An empty subdirectory whose name says which node owns a store.
+/// An empty subdirectory whose name says which node owns a store, and which store it is.
 #[derive(Debug)]
 pub struct OwnerMarker(String);
 
@@ -27,22 +40,39 @@ impl OwnerMarker {
         Self(format!("{MARKER_PREFIX}{:032x}-node-{node}", u128::from_be_bytes(cluster_id)))
     }
 
-    /// Creates the marker in `dir`, unless it exists.
+    fn path(&self, dir: &Path) -> PathBuf {
+        dir.join(format!("{}-{}", self.0, dir.file_name().unwrap_or_default().display()))
+    }
+
+    /// Durably creates the marker in `dir`, unless it exists.
     ///
     /// # Errors
     /// Fails if the directory is not writable.
     pub fn create(&self, dir: &Path) -> io::Result<()> {
-        fs::create_dir_all(dir.join(&self.0))
+        if self.path(dir).exists() {
+            return Ok(());
+        }
+        fs::create_dir_all(self.path(dir))?;
+        fs::File::open(dir)?.sync_all()
     }
 
-    /// Checks that `dir` has no other marker. The store itself reports an unreadable directory.
+    /// Checks the markers in `dir`, and adopts a volume that the operator has accepted. The store
+    /// itself reports an unreadable directory.
     ///
     /// # Errors
-    /// Returns the first marker of another node.
-    pub fn check(&self, dir: &Path) -> Result<(), ForeignStore> {
-        let is_foreign = |name: &str| name.starts_with(MARKER_PREFIX) && name != self.0;
-        let mut entries = fs::read_dir(dir).into_iter().flatten().map_while(Result::ok);
-        let foreign = entries.find(|entry| entry.file_name().to_str().is_some_and(is_foreign));
-        foreign.map_or(Ok(()), |entry| Err(ForeignStore(entry.path())))
+    /// Fails if `dir` has another marker, or lacks this marker although it `is_required`.
+    pub fn check(&self, dir: &Path, is_required: bool) -> Result<(), WrongVolume> {
+        let own = self.path(dir);
+        let entries = fs::read_dir(dir).into_iter().flatten().map_while(Result::ok);
+        let markers =
+            entries.filter(|it| it.file_name().to_string_lossy().starts_with(MARKER_PREFIX));
+        if let Some(foreign) = markers.map(|entry| entry.path()).find(|path| *path != own) {
+            return Err(WrongVolume::Foreign(foreign));
+        }
+        let _ = fs::rename(dir.join(NEW_VOLUME), &own);
+        match is_required && matches!(own.try_exists(), Ok(false)) {
+            true => Err(WrongVolume::Unmarked(dir.to_owned())),
+            false => Ok(()),
+        }
     }
 }

@@ -45,7 +45,8 @@ pub(crate) fn validate_files(config: &Config) -> Result<(), ExitError> {
     let key_dir = resolve_key_dir(&config.node.data_dir, config.storage.key_dir.as_deref());
     let can_reseed = EffectiveConfig::has_other_replicas(config);
     // Access errors do not count, because this user may differ from the node's user.
-    if let Err(error) = check_keys(&config.node.data_dir, Some(&key_dir), can_reseed)
+    let stores = data_dir_owner(config).check_stores(&config.node.data_dir);
+    if let Err(error) = stores.and(check_keys(&config.node.data_dir, Some(&key_dir), can_reseed))
         && !matches!(error, DataDirError::Io { .. } | DataDirError::PermissionDenied(_))
     {
         return Err(ExitError::new(ExitReason::DataDirectory, error));
@@ -116,6 +117,8 @@ pub(crate) fn open_stores_with_keys(
 ) -> anyhow::Result<Stores> {
     let snapshots = SnapshotStore::open_encrypted(&dir.snapshots_dir(), keys.clone())
         .context("cannot open the snapshot files")?;
+    // An interrupted start must not leave a new blob directory without its marker.
+    dir.owner.marker().create(&dir.blobs_dir()).context("cannot open the blob store")?;
     let blobs = FileBlobStore::open(&dir.blobs_dir()).context("cannot open the blob store")?;
     let blobs = blobs.owned_by(dir.owner.marker());
     let mut log = SegmentLogConfig::new(dir.log_dir(), u64::from_le_bytes(random::bytes()));

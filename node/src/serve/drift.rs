@@ -102,7 +102,7 @@ pub(super) async fn repair_keys(config: &Config, keys: &Keyring) -> Option<Strin
     tokio::task::spawn_blocking(repair).await.ok()?.err()
 }
 
-/// Returns the error if another node's volume or marker has appeared in the data directory.
+/// Returns the error if the volume of a store has been replaced, or has another store's marker.
 async fn check_stores(config: &Config) -> Option<String> {
     let (owner, dir) = (super::data_dir_owner(config), config.node.data_dir.clone());
     let result = tokio::task::spawn_blocking(move || owner.check_stores(&dir)).await;

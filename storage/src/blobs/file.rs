@@ -84,7 +84,7 @@ impl FileBlobStore {
         }
     }
 
-    /// Makes the store refuse to list or delete a group while its directory has another owner's
+    /// Makes the store refuse to list or delete a group unless its directory has only this
     /// marker. The store keeps no file open, so its volume can be replaced at any time.
     #[must_use]
     pub fn owned_by(self, owner: OwnerMarker) -> Self {
@@ -92,7 +92,8 @@ impl FileBlobStore {
     }
 
     fn check_owner(&self) -> Result<(), Error> {
-        let result = self.owner.as_ref().map_or(Ok(()), |owner| owner.check(&self.dir));
+        let result =
+            self.owner.as_ref().map_or(Ok(()), |it| it.check(&self.dir, self.dir.exists()));
         result.map_err(|error| io_error("use", &self.dir, io::Error::other(error)))
     }
 
@@ -121,7 +122,9 @@ impl FileBlobStore {
             if !is_absent(&dir) {
                 continue;
             }
-            match fs::create_dir(&dir) {
+            // A directory that did not exist is no mount point, so it can only be this node's.
+            let owner = self.owner.as_ref().filter(|_| dir == self.dir);
+            match fs::create_dir(&dir).and_then(|()| owner.map_or(Ok(()), |it| it.create(&dir))) {
                 Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                     return Err(io_error("create", &dir, error));
                 }
@@ -375,6 +378,20 @@ mod tests {
         store.drop_group(group).unwrap_err();
         store.for_each_chunk(group, &mut |_, _| panic!("offered as garbage")).unwrap_err();
         assert_eq!(store.get(group, blob, 0).unwrap(), "chunk");
+    }
+
+    #[test]
+    fn only_one_store_adopts_an_empty_volume_and_only_if_the_operator_accepts_it() {
+        let (dir, group) = (tempfile::tempdir().unwrap(), GroupId(1));
+        let [first, second] = [1, 2].map(|node| {
+            FileBlobStore::open(dir.path()).unwrap().owned_by(OwnerMarker::new([7; 16], node))
+        });
+        first.put(group, BlobId([1; 16]), 0, b"chunk").unwrap();
+        first.drop_group(group).unwrap_err();
+
+        fs::create_dir(dir.path().join("new-volume")).unwrap();
+        first.drop_group(group).unwrap();
+        second.drop_group(group).unwrap_err();
     }
 
     #[test]

@@ -80,6 +80,36 @@ fn member_without_its_stores_is_refused_and_keeps_its_keys() {
 
 #[test]
 #[ignore = "slow"]
+fn member_refuses_one_missing_volume_and_swapped_volumes() {
+    let (mut node, alice) = start_with_message();
+    let (root, data) = (node.dir.path().to_owned(), node.dir.path().join("data"));
+    eventually_blocking(secs(60), || data.join("in-force.json").metadata());
+    node.process.stop();
+    let config = root.join("tls/heliograph.toml").display().to_string();
+    fs::create_dir_all(root.join("empty/lost+found")).unwrap();
+    let swap = |a, b| {
+        let [a, b, aside] = [a, b, "aside"].map(|name| root.join(name));
+        for (from, to) in [(&a, &aside), (&b, &a), (&aside, &b)] {
+            fs::rename(from, to).unwrap();
+        }
+    };
+    for (a, b) in [("data/log", "empty"), ("data/snapshots", "empty"), ("data/log", "data/state")] {
+        swap(a, b);
+        let output = heliograph(&["serve", "--config", &config, "--check"]);
+        assert_eq!(output.status.code(), Some(4), "{a}, {b}: {output:?}");
+        let output = heliograph(&["serve", "--config", &config]);
+        assert!(utf8(&output.stderr).contains("volume"), "{a}, {b}: {output:?}");
+        swap(a, b);
+    }
+
+    node.process.restart();
+    assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
+    swap("data/blobs", "empty");
+    node.process.wait_for_log("cannot-restart");
+}
+
+#[test]
+#[ignore = "slow"]
 fn member_without_its_blob_volume_starts_only_if_the_operator_insists() {
     let (mut node, alice) = start_with_message();
     let (root, data) = (node.dir.path().to_owned(), node.dir.path().join("data"));
@@ -96,7 +126,7 @@ fn member_without_its_blob_volume_starts_only_if_the_operator_insists() {
         assert!(utf8(&output.stderr).contains("blobs is empty"), "{output:?}");
     }
 
-    fs::create_dir(data.join("blobs/new")).unwrap();
+    fs::create_dir(data.join("blobs/new-volume")).unwrap();
     node.process.restart();
     assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
 }
