@@ -540,3 +540,20 @@ fn sim_salvage_after_clock_jump_does_not_expire_messages() {
         salvage_and_verify(&world).await;
     });
 }
+
+/// The intact logs may be on volumes that are not mounted, and need the keys when they return.
+#[test]
+fn sim_nodes_whose_replicas_cannot_open_destroy_no_key() {
+    simulate(0, |seed| async move {
+        let mut world = World::start(seed).await;
+        world.send_all(0, 0..3).await;
+        (0..3).for_each(|index| world.crash(index));
+        let keys = world.storage_key_ids(0);
+        for index in 0..3 {
+            world.corrupt_log_tail(index);
+            world.start_node(index).await;
+        }
+        sleep(secs(300)).await;
+        assert!(!keys.is_empty() && keys.iter().all(|id| world.storage_key_ids(0).contains(id)));
+    });
+}

@@ -27,11 +27,6 @@ use crate::{
 const TICKS_PER_EPOCH: u32 = 50;
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_TICK_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum time that storage key rotation waits after startup for this node's shards to open.
-///
-/// It waits because only an open shard can delete its acknowledged messages. In a shard that is not
-/// open, those messages would be re-encrypted with the new key.
-const SHARD_OPEN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum number of groups that write a snapshot concurrently. The limit leaves disk bandwidth for
 /// the log.
@@ -59,7 +54,6 @@ component! {
         space: Arc<DiskSpace>,
     } state {
         keys: Keyring = replicas.stores.keys.clone(),
-        started_at: Instant = Instant::now(),
         epoch: EpochAge = EpochAge::at_start(&keys, process.env.clock.wall_ms()),
         retirement: Option<KeyRetirement>,
     }
@@ -139,11 +133,12 @@ impl KeyRotator {
         }
     }
 
-    /// Returns `true` if key rotation may run. That is the case once this node's shards are open,
-    /// or once `SHARD_OPEN_TIMEOUT` has passed.
+    /// Returns `true` if all of this node's shards are open and no replica is corrupt.
+    ///
+    /// Only an open shard can delete its acknowledged messages. A shard that does not open may also
+    /// have its real files on an unmounted volume, which needs the old keys.
     fn should_proceed(&self) -> bool {
-        self.replicas.has_opened_shards(&self.membership)
-            || self.started_at.elapsed() > SHARD_OPEN_TIMEOUT
+        self.replicas.has_opened_shards(&self.membership) && self.replicas.corrupt.lock().is_empty()
     }
 }
 

@@ -175,6 +175,11 @@ impl World {
         self.disks[index].log.corrupt_tail();
     }
 
+    /// Returns the ids of the storage keys on a node's disk.
+    pub(crate) fn storage_key_ids(&self, index: usize) -> Vec<u32> {
+        self.disks[index].keys.files().into_keys().collect()
+    }
+
     /// Makes a running node detect corruption in its log.
     pub(crate) fn inject_log_corruption(&self, index: usize) {
         let running = self.running[index].as_ref().expect("the node should be running");
