@@ -58,8 +58,8 @@ struct Limited<T> {
 
 impl<T> Limited<T> {
     fn pair(&self, keys: KeyPair<Box<dyn PacketKey>>) -> KeyPair<Box<dyn PacketKey>> {
-        let remote = Box::new(Limited { inner: keys.remote, budget: Arc::clone(&self.budget) });
-        KeyPair { local: keys.local, remote }
+        let limit = |inner| Box::new(Limited { inner, budget: Arc::clone(&self.budget) });
+        KeyPair { local: limit(keys.local), remote: limit(keys.remote) }
     }
 
     fn keys(&self, keys: Keys) -> Keys {
@@ -70,7 +70,7 @@ impl<T> Limited<T> {
 impl PacketKey for Limited<Box<dyn PacketKey>> {
     fn decrypt(&self, n: u64, header: &[u8], payload: &mut BytesMut) -> Result<(), CryptoError> {
         self.inner.decrypt(n, header, payload)?;
-        if !self.budget.lock().admit(header, payload) {
+        if !self.budget.lock().admit(n, header, payload) {
             // A packet without frames is a protocol violation, so quinn closes the connection.
             payload.clear();
         }
@@ -78,6 +78,7 @@ impl PacketKey for Limited<Box<dyn PacketKey>> {
     }
 
     fn encrypt(&self, number: u64, buffer: &mut [u8], header_length: usize) {
+        self.budget.lock().sent = number;
         self.inner.encrypt(number, buffer, header_length);
     }
 
