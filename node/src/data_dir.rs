@@ -169,6 +169,15 @@ impl DataDirOwner {
             let may_be_lost = store == "state" || (store == "blobs" && !dir.join(store).exists());
             self.marker().check(&dir.join(store), is_member && !may_be_lost)?;
         }
+        // Moving only the files to a volume leaves the markers behind. Without its log and its
+        // state, a node could create a new cluster.
+        let is_empty = |store| {
+            let entries = fs_util::list_if_exists(&dir.join(store));
+            entries.is_ok_and(|entries| !entries.iter().any(|path| path.is_file()))
+        };
+        if is_member && is_empty("log") && is_empty("state") {
+            return Err(WrongVolume::Unmarked(dir.join("log")).into());
+        }
         Ok(())
     }
 }
@@ -688,6 +697,18 @@ mod tests {
         std::fs::create_dir_all(&segment).unwrap();
         drop(DataDir::open(dir.path(), OWNER, None).unwrap());
         assert!(segment.exists());
+    }
+
+    #[test]
+    fn member_whose_files_were_moved_without_the_markers_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        DataDir::open(dir.path(), OWNER, None).unwrap().claim_stores().unwrap();
+        std::fs::write(dir.path().join(EFFECTIVE_CONFIG_FILE), "").unwrap();
+        std::fs::write(dir.path().join("snapshots/1.snapshot"), "").unwrap();
+        let error = DataDir::open(dir.path(), OWNER, None).unwrap_err().to_string();
+        assert!(error.contains("log is empty"), "{error}");
+        std::fs::write(dir.path().join("log/1.log"), "").unwrap();
+        DataDir::open(dir.path(), OWNER, None).unwrap();
     }
 
     #[test]
