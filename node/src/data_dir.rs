@@ -169,8 +169,7 @@ impl DataDirOwner {
             let may_be_lost = store == "state" || (store == "blobs" && !dir.join(store).exists());
             self.marker().check(&dir.join(store), is_member && !may_be_lost)?;
         }
-        // Moving only the files to a volume leaves the markers behind. Without its log and its
-        // state, a node could create a new cluster.
+        // Moving only the files to a volume leaves the markers behind.
         let is_empty = |store| {
             let entries = fs_util::list_if_exists(&dir.join(store));
             entries.is_ok_and(|entries| !entries.iter().any(|path| path.is_file()))

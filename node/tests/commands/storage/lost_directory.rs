@@ -110,6 +110,33 @@ fn member_refuses_one_missing_volume_and_swapped_volumes() {
 
 #[test]
 #[ignore = "slow"]
+fn member_creates_no_cluster_on_mount_points_that_pass_the_startup_check() {
+    let (mut node, alice) = start_with_message();
+    let (root, data) = (node.dir.path().to_owned(), node.dir.path().join("data"));
+    eventually_blocking(secs(60), || data.join("in-force.json").metadata());
+    node.process.stop();
+    let stores = ["log", "state", "snapshots"];
+    for store in stores {
+        fs::rename(data.join(store), root.join(store)).unwrap();
+        fs::create_dir_all(data.join(store).join("new-volume")).unwrap();
+    }
+    fs::write(data.join("log/NOT_MOUNTED"), "").unwrap();
+
+    support::allow_new_cluster(&data);
+    node.process.restart();
+    node.process.wait_for_log("no cluster was found");
+    node.process.kill();
+
+    for store in stores {
+        fs::remove_dir_all(data.join(store)).unwrap();
+        fs::rename(root.join(store), data.join(store)).unwrap();
+    }
+    node.process.restart();
+    assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 1);
+}
+
+#[test]
+#[ignore = "slow"]
 fn member_without_its_blob_volume_starts_only_if_the_operator_insists() {
     let (mut node, alice) = start_with_message();
     let (root, data) = (node.dir.path().to_owned(), node.dir.path().join("data"));
