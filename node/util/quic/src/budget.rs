@@ -16,6 +16,9 @@ const MAX_CONTROL_FRAMES: usize = 256;
 /// Maximum product of a packet's size and its number of counted frames. quinn sorts a stream's
 /// buffers whenever that product adds up to 32 KiB. A full packet may have about 45 such frames.
 const MAX_PACKET_COST: usize = 64 << 10;
+/// Maximum age of an acknowledged packet, in packets. quinn may forget a packet after 1,000 more,
+/// and its acknowledgment then frees nothing.
+const MAX_ACK_LAG: u64 = 512;
 /// The memory that quinn needs for an unacknowledged packet or a buffered frame, without its data.
 const FRAME_BYTES: usize = 192;
 /// Later frames of a stream need no [`FRAME_BYTES`] if they have this much new data, because a
@@ -68,7 +71,9 @@ impl Budget {
         while !rest.is_empty() {
             let Some((kind, (id, offset), length)) = skip_frame(&mut rest) else { return false };
             match kind {
-                0x02 | 0x03 if !is_handshake && number > self.received => {
+                0x02 | 0x03
+                    if !is_handshake && number > self.received && id + MAX_ACK_LAG >= self.sent =>
+                {
                     self.acknowledged = self.acknowledged.max(id.min(self.sent));
                 }
                 // A client has no TLS message to send after the handshake.
@@ -218,18 +223,19 @@ mod tests {
 
     #[test]
     fn packets_that_the_client_never_acknowledges_end_the_connection() {
-        // quinn ignores the ACK in a packet whose number is repeated.
-        let exchange = |step: u64| {
+        // quinn ignores the ACK in a packet whose number is repeated, and for a forgotten packet.
+        let exchange = |step: u64, lag: u32| {
             let mut budget = anonymous();
             let passes = |number: &u32| {
                 budget.sent = u64::from(*number);
-                let highest = (0x8000_0000 | number).to_be_bytes();
+                let highest = (0x8000_0000 | number.saturating_sub(lag)).to_be_bytes();
                 let ack = [&[0x02], &highest[..], &[0, 0, 0]].concat();
                 budget.admit(budget.sent * step, ESTABLISHED, &mut ack[..].into())
             };
             (0..100_000).take_while(passes).count()
         };
-        assert!(exchange(1) == 100_000 && exchange(0) < 90_000);
+        assert_eq!(exchange(1, 100), 100_000);
+        assert!(exchange(0, 0) < 90_000 && exchange(1, 1_001) < 90_000);
     }
 
     #[test]
