@@ -45,7 +45,8 @@ pub(crate) fn run(args: &DevArgs) -> Result<(), ExitError> {
     let _lock = acquire_lock(args)?;
     let layout = DevLayout::open(args)?;
     for node in &layout.nodes {
-        ports::ensure_free(node).or_exit(ExitReason::AddressInUse)?;
+        ports::ensure_free(node.id, [node.http, node.peer, node.admin])
+            .or_exit(ExitReason::AddressInUse)?;
     }
     let _ports = ports::reserve_block(layout.nodes[0].peer.port());
     let (_dht, dht_nodes) = start_dht()?;

@@ -7,7 +7,6 @@ use std::{
 
 use anyhow::Context as _;
 
-use super::layout::NodeLayout;
 use crate::random;
 
 /// Start of the range from which ports are picked. The range is below the ephemeral ports (32768
@@ -23,10 +22,9 @@ const ATTEMPTS_PER_PORT: usize = 200;
 /// same port.
 const PORTS_PER_BLOCK: u16 = 48;
 
-/// Returns an error if another process is using one of the ports that `node` needs for clients, for
-/// other nodes or for the admin API.
-pub(super) fn ensure_free(node: &NodeLayout) -> anyhow::Result<()> {
-    let NodeLayout { id, http, peer, admin, .. } = *node;
+/// Returns an error if another process is using one of the ports that node `id` needs for clients,
+/// for other nodes or for the admin API.
+pub(super) fn ensure_free(id: u16, [http, peer, admin]: [SocketAddr; 3]) -> anyhow::Result<()> {
     let check = |kind: &str, address: SocketAddr, bound: io::Result<()>, advice: &str| {
         let Err(error) = bound else { return Ok(()) };
         let port = address.port();
