@@ -222,7 +222,15 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 const LIBRARY_OWNERS: &[(&str, &[&str])] = &[
     ("sled", &["heliograph-storage"]),
     // The Mosaic client needs quinn, because the Mosaic protocol runs over QUIC.
-    ("quinn", &["heliograph-transport", "heliograph-server", "heliograph-mosaic-client"]),
+    (
+        "quinn",
+        &[
+            "heliograph-quic",
+            "heliograph-transport",
+            "heliograph-server",
+            "heliograph-mosaic-client",
+        ],
+    ),
     ("openraft", &["heliograph-cluster"]),
     ("ractor", &["heliograph-cluster"]),
     (

@@ -10,11 +10,11 @@ use std::{any::Any, sync::Arc};
 
 use bytes::BytesMut;
 use parking_lot::Mutex;
-use quinn_proto::{
-    ConnectionId, Side, TransportError,
+use quinn::{
+    ConnectionId, Side,
     crypto::{self, CryptoError, HeaderKey, KeyPair, Keys, PacketKey, ServerConfig, Session},
-    transport_parameters::TransportParameters,
 };
+use quinn_proto::{TransportError, transport_parameters::TransportParameters};
 
 use crate::budget::Budget;
 
@@ -26,7 +26,7 @@ pub type Reserve = Arc<dyn Fn(usize) -> bool + Send + Sync>;
 /// Without `reserve`, only handshakes are limited, so the server must authenticate its clients.
 /// With it, the configuration is for one connection, and `reserve` is dropped when quinn frees that
 /// connection. The endpoint's own configuration needs limits too, because it reads first packets.
-pub fn limit_frames(config: &mut quinn_proto::ServerConfig, reserve: Option<Reserve>) {
+pub fn limit_frames(config: &mut quinn::ServerConfig, reserve: Option<Reserve>) {
     config.crypto = Arc::new(LimitedConfig { inner: Arc::clone(&config.crypto), reserve });
 }
 
