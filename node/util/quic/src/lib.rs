@@ -5,6 +5,8 @@
 //! for this, so [`limit_frames`] wraps its packet keys and inspects each decrypted packet.
 
 mod budget;
+#[cfg(any(test, fuzzing))]
+pub mod fuzz;
 
 use std::{any::Any, sync::Arc};
 
