@@ -138,8 +138,8 @@ impl Readiness {
             {
                 return Some(
                     "the data directory is empty, and no cluster was found: check `node.data-dir` \
-                     and its volume. To create a new cluster, create the file `new-cluster` in \
-                     each initial member's data directory, and restart the members",
+                     and its volumes. If no node has ever been in a cluster, create the file \
+                     `new-cluster` in each initial member's data directory, and restart them",
                 );
             }
             return Some(
