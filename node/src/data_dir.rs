@@ -41,6 +41,10 @@ const NEW_CLUSTER_FILE: &str = "new-cluster";
 const IDENTITY_FILE: &str = "identity.json";
 /// Name of the file with the cluster's settings, which only a member or former member has.
 pub(crate) const EFFECTIVE_CONFIG_FILE: &str = "in-force.json";
+/// The start of the name of an empty directory, which ends with a number that grows in each run of
+/// a member. The data directory and the log each have one, so an old copy of the log has a lower
+/// number. Unlike writing a file, renaming a directory usually works on a full disk.
+const GENERATION_PREFIX: &str = "generation-";
 
 /// Error returned when a data directory cannot be opened or restored into.
 #[derive(Debug, thiserror::Error)]
@@ -120,6 +124,12 @@ pub(crate) enum DataDirError {
     /// The directory of a store is not on that store's volume.
     #[error(transparent)]
     WrongVolume(#[from] WrongVolume),
+    /// The node has run with a newer log than the one with this generation marker.
+    #[error(
+        "{0} shows that this log is an outdated copy; mount the volume with the current log. If \
+         that log is lost for good, replace the node or restore a backup"
+    )]
+    OutdatedLog(PathBuf),
     /// A key that the data needs is missing, or is corrupt and no other replica has the data.
     #[error(
         "the storage key {0} is missing or corrupt; put the file back. Only if it is lost for \
@@ -163,7 +173,7 @@ impl DataDirOwner {
 
     /// Fails if a store in the data directory `dir` has the wrong volume, or a member lacks one.
     pub(crate) fn check_stores(self, dir: &Path) -> Result<(), DataDirError> {
-        let is_member = dir.join(EFFECTIVE_CONFIG_FILE).exists();
+        let is_member = is_member(dir);
         for store in STORES {
             // The node rebuilds its state, and fetches the blobs of a deleted directory again.
             let may_be_lost = store == "state" || (store == "blobs" && !dir.join(store).exists());
@@ -177,8 +187,26 @@ impl DataDirOwner {
         if is_member && is_empty("log") && is_empty("state") {
             return Err(WrongVolume::Unmarked(dir.join("log")).into());
         }
-        Ok(())
+        // A running node advances the log's generation first, so that one is read last.
+        match (generation(dir), generation(&dir.join("log"))) {
+            (Some(own), Some(log)) if log.0 < own.0 => Err(DataDirError::OutdatedLog(log.1)),
+            _ => Ok(()),
+        }
     }
+}
+
+/// Returns `true` if the node with the data directory `dir` has been part of a cluster.
+pub(crate) fn is_member(dir: &Path) -> bool {
+    dir.join(EFFECTIVE_CONFIG_FILE).exists() || generation(dir).is_some()
+}
+
+/// Returns the number and path of the highest generation marker in `dir`.
+fn generation(dir: &Path) -> Option<(u64, PathBuf)> {
+    let parse = |path: PathBuf| {
+        let number = path.file_name()?.to_str()?.strip_prefix(GENERATION_PREFIX)?.parse().ok()?;
+        Some((number, path))
+    };
+    fs_util::list_if_exists(dir).ok()?.into_iter().filter_map(parse).max()
 }
 
 /// The content of `identity.json`.
@@ -308,6 +336,9 @@ impl DataDir {
     /// Destroys the keys, and empties the directories of the stores, which may be mount points.
     /// Removes the erase marker last, so that an interrupted erasure continues at the next start.
     fn erase(&self, key_dir: Option<&Path>) -> io::Result<()> {
+        while let Some((_, marker)) = generation(&self.path) {
+            std::fs::remove_dir(marker)?;
+        }
         self.remove_file(EFFECTIVE_CONFIG_FILE)?;
         let key_dir = resolve_key_dir(&self.path, key_dir);
         Keyring::erase(&key_dir, &self.path).map_err(io::Error::other)?;
@@ -372,11 +403,24 @@ impl DataDir {
         self.path.join(NEW_CLUSTER_FILE).exists()
     }
 
-    /// Withdraws the permission to create a cluster, once the node is part of one.
-    pub(crate) fn forbid_new_cluster(&self) {
-        if let Err(error) = self.remove_file(NEW_CLUSTER_FILE) {
-            tracing::warn!(%error, "failed to delete the file `new-cluster`");
+    /// Records that the node runs as a member with this log, so that it refuses older copies. Also
+    /// withdraws the permission to create a cluster.
+    ///
+    /// # Errors
+    /// Fails if the data directory or the log is not writable.
+    pub(crate) fn record_membership(&self) -> io::Result<()> {
+        let dirs = [self.log_dir(), self.path.clone()];
+        let highest = dirs.iter().filter_map(|dir| generation(dir)).max();
+        let number = highest.map_or(1, |(number, _)| number.saturating_add(1));
+        for dir in &dirs {
+            let marker = dir.join(format!("{GENERATION_PREFIX}{number}"));
+            match generation(dir) {
+                Some((_, old)) => std::fs::rename(old, marker)?,
+                None => std::fs::create_dir(marker)?,
+            }
+            File::open(dir)?.sync_all()?;
         }
+        self.remove_file(NEW_CLUSTER_FILE)
     }
 
     /// Returns the directory that holds the files of the Raft log.
@@ -708,6 +752,32 @@ mod tests {
         assert!(error.contains("log is empty"), "{error}");
         std::fs::write(dir.path().join("log/1.log"), "").unwrap();
         DataDir::open(dir.path(), OWNER, None).unwrap();
+    }
+
+    #[test]
+    fn crash_between_the_two_generation_markers_does_not_block_the_start() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || DataDir::open(dir.path(), OWNER, None);
+        open().unwrap().claim_stores().unwrap();
+        std::fs::write(dir.path().join("log/1.log"), "").unwrap();
+        open().unwrap().record_membership().unwrap();
+        let log_marker = |number: u8| dir.path().join(format!("log/generation-{number}"));
+        std::fs::rename(log_marker(1), log_marker(2)).unwrap();
+        open().unwrap().record_membership().unwrap();
+        std::fs::rename(log_marker(3), log_marker(2)).unwrap();
+        assert!(matches!(open(), Err(DataDirError::OutdatedLog(_))));
+    }
+
+    #[test]
+    fn erased_node_is_no_longer_a_member() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::open(dir.path(), OWNER, None).unwrap();
+        data_dir.claim_stores().unwrap();
+        data_dir.record_membership().unwrap();
+        data_dir.erase_at_next_start().unwrap();
+        assert!(is_member(dir.path()));
+        data_dir.erase(None).unwrap();
+        assert!(!is_member(dir.path()));
     }
 
     #[test]

@@ -28,9 +28,7 @@ use heliograph_transport::{
 use super::{certificate_renewal, disk_limits::DiskLimits, self_issued, storage_keys};
 use crate::{
     config::{ClientTls, Config, StorageSection, TestHooks, drift::EffectiveConfig},
-    data_dir::{
-        DataDir, DataDirError, DataDirOwner, EFFECTIVE_CONFIG_FILE, check_keys, resolve_key_dir,
-    },
+    data_dir::{DataDir, DataDirError, DataDirOwner, check_keys, is_member, resolve_key_dir},
     exit::{ExitError, ExitReason, OrExit as _},
     frontends::{self, AcmeFrontend},
     fs_util,
@@ -323,7 +321,7 @@ pub(super) fn serving_cluster_config(
         cluster.members.clear();
     }
     // A member's data may be on unmounted volumes, and a new cluster would destroy its keys.
-    cluster.may_bootstrap &= !dir.path().join(EFFECTIVE_CONFIG_FILE).exists();
+    cluster.may_bootstrap &= !is_member(dir.path());
     Ok(cluster)
 }
 

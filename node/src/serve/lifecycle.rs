@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     config::{Config, ShutdownSection, drift::EffectiveConfig},
-    data_dir::DataDir,
+    data_dir::{DataDir, is_member},
     exit::{ExitError, ExitReason, OrExit as _, exit_error},
     frontends,
     signals::{SignalEvent, Signals},
@@ -35,6 +35,8 @@ use crate::{
 
 /// Interval at which a node logs why it is not ready.
 const NOT_READY_LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval at which a starting member checks for its metadata. It is shorter than an election.
+const METADATA_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// After this many warnings that the node is not ready, the node tells systemd that startup is
 /// complete anyway. The first node of a cluster cannot become ready without its peers, which may be
 /// started only after it.
@@ -285,7 +287,7 @@ async fn serve(
     parent: &CancellationToken,
     reload_log_level: &dyn Fn(),
 ) -> StopCause {
-    let mut becoming_ready = Some(Box::pin(running.node.ready()));
+    let mut becoming_ready = Some(Box::pin(running.ready()));
     let mut disk_recovery = std::pin::pin!(wait_for_disk_recovery(running, config));
     let drift = super::drift::watch(&running.node, config, &running.keys, &running.certificates);
     let mut drift = std::pin::pin!(drift);
@@ -321,7 +323,6 @@ async fn serve(
                 if let Err(failure) = ready {
                     return StopCause::Failed(failure);
                 }
-                running.data_dir.forbid_new_cluster();
                 tracing::info!(address = %running.server.local_addr(), "ready");
                 systemd::notify_ready("ready");
             }
@@ -367,6 +368,22 @@ async fn wait_for_disk_recovery(running: &RunningNode, config: &Config) -> u32 {
 }
 
 impl RunningNode {
+    /// Waits until the node is ready, and records its membership in the data directory.
+    async fn ready(&self) -> Result<(), NodeFailure> {
+        // A drained member votes and stores messages without becoming ready, so it cannot wait.
+        if is_member(self.data_dir.path()) {
+            while self.node.topology().is_none() {
+                tokio::time::sleep(METADATA_CHECK_INTERVAL).await;
+            }
+        } else {
+            self.node.ready().await?;
+        }
+        if let Err(error) = self.data_dir.record_membership() {
+            tracing::warn!(%error, "failed to update the markers in the data directory");
+        }
+        self.node.ready().await
+    }
+
     /// Waits for a fatal failure of the cluster node, the peer network or the server.
     async fn failed(&self) -> NodeFailure {
         tokio::select! {

@@ -1,6 +1,10 @@
 //! Tests a node whose data directory is not where the configuration says.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use heliograph_testkit::{eventually_blocking, secs};
 use rustix::process::Signal;
@@ -12,6 +16,7 @@ use super::{
 use crate::{
     node_process::SingleNode,
     support::{self, heliograph, utf8},
+    tls_cluster,
 };
 
 /// Starts a node that has accepted the message `m1` for Alice. Also returns Alice's API key.
@@ -20,6 +25,38 @@ fn start_with_message() -> (SingleNode, String) {
     let alice = node.client.register("alice");
     eventually_blocking(secs(60), || send(&node.client, &alice, "alice", "m1").ok_or(()));
     (node, alice)
+}
+
+/// Returns a stopped node like [`start_with_message`], with its root and data directories.
+fn stopped_member() -> (SingleNode, String, PathBuf, PathBuf) {
+    let (mut node, alice) = start_with_message();
+    let (root, data) = (node.dir.path().to_owned(), node.dir.path().join("data"));
+    eventually_blocking(secs(60), || data.join("in-force.json").metadata());
+    wait_until_ready_is_recorded(&data);
+    node.process.stop();
+    (node, alice, root, data)
+}
+
+fn wait_until_ready_is_recorded(data: &Path) {
+    let marker = data.join("new-cluster");
+    eventually_blocking(secs(60), || if marker.exists() { Err("marker exists") } else { Ok(()) });
+}
+
+fn copy_dir(from: &Path, to: &Path) {
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().unwrap().success());
+}
+
+/// Asserts that `serve --check` and `serve` fail with `message`, and change no file.
+fn assert_refused(root: &Path, message: &str) {
+    let config = root.join("tls/heliograph.toml").display().to_string();
+    let before = read_all_files(&root.join("data"));
+    let serve = ["serve", "--config", &config, "--check"];
+    for args in [&serve[..], &serve[..3]] {
+        let output = heliograph(args);
+        assert_eq!(output.status.code(), Some(4), "{output:?}");
+        assert!(utf8(&output.stderr).contains(message), "{output:?}");
+    }
+    assert_eq!(read_all_files(&root.join("data")), before);
 }
 
 /// Moves the data directory to `old`, and puts the directory `new` in its place.
@@ -34,8 +71,7 @@ fn swap_data_dir(node: &SingleNode, old: &str, new: &str) {
 #[ignore = "slow"]
 fn node_without_its_volume_creates_no_cluster() {
     let (mut node, alice) = start_with_message();
-    let marker = node.dir.path().join("data/new-cluster");
-    eventually_blocking(secs(60), || if marker.exists() { Err("marker exists") } else { Ok(()) });
+    wait_until_ready_is_recorded(&node.dir.path().join("data"));
     node.process.stop();
 
     swap_data_dir(&node, "real", "empty");
@@ -52,10 +88,7 @@ fn node_without_its_volume_creates_no_cluster() {
 #[test]
 #[ignore = "slow"]
 fn member_without_its_stores_is_refused_and_keeps_its_keys() {
-    let (mut node, alice) = start_with_message();
-    let (root, data) = (node.dir.path().to_owned(), node.dir.path().join("data"));
-    eventually_blocking(secs(60), || data.join("in-force.json").metadata());
-    node.process.stop();
+    let (mut node, alice, root, data) = stopped_member();
     let stores = ["log", "state", "snapshots"];
     for store in stores {
         fs::rename(data.join(store), root.join(store)).unwrap();
@@ -63,15 +96,9 @@ fn member_without_its_stores_is_refused_and_keeps_its_keys() {
     }
 
     support::allow_new_cluster(&data);
-    let config = root.join("tls/heliograph.toml").display().to_string();
-    let before = read_all_files(&data);
-    let serve = ["serve", "--config", &config, "--check"];
-    for args in [&serve[..], &serve[..3]] {
-        let output = heliograph(args);
-        assert_eq!(output.status.code(), Some(4), "{output:?}");
-        assert!(utf8(&output.stderr).contains("mount its volume"), "{output:?}");
-    }
-    assert_eq!(read_all_files(&data), before);
+    assert_refused(&root, "mount its volume");
+    fs::remove_file(data.join("in-force.json")).unwrap();
+    assert_refused(&root, "mount its volume");
 
     stores.iter().for_each(|store| fs::rename(root.join(store), data.join(store)).unwrap());
     node.process.restart();
@@ -80,11 +107,50 @@ fn member_without_its_stores_is_refused_and_keeps_its_keys() {
 
 #[test]
 #[ignore = "slow"]
+fn member_refuses_the_log_that_a_migration_left_under_the_mount_point() {
+    let (mut node, alice, root, data) = stopped_member();
+    let [log, copy, volume] = [data.join("log"), root.join("copy"), root.join("volume")];
+    copy_dir(&log, &copy);
+    support::allow_new_cluster(&data);
+    node.process.restart();
+    eventually_blocking(secs(60), || send(&node.client, &alice, "alice", "m2").ok_or(()));
+    wait_until_ready_is_recorded(&data);
+    node.process.kill();
+
+    fs::rename(&log, &volume).unwrap();
+    fs::rename(&copy, &log).unwrap();
+    assert_refused(&root, "outdated copy");
+
+    fs::rename(&log, &copy).unwrap();
+    fs::rename(&volume, &log).unwrap();
+    node.process.restart();
+    assert_eq!(fetch_pending(&node.client, "alice", &alice).len(), 2);
+}
+
+#[test]
+#[ignore = "slow"]
+fn member_refuses_a_log_from_before_a_run_in_which_it_was_never_ready() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = tls_cluster::start(dir.path(), 30);
+    let [data, log, copy] = ["data-1", "data-1/log", "copy"].map(|name| dir.path().join(name));
+    wait_until_ready_is_recorded(&data);
+    nodes.iter_mut().for_each(|node| node.process.kill());
+    copy_dir(&log, &copy);
+
+    // Without its peers, the node cannot become ready.
+    nodes[0].process.restart();
+    eventually_blocking(secs(30), || data.join("generation-2").metadata());
+    nodes[0].process.kill();
+    fs::remove_dir_all(&log).unwrap();
+    fs::rename(&copy, &log).unwrap();
+    nodes[0].process.restart();
+    nodes[0].process.wait_for_log("outdated copy");
+}
+
+#[test]
+#[ignore = "slow"]
 fn member_refuses_one_missing_volume_and_swapped_volumes() {
-    let (mut node, alice) = start_with_message();
-    let (root, data) = (node.dir.path().to_owned(), node.dir.path().join("data"));
-    eventually_blocking(secs(60), || data.join("in-force.json").metadata());
-    node.process.stop();
+    let (mut node, alice, root, _) = stopped_member();
     let config = root.join("tls/heliograph.toml").display().to_string();
     fs::create_dir_all(root.join("empty/lost+found")).unwrap();
     let swap = |a, b| {
@@ -111,10 +177,7 @@ fn member_refuses_one_missing_volume_and_swapped_volumes() {
 #[test]
 #[ignore = "slow"]
 fn member_creates_no_cluster_on_mount_points_that_pass_the_startup_check() {
-    let (mut node, alice) = start_with_message();
-    let (root, data) = (node.dir.path().to_owned(), node.dir.path().join("data"));
-    eventually_blocking(secs(60), || data.join("in-force.json").metadata());
-    node.process.stop();
+    let (mut node, alice, root, data) = stopped_member();
     let stores = ["log", "state", "snapshots"];
     for store in stores {
         fs::rename(data.join(store), root.join(store)).unwrap();
@@ -138,20 +201,11 @@ fn member_creates_no_cluster_on_mount_points_that_pass_the_startup_check() {
 #[test]
 #[ignore = "slow"]
 fn member_without_its_blob_volume_starts_only_if_the_operator_insists() {
-    let (mut node, alice) = start_with_message();
-    let (root, data) = (node.dir.path().to_owned(), node.dir.path().join("data"));
-    eventually_blocking(secs(60), || data.join("in-force.json").metadata());
-    node.process.stop();
+    let (mut node, alice, root, data) = stopped_member();
     fs::rename(data.join("blobs"), root.join("blobs")).unwrap();
     fs::create_dir_all(data.join("blobs/lost+found")).unwrap();
 
-    let config = root.join("tls/heliograph.toml").display().to_string();
-    let serve = ["serve", "--config", &config, "--check"];
-    for args in [&serve[..], &serve[..3]] {
-        let output = heliograph(args);
-        assert_eq!(output.status.code(), Some(4), "{output:?}");
-        assert!(utf8(&output.stderr).contains("blobs is empty"), "{output:?}");
-    }
+    assert_refused(&root, "blobs is empty");
 
     fs::create_dir(data.join("blobs/new-volume")).unwrap();
     node.process.restart();
