@@ -85,7 +85,9 @@ impl ShardRequest for GetMessageStatus {
             {
                 return Ok(Some(MessageStatus::Delivered));
             }
-            if !cancel {
+            // The cluster has stored an uncounted message itself. A notice also announces the
+            // changes of earlier senders, so its last sender must not remove it.
+            if !cancel || !pending.is_counted {
                 return Ok(Some(MessageStatus::Queued));
             }
             let command = typed::cancel(mailbox, position, sender, pending.message_id);

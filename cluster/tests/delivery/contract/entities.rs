@@ -3,12 +3,13 @@
 
 use futures_util::future::join_all;
 use heliograph_cluster_api::entities::{
-    ChangeError, EntityError, EntityId, MAX_ROW_KEY_BYTES, Transaction, TxnError, index,
+    ChangeError, EntityError, EntityId, MAX_ROW_KEY_BYTES, MailboxMessage, NoticeRules,
+    Transaction, TxnError, index,
 };
 use heliograph_testkit::{eventually, secs};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use super::services::Services;
+use super::services::{Services, id, message_ref};
 use crate::{
     entities::{LIST, increment, list, read_numbers},
     support::cluster::{TEST_TIMEOUT, deadline},
@@ -21,6 +22,7 @@ contract!(
     messages_reach_handler_of_other_entity,
     watch_reports_subscription_and_changes,
     changes_are_published_to_index_feeds,
+    sender_cannot_cancel_subscribed_notice,
 );
 
 async fn change(
@@ -105,4 +107,30 @@ async fn changes_are_published_to_index_feeds(services: &Services) {
         change(services, &list(name), |txn| txn.publish("event")).await.unwrap();
     }
     assert_eq!(published().await - before, 4);
+}
+
+async fn sender_cannot_cancel_subscribed_notice(services: &Services) {
+    services.sign_up("bob").await;
+    let notify = async |nonce| {
+        let notice = || MailboxMessage {
+            recipient: id("bob"),
+            recipient_key: None,
+            sender: id("mallory"),
+            rules: NoticeRules::Subscribed,
+            priority: Default::default(),
+            subject: "group".into(),
+            nonce,
+            content: "changed".into(),
+        };
+        change(services, &list("a"), |txn| txn.send_to_mailbox(notice())).await.unwrap();
+        // Reading the mailbox would mark the notice as delivered, which also prevents canceling.
+        sleep(secs(10)).await;
+    };
+    notify(1).await;
+    let subject = services.receive("bob", secs(1)).await[0].message_id.without_suffix().unwrap();
+    // This notice replaces the first one, so it also announces the changes of other senders.
+    notify(2).await;
+    let notice = message_ref("mallory", "bob", subject.as_str());
+    services.relay.cancel(notice, deadline()).await.unwrap();
+    assert_eq!(services.pending("bob").await.len(), 1);
 }
