@@ -94,7 +94,9 @@ pub(crate) fn receive(
     // both, because only the browser can find out which one decrypts.
     let id = match get_message(txn, &first_id)? {
         Some(first) if first.content != inbound.content => {
-            format!("{first_id}-{}", &blake3::hash(&inbound.content.payload).to_hex()[..8])
+            // The hash must be too long for a forger to match it, or the real text is a duplicate.
+            let content = [&[inbound.content.is_encrypted.into()], &inbound.content.payload[..]];
+            format!("{first_id}-{:.32}", blake3::hash(&content.concat()).to_hex().as_str())
         }
         _ => first_id.clone(),
     };

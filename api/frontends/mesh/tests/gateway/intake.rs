@@ -172,6 +172,25 @@ async fn copies_of_one_text_are_charged_once() {
 }
 
 #[tokio::test]
+async fn forged_copies_cannot_make_the_real_text_a_duplicate() {
+    // A gateway that has heard the real packet can find a payload whose hash starts the same way.
+    let mut seen = std::collections::BTreeMap::new();
+    let mut payloads = (0..1_000_000_u32).map(|number| number.to_be_bytes().repeat(10));
+    let collision = payloads.find_map(|real| {
+        let prefix = blake3::hash(&real).as_bytes()[..4].to_vec();
+        Some([seen.insert(prefix, real.clone())?, real])
+    });
+    let mut site = Site::start().await;
+    site.write(RADIO, 1, 0xff).await;
+    for payload in collision.unwrap() {
+        let packet = PacketBuilder::new(RADIO, site.alice.number, 1);
+        let envelope = packet.pki_envelope(payload.into(), site.gateway.number);
+        site.gateway.publish_envelope(&envelope).await;
+    }
+    assert_eq!(site.totals().await.0, 3);
+}
+
+#[tokio::test]
 async fn linking_radio_unlocks_its_texts() {
     let mut site = Site::start().await;
     for id in 1..=12 {
