@@ -200,12 +200,14 @@ impl Devices {
         since_ms: u64,
     ) -> Result<bool, RelayError> {
         let device = self.get(id)?;
-        let last_issued_ms = device.as_ref().map_or(0, |old| old.last_issued_ms);
+        let (last_issued_ms, network) =
+            device.as_ref().map_or((0, None), |old| (old.last_issued_ms, old.network));
         if device.is_some_and(|old| old.public_key == public_key && old.registered_ms >= since_ms) {
             return Ok(false);
         }
         self.revoke_all_keys(id);
-        self.all.insert(id.clone(), Device { last_issued_ms, ..Device::new(public_key, false) });
+        let device = Device { last_issued_ms, network, ..Device::new(public_key, false) };
+        self.all.insert(id.clone(), device);
         self.revoke_delegations(id, now_ms());
         Ok(true)
     }

@@ -169,6 +169,7 @@ async fn reassignment_revokes_keys_and_is_safe_to_retry(services: &Services) {
     reassign().await.unwrap();
     assert_eq!(connection.wait_for_close().await, CloseReason::KeyRevoked);
     assert!(!services.is_valid(&old).await);
+    assert!(services.info("bob").await.unwrap().network.is_some());
     assert_eq!(services.register("bob", OWNER, Proof::Signature).await, Err(DeviceTaken));
     assert_eq!(services.send("alice", "bob", "m").await, Ok(1));
 

@@ -249,7 +249,8 @@ pub(crate) async fn set_banned(
     Ok(others)
 }
 
-/// Returns `true` if the user of `device` has a device that registered before `since_ms`.
+/// Returns `true` if the user of `device` has a device that registered before `since_ms`. A removed
+/// `device` counts as one, because its removal has overwritten the time of its registration.
 pub(crate) async fn is_older_than(
     gateway: &Gateway,
     device: &DeviceId,
@@ -257,13 +258,14 @@ pub(crate) async fn is_older_than(
 ) -> Result<bool, Problem> {
     let Some(user) = owner(gateway, device).await? else { return Ok(false) };
     let (user, deadline) = (user_entity(&user), gateway.deadline());
-    for other in gateway.large_entities.read(&user, deadline, rows::device_ids).await? {
-        let info = gateway.relay.device(&other, deadline).await?;
+    let current = gateway.large_entities.read(&user, deadline, rows::device_ids).await?;
+    for other in &current {
+        let info = gateway.relay.device(other, deadline).await?;
         if info.is_some_and(|info| info.registered_ms < since_ms) {
             return Ok(true);
         }
     }
-    Ok(false)
+    Ok(!current.contains(device))
 }
 
 /// Returns the user of the device that has this id now. A binding outlives a registration that

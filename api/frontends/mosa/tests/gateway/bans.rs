@@ -156,6 +156,23 @@ async fn network_ban_spares_a_user_with_an_older_device() {
 }
 
 #[tokio::test]
+async fn network_ban_spares_the_user_of_a_removed_device() {
+    let server = start_server();
+    let phone = Device::new(&server, "bob").await;
+    Device::new(&server, "bob-2").await;
+    let (device, network) = (DeviceId::new("bob-2").unwrap(), NetworkId(7));
+    let (public_key, proof) = (key("bob-2").0, RegistrationProof::Signature);
+    let stolen = Registration { device, public_key, proof, network };
+    server.relay.register(stolen, Instant::now()).await.unwrap();
+    phone.upload(&[removal("bob-2")]).await.expect_status(200);
+
+    let body = json!({ "network": network.to_string(), "registered_since": 0 });
+    let outcome = post("/admin/v1/networks/ban", &body).send(server.admin_addr()).await.json();
+    assert_eq!(outcome["devices"], 1);
+    phone.mailbox().await.expect_status(200);
+}
+
+#[tokio::test]
 async fn network_ban_includes_the_devices_of_the_same_user_in_other_networks() {
     let server = start_server();
     let ([alice, bob, _], _) = trio(&server).await;
