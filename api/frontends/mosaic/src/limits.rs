@@ -1,5 +1,7 @@
 //! Rate limits on Mosaic reads and writes, per client IP address, and the memory of pending reads.
 
+use std::time::Duration;
+
 use heliograph_cluster_api::work::{Memory, Reserved};
 use heliograph_server::{ClientAddr, MemoryExhausted, Rate, RateLimiter};
 use tokio::time::Instant;
@@ -27,6 +29,10 @@ const VOLUME_RATE: Rate = Rate { per_second: 16, burst: 32 * 1024 };
 /// when the disk is full. The limit allows a burst of 10, then one every 10 minutes.
 const SCHEDULE_RATE: Rate = Rate { per_second: 1, burst: 10 * SCHEDULE_COST };
 const SCHEDULE_COST: u32 = 10 * 60;
+/// Maximum time that a request may read without sending a record. A busy request notices a closed
+/// connection only when it writes, and keeps the connection's slot until then. The time allows for
+/// a leader change.
+const MAX_SILENCE: Duration = Duration::from_secs(15);
 /// Estimated memory of the futures of one read that waits for a shard.
 const PENDING_READ_BYTES: usize = 4 * 1024;
 /// Estimated memory of one key range of a pending read: two keys, and their copies in the request.
@@ -36,6 +42,11 @@ const PENDING_RANGE_BYTES: usize = 512;
 /// several reads at once must reserve this memory before it starts them.
 pub(crate) fn pending_read_bytes(ranges: usize) -> usize {
     PENDING_READ_BYTES + ranges * PENDING_RANGE_BYTES
+}
+
+/// Fails if a request that has sent nothing `since` then may read no further.
+pub(crate) fn check_silence(since: Instant) -> Result<(), MosaicError> {
+    (since.elapsed() < MAX_SILENCE).then_some(()).ok_or(MosaicError::RateLimited)
 }
 
 /// Reserves `bytes` from the memory budget of the current client.

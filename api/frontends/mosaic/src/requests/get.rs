@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use heliograph_mosaic_wire::{ReadAccess, Reference, ResultCode};
 use heliograph_server::MemoryReservation;
+use tokio::time::Instant;
 
-use crate::{error::MosaicError, response_writer::RunningQuery};
+use crate::{error::MosaicError, limits::check_silence, response_writer::RunningQuery};
 
 /// Maximum number of attempts to fetch a record by its address. An attempt is repeated if a newer
 /// version replaced the record during the read.
@@ -20,6 +21,7 @@ pub(crate) async fn handle_get(
     let (mut outcome, mut reservation) = (ResultCode::NOT_FOUND, query.client.budget.reservation());
     let (mut seen, mut seen_memory) = (BTreeSet::new(), query.client.budget.reservation());
     seen_memory.try_resize(2 * size_of_val(references))?;
+    let mut last_sent = Instant::now();
     for reference in references.iter().filter(|reference| seen.insert(**reference)) {
         // If the address belongs to a private kind of record, require authentication before
         // looking it up. An unauthenticated client must not learn whether such a record exists.
@@ -32,7 +34,7 @@ pub(crate) async fn handle_get(
             }
             continue;
         }
-        if send_referenced(query, reference, &mut reservation).await? {
+        if send_referenced(query, reference, &mut reservation, &mut last_sent).await? {
             outcome = ResultCode::SUCCESS;
         }
     }
@@ -45,13 +47,16 @@ async fn send_referenced(
     query: &RunningQuery<'_>,
     reference: &Reference,
     reservation: &mut MemoryReservation,
+    last_sent: &mut Instant,
 ) -> Result<bool, MosaicError> {
     let reader = query.reader();
     for _ in 0..MAX_ATTEMPTS {
+        check_silence(*last_sent)?;
         reader.charge_index_lookup()?;
         let (mut exists, mut sent_any) = (false, false);
         let found = query.stores.records.resolve_reference(reference).await?;
         for (entity, position) in &found {
+            check_silence(*last_sent)?;
             reader.charge_reads(1)?;
             let Some(found) = query.stores.records.load_record(entity, position).await? else {
                 continue;
@@ -60,7 +65,7 @@ async fn send_referenced(
             exists = true;
             if reader.can_read(&found).await? {
                 query.send_record(&found.record, reservation).await?;
-                sent_any = true;
+                (sent_any, *last_sent) = (true, Instant::now());
             }
         }
         // Retry only if an address had records but none could be loaded. That means that a

@@ -14,10 +14,11 @@ use heliograph_mosaic_wire::{
     Tag, Tags, Timestamp,
 };
 use heliograph_server::{MemoryReservation, cpu};
+use tokio::time::Instant;
 
 use crate::{
     error::MosaicError,
-    limits::{pending_read_bytes, reserve_memory},
+    limits::{check_silence, pending_read_bytes, reserve_memory},
     read_access::ReaderContext,
     records::{
         rows::{
@@ -237,11 +238,12 @@ impl<'a> MergeCursor<'a> {
 
     /// Returns the next record that matches the filter and that the reader may read.
     ///
-    /// Only the rate limit bounds the scan. A fixed limit on misses would let the reader count the
-    /// records that it may not read.
+    /// Only time and the rate limit bound the scan. A fixed limit on misses would let the reader
+    /// count the records that it may not read.
     pub(crate) async fn next(&mut self) -> Result<Option<Record>, MosaicError> {
-        let (mut last_miss, mut misses) = (None, 0);
+        let (mut last_miss, mut misses, started) = (None, 0, Instant::now());
         loop {
+            check_silence(started)?;
             // Each record needs a turn, because matching a complex filter is slow.
             cpu::turn().await;
             let Some((entity, position, row)) = self.pop_newest().await? else {

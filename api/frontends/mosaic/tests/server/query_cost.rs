@@ -8,7 +8,7 @@ use heliograph_http_testkit::TestServer;
 use heliograph_mosaic_wire::{
     Filter, FilterElement, Kind, MosaicMessage, RecordDraft, ResultCode, Tag, Timestamp,
 };
-use heliograph_testkit::{InMemoryEntities, eventually, secs};
+use heliograph_testkit::{InMemoryEntities, eventually, secs, with_round_trip};
 
 use crate::{QUERY_ID, TestNode, collect_records, draft, get, now, publish, query, user_key};
 
@@ -135,4 +135,24 @@ async fn query_for_recent_arrivals_skips_older_arrivals() {
         costs.push(rows_read);
     }
     assert_eq!(costs[0], costs[1]);
+}
+
+/// A request that sends nothing cannot notice that its client has disconnected.
+#[tokio::test]
+#[ignore = "slow"]
+async fn request_that_finds_nothing_for_a_long_time_ends() {
+    let (node, backend) = start_node().await;
+    let (author, tags) = (user_key(1), Tag::notify(&user_key(2).public_key()));
+    let post = |time| RecordDraft { tags: &tags, ..draft(&author, time, b"") }.sign(&author);
+    let records = Vec::from_iter((1..=800).map(|time| post(time).unwrap()));
+    let (stored, missing) = records.split_at(700);
+    node.publish_all(stored).await;
+    let slow = |_| with_round_trip(&Entities::new(backend.clone()), Duration::from_millis(250));
+    let node = TestNode::start_with_entities(|it| it, slow).await;
+    let (first, second) = (node.connect_tcp(None).await, node.connect_tcp(None).await);
+
+    let missing = Vec::from_iter(missing.iter().map(|record| record.id()));
+    let filter = [many_authors(63), FilterElement::ExcludedTags(tags.clone().into())];
+    let outcomes = tokio::join!(get(&first, &missing), query(&second, 0, &filter));
+    assert_eq!((outcomes.0.1, outcomes.1.1), (ResultCode::TOO_FAST, ResultCode::TOO_FAST));
 }
