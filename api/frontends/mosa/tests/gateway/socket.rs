@@ -18,7 +18,7 @@ use tokio_tungstenite::{
 };
 
 use super::support::{
-    approve_contact,
+    TestServer, approve_contact,
     http::get,
     start_server, start_server_with, test_config, with_timeout,
     ws::{RawWsClient, WsClient, WsEvent},
@@ -199,9 +199,24 @@ async fn first_ack_frame_switches_to_explicit() {
     let bob = server.relay.device("bob");
     let mut ws = WsClient::open(server.address, &bob).await;
     ws.send(&json!({"type": "ack", "message_ids": ["none"]})).await;
-    ws.send(&message("bob", "m1")).await;
+    assert_delivered_without_ping(&server, ws).await;
+}
+
+#[tokio::test]
+async fn policy_switches_open_connection_to_explicit() {
+    let server = start_server();
+    let ws = WsClient::open(server.address, &server.relay.device("bob")).await;
+    server.relay.update_settings(|settings| settings.acknowledgement = AckPolicy::Explicit);
+    assert_delivered_without_ping(&server, ws).await;
+}
+
+/// Lets Bob send himself two messages, because a Ping would follow the first one.
+async fn assert_delivered_without_ping(server: &TestServer, mut ws: WsClient) {
     let mut kinds = Vec::new();
-    for _ in 0..2 {
+    for step in 0..4 {
+        if step % 2 == 0 {
+            ws.send(&message("bob", &format!("m{step}"))).await;
+        }
         match ws.next().await {
             WsEvent::Json(frame) => kinds.push(frame["type"].as_str().unwrap().to_owned()),
             other => {
@@ -210,8 +225,8 @@ async fn first_ack_frame_switches_to_explicit() {
         }
     }
     kinds.sort();
-    assert_eq!(kinds, ["accepted", "message"]);
-    assert_eq!(server.relay.pending("bob"), 1);
+    assert_eq!(kinds, ["accepted", "accepted", "message", "message"]);
+    assert_eq!(server.relay.pending("bob"), 2);
 }
 
 #[tokio::test]

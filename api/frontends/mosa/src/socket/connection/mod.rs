@@ -682,6 +682,10 @@ impl ConnectionActor {
         let position = message.position();
         self.unwritten.push(position);
         if self.ack_mode == AckPolicy::Pong {
+            // An operator may have required explicit acknowledgements since the handshake.
+            self.ack_mode = self.service.gateway.relay.settings().acknowledgement;
+        }
+        if self.ack_mode == AckPolicy::Pong {
             let is_final = self.is_pong_final(message);
             self.unacknowledged.items.push_back((position.0, position.1, is_final));
         }
