@@ -12,9 +12,11 @@ use heliograph_server::{
 };
 use http::{HeaderValue, header, request::Parts};
 use serde::Deserialize;
+use tokio::time::Instant;
 
 use crate::{
     error::MosaicError,
+    limits::check_silence,
     read_access::ReaderContext,
     requests::query::{MergeCursor, QueryPlan},
     stores::Stores,
@@ -94,8 +96,8 @@ async fn load_public_posts(
     let filter = Filter::new(elements).expect("a few short elements fit in a filter");
     let plan = QueryPlan::build(reader, &filter).await?;
     let mut search = MergeCursor::new(reader, &plan, client.budget().reservation(), |_| u64::MAX);
-    let (mut records, mut page_end) = (Vec::new(), None);
-    for _ in 0..MAX_SCANNED_RECORDS {
+    let (mut records, mut page_end, started) = (Vec::new(), None, Instant::now());
+    for _ in (0..MAX_SCANNED_RECORDS).take_while(|_| check_silence(started).is_ok()) {
         let record = match search.next().await {
             Ok(Some(record)) => record,
             Ok(None) => return Ok((records, None)),

@@ -5,11 +5,13 @@ use heliograph_cluster_api::{
     model::Blob,
 };
 use heliograph_mosaic_wire::{PublicKey, Timestamp};
+use tokio::time::Instant;
 
 use crate::{
     blobs::rows::{ANONYMOUS_OWNER, BLOB, blob_entity, load_owners, owner_origin, remove_owners},
     config::has_public_blobs,
     error::MosaicError,
+    limits::check_silence,
     read_access::ReaderContext,
     records::rows::{AUTHOR, RecordPosition, blob_link_prefix, timestamp_from_ms},
     stores::Stores,
@@ -54,10 +56,12 @@ async fn can_read_private_blob(
     if user.is_some_and(|user| user != ANONYMOUS_OWNER && owners.contains(&user)) {
         return Ok(true);
     }
+    let started = Instant::now();
     for owner in owners {
         reader.charge_index_lookup()?;
         let ranges = [RowRange::with_prefix(&blob_link_prefix(hash, owner), INDEX_PAGE_SIZE)];
         for (key, author) in stores.records.scan_indexes(AUTHOR, &ranges).await? {
+            check_silence(started)?;
             reader.charge_reads(1)?;
             if let Some(position) = RecordPosition::from_key(&key)
                 && let Some(stored) = stores.records.load_record(&author, &position).await?

@@ -71,10 +71,15 @@ impl TestNode {
 
     /// Starts a node and changes cluster settings, as `cluster set` does.
     pub(crate) async fn start_with_settings(texts: &[(&str, &str)]) -> Self {
-        let (node, values) =
-            (Self::start().await, heliograph_cluster_api::SettingValues::parse(texts).unwrap());
-        node.server.relay.update_settings(|settings| *settings = (&values).into());
+        let node = Self::start().await;
+        node.set_settings(texts);
         node
+    }
+
+    /// Replaces all cluster settings.
+    pub(crate) fn set_settings(&self, texts: &[(&str, &str)]) {
+        let values = heliograph_cluster_api::SettingValues::parse(texts).unwrap();
+        self.server.relay.update_settings(|settings| *settings = (&values).into());
     }
 
     /// Starts a node whose frontend uses the entities that `wrap` returns.

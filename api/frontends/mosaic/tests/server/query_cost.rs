@@ -10,13 +10,23 @@ use heliograph_mosaic_wire::{
 };
 use heliograph_testkit::{InMemoryEntities, eventually, secs, with_round_trip};
 
-use crate::{QUERY_ID, TestNode, collect_records, draft, get, now, publish, query, user_key};
+use crate::{
+    DIRECT_MESSAGE, QUERY_ID, TestNode,
+    blobs::{PICTURE, upload_picture},
+    collect_records, draft, get, now, publish, query, user_key, with_timeout,
+};
 
 async fn start_node() -> (TestNode, Arc<InMemoryEntities>) {
     let handlers = HandlerRegistry::new(heliograph_mosaic::entity_handlers()).unwrap();
     let backend = Arc::new(InMemoryEntities::new(handlers));
     let node = TestNode::start_with_entities(|it| it, |_| Entities::new(backend.clone())).await;
     (node, backend)
+}
+
+/// Starts another node, on which each read from `backend` takes 250 ms.
+async fn start_slow_node(backend: Arc<InMemoryEntities>) -> TestNode {
+    let slow = |_| with_round_trip(&Entities::new(backend), Duration::from_millis(250));
+    TestNode::start_with_entities(|it| it, slow).await
 }
 
 fn many_authors(count: u8) -> FilterElement {
@@ -147,12 +157,47 @@ async fn request_that_finds_nothing_for_a_long_time_ends() {
     let records = Vec::from_iter((1..=800).map(|time| post(time).unwrap()));
     let (stored, missing) = records.split_at(700);
     node.publish_all(stored).await;
-    let slow = |_| with_round_trip(&Entities::new(backend.clone()), Duration::from_millis(250));
-    let node = TestNode::start_with_entities(|it| it, slow).await;
+    let node = start_slow_node(backend).await;
     let (first, second) = (node.connect_tcp(None).await, node.connect_tcp(None).await);
 
     let missing = Vec::from_iter(missing.iter().map(|record| record.id()));
     let filter = [many_authors(63), FilterElement::ExcludedTags(tags.clone().into())];
     let outcomes = tokio::join!(get(&first, &missing), query(&second, 0, &filter));
     assert_eq!((outcomes.0.1, outcomes.1.1), (ResultCode::TOO_FAST, ResultCode::TOO_FAST));
+}
+
+/// Reading all 100 replies would take longer than the test waits.
+#[tokio::test]
+#[ignore = "slow"]
+async fn web_page_that_finds_no_text_for_a_long_time_ends_with_a_link() {
+    let ((node, backend), author) = (start_node().await, user_key(1));
+    let post = publish(&node.connect(None).await, &draft(&author, 1, b"post"), &author).await;
+    let (binary, parent) = (Kind(0b1100), (post.kind(), &post.id()));
+    let tags = &Tag::reply(parent, parent);
+    let reply = |time| RecordDraft { kind: binary, tags, ..draft(&author, time, b"") };
+    let replies = Vec::from_iter((2..102).map(|time| reply(time).sign(&author).unwrap()));
+    node.publish_all(&replies).await;
+
+    let page = start_slow_node(backend).await.get_page(&format!("/mosaic/{}", post.id())).await;
+    assert!(page.expect_status(200).text().contains("?after="));
+}
+
+/// Reading all 100 messages that link to the blob would take longer than the test waits.
+#[tokio::test]
+#[ignore = "slow"]
+async fn long_search_for_access_to_a_blob_ends() {
+    let ((node, backend), author) = (start_node().await, user_key(1));
+    assert_eq!(upload_picture(&node, Some(1), PICTURE).await, ResultCode::ACCEPTED);
+    let (image, url) = ([77, 0, 0x25, 0, 0, 0, 0, 0], format!("blob:{}", blake3::hash(PICTURE)));
+    let tags = &[&Tag::notify(&user_key(2).public_key())[..], &image, url.as_bytes()].concat();
+    let message = |time| RecordDraft { kind: DIRECT_MESSAGE, tags, ..draft(&author, time, b"") };
+    let messages = Vec::from_iter((1..=100).map(|time| message(time).sign(&author).unwrap()));
+    node.publish_all(&messages).await;
+    let node = start_slow_node(backend).await;
+    node.set_settings(&[("mosaic-roles", "encryption")]);
+
+    let (connection, hash) = (node.connect_tcp(None).await, blake3::hash(PICTURE).into());
+    let mut stream = connection.request(&MosaicMessage::BlobGet(hash)).await.unwrap();
+    let result = with_timeout(stream.recv()).await.unwrap();
+    assert!(matches!(result, MosaicMessage::BlobResult(ResultCode::TOO_FAST, ..)), "{result:?}");
 }
