@@ -531,6 +531,24 @@ fn sim_running_node_that_is_replaced_is_cut_off() {
 }
 
 #[test]
+fn sim_last_running_node_in_service_cannot_be_drained() {
+    run(|seed| async move {
+        let mut world = World::start(seed).await;
+        world.kill_permanently(2);
+        sleep(secs(15)).await;
+        let execute = async |node, until| {
+            let drain = AdminCommand::Drain { node, until };
+            world.node(0).admin().execute(drain, Instant::now() + secs(10)).await
+        };
+        execute(1, DrainUntil::Undrain).await.unwrap();
+        for until in [DrainUntil::Restart, DrainUntil::Undrain] {
+            assert_eq!(execute(2, until).await, Err(AdminError::LastActiveNode(2)));
+        }
+        execute(3, DrainUntil::Undrain).await.expect("a node that is down can be drained");
+    });
+}
+
+#[test]
 fn sim_leaders_stay_put_if_all_nodes_are_drained() {
     run(|seed| async move {
         let world = World::start(seed).await;

@@ -66,8 +66,8 @@ pub enum AdminError {
         /// The configured number of replicas of a shard.
         replicas: u8,
     },
-    /// All other nodes are drained or leaving, so no node would serve clients.
-    #[error("node {0} is the last node in service: first undrain another node")]
+    /// All other nodes are down, drained or leaving, so no node would serve clients.
+    #[error("node {0} is the last node in service: first undrain or start another node")]
     LastActiveNode(NodeNumber),
     /// The command would give up the data of a node that has the `replica-diverged` alarm.
     #[error(

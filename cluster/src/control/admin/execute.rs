@@ -70,6 +70,9 @@ pub(super) async fn execute_command(
         }
         _ => {}
     }
+    if let AdminCommand::Drain { node, .. } | AdminCommand::Remove { node } = command {
+        check_not_last_in_service(&client.membership, &topology, NodeId(node))?;
+    }
     let (proposal, outcome) =
         to_metadata_command(process, client, &topology, command.clone(), deadline).await?;
     propose(metadata, &proposal, deadline).await?;
@@ -120,6 +123,21 @@ pub(super) async fn propose(
             ProposeResult::NotApplied => return Err(AdminError::NoLeader),
             ProposeResult::Unknown => return Err(AdminError::OutcomeUnknown),
         }
+    }
+}
+
+/// Checks that `node` is not the only running node that serves clients. The metadata group's own
+/// check does not know which nodes are down.
+fn check_not_last_in_service(
+    membership: &Membership,
+    topology: &Topology,
+    node: NodeId,
+) -> Result<(), AdminError> {
+    let members = || topology.members.iter().filter(|member| member.admitted);
+    let active = members().filter(|it| it.state == MemberState::Active).map(|it| it.id);
+    match members().count() > 1 && active.filter(|id| membership.is_live(*id)).eq([node]) {
+        true => Err(AdminError::LastActiveNode(node.0)),
+        false => Ok(()),
     }
 }
 
