@@ -227,7 +227,14 @@ pub(crate) async fn register(
     }
     let secrets_version = gateway.entities.secrets()?.version();
     let proof = registration_proof(gateway, api_key, &request, &timestamp, deadline).await?;
-    if proof == RegistrationProof::None && settings.registration == RegistrationPolicy::Signed {
+    // A request with a recovery code skips the other checks of the policy. The code is ignored if
+    // the device already has the request's public key, so the request must prove that key.
+    let needs_proof = match settings.registration {
+        RegistrationPolicy::Open => false,
+        RegistrationPolicy::Signed => true,
+        RegistrationPolicy::Invite | RegistrationPolicy::Closed => request.recovery_code.is_some(),
+    };
+    if needs_proof && proof == RegistrationProof::None {
         return Err(match request.proof.signature {
             Some(_) => codes::SIGNATURE_INVALID.into(),
             None => vec![missing_field("signature")].into(),

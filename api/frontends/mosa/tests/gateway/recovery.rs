@@ -234,6 +234,24 @@ async fn recovery_code_is_checked_under_restricted_registration() {
     }
 }
 
+/// A registration with the device's current public key does not need a valid code, so the mere
+/// presence of a code must not replace an invitation.
+#[tokio::test]
+async fn unsigned_request_with_guessed_code_fails_under_restricted_registration() {
+    use RegistrationPolicy::{Closed, Invite, Signed};
+
+    let server = start_server();
+    let mut body = json!({ "device_id": ALICE, "public_key": "ab".repeat(32) });
+    post("/api/v1/auth/register", &body).send(server.address).await.expect_status(200);
+    body["recovery_code"] = json!(generate_code().expose());
+    for policy in [Invite, Closed, Signed] {
+        set_registration_policy(&server, policy);
+        let response = post("/api/v1/auth/register", &body).send(server.address).await;
+        assert_eq!(response.status, 400, "{policy:?}");
+        assert_eq!(response.error_fields(), ["signature"], "{policy:?}");
+    }
+}
+
 #[tokio::test]
 async fn only_owner_signs_in_after_revoking_keys_under_every_policy() {
     use RegistrationPolicy::{Closed, Invite, Open, Signed};
