@@ -172,7 +172,7 @@ fn metadata_commands() -> Vec<MetadataCommand> {
         C::Settled { group, version: 4 },
         C::Reseed { node, group, incarnation: 1 },
         C::Replace { node, token_hash: None },
-        C::SetState { node, state: MemberState::Draining },
+        C::SetState { node, state: MemberState::Draining, down: vec![NodeId(2)] },
         C::Remove { node },
         C::SetAddress { node, address: "elsewhere:7400".into() },
         C::Recover {
@@ -180,7 +180,7 @@ fn metadata_commands() -> Vec<MetadataCommand> {
             groups: vec![(group, vec![Replica { node: NodeId(1), incarnation: 2 }])],
         },
         C::ActivateFeatures { features: 1 },
-        C::SetState { node, state: MemberState::Restarting { boot_id: 5 } },
+        C::SetState { node, state: MemberState::Restarting { boot_id: 5 }, down: vec![] },
         C::Restarted { node, boot_id: 5 },
         C::Set { settings },
         C::SetQuota {

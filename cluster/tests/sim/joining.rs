@@ -549,6 +549,21 @@ fn sim_last_running_node_in_service_cannot_be_drained() {
 }
 
 #[test]
+fn sim_simultaneous_drains_leave_a_running_node_in_service() {
+    run(|seed| async move {
+        let mut world = World::start(seed).await;
+        world.kill_permanently(2);
+        sleep(secs(15)).await;
+        let drain = async |node| {
+            let drain = AdminCommand::Drain { node, until: DrainUntil::Undrain };
+            world.node(0).admin().execute(drain, Instant::now() + secs(10)).await
+        };
+        let (first, second) = tokio::join!(drain(1), drain(2));
+        assert!(first.is_ok() != second.is_ok(), "{first:?}, {second:?}");
+    });
+}
+
+#[test]
 fn sim_leaders_stay_put_if_all_nodes_are_drained() {
     run(|seed| async move {
         let world = World::start(seed).await;

@@ -70,9 +70,6 @@ pub(super) async fn execute_command(
         }
         _ => {}
     }
-    if let AdminCommand::Drain { node, .. } | AdminCommand::Remove { node } = command {
-        check_not_last_in_service(&client.membership, &topology, NodeId(node))?;
-    }
     let (proposal, outcome) =
         to_metadata_command(process, client, &topology, command.clone(), deadline).await?;
     propose(metadata, &proposal, deadline).await?;
@@ -126,21 +123,6 @@ pub(super) async fn propose(
     }
 }
 
-/// Checks that `node` is not the only running node that serves clients. The metadata group's own
-/// check does not know which nodes are down.
-fn check_not_last_in_service(
-    membership: &Membership,
-    topology: &Topology,
-    node: NodeId,
-) -> Result<(), AdminError> {
-    let members = || topology.members.iter().filter(|member| member.admitted);
-    let active = members().filter(|it| it.state == MemberState::Active).map(|it| it.id);
-    match members().count() > 1 && active.filter(|id| membership.is_live(*id)).eq([node]) {
-        true => Err(AdminError::LastActiveNode(node.0)),
-        false => Ok(()),
-    }
-}
-
 /// Checks that `node` reports no diverged replica. Every command that gives up a node's data must
 /// call this. A node that is down passes, because its disk may be lost.
 pub(super) async fn check_not_diverged(
@@ -161,7 +143,8 @@ fn check_no_lost_blobs(report: Option<&NodeReport>) -> Result<(), AdminError> {
     report.and_then(|it| it.lost_blobs().next()).map(AdminError::BlobLost).map_or(Ok(()), Err)
 }
 
-/// Checks that every group keeps a majority of running voters if `node` discards its replicas.
+/// Checks that every group keeps a majority of running voters if `node` discards its replicas, and
+/// that `node` is not the only running node in service.
 ///
 /// The metadata group's own check does not know which nodes are down. Without this check, a typo
 /// that replaces a healthy node while another node is down would cost the cluster its quorum.
@@ -177,16 +160,19 @@ async fn check_replacement(
     }
     let observations = client.observe_members(topology, deadline).await;
     check_no_lost_blobs(observations.get(&node).and_then(|it| it.report.as_ref()))?;
-    let remains = |voter: &&NodeId| {
-        **voter != node && observations.get(voter).is_some_and(|it| it.report.is_some())
-    };
+    let responds = |id: &NodeId| observations.get(id).is_some_and(|it| it.report.is_some());
+    let remains = |voter: &&NodeId| **voter != node && responds(voter);
     for (group, placement) in topology.placements() {
         let voters = placement.voter_nodes();
         if voters.contains(&node) && voters.iter().filter(remains).count() <= voters.len() / 2 {
             return Err(AdminError::WouldLoseQuorum(group.0));
         }
     }
-    Ok(())
+    let active = topology.members.iter().filter(|member| member.state == MemberState::Active);
+    match active.map(|member| member.id).filter(responds).eq([node]) {
+        true => Err(AdminError::LastActiveNode(node.0)),
+        false => Ok(()),
+    }
 }
 
 /// Checks that the replicas of `node` can move to other nodes.
@@ -317,7 +303,9 @@ async fn to_metadata_command(
     deadline: Instant,
 ) -> Result<(MetadataCommand, AdminOutcome), AdminError> {
     let (env, entropy) = (&process.env, process.env.entropy.as_ref());
-    let state = |node, state| MetadataCommand::SetState { node: NodeId(node), state };
+    let members = topology.members.iter().map(|member| member.id);
+    let down = members.filter(|id| !client.membership.is_live(*id)).collect();
+    let state = |node, state| MetadataCommand::SetState { node: NodeId(node), state, down };
     Ok(match command {
         AdminCommand::Invite { node, address, zone } => {
             let token = JoinToken::new(entropy);

@@ -97,6 +97,8 @@ pub enum MetadataCommand {
         node: NodeId,
         /// The new state, which must not be `Invited`.
         state: MemberState,
+        /// The nodes that the proposing node considers down, and that therefore serve no clients.
+        down: Vec<NodeId>,
     },
     /// Removes a node that no longer hosts any replicas.
     Remove {

@@ -169,7 +169,7 @@ pub(super) fn start_leaving(
     nodes: &[NodeId],
 ) -> Result<(), MetadataOutcome> {
     let mut unwanted = nodes_to_evacuate(topology).into_iter().filter(|it| nodes.contains(it));
-    unwanted.try_for_each(|node| topology.set_state(node, MemberState::Leaving))
+    unwanted.try_for_each(|node| topology.set_state(node, MemberState::Leaving, &[]))
 }
 
 /// Returns the unwanted members whose replicas are not moving away yet.

@@ -215,7 +215,7 @@ fn late_decommissioning_commands_spare_node_that_is_wanted_again() {
 #[test]
 fn commands_for_single_nodes_update_the_node_list() {
     let mut cluster = Cluster::new();
-    let set_state = |node, state| C::SetState { node: NodeId(node), state };
+    let set_state = |node, state| C::SetState { node: NodeId(node), state, down: vec![] };
     cluster.run(apply(nodes(&[1, 2, 3, 4, 5, 9])));
     cluster.run(set_state(2, MemberState::Leaving));
     cluster.run(set_state(4, MemberState::Leaving));

@@ -126,7 +126,7 @@ fn id_that_recovery_removed_gets_no_token_but_can_be_wanted_again() {
 fn removal_of_a_lost_node_cannot_be_canceled() {
     let (mut cluster, node) = (Cluster::new(), NodeId(3));
     assert_eq!(cluster.apply(C::Recover { removed: vec![node], groups: Vec::new() }), O::Done);
-    let set = |state| C::SetState { node, state };
+    let set = |state| C::SetState { node, state, down: vec![] };
     assert_eq!(cluster.apply(set(MemberState::Active)), O::RemovedByRecovery(node));
     assert_eq!(cluster.apply(set(MemberState::Leaving)), O::Done);
 }

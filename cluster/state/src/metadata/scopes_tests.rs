@@ -216,7 +216,8 @@ fn removed_range_stays_removed() {
         let removed = ScopeError::Removed("1-99".parse().unwrap());
         assert_eq!(cluster.reject(&document), removed.into());
     }
-    let undrain = MetadataCommand::SetState { node: NodeId(1), state: MemberState::Active };
+    let undrain =
+        MetadataCommand::SetState { node: NodeId(1), state: MemberState::Active, down: vec![] };
     let (node, address, zone) = (NodeId(3), "n3:1".to_owned(), String::new());
     for command in [undrain, MetadataCommand::Invite { node, address, zone, token_hash: None }] {
         assert_eq!(cluster.run(&command), MetadataOutcome::RangeRemoved("1-99".parse().unwrap()));

@@ -107,7 +107,7 @@ impl MetadataStateMachine {
             C::Settled { group, version } => topology.mark_settled(group, version),
             C::Reseed { node, group, incarnation } => topology.reseed(node, group, incarnation),
             C::Replace { node, token_hash } => topology.replace(node, token_hash),
-            C::SetState { node, state } => topology.set_state(node, state),
+            C::SetState { node, state, down } => topology.set_state(node, state, &down),
             C::Remove { node } => topology.remove(node),
             C::Recover { removed, groups } => topology.recover(&removed, groups),
             C::Enroll(enrollment) => topology.enroll(enrollment),
@@ -343,15 +343,18 @@ impl Topology {
     }
 
     /// Changes a member's state. Every drain and removal must use this, so that simultaneous
-    /// requests cannot take the last of several nodes out of service.
+    /// requests cannot take the last of several nodes out of service. The nodes in `down` do not
+    /// count as in service.
     pub(super) fn set_state(
         &mut self,
         node: NodeId,
         state: MemberState,
+        down: &[NodeId],
     ) -> Result<(), MetadataOutcome> {
         use MemberState::{Active, Draining, Invited, Leaving, Restarting};
         let mut others = self.members.iter().filter(|it| it.admitted && it.id != node).peekable();
-        let is_last = others.peek().is_some() && others.all(|it| it.state != Active);
+        let is_last =
+            others.peek().is_some() && others.all(|it| it.state != Active || down.contains(&it.id));
         let member = self.member_mut(node)?;
         match (member.state, state) {
             (Invited, _) | (_, Invited) => return Err(MetadataOutcome::BadState),

@@ -261,9 +261,9 @@ fn replacing_node_reseeds_all_its_replicas() {
 #[test]
 fn node_is_removed_only_when_it_hosts_no_replicas() {
     let mut harness = Harness::with_node_d();
-    let leaving = C::SetState { node: C3, state: MemberState::Leaving };
+    let leaving = C::SetState { node: C3, state: MemberState::Leaving, down: vec![] };
     assert_eq!(harness.apply(leaving), O::Done);
-    let invited = C::SetState { node: C3, state: MemberState::Invited };
+    let invited = C::SetState { node: C3, state: MemberState::Invited, down: vec![] };
     assert_eq!(harness.apply(invited), O::BadState);
     assert_eq!(harness.topology().preferred_leader(crate::model::ShardId(1)), Some(B));
     assert_eq!(harness.apply(C::Remove { node: C3 }), O::StillHostsReplica(METADATA_GROUP));
@@ -288,7 +288,7 @@ fn node_is_removed_only_when_it_hosts_no_replicas() {
 #[test]
 fn restart_drain_ends_only_with_matching_boot_id() {
     let mut harness = Harness::new();
-    let drain = |state| C::SetState { node: A, state };
+    let drain = |state| C::SetState { node: A, state, down: vec![] };
     let restarted = |boot_id| C::Restarted { node: A, boot_id };
     assert_eq!(harness.apply(drain(MemberState::Restarting { boot_id: 2 })), O::Done);
     assert_eq!(
@@ -307,7 +307,7 @@ fn restart_drain_ends_only_with_matching_boot_id() {
 #[test]
 fn last_active_node_stays_in_service() {
     let mut harness = Harness::new();
-    let set = |node, state| C::SetState { node, state };
+    let set = |node, state| C::SetState { node, state, down: vec![] };
     assert_eq!(harness.apply(set(A, MemberState::Draining)), O::Done);
     assert_eq!(harness.apply(set(B, MemberState::Leaving)), O::Done);
     let restarting = MemberState::Restarting { boot_id: 1 };
@@ -323,7 +323,7 @@ fn last_active_node_stays_in_service() {
 fn drain_does_not_cancel_a_removal() {
     let mut harness = Harness::new();
     for state in [MemberState::Leaving, MemberState::Draining] {
-        assert_eq!(harness.apply(C::SetState { node: A, state }), O::Done);
+        assert_eq!(harness.apply(C::SetState { node: A, state, down: vec![] }), O::Done);
         assert_eq!(harness.topology().member(A).unwrap().state, MemberState::Leaving);
     }
 }
