@@ -7,7 +7,7 @@
 //! written. An *early* tombstone names data that is not stored, and counts toward a quota.
 
 use heliograph_cluster_api::entities::{RowRange, Transaction, TxnError};
-use heliograph_mosaic_wire::{Record, Reference, Timestamp};
+use heliograph_mosaic_wire::{Kind, Record, Reference, Timestamp};
 
 use super::{
     counters,
@@ -117,6 +117,15 @@ fn key(name: &[u8]) -> Vec<u8> {
 /// Returns the keys of the tombstones that can cover a record.
 pub(super) fn keys_for(record: &Record) -> [Vec<u8>; 3] {
     [key(&[]), key(&record.address().0[..16]), key(&record.id().0)]
+}
+
+/// Returns `true` if `row_key` is the key of the tombstone for all of an author's records, or for
+/// the address of a key schedule.
+pub(super) fn may_cover_key_schedule(row_key: &[u8]) -> bool {
+    // The name of an address consists of an 8-byte nonce and the kind.
+    row_key.strip_prefix(b"w").is_some_and(|name| {
+        name.is_empty() || name.get(8..) == Some(&Kind::KEY_SCHEDULE.0.to_be_bytes())
+    })
 }
 
 /// Returns `true` if a tombstone covers the record.

@@ -567,7 +567,8 @@ pub(crate) fn erase_page(
 }
 
 /// Deletes a batch of the records whose address rows are among `keys`, if `deletion` selects the
-/// author's origin. Once the author has no records, deletes its counters and all rows in `keys`.
+/// author's origin. Once the author has no records, deletes its counters and the rows in `keys`,
+/// except those that keep an old key schedule from authorizing a revoked subkey again.
 ///
 /// The caller must omit the keys of protected records, such as key schedules.
 pub(super) fn prune_author(
@@ -587,7 +588,8 @@ pub(super) fn prune_author(
     if txn.get::<CountersRow>("")?.is_none_or(|counters| counters.stored == 0)
         && txn.scan_keys(b"n", b"o", MAX_ERASED_RECORDS + 1)?.is_empty()
     {
-        keys.iter().for_each(|key| txn.delete(key));
+        let is_kept = |key: &[u8]| key == b"s" || tombstones::may_cover_key_schedule(key);
+        keys.iter().filter(|key| !is_kept(key)).for_each(|key| txn.delete(key));
         txn.delete("");
     }
     Ok(())

@@ -17,8 +17,8 @@ use serde_json::Value;
 use tokio::{io::AsyncWriteExt as _, time::sleep};
 
 use crate::{
-    DIRECT_MESSAGE, TestNode, draft, get, publish, query, subkeys::schedule, submit, user_key,
-    with_timeout,
+    DIRECT_MESSAGE, TestNode, draft, get, now, publish, query, subkeys::schedule, submit, user_key,
+    with_timeout, withdraw::withdraw,
 };
 
 const AUTHOR_ONLY: Kind = Kind(0);
@@ -366,6 +366,32 @@ async fn prune_by_network_counts_large_author_once_and_keeps_protected_data() {
     assert_eq!(store(&node, None, 9, Kind::MICROBLOG_ROOT, 1).await, OK);
     assert_eq!(count(&node, &prune_loopback(&node, 3_600)).await, 70);
     assert_eq!(count(&node, "GET usage?").await, 2);
+}
+
+#[tokio::test]
+async fn prune_by_network_does_not_let_a_replay_authorize_a_revoked_subkey() {
+    let (user, subkey) = (user_key(1), user_key(2));
+    let [grant, revocation] = [(1, (0, 0)), (2, (0x40, 1))]
+        .map(|(time, validity)| schedule(&user, time, validity, &subkey));
+    for case in ["withdraw all", "withdraw the schedule", "prune the revocation"] {
+        let node = TestNode::start().await;
+        let (connection, prune) = (node.connect(Some(&user)).await, prune_loopback(&node, 3_600));
+        assert_eq!(submit(&connection, &grant).await, OK);
+        match case {
+            "withdraw all" => drop(withdraw(&connection, &user, &[]).await),
+            "withdraw the schedule" => drop(withdraw(&connection, &user, &[grant.id()]).await),
+            _ => {
+                assert_eq!(submit(&connection, &revocation).await, OK);
+                count(&node, &format!("{prune}&kind=000000000001000e")).await;
+            }
+        }
+        assert_eq!(count(&node, "GET usage?").await, 0, "{case}");
+        count(&node, &prune).await;
+        submit(&connection, &grant).await;
+        let forged = RecordDraft { timestamp: now(), ..draft(&user, 0, b"forged") };
+        let result = submit(&connection, &forged.sign(&subkey).unwrap()).await;
+        assert_eq!(result, ResultCode::UNAUTHORIZED, "{case}");
+    }
 }
 
 #[tokio::test]
