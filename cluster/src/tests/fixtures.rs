@@ -171,7 +171,7 @@ fn metadata_commands() -> Vec<MetadataCommand> {
         C::SetTarget { group, target: vec![NodeId(1), node], expected_version: 3 },
         C::Settled { group, version: 4 },
         C::Reseed { node, group, incarnation: 1 },
-        C::Replace { node, token_hash: None },
+        C::Replace { node, token_hash: None, down: vec![] },
         C::SetState { node, state: MemberState::Draining, down: vec![NodeId(2)] },
         C::Remove { node },
         C::SetAddress { node, address: "elsewhere:7400".into() },

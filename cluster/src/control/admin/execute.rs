@@ -143,8 +143,7 @@ fn check_no_lost_blobs(report: Option<&NodeReport>) -> Result<(), AdminError> {
     report.and_then(|it| it.lost_blobs().next()).map(AdminError::BlobLost).map_or(Ok(()), Err)
 }
 
-/// Checks that every group keeps a majority of running voters if `node` discards its replicas, and
-/// that `node` is not the only running node in service.
+/// Checks that every group keeps a majority of running voters if `node` discards its replicas.
 ///
 /// The metadata group's own check does not know which nodes are down. Without this check, a typo
 /// that replaces a healthy node while another node is down would cost the cluster its quorum.
@@ -160,19 +159,16 @@ async fn check_replacement(
     }
     let observations = client.observe_members(topology, deadline).await;
     check_no_lost_blobs(observations.get(&node).and_then(|it| it.report.as_ref()))?;
-    let responds = |id: &NodeId| observations.get(id).is_some_and(|it| it.report.is_some());
-    let remains = |voter: &&NodeId| **voter != node && responds(voter);
+    let remains = |voter: &&NodeId| {
+        **voter != node && observations.get(voter).is_some_and(|it| it.report.is_some())
+    };
     for (group, placement) in topology.placements() {
         let voters = placement.voter_nodes();
         if voters.contains(&node) && voters.iter().filter(remains).count() <= voters.len() / 2 {
             return Err(AdminError::WouldLoseQuorum(group.0));
         }
     }
-    let active = topology.members.iter().filter(|member| member.state == MemberState::Active);
-    match active.map(|member| member.id).filter(responds).eq([node]) {
-        true => Err(AdminError::LastActiveNode(node.0)),
-        false => Ok(()),
-    }
+    Ok(())
 }
 
 /// Checks that the replicas of `node` can move to other nodes.
@@ -303,9 +299,9 @@ async fn to_metadata_command(
     deadline: Instant,
 ) -> Result<(MetadataCommand, AdminOutcome), AdminError> {
     let (env, entropy) = (&process.env, process.env.entropy.as_ref());
-    let members = topology.members.iter().map(|member| member.id);
-    let down = members.filter(|id| !client.membership.is_live(*id)).collect();
-    let state = |node, state| MetadataCommand::SetState { node: NodeId(node), state, down };
+    let members = || topology.members.iter().map(|member| member.id);
+    let down = || members().filter(|id| !client.membership.is_live(*id)).collect();
+    let state = |node, state| MetadataCommand::SetState { node: NodeId(node), state, down: down() };
     Ok(match command {
         AdminCommand::Invite { node, address, zone } => {
             let token = JoinToken::new(entropy);
@@ -316,8 +312,8 @@ async fn to_metadata_command(
         }
         AdminCommand::Replace { node } => {
             let token = JoinToken::new(entropy);
-            let command =
-                MetadataCommand::Replace { node: NodeId(node), token_hash: Some(token.hash()) };
+            let token_hash = Some(token.hash());
+            let command = MetadataCommand::Replace { node: NodeId(node), token_hash, down: down() };
             (command, AdminOutcome::Token(token))
         }
         AdminCommand::Drain { node, until: DrainUntil::Restart } => {

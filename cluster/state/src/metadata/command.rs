@@ -90,6 +90,8 @@ pub enum MetadataCommand {
         /// BLAKE3 hash of the join token that the node must present.
         #[serde(with = "serde_bytes")]
         token_hash: Option<[u8; 32]>,
+        /// The nodes that the proposing node considers down, and that therefore serve no clients.
+        down: Vec<NodeId>,
     },
     /// Changes the lifecycle state of an admitted node.
     SetState {

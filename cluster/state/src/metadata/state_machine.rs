@@ -106,7 +106,12 @@ impl MetadataStateMachine {
             }
             C::Settled { group, version } => topology.mark_settled(group, version),
             C::Reseed { node, group, incarnation } => topology.reseed(node, group, incarnation),
-            C::Replace { node, token_hash } => topology.replace(node, token_hash),
+            C::Replace { node, down, .. }
+                if !down.contains(&node) && topology.is_last_in_service(node, &down) =>
+            {
+                Err(MetadataOutcome::LastActiveNode(node))
+            }
+            C::Replace { node, token_hash, .. } => topology.replace(node, token_hash),
             C::SetState { node, state, down } => topology.set_state(node, state, &down),
             C::Remove { node } => topology.remove(node),
             C::Recover { removed, groups } => topology.recover(&removed, groups),
@@ -342,9 +347,15 @@ impl Topology {
         Ok(())
     }
 
+    /// Returns `true` if `node` is active, and all of the other nodes are out of service or `down`.
+    fn is_last_in_service(&self, node: NodeId, down: &[NodeId]) -> bool {
+        let admitted = || self.members.iter().filter(|member| member.admitted);
+        let active = admitted().filter(|it| it.state == MemberState::Active).map(|it| it.id);
+        admitted().count() > 1 && active.filter(|id| *id == node || !down.contains(id)).eq([node])
+    }
+
     /// Changes a member's state. Every drain and removal must use this, so that simultaneous
-    /// requests cannot take the last of several nodes out of service. The nodes in `down` do not
-    /// count as in service.
+    /// requests cannot take the last of several nodes out of service.
     pub(super) fn set_state(
         &mut self,
         node: NodeId,
@@ -352,9 +363,7 @@ impl Topology {
         down: &[NodeId],
     ) -> Result<(), MetadataOutcome> {
         use MemberState::{Active, Draining, Invited, Leaving, Restarting};
-        let mut others = self.members.iter().filter(|it| it.admitted && it.id != node).peekable();
-        let is_last =
-            others.peek().is_some() && others.all(|it| it.state != Active || down.contains(&it.id));
+        let is_last = self.is_last_in_service(node, down);
         let member = self.member_mut(node)?;
         match (member.state, state) {
             (Invited, _) | (_, Invited) => return Err(MetadataOutcome::BadState),

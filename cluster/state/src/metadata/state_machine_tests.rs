@@ -227,7 +227,7 @@ fn second_replica_of_a_growing_group_can_be_reseeded_but_not_replaced() {
     assert_eq!(harness.apply(set_target(&[A], 0)), O::Done);
     assert_eq!(harness.apply(C::Settled { group: SHARD, version: 1 }), O::Done);
     assert_eq!(harness.apply(set_target(&[A, B], 1)), O::Done);
-    let replace = C::Replace { node: B, token_hash: TOKEN };
+    let replace = C::Replace { node: B, token_hash: TOKEN, down: vec![] };
     assert_eq!(harness.apply(replace), O::WouldLoseMajority(SHARD));
     assert_eq!(harness.apply(C::Reseed { node: B, group: SHARD, incarnation: 2 }), O::Done);
 }
@@ -235,19 +235,19 @@ fn second_replica_of_a_growing_group_can_be_reseeded_but_not_replaced() {
 #[test]
 fn replacing_node_reseeds_all_its_replicas() {
     let mut harness = Harness::with_node_d();
-    assert_eq!(harness.apply(C::Replace { node: B, token_hash: TOKEN }), O::Done);
+    assert_eq!(harness.apply(C::Replace { node: B, token_hash: TOKEN, down: vec![] }), O::Done);
     let topology = harness.topology();
     let member = topology.member(B).unwrap();
     assert_eq!((member.incarnation, member.admitted, member.token_hash), (1, false, TOKEN));
     assert_eq!(topology.metadata.replica_of(B), Some(Replica { node: B, incarnation: 2 }));
     assert_eq!(topology.shards[1].replica_of(B), Some(Replica { node: B, incarnation: 1 }));
     let version = topology.version;
-    let replace_again = C::Replace { node: B, token_hash: Some([5; 32]) };
+    let replace_again = C::Replace { node: B, token_hash: Some([5; 32]), down: vec![] };
     assert_eq!(harness.apply(replace_again), O::Done, "replacing again must only change the token");
     assert_eq!(harness.topology().member(B).unwrap().incarnation, 1);
     assert_eq!(harness.topology().version, version + 1);
     assert_eq!(
-        harness.apply(C::Replace { node: A, token_hash: TOKEN }),
+        harness.apply(C::Replace { node: A, token_hash: TOKEN, down: vec![] }),
         O::WouldLoseMajority(METADATA_GROUP)
     );
     assert!(
@@ -317,6 +317,17 @@ fn last_active_node_stays_in_service() {
     assert_eq!(harness.apply(set(A, restarting)), O::Done, "a drained node may be drained again");
     assert_eq!(harness.apply(set(A, MemberState::Active)), O::Done);
     assert_eq!(harness.apply(set(C3, MemberState::Draining)), O::Done);
+}
+
+#[test]
+fn last_node_in_service_is_replaced_only_if_it_is_down() {
+    let mut harness = Harness::new();
+    for node in [A, B] {
+        harness.apply(C::SetState { node, state: MemberState::Draining, down: vec![] });
+    }
+    let replace = |down| C::Replace { node: C3, token_hash: TOKEN, down };
+    assert_eq!(harness.apply(replace(vec![])), O::LastActiveNode(C3));
+    assert_eq!(harness.apply(replace(vec![C3])), O::Done);
 }
 
 #[test]
