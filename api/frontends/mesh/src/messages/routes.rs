@@ -128,7 +128,11 @@ fn parse_send_request(
     let contents = match body.text {
         Some(text) if body.packets.is_empty() => {
             validate_text(services, &text)?;
-            vec![PacketContent::plaintext(&format!("{account} {id}"), text)]
+            // A radio's reply goes to the author of the packet id that it quotes. The hash is
+            // therefore keyed, so that an account cannot choose the id of another packet.
+            let name = format!("packet {to} {id}");
+            let key = services.cluster.entities.derive_idempotency_key(account, &name)?;
+            vec![PacketContent::plaintext(&format!("{:?}", key.0), text)]
         }
         _ => decode_packets(body.packets)?,
     };

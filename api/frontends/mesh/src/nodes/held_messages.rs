@@ -233,7 +233,8 @@ fn resend(
     (delivery.phase, delivery.hold, delivery.attempts) =
         (DeliveryPhase::Queued, HoldState::Resending, 0);
     if let Some(text) = delivery.request.contents[0].as_text().map(str::to_owned) {
-        let name = format!("{} {}", delivery.request.delivery_id(), delivery.resends);
+        // The sender cannot choose the first packet id, and so cannot choose this one either.
+        let name = format!("{} {}", delivery.request.contents[0].packet_id, delivery.resends);
         delivery.packet_index = delivery.request.contents.len();
         let content = PacketContent::plaintext(&name, text);
         // The radio's replies and reactions will refer to the new packet id.

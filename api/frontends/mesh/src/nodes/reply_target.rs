@@ -167,7 +167,7 @@ pub(crate) fn choose_recipients(
             && waiting.iter().all(|request| request.account == account)
             && open.iter().all(|author| author.account == account || !is_within(author, window))
     };
-    // A sender can choose its packet id, so several accounts may have used the quoted id.
+    // Packet ids have only 32 bits, so several accounts may have used the quoted id.
     let quoted: Vec<_> = authors.iter().filter(|(id, _)| Some(*id) == text.quoted).collect();
     let is_copied = quoted.iter().any(|(_, author)| author.account != quoted[0].1.account);
     let is_recipient = |it: &Candidate| match (text.named, it.relation) {

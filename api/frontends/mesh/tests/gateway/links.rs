@@ -230,6 +230,17 @@ async fn stranger_who_writes_to_linked_radio_gets_only_texts_that_address_it() {
     assert_eq!(inbox(&site.second).await, ["quote", named.as_str()]);
 }
 
+/// With an unkeyed hash, an account could search for a message id that has a chosen packet id, and
+/// receive the replies that quote another packet.
+#[tokio::test]
+async fn packet_id_of_a_text_is_not_an_unkeyed_hash_of_its_message_id() {
+    let mut site = Site::start().await;
+    let packet_id = site.write_from_second().await.as_u64().unwrap();
+    let (_, account) = site.second.user.request("GET", "account", Value::Null).await;
+    let hash = blake3::hash(format!("{} m", account["account"].as_str().unwrap()).as_bytes());
+    assert_ne!(packet_id.to_le_bytes()[..4], hash.as_bytes()[..4]);
+}
+
 #[tokio::test]
 async fn radio_is_told_once_that_its_text_is_ambiguous() {
     let mut site = Site::start().await;
