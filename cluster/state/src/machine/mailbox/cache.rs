@@ -331,6 +331,14 @@ impl MailboxCache {
 }
 
 impl CachedMailbox {
+    /// Returns `false` if the cache alone shows that no stored message has this fingerprint.
+    pub(crate) fn may_hold(&self, fingerprint: u128) -> bool {
+        let mut unflushed = self.unflushed.fingerprints();
+        self.row.has_retained()
+            || self.row.pending_count() as usize > unflushed.len()
+            || unflushed.any(|other| other == fingerprint)
+    }
+
     /// Returns the encoded mailbox row if it has changed and must be written. Returns `None` for a
     /// mailbox that was never used, because such a mailbox needs no row.
     fn dirty_row(&self) -> Option<Bytes> {

@@ -105,6 +105,10 @@ impl UnflushedMessages {
         self.find(position).ok().map(|index| &self.messages[index])
     }
 
+    pub(crate) fn fingerprints(&self) -> impl ExactSizeIterator<Item = u128> {
+        self.messages.iter().map(|message| message.fingerprint)
+    }
+
     fn find(&self, (priority, seq): (Priority, u64)) -> Result<usize, usize> {
         self.messages.binary_search_by_key(&(Reverse(priority), seq), |message| {
             (Reverse(message.priority), message.seq)

@@ -13,8 +13,10 @@ use crate::{
         mailbox::{
             contacts,
             dedup::{DedupMatch, NewDedupEntry},
+            merged_rows::MergedRows,
             unflushed::UnflushedMessage,
         },
+        queries,
         quota::mailbox_quota::MailboxQuota,
         rows::{
             self, MailboxRow, MessageRow, layout,
@@ -56,7 +58,8 @@ impl ShardStateMachine {
     }
 
     /// Checks a message that arrives at `time_ms`, and adds it to its sender's usage in `mailbox`.
-    /// Returns the outcome instead if the message is rejected or is a duplicate.
+    /// Returns the outcome instead if the message is rejected or is a duplicate. `is_id_taken` gives
+    /// the id a suffix, which does not change the message's size.
     pub(super) fn reserve<'a>(
         &self,
         rows: &dyn RowsRead,
@@ -64,6 +67,7 @@ impl ShardStateMachine {
         enqueue: &'a Enqueue,
         quota: &MailboxQuota,
         time_ms: u64,
+        is_id_taken: bool,
     ) -> Result<Result<ReservedMessage<'a>, CommandOutcome>, storage::Error> {
         let blob = enqueue.blob.as_ref();
         if enqueue.content.len() > MAX_INLINE_CONTENT_BYTES
@@ -86,7 +90,7 @@ impl ShardStateMachine {
             return Ok(Err(CommandOutcome::NotUploaded));
         }
         let has_suffix = !duplicates.is_empty() || enqueue.message_id.without_suffix().is_some();
-        let has_suffix = has_suffix && !is_notice;
+        let has_suffix = (has_suffix || is_id_taken) && !is_notice;
         let (senders_row, sender) = (mailbox.senders.as_deref(), enqueue.sender_fingerprint);
         let access = contacts::sender_access(rows, &enqueue.mailbox, senders_row, sender)?;
         let is_requested =
@@ -113,13 +117,14 @@ impl ShardStateMachine {
         enqueue: &Enqueue,
         quota: &MailboxQuota,
     ) -> Result<CommandOutcome, storage::Error> {
+        let is_id_taken = self.is_id_taken_by_old_message(ctx, enqueue)?;
         let mailbox = ctx.mailboxes.get_mut(ctx.rows, &enqueue.mailbox)?;
-
-        let ReservedMessage { row, value, charge } =
-            match self.reserve(ctx.rows, &mut mailbox.row, enqueue, quota, self.time_ms)? {
-                Ok(message) => message,
-                Err(outcome) => return Ok(outcome),
-            };
+        let reserved =
+            self.reserve(ctx.rows, &mut mailbox.row, enqueue, quota, self.time_ms, is_id_taken)?;
+        let ReservedMessage { row, value, charge } = match reserved {
+            Ok(message) => message,
+            Err(outcome) => return Ok(outcome),
+        };
         if enqueue.origin.counts_toward_sender_quota() {
             self.ledger.add_pending(ctx.rows, charge)?;
         }
@@ -151,6 +156,25 @@ impl ShardStateMachine {
             Effect::Enqueued { mailbox: enqueue.mailbox, message, wakes_device }
         });
         Ok(self.enqueued_outcome(seq, self.time_ms, false))
+    }
+
+    /// Returns `true` if a stored message that is older than the deduplication window has the same
+    /// id, and is from another sender or has a suffix.
+    fn is_id_taken_by_old_message(
+        &self,
+        ctx: &mut ApplyContext<'_>,
+        enqueue: &Enqueue,
+    ) -> Result<bool, storage::Error> {
+        let Enqueue { mailbox, fingerprint, sender, message_id, .. } = enqueue;
+        if enqueue.notice.is_some()
+            || !ctx.mailboxes.get_mut(ctx.rows, mailbox)?.may_hold(*fingerprint)
+            || !self.dedup.lookup(*fingerprint, self.time_ms).is_empty()
+        {
+            return Ok(false);
+        }
+        let rows = MergedRows::new(&*ctx.rows, &ctx.mailboxes);
+        let found = queries::find_by_id(&rows, mailbox, *fingerprint)?;
+        Ok(found.iter().any(|old| old.sender != *sender || old.message_id != *message_id))
     }
 
     /// Adds an accepted message to its mailbox, and updates the statistics.

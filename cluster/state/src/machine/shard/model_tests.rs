@@ -123,7 +123,11 @@ impl Model {
             let (seq, accepted_ms) = (key.2, original.accepted_ms);
             return CommandOutcome::Enqueued { seq, accepted_ms, duplicate: true };
         }
-        let has_suffix = !duplicates.is_empty();
+        let is_taken = |(key, stored): (&MessageKey, &ModelMessage)| {
+            (key.0, stored.id, stored.removal) == (to, id, None)
+                && (stored.sender != sender || stored.has_suffix)
+        };
+        let has_suffix = !duplicates.is_empty() || self.messages.iter().any(is_taken);
         if self.pending(to).len() >= MAX_MESSAGES as usize {
             return CommandOutcome::MailboxFull;
         }

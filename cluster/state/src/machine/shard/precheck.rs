@@ -131,7 +131,7 @@ impl Precheck<'_> {
             Some(row) => row,
             None => applied.insert(machine.mailboxes.peek(self.rows, &enqueue.mailbox)?),
         };
-        let reserved = machine.reserve(self.rows, row, enqueue, quota, self.time_ms)?;
+        let reserved = machine.reserve(self.rows, row, enqueue, quota, self.time_ms, false)?;
         match reserved {
             Ok(_) if !is_in_order => Ok(PrecheckVerdict::Respond(CommandOutcome::OutOfOrder)),
             Ok(message) => {

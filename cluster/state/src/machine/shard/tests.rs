@@ -179,6 +179,26 @@ fn colliding_id_from_other_sender_gets_suffix() {
     assert_eq!(visible_ids(&shard), [with_suffix(&victim_id, "thief"), victim_id]);
 }
 
+/// An acknowledgment names only the id, so it must not be able to delete another sender's message.
+#[test]
+fn id_of_waiting_message_stays_taken_after_the_deduplication_window() {
+    for is_flushed in [false, true] {
+        let mut shard = TestShard::new(ShardConfig { dedup_window_ms: 100, ..Default::default() });
+        for (time_ms, sender) in [(0, "alice"), (200, "alice"), (400, "eve")] {
+            let origin = MessageOrigin::EstablishedDevice;
+            let copy = Enqueue { origin, ..message(1, sender, "same", "") };
+            shard.apply(time_ms, vec![Command::Enqueue(copy)]);
+            if is_flushed {
+                shard.reload();
+            }
+        }
+        let fingerprint = message(1, "eve", "same", "").fingerprint;
+        let found = queries::find_by_id(&shard.merged_rows(), &mailbox(1), fingerprint).unwrap();
+        let suffixes = found.iter().map(|it| it.message_id.without_suffix().is_some());
+        assert_eq!(Vec::from_iter(suffixes), [false, false, true], "flushed: {is_flushed}");
+    }
+}
+
 /// A row source that counts read operations and returned rows.
 struct CountingRows<'a, R>(&'a R, Cell<usize>);
 
