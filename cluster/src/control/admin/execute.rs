@@ -59,8 +59,7 @@ pub(super) async fn execute_command(
         // nothing to drain, even if it is unreachable.
         AdminCommand::Drain { node, .. } if is_leaving(node) => return Ok(AdminOutcome::Done),
         AdminCommand::Replace { node } => {
-            check_not_diverged(client, NodeId(node), deadline).await?;
-            check_replacement(client, &topology, NodeId(node), deadline).await?;
+            check_not_diverged(client, NodeId(node), deadline).await?
         }
         AdminCommand::Remove { node } if can_deregister(&topology, NodeId(node)) => {
             check_not_diverged(client, NodeId(node), deadline).await?;
@@ -143,34 +142,6 @@ fn check_no_lost_blobs(report: Option<&NodeReport>) -> Result<(), AdminError> {
     report.and_then(|it| it.lost_blobs().next()).map(AdminError::BlobLost).map_or(Ok(()), Err)
 }
 
-/// Checks that every group keeps a majority of running voters if `node` discards its replicas.
-///
-/// The metadata group's own check does not know which nodes are down. Without this check, a typo
-/// that replaces a healthy node while another node is down would cost the cluster its quorum.
-async fn check_replacement(
-    client: &AdminClient,
-    topology: &Topology,
-    node: NodeId,
-    deadline: Instant,
-) -> Result<(), AdminError> {
-    // For a node that has not joined with its current disk, only the join token changes.
-    if !topology.member(node).is_some_and(|member| member.admitted) {
-        return Ok(());
-    }
-    let observations = client.observe_members(topology, deadline).await;
-    check_no_lost_blobs(observations.get(&node).and_then(|it| it.report.as_ref()))?;
-    let remains = |voter: &&NodeId| {
-        **voter != node && observations.get(voter).is_some_and(|it| it.report.is_some())
-    };
-    for (group, placement) in topology.placements() {
-        let voters = placement.voter_nodes();
-        if voters.contains(&node) && voters.iter().filter(remains).count() <= voters.len() / 2 {
-            return Err(AdminError::WouldLoseQuorum(group.0));
-        }
-    }
-    Ok(())
-}
-
 /// Checks that the replicas of `node` can move to other nodes.
 ///
 /// A node stops serving clients when its removal starts, so a removal that cannot finish would only
@@ -185,11 +156,12 @@ async fn check_removal(
         return Ok(());
     }
     let observations = client.observe_members(topology, deadline).await;
-    check_no_lost_blobs(observations.get(&node).and_then(|it| it.report.as_ref()))?;
-    let responds = |id: &NodeId| observations.get(id).is_some_and(|it| it.report.is_some());
+    let report = |id: &NodeId| observations.get(id)?.report.as_ref();
+    check_no_lost_blobs(report(&node))?;
+    let works = |id: &NodeId| report(id).is_some_and(|report| !report.disk_failed);
     for (group, placement) in topology.placements().filter(|(_, it)| it.involves(node)) {
         let voters = placement.voter_nodes();
-        if voters.iter().filter(|voter| responds(voter)).count() <= voters.len() / 2 {
+        if voters.iter().filter(|voter| works(voter)).count() <= voters.len() / 2 {
             return Err(AdminError::GroupWithoutLeader(group.0));
         }
     }
@@ -200,7 +172,7 @@ async fn check_removal(
         let is_restarting = matches!(member.state, MemberState::Restarting { .. });
         member.id != node && (member.can_host_replicas() || is_restarting)
     });
-    let remaining = staying.filter(|member| responds(&member.id)).count();
+    let remaining = staying.filter(|member| works(&member.id)).count();
     let replicas = topology.settings.replicas;
     match remaining < usize::from(replicas) {
         true => Err(AdminError::TooFewNodes { remaining, replicas }),
@@ -299,9 +271,9 @@ async fn to_metadata_command(
     deadline: Instant,
 ) -> Result<(MetadataCommand, AdminOutcome), AdminError> {
     let (env, entropy) = (&process.env, process.env.entropy.as_ref());
-    let members = || topology.members.iter().map(|member| member.id);
-    let down = || members().filter(|id| !client.membership.is_live(*id)).collect();
-    let state = |node, state| MetadataCommand::SetState { node: NodeId(node), state, down: down() };
+    let members = topology.members.iter().map(|member| member.id);
+    let down = members.filter(|id| !client.membership.is_live(*id)).collect();
+    let state = |node, state| MetadataCommand::SetState { node: NodeId(node), state, down };
     Ok(match command {
         AdminCommand::Invite { node, address, zone } => {
             let token = JoinToken::new(entropy);
@@ -311,9 +283,12 @@ async fn to_metadata_command(
             (command, AdminOutcome::Token(token))
         }
         AdminCommand::Replace { node } => {
-            let token = JoinToken::new(entropy);
-            let token_hash = Some(token.hash());
-            let command = MetadataCommand::Replace { node: NodeId(node), token_hash, down: down() };
+            let (node, token) = (NodeId(node), JoinToken::new(entropy));
+            let mut observations = client.observe_members(topology, deadline).await;
+            check_no_lost_blobs(observations.get(&node).and_then(|it| it.report.as_ref()))?;
+            observations.retain(|_, it| !it.report.as_ref().is_some_and(NodeReport::is_intact));
+            let down = observations.into_keys().collect();
+            let command = MetadataCommand::Replace { node, token_hash: Some(token.hash()), down };
             (command, AdminOutcome::Token(token))
         }
         AdminCommand::Drain { node, until: DrainUntil::Restart } => {

@@ -60,6 +60,11 @@ impl NodeReport {
         self.groups.iter().find(|report| report.group == id.0)
     }
 
+    /// Returns `true` if the node's disk works and none of its replicas is corrupt.
+    pub(super) fn is_intact(&self) -> bool {
+        !self.disk_failed && self.corrupt_groups.is_empty()
+    }
+
     /// Returns `true` if the node has a diverged replica, or a saved copy of one.
     pub(crate) fn has_diverged_replica(&self) -> bool {
         self.alarms.iter().any(|it| it.kind == AlarmKind::ReplicaDiverged)

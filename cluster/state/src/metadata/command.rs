@@ -90,7 +90,7 @@ pub enum MetadataCommand {
         /// BLAKE3 hash of the join token that the node must present.
         #[serde(with = "serde_bytes")]
         token_hash: Option<[u8; 32]>,
-        /// The nodes that the proposing node considers down, and that therefore serve no clients.
+        /// The nodes that did not respond, or have a failed disk or a corrupt replica.
         down: Vec<NodeId>,
     },
     /// Changes the lifecycle state of an admitted node.

@@ -106,12 +106,9 @@ impl MetadataStateMachine {
             }
             C::Settled { group, version } => topology.mark_settled(group, version),
             C::Reseed { node, group, incarnation } => topology.reseed(node, group, incarnation),
-            C::Replace { node, down, .. }
-                if !down.contains(&node) && topology.is_last_in_service(node, &down) =>
-            {
-                Err(MetadataOutcome::LastActiveNode(node))
-            }
-            C::Replace { node, token_hash, .. } => topology.replace(node, token_hash),
+            C::Replace { node, token_hash, down } => topology
+                .check_replaceable(node, &down)
+                .and_then(|()| topology.replace(node, token_hash)),
             C::SetState { node, state, down } => topology.set_state(node, state, &down),
             C::Remove { node } => topology.remove(node),
             C::Recover { removed, groups } => topology.recover(&removed, groups),
@@ -342,6 +339,27 @@ impl Topology {
             match reseed_replica(placement, group, node) {
                 Ok(()) | Err(MetadataOutcome::NotTargeted) => {}
                 Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a node stays in service, and that each group keeps a majority of running voters,
+    /// if `node` discards its replicas.
+    fn check_replaceable(&self, node: NodeId, down: &[NodeId]) -> Result<(), MetadataOutcome> {
+        if !down.contains(&node) && self.is_last_in_service(node, down) {
+            return Err(MetadataOutcome::LastActiveNode(node));
+        }
+        // For a node that has not joined with its current disk, only the join token changes.
+        if !self.member(node).is_some_and(|member| member.admitted) {
+            return Ok(());
+        }
+        for (group, placement) in self.placements() {
+            let voters = placement.voter_nodes();
+            let is_lost = |id| down.contains(id) || placement.reseeding.contains(id);
+            let remaining = voters.iter().filter(|id| **id != node && !is_lost(id)).count();
+            if voters.contains(&node) && remaining <= voters.len() / 2 {
+                return Err(MetadataOutcome::WouldLoseMajority(group));
             }
         }
         Ok(())

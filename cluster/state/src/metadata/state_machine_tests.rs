@@ -331,6 +331,14 @@ fn last_node_in_service_is_replaced_only_if_it_is_down() {
 }
 
 #[test]
+fn replacement_needs_a_majority_of_running_voters() {
+    let mut harness = Harness::new();
+    let replace = |node| C::Replace { node, token_hash: TOKEN, down: vec![B] };
+    assert_eq!(harness.apply(replace(A)), O::WouldLoseMajority(METADATA_GROUP));
+    assert_eq!(harness.apply(replace(B)), O::Done);
+}
+
+#[test]
 fn drain_does_not_cancel_a_removal() {
     let mut harness = Harness::new();
     for state in [MemberState::Leaving, MemberState::Draining] {
