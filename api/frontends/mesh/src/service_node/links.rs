@@ -99,7 +99,7 @@ impl ServiceNode {
         text: String,
     ) -> Result<(), ClusterError> {
         let sender = self.announcement().await?;
-        let name = format!("{SERVICE_ACCOUNT} notice {}", sender.announcement_id);
+        let name = format!("{:?} notice {}", self.packet_id_salt()?, sender.announcement_id);
         self.send(key, (radio, hops), sender, vec![PacketContent::plaintext(&name, text)]).await
     }
 }

@@ -166,6 +166,12 @@ impl ServiceNode {
         self.next_packet_id().await.map(Some)
     }
 
+    /// Returns a secret input for the packet ids of the relay's plaintext messages. An account that
+    /// could predict such an id could match it, and receive the replies that quote it.
+    fn packet_id_salt(&self) -> Result<[u8; 16], ClusterError> {
+        Ok(self.cluster.entities.derive_idempotency_key(SERVICE_ACCOUNT, "packet id salt")?.0)
+    }
+
     /// Handles a plaintext message that a radio sent to a gateway. If the text is exactly a
     /// command, executes the command and returns `true`. Returns `false` for any other text.
     pub(crate) async fn on_plaintext_command(
@@ -181,8 +187,9 @@ impl ServiceNode {
         if let RadioCommand::Link(user) = command {
             self.confirm_link(from, user).await?;
         }
+        let salt = self.packet_id_salt()?;
         let build_reply = |text: &str, packet_ids: &[u32]| {
-            let name = format!("{SERVICE_ACCOUNT} {packet_ids:?}");
+            let name = format!("{salt:?} {packet_ids:?}");
             vec![PacketContent::plaintext(&name, text.to_owned())]
         };
         let source = CommandSource { radio: from, content, key: None, reply_hops };
