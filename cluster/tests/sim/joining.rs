@@ -520,10 +520,16 @@ fn sim_node_replaced_during_splits_and_faults_becomes_ready() {
 }
 
 #[test]
-fn sim_running_node_that_is_replaced_is_cut_off() {
+fn sim_running_node_is_replaced_only_while_unreachable_and_then_stays_cut_off() {
     run(|seed| async move {
         let mut world = World::start_configured(seed, ClusterSpec::THREE_NODES, add_seeds).await;
+        let replace = AdminCommand::Replace { node: 2 };
+        let result = world.node(0).admin().execute(replace, Instant::now() + secs(10)).await;
+        assert_eq!(result, Err(AdminError::NodeRunning(2)));
+        world.cut_between(&[0, 2], &[1]);
         world.replace_node(1).await;
+        world.fabric.heal();
+        sleep(secs(15)).await;
         let relay = world.node(1).relay();
         let is_cut_off = async || relay.connectivity() == Connectivity::CutOff;
         eventually("the node is cut off", secs(15), is_cut_off).await;

@@ -69,6 +69,9 @@ pub enum AdminError {
     /// All other nodes are down, drained or leaving, so no node would serve clients.
     #[error("node {0} is the last node in service: first undrain or start another node")]
     LastActiveNode(NodeNumber),
+    /// The node to replace is running with a working disk, so its id is probably a mistake.
+    #[error("node {0} is running and its disk works: check the node id, or first stop the node")]
+    NodeRunning(NodeNumber),
     /// The command would give up the data of a node that has the `replica-diverged` alarm.
     #[error(
         "node {0} has a diverged replica, which may hold the only copy of messages: first run \

@@ -287,6 +287,9 @@ async fn to_metadata_command(
             let mut observations = client.observe_members(topology, deadline).await;
             check_no_lost_blobs(observations.get(&node).and_then(|it| it.report.as_ref()))?;
             observations.retain(|_, it| !it.report.as_ref().is_some_and(NodeReport::is_intact));
+            if !observations.contains_key(&node) && topology.member(node).is_some() {
+                return Err(AdminError::NodeRunning(node.0));
+            }
             let down = observations.into_keys().collect();
             let command = MetadataCommand::Replace { node, token_hash: Some(token.hash()), down };
             (command, AdminOutcome::Token(token))

@@ -344,12 +344,8 @@ impl Topology {
         Ok(())
     }
 
-    /// Checks that a node stays in service, and that each group keeps a majority of running voters,
-    /// if `node` discards its replicas.
+    /// Checks that each group keeps a majority of running voters if `node` discards its replicas.
     fn check_replaceable(&self, node: NodeId, down: &[NodeId]) -> Result<(), MetadataOutcome> {
-        if !down.contains(&node) && self.is_last_in_service(node, down) {
-            return Err(MetadataOutcome::LastActiveNode(node));
-        }
         // For a node that has not joined with its current disk, only the join token changes.
         if !self.member(node).is_some_and(|member| member.admitted) {
             return Ok(());

@@ -320,17 +320,6 @@ fn last_active_node_stays_in_service() {
 }
 
 #[test]
-fn last_node_in_service_is_replaced_only_if_it_is_down() {
-    let mut harness = Harness::new();
-    for node in [A, B] {
-        harness.apply(C::SetState { node, state: MemberState::Draining, down: vec![] });
-    }
-    let replace = |down| C::Replace { node: C3, token_hash: TOKEN, down };
-    assert_eq!(harness.apply(replace(vec![])), O::LastActiveNode(C3));
-    assert_eq!(harness.apply(replace(vec![C3])), O::Done);
-}
-
-#[test]
 fn replacement_needs_a_majority_of_running_voters() {
     let mut harness = Harness::new();
     let replace = |node| C::Replace { node, token_hash: TOKEN, down: vec![B] };

@@ -177,7 +177,7 @@ fn messages_survive_node_join_replacement_and_removal() {
     let log = dir.path().join("log-1");
     assert_lost_disk_is_refused(NodeProcess::start_with_env(&log, &nodes[0].config, &MANUAL));
     // Replacing the wrong node would leave some groups with one running replica out of three.
-    operator.assert_refuses(&["replace", "2"], "without a majority");
+    operator.assert_refuses(&["replace", "2"], "node 2 is running");
     operator.write_join_token(&["replace", "1"]);
     let replaced = with_token(&[]);
     let replaced: Vec<_> = replaced.iter().map(|(k, v)| (k.as_str(), v.as_str())).collect();
