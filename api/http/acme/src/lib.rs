@@ -1,8 +1,9 @@
 //! Automatic TLS certificates from an ACME certificate authority (RFC 8555).
 //!
-//! All nodes share one certificate. The first node to acquire the renewal lease orders it. By
-//! default the CA validates through the client port (TLS-ALPN-01, RFC 8737), so no other port must
-//! be open. HTTP-01 is available for deployments that can only expose a plain HTTP port.
+//! All nodes with the same names and CA share one certificate. The first node to acquire the renewal
+//! lease orders it. By default the CA validates through the client port (TLS-ALPN-01, RFC 8737), so
+//! no other port must be open. HTTP-01 is available for deployments that can only expose a plain
+//! HTTP port.
 //!
 //! The certificate, the ACME account and the pending challenges are stored in an entity that every
 //! node watches. Any node can therefore respond to a challenge.
@@ -38,7 +39,7 @@ mod resolver;
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use heliograph_cluster_api::{
-    Secret, SecretName,
+    SecretName,
     entities::{ChangeError, Entities, EntityHandler, Transaction, TxnError},
 };
 use heliograph_egress::{Dependency, EgressClient, EgressPolicy};
@@ -53,9 +54,7 @@ pub use crate::failure::OrderFailure;
 use crate::{
     http01::Http01Server,
     order::{HttpsClient, deadline, order_certificate, transact},
-    renewal_state::{
-        DesiredCert, LEASE_DURATION, acquire_lease, entity_id, next_renewal, release_lease,
-    },
+    renewal_state::{LEASE_DURATION, acquire_lease, entity_id, next_renewal, release_leases},
     resolver::CertResolver,
 };
 
@@ -205,15 +204,8 @@ impl Frontend for AcmeFrontend {
             async move { inner.reload(&entities).await }
         });
         let entities = context.cluster.entities.clone();
-        let desired = DesiredCert {
-            names: self.0.config.names.clone(),
-            directory_url: self.0.config.directory_url.clone(),
-            configured_at_ms: context.cluster.env.clock.wall_ms(),
-            secret_version: Secret::FIRST_VERSION,
-        };
-        let state = (self.0, entities, desired);
-        context.tasks.spawn_restarting("acme-renewal", state, |(inner, entities, desired)| {
-            inner.run_renewal(entities, desired)
+        context.tasks.spawn_restarting("acme-renewal", (self.0, entities), |(inner, entities)| {
+            inner.run_renewal(entities)
         });
     }
 }
@@ -222,8 +214,8 @@ impl Inner {
     /// Loads the current certificate and challenges from the cluster into this node's resolver.
     async fn reload(&self, entities: &Entities) {
         let state = |txn: &mut Transaction<'_>| {
-            let (issued, now_ms) = (renewal_state::certificate(txn)?, txn.wall_clock()?);
-            Ok::<_, TxnError>((issued, renewal_state::challenges(txn)?, now_ms))
+            let issued = renewal_state::certificate(txn, &self.config)?;
+            Ok::<_, TxnError>((issued, renewal_state::challenges(txn)?, txn.wall_clock()?))
         };
         let (issued, challenges, now_ms) = loop {
             match entities.read(&entity_id(), deadline(), state).await {
@@ -248,8 +240,8 @@ impl Inner {
     }
 
     /// Orders a certificate whenever renewal is due. Never returns.
-    async fn run_renewal(self: Arc<Self>, entities: Entities, desired: DesiredCert) {
-        while self.config.is_only_node && transact(&entities, release_lease).await.is_err() {
+    async fn run_renewal(self: Arc<Self>, entities: Entities) {
+        while self.config.is_only_node && transact(&entities, release_leases).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
         loop {
@@ -257,8 +249,7 @@ impl Inner {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             };
-            let desired = &DesiredCert { secret_version, ..desired.clone() };
-            let Ok((wait, names)) = self.poll_renewal(&entities, desired).await else {
+            let Ok(wait) = self.poll_renewal(&entities, secret_version).await else {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             };
@@ -268,30 +259,28 @@ impl Inner {
                 continue;
             }
             tracing::info!(
-                ?names,
+                names = ?self.config.names,
                 directory = self.config.directory_url,
                 "ordering ACME certificate"
             );
             // Only the node that holds the renewal lease may order a certificate. Stop the order
             // before that lease expires, so that two nodes never order at the same time.
-            let result =
-                order_certificate(&self.config, names, secret_version, &self.https, &entities);
+            let result = order_certificate(&self.config, secret_version, &self.https, &entities);
             let result = timeout(LEASE_DURATION - RETRY_INTERVAL, result).await;
             match result.unwrap_or(Err(AcmeError::Timeout)) {
                 Ok(()) => tracing::info!("new ACME certificate issued and stored"),
-                Err(error) => self.report_failure(&error, &entities, desired).await,
+                Err(error) => self.report_failure(&error, &entities, secret_version).await,
             }
         }
     }
 
     /// Logs a failed order, and publishes it unless this node already has a usable certificate.
-    async fn report_failure(&self, error: &AcmeError, entities: &Entities, desired: &DesiredCert) {
+    async fn report_failure(&self, error: &AcmeError, entities: &Entities, secret_version: u32) {
         let reason = format_error_chain(error);
         let advice = failure::advice(error, self.config.http_listen.is_some());
-        let entity = entity_id();
-        let schedule = entities.read(&entity, deadline(), |txn| next_renewal(txn, desired)).await;
-        let retry_after =
-            schedule.map_or(LEASE_DURATION, |(wait_ms, _)| Duration::from_secs(wait_ms / 1000));
+        let read = |txn: &mut Transaction<'_>| next_renewal(txn, &self.config, secret_version);
+        let wait_ms = entities.read(&entity_id(), deadline(), read).await;
+        let retry_after = wait_ms.map_or(LEASE_DURATION, |ms| Duration::from_secs(ms / 1000));
         tracing::warn!(
             error = %reason,
             advice,
@@ -307,22 +296,22 @@ impl Inner {
         });
     }
 
-    /// Returns the time until the certificate must be renewed, and the DNS names to order it for.
+    /// Returns the time until the certificate must be renewed.
     ///
     /// If renewal is due, tries to acquire the lease that lets only one node order. A zero duration
     /// means that this node now holds the lease and must order the certificate.
     async fn poll_renewal(
         &self,
         entities: &Entities,
-        desired: &DesiredCert,
-    ) -> Result<(Duration, Vec<String>), AcmeError> {
-        let entity = entity_id();
-        let mut schedule =
-            entities.read(&entity, deadline(), |txn| next_renewal(txn, desired)).await?;
-        if schedule.0 == 0 {
-            schedule = transact(entities, |txn| acquire_lease(txn, desired)).await?;
+        secret_version: u32,
+    ) -> Result<Duration, AcmeError> {
+        let read = |txn: &mut Transaction<'_>| next_renewal(txn, &self.config, secret_version);
+        let mut wait_ms = entities.read(&entity_id(), deadline(), read).await?;
+        if wait_ms == 0 {
+            wait_ms =
+                transact(entities, |txn| acquire_lease(txn, &self.config, secret_version)).await?;
         }
-        Ok((Duration::from_millis(schedule.0), schedule.1))
+        Ok(Duration::from_millis(wait_ms))
     }
 }
 

@@ -19,7 +19,7 @@ use x509_parser::pem::parse_x509_pem;
 
 use crate::{
     AcmeConfig, AcmeError,
-    renewal_state::{self, AccountRow, CertificateRow, ChallengeResponse, entity_id},
+    renewal_state::{self, AccountRow, CertificateRow, ChallengeResponse, account_key, entity_id},
 };
 
 /// Timeout for reading or writing the ACME state in the cluster.
@@ -59,26 +59,25 @@ impl HttpClient for HttpsClient {
     }
 }
 
-/// Orders a certificate and stores it in the cluster, so that all nodes serve it.
+/// Orders a certificate and stores it in the cluster, for all nodes with this configuration.
 ///
 /// An account or a certificate from before `secret_version` counts as leaked. Once all nodes have
-/// the new certificate, this function revokes the old certificate and deactivates the old account.
+/// the new certificate, this function revokes the old certificates and deactivates the old account.
 pub(crate) async fn order_certificate(
     config: &AcmeConfig,
-    names: Vec<String>,
     secret_version: u32,
     https: &HttpsClient,
     entities: &Entities,
 ) -> Result<(), AcmeError> {
     let (account, row) = load_or_create_account(config, secret_version, https, entities).await?;
-    let identifiers: Vec<_> = names.iter().cloned().map(Identifier::Dns).collect();
+    let identifiers: Vec<_> = config.names.iter().cloned().map(Identifier::Dns).collect();
     let order = account.new_order(&NewOrder::new(&identifiers)).await;
     if let Err(instant_acme::Error::Api(problem)) = &order
         && problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:accountDoesNotExist")
     {
         // The CA no longer knows the stored ACME account. Delete it, so that the next attempt to
         // order a certificate creates a new account.
-        transact(entities, renewal_state::delete_account).await?;
+        transact(entities, |txn| renewal_state::set_account(txn, config, None)).await?;
     }
     let mut order = order?;
     complete_challenges(&mut order, config.http_listen.is_some(), entities).await?;
@@ -90,35 +89,27 @@ pub(crate) async fn order_certificate(
     let key = order.finalize().await?;
     let chain = order.poll_certificate(&POLL_POLICY).await?;
     let validity_ms = validity_ms(&chain).ok_or(AcmeError::Malformed)?;
-    let directory_url = config.directory_url.clone();
-    let issued = CertificateRow {
-        names,
-        directory_url,
-        requested_at_ms: 0,
-        chain,
-        key,
-        validity_ms,
-        secret_version,
-    };
-    let old = entities.read(&entity_id(), deadline(), renewal_state::certificate).await?;
+    let (names, directory_url) = (config.names.clone(), config.directory_url.clone());
+    let issued = CertificateRow { names, directory_url, chain, key, validity_ms, secret_version };
+    let leaked = |txn: &mut Transaction<'_>| renewal_state::leaked_chains(txn, &issued);
+    let leaked = entities.read(&entity_id(), deadline(), leaked).await?;
     transact(entities, |txn| renewal_state::put_certificate(txn, &issued)).await?;
     if row.replaced.is_empty() {
         return Ok(());
     }
     sleep(PROPAGATION_DELAY).await;
-    let old = old.filter(|old| old.secret_version < secret_version);
-    retire(https, &row.replaced, old.as_ref()).await;
+    retire(https, &row.replaced, &leaked).await;
     let row = AccountRow { replaced: Vec::new(), ..row };
-    transact(entities, |txn| renewal_state::put_account(txn, &row)).await
+    transact(entities, |txn| renewal_state::set_account(txn, config, Some(&row))).await
 }
 
-/// Revokes a replaced certificate with the oldest of the replaced accounts, which ordered it. Then
+/// Revokes replaced certificates with the oldest of the replaced accounts, which ordered them. Then
 /// deactivates those accounts, whose authorizations would let a thief order further certificates.
 ///
 /// Failures are only logged. A thief may have changed an account's key, and a retry cannot help then.
-async fn retire(https: &HttpsClient, accounts: &[String], certificate: Option<&CertificateRow>) {
-    if let (Some(credentials), Some(certificate)) = (accounts.first(), certificate) {
-        match revoke(https, credentials, &certificate.chain).await {
+async fn retire(https: &HttpsClient, accounts: &[String], chains: &[String]) {
+    for (chain, credentials) in chains.iter().filter_map(|chain| Some((chain, accounts.first()?))) {
+        match revoke(https, credentials, chain).await {
             Ok(()) => tracing::info!("revoked the replaced ACME certificate"),
             Err(error) => tracing::error!(%error, "failed to revoke the replaced ACME certificate"),
         }
@@ -155,7 +146,7 @@ async fn load_or_create_account(
     https: &HttpsClient,
     entities: &Entities,
 ) -> Result<(Account, AccountRow), AcmeError> {
-    let stored = |txn: &mut Transaction<'_>| renewal_state::account(txn, &config.directory_url);
+    let stored = |txn: &mut Transaction<'_>| txn.get::<AccountRow>(account_key(config));
     let replaced = match entities.read(&entity_id(), deadline(), stored).await? {
         Some(stored) if stored.secret_version >= secret_version => {
             return Ok((open_account(https, &stored.credentials).await?, stored));
@@ -174,9 +165,8 @@ async fn load_or_create_account(
     let (account, credentials) =
         builder.create(&new_account, config.directory_url.clone(), None).await?;
     let credentials = serde_json::to_string(&credentials).map_err(|_| AcmeError::Malformed)?;
-    let directory_url = config.directory_url.clone();
-    let row = AccountRow { directory_url, credentials, secret_version, replaced };
-    transact(entities, |txn| renewal_state::put_account(txn, &row)).await?;
+    let row = AccountRow { credentials, secret_version, replaced };
+    transact(entities, |txn| renewal_state::set_account(txn, config, Some(&row))).await?;
     Ok((account, row))
 }
 

@@ -1,12 +1,19 @@
-//! Replicated ACME state: the certificate, the account, pending challenges and the renewal lease.
+//! Replicated ACME state: certificates, accounts, pending challenges and renewal leases.
+//!
+//! Each configuration has its own certificate and backoff, and each CA has its own account. A node
+//! with a wrong configuration therefore cannot replace or delay the certificate of other nodes.
 
 use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBuilder};
+use bytes::Bytes;
 use heliograph_cluster_api::entities::{
-    EntityHandler, EntityId, EntityKind, OnDeletion, Transaction, TxnError, impl_row, time_until,
+    EntityHandler, EntityId, EntityKind, OnDeletion, Row, Transaction, TxnError, impl_row,
+    time_until,
 };
 use serde::{Deserialize, Serialize};
+
+use crate::AcmeConfig;
 
 /// Time that a node has to obtain a certificate before another node may try.
 pub(crate) const LEASE_DURATION: Duration = Duration::from_secs(2 * 60);
@@ -25,25 +32,13 @@ const LEASE_BACKOFF: ExponentialBuilder = ExponentialBuilder::new()
     .without_max_times();
 
 const CERTIFICATES: EntityKind = EntityKind(8);
-const ACCOUNT_KEY: &str = "account";
-const LEASE_KEY: &str = "turn";
-/// Start and end of the key range for challenge rows. In ASCII, '0' follows '/'.
-const CHALLENGE_KEY_RANGE: [&str; 2] = ["proof/", "proof0"];
+// The key of each row is one of these prefixes, a slash and a name.
+const ACCOUNT: &str = "account";
+const CERTIFICATE: &str = "certificate";
+const CHALLENGE: &str = "challenge";
+const LEASE: &str = "lease";
 
-/// The certificate that this node's configuration requires.
-#[derive(Clone, Debug)]
-pub(crate) struct DesiredCert {
-    /// DNS names that the certificate must cover.
-    pub(crate) names: Vec<String>,
-    /// ACME directory URL of the CA that must issue the certificate.
-    pub(crate) directory_url: String,
-    /// Time at which the node loaded this configuration, in milliseconds since the Unix epoch.
-    pub(crate) configured_at_ms: u64,
-    /// The current version of the cluster secret `acme`.
-    pub(crate) secret_version: u32,
-}
-
-/// A certificate and its private key, stored under the empty row key.
+/// A certificate and its private key.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, derive_more::Debug)]
 #[debug("CertificateRow {{ names: {names:?}, .. }}")]
 pub(crate) struct CertificateRow {
@@ -51,9 +46,6 @@ pub(crate) struct CertificateRow {
     pub(crate) names: Vec<String>,
     /// ACME directory URL of the issuing CA.
     pub(crate) directory_url: String,
-    /// Time at which the certificate authority completed the order for this certificate, in
-    /// milliseconds since the Unix epoch.
-    pub(crate) requested_at_ms: u64,
     /// Certificate chain in PEM format, leaf certificate first.
     pub(crate) chain: String,
     /// Private key in PEM format.
@@ -63,7 +55,7 @@ pub(crate) struct CertificateRow {
     /// The version of the cluster secret `acme` when the key was created.
     pub(crate) secret_version: u32,
 }
-impl_row!(CertificateRow, Cluster { bound: "One row" });
+impl_row!(CertificateRow, Cluster { bound: "One row per configuration, until it has expired" });
 
 impl CertificateRow {
     /// Returns the renewal time, which is two thirds into the validity period, as CAs recommend.
@@ -74,20 +66,22 @@ impl CertificateRow {
 
     /// Returns `true` if the certificate covers all of `names` and has not expired.
     pub(crate) fn is_usable(&self, names: &[String], now_ms: u64) -> bool {
-        now_ms < self.validity_ms.1 && names.iter().all(|name| self.names.contains(name))
+        now_ms < self.validity_ms.1 && self.covers(names)
     }
 
-    fn satisfies(&self, desired: &DesiredCert) -> bool {
-        self.directory_url == desired.directory_url
-            && desired.names.iter().all(|name| self.names.contains(name))
+    fn covers(&self, names: &[String]) -> bool {
+        names.iter().all(|name| self.names.contains(name))
+    }
+
+    /// Returns `true` if `old` is from the same CA, and its key counts as leaked.
+    fn revokes(&self, old: &Self) -> bool {
+        old.directory_url == self.directory_url && old.secret_version < self.secret_version
     }
 }
 
-/// The cluster's ACME account.
+/// The cluster's account with one CA.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AccountRow {
-    /// ACME directory URL of the CA that holds the account.
-    pub(crate) directory_url: String,
     /// Account credentials as JSON, including the private key.
     pub(crate) credentials: String,
     /// The version of the cluster secret `acme` when the account was created.
@@ -95,7 +89,7 @@ pub(crate) struct AccountRow {
     /// The credentials of the accounts that this account replaces, until they are deactivated.
     pub(crate) replaced: Vec<String>,
 }
-impl_row!(AccountRow, Cluster { bound: "One row" });
+impl_row!(AccountRow, Cluster { bound: "One row per CA that was configured" });
 
 /// The response to an ACME challenge. Only the account's owner can compute it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,59 +101,59 @@ pub(crate) enum ChallengeResponse {
 }
 impl_row!(ChallengeResponse, Cluster { bound: "One row per configured name" });
 
-/// A time-limited lock that lets only one node order a certificate. It also counts the attempts to
-/// order since the last success.
+/// A time-limited lock that lets only one node order a certificate. It also counts the attempts of
+/// one configuration since the last successful order.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 struct RenewalLease {
     acquired_at_ms: u64,
     attempts: u32,
 }
-impl_row!(RenewalLease, Cluster { bound: "One row" });
+impl_row!(RenewalLease, Cluster { bound: "One row per configuration, until the next order" });
 
 /// Returns the id of the entity (a group of replicated rows) that stores all ACME state.
 pub(crate) fn entity_id() -> EntityId {
     EntityId::new(CERTIFICATES, "clients").expect("the constant is a valid entity key")
 }
 
-/// Returns the number of milliseconds until the next certificate must be ordered. Also returns the
-/// DNS names that the new certificate must cover.
-///
-/// Normally these are the configured names. If the current certificate was ordered after this node
-/// loaded its configuration, the certificate's names are returned instead. Without this rule, nodes
-/// with different configurations would replace each other's certificates forever.
+/// Returns the key of the row that belongs to a CA and a list of DNS names.
+fn row_key(prefix: &str, directory_url: &str, names: &[String]) -> String {
+    let identity = format!("{directory_url} {}", names.join(" "));
+    format!("{prefix}/{}", blake3::hash(identity.as_bytes()))
+}
+
+/// Returns the rows with the given prefix, and their keys.
+fn scan<T: Row>(txn: &mut Transaction<'_>, prefix: &str) -> Result<Vec<(Bytes, T)>, TxnError> {
+    // In ASCII, '0' follows '/'.
+    txn.scan(format!("{prefix}/"), format!("{prefix}0"), usize::MAX)
+}
+
+/// Returns the number of milliseconds until a node with `config` must order a certificate.
+/// `secret_version` is the current version of the cluster secret `acme`.
 pub(crate) fn next_renewal(
     txn: &mut Transaction<'_>,
-    desired: &DesiredCert,
-) -> Result<(u64, Vec<String>), TxnError> {
+    config: &AcmeConfig,
+    secret_version: u32,
+) -> Result<u64, TxnError> {
     // Use the wall clock, because certificates expire in real time. The confirmed date (`now`)
     // may be behind, because it ignores a large jump of the wall clock until the new date is
     // confirmed.
     let now_ms = txn.wall_clock()?;
-    // If the certificate was ordered within this time range, it is newer than this node's
-    // configuration. The range excludes times far in the future, because such a time can only come
-    // from a wrong clock.
-    let recent = desired.configured_at_ms..=now_ms.saturating_add(MAX_BACKOFF.as_millis() as u64);
-    let current = certificate(txn)?;
-    let is_usable = current.as_ref().is_some_and(|it| it.is_usable(&desired.names, now_ms));
-    let (due_ms, names) = match current {
-        Some(certificate) if certificate.secret_version < desired.secret_version => {
-            (0, desired.names.clone())
-        }
-        Some(certificate) if recent.contains(&certificate.requested_at_ms) => {
-            (certificate.renew_at_ms(), certificate.names)
-        }
-        Some(certificate) if certificate.satisfies(desired) => {
-            (certificate.renew_at_ms(), desired.names.clone())
-        }
-        _ => (0, desired.names.clone()),
-    };
-    let RenewalLease { acquired_at_ms, attempts } = txn.get(LEASE_KEY)?.unwrap_or_default();
-    let is_urgent = !is_usable && attempts < MAX_OUTAGE_ATTEMPTS;
-    let max_backoff = if is_urgent { MAX_OUTAGE_BACKOFF } else { MAX_BACKOFF };
-    // Back off exponentially, because CAs block accounts that fail too often within an hour.
-    let backoff = LEASE_BACKOFF.build().take(attempts as usize).last().unwrap_or_default();
-    let retry_at_ms = acquired_at_ms.saturating_add(backoff.min(max_backoff).as_millis() as u64);
-    Ok((due_ms.saturating_sub(now_ms).max(time_until(retry_at_ms, txn.now()?, MAX_BACKOFF)), names))
+    let usable = certificate(txn, config)?.filter(|it| it.is_usable(&config.names, now_ms));
+    let current = usable.as_ref().filter(|it| {
+        it.directory_url == config.directory_url && it.secret_version >= secret_version
+    });
+    let mut wait_ms = current.map_or(0, |it| it.renew_at_ms().saturating_sub(now_ms));
+    let own_key = row_key(LEASE, &config.directory_url, &config.names);
+    for (key, RenewalLease { acquired_at_ms, attempts }) in scan(txn, LEASE)? {
+        let is_urgent = usable.is_none() && attempts < MAX_OUTAGE_ATTEMPTS;
+        let max_backoff = if is_urgent { MAX_OUTAGE_BACKOFF } else { MAX_BACKOFF };
+        // Back off exponentially, because CAs block accounts that fail too often within an hour.
+        let backoff = LEASE_BACKOFF.build().take(attempts as usize).last().unwrap_or_default();
+        let delay = if key == own_key { backoff.min(max_backoff) } else { LEASE_DURATION };
+        let retry_at_ms = acquired_at_ms.saturating_add(delay.as_millis() as u64);
+        wait_ms = wait_ms.max(time_until(retry_at_ms, txn.now()?, MAX_BACKOFF));
+    }
+    Ok(wait_ms)
 }
 
 /// If the certificate is due for renewal, acquires the lease that lets only this node order a new
@@ -168,40 +162,40 @@ pub(crate) fn next_renewal(
 /// Returns what [`next_renewal`] returned before the lease was acquired.
 pub(crate) fn acquire_lease(
     txn: &mut Transaction<'_>,
-    desired: &DesiredCert,
-) -> Result<(u64, Vec<String>), TxnError> {
-    let (wait_ms, names) = next_renewal(txn, desired)?;
+    config: &AcmeConfig,
+    secret_version: u32,
+) -> Result<u64, TxnError> {
+    let wait_ms = next_renewal(txn, config, secret_version)?;
     if wait_ms == 0 {
-        let RenewalLease { attempts, .. } = txn.get(LEASE_KEY)?.unwrap_or_default();
+        let key = row_key(LEASE, &config.directory_url, &config.names);
+        let RenewalLease { attempts, .. } = txn.get(&key)?.unwrap_or_default();
         let acquired_at_ms = txn.now()?;
-        txn.put(LEASE_KEY, &RenewalLease { acquired_at_ms, attempts: attempts + 1 });
+        txn.put(key, &RenewalLease { acquired_at_ms, attempts: attempts + 1 });
     }
-    Ok((wait_ms, names))
+    Ok(wait_ms)
 }
 
-/// Deletes the renewal lease, and with it the backoff from earlier failures.
-pub(crate) fn release_lease(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
-    txn.delete(LEASE_KEY);
+/// Deletes the renewal leases, and with them the backoff from earlier failures.
+pub(crate) fn release_leases(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
+    scan::<RenewalLease>(txn, LEASE)?.into_iter().for_each(|(key, _)| txn.delete(key));
     Ok(())
 }
 
-/// Returns the stored ACME account if it belongs to the CA at `directory_url`.
-pub(crate) fn account(
+/// Returns the key of the [`AccountRow`] for the configured CA.
+pub(crate) fn account_key(config: &AcmeConfig) -> String {
+    row_key(ACCOUNT, &config.directory_url, &[])
+}
+
+/// Stores the account for the configured CA, or deletes it if `account` is `None`.
+pub(crate) fn set_account(
     txn: &mut Transaction<'_>,
-    directory_url: &str,
-) -> Result<Option<AccountRow>, TxnError> {
-    Ok(txn.get::<AccountRow>(ACCOUNT_KEY)?.filter(|account| account.directory_url == directory_url))
-}
-
-/// Deletes the stored ACME account. Called when the CA no longer recognizes the account.
-pub(crate) fn delete_account(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
-    txn.delete(ACCOUNT_KEY);
-    Ok(())
-}
-
-/// Stores the ACME account.
-pub(crate) fn put_account(txn: &mut Transaction<'_>, account: &AccountRow) -> Result<(), TxnError> {
-    txn.put(ACCOUNT_KEY, account);
+    config: &AcmeConfig,
+    account: Option<&AccountRow>,
+) -> Result<(), TxnError> {
+    match account {
+        Some(account) => txn.put(account_key(config), account),
+        None => txn.delete(account_key(config)),
+    }
     Ok(())
 }
 
@@ -211,11 +205,9 @@ pub(crate) fn set_challenges(
     txn: &mut Transaction<'_>,
     challenges: &[(String, ChallengeResponse)],
 ) -> Result<(), TxnError> {
-    for (name, _) in self::challenges(txn)? {
-        txn.delete(format!("{}{name}", CHALLENGE_KEY_RANGE[0]));
-    }
+    scan::<ChallengeResponse>(txn, CHALLENGE)?.into_iter().for_each(|(key, _)| txn.delete(key));
     for (name, challenge) in challenges {
-        txn.put(format!("{}{name}", CHALLENGE_KEY_RANGE[0]), challenge);
+        txn.put(format!("{CHALLENGE}/{name}"), challenge);
     }
     Ok(())
 }
@@ -225,28 +217,47 @@ pub(crate) fn set_challenges(
 pub(crate) fn challenges(
     txn: &mut Transaction<'_>,
 ) -> Result<Vec<(String, ChallengeResponse)>, TxnError> {
-    let entries =
-        txn.scan::<ChallengeResponse>(CHALLENGE_KEY_RANGE[0], CHALLENGE_KEY_RANGE[1], usize::MAX)?;
-    let name =
-        |key: &[u8]| String::from_utf8_lossy(&key[CHALLENGE_KEY_RANGE[0].len()..]).into_owned();
-    Ok(entries.into_iter().map(|(key, challenge)| (name(&key), challenge)).collect())
+    let name = |key: &[u8]| String::from_utf8_lossy(&key[CHALLENGE.len() + 1..]).into_owned();
+    Ok(scan(txn, CHALLENGE)?.into_iter().map(|(key, challenge)| (name(&key), challenge)).collect())
 }
 
-/// Stores a new certificate for all nodes, and clears the challenges and the renewal lease.
+/// Returns the chains of the certificates that the CA of `new` issued for an earlier version of the
+/// cluster secret `acme`.
+pub(crate) fn leaked_chains(
+    txn: &mut Transaction<'_>,
+    new: &CertificateRow,
+) -> Result<Vec<String>, TxnError> {
+    let all = scan::<CertificateRow>(txn, CERTIFICATE)?.into_iter();
+    Ok(all.filter(|(_, old)| new.revokes(old)).map(|(_, old)| old.chain).collect())
+}
+
+/// Stores a new certificate. Deletes the challenges, the renewal leases, and the certificates that
+/// have expired or leaked.
 pub(crate) fn put_certificate(
     txn: &mut Transaction<'_>,
-    certificate: &CertificateRow,
+    new: &CertificateRow,
 ) -> Result<(), TxnError> {
     set_challenges(txn, &[])?;
-    txn.delete(LEASE_KEY);
-    let requested_at_ms = txn.wall_clock()?;
-    txn.put("", &CertificateRow { requested_at_ms, ..certificate.clone() });
+    release_leases(txn)?;
+    for (key, old) in scan::<CertificateRow>(txn, CERTIFICATE)? {
+        if old.validity_ms.1 < new.validity_ms.0 || new.revokes(&old) {
+            txn.delete(key);
+        }
+    }
+    txn.put(row_key(CERTIFICATE, &new.directory_url, &new.names), new);
     Ok(())
 }
 
-/// Returns the cluster's current certificate, if one has been issued.
-pub(crate) fn certificate(txn: &mut Transaction<'_>) -> Result<Option<CertificateRow>, TxnError> {
-    txn.get("")
+/// Returns the newest of the certificates that fit `config` best. After a change of its
+/// configuration, a node therefore serves an earlier certificate until it gets its own.
+pub(crate) fn certificate(
+    txn: &mut Transaction<'_>,
+    config: &AcmeConfig,
+) -> Result<Option<CertificateRow>, TxnError> {
+    let all = scan::<CertificateRow>(txn, CERTIFICATE)?.into_iter().map(|(_, row)| row);
+    Ok(all.max_by_key(|it| {
+        (it.covers(&config.names), it.directory_url == config.directory_url, it.validity_ms.0)
+    }))
 }
 
 /// Handler for the certificate entity, which receives no messages.
@@ -264,66 +275,75 @@ mod tests {
 
     const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
-    fn desired(names: &[&str], configured_at_ms: u64) -> DesiredCert {
-        let names = names.iter().map(|name| (*name).to_owned()).collect();
-        DesiredCert {
-            names,
+    fn config(names: &[&str]) -> AcmeConfig {
+        AcmeConfig {
+            names: names.iter().map(|name| (*name).to_owned()).collect(),
             directory_url: "https://a".into(),
-            configured_at_ms,
+            contact: None,
+            http_listen: None,
+            public_url: None,
+            is_only_node: false,
+        }
+    }
+
+    fn staging_config() -> AcmeConfig {
+        AcmeConfig { directory_url: "https://staging".into(), ..config(&["a.org"]) }
+    }
+
+    /// Returns a certificate for `config` that is valid for 90 days from `day`.
+    fn issued(config: &AcmeConfig, day: u64) -> CertificateRow {
+        CertificateRow {
+            names: config.names.clone(),
+            directory_url: config.directory_url.clone(),
+            chain: format!("chain {day}"),
+            key: "secret".into(),
+            validity_ms: (day * DAY_MS, (day + 90) * DAY_MS),
             secret_version: 1,
         }
     }
 
-    fn certificate(names: &[&str]) -> CertificateRow {
-        let DesiredCert { names, directory_url, .. } = desired(names, 0);
-        let (chain, key) = ("chain".into(), "secret".into());
-        CertificateRow {
-            names,
-            directory_url,
-            requested_at_ms: 0,
-            chain,
-            key,
-            validity_ms: (0, 90 * DAY_MS),
-            secret_version: 1,
-        }
+    fn store(entity: &mut TestEntity, row: &CertificateRow) {
+        entity.transact(|txn| put_certificate(txn, row)).unwrap();
+    }
+
+    fn served(entity: &mut TestEntity, config: &AcmeConfig) -> CertificateRow {
+        entity.transact(|txn| certificate(txn, config)).unwrap().0.unwrap()
+    }
+
+    fn wait_ms(entity: &mut TestEntity, config: &AcmeConfig) -> u64 {
+        entity.transact(|txn| next_renewal(txn, config, 1)).unwrap().0
+    }
+
+    fn acquire(entity: &mut TestEntity, config: &AcmeConfig) -> u64 {
+        entity.transact(|txn| acquire_lease(txn, config, 1)).unwrap().0
     }
 
     #[test]
     fn renewal_lease_is_exclusive_and_backs_off_exponentially() {
-        let mut entity = TestEntity::new(entity_id());
-        entity.now_ms = 10;
-        entity.transact(|txn| put_certificate(txn, &certificate(&["a.org"]))).unwrap();
+        let (entity, own) = (&mut TestEntity::new(entity_id()), &config(&["a.org"]));
+        store(entity, &issued(own, 0));
         entity.now_ms = 60 * DAY_MS;
-        let renamed = desired(&["b.org"], entity.now_ms);
-        let desired = desired(&["a.org"], 0);
-        let acquire = |entity: &mut TestEntity| {
-            entity.transact(|txn| acquire_lease(txn, &desired)).unwrap().0.0
-        };
         let mut waits = Vec::new();
         for _ in 0..12 {
-            assert_eq!(acquire(&mut entity), 0);
-            waits.push(acquire(&mut entity) / 60_000);
+            assert_eq!(acquire(entity, own), 0);
+            waits.push(acquire(entity, own) / 60_000);
             entity.now_ms += waits.last().unwrap() * 60_000;
         }
         assert_eq!(waits, [2, 4, 8, 16, 32, 64, 128, 256, 512, 720, 720, 720]);
-        assert_eq!(acquire(&mut entity), 0);
-        assert_eq!(
-            entity.transact(|txn| next_renewal(txn, &renamed)).unwrap().0.0,
-            15 * 60_000,
-            "a name without a certificate should not inherit the long backoff"
-        );
-        entity.transact(release_lease).unwrap();
-        assert_eq!([acquire(&mut entity), acquire(&mut entity)], [0, 2 * 60_000]);
+        assert_eq!(acquire(entity, own), 0);
+        for other in [config(&["b.org"]), staging_config()] {
+            assert_eq!(acquire(entity, &other), 2 * 60_000, "only the lease should delay others");
+        }
+        entity.transact(release_leases).unwrap();
+        assert_eq!([acquire(entity, own), acquire(entity, own)], [0, 2 * 60_000]);
     }
 
     #[test]
     fn backoff_without_certificate_is_at_most_15_minutes() {
-        let mut entity = TestEntity::new(entity_id());
-        let desired = desired(&["a.org"], 0);
+        let (entity, own) = (&mut TestEntity::new(entity_id()), &config(&["a.org"]));
         for minutes in [2, 4, 8, 15, 15] {
             for wait_ms in [0, minutes * 60_000] {
-                let acquired = entity.transact(|txn| acquire_lease(txn, &desired));
-                assert_eq!(acquired.unwrap().0.0, wait_ms);
+                assert_eq!(acquire(entity, own), wait_ms);
                 entity.now_ms += wait_ms;
             }
         }
@@ -331,102 +351,92 @@ mod tests {
 
     #[test]
     fn backoff_without_certificate_is_12_hours_after_200_attempts() {
-        let mut entity = TestEntity::new(entity_id());
-        let desired = desired(&["a.org"], 0);
+        let (entity, own) = (&mut TestEntity::new(entity_id()), &config(&["a.org"]));
         for _ in 0..200 {
             entity.now_ms += 15 * 60_000;
-            assert_eq!(entity.transact(|txn| acquire_lease(txn, &desired)).unwrap().0.0, 0);
+            assert_eq!(acquire(entity, own), 0);
         }
-        assert_eq!(entity.transact(|txn| next_renewal(txn, &desired)).unwrap().0.0, DAY_MS / 2);
+        assert_eq!(wait_ms(entity, own), DAY_MS / 2);
     }
 
     #[test]
     fn renews_after_two_thirds_of_lifetime_or_config_change() {
-        let mut entity = TestEntity::new(entity_id());
+        let (entity, own) = (&mut TestEntity::new(entity_id()), &config(&["a.org"]));
         entity.now_ms = 10;
-        entity.transact(|txn| acquire_lease(txn, &desired(&["a.org"], 1))).unwrap();
-        entity
-            .transact(|txn| {
-                set_challenges(txn, &[("a.org".into(), ChallengeResponse::Tls([1; 32]))])
-            })
-            .unwrap();
-        assert_eq!(
-            entity.transact(challenges).unwrap().0,
-            [("a.org".to_owned(), ChallengeResponse::Tls([1; 32]))]
-        );
-        entity.transact(|txn| put_certificate(txn, &certificate(&["a.org", "b.org"]))).unwrap();
+        acquire(entity, own);
+        let pending = [("a.org".to_owned(), ChallengeResponse::Tls([1; 32]))];
+        entity.transact(|txn| set_challenges(txn, &pending)).unwrap();
+        assert_eq!(entity.transact(challenges).unwrap().0, pending);
+        let first = issued(&config(&["a.org", "b.org"]), 0);
+        store(entity, &first);
         assert_eq!(entity.transact(challenges).unwrap().0, []);
-        let next_renewal = |entity: &mut TestEntity, desired: &DesiredCert| {
-            let (wait_ms, names) = entity.transact(|txn| next_renewal(txn, desired)).unwrap().0;
-            (wait_ms, names.join(" "))
-        };
-        let renewal_wait_ms = 60 * DAY_MS - 10;
-        assert_eq!(
-            next_renewal(&mut entity, &desired(&["a.org"], 11)),
-            (renewal_wait_ms, "a.org".into())
-        );
-        assert_eq!(next_renewal(&mut entity, &desired(&["c.org"], 11)), (0, "c.org".into()));
-        let other = DesiredCert { directory_url: "https://b".into(), ..desired(&["a.org"], 11) };
-        assert_eq!(
-            next_renewal(&mut entity, &other),
-            (0, "a.org".into()),
-            "changing the CA should trigger a new order"
-        );
-        // This node loaded its configuration before the current certificate was ordered. It must
-        // keep that certificate, even though its configuration lists different names.
-        assert_eq!(
-            next_renewal(&mut entity, &desired(&["c.org"], 9)),
-            (renewal_wait_ms, "a.org b.org".into())
-        );
+        assert_eq!(wait_ms(entity, own), 60 * DAY_MS - 10);
+        for changed in [config(&["a.org", "c.org"]), staging_config()] {
+            assert_eq!((wait_ms(entity, &changed), served(entity, &changed)), (0, first.clone()));
+        }
         entity.now_ms = 60 * DAY_MS;
-        assert_eq!(next_renewal(&mut entity, &desired(&["c.org"], 9)), (0, "a.org b.org".into()));
+        assert_eq!(wait_ms(entity, own), 0);
+        // The new certificate counts even if it expires before the old one.
+        store(
+            entity,
+            &CertificateRow { validity_ms: (60 * DAY_MS, 66 * DAY_MS), ..issued(own, 0) },
+        );
+        assert_eq!(wait_ms(entity, own), 4 * DAY_MS);
     }
 
     #[test]
-    fn certificate_is_due_when_its_secret_is_replaced() {
-        let mut entity = TestEntity::new(entity_id());
-        entity.now_ms = 10;
-        let wait_ms = |entity: &mut TestEntity, secret_version| {
-            let desired = DesiredCert { secret_version, ..desired(&["a.org"], 0) };
-            entity.transact(|txn| next_renewal(txn, &desired)).unwrap().0.0
-        };
-        let issued = CertificateRow { secret_version: 2, ..certificate(&["a.org"]) };
-        entity.transact(|txn| put_certificate(txn, &issued)).unwrap();
-        assert!(wait_ms(&mut entity, 1) > 0 && wait_ms(&mut entity, 2) > 0);
-        assert_eq!(wait_ms(&mut entity, 3), 0);
+    fn node_with_wrong_config_does_not_affect_certificate_of_others() {
+        let (entity, own) = (&mut TestEntity::new(entity_id()), &config(&["a.org"]));
+        store(entity, &issued(own, 0));
+        for wrong in [staging_config(), config(&["b.org"])] {
+            store(entity, &issued(&wrong, 1));
+            assert_eq!(served(entity, &wrong), issued(&wrong, 1));
+            assert_eq!(served(entity, own), issued(own, 0));
+        }
+        entity.now_ms = 60 * DAY_MS;
+        assert_eq!(wait_ms(entity, own), 0);
+        store(entity, &issued(own, 92));
+        assert_eq!(
+            served(entity, &staging_config()),
+            issued(own, 92),
+            "expired rows should be gone"
+        );
+    }
+
+    #[test]
+    fn replaced_secret_renews_and_revokes_certificates_of_the_same_ca() {
+        let (entity, own) = (&mut TestEntity::new(entity_id()), &config(&["a.org"]));
+        entity.now_ms = 2 * DAY_MS;
+        store(entity, &issued(&config(&["b.org"]), 1));
+        store(entity, &issued(&staging_config(), 2));
+        let new = CertificateRow { secret_version: 2, ..issued(own, 0) };
+        assert_eq!(entity.transact(|txn| leaked_chains(txn, &new)).unwrap().0, ["chain 1"]);
+        store(entity, &new);
+        assert_eq!(served(entity, &config(&["b.org"])), new);
+        let is_due = [1, 2, 3]
+            .map(|version| entity.transact(|txn| next_renewal(txn, own, version)).unwrap().0 == 0);
+        assert_eq!(is_due, [false, false, true]);
     }
 
     #[test]
     fn debug_output_omits_private_key() {
         assert_eq!(
-            format!("{:?}", certificate(&["a.org"])),
+            format!("{:?}", issued(&config(&["a.org"]), 0)),
             "CertificateRow { names: [\"a.org\"], .. }"
         );
     }
 
     #[test]
     fn renewal_follows_wall_clock_and_survives_clock_reset() {
-        let mut entity = TestEntity::new(entity_id());
-        let desired = desired(&["a.org"], 0);
-        let wait_ms = |entity: &mut TestEntity| {
-            entity.transact(|txn| next_renewal(txn, &desired)).unwrap().0.0
-        };
+        let (entity, own) = (&mut TestEntity::new(entity_id()), &config(&["a.org"]));
         entity.now_ms = DAY_MS;
-        entity.transact(|txn| put_certificate(txn, &certificate(&["a.org"]))).unwrap();
+        store(entity, &issued(own, 0));
         entity.offsets.jump_ms = 80 * DAY_MS.cast_signed();
-        assert_eq!(
-            wait_ms(&mut entity),
-            0,
-            "renewal should be due after the cluster was stopped for 80 days"
-        );
+        assert_eq!(wait_ms(entity, own), 0, "renewal should be due after a stop of 80 days");
         entity.offsets.confirmed_ms = 365 * DAY_MS.cast_signed();
-        entity.transact(|txn| acquire_lease(txn, &desired)).unwrap();
-        assert!(wait_ms(&mut entity) > 0);
+        acquire(entity, own);
+        assert!(wait_ms(entity, own) > 0);
         entity.offsets.confirmed_ms = 0;
-        assert_eq!(
-            wait_ms(&mut entity),
-            0,
-            "a backoff set while the clock was ahead should be ignored"
-        );
+        assert_eq!(wait_ms(entity, own), 0, "a backoff set while the clock was ahead should end");
     }
 }
