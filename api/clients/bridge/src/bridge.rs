@@ -231,7 +231,7 @@ impl Bridge {
         let mut session =
             MqttSession::new(&node.number.to_string(), &password, filters, Instant::now());
         self.connection_id += 1;
-        let result = self.run_session(&mut socket, &mut session).await;
+        let result = self.run_session(&mut socket, &mut session, node.number).await;
         if result.is_err() {
             let _ = timeout(DISCONNECT_TIMEOUT, self.disconnect(socket, &mut session)).await;
         }
@@ -246,6 +246,7 @@ impl Bridge {
         &mut self,
         socket: &mut RelaySocket,
         session: &mut MqttSession,
+        radio: NodeNum,
     ) -> Result<SessionError, Interrupt> {
         loop {
             self.pending_rejections.drain(..).for_each(|status| session.publish_qos0(status));
@@ -253,7 +254,7 @@ impl Bridge {
             while session.can_publish()
                 && let Some((seq, message)) = self.backlog.queue.next_unsent()
             {
-                session.publish(seq, plaintext::transcode_to_json(message), Instant::now());
+                session.publish(seq, plaintext::transcode_to_json(message, radio), Instant::now());
             }
             let out = session.take_output();
             if !out.is_empty() {

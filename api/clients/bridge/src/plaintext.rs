@@ -132,13 +132,17 @@ impl PlaintextProxy {
 
 /// Converts a message from [`PlaintextProxy::on_packet`] to the JSON that the relay expects.
 /// Returns other messages unchanged.
-pub(crate) fn transcode_to_json(message: MqttProxyMessage) -> MqttProxyMessage {
+///
+/// The JSON names `radio` as the gateway, because the relay drops a text that names another gateway
+/// than the login. The radio may have been replaced or renumbered since it received the packet.
+pub(crate) fn transcode_to_json(message: MqttProxyMessage, radio: NodeNum) -> MqttProxyMessage {
     let convert = match message.topic.as_str() {
         INBOUND_TOPIC => inbound_json,
         STATUS_TOPIC => status_json,
         _ => return message,
     };
-    let json = Packet::decode(message.data.clone()).ok().and_then(|packet| convert(&packet));
+    let packet = Packet::decode(message.data.clone()).ok();
+    let json = packet.and_then(|packet| convert(&Packet { to: radio.0, ..packet }));
     MqttProxyMessage { data: json.map_or(message.data, Into::into), ..message }
 }
 
@@ -205,7 +209,7 @@ mod tests {
 
     /// Returns the topic and JSON that the relay would receive for `packet`.
     fn relay_message(texts: &PlaintextProxy, packet: &Packet) -> Option<(String, Value)> {
-        let message = transcode_to_json(texts.on_packet(packet, RECEIVED_AT)?);
+        let message = transcode_to_json(texts.on_packet(packet, RECEIVED_AT)?, RADIO);
         Some((message.topic, serde_json::from_slice(&message.data).unwrap()))
     }
 
@@ -301,6 +305,13 @@ mod tests {
         let data = Data { payload: b"\xffhelp"[..].into(), ..Data::text("") };
         let (_, json) = relay_message(&PlaintextProxy::default(), &packet(TARGET, data)).unwrap();
         assert_eq!(json["text"], "?help");
+    }
+
+    #[test]
+    fn text_that_a_former_radio_received_names_the_current_radio() {
+        let received = Packet { to: 9, ..packet(TARGET, Data::text("help")) };
+        let (_, json) = relay_message(&PlaintextProxy::default(), &received).unwrap();
+        assert_eq!(json["gateway_node_id"], json!(RADIO));
     }
 
     #[test]

@@ -13,7 +13,7 @@
 //! hold the messages in any order, so that one message can be replaced without moving the others.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{File, OpenOptions},
     io,
     ops::Range,
     os::unix::fs::{FileExt as _, OpenOptionsExt as _},
@@ -60,29 +60,24 @@ pub(super) struct SlotFile {
 impl SlotFile {
     /// Opens or creates a backlog file of at most `max_bytes`. Also returns the unacknowledged
     /// messages in the file, skipping corrupt messages.
+    ///
+    /// A larger file that holds messages keeps its size, so that a lower limit loses nothing.
     pub(super) fn open(path: &Path, max_bytes: u64) -> io::Result<(Self, Vec<Record>)> {
         let slots = (max_bytes / SLOT_BYTES as u64).saturating_sub(WATERMARK_SLOTS).max(1);
-        let mut backlog = Self { file: open(path)?, slots, watermarks_written: 0 };
+        let mut options = OpenOptions::new();
+        let file =
+            options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
+        file.try_lock()?;
+        let mut backlog = Self { file, slots, watermarks_written: 0 };
         let file_slots = backlog.file.metadata()?.len() / SLOT_BYTES as u64;
-        let mut recovered = backlog.recover(file_slots)?;
-        if file_slots > backlog.slots().end {
-            // The configured size of the backlog file has shrunk. Write the newest messages to a
-            // new file of that size, then atomically replace the old file.
-            let capacity = usize::try_from(slots).unwrap_or(usize::MAX);
-            recovered.drain(..recovered.len().saturating_sub(capacity));
-            for (record, slot) in recovered.iter_mut().zip(backlog.slots()) {
-                record.slot = slot;
-            }
-            let tmp_path = path.with_extension("new");
-            fs::remove_file(&tmp_path).or_else(ignore_not_found)?;
-            backlog = Self { file: open(&tmp_path)?, slots, watermarks_written: 0 };
-            backlog.write(&recovered, recovered.first().map_or(0, |record| record.seq))?;
-            fs::rename(&tmp_path, path)?;
-        } else if recovered.is_empty() {
+        let recovered = backlog.recover(file_slots)?;
+        if recovered.is_empty() {
             // Clear the backlog file, because sequence numbers now restart at 0. The file still
             // records which old sequence numbers were acknowledged, so new messages with those
             // numbers would look acknowledged.
             backlog.clear()?;
+        } else {
+            backlog.slots = slots.max(file_slots.saturating_sub(WATERMARK_SLOTS));
         }
         // Sync the directory, so that the file's name survives a power failure.
         File::open(path.with_file_name("."))?.sync_all()?;
@@ -134,19 +129,6 @@ impl SlotFile {
     }
 }
 
-/// Opens or creates a file and takes an exclusive lock on it.
-fn open(path: &Path) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    let file =
-        options.read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    file.try_lock()?;
-    Ok(file)
-}
-
-fn ignore_not_found(error: io::Error) -> io::Result<()> {
-    if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
-}
-
 /// Encodes one fixed-size record (a slot) of the backlog file. If `message` is `None`, the record
 /// marks all messages before `seq` as acknowledged.
 fn encode_slot(seq: u64, message: Option<&MqttProxyMessage>) -> Slot {
@@ -184,6 +166,8 @@ fn decode_slot(slot: &Slot) -> Option<(u64, Option<MqttProxyMessage>)> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -241,24 +225,18 @@ mod tests {
     }
 
     #[test]
-    fn resize_retains_newest_messages() {
+    fn lower_limit_takes_effect_only_when_file_is_empty() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backlog");
         let (mut backlog, _) = SlotFile::open(&path, FILE_BYTES).unwrap();
         backlog.write(&messages(13..21), 13).unwrap();
         drop(backlog);
-        for (bytes, expected) in
-            [(FILE_BYTES * 2, 13..21), (FILE_BYTES / 2, 17..21), (FILE_BYTES, 17..21)]
-        {
+        for (bytes, slots) in [(FILE_BYTES * 2, 2..24), (FILE_BYTES / 2, 2..12)] {
             let (backlog, recovered) = SlotFile::open(&path, bytes).unwrap();
-            assert!(recovered.iter().map(|record| record.seq).eq(expected));
-            for record in &recovered {
-                assert_eq!(record.message, message(record.seq).message);
-                assert!(backlog.slots().contains(&record.slot));
-            }
-            drop(backlog);
-            assert_eq!(SlotFile::open(&path, bytes).unwrap().1, recovered);
+            assert_eq!((backlog.slots(), recovered), (slots, messages(13..21)));
         }
+        SlotFile::open(&path, FILE_BYTES).unwrap().0.write(&[], 21).unwrap();
+        assert_eq!(SlotFile::open(&path, FILE_BYTES / 2).unwrap().0.slots(), 2..6);
     }
 
     #[test]
@@ -295,11 +273,7 @@ mod tests {
                 start + SLOT_BYTES as u64 <= offset || start >= end
             };
             let recovered = SlotFile::open(&path, FILE_BYTES).unwrap().1;
-            // Garbage beyond the end makes the file too large, so the messages move to other slots.
-            let contents = |records: Vec<Record>| {
-                Vec::from_iter(records.into_iter().map(|record| (record.seq, record.message)))
-            };
-            prop_assert_eq!(contents(recovered), contents(messages((3..13).filter(is_intact))));
+            prop_assert_eq!(recovered, messages((3..13).filter(is_intact)));
         }
 
         #[test]

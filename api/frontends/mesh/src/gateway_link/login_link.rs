@@ -139,12 +139,16 @@ impl LoginLink {
     }
 
     /// Returns the gateway of this login whose radio has the node number `radio`. An upgraded radio
-    /// must prove its key first, and `published` may be that proof.
+    /// must prove its key first, and `published` may be that proof. Plaintext messages need no
+    /// proof, because they always belong to the login's own gateway.
     async fn find_publisher(
         &self,
         radio: u32,
         published: &GatewayPublish,
     ) -> Result<Option<Arc<ObservedLink>>, ClusterError> {
+        if matches!(published, GatewayPublish::Text(_) | GatewayPublish::TextStatus(_)) {
+            return Ok(Some(Arc::clone(&self.own)));
+        }
         let known = self.new_numbers.lock().iter().find(|it| *it.1 == radio).map(|it| *it.0);
         if let Some(gateway) = self.find(radio).or_else(|| self.find(known?)) {
             return Ok(Some(gateway));

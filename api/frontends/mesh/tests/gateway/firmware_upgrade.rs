@@ -271,7 +271,10 @@ impl Site {
     /// Starts a site in which the radio `OLD` is a gateway, on the login of the gateway `login`.
     /// Also returns the password.
     async fn with_gateway(login: NodeNum) -> (Self, String) {
-        let node = MeshTestNode::start_untrusting(&fake_cluster());
+        Self::with_gateway_on(MeshTestNode::start_untrusting(&fake_cluster()), login).await
+    }
+
+    async fn with_gateway_on(node: MeshTestNode, login: NodeNum) -> (Self, String) {
         let password = node.add_gateway(login).await;
         if login != OLD {
             assert_eq!(node.admit_gateway(OLD, login).await, 200);
@@ -324,6 +327,26 @@ async fn gateway_keeps_its_password_and_speaks_after_proof() {
     assert_eq!(site.node.admin_get(&format!("gateways/{}", site.new)).await["node_id"], json!(OLD));
     assert_eq!(site.node.admin_delete(&format!("gateways/{}", site.new)).await.0, 200);
     assert!(ScriptedGateway::log_in_as(&site.node, site.new, OLD, &password).await.is_none());
+}
+
+/// The radio has already acknowledged the text, and the bridge will not send it again.
+#[tokio::test]
+async fn plaintext_of_upgraded_gateway_is_delivered_before_proof() {
+    let plans = vec![Plan { name: "guardian".into(), nodes: Some(1), ..Plan::default() }];
+    let config = MeshConfig { plans, ..MeshConfig::new(free_addr()) };
+    let node = MeshTestNode::start_frontend(&fake_cluster(), config);
+    let (mut site, password) = Site::with_gateway_on(node, OLD).await;
+    site.change("POST", "account/nodes", Some(STRANGER)).await;
+    site.gateway = site.log_in_with_new_id(site.new, &password).await;
+    let text = json!({
+        "message_id": "m", "source_node_id": STRANGER, "gateway_node_id": site.new, "text": "help",
+    });
+    // The link reaches the radio's entity asynchronously. The relay ignores duplicate texts.
+    eventually("the account has the text", TEST_TIMEOUT, async || {
+        site.gateway.publish("kosmo/mesh/inbound", text.to_string().as_bytes()).await;
+        site.ids("inbox", "messages").await == json!([STRANGER])
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -93,7 +93,7 @@ impl MeshTestNode {
         Self::start_frontend(cluster, MeshConfig::new(free_addr()))
     }
 
-    fn start_frontend(cluster: &ClusterServices, config: MeshConfig) -> Self {
+    pub fn start_frontend(cluster: &ClusterServices, config: MeshConfig) -> Self {
         let mqtt_url = format!("mqtt://{}", config.listen);
         let server = TestServer::builder()
             .admin_port()
