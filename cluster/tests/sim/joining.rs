@@ -48,6 +48,9 @@ fn sim_nodes_with_seeds_form_a_cluster_only_on_command_and_survive_a_power_cut()
     run(|seed| async move {
         let mut world = World::start_waiting(seed, 5).await;
         world.wait_for_reason(0, "cluster init").await;
+        // This error makes the command line try the next node.
+        let backup = world.node(0).admin().start_backup(Instant::now() + secs(10)).await;
+        assert_eq!(backup.err(), Some(AdminError::NotBootstrapped));
         world.crash(3);
         let result = world.try_init(0, 5).await;
         assert!(matches!(result, Err(AdminError::InitBlocked(_))), "seed {seed}: {result:?}");

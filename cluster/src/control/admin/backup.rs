@@ -53,6 +53,7 @@ pub(super) async fn start_backup(
     client: &AdminClient,
     deadline: Instant,
 ) -> Result<Vec<PendingSnapshot>, AdminError> {
+    client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
     for _ in 0..MAX_CUT_ATTEMPTS {
         let shard_count = stable_shard_count(client, deadline).await?;
         let shards: Vec<GroupId> = (0..shard_count).map(ShardId).map(group_of).collect();

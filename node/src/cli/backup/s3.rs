@@ -15,7 +15,7 @@ use heliograph_egress::{Dependency, EgressClient, EgressPolicy, RequestError, Re
 use http_body_util::{BodyExt as _, Full};
 use indicatif::{HumanBytes, ProgressBar};
 use object_store::{
-    ClientOptions, ObjectStore, ObjectStoreExt as _, RetryConfig,
+    ClientOptions, ObjectMeta, ObjectStore, ObjectStoreExt as _, RetryConfig,
     aws::AmazonS3Builder,
     client::{
         HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
@@ -163,7 +163,7 @@ impl S3Location {
         Ok(())
     }
 
-    async fn list_objects(&self) -> Result<Vec<object_store::ObjectMeta>, ExitError> {
+    async fn list_objects(&self) -> Result<Vec<ObjectMeta>, ExitError> {
         map_store_error(&self.url, self.store.list(Some(&self.prefix)).try_collect().await)
     }
 
@@ -230,7 +230,13 @@ impl S3Location {
     pub(super) async fn download(&self, dir: &Path) -> Result<(), ExitError> {
         let objects = self.list_objects().await?;
         let bar = transfer_progress_bar(objects.iter().map(|object| object.size).sum());
-        for object in objects {
+        for object in &objects {
+            // Some S3 tools create an empty object for each folder.
+            let is_inside =
+                |it: &ObjectMeta| it != object && it.location.prefix_matches(&object.location);
+            if object.size == 0 && objects.iter().any(is_inside) {
+                continue;
+            }
             let parts = object.location.prefix_match(&self.prefix).into_iter().flatten();
             let path: PathBuf = parts.fold(dir.to_owned(), |path, part| path.join(part.as_ref()));
             let write_error = |error| cannot_write(path.display(), error);
@@ -288,6 +294,19 @@ impl HttpService for EgressConnector {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn download_skips_folder_objects() {
+        let store = Arc::new(object_store::memory::InMemory::new());
+        for (key, content) in [("b/dir/", ""), ("b/dir/file", "data"), ("b/empty", "")] {
+            store.put(&key.into(), content.into()).await.unwrap();
+        }
+        let location = S3Location { store, url: "s3://bucket/b".into(), prefix: "b".into() };
+        let dir = tempfile::tempdir().unwrap();
+        location.download(dir.path()).await.unwrap();
+        let read = |name| fs::read_to_string(dir.path().join(name)).unwrap();
+        assert_eq!([read("dir/file"), read("empty")], ["data", ""]);
+    }
 
     #[test]
     fn other_url_schemes_are_not_local_paths() {
