@@ -572,6 +572,28 @@ async function testFloodInLeftGroup(user) {
   assert.deepEqual(await user.withModules(flood), ["active", "removed", "declined"]);
 }
 
+// A member floods a group that the user has joined on another device. Storage runs short meanwhile.
+async function testFloodInJoinedGroup(user) {
+  const flood = async ({ History, Inbox, groupChatId }) => {
+    const history = await History.load({ get() {}, getRange: () => [], put() {} });
+    history.account.user = "own";
+    const info = { id: "id", name: "Trip", status: "active", members: [{ user: "own" }] };
+    const group = { info: () => info, leave: async () => void (info.status = "removed") };
+    const event = { group, sender: "member", text: "x".repeat(100_000), sentAt: new Date(), async ack() {} };
+    function* messages() {
+      for (const usage of [0, 1, 9]) {
+        navigator.storage.estimate = async () => ({ usage, quota: 10 });
+        yield { ...event, id: `${usage}` };
+      }
+      delete navigator.storage.estimate;
+    }
+    const session = { client: { messages }, groups: { get: () => group }, retry: (action) => action() };
+    await new Inbox(history, session, { onMessage() {} }).run();
+    return { status: info.status, stored: history.chats.get(groupChatId("id")).lastOrder };
+  };
+  assert.deepEqual(await user.withModules(flood), { status: "active", stored: 2 });
+}
+
 run(async () => {
   // Unlike Playwright's `ignoreHTTPSErrors`, this flag also applies to service workers.
   const browser = await launch(["--ignore-certificate-errors"]);
@@ -586,6 +608,7 @@ run(async () => {
   await testUnwantedLink(ben);
   await testInvitationFlood(ben, cleo);
   await testFloodInLeftGroup(ben);
+  await testFloodInJoinedGroup(ben);
   await formGroup(anna, [ben, cleo]);
   await testOfflineAndNodeFailure(anna, ben, cleo);
   await testFilesAndCalls(anna, ben);

@@ -1,8 +1,8 @@
 // Writes what the SDK receives into the history. An event is acknowledged only after it is on disk,
 // so the SDK delivers it again if the page closes earlier.
 //
-// The limits for strangers never discard a message. The inbox declines or leaves a group instead,
-// which the sender sees.
+// At a limit for strangers, the inbox declines or leaves a group, which the sender sees. It discards
+// the messages beyond the limit only if storage is short.
 
 import { isEmoji } from "../reply-view.js";
 import { cleanFileName, cleanName, cleanText, decodeControl, messageId } from "./formats.js";
@@ -26,7 +26,8 @@ const MAX_USER_DEVICES = 16;
 const MAX_UNCONFIRMED = 500;
 // Two at a time, so that one large file does not delay the photos that follow.
 const MAX_DOWNLOADS = 2;
-// Automatic downloads stop at this share of the browser's quota, so that messages always have room.
+// Automatic downloads and full requests stop at this share of the browser's quota, so that other
+// messages always have room.
 const MAX_AUTOMATIC_USAGE = 0.5;
 // Another download cannot succeed after these errors. Leaving a group ends the access to its files.
 const LOST_FILE_CODES = [
@@ -45,6 +46,9 @@ const DISCARDED_FILE = { download: undefined, error: { code: "file_discarded" } 
 const isNewRequest = ({ status, source }) => status === "request" && !source;
 // The limits apply to the chats that have `requestedBy`.
 const isFull = ({ requestedBy, requestSize }) => Boolean(requestedBy) && requestSize >= MAX_REQUEST_SIZE;
+// Leaving affects all devices of the user. The inbox therefore leaves a group chat only if it has
+// itself accepted a stranger's invitation, and not if the user has joined by a link or a contact.
+const canLeave = (chat) => chat.requestedBy && chat.status === "request" && (chat.user || chat.isUnsolicited);
 
 // Applies a control message of the user `sender` to the earlier message that it refers to. The
 // messenger also calls this for the control messages that it sends.
@@ -118,7 +122,7 @@ export class Inbox {
     const info = await this.#groupInfo(group);
     const chat = this.#history.chatOf(info);
     if (chat && !chat.directGroup) this.#history.updateChat(chat, info);
-    const isJoined = (chat) => chat.requestedBy && chat.status === "request" && (chat.directGroup || chat.members);
+    const isJoined = (chat) => canLeave(chat) && (chat.directGroup || chat.members);
     const joined = [...this.#history.chats.values()].filter(isJoined);
     for (const old of joined.slice(0, -MAX_JOINED_REQUESTS)) if (old !== chat) await this.#leave(old);
     await this.#history.save();
@@ -137,7 +141,7 @@ export class Inbox {
     const requests = [...chats.values()].filter(({ requestedBy }) => requestedBy);
     const ofUser = requests.filter(({ requestedBy }) => requestedBy === user);
     if (requests.length >= MAX_REQUESTS || ofUser.length >= MAX_REQUESTS_PER_USER) return false;
-    Object.assign(this.#chatFor(info, user), { requestedBy: user, requestSize: 0 });
+    Object.assign(this.#chatFor(info, user), { requestedBy: user, requestSize: 0, isUnsolicited: true });
     await this.#history.save();
     return true;
   }
@@ -199,7 +203,7 @@ export class Inbox {
     if (!chat.requestedBy) return;
     chat.requestSize = (chat.requestSize ?? 0) + Math.max(size, MIN_EVENT_SIZE);
     const isMember = members.some(({ user }) => user === this.#history.account.user);
-    if (isFull(chat) && chat.status === "request" && isMember) await this.#leave(chat);
+    if (isFull(chat) && canLeave(chat) && isMember) await this.#leave(chat);
     await this.#history.save();
   }
 
@@ -276,6 +280,7 @@ export class Inbox {
     }
     // Leaving a group would also end the chat on the device on which the user has accepted it.
     if (isOwn) chat.requestedBy = undefined;
+    if (isFull(chat) && !(await hasRoom())) return;
     if (sender === chat.user) addAuthor(chat, device);
     const origin = { id: messageId(user, device, event.id), sender, removedBy, isOwn };
     origin.at = Math.min(event.sentAt.getTime(), Date.now());
