@@ -25,7 +25,10 @@ use hyper_util::{
     rt::TokioIo,
 };
 use rustls::{RootCertStore, crypto::ring::default_provider};
-use tokio::net::TcpStream;
+use tokio::{
+    io::{AsyncReadExt as _, Take},
+    net::TcpStream,
+};
 use tower_service::Service;
 
 use crate::{
@@ -43,6 +46,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const PROXY_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum number of a user's addresses to try through a proxy. A user can publish hundreds.
 const MAX_TUNNEL_ATTEMPTS: usize = 4;
+/// Maximum number of bytes to read from a user's host, which could otherwise use a whole core with
+/// endless 1xx responses or TLS records. A body may have 64 KiB, and the rest is for the handshake
+/// and the headers.
+const MAX_USER_HOST_BYTES: u64 = 128 * 1024;
 
 type BoxError = Box<dyn Error + Send + Sync>;
 type Socket = MaybeHttpsStream<TokioIo<TcpStream>>;
@@ -95,7 +102,8 @@ impl Connector {
             Route::Tunnel(_) if self.dependency.has_user_hosts() => self.open_checked(&uri).await,
             route => self.open(route, uri).await,
         };
-        Ok(Stream { socket: socket?, is_forwarded })
+        let limit = if self.dependency.has_user_hosts() { MAX_USER_HOST_BYTES } else { u64::MAX };
+        Ok(Stream { socket: TokioIo::new(TokioIo::new(socket?).take(limit)), is_forwarded })
     }
 
     /// Connects to one of the addresses that the policy allows for the host of `uri`.
@@ -170,9 +178,16 @@ fn tunnel_error(error: &(dyn Error + 'static)) -> BoxError {
 
 /// A connection to a server or a proxy.
 pub(crate) struct Stream {
-    socket: Socket,
+    /// The socket, behind a limit on the bytes that are read.
+    socket: TokioIo<Take<TokioIo<Socket>>>,
     /// Whether requests must contain their complete URL.
     is_forwarded: bool,
+}
+
+impl Stream {
+    fn writer(&mut self) -> Pin<&mut Socket> {
+        Pin::new(self.socket.inner_mut().get_mut().inner_mut())
+    }
 }
 
 impl Connection for Stream {
@@ -197,15 +212,15 @@ impl Write for Stream {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.socket).poll_write(context, bytes)
+        self.writer().poll_write(context, bytes)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_flush(context)
+        self.writer().poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.socket).poll_shutdown(context)
+        self.writer().poll_shutdown(context)
     }
 }
 

@@ -205,7 +205,12 @@ pub fn parse_roots(pem: &[u8]) -> Option<RootCertStore> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::{net::TcpListener, task::JoinSet, time::timeout};
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+        task::JoinSet,
+        time::timeout,
+    };
 
     use super::*;
     use crate::permits::{MAX_TRUSTED_REQUESTS, MAX_UNTRUSTED_REQUESTS};
@@ -217,6 +222,27 @@ mod tests {
         let client = EgressClient::new(Dependency::Billing, EgressPolicy::new(|_| true));
         let error = client.send(request, limits).await.unwrap_err();
         assert!(error.to_string().contains("Connection refused"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn user_host_cannot_send_unlimited_informational_responses() {
+        let _shared = request_tests::USER_PERMITS.read().await;
+        let endpoint = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}/", endpoint.local_addr().unwrap());
+        let client = EgressClient::new(Dependency::Webhooks, EgressPolicy::new(|_| true));
+        let limits = RequestLimits { timeout: Duration::from_secs(60), max_body_bytes: 0 };
+        for (count, is_ok) in [(100, true), (10_000, false)] {
+            let flood = async {
+                let (mut stream, _) = endpoint.accept().await.unwrap();
+                assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+                let responses = "HTTP/1.1 103 x\r\n\r\n".repeat(count) + "HTTP/1.1 204 x\r\n\r\n";
+                let _ = stream.write_all(responses.as_bytes()).await;
+                stream
+            };
+            let request = client.send(Request::get(&url).body(Full::default()).unwrap(), limits);
+            let (result, _stream) = tokio::join!(request, flood);
+            assert_eq!(result.is_ok(), is_ok, "{result:?}");
+        }
     }
 
     #[tokio::test]
