@@ -72,11 +72,6 @@ impl CertificateRow {
     fn covers(&self, names: &[String]) -> bool {
         names.iter().all(|name| self.names.contains(name))
     }
-
-    /// Returns `true` if `old` is from the same CA, and its key counts as leaked.
-    fn revokes(&self, old: &Self) -> bool {
-        old.directory_url == self.directory_url && old.secret_version < self.secret_version
-    }
 }
 
 /// The cluster's account with one CA.
@@ -228,11 +223,12 @@ pub(crate) fn leaked_chains(
     new: &CertificateRow,
 ) -> Result<Vec<String>, TxnError> {
     let all = scan::<CertificateRow>(txn, CERTIFICATE)?.into_iter();
-    Ok(all.filter(|(_, old)| new.revokes(old)).map(|(_, old)| old.chain).collect())
+    let of_ca = all.map(|(_, old)| old).filter(|old| old.directory_url == new.directory_url);
+    Ok(of_ca.filter(|old| old.secret_version < new.secret_version).map(|old| old.chain).collect())
 }
 
 /// Stores a new certificate. Deletes the challenges, the renewal leases, and the certificates that
-/// have expired or leaked.
+/// have expired. A leaked certificate for other names stays, because its nodes have no other yet.
 pub(crate) fn put_certificate(
     txn: &mut Transaction<'_>,
     new: &CertificateRow,
@@ -240,7 +236,7 @@ pub(crate) fn put_certificate(
     set_challenges(txn, &[])?;
     release_leases(txn)?;
     for (key, old) in scan::<CertificateRow>(txn, CERTIFICATE)? {
-        if old.validity_ms.1 < new.validity_ms.0 || new.revokes(&old) {
+        if old.validity_ms.1 < new.validity_ms.0 {
             txn.delete(key);
         }
     }
@@ -412,7 +408,9 @@ mod tests {
         let new = CertificateRow { secret_version: 2, ..issued(own, 0) };
         assert_eq!(entity.transact(|txn| leaked_chains(txn, &new)).unwrap().0, ["chain 1"]);
         store(entity, &new);
-        assert_eq!(served(entity, &config(&["b.org"])), new);
+        let other = &config(&["b.org"]);
+        assert_eq!(served(entity, other), issued(other, 1));
+        assert_eq!(entity.transact(|txn| next_renewal(txn, other, 2)).unwrap().0, 0);
         let is_due = [1, 2, 3]
             .map(|version| entity.transact(|txn| next_renewal(txn, own, version)).unwrap().0 == 0);
         assert_eq!(is_due, [false, false, true]);
