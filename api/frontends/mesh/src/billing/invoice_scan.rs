@@ -9,6 +9,7 @@ use heliograph_server::Problem;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    btcpay::BillingConfig,
     routes::BillingService,
     rows::{ORDER_KIND, open_orders_entity},
 };
@@ -17,10 +18,11 @@ use super::{
 const PAGE_SIZE: usize = 100;
 /// Maximum number of pages per round, so that a round takes less than the 60 s between rounds.
 const MAX_PAGES_PER_ROUND: usize = 10;
-/// Key of the [`InvoiceScanRow`] in the list of open orders. It sorts after all order ids.
-const SCAN_KEY: &str = "scan";
+/// Key prefix of an [`InvoiceScanRow`] in the list of open orders. It sorts after all order ids.
+const SCAN_PREFIX: &str = "scan";
 
-/// The progress of the latest scan. The default value means that no scan was ever needed.
+/// The progress of the latest scan of one store, so that a node with a wrong store cannot complete
+/// the scan of the right one. The default value means that no scan was ever needed.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 struct InvoiceScanRow {
     /// The sum of the epochs of all shards when the scan started.
@@ -28,7 +30,7 @@ struct InvoiceScanRow {
     /// The number of invoices that are already compared, or `None` if the scan is complete.
     position: Option<usize>,
 }
-impl_row!(InvoiceScanRow, Cluster { bound: "One row" });
+impl_row!(InvoiceScanRow, Cluster { bound: "One row per store that was configured" });
 
 /// Starts a scan if any shard has a new epoch, and continues an incomplete scan.
 ///
@@ -41,7 +43,9 @@ pub(super) async fn run_round(billing: &BillingService) -> Result<(), Problem> {
     for index in cluster.entities.indexes(ORDER_KIND)? {
         epochs = epochs.wrapping_add(cluster.read(&index, |txn| txn.epoch()).await?.0);
     }
-    let read = |txn: &mut Transaction<'_>| txn.get::<InvoiceScanRow>(SCAN_KEY);
+    let BillingConfig { url, store_id, .. } = &billing.btcpay()?.config;
+    let key = format!("{SCAN_PREFIX}/{}", blake3::hash(format!("{url} {store_id}").as_bytes()));
+    let read = |txn: &mut Transaction<'_>| txn.get::<InvoiceScanRow>(&key);
     let stored = cluster.read(&list, read).await?.unwrap_or_default();
     let mut position = if stored.epochs == epochs { stored.position } else { Some(0) };
     for _ in 0..MAX_PAGES_PER_ROUND {
@@ -51,7 +55,7 @@ pub(super) async fn run_round(billing: &BillingService) -> Result<(), Problem> {
             billing.repair_order(invoice).await?;
         }
         position = (count > 0).then_some(skip + count);
-        cluster.write(&list, |txn| txn.put(SCAN_KEY, &InvoiceScanRow { epochs, position })).await?;
+        cluster.write(&list, |txn| txn.put(&key, &InvoiceScanRow { epochs, position })).await?;
         if position.is_none() {
             tracing::info!(invoices = skip, "compared all invoices with their orders");
         }

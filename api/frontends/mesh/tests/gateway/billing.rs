@@ -41,6 +41,8 @@ struct FakeStore {
     /// Number of responses to drop after the invoice has been created.
     responses_to_drop: usize,
     is_down: bool,
+    /// Whether a node has requested a page of all invoices.
+    was_listed: bool,
     /// The status with which the server responds to every request, as it does for a wrong URL.
     forced_status: Option<u16>,
     /// The id of an order for which the fake server returns invalid JSON.
@@ -110,6 +112,7 @@ fn handle_request(
     }
     let response = match request.uri().query() {
         Some(query) if query.starts_with("skip=") => {
+            store.was_listed = true;
             let mut values = query.split(['=', '&']).filter_map(|value| value.parse().ok());
             let (skip, take) = (values.next().unwrap(), values.next().unwrap());
             store.invoices.iter().rev().skip(skip).take(take).cloned().collect()
@@ -558,6 +561,29 @@ async fn each_restore_finds_payments_and_reversals_without_webhook() {
         })
         .await;
     }
+}
+
+#[tokio::test]
+async fn node_with_wrong_store_does_not_end_search_for_lost_payments() {
+    let entities = new_entities();
+    let (server, node, user) = setup_on(&cluster_around(&entities)).await;
+    let backup = restored(&entities, 1);
+    buy_and_pay(&server, (&node, &user), 1).await;
+    drop(node);
+    let (wrong_server, wrong_node, _) = setup_on(&cluster_around(&backup)).await;
+    for _ in 0..60 {
+        skip_time(Duration::from_secs(60));
+        let was_listed = wrong_server.store.lock().unwrap().was_listed;
+        // This also lets the node store the result of a scan that has just started.
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        if was_listed {
+            break;
+        }
+    }
+    assert!(wrong_server.store.lock().unwrap().was_listed);
+    drop(wrong_node);
+    let (_node, user) = start_node(&server, &cluster_around(&backup)).await;
+    wait_for_months(&user, 1).await;
 }
 
 #[tokio::test]
