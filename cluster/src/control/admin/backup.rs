@@ -53,7 +53,7 @@ pub(super) async fn start_backup(
     client: &AdminClient,
     deadline: Instant,
 ) -> Result<Vec<PendingSnapshot>, AdminError> {
-    client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    client.topology()?;
     for _ in 0..MAX_CUT_ATTEMPTS {
         let shard_count = stable_shard_count(client, deadline).await?;
         let shards: Vec<GroupId> = (0..shard_count).map(ShardId).map(group_of).collect();
@@ -140,6 +140,7 @@ pub(super) async fn wait_for_snapshot(
     cut: PendingSnapshot,
     deadline: Instant,
 ) -> Result<BackupSnapshot, AdminError> {
+    client.topology()?;
     let (node, group) = (cut.node, cut.group);
     let written =
         client.call_node(NodeId(node), Lane::Bulk, WaitForSnapshot { cut }, deadline).await;
@@ -155,6 +156,7 @@ pub(super) async fn read_snapshot_chunk(
     offset: u64,
     deadline: Instant,
 ) -> Result<Bytes, AdminError> {
+    client.topology()?;
     let (node, group) = (snapshot.node, snapshot.group);
     let request = ReadSnapshot { snapshot, offset };
     let chunk = client.call_node(NodeId(node), Lane::Bulk, request, deadline).await;
@@ -172,6 +174,7 @@ pub(super) async fn read_blob_chunk(
     BlobChunkRef { group, blob, chunk }: BlobChunkRef,
     deadline: Instant,
 ) -> Result<Bytes, AdminError> {
+    client.topology()?;
     let id = hex::decode(&blob).ok().and_then(|id| id.try_into().ok());
     let (Some(id), Some(first)) = (id, shard_of(GroupId(group))) else { return Ok(Bytes::new()) };
     let mut searched = Vec::new();

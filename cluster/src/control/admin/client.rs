@@ -49,6 +49,11 @@ component! {
 }
 
 impl AdminClient {
+    /// Returns the cluster's metadata. The error makes the caller try another node.
+    pub(super) fn topology(&self) -> Result<Arc<Topology>, AdminError> {
+        self.membership.topology().ok_or(AdminError::NotBootstrapped)
+    }
+
     /// Sends a request to `node`, which may be this node. Returns `None` if there is no response.
     pub(super) async fn call_node<R: Request<Handler = AdminHandler>>(
         &self,

@@ -94,7 +94,7 @@ pub(super) async fn pending_issues(
     client: &AdminClient,
     deadline: Instant,
 ) -> Result<PendingIssues, AdminError> {
-    let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    let topology = client.topology()?;
     let deadline = deadline.min(Instant::now() + REPORT_TIMEOUT);
     let calls = topology.members.iter().map(|member| async move {
         let report = client.call_node(member.id, Lane::Urgent, ListPendingIssues, deadline).await;
@@ -176,7 +176,7 @@ pub(super) async fn resolve(
     action: DeadLetterAction,
     deadline: Instant,
 ) -> Result<u64, AdminError> {
-    let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    let topology = client.topology()?;
     let is_selected = |shard: &ShardId| message.is_none_or(|message| message.shard == shard.0);
     let number = message.map(|message| message.number);
     let calls = topology.shards().filter(is_selected).map(|shard| {

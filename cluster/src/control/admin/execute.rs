@@ -44,7 +44,7 @@ pub(super) async fn execute_command(
     deadline: Instant,
 ) -> Result<AdminOutcome, AdminError> {
     validate_command(&command)?;
-    let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    let topology = client.topology()?;
     let is_leaving = |node| {
         topology.member(NodeId(node)).is_some_and(|member| member.state == MemberState::Leaving)
     };
@@ -166,7 +166,7 @@ async fn check_removal(
         }
     }
     // Read the topology again, because another removal may have started just before this one.
-    let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    let topology = client.topology()?;
     // A node that is drained for a restart returns to service by itself.
     let staying = topology.members.iter().filter(|member| {
         let is_restarting = matches!(member.state, MemberState::Restarting { .. });

@@ -47,7 +47,7 @@ impl Request for Rebalance {
 
 /// Asks the leader of the metadata group to start spreading the replicas evenly over the nodes now.
 pub(super) async fn rebalance(client: &AdminClient, deadline: Instant) -> Result<(), AdminError> {
-    client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    client.topology()?;
     let response = client.call_leader(METADATA_GROUP, Lane::Urgent, Rebalance, deadline).await;
     response.map_err(|_| AdminError::NoLeader)
 }
@@ -108,7 +108,7 @@ pub(super) async fn adjust_clock(
     confirm_plan: Option<String>,
     deadline: Instant,
 ) -> Result<u64, AdminError> {
-    let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    let topology = client.topology()?;
     let adjust = |shard: ShardId, max_gap_hours: u64| async move {
         let request = AdjustClock { shard, action, max_gap_hours };
         let response = client.call_leader(group_of(shard), Lane::Urgent, request, deadline).await?;
@@ -196,7 +196,7 @@ pub(super) async fn accept_blob_loss(
     confirm_plan: Option<String>,
     deadline: Instant,
 ) -> Result<u64, AdminError> {
-    let topology = client.membership.topology().ok_or(AdminError::NotBootstrapped)?;
+    let topology = client.topology()?;
     let list_deadline = deadline.min(Instant::now() + LIST_TIMEOUT);
     let requests = topology.shards().map(|shard| async move {
         let (group, request) = (group_of(shard), ListLostBlobs { shard });
