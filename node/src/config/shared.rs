@@ -13,7 +13,7 @@ use super::{
 };
 
 /// The keys, and the sections whose keys, the nodes compare.
-const SHARED: [&str; 21] = [
+const SHARED: [&str; 23] = [
     "acme.directory",
     "acme.names",
     "admin.oidc",
@@ -23,6 +23,7 @@ const SHARED: [&str; 21] = [
     "cluster.replace-after",
     "cluster.replace-lost-disks",
     "cluster.split",
+    "mesh.allowed-private-networks",
     "mesh.billing",
     "mesh.blocked-words",
     "mesh.channels",
@@ -33,6 +34,7 @@ const SHARED: [&str; 21] = [
     "mosaic.admission",
     "mosaic.urls",
     "operator",
+    "push.allowed-private-networks",
     "traces.sample-ratio",
     "web",
 ];
