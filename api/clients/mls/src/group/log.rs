@@ -9,6 +9,7 @@ use heliograph_roster::{Change, Key, Record, Roster};
 
 use super::{
     chain::{Signer, advance, authority},
+    plan::{Goal, plan},
     state::{Fault, Group, GroupStatus, MAX_WAITING_EVENTS, PendingCommit},
 };
 use crate::{
@@ -64,6 +65,12 @@ impl Group {
             && self.applied_length() <= self.chain.accepted_until
     }
 
+    /// Returns `false` if the roster has no room to list this device. An invitation that the device
+    /// cannot even decline must not stay open, because it would count toward the limit forever.
+    fn can_decline(&self, device: &Device) -> bool {
+        plan(device, self.chain.roster(), &Goal::Leave, false).is_ok()
+    }
+
     /// Tells the app if this device's relation to the group has changed.
     pub(super) fn update_status(&mut self, device: &Device) {
         let own = self.chain.roster().and_then(|roster| roster.member(&device.user()));
@@ -76,7 +83,7 @@ impl Group {
             (_, Some(own), _) if own.has_accepted => (GroupStatus::Active, EventKind::Joined),
             // The app first gets the messages from before the removal.
             _ if self.has_log_to_read() => (GroupStatus::Active, EventKind::Joined),
-            (_, Some(_), Some(inviter)) => {
+            (_, Some(_), Some(inviter)) if self.can_decline(device) => {
                 (GroupStatus::Invited, EventKind::Invitation { author: author(device, inviter) })
             }
             _ => (GroupStatus::Removed, EventKind::Removed),

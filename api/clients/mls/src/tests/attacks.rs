@@ -1,7 +1,7 @@
 //! A member or a relay that lies.
 
 use futures_util::FutureExt as _;
-use heliograph_roster::{Change, LinkProof, MAX_ADDITIONS, MAX_RECORDS, Record};
+use heliograph_roster::{Change, LinkProof, MAX_ADDITIONS, MAX_DEVICES, MAX_RECORDS, Record};
 
 use super::{attacker::*, support::*};
 use crate::{
@@ -424,6 +424,21 @@ fn invitations_above_the_limit_wait_until_the_app_has_decided_on_others() {
     let mut bob = bob.copy();
     bob.accepts = true;
     assert_eq!((bob.texts(), bob.groups.list().len()), (vec!["It is me".to_owned()], 103));
+}
+
+#[test]
+fn invitation_that_has_no_room_for_this_device_does_not_stay_open() {
+    let relay = SharedRelay::default();
+    let [mut bob, _, mut stranger] = ["bob", "bob-2", "stranger"].map(|id| Device::new(&relay, id));
+    bob.accepts = false;
+    let group = stranger.create(&["bob"]);
+    let fillers = (2..MAX_DEVICES).map(|number| Change::Add(Key::of(&secret(&number.to_string()))));
+    let invitation = [Change::Add(user("bob")), Change::Device(addition("bob-2"))];
+    for change in [Change::Remove(user("bob"))].into_iter().chain(fillers).chain(invitation) {
+        sign_record(&relay, &group, "stranger", change).unwrap();
+    }
+    bob.try_receive().unwrap();
+    assert!(bob.groups.list().is_empty());
 }
 
 #[test]
