@@ -26,6 +26,7 @@ mod probe;
 mod runtime;
 mod socket;
 mod tls;
+mod verifier;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -9,22 +9,21 @@ use quinn::{
     crypto::rustls::{QuicClientConfig, QuicServerConfig},
 };
 use rustls::{
-    CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme,
-    client::{
-        Resumption, WebPkiServerVerifier,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
+    RootCertStore,
+    client::{Resumption, WebPkiServerVerifier},
     crypto::CryptoProvider,
     server::{NoServerSessionStorage, WebPkiClientVerifier},
     version::TLS13,
 };
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
-use super::{BindError, QuicLimits, congestion::LossTolerantCubicConfig, hello::LinkKind, link};
-use crate::{
-    identity::{Identity, node_dns_name, node_id_from_certificate},
-    transfer_window::MAX_TRANSFER_WINDOW_BYTES,
+use super::{
+    BindError, QuicLimits,
+    congestion::LossTolerantCubicConfig,
+    hello::LinkKind,
+    link,
+    verifier::{ClientVerifier, ServerVerifier},
 };
+use crate::{identity::Identity, transfer_window::MAX_TRANSFER_WINDOW_BYTES};
 
 /// The ALPN protocol name. Future versions of the node-to-node protocol need no new name, because
 /// the handshake frame negotiates them. QUIC fails the TLS handshake if the peer does not offer it.
@@ -105,7 +104,7 @@ pub(super) fn build_configs(
     server.migration(false);
     server.max_incoming(MAX_INCOMING).incoming_buffer_size_total((MAX_INCOMING as u64) << 14);
 
-    let client = client_config(client_crypto(identity)?, ALPN, transport)?;
+    let client = client_config(client_crypto(identity, None)?, ALPN, transport)?;
 
     let mut endpoint = EndpointConfig::default();
     endpoint
@@ -121,9 +120,7 @@ pub(super) fn any_node_client(
     cluster_id: [u8; 16],
     alpn: &[u8],
 ) -> Result<ClientConfig, BindError> {
-    let verifier = AnyNodeVerifier { inner: server_verifier(identity)?, cluster_id };
-    let mut crypto = client_crypto(identity)?;
-    crypto.dangerous().set_certificate_verifier(Arc::new(verifier));
+    let crypto = client_crypto(identity, Some(cluster_id))?;
     client_config(crypto, alpn, Arc::new(transport_config(&QuicLimits::default())?))
 }
 
@@ -137,52 +134,6 @@ fn client_config(
     let mut config = ClientConfig::new(Arc::new(crypto));
     config.transport_config(transport);
     Ok(config)
-}
-
-/// Verifies a server certificate as usual, but for the node name that the certificate contains.
-#[derive(Debug)]
-struct AnyNodeVerifier {
-    inner: Arc<WebPkiServerVerifier>,
-    cluster_id: [u8; 16],
-}
-
-impl ServerCertVerifier for AnyNodeVerifier {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, rustls::Error> {
-        let name = node_id_from_certificate(end_entity, self.cluster_id)
-            .ok()
-            .and_then(|node| ServerName::try_from(node_dns_name(node, self.cluster_id)).ok())
-            .ok_or(CertificateError::NotValidForName)?;
-        self.inner.verify_server_cert(end_entity, intermediates, &name, ocsp_response, now)
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner.verify_tls12_signature(message, certificate, signature)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.inner.verify_tls13_signature(message, certificate, signature)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
 }
 
 fn root_store(identity: &Identity) -> Result<Arc<RootCertStore>, BindError> {
@@ -202,7 +153,7 @@ fn server_crypto(identity: &Identity) -> Result<rustls::ServerConfig, BindError>
         WebPkiClientVerifier::builder_with_provider(root_store(identity)?, provider()).build()?;
     let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(verifier)
+        .with_client_cert_verifier(Arc::new(ClientVerifier(verifier)))
         .with_single_cert(identity.chain.clone(), identity.key.clone_key())?;
     // Disable TLS session resumption, so that the peer's certificate is verified again for every
     // new connection.
@@ -211,14 +162,16 @@ fn server_crypto(identity: &Identity) -> Result<rustls::ServerConfig, BindError>
     Ok(config)
 }
 
-fn server_verifier(identity: &Identity) -> Result<Arc<WebPkiServerVerifier>, BindError> {
-    Ok(WebPkiServerVerifier::builder_with_provider(root_store(identity)?, provider()).build()?)
-}
-
-fn client_crypto(identity: &Identity) -> Result<rustls::ClientConfig, BindError> {
+fn client_crypto(
+    identity: &Identity,
+    any_node_of: Option<[u8; 16]>,
+) -> Result<rustls::ClientConfig, BindError> {
+    let inner =
+        WebPkiServerVerifier::builder_with_provider(root_store(identity)?, provider()).build()?;
     let mut config = rustls::ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])?
-        .with_webpki_verifier(server_verifier(identity)?)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(ServerVerifier { inner, any_node_of }))
         .with_client_auth_cert(identity.chain.clone(), identity.key.clone_key())?;
     config.resumption = Resumption::disabled();
     Ok(config)

@@ -36,7 +36,7 @@ use crate::{
     error::ProxyError,
     policy::{EgressPolicy, Resolver},
     proxy::Proxies,
-    trust::trusted_roots,
+    trust::{Verifier, trusted_roots},
 };
 
 /// Maximum time to wait for a TCP connection to open.
@@ -248,10 +248,13 @@ pub fn with_tls<R>(
 }
 
 pub(crate) fn add_tls<C>(connector: C, roots: RootCertStore) -> HttpsConnector<C> {
-    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(default_provider()))
+    let provider = default_provider();
+    let verifier = Verifier { roots, algorithms: provider.signature_verification_algorithms };
+    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
         .expect("the ring provider supports the default TLS versions")
-        .with_root_certificates(roots)
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
     HttpsConnectorBuilder::new()
         .with_tls_config(tls)

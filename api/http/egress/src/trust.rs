@@ -9,7 +9,20 @@ use std::{
     sync::{LazyLock, Mutex, PoisonError},
 };
 
-use rustls::{CertificateError as Cause, RootCertStore, pki_types::TrustAnchor};
+use rustls::{
+    CertificateError as Cause, DigitallySignedStruct, RootCertStore, SignatureScheme,
+    client::{
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+        verify_server_cert_signed_by_trust_anchor, verify_server_name,
+    },
+    crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature},
+    pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime},
+    server::ParsedCertificate,
+};
+
+/// Only this many of a server's intermediate certificates are used. Verification tries them in every
+/// order, so a user's host could otherwise block a thread for many seconds. Public CAs need 3.
+const MAX_INTERMEDIATES: usize = 4;
 
 /// The built-in public CAs and the system's trust store, which a container may not have.
 static BASE_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
@@ -33,6 +46,58 @@ pub fn trusted_roots() -> RootCertStore {
     let mut roots = BASE_ROOTS.clone();
     roots.extend(PRIVATE_ROOTS.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned());
     roots
+}
+
+/// Verifies a server's certificate as rustls does by default, but at a bounded cost.
+#[derive(Debug)]
+pub(crate) struct Verifier {
+    pub(crate) roots: RootCertStore,
+    pub(crate) algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        let leaf = ParsedCertificate::try_from(end_entity)?;
+        let chain = intermediates.get(..MAX_INTERMEDIATES).unwrap_or(intermediates);
+        verify_server_cert_signed_by_trust_anchor(
+            &leaf,
+            &self.roots,
+            chain,
+            now,
+            self.algorithms.all,
+        )?;
+        verify_server_name(&leaf, server_name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
 }
 
 /// The reason that a server's TLS certificate was rejected. Its message contains no host name,
@@ -87,7 +152,32 @@ impl Error for CertificateError {}
 
 #[cfg(test)]
 mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
     use super::*;
+
+    #[test]
+    fn verifier_checks_name_and_searches_only_the_first_intermediates() {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let key = || KeyPair::generate().unwrap();
+        let root = CertifiedIssuer::self_signed(params.clone(), key()).unwrap();
+        params.distinguished_name.push(DnType::CommonName, "issuer");
+        let issuer = CertifiedIssuer::signed_by(params, key(), &root).unwrap();
+        let leaf = CertificateParams::new(["a.org".to_owned()]).unwrap();
+        let leaf = leaf.signed_by(&key(), &issuer).unwrap();
+        let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+        let verifier =
+            Verifier { roots: crate::parse_roots(root.pem().as_bytes()).unwrap(), algorithms };
+        let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_800_000_000));
+        for (name, padding, is_ok) in [("a.org", 3, true), ("a.org", 4, false), ("b.org", 0, false)]
+        {
+            let chain = [vec![root.der().clone(); padding], vec![issuer.der().clone()]].concat();
+            let name = name.try_into().unwrap();
+            let result = verifier.verify_server_cert(leaf.der(), &chain, &name, &[], now);
+            assert_eq!(result.is_ok(), is_ok, "{result:?}");
+        }
+    }
 
     #[test]
     fn certificate_error_is_found_in_nested_io_errors_and_hides_the_host() {
