@@ -19,7 +19,9 @@ use x509_parser::pem::parse_x509_pem;
 
 use crate::{
     AcmeConfig, AcmeError,
-    renewal_state::{self, AccountRow, CertificateRow, ChallengeResponse, account_key, entity_id},
+    renewal_state::{
+        self, AccountRow, CertificateRow, ChallengeResponse, Leaked, account_key, entity_id,
+    },
 };
 
 /// Timeout for reading or writing the ACME state in the cluster.
@@ -62,14 +64,14 @@ impl HttpClient for HttpsClient {
 /// Orders a certificate and stores it in the cluster, for all nodes with this configuration.
 ///
 /// An account or a certificate from before `secret_version` counts as leaked. Once all nodes have
-/// the new certificate, this function revokes the old certificates and deactivates the old account.
+/// the new certificate, this function revokes the old certificates and deactivates the old accounts.
 pub(crate) async fn order_certificate(
     config: &AcmeConfig,
     secret_version: u32,
     https: &HttpsClient,
     entities: &Entities,
 ) -> Result<(), AcmeError> {
-    let (account, row) = load_or_create_account(config, secret_version, https, entities).await?;
+    let account = load_or_create_account(config, secret_version, https, entities).await?;
     let identifiers: Vec<_> = config.names.iter().cloned().map(Identifier::Dns).collect();
     let order = account.new_order(&NewOrder::new(&identifiers)).await;
     if let Err(instant_acme::Error::Api(problem)) = &order
@@ -91,25 +93,26 @@ pub(crate) async fn order_certificate(
     let validity_ms = validity_ms(&chain).ok_or(AcmeError::Malformed)?;
     let (names, directory_url) = (config.names.clone(), config.directory_url.clone());
     let issued = CertificateRow { names, directory_url, chain, key, validity_ms, secret_version };
-    let leaked = |txn: &mut Transaction<'_>| renewal_state::leaked_chains(txn, &issued);
+    let leaked = |txn: &mut Transaction<'_>| renewal_state::leaked(txn, secret_version);
     let leaked = entities.read(&entity_id(), deadline(), leaked).await?;
     transact(entities, |txn| renewal_state::put_certificate(txn, &issued)).await?;
-    if row.replaced.is_empty() {
+    if leaked.is_empty() {
         return Ok(());
     }
     sleep(PROPAGATION_DELAY).await;
-    retire(https, &row.replaced, &leaked).await;
-    let row = AccountRow { replaced: Vec::new(), ..row };
-    transact(entities, |txn| renewal_state::set_account(txn, config, Some(&row))).await
+    for leaked in &leaked {
+        retire(https, leaked).await;
+    }
+    transact(entities, |txn| renewal_state::forget_leaked(txn, secret_version)).await
 }
 
 /// Revokes replaced certificates with the oldest of the replaced accounts, which ordered them. Then
 /// deactivates those accounts, whose authorizations would let a thief order further certificates.
 ///
 /// Failures are only logged. A thief may have changed an account's key, and a retry cannot help then.
-async fn retire(https: &HttpsClient, accounts: &[String], chains: &[String]) {
-    for (chain, credentials) in chains.iter().filter_map(|chain| Some((chain, accounts.first()?))) {
-        match revoke(https, credentials, chain).await {
+async fn retire(https: &HttpsClient, Leaked { accounts, chains }: &Leaked) {
+    for chain in chains {
+        match revoke(https, &accounts[0], chain).await {
             Ok(()) => tracing::info!("revoked the replaced ACME certificate"),
             Err(error) => tracing::error!(%error, "failed to revoke the replaced ACME certificate"),
         }
@@ -145,11 +148,12 @@ async fn load_or_create_account(
     secret_version: u32,
     https: &HttpsClient,
     entities: &Entities,
-) -> Result<(Account, AccountRow), AcmeError> {
-    let stored = |txn: &mut Transaction<'_>| txn.get::<AccountRow>(account_key(config));
+) -> Result<Account, AcmeError> {
+    let stored =
+        |txn: &mut Transaction<'_>| txn.get::<AccountRow>(account_key(&config.directory_url));
     let replaced = match entities.read(&entity_id(), deadline(), stored).await? {
         Some(stored) if stored.secret_version >= secret_version => {
-            return Ok((open_account(https, &stored.credentials).await?, stored));
+            return open_account(https, &stored.credentials).await;
         }
         Some(stored) => [stored.replaced, vec![stored.credentials]].concat(),
         None => Vec::new(),
@@ -167,7 +171,7 @@ async fn load_or_create_account(
     let credentials = serde_json::to_string(&credentials).map_err(|_| AcmeError::Malformed)?;
     let row = AccountRow { credentials, secret_version, replaced };
     transact(entities, |txn| renewal_state::set_account(txn, config, Some(&row))).await?;
-    Ok((account, row))
+    Ok(account)
 }
 
 /// Chooses the challenge type. Prefers HTTP-01 if a plain HTTP listener is configured, because the

@@ -176,9 +176,9 @@ pub(crate) fn release_leases(txn: &mut Transaction<'_>) -> Result<(), TxnError> 
     Ok(())
 }
 
-/// Returns the key of the [`AccountRow`] for the configured CA.
-pub(crate) fn account_key(config: &AcmeConfig) -> String {
-    row_key(ACCOUNT, &config.directory_url, &[])
+/// Returns the key of the [`AccountRow`] for a CA.
+pub(crate) fn account_key(directory_url: &str) -> String {
+    row_key(ACCOUNT, directory_url, &[])
 }
 
 /// Stores the account for the configured CA, or deletes it if `account` is `None`.
@@ -188,8 +188,8 @@ pub(crate) fn set_account(
     account: Option<&AccountRow>,
 ) -> Result<(), TxnError> {
     match account {
-        Some(account) => txn.put(account_key(config), account),
-        None => txn.delete(account_key(config)),
+        Some(account) => txn.put(account_key(&config.directory_url), account),
+        None => txn.delete(account_key(&config.directory_url)),
     }
     Ok(())
 }
@@ -216,15 +216,44 @@ pub(crate) fn challenges(
     Ok(scan(txn, CHALLENGE)?.into_iter().map(|(key, challenge)| (name(&key), challenge)).collect())
 }
 
-/// Returns the chains of the certificates that the CA of `new` issued for an earlier version of the
-/// cluster secret `acme`.
-pub(crate) fn leaked_chains(
+/// The accounts and certificates of one CA that predate the current cluster secret `acme`.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Leaked {
+    /// The credentials of the accounts, oldest first. There is at least one.
+    pub(crate) accounts: Vec<String>,
+    pub(crate) chains: Vec<String>,
+}
+
+/// Returns what predates `secret_version`, also for the CAs that are no longer configured.
+pub(crate) fn leaked(
     txn: &mut Transaction<'_>,
-    new: &CertificateRow,
-) -> Result<Vec<String>, TxnError> {
-    let all = scan::<CertificateRow>(txn, CERTIFICATE)?.into_iter();
-    let of_ca = all.map(|(_, old)| old).filter(|old| old.directory_url == new.directory_url);
-    Ok(of_ca.filter(|old| old.secret_version < new.secret_version).map(|old| old.chain).collect())
+    secret_version: u32,
+) -> Result<Vec<Leaked>, TxnError> {
+    let mut certificates = scan::<CertificateRow>(txn, CERTIFICATE)?;
+    certificates.retain(|(_, it)| it.secret_version < secret_version);
+    let of_ca = |(key, row): (Bytes, AccountRow)| {
+        let mut accounts = row.replaced;
+        accounts.extend((row.secret_version < secret_version).then_some(row.credentials));
+        let issued = certificates.iter().filter(|(_, it)| key == account_key(&it.directory_url));
+        let chains = issued.map(|(_, it)| it.chain.clone()).collect();
+        (!accounts.is_empty()).then_some(Leaked { accounts, chains })
+    };
+    Ok(scan(txn, ACCOUNT)?.into_iter().filter_map(of_ca).collect())
+}
+
+/// Deletes the accounts that [`leaked`] returns.
+pub(crate) fn forget_leaked(
+    txn: &mut Transaction<'_>,
+    secret_version: u32,
+) -> Result<(), TxnError> {
+    for (key, row) in scan::<AccountRow>(txn, ACCOUNT)? {
+        if row.secret_version < secret_version {
+            txn.delete(key);
+        } else {
+            txn.put(key, &AccountRow { replaced: Vec::new(), ..row });
+        }
+    }
+    Ok(())
 }
 
 /// Stores a new certificate. Deletes the challenges, the renewal leases, and the certificates that
@@ -400,14 +429,31 @@ mod tests {
     }
 
     #[test]
-    fn replaced_secret_renews_and_revokes_certificates_of_the_same_ca() {
+    fn replaced_secret_renews_certificate_and_retires_those_of_all_cas() {
         let (entity, own) = (&mut TestEntity::new(entity_id()), &config(&["a.org"]));
         entity.now_ms = 2 * DAY_MS;
         store(entity, &issued(&config(&["b.org"]), 1));
         store(entity, &issued(&staging_config(), 2));
         let new = CertificateRow { secret_version: 2, ..issued(own, 0) };
-        assert_eq!(entity.transact(|txn| leaked_chains(txn, &new)).unwrap().0, ["chain 1"]);
+        let account = |credentials: &str, secret_version, replaced| AccountRow {
+            credentials: credentials.into(),
+            secret_version,
+            replaced,
+        };
+        let accounts = [
+            (own, account("new", 2, vec!["old".into()])),
+            (&staging_config(), account("staging", 1, Vec::new())),
+        ];
+        for (config, row) in &accounts {
+            entity.transact(|txn| set_account(txn, config, Some(row))).unwrap();
+        }
+        let found = entity.transact(|txn| leaked(txn, 2)).unwrap().0.into_iter();
+        let mut found = Vec::from_iter(found.map(|it| [it.accounts, it.chains].concat()));
+        found.sort();
+        assert_eq!(found, [["old", "chain 1"], ["staging", "chain 2"]]);
         store(entity, &new);
+        entity.transact(|txn| forget_leaked(txn, 2)).unwrap();
+        assert!(entity.transact(|txn| leaked(txn, 2)).unwrap().0.is_empty());
         let other = &config(&["b.org"]);
         assert_eq!(served(entity, other), issued(other, 1));
         assert_eq!(entity.transact(|txn| next_renewal(txn, other, 2)).unwrap().0, 0);
