@@ -432,9 +432,10 @@ impl<H: Host> Groups<H> {
     /// Leaves a group with all devices of this device's user, or declines an invitation.
     pub async fn leave(&mut self, group_id: &Digest) -> Result<(), Error> {
         self.run(group_id, Goal::Leave).await?;
-        // The relay has refused this device, but its roster still lists the user.
-        let group =
-            self.groups.get(group_id).filter(|group| group.status != Some(GroupStatus::Ended));
+        // The relay has refused this device, but its roster still lists the user. An invitation
+        // that is open now is a new one.
+        let is_settled = |status| matches!(status, Some(GroupStatus::Ended | GroupStatus::Invited));
+        let group = self.groups.get(group_id).filter(|group| !is_settled(group.status));
         let own = group.and_then(|group| group.chain.roster()?.member(&self.user()?));
         own.map_or(Ok(()), |_| Err(Error::NotAMember))
     }

@@ -15,7 +15,7 @@ use super::{
     chain::Signer,
     plan::{Goal, plan},
     reader::{Depth, Reader},
-    state::{Fault, Group, PendingCommit},
+    state::{Fault, Group, GroupStatus, PendingCommit},
 };
 use crate::{
     bytes::random_id,
@@ -258,6 +258,10 @@ impl<'a, H: Host> Worker<'a, H> {
                 self.group
                     .chain
                     .extend(self.device, SignedRecord { receipt: Some(receipt), ..record })?;
+            }
+            // If the user is invited again before the next read, the app needs a new event.
+            if matches!(self.goal, Goal::Leave) && self.group.status == Some(GroupStatus::Invited) {
+                self.group.update_status(self.device);
             }
             self.save().await?;
         }

@@ -611,6 +611,46 @@ fn relay_that_fails_each_sync_does_not_keep_an_old_last_resort_key_alive() {
     }
 }
 
+/// A host on whose relay the stranger invites Bob again as soon as he has left the group.
+struct ReinvitingHost(TestHost, Digest);
+
+impl Host for ReinvitingHost {
+    async fn request(&mut self, request: Request) -> Result<Vec<u8>, HostError> {
+        let (response, relay) = (self.0.request(request).await, &self.0.relay);
+        let last = relay.lock().data.groups[&self.1].records.last().cloned().unwrap();
+        if matches!(last.change(), Change::Leave) {
+            for change in [Change::Add(user("bob")), Change::Device(addition("bob"))] {
+                sign_record(relay, &self.1, "stranger", change).unwrap();
+            }
+        }
+        response
+    }
+
+    async fn write(&mut self, name: String, record: Option<Bytes>) -> Result<(), HostError> {
+        self.0.write(name, record).await
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.0.now_ms()
+    }
+}
+
+#[test]
+fn invitation_that_follows_a_decline_at_once_is_a_new_event() {
+    let relay = SharedRelay::default();
+    let [mut bob, mut stranger] = ["bob", "stranger"].map(|id| Device::new(&relay, id));
+    bob.accepts = false;
+    let group = stranger.create(&["bob"]);
+    bob.try_receive().unwrap();
+    let host = bob.groups.host().clone();
+    let (secret, records) = (secret("bob").as_bytes()[..].into(), host.records.clone());
+    let options = OpenOptions { secret, device_id: "bob".into(), records, store_key: None };
+    let mut groups = Groups::open(ReinvitingHost(host, group), options).unwrap();
+    run(groups.leave(&group)).unwrap();
+    let last = run(groups.take_events()).unwrap().pop().unwrap();
+    assert!(matches!(last.kind, EventKind::Invitation { .. }), "{last:?}");
+}
+
 /// A host whose relay does not answer before the app is closed.
 struct StalledHost(TestHost);
 
