@@ -4,6 +4,7 @@
 //! miss the operator's private CAs.
 
 use std::{
+    collections::BTreeSet,
     error::Error,
     fmt, io,
     sync::{LazyLock, Mutex, PoisonError},
@@ -20,8 +21,7 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-/// Only this many of a server's intermediate certificates are used. Verification tries them in every
-/// order, so a user's host could otherwise block a thread for many seconds. Public CAs need 3.
+/// Only this many of a server's intermediate certificates are used. Public CAs need 3.
 const MAX_INTERMEDIATES: usize = 4;
 
 /// The built-in public CAs and the system's trust store, which a container may not have.
@@ -65,7 +65,15 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let leaf = ParsedCertificate::try_from(end_entity)?;
-        let chain = intermediates.get(..MAX_INTERMEDIATES).unwrap_or(intermediates);
+        // Verification checks a signature for each order of the certificates that have the same
+        // subject. A user's host could keep the node's threads busy with that.
+        let mut subjects = BTreeSet::new();
+        let has_new_subject = |der: &&CertificateDer<'_>| {
+            webpki::anchor_from_trusted_cert(der)
+                .is_ok_and(|it| subjects.insert(it.subject.to_vec()))
+        };
+        let chain = intermediates.iter().take(MAX_INTERMEDIATES).filter(has_new_subject);
+        let chain = &Vec::from_iter(chain.cloned());
         verify_server_cert_signed_by_trust_anchor(
             &leaf,
             &self.roots,
@@ -157,12 +165,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn verifier_checks_name_and_searches_only_the_first_intermediates() {
+    fn verifier_checks_name_and_searches_only_a_few_distinct_intermediates() {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = || KeyPair::generate().unwrap();
         let root = CertifiedIssuer::self_signed(params.clone(), key()).unwrap();
         params.distinguished_name.push(DnType::CommonName, "issuer");
+        let namesake = CertifiedIssuer::signed_by(params.clone(), key(), &root).unwrap();
         let issuer = CertifiedIssuer::signed_by(params, key(), &root).unwrap();
         let leaf = CertificateParams::new(["a.org".to_owned()]).unwrap();
         let leaf = leaf.signed_by(&key(), &issuer).unwrap();
@@ -170,9 +179,13 @@ mod tests {
         let verifier =
             Verifier { roots: crate::parse_roots(root.pem().as_bytes()).unwrap(), algorithms };
         let now = UnixTime::since_unix_epoch(std::time::Duration::from_secs(1_800_000_000));
-        for (name, padding, is_ok) in [("a.org", 3, true), ("a.org", 4, false), ("b.org", 0, false)]
-        {
-            let chain = [vec![root.der().clone(); padding], vec![issuer.der().clone()]].concat();
+        for (name, padding, count, is_ok) in [
+            ("a.org", &root, 3, true),
+            ("a.org", &root, 4, false),
+            ("a.org", &namesake, 1, false),
+            ("b.org", &root, 0, false),
+        ] {
+            let chain = [vec![padding.der().clone(); count], vec![issuer.der().clone()]].concat();
             let name = name.try_into().unwrap();
             let result = verifier.verify_server_cert(leaf.der(), &chain, &name, &[], now);
             assert_eq!(result.is_ok(), is_ok, "{result:?}");
