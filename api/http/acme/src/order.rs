@@ -63,8 +63,8 @@ impl HttpClient for HttpsClient {
 
 /// Orders a certificate and stores it in the cluster, for all nodes with this configuration.
 ///
-/// An account or a certificate from before `secret_version` counts as leaked. Once all nodes have
-/// the new certificate, this function revokes the old certificates and deactivates the old accounts.
+/// An account or a certificate from before `secret_version` counts as leaked. This function revokes
+/// them before it stores the new certificate, so that the next order completes an interrupted one.
 pub(crate) async fn order_certificate(
     config: &AcmeConfig,
     secret_version: u32,
@@ -94,16 +94,14 @@ pub(crate) async fn order_certificate(
     let (names, directory_url) = (config.names.clone(), config.directory_url.clone());
     let issued = CertificateRow { names, directory_url, chain, key, validity_ms, secret_version };
     let leaked = |txn: &mut Transaction<'_>| renewal_state::leaked(txn, secret_version);
-    let leaked = entities.read(&entity_id(), deadline(), leaked).await?;
-    transact(entities, |txn| renewal_state::put_certificate(txn, &issued)).await?;
-    if leaked.is_empty() {
-        return Ok(());
-    }
-    sleep(PROPAGATION_DELAY).await;
-    for leaked in &leaked {
+    for leaked in &entities.read(&entity_id(), deadline(), leaked).await? {
         retire(https, leaked).await;
     }
-    transact(entities, |txn| renewal_state::forget_leaked(txn, secret_version)).await
+    transact(entities, |txn| {
+        renewal_state::forget_leaked(txn, secret_version)?;
+        renewal_state::put_certificate(txn, &issued)
+    })
+    .await
 }
 
 /// Revokes replaced certificates with the oldest of the replaced accounts, which ordered them. Then
