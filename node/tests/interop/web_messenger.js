@@ -594,6 +594,29 @@ async function testFloodInJoinedGroup(user) {
   assert.deepEqual(await user.withModules(flood), { status: "active", stored: 2 });
 }
 
+// A stranger's group is too busy to join. A later message must not wait for it.
+async function testBusyInvitation(user) {
+  const receive = async ({ History, Inbox }) => {
+    const history = await History.load({ get() {}, getRange: () => [], put() {} });
+    history.account.user = "own";
+    const groupWith = (id, status) => ({ info: () => ({ id, status, members: [{ user: "own" }] }) });
+    const accept = () => Promise.reject({ code: "group_busy" });
+    const events = [
+      { type: "group_invitation", group: groupWith("busy", "invited"), sender: "stranger", accept },
+      { group: groupWith("id", "active"), sender: "friend", text: "hello", sentAt: new Date(), async ack() {} },
+    ];
+    const retry = (action, isFinal) =>
+      action().catch((error) => (isFinal?.(error) ? Promise.reject(error) : { then() {} }));
+    const [controller, texts] = [new AbortController(), []];
+    const session = { client: { messages: () => events }, retry, signal: controller.signal };
+    const running = new Inbox(history, session, { onMessage: ({ text }) => texts.push(text) }).run();
+    await Promise.race([running, new Promise((resolve) => setTimeout(resolve, 10_000))]);
+    controller.abort();
+    return texts;
+  };
+  assert.deepEqual(await user.withModules(receive), ["hello"]);
+}
+
 run(async () => {
   // Unlike Playwright's `ignoreHTTPSErrors`, this flag also applies to service workers.
   const browser = await launch(["--ignore-certificate-errors"]);
@@ -609,6 +632,7 @@ run(async () => {
   await testInvitationFlood(ben, cleo);
   await testFloodInLeftGroup(ben);
   await testFloodInJoinedGroup(ben);
+  await testBusyInvitation(ben);
   await formGroup(anna, [ben, cleo]);
   await testOfflineAndNodeFailure(anna, ben, cleo);
   await testFilesAndCalls(anna, ben);

@@ -34,6 +34,9 @@ use crate::{
 /// A lost race takes one or two steps, and means that another member made progress. This limit
 /// allows as many lost races as a group has devices, or as one member can write records.
 const MAX_STEPS: usize = 512;
+/// The limit for accepting and leaving. A stranger can make a device lose every race in the
+/// stranger's own group, and the device's other groups wait meanwhile.
+const MAX_ANSWER_STEPS: usize = 32;
 /// A restart is expensive, and is repeated only if another member has broken the group meanwhile.
 const MAX_RESTARTS: usize = 8;
 /// A device with nothing to send waits this long between restarts, so that two devices cannot
@@ -114,7 +117,8 @@ impl<'a, H: Host> Worker<'a, H> {
             Goal::Send => !is_current || group.is_paused,
             _ => true,
         };
-        for _ in 0..MAX_STEPS {
+        let is_answer = matches!(self.goal, Goal::Accept | Goal::Leave);
+        for _ in 0..if is_answer { MAX_ANSWER_STEPS } else { MAX_STEPS } {
             let is_complete = !must_read || self.read().await?;
             if self.group.end_reason.is_some() || self.group.is_refused {
                 return Ok(());

@@ -253,6 +253,23 @@ fn member_who_changes_her_devices_without_pause_is_still_removed() {
 }
 
 #[test]
+fn inviter_who_wins_every_race_holds_up_the_device_only_briefly() {
+    let relay = SharedRelay::default();
+    let [mut bob, mut stranger] = ["bob", "stranger"].map(|id| Device::new(&relay, id));
+    bob.accepts = false;
+    let group = stranger.create(&["bob"]);
+    bob.try_receive().unwrap();
+    let mut head = relay.lock().data.groups[&group].records.last().unwrap().digest();
+    for change in (0..20).flat_map(|_| [Change::Add(user("eve")), Change::Remove(user("eve"))]) {
+        let record = Record::sign(head, change, &secret("stranger"));
+        head = record.digest();
+        relay.lock().racing_records.push_back(record);
+    }
+    assert_eq!(run(bob.groups.accept(&group)), Err(Error::GroupBusy));
+    run(bob.groups.accept(&group)).unwrap();
+}
+
+#[test]
 fn replayed_welcome_brings_back_neither_old_messages_nor_those_of_another_group() {
     let (relay, group, [mut alice, mut bob, _]) = trio();
     let other = alice.create(&["bob", "carol"]);

@@ -8,6 +8,7 @@ import { isEmoji } from "../reply-view.js";
 import { cleanFileName, cleanName, cleanText, decodeControl, messageId } from "./formats.js";
 import { directChatId, groupChatId, isOver } from "./history.js";
 import { MAX_CONFIRMED } from "./outbox.js";
+import { sleep } from "./session.js";
 
 // The number of unanswered requests from one user, and from all users together.
 const [MAX_REQUESTS_PER_USER, MAX_REQUESTS] = [5, 1000];
@@ -24,6 +25,9 @@ const MAX_DIRECT_GROUPS = 2;
 const MAX_USER_DEVICES = 16;
 // This many of a chat's latest messages are checked when a device of the recipient is gone.
 const MAX_UNCONFIRMED = 500;
+// The pause before each further attempt to join or leave a busy group. An attempt can take seconds,
+// during which all other groups wait.
+const BUSY_PAUSE_MS = 20_000;
 // Two at a time, so that one large file does not delay the photos that follow.
 const MAX_DOWNLOADS = 2;
 // Automatic downloads and full requests stop at this share of the browser's quota, so that other
@@ -42,6 +46,7 @@ const MEMBER_CHANGES = ["added", "joined_by_link", "removed", "left"];
 const CALL_SIGNALS = ["offer", "answer", "candidates", "hangup"];
 const DISCARDED_FILE = { download: undefined, error: { code: "file_discarded" } };
 
+const isBusy = (error) => error.code === "group_busy";
 // A request with a `source` is a former contact, group or block, which only the user can confirm.
 const isNewRequest = ({ status, source }) => status === "request" && !source;
 // The limits apply to the chats that have `requestedBy`.
@@ -70,6 +75,9 @@ export class Inbox {
   #session;
   #listener;
   #downloads = new Set();
+  // The tasks for busy groups, oldest first.
+  #postponed = new Map();
+  #isResuming = false;
 
   // `listener` has the methods `onMessage(message)`, `onSignal(signal)`, `onProgress(message,
   // fraction)` and `onFailure(error)`.
@@ -88,7 +96,7 @@ export class Inbox {
 
   // Entries outside of groups are not for the messenger. Left in the mailbox, they would block it.
   async #handle(event) {
-    if (event.type === "group_invitation") return this.#answerInvitation(event);
+    if (event.type === "group_invitation") return this.#attempt(event, () => this.#answerInvitation(event));
     if (event.type === "group_update") await this.#handleGroupUpdate(event);
     else if (event.group) await this.#handleContent(event);
     this.#acknowledge(event.ack);
@@ -97,6 +105,41 @@ export class Inbox {
   // If this fails for good, the next session gets the event again and finds it in the history.
   #acknowledge(ack) {
     this.#session.retry(ack).catch(() => {});
+  }
+
+  // Runs `task`, and postpones it if its group is busy. A stranger who keeps changing a roster could
+  // otherwise stop the inbox. Does nothing while an earlier task with this `key` is postponed.
+  async #attempt(key, task) {
+    if (this.#postponed.has(key)) return;
+    await task().catch((error) => {
+      if (!isBusy(error)) throw error;
+      this.#postponed.set(key, task);
+      if (!this.#isResuming)
+        this.#resume().catch((error) => this.#session.signal.aborted || this.#listener.onFailure(error));
+    });
+  }
+
+  async #resume() {
+    this.#isResuming = true;
+    try {
+      // The loop also visits the tasks that are postponed meanwhile.
+      for (const [key, task] of this.#postponed) {
+        await sleep(BUSY_PAUSE_MS, this.#session.signal);
+        this.#session.signal.throwIfAborted();
+        this.#postponed.delete(key);
+        await this.#attempt(key, task);
+      }
+    } finally {
+      this.#isResuming = false;
+    }
+  }
+
+  // Leaves a group or declines its invitation. After a refusal, there is nothing more to do.
+  #withdraw(action) {
+    return this.#session.retry(action, isBusy).catch((error) => {
+      if (isBusy(error)) throw error;
+      this.#session.signal.throwIfAborted();
+    });
   }
 
   #statusOf(user) {
@@ -113,18 +156,19 @@ export class Inbox {
       await this.#history.save();
     }
     const isWanted = (sender && status === "active") || (status !== "blocked" && (await this.#addRequest(group, user)));
-    if (!isWanted) return this.#acknowledge(decline);
-    await this.#session.retry(accept).catch(async (error) => {
+    if (!isWanted) return this.#withdraw(decline);
+    await this.#session.retry(accept, isBusy).catch(async (error) => {
       // Only a refusal is final. After another failure, the next session gets the invitation again.
-      if (error.code === "invalid_store" || this.#session.signal.aborted) throw error;
-      this.#acknowledge((await this.#groupInfo(group)).status === "invited" ? decline : ack);
+      if (error.code === "invalid_store" || isBusy(error) || this.#session.signal.aborted) throw error;
+      await this.#withdraw((await this.#groupInfo(group)).status === "invited" ? decline : ack);
     });
     const info = await this.#groupInfo(group);
     const chat = this.#history.chatOf(info);
     if (chat && !chat.directGroup) this.#history.updateChat(chat, info);
     const isJoined = (chat) => canLeave(chat) && (chat.directGroup || chat.members);
     const joined = [...this.#history.chats.values()].filter(isJoined);
-    for (const old of joined.slice(0, -MAX_JOINED_REQUESTS)) if (old !== chat) await this.#leave(old);
+    for (const old of joined.slice(0, -MAX_JOINED_REQUESTS))
+      if (old !== chat) await this.#attempt(old, () => this.#leave(old));
     await this.#history.save();
   }
 
@@ -148,11 +192,13 @@ export class Inbox {
 
   // Leaves the groups of a request. The messages that were sent before still arrive.
   async #leave(chat) {
+    // The user may have accepted the request while this was postponed.
+    if (!canLeave(chat)) return;
     const infos = chat.user
       ? await this.#session.directGroups(chat.user)
       : [{ group: this.#session.groups.get(chat.group) }];
     for (const { group } of infos) {
-      await this.#session.retry(() => group.leave()).catch(() => this.#session.signal.throwIfAborted());
+      await this.#withdraw(() => group.leave());
       this.#history.updateChat(chat, await this.#groupInfo(group));
     }
     chat.directGroup = undefined;
@@ -203,7 +249,7 @@ export class Inbox {
     if (!chat.requestedBy) return;
     chat.requestSize = (chat.requestSize ?? 0) + Math.max(size, MIN_EVENT_SIZE);
     const isMember = members.some(({ user }) => user === this.#history.account.user);
-    if (isFull(chat) && canLeave(chat) && isMember) await this.#leave(chat);
+    if (isFull(chat) && canLeave(chat) && isMember) await this.#attempt(chat, () => this.#leave(chat));
     await this.#history.save();
   }
 
@@ -220,7 +266,7 @@ export class Inbox {
   // A stranger could otherwise create and leave any number of one-to-one groups.
   async #leaveIfAbandoned(info) {
     if (info.status !== "active" || !info.isDirect || this.#history.peerOf(info)) return;
-    await this.#session.retry(() => info.group.leave()).catch(() => this.#session.signal.throwIfAborted());
+    await this.#attempt(info.id, () => this.#withdraw(() => info.group.leave()));
   }
 
   // A notice that repeats the chat's last one is left out, so that a sender cannot flood the chat.

@@ -88,14 +88,15 @@ export class Session {
     this.groups = await this.client.openGroups(await loadMls(), store);
   }
 
-  // Runs `action` until it succeeds, fails for a lasting reason, or the session ends.
-  async retry(action) {
+  // Runs `action` until it succeeds, fails for a lasting reason, or the session ends. An error for
+  // which `isFinal` returns `true` counts as lasting.
+  async retry(action, isFinal) {
     for (;;) {
       this.signal.throwIfAborted();
       try {
         return await action();
       } catch (error) {
-        if (!error.isRetryable || isStorageFull(error)) throw error;
+        if (!error.isRetryable || isStorageFull(error) || isFinal?.(error)) throw error;
         await sleep(Math.max(error.retryAfterMs ?? 0, PAUSE_MS), this.signal);
       }
     }
