@@ -23,6 +23,8 @@ use rustls::{
 
 /// Only this many of a server's intermediate certificates are used. Public CAs need 3.
 const MAX_INTERMEDIATES: usize = 4;
+/// A longer chain is rejected, because rustls copies it for each session ticket that the server sends.
+const MAX_CHAIN_LENGTH: usize = 10;
 
 /// The built-in public CAs and the system's trust store, which a container may not have.
 static BASE_ROOTS: LazyLock<RootCertStore> = LazyLock::new(|| {
@@ -64,6 +66,9 @@ impl ServerCertVerifier for Verifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
+        if intermediates.len() >= MAX_CHAIN_LENGTH {
+            return Err(Cause::BadEncoding.into());
+        }
         let leaf = ParsedCertificate::try_from(end_entity)?;
         // Verification checks a signature for each order of the certificates that have the same
         // subject. A user's host could keep the node's threads busy with that.
@@ -190,6 +195,10 @@ mod tests {
             let result = verifier.verify_server_cert(leaf.der(), &chain, &name, &[], now);
             assert_eq!(result.is_ok(), is_ok, "{result:?}");
         }
+        let (padded, name) =
+            (vec![issuer.der().clone(); MAX_CHAIN_LENGTH], "a.org".try_into().unwrap());
+        assert!(verifier.verify_server_cert(leaf.der(), &padded[1..], &name, &[], now).is_ok());
+        assert!(verifier.verify_server_cert(leaf.der(), &padded, &name, &[], now).is_err());
     }
 
     #[test]
