@@ -14,7 +14,7 @@ use instant_acme::{
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject as _};
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use x509_parser::pem::parse_x509_pem;
 
 use crate::{
@@ -29,6 +29,8 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time to wait until all cluster nodes have the responses to the ACME challenges. Every node needs
 /// the responses, because the certificate authority may connect to any node.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
+/// Time limit for the revocations at one CA. A former CA that hangs must not make the order time out.
+const RETIRE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Polling policy for the CA. The timeout applies to validation and again to issuance.
 const POLL_POLICY: RetryPolicy = RetryPolicy::new().timeout(Duration::from_secs(45));
 /// Limits for one request to the CA. The largest response is a certificate chain of a few KiB.
@@ -95,7 +97,11 @@ pub(crate) async fn order_certificate(
     let issued = CertificateRow { names, directory_url, chain, key, validity_ms, secret_version };
     let leaked = |txn: &mut Transaction<'_>| renewal_state::leaked(txn, secret_version);
     for leaked in &entities.read(&entity_id(), deadline(), leaked).await? {
-        retire(https, leaked).await;
+        if timeout(RETIRE_TIMEOUT, retire(https, leaked)).await.is_err() {
+            tracing::error!(
+                "failed to revoke the replaced ACME certificates: the CA does not respond"
+            );
+        }
     }
     transact(entities, |txn| {
         renewal_state::forget_leaked(txn, secret_version)?;
