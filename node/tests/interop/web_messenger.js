@@ -525,6 +525,8 @@ async function testStolenDevice(browser, anna, ben, cleo) {
   assert.deepEqual(await idsIn(anna.root.locator("#members ul")), ids);
   await assertPresentable(anna.root);
   await anna.button("I trust these members").click();
+  // Text that is entered behind the open dialog is lost.
+  await anna.root.locator("#members").waitFor({ state: "hidden" });
   await anna.send("After the review");
   await anna.waitForState("After the review", "SENT");
 
