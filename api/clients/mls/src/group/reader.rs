@@ -37,7 +37,15 @@ pub(super) struct Reader<'a, H> {
 
 impl<H: Host> Reader<'_, H> {
     /// Applies the new records and entries. Returns `false` if entries may be left to read.
-    pub(super) async fn read(mut self, depth: Depth) -> Result<bool, Error> {
+    ///
+    /// Members can write for as long as this device reads. Each request for what they have written
+    /// since the first page therefore uses up one of `steps_left`.
+    pub(super) async fn read(
+        mut self,
+        depth: Depth,
+        steps_left: &mut usize,
+    ) -> Result<bool, Error> {
+        let mut first_end = None;
         let mut needs_roster =
             depth == Depth::Roster || !self.group.has_log_to_read() || self.group.is_refused;
         for _ in 0..MAX_PAGES {
@@ -83,6 +91,9 @@ impl<H: Host> Reader<'_, H> {
                 return Ok(true);
             }
             self.group.save(self.host, self.device).await?;
+            if self.group.cursor >= *first_end.get_or_insert(page.position) {
+                *steps_left = steps_left.checked_sub(1).ok_or(Error::GroupBusy)?;
+            }
         }
         Err(Error::GroupBusy)
     }

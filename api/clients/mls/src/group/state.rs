@@ -165,6 +165,9 @@ pub(crate) struct Group {
     pub(crate) read: Volume,
     #[serde(skip)]
     pub(crate) sent: Volume,
+    /// The time at which the latest operation found the group busy, if it did.
+    #[serde(skip)]
+    pub(super) busy_at_ms: Option<u64>,
     /// Whether the record has changes that are not stored yet.
     #[serde(skip)]
     pub(crate) is_dirty: bool,

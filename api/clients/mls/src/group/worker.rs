@@ -31,12 +31,15 @@ use crate::{
     session::{Candidate, Session},
 };
 
-/// A lost race takes one or two steps, and means that another member made progress. This limit
-/// allows as many lost races as a group has devices, or as one member can write records.
-const MAX_STEPS: usize = 512;
-/// The limit for accepting and leaving. A stranger can make a device lose every race in the
-/// stranger's own group, and the device's other groups wait meanwhile.
-const MAX_ANSWER_STEPS: usize = 32;
+/// A lost race takes one or two steps. A hostile member can make a device lose every race, and the
+/// device's other groups wait meanwhile. The caller can repeat an operation that runs out of steps.
+const MAX_STEPS: usize = 64;
+/// The limit for a read, which a stranger can start at any time. It normally needs up to 4 steps.
+const MAX_READ_STEPS: usize = 8;
+/// The limit for taking rights away. It allows more lost races than one member can write records.
+const MAX_REMOVAL_STEPS: usize = 512;
+/// A busy group is not read for this long, so that its many notices cannot each take a turn.
+const BUSY_PAUSE_MS: u64 = 5000;
 /// A restart is expensive, and is repeated only if another member has broken the group meanwhile.
 const MAX_RESTARTS: usize = 8;
 /// A device with nothing to send waits this long between restarts, so that two devices cannot
@@ -64,6 +67,7 @@ pub(crate) struct Worker<'a, H> {
     /// Whether this worker has prepared the pending commit.
     has_committed: bool,
     restarts: usize,
+    steps_left: usize,
     /// The length of the chain at which the relay last refused a record as stale.
     stale_length: Option<usize>,
 }
@@ -86,14 +90,21 @@ impl<'a, H: Host> Worker<'a, H> {
             must_commit,
             has_committed,
             restarts,
+            steps_left: usize::MAX,
             stale_length,
         }
     }
 
     /// Works until the goal is reached, or until this device is no longer a member.
     pub(crate) async fn run(mut self) -> Result<(), Error> {
+        let is_recent = |at: u64| (at..at + BUSY_PAUSE_MS).contains(&self.host.now_ms());
+        if matches!(self.goal, Goal::Read) && self.group.busy_at_ms.is_some_and(is_recent) {
+            return Err(Error::GroupBusy);
+        }
         let is_change = self.goal.needs_records() && !self.must_commit;
-        let result = match self.take_steps().await {
+        let result = self.take_steps().await;
+        self.group.busy_at_ms = (result == Err(Error::GroupBusy)).then(|| self.host.now_ms());
+        let result = match result {
             // The roster has the change. Unsent messages wait for the next sync.
             Err(error) if error.must_wait() && is_change && !self.goal.needs_records() => Ok(()),
             other => other,
@@ -117,8 +128,9 @@ impl<'a, H: Host> Worker<'a, H> {
             Goal::Send => !is_current || group.is_paused,
             _ => true,
         };
-        let is_answer = matches!(self.goal, Goal::Accept | Goal::Leave);
-        for _ in 0..if is_answer { MAX_ANSWER_STEPS } else { MAX_STEPS } {
+        loop {
+            self.steps_left =
+                self.steps_left.min(self.max_steps()).checked_sub(1).ok_or(Error::GroupBusy)?;
             let is_complete = !must_read || self.read().await?;
             if self.group.end_reason.is_some() || self.group.is_refused {
                 return Ok(());
@@ -145,7 +157,14 @@ impl<'a, H: Host> Worker<'a, H> {
                 self.send_messages().await?
             };
         }
-        Err(Error::GroupBusy)
+    }
+
+    fn max_steps(&self) -> usize {
+        match self.goal {
+            Goal::Remove(_) | Goal::SetAdmin(..) | Goal::CancelLink(_) => MAX_REMOVAL_STEPS,
+            Goal::Read if !self.has_work() => MAX_READ_STEPS,
+            _ => MAX_STEPS,
+        }
     }
 
     fn has_work(&self) -> bool {
@@ -167,7 +186,7 @@ impl<'a, H: Host> Worker<'a, H> {
         let link = if let Goal::Join(proof, _) = self.goal { Some(proof) } else { None };
         let last_sent = self.group.last_sent;
         let reader = Reader { host: self.host, device: self.device, group: self.group, link };
-        let is_complete = reader.read(depth).await?;
+        let is_complete = reader.read(depth, &mut self.steps_left).await?;
         if had_pending && self.group.last_sent != last_sent && self.group.fault.is_none() {
             // The commit has won, so its Welcome has used the packages.
             self.claims.clear();

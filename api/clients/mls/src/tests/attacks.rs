@@ -259,14 +259,43 @@ fn inviter_who_wins_every_race_holds_up_the_device_only_briefly() {
     bob.accepts = false;
     let group = stranger.create(&["bob"]);
     bob.try_receive().unwrap();
-    let mut head = relay.lock().data.groups[&group].records.last().unwrap().digest();
-    for change in (0..20).flat_map(|_| [Change::Add(user("eve")), Change::Remove(user("eve"))]) {
+    race_with_changes(&relay, &group, 100);
+    assert_eq!(run(bob.groups.accept(&group)), Err(Error::GroupBusy));
+    run(bob.groups.accept(&group)).unwrap();
+}
+
+#[test]
+fn group_that_changes_during_every_read_holds_up_only_itself() {
+    let (relay, group, [mut stranger, mut bob, _]) = group_of(["stranger", "bob", "dave"]);
+    let other = stranger.create(&["bob"]);
+    settle(&mut [&mut stranger, &mut bob]);
+    stranger.send(&other, "elsewhere");
+    sign_record(&relay, &group, "stranger", Change::Add(user("carol"))).unwrap();
+    race_with_changes(&relay, &group, 100);
+    let notice = Notice::Group { group_id: group };
+    for _ in 0..10 {
+        assert_eq!(run(bob.groups.handle_notice(&notice)), Err(Error::GroupBusy));
+    }
+    let left = std::mem::take(&mut relay.lock().racing_records).len();
+    assert!(left >= 180, "the device has sent {} requests", 200 - left);
+    run(bob.groups.handle_notice(&Notice::Group { group_id: other })).unwrap();
+    relay.lock().elapsed_ms += 5000;
+    assert_eq!(bob.texts(), ["elsewhere"]);
+    assert_eq!(bob.info(&group).roster, roster_head(&relay, &group));
+}
+
+fn roster_head(relay: &SharedRelay, group: &Digest) -> Digest {
+    relay.lock().data.groups[group].records.last().unwrap().digest()
+}
+
+/// Lets the stranger add and remove a user `count` times, one change before each request.
+fn race_with_changes(relay: &SharedRelay, group: &Digest, count: usize) {
+    let mut head = roster_head(relay, group);
+    for change in (0..count).flat_map(|_| [Change::Add(user("eve")), Change::Remove(user("eve"))]) {
         let record = Record::sign(head, change, &secret("stranger"));
         head = record.digest();
         relay.lock().racing_records.push_back(record);
     }
-    assert_eq!(run(bob.groups.accept(&group)), Err(Error::GroupBusy));
-    run(bob.groups.accept(&group)).unwrap();
 }
 
 #[test]

@@ -79,7 +79,7 @@ pub(super) struct Relay {
     pub(super) refuses_reads: bool,
     /// The secret on which the receipts depend.
     pub(super) receipt_secret: u8,
-    /// A hostile member's records. One arrives just before each request that appends records.
+    /// A hostile member's records. One arrives just before each request of a group.
     pub(super) racing_records: VecDeque<Record>,
 }
 
@@ -210,14 +210,14 @@ impl Relay {
             }
             (method, ["groups", group, resource]) => {
                 let group = group.parse().unwrap();
-                self.acknowledgments += usize::from(*resource == "ack");
+                self.before_request(&group, resource);
                 match (method, *resource) {
                     _ if self.unavailable == Some(*resource) => refuse(503, "unavailable"),
                     ("GET", _) | (_, "ack") if self.refuses_reads => refuse(403, "not_a_member"),
                     ("GET", "log") => self.read(caller, &group, query[0].parse().unwrap()),
                     ("GET", "roster") => self.read_roster(caller, &group, &query),
                     (_, "ack") => self.acknowledge(caller, &group, field(&body["position"])),
-                    (_, "roster") => self.race_and_append_records(caller, &group, &body),
+                    (_, "roster") => self.append_records(caller, &group, &body),
                     _ => self.write(caller, &group, &body),
                 }?
             }
@@ -366,12 +366,12 @@ impl Relay {
         Ok(json!({"records": records.collect::<Vec<_>>(), "roster": log.roster_end(length)}))
     }
 
-    fn race_and_append_records(&mut self, caller: &str, group: &Digest, body: &Value) -> Outcome {
+    fn before_request(&mut self, group: &Digest, resource: &str) {
+        self.acknowledgments += usize::from(resource == "ack");
         if let Some(record) = self.racing_records.pop_front() {
             // The roster's rules decide whether the record wins the race.
             let _ = self.data.groups.get_mut(group).unwrap().push(record);
         }
-        self.append_records(caller, group, body)
     }
 
     pub(super) fn append_records(&mut self, caller: &str, group: &Digest, body: &Value) -> Outcome {
