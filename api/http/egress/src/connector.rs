@@ -24,7 +24,7 @@ use hyper_util::{
     },
     rt::TokioIo,
 };
-use rustls::{RootCertStore, crypto::ring::default_provider};
+use rustls::{RootCertStore, client::Resumption, crypto::ring::default_provider};
 use tokio::{
     io::{AsyncReadExt as _, Take},
     net::TcpStream,
@@ -78,7 +78,8 @@ impl Connector {
     pub(crate) fn new(dependency: Dependency, policy: EgressPolicy, proxies: Arc<Proxies>) -> Self {
         let to_server = tcp_connector(Resolver(dependency, policy.clone()), CONNECT_TIMEOUT);
         let any_address = Resolver(dependency, EgressPolicy::allow_all());
-        let to_proxy = add_tls(tcp_connector(any_address, PROXY_CONNECT_TIMEOUT), trusted_roots());
+        let to_proxy =
+            add_tls(tcp_connector(any_address, PROXY_CONNECT_TIMEOUT), trusted_roots(), true);
         Self { dependency, policy, proxies, to_server, to_proxy }
     }
 
@@ -244,18 +245,26 @@ pub fn with_tls<R>(
 ) -> HttpsConnector<HttpConnector<R>> {
     http.enforce_http(false);
     http.set_nodelay(true);
-    add_tls(http, roots)
+    add_tls(http, roots, true)
 }
 
-pub(crate) fn add_tls<C>(connector: C, roots: RootCertStore) -> HttpsConnector<C> {
+/// A cache for resumption keeps each server's certificates, so only trusted servers should get one.
+pub(crate) fn add_tls<C>(
+    connector: C,
+    roots: RootCertStore,
+    resumes_sessions: bool,
+) -> HttpsConnector<C> {
     let provider = default_provider();
     let verifier = Verifier { roots, algorithms: provider.signature_verification_algorithms };
-    let tls = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
+    let mut tls = rustls::ClientConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
         .expect("the ring provider supports the default TLS versions")
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
+    if !resumes_sessions {
+        tls.resumption = Resumption::disabled();
+    }
     HttpsConnectorBuilder::new()
         .with_tls_config(tls)
         .https_or_http()

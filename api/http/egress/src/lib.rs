@@ -42,9 +42,13 @@ mod proxy;
 mod request_tests;
 mod trust;
 
-use std::time::Duration;
+use std::{
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use bytes::Bytes;
+use heliograph_platform::lower_thread_priority;
 use http::{Request, Response, StatusCode, Uri, header::PROXY_AUTHORIZATION};
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_rustls::HttpsConnector;
@@ -53,6 +57,8 @@ use rustls::{
     RootCertStore,
     pki_types::{CertificateDer, pem::PemObject as _},
 };
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::{
     connector::{Connector, Route, add_tls},
@@ -103,7 +109,7 @@ impl EgressClient {
         // connections.
         let client = Client::builder(TokioExecutor::new())
             .pool_max_idle_per_host(0)
-            .build(add_tls(connector.clone(), roots));
+            .build(add_tls(connector.clone(), roots, !connector.dependency.has_user_hosts()));
         Self { client, connector }
     }
 
@@ -177,21 +183,45 @@ impl EgressClient {
         if let Some(credentials) = forwarder.and_then(|proxy| proxy.basic_auth()) {
             request.headers_mut().insert(PROXY_AUTHORIZATION, credentials.clone());
         }
-        let exchange = tokio::time::timeout(limits.timeout, async {
-            let requests = &permits(self.dependency()).requests;
+        let (client, dependency, is_forwarded) =
+            (self.client.clone(), self.dependency(), forwarder.is_some());
+        let exchange = async move {
+            let requests = &permits(dependency).requests;
             let _permit = requests.acquire().await.expect("the semaphore is never closed");
-            let response = self.client.request(request).await;
+            let response = client.request(request).await;
             let response = response.map_err(|error| RequestError::from_client(&error))?;
             let (head, body) = response.into_parts();
-            if forwarder.is_some() && head.status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
+            if is_forwarded && head.status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
                 return Err(RequestError::Proxy(ProxyError::Unauthorized));
             }
             let body = Limited::new(body, limits.max_body_bytes).collect().await;
             let body = body.map_err(|error| RequestError::Transport(error.to_string()))?;
             Ok(Response::from_parts(head, body.to_bytes()))
-        });
-        exchange.await.unwrap_or(Err(RequestError::Timeout))
+        };
+        let exchange = async {
+            if !dependency.has_user_hosts() {
+                return exchange.await;
+            }
+            let task = AbortOnDropHandle::new(user_host_runtime()?.spawn(exchange));
+            task.await.map_err(|error| RequestError::Transport(error.to_string()))?
+        };
+        tokio::time::timeout(limits.timeout, exchange).await.unwrap_or(Err(RequestError::Timeout))
     }
+}
+
+/// Returns the runtime for requests to hosts that users choose. Such a host decides how much CPU
+/// time its connection takes, so it gets one thread of low priority, and none that Raft needs.
+fn user_host_runtime() -> Result<Handle, RequestError> {
+    static RUNTIME: Mutex<Option<Runtime>> = Mutex::new(None);
+    let mut runtime = RUNTIME.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(runtime) = &*runtime {
+        return Ok(runtime.handle().clone());
+    }
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(1).thread_name("user-hosts").on_thread_start(lower_thread_priority);
+    let built = builder.enable_all().build();
+    let built = built.map_err(|error| RequestError::Transport(error.to_string()))?;
+    Ok(runtime.insert(built).handle().clone())
 }
 
 /// Parses CA certificates in PEM format. Returns `None` if one of them is invalid.
@@ -242,6 +272,24 @@ mod tests {
             let request = client.send(Request::get(&url).body(Full::default()).unwrap(), limits);
             let (result, _stream) = tokio::join!(request, flood);
             assert_eq!(result.is_ok(), is_ok, "{result:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_user_hosts_are_called_on_a_separate_thread() {
+        let _shared = request_tests::USER_PERMITS.read().await;
+        let limits = RequestLimits { timeout: Duration::from_secs(60), max_body_bytes: 0 };
+        for (dependency, is_separate) in [
+            (Dependency::Webhooks, true),
+            (Dependency::UserPush, true),
+            (Dependency::Billing, false),
+        ] {
+            let (sender, threads) = std::sync::mpsc::channel();
+            let policy = EgressPolicy::new(move |_| sender.send(std::thread::current()).is_ok());
+            let request = Request::get("https://localhost:1/").body(Full::default()).unwrap();
+            EgressClient::new(dependency, policy).send(request, limits).await.unwrap_err();
+            let thread = threads.try_iter().last().expect("the policy checks the address");
+            assert_eq!(thread.name() == Some("user-hosts"), is_separate, "{dependency:?}");
         }
     }
 
