@@ -132,7 +132,7 @@ pub(crate) const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     // This crate only encodes and decodes the Meshtastic wire format.
     ("heliograph-mesh-wire", &[]),
     // The outbound HTTP client is independent of any frontend.
-    ("heliograph-egress", &[]),
+    ("heliograph-egress", &["heliograph-platform"]),
     // The token verifier is independent of any frontend.
     ("heliograph-oidc", &[]),
     // The push notification sender is independent of any frontend.
