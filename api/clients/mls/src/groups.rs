@@ -159,8 +159,8 @@ impl<H: Host> Groups<H> {
             }
         }
         match self.sync().await {
-            // One group that has no room for this device does not undo the link.
-            Err(error) if error.is_retryable() => Err(error),
+            // One group that is busy, or has no room for this device, does not undo the link.
+            Err(error) if error.is_retryable() && error != Error::GroupBusy => Err(error),
             _ => Ok(backups),
         }
     }
@@ -219,7 +219,7 @@ impl<H: Host> Groups<H> {
         }
         let published = Relay(&mut self.host).put_devices(&secrets.user(), &removals).await;
         // The rosters must get the removal even if the relay refuses to store it for the user.
-        published.and(self.read_all().await)
+        published.and(self.run_all(|| Goal::RemoveDevices).await)
     }
 
     /// Returns the groups and invitations, as this device last saw them.
@@ -249,7 +249,7 @@ impl<H: Host> Groups<H> {
             Err(error) if !error.must_wait() => return Err(error),
             other => other,
         };
-        let result = self.read_all().await;
+        let result = self.run_all(|| Goal::Read).await;
         if result.as_ref().is_err_and(|error| !error.is_refusal()) {
             return result;
         }
@@ -599,12 +599,14 @@ impl<H: Host> Groups<H> {
         Ok(())
     }
 
-    async fn read_all(&mut self) -> Result<(), Error> {
+    async fn run_all(&mut self, goal: fn() -> Goal) -> Result<(), Error> {
         let groups = self.groups.values().filter(|group| group.needs_sync());
         let mut result = Ok(());
         for id in groups.map(Group::id).collect::<Vec<_>>() {
-            match self.run(&id, Goal::Read).await {
+            match self.run(&id, goal()).await {
                 Err(error) if !error.is_refusal() => return Err(error),
+                // Another group's lasting error must not keep the caller from trying again.
+                Err(error) if error.is_retryable() => result = Err(error),
                 other => result = result.and(other),
             }
         }

@@ -17,6 +17,8 @@ pub(crate) enum Goal {
     Add(Vec<Key>),
     /// These users are not members, and cannot return with a link.
     Remove(Vec<Key>),
+    /// The roster lists no device whose removal this device knows.
+    RemoveDevices,
     /// The user has these rights.
     SetAdmin(Key, bool),
     /// This device's user has accepted its invitation.
@@ -127,7 +129,7 @@ impl Draft<'_> {
         let (roster, own) = (&self.roster, self.device.user());
         let is_member = |user: &&Key| roster.member(user).is_some();
         let changes: Vec<_> = match goal {
-            Goal::Read | Goal::Send | Goal::UpdateKeys => Vec::new(),
+            Goal::Read | Goal::Send | Goal::RemoveDevices | Goal::UpdateKeys => Vec::new(),
             Goal::Found(_, users) | Goal::Add(users) => {
                 users.iter().filter(|user| !is_member(user)).copied().map(Change::Add).collect()
             }

@@ -27,6 +27,17 @@ pub(super) enum Depth {
     All,
 }
 
+/// How far a [`Reader`] got.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Progress {
+    /// Nothing is left to read.
+    Complete,
+    /// Members have written more during the read. They could do so forever, so the read has ended.
+    Behind,
+    /// The [`Depth`] or the app's backlog has ended the read.
+    Paused,
+}
+
 pub(super) struct Reader<'a, H> {
     pub(super) host: &'a mut H,
     pub(super) device: &'a mut Device,
@@ -36,15 +47,8 @@ pub(super) struct Reader<'a, H> {
 }
 
 impl<H: Host> Reader<'_, H> {
-    /// Applies the new records and entries. Returns `false` if entries may be left to read.
-    ///
-    /// Members can write for as long as this device reads. Each request for what they have written
-    /// since the first page therefore uses up one of `steps_left`.
-    pub(super) async fn read(
-        mut self,
-        depth: Depth,
-        steps_left: &mut usize,
-    ) -> Result<bool, Error> {
+    /// Applies the records and entries that the relay has at the first request.
+    pub(super) async fn read(mut self, depth: Depth) -> Result<Progress, Error> {
         let mut first_end = None;
         let mut needs_roster =
             depth == Depth::Roster || !self.group.has_log_to_read() || self.group.is_refused;
@@ -54,21 +58,21 @@ impl<H: Host> Reader<'_, H> {
             }
             let past = self.device.directory.past_invitation(&self.group.id());
             if past.is_some_and(|past| !self.group.chain.has_prefix(past.length, past.head)) {
-                return self.end(EndReason::RosterConflict).map(|()| true);
+                return self.end(EndReason::RosterConflict).map(|()| Progress::Complete);
             }
             self.update_status().await?;
             if !self.group.has_log_to_read() || self.group.is_refused {
-                return Ok(true);
+                return Ok(Progress::Complete);
             }
             if depth == Depth::Roster {
-                return Ok(false);
+                return Ok(Progress::Paused);
             }
             if depth == Depth::Paced && self.group.should_pause() || self.group.is_backlog_full() {
                 self.group.is_dirty |= !std::mem::replace(&mut self.group.is_paused, true);
                 if !needs_roster {
                     self.sync_roster().await?;
                 }
-                return Ok(false);
+                return Ok(Progress::Paused);
             }
             let known_length = self.group.chain.len();
             let page = match Relay(self.host).read(&self.group.id(), self.group.cursor).await {
@@ -88,11 +92,12 @@ impl<H: Host> Reader<'_, H> {
                 && self.apply_page(&page, known_length, depth).await?
             {
                 self.update_status().await?;
-                return Ok(true);
+                return Ok(Progress::Complete);
             }
             self.group.save(self.host, self.device).await?;
             if self.group.cursor >= *first_end.get_or_insert(page.position) {
-                *steps_left = steps_left.checked_sub(1).ok_or(Error::GroupBusy)?;
+                self.update_status().await?;
+                return Ok(Progress::Behind);
             }
         }
         Err(Error::GroupBusy)

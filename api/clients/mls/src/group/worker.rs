@@ -14,7 +14,7 @@ use heliograph_roster::{Key, Record};
 use super::{
     chain::Signer,
     plan::{Goal, plan},
-    reader::{Depth, Reader},
+    reader::{Depth, Progress, Reader},
     state::{Fault, Group, GroupStatus, PendingCommit},
 };
 use crate::{
@@ -67,7 +67,6 @@ pub(crate) struct Worker<'a, H> {
     /// Whether this worker has prepared the pending commit.
     has_committed: bool,
     restarts: usize,
-    steps_left: usize,
     /// The length of the chain at which the relay last refused a record as stale.
     stale_length: Option<usize>,
 }
@@ -90,7 +89,6 @@ impl<'a, H: Host> Worker<'a, H> {
             must_commit,
             has_committed,
             restarts,
-            steps_left: usize::MAX,
             stale_length,
         }
     }
@@ -128,10 +126,10 @@ impl<'a, H: Host> Worker<'a, H> {
             Goal::Send => !is_current || group.is_paused,
             _ => true,
         };
+        let mut steps_left = usize::MAX;
         loop {
-            self.steps_left =
-                self.steps_left.min(self.max_steps()).checked_sub(1).ok_or(Error::GroupBusy)?;
-            let is_complete = !must_read || self.read().await?;
+            steps_left = steps_left.min(self.max_steps()).checked_sub(1).ok_or(Error::GroupBusy)?;
+            let progress = if must_read { self.read().await? } else { Progress::Complete };
             if self.group.end_reason.is_some() || self.group.is_refused {
                 return Ok(());
             }
@@ -141,7 +139,9 @@ impl<'a, H: Host> Worker<'a, H> {
             } else if self.goal.needs_records() {
                 self.goal = Goal::Read;
                 true
-            } else if !is_complete {
+            } else if progress == Progress::Behind {
+                true
+            } else if progress == Progress::Paused {
                 return if self.must_read_all() { Err(Error::BacklogFull) } else { Ok(()) };
             } else if self.group.check_active().is_err() || self.group.needs_review {
                 return Ok(());
@@ -161,7 +161,9 @@ impl<'a, H: Host> Worker<'a, H> {
 
     fn max_steps(&self) -> usize {
         match self.goal {
-            Goal::Remove(_) | Goal::SetAdmin(..) | Goal::CancelLink(_) => MAX_REMOVAL_STEPS,
+            Goal::Remove(_) | Goal::RemoveDevices | Goal::SetAdmin(..) | Goal::CancelLink(_) => {
+                MAX_REMOVAL_STEPS
+            }
             Goal::Read if !self.has_work() => MAX_READ_STEPS,
             _ => MAX_STEPS,
         }
@@ -175,8 +177,7 @@ impl<'a, H: Host> Worker<'a, H> {
         self.has_work() || self.group.pending.is_some()
     }
 
-    /// Returns `false` if entries may be left to read.
-    async fn read(&mut self) -> Result<bool, Error> {
+    async fn read(&mut self) -> Result<Progress, Error> {
         let depth = match self.goal.needs_records() {
             true => Depth::Roster,
             false if self.must_read_all() => Depth::All,
@@ -186,7 +187,7 @@ impl<'a, H: Host> Worker<'a, H> {
         let link = if let Goal::Join(proof, _) = self.goal { Some(proof) } else { None };
         let last_sent = self.group.last_sent;
         let reader = Reader { host: self.host, device: self.device, group: self.group, link };
-        let is_complete = reader.read(depth, &mut self.steps_left).await?;
+        let progress = reader.read(depth).await?;
         if had_pending && self.group.last_sent != last_sent && self.group.fault.is_none() {
             // The commit has won, so its Welcome has used the packages.
             self.claims.clear();
@@ -194,7 +195,7 @@ impl<'a, H: Host> Worker<'a, H> {
                 self.goal = Goal::Send;
             }
         }
-        Ok(is_complete)
+        Ok(progress)
     }
 
     /// Returns the records that must be in the roster before anything else happens.

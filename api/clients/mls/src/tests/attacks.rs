@@ -284,6 +284,17 @@ fn group_that_changes_during_every_read_holds_up_only_itself() {
     assert_eq!(bob.info(&group).roster, roster_head(&relay, &group));
 }
 
+#[test]
+fn busy_group_prevents_neither_linking_a_device_nor_removing_one() {
+    let (relay, group, [_, mut bob, _]) = group_of(["stranger", "bob", "dave"]);
+    race_with_changes(&relay, &group, 50);
+    let mut phone = Device::new(&relay, "bob-phone");
+    assert!(!relay.lock().racing_records.is_empty());
+    phone.remove_device("bob");
+    assert_eq!(phone.listed(&group), ["stranger", "bob-phone", "dave"]);
+    assert_eq!(bob.try_send(&group, "stolen").unwrap_err().code(), "device_removed");
+}
+
 fn roster_head(relay: &SharedRelay, group: &Digest) -> Digest {
     relay.lock().data.groups[group].records.last().unwrap().digest()
 }
