@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
+use heliograph_transport::quic::MAX_INTERMEDIATES;
 use rustls::{RootCertStore, crypto::ring::default_provider, server::WebPkiClientVerifier};
 use rustls_pki_types::{CertificateDer, UnixTime, pem::PemObject as _};
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
@@ -67,7 +68,7 @@ fn parse(der: &[u8]) -> Result<X509Certificate<'_>, ParseCertificateError> {
     Ok(X509Certificate::from_der(der).map_err(|_| ParseCertificateError)?.1)
 }
 
-/// Returns `true` if `certificate` is currently valid and signed by a CA in `roots`. Both are PEM.
+/// Returns `true` if a peer that trusts `roots` would accept `certificate` now. Both are PEM.
 pub(crate) fn is_trusted(certificate: &[u8], roots: &[u8]) -> bool {
     is_trusted_at(certificate, roots, clock::now_secs())
 }
@@ -88,11 +89,39 @@ fn is_trusted_at(certificate: &[u8], roots: &[u8], unix_secs: u64) -> bool {
             Arc::new(store),
             Arc::new(default_provider()),
         );
-        let chain: Vec<_> =
-            CertificateDer::pem_slice_iter(certificate).collect::<Result<_, _>>().ok()?;
+        let chain = CertificateDer::pem_slice_iter(certificate).take(1 + MAX_INTERMEDIATES);
+        let chain: Vec<_> = chain.collect::<Result<_, _>>().ok()?;
         let (leaf, intermediates) = chain.split_first()?;
         let time = UnixTime::since_unix_epoch(Duration::from_secs(unix_secs));
         verifier.build().ok()?.verify_client_cert(leaf, intermediates, time).ok()
     };
     verify().is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+    use super::*;
+
+    #[test]
+    fn chain_that_is_too_long_for_peers_is_not_trusted() {
+        let ca = |name: usize| {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CommonName, name.to_string());
+            params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+            params
+        };
+        let key = || KeyPair::generate().unwrap();
+        let mut issuer = CertifiedIssuer::self_signed(ca(0), key()).unwrap();
+        let (root, mut intermediates) = (issuer.pem(), String::new());
+        for count in 1..=MAX_INTERMEDIATES + 1 {
+            issuer = CertifiedIssuer::signed_by(ca(count), key(), &issuer).unwrap();
+            intermediates.insert_str(0, &issuer.pem());
+            let leaf = CertificateParams::new(["node".to_owned()]).unwrap();
+            let chain = leaf.signed_by(&key(), &issuer).unwrap().pem() + &intermediates;
+            assert_eq!(is_trusted(chain.as_bytes(), root.as_bytes()), count <= MAX_INTERMEDIATES);
+            assert!(is_trusted(chain.as_bytes(), issuer.pem().as_bytes()));
+        }
+    }
 }

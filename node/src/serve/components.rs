@@ -79,7 +79,7 @@ fn read_identity(config: &Config) -> anyhow::Result<Identity> {
     ensure!(
         certificate::is_issued_by(&chain, &roots),
         "`peer.ca-file` does not trust `peer.certificate-file`. Install a certificate from the new \
-         CA, or put the old CA back"
+         CA, or put the CA that issued the certificate in `peer.ca-file`"
     );
     Ok(identity)
 }

@@ -52,6 +52,7 @@ pub(crate) use self::hello::fuzz as fuzz_hello;
 #[cfg(test)]
 pub(crate) use self::hello::tests::fixture as hello_fixture;
 pub use self::probe::{ProbeError, probe};
+pub use self::verifier::MAX_INTERMEDIATES;
 use self::{
     handshake::HandshakeError,
     hello::{Hello, LinkKind},

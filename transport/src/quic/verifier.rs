@@ -16,7 +16,7 @@ use crate::identity::{node_dns_name, node_id_from_certificate};
 
 /// Only this many of a peer's intermediate certificates are used. Verification tries them in every
 /// order, so a stranger's long chain could block a thread. Nodes that trust the issuing CA need none.
-const MAX_INTERMEDIATES: usize = 2;
+pub const MAX_INTERMEDIATES: usize = 2;
 
 /// Verifies the node that this node connects to.
 #[derive(Debug)]
