@@ -23,8 +23,8 @@ use crate::{
     relay::{FORBIDDEN, Relay},
 };
 
-/// Strangers choose how many invitations a device gets. Of further invitations, only the group's id
-/// is kept until the app has decided on some.
+/// Strangers choose how many invitations a device gets, and their size. Of further invitations, only
+/// the group's id is kept until the app has decided on some.
 const MAX_INVITATIONS: usize = 100;
 /// A device acknowledges the log after reading this much, once the app has all events. The relay
 /// then keeps little for an online device, and short messages share a request.
@@ -253,10 +253,7 @@ impl<H: Host> Groups<H> {
         if result.as_ref().is_err_and(|error| !error.is_refusal()) {
             return result;
         }
-        let device = self.device.as_mut().ok_or(Error::NoUser)?;
-        let listed = self.groups.values().flat_map(|group| &group.chain.listed);
-        device.directory.retain(listed.map(|listed| listed.user).chain([device.user()]).collect());
-        device.save(&mut self.host).await?;
+        self.prune_directory().await?;
         self.acknowledge_logs(Volume::default()).await;
         published.and(result).and(self.upload_backup().await)
     }
@@ -313,7 +310,7 @@ impl<H: Host> Groups<H> {
         };
         group.acknowledge(seqs);
         group.save(&mut self.host, device).await?;
-        self.delete_if_obsolete(group_id).await
+        self.clean_up(group_id).await
     }
 
     /// Creates a group whose admin is this device's user, and invites these users.
@@ -505,7 +502,7 @@ impl<H: Host> Groups<H> {
     }
 
     fn count_invitations(&self) -> usize {
-        self.groups.values().filter(|group| group.status == Some(GroupStatus::Invited)).count()
+        self.groups.values().map(Group::invitation_weight).sum()
     }
 
     /// Reads a group of which the relay has sent a notice.
@@ -513,20 +510,9 @@ impl<H: Host> Groups<H> {
         let is_new = self.info(group_id).is_err();
         self.groups.entry(*group_id).or_insert_with(|| Group::new(*group_id));
         self.run(group_id, Goal::Read).await?;
-        if !is_new {
-            return Ok(());
+        if is_new {
+            self.try_upload_backup().await;
         }
-        let is_full = self.count_invitations() > MAX_INVITATIONS;
-        if let (Some(device), Some(group)) = (&mut self.device, self.groups.get(group_id))
-            && is_full
-            && group.status == Some(GroupStatus::Invited)
-        {
-            device.postpone_invitation(*group_id);
-            device.save(&mut self.host).await?;
-            group.delete(&mut self.host).await?;
-            self.groups.remove(group_id);
-        }
-        self.try_upload_backup().await;
         Ok(())
     }
 
@@ -578,25 +564,50 @@ impl<H: Host> Groups<H> {
     async fn run(&mut self, group_id: &Digest, goal: Goal) -> Result<(), Error> {
         let device = self.device.as_mut().ok_or(Error::NoUser)?;
         let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;
+        let old_weight = group.invitation_weight();
         let result = Worker::new(&mut self.host, device, group, goal).run().await;
-        // A group that is still unread keeps its place until the next sync.
-        if !result.as_ref().is_err_and(Error::is_retryable) {
-            self.delete_if_obsolete(group_id).await?;
+        let weight = group.invitation_weight();
+        if weight > old_weight && self.count_invitations() - weight >= MAX_INVITATIONS {
+            self.device.as_mut().ok_or(Error::NoUser)?.postpone_invitation(*group_id);
+            self.delete(group_id).await?;
+        } else if !result.as_ref().is_err_and(Error::is_retryable) {
+            // A group that is still unread keeps its place until the next sync.
+            self.clean_up(group_id).await?;
         }
         result
     }
 
-    async fn delete_if_obsolete(&mut self, group_id: &Digest) -> Result<(), Error> {
-        let Some(group) = self.groups.get(group_id).filter(|group| group.is_obsolete()) else {
+    /// Deletes what this device no longer needs of a group.
+    async fn clean_up(&mut self, group_id: &Digest) -> Result<(), Error> {
+        let (Some(device), Some(group)) = (&mut self.device, self.groups.get_mut(group_id)) else {
             return Ok(());
         };
-        if let (Some(device), Some(invitation)) = (&mut self.device, group.as_past_invitation()) {
-            device.directory.remember(invitation);
-            device.save(&mut self.host).await?;
+        if !group.is_obsolete() {
+            let is_compacted = group.compact(&mut self.host, device).await?;
+            return if is_compacted { self.prune_directory().await } else { Ok(()) };
         }
-        group.delete(&mut self.host).await?;
+        if let Some(invitation) = group.as_past_invitation() {
+            device.directory.remember(invitation);
+        }
+        self.delete(group_id).await
+    }
+
+    async fn delete(&mut self, group_id: &Digest) -> Result<(), Error> {
+        if let (Some(device), Some(group)) = (&mut self.device, self.groups.get(group_id)) {
+            device.save(&mut self.host).await?;
+            group.delete(&mut self.host).await?;
+        }
         self.groups.remove(group_id);
-        Ok(())
+        self.prune_directory().await
+    }
+
+    /// Forgets the devices of the users that only deleted or compacted rosters have listed.
+    async fn prune_directory(&mut self) -> Result<(), Error> {
+        let device = self.device.as_mut().ok_or(Error::NoUser)?;
+        let kept = self.groups.values().filter(|it| it.needs_sync() || it.chain.first_kept == 0);
+        let listed = kept.flat_map(|group| &group.chain.listed);
+        device.directory.retain(listed.map(|listed| listed.user).chain([device.user()]).collect());
+        device.save(&mut self.host).await
     }
 
     async fn run_all(&mut self, goal: fn() -> Goal) -> Result<(), Error> {

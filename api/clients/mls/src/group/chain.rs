@@ -1,7 +1,7 @@
 //! The records of a group's roster that this device has verified.
 //!
 //! **Invariant:** a chain only grows, and the chain of a group that the user has accepted is never
-//! deleted. The relay can therefore not bring back an earlier roster.
+//! deleted, although a former member drops its old records. The relay can therefore not bring back an earlier roster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,9 @@ impl Signer {
 pub(crate) struct Chain {
     pub(crate) id: Digest,
     /// The records with the relay's receipts, which this device needs to upload them again.
-    records: Vec<SignedRecord>,
+    records: BTreeMap<usize, SignedRecord>,
+    /// The records before this number were dropped, except those that have created open links.
+    pub(crate) first_kept: usize,
     /// The state after all records.
     roster: Option<Roster>,
     /// The greatest length at which this device was listed and its user had accepted, or 0.
@@ -67,11 +69,13 @@ impl Chain {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.records.len()
+        self.roster.as_ref().map_or(0, Roster::length)
     }
 
-    pub(super) fn records(&self) -> &[SignedRecord] {
-        &self.records
+    /// Returns the records from this number on, or none if some of them were dropped.
+    pub(super) fn records_from(&self, first: usize) -> Vec<SignedRecord> {
+        let records = self.records.range(first..).filter(|_| first >= self.first_kept);
+        records.map(|(_, record)| record.clone()).collect()
     }
 
     /// Returns the digest of the latest record, or zero if there is none.
@@ -80,12 +84,13 @@ impl Chain {
     }
 
     pub(super) fn record(&self, index: usize) -> Record {
-        Record::decode(&self.records[index].record).expect("a stored record was verified")
+        Record::decode(&self.records[&index].record).expect("a stored record was verified")
     }
 
-    /// Returns `true` if the first `length` records end with the digest `head`.
+    /// Returns `true` if the first `length` records end with the digest `head`, or were dropped.
     pub(super) fn has_prefix(&self, length: usize, head: Digest) -> bool {
-        length == 0 || length <= self.len() && self.record(length - 1).digest() == head
+        length <= self.first_kept
+            || length <= self.len() && self.record(length - 1).digest() == head
     }
 
     /// Verifies and appends the next record. Nothing changes if it fails.
@@ -98,6 +103,7 @@ impl Chain {
         if self.roster.is_none() && record.digest() != self.id {
             return Err(heliograph_roster::Error::Malformed);
         }
+        let index = self.len();
         let authority = self.roster.as_ref().and_then(|before| authority(before, &record));
         let had_accepted = has_accepted(self.roster.as_ref(), &device.user());
         let (roster, user) = (advance(&mut self.roster, &record)?, device.user());
@@ -113,30 +119,41 @@ impl Chain {
         }
         // A one-to-one chat shows its only other user, so a thief cannot hide an accomplice in it.
         if enters && !roster.is_direct() {
-            self.authorities.insert(Identity { user, device: record.signer() }, self.records.len());
+            self.authorities.insert(Identity { user, device: record.signer() }, index);
         }
-        self.authorities.extend(authority.map(|authority| (authority, self.records.len())));
-        self.signers.insert(record.signer(), self.records.len());
+        self.authorities.extend(authority.map(|authority| (authority, index)));
+        self.signers.insert(record.signer(), index);
         let own = roster.device(&device.identity().device);
         if own.is_some_and(|(own, _)| own.user == user && own.has_accepted) {
             self.accepted_until = roster.length();
         }
         if let Some(record) = record.change().device() {
             self.listed.insert(Identity { user: record.user(), device: record.key() });
-            self.signers.insert(record.key(), self.records.len());
+            self.signers.insert(record.key(), index);
             device.directory.insert(record.clone());
         }
         if roster.member(&user).is_some() {
-            self.admitted_at.get_or_insert(self.records.len());
+            self.admitted_at.get_or_insert(index);
         }
-        self.records.push(signed);
+        self.records.insert(index, signed);
         self.is_dirty = true;
         Ok(())
     }
 
+    /// Drops the records before this number, and the devices that only they have listed.
+    pub(super) fn drop_before(&mut self, first: usize) {
+        let Some(roster) = &self.roster else { return };
+        let links = roster.links().iter().filter_map(|link| self.link_creation(&link.key));
+        let links: Vec<_> = links.map(|(index, _)| index).collect();
+        self.records.retain(|index, _| *index >= first || links.contains(index));
+        self.signers.retain(|key, last| *last >= first || roster.device(key).is_some());
+        self.listed.retain(|listed| self.signers.contains_key(&listed.device));
+        (self.first_kept, self.is_dirty) = (first, true);
+    }
+
     /// Returns the number and the digest of the first record that has created this link.
     pub(crate) fn link_creation(&self, key: &Key) -> Option<(usize, Digest)> {
-        let mut records = (0..self.len()).map(|index| (index, self.record(index)));
+        let mut records = self.records.keys().map(|index| (*index, self.record(*index)));
         let (index, record) = records.find(
             |(_, record)| matches!(record.change(), Change::CreateLink { link, .. } if link == key),
         )?;

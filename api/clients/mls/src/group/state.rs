@@ -32,6 +32,8 @@ const MAX_EVENT_BYTES: usize = 32 << 20;
 const MAX_UNSENT_MESSAGES: usize = 256;
 /// A sender repeats at most its unsent messages, so that many ids are enough to drop duplicates.
 const MAX_RECENT_IDS: usize = MAX_UNSENT_MESSAGES;
+/// An invitation counts once for this many records, which take up to 180 kB of the store.
+const RECORDS_PER_INVITATION: usize = 200;
 const CHAIN_PREFIX: &str = "roster-";
 const STATE_PREFIX: &str = "group-";
 
@@ -193,8 +195,8 @@ impl Group {
             let name = record_name(STATE_PREFIX, &chain.id);
             let state = records.get(&name).map(|bytes| device.codec.decode_later(&name, bytes));
             let group = Self { chain, ..state.transpose()?.unwrap_or_default() };
-            // A store that was copied file by file can have a chain that is older than the state.
-            if group.applied_length() > group.chain.len() {
+            // A store that was copied file by file can have a chain and a state of different ages.
+            if !(group.chain.first_kept..=group.chain.len()).contains(&group.applied_length()) {
                 return Err(Error::RecordCorrupt { name });
             }
             groups.insert(group.id(), group);
@@ -260,11 +262,19 @@ impl Group {
         self.applied.as_ref().map_or(0, Roster::length)
     }
 
+    fn has_joined(&self) -> bool {
+        self.chain.accepted_until > 0 || self.chain.was_accepted && self.status.is_some()
+    }
+
+    /// Returns the number of invitations as which this group counts toward the device's limit.
+    pub(crate) fn invitation_weight(&self) -> usize {
+        let is_invitation = self.status.is_some() && !self.has_joined();
+        if is_invitation { self.chain.len().div_ceil(RECORDS_PER_INVITATION) } else { 0 }
+    }
+
     /// Returns `true` if this device's user never accepted the group, and no longer can.
     pub(crate) fn is_obsolete(&self) -> bool {
-        let has_joined =
-            self.chain.accepted_until > 0 || self.chain.was_accepted && self.status.is_some();
-        !has_joined
+        !self.has_joined()
             && !matches!(self.status, Some(GroupStatus::Invited | GroupStatus::Active))
             && self.events.is_empty()
     }

@@ -295,6 +295,66 @@ fn busy_group_prevents_neither_linking_a_device_nor_removing_one() {
     assert_eq!(bob.try_send(&group, "stolen").unwrap_err().code(), "device_removed");
 }
 
+#[test]
+fn invitations_whose_rosters_grow_are_postponed_and_return_after_an_answer() {
+    let relay = SharedRelay::default();
+    let [mut bob, mut stranger] = ["bob", "stranger"].map(|id| Device::new(&relay, id));
+    bob.accepts = false;
+    let groups = Vec::from_iter((0..100).map(|_| stranger.create(&["bob"])));
+    bob.try_receive().unwrap();
+    groups[..2].iter().for_each(|group| inflate_roster(&relay, group, 100));
+    let is_open = |bob: &Device| [0, 1].map(|index| bob.groups.info(&groups[index]).is_ok());
+    for group_id in groups[..2].iter().copied() {
+        run(bob.groups.handle_notice(&Notice::Group { group_id })).unwrap();
+    }
+    assert_eq!(is_open(&bob), [true, false]);
+    run(bob.groups.leave(&groups[0])).unwrap();
+    bob.try_receive().unwrap();
+    assert_eq!(is_open(&bob), [false, true]);
+}
+
+#[test]
+fn former_member_drops_a_long_roster_and_can_still_return() {
+    let (relay, group, [mut stranger, mut bob, _]) = group_of(["stranger", "bob", "dave"]);
+    let link = run(stranger.groups.create_link(&group, 1)).unwrap();
+    let stored_bytes = |bob: &mut Device| -> usize {
+        bob.groups.host().records.values().map(|record| record.len()).sum()
+    };
+    for number in 0..600 {
+        let change = Change::SetAdmin { user: user("dave"), is_admin: number % 2 == 0 };
+        sign_record(&relay, &group, "stranger", change).unwrap();
+    }
+    bob.try_receive().unwrap();
+    let before = stored_bytes(&mut bob);
+    run(bob.groups.leave(&group)).unwrap();
+    bob.try_receive().unwrap();
+    assert!(stored_bytes(&mut bob) + 400 * 100 < before);
+    let mut bob = bob.copy();
+    run(bob.groups.join(&link)).unwrap();
+    assert_connected(&group, &mut [&mut stranger, &mut bob]);
+
+    // An invitation makes the device read the records from its absence, which it never applies.
+    run(bob.groups.leave(&group)).unwrap();
+    inflate_roster(&relay, &group, 300);
+    stranger.add(&group, "bob");
+    bob.accepts = false;
+    bob.try_receive().unwrap();
+    let before = stored_bytes(&mut bob);
+    run(bob.groups.leave(&group)).unwrap();
+    assert!(stored_bytes(&mut bob) + 400 * 100 < before);
+    let mut bob = bob.copy();
+    stranger.add(&group, "bob");
+    run(bob.groups.accept(&group)).unwrap();
+    assert_connected(&group, &mut [&mut stranger, &mut bob]);
+}
+
+fn inflate_roster(relay: &SharedRelay, group: &Digest, count: usize) {
+    race_with_changes(relay, group, count);
+    let relay = &mut *relay.lock();
+    let log = relay.data.groups.get_mut(group).unwrap();
+    relay.racing_records.drain(..).for_each(|record| log.push(record).unwrap());
+}
+
 fn roster_head(relay: &SharedRelay, group: &Digest) -> Digest {
     relay.lock().data.groups[group].records.last().unwrap().digest()
 }

@@ -122,7 +122,7 @@ impl Log {
         });
     }
 
-    fn push(&mut self, record: Record) -> Result<(), heliograph_roster::Error> {
+    pub(super) fn push(&mut self, record: Record) -> Result<(), heliograph_roster::Error> {
         let listed = |log: &Self| -> Vec<_> {
             log.roster.iter().flat_map(Roster::devices).map(|(_, device)| device.key).collect()
         };

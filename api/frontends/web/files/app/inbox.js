@@ -12,9 +12,9 @@ import { sleep } from "./session.js";
 
 // The number of unanswered requests from one user, and from all users together.
 const [MAX_REQUESTS_PER_USER, MAX_REQUESTS] = [5, 1000];
-// The device stays in the groups of this many requests, because it reads each group at every start.
-// Older requests keep their messages, and an answer creates a new group.
-const MAX_JOINED_REQUESTS = 50;
+// The device stays in the groups of this many requests, because it reads each group at every start,
+// and a roster can take 9 MB. Older requests keep their messages, and an answer creates a new group.
+const MAX_JOINED_REQUESTS = 20;
 // The device leaves a request's group after this many characters. An event counts as at least 100.
 const [MAX_REQUEST_SIZE, MIN_EVENT_SIZE] = [100_000, 100];
 // Each lost entry makes this device pay for a restart of the group, so a request may have only 5.
