@@ -601,12 +601,15 @@ impl<H: Host> Groups<H> {
         self.prune_directory().await
     }
 
-    /// Forgets the devices of the users that only deleted or compacted rosters have listed.
+    /// Forgets the devices of the users that this device knows only from past invitations.
     async fn prune_directory(&mut self) -> Result<(), Error> {
         let device = self.device.as_mut().ok_or(Error::NoUser)?;
-        let kept = self.groups.values().filter(|it| it.needs_sync() || it.chain.first_kept == 0);
-        let listed = kept.flat_map(|group| &group.chain.listed);
-        device.directory.retain(listed.map(|listed| listed.user).chain([device.user()]).collect());
+        let mut users = BTreeSet::from([device.user()]);
+        for Group { chain, .. } in self.groups.values() {
+            users.extend(&chain.known_users);
+            users.extend(chain.listed.iter().filter(|_| chain.first_kept == 0).map(|it| it.user));
+        }
+        device.directory.retain(users);
         device.save(&mut self.host).await
     }
 

@@ -48,8 +48,11 @@ pub(crate) struct Chain {
     /// invitation, or the creation of the link. It is 0 if another device has entered the group,
     /// because this device cannot know on which admin the user has relied.
     pub(super) admitted_at: Option<usize>,
-    /// Every device that the roster has ever listed.
+    /// Every device that the roster has ever listed, unless only dropped records have listed it.
     pub(crate) listed: BTreeSet<Identity>,
+    /// The users of `listed` whenever this device's user was an accepted member. The device never
+    /// forgets which of their devices were removed.
+    pub(crate) known_users: BTreeSet<Key>,
     /// The devices whose admin rights have made a record valid, or that have entered the group for
     /// this device's user, with the number of the last such record.
     pub(super) authorities: BTreeMap<Identity, usize>,
@@ -131,6 +134,10 @@ impl Chain {
             self.listed.insert(Identity { user: record.user(), device: record.key() });
             self.signers.insert(record.key(), index);
             device.directory.insert(record.clone());
+            self.known_users.extend(had_accepted.then(|| record.user()));
+        }
+        if enters {
+            self.known_users.extend(self.listed.iter().map(|listed| listed.user));
         }
         if roster.member(&user).is_some() {
             self.admitted_at.get_or_insert(index);

@@ -154,7 +154,9 @@ impl Group {
         device: &mut Device,
     ) -> Result<bool, Error> {
         let first = self.chain.len().saturating_sub(KEPT_RECORDS);
-        if self.needs_sync() || self.has_log_to_read() || first <= self.chain.first_kept {
+        let is_out = matches!(self.status, Some(GroupStatus::Removed | GroupStatus::Invited));
+        let has_left = is_out && self.has_joined() && !self.has_log_to_read();
+        if !has_left || first <= self.chain.first_kept {
             return Ok(false);
         }
         if self.applied_length() < first {

@@ -262,7 +262,7 @@ impl Group {
         self.applied.as_ref().map_or(0, Roster::length)
     }
 
-    fn has_joined(&self) -> bool {
+    pub(super) fn has_joined(&self) -> bool {
         self.chain.accepted_until > 0 || self.chain.was_accepted && self.status.is_some()
     }
 

@@ -34,7 +34,7 @@ use crate::{
 /// A lost race takes one or two steps. A hostile member can make a device lose every race, and the
 /// device's other groups wait meanwhile. The caller can repeat an operation that runs out of steps.
 const MAX_STEPS: usize = 64;
-/// The limit for a read, which a stranger can start at any time. It normally needs up to 4 steps.
+/// The limit for work that also runs in strangers' groups. A read normally needs up to 4 steps.
 const MAX_READ_STEPS: usize = 8;
 /// The limit for taking rights away. It allows more lost races than one member can write records.
 const MAX_REMOVAL_STEPS: usize = 512;
@@ -161,10 +161,8 @@ impl<'a, H: Host> Worker<'a, H> {
 
     fn max_steps(&self) -> usize {
         match self.goal {
-            Goal::Remove(_) | Goal::RemoveDevices | Goal::SetAdmin(..) | Goal::CancelLink(_) => {
-                MAX_REMOVAL_STEPS
-            }
-            Goal::Read if !self.has_work() => MAX_READ_STEPS,
+            Goal::Remove(_) | Goal::SetAdmin(..) | Goal::CancelLink(_) => MAX_REMOVAL_STEPS,
+            Goal::Read | Goal::RemoveDevices if !self.has_work() => MAX_READ_STEPS,
             _ => MAX_STEPS,
         }
     }

@@ -290,6 +290,9 @@ fn busy_group_prevents_neither_linking_a_device_nor_removing_one() {
     race_with_changes(&relay, &group, 50);
     let mut phone = Device::new(&relay, "bob-phone");
     assert!(!relay.lock().racing_records.is_empty());
+    let removed = run(phone.groups.remove_device(&phrase("bob"), "bob"));
+    assert_eq!(removed, Err(Error::GroupBusy), "the group must not delay the other groups");
+    relay.lock().racing_records.truncate(3);
     phone.remove_device("bob");
     assert_eq!(phone.listed(&group), ["stranger", "bob-phone", "dave"]);
     assert_eq!(bob.try_send(&group, "stolen").unwrap_err().code(), "device_removed");
@@ -338,14 +341,32 @@ fn former_member_drops_a_long_roster_and_can_still_return() {
     inflate_roster(&relay, &group, 300);
     stranger.add(&group, "bob");
     bob.accepts = false;
-    bob.try_receive().unwrap();
     let before = stored_bytes(&mut bob);
+    bob.try_receive().unwrap();
+    assert!(stored_bytes(&mut bob) < before + 200 * 100);
     run(bob.groups.leave(&group)).unwrap();
-    assert!(stored_bytes(&mut bob) + 400 * 100 < before);
     let mut bob = bob.copy();
     stranger.add(&group, "bob");
     run(bob.groups.accept(&group)).unwrap();
     assert_connected(&group, &mut [&mut stranger, &mut bob]);
+}
+
+#[test]
+fn former_member_of_a_long_roster_remembers_the_removals_that_it_has_seen() {
+    let (relay, group, [_, mut bob, _]) = group_of(["stranger", "bob", "carol"]);
+    let mut phone = Device::new(&relay, "carol-phone");
+    let before = relay.lock().data.users.clone();
+    relay.lock().hides_removals = true;
+    phone.remove_device("carol");
+    sign_record(&relay, &group, "stranger", Change::Remove(user("carol"))).unwrap();
+    inflate_roster(&relay, &group, 110);
+    bob.try_receive().unwrap();
+    run(bob.groups.leave(&group)).unwrap();
+    bob.try_receive().unwrap();
+    relay.lock().data.users = before;
+    relay.lock().elapsed_ms += MINUTE_MS;
+    let other = bob.create(&["carol"]);
+    assert_eq!(bob.listed(&other), ["bob", "carol-phone"]);
 }
 
 fn inflate_roster(relay: &SharedRelay, group: &Digest, count: usize) {
