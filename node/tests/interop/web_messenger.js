@@ -568,6 +568,7 @@ async function testFloodInLeftGroup(user) {
       }
     }
     const session = { client: { messages }, groups: { get: () => group }, retry: (action) => action() };
+    session.groupStore = { size: 0 };
     await new Inbox(history, session, { onMessage() {} }).run();
     return steps;
   };
@@ -610,13 +611,33 @@ async function testBusyInvitation(user) {
     const retry = (action, isFinal) =>
       action().catch((error) => (isFinal?.(error) ? Promise.reject(error) : { then() {} }));
     const [controller, texts] = [new AbortController(), []];
-    const session = { client: { messages: () => events }, retry, signal: controller.signal };
+    const session = { client: { messages: () => events }, groupStore: { size: 0 }, retry, signal: controller.signal };
     const running = new Inbox(history, session, { onMessage: ({ text }) => texts.push(text) }).run();
     await Promise.race([running, new Promise((resolve) => setTimeout(resolve, 10_000))]);
     controller.abort();
     return texts;
   };
   assert.deepEqual(await user.withModules(receive), ["hello"]);
+}
+
+// Strangers' rosters have filled the group store, so the next invitation must be declined.
+async function testInvitationWithLargeStore(user) {
+  const answer = async ({ History, Inbox, GroupStore }) => {
+    const database = { get() {}, getRange: () => [], put() {} };
+    const [history, groupStore, answers] = [await History.load(database), new GroupStore(database), []];
+    history.account.user = "own";
+    await groupStore.lock();
+    const group = { info: () => ({ id: "id", status: "invited", members: [{ user: "own" }] }) };
+    const [accept, decline] = ["accept", "decline"].map((name) => async () => answers.push(name));
+    const messages = () => [{ type: "group_invitation", group, sender: "stranger", accept, decline }];
+    const session = { client: { messages }, groupStore, retry: (action) => action() };
+    for (const bytes of [new Uint8Array(100_000_000), undefined]) {
+      await groupStore.write("roster", bytes);
+      await new Inbox(history, session, {}).run();
+    }
+    return answers;
+  };
+  assert.deepEqual(await user.withModules(answer), ["decline", "accept"]);
 }
 
 run(async () => {
@@ -635,6 +656,7 @@ run(async () => {
   await testFloodInLeftGroup(ben);
   await testFloodInJoinedGroup(ben);
   await testBusyInvitation(ben);
+  await testInvitationWithLargeStore(ben);
   await formGroup(anna, [ben, cleo]);
   await testOfflineAndNodeFailure(anna, ben, cleo);
   await testFilesAndCalls(anna, ben);

@@ -15,6 +15,8 @@ const [MAX_REQUESTS_PER_USER, MAX_REQUESTS] = [5, 1000];
 // The device stays in the groups of this many requests, because it reads each group at every start,
 // and a roster can take 9 MB. Older requests keep their messages, and an answer creates a new group.
 const MAX_JOINED_REQUESTS = 20;
+// The SDK cannot open a group store of 400 MB. This limit leaves room for the joined groups to grow.
+const MAX_STORE_BYTES = 100_000_000;
 // The device leaves a request's group after this many characters. An event counts as at least 100.
 const [MAX_REQUEST_SIZE, MIN_EVENT_SIZE] = [100_000, 100];
 // Each lost entry makes this device pay for a restart of the group, so a request may have only 5.
@@ -178,6 +180,7 @@ export class Inbox {
     const info = await this.#groupInfo(group);
     // Another device of the user has answered, or the inviter has withdrawn the invitation.
     if (info.status !== "invited") return info.status === "active";
+    if (this.#session.groupStore.size >= MAX_STORE_BYTES) return false;
     if (info.isDirect && (await this.#session.directGroups(user)).length >= MAX_DIRECT_GROUPS) return false;
     const chat = chats.get(info.isDirect ? directChatId(user) : groupChatId(info.id));
     // A group that is over becomes a new request, but a former request keeps its size.

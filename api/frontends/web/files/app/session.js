@@ -58,8 +58,9 @@ export function loadMls() {
 export class Session {
   #controller = new AbortController();
   signal = this.#controller.signal;
-  // The SDK's groups, after `openGroups`.
+  // The SDK's groups and their store, after `openGroups`.
   groups;
+  groupStore;
   // Runs the tasks that must not overlap, such as two that would each create a group.
   inTurn = createQueue();
 
@@ -85,6 +86,7 @@ export class Session {
   }
 
   async openGroups(store) {
+    this.groupStore = store;
     this.groups = await this.client.openGroups(await loadMls(), store);
   }
 

@@ -91,9 +91,15 @@ export class GroupStore {
   #database;
   #key;
   #enqueue = createQueue();
+  #sizes = new Map();
 
   constructor(database) {
     this.#database = database;
+  }
+
+  // The total size of the records that were read or written, in bytes.
+  get size() {
+    return [...this.#sizes.values()].reduce((sum, size) => sum + size, 0);
   }
 
   async lock() {
@@ -110,6 +116,8 @@ export class GroupStore {
   write(name, bytes) {
     return this.#enqueue(async () => {
       await this.#database.put({ [GROUP_RECORDS + name]: bytes && [name, await this.#key.encrypt(bytes)] });
+      if (bytes) this.#sizes.set(name, bytes.length);
+      else this.#sizes.delete(name);
     });
   }
 
@@ -131,7 +139,9 @@ export class GroupStore {
   async #readAll() {
     const key = await this.#loadKey();
     const records = await this.#database.getRange(GROUP_RECORDS);
-    return Promise.all(records.map(async ([name, bytes]) => [name, await key.decrypt(bytes)]));
+    const decrypted = await Promise.all(records.map(async ([name, bytes]) => [name, await key.decrypt(bytes)]));
+    this.#sizes = new Map(decrypted.map(([name, bytes]) => [name, bytes.length]));
+    return decrypted;
   }
 
   async #replaceAll(records) {
