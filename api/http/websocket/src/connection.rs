@@ -199,7 +199,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
                 Poll::Ready(TimerOutcome::Disconnect) => return Poll::Ready(Ok(())),
                 Poll::Pending => {}
             }
-            made_progress |= self.update_memory_usage();
+            made_progress |= self.update_memory_usage()?;
             if !made_progress {
                 return Poll::Pending;
             }
@@ -208,13 +208,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
 
     /// Updates the connection's memory reservation to the number of buffered bytes. If there is not
     /// enough memory, starts closing the connection and returns `true`.
-    fn update_memory_usage(&mut self) -> bool {
+    ///
+    /// # Errors
+    /// Fails if the connection is closing already, and its output needs more than one write.
+    fn update_memory_usage(&mut self) -> io::Result<bool> {
         let bytes = self.decoder.buffered_bytes() + self.undecoded.len() + self.out.held_bytes();
-        let is_rejected = !self.host.try_reserve(bytes) && matches!(self.state, State::Open(_));
-        if is_rejected {
+        if self.host.try_reserve(bytes) {
+            Ok(false)
+        } else if matches!(self.state, State::Open(_)) {
             self.out.close(CloseCode::TryAgainLater);
+            Ok(true)
+        } else if self.out.held_bytes() > MAX_WRITE_BYTES {
+            Err(io::ErrorKind::OutOfMemory.into())
+        } else {
+            Ok(false)
         }
-        is_rejected
     }
 
     fn drain_if_due(&mut self) {
@@ -507,6 +515,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin, H: ConnectionHost> WebSocketConnection<S
     /// Sets the connection's state to `state`. If the connection was open, also calls `on_closed`
     /// on the application protocol and drops the protocol.
     fn end_protocol(&mut self, state: State) {
+        self.decoder.discard_messages();
         if let State::Open(protocol) = std::mem::replace(&mut self.state, state) {
             self.cleanup = protocol.on_closed();
         }
@@ -879,6 +888,37 @@ mod tests {
         let min_elapsed = transfer_time + config.message_timeout;
         let max_elapsed = min_elapsed + config.close_timeout + Duration::from_secs(3);
         assert!((min_elapsed..=max_elapsed).contains(&start.elapsed()), "{:?}", start.elapsed());
+    }
+
+    /// A test host that has 100 kB of memory, and records the latest request for it.
+    struct SmallHost(Arc<AtomicUsize>);
+
+    impl ConnectionHost for SmallHost {
+        fn try_reserve(&mut self, bytes: usize) -> bool {
+            self.0.store(bytes, Ordering::Relaxed);
+            bytes <= 100_000
+        }
+
+        fn poll_drain(&mut self, _: &mut Context<'_>) -> Poll<Instant> {
+            Poll::Pending
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn closing_connection_holds_no_memory_beyond_the_budget() {
+        let mut frame = Vec::new();
+        write_masked_frame(&mut frame, Opcode::Text, &vec![b'x'; FRAME_SIZES[1]], [1, 2, 3, 4]);
+        for (input, output_frames) in [(&frame[..frame.len() - 1], 0), (&[][..], 1)] {
+            let ((server, mut client), held) = (duplex(SOCKET_BUFFER_BYTES), Arc::default());
+            let protocol = Box::new(BacklogSender(output_frames, FRAME_SIZES[1]));
+            let host = SmallHost(Arc::clone(&held));
+            let connection =
+                WebSocketConnection::new(server, &Bytes::new(), Arc::default(), protocol, host);
+            let task = tokio::spawn(connection);
+            client.write_all(input).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            assert!(task.is_finished() || held.load(Ordering::Relaxed) <= 100_000);
+        }
     }
 
     /// Mobile clients often send acknowledgments and disconnect while more data is being sent to

@@ -1,7 +1,7 @@
 //! The records of a group's roster that this device has verified.
 //!
 //! **Invariant:** a chain only grows, and the chain of a group that the user has accepted is never
-//! deleted, although a former member drops its old records. The relay can therefore not bring back an earlier roster.
+//! deleted. The relay can therefore not bring back an earlier roster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,9 +33,7 @@ impl Signer {
 pub(crate) struct Chain {
     pub(crate) id: Digest,
     /// The records with the relay's receipts, which this device needs to upload them again.
-    records: BTreeMap<usize, SignedRecord>,
-    /// The records before this number were dropped, except those that have created open links.
-    pub(crate) first_kept: usize,
+    records: Vec<SignedRecord>,
     /// The state after all records.
     roster: Option<Roster>,
     /// The greatest length at which this device was listed and its user had accepted, or 0.
@@ -48,11 +46,8 @@ pub(crate) struct Chain {
     /// invitation, or the creation of the link. It is 0 if another device has entered the group,
     /// because this device cannot know on which admin the user has relied.
     pub(super) admitted_at: Option<usize>,
-    /// Every device that the roster has ever listed, unless only dropped records have listed it.
+    /// Every device that the roster has ever listed.
     pub(crate) listed: BTreeSet<Identity>,
-    /// The users of `listed` whenever this device's user was an accepted member. The device never
-    /// forgets which of their devices were removed.
-    pub(crate) known_users: BTreeSet<Key>,
     /// The devices whose admin rights have made a record valid, or that have entered the group for
     /// this device's user, with the number of the last such record.
     pub(super) authorities: BTreeMap<Identity, usize>,
@@ -72,13 +67,11 @@ impl Chain {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.roster.as_ref().map_or(0, Roster::length)
+        self.records.len()
     }
 
-    /// Returns the records from this number on, or none if some of them were dropped.
-    pub(super) fn records_from(&self, first: usize) -> Vec<SignedRecord> {
-        let records = self.records.range(first..).filter(|_| first >= self.first_kept);
-        records.map(|(_, record)| record.clone()).collect()
+    pub(super) fn records(&self) -> &[SignedRecord] {
+        &self.records
     }
 
     /// Returns the digest of the latest record, or zero if there is none.
@@ -87,13 +80,12 @@ impl Chain {
     }
 
     pub(super) fn record(&self, index: usize) -> Record {
-        Record::decode(&self.records[&index].record).expect("a stored record was verified")
+        Record::decode(&self.records[index].record).expect("a stored record was verified")
     }
 
-    /// Returns `true` if the first `length` records end with the digest `head`, or were dropped.
+    /// Returns `true` if the first `length` records end with the digest `head`.
     pub(super) fn has_prefix(&self, length: usize, head: Digest) -> bool {
-        length <= self.first_kept
-            || length <= self.len() && self.record(length - 1).digest() == head
+        length == 0 || length <= self.len() && self.record(length - 1).digest() == head
     }
 
     /// Verifies and appends the next record. Nothing changes if it fails.
@@ -106,7 +98,6 @@ impl Chain {
         if self.roster.is_none() && record.digest() != self.id {
             return Err(heliograph_roster::Error::Malformed);
         }
-        let index = self.len();
         let authority = self.roster.as_ref().and_then(|before| authority(before, &record));
         let had_accepted = has_accepted(self.roster.as_ref(), &device.user());
         let (roster, user) = (advance(&mut self.roster, &record)?, device.user());
@@ -122,45 +113,30 @@ impl Chain {
         }
         // A one-to-one chat shows its only other user, so a thief cannot hide an accomplice in it.
         if enters && !roster.is_direct() {
-            self.authorities.insert(Identity { user, device: record.signer() }, index);
+            self.authorities.insert(Identity { user, device: record.signer() }, self.records.len());
         }
-        self.authorities.extend(authority.map(|authority| (authority, index)));
-        self.signers.insert(record.signer(), index);
+        self.authorities.extend(authority.map(|authority| (authority, self.records.len())));
+        self.signers.insert(record.signer(), self.records.len());
         let own = roster.device(&device.identity().device);
         if own.is_some_and(|(own, _)| own.user == user && own.has_accepted) {
             self.accepted_until = roster.length();
         }
         if let Some(record) = record.change().device() {
             self.listed.insert(Identity { user: record.user(), device: record.key() });
-            self.signers.insert(record.key(), index);
+            self.signers.insert(record.key(), self.records.len());
             device.directory.insert(record.clone());
-            self.known_users.extend(had_accepted.then(|| record.user()));
-        }
-        if enters {
-            self.known_users.extend(self.listed.iter().map(|listed| listed.user));
         }
         if roster.member(&user).is_some() {
-            self.admitted_at.get_or_insert(index);
+            self.admitted_at.get_or_insert(self.records.len());
         }
-        self.records.insert(index, signed);
+        self.records.push(signed);
         self.is_dirty = true;
         Ok(())
     }
 
-    /// Drops the records before this number, and the devices that only they have listed.
-    pub(super) fn drop_before(&mut self, first: usize) {
-        let Some(roster) = &self.roster else { return };
-        let links = roster.links().iter().filter_map(|link| self.link_creation(&link.key));
-        let links: Vec<_> = links.map(|(index, _)| index).collect();
-        self.records.retain(|index, _| *index >= first || links.contains(index));
-        self.signers.retain(|key, last| *last >= first || roster.device(key).is_some());
-        self.listed.retain(|listed| self.signers.contains_key(&listed.device));
-        (self.first_kept, self.is_dirty) = (first, true);
-    }
-
     /// Returns the number and the digest of the first record that has created this link.
     pub(crate) fn link_creation(&self, key: &Key) -> Option<(usize, Digest)> {
-        let mut records = self.records.keys().map(|index| (*index, self.record(*index)));
+        let mut records = (0..self.len()).map(|index| (index, self.record(index)));
         let (index, record) = records.find(
             |(_, record)| matches!(record.change(), Change::CreateLink { link, .. } if link == key),
         )?;

@@ -17,15 +17,11 @@ use crate::{
     device::Device,
     error::{EndReason, Error},
     event::{Author, ChangeKind, EventKind, Origin},
-    host::Host,
     identity::Identity,
     relay::{Entry, Page},
     rules::Rule,
     session::{Decrypted, SealedWelcome, Session},
 };
-
-/// A former member keeps this many records, so that it can upload its removal if the relay loses it.
-const KEPT_RECORDS: usize = 200;
 
 fn author(device: &Device, signer: Signer) -> Author {
     let (sender, removed_by) = match device.known_removal(&signer.user, &signer.key) {
@@ -110,13 +106,11 @@ impl Group {
 
     /// Requires a review if the chain has a record that needs one.
     pub(super) fn check_grants(&mut self, device: &Device) {
-        if self.has_suspect_grant(device) && self.check_active().is_ok() {
+        let mut grants = self.chain.authorities.iter();
+        let is_suspect = grants.any(|(admin, last)| self.is_suspect(device, admin, *last));
+        if is_suspect && self.check_active().is_ok() {
             self.require_review();
         }
-    }
-
-    fn has_suspect_grant(&self, device: &Device) -> bool {
-        self.chain.authorities.iter().any(|(admin, last)| self.is_suspect(device, admin, *last))
     }
 
     /// Returns `true` if the record with this number needs a review because `admin` was removed.
@@ -144,32 +138,6 @@ impl Group {
             self.fail_unsent(&Error::ReviewRequired);
             self.emit(EventKind::ReviewRequired);
         }
-    }
-
-    /// Drops the old records of a group that the user has left, and returns `true` if it had any. A
-    /// whole roster can take 9 MB, and an app may accept the invitations of strangers.
-    pub(crate) async fn compact(
-        &mut self,
-        host: &mut impl Host,
-        device: &mut Device,
-    ) -> Result<bool, Error> {
-        let first = self.chain.len().saturating_sub(KEPT_RECORDS);
-        let is_out = matches!(self.status, Some(GroupStatus::Removed | GroupStatus::Invited));
-        let has_left = is_out && self.has_joined() && !self.has_log_to_read();
-        if !has_left || first <= self.chain.first_kept {
-            return Ok(false);
-        }
-        if self.applied_length() < first {
-            self.needs_review |= self.has_suspect_grant(device);
-            self.is_dirty = true;
-        }
-        for index in self.applied_length()..first {
-            advance(&mut self.applied, &self.chain.record(index)).expect("the chain was verified");
-        }
-        // The stored state must not need the records that are dropped.
-        self.save(host, device).await?;
-        self.chain.drop_before(first);
-        self.save(host, device).await.map(|()| true)
     }
 
     pub(super) fn end(&mut self, device: &Device, reason: EndReason) {

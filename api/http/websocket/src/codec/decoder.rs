@@ -61,6 +61,7 @@ pub struct Decoder {
     valid_utf8_len: usize,
     control: Vec<u8>,
     max_message_bytes: usize,
+    is_discarding: bool,
 }
 
 impl Decoder {
@@ -76,6 +77,7 @@ impl Decoder {
             valid_utf8_len: 0,
             control: Vec::new(),
             max_message_bytes,
+            is_discarding: false,
         }
     }
 
@@ -131,6 +133,12 @@ impl Decoder {
                 return Ok(pos);
             }
         }
+    }
+
+    /// Frees the incomplete message, and buffers no later one. Only the events of control frames are
+    /// meaningful afterward.
+    pub(crate) fn discard_messages(&mut self) {
+        (self.data, self.valid_utf8_len, self.is_discarding) = (Vec::new(), 0, true);
     }
 
     /// Returns the number of bytes buffered for incomplete messages.
@@ -190,6 +198,9 @@ impl Decoder {
         if header.opcode.is_control() {
             debug_assert!(self.control.len() + chunk.len() <= MAX_CONTROL_PAYLOAD_BYTES);
             self.control.extend_from_slice(chunk);
+            return Ok(());
+        }
+        if self.is_discarding {
             return Ok(());
         }
         // Grow the buffer only as data arrives. Never allocate based on the length in the header.
