@@ -207,6 +207,7 @@ fn sim_all_disks_full_keeps_leaders_stable_and_allows_acks() {
             assert_eq!(rejected, Err(RelayError::Overloaded));
             assert_eq!(ids(&bob.receive(&cluster, node, Duration::ZERO).await), ["m0"]);
         }
+        let bob = Device::register(&cluster, 2, "bob").await;
         bob.acknowledge(&cluster, 1, &["m0"]).await;
         for space in &cluster.disk_space {
             space.reset();

@@ -12,7 +12,7 @@ use crate::{
     messaging::{
         leader::{
             Leader,
-            led_shards::{LeaderResult, propose},
+            led_shards::{LeaderError, LeaderResult, propose},
             notifier::KeyEvent,
         },
         routing::{ShardRequest, Target},
@@ -39,7 +39,14 @@ impl ShardRequest for Register {
             return Ok(Err(RelayError::NetworkQuotaExceeded));
         };
         let shard = leader.shards.replica(self.mailbox.slot())?;
-        propose(&shard, typed::register(self), call.deadline).await
+        let result = propose(&shard, typed::register(self.clone()), call.deadline).await;
+        // On full disks, a recipient must be able to sign in, because only it can free its mailbox.
+        if matches!(result, Err(LeaderError::Overloaded))
+            && leader.quotas.admit_sign_in(&mut self)?.is_some()
+        {
+            return propose(&shard, typed::register(self), call.deadline).await;
+        }
+        result
     }
 }
 

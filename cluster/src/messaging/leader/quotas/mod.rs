@@ -307,10 +307,11 @@ impl SenderQuotas {
                 && view.admits_provider(network, 0);
             fits.then_some(Charge { is_device: true, ..Charge::new(payer, 0) })
         });
-        if admitted.is_some() {
-            return Ok(admitted);
-        }
-        // A registered device can always sign in. It stays in its previous network.
+        if admitted.is_some() { Ok(admitted) } else { self.admit_sign_in(register) }
+    }
+
+    /// Admits a registered device, which can always sign in. It stays in its previous network.
+    pub(crate) fn admit_sign_in(&self, register: &mut Register) -> Admission<'_> {
         register.network = None;
         let mailbox = register.mailbox;
         let owner =

@@ -204,7 +204,9 @@ impl Command {
     /// rows of a bounded size.
     pub fn adds_data(&self) -> bool {
         match self {
-            Self::Enqueue(_) | Self::EnqueueUnregistered(_) | Self::Register(_) => true,
+            Self::Enqueue(_) | Self::EnqueueUnregistered(_) => true,
+            // Only an existing device may register without a network.
+            Self::Register(register) => register.network.is_some(),
             Self::Entities(command) => command.adds_data(),
             Self::UpdateContacts(update) => {
                 matches!(update.change, ContactsChange::Set(_, Some(_)))
