@@ -146,11 +146,11 @@ impl Error {
             if !error.is_rejection() && !matches!(error.status, Some(429 | 507)))
     }
 
-    /// Returns `true` if a write must wait for a quota or a flooded group. Such an error must not
-    /// stop reading, removing, leaving, or the work in other groups.
+    /// Returns `true` if a write must wait for a quota, disk space or a flooded group. Such an error
+    /// must not stop reading, removing, leaving, or the work in other groups.
     pub fn must_wait(&self) -> bool {
         matches!(self, Self::Host(HostError { status: Some(507), .. }))
-            || self.code() == "sender_quota_exceeded"
+            || ["sender_quota_exceeded", "overloaded"].contains(&self.code())
             || matches!(self, Self::GroupBusy | Self::BacklogFull)
     }
 

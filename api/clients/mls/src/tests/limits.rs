@@ -269,6 +269,17 @@ fn removal_succeeds_and_message_stays_queued_while_a_quota_is_full() {
 }
 
 #[test]
+fn sync_reads_the_groups_although_full_disks_reject_its_uploads() {
+    let (relay, group, [mut alice, mut bob, _]) = trio();
+    alice.send(&group, "waiting");
+    relay.lock().data.packages.clear();
+    relay.lock().has_full_disks = true;
+    assert!(run(bob.groups.sync()).unwrap_err().must_wait());
+    bob.take_events().unwrap();
+    assert_eq!(bob.messages(), [(Some(user("alice")), "waiting".into())]);
+}
+
+#[test]
 fn flood_of_commits_stops_neither_changes_of_the_roster_nor_other_groups() {
     let (relay, group, [mut alice, mut bob, _]) = group_of(["alice", "bob", "mallory"]);
     let other = alice.create(&["bob"]);

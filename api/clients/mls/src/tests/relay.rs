@@ -65,6 +65,8 @@ pub(super) struct Relay {
     pub(super) unavailable: Option<&'static str>,
     /// Whether the network's quota is full, so that single-use packages, commits and messages fail.
     pub(super) is_full: bool,
+    /// Whether the disks are full, so that uploads of key packages and backups fail.
+    pub(super) has_full_disks: bool,
     /// Whether every user has reached its quota for messages in a group.
     pub(super) is_sender_full: bool,
     /// The timeout with which each upload of key packages fails.
@@ -162,10 +164,7 @@ impl Relay {
         if self.record_of(caller).is_some_and(DeviceRecord::is_removal) && !self.is_lenient {
             return refuse(403, "device_removed");
         }
-        let is_stored = matches!(path[..], ["key-packages"] | [.., "commits" | "messages"]);
-        if self.is_full && is_stored && request.body.is_some() && body["last_resort"].is_null() {
-            return refuse(507, "network_quota_exceeded");
-        }
+        self.check_space(request, &path, &body)?;
         let response = match (request.method, &path[..]) {
             ("GET", ["key-packages"]) => self.count_packages(caller),
             (_, ["key-packages"]) => self.publish(caller, &body)?,
@@ -364,6 +363,18 @@ impl Relay {
             receipt: Some(self.receipt(record)),
         });
         Ok(json!({"records": records.collect::<Vec<_>>(), "roster": log.roster_end(length)}))
+    }
+
+    fn check_space(&self, request: &Request, path: &[&str], body: &Value) -> Result<(), HostError> {
+        let is_stored = matches!(path, ["key-packages"] | [.., "commits" | "messages"]);
+        if self.is_full && is_stored && request.body.is_some() && body["last_resort"].is_null() {
+            return refuse(507, "network_quota_exceeded");
+        }
+        if self.has_full_disks && request.method == "PUT" {
+            refuse(503, "overloaded")
+        } else {
+            Ok(())
+        }
     }
 
     fn before_request(&mut self, group: &Digest, resource: &str) {

@@ -236,7 +236,7 @@ pub(super) async fn stored_events(groups: &GroupClient) -> Result<Vec<Event>, Er
 /// Turns a blocked write or a group's permanent fault into a warning, so the user can repair it.
 pub(super) fn warn_if_refused(result: Result<(), Error>) -> Result<(), Error> {
     match result {
-        Err(error) if !error.is_refusal() => return Err(error),
+        Err(error) if !error.is_refusal() && !error.must_wait() => return Err(error),
         Err(error) => print_stderr(format_args!("warning: {}", Failure::from(error))),
         Ok(()) => {}
     }
