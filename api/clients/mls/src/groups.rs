@@ -310,7 +310,7 @@ impl<H: Host> Groups<H> {
         };
         group.acknowledge(seqs);
         group.save(&mut self.host, device).await?;
-        self.clean_up(group_id).await
+        self.delete_if_obsolete(group_id).await
     }
 
     /// Creates a group whose admin is this device's user, and invites these users.
@@ -572,21 +572,16 @@ impl<H: Host> Groups<H> {
             self.delete(group_id).await?;
         } else if !result.as_ref().is_err_and(Error::is_retryable) {
             // A group that is still unread keeps its place until the next sync.
-            self.clean_up(group_id).await?;
+            self.delete_if_obsolete(group_id).await?;
         }
         result
     }
 
-    /// Deletes what this device no longer needs of a group.
-    async fn clean_up(&mut self, group_id: &Digest) -> Result<(), Error> {
-        let (Some(device), Some(group)) = (&mut self.device, self.groups.get_mut(group_id)) else {
+    async fn delete_if_obsolete(&mut self, group_id: &Digest) -> Result<(), Error> {
+        let Some(group) = self.groups.get(group_id).filter(|group| group.is_obsolete()) else {
             return Ok(());
         };
-        if !group.is_obsolete() {
-            let is_compacted = group.compact(&mut self.host, device).await?;
-            return if is_compacted { self.prune_directory().await } else { Ok(()) };
-        }
-        if let Some(invitation) = group.as_past_invitation() {
+        if let (Some(device), Some(invitation)) = (&mut self.device, group.as_past_invitation()) {
             device.directory.remember(invitation);
         }
         self.delete(group_id).await
@@ -601,15 +596,11 @@ impl<H: Host> Groups<H> {
         self.prune_directory().await
     }
 
-    /// Forgets the devices of the users that this device knows only from past invitations.
+    /// Forgets the devices of the users that no stored roster has listed.
     async fn prune_directory(&mut self) -> Result<(), Error> {
         let device = self.device.as_mut().ok_or(Error::NoUser)?;
-        let mut users = BTreeSet::from([device.user()]);
-        for Group { chain, .. } in self.groups.values() {
-            users.extend(&chain.known_users);
-            users.extend(chain.listed.iter().filter(|_| chain.first_kept == 0).map(|it| it.user));
-        }
-        device.directory.retain(users);
+        let listed = self.groups.values().flat_map(|group| &group.chain.listed);
+        device.directory.retain(listed.map(|listed| listed.user).chain([device.user()]).collect());
         device.save(&mut self.host).await
     }
 

@@ -204,7 +204,7 @@ impl<H: Host> Reader<'_, H> {
 
     async fn upload(&mut self, from: usize) -> Result<(), Error> {
         let (id, chain, own) = (self.group.id(), &self.group.chain, self.device.identity().device);
-        for (number, records) in chain.records_from(from).chunks(MAX_REQUEST_RECORDS).enumerate() {
+        for (number, records) in chain.records()[from..].chunks(MAX_REQUEST_RECORDS).enumerate() {
             let (start, end) = (from + number * MAX_REQUEST_RECORDS, chain.len());
             let Err(error) = Relay(self.host).append(&id, start, records).await else { continue };
             // If the receipts are no longer valid, the signers upload their records in turn.

@@ -195,8 +195,8 @@ impl Group {
             let name = record_name(STATE_PREFIX, &chain.id);
             let state = records.get(&name).map(|bytes| device.codec.decode_later(&name, bytes));
             let group = Self { chain, ..state.transpose()?.unwrap_or_default() };
-            // A store that was copied file by file can have a chain and a state of different ages.
-            if !(group.chain.first_kept..=group.chain.len()).contains(&group.applied_length()) {
+            // A store that was copied file by file can have a chain that is older than the state.
+            if group.applied_length() > group.chain.len() {
                 return Err(Error::RecordCorrupt { name });
             }
             groups.insert(group.id(), group);
@@ -262,7 +262,7 @@ impl Group {
         self.applied.as_ref().map_or(0, Roster::length)
     }
 
-    pub(super) fn has_joined(&self) -> bool {
+    fn has_joined(&self) -> bool {
         self.chain.accepted_until > 0 || self.chain.was_accepted && self.status.is_some()
     }
 

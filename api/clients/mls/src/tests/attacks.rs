@@ -317,38 +317,14 @@ fn invitations_whose_rosters_grow_are_postponed_and_return_after_an_answer() {
 }
 
 #[test]
-fn former_member_drops_a_long_roster_and_can_still_return() {
+fn returning_member_reads_the_messages_from_before_a_long_run_of_records() {
     let (relay, group, [mut stranger, mut bob, _]) = group_of(["stranger", "bob", "dave"]);
-    let link = run(stranger.groups.create_link(&group, 1)).unwrap();
-    let stored_bytes = |bob: &mut Device| -> usize {
-        bob.groups.host().records.values().map(|record| record.len()).sum()
-    };
-    for number in 0..600 {
-        let change = Change::SetAdmin { user: user("dave"), is_admin: number % 2 == 0 };
-        sign_record(&relay, &group, "stranger", change).unwrap();
-    }
-    bob.try_receive().unwrap();
-    let before = stored_bytes(&mut bob);
     run(bob.groups.leave(&group)).unwrap();
-    bob.try_receive().unwrap();
-    assert!(stored_bytes(&mut bob) + 400 * 100 < before);
-    let mut bob = bob.copy();
-    run(bob.groups.join(&link)).unwrap();
-    assert_connected(&group, &mut [&mut stranger, &mut bob]);
-
-    // An invitation makes the device read the records from its absence, which it never applies.
-    run(bob.groups.leave(&group)).unwrap();
-    inflate_roster(&relay, &group, 300);
     stranger.add(&group, "bob");
-    bob.accepts = false;
-    let before = stored_bytes(&mut bob);
-    bob.try_receive().unwrap();
-    assert!(stored_bytes(&mut bob) < before + 200 * 100);
-    run(bob.groups.leave(&group)).unwrap();
-    let mut bob = bob.copy();
-    stranger.add(&group, "bob");
-    run(bob.groups.accept(&group)).unwrap();
-    assert_connected(&group, &mut [&mut stranger, &mut bob]);
+    stranger.send(&group, "welcome back");
+    stranger.remove(&group, "dave");
+    inflate_roster(&relay, &group, 110);
+    assert_eq!(bob.texts(), ["welcome back"]);
 }
 
 #[test]
