@@ -164,19 +164,12 @@ impl From<Credential> for TokenInfo {
     }
 }
 
-/// A node's copy of all credentials.
-#[derive(Default)]
-struct LocalCopy {
-    rows: HashMap<Key, Credential>,
-    /// The time at which all rows were last read from the leader.
-    read_at: Option<Instant>,
-}
-
 /// The cluster's credentials.
 pub(crate) struct Credentials {
     entities: Entities,
     env: Env,
-    copy: Mutex<LocalCopy>,
+    /// This node's copy of all credentials, with the time at which the leader confirmed each.
+    copy: Mutex<HashMap<Key, (Credential, Instant)>>,
 }
 
 impl Credentials {
@@ -192,7 +185,7 @@ impl Credentials {
 
     /// Returns a credential from the local copy, without checking that it is still valid.
     pub(crate) fn known(&self, key: &Key) -> Option<Credential> {
-        self.copy.lock().rows.get(key).cloned()
+        Some(self.copy.lock().get(key)?.0.clone())
     }
 
     /// Looks up a credential, which may have expired. If `may_be_stale` is set and the leader does
@@ -209,9 +202,9 @@ impl Credentials {
         if self.is_in_cluster()
             && let Ok(found) = entities.read(&entity_id(), until, get).await
         {
-            match &found {
-                Some(credential) => self.copy.lock().rows.insert(key.clone(), credential.clone()),
-                None => self.copy.lock().rows.remove(key),
+            match found.clone() {
+                Some(found) => self.copy.lock().insert(key.clone(), (found, Instant::now())),
+                None => self.copy.lock().remove(key),
             };
             return Ok(found);
         }
@@ -225,9 +218,8 @@ impl Credentials {
     }
 
     fn stale_copy_of(&self, key: &Key) -> Option<Credential> {
-        let copy = self.copy.lock();
-        copy.read_at.filter(|read_at| read_at.elapsed() < MAX_COPY_AGE)?;
-        copy.rows.get(key).cloned()
+        let (credential, confirmed_at) = self.copy.lock().get(key).cloned()?;
+        (confirmed_at.elapsed() < MAX_COPY_AGE).then_some(credential)
     }
 
     /// Stores a new credential and returns its secret. Fails if `creator`, the credential that
@@ -322,8 +314,8 @@ impl Credentials {
             Ok([Kind::Token.rows(txn)?, Kind::Session.rows(txn)?].concat())
         };
         let rows = self.entities.read(&entity_id(), deadline(), all).await?;
-        let rows = rows.into_iter().map(|(key, credential)| (Key(key), credential)).collect();
-        *self.copy.lock() = LocalCopy { rows, read_at: Some(Instant::now()) };
+        let rows = rows.into_iter().map(|(key, row)| (Key(key), (row, Instant::now())));
+        *self.copy.lock() = rows.collect();
         Ok(())
     }
 }

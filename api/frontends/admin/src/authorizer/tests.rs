@@ -185,6 +185,15 @@ async fn without_quorum_named_token_only_reads_status_for_one_hour() {
     assert_eq!(fixture.call(FILE_TOKEN, "POST", "admin").await, Ok(()));
 }
 
+#[tokio::test]
+async fn verified_token_reads_status_if_quorum_is_lost_before_the_first_refresh() {
+    let fixture = Fixture::new();
+    let token = fixture.create(Kind::Token, Role::Viewer, None).await;
+    assert_eq!(fixture.call(&token, "GET", "viewer").await, Ok(()));
+    fixture.backend.is_down.store(true, Relaxed);
+    assert_eq!(fixture.call(&token, "GET", "viewer").await, Ok(()));
+}
+
 #[tokio::test(start_paused = true)]
 async fn guessing_is_rate_limited_and_locks_out_no_operator() {
     let fixture = Fixture::new();
