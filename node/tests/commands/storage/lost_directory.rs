@@ -134,7 +134,9 @@ fn member_refuses_a_log_from_before_a_run_in_which_it_was_never_ready() {
     let mut nodes = tls_cluster::start(dir.path(), 30);
     let [data, log, copy] = ["data-1", "data-1/log", "copy"].map(|name| dir.path().join(name));
     wait_until_ready_is_recorded(&data);
-    nodes.iter_mut().for_each(|node| node.process.kill());
+    // A clean stop saves the metadata, without which the node would start no shard.
+    nodes[0].process.stop();
+    nodes[1..].iter_mut().for_each(|node| node.process.kill());
     copy_dir(&log, &copy);
 
     // Without its peers, the node cannot become ready.
