@@ -24,6 +24,8 @@ use crate::{
 
 /// The duration of the traffic that measures latency, which is enough for a stable median.
 const PROBE_DURATION: Duration = Duration::from_secs(10);
+/// A node updates its number of tasks at this interval. An older value predates its shards.
+const GAUGE_INTERVAL: Duration = Duration::from_secs(5);
 /// The number of rounds whose history is saved because they did not pass. Each takes tens of MiB.
 const MAX_SAVED_HISTORIES: u32 = 5;
 /// The size of each clock jump during a rest, in seconds. It exceeds the longest lifetime of a row,
@@ -58,6 +60,7 @@ impl<'a> Soak<'a> {
             "a soak test moves the nodes' clocks, so install libfaketime"
         );
         let (sampler, recorder) = (Sampler::spawn(cluster, recorder), recorder.clone());
+        sleep(GAUGE_INTERVAL).await;
         sampler.record_rest(0).await;
         let soak = Self { profile, recorder, sampler, saved_histories: 0 };
         soak.probe_latency(cluster).await?;
