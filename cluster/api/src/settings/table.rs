@@ -265,7 +265,7 @@ settings! {
         default: 5_000,
         allowed: Allowed::range_or_unlimited(Count, 100, u64::MAX),
     }
-    /// Maximum total size of one sender's pending messages
+    /// Maximum total size of one sender's pending direct messages
     sender_size: u64 {
         name: "sender-size",
         default: 64 * MIB,

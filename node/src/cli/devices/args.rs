@@ -118,7 +118,7 @@ pub(crate) struct QuotaArgs {
     /// recipients, or `none` for no limit
     #[arg(long, value_name = "COUNT", value_parser = parse_count_or_none)]
     pub(super) sender_messages: Option<QuotaValue<u32>>,
-    /// Maximum total size of the messages that this device has sent and that still wait for their
+    /// Maximum total size of this device's sent direct messages that still wait for their
     /// recipients, such as 1GiB, or `none` for no limit
     #[arg(long, value_name = "SIZE", value_parser = parse_size_or_none)]
     pub(super) sender_size: Option<QuotaValue<u64>>,
