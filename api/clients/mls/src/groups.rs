@@ -26,6 +26,9 @@ use crate::{
 /// Strangers choose how many invitations a device gets, and their size. Of further invitations, only
 /// the group's id is kept until the app has decided on some.
 const MAX_INVITATIONS: usize = 100;
+/// The roster of a former group is never deleted, and grows when its admin invites the user again.
+/// Such invitations wait while former groups may take this many records, which is up to 90 MB.
+const MAX_FORMER_RECORDS: usize = 100_000;
 /// A device acknowledges the log after reading this much, once the app has all events. The relay
 /// then keeps little for an online device, and short messages share a request.
 const ACKNOWLEDGE_WHEN_IDLE: Volume = Volume { messages: 4, bytes: 4 * 1024 };
@@ -562,10 +565,16 @@ impl<H: Host> Groups<H> {
     }
 
     async fn run(&mut self, group_id: &Digest, goal: Goal) -> Result<(), Error> {
+        if matches!(goal, Goal::Read | Goal::RemoveDevices) && self.postpone(group_id).await? {
+            return Ok(());
+        }
         let device = self.device.as_mut().ok_or(Error::NoUser)?;
         let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;
         let old_weight = group.invitation_weight();
         let result = Worker::new(&mut self.host, device, group, goal).run().await;
+        if result.is_ok() {
+            group.is_dirty |= std::mem::take(&mut group.is_postponed);
+        }
         let weight = group.invitation_weight();
         if weight > old_weight && self.count_invitations() - weight >= MAX_INVITATIONS {
             self.device.as_mut().ok_or(Error::NoUser)?.postpone_invitation(*group_id);
@@ -575,6 +584,19 @@ impl<H: Host> Groups<H> {
             self.delete_if_obsolete(group_id).await?;
         }
         result
+    }
+
+    /// Leaves a former group to a later sync if the store has no room for its new records.
+    async fn postpone(&mut self, group_id: &Digest) -> Result<bool, Error> {
+        let must_wait = self.groups.get(group_id).is_some_and(Group::is_former)
+            && self.groups.values().map(Group::former_records).sum::<usize>() >= MAX_FORMER_RECORDS;
+        if must_wait
+            && let (Some(device), Some(group)) = (&mut self.device, self.groups.get_mut(group_id))
+        {
+            group.is_dirty |= !std::mem::replace(&mut group.is_postponed, true);
+            group.save(&mut self.host, device).await?;
+        }
+        Ok(must_wait)
     }
 
     async fn delete_if_obsolete(&mut self, group_id: &Digest) -> Result<(), Error> {

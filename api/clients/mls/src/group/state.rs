@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use heliograph_roster::{Digest, Key, Roster};
+use heliograph_roster::{Digest, Key, MAX_RECORDS, Roster};
 use serde::{Deserialize, Serialize};
 
 use super::chain::Chain;
@@ -136,6 +136,9 @@ pub(crate) struct Group {
     pub(super) reviewed: BTreeMap<Identity, usize>,
     /// Whether the relay refuses this device although its roster lists the device.
     pub(super) is_refused: bool,
+    /// Whether this former group has a notice that waits for room in the store.
+    #[serde(default)]
+    pub(crate) is_postponed: bool,
     /// The listed devices that had no usable key package, with the time of the last attempt.
     pub(super) skipped: BTreeMap<Key, u64>,
     /// The [version](Session::version) of the latest session.
@@ -272,6 +275,21 @@ impl Group {
         if is_invitation { self.chain.len().div_ceil(RECORDS_PER_INVITATION) } else { 0 }
     }
 
+    /// Returns `true` if this device's user was a member, and the roster shows that it has left.
+    pub(crate) fn is_former(&self) -> bool {
+        self.has_joined() && self.status == Some(GroupStatus::Removed) && !self.is_refused
+    }
+
+    /// Returns the number of records that the store may have to keep for a group that the user has
+    /// left. A roster can grow to its limit while a new invitation is open.
+    pub(crate) fn former_records(&self) -> usize {
+        match self.status.filter(|_| self.has_joined()) {
+            Some(GroupStatus::Removed) => self.chain.len(),
+            Some(GroupStatus::Invited) => MAX_RECORDS,
+            _ => 0,
+        }
+    }
+
     /// Returns `true` if this device's user never accepted the group, and no longer can.
     pub(crate) fn is_obsolete(&self) -> bool {
         !self.has_joined()
@@ -281,7 +299,7 @@ impl Group {
 
     /// Returns `true` if the group can change without a notice reaching this device.
     pub(crate) fn needs_sync(&self) -> bool {
-        self.status != Some(GroupStatus::Removed) || self.is_refused
+        self.status != Some(GroupStatus::Removed) || self.is_refused || self.is_postponed
     }
 
     /// Fails unless this device's user is a member and has accepted.

@@ -317,6 +317,29 @@ fn invitations_whose_rosters_grow_are_postponed_and_return_after_an_answer() {
 }
 
 #[test]
+fn invitations_to_former_groups_are_postponed_while_their_rosters_could_fill_the_store() {
+    let relay = SharedRelay::default();
+    let [mut bob, mut stranger] = ["bob", "stranger"].map(|id| Device::new(&relay, id));
+    let groups = Vec::from_iter((0..11).map(|_| stranger.create(&["bob"])));
+    bob.try_receive().unwrap();
+    groups.iter().for_each(|group| run(bob.groups.leave(group)).unwrap());
+    bob.try_receive().unwrap();
+    bob.accepts = false;
+    for group_id in groups.iter().copied() {
+        stranger.add(&group_id, "bob");
+        run(bob.groups.handle_notice(&Notice::Group { group_id })).unwrap();
+    }
+    let last_status = |bob: &mut Device| {
+        *bob = bob.copy();
+        run(bob.groups.sync()).unwrap();
+        bob.info(&groups[10]).status
+    };
+    assert_eq!(last_status(&mut bob), GroupStatus::Removed);
+    run(bob.groups.leave(&groups[0])).unwrap();
+    assert_eq!(last_status(&mut bob), GroupStatus::Invited);
+}
+
+#[test]
 fn returning_member_reads_the_messages_from_before_a_long_run_of_records() {
     let (relay, group, [mut stranger, mut bob, _]) = group_of(["stranger", "bob", "dave"]);
     run(bob.groups.leave(&group)).unwrap();
