@@ -566,7 +566,8 @@ impl<H: Host> Groups<H> {
 
     async fn run(&mut self, group_id: &Digest, goal: Goal) -> Result<(), Error> {
         if matches!(goal, Goal::Read | Goal::RemoveDevices) && self.postpone(group_id).await? {
-            return Ok(());
+            // A removal is not complete until the group has been read.
+            return if matches!(goal, Goal::Read) { Ok(()) } else { Err(Error::GroupBusy) };
         }
         let device = self.device.as_mut().ok_or(Error::NoUser)?;
         let group = self.groups.get_mut(group_id).ok_or(Error::UnknownGroup)?;

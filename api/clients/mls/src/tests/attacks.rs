@@ -335,6 +335,10 @@ fn invitations_to_former_groups_are_postponed_while_their_rosters_could_fill_the
         bob.info(&groups[10]).status
     };
     assert_eq!(last_status(&mut bob), GroupStatus::Removed);
+    // Another device may have rejoined the unread group, so its removal must not report success.
+    Device::new(&relay, "bob-tablet");
+    let removal = run(bob.groups.remove_device(&phrase("bob"), "bob-tablet"));
+    assert_eq!(removal, Err(Error::GroupBusy));
     run(bob.groups.leave(&groups[0])).unwrap();
     assert_eq!(last_status(&mut bob), GroupStatus::Invited);
 }
