@@ -132,6 +132,7 @@ class MessengerPage {
     return this.root.evaluate(`(async () => {
       const main = document.querySelector("script[type=module]").src;
       const paths = ["../database", "../sdk/index", "backup", "formats", "history", "inbox", "session", "vault"];
+      paths.push("messenger");
       const modules = await Promise.all(paths.map((path) => import(new URL(path + ".js", main))));
       return (${action})(Object.assign({}, ...modules), ${JSON.stringify(argument)});
     })()`);

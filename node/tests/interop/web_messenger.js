@@ -640,6 +640,22 @@ async function testInvitationWithLargeStore(user) {
   assert.deepEqual(await user.withModules(answer), ["decline", "accept"]);
 }
 
+// A thief keeps a group busy, so the removal fails. The thief's contacts must not stay trusted.
+async function testRemovalWithBusyGroup(user) {
+  const remove = async ({ History, Messenger }) => {
+    const history = await History.load({ get() {}, getRange: () => [], put() {} });
+    const planted = { id: "planted", user: "accomplice", status: "active", source: "stolen" };
+    const removeDevice = async () => {
+      history.chats.set(planted.id, planted);
+      throw { code: "group_busy" };
+    };
+    const groups = () => ({ list: () => [], setBackup() {}, removeDevice });
+    const removal = Messenger.prototype.removeDevice.call({ history, groups }, "phrase", "stolen");
+    return [await removal.catch(({ code }) => code), planted.status];
+  };
+  assert.deepEqual(await user.withModules(remove), ["group_busy", "request"]);
+}
+
 run(async () => {
   // Unlike Playwright's `ignoreHTTPSErrors`, this flag also applies to service workers.
   const browser = await launch(["--ignore-certificate-errors"]);
@@ -657,6 +673,7 @@ run(async () => {
   await testFloodInJoinedGroup(ben);
   await testBusyInvitation(ben);
   await testInvitationWithLargeStore(ben);
+  await testRemovalWithBusyGroup(ben);
   await formGroup(anna, [ben, cleo]);
   await testOfflineAndNodeFailure(anna, ben, cleo);
   await testFilesAndCalls(anna, ben);

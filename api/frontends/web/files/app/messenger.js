@@ -306,7 +306,11 @@ export class Messenger extends EventTarget {
     await history.save();
     // The relay deletes the backup of a removed device.
     await groups.setBackup(new TextEncoder().encode(encodeBackup(history)));
-    await groups.removeDevice(phrase, device);
+    const busy = await groups.removeDevice(phrase, device).catch((error) => {
+      // A thief can keep one group busy, but the device is removed in all other places.
+      if (error.code !== "group_busy") throw error;
+      return error;
+    });
     history.distrust(device);
     // The profile tells the user's other devices to keep these contacts too.
     for (const chat of trusted) chat.needsProfile = true;
@@ -316,6 +320,7 @@ export class Messenger extends EventTarget {
       if (history.chatOf(info)) history.updateChat(history.chatOf(info), info);
     }
     await history.save();
+    if (busy) throw busy;
   }
 
   // Returns the current state of the group that carries a chat, and creates the group if necessary.
