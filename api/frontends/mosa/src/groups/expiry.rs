@@ -10,6 +10,7 @@ use heliograph_cluster_api::entities::{
 
 use super::{
     group::{GROUP_TTL, Group, GroupError},
+    roster::founding_time_left,
     rows::{
         self, DELETED_KEY, DEVICE_RANGE, DeletedRow, DeviceRow, ExpiryRow, FORMER_MEMBERS_KEY,
         FormerMembersRow, GROUP_KIND, HEAD_KEY, Listed, MEMBERS_KEY, SWEEP_TIMER, Timer, UsageRow,
@@ -150,7 +151,10 @@ fn sweep(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     let mut group = sweeper.group;
     let delay = match (delays.into_iter().min(), txn.time_left(group.head.expires)?) {
         (Some(delay), _) => delay,
-        (None, Duration::ZERO) => return delete_group(txn, Duration::ZERO),
+        (None, Duration::ZERO) => {
+            let blocked = founding_time_left(txn)?;
+            return delete_group(txn, blocked);
+        }
         (None, left) => left,
     };
     group.head.sweep_ms = u64::MAX;
@@ -165,7 +169,8 @@ pub(super) fn take_down(txn: &mut Transaction<'_>) -> Result<(), GroupError> {
     if Group::load(txn, [])?.is_none() && txn.get::<DeletedRow>(DELETED_KEY)?.is_none() {
         return Err(GroupError::NotFound);
     }
-    Ok(delete_group(txn, GROUP_TTL)?)
+    let blocked = founding_time_left(txn)?.max(GROUP_TTL);
+    Ok(delete_group(txn, blocked)?)
 }
 
 /// Ends all access to a group. Sweeps delete its rows, and it cannot be created again until they

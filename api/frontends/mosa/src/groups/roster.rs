@@ -6,7 +6,7 @@
 //! **Invariant:** a caller that may not read the current roster gets the same error for every
 //! rejected record. Digests have no nonce, so any difference would confirm a guess of a change.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
@@ -31,9 +31,11 @@ pub(super) const MAX_FORMER_MEMBERS: usize = 1024;
 const MAX_PAGE_RECORDS: usize = 512;
 /// Size of the rows into which a roster is split. The largest roster needs five.
 const CHUNK_BYTES: usize = 48 * 1024;
-/// Time by which the founder's clock may be ahead. Twice this time is subtracted from a group's
-/// lifetime, so that no founding record is still valid when its group has expired.
+/// Time by which the founder's clock may be ahead.
 pub(super) const MAX_FOUNDING_LEAD_MS: u64 = 12 * 60 * 60 * 1000;
+/// Age up to which a founding record is valid. It is less than a group's lifetime, so that an
+/// expired group needs no mark unless the wall clock was wrong at its creation.
+const MAX_FOUNDING_AGE_MS: u64 = GROUP_TTL.as_millis() as u64 - 2 * MAX_FOUNDING_LEAD_MS;
 
 /// The rows of an encoded roster, with their keys.
 type Chunks = Vec<(Bytes, RosterChunk)>;
@@ -169,13 +171,23 @@ fn found(txn: &mut Transaction<'_>, record: &Record) -> Result<Roster, GroupErro
         return Err(GroupError::InvalidRecord(heliograph_roster::Error::Malformed));
     }
     // A former member could otherwise create an expired group again, up to before its removal.
-    let now_ms = txn.now()?;
-    let valid = now_ms.saturating_sub(GROUP_TTL.as_millis() as u64 - 2 * MAX_FOUNDING_LEAD_MS)
-        ..=now_ms + MAX_FOUNDING_LEAD_MS;
+    let earliest_ms = txn.now()?.saturating_sub(MAX_FOUNDING_AGE_MS);
+    // After a stop of the cluster, the confirmed date is behind the founder's clock for a day.
+    let valid = earliest_ms..=txn.latest_date()? + MAX_FOUNDING_LEAD_MS;
     match record.change() {
         Change::Found { founded_ms, .. } if valid.contains(founded_ms) => Ok(roster),
         _ => Err(GroupError::Expired),
     }
+}
+
+/// Returns the time for which the stored founding record could still create the group again.
+pub(super) fn founding_time_left(txn: &mut Transaction<'_>) -> Result<Duration, TxnError> {
+    let row = txn.get::<RecordRow>(rows::record_key(0))?;
+    let record = row.and_then(|row| Record::decode(&row.record).ok());
+    let Some(Change::Found { founded_ms, .. }) = record.as_ref().map(Record::change) else {
+        return Ok(Duration::ZERO);
+    };
+    Ok(Duration::from_millis((founded_ms + MAX_FOUNDING_AGE_MS + 1).saturating_sub(txn.now()?)))
 }
 
 /// Checks that the caller has signed a new record, under its own user and mailbox.

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use heliograph_cluster_api::{
-    entities::{ChangeSet, EntityId, EntityMessage, OutboxMessage, TxnError, encode},
+    entities::{ChangeSet, ClockOffsets, EntityId, EntityMessage, OutboxMessage, TxnError, encode},
     model::{DeviceId, MessageId},
     storage::{NetworkId, StorageOwner},
 };
@@ -101,6 +101,13 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) fn found(founding: Record) -> Result<Self, GroupError> {
+        Self::found_with_clock(founding, ClockOffsets::default())
+    }
+
+    pub(super) fn found_with_clock(
+        founding: Record,
+        offsets: ClockOffsets,
+    ) -> Result<Self, GroupError> {
         let mut group = Self {
             entity: TestEntity::new(group_entity(&founding)),
             retention: RETENTION,
@@ -110,6 +117,7 @@ impl Fixture {
             commits: 0,
             change: ChangeSet::default(),
         };
+        group.entity.offsets = offsets;
         group.upload("alice", &[founding], false)?;
         Ok(group)
     }

@@ -441,6 +441,36 @@ fn founding_record_from_the_future_is_rejected() {
     assert_eq!(early.err(), Some(GroupError::Expired));
 }
 
+/// Returns a new group on a shard that has not yet confirmed a downtime of three days.
+fn group_after_downtime() -> Fixture {
+    let downtime_ms = 3 * 24 * 60 * 60 * 1000;
+    let offsets = ClockOffsets { confirmed_ms: 0, jump_ms: downtime_ms };
+    Fixture::found_with_clock(founding(START_MS.saturating_add_signed(downtime_ms)), offsets)
+        .expect("the founder's clock agrees with the wall clock")
+}
+
+#[test]
+fn group_can_be_created_after_a_long_stop_of_the_cluster() {
+    let mut group = group_after_downtime();
+    group.commit("alice").unwrap();
+    group.send("alice", "1").unwrap();
+}
+
+#[test]
+fn group_from_a_wrong_wall_clock_cannot_be_created_again() {
+    for is_taken_down in [false, true] {
+        let mut group = group_after_downtime();
+        let wrong = std::mem::take(&mut group.entity.offsets);
+        if is_taken_down {
+            group.entity.transact(take_down).unwrap();
+        }
+        group.sweep_until_empty();
+        // The founding record is now too old even if the wall clock is wrong again.
+        group.entity.offsets = wrong;
+        assert_eq!(group.restore("alice", 1), Err(GroupError::Expired), "{is_taken_down}");
+    }
+}
+
 #[test]
 fn reader_renews_a_quiet_group() {
     let (mut group, age_ms) = (Fixture::new(&[]), RENEWAL_AGE.as_millis() as u64);
