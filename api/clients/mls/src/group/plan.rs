@@ -83,7 +83,11 @@ pub(super) fn plan(
     let takes_part =
         member.has_accepted || matches!(goal, Goal::Accept | Goal::Leave | Goal::Join(..));
     draft.remove_devices(|user| takes_part || *user == own.user)?;
-    if !takes_part {
+    // A full roster has no room for this device, but must still get the removals.
+    let removes_first = matches!(goal, Goal::Read | Goal::RemoveDevices)
+        && !own.is_listed(&draft.roster)
+        && !draft.records.is_empty();
+    if !takes_part || removes_first {
         return Ok(draft.records);
     }
     if !own.is_listed(&draft.roster) {

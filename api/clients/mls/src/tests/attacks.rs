@@ -717,6 +717,24 @@ fn guest_with_a_link_cannot_fill_the_roster() {
 }
 
 #[test]
+fn new_device_removes_a_stolen_device_from_a_full_roster() {
+    let relay = SharedRelay::default();
+    let [mut stolen, mut stranger] = ["bob", "stranger"].map(|id| Device::new(&relay, id));
+    let group = stranger.create(&["bob"]);
+    stolen.try_receive().unwrap();
+    run(stolen.groups.sync()).unwrap();
+    let roster = || relay.lock().data.groups[&group].roster.clone().unwrap();
+    inflate_roster(&relay, &group, (MAX_RECORDS - roster().length()).div_ceil(2));
+    assert!(roster().is_listed(&user("bob"), &key("bob")));
+
+    // The roster has no room for the tablet, so both calls also report that.
+    let mut tablet = Device::new(&relay, "bob-tablet");
+    let _ = run(tablet.groups.sync());
+    let _ = run(tablet.groups.remove_device(&phrase("bob"), "bob"));
+    assert!(!roster().is_listed(&user("bob"), &key("bob")));
+}
+
+#[test]
 fn member_cannot_rename_a_group() {
     let (relay, group, [_, mut bob, mut mallory]) = with_mallory();
     let mut session = session_of(&mut mallory, &group).unwrap();
