@@ -620,40 +620,44 @@ async function testBusyInvitation(user) {
   assert.deepEqual(await user.withModules(receive), ["hello"]);
 }
 
-// Strangers' rosters have filled the group store, so the next invitation must be declined.
+// Rosters have filled the group store, so the next invitation must be declined. Contacts have more room.
 async function testInvitationWithLargeStore(user) {
-  const answer = async ({ History, Inbox, GroupStore }) => {
+  const answer = async ({ History, Inbox, GroupStore }, { status, sizes }) => {
     const database = { get() {}, getRange: () => [], put() {} };
     const [history, groupStore, answers] = [await History.load(database), new GroupStore(database), []];
     history.account.user = "own";
+    history.directChat = () => status && { status };
     await groupStore.lock();
     const group = { info: () => ({ id: "id", status: "invited", members: [{ user: "own" }] }) };
     const [accept, decline] = ["accept", "decline"].map((name) => async () => answers.push(name));
     const messages = () => [{ type: "group_invitation", group, sender: "stranger", accept, decline }];
     const session = { client: { messages }, groupStore, retry: (action) => action() };
-    for (const bytes of [new Uint8Array(100_000_000), undefined]) {
-      await groupStore.write("roster", bytes);
+    for (const size of sizes) {
+      await groupStore.write("roster", size ? new Uint8Array(size) : undefined);
       await new Inbox(history, session, {}).run();
     }
     return answers;
   };
-  assert.deepEqual(await user.withModules(answer), ["decline", "accept"]);
+  for (const inviter of [{ sizes: [100_000_000, 0] }, { status: "active", sizes: [200_000_000, 100_000_000] }])
+    assert.deepEqual(await user.withModules(answer, inviter), ["decline", "accept"]);
 }
 
-// A thief keeps a group busy, so the removal fails. The thief's contacts must not stay trusted.
-async function testRemovalWithBusyGroup(user) {
-  const remove = async ({ History, Messenger }) => {
+// A thief makes the removal fail in one group. The thief's contacts must not stay trusted.
+async function testRemovalWithFailingGroup(user) {
+  const remove = async ({ History, Messenger }, code) => {
     const history = await History.load({ get() {}, getRange: () => [], put() {} });
     const planted = { id: "planted", user: "accomplice", status: "active", source: "stolen" };
     const removeDevice = async () => {
       history.chats.set(planted.id, planted);
-      throw { code: "group_busy" };
+      throw { code };
     };
     const groups = () => ({ list: () => [], setBackup() {}, removeDevice });
     const removal = Messenger.prototype.removeDevice.call({ history, groups }, "phrase", "stolen");
     return [await removal.catch(({ code }) => code), planted.status];
   };
-  assert.deepEqual(await user.withModules(remove), ["group_busy", "request"]);
+  for (const code of ["group_busy", "group_full", "unavailable"])
+    assert.deepEqual(await user.withModules(remove, code), [code, "request"]);
+  assert.deepEqual(await user.withModules(remove, "invalid_phrase"), ["invalid_phrase", "active"]);
 }
 
 run(async () => {
@@ -673,7 +677,7 @@ run(async () => {
   await testFloodInJoinedGroup(ben);
   await testBusyInvitation(ben);
   await testInvitationWithLargeStore(ben);
-  await testRemovalWithBusyGroup(ben);
+  await testRemovalWithFailingGroup(ben);
   await formGroup(anna, [ben, cleo]);
   await testOfflineAndNodeFailure(anna, ben, cleo);
   await testFilesAndCalls(anna, ben);

@@ -17,6 +17,8 @@ const [MAX_REQUESTS_PER_USER, MAX_REQUESTS] = [5, 1000];
 const MAX_JOINED_REQUESTS = 20;
 // The SDK cannot open a group store of 400 MB. This limit leaves room for the joined groups to grow.
 const MAX_STORE_BYTES = 100_000_000;
+// Contacts have more room, so that strangers cannot block their invitations.
+const MAX_STORE_BYTES_FOR_CONTACTS = 2 * MAX_STORE_BYTES;
 // The device leaves a request's group after this many characters. An event counts as at least 100.
 const [MAX_REQUEST_SIZE, MIN_EVENT_SIZE] = [100_000, 100];
 // Each lost entry makes this device pay for a restart of the group, so a request may have only 5.
@@ -157,7 +159,8 @@ export class Inbox {
       addAuthor(this.#history.directChat(user), device);
       await this.#history.save();
     }
-    const isWanted = (sender && status === "active") || (status !== "blocked" && (await this.#addRequest(group, user)));
+    const isTrusted = sender && status === "active" && this.#session.groupStore.size < MAX_STORE_BYTES_FOR_CONTACTS;
+    const isWanted = isTrusted || (status !== "blocked" && (await this.#addRequest(group, user)));
     if (!isWanted) return this.#withdraw(decline);
     await this.#session.retry(accept, isBusy).catch(async (error) => {
       // Only a refusal is final. After another failure, the next session gets the invitation again.

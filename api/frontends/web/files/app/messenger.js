@@ -306,9 +306,9 @@ export class Messenger extends EventTarget {
     await history.save();
     // The relay deletes the backup of a removed device.
     await groups.setBackup(new TextEncoder().encode(encodeBackup(history)));
-    const busy = await groups.removeDevice(phrase, device).catch((error) => {
-      // A thief can keep one group busy, but the device is removed in all other places.
-      if (error.code !== "group_busy") throw error;
+    const failed = await groups.removeDevice(phrase, device).catch((error) => {
+      // A thief can cause other errors, but the removal holds on this device despite them.
+      if (error.code === "invalid_phrase") throw error;
       return error;
     });
     history.distrust(device);
@@ -320,7 +320,7 @@ export class Messenger extends EventTarget {
       if (history.chatOf(info)) history.updateChat(history.chatOf(info), info);
     }
     await history.save();
-    if (busy) throw busy;
+    if (failed) throw failed;
   }
 
   // Returns the current state of the group that carries a chat, and creates the group if necessary.
