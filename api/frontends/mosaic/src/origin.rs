@@ -31,7 +31,9 @@ pub(crate) struct OriginFilter {
 impl Origin {
     /// Returns the origin of the submission that `txn` stores.
     pub(crate) fn new(txn: &mut Transaction<'_>) -> Result<Self, TxnError> {
-        Ok(Self { network: txn.owner().map(|owner| owner.network), first_seen_ms: txn.now()? })
+        // Withdrawals have the dates of clients, so the time must include unconfirmed downtime.
+        let first_seen_ms = txn.latest_date()?;
+        Ok(Self { network: txn.owner().map(|owner| owner.network), first_seen_ms })
     }
 
     /// Returns this origin after the further submission that `txn` handles.

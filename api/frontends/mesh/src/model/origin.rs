@@ -30,7 +30,7 @@ pub(crate) fn load(txn: &mut Transaction<'_>) -> Result<Option<OriginRow>, TxnEr
 /// Stores the client's network as the account's origin, unless the account has an origin.
 pub(crate) fn record(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     if let (None, Some(owner)) = (load(txn)?, txn.owner()) {
-        let created_ms = txn.now()?;
+        let created_ms = txn.latest_date()?;
         txn.put(ORIGIN_KEY, &OriginRow { network: owner.network, created_ms });
     }
     Ok(())
@@ -45,6 +45,6 @@ pub(crate) fn is_selected(
     else {
         return Ok(false);
     };
-    let age = Duration::from_millis(txn.now()?.saturating_sub(origin.created_ms));
+    let age = Duration::from_millis(txn.latest_date()?.saturating_sub(origin.created_ms));
     Ok(network.contains(origin.network) && first_seen_within.is_none_or(|max_age| age < max_age))
 }

@@ -161,7 +161,7 @@ fn prune_owners(
 ) -> Result<(), TxnError> {
     let Some(filter) = OriginFilter::from_deletion(deletion) else { return Ok(()) };
     for owner in keys.iter().filter_map(|key| key.last_chunk().copied().map(PublicKey)) {
-        if !filter.excludes(owner_origin(txn, &owner)?, txn.now()?) {
+        if !filter.excludes(owner_origin(txn, &owner)?, txn.latest_date()?) {
             remove_owners(txn, Some(&owner))?;
         }
     }
@@ -230,6 +230,16 @@ mod tests {
         assert_eq!((blob.owners_after(DAY_MS - 1), blob.1), (vec![ANONYMOUS_OWNER], COST));
         assert_eq!((blob.owners_after(1), blob.1), (vec![], 0));
         assert!(blob.0.is_empty());
+    }
+
+    /// An earlier date would let a withdrawal from before the upload delete the blob.
+    #[test]
+    fn upload_after_downtime_has_the_date_of_the_wall_clock() {
+        let (mut blob, user) = (TestBlob::new(), PublicKey([1; 32]));
+        blob.0.offsets.jump_ms = DAY_MS.cast_signed();
+        blob.upload(user, None);
+        let origin = blob.0.transact(|txn| owner_origin(txn, &user)).unwrap().0.unwrap();
+        assert_eq!(origin.first_seen_ms, blob.0.now_ms + DAY_MS);
     }
 
     #[test]

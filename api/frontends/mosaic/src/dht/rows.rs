@@ -140,7 +140,8 @@ pub(super) fn schedule(
     let is_same = existing.as_ref().is_some_and(|existing| existing.seq == *seq);
     let due_ms = existing.filter(|_| is_same).map_or(now, |existing| existing.due_ms);
     let (seq, text, signature) = (*seq, text.clone(), *signature);
-    let row = PublicationRow { seq, text, signature, due_ms, requested_ms: now, network };
+    let requested_ms = txn.latest_date()?;
+    let row = PublicationRow { seq, text, signature, due_ms, requested_ms, network };
     reschedule(txn, *kind, key, row, due_ms);
     Ok(ScheduleResult::Scheduled)
 }
@@ -273,7 +274,7 @@ pub(crate) fn prune_publications(
         keys.iter().filter(|key| key.starts_with(&prefix)).map(RowRange::single).collect();
     for (key, row) in txn.scan_ranges::<PublicationRow>(&rows)? {
         let origin = Origin { network: Some(row.network), first_seen_ms: row.requested_ms };
-        if !filter.excludes(Some(origin), txn.now()?) {
+        if !filter.excludes(Some(origin), txn.latest_date()?) {
             let user = PublicKey(*key.last_chunk().ok_or(TxnError::Malformed)?);
             remove(txn, BootstrapKind::User, &user, None)?;
         }
@@ -290,6 +291,19 @@ mod tests {
     use heliograph_testkit::TestEntity;
 
     use super::*;
+
+    #[test]
+    fn request_after_downtime_survives_an_earlier_withdrawal() {
+        let (mut entity, key) = (TestEntity::new(publications_entity()), SecretKey::new(&[1; 32]));
+        entity.offsets.jump_ms = 60_000;
+        let entry = Bootstrap::sign(&key, BootstrapKind::User, 1, "U".into());
+        entity.transact(|txn| schedule(txn, &entry)).unwrap();
+        for (after_ms, is_removed) in [(59_000, false), (60_000, true)] {
+            let until = timestamp_from_ms(entity.now_ms + after_ms);
+            let (removed, _) = entity.transact(|txn| withdraw(txn, &entry.key, until)).unwrap();
+            assert_eq!(removed, is_removed);
+        }
+    }
 
     #[test]
     fn publications_repeat_hourly_until_expired_or_removed() {
