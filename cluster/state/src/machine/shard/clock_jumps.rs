@@ -201,8 +201,9 @@ impl ShardStateMachine {
 mod tests {
     //! Tests of how a shard handles its messages, timers and dates when the wall clock jumps.
 
-    use heliograph_cluster_api::entities::{
-        ChangeCause, EntityId, EntityKind, IdempotencyKey, TimerUpdate,
+    use heliograph_cluster_api::{
+        MAX_DELEGATION_SKEW_MS,
+        entities::{ChangeCause, EntityId, EntityKind, IdempotencyKey, TimerUpdate},
     };
 
     use super::*;
@@ -210,7 +211,7 @@ mod tests {
         machine::{
             Command, DowntimeStep, Enqueue, EntityAddress, EntityChange, Register, ShardConfig,
             queries,
-            test_support::{TestShard, mailbox, message},
+            test_support::{TestShard, mailbox, message, register},
         },
         model::{DeviceId, Priority, Slot},
     };
@@ -425,6 +426,18 @@ mod tests {
         assert_eq!(offsets_after(BASE_MS + 4 + 3 * DAY, DowntimeStep::Confirm), [3, 0]);
         expire(&mut shard, BASE_MS + 1_000);
         assert_eq!((pending(&shard).1, timers_fired(&shard)), (vec![BASE_MS], 0));
+    }
+
+    #[test]
+    fn new_registration_rejects_old_delegations_after_downtime_but_ignores_a_jump() {
+        for (downtime, counted_ms) in [(Some(DowntimeStep::Record), DAY), (None, 0)] {
+            let mut shard = shard_at(BASE_MS);
+            let command = ClockCommand { wall_ms: BASE_MS + 1 + DAY, action: None, downtime };
+            shard.apply_one(Command::Clock(command));
+            shard.apply_one(Command::Register(register(1, 7, 1)));
+            let device = queries::device(&shard.merged_rows(), &mailbox(1)).unwrap().unwrap();
+            assert_eq!(device.not_before_ms + MAX_DELEGATION_SKEW_MS, BASE_MS + 1 + counted_ms);
+        }
     }
 
     #[test]

@@ -206,7 +206,9 @@ impl ShardStateMachine {
         self.dedup.expire(self.time_ms, rows);
         let (mailboxes, date_ms) =
             (std::mem::take(&mut self.mailboxes), self.calendar().to_date_ms(self.time_ms));
-        let mut ctx = ApplyContext { rows, mailboxes, date_ms, effects };
+        let expected_date_ms =
+            self.time_ms.saturating_add_signed(self.calendar().expected_offset_ms());
+        let mut ctx = ApplyContext { rows, mailboxes, date_ms, expected_date_ms, effects };
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         // Fire due timers and delete expired idempotency keys. The more entity commands the batch
         // has, the more keys are deleted, so expired keys do not accumulate. Do this only once per
