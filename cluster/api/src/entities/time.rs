@@ -29,8 +29,8 @@ pub struct ClockOffsets {
 
 /// The time at which stored data expires, from [`super::Transaction::deadline`].
 ///
-/// It passes when a timer with the same delay fires: after that much shard time, or when the shard
-/// confirms a jump of the wall clock beyond it. Deadlines are ordered by shard time.
+/// It passes after that much shard time, or when the confirmed date passes it. Unlike a timer, it
+/// therefore counts confirmed downtime. Deadlines are ordered by shard time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Deadline {
     /// The shard time of the deadline, in milliseconds.
