@@ -162,8 +162,9 @@ impl<H: Host> Groups<H> {
             }
         }
         match self.sync().await {
-            // One group that is busy, or has no room for this device, does not undo the link.
-            Err(error) if error.is_retryable() && error != Error::GroupBusy => Err(error),
+            // A thief can make a group busy or full. That must not undo the link, because the user
+            // needs this device to remove the thief.
+            Err(error) if error.is_retryable() && !error.must_wait() => Err(error),
             _ => Ok(backups),
         }
     }

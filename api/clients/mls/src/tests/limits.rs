@@ -269,6 +269,20 @@ fn removal_succeeds_and_message_stays_queued_while_a_quota_is_full() {
 }
 
 #[test]
+fn new_device_signs_in_and_removes_a_thief_although_a_quota_is_full() {
+    let (relay, group, [mut stolen, ..]) = trio();
+    run(stolen.groups.sync()).unwrap();
+    post_junk_commit(&relay, &group, "bob");
+    relay.lock().is_full = true;
+    let mut tablet = Device::unlinked(&relay, "alice-tablet");
+    run(tablet.groups.link(&phrase("alice"))).unwrap();
+    let removal = run(tablet.groups.remove_device(&phrase("alice"), "alice"));
+    assert!(removal.err().is_none_or(|error| error.must_wait()));
+    let roster = relay.lock().data.groups[&group].roster.clone().unwrap();
+    assert!(!roster.is_listed(&user("alice"), &key("alice")));
+}
+
+#[test]
 fn sync_reads_the_groups_although_full_disks_reject_its_uploads() {
     let (relay, group, [mut alice, mut bob, _]) = trio();
     alice.send(&group, "waiting");
