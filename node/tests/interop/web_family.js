@@ -117,6 +117,10 @@ async function testLinkAndRecovery(browser, look = assertPresentable) {
   await again.button("Erased or broken").click();
   await again.root.locator("#lost-devices").waitFor({ state: "hidden" });
   await look(again.root, "chats");
+  await again.openChat("Family");
+  await again.button("Check the members").click();
+  await again.button("I trust these members").click();
+  await again.root.locator("#members").waitFor({ state: "hidden" });
   for (const chat of ["Anna", "Family"]) {
     await again.openChat(chat);
     await again.send(`Back in ${chat}`);

@@ -295,17 +295,18 @@ export class Messenger extends EventTarget {
   }
 
   // Removes another device of the user. Unless it `wasErased`, a thief may have used the device, so
-  // the user must check the contacts and groups that came from it.
+  // the user must check the contacts that came from it.
   async removeDevice(phrase, device, { wasErased } = {}) {
     const [{ history }, groups] = [this, await this.groups()];
-    const reviews = async () => (await groups.list()).filter(({ needsReview }) => needsReview);
+    // A review may be due to another, stolen device. Only a direct chat cannot have gained a member.
+    const reviews = async () => (await groups.list()).filter(({ needsReview, isDirect }) => needsReview && isDirect);
     const earlier = (await reviews()).map(({ id }) => id);
     const isTrusted = ({ source, status }) => wasErased && source === device && status !== "request";
     const trusted = [...history.chats.values()].filter(isTrusted);
     for (const chat of trusted) chat.source = undefined;
     await history.save();
-    // The relay deletes the backup of a removed device.
-    await groups.setBackup(new TextEncoder().encode(encodeBackup(history)));
+    // The relay deletes the backup of a removed device. The next sync repeats a failed upload.
+    await groups.setBackup(new TextEncoder().encode(encodeBackup(history))).catch(() => {});
     const failed = await groups.removeDevice(phrase, device).catch((error) => {
       // A thief can cause other errors, but the removal holds on this device despite them.
       if (error.code === "invalid_phrase") throw error;
