@@ -93,7 +93,7 @@ async fn ban_largest_network(cluster: &LocalCluster) -> Result<u64> {
     let usage = admin_request(cluster, "/admin/v1/networks", None).await?;
     let (network, mut after, mut devices) = (&usage["networks"][0]["network"], Value::Null, 0);
     for _ in 0..MAILBOXES {
-        let body = json!({"network": network, "registered_since": 0, "after": after});
+        let body = json!({"network": network, "registered_within": 3600, "after": after});
         let mut page = admin_request(cluster, "/admin/v1/networks/ban", Some(body)).await?;
         devices += page["devices"].as_u64().context("the response has no device count")?;
         after = page["next"].take();

@@ -56,9 +56,24 @@ impl OriginFilter {
     /// Returns `true` if there is an origin and it fails a condition.
     pub(crate) fn excludes(self, origin: Option<Origin>, now_ms: u64) -> bool {
         origin.is_some_and(|Origin { network, first_seen_ms }| {
-            let age = Duration::from_millis(now_ms.saturating_sub(first_seen_ms));
+            // A date far in the future came from a wrong clock, and does not make a user new.
+            let age = Duration::from_millis(now_ms.abs_diff(first_seen_ms));
             self.network.is_some_and(|own| network.is_none_or(|network| !own.contains(network)))
                 || self.first_seen_within.is_some_and(|max_age| age > max_age)
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn user_first_seen_under_a_wrong_clock_is_not_new() {
+        let first_seen_within = Some(Duration::from_secs(10));
+        let filter = OriginFilter { network: None, first_seen_within };
+        let is_excluded =
+            |first_seen_ms| filter.excludes(Some(Origin { network: None, first_seen_ms }), 60_000);
+        assert_eq!([0, 59_000, 61_000, 120_000].map(is_excluded), [true, false, false, true]);
     }
 }

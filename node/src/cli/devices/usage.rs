@@ -14,7 +14,6 @@ use crate::{
         cluster::ClusterClient,
         console::{OutputFormat, outln, plural, print_json, progress_bar},
     },
-    clock,
     exit::ExitError,
 };
 
@@ -79,9 +78,9 @@ async fn largest_devices(
 
 pub(super) async fn ban_network(args: &BanNetworkArgs) -> Result<(), ExitError> {
     let client = ClusterClient::from_args(&args.admin)?;
-    let registered_since = clock::since_epoch().saturating_sub(args.registered_within).as_secs();
+    let registered_within = args.registered_within.as_secs();
     let mut request =
-        NetworkBanRequest { network: args.network.clone(), registered_since, after: None };
+        NetworkBanRequest { network: args.network.clone(), registered_within, after: None };
     let mut total = NetworkBanOutcome::default();
     let progress = progress_bar("{spinner} {human_pos} devices banned in {elapsed}", 0);
     loop {

@@ -45,6 +45,7 @@ pub(crate) fn is_selected(
     else {
         return Ok(false);
     };
-    let age = Duration::from_millis(txn.latest_date()?.saturating_sub(origin.created_ms));
+    // A date far in the future came from a wrong clock, and does not make an account new.
+    let age = Duration::from_millis(txn.latest_date()?.abs_diff(origin.created_ms));
     Ok(network.contains(origin.network) && first_seen_within.is_none_or(|max_age| age < max_age))
 }

@@ -297,8 +297,8 @@ pub(crate) async fn ban_network(
     audit.identity(&request.network);
     audit.change("allowed", "banned");
     let (started, mut next, mut devices) = (Instant::now(), Some(cursor), Vec::new());
-    let (deadline, since_ms) =
-        (started + BAN_TIMEOUT, request.registered_since.saturating_mul(1000));
+    let deadline = started + BAN_TIMEOUT;
+    let since_ms = gateway.now_ms().saturating_sub(request.registered_within.saturating_mul(1000));
     while let Some(cursor) = next
         && devices.len() < NETWORK_BAN_BATCH_SIZE
         && started.elapsed() < NETWORK_SEARCH_TIME

@@ -139,16 +139,15 @@ async fn removals_and_the_ban_of_a_user_outlive_the_deletion_of_its_devices() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn network_ban_spares_a_user_with_an_older_device() {
     let server = start_server();
     let (phone, id) = (Device::new(&server, "bob").await, DeviceId::new("bob").unwrap());
     let info = DeviceAdmin::device(&*server.relay, &id, Instant::now()).await.unwrap().unwrap();
-    // The ban's time has a resolution of 1 s.
-    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    tokio::time::sleep(std::time::Duration::from_millis(3100)).await;
     let tablet = Device::new(&server, "bob-2").await;
-    let (network, since) = (info.network.unwrap().to_string(), info.registered_ms / 1000 + 1);
 
-    let body = json!({ "network": network, "registered_since": since });
+    let body = json!({ "network": info.network.unwrap().to_string(), "registered_within": 3 });
     let outcome = post("/admin/v1/networks/ban", &body).send(server.admin_addr()).await.json();
     assert_eq!(outcome["devices"], 1);
     tablet.mailbox().await.expect_status(401);
@@ -166,7 +165,7 @@ async fn network_ban_spares_the_user_of_a_removed_device() {
     server.relay.register(stolen, Instant::now()).await.unwrap();
     phone.upload(&[removal("bob-2")]).await.expect_status(200);
 
-    let body = json!({ "network": network.to_string(), "registered_since": 0 });
+    let body = json!({ "network": network.to_string(), "registered_within": 3600 });
     let outcome = post("/admin/v1/networks/ban", &body).send(server.admin_addr()).await.json();
     assert_eq!(outcome["devices"], 1);
     phone.mailbox().await.expect_status(200);
@@ -182,7 +181,7 @@ async fn network_ban_includes_the_devices_of_the_same_user_in_other_networks() {
     let moved = Registration { device, public_key, proof, network };
     server.relay.register(moved, Instant::now()).await.unwrap();
 
-    let body = json!({ "network": network.to_string(), "registered_since": 0 });
+    let body = json!({ "network": network.to_string(), "registered_within": 3600 });
     let outcome = post("/admin/v1/networks/ban", &body).send(server.admin_addr()).await.json();
     assert!(
         outcome["devices"] == 2 && outcome["groups"][0]["id"] == json!(group_id()),

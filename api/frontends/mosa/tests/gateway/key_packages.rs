@@ -250,7 +250,7 @@ async fn ban_deletes_key_packages() {
         let ban = match bans_network {
             true => post(
                 "/admin/v1/networks/ban",
-                &json!({ "network": network, "registered_since": 0 }),
+                &json!({ "network": network, "registered_within": 3600 }),
             ),
             false => post("/admin/v1/devices/ban", &json!({ "device": "alice", "banned": true })),
         };

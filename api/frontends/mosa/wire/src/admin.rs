@@ -264,8 +264,8 @@ pub struct NetworkBanRequest {
     /// The id of the network.
     #[schema(pattern = "^[0-9a-f]{16}$", examples("5f0c2a9be1d47386"))]
     pub network: String,
-    /// Devices that registered before this time, in Unix seconds, are not banned.
-    pub registered_since: u64,
+    /// Only devices that registered less than this many seconds ago are banned.
+    pub registered_within: u64,
     /// The `next` value of the previous response.
     #[schema(pattern = "^[0-9a-f]{32}$")]
     pub after: Option<String>,
