@@ -95,7 +95,7 @@ enum TransferError {
     Txn(#[from] TxnError),
 }
 
-fn account(index: usize) -> EntityId {
+pub(crate) fn account(index: usize) -> EntityId {
     EntityId::new(ACCOUNT, &format!("purse-{index}")).unwrap()
 }
 

@@ -5,12 +5,14 @@ use std::time::Duration;
 use heliograph_cluster_api::{
     FetchOptions, NewMessage,
     admin::{AdminError, ClockAction, ClusterHealth, PlanError},
+    entities::{Deadline, Transaction},
     model::{MessageId, Priority},
 };
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
-    clients::{device, register},
+    bank,
+    clients::{device, register, registration},
     for_each_seed,
     seeds::seeds_or,
     simulate,
@@ -79,7 +81,7 @@ async fn pending_messages(world: &World) -> (Vec<String>, Vec<u64>) {
 }
 
 async fn adjust_clock(world: &World, action: ClockAction) -> Result<u64, AdminError> {
-    world.running_node(2).admin().adjust_clock(action, None, deadline()).await
+    world.running_node(world.node_count() - 1).admin().adjust_clock(action, None, deadline()).await
 }
 
 /// Returns the plan id that confirms the current forward jump.
@@ -91,7 +93,7 @@ async fn jump_plan(world: &World) -> String {
 }
 
 async fn confirm_jump(world: &World, plan: &str) -> Result<u64, AdminError> {
-    let admin = world.running_node(2).admin();
+    let admin = world.running_node(world.node_count() - 1).admin();
     admin.adjust_clock(ClockAction::Confirm, Some(plan.to_owned()), deadline()).await
 }
 
@@ -239,6 +241,69 @@ fn sim_clock_jump_is_confirmed_after_persisting_across_restart() {
         assert_eq!(pending_messages(&world).await.0, ["during"]);
         world.wait_for_clock_alarms(false).await;
     });
+}
+
+/// Returns a deadline that is an hour away, as an entity would store it with a message.
+async fn new_entity_deadline(world: &World) -> Deadline {
+    let (entities, entity) = (world.running_node(0).entities(), bank::account(0));
+    let body = |txn: &mut Transaction<'_>| txn.deadline(HOUR);
+    entities.transact(&entity, entities.new_idempotency_key(), deadline(), body).await.unwrap()
+}
+
+async fn has_passed(world: &World, stored: Deadline) -> bool {
+    let (entities, entity) = (world.running_node(0).entities(), bank::account(0));
+    let body = |txn: &mut Transaction<'_>| txn.time_left(stored).map(|left| left.is_zero());
+    entities.transact(&entity, entities.new_idempotency_key(), deadline(), body).await.unwrap()
+}
+
+#[test]
+fn sim_confirmed_jump_spares_entity_data_from_before_the_jump_was_recorded() {
+    simulate(1, |seed| async move {
+        let world = wait_for_first_entries(World::start_with_seeds(seed, 1).await).await;
+        let before = new_entity_deadline(&world).await;
+        world.set_clocks(40 * DAY_MS);
+        let after = new_entity_deadline(&world).await;
+        confirm_jump(&world, &jump_plan(&world).await).await.unwrap();
+        assert!(has_passed(&world, before).await);
+        assert!(!has_passed(&world, after).await);
+    });
+}
+
+#[test]
+fn sim_correction_of_a_mistaken_reset_spares_entity_data() {
+    simulate(1, |seed| async move {
+        let world = wait_for_first_entries(World::start_with_seeds(seed, 1).await).await;
+        world.set_clocks(-YEAR_MS);
+        adjust_clock(&world, ClockAction::Reset).await.unwrap();
+        let stored = new_entity_deadline(&world).await;
+        for (offset_ms, is_expired) in [(0, false), (40 * DAY_MS, true)] {
+            world.set_clocks(offset_ms);
+            confirm_jump(&world, &jump_plan(&world).await).await.unwrap();
+            assert_eq!(has_passed(&world, stored).await, is_expired);
+        }
+    });
+}
+
+/// Older delegations may be the revoked ones of a deleted device with the same id and key.
+#[test]
+fn sim_device_accepts_only_delegations_since_its_registration_whatever_the_clock() {
+    // A gap of 2 days counts as downtime, and a gap of 9 days as a jump.
+    for offset_ms in [2 * DAY_MS, 9 * DAY_MS] {
+        simulate(1, |seed| async move {
+            let mut world = wait_for_first_entries(World::start_with_seeds(seed, 1).await).await;
+            restart_with_clocks(&mut world, offset_ms).await;
+            let (relay, key) = (world.running_node(0).relay(), registration(99).public_key);
+            let owner = register(relay.as_ref(), 99).await.device;
+            let is_accepted = async |age_ms: i64| {
+                let issued_ms = world.wall_ms().saturating_sub_signed(age_ms);
+                relay.authenticate_delegation(&owner, key, issued_ms, deadline()).await.is_ok()
+            };
+            assert_eq!([is_accepted(HOUR_MS).await, is_accepted(0).await], [false, true]);
+            world.set_clocks(0);
+            sleep(Duration::from_secs(3)).await;
+            assert_eq!([is_accepted(HOUR_MS).await, is_accepted(0).await], [false, true]);
+        });
+    }
 }
 
 /// Checks that no node raises the clock alarm, even briefly, and that the cluster is healthy.

@@ -25,6 +25,9 @@ pub struct ClockOffsets {
     /// if there is no such jump. Adding this value to the shard's confirmed date gives the wall
     /// clock time.
     pub jump_ms: i64,
+    /// The total size of the confirmed jumps that only corrected a mistaken reset, in milliseconds.
+    /// No time passed in those jumps, so a [`Deadline`] does not count them.
+    pub corrected_ms: u64,
 }
 
 /// The time at which stored data expires, from [`super::Transaction::deadline`].
@@ -35,6 +38,7 @@ pub struct ClockOffsets {
 pub struct Deadline {
     /// The shard time of the deadline, in milliseconds.
     pub shard_ms: u64,
+    /// The date of the deadline, minus [`ClockOffsets::corrected_ms`] when it was set.
     pub(super) date_ms: u64,
 }
 

@@ -268,7 +268,8 @@ impl Transaction<'_> {
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn deadline(&mut self, ttl: Duration) -> Result<Deadline, TxnError> {
         let after = |now_ms: u64| now_ms.saturating_add(ttl.as_millis().try_into().unwrap_or(!0));
-        Ok(Deadline { shard_ms: after(self.shard_time()?), date_ms: after(self.latest_date()?) })
+        let date_ms = self.latest_date()?.saturating_sub(self.read_set.offsets.corrected_ms);
+        Ok(Deadline { shard_ms: after(self.shard_time()?), date_ms: after(date_ms) })
     }
 
     /// Returns the time until `deadline`, or zero if it has passed.
@@ -277,7 +278,8 @@ impl Transaction<'_> {
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn time_left(&mut self, deadline: Deadline) -> Result<Duration, TxnError> {
         let left_ms = deadline.shard_ms.saturating_sub(self.shard_time()?);
-        Ok(Duration::from_millis(left_ms.min(deadline.date_ms.saturating_sub(self.now()?))))
+        let date_ms = self.now()?.saturating_sub(self.read_set.offsets.corrected_ms);
+        Ok(Duration::from_millis(left_ms.min(deadline.date_ms.saturating_sub(date_ms))))
     }
 
     /// Returns the shard's epoch. A counter that clients see must get its values from

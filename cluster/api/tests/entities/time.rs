@@ -8,7 +8,7 @@ fn only_wall_clock_follows_unconfirmed_jump() {
     let mut entity = TestEntity::new(EntityId::new(EntityKind(1), "any").unwrap());
     entity.now_ms = 1_000;
     let mut read = |jump_ms| {
-        entity.offsets = ClockOffsets { confirmed_ms: 200, jump_ms };
+        entity.offsets = ClockOffsets { confirmed_ms: 200, jump_ms, corrected_ms: 0 };
         let times = |txn: &mut Transaction<'_>| -> Result<_, TxnError> {
             Ok([txn.shard_time()?, txn.now()?, txn.wall_clock()?, txn.latest_date()?])
         };

@@ -1,7 +1,9 @@
 //! The requests that look up API keys for a node to cache, check delegations, and revoke both.
 
 use futures_util::future::try_join_all;
-use heliograph_cluster_api::{AcceptPolicy, RegistrationId, storage::NetworkId};
+use heliograph_cluster_api::{
+    AcceptPolicy, MAX_DELEGATION_SKEW_MS, RegistrationId, storage::NetworkId,
+};
 use heliograph_storage::{self as storage, RowsRead};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -194,9 +196,15 @@ impl ShardRequest for CheckDelegation {
         let Self { mailbox, public_key, issued_ms } = self;
         let (shard, _) = leader.shards.require_slot_leader(mailbox.slot())?;
         let calendar = shard.calendar();
+        // A delegation from before the registration may be a revoked one of a deleted device. The
+        // calendar corrects the date of the registration if the wall clock was wrong then.
+        let is_current = |row: &DeviceRow| {
+            let registered_ms = calendar.to_date_ms(row.registered_ms);
+            issued_ms > row.not_before_ms.max(registered_ms.saturating_sub(MAX_DELEGATION_SKEW_MS))
+        };
         let read = |rows: &dyn RowsRead| {
             let row = queries::device(rows, &mailbox)?
-                .filter(|row| row.public_key == public_key && issued_ms > row.not_before_ms);
+                .filter(|row| row.public_key == public_key && is_current(row));
             let sender = read_sender(rows, &mailbox, row.as_ref(), &calendar)?;
             Ok(row.and_then(|row| Some((row.delegation_id()?, sender, row.last_issued_ms))))
         };

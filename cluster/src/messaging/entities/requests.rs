@@ -91,7 +91,7 @@ impl ShardRequest for ReadEntity {
         // Check again that this node leads the shard, because it may have lost the leadership while
         // waiting for the entity's write lock.
         let (shard, _) = leader.shards.require_slot_leader(entity.slot)?;
-        let (now_ms, offsets) = (shard.now_ms(), shard.calendar().offsets());
+        let (now_ms, offsets) = shard.now_with_offsets();
         let view = shard.read_async(|rows| {
             let is_owned = queries::owns(rows, entity)?;
             is_owned.then(|| queries::view(rows, entity, ranges, now_ms)).transpose()

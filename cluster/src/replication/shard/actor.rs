@@ -7,7 +7,7 @@
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
-use heliograph_cluster_api::{AttributeValue, TraceStage};
+use heliograph_cluster_api::{AttributeValue, TraceStage, entities::ClockOffsets};
 use heliograph_storage::{DiskRead, RowsRead};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::BoxFuture;
@@ -562,6 +562,10 @@ impl ShardBackend for RaftShard {
 
     fn now_ms(&self) -> u64 {
         self.time.now_ms()
+    }
+
+    fn now_with_offsets(&self) -> (u64, ClockOffsets) {
+        self.time.now_with_offsets()
     }
 
     fn calendar(&self) -> Arc<Calendar> {

@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use heliograph_cluster_api::entities::ClockOffsets;
 use heliograph_storage::{DiskRead, RowsRead};
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
@@ -75,6 +76,10 @@ pub trait ShardBackend: Send + Sync + 'static {
     /// log entry. Unlike `time_ms`, this value also advances between entries.
     fn now_ms(&self) -> u64 {
         self.time_ms()
+    }
+    /// Returns `now_ms`, and the clock offsets that the leader's next log entry will have.
+    fn now_with_offsets(&self) -> (u64, ClockOffsets) {
+        (self.now_ms(), self.calendar().offsets())
     }
     /// Returns the mapping from the shard time to the dates that clients see. The two can differ
     /// after a jump of the wall clock.

@@ -7,7 +7,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_cluster_api::admin::{AlarmKind, ClockAction};
+use heliograph_cluster_api::{
+    admin::{AlarmKind, ClockAction},
+    entities::ClockOffsets,
+};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -87,6 +90,18 @@ impl ShardTime {
     /// Returns the current shard time, in milliseconds.
     pub(crate) fn now_ms(&self) -> u64 {
         self.advance(&WallClocks::read(&self.process, &self.membership))
+    }
+
+    /// Returns the current shard time and clock offsets. The offsets include a jump or a stop that
+    /// only the next log entry will record, because a deadline without it would pass as soon as the
+    /// jump is confirmed.
+    pub(crate) fn now_with_offsets(&self) -> (u64, ClockOffsets) {
+        let (time_ms, command) = self.next_entry_time();
+        let mut calendar = self.group.state.calendar();
+        if let Some(ClockCommand { wall_ms, .. }) = command {
+            Arc::make_mut(&mut calendar).observe(time_ms, wall_ms);
+        }
+        (time_ms, calendar.offsets())
     }
 
     /// Returns the timestamp for the shard's next log entry. Also returns a `ClockCommand` if the

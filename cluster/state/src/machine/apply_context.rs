@@ -12,8 +12,6 @@ pub(crate) struct ApplyContext<'a> {
     /// The date of the batch, for comparison with the clocks of clients. It is in milliseconds since
     /// the Unix epoch, and differs from the shard time after a clock jump or a downtime.
     pub(super) date_ms: u64,
-    /// The date of the batch without an unconfirmed jump of the wall clock. It includes downtime.
-    pub(super) expected_date_ms: u64,
     /// Effects collected so far, or `None` if effects are not being collected.
     pub(super) effects: Option<Vec<Effect>>,
 }

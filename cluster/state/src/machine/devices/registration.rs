@@ -41,9 +41,10 @@ pub(crate) fn register(
         return Ok(CommandOutcome::DeviceTaken);
     }
     let mut device = match existing {
-        None => {
-            DeviceRow { not_before_ms: first_not_before(ctx), ..new_device_row(register, now_ms) }
-        }
+        None => DeviceRow {
+            not_before_ms: first_not_before(ctx, now_ms),
+            ..new_device_row(register, now_ms)
+        },
         Some(mut device) if is_registration_expired(&device, now_ms) => {
             revoke_all(ctx, &register.mailbox, &mut device);
             DeviceRow { not_before_ms: device.not_before_ms, ..new_device_row(register, now_ms) }
@@ -89,9 +90,9 @@ pub(crate) fn register(
 
 /// Returns `not_before_ms` for an id that had no row. The id may belong to a deleted device, whose
 /// delegations stay revoked unless they are from the last `MAX_DELEGATION_SKEW_MS`.
-fn first_not_before(ctx: &ApplyContext<'_>) -> u64 {
-    // Either date can be far ahead after a clock error, which would lock out all delegations.
-    ctx.expected_date_ms.min(ctx.date_ms).saturating_sub(MAX_DELEGATION_SKEW_MS)
+fn first_not_before(ctx: &ApplyContext<'_>, now_ms: u64) -> u64 {
+    // Either time can be far ahead after a clock error, which would lock out all delegations.
+    now_ms.min(ctx.date_ms).saturating_sub(MAX_DELEGATION_SKEW_MS)
 }
 
 /// Builds the row for a newly registered device.
@@ -166,7 +167,7 @@ fn replace(
     mut device: DeviceRow,
 ) -> Vec<u64> {
     let mut key_ids = Vec::new();
-    device.not_before_ms = first_not_before(ctx);
+    device.not_before_ms = first_not_before(ctx, device.registered_ms);
     if let Some(mut existing) = existing {
         key_ids = revoke_all(ctx, mailbox, &mut existing);
         device.not_before_ms = existing.not_before_ms;

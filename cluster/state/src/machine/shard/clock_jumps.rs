@@ -70,7 +70,7 @@ impl ShardStateMachine {
 
     pub(super) fn adjust_clock(
         &mut self,
-        target: &mut dyn RowsWrite,
+        ctx: &mut ApplyContext<'_>,
         ClockCommand { wall_ms, action, downtime }: ClockCommand,
     ) -> CommandOutcome {
         // Advance the shard's clock by 1 ms. Timestamps then show whether data was written before
@@ -95,7 +95,9 @@ impl ShardStateMachine {
             // mistake. Stop the scan that expires data because of that jump.
             self.clock_jumps.catch_up = None;
         }
-        self.clock_jumps.write(target);
+        // The rest of the batch happens after the jump.
+        ctx.date_ms = self.calendar().to_date_ms(self.time_ms);
+        self.clock_jumps.write(ctx.rows);
         CommandOutcome::ClockAdjusted(is_adjusted)
     }
 
@@ -201,9 +203,8 @@ impl ShardStateMachine {
 mod tests {
     //! Tests of how a shard handles its messages, timers and dates when the wall clock jumps.
 
-    use heliograph_cluster_api::{
-        MAX_DELEGATION_SKEW_MS,
-        entities::{ChangeCause, EntityId, EntityKind, IdempotencyKey, TimerUpdate},
+    use heliograph_cluster_api::entities::{
+        ChangeCause, EntityId, EntityKind, IdempotencyKey, TimerUpdate,
     };
 
     use super::*;
@@ -429,15 +430,14 @@ mod tests {
     }
 
     #[test]
-    fn new_registration_rejects_old_delegations_after_downtime_but_ignores_a_jump() {
-        for (downtime, counted_ms) in [(Some(DowntimeStep::Record), DAY), (None, 0)] {
-            let mut shard = shard_at(BASE_MS);
-            let command = ClockCommand { wall_ms: BASE_MS + 1 + DAY, action: None, downtime };
-            shard.apply_one(Command::Clock(command));
-            shard.apply_one(Command::Register(register(1, 7, 1)));
-            let device = queries::device(&shard.merged_rows(), &mailbox(1)).unwrap().unwrap();
-            assert_eq!(device.not_before_ms + MAX_DELEGATION_SKEW_MS, BASE_MS + 1 + counted_ms);
-        }
+    fn revocation_in_the_batch_that_records_a_stop_has_the_new_date() {
+        let (mut shard, wall_ms) = (shard_at(BASE_MS), BASE_MS + DAY);
+        shard.apply_one(Command::Register(register(1, 7, 1)));
+        let clock = ClockCommand { wall_ms, action: None, downtime: Some(DowntimeStep::Record) };
+        let revoke = Command::RevokeKey { mailbox: mailbox(1), key_id: None };
+        shard.apply(BASE_MS, vec![Command::Clock(clock), revoke]);
+        let device = queries::device(&shard.merged_rows(), &mailbox(1)).unwrap().unwrap();
+        assert_eq!(device.not_before_ms, wall_ms);
     }
 
     #[test]

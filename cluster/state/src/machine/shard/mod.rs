@@ -206,9 +206,7 @@ impl ShardStateMachine {
         self.dedup.expire(self.time_ms, rows);
         let (mailboxes, date_ms) =
             (std::mem::take(&mut self.mailboxes), self.calendar().to_date_ms(self.time_ms));
-        let expected_date_ms =
-            self.time_ms.saturating_add_signed(self.calendar().expected_offset_ms());
-        let mut ctx = ApplyContext { rows, mailboxes, date_ms, expected_date_ms, effects };
+        let mut ctx = ApplyContext { rows, mailboxes, date_ms, effects };
         let mut outcomes = Vec::with_capacity(batch.commands.len());
         // Fire due timers and delete expired idempotency keys. The more entity commands the batch
         // has, the more keys are deleted, so expired keys do not accumulate. Do this only once per
@@ -381,7 +379,7 @@ impl ShardStateMachine {
                 self.catch_up(ctx, (*limit).min(MAX_EXPIRE_BATCH))?;
                 self.expire(ctx, (*limit).min(MAX_EXPIRE_BATCH))
             }
-            Command::Clock(command) => Ok(self.adjust_clock(ctx.rows, *command)),
+            Command::Clock(command) => Ok(self.adjust_clock(ctx, *command)),
             Command::Entities(command) => self.apply_entity_command(ctx, command),
             Command::UpdateContacts(update) => {
                 contacts::change(ctx.rows, &mut ctx.mailboxes, update)

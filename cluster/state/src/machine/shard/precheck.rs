@@ -195,10 +195,8 @@ impl Precheck<'_> {
         let mut machine = ShardStateMachine::load(&MemoryRows::default(), self.machine.config)?;
         machine.time_ms = self.time_ms;
         let mut rows = ChangeDetector { rows: self.rows, is_changed: false };
-        let (mailboxes, date_ms, expected_date_ms) =
-            (MailboxCache::default(), self.time_ms, self.time_ms);
-        let mut ctx =
-            ApplyContext { rows: &mut rows, mailboxes, date_ms, expected_date_ms, effects: None };
+        let (mailboxes, date_ms) = (MailboxCache::default(), self.time_ms);
+        let mut ctx = ApplyContext { rows: &mut rows, mailboxes, date_ms, effects: None };
         let outcome = machine.apply_command(&mut ctx, command);
         ctx.mailboxes.flush(ctx.rows);
         if rows.is_changed { Ok(None) } else { outcome.map(Some) }

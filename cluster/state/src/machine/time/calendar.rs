@@ -94,6 +94,8 @@ pub struct Calendar {
     /// The stops that are not part of the confirmed date yet, oldest first. Each pair is
     /// `(start, length)`, with the start in shard time.
     downtimes: Vec<(u64, i64)>,
+    /// See [`ClockOffsets::corrected_ms`].
+    corrected_ms: u64,
 }
 
 impl Calendar {
@@ -103,6 +105,7 @@ impl Calendar {
         ClockOffsets {
             confirmed_ms: self.periods.last().map_or(0, |(_, offset_ms)| *offset_ms),
             jump_ms: self.jump.map_or(0, |jump| jump.skew_ms).saturating_add(self.downtime_ms()),
+            corrected_ms: self.corrected_ms,
         }
     }
 
@@ -139,7 +142,7 @@ impl Calendar {
     /// Converts a wall clock time to a shard time. The conversion uses the current offset between
     /// the two clocks, so `wall_ms` must be recent.
     pub fn to_shard_time_ms(&self, wall_ms: u64) -> u64 {
-        let ClockOffsets { confirmed_ms, jump_ms } = self.offsets();
+        let ClockOffsets { confirmed_ms, jump_ms, .. } = self.offsets();
         wall_ms.saturating_sub_signed(confirmed_ms.saturating_add(jump_ms))
     }
 
@@ -216,7 +219,7 @@ impl Calendar {
 
     /// Compares a wall clock reading with the date that the shard accepts as correct. Records a
     /// large difference as a clock jump, and clears the recorded jump if the difference is small.
-    pub(crate) fn observe(&mut self, time_ms: u64, wall_ms: u64) {
+    pub fn observe(&mut self, time_ms: u64, wall_ms: u64) {
         let skew_ms = self.skew_ms(time_ms, wall_ms);
         let new_jump =
             Jump { since_ms: time_ms, skew_ms, stable_since_ms: time_ms, stable_skew_ms: skew_ms };
@@ -243,7 +246,9 @@ impl Calendar {
         // forward jump then only corrects that mistake. Subtract the size of the earlier move, so
         // that the correction does not expire any data.
         if skipped_ms + LARGE_JUMP_THRESHOLD_MS >= self.last_reset_ms {
-            skipped_ms = skipped_ms.saturating_sub(std::mem::take(&mut self.last_reset_ms));
+            let corrected_ms = skipped_ms.min(std::mem::take(&mut self.last_reset_ms));
+            skipped_ms -= corrected_ms;
+            self.corrected_ms = self.corrected_ms.saturating_add(corrected_ms);
         }
         let expired_until_ms = time_ms.saturating_add(skipped_ms);
         Some(SkippedTime { written_before_ms: jump.since_ms, expired_until_ms })
