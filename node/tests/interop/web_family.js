@@ -316,6 +316,17 @@ async function testAccomplice(browser) {
   );
 }
 
+// A user whose only device has no backup and no groups, as a thief can leave it, can still sign in.
+async function testDestroyedBackup(browser) {
+  const crowd = await invite(browser, "Crowd");
+  await openSdk(crowd, "generator");
+  const phrase = await crowd.root.evaluate(() => generator.generatePhrase());
+  await openSdk(crowd, "stolen", phrase);
+  const owner = await signIn(browser, phrase, "Lost or stolen");
+  await owner.root.locator("#lost-devices").waitFor({ state: "hidden" });
+  await assert.rejects(crowd.root.evaluate(() => stolen.devices()));
+}
+
 // An invitation outlasts a failed write, a full device can still delete a chat, and a deleted chat
 // sends nothing.
 async function testFullStorage(browser) {
@@ -737,7 +748,7 @@ const PARTS = {
   firefox: (browser) => testLinkAndRecovery(browser, () => {}),
   calls: async (browser) => testFailingCalls(...(await testNotifications(browser))),
   async devices(browser) {
-    for (const test of [testDevices, testAccomplice, testFullStorage]) await test(browser);
+    for (const test of [testDevices, testAccomplice, testDestroyedBackup, testFullStorage]) await test(browser);
   },
   strangers: testStrangers,
   privacy: testPrivacy,

@@ -651,28 +651,13 @@ async function testRemovalWithFailingGroup(user) {
       history.chats.set(planted.id, planted);
       throw { code };
     };
-    const groups = () => ({ list: () => [], setBackup: () => Promise.reject({ code: "unavailable" }), removeDevice });
+    const groups = () => ({ setBackup: () => Promise.reject({ code: "unavailable" }), removeDevice });
     const removal = Messenger.prototype.removeDevice.call({ history, groups }, "phrase", "stolen");
     return [await removal.catch(({ code }) => code), planted.status];
   };
   for (const code of ["group_busy", "group_full", "unavailable"])
     assert.deepEqual(await user.withModules(remove, code), [code, "request"]);
   assert.deepEqual(await user.withModules(remove, "invalid_phrase"), ["invalid_phrase", "active"]);
-}
-
-// The reviews that appear while an erased device is removed may be due to a stolen device.
-async function testRemovalOfErasedDevice(user) {
-  const remove = async ({ History, Messenger }) => {
-    const history = await History.load({ get() {}, getRange: () => [], put() {} });
-    history.chatOf = () => undefined;
-    const [infos, confirmed] = [[], []];
-    const review = (id, isDirect) => ({ id, isDirect, needsReview: true, group: { confirm: () => confirmed.push(id) } });
-    const removeDevice = async () => void infos.push(review("direct", true), review("family", false));
-    const groups = () => ({ list: () => infos, async setBackup() {}, removeDevice });
-    await Messenger.prototype.removeDevice.call({ history, groups }, "phrase", "erased", { wasErased: true });
-    return confirmed;
-  };
-  assert.deepEqual(await user.withModules(remove), ["direct"]);
 }
 
 run(async () => {
@@ -693,7 +678,6 @@ run(async () => {
   await testBusyInvitation(ben);
   await testInvitationWithLargeStore(ben);
   await testRemovalWithFailingGroup(ben);
-  await testRemovalOfErasedDevice(ben);
   await formGroup(anna, [ben, cleo]);
   await testOfflineAndNodeFailure(anna, ben, cleo);
   await testFilesAndCalls(anna, ben);

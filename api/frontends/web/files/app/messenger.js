@@ -143,8 +143,10 @@ export class Messenger extends EventTarget {
       await session.openGroups(this.#groupStore);
       const backups = await session.groups.link(phrase);
       const infos = await session.groups.list();
-      // Any valid phrase is a user, but only one that has used the relay has data.
-      if (!account.entropy && !infos.length && !backups.some(({ data }) => data.length))
+      // Any valid phrase is a user, but only one that has used the relay has data or other devices.
+      // A thief can destroy the data, but needs to remain one of the devices.
+      const hasData = infos.length || backups.some(({ data }) => data.length);
+      if (!account.entropy && !hasData && (await session.groups.devices()).length === 1)
         throw failure("phrase_not_found");
       account.user = session.groups.user;
       for (const backup of backups) restoreBackup(history, backup, infos);
@@ -295,12 +297,9 @@ export class Messenger extends EventTarget {
   }
 
   // Removes another device of the user. Unless it `wasErased`, a thief may have used the device, so
-  // the user must check the contacts that came from it.
+  // the user must check the contacts that came from it. Its groups always need a review.
   async removeDevice(phrase, device, { wasErased } = {}) {
     const [{ history }, groups] = [this, await this.groups()];
-    // A review may be due to another, stolen device. Only a direct chat cannot have gained a member.
-    const reviews = async () => (await groups.list()).filter(({ needsReview, isDirect }) => needsReview && isDirect);
-    const earlier = (await reviews()).map(({ id }) => id);
     const isTrusted = ({ source, status }) => wasErased && source === device && status !== "request";
     const trusted = [...history.chats.values()].filter(isTrusted);
     for (const chat of trusted) chat.source = undefined;
@@ -315,11 +314,6 @@ export class Messenger extends EventTarget {
     history.distrust(device);
     // The profile tells the user's other devices to keep these contacts too.
     for (const chat of trusted) chat.needsProfile = true;
-    for (const { id, group, roster } of wasErased ? await reviews() : []) {
-      if (earlier.includes(id)) continue;
-      const info = await group.confirm(roster);
-      if (history.chatOf(info)) history.updateChat(history.chatOf(info), info);
-    }
     await history.save();
     if (failed) throw failed;
   }
