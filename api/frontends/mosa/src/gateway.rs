@@ -45,6 +45,8 @@ pub(crate) struct Gateway {
     pub(crate) takeovers: RateLimiter<ClientAddr>,
     /// Rate limiter for attempts to enter a recovery code.
     pub(crate) code_attempts: RateLimiter<(DeviceId, ClientAddr)>,
+    /// Rate limiter for the backups that each device uploads.
+    pub(crate) backups: RateLimiter<DeviceId>,
     /// The user of each API key, by device and key id.
     pub(crate) bound_devices: Cache<(DeviceId, u64), Key>,
     /// The devices that were members of a group at their last operation. An entry only admits a
@@ -70,6 +72,7 @@ impl Gateway {
             registrations: RateLimiter::new(),
             takeovers: RateLimiter::new(),
             code_attempts: RateLimiter::new(),
+            backups: RateLimiter::new(),
             bound_devices: Cache::new(BOUND_DEVICES),
             group_members: Cache::new(GROUP_MEMBERS),
             latest_urls: Mutex::default(),

@@ -12,7 +12,8 @@ use heliograph_mosa_wire::{
     },
 };
 use heliograph_roster::{DeviceRecord, Key, MAX_DEVICE_RECORDS};
-use heliograph_server::{ClientContext, FieldError, Json, Problem, problems};
+use heliograph_server::{ClientContext, FieldError, Json, Problem, Rate, problems};
+use tokio::time::Instant;
 
 use super::{
     rows,
@@ -32,6 +33,9 @@ use crate::{
 
 /// Memory to reserve for each user of a lookup, which is the Base64 of the largest set of records.
 const USER_RECORDS_BYTES: usize = MAX_DEVICE_RECORDS * 440;
+/// A backup takes the user's write lock, which the removal of a stolen device also needs. This rate
+/// leaves the lock mostly free.
+const BACKUP_RATE: Rate = Rate { per_second: 5, burst: 20 };
 
 problems!(pub(crate) UserProblems: codes::NO_USER, codes::DEVICE_REMOVED);
 
@@ -147,6 +151,7 @@ pub(crate) async fn put_backup(
         let detail = "A backup may have at most 48 KiB.";
         return Err(Problem::from(codes::CONTENT_TOO_LARGE).detail(detail));
     }
+    gateway.backups.acquire(&caller.device, BACKUP_RATE, Instant::now()).check()?;
     let device = service::require_device_of(&gateway, &caller, &user).await?;
     let entity = rows::user_entity(&user);
     service::ensure(&gateway, &entity, |txn| rows::put_backup(txn, device, &backup)).await?;

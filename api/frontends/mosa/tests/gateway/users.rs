@@ -101,6 +101,18 @@ async fn only_current_devices_of_a_user_have_backups() {
 }
 
 #[tokio::test]
+async fn flood_of_backups_is_limited_for_each_device() {
+    let server = start_server();
+    let (stolen, new) =
+        (Device::new(&server, "alice").await, Device::new(&server, "alice-2").await);
+    let path = format!("/api/v1/users/{}/backups", user("alice"));
+    let put = || request("PUT", &path).json(json!({ "backup": "aGk=" }));
+    let responses = join_all((0..60).map(|_| stolen.call(put()))).await;
+    assert!(responses.iter().any(|response| response.status == 429));
+    new.call(put()).await.expect_status(200);
+}
+
+#[tokio::test]
 async fn concurrent_additions_stop_at_256_devices() {
     let server = start_server_with_conflicts();
     let alice = Device::new(&server, "alice").await;
