@@ -108,6 +108,16 @@ async fn received_snapshot_is_not_replaced_by_older_one() {
     assert_eq!((meta.last_log_id.unwrap().index, snapshot_index(&behind)), (17, 17));
 }
 
+/// The node reserves disk space by these sizes, and schedules checkpoints by this index.
+#[tokio::test(start_paused = true)]
+async fn replica_reports_its_sizes_and_last_checkpoint() {
+    let state = replica(14).await.state;
+    state.checkpoint().await.unwrap();
+    assert_eq!(state.checkpoint_index(), 14);
+    state.write_snapshot().await.unwrap();
+    assert!(state.size().snapshot > 0);
+}
+
 /// Reopens the replica as a node restart would, without starting Raft.
 async fn reopen(replica: Replica) -> Replica {
     let Replica { state, log, snapshots, write_stall } = replica;

@@ -125,7 +125,7 @@ impl SnapshotSender<'_> {
             .boxed()
             .try_collect::<()>()
             .await?;
-        let timeout = CHUNK_TIMEOUT + Duration::from_secs(bytes / MIN_INSTALL_BYTES_PER_SECOND);
+        let timeout = install_timeout(*bytes);
         self.holds.renew(self.replica, timeout);
         let end = SnapshotEnd { vote, applied: applied.clone() };
         self.call(RpcKind::SnapshotEnd, end, 0, timeout).await
@@ -187,4 +187,19 @@ impl SnapshotSender<'_> {
 struct OutgoingChunk<'a> {
     request: SnapshotChunk,
     permit: ChunkPermit<'a>,
+}
+
+/// Returns the time that a follower may take to verify and install a snapshot of this size.
+fn install_timeout(bytes: u64) -> Duration {
+    CHUNK_TIMEOUT + Duration::from_secs(bytes / MIN_INSTALL_BYTES_PER_SECOND)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_snapshot_gets_more_time_for_its_installation() {
+        assert_eq!([0, 1 << 30].map(|bytes| install_timeout(bytes).as_secs()), [20, 532]);
+    }
 }

@@ -454,3 +454,15 @@ fn push_bounded(ids: &mut VecDeque<Bytes>, id: Bytes) {
     ids.push_back(id);
     ids.drain(..ids.len().saturating_sub(MAX_RECENT_IDS));
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volume_reaches_a_limit_by_either_count() {
+        let limit = Volume { messages: 4, bytes: 100 };
+        let reaches = |(messages, bytes)| Volume { messages, bytes }.reaches(limit);
+        assert_eq!([(3, 99), (4, 0), (0, 100)].map(reaches), [false, true, true]);
+    }
+}

@@ -791,6 +791,7 @@ async fn large_commit_is_stored_if_client_disconnects_during_upload() {
     let server = server_builder(test_config())
         .start_with(|cluster| ClusterServices { blobs: blobs.clone(), ..cluster });
     let ([alice, ..], epoch) = trio(&server).await;
+    assert_eq!(blobs.writes(), 0, "a small commit needs no blob");
     let paused = blobs.write_gate.write().await;
     let upload = eventually("the upload starts", TEST_TIMEOUT, async || {
         if blobs.writes() > 0 { Ok(()) } else { Err("no write") }

@@ -342,3 +342,16 @@ pub fn list_dead_letters(
     }
     Ok(listed)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merged_counts_keep_the_dead_letters_of_one_shard() {
+        let counts =
+            EntityCounts { inbox_len: 1, idempotency_keys: 2, outbox_len: 3, dead_letters: [4, 5] };
+        assert_eq!(counts.merge(EntityCounts::default()), counts);
+        assert_eq!(counts.merge(counts).dead_letters, [8, 10]);
+    }
+}
