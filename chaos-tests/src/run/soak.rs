@@ -33,9 +33,6 @@ const MAX_SAVED_HISTORIES: u32 = 5;
 const JUMP_SECS: i64 = 500 * 24 * 60 * 60;
 /// The number of clock jumps in each rest. An expiry can start a new lifetime, as when a message
 /// expires and its sender gets a receipt. The longest such chain has three lifetimes.
-///
-/// The value must be at least 2. The cluster treats a forward jump that is about as large as the
-/// last reset as the correction of that reset, and expires nothing (`Calendar::confirm`).
 const JUMPS: i64 = 3;
 /// The time for the cluster to delete the rows that have expired in one jump.
 const DELETION_TIME: Duration = Duration::from_secs(15);
@@ -77,8 +74,11 @@ impl<'a> Soak<'a> {
         if stop.is_cancelled() {
             return Ok(());
         }
+        // The part of a jump that undoes an earlier reset expires nothing (`Calendar::confirm`), so
+        // each rest continues from the date that the previous rest has reached.
+        let earlier_jumps = i64::from(round - 1) * JUMPS;
         for jump in 1..=JUMPS {
-            set_date(cluster, jump * JUMP_SECS, "confirm").await?;
+            set_date(cluster, (earlier_jumps + jump) * JUMP_SECS, "confirm").await?;
             sleep(DELETION_TIME).await;
         }
         // The clients and the certificates of the next round need the real date.

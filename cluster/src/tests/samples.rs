@@ -323,6 +323,7 @@ fn devices(calls: &mut Calls) {
         device: DeviceId::new("d").unwrap(),
         pseudonym: "p".to_owned(),
         registered_ms: 1,
+        age_ms: 6,
         registration_id: RegistrationId(5),
         api_keys: 2,
         is_unused: true,

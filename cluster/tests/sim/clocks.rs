@@ -284,6 +284,23 @@ fn sim_correction_of_a_mistaken_reset_spares_entity_data() {
     });
 }
 
+/// A ban of a network spares the devices above a given age.
+#[test]
+fn sim_clock_that_is_behind_does_not_make_a_device_new() {
+    simulate(1, |seed| async move {
+        let mut world = wait_for_first_entries(World::start_with_seeds(seed, 1).await).await;
+        let owner = register(world.running_node(0).relay().as_ref(), 99).await.device;
+        restart_with_clocks(&mut world, 5 * DAY_MS).await;
+        for offset_ms in [5 * DAY_MS, -YEAR_MS] {
+            sleep(Duration::from_secs(3)).await;
+            world.set_clocks(offset_ms);
+            let relay = world.running_node(0).relay();
+            let info = relay.device(&owner, deadline()).await.unwrap().unwrap();
+            assert_eq!(info.age_ms / DAY_MS.unsigned_abs(), 5);
+        }
+    });
+}
+
 /// Older delegations may be the revoked ones of a deleted device with the same id and key.
 #[test]
 fn sim_device_accepts_only_delegations_since_its_registration_whatever_the_clock() {

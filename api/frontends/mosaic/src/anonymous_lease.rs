@@ -159,7 +159,7 @@ mod tests {
     fn lease_expires_on_time_across_clock_jumps() {
         const YEAR_MS: i64 = 365 * 86_400_000;
         let offsets =
-            |confirmed_ms, jump_ms| ClockOffsets { confirmed_ms, jump_ms, corrected_ms: 0 };
+            |confirmed_ms, jump_ms| ClockOffsets { confirmed_ms, jump_ms, ..Default::default() };
         let (none, unconfirmed, confirmed) =
             (offsets(0, 0), offsets(0, YEAR_MS), offsets(YEAR_MS, 0));
         for (at_grant, later, expires_early) in [

@@ -25,9 +25,19 @@ pub struct ClockOffsets {
     /// if there is no such jump. Adding this value to the shard's confirmed date gives the wall
     /// clock time.
     pub jump_ms: i64,
-    /// The total size of the confirmed jumps that only corrected a mistaken reset, in milliseconds.
-    /// No time passed in those jumps, so a [`Deadline`] does not count them.
+    /// The part of `jump_ms` that is a stop of the shard, in milliseconds.
+    pub downtime_ms: i64,
+    /// The total size of the confirmed jumps that only undid a reset, in milliseconds. The reset may
+    /// have been a mistake, so a [`Deadline`] does not count them.
     pub corrected_ms: u64,
+}
+
+impl ClockOffsets {
+    /// Returns the date at the shard time `now_ms`, according to whichever clock is furthest ahead.
+    pub fn latest_date_ms(self, now_ms: u64) -> u64 {
+        let unconfirmed_ms = self.jump_ms.max(self.downtime_ms);
+        now_ms.saturating_add_signed(self.confirmed_ms.saturating_add(unconfirmed_ms))
+    }
 }
 
 /// The time at which stored data expires, from [`super::Transaction::deadline`].

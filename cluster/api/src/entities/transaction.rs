@@ -240,7 +240,8 @@ impl Transaction<'_> {
         Ok(self.now()?.saturating_add_signed(self.read_set.offsets.jump_ms))
     }
 
-    /// Returns the later of [`Transaction::now`] and [`Transaction::wall_clock`].
+    /// Returns the later of [`Transaction::wall_clock`], and [`Transaction::now`] plus the downtime
+    /// that is not confirmed yet.
     ///
     /// An expiry time that is computed from this date is never too early, whichever clock is
     /// correct.
@@ -248,7 +249,8 @@ impl Transaction<'_> {
     /// # Errors
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn latest_date(&mut self) -> Result<u64, TxnError> {
-        Ok(self.now()?.max(self.wall_clock()?))
+        let now_ms = self.shard_time()?;
+        Ok(self.read_set.offsets.latest_date_ms(now_ms))
     }
 
     /// Returns the shard time, in milliseconds. Timers use this clock.

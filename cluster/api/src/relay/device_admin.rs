@@ -77,6 +77,8 @@ pub struct DeviceInfo {
     pub network: Option<NetworkId>,
     /// The registration date, in milliseconds since the Unix epoch. Clock corrections change it.
     pub registered_ms: u64,
+    /// The time since the registration, in milliseconds. A clock that is behind does not shorten it.
+    pub age_ms: u64,
     /// Identifies the current owner of the device id.
     pub registration_id: RegistrationId,
     /// The device's public key, if the device has signed a registration with it.

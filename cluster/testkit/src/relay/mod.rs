@@ -444,6 +444,7 @@ impl State {
             device: id.clone(),
             pseudonym: blake3::hash(id.as_str().as_bytes()).to_hex()[..12].to_owned(),
             registered_ms: device.registered_ms,
+            age_ms: devices::now_ms().saturating_sub(device.registered_ms),
             registration_id: RegistrationId(device.registered_ms),
             network: device.network,
             proven_key: device.proven_key(),

@@ -325,11 +325,11 @@ mod tests {
         let (mut before, mut during) =
             (TestEntity::new(account_entity("a")), TestEntity::new(account_entity("b")));
         before.transact(|txn| grant_plan(txn, "wanderer", 1)).unwrap();
-        let unconfirmed = ClockOffsets { confirmed_ms: 0, jump_ms: year_ms, corrected_ms: 0 };
+        let unconfirmed = ClockOffsets { confirmed_ms: 0, jump_ms: year_ms, ..Default::default() };
         (before.offsets, during.offsets) = (unconfirmed, unconfirmed);
         during.transact(|txn| grant_plan(txn, "wanderer", 1)).unwrap();
         assert!(is_active(&mut before) && is_active(&mut during));
-        let confirmed = ClockOffsets { confirmed_ms: year_ms, jump_ms: 0, corrected_ms: 0 };
+        let confirmed = ClockOffsets { confirmed_ms: year_ms, jump_ms: 0, ..Default::default() };
         (before.offsets, during.offsets) = (confirmed, confirmed);
         assert!(!is_active(&mut before) && is_active(&mut during));
         before.offsets = ClockOffsets::default();

@@ -50,16 +50,16 @@ async fn require_device(gateway: &Gateway, device: &DeviceId) -> Result<DeviceIn
 }
 
 /// Bans devices and deletes their data. Also bans their users with all other devices, except users
-/// with a device that registered before `since_ms`. Returns the number of banned devices too.
+/// with a device whose age is at least `max_age_ms`. Returns the number of banned devices too.
 async fn ban(
     gateway: &Gateway,
     devices: &[DeviceId],
-    since_ms: Option<u64>,
+    max_age_ms: Option<u64>,
     deadline: Instant,
 ) -> Result<(BanOutcome, u64), Problem> {
     let others = for_each(devices, |device| async move {
-        if let Some(since_ms) = since_ms
-            && users::is_older_than(gateway, device, since_ms).await?
+        if let Some(max_age_ms) = max_age_ms
+            && users::is_older_than(gateway, device, max_age_ms).await?
         {
             return Ok(Vec::new());
         }
@@ -298,20 +298,20 @@ pub(crate) async fn ban_network(
     audit.change("allowed", "banned");
     let (started, mut next, mut devices) = (Instant::now(), Some(cursor), Vec::new());
     let deadline = started + BAN_TIMEOUT;
-    let since_ms = gateway.now_ms().saturating_sub(request.registered_within.saturating_mul(1000));
+    let max_age_ms = request.registered_within.saturating_mul(1000);
     while let Some(cursor) = next
         && devices.len() < NETWORK_BAN_BATCH_SIZE
         && started.elapsed() < NETWORK_SEARCH_TIME
     {
         let page = gateway.relay.list_devices(cursor, deadline).await?;
         let matching = page.devices.into_iter().filter(|info| {
-            info.network.is_some_and(|own| network.contains(own)) && info.registered_ms >= since_ms
+            info.network.is_some_and(|own| network.contains(own)) && info.age_ms < max_age_ms
         });
         devices.extend(matching.map(|info| info.device));
         next = page.next;
     }
     let (BanOutcome { messages, files, groups, .. }, devices) =
-        ban(&gateway, &devices, Some(since_ms), deadline).await?;
+        ban(&gateway, &devices, Some(max_age_ms), deadline).await?;
     let next = next.map(|next| hex::encode(next.0));
     Ok(Json(NetworkBanOutcome { devices, messages, files, groups, next }))
 }

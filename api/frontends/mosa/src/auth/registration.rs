@@ -330,6 +330,7 @@ mod tests {
             device: DeviceId::new("alice").unwrap(),
             pseudonym: String::new(),
             registered_ms: 0,
+            age_ms: 0,
             registration_id: Default::default(),
             api_keys,
             is_unused,

@@ -248,7 +248,8 @@ fn jump_of_the_clock_expires_packages_only_after_it_is_confirmed() {
     target.entity.offsets.jump_ms = jump_ms;
     target.fire_timer();
     assert_eq!(target.count(), 3);
-    target.entity.offsets = ClockOffsets { confirmed_ms: jump_ms, jump_ms: 0, corrected_ms: 0 };
+    target.entity.offsets =
+        ClockOffsets { confirmed_ms: jump_ms, jump_ms: 0, ..Default::default() };
     target.fire_timer();
     assert!(target.entity.is_empty());
 }

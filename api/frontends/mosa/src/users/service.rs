@@ -249,19 +249,19 @@ pub(crate) async fn set_banned(
     Ok(others)
 }
 
-/// Returns `true` if the user of `device` has a device that registered before `since_ms`. A removed
+/// Returns `true` if the user of `device` has a device that is at least `age_ms` old. A removed
 /// `device` counts as one, because its removal has overwritten the time of its registration.
 pub(crate) async fn is_older_than(
     gateway: &Gateway,
     device: &DeviceId,
-    since_ms: u64,
+    age_ms: u64,
 ) -> Result<bool, Problem> {
     let Some(user) = owner(gateway, device).await? else { return Ok(false) };
     let (user, deadline) = (user_entity(&user), gateway.deadline());
     let current = gateway.large_entities.read(&user, deadline, rows::device_ids).await?;
     for other in &current {
         let info = gateway.relay.device(other, deadline).await?;
-        if info.is_some_and(|info| info.registered_ms < since_ms) {
+        if info.is_some_and(|info| info.age_ms >= age_ms) {
             return Ok(true);
         }
     }

@@ -155,8 +155,6 @@ async fn network_ban_removes_recent_devices_and_their_unfinished_uploads() {
         server.relay.row_owners().contains(&anonymous),
         "a route that names no owner should be charged to the client's network"
     );
-    // Registration times have a resolution of 1 ms.
-    tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     for (within, devices, files) in [(0, 0, 0), (3600, 2, 1)] {
         let body = json!({ "network": network, "registered_within": within });
         let outcome = post("/admin/v1/networks/ban", &body).send(server.admin_addr()).await.json();

@@ -401,12 +401,34 @@ mod tests {
 
     #[test]
     fn clock_correction_after_mistaken_reset_expires_nothing() {
-        let mut shard = shard_at(BASE_MS);
-        send(&mut shard, "before", DAY);
-        assert!(report_clock(&mut shard, BASE_MS - YEAR, RESET));
-        assert!(report_clock(&mut shard, BASE_MS + 2, CONFIRM));
-        expire(&mut shard, BASE_MS + 1_000);
-        assert_eq!(pending(&shard).0, ["before"]);
+        // Each step has the time by which the wall clock is behind.
+        let corrections: [&[_]; 3] = [
+            &[(0, CONFIRM)],
+            &[(YEAR + 2 * HOUR, RESET), (0, CONFIRM)],
+            &[(YEAR - 2 * DAY, CONFIRM), (2 * HOUR, CONFIRM), (0, CONFIRM)],
+        ];
+        for steps in corrections {
+            let mut shard = shard_at(BASE_MS);
+            send(&mut shard, "before", DAY);
+            for (behind_ms, action) in [(YEAR, RESET)].iter().chain(steps) {
+                assert!(report_clock(&mut shard, BASE_MS - behind_ms, *action));
+                expire(&mut shard, BASE_MS + 1_000);
+            }
+            assert_eq!(pending(&shard).0, ["before"]);
+            assert!(report_clock(&mut shard, BASE_MS + 2 * DAY, CONFIRM));
+            expire(&mut shard, BASE_MS + 2_000);
+            assert!(pending(&shard).0.is_empty());
+        }
+    }
+
+    #[test]
+    fn calendar_remembers_the_dates_of_64_stops() {
+        let (mut calendar, step) = (Calendar::default(), DowntimeStep::Record);
+        for stop in 1..=64 {
+            calendar.update_downtime(stop, stop + stop * DAY, Some(step));
+            calendar.update_downtime(stop, stop + stop * DAY, Some(DowntimeStep::Confirm));
+        }
+        assert!((0..=64).all(|stop| calendar.to_date_ms(stop) == stop + stop * DAY));
     }
 
     #[test]
@@ -512,6 +534,6 @@ mod tests {
         let mut shard = shard_at(9);
         shard.apply_one(command);
         let row = shard.rows.get(&layout::calendar()).unwrap().unwrap();
-        assert_eq!(hex::encode(&row[1..]), "929491920ace00018696c0009093920ace000186a0c400c400");
+        assert_eq!(hex::encode(&row[1..]), "929591920ace00018696c000900093920ace000186a0c400c400");
     }
 }

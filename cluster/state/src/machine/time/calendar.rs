@@ -19,8 +19,8 @@ use super::clock::{JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS, MAX_ELECTION_GAP_
 use crate::model::Message;
 
 /// Maximum number of accepted wall clock jumps that a shard remembers. Each cluster outage of more
-/// than 10 minutes counts as one jump. It is safe to forget the oldest jump, because that only
-/// changes the dates that are shown for older data.
+/// than 10 minutes counts as one jump. Forgetting the oldest jump only gives older data later
+/// dates, which can make a delegation from that time invalid.
 const MAX_PERIODS: usize = 64;
 
 /// The longest stop that needs no confirmation. A week covers a weekend or a vacation. A longer gap
@@ -87,10 +87,9 @@ pub struct Calendar {
     /// The jump of the wall clock that is waiting for confirmation, if any. It is cleared when the
     /// shard accepts the new date, or when the wall clock returns to the old date.
     jump: Option<Jump>,
-    /// How far the shard's date was last moved backward, in milliseconds. The value becomes 0 if
-    /// the wall clock later jumps forward again by about that much or more, and the jump is
-    /// confirmed.
-    last_reset_ms: u64,
+    /// How far resets have moved the shard's date backward, in milliseconds, minus the part that
+    /// confirmed forward jumps have undone since.
+    reset_ms: u64,
     /// The stops that are not part of the confirmed date yet, oldest first. Each pair is
     /// `(start, length)`, with the start in shard time.
     downtimes: Vec<(u64, i64)>,
@@ -105,6 +104,7 @@ impl Calendar {
         ClockOffsets {
             confirmed_ms: self.periods.last().map_or(0, |(_, offset_ms)| *offset_ms),
             jump_ms: self.jump.map_or(0, |jump| jump.skew_ms).saturating_add(self.downtime_ms()),
+            downtime_ms: self.downtime_ms(),
             corrected_ms: self.corrected_ms,
         }
     }
@@ -241,16 +241,12 @@ impl Calendar {
         let jump = self.jump.take_if(|jump| jump.skew_ms > 0)?;
         self.confirm_downtimes(usize::MAX);
         self.start_period(jump.since_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
-        let mut skipped_ms = jump.skew_ms.unsigned_abs();
-        // The shard's date may have been moved back earlier because the wall clock was wrong. This
-        // forward jump then only corrects that mistake. Subtract the size of the earlier move, so
-        // that the correction does not expire any data.
-        if skipped_ms + LARGE_JUMP_THRESHOLD_MS >= self.last_reset_ms {
-            let corrected_ms = skipped_ms.min(std::mem::take(&mut self.last_reset_ms));
-            skipped_ms -= corrected_ms;
-            self.corrected_ms = self.corrected_ms.saturating_add(corrected_ms);
-        }
-        let expired_until_ms = time_ms.saturating_add(skipped_ms);
+        // An earlier reset may have been a mistake, which this jump corrects in whole or in part.
+        // That part must not expire any data.
+        let corrected_ms = jump.skew_ms.unsigned_abs().min(self.reset_ms);
+        self.reset_ms -= corrected_ms;
+        self.corrected_ms = self.corrected_ms.saturating_add(corrected_ms);
+        let expired_until_ms = time_ms.saturating_add(jump.skew_ms.unsigned_abs() - corrected_ms);
         Some(SkippedTime { written_before_ms: jump.since_ms, expired_until_ms })
     }
 
@@ -271,7 +267,7 @@ impl Calendar {
         });
         let from_ms = first_in_future.map_or(jump.since_ms, |at_ms| at_ms.min(jump.since_ms));
         self.start_period(from_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
-        self.last_reset_ms = jump.skew_ms.unsigned_abs();
+        self.reset_ms = self.reset_ms.saturating_add(jump.skew_ms.unsigned_abs());
         true
     }
 

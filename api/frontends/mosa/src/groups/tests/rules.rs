@@ -413,7 +413,7 @@ fn jump_of_the_clock_expires_entries_and_the_group_only_after_it_is_confirmed() 
     assert_eq!(group.sweep(0), Some(TTL_MS));
     assert_eq!(group.positions("alice"), [group.epoch, early]);
     let during_jump = group.send("bob", "2").unwrap();
-    group.entity.offsets = ClockOffsets { confirmed_ms: jump_ms, jump_ms: 0, corrected_ms: 0 };
+    group.entity.offsets = ClockOffsets { confirmed_ms: jump_ms, jump_ms: 0, ..Default::default() };
     assert_eq!(group.sweep(0), Some(TTL_MS));
     assert_eq!(group.positions("alice"), [during_jump]);
     group.entity.offsets.confirmed_ms += jump_ms;
@@ -444,7 +444,7 @@ fn founding_record_from_the_future_is_rejected() {
 /// Returns a new group on a shard that has not yet confirmed a downtime of three days.
 fn group_after_downtime() -> Fixture {
     let downtime_ms = 3 * 24 * 60 * 60 * 1000;
-    let offsets = ClockOffsets { confirmed_ms: 0, jump_ms: downtime_ms, corrected_ms: 0 };
+    let offsets = ClockOffsets { confirmed_ms: 0, jump_ms: downtime_ms, ..Default::default() };
     Fixture::found_with_clock(founding(START_MS.saturating_add_signed(downtime_ms)), offsets)
         .expect("the founder's clock agrees with the wall clock")
 }
