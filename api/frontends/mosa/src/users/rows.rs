@@ -308,7 +308,7 @@ pub(super) fn put_records(
     for record in stored.iter().map(|row| &row.record).chain(allowed) {
         set.insert(record.clone()).map_err(|_| UserError::Full)?;
     }
-    let mut only_removes = true;
+    let (mut only_removes, mut is_changed) = (true, false);
     for record in set.iter() {
         let old = stored.iter().find(|row| row.record.key() == record.key());
         let is_caller = bound == Some(record.key()) && record.id() == caller.as_str();
@@ -319,6 +319,7 @@ pub(super) fn put_records(
         };
         if old != Some(&row) {
             only_removes &= record.is_removal() && old.is_some_and(|old| !old.record.is_removal());
+            is_changed = true;
             txn.put(device_row_key(&record.key()), &row);
         }
     }
@@ -336,7 +337,7 @@ pub(super) fn put_records(
             send_notice(txn, (&id, Some(key)), (caller, NoticeRules::Subscribed), notice);
         }
     }
-    Ok(user != before)
+    Ok(is_changed || user != before)
 }
 
 /// Bans a user or lifts the ban. Returns the ids of its current devices.

@@ -184,7 +184,8 @@ async fn store(
         read_user(gateway, &user, check).await?;
         let binding = Binding { user, device };
         ensure(gateway, &binding_entity(caller), |txn| rows::bind(txn, binding, rebinding)).await?;
-    } else if !read_user(gateway, &user, put).await? {
+    }
+    if !read_user(gateway, &user, put).await? {
         // Any device can replay a user's records, which must not take the user's write lock.
         return Ok(());
     }
