@@ -298,6 +298,13 @@ fn sim_clock_that_is_behind_does_not_make_a_device_new() {
             let info = relay.device(&owner, deadline()).await.unwrap().unwrap();
             assert_eq!(info.age_ms / DAY_MS.unsigned_abs(), 5);
         }
+        adjust_clock(&world, ClockAction::Reset).await.unwrap();
+        let relay = world.running_node(0).relay();
+        let new = register(relay.as_ref(), 98).await.device;
+        for (device, is_old) in [(owner, true), (new, false)] {
+            let info = relay.device(&device, deadline()).await.unwrap().unwrap();
+            assert_eq!(info.age_ms >= 5 * DAY_MS.unsigned_abs(), is_old);
+        }
     });
 }
 

@@ -258,8 +258,7 @@ fn device_info(
     let is_push_enabled =
         shard.read(|rows| queries::is_push_enabled(rows, mailbox)).map_err(storage_error)?;
     let owner = shard.read(|rows| queries::device_owner(rows, mailbox)).map_err(storage_error)?;
-    let registered_ms = shard.calendar().to_date_ms(row.registered_ms);
-    let (now_ms, offsets) = shard.now_with_offsets();
+    let (now_ms, calendar) = shard.now_with_calendar();
     Ok(DeviceInfo {
         proven_key: row.proven_key(),
         network: owner.map(|owner| owner.network),
@@ -267,8 +266,8 @@ fn device_info(
         // Use 6 bytes of the mailbox key as the device's pseudonym. Skip the first 2 bytes,
         // which encode the hash slot.
         pseudonym: hex::encode(&mailbox.0[2..8]),
-        registered_ms,
-        age_ms: offsets.latest_date_ms(now_ms).saturating_sub(registered_ms),
+        registered_ms: calendar.to_date_ms(row.registered_ms),
+        age_ms: calendar.max_age_ms(row.registered_ms, now_ms),
         registration_id: RegistrationId(row.registered_ms),
         api_keys: u32::try_from(row.key_ids.len()).unwrap_or(u32::MAX),
         is_unused: row.ownership.is_unused(),

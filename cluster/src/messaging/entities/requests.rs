@@ -91,7 +91,7 @@ impl ShardRequest for ReadEntity {
         // Check again that this node leads the shard, because it may have lost the leadership while
         // waiting for the entity's write lock.
         let (shard, _) = leader.shards.require_slot_leader(entity.slot)?;
-        let (now_ms, offsets) = shard.now_with_offsets();
+        let (now_ms, calendar) = shard.now_with_calendar();
         let view = shard.read_async(|rows| {
             let is_owned = queries::owns(rows, entity)?;
             is_owned.then(|| queries::view(rows, entity, ranges, now_ms)).transpose()
@@ -100,7 +100,7 @@ impl ShardRequest for ReadEntity {
         // Either the shard or the reader is behind on a split, and will soon catch up.
         let view = view.map_err(storage_error)?.ok_or(LeaderError::NotReady)?;
         metrics::record_read_rows(view.rows.iter().map(|(key, value)| key.len() + value.len()));
-        Ok(EntityView { offsets, ..view })
+        Ok(EntityView { offsets: calendar.offsets(), ..view })
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::{collections::VecDeque, ops::Range, sync::Arc, time::Duration};
 
-use heliograph_cluster_api::{AttributeValue, TraceStage, entities::ClockOffsets};
+use heliograph_cluster_api::{AttributeValue, TraceStage};
 use heliograph_storage::{DiskRead, RowsRead};
 use heliograph_tasks::Supervisor;
 use heliograph_transport::BoxFuture;
@@ -564,8 +564,8 @@ impl ShardBackend for RaftShard {
         self.time.now_ms()
     }
 
-    fn now_with_offsets(&self) -> (u64, ClockOffsets) {
-        self.time.now_with_offsets()
+    fn now_with_calendar(&self) -> (u64, Arc<Calendar>) {
+        self.time.now_with_calendar()
     }
 
     fn calendar(&self) -> Arc<Calendar> {

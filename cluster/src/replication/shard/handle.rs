@@ -5,7 +5,6 @@ use std::{
     sync::Arc,
 };
 
-use heliograph_cluster_api::entities::ClockOffsets;
 use heliograph_storage::{DiskRead, RowsRead};
 use heliograph_transport::BoxFuture;
 use tokio::time::Instant;
@@ -77,9 +76,9 @@ pub trait ShardBackend: Send + Sync + 'static {
     fn now_ms(&self) -> u64 {
         self.time_ms()
     }
-    /// Returns `now_ms`, and the clock offsets that the leader's next log entry will have.
-    fn now_with_offsets(&self) -> (u64, ClockOffsets) {
-        (self.now_ms(), self.calendar().offsets())
+    /// Returns `now_ms`, and the calendar with the clock jump that the next log entry will record.
+    fn now_with_calendar(&self) -> (u64, Arc<Calendar>) {
+        (self.now_ms(), self.calendar())
     }
     /// Returns the mapping from the shard time to the dates that clients see. The two can differ
     /// after a jump of the wall clock.

@@ -7,10 +7,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use heliograph_cluster_api::{
-    admin::{AlarmKind, ClockAction},
-    entities::ClockOffsets,
-};
+use heliograph_cluster_api::admin::{AlarmKind, ClockAction};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -92,16 +89,16 @@ impl ShardTime {
         self.advance(&WallClocks::read(&self.process, &self.membership))
     }
 
-    /// Returns the current shard time and clock offsets. The offsets include a jump or a stop that
+    /// Returns the current shard time and the calendar. The calendar includes a jump or a stop that
     /// only the next log entry will record, because a deadline without it would pass as soon as the
     /// jump is confirmed.
-    pub(crate) fn now_with_offsets(&self) -> (u64, ClockOffsets) {
+    pub(crate) fn now_with_calendar(&self) -> (u64, Arc<Calendar>) {
         let (time_ms, command) = self.next_entry_time();
         let mut calendar = self.group.state.calendar();
         if let Some(ClockCommand { wall_ms, .. }) = command {
             Arc::make_mut(&mut calendar).observe(time_ms, wall_ms);
         }
-        (time_ms, calendar.offsets())
+        (time_ms, calendar)
     }
 
     /// Returns the timestamp for the shard's next log entry. Also returns a `ClockCommand` if the

@@ -88,7 +88,7 @@ impl ShardStateMachine {
                 self.clock_jumps.catch_up = Some(CatchUpScan { skipped, next_message, next_timer });
                 true
             }),
-            Some(ClockAction::Reset) => calendar.reset(wall_ms),
+            Some(ClockAction::Reset) => calendar.reset(self.time_ms, wall_ms),
         };
         if is_adjusted && action == Some(ClockAction::Reset) {
             // The shard's date was moved back, so any earlier confirmation of a forward jump was a
@@ -534,6 +534,9 @@ mod tests {
         let mut shard = shard_at(9);
         shard.apply_one(command);
         let row = shard.rows.get(&layout::calendar()).unwrap().unwrap();
-        assert_eq!(hex::encode(&row[1..]), "929591920ace00018696c000900093920ace000186a0c400c400");
+        assert_eq!(
+            hex::encode(&row[1..]),
+            "929691920ace00018696c00090000093920ace000186a0c400c400"
+        );
     }
 }

@@ -95,6 +95,8 @@ pub struct Calendar {
     downtimes: Vec<(u64, i64)>,
     /// See [`ClockOffsets::corrected_ms`].
     corrected_ms: u64,
+    /// The shard time of the last reset, or 0 if there was none.
+    reset_at_ms: u64,
 }
 
 impl Calendar {
@@ -127,6 +129,15 @@ impl Calendar {
             .saturating_add_signed(downtimes.map(|(_, length_ms)| length_ms).sum())
             .saturating_add_signed(period.map_or(0, |(_, offset_ms)| *offset_ms))
             .saturating_add_signed(jump.map_or(0, |jump| jump.skew_ms))
+    }
+
+    /// Returns the longest time that can have passed between two shard times, in milliseconds.
+    ///
+    /// A reset erases the stops that it takes back. It may have been a mistake, so it still counts
+    /// for everything that is older than the reset.
+    pub fn max_age_ms(&self, time_ms: u64, now_ms: u64) -> u64 {
+        let age_ms = self.offsets().latest_date_ms(now_ms).saturating_sub(self.to_date_ms(time_ms));
+        if time_ms < self.reset_at_ms { age_ms.saturating_add(self.reset_ms) } else { age_ms }
     }
 
     /// Converts the acceptance times of messages to dates, for delivery to a client.
@@ -256,7 +267,7 @@ impl Calendar {
     /// The dates of stored data move back by the size of the jump if they are later than `wall_ms`.
     /// Earlier dates do not change, because they may have been recorded before the wall clock
     /// became wrong.
-    pub(crate) fn reset(&mut self, wall_ms: u64) -> bool {
+    pub(crate) fn reset(&mut self, time_ms: u64, wall_ms: u64) -> bool {
         let Some(jump) = self.jump.take_if(|jump| jump.skew_ms < 0) else { return false };
         self.confirm_downtimes(usize::MAX);
         let starts = std::iter::once((0, 0)).chain(self.periods.iter().copied());
@@ -268,6 +279,7 @@ impl Calendar {
         let from_ms = first_in_future.map_or(jump.since_ms, |at_ms| at_ms.min(jump.since_ms));
         self.start_period(from_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
         self.reset_ms = self.reset_ms.saturating_add(jump.skew_ms.unsigned_abs());
+        self.reset_at_ms = time_ms;
         true
     }
 
