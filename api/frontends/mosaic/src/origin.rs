@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use heliograph_cluster_api::{
-    entities::{Deletion, Transaction, TxnError, impl_row},
+    entities::{CreationTime, Deletion, Transaction, TxnError, impl_row},
     storage::NetworkId,
 };
 use serde::{Deserialize, Serialize};
@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct Origin {
     /// The network or IPv6 provider of all submissions, or `None` if there is no such one.
     pub(crate) network: Option<NetworkId>,
-    /// The time of the first submission, in milliseconds since the Unix epoch.
-    pub(crate) first_seen_ms: u64,
+    /// The time of the first submission.
+    pub(crate) first_seen: CreationTime,
 }
 impl_row!(Origin, Client);
 
@@ -32,8 +32,8 @@ impl Origin {
     /// Returns the origin of the submission that `txn` stores.
     pub(crate) fn new(txn: &mut Transaction<'_>) -> Result<Self, TxnError> {
         // Withdrawals have the dates of clients, so the time must include unconfirmed downtime.
-        let first_seen_ms = txn.latest_date()?;
-        Ok(Self { network: txn.owner().map(|owner| owner.network), first_seen_ms })
+        let first_seen = txn.creation_time()?;
+        Ok(Self { network: txn.owner().map(|owner| owner.network), first_seen })
     }
 
     /// Returns this origin after the further submission that `txn` handles.
@@ -54,26 +54,49 @@ impl OriginFilter {
     }
 
     /// Returns `true` if there is an origin and it fails a condition.
-    pub(crate) fn excludes(self, origin: Option<Origin>, now_ms: u64) -> bool {
-        origin.is_some_and(|Origin { network, first_seen_ms }| {
-            // A date far in the future came from a wrong clock, and does not make a user new.
-            let age = Duration::from_millis(now_ms.abs_diff(first_seen_ms));
-            self.network.is_some_and(|own| network.is_none_or(|network| !own.contains(network)))
-                || self.first_seen_within.is_some_and(|max_age| age > max_age)
-        })
+    pub(crate) fn excludes(
+        self,
+        origin: Option<Origin>,
+        txn: &mut Transaction<'_>,
+    ) -> Result<bool, TxnError> {
+        let Some(Origin { network, first_seen }) = origin else { return Ok(false) };
+        let age = txn.max_age(first_seen)?;
+        Ok(self.network.is_some_and(|own| network.is_none_or(|network| !own.contains(network)))
+            || self.first_seen_within.is_some_and(|max_age| age > max_age))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use heliograph_cluster_api::entities::{ClockOffsets, EntityId, EntityKind};
+    use heliograph_testkit::TestEntity;
+
     use super::*;
 
     #[test]
-    fn user_first_seen_under_a_wrong_clock_is_not_new() {
-        let first_seen_within = Some(Duration::from_secs(10));
+    fn wrong_clock_or_mistaken_reset_does_not_make_a_user_new() {
+        const DAY_MS: u64 = 86_400_000;
+        let first_seen_within = Some(Duration::from_secs(3600));
         let filter = OriginFilter { network: None, first_seen_within };
-        let is_excluded =
-            |first_seen_ms| filter.excludes(Some(Origin { network: None, first_seen_ms }), 60_000);
-        assert_eq!([0, 59_000, 61_000, 120_000].map(is_excluded), [true, false, false, true]);
+        let mut user = TestEntity::new(EntityId::new(EntityKind(1), "any").unwrap());
+        let is_old = |user: &mut TestEntity, origin| {
+            user.transact(|txn| filter.excludes(Some(origin), txn)).unwrap().0
+        };
+        user.offsets.jump_ms = DAY_MS.cast_signed();
+        let from_future = user.transact(Origin::new).unwrap().0;
+        user.offsets.jump_ms = 0;
+        assert!(is_old(&mut user, from_future));
+        user.now_ms += DAY_MS;
+        assert!(is_old(&mut user, from_future));
+
+        // The cluster stops for five days, and a reset then takes back exactly that time.
+        let before_stop = user.transact(Origin::new).unwrap().0;
+        user.now_ms += 1;
+        assert!(!is_old(&mut user, before_stop));
+        user.offsets =
+            ClockOffsets { reset_ms: 5 * DAY_MS, reset_at_ms: user.now_ms, ..Default::default() };
+        let after_reset = user.transact(Origin::new).unwrap().0;
+        assert!(is_old(&mut user, before_stop));
+        assert!(!is_old(&mut user, after_reset));
     }
 }

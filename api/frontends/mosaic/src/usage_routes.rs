@@ -146,7 +146,7 @@ impl Selector {
             BLOB => owner_origin(txn, owner)?,
             _ => counters::origin(txn)?,
         };
-        Ok(self.origin.excludes(origin, txn.latest_date()?))
+        self.origin.excludes(origin, txn)
     }
 
     /// Returns `true` for a key schedule, unless the selector names its kind. A key schedule may
@@ -487,7 +487,7 @@ fn read_blob(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, TxnE
     let owner = PublicKey(*key.first_chunk().ok_or(TxnError::Malformed)?);
     let Some(blob) = txn.get::<Blob>("")? else { return Ok(None) };
     let Some(origin) = owner_origin(txn, &owner)? else { return Ok(None) };
-    let age = Duration::from_millis(txn.latest_date()?.saturating_sub(origin.first_seen_ms));
+    let age = Duration::from_millis(txn.now()?.saturating_sub(origin.first_seen.date_ms));
     let (entity, blobs) = (txn.entity().clone(), Vec::from_iter(blob_hash(txn.entity())));
     Ok(Some(Item { entity, owner, record: None, bytes: blob.bytes, age, blobs }))
 }

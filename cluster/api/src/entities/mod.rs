@@ -45,7 +45,7 @@ pub use id::{ChangeCause, EntityId, EntityKind, IdempotencyKey};
 pub use message_owner::split_owner;
 pub use read_set::{EntityView, RowRange};
 pub use row::{Row, RowPolicy, Since, decode, encode};
-pub use time::{ClockOffsets, Deadline, time_until};
+pub use time::{ClockOffsets, CreationTime, Deadline, time_until};
 pub use transaction::{Transaction, run_locally};
 pub use txn_error::TxnError;
 pub use watch::EntityWatch;

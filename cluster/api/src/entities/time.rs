@@ -30,6 +30,11 @@ pub struct ClockOffsets {
     /// The total size of the confirmed jumps that only undid a reset, in milliseconds. The reset may
     /// have been a mistake, so a [`Deadline`] does not count them.
     pub corrected_ms: u64,
+    /// How far resets have moved the date backward, in milliseconds, minus the part that confirmed
+    /// jumps have undone since.
+    pub reset_ms: u64,
+    /// The shard time of the last reset, or 0 if there was none.
+    pub reset_at_ms: u64,
 }
 
 impl ClockOffsets {
@@ -38,6 +43,26 @@ impl ClockOffsets {
         let unconfirmed_ms = self.jump_ms.max(self.downtime_ms);
         now_ms.saturating_add_signed(self.confirmed_ms.saturating_add(unconfirmed_ms))
     }
+
+    /// Returns the longest time that can have passed between `created` and the shard time `now_ms`.
+    /// Use it to select new data for deletion, so that a wrong clock cannot widen the selection.
+    pub fn max_age(self, created: CreationTime, now_ms: u64) -> Duration {
+        // A date far in the future came from a wrong clock, and does not make the data new.
+        let by_date_ms = self.latest_date_ms(now_ms).abs_diff(created.date_ms);
+        let age_ms = by_date_ms.max(now_ms.saturating_sub(created.shard_ms));
+        // A reset erases the stops that it takes back, and it may have been a mistake.
+        let erased_ms = if created.shard_ms < self.reset_at_ms { self.reset_ms } else { 0 };
+        Duration::from_millis(age_ms.saturating_add(erased_ms))
+    }
+}
+
+/// The time at which data was stored, from [`super::Transaction::creation_time`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CreationTime {
+    /// The shard time, in milliseconds.
+    pub shard_ms: u64,
+    /// The date, in milliseconds since the Unix epoch.
+    pub date_ms: u64,
 }
 
 /// The time at which stored data expires, from [`super::Transaction::deadline`].

@@ -17,8 +17,8 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    ChangeCause, ChangeSet, Deadline, EntityId, Epoch, IdempotencyKey, Increment, MailboxMessage,
-    OutboxMessage, Row, RowPolicy, TimerUpdate, TxnError,
+    ChangeCause, ChangeSet, CreationTime, Deadline, EntityId, Epoch, IdempotencyKey, Increment,
+    MailboxMessage, OutboxMessage, Row, RowPolicy, TimerUpdate, TxnError,
     message_owner::with_owner,
     read_set::{EntityView, ReadSet, RowRange},
     row,
@@ -262,6 +262,23 @@ impl Transaction<'_> {
     /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
     pub fn shard_time(&mut self) -> Result<u64, TxnError> {
         self.read_set.now_ms.ok_or_else(|| self.request_fetch(vec![RowRange::single([])]))
+    }
+
+    /// Returns the current time, with the date from [`Transaction::latest_date`].
+    ///
+    /// # Errors
+    /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
+    pub fn creation_time(&mut self) -> Result<CreationTime, TxnError> {
+        Ok(CreationTime { shard_ms: self.shard_time()?, date_ms: self.latest_date()? })
+    }
+
+    /// Returns the longest time that can have passed since `created`, whichever clock is correct.
+    ///
+    /// # Errors
+    /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
+    pub fn max_age(&mut self, created: CreationTime) -> Result<Duration, TxnError> {
+        let now_ms = self.shard_time()?;
+        Ok(self.read_set.offsets.max_age(created, now_ms))
     }
 
     /// Returns the deadline that is `ttl` from now.

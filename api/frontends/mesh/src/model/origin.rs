@@ -2,10 +2,8 @@
 //!
 //! Only a request with the account's own token sets the origin, and the origin never changes.
 
-use std::time::Duration;
-
 use heliograph_cluster_api::{
-    entities::{Deletion, Transaction, TxnError, impl_row},
+    entities::{CreationTime, Deletion, Transaction, TxnError, impl_row},
     storage::NetworkId,
 };
 use serde::{Deserialize, Serialize};
@@ -17,8 +15,7 @@ pub(crate) const ORIGIN_KEY: &str = "origin";
 #[derive(Serialize, Deserialize)]
 pub(crate) struct OriginRow {
     network: NetworkId,
-    /// Milliseconds since the Unix epoch.
-    created_ms: u64,
+    created: CreationTime,
 }
 impl_row!(OriginRow, Client);
 
@@ -30,8 +27,8 @@ pub(crate) fn load(txn: &mut Transaction<'_>) -> Result<Option<OriginRow>, TxnEr
 /// Stores the client's network as the account's origin, unless the account has an origin.
 pub(crate) fn record(txn: &mut Transaction<'_>) -> Result<(), TxnError> {
     if let (None, Some(owner)) = (load(txn)?, txn.owner()) {
-        let created_ms = txn.latest_date()?;
-        txn.put(ORIGIN_KEY, &OriginRow { network: owner.network, created_ms });
+        let created = txn.creation_time()?;
+        txn.put(ORIGIN_KEY, &OriginRow { network: owner.network, created });
     }
     Ok(())
 }
@@ -45,7 +42,6 @@ pub(crate) fn is_selected(
     else {
         return Ok(false);
     };
-    // A date far in the future came from a wrong clock, and does not make an account new.
-    let age = Duration::from_millis(txn.latest_date()?.abs_diff(origin.created_ms));
+    let age = txn.max_age(origin.created)?;
     Ok(network.contains(origin.network) && first_seen_within.is_none_or(|max_age| age < max_age))
 }

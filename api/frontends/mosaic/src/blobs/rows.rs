@@ -161,7 +161,7 @@ fn prune_owners(
 ) -> Result<(), TxnError> {
     let Some(filter) = OriginFilter::from_deletion(deletion) else { return Ok(()) };
     for owner in keys.iter().filter_map(|key| key.last_chunk().copied().map(PublicKey)) {
-        if !filter.excludes(owner_origin(txn, &owner)?, txn.latest_date()?) {
+        if !filter.excludes(owner_origin(txn, &owner)?, txn)? {
             remove_owners(txn, Some(&owner))?;
         }
     }
@@ -239,7 +239,7 @@ mod tests {
         blob.0.offsets.jump_ms = DAY_MS.cast_signed();
         blob.upload(user, None);
         let origin = blob.0.transact(|txn| owner_origin(txn, &user)).unwrap().0.unwrap();
-        assert_eq!(origin.first_seen_ms, blob.0.now_ms + DAY_MS);
+        assert_eq!(origin.first_seen.date_ms, blob.0.now_ms + DAY_MS);
     }
 
     #[test]

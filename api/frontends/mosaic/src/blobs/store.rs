@@ -91,7 +91,7 @@ pub(crate) async fn withdraw_blob(
 ) -> Result<bool, MosaicError> {
     let withdraw = |txn: &mut Transaction<'_>| {
         let origin = owner_origin(txn, user)?;
-        if origin.is_none_or(|origin| timestamp_from_ms(origin.first_seen_ms) > until) {
+        if origin.is_none_or(|origin| timestamp_from_ms(origin.first_seen.date_ms) > until) {
             return Ok(false);
         }
         remove_owners(txn, Some(user)).map(|()| true)

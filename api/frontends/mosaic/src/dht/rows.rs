@@ -14,7 +14,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use heliograph_cluster_api::{
-    entities::{Deletion, EntityId, EntityKind, RowRange, Transaction, TxnError, impl_row},
+    entities::{
+        CreationTime, Deletion, EntityId, EntityKind, RowRange, Transaction, TxnError, impl_row,
+    },
     storage::NetworkId,
 };
 use heliograph_mosaic_wire::{Bootstrap, BootstrapKind, PublicKey, Timestamp};
@@ -62,9 +64,8 @@ struct PublicationRow {
     /// Time at which this entry must next be published in the DHT, in milliseconds since the Unix
     /// epoch.
     due_ms: u64,
-    /// Time at which the entry's owner last asked for it to be published in the DHT, in
-    /// milliseconds since the Unix epoch.
-    requested_ms: u64,
+    /// Time at which the entry's owner last asked for it to be published in the DHT.
+    requested: CreationTime,
     /// The network whose share of `MAX_PUBLICATIONS` the entry uses.
     network: NetworkId,
 }
@@ -140,8 +141,8 @@ pub(super) fn schedule(
     let is_same = existing.as_ref().is_some_and(|existing| existing.seq == *seq);
     let due_ms = existing.filter(|_| is_same).map_or(now, |existing| existing.due_ms);
     let (seq, text, signature) = (*seq, text.clone(), *signature);
-    let requested_ms = txn.latest_date()?;
-    let row = PublicationRow { seq, text, signature, due_ms, requested_ms, network };
+    let requested = txn.creation_time()?;
+    let row = PublicationRow { seq, text, signature, due_ms, requested, network };
     reschedule(txn, *kind, key, row, due_ms);
     Ok(ScheduleResult::Scheduled)
 }
@@ -190,7 +191,7 @@ pub(super) fn claim_due(
                 continue;
             };
             if kind == BootstrapKind::User
-                && add_duration(publication.requested_ms, USER_PUBLICATION_TTL) < now
+                && add_duration(publication.requested.date_ms, USER_PUBLICATION_TTL) < now
             {
                 remove(txn, kind, &key, None)?;
                 continue;
@@ -255,7 +256,7 @@ pub(super) fn withdraw(
     until: Timestamp,
 ) -> Result<bool, TxnError> {
     let row = txn.get::<PublicationRow>(publication_key(BootstrapKind::User, user))?;
-    if row.is_none_or(|row| timestamp_from_ms(row.requested_ms) > until) {
+    if row.is_none_or(|row| timestamp_from_ms(row.requested.date_ms) > until) {
         return Ok(false);
     }
     remove(txn, BootstrapKind::User, user, None).map(|()| true)
@@ -273,8 +274,8 @@ pub(crate) fn prune_publications(
     let rows: Vec<_> =
         keys.iter().filter(|key| key.starts_with(&prefix)).map(RowRange::single).collect();
     for (key, row) in txn.scan_ranges::<PublicationRow>(&rows)? {
-        let origin = Origin { network: Some(row.network), first_seen_ms: row.requested_ms };
-        if !filter.excludes(Some(origin), txn.latest_date()?) {
+        let origin = Origin { network: Some(row.network), first_seen: row.requested };
+        if !filter.excludes(Some(origin), txn)? {
             let user = PublicKey(*key.last_chunk().ok_or(TxnError::Malformed)?);
             remove(txn, BootstrapKind::User, &user, None)?;
         }

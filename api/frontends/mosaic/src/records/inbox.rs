@@ -149,10 +149,12 @@ pub(super) fn prune_blocks(
     let Some(filter) = OriginFilter::from_deletion(deletion) else { return Ok(()) };
     let blocks: Vec<_> =
         keys.iter().filter(|key| key.starts_with(b"b")).map(RowRange::single).collect();
-    let (mut blocks, now_ms) = (txn.scan_ranges::<Origin>(&blocks)?, txn.latest_date()?);
-    blocks.retain(|(_, origin)| !filter.excludes(Some(*origin), now_ms));
-    let senders: Vec<_> =
-        blocks.iter().filter_map(|(key, _)| key.last_chunk().copied().map(PublicKey)).collect();
+    let mut senders = Vec::new();
+    for (key, origin) in txn.scan_ranges::<Origin>(&blocks)? {
+        if !filter.excludes(Some(origin), txn)? {
+            senders.extend(key.last_chunk().copied().map(PublicKey));
+        }
+    }
     if !senders.is_empty() {
         set_blocked(txn, &senders, false)?;
     }

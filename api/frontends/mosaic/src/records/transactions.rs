@@ -577,7 +577,7 @@ pub(super) fn prune_author(
     keys: &[Bytes],
 ) -> Result<(), TxnError> {
     let Some(filter) = OriginFilter::from_deletion(deletion) else { return Ok(()) };
-    if filter.excludes(counters::origin(txn)?, txn.latest_date()?) {
+    if filter.excludes(counters::origin(txn)?, txn)? {
         return Ok(());
     }
     let user: PublicKey = txn.entity().key.as_str().parse().map_err(|_| TxnError::Malformed)?;

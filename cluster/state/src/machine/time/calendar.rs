@@ -10,9 +10,12 @@
 //! Downtime moves the date without an operator, and never makes data expire.
 //! `docs/adr/0020-clock-jumps.md` explains the design.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use heliograph_cluster_api::{admin::ClockAction, entities::ClockOffsets};
+use heliograph_cluster_api::{
+    admin::ClockAction,
+    entities::{ClockOffsets, CreationTime},
+};
 use serde::{Deserialize, Serialize};
 
 use super::clock::{JUMP_THRESHOLD_MS, LARGE_JUMP_THRESHOLD_MS, MAX_ELECTION_GAP_MS};
@@ -87,15 +90,14 @@ pub struct Calendar {
     /// The jump of the wall clock that is waiting for confirmation, if any. It is cleared when the
     /// shard accepts the new date, or when the wall clock returns to the old date.
     jump: Option<Jump>,
-    /// How far resets have moved the shard's date backward, in milliseconds, minus the part that
-    /// confirmed forward jumps have undone since.
+    /// See [`ClockOffsets::reset_ms`].
     reset_ms: u64,
     /// The stops that are not part of the confirmed date yet, oldest first. Each pair is
     /// `(start, length)`, with the start in shard time.
     downtimes: Vec<(u64, i64)>,
     /// See [`ClockOffsets::corrected_ms`].
     corrected_ms: u64,
-    /// The shard time of the last reset, or 0 if there was none.
+    /// See [`ClockOffsets::reset_at_ms`].
     reset_at_ms: u64,
 }
 
@@ -108,6 +110,8 @@ impl Calendar {
             jump_ms: self.jump.map_or(0, |jump| jump.skew_ms).saturating_add(self.downtime_ms()),
             downtime_ms: self.downtime_ms(),
             corrected_ms: self.corrected_ms,
+            reset_ms: self.reset_ms,
+            reset_at_ms: self.reset_at_ms,
         }
     }
 
@@ -131,13 +135,10 @@ impl Calendar {
             .saturating_add_signed(jump.map_or(0, |jump| jump.skew_ms))
     }
 
-    /// Returns the longest time that can have passed between two shard times, in milliseconds.
-    ///
-    /// A reset erases the stops that it takes back. It may have been a mistake, so it still counts
-    /// for everything that is older than the reset.
-    pub fn max_age_ms(&self, time_ms: u64, now_ms: u64) -> u64 {
-        let age_ms = self.offsets().latest_date_ms(now_ms).saturating_sub(self.to_date_ms(time_ms));
-        if time_ms < self.reset_at_ms { age_ms.saturating_add(self.reset_ms) } else { age_ms }
+    /// Returns the longest time that can have passed between two shard times.
+    pub fn max_age(&self, shard_ms: u64, now_ms: u64) -> Duration {
+        let created = CreationTime { shard_ms, date_ms: self.to_date_ms(shard_ms) };
+        self.offsets().max_age(created, now_ms)
     }
 
     /// Converts the acceptance times of messages to dates, for delivery to a client.
