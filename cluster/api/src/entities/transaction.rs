@@ -329,14 +329,15 @@ impl Transaction<'_> {
         self.change.outbox.push(OutboxMessage::Mailbox(message));
     }
 
-    /// Schedules a message to this entity after `delay`. Replaces any timer with the same name.
+    /// Schedules a message to this entity after `delay`. Replaces any timer with the same name,
+    /// even one that has fired and whose message has not been handled yet.
     pub fn set_timer<T: Row>(&mut self, name: impl AsRef<[u8]>, delay: Duration, message: &T) {
         let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
         let schedule = Some((delay_ms, self.encode(message)));
         self.timers.insert(Bytes::copy_from_slice(name.as_ref()), schedule);
     }
 
-    /// Cancels the timer with this name, if it exists.
+    /// Cancels the timer with this name, unless its message has been handled.
     pub fn cancel_timer(&mut self, name: impl AsRef<[u8]>) {
         self.timers.insert(Bytes::copy_from_slice(name.as_ref()), None);
     }

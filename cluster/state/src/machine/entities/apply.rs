@@ -202,7 +202,7 @@ fn apply_change(
     write_rows(target, &mut outbox.counts, change, counters, blob_count)?;
     write_index(target, &mut outbox.counts, change)?;
     for timer in &change.timers {
-        apply_timer(target, time_ms, entity, timer)?;
+        apply_timer(target, outbox, time_ms, entity, timer)?;
     }
     for (shard, message) in &change.messages {
         outbox.route(target, *shard, message)?;
@@ -371,18 +371,26 @@ fn record_idempotency_key(
 /// sends a message to that entity.
 fn apply_timer(
     target: &mut dyn RowsWrite,
+    outbox: &mut Outbox,
     time_ms: u64,
     entity: &EntityAddress,
     timer: &TimerUpdate,
 ) -> Result<(), storage::Error> {
     let key = layout::timer(entity, &timer.name);
-    if let Some(previous) = rows::read::<TimerRow>(target, &key)? {
-        target.delete(&layout::due(previous.due_ms, &key));
-        target.delete(&key);
+    match rows::read::<TimerRow>(target, &key)? {
+        Some(TimerRow { fired_seq: Some(seq), .. }) => {
+            outbox.take_inbox(target, &layout::inbox(entity, seq))?;
+        }
+        Some(previous) => {
+            target.delete(&layout::due(previous.due_ms, &key));
+            target.delete(&key);
+        }
+        None => {}
     }
     if let Some((after_ms, body)) = &timer.schedule {
         let due_ms = time_ms.saturating_add(*after_ms);
-        rows::write(target, &key, &TimerRow { due_ms, body: body.clone(), set_ms: None });
+        let row = TimerRow { due_ms, body: body.clone(), set_ms: None, fired_seq: None };
+        rows::write(target, &key, &row);
         target.put(&layout::due(due_ms, &key), shard_rows::KEY_ONLY);
     }
     Ok(())
@@ -484,18 +492,23 @@ impl Outbox {
                 layout::DueKind::IdempotencyKey => {
                     self.counts.idempotency_keys -= 1;
                     ledger.update_row_charges(target, key, |_| None)?;
+                    target.delete(key);
                 }
                 // After a split, the timer fires only in the shard that owns the entity.
-                layout::DueKind::Timer(entity) if !ownership.owns(entity.slot) => {}
+                layout::DueKind::Timer(entity) if !ownership.owns(entity.slot) => {
+                    target.delete(key)
+                }
                 layout::DueKind::Timer(entity) => {
-                    let timer: TimerRow =
+                    let mut timer: TimerRow =
                         rows::read(target, key)?.ok_or(shard_rows::corruption(
                             "the index of timer deadlines refers to a timer that does not exist",
                         ))?;
-                    self.push_inbox(target, &entity, entity.id.clone(), timer.body);
+                    let (from, body) = (entity.id.clone(), std::mem::take(&mut timer.body));
+                    let timer_key = Some(Bytes::copy_from_slice(key));
+                    timer.fired_seq = Some(self.push_inbox(target, &entity, from, body, timer_key));
+                    rows::write(target, key, &timer);
                 }
             }
-            target.delete(key);
             target.delete(entry);
         }
         Ok(())

@@ -209,26 +209,28 @@ impl Outbox {
     fn deliver_local(&mut self, target: &mut dyn RowsWrite, message: &RoutedMessage) {
         match message {
             RoutedMessage::Entity { to, from, body } => {
-                self.push_inbox(target, to, from.clone(), body.clone())
+                self.push_inbox(target, to, from.clone(), body.clone(), None);
             }
             RoutedMessage::Mailbox(enqueue) => self.mailbox_messages.push(enqueue.clone()),
         }
     }
 
-    /// Appends a message to an entity's inbox.
+    /// Appends a message to an entity's inbox, and returns its number.
     pub(super) fn push_inbox(
         &mut self,
         target: &mut dyn RowsWrite,
         entity: &EntityAddress,
         from: EntityId,
         body: Bytes,
-    ) {
+        timer_key: Option<Bytes>,
+    ) -> u64 {
         self.counts.last_inbox_seq += 1;
         self.counts.inbox_len += 1;
         self.charges.extend(queue_charge(&body));
         let key = layout::inbox(entity, self.counts.last_inbox_seq);
-        rows::write_new(target, &key, &InboxRow { from, body, attempts: 0 });
+        rows::write_new(target, &key, &InboxRow { from, body, attempts: 0, timer_key });
         self.needs_dispatch = true;
+        self.counts.last_inbox_seq
     }
 
     /// Removes the inbox message at `key`, and returns the message if it was there.
@@ -238,7 +240,10 @@ impl Outbox {
         key: &[u8],
     ) -> Result<Option<InboxRow>, storage::Error> {
         let Some(value) = target.take(key)? else { return Ok(None) };
-        let message: InboxRow = shard_rows::decode(&value)?;
+        let mut message: InboxRow = shard_rows::decode(&value)?;
+        if let Some(timer_key) = message.timer_key.take() {
+            target.delete(&timer_key);
+        }
         self.counts.inbox_len -= 1;
         self.refunds.extend(queue_charge(&message.body));
         Ok(Some(message))

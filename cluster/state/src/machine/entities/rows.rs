@@ -70,8 +70,12 @@ pub(super) struct TimerRow {
     /// This field is stored only for a timer that was set while the shard was handling a forward
     /// jump of the wall clock. It shows that the timer is newer than the jump, so the jump must not
     /// fire the timer.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub(super) set_ms: Option<u64>,
+    /// The number of the timer's inbox message, once the timer has fired. The row stays until that
+    /// message leaves the inbox, so that setting or canceling the timer can withdraw the message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) fired_seq: Option<u64>,
 }
 
 /// The stored result of a request with an idempotency key.
@@ -92,6 +96,9 @@ pub(super) struct InboxRow {
     /// Number of failed attempts to process this message, counted up to the last time that an
     /// operator retried it from the dead-letter queue.
     pub(super) attempts: u32,
+    /// The storage key of the timer that sent this message, if any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) timer_key: Option<Bytes>,
 }
 
 /// An entity message that was dead-lettered, with details of the failure.

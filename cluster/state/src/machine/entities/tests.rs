@@ -374,6 +374,27 @@ fn timers_fire_once_unless_canceled_or_reset() {
 }
 
 #[test]
+fn fired_timer_is_withdrawn_if_it_is_canceled_or_reset_before_its_handler_runs() {
+    let mut shard = TestShard::new(ShardConfig::default());
+    let set = |name: &'static str, body: &'static str| TimerUpdate {
+        name: name.into(),
+        schedule: Some((10, body.into())),
+    };
+    let timers = vec![set("a", "kept"), set("b", "canceled"), set("c", "old")];
+    apply_change(&mut shard, EntityChange { timers, ..change("x", 1) });
+    shard.apply(10, vec![Command::Expire { limit: 9 }]);
+    shard.reload();
+    let timers = vec![TimerUpdate { name: "b".into(), schedule: None }, set("c", "new")];
+    apply_change(&mut shard, EntityChange { timers, ..change("x", 2) });
+    assert_eq!(drain_inbox(&mut shard, "x"), ["kept"]);
+    shard.apply(DAY_MS + 10, vec![Command::Expire { limit: 9 }]);
+    assert_eq!(drain_inbox(&mut shard, "x"), ["new"]);
+    let (from, to) = (layout::timer(&address("x"), b""), layout::timer(&address("x"), b"z"));
+    assert!(shard.rows.iter().all(|(key, _)| key[..] < from[..] || key[..] > to[..]));
+    assert_eq!(queries::counts(&shard.rows).unwrap().inbox_len, 0);
+}
+
+#[test]
 fn inbox_numbers_and_thus_dead_letter_ids_continue_above_new_epoch() {
     let mut shard = TestShard::new(ShardConfig::default());
     apply(&mut shard, EntityCommand::StartEpoch { wall_ms: 5 });
