@@ -96,8 +96,10 @@ pub(super) fn add_chunk(
             }
         }
     }
-    file.name = metadata.file_name.clone().unwrap_or(file.name);
-    file.mime = metadata.mime_type.clone().unwrap_or(file.mime);
+    if !file.is_shared {
+        file.name = metadata.file_name.clone().unwrap_or(file.name);
+        file.mime = metadata.mime_type.clone().unwrap_or(file.mime);
+    }
     file.announcement = metadata.announcement.clone().unwrap_or(file.announcement);
     file.wants_receipt |= metadata.receipt;
     let has_new_recipient = match recipient {
@@ -921,11 +923,13 @@ mod tests {
         file.transact(|txn| keep_for_group(txn, DOWNLOADED_TTL)).unwrap();
         for name in [" groups", "bob"] {
             assert!(!try_cancel(&mut file, &device("alice"), &device(name)).0);
-            upload(&mut file, &incoming_chunk(0, 1, Some(name))).unwrap();
+            let mut renamed = incoming_chunk(0, 1, Some(name));
+            renamed.metadata.file_name = Some("renamed".into());
+            upload(&mut file, &renamed).unwrap();
             assert!(try_cancel(&mut file, &device("alice"), &device(name)).0);
             file.transact(|txn| remove_rejecting_recipient(txn, &device(name))).unwrap();
             let row = file.get::<FileRow>("").unwrap().unwrap();
-            assert!(row.is_complete() && !row.is_unaddressed, "{name}");
+            assert!(row.is_complete() && !row.is_unaddressed && row.name != "renamed", "{name}");
         }
     }
 

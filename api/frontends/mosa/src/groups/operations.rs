@@ -18,7 +18,7 @@ use super::{
         Expected, GROUP_TTL, Group, GroupError, OVERHEAD_BYTES, Retention, Stored, load_device,
     },
     read::needs_renewal,
-    rows::{self, DeviceRow, Listed, Object, PositionRow},
+    rows::{self, DeviceRow, ExpiryRow, Listed, Object, PositionRow, SharedFileRow},
 };
 use crate::users::UserDevice;
 
@@ -187,11 +187,21 @@ fn share_file(
 ) -> Result<Outcome, GroupError> {
     let user = group.require_member(sender)?.user;
     let key = rows::file_key(file_id);
-    if txn.get::<PositionRow>(&key)?.is_none() {
+    let expires = txn.deadline(retention.ttl)?;
+    let expiry_key = Listed::Files.key(expires, group.head.next_expiry);
+    let Some(shared) = txn.get::<SharedFileRow>(&key)? else {
         group.check_quota(txn, &user, OVERHEAD_BYTES)?;
-        txn.put(&key, &PositionRow(group.head.position));
+        txn.put(&key, &SharedFileRow { position: group.head.position, expiry_key });
         let stored = Stored { keys: vec![key], id_keys: Vec::new(), cost: OVERHEAD_BYTES };
         group.record(txn, &user, (Listed::Files, stored), retention)?;
+        return Ok(Outcome::default());
+    };
+    // A new message can name the file, so the file must last as long as that message.
+    if let Some(row) = txn.get::<ExpiryRow>(&shared.expiry_key)?.filter(|it| it.expires < expires) {
+        txn.delete(&shared.expiry_key);
+        txn.put(&expiry_key, &ExpiryRow { expires, ..row });
+        txn.put(&key, &SharedFileRow { expiry_key, ..shared });
+        group.head.next_expiry += 1;
     }
     Ok(Outcome::default())
 }

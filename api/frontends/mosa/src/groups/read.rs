@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::{
     group::{Access, GROUP_TTL, Group, GroupError, load_device},
-    rows::{self, End, EntryRow, MEMBERS_KEY, MembersRow, PositionRow, RecordRow},
+    rows::{self, End, EntryRow, MEMBERS_KEY, MembersRow, RecordRow, SharedFileRow},
 };
 use crate::users::UserDevice;
 
@@ -160,11 +160,13 @@ pub(super) fn has_file(
 ) -> Result<bool, GroupError> {
     let key = rows::file_key(file_id);
     let group = Group::load(txn, [RowRange::single(&key)])?.ok_or(GroupError::NotFound)?;
-    let (access, shared) = (group.access(txn, device)?, txn.get::<PositionRow>(&key)?);
+    let (access, shared) = (group.access(txn, device)?, txn.get::<SharedFileRow>(&key)?);
     match (access.is_member, shared) {
         (true, shared) => Ok(shared.is_some()),
         // A file is shared just before the message that names it.
-        (false, Some(PositionRow(position))) if position < access.end.position && !needs_member => {
+        (false, Some(SharedFileRow { position, .. }))
+            if position < access.end.position && !needs_member =>
+        {
             Ok(true)
         }
         (false, _) => Err(GroupError::NotAMember),

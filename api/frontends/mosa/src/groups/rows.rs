@@ -153,9 +153,18 @@ impl Object {
     }
 }
 
-/// The position of the entry with a certain id, or the end of the log when a file was shared.
+/// The position of the entry with a certain id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PositionRow(pub(super) u64);
+
+/// A file that the members may download.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SharedFileRow {
+    /// The end of the log when the file was first shared.
+    pub(super) position: u64,
+    /// Key of the [`ExpiryRow`] that deletes this row.
+    pub(super) expiry_key: Bytes,
+}
 
 /// Total cost of one user's [`ExpiryRow`]s.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -228,6 +237,7 @@ impl_row!(EntryRow, Client);
 impl_row!(RosterChunk, Client);
 impl_row!(RecordRow, Client);
 impl_row!(PositionRow, Client);
+impl_row!(SharedFileRow, Client);
 impl_row!(UsageRow, Client);
 impl_row!(ExpiryRow, Client);
 impl_row!(Timer, Message);
@@ -270,7 +280,7 @@ pub(super) fn id_key(sender: &Key, id: &MessageId, is_commit: bool) -> Bytes {
     key(b'i', &hash(&format!("{is_commit}\n{sender}\n{}", id.as_str())))
 }
 
-/// Returns the key of the [`PositionRow`] of a shared file.
+/// Returns the key of the [`SharedFileRow`] of a file.
 pub(super) fn file_key(file_id: &str) -> Bytes {
     key(b's', &hash(file_id))
 }

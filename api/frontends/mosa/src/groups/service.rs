@@ -214,11 +214,11 @@ impl GroupService {
         let file_id = chunked_file_id(&gateway.entities, caller, upload_id);
         let file_id = hex::encode(file_id.ok_or(codes::UNAVAILABLE)?);
         let device = &users::authorize(gateway, caller).await?;
-        if !read_group(gateway, group, |txn| read::has_file(txn, device, &file_id, true)).await? {
-            let ttl = Retention::current(&*gateway.relay).ttl;
-            group_files::keep_file(&self.files, &file_id, ttl).await?;
-            self.run(caller, group, Action::ShareFile(file_id.clone())).await?;
-        }
+        // Only a member may extend the lifetime of its file.
+        read_group(gateway, group, |txn| read::has_file(txn, device, &file_id, true)).await?;
+        let ttl = Retention::current(&*gateway.relay).ttl;
+        group_files::keep_file(&self.files, &file_id, ttl).await?;
+        self.run(caller, group, Action::ShareFile(file_id.clone())).await?;
         Ok(file_id)
     }
 

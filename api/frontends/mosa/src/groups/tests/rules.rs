@@ -406,6 +406,24 @@ fn messages_then_commits_and_then_the_group_expire_without_leaving_rows() {
 }
 
 #[test]
+fn file_that_is_shared_again_lasts_as_long_as_a_new_message() {
+    let mut group = Fixture::new(&["bob"]);
+    let share = [operation("bob", Action::ShareFile("file".into()))];
+    let is_shared = |group: &Fixture| {
+        let key = rows::file_key("file");
+        group.entity.get::<rows::SharedFileRow>(key).unwrap().is_some()
+    };
+    group.batch(&share);
+    let usage = group.usage("bob");
+    group.entity.now_ms += 5000;
+    group.batch(&share);
+    assert_eq!(group.sweep(TTL_MS - 5000), Some(5000));
+    assert_eq!((is_shared(&group), group.usage("bob")), (true, usage));
+    group.sweep(5000);
+    assert_eq!((is_shared(&group), group.usage("bob").0), (false, None));
+}
+
+#[test]
 fn jump_of_the_clock_expires_entries_and_the_group_only_after_it_is_confirmed() {
     let mut group = Fixture::new(&["bob"]);
     let (early, jump_ms) = (group.send("bob", "1").unwrap(), GROUP_TTL_MS.cast_signed());
