@@ -24,6 +24,13 @@ pub enum JoinRejection {
          or get a new token with `heliograph cluster replace` and this node's id"
     )]
     TokenUsed,
+    /// The cluster expects a new disk, but the node still has its replicas.
+    #[error(
+        "the cluster has replaced the node's data directory; if every group has a leader, move \
+         the directory aside and start the node with its join token; otherwise keep it, and \
+         start the other nodes or run `heliograph cluster recover`"
+    )]
+    DiskReplaced,
 }
 
 /// A fatal error that stops a node.

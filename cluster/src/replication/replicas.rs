@@ -82,6 +82,16 @@ impl Replicas {
         self.stores.log.groups().iter().any(|id| *id != METADATA_GROUP && !is_reserved(*id))
     }
 
+    /// Returns `true` if this node has ever stored an entry in one of its current shard logs.
+    pub(crate) fn has_shard_entries(&self) -> bool {
+        let has_entries = |id: GroupId| self.stores.log.group(id).last.is_some();
+        self.stores
+            .log
+            .groups()
+            .into_iter()
+            .any(|id| id != METADATA_GROUP && !is_reserved(id) && has_entries(id))
+    }
+
     pub(crate) fn group(&self, group: GroupId) -> Option<Arc<RaftGroup>> {
         self.groups.read().get(&group).cloned()
     }

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use heliograph_cluster::{NodeFailure, model::ShardId};
+use heliograph_cluster::{JoinRejection, NodeFailure, model::ShardId};
 use heliograph_testkit::{eventually, secs};
 
 use crate::{
@@ -79,6 +79,20 @@ fn sim_node_with_lost_disk_is_rejected_until_replaced() {
             assert_rejected_until_replaced(&mut world, 1, seed).await;
             world.check().await;
         });
+    });
+}
+
+/// After a mistaken replacement, the old replicas may be needed for a quorum.
+#[test]
+fn sim_join_token_does_not_admit_the_disk_that_it_replaces() {
+    simulate(0, |seed| async move {
+        let mut world = World::start(seed).await;
+        world.wait_until_replicated().await;
+        world.crash(1);
+        world.replace_node(1).await;
+        world.start_node(1).await;
+        let failure = world.wait_for_failure(1).await;
+        assert_eq!(failure, NodeFailure::JoinRejected(JoinRejection::DiskReplaced));
     });
 }
 

@@ -352,6 +352,30 @@ fn sim_second_recovery_of_an_outdated_disk_does_not_stop_the_cluster() {
 }
 
 #[test]
+fn sim_recovery_from_the_last_copy_cancels_its_replacement() {
+    for has_seeds in [false, true] {
+        simulate(0, |seed| async move {
+            let mut world = World::start(seed).await;
+            world.send_all(0, 0..10).await;
+            sleep(Duration::from_secs(5)).await;
+            world.crash(1);
+            world.replace_node(1).await;
+            world.crash(2);
+            world.start_node(1).await;
+            world.wait_for_failure(1).await;
+            (0..2).for_each(|index| world.crash(index));
+            if has_seeds {
+                world.configure = add_seeds;
+            }
+            world.recover_from(1).await;
+            world.start_node(1).await;
+            sleep(Duration::from_secs(15)).await;
+            assert_eq!(world.receive_all(1).await, Vec::from_iter(0..10));
+        });
+    }
+}
+
+#[test]
 fn sim_replaced_disk_is_not_a_survivor() {
     for has_rejoined in [false, true] {
         simulate(0, |seed| async move {

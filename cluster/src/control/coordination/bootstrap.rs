@@ -318,8 +318,11 @@ impl Bootstrap {
     async fn join(&self) -> Result<(), NodeFailure> {
         let config = &self.process.config;
         let has_seeds = !config.seeds.is_empty();
-        let request =
-            Join { storage_id: self.process.storage_id, token: config.join_token.clone() };
+        // A token admits a new disk. A disk with data would delete its replicas when it is admitted,
+        // although their groups may still need them.
+        let has_data = self.replicas.has_shard_entries();
+        let token = config.join_token.clone().filter(|_| !has_data);
+        let request = Join { storage_id: self.process.storage_id, token };
         let result = self.metadata.call_leader(request, Instant::now() + JOIN_TIMEOUT).await;
         // Without a decision, the caller tries again.
         let ProposeResult::Applied(decision) = result else { return Ok(()) };
@@ -327,6 +330,9 @@ impl Bootstrap {
             JoinDecision::Joined { metadata_incarnation } => {
                 self.replicas.request(ReplicaRequest::StartMetadata(metadata_incarnation));
                 Ok(())
+            }
+            JoinDecision::Rejected(MetadataOutcome::TokenMissing) if has_data => {
+                Err(NodeFailure::JoinRejected(JoinRejection::DiskReplaced))
             }
             JoinDecision::Rejected(outcome) => match join_failure(config, &outcome) {
                 // With seeds, the node waits until the cluster replaces it or wants it.

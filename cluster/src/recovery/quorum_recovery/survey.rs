@@ -154,7 +154,7 @@ fn is_replaced(Survivor { node, stores }: &Survivor, survey: &Survey) -> bool {
     let is_other_voter = |report: &ReplicaReport| report.node != *node && report.is_voter();
     let is_replaced = match member.storage_id {
         Some(admitted) => storage_id::load(stores).is_some_and(|id| id != admitted),
-        // Until a new disk joins, a join token can admit the old disk again. Accept the old disk
+        // Until a new disk joins, a recovery can admit the old disk again. Accept the old disk
         // only if a group has no other voter.
         None => member.incarnation > 0 && groups.iter().all(|it| it.iter().any(is_other_voter)),
     };

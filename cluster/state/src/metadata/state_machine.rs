@@ -416,6 +416,14 @@ impl Topology {
         groups: Vec<(GroupId, Vec<Replica>)>,
     ) -> Result<(), MetadataOutcome> {
         for (group, voters) in groups {
+            for voter in &voters {
+                // The recovery relies on this disk, so its replacement is canceled.
+                if let Ok(member) = self.member_mut(voter.node)
+                    && !member.is_barred()
+                {
+                    member.token_hash = None;
+                }
+            }
             self.placement_mut(group)?.force_voters(voters);
         }
         for node in removed {
