@@ -134,6 +134,18 @@ impl CertificateMonitor {
         self.read.lock().iter().copied().chain(issued).collect()
     }
 
+    /// Returns why the certificates would keep the node from starting again and reaching its peers.
+    /// `now` is in Unix seconds.
+    pub(super) fn restart_error(&self, now: u64) -> Option<String> {
+        // A node without a peer certificate file issues its own certificate until the CA expires.
+        let expiries = self.expiries();
+        let peer = expiries.iter().find(|it| matches!(it.kind, Kind::Peer | Kind::Ca));
+        let expired = peer.filter(|it| it.not_after <= now).map(|it| {
+            format!("its {} certificate has expired (see docs/guides/certificates.md)", it.kind)
+        });
+        self.reload_error.lock().clone().or(expired)
+    }
+
     /// Returns whether the client certificate comes from ACME and the node does not have it yet.
     pub(super) fn is_waiting_for_acme(&self) -> bool {
         self.acme.as_ref().is_some_and(|acme| acme.expiry().borrow().is_none())
@@ -198,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expired_client_certificate_raises_alarm_until_renewed() {
+    fn expired_certificate_raises_alarm_until_renewed() {
         let (certificates, alarms) = (CertificateMonitor::default(), Alarms::default());
         for (kind, not_after, is_raised) in [
             (Kind::Client, 101, false),
@@ -208,6 +220,8 @@ mod tests {
         ] {
             *certificates.read.lock() = vec![CertificateExpiry { kind, not_after }];
             certificates.update_alarm(&alarms, Duration::ZERO, 100);
+            assert_eq!(certificates.restart_error(100).is_some(), kind == Kind::Peer);
+            assert_eq!(certificates.restart_error(99), None);
             assert_eq!(
                 alarms.is_active(AlarmKind::CertificateMissing),
                 is_raised,

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::{certificate_reload::CertificateMonitor, storage_keys::load_wrapping_keys};
 use crate::{
+    clock,
     config::{
         Config,
         drift::{Drift, EffectiveConfig},
@@ -50,7 +51,8 @@ pub(super) async fn watch(
             file_error = repair_keys(config, keys).await.or(check_stores(config).await);
             next_key_check = Instant::now() + KEY_CHECK_INTERVAL;
         }
-        if let Some(error) = file_error.clone().or_else(|| certificates.reload_error.lock().clone())
+        if let Some(error) =
+            file_error.clone().or_else(|| certificates.restart_error(clock::now_secs()))
         {
             let detail = format!("The node could not start again: {error}. Do not stop it.");
             node.alarms().raise(AlarmKind::CannotRestart, None, detail);
