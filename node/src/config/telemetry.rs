@@ -6,23 +6,20 @@ use smart_default::SmartDefault;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::filter::Targets;
 
-/// The default filter hides log lines from dependencies that add no information:
+/// The default filter hides errors from openraft that add no information:
 ///
-/// - openraft's info events repeat what Heliograph logs. For each unreachable peer, openraft
-///   also logs two warnings per second in every Raft group.
 /// - openraft logs an error for every call to a stopped Raft instance. Heliograph already
 ///   logs the stop.
 /// - openraft logs rejected membership changes, but the next leader retries them.
-/// - ractor logs only that actors start and stop, and it enters a tracing span for every
-///   step of an actor.
-const DEFAULT_LOG_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off,\
-    openraft::raft::api::management=off,openraft::core::heartbeat=off,ractor=error";
+const DEFAULT_LOG_FILTER: &str = "info,openraft::raft::raft_inner=off,\
+    openraft::raft::api::management=off,openraft::core::heartbeat=off";
 
 /// Logging settings.
 #[derive(Debug, Clone, SmartDefault, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields, rename_all = "kebab-case")]
 pub(crate) struct LogSection {
-    /// The log filter: error, warn, info, debug or trace, optionally per module. The node reads it
+    /// The log filter: error, warn, info, debug or trace, optionally per module. Except at
+    /// trace, a dependency logs only errors unless the filter names it. The node reads the filter
     /// again on SIGHUP.
     #[default(DEFAULT_LOG_FILTER.to_owned())]
     #[schemars(extend("x-allowed" = "a level, or a filter such as info,heliograph_cluster=debug"))]
@@ -68,5 +65,34 @@ pub(crate) fn parse_log_filter(level: &str) -> Option<Targets> {
     if level.trim().is_empty() || !level.split(',').all(is_valid) {
         return None;
     }
-    level.parse().ok()
+    let filter: Targets = level.parse().ok()?;
+    // Any client can make a dependency such as quinn log a warning for each packet, and the node
+    // would stall while it writes those lines.
+    Some(match filter.default_level().filter(|level| *level < LevelFilter::TRACE) {
+        Some(level) => Targets::new()
+            .with_default(level.min(LevelFilter::ERROR))
+            .with_target("heliograph", level)
+            .with_targets(filter),
+        None => filter,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn dependencies_log_only_errors_unless_the_filter_names_them() {
+        let is_logged =
+            |filter, target| parse_log_filter(filter).unwrap().would_enable(target, &Level::WARN);
+        for filter in [DEFAULT_LOG_FILTER, "warn", "info,heliograph_cluster=debug"] {
+            assert!(!is_logged(filter, "quinn_proto::connection"), "{filter}");
+            assert!(is_logged(filter, "heliograph_server::listener"), "{filter}");
+        }
+        assert!(is_logged("info,quinn_proto=warn", "quinn_proto::connection"));
+        assert!(is_logged("trace", "quinn_proto::connection"));
+        assert!(!is_logged("info,heliograph=error", "heliograph::serve"));
+    }
 }
