@@ -93,8 +93,11 @@ mod tests {
         let before_stop = user.transact(Origin::new).unwrap().0;
         user.now_ms += 1;
         assert!(!is_old(&mut user, before_stop));
-        user.offsets =
-            ClockOffsets { reset_ms: 5 * DAY_MS, reset_at_ms: user.now_ms, ..Default::default() };
+        user.offsets = ClockOffsets {
+            erased_ms: 5 * DAY_MS,
+            adjusted_at_ms: user.now_ms,
+            ..Default::default()
+        };
         let after_reset = user.transact(Origin::new).unwrap().0;
         assert!(is_old(&mut user, before_stop));
         assert!(!is_old(&mut user, after_reset));

@@ -487,7 +487,7 @@ fn read_blob(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, TxnE
     let owner = PublicKey(*key.first_chunk().ok_or(TxnError::Malformed)?);
     let Some(blob) = txn.get::<Blob>("")? else { return Ok(None) };
     let Some(origin) = owner_origin(txn, &owner)? else { return Ok(None) };
-    let age = Duration::from_millis(txn.now()?.saturating_sub(origin.first_seen.date_ms));
+    let age = txn.min_age(origin.first_seen.date_ms)?;
     let (entity, blobs) = (txn.entity().clone(), Vec::from_iter(blob_hash(txn.entity())));
     Ok(Some(Item { entity, owner, record: None, bytes: blob.bytes, age, blobs }))
 }
@@ -501,7 +501,7 @@ fn read_record(txn: &mut Transaction<'_>, key: &[u8]) -> Result<Option<Item>, Tx
         RecordContent::Blob(blob) => blob.bytes,
         _ => row.inline_bytes() as u64,
     };
-    let age = Duration::from_millis(txn.now()?.saturating_sub(row.received_ms));
+    let age = txn.min_age(row.stored_ms)?;
     let (entity, record) = (txn.entity().clone(), Some((position, Kind(kind))));
     Ok(Some(Item { entity, owner, record, bytes, age, blobs: row.linked_blobs().collect() }))
 }

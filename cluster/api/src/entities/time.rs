@@ -30,11 +30,11 @@ pub struct ClockOffsets {
     /// The total size of the confirmed jumps that only undid a reset, in milliseconds. The reset may
     /// have been a mistake, so a [`Deadline`] does not count them.
     pub corrected_ms: u64,
-    /// How far resets have moved the date backward, in milliseconds, minus the part that confirmed
-    /// jumps have undone since.
-    pub reset_ms: u64,
-    /// The shard time of the last reset, or 0 if there was none.
-    pub reset_at_ms: u64,
+    /// How far the date has moved backward, in milliseconds. This counts the resets that were not
+    /// undone, and the downtime that the wall clock took back.
+    pub erased_ms: u64,
+    /// The shard time at which `corrected_ms` or `erased_ms` last changed.
+    pub adjusted_at_ms: u64,
 }
 
 impl ClockOffsets {
@@ -50,9 +50,18 @@ impl ClockOffsets {
         // A date far in the future came from a wrong clock, and does not make the data new.
         let by_date_ms = self.latest_date_ms(now_ms).abs_diff(created.date_ms);
         let age_ms = by_date_ms.max(now_ms.saturating_sub(created.shard_ms));
-        // A reset erases the stops that it takes back, and it may have been a mistake.
-        let erased_ms = if created.shard_ms < self.reset_at_ms { self.reset_ms } else { 0 };
+        // The clock that took the date back may have been wrong.
+        let erased_ms = if created.shard_ms < self.adjusted_at_ms { self.erased_ms } else { 0 };
         Duration::from_millis(age_ms.saturating_add(erased_ms))
+    }
+
+    /// Returns the shortest time that can have passed between `date_ms` and the shard time
+    /// `now_ms`. Use it to select old data for deletion.
+    pub fn min_age(self, date_ms: u64, now_ms: u64) -> Duration {
+        let age_ms = now_ms.saturating_add_signed(self.confirmed_ms).saturating_sub(date_ms);
+        // A date from before the last correction may be too early by a mistaken reset.
+        let certain_ms = age_ms.min(now_ms.saturating_sub(self.adjusted_at_ms));
+        Duration::from_millis(certain_ms.max(age_ms.saturating_sub(self.corrected_ms)))
     }
 }
 

@@ -281,6 +281,15 @@ impl Transaction<'_> {
         Ok(self.read_set.offsets.max_age(created, now_ms))
     }
 
+    /// Returns the shortest time that can have passed since `date_ms`, whichever clock is correct.
+    ///
+    /// # Errors
+    /// Returns [`TxnError::NotFetched`] if the shard's time is not fetched yet.
+    pub fn min_age(&mut self, date_ms: u64) -> Result<Duration, TxnError> {
+        let now_ms = self.shard_time()?;
+        Ok(self.read_set.offsets.min_age(date_ms, now_ms))
+    }
+
     /// Returns the deadline that is `ttl` from now.
     ///
     /// # Errors

@@ -252,6 +252,9 @@ impl_row!(CountersRow, Client);
 pub(crate) struct RecordRow {
     /// The time at which the record was received, in milliseconds since the Unix epoch.
     pub(crate) received_ms: u64,
+    /// The same time from `Transaction::latest_date`.
+    /// Prunes use it, because a wall clock that is behind would make the record old.
+    pub(crate) stored_ms: u64,
     /// Sequence number that gives the order in which this record was added to its author's or its
     /// tag's list.
     pub(crate) seq: u64,
@@ -312,6 +315,7 @@ impl RecordRow {
         let (content, audience) = (RecordContent::AtAuthor(author), Audience::ByKind);
         Self {
             received_ms: 0,
+            stored_ms: 0,
             seq,
             content,
             audience,

@@ -90,15 +90,18 @@ pub struct Calendar {
     /// The jump of the wall clock that is waiting for confirmation, if any. It is cleared when the
     /// shard accepts the new date, or when the wall clock returns to the old date.
     jump: Option<Jump>,
-    /// See [`ClockOffsets::reset_ms`].
+    /// How far resets have moved the shard's date backward, in milliseconds, minus the part that
+    /// confirmed forward jumps have undone since.
     reset_ms: u64,
     /// The stops that are not part of the confirmed date yet, oldest first. Each pair is
     /// `(start, length)`, with the start in shard time.
     downtimes: Vec<(u64, i64)>,
     /// See [`ClockOffsets::corrected_ms`].
     corrected_ms: u64,
-    /// See [`ClockOffsets::reset_at_ms`].
-    reset_at_ms: u64,
+    /// See [`ClockOffsets::adjusted_at_ms`].
+    adjusted_at_ms: u64,
+    /// The total downtime that the wall clock has taken back, in milliseconds.
+    erased_downtime_ms: u64,
 }
 
 impl Calendar {
@@ -110,8 +113,8 @@ impl Calendar {
             jump_ms: self.jump.map_or(0, |jump| jump.skew_ms).saturating_add(self.downtime_ms()),
             downtime_ms: self.downtime_ms(),
             corrected_ms: self.corrected_ms,
-            reset_ms: self.reset_ms,
-            reset_at_ms: self.reset_at_ms,
+            erased_ms: self.reset_ms.saturating_add(self.erased_downtime_ms),
+            adjusted_at_ms: self.adjusted_at_ms,
         }
     }
 
@@ -213,7 +216,9 @@ impl Calendar {
                 let taken_ms = excess_ms.min(*length_ms);
                 *length_ms -= taken_ms;
                 excess_ms -= taken_ms;
+                self.erased_downtime_ms += taken_ms.unsigned_abs();
             }
+            self.adjusted_at_ms = time_ms;
             self.downtimes.retain(|(_, length_ms)| *length_ms > 0);
         }
         if step == Some(DowntimeStep::Confirm) || self.downtimes.len() > MAX_PERIODS {
@@ -258,6 +263,9 @@ impl Calendar {
         let corrected_ms = jump.skew_ms.unsigned_abs().min(self.reset_ms);
         self.reset_ms -= corrected_ms;
         self.corrected_ms = self.corrected_ms.saturating_add(corrected_ms);
+        if corrected_ms > 0 {
+            self.adjusted_at_ms = time_ms;
+        }
         let expired_until_ms = time_ms.saturating_add(jump.skew_ms.unsigned_abs() - corrected_ms);
         Some(SkippedTime { written_before_ms: jump.since_ms, expired_until_ms })
     }
@@ -280,7 +288,7 @@ impl Calendar {
         let from_ms = first_in_future.map_or(jump.since_ms, |at_ms| at_ms.min(jump.since_ms));
         self.start_period(from_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
         self.reset_ms = self.reset_ms.saturating_add(jump.skew_ms.unsigned_abs());
-        self.reset_at_ms = time_ms;
+        self.adjusted_at_ms = time_ms;
         true
     }
 
@@ -291,5 +299,30 @@ impl Calendar {
             self.periods.remove(0);
             self.periods[0].0 = 0;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn age_bounds_hold_when_the_wall_clock_was_wrongly_behind() {
+        let (day, day_ms) = (Duration::from_secs(86_400), 86_400_000);
+        let start_ms = 100 * day_ms;
+        let mut calendar = Calendar::default();
+        calendar.update_downtime(start_ms + 1, start_ms + 5 * day_ms, Some(DowntimeStep::Record));
+        calendar.update_downtime(start_ms + 2, start_ms, None);
+        assert!(calendar.max_age(start_ms, start_ms + 3) > 4 * day);
+        assert!(calendar.max_age(start_ms + 3, start_ms + 4) < day);
+
+        let wrong_ms = start_ms + 5 - 45 * day_ms;
+        calendar.observe(start_ms + 5, wrong_ms);
+        assert!(calendar.reset(start_ms + 5, wrong_ms));
+        calendar.observe(start_ms + 6, start_ms + 6);
+        calendar.confirm(start_ms + 6).unwrap();
+        let min_age = |date_ms| calendar.offsets().min_age(date_ms, start_ms + 3 * day_ms);
+        assert_eq!(min_age(wrong_ms), 3 * day - Duration::from_millis(5));
+        assert_eq!(min_age(start_ms + day_ms), 2 * day);
     }
 }
