@@ -376,7 +376,7 @@ impl FileStore {
         else {
             return Ok(());
         };
-        let rows::FileRow { sender, message_id, priority, bytes, .. } = row;
+        let rows::FileRow { sender, priority, bytes, .. } = row;
         // A delivery receipt refers to the upload id that the sender chose.
         let receipt_for = row.wants_receipt.then(|| MessageId::new(&row.upload_id).ok()).flatten();
         let metadata = MessageMetadata {
@@ -387,7 +387,7 @@ impl FileStore {
         let (content, metadata_bytes) = metadata.prepend_to(Bytes::new());
         let (network, is_new_device) = self.registration(&sender).await?;
         let mut result = Ok(());
-        for recipient in recipients {
+        for (recipient, message_id) in recipients {
             let quota_check = QuotaCheck {
                 sender: sender.clone(),
                 is_new_device: false,
@@ -425,7 +425,8 @@ impl FileStore {
             // An unused registration has no final id yet.
             let info = self.relay.device(&recipient, self.deadline()).await?;
             let owner = (&recipient, info.filter(|it| !it.is_unused).map(|it| it.registration_id));
-            self.transact(file, |txn| mark_notified(txn, owner, &message_id)).await?;
+            let window = self.relay.dedup_window();
+            self.transact(file, |txn| mark_notified(txn, owner, &message_id, window)).await?;
         }
         result
     }

@@ -103,11 +103,15 @@ pub(super) fn add_chunk(
     file.announcement = metadata.announcement.clone().unwrap_or(file.announcement);
     file.wants_receipt |= metadata.receipt;
     let has_new_recipient = match recipient {
-        Some(recipient) => add_recipient(txn, recipient)?,
+        // The recipient's mailbox may still remember an announcement that was cancelled.
+        Some(recipient) => {
+            let needs_new_id = file.cancelled_at.is_some_and(|it| it <= incoming.sent_at);
+            add_recipient(txn, recipient, needs_new_id)?
+        }
         None => false,
     };
     if has_new_recipient {
-        extend_expiry(txn, &file, max_ttl)?;
+        extend_expiry(txn, &mut file, incoming.ttl, max_ttl)?;
     }
     file.is_unaddressed &= recipient.is_none();
     if file.is_unaddressed && references_blob {
@@ -161,28 +165,39 @@ fn new_file_row(
         is_unaddressed: true,
         attempts: Attempts::default(),
         is_shared: false,
+        created_ms: txn.shard_time()?,
+        ttl: incoming.ttl,
+        cancelled_at: None,
+        dedup_until_ms: 0,
     })
 }
 
-/// Returns the row of a file that reuses the id of a cancelled file.
+/// Returns the row of a file that reuses the id of a cancelled or expired file.
 fn replace_tombstone(
     txn: &mut Transaction<'_>,
     tombstone: &FileRow,
     incoming: &IncomingChunk,
     max_ttl: Duration,
 ) -> Result<FileRow, TxnError> {
-    // The message that announced the cancelled file may still be in the deduplication window, so
+    // The message that announced the earlier file may still be in the deduplication window, so
     // the new announcement needs a new id.
-    let message_id = MessageId::new(&hex::encode(txn.generate_id()));
     Ok(FileRow {
-        message_id: message_id.expect("hex digits are a valid message id"),
+        message_id: generate_message_id(txn),
         attempts: tombstone.attempts,
         ..new_file_row(txn, incoming, max_ttl)?
     })
 }
 
+fn generate_message_id(txn: &mut Transaction<'_>) -> MessageId {
+    MessageId::new(&hex::encode(txn.generate_id())).expect("hex digits are a valid message id")
+}
+
 /// Allows a device to download the file. Returns `true` if it was not already a recipient.
-fn add_recipient(txn: &mut Transaction<'_>, recipient: &DeviceId) -> Result<bool, FileError> {
+fn add_recipient(
+    txn: &mut Transaction<'_>,
+    recipient: &DeviceId,
+    needs_new_id: bool,
+) -> Result<bool, FileError> {
     let row_key = recipient_key(recipient);
     if txn.get::<RecipientRow>(&row_key)?.is_some() {
         return Ok(false);
@@ -190,21 +205,25 @@ fn add_recipient(txn: &mut Transaction<'_>, recipient: &DeviceId) -> Result<bool
     if list_recipients(txn)?.len() >= MAX_RECIPIENTS {
         return Err(FileError::TooManyRecipients);
     }
-    txn.put(row_key, &RecipientRow::new(recipient.clone()));
+    let message_id = needs_new_id.then(|| generate_message_id(txn));
+    txn.put(row_key, &RecipientRow::new(recipient.clone(), message_id));
     Ok(true)
 }
 
-/// Resets the file's expiry timer after a recipient was added. This is needed because the timer is
-/// shortened once all earlier recipients have downloaded the file.
+/// Keeps the file for `ttl` after a recipient was added. Always resets the expiry timer, because it
+/// is shortened once all earlier recipients have downloaded the file.
 ///
 /// A new recipient must not shorten the file's lifetime for earlier recipients. So if the file
 /// already had recipients, the timer is unchanged when `max_ttl` is less than the file's remaining
 /// lifetime. For example, `max_ttl` is short for an unregistered device id.
 fn extend_expiry(
     txn: &mut Transaction<'_>,
-    file: &FileRow,
+    file: &mut FileRow,
+    ttl: Duration,
     max_ttl: Duration,
 ) -> Result<(), TxnError> {
+    let ttl_ms = u64::try_from(ttl.min(max_ttl).as_millis()).unwrap_or(u64::MAX);
+    file.expires_ms = file.expires_ms.max(txn.shard_time()?.saturating_add(ttl_ms));
     let remaining = remaining_ttl(txn, file)?;
     if file.is_unaddressed || max_ttl >= remaining {
         txn.set_timer("over", remaining.min(max_ttl), &FileExpired);
@@ -247,22 +266,21 @@ pub(super) fn add_recipients(
     txn: &mut Transaction<'_>,
     recipients: &[(DeviceId, Duration)],
 ) -> Result<(), FileError> {
-    let Some(file) = live_file(txn)? else {
+    let Some(mut file) = live_file(txn)? else {
         return Ok(());
     };
     let mut longest_ttl = None;
     for (recipient, max_ttl) in recipients {
-        match add_recipient(txn, recipient) {
+        match add_recipient(txn, recipient, false) {
             Ok(true) => longest_ttl = longest_ttl.max(Some(*max_ttl)),
             Ok(false) | Err(FileError::TooManyRecipients) => {}
             Err(error) => return Err(error),
         }
     }
     let Some(longest_ttl) = longest_ttl else { return Ok(()) };
-    extend_expiry(txn, &file, longest_ttl)?;
-    if file.is_unaddressed {
-        txn.put("", &FileRow { is_unaddressed: false, ..file });
-    }
+    let ttl = file.ttl;
+    extend_expiry(txn, &mut file, ttl, longest_ttl)?;
+    txn.put("", &FileRow { is_unaddressed: false, ..file });
     Ok(())
 }
 
@@ -323,7 +341,8 @@ pub(super) struct PendingNotifications {
     pub(super) ttl: Duration,
     /// File details for the notification, encoded as the members of a JSON object.
     pub(super) extra_fields: String,
-    pub(super) recipients: Vec<DeviceId>,
+    /// Each recipient, with the id of its announcement.
+    pub(super) recipients: Vec<(DeviceId, MessageId)>,
 }
 
 /// Returns the notifications that have not been sent yet, or `None` if the file is incomplete.
@@ -333,7 +352,9 @@ pub(super) fn pending_notifications(
     let Some(file) = txn.get::<FileRow>("")?.filter(FileRow::is_complete) else { return Ok(None) };
     let recipients = list_recipients(txn)?.into_iter().filter(|row| !row.is_notified);
     Ok(Some(PendingNotifications {
-        recipients: recipients.map(|row| row.device).collect(),
+        recipients: recipients
+            .map(|row| (row.device, row.message_id.unwrap_or_else(|| file.message_id.clone())))
+            .collect(),
         ttl: remaining_ttl(txn, &file)?.max(Duration::from_secs(1)),
         extra_fields: file_fields_json(&file),
         file,
@@ -358,18 +379,32 @@ fn file_fields_json(file: &FileRow) -> String {
     String::from_utf8(out).expect("JSON is valid UTF-8")
 }
 
+/// Returns the id of the message that announces `file` to `recipient`.
+pub(super) fn announcement_id(
+    txn: &mut Transaction<'_>,
+    file: &FileRow,
+    recipient: &DeviceId,
+) -> Result<MessageId, TxnError> {
+    let row = txn.get::<RecipientRow>(recipient_key(recipient))?;
+    Ok(row.and_then(|row| row.message_id).unwrap_or_else(|| file.message_id.clone()))
+}
+
 /// Records that a recipient has been sent the message `message_id`, which announces the file. Does
 /// nothing if the sender has cancelled and replaced the file in the meantime.
 pub(super) fn mark_notified(
     txn: &mut Transaction<'_>,
     (recipient, registration_id): (&DeviceId, Option<RegistrationId>),
     message_id: &MessageId,
+    dedup_window: Duration,
 ) -> Result<(), TxnError> {
-    if txn.get::<FileRow>("")?.is_some_and(|file| file.message_id == *message_id)
+    if let Some(file) = txn.get::<FileRow>("")?
+        && announcement_id(txn, &file, recipient)? == *message_id
         && let Some(found) = txn.get::<RecipientRow>(recipient_key(recipient))?
     {
         let notified = RecipientRow { is_notified: true, registration_id, ..found };
         txn.put(recipient_key(recipient), &notified);
+        let dedup_until_ms = txn.deadline(dedup_window)?.shard_ms;
+        txn.put("", &FileRow { dedup_until_ms, ..file });
     }
     Ok(())
 }
@@ -419,7 +454,7 @@ pub(super) fn record_download(
     device: &DeviceId,
     range: &Range<u64>,
 ) -> Result<(), TxnError> {
-    let (row_key, file) = (recipient_key(device), txn.get::<FileRow>("")?);
+    let (row_key, file) = (recipient_key(device), live_file(txn)?);
     let (Some(file), Some(found)) = (file, txn.get::<RecipientRow>(&row_key)?) else {
         return Ok(());
     };
@@ -484,6 +519,8 @@ pub(super) fn cancel_for_recipient(
         let ttl_ms = u64::try_from(dedup_window.max(MIN_TOMBSTONE_TTL).as_millis());
         let expires_ms = txn.shard_time()?.saturating_add(ttl_ms.unwrap_or(u64::MAX));
         delete_file(txn, FileRow { is_cancelled: true, expires_ms, ..file })?;
+    } else {
+        txn.put("", &FileRow { cancelled_at: Some(sent_at), ..file });
     }
     Ok(true)
 }
@@ -570,7 +607,11 @@ pub(crate) const FILE_HANDLER: EntityHandler = EntityHandler {
     on_deletion: OnDeletion::Run(delete_owned),
     on_message: |txn, message| {
         let FileExpired = message.decode()?;
-        if let Some(file) = txn.get("")? {
+        if let Some(mut file) = txn.get::<FileRow>("")? {
+            // Without a tombstone, the announcement of a new file with this id would be a duplicate.
+            if !file.is_deleting && file.dedup_until_ms > txn.shard_time()? {
+                (file.is_cancelled, file.expires_ms) = (true, file.dedup_until_ms);
+            }
             delete_file(txn, file)?;
         }
         Ok(())
@@ -646,8 +687,8 @@ mod tests {
         let Some(pending) = file.transact(pending_notifications).unwrap().0 else {
             return Vec::new();
         };
-        let notify = |recipient: &DeviceId| {
-            file.transact(|txn| mark_notified(txn, (recipient, None), &pending.file.message_id))
+        let notify = |(recipient, id): &(DeviceId, MessageId)| {
+            file.transact(|txn| mark_notified(txn, (recipient, None), id, MIN_TOMBSTONE_TTL))
                 .unwrap();
             (recipient.as_str().to_owned(), pending.extra_fields.clone())
         };
@@ -757,6 +798,44 @@ mod tests {
                 file.transact(|txn| remove_rejecting_recipient(txn, &device(name))).unwrap().1;
             assert_eq!(expiry_days(&change), expected_days, "{name}");
         }
+    }
+
+    #[test]
+    fn later_recipient_gets_the_whole_time_to_live() {
+        let mut file = TestEntity::new(entity());
+        upload(&mut file, &incoming_chunk(0, 1, Some("bob"))).unwrap();
+        let etag = |file: &TestEntity| file.get::<FileRow>("").unwrap().unwrap().etag(&entity());
+        let first_etag = etag(&file);
+        file.now_ms += 29 * DAY_MS;
+        let (_, change) = upload(&mut file, &incoming_chunk(0, 1, Some("carol"))).unwrap();
+        assert_eq!(expiry_days(&change), Some(30));
+        file.now_ms += 29 * DAY_MS;
+        let dave = [(device("dave"), Duration::MAX)];
+        let ((), change) = file.transact(|txn| add_recipients(txn, &dave)).unwrap();
+        assert_eq!((expiry_days(&change), etag(&file)), (Some(30), first_etag));
+    }
+
+    #[test]
+    fn announcement_after_a_cancellation_or_an_early_expiry_has_a_new_id() {
+        let (mut file, mut ids) = (TestEntity::new(entity()), Vec::new());
+        let mut announce = |file: &mut TestEntity| {
+            upload(file, &incoming_chunk(0, 1, Some("carol"))).unwrap();
+            let pending = file.transact(pending_notifications).unwrap().0.unwrap();
+            let (_, id) =
+                pending.recipients.into_iter().find(|it| it.0 == device("carol")).unwrap();
+            assert!(!ids.contains(&id));
+            ids.push(id);
+            notify_recipients(file);
+            assert_eq!(notify_recipients(file), []);
+        };
+        upload(&mut file, &incoming_chunk(0, 1, Some("bob"))).unwrap();
+        announce(&mut file);
+        assert!(try_cancel(&mut file, &device("alice"), &device("carol")).0);
+        announce(&mut file);
+        let expiry =
+            EntityMessage::new(entity(), heliograph_cluster_api::entities::encode(&FileExpired));
+        file.transact(|txn| (FILE_HANDLER.on_message)(txn, &expiry)).unwrap();
+        announce(&mut file);
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Stored rows, entity messages and row keys for files.
 
+use std::time::Duration;
+
 use heliograph_cluster_api::{
     RegistrationId,
     entities::{EntityId, EntityKind, impl_row},
@@ -59,6 +61,14 @@ pub(super) struct FileRow {
     /// shortens its lifetime or allows another upload.
     #[serde(default)]
     pub(super) is_shared: bool,
+    /// The shard time at which the upload began, in milliseconds.
+    pub(super) created_ms: u64,
+    /// The time to live that the sender chose. It starts again for each new recipient.
+    pub(super) ttl: Duration,
+    /// Time of the latest request that cancelled the file for a recipient.
+    pub(super) cancelled_at: Option<RequestTime>,
+    /// The shard time until which a mailbox may treat `message_id` as a duplicate.
+    pub(super) dedup_until_ms: u64,
 }
 impl_row!(FileRow, Client);
 
@@ -107,7 +117,7 @@ impl RequestTime {
 impl FileRow {
     /// Returns the file's ETag, which differs from that of a later file with the same id.
     pub(super) fn etag(&self, entity: &EntityId) -> String {
-        let etag = format!("{}-{:x}", entity.key.as_str(), self.expires_ms);
+        let etag = format!("{}-{:x}", entity.key.as_str(), self.created_ms);
         match self.attempts.previous {
             Some(previous) => format!("{etag}-{:x}", previous.ended_at.arrival_ms),
             None => etag,
@@ -158,13 +168,15 @@ pub(super) struct RecipientRow {
     pub(super) has_downloaded: bool,
     /// Byte ranges that the recipient has downloaded. They are sorted and never overlap or touch.
     pub(super) downloaded_ranges: Vec<(u64, u64)>,
+    /// Id of the message that announces the file, if it is not [`FileRow::message_id`].
+    pub(super) message_id: Option<MessageId>,
 }
 impl_row!(RecipientRow, Client);
 
 impl RecipientRow {
-    pub(super) fn new(device: DeviceId) -> Self {
+    pub(super) fn new(device: DeviceId, message_id: Option<MessageId>) -> Self {
         let (is_notified, registration_id, has_downloaded, downloaded_ranges) = Default::default();
-        Self { device, is_notified, registration_id, has_downloaded, downloaded_ranges }
+        Self { device, is_notified, registration_id, has_downloaded, downloaded_ranges, message_id }
     }
 }
 

@@ -9,7 +9,7 @@ use heliograph_server::Problem;
 use http::HeaderMap;
 
 use super::{
-    lifecycle::{Cancellation, cancel_for_recipient},
+    lifecycle::{Cancellation, announcement_id, cancel_for_recipient},
     rows::{self, FileRow, RequestTime},
     upload::single_upload_file_id,
     upload_matcher::chunked_file_id,
@@ -29,14 +29,17 @@ fn candidate_files(gateway: &Gateway, sender: &Principal, message: &MessageRef) 
     [rows::file_entity(message_id.as_str())].into_iter().chain(derived).flatten().collect()
 }
 
-async fn find_file(
+/// Returns the id of the message that announces a file, if the file exists and has this sender.
+async fn find_announcement(
     gateway: &Gateway,
     file: &EntityId,
-    sender: &DeviceId,
-) -> Result<Option<FileRow>, Problem> {
-    let read = |txn: &mut Transaction<'_>| txn.get::<FileRow>("");
-    let row = gateway.entities.read(file, gateway.deadline(), read).await?;
-    Ok(row.filter(|row| row.sender == *sender))
+    MessageRef { sender, recipient, .. }: &MessageRef,
+) -> Result<Option<MessageId>, Problem> {
+    let read = |txn: &mut Transaction<'_>| {
+        let row = txn.get::<FileRow>("")?.filter(|row| row.sender == *sender);
+        row.map(|row| announcement_id(txn, &row, recipient)).transpose()
+    };
+    Ok(gateway.entities.read(file, gateway.deadline(), read).await?)
 }
 
 /// Returns the delivery status of the message that announces a file.
@@ -46,12 +49,11 @@ pub(crate) async fn file_status(
     message: &MessageRef,
 ) -> Result<Option<MessageStatus>, Problem> {
     for file in candidate_files(gateway, caller, message) {
-        let row = find_file(gateway, &file, &message.sender).await?;
+        let found = find_announcement(gateway, &file, message).await?;
         // A file that has expired has no row, but the relay may still know the announcement.
-        let message_id = row.map_or_else(
-            || MessageId::new(file.key.as_str()).expect("hex digits are a valid message id"),
-            |row| row.message_id,
-        );
+        let message_id = found.unwrap_or_else(|| {
+            MessageId::new(file.key.as_str()).expect("hex digits are a valid message id")
+        });
         let announcement = MessageRef { message_id, ..message.clone() };
         let status = gateway.relay.message_status(announcement, gateway.deadline()).await?;
         if status.is_some() {
@@ -75,8 +77,8 @@ pub(crate) async fn cancel_file(
     let cancellation = Cancellation { sender, recipient, sent_at, dedup_window };
     let mut result = None;
     for file in candidate_files(gateway, caller, message) {
-        let Some(row) = find_file(gateway, &file, sender).await? else { continue };
-        let announcement = MessageRef { message_id: row.message_id, ..message.clone() };
+        let Some(message_id) = find_announcement(gateway, &file, message).await? else { continue };
+        let announcement = MessageRef { message_id, ..message.clone() };
         let cancel = || gateway.relay.cancel(announcement.clone(), gateway.deadline());
         let mut status = cancel().await?;
         if matches!(status, None | Some(MessageStatus::Cancelled)) {
