@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::wire::{
     fields::JsonObject,
-    message::{write_json_field, write_json_string},
+    message::{check_interoperable, write_json_field, write_json_string},
 };
 
 /// Credential with which a device authenticated its connection.
@@ -103,15 +103,16 @@ pub(super) fn skipped(
 
 /// Builds an ephemeral frame for forwarding: the client's fields, with `sender_id` set to the
 /// authenticated sender. Omits the client's `offer_expires_ms`, which only the gateway may set.
-pub(super) fn ephemeral(object: &JsonObject<'_>, sender: &DeviceId) -> Vec<u8> {
+pub(super) fn ephemeral(object: &JsonObject<'_>, sender: &DeviceId) -> Result<Vec<u8>, Problem> {
     let mut out = Vec::with_capacity(256);
     out.extend_from_slice(b"{\"sender_id\":");
     write_json_string(&mut out, sender.as_str());
     for (name, value) in object.without(&["sender_id", "offer_expires_ms"]) {
+        check_interoperable(value)?;
         write_json_field(&mut out, name, value);
     }
     out.push(b'}');
-    out
+    Ok(out)
 }
 
 fn problem_frame(

@@ -103,15 +103,21 @@ pub(super) const RESERVED_FIELDS: [&str; 16] = [
 fn collect_extra_fields(object: &JsonObject<'_>) -> Result<String, Problem> {
     let mut extra_fields = Vec::new();
     for (name, value) in object.without(&RESERVED_FIELDS) {
-        if !is_interoperable(value) {
-            return Err(Problem::from(codes::VALIDATION_FAILED).detail(format!(
-                "A custom field has a value that some recipients cannot parse. Use only valid \
-                 Unicode, numbers that fit a 64-bit float, and at most {MAX_DEPTH} levels of nesting."
-            )));
-        }
+        check_interoperable(value)?;
         write_json_field(&mut extra_fields, name, value);
     }
     Ok(String::from_utf8(extra_fields).expect("JSON is valid UTF-8"))
+}
+
+/// Checks that every recipient can parse a value that the gateway forwards.
+pub(crate) fn check_interoperable(value: &RawValue) -> Result<(), Problem> {
+    if !is_interoperable(value) {
+        return Err(Problem::from(codes::VALIDATION_FAILED).detail(format!(
+            "A custom field has a value that some recipients cannot parse. Use only valid \
+             Unicode, numbers that fit a 64-bit float, and at most {MAX_DEPTH} levels of nesting."
+        )));
+    }
+    Ok(())
 }
 
 /// Parses the optional `ttl_seconds` field, which must not exceed `max_ttl`.

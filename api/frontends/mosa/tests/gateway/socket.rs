@@ -269,6 +269,9 @@ async fn ephemeral_frames_carry_authenticated_sender() {
     let frame = alice.next_json().await;
     assert_eq!((&frame["type"], &frame["sdp"]), (&json!("video_signal"), &json!("v=0\r\n")));
     assert_eq!(server.relay.pending("bob"), 0);
+    let nested = (0..100).fold(json!(0), |inner, _| json!([inner]));
+    alice.send(&json!({"type": "audio_stream", "recipient_id": "bob", "x": nested})).await;
+    assert_eq!(alice.next_json().await["code"], "validation_failed");
     alice.send(&json!({"type": "audio_stream"})).await;
     assert_eq!(alice.next_json().await["errors"][0]["field"], "recipient_id");
 }

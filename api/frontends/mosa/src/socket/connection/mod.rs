@@ -448,7 +448,7 @@ impl ConnectionActor {
             };
         }
         let sender = attached.as_ref().map_or(&self.principal, |attached| &attached.principal);
-        let mut payload = frames::ephemeral(object, &sender.device);
+        let mut payload = frames::ephemeral(object, &sender.device)?;
         if signal == Some(SignalKind::Offer) {
             payload = signals::with_expiry(&payload, self.service.gateway.now_ms());
         }
