@@ -231,7 +231,20 @@ impl Calendar {
         let later = self.downtimes.split_off(count.min(self.downtimes.len()));
         for (from_ms, length_ms) in std::mem::replace(&mut self.downtimes, later) {
             self.start_period(from_ms, self.offsets().confirmed_ms.saturating_add(length_ms));
+            self.undo_reset(from_ms, length_ms.unsigned_abs());
         }
+    }
+
+    /// Counts a forward step of the date as the correction of earlier resets, because they may have
+    /// been mistakes. Returns the part of the step that is a correction, and must not age any data.
+    fn undo_reset(&mut self, time_ms: u64, step_ms: u64) -> u64 {
+        let corrected_ms = step_ms.min(self.reset_ms);
+        if corrected_ms > 0 {
+            self.reset_ms -= corrected_ms;
+            self.corrected_ms = self.corrected_ms.saturating_add(corrected_ms);
+            self.adjusted_at_ms = self.adjusted_at_ms.max(time_ms);
+        }
+        corrected_ms
     }
 
     /// Compares a wall clock reading with the date that the shard accepts as correct. Records a
@@ -258,14 +271,7 @@ impl Calendar {
         let jump = self.jump.take_if(|jump| jump.skew_ms > 0)?;
         self.confirm_downtimes(usize::MAX);
         self.start_period(jump.since_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
-        // An earlier reset may have been a mistake, which this jump corrects in whole or in part.
-        // That part must not expire any data.
-        let corrected_ms = jump.skew_ms.unsigned_abs().min(self.reset_ms);
-        self.reset_ms -= corrected_ms;
-        self.corrected_ms = self.corrected_ms.saturating_add(corrected_ms);
-        if corrected_ms > 0 {
-            self.adjusted_at_ms = time_ms;
-        }
+        let corrected_ms = self.undo_reset(time_ms, jump.skew_ms.unsigned_abs());
         let expired_until_ms = time_ms.saturating_add(jump.skew_ms.unsigned_abs() - corrected_ms);
         Some(SkippedTime { written_before_ms: jump.since_ms, expired_until_ms })
     }
@@ -324,5 +330,18 @@ mod tests {
         let min_age = |date_ms| calendar.offsets().min_age(date_ms, start_ms + 3 * day_ms);
         assert_eq!(min_age(wrong_ms), 3 * day - Duration::from_millis(5));
         assert_eq!(min_age(start_ms + day_ms), 2 * day);
+    }
+
+    #[test]
+    fn correction_of_a_reset_ages_nothing_when_it_looks_like_downtime() {
+        let (start_ms, error_ms) = (10_000_000_000, 5 * 86_400_000);
+        let mut calendar = Calendar::default();
+        calendar.observe(start_ms, start_ms - error_ms);
+        assert!(calendar.reset(start_ms, start_ms - error_ms));
+        for step in [DowntimeStep::Record, DowntimeStep::Confirm] {
+            calendar.update_downtime(start_ms, start_ms, Some(step));
+        }
+        assert_eq!(calendar.offsets().confirmed_ms, 0);
+        assert_eq!(calendar.offsets().min_age(start_ms - error_ms, start_ms), Duration::ZERO);
     }
 }
