@@ -103,15 +103,11 @@ pub(super) fn add_chunk(
     file.announcement = metadata.announcement.clone().unwrap_or(file.announcement);
     file.wants_receipt |= metadata.receipt;
     let has_new_recipient = match recipient {
-        // The recipient's mailbox may still remember an announcement that was cancelled.
-        Some(recipient) => {
-            let needs_new_id = file.cancelled_at.is_some_and(|it| it <= incoming.sent_at);
-            add_recipient(txn, recipient, needs_new_id)?
-        }
+        Some(recipient) => add_recipient(txn, recipient, Some(incoming.sent_at))?,
         None => false,
     };
     if has_new_recipient {
-        extend_expiry(txn, &mut file, incoming.ttl, max_ttl)?;
+        extend_expiry(txn, &mut file, incoming.ttl.min(max_ttl))?;
     }
     file.is_unaddressed &= recipient.is_none();
     if file.is_unaddressed && references_blob {
@@ -167,7 +163,6 @@ fn new_file_row(
         is_shared: false,
         created_ms: txn.shard_time()?,
         ttl: incoming.ttl,
-        cancelled_at: None,
         dedup_until_ms: 0,
     })
 }
@@ -184,6 +179,7 @@ fn replace_tombstone(
     Ok(FileRow {
         message_id: generate_message_id(txn),
         attempts: tombstone.attempts,
+        dedup_until_ms: tombstone.expires_ms,
         ..new_file_row(txn, incoming, max_ttl)?
     })
 }
@@ -192,42 +188,41 @@ fn generate_message_id(txn: &mut Transaction<'_>) -> MessageId {
     MessageId::new(&hex::encode(txn.generate_id())).expect("hex digits are a valid message id")
 }
 
-/// Allows a device to download the file. Returns `true` if it was not already a recipient.
+/// Allows a device to download the file. Returns `true` if the device needs an announcement.
+/// `sent_at` is the time of the chunk that names the device, if any.
 fn add_recipient(
     txn: &mut Transaction<'_>,
     recipient: &DeviceId,
-    needs_new_id: bool,
+    sent_at: Option<RequestTime>,
 ) -> Result<bool, FileError> {
     let row_key = recipient_key(recipient);
-    if txn.get::<RecipientRow>(&row_key)?.is_some() {
-        return Ok(false);
-    }
-    if list_recipients(txn)?.len() >= MAX_RECIPIENTS {
-        return Err(FileError::TooManyRecipients);
-    }
-    let message_id = needs_new_id.then(|| generate_message_id(txn));
+    let message_id = match txn.get::<RecipientRow>(&row_key)? {
+        None if recipient_rows(txn)?.len() >= MAX_RECIPIENTS => {
+            return Err(FileError::TooManyRecipients);
+        }
+        None => None,
+        Some(row) if row.is_current(txn.shard_time()?) => return Ok(false),
+        Some(row) if sent_at.is_some() && sent_at < row.cancelled_at => {
+            return Err(FileError::Superseded);
+        }
+        // The recipient's mailbox may still remember the id of the earlier announcement.
+        Some(_) => Some(generate_message_id(txn)),
+    };
     txn.put(row_key, &RecipientRow::new(recipient.clone(), message_id));
     Ok(true)
 }
 
-/// Keeps the file for `ttl` after a recipient was added. Always resets the expiry timer, because it
-/// is shortened once all earlier recipients have downloaded the file.
-///
-/// A new recipient must not shorten the file's lifetime for earlier recipients. So if the file
-/// already had recipients, the timer is unchanged when `max_ttl` is less than the file's remaining
-/// lifetime. For example, `max_ttl` is short for an unregistered device id.
+/// Keeps the file for `ttl` after a recipient or a group was added. Never shortens the lifetime for
+/// earlier recipients, although `ttl` is short for an unregistered device id.
 fn extend_expiry(
     txn: &mut Transaction<'_>,
     file: &mut FileRow,
     ttl: Duration,
-    max_ttl: Duration,
 ) -> Result<(), TxnError> {
-    let ttl_ms = u64::try_from(ttl.min(max_ttl).as_millis()).unwrap_or(u64::MAX);
-    file.expires_ms = file.expires_ms.max(txn.shard_time()?.saturating_add(ttl_ms));
+    let earliest_ms = if file.is_unaddressed { 0 } else { file.expires_ms };
+    file.expires_ms = earliest_ms.max(txn.deadline(ttl)?.shard_ms);
     let remaining = remaining_ttl(txn, file)?;
-    if file.is_unaddressed || max_ttl >= remaining {
-        txn.set_timer("over", remaining.min(max_ttl), &FileExpired);
-    }
+    txn.set_timer("over", remaining, &FileExpired);
     Ok(())
 }
 
@@ -251,8 +246,9 @@ pub(super) fn find_new_recipients(
         return Ok(None);
     };
     let mut new_recipients = recipients.to_vec();
-    let existing = list_recipients(txn)?;
-    new_recipients.retain(|other| existing.iter().all(|row| row.device != *other));
+    let (existing, now_ms) = (list_recipients(txn)?, txn.shard_time()?);
+    new_recipients
+        .retain(|other| !existing.iter().any(|row| row.device == *other && row.is_current(now_ms)));
     let bytes = file.bytes * u64::from(file.total_chunks) / u64::from(file.received_chunks.max(1));
     Ok(Some(UnaddressedFile { sender: file.sender, bytes, recipients: new_recipients }))
 }
@@ -271,15 +267,15 @@ pub(super) fn add_recipients(
     };
     let mut longest_ttl = None;
     for (recipient, max_ttl) in recipients {
-        match add_recipient(txn, recipient, false) {
+        match add_recipient(txn, recipient, None) {
             Ok(true) => longest_ttl = longest_ttl.max(Some(*max_ttl)),
             Ok(false) | Err(FileError::TooManyRecipients) => {}
             Err(error) => return Err(error),
         }
     }
     let Some(longest_ttl) = longest_ttl else { return Ok(()) };
-    let ttl = file.ttl;
-    extend_expiry(txn, &mut file, ttl, longest_ttl)?;
+    let ttl = file.ttl.min(longest_ttl);
+    extend_expiry(txn, &mut file, ttl)?;
     txn.put("", &FileRow { is_unaddressed: false, ..file });
     Ok(())
 }
@@ -290,13 +286,9 @@ pub(super) fn keep_for_group(txn: &mut Transaction<'_>, ttl: Duration) -> Result
     let Some(mut file) = txn.get::<FileRow>("")?.filter(FileRow::is_complete) else {
         return Ok(false);
     };
-    // The upload's own time to live counts only if the file has other recipients.
-    let earliest_ms = if file.is_unaddressed { 0 } else { file.expires_ms };
-    file.expires_ms = earliest_ms.max(txn.shard_time()? + ttl.as_millis() as u64);
+    extend_expiry(txn, &mut file, ttl)?;
     (file.is_unaddressed, file.is_shared) = (false, true);
     txn.put("", &file);
-    let remaining = remaining_ttl(txn, &file)?;
-    txn.set_timer("over", remaining, &FileExpired);
     Ok(true)
 }
 
@@ -324,6 +316,18 @@ fn live_file(txn: &mut Transaction<'_>) -> Result<Option<FileRow>, TxnError> {
 }
 
 fn list_recipients(txn: &mut Transaction<'_>) -> Result<Vec<RecipientRow>, TxnError> {
+    Ok(recipient_rows(txn)?.into_iter().filter(|row| row.cancelled_at.is_none()).collect())
+}
+
+fn find_recipient(
+    txn: &mut Transaction<'_>,
+    device: &DeviceId,
+) -> Result<Option<RecipientRow>, TxnError> {
+    Ok(txn.get::<RecipientRow>(recipient_key(device))?.filter(|row| row.cancelled_at.is_none()))
+}
+
+/// Returns the rows of the recipients, and of the devices for which the file was cancelled.
+fn recipient_rows(txn: &mut Transaction<'_>) -> Result<Vec<RecipientRow>, TxnError> {
     let found = txn.scan::<RecipientRow>(RECIPIENT_RANGE[0], RECIPIENT_RANGE[1], usize::MAX)?;
     Ok(found.into_iter().map(|(_, row)| row).collect())
 }
@@ -401,7 +405,9 @@ pub(super) fn mark_notified(
         && announcement_id(txn, &file, recipient)? == *message_id
         && let Some(found) = txn.get::<RecipientRow>(recipient_key(recipient))?
     {
-        let notified = RecipientRow { is_notified: true, registration_id, ..found };
+        let announced_until_ms = file.expires_ms;
+        let notified =
+            RecipientRow { is_notified: true, registration_id, announced_until_ms, ..found };
         txn.put(recipient_key(recipient), &notified);
         let dedup_until_ms = txn.deadline(dedup_window)?.shard_ms;
         txn.put("", &FileRow { dedup_until_ms, ..file });
@@ -435,7 +441,7 @@ pub(super) fn find_downloadable(
     let Some((device, registration_id)) = reader else {
         return Ok(file.is_shared.then_some((file, false)));
     };
-    let row = txn.get::<RecipientRow>(recipient_key(device))?;
+    let row = find_recipient(txn, device)?;
     let row = row.filter(|row| row.registration_id.is_none_or(|own| own == registration_id));
     let can_download = row.is_some() || file.sender == *device;
     Ok(can_download.then_some((file, row.is_some_and(|row| !row.has_downloaded))))
@@ -455,7 +461,7 @@ pub(super) fn record_download(
     range: &Range<u64>,
 ) -> Result<(), TxnError> {
     let (row_key, file) = (recipient_key(device), live_file(txn)?);
-    let (Some(file), Some(found)) = (file, txn.get::<RecipientRow>(&row_key)?) else {
+    let (Some(file), Some(found)) = (file, find_recipient(txn, device)?) else {
         return Ok(());
     };
     let ranges = merge_range(&found.downloaded_ranges, range);
@@ -510,17 +516,18 @@ pub(super) fn cancel_for_recipient(
     let mut remaining_recipients = list_recipients(txn)?;
     let has_no_recipients = !file.is_shared && remaining_recipients.is_empty();
     remaining_recipients.retain(|other| other.device != *recipient);
-    if !has_no_recipients && txn.get::<RecipientRow>(recipient_key(recipient))?.is_none() {
-        return Ok(false);
+    match find_recipient(txn, recipient)? {
+        Some(row) => {
+            txn.put(recipient_key(recipient), &RecipientRow { cancelled_at: Some(sent_at), ..row })
+        }
+        None if has_no_recipients => {}
+        None => return Ok(false),
     }
-    txn.delete(recipient_key(recipient));
     if !file.is_shared && remaining_recipients.is_empty() {
         end_attempt(txn, &mut file, sent_at)?;
         let ttl_ms = u64::try_from(dedup_window.max(MIN_TOMBSTONE_TTL).as_millis());
         let expires_ms = txn.shard_time()?.saturating_add(ttl_ms.unwrap_or(u64::MAX));
         delete_file(txn, FileRow { is_cancelled: true, expires_ms, ..file })?;
-    } else {
-        txn.put("", &FileRow { cancelled_at: Some(sent_at), ..file });
     }
     Ok(true)
 }
@@ -568,7 +575,7 @@ fn delete_file(txn: &mut Transaction<'_>, mut file: FileRow) -> Result<(), TxnEr
         txn.set_timer("over", Duration::ZERO, &FileExpired);
         return Ok(());
     }
-    for recipient in list_recipients(txn)? {
+    for recipient in recipient_rows(txn)? {
         txn.delete(recipient_key(&recipient.device));
     }
     if file.is_cancelled {
@@ -771,10 +778,10 @@ mod tests {
         let days = |days| Duration::from_millis(days * DAY_MS);
         let cases = [
             ("nobody", 1, 1, Some(1)),
-            ("nobody-else", 1, 1, None),
+            ("nobody-else", 1, 1, Some(1)),
             ("bob", 100, 1, Some(30)),
             ("bob", 100, 0, None),
-            ("carol", 100, 1, Some(30)),
+            ("carol", 1, 1, Some(30)),
         ];
         for (name, ttl_days, notified, expected_days) in cases {
             let change = file
@@ -830,12 +837,52 @@ mod tests {
         };
         upload(&mut file, &incoming_chunk(0, 1, Some("bob"))).unwrap();
         announce(&mut file);
-        assert!(try_cancel(&mut file, &device("alice"), &device("carol")).0);
-        announce(&mut file);
+        for is_added_by_message in [false, true] {
+            assert!(try_cancel(&mut file, &device("alice"), &device("carol")).0);
+            let carol = [(device("carol"), Duration::MAX)];
+            if is_added_by_message {
+                file.transact(|txn| add_recipients(txn, &carol)).unwrap();
+            }
+            announce(&mut file);
+        }
         let expiry =
             EntityMessage::new(entity(), heliograph_cluster_api::entities::encode(&FileExpired));
-        file.transact(|txn| (FILE_HANDLER.on_message)(txn, &expiry)).unwrap();
-        announce(&mut file);
+        for is_upload_abandoned in [false, true] {
+            file.transact(|txn| (FILE_HANDLER.on_message)(txn, &expiry)).unwrap();
+            if is_upload_abandoned {
+                upload(&mut file, &incoming_chunk(0, 2, None)).unwrap();
+                file.transact(|txn| (FILE_HANDLER.on_message)(txn, &expiry)).unwrap();
+            }
+            announce(&mut file);
+        }
+    }
+
+    #[test]
+    fn cancellation_and_expiry_of_an_announcement_concern_only_its_recipient() {
+        let mut file = TestEntity::new(entity());
+        let chunk = |name, client_seconds| {
+            let mut chunk = incoming_chunk(0, 1, Some(name));
+            chunk.sent_at.client_seconds = client_seconds;
+            chunk
+        };
+        for name in ["bob", "carol", "dave"] {
+            upload(&mut file, &chunk(name, 1)).unwrap();
+        }
+        assert_eq!(notify_recipients(&mut file).len(), 3);
+        for (name, seconds) in [("carol", 2), ("dave", 4)] {
+            let (sender, recipient) = (&device("alice"), &device(name));
+            let (sent_at, dedup_window) = (chunk(name, seconds).sent_at, Duration::ZERO);
+            let cancellation = Cancellation { sender, recipient, sent_at, dedup_window };
+            assert!(file.transact(|txn| cancel_for_recipient(txn, &cancellation)).unwrap().0);
+        }
+        let dave = Some((&device("dave"), RegistrationId(0)));
+        assert_eq!(upload(&mut file, &chunk("dave", 3)).map(drop), Err(FileError::Superseded));
+        assert_eq!(file.transact(|txn| find_downloadable(txn, dave)).unwrap().0, None);
+        for (name, delay_ms) in [("carol", 29 * DAY_MS), ("bob", DAY_MS)] {
+            file.now_ms += delay_ms;
+            upload(&mut file, &chunk(name, 3)).unwrap();
+            assert_eq!(notify_recipients(&mut file).len(), 1, "{name}");
+        }
     }
 
     #[test]

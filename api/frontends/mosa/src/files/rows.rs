@@ -65,8 +65,6 @@ pub(super) struct FileRow {
     pub(super) created_ms: u64,
     /// The time to live that the sender chose. It starts again for each new recipient.
     pub(super) ttl: Duration,
-    /// Time of the latest request that cancelled the file for a recipient.
-    pub(super) cancelled_at: Option<RequestTime>,
     /// The shard time until which a mailbox may treat `message_id` as a duplicate.
     pub(super) dedup_until_ms: u64,
 }
@@ -170,13 +168,30 @@ pub(super) struct RecipientRow {
     pub(super) downloaded_ranges: Vec<(u64, u64)>,
     /// Id of the message that announces the file, if it is not [`FileRow::message_id`].
     pub(super) message_id: Option<MessageId>,
+    /// The shard time at which the announcement expires, once it has been sent.
+    pub(super) announced_until_ms: u64,
+    /// Time of the request that cancelled the file for this device, which is then not a recipient.
+    pub(super) cancelled_at: Option<RequestTime>,
 }
 impl_row!(RecipientRow, Client);
 
 impl RecipientRow {
     pub(super) fn new(device: DeviceId, message_id: Option<MessageId>) -> Self {
-        let (is_notified, registration_id, has_downloaded, downloaded_ranges) = Default::default();
-        Self { device, is_notified, registration_id, has_downloaded, downloaded_ranges, message_id }
+        Self {
+            device,
+            is_notified: false,
+            registration_id: None,
+            has_downloaded: false,
+            downloaded_ranges: Vec::new(),
+            message_id,
+            announced_until_ms: 0,
+            cancelled_at: None,
+        }
+    }
+
+    /// Returns `true` if the announcement was neither cancelled nor has expired at `now_ms`.
+    pub(super) fn is_current(&self, now_ms: u64) -> bool {
+        self.cancelled_at.is_none() && (!self.is_notified || now_ms < self.announced_until_ms)
     }
 }
 

@@ -11,11 +11,12 @@ use http::HeaderMap;
 use super::{
     lifecycle::{Cancellation, announcement_id, cancel_for_recipient},
     rows::{self, FileRow, RequestTime},
+    unaddressed::{forget_message, uploads_entity},
     upload::single_upload_file_id,
     upload_matcher::chunked_file_id,
     usage::count_files,
 };
-use crate::gateway::Gateway;
+use crate::{codes, gateway::Gateway};
 
 /// Returns the files that a message id may refer to, either as a file id or as the sender's
 /// upload id.
@@ -65,14 +66,22 @@ pub(crate) async fn file_status(
 
 /// Cancels the delivery of a file to one recipient, even if the upload is incomplete. This
 /// works only until the recipient has received the message that announces the file.
+/// `message_status` is the result of cancelling the ordinary message with the same id.
 pub(crate) async fn cancel_file(
     gateway: &Gateway,
     caller: &Principal,
     message: &MessageRef,
+    message_status: Option<MessageStatus>,
     headers: &HeaderMap,
 ) -> Result<Option<MessageStatus>, Problem> {
     let sent_at = RequestTime::new(headers, gateway.now_ms());
-    let MessageRef { sender, recipient, .. } = message;
+    let MessageRef { sender, recipient, message_id } = message;
+    if message_status == Some(MessageStatus::Cancelled) {
+        let file = chunked_file_id(&gateway.entities, caller, message_id);
+        let file = hex::encode(file.ok_or(codes::UNAVAILABLE)?);
+        let forget = |txn: &mut Transaction<'_>| forget_message(txn, &file, recipient);
+        gateway.transact(&uploads_entity(sender), gateway.deadline(), forget).await?;
+    }
     let dedup_window = gateway.relay.dedup_window();
     let cancellation = Cancellation { sender, recipient, sent_at, dedup_window };
     let mut result = None;

@@ -165,6 +165,19 @@ pub(super) fn record_messages(
     Ok(matched)
 }
 
+/// Forgets a cancelled message, so that its recipient gets no later file with the same id.
+pub(super) fn forget_message(
+    txn: &mut Transaction<'_>,
+    file: &str,
+    recipient: &DeviceId,
+) -> Result<(), TxnError> {
+    let (row_key, _) = RecipientCipher::new(file).encrypt(recipient, RecordedAt(0));
+    if txn.get::<SentMessageRow>(&row_key)?.is_some() {
+        txn.delete(row_key);
+    }
+    Ok(())
+}
+
 /// Deletes the oldest row between the keys `from` and `to` if there are at least
 /// [`MAX_TRACKED_PER_SENDER`] rows between them.
 fn evict_oldest_if_full<T: Row>(
@@ -256,5 +269,14 @@ mod tests {
         assert_eq!(is_new(MAX_TRACKED_PER_SENDER), (false, vec![]));
         assert_eq!(is_new(1_000), (true, vec![]), "the oldest message should have been evicted");
         assert_eq!(is_new(1_001), (true, vec![device("bob")]));
+    }
+
+    #[test]
+    fn recipient_of_a_cancelled_message_gets_no_later_file() {
+        let mut sender = TestEntity::new(uploads_entity(&device("alice")));
+        let messages = ["bob", "carol"].map(|name| ("ab".to_owned(), device(name)));
+        sender.transact(|txn| record_messages(txn, &messages)).unwrap();
+        sender.transact(|txn| forget_message(txn, "ab", &device("bob"))).unwrap();
+        assert_eq!(sender.transact(|txn| register_file(txn, "ab")).unwrap().0.1, [device("carol")]);
     }
 }

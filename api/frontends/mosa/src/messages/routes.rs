@@ -263,7 +263,7 @@ pub(crate) async fn cancel_message(
 ) -> Result<Json<DeliveryStatus>, Problem> {
     let message = parse_message_ref(caller.device.clone(), &id, query.as_deref())?;
     let status = gateway.relay.cancel(message.clone(), gateway.deadline()).await?;
-    let file_status = files::cancel_file(&gateway, &caller, &message, &headers).await?;
+    let file_status = files::cancel_file(&gateway, &caller, &message, status, &headers).await?;
     delivery_status(message, status.or(file_status))
 }
 
