@@ -536,7 +536,7 @@ mod tests {
         let row = shard.rows.get(&layout::calendar()).unwrap().unwrap();
         assert_eq!(
             hex::encode(&row[1..]),
-            "929791920ace00018696c0009000000093920ace000186a0c400c400"
+            "929891920ace00018696c000900000000093920ace000186a0c400c400"
         );
     }
 }

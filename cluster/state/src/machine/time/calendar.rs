@@ -102,6 +102,9 @@ pub struct Calendar {
     adjusted_at_ms: u64,
     /// The total downtime that the wall clock has taken back, in milliseconds.
     erased_downtime_ms: u64,
+    /// Like `reset_ms`, but reduced by downtime instead of jumps. Either may be the correction of a
+    /// mistaken reset, so neither may use up the other's allowance.
+    reset_for_downtime_ms: u64,
 }
 
 impl Calendar {
@@ -231,20 +234,18 @@ impl Calendar {
         let later = self.downtimes.split_off(count.min(self.downtimes.len()));
         for (from_ms, length_ms) in std::mem::replace(&mut self.downtimes, later) {
             self.start_period(from_ms, self.offsets().confirmed_ms.saturating_add(length_ms));
-            self.undo_reset(from_ms, length_ms.unsigned_abs());
+            let corrected_ms = length_ms.unsigned_abs().min(self.reset_for_downtime_ms);
+            self.reset_for_downtime_ms -= corrected_ms;
+            self.record_correction(from_ms, corrected_ms);
         }
     }
 
-    /// Counts a forward step of the date as the correction of earlier resets, because they may have
-    /// been mistakes. Returns the part of the step that is a correction, and must not age any data.
-    fn undo_reset(&mut self, time_ms: u64, step_ms: u64) -> u64 {
-        let corrected_ms = step_ms.min(self.reset_ms);
+    /// Records that a forward step of the date may only have undone a reset by `corrected_ms`.
+    fn record_correction(&mut self, time_ms: u64, corrected_ms: u64) {
         if corrected_ms > 0 {
-            self.reset_ms -= corrected_ms;
             self.corrected_ms = self.corrected_ms.saturating_add(corrected_ms);
             self.adjusted_at_ms = self.adjusted_at_ms.max(time_ms);
         }
-        corrected_ms
     }
 
     /// Compares a wall clock reading with the date that the shard accepts as correct. Records a
@@ -271,7 +272,11 @@ impl Calendar {
         let jump = self.jump.take_if(|jump| jump.skew_ms > 0)?;
         self.confirm_downtimes(usize::MAX);
         self.start_period(jump.since_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
-        let corrected_ms = self.undo_reset(time_ms, jump.skew_ms.unsigned_abs());
+        // An earlier reset may have been a mistake, which this jump corrects in whole or in part.
+        // That part must not expire any data.
+        let corrected_ms = jump.skew_ms.unsigned_abs().min(self.reset_ms);
+        self.reset_ms -= corrected_ms;
+        self.record_correction(time_ms, corrected_ms);
         let expired_until_ms = time_ms.saturating_add(jump.skew_ms.unsigned_abs() - corrected_ms);
         Some(SkippedTime { written_before_ms: jump.since_ms, expired_until_ms })
     }
@@ -294,6 +299,8 @@ impl Calendar {
         let from_ms = first_in_future.map_or(jump.since_ms, |at_ms| at_ms.min(jump.since_ms));
         self.start_period(from_ms, self.offsets().confirmed_ms.saturating_add(jump.skew_ms));
         self.reset_ms = self.reset_ms.saturating_add(jump.skew_ms.unsigned_abs());
+        self.reset_for_downtime_ms =
+            self.reset_for_downtime_ms.saturating_add(jump.skew_ms.unsigned_abs());
         self.adjusted_at_ms = time_ms;
         true
     }
@@ -343,5 +350,8 @@ mod tests {
         }
         assert_eq!(calendar.offsets().confirmed_ms, 0);
         assert_eq!(calendar.offsets().min_age(start_ms - error_ms, start_ms), Duration::ZERO);
+        // The downtime may also have been real, and the correction may come only now.
+        calendar.observe(start_ms, start_ms + error_ms);
+        assert_eq!(calendar.confirm(start_ms).unwrap().expired_until_ms, start_ms);
     }
 }
