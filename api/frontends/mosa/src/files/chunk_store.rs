@@ -10,7 +10,8 @@ use bytes::Bytes;
 use futures_util::future::join3;
 use heliograph_cache::{Cache, TableSpec};
 use heliograph_cluster_api::{
-    ClusterServices, Env, NewMessage, QuotaCheck, RegistrationId, Relay, RelayError,
+    ClusterServices, Env, MessageRef, MessageStatus, NewMessage, QuotaCheck, RegistrationId, Relay,
+    RelayError,
     blobs::{BlobError, BlobService, Upload},
     entities::{
         ChangeError, Entities, EntityError, EntityId, IdempotencyKey, Transaction, TxnError,
@@ -488,13 +489,24 @@ impl FileStore {
         recipients: &[DeviceId],
     ) -> Result<(), Problem> {
         let read = |txn: &mut Transaction<'_>| find_new_recipients(txn, recipients);
-        let Some(UnaddressedFile { sender, bytes, recipients }) =
+        let Some(UnaddressedFile { sender, upload_id, bytes, recipients }) =
             self.entities.read(file, self.deadline(), read).await?
         else {
             return Ok(());
         };
         let (mut accepted, mut result) = (Vec::new(), Ok(()));
         for recipient in recipients {
+            // Messages are recorded in the background, so a cancellation can overtake them.
+            let (from, to, message_id) = (sender.clone(), recipient.clone(), upload_id.clone());
+            let message = MessageRef { sender: from, recipient: to, message_id };
+            match self.relay.message_status(message, self.deadline()).await {
+                Ok(Some(MessageStatus::Cancelled)) => continue,
+                Ok(_) => {}
+                Err(error) => {
+                    result = prefer_retryable(result, error.into());
+                    continue;
+                }
+            }
             let quota_check = QuotaCheck {
                 sender: sender.clone(),
                 // Skip the storage quota that applies to newly registered senders. The file was
@@ -770,13 +782,13 @@ mod tests {
         let (first_id, first) = upload("first");
         upload_unaddressed(&first).await;
         assert_eq!(fixture.relay.pending("bob"), 0);
-        let matcher = UploadMatcher::new(store.clone());
+        let matcher = Arc::new(UploadMatcher::new(store.clone()));
         matcher.refresh_senders().await;
-        matcher.on_message_sent(&principal(&alice), (&first_id, &bob));
+        matcher.track(&principal(&alice), (&first_id, &bob));
         fixture.relay.wait_until(|relay| relay.pending("bob") == 1).await;
 
         let (second_id, second) = upload("second");
-        matcher.on_message_sent(&principal(&alice), (&second_id, &bob));
+        matcher.track(&principal(&alice), (&second_id, &bob));
         let read = |txn: &mut Transaction<'_>| register_file(txn, second.key.as_str());
         while store
             .entities
@@ -809,15 +821,15 @@ mod tests {
             store.persist_chunk(file, incoming, vec![7; bytes as usize].into()).await.unwrap();
             store.match_unaddressed_file(file, &alice).await.unwrap();
         }
-        let matcher = UploadMatcher::new(store.clone());
+        let matcher = Arc::new(UploadMatcher::new(store.clone()));
         matcher.refresh_senders().await;
         let start = Instant::now();
         // Send the 2 MiB file to an unregistered device id. The file exceeds the quota for
         // unregistered ids, so it cannot be delivered yet. The small file for carol must still be
         // delivered without delay.
-        matcher.on_message_sent(&principal(&alice), (&uploads[0].0, &device("nobody")));
+        matcher.track(&principal(&alice), (&uploads[0].0, &device("nobody")));
         tokio::time::sleep(Duration::from_secs(10)).await;
-        matcher.on_message_sent(&principal(&alice), (&uploads[1].0, &device("carol")));
+        matcher.track(&principal(&alice), (&uploads[1].0, &device("carol")));
         fixture.relay.wait_until(|relay| relay.pending("carol") == 1).await;
         assert!(start.elapsed() < Duration::from_secs(60), "{:?}", start.elapsed());
         assert_eq!(fixture.relay.pending("nobody"), 0);

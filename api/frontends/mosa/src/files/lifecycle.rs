@@ -103,7 +103,9 @@ pub(super) fn add_chunk(
     file.announcement = metadata.announcement.clone().unwrap_or(file.announcement);
     file.wants_receipt |= metadata.receipt;
     let has_new_recipient = match recipient {
-        Some(recipient) => add_recipient(txn, recipient, Some(incoming.sent_at))?,
+        Some(recipient) => {
+            add_recipient(txn, recipient, incoming.ttl.min(max_ttl), Some(incoming.sent_at))?
+        }
         None => false,
     };
     if has_new_recipient {
@@ -188,11 +190,12 @@ fn generate_message_id(txn: &mut Transaction<'_>) -> MessageId {
     MessageId::new(&hex::encode(txn.generate_id())).expect("hex digits are a valid message id")
 }
 
-/// Allows a device to download the file. Returns `true` if the device needs an announcement.
+/// Allows a device to download the file for `ttl`. Returns `true` if it needs an announcement.
 /// `sent_at` is the time of the chunk that names the device, if any.
 fn add_recipient(
     txn: &mut Transaction<'_>,
     recipient: &DeviceId,
+    ttl: Duration,
     sent_at: Option<RequestTime>,
 ) -> Result<bool, FileError> {
     let row_key = recipient_key(recipient);
@@ -201,14 +204,15 @@ fn add_recipient(
             return Err(FileError::TooManyRecipients);
         }
         None => None,
-        Some(row) if row.is_current(txn.shard_time()?) => return Ok(false),
+        Some(row) if row.is_current(txn)? => return Ok(false),
         Some(row) if sent_at.is_some() && sent_at < row.cancelled_at => {
             return Err(FileError::Superseded);
         }
         // The recipient's mailbox may still remember the id of the earlier announcement.
         Some(_) => Some(generate_message_id(txn)),
     };
-    txn.put(row_key, &RecipientRow::new(recipient.clone(), message_id));
+    let expires = txn.deadline(ttl)?;
+    txn.put(row_key, &RecipientRow::new(recipient.clone(), message_id, expires));
     Ok(true)
 }
 
@@ -230,6 +234,7 @@ fn extend_expiry(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct UnaddressedFile {
     pub(super) sender: DeviceId,
+    pub(super) upload_id: MessageId,
     /// Total file size in bytes, estimated from the chunks received so far.
     pub(super) bytes: u64,
     /// Devices that are not yet recipients of the file.
@@ -246,11 +251,14 @@ pub(super) fn find_new_recipients(
         return Ok(None);
     };
     let mut new_recipients = recipients.to_vec();
-    let (existing, now_ms) = (list_recipients(txn)?, txn.shard_time()?);
-    new_recipients
-        .retain(|other| !existing.iter().any(|row| row.device == *other && row.is_current(now_ms)));
+    for row in list_recipients(txn)? {
+        if row.is_current(txn)? {
+            new_recipients.retain(|other| *other != row.device);
+        }
+    }
     let bytes = file.bytes * u64::from(file.total_chunks) / u64::from(file.received_chunks.max(1));
-    Ok(Some(UnaddressedFile { sender: file.sender, bytes, recipients: new_recipients }))
+    let upload_id = MessageId::new(&file.upload_id).map_err(|_| TxnError::Malformed)?;
+    Ok(Some(UnaddressedFile { sender: file.sender, upload_id, bytes, recipients: new_recipients }))
 }
 
 /// Adds recipients to a file. These are the devices to which the file's sender sent a message with
@@ -267,7 +275,7 @@ pub(super) fn add_recipients(
     };
     let mut longest_ttl = None;
     for (recipient, max_ttl) in recipients {
-        match add_recipient(txn, recipient, None) {
+        match add_recipient(txn, recipient, file.ttl.min(*max_ttl), None) {
             Ok(true) => longest_ttl = longest_ttl.max(Some(*max_ttl)),
             Ok(false) | Err(FileError::TooManyRecipients) => {}
             Err(error) => return Err(error),
@@ -405,9 +413,7 @@ pub(super) fn mark_notified(
         && announcement_id(txn, &file, recipient)? == *message_id
         && let Some(found) = txn.get::<RecipientRow>(recipient_key(recipient))?
     {
-        let announced_until_ms = file.expires_ms;
-        let notified =
-            RecipientRow { is_notified: true, registration_id, announced_until_ms, ..found };
+        let notified = RecipientRow { is_notified: true, registration_id, ..found };
         txn.put(recipient_key(recipient), &notified);
         let dedup_until_ms = txn.deadline(dedup_window)?.shard_ms;
         txn.put("", &FileRow { dedup_until_ms, ..file });
@@ -816,7 +822,12 @@ mod tests {
         file.now_ms += 29 * DAY_MS;
         let (_, change) = upload(&mut file, &incoming_chunk(0, 1, Some("carol"))).unwrap();
         assert_eq!(expiry_days(&change), Some(30));
-        file.now_ms += 29 * DAY_MS;
+        let unregistered = [(device("nobody"), Duration::from_millis(DAY_MS))];
+        for _ in 0..2 {
+            file.transact(|txn| add_recipients(txn, &unregistered)).unwrap();
+            assert!(notify_recipients(&mut file).iter().any(|(name, _)| name == "nobody"));
+            file.now_ms += DAY_MS;
+        }
         let dave = [(device("dave"), Duration::MAX)];
         let ((), change) = file.transact(|txn| add_recipients(txn, &dave)).unwrap();
         assert_eq!((expiry_days(&change), etag(&file)), (Some(30), first_etag));

@@ -26,5 +26,5 @@ pub(crate) use sent_files::{cancel_file, file_count, file_status};
 pub(crate) use unaddressed::SENDER_UPLOADS_HANDLER;
 pub(crate) use unregistered_quota::UNREGISTERED_QUOTA_HANDLER;
 pub(crate) use upload::{MAX_CHUNKS, MAX_UPLOAD_BYTES};
-pub(crate) use upload_matcher::{UploadMatcher, chunked_file_id};
+pub(crate) use upload_matcher::{TrackedMessage, UploadMatcher, chunked_file_id};
 pub(crate) use usage::FILE_USAGE_HANDLER;

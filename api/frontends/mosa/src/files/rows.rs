@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use heliograph_cluster_api::{
     RegistrationId,
-    entities::{EntityId, EntityKind, impl_row},
+    entities::{Deadline, EntityId, EntityKind, Transaction, TxnError, impl_row},
     model::{Blob, DeviceId, MessageId, Priority},
 };
 use http::HeaderMap;
@@ -168,15 +168,15 @@ pub(super) struct RecipientRow {
     pub(super) downloaded_ranges: Vec<(u64, u64)>,
     /// Id of the message that announces the file, if it is not [`FileRow::message_id`].
     pub(super) message_id: Option<MessageId>,
-    /// The shard time at which the announcement expires, once it has been sent.
-    pub(super) announced_until_ms: u64,
+    /// The earliest time at which the announcement can expire.
+    pub(super) expires: Deadline,
     /// Time of the request that cancelled the file for this device, which is then not a recipient.
     pub(super) cancelled_at: Option<RequestTime>,
 }
 impl_row!(RecipientRow, Client);
 
 impl RecipientRow {
-    pub(super) fn new(device: DeviceId, message_id: Option<MessageId>) -> Self {
+    pub(super) fn new(device: DeviceId, message_id: Option<MessageId>, expires: Deadline) -> Self {
         Self {
             device,
             is_notified: false,
@@ -184,14 +184,15 @@ impl RecipientRow {
             has_downloaded: false,
             downloaded_ranges: Vec::new(),
             message_id,
-            announced_until_ms: 0,
+            expires,
             cancelled_at: None,
         }
     }
 
-    /// Returns `true` if the announcement was neither cancelled nor has expired at `now_ms`.
-    pub(super) fn is_current(&self, now_ms: u64) -> bool {
-        self.cancelled_at.is_none() && (!self.is_notified || now_ms < self.announced_until_ms)
+    /// Returns `true` if the announcement was not cancelled and has not expired.
+    pub(super) fn is_current(&self, txn: &mut Transaction<'_>) -> Result<bool, TxnError> {
+        let has_expired = self.is_notified && txn.time_left(self.expires)?.is_zero();
+        Ok(self.cancelled_at.is_none() && !has_expired)
     }
 }
 

@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, mem::take, sync::Arc, time::Duration};
 use backon::{ExponentialBuilder, Retryable as _};
 use heliograph_cache::TableSpec;
 use heliograph_cluster_api::{
-    Principal,
+    Principal, RelayError,
     entities::{Entities, Transaction},
     model::{DeviceId, MessageId},
     work::Memory,
@@ -184,6 +184,27 @@ where
         .ok()
 }
 
+/// A message that is being sent. It is recorded when this value is dropped, because the cluster may
+/// accept a message whose request was interrupted.
+#[derive(Default)]
+pub(crate) struct TrackedMessage(Option<(Arc<UploadMatcher>, (DeviceId, FileId, DeviceId))>);
+
+impl TrackedMessage {
+    /// Records the message, unless the cluster has rejected it for good. Returns `result`.
+    pub(crate) fn finish<T>(mut self, result: Result<T, RelayError>) -> Result<T, RelayError> {
+        self.0.take_if(|_| result.as_ref().is_err_and(|error| !error.is_retryable()));
+        result
+    }
+}
+
+impl Drop for TrackedMessage {
+    fn drop(&mut self) {
+        if let Some((matcher, message)) = self.0.take() {
+            matcher.record(message);
+        }
+    }
+}
+
 impl UploadMatcher {
     pub(crate) fn new(store: FileStore) -> Self {
         Self {
@@ -193,19 +214,25 @@ impl UploadMatcher {
         }
     }
 
-    /// Records a sent message, so that a file uploaded with the same id goes to the same recipient.
-    pub(crate) fn on_message_sent(
-        &self,
+    /// Prepares to record a message, so that a file uploaded with the same id goes to the same
+    /// recipient.
+    pub(crate) fn track(
+        self: &Arc<Self>,
         sender: &Principal,
         (message_id, recipient): (&MessageId, &DeviceId),
-    ) {
-        let Some(file) = chunked_file_id(&self.store.entities, sender, message_id) else { return };
-        let key = SenderKey::new(sender.device.as_str());
+    ) -> TrackedMessage {
+        let file = chunked_file_id(&self.store.entities, sender, message_id);
+        let message = |file| (Arc::clone(self), (sender.device.clone(), file, recipient.clone()));
+        TrackedMessage(file.map(message))
+    }
+
+    fn record(&self, (sender, file, recipient): (DeviceId, FileId, DeviceId)) {
+        let key = SenderKey::new(sender.as_str());
         let (listed, recent) = &mut *self.senders.lock();
         if listed.contains(key) {
-            return self.pending.add(&self.store, &sender.device, (file, recipient.clone()));
+            return self.pending.add(&self.store, &sender, (file, recipient));
         }
-        recent.push(key, (sender.device.clone(), file, recipient.clone()), Instant::now());
+        recent.push(key, (sender, file, recipient), Instant::now());
     }
 
     /// Reads the new entries in the list of devices that upload files without naming a recipient,

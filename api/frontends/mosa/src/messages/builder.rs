@@ -1,9 +1,11 @@
 //! Conversion of send requests into stored messages, for both REST and WebSocket.
 
+use std::sync::Arc;
+
 use heliograph_cluster_api::{NewMessage, Principal};
 
 use crate::{
-    files::UploadMatcher,
+    files::{TrackedMessage, UploadMatcher},
     gateway::Gateway,
     wire::{
         message::MessageRequest,
@@ -11,22 +13,21 @@ use crate::{
     },
 };
 
-/// Converts a client's send request into the message that the cluster stores. Also reports the
-/// message to `upload_matcher`, in case its sender uploads a file with the same id.
+/// Converts a client's send request into the message that the cluster stores. Also tracks the
+/// message in `upload_matcher`, in case its sender uploads a file with the same id.
 pub(crate) fn build_message(
     gateway: &Gateway,
-    upload_matcher: Option<&UploadMatcher>,
+    upload_matcher: Option<&Arc<UploadMatcher>>,
     sender: &Principal,
     request: MessageRequest,
-) -> NewMessage {
+) -> (NewMessage, TrackedMessage) {
     let MessageRequest { message, extra_fields } = request;
-    if let Some(matcher) = upload_matcher {
-        matcher.on_message_sent(sender, (&message.message_id, &message.recipient));
-    }
+    let ids = (&message.message_id, &message.recipient);
+    let tracked = upload_matcher.map(|matcher| matcher.track(sender, ids)).unwrap_or_default();
     let metadata = MessageMetadata { extra_fields: extra_fields.into(), ..Default::default() };
     let (content, metadata_bytes) = metadata.prepend_to(message.content);
     let receipt = message.request_report.then(|| metadata::build_receipts(&message.message_id));
-    NewMessage {
+    let message = NewMessage {
         sender: sender.device.clone(),
         network: sender.network,
         is_new_device: sender.is_new_device(gateway.now_ms()),
@@ -38,5 +39,6 @@ pub(crate) fn build_message(
         content,
         metadata_bytes,
         receipt,
-    }
+    };
+    (message, tracked)
 }

@@ -119,8 +119,8 @@ pub(crate) async fn send_message(
     drop(object);
     drop(body);
     let message_id = request.message.message_id.clone();
-    let message = build_message(&gateway, Some(&*upload_matcher), &caller, request);
-    let result = gateway.relay.send(message, gateway.deadline()).await;
+    let (message, tracked) = build_message(&gateway, Some(&upload_matcher), &caller, request);
+    let result = tracked.finish(gateway.relay.send(message, gateway.deadline()).await);
     let accepted = result.map_err(|error| send_error_to_problem(&gateway, error))?;
     let receipt = send_receipt(accepted.accepted_ms, accepted.duplicate);
     Ok((StatusCode::ACCEPTED, Json(Sent::new(message_id, receipt))))

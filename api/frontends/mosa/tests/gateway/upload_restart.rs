@@ -168,6 +168,25 @@ async fn complete_file_without_recipient_can_be_replaced() {
 }
 
 #[tokio::test]
+async fn recipient_of_a_cancelled_or_rejected_message_does_not_get_the_first_upload() {
+    let Fixture { server, alice, .. } = &Fixture::new();
+    let _keys = ["carol", "dave"].map(|name| server.relay.device(name));
+    for recipient in ["bob", "carol"] {
+        let message =
+            json!({ "recipient_id": recipient, "message_id": "video", "content": "aGk=" });
+        post("/api/v1/messages/send", &message).bearer(alice).send(server.address).await;
+    }
+    status_request(server, alice, "DELETE", "video").await;
+    let message = json!({ "recipient_id": "dave", "message_id": "video", "content": "aGk=" });
+    server.relay.fail_next([heliograph_cluster_api::RelayError::NotAccepted]);
+    let rejected = post("/api/v1/messages/send", &message).bearer(alice).send(server.address).await;
+    assert_eq!(rejected.problem_code(), "not_accepted");
+    post(CHUNK, &chunk(0, 1, b"secret")).bearer(alice).send(server.address).await;
+    server.relay.wait_until(|relay| relay.pending("carol") == 2).await;
+    assert_eq!(["bob", "dave"].map(|name| server.relay.pending(name)), [0, 0]);
+}
+
+#[tokio::test]
 async fn id_is_usable_right_after_cancellation() {
     for stored in [2, 3] {
         let fixture = Fixture::new();

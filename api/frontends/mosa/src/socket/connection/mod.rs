@@ -403,8 +403,8 @@ impl ConnectionActor {
             .map_or(&self.principal, |attached_sender| &attached_sender.attached.principal);
         let SocketService { gateway, upload_matcher, .. } = &*self.service;
         // A delegation excludes files, so its messages must not add recipients to an upload.
-        let upload_matcher = attached_sender.is_none().then_some(&**upload_matcher);
-        let message = build_message(gateway, upload_matcher, principal, request);
+        let upload_matcher = attached_sender.is_none().then_some(upload_matcher);
+        let (message, tracked) = build_message(gateway, upload_matcher, principal, request);
         let (sender, session) = match attached_sender {
             Some(Attachment { attached, session }) => (Some(attached.device().clone()), session),
             None => (None, Arc::clone(&self.session)),
@@ -415,10 +415,13 @@ impl ConnectionActor {
         let future: RequestFuture = match throttled {
             Some(throttled) => {
                 let result = throttled.send(session, message);
-                Box::pin(async move { (Completion::Sent(id, sender, result.await), bytes) })
+                Box::pin(async move {
+                    (Completion::Sent(id, sender, tracked.finish(result.await)), bytes)
+                })
             }
             None => Box::pin(async move {
-                (Completion::Sent(id, sender, session.send(message, deadline).await), bytes)
+                let result = tracked.finish(session.send(message, deadline).await);
+                (Completion::Sent(id, sender, result), bytes)
             }),
         };
         self.start_request(future, out, cx);
