@@ -254,13 +254,16 @@ impl Calendar {
         let skew_ms = self.skew_ms(time_ms, wall_ms);
         let new_jump =
             Jump { since_ms: time_ms, skew_ms, stable_since_ms: time_ms, stable_skew_ms: skew_ms };
-        self.jump = match self.jump.filter(|jump| jump.skew_ms.signum() == skew_ms.signum()) {
+        self.jump = match self.jump {
             _ if skew_ms.unsigned_abs() < JUMP_THRESHOLD_MS => None,
-            Some(jump) if skew_ms.abs_diff(jump.stable_skew_ms) < LARGE_JUMP_THRESHOLD_MS => {
+            Some(jump)
+                if skew_ms.signum() == jump.skew_ms.signum()
+                    && skew_ms.abs_diff(jump.stable_skew_ms) < LARGE_JUMP_THRESHOLD_MS =>
+            {
                 Some(Jump { skew_ms, ..jump })
             }
-            // The wall clock has jumped a second time in the same direction. Keep the time of the
-            // first jump, but restart the measurement of how long the wall clock has been stable.
+            // The wall clock has jumped again. Keep the time of the first jump, because the real gap
+            // may lie there, and newer data must not expire for it.
             Some(jump) => Some(Jump { since_ms: jump.since_ms, ..new_jump }),
             None => Some(new_jump),
         };
@@ -353,5 +356,17 @@ mod tests {
         // The downtime may also have been real, and the correction may come only now.
         calendar.observe(start_ms, start_ms + error_ms);
         assert_eq!(calendar.confirm(start_ms).unwrap().expired_until_ms, start_ms);
+    }
+
+    #[test]
+    fn data_from_after_the_first_of_several_jumps_does_not_expire() {
+        let (start_ms, day_ms) = (10_000_000_000, 86_400_000);
+        for days in [&[-3, 2][..], &[10, -12, 10]] {
+            let mut calendar = Calendar::default();
+            for (time_ms, days) in (start_ms..).zip(days) {
+                calendar.observe(time_ms, u64::saturating_add_signed(time_ms, days * day_ms));
+            }
+            assert_eq!(calendar.confirm(start_ms + 9).unwrap().written_before_ms, start_ms);
+        }
     }
 }
