@@ -9,7 +9,7 @@ use heliograph_cluster_api::entities::{
 };
 
 use super::{
-    group::{GROUP_TTL, Group, GroupError},
+    group::{GROUP_TTL, Group, GroupError, MIN_SWEEP_INTERVAL},
     roster::founding_time_left,
     rows::{
         self, DELETED_KEY, DEVICE_RANGE, DeletedRow, DeviceRow, ExpiryRow, FORMER_MEMBERS_KEY,
@@ -17,9 +17,6 @@ use super::{
     },
 };
 
-/// Minimum time between two sweeps that have caught up. Without it, a busy group would need a
-/// transaction for each entry that expires or is acknowledged.
-pub(super) const MIN_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of requests that one sweep reads from each list.
 const SWEEP_REQUESTS: usize = 128;
 /// Number of writes after which a sweep ends. With the 130 rows of the largest request and the 250

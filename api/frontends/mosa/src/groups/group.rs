@@ -33,6 +33,9 @@ pub(super) const MAX_GROUP_BYTES: u64 = 4 << 30;
 const RESERVED_BYTES: u64 = 8 << 20;
 /// Bytes that each entry or file counts in addition to its content, for its ids and index rows.
 pub(super) const OVERHEAD_BYTES: u64 = 768;
+/// Minimum time between two sweeps that have caught up. Without it, a busy group would need a
+/// transaction for each entry that expires or is acknowledged.
+pub(super) const MIN_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Time after its last use at which a group is deleted. Key packages last equally long.
 pub(super) const GROUP_TTL: Duration = Duration::from_secs(180 * 24 * 60 * 60);
 /// The latest date at which a log starts, in microseconds (the year 2112). With a clock that is far

@@ -13,9 +13,9 @@ use heliograph_mosa_wire::groups::GroupSend;
 use heliograph_roster::Key;
 
 use super::{
-    expiry::MIN_SWEEP_INTERVAL,
     group::{
-        Expected, GROUP_TTL, Group, GroupError, OVERHEAD_BYTES, Retention, Stored, load_device,
+        Expected, GROUP_TTL, Group, GroupError, MIN_SWEEP_INTERVAL, OVERHEAD_BYTES, Retention,
+        Stored, load_device,
     },
     read::needs_renewal,
     rows::{self, DeviceRow, ExpiryRow, Listed, Object, PositionRow, SharedFileRow},

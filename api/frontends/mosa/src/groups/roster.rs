@@ -16,8 +16,9 @@ use heliograph_cluster_api::{
 use heliograph_roster::{Change, Key, LinkProof, Record, Roster};
 
 use super::{
-    expiry::MIN_SWEEP_INTERVAL,
-    group::{GROUP_TTL, Group, GroupError, MAX_GROUP_BYTES, load_device, notify},
+    group::{
+        GROUP_TTL, Group, GroupError, MAX_GROUP_BYTES, MIN_SWEEP_INTERVAL, load_device, notify,
+    },
     rows::{
         self, DELETED_KEY, DEVICE_RANGE, DeletedRow, DeviceRow, End, FORMER_MEMBERS_KEY,
         FormerMember, FormerMembersRow, Member, ROSTER_RANGE, RecordRow, RosterChunk,
